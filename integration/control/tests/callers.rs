@@ -193,7 +193,7 @@ async fn a_removed_node_cannot_keep_its_certificate_valid_by_calling_without_a_p
 }
 
 #[tokio::test]
-async fn an_older_certificate_of_a_node_is_worthless_once_there_is_a_newer_one() {
+async fn a_certificate_of_a_node_is_rejected_once_one_for_another_key_is_published() {
     let (world, n1, n2) = pair().await;
     let certificate = world.cluster_store.content("nodes/n1/pve-ssl.pem").unwrap();
     world.cluster_store.put("nodes/n2/pve-ssl.pem", certificate);

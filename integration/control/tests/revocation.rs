@@ -18,7 +18,7 @@ use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
 
 use super::web::{Page, link, operator, password, set_user};
-use crate::testing::{TIMEOUTS, pair, reason};
+use crate::testing::{pair, reason};
 
 /// The documented time within which a stream ends.
 const LIMIT: Duration = Duration::from_secs(15);
@@ -108,24 +108,27 @@ async fn the_streams_of_a_revoked_session_end_on_every_node_and_others_continue(
 }
 
 #[tokio::test]
-async fn a_certificate_renewal_does_not_end_the_streams_of_a_node() {
+async fn a_certificate_renewal_fails_no_call_and_ends_no_stream_of_a_node() {
     let (world, n1, n2) = pair().await;
     let before = n2.identity();
-    let mut stream = watch(n1.remote(Some(&before)).await, Request::new(WatchConfigurationsRequest {})).await;
+    let published = || world.cluster_store.content("nodes/n2/pve-ssl.pem").unwrap();
+    let old = published();
+    let connection = n1.remote(Some(&before)).await;
+    let mut stream = watch(connection.clone(), Request::new(WatchConfigurationsRequest {})).await;
 
-    maintenance::renew(&n2.node).await.unwrap();
+    maintenance::update(&n2.node, true).await.unwrap();
 
-    let superseded = async {
-        let mut client = ClusterServiceClient::new(n1.remote(Some(&before)).await);
-        loop {
-            match client.get_node(GetNodeRequest {}).await {
-                Ok(_) => tokio::time::sleep(TIMEOUTS.pause).await,
-                Err(status) => return reason(&status),
-            }
-        }
-    };
-    assert_eq!(tokio::time::timeout(TIMEOUTS.sync, superseded).await.unwrap(), "CERTIFICATE_SUPERSEDED");
+    let new = published();
+    assert_ne!(new, old);
+    ClusterServiceClient::new(connection).get_node(GetNodeRequest {}).await.unwrap();
     assert_open_for(RECHECK * 3 / 2, &mut stream).await;
     world.changed.send_modify(|count| *count += 1);
     stream.message().await.unwrap().unwrap();
+
+    // The called node has not yet seen the new certificate.
+    world.cluster_store.put("nodes/n2/pve-ssl.pem", old);
+    ClusterServiceClient::new(n1.remote(Some(&n2.identity())).await)
+        .get_node(GetNodeRequest {})
+        .await
+        .unwrap();
 }

@@ -85,15 +85,6 @@ impl Authenticator {
         }
     }
 
-    /// Whether the certificate of this call was replaced by a renewal, not by that of another node of the same name.
-    pub async fn has_renewed_certificate(&self, call: &Parts) -> bool {
-        let tls = call.extensions.get::<TlsConnectInfo<TcpConnectInfo>>();
-        match tls.and_then(TlsConnectInfo::peer_certs).and_then(|chain| chain.first().cloned()) {
-            Some(certificate) => self.members.is_renewed(&certificate).await,
-            None => false,
-        }
-    }
-
     /// The user of the session cookie. An expired or revoked session counts as anonymous, so that the browser can log in
     /// again.
     async fn user(&self, headers: &HeaderMap) -> Result<Caller, Error> {

@@ -1,8 +1,11 @@
 //! Validates a client certificate against the current cluster membership.
 //!
 //! A certificate outlives its node's membership. Every remote call therefore checks that the node is in the nodelist of
-//! corosync.conf and that the certificate is the one published for it. Removing a node, or admitting another under its name,
-//! revokes the old certificate immediately; for a busy caller, within 0.1 s (`busy_callers.rs`).
+//! corosync.conf and that the certificate has the key of the one published for it. Removing a node, or admitting another under its
+//! name, revokes the old certificate immediately; for a busy caller, within 0.1 s (`busy_callers.rs`).
+//!
+//! A renewal keeps the key and revokes nothing: open connections still present the old certificate, and new ones may present
+//! the new one before it is published.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -63,12 +66,10 @@ impl Members {
     }
 
     async fn check_certificate(&self, certificate: &[u8]) -> Result<NodeName, Error> {
-        let name = CertificateFacts::from_der(certificate)
-            .ok()
-            .and_then(|facts| facts.common_name.parse::<NodeName>().ok())
-            .ok_or(Error::CertificateUnusable)?;
+        let facts = CertificateFacts::from_der(certificate).map_err(|_| Error::CertificateUnusable)?;
+        let name: NodeName = facts.common_name.parse().map_err(|_| Error::CertificateUnusable)?;
         // Concurrent reads share one round trip to configd.
-        let (conf, is_superseded) = tokio::join!(self.conf(), self.is_superseded(&name, certificate));
+        let (conf, is_superseded) = tokio::join!(self.conf(), self.is_superseded(&name, certificate, &facts));
         let config_version = conf.as_ref().map_or(0, |conf| conf.totem.config_version);
         let known = conf.is_some_and(|conf| conf.node_named(name.as_str()).is_some());
         if !known {
@@ -80,22 +81,13 @@ impl Members {
         Ok(name)
     }
 
-    /// Whether the certificate that is published for the node has the same key as this one.
-    pub async fn is_renewed(&self, certificate: &[u8]) -> bool {
-        let Ok(shown) = CertificateFacts::from_der(certificate) else { return false };
-        let Ok(Some(file)) = self.store.get(&paths::certificate(&shown.common_name)).await else {
-            return false;
-        };
-        let published =
-            ca::certificates(&file.text()).and_then(|chain| CertificateFacts::from_der(&chain[0]));
-        published.is_ok_and(|published| published.has_same_key(&shown))
-    }
-
-    /// Whether a different certificate is published for the node; false while configd is unavailable.
-    async fn is_superseded(&self, name: &NodeName, certificate: &[u8]) -> bool {
+    /// Whether a certificate for another key is published for the node; false while configd is unavailable.
+    async fn is_superseded(&self, name: &NodeName, certificate: &[u8], facts: &CertificateFacts) -> bool {
         let Ok(Some(file)) = self.store.get(&paths::certificate(name.as_str())).await else {
             return false;
         };
-        ca::certificates(&file.text()).is_ok_and(|published| published[0].as_ref() != certificate)
+        let Ok(published) = ca::certificates(&file.text()) else { return false };
+        published[0].as_ref() != certificate
+            && !CertificateFacts::from_der(&published[0]).is_ok_and(|published| published.has_same_key(facts))
     }
 }

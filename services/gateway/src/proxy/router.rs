@@ -341,15 +341,12 @@ impl ProxyState {
             rechecks.next().await;
             let checked = self.current_caller(&call).await;
             let Err(error) = checked else { continue };
-            // A routine renewal must not abort a running migration.
-            let is_renewal = matches!(error, Error::CertificateSuperseded { .. })
-                && self.authenticator.has_renewed_certificate(&call.parts).await;
             // FAILED_PRECONDITION: the session record is from a newer release, which may have ended the session.
             let is_denied = matches!(
                 error.code(),
                 Code::Unauthenticated | Code::PermissionDenied | Code::FailedPrecondition
             );
-            if is_denied && !is_renewal {
+            if is_denied {
                 tracing::info!(
                     method,
                     reason = error.to_string(),
