@@ -75,6 +75,8 @@ pub struct Manager {
     writable_since: Option<Moment>,
     /// Guests that are in their [`MIGRATION_BACKOFF`], and since when.
     failed_migrations: BTreeMap<Sid, Moment>,
+    /// The nodes to which a guest's migration has failed since its node entered maintenance, the latest last.
+    failed_targets: BTreeMap<Sid, Vec<String>>,
     /// The inputs of the last plan, if it changed nothing.
     settled: Option<PlanInputs>,
 }
@@ -126,6 +128,7 @@ impl Manager {
             master: Observation { version: 0, since: Duration::ZERO },
             writable_since: None,
             failed_migrations: BTreeMap::new(),
+            failed_targets: BTreeMap::new(),
             settled: None,
         }
     }
@@ -225,6 +228,7 @@ impl Manager {
             round.apply_commands();
             round.update_nodes();
             round.update_services(files.resources());
+            round.forget_failed_targets();
             round.place();
             if round.new != *files.manager() || !round.edits.is_empty() {
                 return Some((round.new, round.edits));

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use placement_core::{Mode, NodeState, Obstacle, Planner, Request};
+use placement_core::{Mode, Move, NodeState, Obstacle, Planner, Request};
 use quorate_formats::{
     ha::maintenance::{self, Maintenance},
     syntax::property,
@@ -263,13 +263,14 @@ impl Round<'_> {
         let all: Vec<u32> = others.map(|(vmid, _)| *vmid).chain(vmids(leaving)).collect();
         let plan = planner.place(&all, Mode::Run, &[]);
         let own: BTreeMap<u32, Sid> = leaving.iter().map(|sid| (sid.vmid(), *sid)).collect();
-        for planned in plan.moves {
-            planner.reserve(planned.vmid, &planned.to);
+        plan.moves.iter().for_each(|planned| planner.reserve(planned.vmid, &planned.to));
+        for planned in &plan.moves {
             let Some(sid) = own.get(&planned.vmid) else { continue };
-            let count = moving.entry(planned.from).or_default();
+            let count = moving.entry(planned.from.clone()).or_default();
             if *count < MOVES_MAX {
                 *count += 1;
-                self.order_move(planner, *sid, State::Migrate, &planned.to);
+                let target = self.drain_target(planner, *sid, planned);
+                self.order_move(planner, *sid, State::Migrate, target);
             } else if self.new.service_status[sid].reason.starts_with(CANNOT) {
                 self.set_reason(*sid, String::new());
             }
@@ -278,6 +279,28 @@ impl Round<'_> {
             let Some(sid) = own.get(&explanation.vmid) else { continue };
             self.set_reason(*sid, format!("{CANNOT_LEAVE}: {explanation}"));
         }
+    }
+
+    /// The planned target, unless a migration there has failed: the planner does not know every cause, such as an older QEMU.
+    /// The guest then tries each other node with room in turn.
+    fn drain_target<'p>(&self, planner: &Planner<'_>, sid: Sid, planned: &'p Move) -> &'p str {
+        let failed = self.manager.failed_targets.get(&sid).filter(|failed| failed.contains(&planned.to));
+        let Some(failed) = failed.filter(|_| planner.partners(planned.vmid).is_empty()) else {
+            return &planned.to;
+        };
+        let fits =
+            |node: &&str| *node == planned.to || planner.check(planned.vmid, node, Mode::Run).is_empty();
+        let last_failure = |node: &&str| failed.iter().position(|tried| tried == node);
+        planned.explanation.candidates().filter(fits).min_by_key(last_failure).unwrap_or(&planned.to)
+    }
+
+    /// Keeps the failed targets of only those guests that have yet to leave a node in maintenance.
+    pub(super) fn forget_failed_targets(&mut self) {
+        let mut failed = std::mem::take(&mut self.manager.failed_targets);
+        failed.retain(|sid, _| {
+            self.new.service_status.get(sid).is_some_and(|it| self.is_in_maintenance(&it.node))
+        });
+        self.manager.failed_targets = failed;
     }
 
     /// The node on which a running guest belongs. Updates its reason, and forgets a home to which it will not return.

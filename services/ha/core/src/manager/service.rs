@@ -127,6 +127,9 @@ impl Round<'_> {
                     .then(|| format!("node '{target}' is unresponsive"));
                 if let Some(reason) = failed.or(lost) {
                     self.manager.failed_migrations.insert(sid, self.now);
+                    let failed = self.manager.failed_targets.entry(sid).or_default();
+                    failed.retain(|node| *node != target);
+                    failed.push(target.clone());
                     self.issue_command(service, State::Started, None);
                     service.reason = format!("migration to '{target}' failed: {reason}");
                 }

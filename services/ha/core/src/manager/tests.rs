@@ -209,6 +209,25 @@ fn a_failed_migration_is_retried_after_the_backoff_although_no_file_has_changed(
 }
 
 #[test]
+fn a_guest_that_must_leave_tries_each_node_in_turn_while_its_migrations_fail() {
+    let mut lab = Lab::new("vm: 100\n");
+    lab.result(0);
+    lab.write(COMMANDS, "enable-node-maintenance hp2\n");
+    lab.round();
+    for target in ["hp1", "hp3", "hp1", "hp3"] {
+        assert_eq!((lab.is(), lab.service().target.as_deref()), (on(State::Migrate, "hp2"), Some(target)));
+        lab.result(1);
+        lab.round();
+        for _ in 0..30 {
+            lab.now += 2 * S;
+            lab.agents_renew();
+            lab.result(0);
+            lab.round();
+        }
+    }
+}
+
+#[test]
 fn a_guest_counts_as_having_run_through_a_recovery_until_it_is_stopped() {
     let mut lab = Lab::new("vm: 100\n");
     lab.round();
