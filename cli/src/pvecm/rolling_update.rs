@@ -182,7 +182,8 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
             (response.update, (!start.wait.detach).then_some(0))
         }
         Action::Status { follow } => {
-            let response = get(client, u64::MAX).await?;
+            let response =
+                if follow { get_or_reconnect(client, u64::MAX).await } else { get(client, u64::MAX).await }?;
             (response.update, follow.then_some(0))
         }
         Action::Pause => {
@@ -242,46 +243,54 @@ async fn get(client: &Client, log_after: u64) -> Result<GetRollingUpdateResponse
     Ok(response.map_err(client.failure())?.into_inner())
 }
 
-/// Prints the log until the update ends, fails or pauses. Reconnects if this node's daemons restart.
+/// Like [`get`], but waits while the update restarts this node's daemons.
+async fn get_or_reconnect(client: &Client, log_after: u64) -> Result<GetRollingUpdateResponse, Error> {
+    use Code::{FailedPrecondition, PermissionDenied, Unauthenticated, Unimplemented};
+    let mut broken_since = None;
+    loop {
+        let error = match get(client, log_after).await {
+            Ok(response) => return Ok(response),
+            Err(error) => error,
+        };
+        if let Error::Call(status) = &error
+            && matches!(
+                status.code(),
+                FailedPrecondition | PermissionDenied | Unauthenticated | Unimplemented
+            )
+        {
+            return Err(error);
+        }
+        let since = broken_since.get_or_insert_with(|| {
+            remark("note", "this node's daemons do not respond; reconnecting");
+            Instant::now()
+        });
+        if since.elapsed() >= client.timeout_or(RECONNECT_TIMEOUT) {
+            return Err(error);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Prints the log until the update ends, fails or pauses.
 async fn follow(
     client: &Client,
     id: &str,
     mut after: u64,
     out: &mut Output<'_>,
 ) -> Result<RollingUpdate, Error> {
-    let mut broken_since = None;
     loop {
-        match get(client, after).await {
-            Ok(GetRollingUpdateResponse { update: Some(update), log }) if update.id == id => {
-                broken_since = None;
-                for &RollingUpdateLogLine { sequence, ref text, output, warning } in &log {
-                    let prefix = if warning { "warning: " } else { "" };
-                    out.line(&Event::Log { sequence, text, output, warning }, || format!("{prefix}{text}"))?;
-                    after = sequence;
-                }
-                if matches!(
-                    update.state(),
-                    State::Paused | State::Failed | State::Cancelled | State::Succeeded
-                ) {
-                    return Ok(update);
-                }
-            }
-            Ok(_) => {
-                return Err(Error::Incomplete("following the update, whose state was replaced or deleted,"));
-            }
-            Err(Error::Call(status)) if status.code() == Code::FailedPrecondition => {
-                return Err(Error::Call(status));
-            }
-            Err(error) => {
-                let since = broken_since.get_or_insert_with(|| {
-                    remark("note", "lost the connection to this node's daemons; reconnecting");
-                    Instant::now()
-                });
-                if since.elapsed() >= client.timeout_or(RECONNECT_TIMEOUT) {
-                    remark("note", STILL_RUNNING);
-                    return Err(error);
-                }
-            }
+        let response =
+            get_or_reconnect(client, after).await.inspect_err(|_| remark("note", STILL_RUNNING))?;
+        let Some(update) = response.update.filter(|update| update.id == id) else {
+            return Err(Error::Incomplete("following the update, whose state was replaced or deleted,"));
+        };
+        for &RollingUpdateLogLine { sequence, ref text, output, warning } in &response.log {
+            let prefix = if warning { "warning: " } else { "" };
+            out.line(&Event::Log { sequence, text, output, warning }, || format!("{prefix}{text}"))?;
+            after = sequence;
+        }
+        if matches!(update.state(), State::Paused | State::Failed | State::Cancelled | State::Succeeded) {
+            return Ok(update);
         }
         sleep(POLL_INTERVAL).await;
     }
