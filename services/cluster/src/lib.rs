@@ -97,9 +97,9 @@ impl Clusterd {
         let procedures = ProcedureServices::open(&node)?;
         let recorder = Recorder::new(&node.root, node.name.as_str(), NAME);
         let server = procedures.add_to(services(daemon, &node, &recorder));
-        let updates = update::Updates::new(daemon, node.clone(), recorder.clone());
-        let server = server.service(UpdateServiceServer::new(updates.clone()));
         let floating = floating::Floating::new(node.clone(), &daemon.metrics);
+        let updates = update::Updates::new(daemon, node.clone(), recorder.clone(), floating.clone());
+        let server = server.service(UpdateServiceServer::new(updates.clone()));
         let server = server.service(FloatingAddressServiceServer::new(floating.clone()));
         Ok(Self {
             node,

@@ -19,7 +19,7 @@ mod session;
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use floating_core::Offer;
+use floating_core::{Fitness, Offer};
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use quorate_daemon::Metrics;
 use quorate_formats::floating_address::{FloatingAddress, PATH};
@@ -67,6 +67,12 @@ impl Floating {
             );
         });
         this
+    }
+
+    /// Whether this node holds the address although another is fit to. A node that has just returned waits before it takes over.
+    pub(crate) fn is_handing_over(&self) -> bool {
+        self.held.get() > 0
+            && self.offers.borrow().values().any(|it| it.fitness == Fitness::Fit && it.held_since.is_none())
     }
 
     /// Runs until the shutdown, at which it releases the address. Without a setting it only watches the file.

@@ -30,6 +30,7 @@ use update_core::{PATH, Record};
 use crate::{
     LocalNode,
     error::{Error, Result},
+    floating::Floating,
 };
 
 /// This node's part in rolling updates. Cheap to clone.
@@ -37,6 +38,7 @@ use crate::{
 pub struct Updates {
     node: Arc<LocalNode>,
     recorder: Recorder,
+    floating: Floating,
     jobs: job::Jobs,
     metrics: driver::Metrics,
 }
@@ -44,9 +46,9 @@ pub struct Updates {
 impl Updates {
     /// Registers the metrics; nothing runs yet.
     #[must_use]
-    pub fn new(daemon: &Daemon, node: Arc<LocalNode>, recorder: Recorder) -> Self {
+    pub fn new(daemon: &Daemon, node: Arc<LocalNode>, recorder: Recorder, floating: Floating) -> Self {
         let jobs = job::Jobs::new(&node.root, daemon.manager.is_present());
-        Self { node, recorder, jobs, metrics: driver::Metrics::register(daemon) }
+        Self { node, recorder, floating, jobs, metrics: driver::Metrics::register(daemon) }
     }
 
     /// Continues the tasks of rolling updates among the recovered ones, and returns the others.

@@ -262,6 +262,9 @@ impl Updates {
                 match guests.iter().find(|it| locks::is_locked(it)) {
                     _ if running > 0 => Maintenance::Draining(running),
                     Some(it) => Maintenance::Unknown(format!("guest {} is locked ({})", it.vmid, it.lock)),
+                    None if self.floating.is_handing_over() => {
+                        Maintenance::Unknown(format!("node '{}' still holds the floating address", node.name))
+                    }
                     None => Maintenance::Drained,
                 }
             }
