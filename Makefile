@@ -75,7 +75,7 @@ test-long: build deps-test ## Long seeds and chaos runs, the rolling upgrade, th
 	integration/web/run-tests --linux
 	$(MAKE) release
 	QUORATE_BIN_DIR="$(abspath $(RELEASE))" $(CARGO) test --locked -p cluster-tests --test main -- --ignored soak::
-	integration/systemd/run-tests "$$(scripts/package)"
+	package="$$(scripts/package)" && integration/systemd/run-tests "$$package" && integration/systemd/run-cluster-tests "$$package"
 	$(MAKE) bench
 
 # workspace-features makes these the artifacts that the tests use as well.
