@@ -7,6 +7,7 @@ mod long_joins;
 mod long_levels;
 mod long_links;
 mod long_nodes;
+mod long_placement;
 mod long_upgrade;
 mod restart;
 mod stored;
