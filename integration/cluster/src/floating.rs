@@ -5,6 +5,7 @@
 use std::{
     collections::BTreeSet,
     fs::{self, File},
+    mem::{replace, take},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
     path::PathBuf,
     process::Command,
@@ -161,13 +162,16 @@ impl Client {
         let (client, stop) = (self.clone(), CancellationToken::new());
         let stopped = stop.clone();
         let task = tokio::spawn(async move {
-            let (mut calls, mut last) = (Calls::default(), Instant::now());
+            let (mut calls, mut last, mut failures) = (Calls::default(), Instant::now(), Vec::new());
             for address in client.addresses.into_iter().cycle().take_while(|_| !stopped.is_cancelled()) {
-                if let Ok(node) = client.answering(address).await {
-                    calls.answered += 1;
-                    calls.nodes.insert(node);
-                    calls.longest_gap =
-                        calls.longest_gap.max(std::mem::replace(&mut last, Instant::now()).elapsed());
+                match client.answering(address).await {
+                    Ok(node) => {
+                        calls.answered += 1;
+                        calls.nodes.insert(node);
+                        let gap = (replace(&mut last, Instant::now()).elapsed(), take(&mut failures));
+                        calls.longest_gap = calls.longest_gap.max(gap);
+                    }
+                    Err(failure) => failures.push(failure),
                 }
                 tokio::time::sleep(Duration::from_millis(250)).await;
             }
@@ -183,15 +187,15 @@ pub struct Calling {
     task: JoinHandle<Calls>,
 }
 
-/// What became of the calls.
+/// The results of the calls.
 #[derive(Debug, Default)]
 pub struct Calls {
     /// How many were answered.
     pub answered: u32,
     /// The nodes that answered.
     pub nodes: BTreeSet<String>,
-    /// The longest time between two answers.
-    pub longest_gap: Duration,
+    /// The longest time between two answers, and the errors of the calls in between.
+    pub longest_gap: (Duration, Vec<String>),
 }
 
 impl Calling {

@@ -13,6 +13,7 @@
 //! | `writer.rs` | a stream of `pvecm cfg put`, and what became of each |
 //! | `metrics.rs` | the page of metrics of a node |
 //! | `floating.rs` | a client of the floating address, and a monitor of its holders |
+//! | `pair.rs` | two nodes with a QDevice or `two_node` |
 //! | `mount.rs` | the tree as files |
 //! | `networks.rs` | what the ring runs over |
 //!
@@ -24,6 +25,7 @@ mod lab;
 pub mod metrics;
 pub mod mount;
 pub mod networks;
+pub mod pair;
 pub mod replicas;
 pub mod wait;
 pub mod writer;

@@ -10,7 +10,7 @@ use std::{
 use cluster_tests::{
     Lab, cli,
     floating::{self, Client, Monitor, NAME, output},
-    networks, wait,
+    networks, pair, wait,
 };
 use nix::{
     sys::signal::{Signal, kill},
@@ -88,12 +88,13 @@ async fn shows(at: &Node, name: &str, state: &str, reason: &str) {
 }
 
 async fn all_are_fit(lab: &Lab) {
-    wait::until("a holder and two candidates", async || {
+    let members = lab.all().iter().filter(|node| node.name() != "qnetd").count();
+    wait::until("a holder, and all others as candidates", async || {
         let shown = show(lab.node(1)).await;
         let count = |state: &str| {
             shown["nodes"].as_array().into_iter().flatten().filter(|row| row["state"] == state).count()
         };
-        if (count("holder"), count("candidate")) == (1, 2) { Ok(()) } else { Err(shown) }
+        if (count("holder"), count("candidate")) == (1, members - 1) { Ok(()) } else { Err(shown) }
     })
     .await;
 }
@@ -189,15 +190,68 @@ async fn one_login_follows_the_address_through_every_fault_and_two_nodes_never_h
     monitor.assert_never_two();
 }
 
+#[tokio::test]
+async fn with_two_node_the_probe_keeps_a_split_ring_from_having_two_holders() {
+    if !networks::possible() {
+        return;
+    }
+    let lab = pair::with_two_node().await;
+    floating::connect(lab.playground());
+    let monitor = Monitor::start(lab.playground());
+    let client = Client::set_up(lab.playground()).await;
+    all_are_fit(&lab).await;
+
+    lab.playground().cut(1).unwrap();
+    for (id, node) in (1..).zip(lab.all()) {
+        wait::quorate_with(&[node], &[id]).await;
+    }
+    let holder = client.holder(None).await;
+    let other = lab.all().into_iter().find(|node| node.name() != holder.name()).unwrap();
+    shows(other, other.name(), "ineligible", "another host").await;
+    holder.kill(None).await.unwrap();
+    client.holder(Some(holder)).await;
+    monitor.assert_never_two();
+}
+
+/// Also prints the two-node figures of docs/operations/floating-address.md.
+#[tokio::test]
+#[ignore = "waits for the timeouts of the QNetd server"]
+async fn long_the_address_moves_between_two_nodes_with_a_qdevice_or_two_node() {
+    assert!(networks::possible());
+    let (lab, qnetd) = pair::with_qdevice().await;
+    measure(&lab, &[Fault::Stop, Fault::Maintenance, Fault::Kill, Fault::Partition], 2).await;
+    drop((lab, qnetd));
+    measure(&pair::with_two_node().await, &[Fault::Stop, Fault::Maintenance, Fault::Kill], 2).await;
+}
+
+/// Moves the address through each fault, `runs` times, and prints how long that took.
+async fn measure(lab: &Lab, faults: &[Fault], runs: usize) -> Client {
+    floating::connect(lab.playground());
+    let monitor = Monitor::start(lab.playground());
+    let client = Client::set_up(lab.playground()).await;
+    for fault in faults.iter().flat_map(|fault| std::iter::repeat_n(fault, runs)) {
+        // A node that has just joined waits before it takes the address.
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        let (old, start) = (client.holder(None).await, Instant::now());
+        let (_, answered) = tokio::join!(fault.strike(lab, old), async {
+            client.holder(Some(old)).await;
+            start.elapsed()
+        });
+        fault.repair(lab, old).await;
+        println!("{fault:?}: answered after {answered:.2?}; holders {:.2?}", monitor.changes_since(start));
+    }
+    monitor.assert_never_two();
+    client
+}
+
 /// Prints the figures of docs/operations/floating-address.md.
 #[tokio::test]
 #[ignore = "a measurement of several minutes"]
 async fn long_time_until_the_address_has_moved() {
     assert!(networks::possible());
     let lab = Lab::cluster_apart(3).await;
-    floating::connect(lab.playground());
-    let monitor = Monitor::start(lab.playground());
-    let client = Client::set_up(lab.playground()).await;
+    let client = measure(&lab, &FAULTS, 5).await;
+    tokio::time::sleep(Duration::from_secs(5)).await;
     // An orderly move resets idle connections. This needs a kernel with `CONFIG_INET_DIAG_DESTROY`.
     let old = client.holder(None).await;
     let idle = client.addresses.map(|address| {
@@ -211,22 +265,4 @@ async fn long_time_until_the_address_has_moved() {
         let said = String::from_utf8(bash.wait_with_output().await.unwrap().stderr).unwrap();
         assert!(said.contains("reset"), "{said}");
     }
-    Fault::Maintenance.repair(&lab, old).await;
-    for fault in FAULTS {
-        for _ in 0..5 {
-            // A node that has just joined waits before it takes the address.
-            tokio::time::sleep(Duration::from_secs(5)).await;
-            let (old, start) = (client.holder(None).await, Instant::now());
-            let (_, answered) = tokio::join!(fault.strike(&lab, old), async {
-                client.holder(Some(old)).await;
-                start.elapsed()
-            });
-            fault.repair(&lab, old).await;
-            println!(
-                "{fault:?}: answered after {answered:.2?}; holders {:.2?}",
-                monitor.changes_since(start)
-            );
-        }
-    }
-    monitor.assert_never_two();
 }

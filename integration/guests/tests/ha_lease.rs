@@ -2,19 +2,14 @@
 
 use std::{
     fs,
-    process::Stdio,
     time::{Duration, Instant},
 };
 
-use cluster_tests::{Lab, cli, networks, wait};
+use cluster_tests::{Lab, cli, networks, pair, wait};
 use guest_tests::{done, ha, has_qemu, pid};
 use playground::{Groups, Node};
 use quorate_daemon::clock::since_boot;
-use quorate_proto::{
-    config::v1::{PutRequest, config_service_client::ConfigServiceClient},
-    quorum::v1::quorum_device::Vote,
-};
-use tokio::process::{Child, Command};
+use quorate_proto::config::v1::{PutRequest, config_service_client::ConfigServiceClient};
 
 /// The lease with a QDevice.
 const LEASE: Duration = Duration::from_secs(22);
@@ -76,40 +71,12 @@ async fn the_lease_of_an_upgrade_lasts_until_a_renewal_has_succeeded() {
     assert_eq!(pid(node, "100").await, qemu);
 }
 
-/// Starts `corosync-qnetd` in the network namespace of `host`. It is killed when the result is dropped.
-fn start_qnetd(host: &Node) -> Child {
-    let directory = host.root().as_path().display();
-    let settings = format!("lock_file={directory}/qnetd.pid,local_socket_file={directory}/qnetd.sock");
-    let mut command = Command::from(host.command("corosync-qnetd"));
-    command.args(["-f", "-4", "-s", "off", "-S", &settings]).stdout(Stdio::null()).stderr(Stdio::null());
-    command.kill_on_drop(true).spawn().expect("corosync-qnetd is installed: scripts/install-deps test")
-}
-
 /// Two nodes with a guest each, and a QNetd server. One node loses its cable, so the server sees no closed connection.
 async fn survives_a_pulled_cable(lost: usize) {
     if !has_qemu() || !networks::possible() {
         return;
     }
-    let lab = Lab::in_networks(&["hp1", "hp2", "qnetd"], &["192.168.30"]).await;
-    let (nodes, host) = ([lab.node(1), lab.node(2)], lab.node(3));
-    host.stop().await.expect("the node runs");
-    let _qnetd = start_qnetd(host);
-    cli::done(nodes[0], &["create", "lab"]).await;
-    lab.join(nodes[1]).await;
-    lab.settled(&nodes).await;
-    cli::done(nodes[0], &["qdevice", "setup", &host.address().to_string(), "--insecure"]).await;
-    for node in nodes {
-        wait::votes_until(node, "the device votes", |status| {
-            status.device.as_ref().is_some_and(|device| device.vote() == Vote::Granted)
-        })
-        .await;
-        // A ring that breaks before this would roll the change back.
-        wait::until("the change is confirmed", async || {
-            let log = fs::read_to_string(node.log("configd")).unwrap_or_default();
-            log.contains("the ring works with the new corosync.conf").then_some(()).ok_or(node.name())
-        })
-        .await;
-    }
+    let (lab, _qnetd) = pair::with_qdevice().await;
     let (lost, survivor) = (lab.node(lost), lab.node(3 - lost));
     let (qemu, _) = tokio::join!(start_guest(survivor, "100"), start_guest(lost, "101"));
     wait::until("the failover time includes the device", async || {

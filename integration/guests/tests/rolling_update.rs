@@ -11,7 +11,7 @@ use cluster_tests::{
     Lab, cli,
     floating::{self, Client, Monitor},
     metrics::Page,
-    networks, wait,
+    networks, pair, wait,
 };
 use guest_tests::{counts_in, create, done, ha, has_qemu, run, run_ok, status_is};
 use playground::Node;
@@ -86,6 +86,8 @@ async fn serve_reboots(
     loop {
         interval.tick().await;
         for node in lab.all().into_iter().filter(|node| file(node, "reboot").exists()) {
+            // The drain includes the floating address, so that clients do not wait for a lease to expire.
+            assert_ne!(client.holder(None).await.name(), node.name());
             node.stop().await.expect("the node stops");
             // Ends whatever is left, and clears what a host keeps in memory.
             node.kill(None).await.expect("the node is off");
@@ -115,7 +117,7 @@ async fn task_log(node: &Node, update: &Value) -> (bool, String) {
     (said.ok, said.out)
 }
 
-/// What a VM has counted on all nodes, which is one row without a gap or a restart.
+/// How far a VM has counted, on all nodes. A gap or a restart fails the test.
 fn counted(lab: &Lab, vmid: &str) -> usize {
     let log = fs::read(lab.playground().dir().join(vmid)).unwrap_or_default();
     let counts = counts_in(&String::from_utf8_lossy(&log));
@@ -173,6 +175,18 @@ async fn update_under_load(kill_coordinator: bool) {
     let last = &plan["nodes"][2];
     assert_eq!((&last["node"], &last["moves"][0]["vmid"]), (&json!("hp1"), &json!(101)), "{plan:#}");
     assert_eq!(status(first).await, Value::Null);
+    done(viewer, &["create", "190", "--memory", "16"]).await;
+    done(viewer, &["set", "190", "--lock", "backup"]).await;
+    wait::until("the stale lock as an obstacle", async || {
+        let said = cli::pvecm(first, &["rolling-update", "start", "--dry-run"]).await;
+        if said.code == Some(2) && said.out.contains("stale lock") {
+            Ok(())
+        } else {
+            Err(format!("{said:?}"))
+        }
+    })
+    .await;
+    done(viewer, &["unlock", "190"]).await;
 
     let (calling, began) = (client.keep_calling(), Instant::now());
     let mut rebooted = Vec::new();
@@ -233,6 +247,31 @@ async fn all_nodes_restart_while_vms_count_and_a_client_calls_although_the_coord
 #[ignore = "restarts three nodes; the test with a killed coordinator does that too"]
 async fn long_all_nodes_restart_while_vms_count_and_a_client_calls() {
     update_under_load(false).await;
+}
+
+/// Each of two nodes restarts while the other keeps the cluster quorate.
+async fn update_pair(lab: &Lab) {
+    let nodes = [lab.node(1), lab.node(2)];
+    floating::connect(lab.playground());
+    let (monitor, client) = (Monitor::start(lab.playground()), Client::set_up(lab.playground()).await);
+    nodes.into_iter().for_each(configure);
+    let calling = client.keep_calling();
+    update(nodes[0], "start --detach", 0).await;
+    let rebooted = serve_reboots(lab, &client, nodes[0], |it| it["state"] == "succeeded").await;
+    assert_eq!(rebooted, ["hp2", "hp1"]);
+    assert_eq!(runs(lab)[..2], [1, 1]);
+    println!("{:?}", calling.finish().await);
+    monitor.assert_never_two();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "restarts four nodes"]
+async fn long_two_nodes_are_updated_with_a_qdevice_or_two_node() {
+    assert!(networks::possible());
+    let (lab, qnetd) = pair::with_qdevice().await;
+    update_pair(&lab).await;
+    drop((lab, qnetd));
+    update_pair(&pair::with_two_node().await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
