@@ -27,12 +27,7 @@ pub(super) fn message(setting: &FloatingAddress) -> api::FloatingAddress {
 }
 
 /// All votes, including those of absent nodes and of the QDevice, and regardless of an override.
-///
-/// With `two_node`, either node counts as a majority: the other stays quorate in a partition, so no wait would outlast its lease.
 pub(super) fn total_votes(status: &QuorumStatus) -> u32 {
-    if status.flags.iter().any(|flag| flag == "2Node") {
-        return 1;
-    }
     let votes =
         status.nodes.iter().map(|node| node.votes).chain(status.device.iter().map(|device| device.votes));
     votes.fold(0, u32::saturating_add).max(status.expected_votes)
