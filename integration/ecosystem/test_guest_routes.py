@@ -196,6 +196,16 @@ class GuestRoutes(unittest.TestCase):
         self.wait(self.node.stopall.post(vms="7301,7302", timeout=0))
         self.assertEqual(running(), [])
 
+    def test_all_guests_migrate_off_a_node(self):
+        self.wait(self.create(7350).status.start.post())
+        self.create(7351, scsi0="local:0.001")
+        self.fails(501, "vms", self.node.migrateall.post, target="hp1", vms="7350")
+        self.fails(400, "hp9: no such node", self.node.migrateall.post, target="hp9")
+        self.wait(self.node.migrateall.post(target="hp1", maxworkers=1))
+        states = [self.api.nodes("hp1").qemu(vmid).status.current.get()["status"] for vmid in (7350, 7351)]
+        self.assertEqual(states, ["running", "stopped"])
+        self.assertEqual(self.node.qemu.get(), [])
+
     def test_an_ha_guest_is_started_migrated_and_stopped_through_ha(self):
         on("hp2", f"qm create 7400 --memory 16 --kvm 0 --vga none --virtio0 shared:0,import-from={IMAGE} --pool routes")
         vm, resource = self.node.qemu(7400), self.api.cluster.ha.resources("vm:7400")

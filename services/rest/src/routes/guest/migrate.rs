@@ -1,12 +1,16 @@
-//! Migrating a guest, and what a client checks beforehand.
+//! Migrating a guest or all guests of a node, and what a client checks beforehand.
 
 use quorate_proto::{
+    cluster::v1::{
+        EvacuateNodeRequest, EvacuationOptions, evacuation_service_client::EvacuationServiceClient,
+    },
     guest::v1::{GetMobilityRequest, GetMobilityResponse, get_mobility_response::LocalVolume},
     migration::v1::{MigrateRequest, MigrationType},
+    task::v1::{ListTasksRequest, task_service_client::TaskServiceClient},
 };
 use serde_json::{Value, json};
 
-use super::{Kind, VM, bwlimit, bytes_per_second, guests, timeout, timeout_ms};
+use super::{Kind, VM, bwlimit, bytes_per_second, guests, refuse, timeout, timeout_ms};
 use crate::{Context, Error, Param, Result, Route, reply::flag};
 
 pub(super) fn routes(kind: Kind) -> Vec<Route> {
@@ -38,6 +42,42 @@ pub(super) fn routes(kind: Kind) -> Vec<Route> {
             bwlimit(),
         ]),
     ]
+}
+
+pub(super) fn node_route() -> Route {
+    let workers = |name| Param::integer(name).min(1).max(16).describe("Concurrent migrations; 2 by default.");
+    Route::post("/nodes/{node}/migrateall", "Migrate all guests off the node.", migrate_all).params([
+        Param::string("target").describe("By default, the placement engine chooses for each guest."),
+        workers("maxworkers"),
+        workers("max-workers"),
+        Param::boolean("with-local-disks").describe("Must be 1: local disks are copied."),
+        Param::string("vms").describe("Not implemented."),
+    ])
+}
+
+async fn migrate_all(c: Context) -> Result<Value> {
+    refuse(&c, "vms", "migrate these guests one by one")?;
+    if c.bool("with-local-disks") == Some(false) {
+        return Err(Error::unsupported(
+            "with-local-disks=0 is not implemented: local disks are always copied",
+        ));
+    }
+    let options = EvacuationOptions {
+        node: c.node().to_owned(),
+        targets: c.str("target").map(str::to_owned).into_iter().collect(),
+        max_parallel: c.uint("max-workers")?.or(c.uint("maxworkers")?).unwrap_or(0),
+        ..Default::default()
+    };
+    let request = EvacuateNodeRequest { options: Some(options) };
+    let id =
+        EvacuationServiceClient::new(c.channel()).evacuate_node(request).await?.into_inner().procedure_id;
+    // A procedure's task has the procedure's ID.
+    let request = ListTasksRequest { r#type: "evacuation".to_owned(), ..Default::default() };
+    let tasks = TaskServiceClient::new(c.channel()).list_tasks(request).await?.into_inner().tasks;
+    let task = tasks.into_iter().find(|task| task.id == id);
+    task.map(|task| task.upid.into()).ok_or_else(|| {
+        Error::failed(format!("the evacuation runs as procedure {id}, but this user cannot see its task"))
+    })
 }
 
 fn storage_param(kind: Kind) -> &'static str {

@@ -64,6 +64,7 @@ pub(super) fn routes() -> Vec<Route> {
         .flat_map(|area| [area(VM), area(CONTAINER)])
         .flatten()
         .chain(power::node_routes())
+        .chain([migrate::node_route()])
         .collect()
 }
 
