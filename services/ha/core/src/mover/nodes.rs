@@ -27,6 +27,9 @@ const SHUTDOWN_WAIT: u64 = 200;
 /// Guests of a node whose cause is stored, which bounds the file's size.
 const CAUSES_MAX: usize = 50;
 
+/// Begins the cause of a locked guest.
+const LOCKED: &str = "it is locked";
+
 /// Whether an attempt may be made now. Otherwise it sets the state.
 fn may_try(progress: &mut Progress, clock: u64) -> bool {
     let failures = progress.failed.len();
@@ -47,7 +50,7 @@ fn is_ready(progress: &mut Progress, guest: &Guest<'_>, pass: &Pass<'_>) -> bool
     if !pass.view.members.contains(guest.node) {
         stuck(progress, &format!("its node '{}' is offline", guest.node), clock, PATIENCE);
     } else if let Some(lock) = guest.lock {
-        stuck(progress, &format!("it is locked ({lock})"), clock, LONG_PATIENCE);
+        stuck(progress, &format!("{LOCKED} ({lock})"), clock, LONG_PATIENCE);
     } else {
         return true;
     }
@@ -63,7 +66,13 @@ fn follow_manager(progress: &mut Progress, guest: &Guest<'_>, is_manager_busy: b
             progress.state = State::Moving;
         }
         target.clone_into(&mut progress.target);
+    } else if let Some(lock) = guest.lock {
+        stuck(progress, &format!("{LOCKED} ({lock})"), clock, LONG_PATIENCE);
     } else if !reason.is_empty() {
+        // The manager's next attempt gets its full time.
+        if progress.cause.starts_with(LOCKED) {
+            unstick(progress);
+        }
         stuck(progress, reason, clock, HA_PATIENCE);
     } else if is_manager_busy {
         unstick(progress);
@@ -230,5 +239,28 @@ impl<'a> Pass<'a> {
         let explained = node.guests.values_mut().filter(|progress| !progress.cause.is_empty());
         explained.skip(CAUSES_MAX).for_each(|progress| progress.cause.clear());
         self.file.nodes.insert(name, node);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{resources::RequestedState, status::Service};
+
+    #[test]
+    fn an_ha_guest_waits_for_its_backup_and_then_for_the_managers_retry() {
+        let service = Service { reason: "migration to 'n2' failed".to_owned(), ..Service::default() };
+        let mut progress = Progress::default();
+        for (clock, lock, expected) in [
+            (0, Some("backup"), State::Waiting),
+            (LONG_PATIENCE - 1, Some("backup"), State::Waiting),
+            (LONG_PATIENCE, None, State::Waiting),
+            (LONG_PATIENCE + HA_PATIENCE, None, State::Blocked),
+        ] {
+            let (wanted, service) = (Some(RequestedState::Started), Some(&service));
+            let guest = Guest { node: "n1", is_running: true, lock, is_migrating: false, wanted, service };
+            follow_manager(&mut progress, &guest, false, clock);
+            assert_eq!(progress.state, expected, "after {clock} s");
+        }
     }
 }

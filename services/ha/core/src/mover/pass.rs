@@ -26,9 +26,9 @@ pub(super) struct Guest<'a> {
     pub(super) node: &'a str,
     pub(super) is_running: bool,
     pub(super) lock: Option<&'a str>,
-    is_migrating: bool,
+    pub(super) is_migrating: bool,
     /// Its requested state, if HA manages it.
-    wanted: Option<RequestedState>,
+    pub(super) wanted: Option<RequestedState>,
     /// The manager's record, if HA manages it.
     pub(super) service: Option<&'a Service>,
 }
