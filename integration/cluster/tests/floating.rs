@@ -191,7 +191,7 @@ async fn one_login_follows_the_address_through_every_fault_and_two_nodes_never_h
 }
 
 #[tokio::test]
-async fn with_two_node_the_probe_keeps_a_split_ring_from_having_two_holders() {
+async fn with_two_node_and_a_split_ring_a_probe_prevents_or_ends_a_second_holder() {
     if !networks::possible() {
         return;
     }
@@ -211,6 +211,20 @@ async fn with_two_node_the_probe_keeps_a_split_ring_from_having_two_holders() {
     holder.kill(None).await.unwrap();
     client.holder(Some(holder)).await;
     monitor.assert_never_two();
+
+    // Each node takes the address while no network connects them. The second yields when the clients' network returns.
+    lab.playground().heal().unwrap();
+    holder.start().await.unwrap();
+    all_are_fit(&lab).await;
+    let holders_are = async |expected: &[usize]| {
+        wait::until("the holders", async || (monitor.holders() == expected).then_some(()).ok_or("others"))
+            .await;
+    };
+    lab.playground().partition(&"hp1/hp2".parse().unwrap()).unwrap();
+    holders_are(&[0, 1]).await;
+    lab.playground().reconnect(0).unwrap();
+    holders_are(&[0]).await;
+    shows(lab.node(2), "hp2", "ineligible", "another host").await;
 }
 
 /// Also prints the two-node figures of docs/operations/floating-address.md.

@@ -309,6 +309,11 @@ impl Groups {
         Self(nodes.iter().map(|node| vec![node.name.clone()]).collect())
     }
 
+    /// All nodes together.
+    pub(crate) fn one(nodes: &[NodePlan]) -> Self {
+        Self(vec![nodes.iter().map(|node| node.name.clone()).collect()])
+    }
+
     /// The groups, if they hold each of these nodes once.
     pub(crate) fn of(&self, nodes: &[NodePlan]) -> Result<&[Vec<String>], GroupsError> {
         let known: BTreeSet<&str> = nodes.iter().map(|node| node.name.as_str()).collect();

@@ -209,6 +209,14 @@ impl Playground {
         self.partition_network(network, &Groups::each(&self.plan.nodes))
     }
 
+    /// Ends the partition of one network.
+    ///
+    /// # Errors
+    /// Those of [`Playground::partition_network`].
+    pub fn reconnect(&self, network: u8) -> Result<(), Error> {
+        self.partition_network(network, &Groups::one(&self.plan.nodes))
+    }
+
     /// Ends the partitions of all networks.
     ///
     /// # Errors

@@ -56,11 +56,11 @@ struct Reported {
     in_maintenance: Option<bool>,
 }
 
-/// Keeps `result` up to date. While the address `is_vacant`, the checks include that no other host answers for it.
+/// Keeps `result` up to date. While `probes` is set, the checks include that no other host answers for the address.
 pub(super) async fn assess(
     floating: &Floating,
     settings: watch::Receiver<Setting>,
-    is_vacant: watch::Receiver<bool>,
+    probes: watch::Receiver<bool>,
     result: &watch::Sender<Assessment>,
 ) -> Infallible {
     let node = &floating.node;
@@ -98,8 +98,8 @@ pub(super) async fn assess(
         loop {
             let (setting, reported) = (settings.borrow().clone(), *reports.borrow_and_update());
             if let (Some(setting), Some(in_maintenance)) = (setting, reported.in_maintenance) {
-                let (floating, is_vacant) = (floating.clone(), is_vacant.clone());
-                let checked = spawn_blocking(move || check(&floating, &setting, reported, &is_vacant)).await;
+                let (floating, probes) = (floating.clone(), probes.clone());
+                let checked = spawn_blocking(move || check(&floating, &setting, reported, &probes)).await;
                 let (fitness, reason, placements) =
                     match checked.unwrap_or_else(|error| Err(error.to_string())) {
                         Ok(found) if in_maintenance => {
@@ -131,7 +131,7 @@ fn check(
     floating: &Floating,
     setting: &FloatingAddress,
     reported: Reported,
-    is_vacant: &watch::Receiver<bool>,
+    probes: &watch::Receiver<bool>,
 ) -> Result<Vec<Placement>, String> {
     let node = &floating.node;
     if !reported.gateway_is_up {
@@ -148,16 +148,16 @@ fn check(
     {
         return Err(format!("its gatewayd does not listen on {at}"));
     }
-    if !*is_vacant.borrow() {
+    if !*probes.borrow() {
         return Ok(placements);
     }
     // In parallel, so that a former holder's answer is forgotten before its lease ends.
     let answer = std::thread::scope(|scope| {
-        let probes: Vec<_> = placements.iter().map(|it| scope.spawn(|| neighbours::probe(it, 1))).collect();
-        probes.into_iter().find_map(|probe| probe.join().ok()?.ok()?)
+        let threads: Vec<_> = placements.iter().map(|it| scope.spawn(|| neighbours::probe(it, 1))).collect();
+        threads.into_iter().find_map(|probe| probe.join().ok()?.ok()?)
     });
     // The answer may be that of a member which has just taken the address.
-    answer.filter(|_| *is_vacant.borrow()).map_or(Ok(placements), Err)
+    answer.filter(|_| *probes.borrow()).map_or(Ok(placements), Err)
 }
 
 /// With `SO_REUSEADDR`, a bind conflicts only with a listener. This works without having the address, and disturbs nobody.

@@ -72,7 +72,7 @@ async fn run(
 ) {
     let (node, current) = (&floating.node, settings.clone());
     let (events, inbox) = mpsc::channel(BACKLOG);
-    let (is_vacant, vacancy) = watch::channel(false);
+    let (probes, probing) = watch::channel(false);
     let starting = Assessment { reason: "it is starting".to_owned(), ..Assessment::default() };
     let (assessed, assessments) = watch::channel(starting);
     let mut session = Session {
@@ -81,7 +81,8 @@ async fn run(
         lease: Lease::new(id),
         inbox,
         assessments,
-        is_vacant,
+        probes,
+        yields: false,
         group: None,
         queries: JoinSet::new(),
         installed: Vec::new(),
@@ -97,7 +98,7 @@ async fn run(
     };
     let ended = tokio::select! {
         never = stay_in_group(node, &events) => match never {},
-        never = fitness::assess(floating, current, vacancy, &assessed) => match never {},
+        never = fitness::assess(floating, current, probing, &assessed) => match never {},
         ended = session.run(end) => ended,
     };
     if let Err(error) = ended {
@@ -119,7 +120,10 @@ struct Session<'a> {
     lease: Lease,
     inbox: mpsc::Receiver<FromGroup>,
     assessments: watch::Receiver<Assessment>,
-    is_vacant: watch::Sender<bool>,
+    /// Whether the checks include a probe for another holder.
+    probes: watch::Sender<bool>,
+    /// Whether another partition may be quorate too, and has precedence.
+    yields: bool,
     group: Option<mpsc::Sender<GroupRequest>>,
     queries: JoinSet<(u64, Option<QuorumStatus>)>,
     /// The addresses that the kernel may have.
@@ -151,6 +155,7 @@ impl Session<'_> {
                     if status.as_ref().is_some_and(|status| ![0, self.id].contains(&status.node_id)) {
                         break;
                     }
+                    self.yields = status.as_ref().is_some_and(may_have_rival);
                     Input::Quorum { attempt, quorum: status.as_ref().map(quorum).unwrap_or_default() }
                 }
                 _ = self.assessments.changed() => Input::Tick,
@@ -189,8 +194,10 @@ impl Session<'_> {
         }
         let now = since_boot();
         self.announce(now);
-        self.is_vacant.send_replace(self.lease.is_vacant(now));
-        self.floating.offers.send_replace(self.lease.offers(now));
+        let offers = self.lease.offers(now);
+        let peer_holds = offers.iter().any(|(id, offer)| *id != self.id && offer.held_since.is_some());
+        self.probes.send_replace(self.lease.is_vacant(now) || (self.yields && !peer_holds));
+        self.floating.offers.send_replace(offers);
         Ok(())
     }
 
@@ -348,6 +355,15 @@ fn input(event: GroupEvent) -> Option<Input> {
 
 fn ring(id: Option<RingId>) -> Ring {
     id.map_or((0, 0), |id| (id.rep, id.seq))
+}
+
+/// No lease excludes a holder in another quorate partition, so one side keeps probing while it holds the address: that with
+/// an override, or with `two_node` the node with the higher ID.
+fn may_have_rival(status: &QuorumStatus) -> bool {
+    let lowest = status.nodes.iter().min_by_key(|node| node.node_id);
+    let is_second = status.flags.iter().any(|flag| flag == "2Node")
+        && lowest.is_some_and(|node| node.state() != State::Member);
+    status.quorate && (is_second || status.expected_override.is_some())
 }
 
 fn quorum(status: &QuorumStatus) -> Quorum {
