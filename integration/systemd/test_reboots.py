@@ -17,6 +17,8 @@ from hosts import SUBNET, Host, create_network, run, until
 
 FLOATING = f"{SUBNET}.100"
 COUNTER = Path(__file__).parent.parent / "guests/data/guest.bin"
+# Seconds between answers that no takeover and no timeout of a call explains.
+OUTAGE = 30
 # VM 10N runs on host N; the first is an HA resource.
 VMS = (101, 102, 103)
 # The first two hosts get a reason to reboot, each in its own way. While /hold exists, the command does not end.
@@ -134,6 +136,8 @@ class Reboots(unittest.TestCase):
         self.assertEqual([host.path("/runs").read_text().count("run") for host in self.hosts], runs)
         self.client.holder()
         self.assertEqual(self.client.rejections, [])
+        times = [at for at, _ in self.client.answers]
+        self.assertLess(max(end - begin for begin, end in itertools.pairwise(times)), OUTAGE)
         for host in self.hosts:
             self.assertEqual(host.sh("systemctl list-units --failed --no-legend --plain 'quorate-*'"), "")
             self.assertNotRegex(host.journal(), r"quorate-\S+: .*(timed out|Watchdog timeout)")
@@ -179,7 +183,6 @@ class Reboots(unittest.TestCase):
         second.wait_for("pgrep --full --exact 'sleep 0.2'")
         second.cut_power()
         second.path("/hold").unlink()
-        self.assertNotEqual(self.client.holder(), "hp2")
         second.power_on()
         self.assertIn("command of node 'hp2' was interrupted", json.dumps(self.ended_update()["failure"]))
         first.sh("pvecm rolling-update resume --detach")
@@ -188,6 +191,41 @@ class Reboots(unittest.TestCase):
         update = self.ended_update()
         self.assertEqual(update["state"], "succeeded", update)
         self.finish(reboots=[1, 1, 1], runs=[1, 2, 1])
+
+    def test_an_update_waits_while_the_host_with_its_guest_and_the_address_is_without_power(self):
+        first, second, third = self.hosts
+        first.write("/hold", "")
+        first.sh("pvecm rolling-update start --nodes hp1,hp2,hp3 --reboot always --detach")
+        first.wait_for("pgrep --full --exact 'sleep 0.2'")
+        victim, survivor = (second, third) if "101" in second.sh("qm list") else (third, second)
+        victim.wait_for("test -e /run/quorate/guests/101/guard.pid")
+        first.wait_for(f"grep '\"guarded\":.*101' /etc/pve/nodes/{victim.name}/lrm_status")
+        if self.client.holder() != victim.name:
+            survivor.sh("systemctl stop quorate-clusterd")
+            until("the address to move", lambda: self.client.holder() == victim.name)
+            survivor.sh("systemctl start quorate-clusterd")
+        survivor.wait_for("pvecm floating-address show | grep -i candidate")
+        # A node that has just started waits before it takes the address.
+        time.sleep(5)
+        own = VMS[self.hosts.index(victim)]
+        for vmid in VMS:
+            self.counted(vmid)
+
+        victim.cut_power()
+        for vmid in (101, own):
+            (self.shared / f"{vmid}.log").write_text("")
+        first.path("/hold").unlink()
+        self.assertEqual(self.client.holder(), survivor.name)
+        survivor.wait_for("qm status 101 | grep running")
+        # The reboot of hp1 would now end the quorum.
+        first.wait_for(f"pvecm rolling-update status | grep \"node '{victim.name}' is offline\"")
+        self.assertEqual(first.reboots, self.before[0])
+
+        victim.power_on()
+        update = self.ended_update()
+        self.assertEqual(update["state"], "succeeded", update)
+        victim.sh(f"qm start {own}")
+        self.finish(reboots=[1, 1, 1], runs=[1, 1, 1])
 
     def test_the_shutdown_policy_migrate_moves_an_ha_guest_during_a_reboot_and_back(self):
         first, second, _ = self.hosts

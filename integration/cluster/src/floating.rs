@@ -25,6 +25,8 @@ use crate::{cli, wait};
 /// The DNS name that [`Client::set_up`] configures.
 pub const NAME: &str = "pve.lab.test";
 const PASSWORD: &str = "correct horse";
+/// A gap between answers that no takeover and no timeout of a call explains.
+const OUTAGE: Duration = Duration::from_secs(30);
 /// curl's exit statuses for a connection that could not be made, timed out or broke.
 const NO_ANSWER: [i32; 9] = [7, 16, 18, 28, 35, 52, 55, 56, 92];
 
@@ -199,10 +201,12 @@ pub struct Calls {
 }
 
 impl Calling {
-    /// Stops calling. Panics if a certificate or the login was ever rejected.
+    /// Stops calling. Panics if a certificate or the login was ever rejected, or if the address was not taken over.
     pub async fn finish(self) -> Calls {
         self.stop.cancel();
-        self.task.await.expect("every certificate and the login were valid")
+        let calls = self.task.await.expect("every certificate and the login were valid");
+        assert!(calls.answered > 0 && calls.longest_gap.0 < OUTAGE, "{calls:?}");
+        calls
     }
 }
 
