@@ -265,6 +265,7 @@ async fn get_or_reconnect(client: &Client, log_after: u64) -> Result<GetRollingU
             Instant::now()
         });
         if since.elapsed() >= client.timeout_or(RECONNECT_TIMEOUT) {
+            remark("note", STILL_RUNNING);
             return Err(error);
         }
         sleep(POLL_INTERVAL).await;
@@ -279,8 +280,7 @@ async fn follow(
     out: &mut Output<'_>,
 ) -> Result<RollingUpdate, Error> {
     loop {
-        let response =
-            get_or_reconnect(client, after).await.inspect_err(|_| remark("note", STILL_RUNNING))?;
+        let response = get_or_reconnect(client, after).await?;
         let Some(update) = response.update.filter(|update| update.id == id) else {
             return Err(Error::Incomplete("following the update, whose state was replaced or deleted,"));
         };
