@@ -444,6 +444,10 @@ impl Agent {
         result: Result<(), String>,
         max_restart: u32,
     ) {
+        // A kill runs beside the command in flight, whose late result would otherwise count for the next one.
+        if matches!(command, Output::Kill(_)) {
+            return;
+        }
         let Some(uid) = self.in_flight.remove(&sid) else { return };
         match (command, result) {
             (Output::Start(_), Err(why)) => {

@@ -73,6 +73,21 @@ fn a_lease_that_is_about_to_end_starts_nothing_and_one_that_has_ended_ends_what_
 }
 
 #[test]
+fn a_kill_does_not_end_the_command_in_flight() {
+    let (mut agent, mut files) = (Agent::new("hp1", LEASE, LocalLease::default()), files(State::Started));
+    let none = BTreeMap::new();
+    let first = agent.round(100 * S, &files, &none, 0);
+    renewed(&mut agent, &mut files, &first);
+    agent.in_flight.insert(sid(), "0".to_owned());
+
+    agent.handle_command_result(sid(), &Output::Kill(sid()), Ok(()), 1);
+    assert_eq!(agent.round(101 * S, &files, &none, 0), [], "the migration has not ended");
+    agent.handle_command_result(sid(), &Output::Migrate(sid(), "hp2".into()), Err("killed".into()), 1);
+    assert_eq!(agent.round(101 * S, &files, &none, 0), [Output::Start(sid())]);
+    assert!(agent.results.is_empty(), "the start has not failed");
+}
+
+#[test]
 fn a_guest_that_runs_without_a_guard_is_not_vouched_for() {
     let (mut agent, mut files) = (Agent::new("hp1", LEASE, LocalLease::default()), files(State::Started));
     write(&mut files, "priv/lease/100", "node: hp1\nsince: 1\n".to_owned());
