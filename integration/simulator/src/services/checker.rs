@@ -239,7 +239,30 @@ impl World {
                 && old != new
             {
                 self.step(format!("{} moved from {} to {}", guest.sid, name(old), name(new)));
+                let is_apart = |other: &&Guest| {
+                    let names_both = |pair: &[Sid; 2]| pair.contains(&guest.sid) && pair.contains(&other.sid);
+                    other.sid != guest.sid
+                        && self
+                            .layout
+                            .rules
+                            .iter()
+                            .any(|rule| matches!(rule, Rule::Apart(pair) if names_both(pair)))
+                };
+                // The rule now keeps these guests off their own node.
+                let kept_away = self.layout.guests.iter().filter(is_apart).filter(|other| other.node == new);
+                let kept_away: Vec<Sid> = kept_away.map(|other| other.sid).collect();
+                self.ledger.displaced.extend(kept_away);
             }
+        }
+    }
+
+    /// A migration that a hung guestd begins only after the maintenance has ended is not undone.
+    pub(super) fn observe_migration(&mut self, guest: Guest, source: usize) {
+        let maintenance = &self.latest.maintenance;
+        let is_tracked = maintenance.nodes.contains_key(&name(source))
+            || maintenance.operations.contains_key(&guest.sid.vmid());
+        if !guest.is_ha && !is_tracked {
+            self.ledger.displaced.insert(guest.sid);
         }
     }
 

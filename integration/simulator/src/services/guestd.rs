@@ -210,6 +210,7 @@ impl Node {
         let mirror = Some(self.mirror())
             .filter(|mirror| lock_of(mirror, guest) == Some(&id))
             .ok_or("the lock is gone")?;
+        self.with(|world| world.observe_migration(guest, self.index));
         step("locked").await;
         let receive = async move |node: Node| {
             let (_token, epoch) = (node.reserve(guest)?, node.host(|host| host.boot.lease.epoch));
