@@ -31,6 +31,12 @@ pub(super) struct Ledger {
     ran_on: BTreeMap<Sid, usize>,
     /// The guests that need not return to their original node, because of a failover or a user's request.
     pub(super) displaced: BTreeSet<Sid>,
+    /// The guests whose original node a negative partner has taken.
+    kept_away: BTreeSet<Sid>,
+    /// The nodes whose guestd has hung.
+    pub(super) hung: BTreeSet<usize>,
+    /// The guests whose latest migration such a guestd began after the maintenance had ended.
+    late: BTreeSet<Sid>,
     /// The nodes whose update command has run. Resuming a failed update removes its current node.
     has_run: BTreeSet<usize>,
     /// The nodes whose update command has succeeded.
@@ -251,7 +257,8 @@ impl World {
                 // The rule now keeps these guests off their own node.
                 let kept_away = self.layout.guests.iter().filter(is_apart).filter(|other| other.node == new);
                 let kept_away: Vec<Sid> = kept_away.map(|other| other.sid).collect();
-                self.ledger.displaced.extend(kept_away);
+                self.ledger.kept_away.extend(kept_away);
+                self.ledger.displaced.extend(self.ledger.late.take(&guest.sid));
             }
         }
     }
@@ -261,8 +268,10 @@ impl World {
         let maintenance = &self.latest.maintenance;
         let is_tracked = maintenance.nodes.contains_key(&name(source))
             || maintenance.operations.contains_key(&guest.sid.vmid());
-        if !guest.is_ha && !is_tracked {
-            self.ledger.displaced.insert(guest.sid);
+        if !guest.is_ha && !is_tracked && self.ledger.hung.contains(&source) {
+            self.ledger.late.insert(guest.sid);
+        } else {
+            self.ledger.late.remove(&guest.sid);
         }
     }
 
@@ -300,6 +309,7 @@ impl World {
             let has_displaced_partner = |rule: &Rule| matches!(rule, Rule::Apart(pair) | Rule::Together(pair) if pair.contains(&sid) && pair.iter().any(|one| self.ledger.displaced.contains(one)));
             if owner != Some(node)
                 && !self.ledger.displaced.contains(&sid)
+                && !self.ledger.kept_away.contains(&sid)
                 && !self.layout.rules.iter().any(has_displaced_partner)
             {
                 return Some(("P17.4 guests return", format!("{sid} is not on {}: {service:?}", name(node))));

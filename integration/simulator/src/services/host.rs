@@ -174,7 +174,10 @@ impl Node {
     }
 
     fn pause(&self, program: Program, span: Duration) {
-        self.with(|world| world.set_paused(self.index, program, true));
+        self.with(|world| {
+            world.set_paused(self.index, program, true);
+            world.ledger.hung.extend((program == Program::Guestd).then_some(self.index));
+        });
         let node = self.clone();
         self.spawn_outside(async move {
             node.sleep(span).await;
