@@ -177,6 +177,7 @@ impl Client {
                 }
                 tokio::time::sleep(Duration::from_millis(250)).await;
             }
+            calls.longest_gap = calls.longest_gap.max((last.elapsed(), failures));
             calls
         });
         Calling { stop, task }

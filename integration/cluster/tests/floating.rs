@@ -225,6 +225,20 @@ async fn with_two_node_and_a_split_ring_a_probe_prevents_or_ends_a_second_holder
     lab.playground().reconnect(0).unwrap();
     holders_are(&[0]).await;
     shows(lab.node(2), "hp2", "ineligible", "another host").await;
+    assert_eq!(client.holder(None).await.name(), "hp1");
+
+    // A holder's second NIC answers its probes, and is no rival.
+    let second = lab.node(2);
+    lab.playground().add_nic(1).unwrap();
+    let yields = || {
+        let log = std::fs::read_to_string(second.log("clusterd")).unwrap();
+        log.lines().filter(|line| line.contains("gave up") && line.contains("another host")).count()
+    };
+    let before = yields();
+    lab.node(1).kill(None).await.unwrap();
+    holders_are(&[1]).await;
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    assert_eq!((before > 0, yields()), (true, before));
 }
 
 /// Also prints the two-node figures of docs/operations/floating-address.md.

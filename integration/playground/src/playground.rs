@@ -170,6 +170,14 @@ impl Playground {
         network::netns::add_client(&self.plan, address)
     }
 
+    /// Gives the node with this index a second NIC in the first network, without an address. Needs netns mode.
+    ///
+    /// # Errors
+    /// [`Error::Program`], [`Error::Command`].
+    pub fn add_nic(&self, index: usize) -> Result<(), Error> {
+        network::netns::add_nic(&self.plan, &self.plan.nodes[index])
+    }
+
     /// A command that runs on the host of [`Playground::add_client`].
     #[must_use]
     pub fn client_command(&self, program: &str) -> std::process::Command {

@@ -61,6 +61,13 @@ pub(crate) fn add_client(plan: &Plan, address: &str) -> Result<(), Error> {
     ip(&format!("-n {switch} link set client master {} up", bridge(0, 0)))
 }
 
+pub(crate) fn add_nic(plan: &Plan, node: &NodePlan) -> Result<(), Error> {
+    let (switch, port) = (switch(plan), format!("{}x", port(plan, &node.name, 0)));
+    let lines = format!("link add extra type veth peer name {port} netns {switch}\nlink set extra up\n");
+    ip_batch(&namespace(plan, node), &lines)?;
+    ip(&format!("-n {switch} link set {port} master {} up", bridge(0, 0)))
+}
+
 pub(crate) fn client_command(plan: &Plan, program: &str) -> Command {
     let mut command = Command::new("ip");
     command.args(["netns", "exec", &client(plan), program]);

@@ -149,6 +149,12 @@ pub(super) fn remove(placement: &Placement) -> io::Result<()> {
     }
 }
 
+/// Whether an interface of this host has this MAC address.
+pub(super) fn is_own_mac(mac: &[u8]) -> bool {
+    let mut own = getifaddrs().into_iter().flatten().filter_map(|it| it.address?.as_link_addr()?.addr());
+    own.any(|own| own == mac)
+}
+
 /// Resets the TCP connections to the address. Once it is gone, their clients would hear nothing until they time out.
 /// Needs `CONFIG_INET_DIAG_DESTROY`. Source: `sock_diag(7)`.
 pub(super) fn reset_connections(placement: &Placement) -> io::Result<()> {

@@ -11,7 +11,7 @@ use std::{
 
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::host::Placement;
+use super::host::{self, Placement};
 
 /// How long a probe waits for an answer.
 const PATIENCE: Duration = Duration::from_millis(200);
@@ -61,7 +61,9 @@ pub(super) fn probe(placement: &Placement, count: u32) -> io::Result<Option<Stri
                 }
                 read => read?,
             };
-            if let Some(owner) = owner(&packet[..length], placement.ip).filter(|owner| *owner != mac) {
+            // Linux answers ARP for an address on all its interfaces, so a holder may hear its own second NIC.
+            let is_foreign = |owner: &&[u8]| *owner != mac && !host::is_own_mac(owner);
+            if let Some(owner) = owner(&packet[..length], placement.ip).filter(is_foreign) {
                 let owner: Vec<String> = owner.iter().map(|byte| format!("{byte:02x}")).collect();
                 let owner = if owner.is_empty() { String::new() } else { format!(" ({})", owner.join(":")) };
                 return Ok(Some(format!(

@@ -42,6 +42,8 @@ const GROUP: &str = "quorate_floating_address";
 const BACKLOG: usize = 256;
 /// Pauses between announcements, in milliseconds; the last one repeats.
 const ANNOUNCEMENTS: [u64; 5] = [300, 700, 2000, 5000, 30_000];
+/// The longest pause while another partition may be quorate: clients of a holder that yields there must learn of this one.
+const SPLIT_ANNOUNCEMENT: Duration = Duration::from_secs(2);
 /// How long the node is unfit after the kernel has rejected the address.
 const PENALTY: Duration = Duration::from_secs(10);
 /// How long a stopping holder waits until the others have its release.
@@ -82,7 +84,7 @@ async fn run(
         inbox,
         assessments,
         probes,
-        yields: false,
+        split: None,
         group: None,
         queries: JoinSet::new(),
         installed: Vec::new(),
@@ -122,8 +124,7 @@ struct Session<'a> {
     assessments: watch::Receiver<Assessment>,
     /// Whether the checks include a probe for another holder.
     probes: watch::Sender<bool>,
-    /// Whether another partition may be quorate too, and has precedence.
-    yields: bool,
+    split: Option<Split>,
     group: Option<mpsc::Sender<GroupRequest>>,
     queries: JoinSet<(u64, Option<QuorumStatus>)>,
     /// The addresses that the kernel may have.
@@ -155,7 +156,7 @@ impl Session<'_> {
                     if status.as_ref().is_some_and(|status| ![0, self.id].contains(&status.node_id)) {
                         break;
                     }
-                    self.yields = status.as_ref().is_some_and(may_have_rival);
+                    self.split = status.as_ref().and_then(split);
                     Input::Quorum { attempt, quorum: status.as_ref().map(quorum).unwrap_or_default() }
                 }
                 _ = self.assessments.changed() => Input::Tick,
@@ -196,7 +197,8 @@ impl Session<'_> {
         self.announce(now);
         let offers = self.lease.offers(now);
         let peer_holds = offers.iter().any(|(id, offer)| *id != self.id && offer.held_since.is_some());
-        self.probes.send_replace(self.lease.is_vacant(now) || (self.yields && !peer_holds));
+        self.probes
+            .send_replace(self.lease.is_vacant(now) || (self.split == Some(Split::Yields) && !peer_holds));
         self.floating.offers.send_replace(offers);
         Ok(())
     }
@@ -291,8 +293,9 @@ impl Session<'_> {
         if self.installed.is_empty() || now < due {
             return;
         }
-        self.announcement =
-            ((count + 1).min(ANNOUNCEMENTS.len() - 1), now + Duration::from_millis(ANNOUNCEMENTS[count]));
+        let pause = Duration::from_millis(ANNOUNCEMENTS[count]);
+        let pause = if self.split.is_some() { pause.min(SPLIT_ANNOUNCEMENT) } else { pause };
+        self.announcement = ((count + 1).min(ANNOUNCEMENTS.len() - 1), now + pause);
         for placement in self.installed.clone() {
             // Not awaited: closing a packet socket takes long enough to delay a renewal.
             spawn_blocking(move || {
@@ -357,13 +360,24 @@ fn ring(id: Option<RingId>) -> Ring {
     id.map_or((0, 0), |id| (id.rep, id.seq))
 }
 
-/// No lease excludes a holder in another quorate partition, so one side keeps probing while it holds the address: that with
-/// an override, or with `two_node` the node with the higher ID.
-fn may_have_rival(status: &QuorumStatus) -> bool {
-    let lowest = status.nodes.iter().min_by_key(|node| node.node_id);
-    let is_second = status.flags.iter().any(|flag| flag == "2Node")
-        && lowest.is_some_and(|node| node.state() != State::Member);
-    status.quorate && (is_second || status.expected_override.is_some())
+/// This node's part while another partition may be quorate too. No lease excludes a holder there.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Split {
+    /// With `two_node`, the node with the lower ID keeps the address.
+    Keeps,
+    /// The other one, and a node with an override, probes even while it holds the address.
+    Yields,
+}
+
+fn split(status: &QuorumStatus) -> Option<Split> {
+    let is_two_node = status.flags.iter().any(|flag| flag == "2Node");
+    let absent = status.nodes.iter().find(|node| is_two_node && node.state() != State::Member);
+    match absent {
+        _ if !status.quorate => None,
+        Some(other) if other.node_id > status.node_id => Some(Split::Keeps),
+        Some(_) => Some(Split::Yields),
+        None => status.expected_override.as_ref().map(|_| Split::Yields),
+    }
 }
 
 fn quorum(status: &QuorumStatus) -> Quorum {
