@@ -12,6 +12,8 @@ GRAY_SEEDS ?= 1..30
 # Its runs with HA and rolling updates, and its sweep of faults at their steps: quick, full, or empty for none.
 SERVICE_SEEDS ?= 1..5
 SWEEP ?= quick
+# The seed of the property tests that set none themselves. Other values try other cases.
+export PROPTEST_RNG_SEED ?= 1
 # Tests with whole nodes mostly wait, so more of them run at a time than there are cores.
 NODE_THREADS ?= 5
 

@@ -342,9 +342,10 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(32))]
         #[test]
         fn a_damaged_file_takes_new_samples(keep in 0usize..80, tail in prop::collection::vec(any::<u8>(), 0..64)) {
+            let damaged = [&FIXTURE[..keep], &tail[..]].concat();
             // Damage to the format number looks like a newer file.
-            prop_assume!(!(8..12).contains(&keep));
-            let (_directory, history, subject) = setup(Some(&[&FIXTURE[..keep], &tail[..]].concat()));
+            prop_assume!(keep >= 12 || !damaged.starts_with(MAGIC));
+            let (_directory, history, subject) = setup(Some(&damaged));
             history.record(&subject, START + 600, &[1.0, 7.0]).unwrap();
             let points = history.points(&subject, START + 600, Timeframe::Hour, Consolidation::Max).unwrap();
             prop_assert_eq!(points[59].values["used"], 7.0);
