@@ -9,7 +9,7 @@ use tonic_health::pb::{
     HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
 };
 
-/// What guestd's health service reports for a name.
+/// The status of a service in guestd's gRPC health check.
 async fn health(node: &Node, name: &str) -> Result<ServingStatus, Code> {
     let mut client = HealthClient::new(daemon_channel(node.root(), "guestd"));
     let response = client.check(deadline(HealthCheckRequest { service: name.to_owned() }, DEADLINE)).await;

@@ -1,4 +1,4 @@
-//! What those who help need: findings, configuration and logs of one node, in a tar archive. No keys, tokens or commands.
+//! The support bundle: findings, configuration and logs of one node, in a tar archive. No keys, tokens or commands.
 
 use std::{
     fs::{self, File, OpenOptions},
