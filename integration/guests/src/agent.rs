@@ -1,9 +1,14 @@
 //! A client of the QEMU guest agent. Protocol: QEMU's `docs/interop/qemu-ga-ref`.
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use playground::Node;
+use rustix::process::{Pid, setpriority_process};
 use serde_json::{Value, json};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
@@ -13,6 +18,17 @@ use tokio::{
 
 /// Deadline of a request or a script. It covers a whole boot under emulation on a loaded host.
 pub const DEADLINE: Duration = Duration::from_secs(900);
+
+/// Gives a VM about one core beside the daemons of other tests. With a small share, an emulated Linux spends its time on timer
+/// interrupts and boots many times slower. The scheduler does this by itself only with autogroups, which a CPU cgroup turns off.
+fn raise_priority(directory: &Path) {
+    let pid = fs::read_to_string(directory.join("pid")).expect("QEMU has written its PID");
+    for thread in fs::read_dir(format!("/proc/{}/task", pid.trim())).expect("QEMU runs").flatten() {
+        let thread = thread.file_name().to_string_lossy().parse().ok().and_then(Pid::from_raw);
+        // This needs root, and the thread may have exited.
+        _ = setpriority_process(Some(thread.expect("a thread ID")), -10);
+    }
+}
 
 /// A connection to the agent of a VM with `agent: 1`. QEMU serves one at a time, so drop it before guestd needs the agent.
 #[derive(Debug)]
@@ -26,6 +42,7 @@ impl Agent {
     /// Connects to a running VM and waits until its agent responds.
     pub async fn connect(node: &Node, vmid: &str) -> Self {
         let directory = node.root().run_dir().join("guests").join(vmid);
+        raise_priority(&directory);
         let socket = directory.join("qga.sock");
         let stream = UnixStream::connect(&socket).await;
         let stream = stream.unwrap_or_else(|error| panic!("cannot connect to {}: {error}", socket.display()));
@@ -93,7 +110,7 @@ impl Agent {
     }
 
     fn fail(&self, message: &str) -> ! {
-        let console = std::fs::read(self.directory.join("serial.log")).unwrap_or_default();
+        let console = fs::read(self.directory.join("serial.log")).unwrap_or_default();
         panic!("guest agent: {message}\nconsole:\n{}", String::from_utf8_lossy(&console));
     }
 }
