@@ -70,13 +70,15 @@ pub enum NodeConfigError {
         /// What the operating system said.
         source: io::Error,
     },
-    /// The file is not TOML.
-    #[error("{} is not valid TOML", path.display())]
+    /// The file is not TOML. The line is not quoted, because a command may contain a secret.
+    #[error("{} is not valid TOML: line {line}: {cause}", path.display())]
     Syntax {
         /// The file.
         path: PathBuf,
-        /// Line, column and what was expected.
-        source: Box<toml::de::Error>,
+        /// The line's number.
+        line: usize,
+        /// The parser's message.
+        cause: String,
     },
     /// Keys or values that make no sense; all of them.
     #[error("{}", Mistakes { path, mistakes })]
@@ -103,7 +105,7 @@ pub enum NodeConfigError {
 pub struct Mistake {
     /// The key.
     pub key: String,
-    /// Its value, as TOML.
+    /// Its value, as TOML; `...` if it may be a command.
     pub value: String,
     /// Why it was refused.
     pub reason: String,
@@ -214,9 +216,11 @@ impl NodeConfig {
     }
 
     fn parse(text: &str, path: &Path, host_name: impl FnOnce() -> String) -> Result<Self, NodeConfigError> {
-        let table = text
-            .parse::<toml::Table>()
-            .map_err(|err| NodeConfigError::Syntax { path: path.to_owned(), source: Box::new(err) })?;
+        let table = text.parse::<toml::Table>().map_err(|err| {
+            let before = text.get(..err.span().map_or(0, |span| span.start)).unwrap_or(text);
+            let line = before.matches('\n').count() + 1;
+            NodeConfigError::Syntax { path: path.to_owned(), line, cause: err.message().to_owned() }
+        })?;
         let mut raw = RawConfig { table, mistakes: Vec::new() };
         let name = raw.take("name", |value| match value {
             toml::Value::String(name) => name.parse::<NodeName>().map_err(|err| err.to_string()),
@@ -293,19 +297,22 @@ impl RawConfig {
         check: impl FnOnce(&toml::Value) -> Result<T, String>,
     ) -> Option<T> {
         let value = self.table.remove(key)?;
-        check(&value).map_err(|reason| self.refuse(key, &value, reason)).ok()
+        let shown = (!key.ends_with("_command")).then(|| value.to_string());
+        check(&value).map_err(|reason| self.refuse(key, shown, reason)).ok()
     }
 
-    fn refuse(&mut self, key: &str, value: &toml::Value, reason: String) {
-        self.mistakes.push(Mistake { key: key.to_owned(), value: value.to_string(), reason });
+    fn refuse(&mut self, key: &str, value: Option<String>, reason: String) {
+        let value = value.unwrap_or_else(|| "...".to_owned());
+        self.mistakes.push(Mistake { key: key.to_owned(), value, reason });
     }
 
     fn finish(mut self, path: &Path) -> Result<(), NodeConfigError> {
-        for (key, value) in std::mem::take(&mut self.table) {
+        for (key, _) in std::mem::take(&mut self.table) {
             let known = "unknown key; valid keys are name, address, further_addresses, gateway_port, metrics_listen, \
                          real_time, mount, password_join, guest_memory_mib, watchdog, update_command, \
                          update_timeout, update_reboot, reboot_command";
-            self.refuse(&key, &value, known.to_owned());
+            // The key may be a misspelled `update_command`.
+            self.refuse(&key, None, known.to_owned());
         }
         if self.mistakes.is_empty() {
             return Ok(());
@@ -371,7 +378,7 @@ mod tests {
         let lines: Vec<_> = text.lines().collect();
         assert_eq!(lines.len(), 5, "{text}");
         assert_eq!(lines[0], "node.toml: address = \"x\": invalid IP address");
-        assert!(lines[1].starts_with("node.toml: colour = \"red\": unknown key"), "{text}");
+        assert!(lines[1].starts_with("node.toml: colour = ...: unknown key"), "{text}");
         assert!(lines[2].ends_with(": expected each element to be an IP address in quotes"), "{text}");
         assert_eq!(lines[3], "node.toml: gateway_port = 70000: expected a port from 1 to 65535");
         assert!(lines[4].starts_with("node.toml: name = \"a b\": 'a b' may hold letters"), "{text}");
@@ -398,6 +405,20 @@ mod tests {
         let err = parse("name = hp1\n").unwrap_err();
 
         assert!(crate::telemetry::chain(&err).contains("line 1"), "{}", crate::telemetry::chain(&err));
+    }
+
+    #[test]
+    fn no_error_quotes_a_command() {
+        for (line, expected) in [
+            ("update_command = 'get secret", "line 2: "),
+            ("update_command = get secret", "line 2: "),
+            ("reboot_command = ['secret']", "reboot_command = ...: expected"),
+            ("update_comand = 'secret'", "update_comand = ...: unknown key"),
+            ("[update]\ncommand = 'get secret'", "update = ...: unknown key"),
+        ] {
+            let text = crate::telemetry::chain(&parse(&format!("name = 'hp1'\n{line}\n")).unwrap_err());
+            assert!(text.contains(expected) && !text.contains("secret"), "{text}");
+        }
     }
 
     #[test]

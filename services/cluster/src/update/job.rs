@@ -189,13 +189,12 @@ impl Jobs {
 
 /// Describes an error in node.toml without its values, which only root may read.
 pub(super) fn invalid_config(error: &quorate_daemon::node::NodeConfigError) -> String {
-    use quorate_daemon::node::NodeConfigError::{Mistakes, Syntax};
+    use quorate_daemon::node::NodeConfigError::Mistakes;
     match error {
         Mistakes { path, mistakes } => {
             let keys: Vec<_> = mistakes.iter().map(|it| format!("{}: {}", it.key, it.reason)).collect();
             format!("{} is invalid: {}", path.display(), keys.join("; "))
         }
-        Syntax { source, .. } => format!("{error}: {}", source.message()),
         _ => chain(error),
     }
 }
