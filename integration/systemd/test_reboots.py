@@ -204,9 +204,7 @@ class Reboots(unittest.TestCase):
             survivor.sh("systemctl stop quorate-clusterd")
             until("the address to move", lambda: self.client.holder() == victim.name)
             survivor.sh("systemctl start quorate-clusterd")
-        survivor.wait_for("pvecm floating-address show | grep -i candidate")
-        # A node that has just started waits before it takes the address.
-        time.sleep(5)
+        survivor.wait_for(f"pvecm floating-address show | grep '{survivor.name} .*quorate and healthy'")
         own = VMS[self.hosts.index(victim)]
         for vmid in VMS:
             self.counted(vmid)

@@ -152,7 +152,7 @@ impl Shown {
         let holder =
             self.holder.as_ref().zip(since).map(|(holder, since)| format!("{holder}, since {since}"));
         let failover = self.failover_ms.map_or_else(
-            || "none: the cluster would not survive the loss of a node".to_owned(),
+            || "not automatic: that needs three online nodes, or two and a QDevice".to_owned(),
             |time| format!("within {:.1} s of the holder's death", time as f64 / 1000.0),
         );
         let mut text = String::new();

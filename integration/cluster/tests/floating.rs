@@ -89,14 +89,30 @@ async fn shows(at: &Node, name: &str, state: &str, reason: &str) {
 
 async fn all_are_fit(lab: &Lab) {
     let members = lab.all().iter().filter(|node| node.name() != "qnetd").count();
-    wait::until("a holder, and all others as candidates", async || {
+    wait::until("a holder, and all others ready to take over", async || {
         let shown = show(lab.node(1)).await;
-        let count = |state: &str| {
-            shown["nodes"].as_array().into_iter().flatten().filter(|row| row["state"] == state).count()
+        let count = |key: &str, value: &str| {
+            shown["nodes"].as_array().into_iter().flatten().filter(|row| row[key] == value).count()
         };
-        if (count("holder"), count("candidate")) == (1, members - 1) { Ok(()) } else { Err(shown) }
+        let counts = (count("state", "holder"), count("reason", "it is quorate and healthy"));
+        if counts == (1, members - 1) { Ok(()) } else { Err(shown) }
     })
     .await;
+}
+
+/// Waits until the client's neighbour table has another node's MAC for both addresses. The client sends nothing meanwhile.
+async fn is_announced(lab: &Lab, client: &Client, old: &Node) {
+    let others = lab.all().into_iter().filter(|node| node.name() != old.name());
+    let links: String =
+        others.map(|node| output(node.command("ip").args(["link", "show", "eth0"]))).collect();
+    for address in client.addresses.map(|address| address.to_string()) {
+        wait::until("an announcement", async || {
+            let entry = output(lab.playground().client_command("ip").args(["neighbour", "show", &address]));
+            let mac = entry.split_whitespace().skip_while(|word| *word != "lladdr").nth(1);
+            if mac.is_some_and(|mac| links.contains(mac)) { Ok(()) } else { Err(entry.clone()) }
+        })
+        .await;
+    }
 }
 
 async fn rejected(node: &Node, arguments: &[&str], reason: &str, cause: &str) {
@@ -154,6 +170,9 @@ async fn one_login_follows_the_address_through_every_fault_and_two_nodes_never_h
     for fault in FAULTS {
         let old = client.holder(None).await;
         fault.strike(&lab, old).await;
+        if matches!(fault, Fault::Stop | Fault::Kill) {
+            is_announced(&lab, &client, old).await;
+        }
         let new = client.holder(Some(old)).await;
         match fault {
             Fault::Maintenance => shows(new, old.name(), "last-resort", "maintenance").await,
@@ -191,7 +210,7 @@ async fn one_login_follows_the_address_through_every_fault_and_two_nodes_never_h
 }
 
 #[tokio::test]
-async fn with_two_node_and_a_split_ring_a_probe_prevents_or_ends_a_second_holder() {
+async fn with_two_node_only_an_override_lets_a_node_take_over_from_an_absent_holder() {
     if !networks::possible() {
         return;
     }
@@ -200,43 +219,51 @@ async fn with_two_node_and_a_split_ring_a_probe_prevents_or_ends_a_second_holder
     let monitor = Monitor::start(lab.playground());
     let client = Client::set_up(lab.playground()).await;
     all_are_fit(&lab).await;
-
-    lab.playground().cut(1).unwrap();
-    for (id, node) in (1..).zip(lab.all()) {
-        wait::quorate_with(&[node], &[id]).await;
-    }
-    let holder = client.holder(None).await;
-    let other = lab.all().into_iter().find(|node| node.name() != holder.name()).unwrap();
-    shows(other, other.name(), "ineligible", "another host").await;
-    holder.kill(None).await.unwrap();
-    client.holder(Some(holder)).await;
-    monitor.assert_never_two();
-
-    // Each node takes the address while no network connects them. The second yields when the clients' network returns.
-    lab.playground().heal().unwrap();
-    holder.start().await.unwrap();
-    all_are_fit(&lab).await;
+    let said = cli::pvecm(
+        lab.node(1),
+        &["floating-address", "set", "192.168.30.100/24", "fd00::64/64", "--dns-name", NAME],
+    )
+    .await;
+    assert!(said.code == Some(0) && said.err.contains("pvecm expected 1"), "{said:?}");
+    let index = |node: &Node| usize::from(node.name() == "hp2");
     let holders_are = async |expected: &[usize]| {
         wait::until("the holders", async || (monitor.holders() == expected).then_some(()).ok_or("others"))
             .await;
     };
-    lab.playground().partition(&"hp1/hp2".parse().unwrap()).unwrap();
+
+    // An orderly stop needs no override.
+    let other = client.holder(None).await;
+    other.stop().await.unwrap();
+    let holder = client.holder(Some(other)).await;
+    other.start().await.unwrap();
+    all_are_fit(&lab).await;
+
+    // No network connects the nodes, and both are quorate.
+    let sides = format!("{}/{}", holder.name(), other.name());
+    lab.playground().partition(&sides.parse().unwrap()).unwrap();
+    shows(other, other.name(), "ineligible", "pvecm expected 1").await;
+    shows(holder, holder.name(), "holder", "").await;
+    let shown = show(other).await;
+    assert!(shown["problem"].to_string().contains("two_node") && shown["failover_ms"].is_null(), "{shown}");
+    monitor.assert_never_two();
+
+    // A wrong override gives a second holder, which yields when the clients' network returns.
+    cli::done(other, &["expected", "1"]).await;
     holders_are(&[0, 1]).await;
     lab.playground().reconnect(0).unwrap();
-    holders_are(&[0]).await;
-    shows(lab.node(2), "hp2", "ineligible", "another host").await;
-    assert_eq!(client.holder(None).await.name(), "hp1");
+    holders_are(&[index(holder)]).await;
+    shows(other, other.name(), "ineligible", "another host").await;
 
-    // A holder's second NIC answers its probes, and is no rival.
-    let second = lab.node(2);
-    lab.playground().add_nic(1).unwrap();
+    // The override is right once the holder is dead. The new holder's second NIC answers its probes, and is no rival.
+    lab.playground().add_nic(index(other)).unwrap();
     let yields = || {
-        let log = std::fs::read_to_string(second.log("clusterd")).unwrap();
+        let log = std::fs::read_to_string(other.log("clusterd")).unwrap();
         log.lines().filter(|line| line.contains("gave up") && line.contains("another host")).count()
     };
     let before = yields();
-    lab.node(1).kill(None).await.unwrap();
-    holders_are(&[1]).await;
+    holder.kill(None).await.unwrap();
+    client.holder(Some(holder)).await;
+    // Several probes must pass without an effect.
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert_eq!((before > 0, yields()), (true, before));
 }
@@ -249,7 +276,7 @@ async fn long_the_address_moves_between_two_nodes_with_a_qdevice_or_two_node() {
     let (lab, qnetd) = pair::with_qdevice().await;
     measure(&lab, &[Fault::Stop, Fault::Maintenance, Fault::Kill, Fault::Partition], 2).await;
     drop((lab, qnetd));
-    measure(&pair::with_two_node().await, &[Fault::Stop, Fault::Maintenance, Fault::Kill], 2).await;
+    measure(&pair::with_two_node().await, &[Fault::Stop, Fault::Maintenance], 2).await;
 }
 
 /// Moves the address through each fault, `runs` times, and prints how long that took.
@@ -257,9 +284,8 @@ async fn measure(lab: &Lab, faults: &[Fault], runs: usize) -> Client {
     floating::connect(lab.playground());
     let monitor = Monitor::start(lab.playground());
     let client = Client::set_up(lab.playground()).await;
+    all_are_fit(lab).await;
     for fault in faults.iter().flat_map(|fault| std::iter::repeat_n(fault, runs)) {
-        // A node that has just joined waits before it takes the address.
-        tokio::time::sleep(Duration::from_secs(5)).await;
         let (old, start) = (client.holder(None).await, Instant::now());
         let (_, answered) = tokio::join!(fault.strike(lab, old), async {
             client.holder(Some(old)).await;
@@ -279,7 +305,6 @@ async fn long_time_until_the_address_has_moved() {
     assert!(networks::possible());
     let lab = Lab::cluster_apart(3).await;
     let client = measure(&lab, &FAULTS, 5).await;
-    tokio::time::sleep(Duration::from_secs(5)).await;
     // An orderly move resets idle connections. This needs a kernel with `CONFIG_INET_DIAG_DESTROY`.
     let old = client.holder(None).await;
     let idle = client.addresses.map(|address| {

@@ -101,6 +101,7 @@ fn execute(world: &mut World, node: usize, output: Output) -> Option<Input> {
                     epoch: 0,
                     votes: members.map(|member| (member.node.get(), member.votes)).collect(),
                     total: world.hosts.len() as u32,
+                    is_contested: false,
                 }
             });
             return Some(Input::Quorum { attempt, quorum: quorum.unwrap_or_default() });

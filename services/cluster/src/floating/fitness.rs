@@ -151,7 +151,8 @@ fn check(
     if !*probes.borrow() {
         return Ok(placements);
     }
-    // In parallel, so that a former holder's answer is forgotten before its lease ends.
+    // In parallel, so that a former holder's answer is forgotten before its lease ends. The lease is the guarantee, so a probe
+    // that cannot be sent does not prevent a takeover; the announcements log the same error.
     let answer = std::thread::scope(|scope| {
         let threads: Vec<_> = placements.iter().map(|it| scope.spawn(|| neighbours::probe(it, 1))).collect();
         threads.into_iter().find_map(|probe| probe.join().ok()?.ok()?)

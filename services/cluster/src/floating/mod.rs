@@ -19,7 +19,7 @@ mod session;
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use floating_core::{Fitness, Offer};
+use floating_core::{Fitness, Offer, Readiness};
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use quorate_daemon::Metrics;
 use quorate_formats::floating_address::{FloatingAddress, PATH};
@@ -38,7 +38,7 @@ pub struct Floating {
     /// The last valid setting.
     setting: watch::Sender<Setting>,
     /// What each responding node says about itself, by node ID.
-    offers: watch::Sender<BTreeMap<u32, Offer>>,
+    offers: watch::Sender<BTreeMap<u32, (Offer, Readiness)>>,
     /// Why this node's certificate could not be renewed.
     renewal_error: watch::Sender<String>,
     configured: Gauge,
@@ -72,7 +72,11 @@ impl Floating {
     /// Whether this node holds the address although another is fit to. A node that has just returned waits before it takes over.
     pub(crate) fn is_handing_over(&self) -> bool {
         self.held.get() > 0
-            && self.offers.borrow().values().any(|it| it.fitness == Fitness::Fit && it.held_since.is_none())
+            && self
+                .offers
+                .borrow()
+                .values()
+                .any(|(it, _)| it.fitness == Fitness::Fit && it.held_since.is_none())
     }
 
     /// Runs until the shutdown, at which it releases the address. Without a setting it only watches the file.

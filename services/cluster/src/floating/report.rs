@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use floating_core::{Fitness, Offer, RENEWAL, WAIT};
+use floating_core::{Fitness, Offer, RENEWAL, Readiness, WAIT};
 use quorate_formats::floating_address::{Fields, FloatingAddress, PATH};
 use quorate_proto::{
     cluster::v1::{
@@ -20,6 +20,10 @@ use crate::{
 };
 
 const OFFLINE: &str = "it is offline";
+const BLOCKED: &str =
+    "with two_node, the absent node may still hold the address; if it is off, run 'pvecm expected 1'";
+pub(super) const TWO_NODE: &str = "with two_node, the address moves after its holder's death only when you run \
+     'pvecm expected 1' on the other node; for automatic failover, add a QDevice or a third node";
 
 pub(super) fn message(setting: &FloatingAddress) -> api::FloatingAddress {
     let Fields { ipv4, ipv6, interface, dns_names } = setting.fields();
@@ -31,6 +35,10 @@ pub(super) fn total_votes(status: &QuorumStatus) -> u32 {
     let votes =
         status.nodes.iter().map(|node| node.votes).chain(status.device.iter().map(|device| device.votes));
     votes.fold(0, u32::saturating_add).max(status.expected_votes)
+}
+
+pub(super) fn is_two_node(status: &QuorumStatus) -> bool {
+    status.flags.iter().any(|flag| flag == "2Node")
 }
 
 pub(super) async fn status(floating: &Floating) -> Result<GetFloatingAddressResponse> {
@@ -48,7 +56,7 @@ pub(super) async fn status(floating: &Floating) -> Result<GetFloatingAddressResp
         let described = describe(member, offer, votes.quorate);
         if described.state() == State::Holder {
             response.holder.clone_from(&member.name);
-            let seconds = offer.and_then(|offer| offer.held_since?.try_into().ok());
+            let seconds = offer.and_then(|(offer, _)| offer.held_since?.try_into().ok());
             response.held_since = seconds.map(|seconds| prost_types::Timestamp { seconds, nanos: 0 });
         }
         response.nodes.push(described);
@@ -57,6 +65,8 @@ pub(super) async fn status(floating: &Floating) -> Result<GetFloatingAddressResp
     if response.holder.is_empty() && response.problem.is_empty() {
         let problem = if !votes.quorate {
             "this node has no quorum; a quorate partition may hold the address"
+        } else if response.nodes.iter().any(|node| node.reason == BLOCKED) {
+            BLOCKED
         } else if response.nodes.iter().all(|node| node.state() == State::Ineligible) {
             "no node can take the address"
         } else {
@@ -68,19 +78,23 @@ pub(super) async fn status(floating: &Floating) -> Result<GetFloatingAddressResp
     Ok(response)
 }
 
-fn describe(member: &QuorumNode, offer: Option<&Offer>, quorate: bool) -> FloatingAddressNode {
+fn describe(member: &QuorumNode, offer: Option<&(Offer, Readiness)>, quorate: bool) -> FloatingAddressNode {
     let (state, reason) = match offer {
         _ if member.state() != quorum_node::State::Member => (State::Ineligible, OFFLINE),
         None => (State::Ineligible, "its clusterd does not respond, or is from an older release"),
-        Some(offer) if offer.held_since.is_some() => (State::Holder, &*offer.reason),
+        Some((offer, _)) if offer.held_since.is_some() => (State::Holder, &*offer.reason),
         Some(_) if !quorate => (State::Ineligible, "it has no quorum"),
-        Some(offer) => match offer.fitness {
+        Some((offer, Readiness::Blocked)) if offer.fitness != Fitness::Unfit => (State::Ineligible, BLOCKED),
+        Some((offer, readiness)) => match offer.fitness {
+            Fitness::Fit if *readiness == Readiness::Waiting => {
+                (State::Candidate, "it is waiting until any earlier lease has expired")
+            }
             Fitness::Fit => (State::Candidate, "it is quorate and healthy"),
             Fitness::LastResort => (State::LastResort, &*offer.reason),
             Fitness::Unfit => (State::Ineligible, &*offer.reason),
         },
     };
-    let interfaces = offer.map(|offer| offer.interfaces.clone()).unwrap_or_default();
+    let interfaces = offer.map(|(offer, _)| offer.interfaces.clone()).unwrap_or_default();
     FloatingAddressNode {
         name: member.name.clone(),
         state: state.into(),
@@ -89,8 +103,11 @@ fn describe(member: &QuorumNode, offer: Option<&Offer>, quorate: bool) -> Floati
     }
 }
 
-/// `None` if the cluster does not survive the loss of its node with the most votes.
+/// `None` if the others cannot take over from the node with the most votes.
 async fn failover_time(node: &LocalNode, votes: &QuorumStatus) -> Option<Duration> {
+    if is_two_node(votes) {
+        return None;
+    }
     let detection: Duration = node.daemons.ring_status().await.ok()?.detection_worst_case?.try_into().ok()?;
     let present = votes
         .nodes
@@ -142,7 +159,10 @@ pub(crate) async fn examine(node: &LocalNode) -> (Vec<Finding>, Vec<Finding>) {
             "'pvecm floating-address show' has the cause for each node",
         )
     });
-    let ineligible = status.nodes.iter().filter(|it| it.state() == State::Ineligible && it.reason != OFFLINE);
+    let ineligible = status
+        .nodes
+        .iter()
+        .filter(|it| it.state() == State::Ineligible && ![OFFLINE, BLOCKED].contains(&&*it.reason));
     let warnings = ineligible.filter(|_| status.address.is_some()).map(|it| {
         let reason = format!("{} cannot take the floating address: {}", it.name, it.reason);
         finding(

@@ -42,11 +42,9 @@ const GROUP: &str = "quorate_floating_address";
 const BACKLOG: usize = 256;
 /// Pauses between announcements, in milliseconds; the last one repeats.
 const ANNOUNCEMENTS: [u64; 5] = [300, 700, 2000, 5000, 30_000];
-/// The longest pause while another partition may be quorate: clients of a holder that yields there must learn of this one.
-const SPLIT_ANNOUNCEMENT: Duration = Duration::from_secs(2);
 /// How long the node is unfit after the kernel has rejected the address.
 const PENALTY: Duration = Duration::from_secs(10);
-/// How long a stopping holder waits until the others have its release.
+/// How long a stopping node waits until the others have its release and handover.
 const FAREWELL: Duration = Duration::from_secs(1);
 
 /// Runs one session for each choice of addresses and interface, until the shutdown.
@@ -84,8 +82,9 @@ async fn run(
         inbox,
         assessments,
         probes,
-        split: None,
+        is_overridden: false,
         group: None,
+        last_sent: None,
         queries: JoinSet::new(),
         installed: Vec::new(),
         held_since: None,
@@ -124,8 +123,10 @@ struct Session<'a> {
     assessments: watch::Receiver<Assessment>,
     /// Whether the checks include a probe for another holder.
     probes: watch::Sender<bool>,
-    split: Option<Split>,
+    /// Whether the quorum rests on `pvecm expected`. If the absent nodes run after all, no lease excludes a holder there.
+    is_overridden: bool,
     group: Option<mpsc::Sender<GroupRequest>>,
+    last_sent: Option<Message>,
     queries: JoinSet<(u64, Option<QuorumStatus>)>,
     /// The addresses that the kernel may have.
     installed: Vec<Placement>,
@@ -156,7 +157,7 @@ impl Session<'_> {
                     if status.as_ref().is_some_and(|status| ![0, self.id].contains(&status.node_id)) {
                         break;
                     }
-                    self.split = status.as_ref().and_then(split);
+                    self.is_overridden = status.as_ref().is_some_and(|it| it.expected_override.is_some());
                     Input::Quorum { attempt, quorum: status.as_ref().map(quorum).unwrap_or_default() }
                 }
                 _ = self.assessments.changed() => Input::Tick,
@@ -164,21 +165,24 @@ impl Session<'_> {
             };
             self.handle(input).await?;
         }
-        let was_holder = self.lease.is_holder();
+        self.last_sent = None;
         self.veto = Some(("it is stopping".to_owned(), Duration::MAX));
         self.offer().await?;
-        let released =
-            async {
-                while was_holder && let Some(event) = self.inbox.recv().await {
-                    match event {
-                        FromGroup::Input(Input::Delivered {
-                            sender, message: Message::Release {}, ..
-                        }) if sender == self.id => break,
-                        _ => {}
-                    }
-                }
-            };
-        _ = timeout(FAREWELL, released).await;
+        self.feed(Input::Stopping).await?;
+        timeout(FAREWELL, self.flush()).await.unwrap_or(Ok(()))
+    }
+
+    /// Waits until all members have this node's last message. It passes on a role that it inherits meanwhile.
+    async fn flush(&mut self) -> io::Result<()> {
+        while self.last_sent.is_some()
+            && let Some(FromGroup::Input(input)) = self.inbox.recv().await
+        {
+            self.last_sent.take_if(|last| match &input {
+                Input::Delivered { sender, message, .. } => *sender == self.id && message == last,
+                other => *other == Input::Lost,
+            });
+            self.feed(input).await?;
+        }
         Ok(())
     }
 
@@ -196,9 +200,8 @@ impl Session<'_> {
         let now = since_boot();
         self.announce(now);
         let offers = self.lease.offers(now);
-        let peer_holds = offers.iter().any(|(id, offer)| *id != self.id && offer.held_since.is_some());
-        self.probes
-            .send_replace(self.lease.is_vacant(now) || (self.split == Some(Split::Yields) && !peer_holds));
+        let peer_holds = offers.iter().any(|(id, (offer, _))| *id != self.id && offer.held_since.is_some());
+        self.probes.send_replace(self.lease.is_vacant(now) || (self.is_overridden && !peer_holds));
         self.floating.offers.send_replace(offers);
         Ok(())
     }
@@ -226,6 +229,7 @@ impl Session<'_> {
                     let payloads = vec![Bytes::from(serde_json::to_vec(&message)?)];
                     let request = GroupRequest { request: Some(Request::Multicast(Multicast { payloads })) };
                     self.group.take_if(|group| group.try_send(request).is_err());
+                    self.last_sent = Some(message);
                 }
                 Output::Install { lifetime, latest } => self.install(lifetime, latest).await?,
                 Output::Withdraw => self.withdraw().await?,
@@ -294,7 +298,6 @@ impl Session<'_> {
             return;
         }
         let pause = Duration::from_millis(ANNOUNCEMENTS[count]);
-        let pause = if self.split.is_some() { pause.min(SPLIT_ANNOUNCEMENT) } else { pause };
         self.announcement = ((count + 1).min(ANNOUNCEMENTS.len() - 1), now + pause);
         for placement in self.installed.clone() {
             // Not awaited: closing a packet socket takes long enough to delay a renewal.
@@ -360,26 +363,6 @@ fn ring(id: Option<RingId>) -> Ring {
     id.map_or((0, 0), |id| (id.rep, id.seq))
 }
 
-/// This node's part while another partition may be quorate too. No lease excludes a holder there.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Split {
-    /// With `two_node`, the node with the lower ID keeps the address.
-    Keeps,
-    /// The other one, and a node with an override, probes even while it holds the address.
-    Yields,
-}
-
-fn split(status: &QuorumStatus) -> Option<Split> {
-    let is_two_node = status.flags.iter().any(|flag| flag == "2Node");
-    let absent = status.nodes.iter().find(|node| is_two_node && node.state() != State::Member);
-    match absent {
-        _ if !status.quorate => None,
-        Some(other) if other.node_id > status.node_id => Some(Split::Keeps),
-        Some(_) => Some(Split::Yields),
-        None => status.expected_override.as_ref().map(|_| Split::Yields),
-    }
-}
-
 fn quorum(status: &QuorumStatus) -> Quorum {
     let members = status.nodes.iter().filter(|node| node.state() == State::Member);
     Quorum {
@@ -390,5 +373,37 @@ fn quorum(status: &QuorumStatus) -> Quorum {
         }),
         votes: members.map(|node| (node.node_id, node.votes)).collect(),
         total: super::report::total_votes(status),
+        is_contested: super::report::is_two_node(status)
+            && status.nodes.iter().any(|node| node.state() != State::Member)
+            && status.expected_override.is_none_or(|it| it.expected_votes > status.total_votes),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_proto::quorum::v1::{ExpectedOverride, QuorumNode};
+
+    use super::*;
+
+    #[test]
+    fn a_lone_node_with_two_node_is_contested_unless_it_expects_only_its_own_vote() {
+        for (flag, peer, expected, is_contested) in [
+            ("2Node", State::Unspecified, None, true),
+            ("2Node", State::Unspecified, Some(2), true),
+            ("2Node", State::Unspecified, Some(1), false),
+            ("2Node", State::Member, None, false),
+            ("Qdevice", State::Unspecified, None, false),
+        ] {
+            let node = |state: State| QuorumNode { state: state.into(), ..QuorumNode::default() };
+            let status = QuorumStatus {
+                flags: vec![flag.to_owned()],
+                nodes: vec![node(State::Member), node(peer)],
+                total_votes: 1,
+                expected_override: expected
+                    .map(|expected_votes| ExpectedOverride { expected_votes, ..Default::default() }),
+                ..QuorumStatus::default()
+            };
+            assert_eq!(quorum(&status).is_contested, is_contested, "{status:?}");
+        }
     }
 }

@@ -23,6 +23,8 @@ pub struct Quorum {
     pub votes: BTreeMap<u32, u32>,
     /// All configured votes, including those of a QDevice.
     pub total: u32,
+    /// Whether the absent node may be quorate too, as with `two_node`.
+    pub is_contested: bool,
 }
 
 impl Quorum {
@@ -39,6 +41,8 @@ pub enum Input {
     Tick,
     /// This node's state.
     Offer(Offer),
+    /// This node is about to leave for good. It follows an unfit offer.
+    Stopping,
     /// The nodes in the group. The first such input with this node acknowledges its join.
     Members(BTreeSet<u32>),
     /// A transitional configuration: the nodes that leave the ring together with this one.

@@ -5,7 +5,9 @@ use std::{
     time::Duration,
 };
 
-use crate::{Fitness, Input, KERNEL_DELAY, LEASE, Message, Offer, Output, Quorum, RENEWAL, Ring, WAIT};
+use crate::{
+    Fitness, Input, KERNEL_DELAY, LEASE, Message, Offer, Output, Quorum, RENEWAL, Readiness, Ring, WAIT,
+};
 
 /// Kernel lifetimes are whole seconds. A longer one would not fit into the lease.
 const LIFETIMES: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(1)];
@@ -31,7 +33,7 @@ struct Attempt {
 #[derive(Debug)]
 struct Peer {
     offer: Offer,
-    ready: bool,
+    readiness: Readiness,
     heard: Duration,
 }
 
@@ -41,6 +43,7 @@ pub struct Lease {
     node: u32,
     offer: Offer,
     joined: bool,
+    is_stopping: bool,
     peers: BTreeMap<u32, Peer>,
     /// The latest expiry of each other node's lease.
     holds: BTreeMap<u32, Duration>,
@@ -53,6 +56,8 @@ pub struct Lease {
     next_attempt: Duration,
     /// Whether a `Hold` was sent since the last `Release`.
     claimed: bool,
+    /// Whether this node may claim in a contested ring. At most one node may.
+    is_incumbent: bool,
     /// The end of this node's lease.
     valid_until: Option<Duration>,
     /// The end of the address's kernel lifetime.
@@ -74,6 +79,7 @@ impl Lease {
         match input {
             Input::Tick => {}
             Input::Offer(offer) => self.offer = offer,
+            Input::Stopping => self.is_stopping = true,
             Input::Members(members) => self.on_members(now, &members),
             Input::Transitional(members) => {
                 // A `Hold` that follows is not safe: a former member may lack it.
@@ -84,7 +90,8 @@ impl Lease {
                 }
             }
             Input::Lost => {
-                (self.joined, self.attempt) = (false, None);
+                // The node may miss a `Hold` from now on.
+                (self.joined, self.is_incumbent, self.attempt) = (false, false, None);
                 self.peers.clear();
             }
             Input::Delivered { sender, ring, message } => self.on_message(now, sender, ring, message),
@@ -120,14 +127,26 @@ impl Lease {
         self.joined && self.quorum.quorate && !self.claimed && now >= self.last_activity + VACANCY
     }
 
-    /// The offers of this node and of the others that respond.
+    /// The offers and the readiness of this node and of the others that respond.
     #[must_use]
-    pub fn offers(&self, now: Duration) -> BTreeMap<u32, Offer> {
+    pub fn offers(&self, now: Duration) -> BTreeMap<u32, (Offer, Readiness)> {
         let of_peer = |(node, peer): (&u32, &Peer)| {
             let may_hold = self.holds.get(node).is_some_and(|end| now < *end);
-            (*node, Offer { held_since: peer.offer.held_since.filter(|_| may_hold), ..peer.offer.clone() })
+            let held_since = peer.offer.held_since.filter(|_| may_hold);
+            (*node, (Offer { held_since, ..peer.offer.clone() }, peer.readiness))
         };
-        self.responding(now).map(of_peer).chain([(self.node, self.offer.clone())]).collect()
+        let own = (self.node, (self.offer.clone(), self.readiness(now)));
+        self.responding(now).map(of_peer).chain([own]).collect()
+    }
+
+    fn readiness(&self, now: Duration) -> Readiness {
+        if self.is_blocked() {
+            Readiness::Blocked
+        } else if self.quorum.quorate && self.uncertain_until <= now {
+            Readiness::Ready
+        } else {
+            Readiness::Waiting
+        }
     }
 
     fn responding(&self, now: Duration) -> impl Iterator<Item = (&u32, &Peer)> {
@@ -144,7 +163,7 @@ impl Lease {
     }
 
     fn on_message(&mut self, now: Duration, sender: u32, ring: Ring, message: Message) {
-        if !matches!(message, Message::Status { .. }) {
+        if matches!(message, Message::Hold { .. } | Message::Release {}) {
             self.last_activity = now;
         }
         match message {
@@ -152,7 +171,13 @@ impl Lease {
                 let Some(attempt) = self.attempt.take_if(|own| own.number == attempt) else { return };
                 if attempt.ring == Some(ring) && self.may_hold(attempt.began) {
                     self.valid_until = Some(attempt.began + LEASE).filter(|end| now < *end);
+                    self.is_incumbent |= self.valid_until.is_some();
                 }
+            }
+            // Also at the sender, which may have become an heir again through an earlier handover.
+            Message::Handover { heir } => {
+                self.is_incumbent = heir == self.node;
+                self.next_attempt = now;
             }
             _ if sender == self.node => {}
             Message::Hold { renews, .. } => {
@@ -161,13 +186,15 @@ impl Lease {
                 if renews && self.valid_until.take().is_some() {
                     self.attempt = None;
                 }
+                // A claim against a valid lease has failed.
+                self.is_incumbent &= self.valid_until.is_some();
             }
             Message::Release {} => {
                 self.holds.remove(&sender);
                 self.next_attempt = now;
             }
-            Message::Status { offer, ready } => {
-                _ = self.peers.insert(sender, Peer { offer, ready, heard: now })
+            Message::Status { offer, readiness } => {
+                _ = self.peers.insert(sender, Peer { offer, readiness, heard: now })
             }
         }
     }
@@ -191,7 +218,11 @@ impl Lease {
 
     /// While this node's lease is valid, every other claim has failed at its sender.
     fn may_hold(&self, began: Duration) -> bool {
-        self.valid_until.is_some() || self.free_at() <= began
+        self.valid_until.is_some() || (self.free_at() <= began && !self.is_blocked())
+    }
+
+    fn is_blocked(&self) -> bool {
+        self.quorum.is_contested && !self.is_incumbent && self.valid_until.is_none()
     }
 
     fn free_at(&self) -> Duration {
@@ -201,9 +232,9 @@ impl Lease {
     fn wants(&self, now: Duration) -> bool {
         match self.offer.fitness {
             Fitness::Fit => true,
-            Fitness::LastResort => {
-                !self.responding(now).any(|(_, peer)| peer.ready && peer.offer.fitness == Fitness::Fit)
-            }
+            Fitness::LastResort => !self
+                .responding(now)
+                .any(|(_, peer)| peer.readiness == Readiness::Ready && peer.offer.fitness == Fitness::Fit),
             Fitness::Unfit => false,
         }
     }
@@ -217,15 +248,31 @@ impl Lease {
         }
         if releases {
             (self.claimed, self.valid_until, self.attempt) = (false, None, None);
-            if self.joined {
-                self.outputs.push_back(Output::Multicast(Message::Release {}));
-            }
         }
         self.refresh(now);
         if self.joined {
+            // The status comes first, so that an heir knows why it should keep that role.
             self.report(now);
+            if releases {
+                self.outputs.push_back(Output::Multicast(Message::Release {}));
+            }
+            self.hand_over(now);
             self.begin_attempt(now);
         }
+    }
+
+    /// An incumbent whose lease has merely lapsed keeps its role, since the ring may be splitting.
+    fn hand_over(&mut self, now: Duration) {
+        if !self.is_incumbent || self.wants(now) {
+            return;
+        }
+        // A peer that is no fitter would hand the role back at once.
+        let is_heir = |peer: &Peer| self.is_stopping || peer.offer.fitness < self.offer.fitness;
+        let Some(heir) = self.responding(now).find(|(_, peer)| is_heir(peer)).map(|(node, _)| *node) else {
+            return;
+        };
+        self.is_incumbent = false;
+        self.outputs.push_back(Output::Multicast(Message::Handover { heir }));
     }
 
     fn refresh(&mut self, now: Duration) {
@@ -238,8 +285,7 @@ impl Lease {
     }
 
     fn report(&mut self, now: Duration) {
-        let ready = self.quorum.quorate && self.uncertain_until <= now;
-        let status = Message::Status { offer: self.offer.clone(), ready };
+        let status = Message::Status { offer: self.offer.clone(), readiness: self.readiness(now) };
         if self.last_status.as_ref().is_none_or(|(last, at)| *last != status || now >= *at + HEARTBEAT) {
             self.outputs.push_back(Output::Multicast(status.clone()));
             self.last_status = Some((status, now));

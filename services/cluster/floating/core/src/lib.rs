@@ -11,6 +11,9 @@
 //! Of concurrent claims, the first in ring order therefore wins. The holder gives the address a kernel lifetime that ends
 //! within the lease, so the address disappears in time even if the daemon hangs or dies.
 //!
+//! With `two_node`, both sides of a split ring are quorate, and waiting proves nothing. In such a contested ring only the
+//! *incumbent* may claim: the node that was granted the last `Hold`, or the heir in a later [`Message::Handover`].
+//!
 //! | module | holds |
 //! |---|---|
 //! | `message` | the messages between the nodes |
@@ -27,7 +30,7 @@ use std::time::Duration;
 
 pub use interface::{Input, Output, Quorum, Ring};
 pub use lease::Lease;
-pub use message::{Fitness, Message, Offer};
+pub use message::{Fitness, Message, Offer, Readiness};
 
 /// Duration of a lease. It is part of the protocol: all nodes must agree on it.
 pub const LEASE: Duration = Duration::from_secs(4);

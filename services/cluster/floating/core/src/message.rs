@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Whether a node can serve the address.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// Whether a node can serve the address; the best is the smallest.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Fitness {
     /// Eligible.
@@ -29,6 +29,18 @@ pub struct Offer {
     pub held_since: Option<u64>,
 }
 
+/// Whether the lease lets a node take a released address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Readiness {
+    /// It could take it at once.
+    Ready,
+    /// It lacks quorum, or may have missed a lease that has not expired yet.
+    Waiting,
+    /// Its quorum is contested, and it is not the incumbent.
+    Blocked,
+}
+
 /// A message to the process group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -37,8 +49,8 @@ pub enum Message {
     Status {
         /// Its offer.
         offer: Offer,
-        /// Whether it could take a released address at once.
-        ready: bool,
+        /// Whether it could take a released address.
+        readiness: Readiness,
     },
     /// The sender claims or renews the lease.
     Hold {
@@ -49,4 +61,9 @@ pub enum Message {
     },
     /// The sender does not have the address, and its earlier `Hold`s are revoked.
     Release {},
+    /// The sender is no longer the incumbent. It revokes no `Hold`.
+    Handover {
+        /// The new incumbent.
+        heir: u32,
+    },
 }

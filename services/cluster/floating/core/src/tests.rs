@@ -68,7 +68,9 @@ struct World {
     detection: [Duration; 2],
     /// Each thing that can happen in a step does so once in this many steps.
     slowness: usize,
-    /// Every ring is quorate, as with `two_node`, so there can be two holders.
+    /// Every ring is quorate, and one that lacks a host is contested.
+    is_two_node: bool,
+    /// Every ring is quorate and uncontested, as after `pvecm expected 1`, so there can be two holders.
     is_overridden: bool,
 }
 
@@ -96,10 +98,15 @@ impl World {
             device,
             detection: [now; 2],
             slowness: 2,
+            is_two_node: false,
             is_overridden: false,
         };
         (0..count).for_each(|host| world.start(host));
         world
+    }
+
+    fn two_node(seed: u64) -> Self {
+        Self { is_two_node: true, ..Self::new(seed, 2, false) }
     }
 
     fn start(&mut self, at: usize) {
@@ -176,11 +183,12 @@ impl World {
         let present = votes.len() + usize::from(self.device.is_some_and(|(granted, _)| granted == ring));
         let epoch = self.device.map_or(0, |(_, moves)| moves);
         Quorum {
-            quorate: self.is_overridden || present * 2 > total,
+            quorate: self.is_two_node || self.is_overridden || present * 2 > total,
             ring: (0, ring as u64),
             epoch,
             votes,
             total: total as u32,
+            is_contested: self.is_two_node && !self.is_overridden && present < total,
         }
     }
 
@@ -322,9 +330,11 @@ impl World {
 #[test]
 fn two_nodes_never_have_the_address_and_one_has_it_after_the_faults() {
     let mut moves = 0;
-    for seed in 0..240 {
+    for seed in 0..400 {
         let count = 2 + seed as usize % 4;
-        let mut world = World::new(seed, count, count.is_multiple_of(2));
+        let mut world =
+            if seed < 240 { World::new(seed, count, count.is_multiple_of(2)) } else { World::two_node(seed) };
+        let count = world.hosts.len();
         let mut last = None;
         for _ in 0..40 {
             let time = world.dice.millis([300, 3000, 7000][seed as usize % 3]);
@@ -398,14 +408,72 @@ fn a_hold_counts_only_in_the_ring_that_was_quorate() {
         let mut lease = Lease::new(1);
         lease.handle(Duration::ZERO, Input::Members([1].into()));
         lease.handle(WAIT, offer(Fitness::Fit));
-        let quorum =
-            Quorum { quorate: true, ring: (1, 4), epoch: 0, votes: [(1, 1), (2, 1)].into(), total: 3 };
+        let votes = [(1, 1), (2, 1)].into();
+        let quorum = Quorum { quorate: true, ring: (1, 4), votes, total: 3, ..Quorum::default() };
         lease.handle(WAIT, Input::Quorum { attempt: 2, quorum });
         lease.handle(
             WAIT,
             Input::Delivered { sender: 1, ring, message: Message::Hold { attempt: 2, renews: false } },
         );
         assert_eq!(lease.is_holder(), is_granted);
+    }
+}
+
+#[test]
+fn with_two_node_the_holder_keeps_the_address_in_a_split_and_only_an_override_replaces_it() {
+    for seed in 0..20 {
+        let mut world = World::two_node(seed);
+        let holder = world.next_holder(None, 5000);
+        // The longest detection outlasts the lease.
+        world.partition(|host| host, 6000);
+        world.run(Duration::from_secs(12));
+        world.stays_with(holder);
+        world.hosts[holder].inbox.push_back(offer(Fitness::Unfit));
+        world.run(Duration::from_secs(10));
+        assert_eq!(world.holders(), [0; 0], "seed {seed}");
+        world.hosts[holder].inbox.push_back(offer(Fitness::Fit));
+        assert_eq!(world.next_holder(None, 1000), holder, "seed {seed}");
+        world.kill(holder);
+        world.run(Duration::from_secs(10));
+        assert_eq!(world.holders(), [0; 0], "seed {seed}");
+        world.is_overridden = true;
+        world.next_holder(Some(holder), 1000);
+    }
+}
+
+#[test]
+fn with_two_node_a_stopping_holder_names_its_heir_even_if_that_is_not_ready() {
+    for seed in 0..30 {
+        let mut world = World::two_node(seed);
+        let holder = world.next_holder(None, 5000);
+        world.start(1 - holder);
+        let fitness = [Fitness::Fit, Fitness::LastResort, Fitness::Unfit][seed as usize % 3];
+        world.hosts[1 - holder].inbox.push_back(offer(fitness));
+        world.run(Duration::from_secs(1));
+        world.hosts[holder].inbox.extend([offer(Fitness::Unfit), Input::Stopping]);
+        world.step();
+        world.kill(holder);
+        world.run(Duration::from_millis(500));
+        world.hosts[1 - holder].inbox.push_back(offer(Fitness::Fit));
+        world.partition(|host| host, 1);
+        assert_eq!(world.holders(), [0; 0], "seed {seed}");
+        world.next_holder(Some(holder), 6000);
+    }
+}
+
+#[test]
+fn of_two_crossing_handovers_the_later_one_counts() {
+    for (heirs, expected) in [([2, 1], Readiness::Waiting), ([1, 2], Readiness::Blocked)] {
+        let mut lease = Lease::new(1);
+        lease.handle(Duration::ZERO, offer(Fitness::Fit));
+        lease.handle(Duration::ZERO, Input::Members([1, 2].into()));
+        let quorum = Quorum { quorate: true, is_contested: true, ..Quorum::default() };
+        lease.handle(Duration::ZERO, Input::Quorum { attempt: 1, quorum });
+        for heir in heirs {
+            let message = Message::Handover { heir };
+            lease.handle(Duration::ZERO, Input::Delivered { sender: 3 - heir, ring: (1, 4), message });
+        }
+        assert_eq!(lease.offers(Duration::ZERO)[&1].1, expected);
     }
 }
 
