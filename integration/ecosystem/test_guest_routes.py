@@ -199,11 +199,20 @@ class GuestRoutes(unittest.TestCase):
     def test_all_guests_migrate_off_a_node(self):
         self.wait(self.create(7350).status.start.post())
         self.create(7351, scsi0="local:0.001")
-        self.fails(501, "vms", self.node.migrateall.post, target="hp1", vms="7350")
-        self.fails(400, "hp9: no such node", self.node.migrateall.post, target="hp9")
-        self.wait(self.node.migrateall.post(target="hp1", maxworkers=1))
-        states = [self.api.nodes("hp1").qemu(vmid).status.current.get()["status"] for vmid in (7350, 7351)]
-        self.assertEqual(states, ["running", "stopped"])
+        self.wait(self.create(7352, virtio0="local:0.001").status.start.post())
+        migrate = self.node.migrateall.post
+        self.fails(400, "hp9: no such node", migrate, target="hp9")
+        self.fails(400, "7399: no such guest", migrate, target="hp1", vms="7350,7399")
+        self.fails(400, "vms", migrate, target="hp1", vms="")
+        self.wait(migrate(target="hp1", vms="7350"))
+        task = self.wait(migrate(target="hp1", vms="7350"))
+        self.assertIn("7350: skipped", str(self.api.nodes(task["node"]).tasks(task["upid"]).log.get()))
+        self.assertEqual(sorted(vm["vmid"] for vm in self.node.qemu.get()), [7351, 7352])
+        self.fails_early_or_in_task("1 guest.s. could not be migrated", migrate, target="hp1", maxworkers=1)
+        self.assertEqual([vm["vmid"] for vm in self.node.qemu.get()], [7352])
+        self.wait(migrate(target="hp1", **{"with-local-disks": 1}))
+        states = [self.api.nodes("hp1").qemu(vmid).status.current.get()["status"] for vmid in (7350, 7351, 7352)]
+        self.assertEqual(states, ["running", "stopped", "running"])
         self.assertEqual(self.node.qemu.get(), [])
 
     def test_an_ha_guest_is_started_migrated_and_stopped_through_ha(self):

@@ -2,8 +2,9 @@
 
 use clap::Subcommand;
 use quorate_proto::ha::v1::{
-    CommandRequest, SetResourceRequest, Setting,
+    CommandRequest, EnableMaintenanceRequest, SetResourceRequest, Setting,
     command_request::{Command, Maintenance, Move},
+    maintenance_service_client::MaintenanceServiceClient,
 };
 use quorate_types::Reason;
 use tonic::Status;
@@ -41,13 +42,21 @@ struct MaintenanceArgs {
     what: String,
     /// Node name
     node: String,
+    /// With 'enable', change nothing if a running guest fits on no other node
+    #[arg(long)]
+    strict: bool,
 }
 
 async fn ask(command: Command, client: &Client) -> Result<Exit, Error> {
     let request = client.request(CommandRequest { command: Some(command) });
-    let along = client.ha().command(request).await.map_err(client.failure())?.into_inner().comigrated;
-    if !along.is_empty() {
-        output::remark("note", &format!("a positive affinity rule also moves {}", along.join(", ")));
+    let response = client.ha().command(request).await.map_err(client.failure())?.into_inner();
+    if !response.comigrated.is_empty() {
+        let along = response.comigrated.join(", ");
+        output::remark("note", &format!("a positive affinity rule also moves {along}"));
+    }
+    for unplaced in response.unplaced {
+        let (vmid, reason) = (unplaced.guest.unwrap_or_default().vmid, unplaced.reason);
+        output::remark("warning", &format!("guest {vmid} stays, because it fits on no other node: {reason}"));
     }
     Ok(Exit::Success)
 }
@@ -64,7 +73,15 @@ pub(super) async fn crm(args: CrmArgs, client: &Client) -> Result<Exit, Error> {
     match args.command {
         Crm::Migrate(args) => migrate(args, client).await,
         Crm::Relocate(args) => relocate(args, client).await,
-        Crm::NodeMaintenance(MaintenanceArgs { what, node }) => {
+        Crm::NodeMaintenance(MaintenanceArgs { what, node, strict: true }) => {
+            if what != "enable" {
+                return Err(Error::Parameters(vec!["strict: it applies only to 'enable'".to_owned()]));
+            }
+            let request = client.storage_request(EnableMaintenanceRequest { node, ..Default::default() });
+            let response = MaintenanceServiceClient::new(client.channel()).enable_maintenance(request).await;
+            response.map(|_| Exit::Success).map_err(client.failure())
+        }
+        Crm::NodeMaintenance(MaintenanceArgs { what, node, .. }) => {
             ask(Command::Maintenance(Maintenance { node, enable: what == "enable" }), client).await
         }
     }

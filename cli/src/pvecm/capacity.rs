@@ -64,6 +64,7 @@ struct Node {
 struct Move {
     guest: Guest,
     target: String,
+    reason: String,
 }
 
 #[derive(Debug, Serialize)]
@@ -84,7 +85,11 @@ struct Start {
 impl From<NodeCapacity> for Node {
     fn from(node: NodeCapacity) -> Self {
         let plan = node.plan.unwrap_or_default();
-        let moves = plan.moves.into_iter().map(|one| Move { guest: one.guest.into(), target: one.target });
+        let moves = plan.moves.into_iter().map(|one| Move {
+            guest: one.guest.into(),
+            target: one.target,
+            reason: one.reason,
+        });
         let unplaced = plan.unplaced.into_iter().map(|one| Unplaced {
             guest: one.guest.into(),
             reason: one.reason,
@@ -162,8 +167,8 @@ fn text(capacity: &Capacity) -> String {
         columns(&std::iter::once(header).chain(capacity.nodes.iter().map(row)).collect::<Vec<_>>());
     for node in capacity.nodes.iter().filter(|node| node.moves.len() + node.unplaced.len() > 0) {
         let _ = writeln!(text, "\nIf {} fails:", node.name);
-        for Move { guest, target } in &node.moves {
-            let _ = writeln!(text, "  {} is recovered on {target}", guest.label());
+        for Move { guest, target, reason } in &node.moves {
+            let _ = writeln!(text, "  {} is recovered on {target}: {reason}", guest.label());
         }
         for Unplaced { guest, reason, .. } in &node.unplaced {
             let _ = writeln!(text, "  {} fits nowhere: {reason}", guest.label());

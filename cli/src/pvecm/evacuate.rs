@@ -30,9 +30,9 @@ const CANCEL_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 ///
 /// Running VMs are migrated live, containers are restarted, and local disks are copied. Each guest goes to the best node that
 /// has room for it, or to the next one if that node rejects it. If memory or HA rules leave a guest without a target, nothing
-/// is migrated. Ctrl-C aborts the migrations in progress and
-/// starts no more; migrated guests stay on their targets. If the command is killed or loses its terminal, the evacuation
-/// continues. Repeat the same command to follow it, or to retry the remaining guests.
+/// is migrated. Ctrl-C aborts the migrations in progress and starts no more; migrated guests stay on their targets. If the
+/// command is killed or loses its terminal, the evacuation continues.
+/// Repeat the same command to follow it, or to retry the remaining guests.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -60,6 +60,9 @@ pub(crate) struct Args {
     /// Migrate the other guests even if memory or HA rules leave one without a target
     #[arg(long)]
     partial: bool,
+    /// Migrate nothing if --dry-run shows any obstacle, such as a passed-through device or a lock
+    #[arg(long, conflicts_with = "partial")]
+    strict: bool,
     /// Show each guest's target and any obstacles, without changing anything
     #[arg(long)]
     dry_run: bool,
@@ -79,6 +82,8 @@ impl Args {
             migration_network: self.migration_network.clone(),
             bytes_per_second: self.bwlimit.map(|kib| kib.saturating_mul(1024)),
             partial: self.partial,
+            strict: self.strict,
+            ..EvacuationOptions::default()
         }
     }
 }
@@ -257,7 +262,7 @@ async fn dry_run(args: &Args, client: &Client, out: &mut Output<'_>) -> Result<E
         out.line(&line, || text)?;
     }
     if is_blocked {
-        remark("note", "no guest would be migrated; add --partial to migrate those that have a target");
+        remark("note", "no guest would be migrated; use --partial to migrate those that have a target");
     }
     if is_empty {
         out.line(&Line::Ended { moved: 0, left: 0 }, || format!("node '{}' has no guests", args.node))?;

@@ -84,6 +84,13 @@ pub(super) struct Verdict {
     objections: Vec<Objection>,
 }
 
+impl Verdict {
+    /// Such as `hp2: it has a higher load`.
+    pub(super) fn line(&self) -> String {
+        format!("{}: {}", self.node, self.summary)
+    }
+}
+
 #[derive(Debug, Serialize)]
 struct Objection {
     code: String,
@@ -124,7 +131,7 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
     let request =
         client.request(ExplainGuestRequest { vmid: args.vmid, scenario: scenario.into(), as_it_is: false });
     let response = PlacementServiceClient::new(client.channel()).explain_guest(request).await;
-    let ExplainGuestResponse { guest, chosen, nodes } = response.map_err(client.failure())?.into_inner();
+    let ExplainGuestResponse { guest, chosen, nodes, .. } = response.map_err(client.failure())?.into_inner();
     let explanation = Explanation {
         guest: guest.into(),
         chosen: Some(chosen).filter(|node| !node.is_empty()),

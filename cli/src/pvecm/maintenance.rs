@@ -148,8 +148,12 @@ async fn enable(args: &Enable, client: &Client, out: &mut Output<'_>) -> Result<
         Some(Unplaced::Shutdown) => UnplacedPolicy::Shutdown,
     };
     let (node, dry_run) = (args.node.clone(), args.dry_run);
-    let request =
-        client.request(EnableMaintenanceRequest { node, unplaced: unplaced.into(), dry_run, wait: false });
+    let request = client.storage_request(EnableMaintenanceRequest {
+        node,
+        unplaced: unplaced.into(),
+        dry_run,
+        wait: false,
+    });
     let response = MaintenanceServiceClient::new(client.channel()).enable_maintenance(request).await;
     let response = response.map_err(client.failure())?.into_inner();
     let is_feasible = print_plan(args, response, out)?;

@@ -30,11 +30,14 @@ pub(crate) struct Args {
     /// Largest number of migrations
     #[arg(long, value_name = "NUMBER", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=100))]
     max_moves: u32,
+    /// Also show why each guest does not go to the other nodes
+    #[arg(long)]
+    explain: bool,
     /// Return as soon as the migrations are queued
     #[arg(long, requires = "apply")]
     no_wait: bool,
     /// Drop the migrations of a running rebalancing that have not started
-    #[arg(long, conflicts_with_all = ["apply", "containers", "max_moves"])]
+    #[arg(long, conflicts_with_all = ["apply", "containers", "max_moves", "explain"])]
     cancel: bool,
 }
 
@@ -62,8 +65,14 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
     out.line(
         &json!({ "event": "plan", "moves": moves, "imbalance_before": before, "imbalance_after": after }),
         || {
-            let (lines, before, after) =
-                (moves.iter().map(Move::text).collect::<String>(), before * 100.0, after * 100.0);
+            let (lines, before, after) = (
+                moves
+                    .iter()
+                    .map(if args.explain { Move::explanation } else { Move::text })
+                    .collect::<String>(),
+                before * 100.0,
+                after * 100.0,
+            );
             if moves.is_empty() {
                 return format!("imbalance: {before:.0}%; no migration would lower it enough");
             }

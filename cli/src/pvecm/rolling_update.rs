@@ -168,7 +168,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
     // The update, and the log line after which to follow it.
     let (update, after) = match args.action {
         Action::Start(start) if start.dry_run => {
-            let request = client.request(PlanRollingUpdateRequest { options: Some(start.options()) });
+            let request = client.storage_request(PlanRollingUpdateRequest { options: Some(start.options()) });
             let plan = Plan::from(
                 service.plan_rolling_update(request).await.map_err(client.failure())?.into_inner(),
             );
@@ -176,7 +176,8 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
             return Ok(if plan.ready { Exit::Success } else { Exit::Unfit });
         }
         Action::Start(start) => {
-            let request = client.request(StartRollingUpdateRequest { options: Some(start.options()) });
+            let request =
+                client.storage_request(StartRollingUpdateRequest { options: Some(start.options()) });
             let response =
                 service.start_rolling_update(request).await.map_err(client.failure())?.into_inner();
             (response.update, (!start.wait.detach).then_some(0))

@@ -87,6 +87,9 @@ async fn a_node_is_emptied_and_removed_with_two_commands() {
         dry.out.contains("100: would migrate to hp") && dry.out.contains("102: would migrate to hp"),
         "{dry:?}"
     );
+    let strict = cli::pvecm(first, &["evacuate", "hp3", "--strict"]).await;
+    assert!(strict.err.contains("no guest was migrated") && strict.err.contains("102: "), "{strict:?}");
+    assert_eq!(cli::done(first, &["guests"]).await.matches("hp3").count(), 3);
     assert_eq!(status(third, "100").await, "running");
 
     let said = cli::pvecm(first, &["evacuate", "hp3"]).await;

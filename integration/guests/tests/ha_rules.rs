@@ -3,8 +3,9 @@
 use std::{collections::BTreeMap, fs, os::unix::fs::PermissionsExt as _};
 
 use cluster_tests::{Lab, cli, wait};
-use guest_tests::{done, ha, has_qemu, run, run_refused, status_is};
+use guest_tests::{done, ha, has_qemu, run, run_ok, run_refused, status_is};
 use playground::Node;
+use serde_json::{Value, json};
 
 const RULES: &str = "node-affinity: only-there\n\tresources vm:100\n\tnodes hp2\n\tstrict 1\n\n\
                      resource-affinity: apart\n\tresources vm:100,vm:101\n\taffinity negative\n";
@@ -25,6 +26,12 @@ async fn run_on(lab: &Lab, nodes: [usize; 2]) {
     for (vmid, node) in ["100", "101"].into_iter().zip(nodes) {
         status_is(lab.node(node), vmid, "running").await;
     }
+}
+
+/// The reply of the REST API about a guest's possible migrations.
+async fn precheck(node: &Node, guest: &str) -> Value {
+    let line = format!("get /nodes/{guest}/migrate --output-format json");
+    serde_json::from_str(&run_ok(node, "pvesh", &words(&line)).await).expect("JSON")
 }
 
 async fn rejected(node: &Node, line: &str, reason: &str, cause: &str) {
@@ -57,6 +64,21 @@ async fn guests_follow_their_rules_and_leave_a_node_that_shuts_down() {
     let log = fs::read_to_string(node.log("had")).expect("had has a log");
     assert!(!log.contains("Start(Sid { vmid: 100"), "100 never started on hp1: {log}");
 
+    wait::until("the reason for the move", async || {
+        let log = cli::done(node, &["log"]).await;
+        let line = log.lines().find(|line| line.contains("guest 100 goes to 'hp2'"));
+        if line.is_some_and(|line| line.contains("hp3: ") && line.contains("only-there")) {
+            Ok(())
+        } else {
+            Err(log)
+        }
+    })
+    .await;
+    let check = precheck(node, "hp1/qemu/101").await;
+    let blocking = json!([{ "sid": "vm:100", "cause": "resource-affinity" }]);
+    assert_eq!(check["not_allowed_nodes"]["hp2"]["blocking-ha-resources"], blocking, "{check}");
+    assert_eq!(check["allowed_nodes"], json!(["hp3"]));
+
     rejected(node, "migrate vm:101 hp2", "HA_MOVE_REJECTED", "apart").await;
     rejected(node, "relocate vm:100 hp3", "HA_MOVE_REJECTED", "only-there").await;
     let together = "rules add resource-affinity together --resources 100,101 --affinity positive";
@@ -70,6 +92,12 @@ async fn guests_follow_their_rules_and_leave_a_node_that_shuts_down() {
     ha(node, &words("rules remove apart")).await;
     ha(node, &words(together)).await;
     run_on(&lab, [2, 2]).await;
+    let check = precheck(node, "hp2/qemu/100").await;
+    assert_eq!(
+        check["not_allowed_nodes"]["hp3"]["blocking-ha-resources"][0]["cause"], "node-affinity",
+        "{check}"
+    );
+    assert_eq!(check["dependent-ha-resources"], json!(["vm:101"]));
     ha(node, &words("rules set node-affinity only-there --disable 1")).await;
     let said = run(node, "ha-manager", &words("migrate vm:100 hp3")).await;
     assert!(said.ok && said.err.contains("also moves vm:101"), "{said:?}");

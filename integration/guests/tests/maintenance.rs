@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use cluster_tests::{Lab, cli, wait};
 use guest_tests::{
-    containers, counted, create, done, ha, has_qemu, qm_line, run_ok, run_refused, status, status_is,
+    containers, counted, create, done, ha, has_qemu, qm_line, run, run_ok, run_refused, status, status_is,
 };
 use playground::Node;
 use serde_json::Value;
@@ -64,6 +64,9 @@ async fn a_node_is_drained_across_crashes_and_gets_its_guests_back() {
         dry.code == Some(255) && dry.out.contains("100: hp1 -> hp") && dry.out.contains("node: 101"),
         "{dry:?}"
     );
+    let strict = ["crm-command", "node-maintenance", "enable", "hp1", "--strict"];
+    let error = run_refused(second, "ha-manager", &strict, "PLAN_INFEASIBLE").await;
+    assert!(error.contains("guest 102 fits nowhere"), "{error}");
     assert_eq!(pvecm(second, "maintenance status").await, "no node is in maintenance\n");
 
     // The daemon that drives the drain dies during the migration.
@@ -81,6 +84,8 @@ async fn a_node_is_drained_across_crashes_and_gets_its_guests_back() {
     let host = node_of(&lab, "100").await;
     assert_ne!(host.name(), "hp1");
     counted(host, "100", 3).await;
+    let log = pvecm(second, "log").await;
+    assert!(log.contains("guest 100 goes to 'hp") && log.contains("hp1: it is in maintenance"), "{log}");
 
     first.kill(None).await.unwrap();
     wait::quorate_with(&[second, third], &[2, 3]).await;
@@ -110,9 +115,18 @@ async fn a_node_is_drained_across_crashes_and_gets_its_guests_back() {
         "{proposal}"
     );
     assert!(proposal["imbalance_after"].as_f64() < proposal["imbalance_before"].as_f64(), "{proposal}");
+    assert_eq!(proposal["moves"][0]["nodes"].as_array().map(Vec::len), Some(3), "{proposal}");
+    assert!(pvecm(second, "rebalance --explain").await.contains("\n  hp1: "));
     assert!(pvecm(second, "rebalance --apply").await.ends_with("1 of 1 guest(s) migrated\n"));
     assert_ne!(node_of(&lab, "100").await.name(), "hp1");
     assert!(pvecm(second, "rebalance").await.contains("no migration"));
+
+    // Without --strict, the released command succeeds, and names the guest that stays.
+    let said = run(second, "ha-manager", &strict[..4]).await;
+    assert!(
+        said.ok && said.err.contains("guest 102 stays") && said.err.contains("storage 'own'"),
+        "{said:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

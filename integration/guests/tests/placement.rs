@@ -79,7 +79,10 @@ async fn plans_respect_memory_and_say_which_guest_fits_nowhere() {
     run_refused(first, "pvecm", &["explain", "999"], "GUEST_UNKNOWN").await;
     run_refused(first, "pvecm", &["capacity", "hp9"], "NODE_UNKNOWN").await;
     let said = cli::done(first, &["capacity"]).await;
-    assert!(said.contains("If hp1 fails:\n  vm:100 (64 MiB) is recovered on hp3\n"), "{said}");
+    assert!(
+        said.contains("If hp1 fails:\n  vm:100 (64 MiB) is recovered on hp3: it is the only node where"),
+        "{said}"
+    );
 
     // Guest 300 would take the only place of guest 100.
     cli::put(third, "datacenter.cfg", "placement: require-failover-capacity=1\n").await;
@@ -126,6 +129,8 @@ async fn plans_respect_memory_and_say_which_guest_fits_nowhere() {
         why.contains("100: it fits on no other node: hp2: it has 52 MiB") && !why.contains("102"),
         "{why}"
     );
+    let why = run_refused(first, "pvecm", &["evacuate", "hp1", "--strict"], "GUESTS_LEFT").await;
+    assert!(why.contains("102: it fits on no other node") && why.contains("hostpci0"), "{why}");
     assert_eq!(owners(first).await, ["hp1", "hp1", "hp1", "hp2", "hp3"]);
     let said = cli::pvecm(first, &["evacuate", "hp1", "--partial"]).await;
     assert!(said.out.contains("1 guest(s) migrated, 2 remaining"), "{said:?}");

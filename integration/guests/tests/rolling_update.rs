@@ -13,7 +13,7 @@ use cluster_tests::{
     metrics::Page,
     networks, pair, wait,
 };
-use guest_tests::{counts_in, create, done, ha, has_qemu, run, run_ok, status_is};
+use guest_tests::{counts_in, create, done, ha, has_qemu, qm_line, run, run_ok, run_refused, status_is};
 use playground::Node;
 use serde_json::{Value, json};
 
@@ -247,6 +247,61 @@ async fn all_nodes_restart_while_vms_count_and_a_client_calls_although_the_coord
 #[ignore = "restarts three nodes; the test with a killed coordinator does that too"]
 async fn long_all_nodes_restart_while_vms_count_and_a_client_calls() {
     update_under_load(false).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_guest_that_cannot_migrate_stops_the_plan_unless_it_may_be_shut_down() {
+    if !has_qemu() {
+        return;
+    }
+    let lab = Lab::cluster(3).await;
+    let [first, second] = [1, 2].map(|number| lab.node(number));
+    configure(first);
+    // The planner does not know that only hp1 has this image.
+    fs::create_dir_all(file(first, "var/lib/vz/template/iso")).unwrap();
+    fs::write(file(first, "var/lib/vz/template/iso/own.iso"), [0; 4096]).unwrap();
+    let vm = "--memory 16 --vga none --kvm 0 --startup down=1 --start 1";
+    qm_line(first, &format!("create 100 {vm}")).await;
+    qm_line(first, &format!("create 101 {vm} --ide2 local:iso/own.iso,media=cdrom")).await;
+    let start = "start --nodes hp1 --reboot never";
+    wait::until("the obstacle", async || {
+        let said = cli::pvecm(second, &["maintenance", "enable", "hp1", "--dry-run"]).await;
+        if said.out.contains("101: fits nowhere") && said.out.contains("100: hp1 -> ") {
+            Ok(())
+        } else {
+            Err(format!("{said:?}"))
+        }
+    })
+    .await;
+    let error = run_refused(second, "pvecm", &["maintenance", "enable", "hp1"], "PLAN_INFEASIBLE").await;
+    assert!(error.contains("guest 101 cannot migrate") && error.contains("own.iso"), "{error}");
+    let error = update(second, start, 255).await;
+    assert!(error.contains("guest 101 cannot leave node 'hp1'") && error.contains("own.iso"), "{error}");
+    assert_eq!(cli::done(second, &["guests"]).await.matches("hp1").count(), 2);
+
+    // A repeated request keeps the choice.
+    for _ in 0..2 {
+        let said = cli::done(second, &["maintenance", "enable", "hp1", "--unplaced", "leave"]).await;
+        assert!(said.contains("101: to be left running") && said.ends_with("is drained\n"), "{said}");
+    }
+    assert!(
+        update(second, &format!("{start} --shutdown-unplaced --dry-run"), 0)
+            .await
+            .contains("guest 101, which")
+    );
+    cli::done(second, &["maintenance", "disable", "hp1"]).await;
+
+    touch(first, "hold");
+    update(second, &format!("{start} --shutdown-unplaced --detach"), 0).await;
+    wait::until("the command", async || (runs(&lab)[0] == 1).then_some(()).ok_or("no run")).await;
+    assert!(!done(first, &["list"]).await.contains("100"));
+    assert_eq!(guest_tests::status(first, "101").await, "stopped");
+    remove(first, "hold");
+    state_is(second, "succeeded").await;
+    for vmid in ["100", "101"] {
+        assert!(done(first, &["list"]).await.contains(vmid));
+        status_is(first, vmid, "running").await;
+    }
 }
 
 /// Each of two nodes restarts while the other keeps the cluster quorate.

@@ -51,6 +51,7 @@ pub(crate) struct Cluster {
     /// The last synchronized ring had no corosync member. False until one has been seen.
     is_without_corosync: bool,
     device: Option<DeviceTimeouts>,
+    is_two_node: bool,
 }
 
 /// The timeouts of `quorum.device`.
@@ -84,6 +85,13 @@ impl Cluster {
         })
     }
 
+    /// A warning if both sides of a split would be quorate.
+    pub(crate) fn two_node_warning(&self) -> Option<String> {
+        let warning = "corosync.conf: with two_node, both nodes stay quorate when their link fails, and HA guests then run \
+                       twice; add a QDevice or a third node";
+        self.is_two_node.then(|| warning.to_owned())
+    }
+
     fn device_delay(&self) -> Duration {
         self.device.map_or(Duration::ZERO, |device| {
             times::device_delay(device.timeout, (!self.is_without_corosync).then_some(device.sync_timeout))
@@ -93,6 +101,7 @@ impl Cluster {
     fn set_quorum(&mut self, status: &QuorumStatus) {
         let name = |node: &QuorumNode| node.name.clone();
         self.quorate = status.quorate;
+        self.is_two_node = status.flags.iter().any(|flag| flag == "2Node");
         self.members = status.nodes.iter().filter(|node| node.state() == State::Member).map(name).collect();
         self.nodes = status.nodes.iter().map(name).collect();
     }
@@ -259,6 +268,15 @@ mod tests {
             cluster.set_conf("quorum {");
             assert_eq!(lease(&mut cluster, true, 1), seconds);
             assert_eq!(cluster.timeout_warning().is_some(), warns);
+        }
+    }
+
+    #[test]
+    fn two_node_causes_a_warning() {
+        let mut cluster = Cluster::default();
+        for (flag, warns) in [("2Node", true), ("Quorate", false)] {
+            cluster.set_quorum(&QuorumStatus { flags: vec![flag.to_owned()], ..QuorumStatus::default() });
+            assert_eq!(cluster.two_node_warning().is_some(), warns);
         }
     }
 }

@@ -293,10 +293,12 @@ impl HaService for Service {
                 if of.enable {
                     self.check_node(&of.node)?;
                 }
-                crate::maintenance::command(&self.models, &self.store, &of.node, of.enable).await?;
-                Vec::new()
+                let unplaced =
+                    crate::maintenance::command(&self.models, &self.store, &of.node, of.enable).await?;
+                return Ok(Response::new(api::CommandResponse { unplaced, comigrated: Vec::new() }));
             }
         };
-        Ok(Response::new(api::CommandResponse { comigrated: along.iter().map(Sid::to_string).collect() }))
+        let comigrated = along.iter().map(Sid::to_string).collect();
+        Ok(Response::new(api::CommandResponse { comigrated, unplaced: Vec::new() }))
     }
 }

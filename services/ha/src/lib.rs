@@ -97,6 +97,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
         name: daemon.node.name.to_string(),
         store: store.clone(),
         models: models.clone(),
+        preflight: maintenance::Preflight::new(&daemon.root),
     };
     let mover = recorder.wrap(Arc::new(maintenance::LongMethods), MaintenanceServiceServer::new(mover));
     let server = server.service(mover).service(service).bind(&daemon.socket())?;

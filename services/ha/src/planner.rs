@@ -76,7 +76,7 @@ impl Planner {
             } else if commit.is_none() {
                 let edits = manager.round(now, files, &view);
                 if !edits.is_empty() {
-                    commit = Some(Box::pin(self.commit(files.clone(), edits)));
+                    commit = Some(Box::pin(self.commit(files.clone(), edits, manager.take_decisions())));
                 }
             }
             let health = manager.node_health(now, files, &view);
@@ -98,14 +98,19 @@ impl Planner {
     }
 
     /// Commits a round's edits, which are based on `files`.
-    fn commit(&self, files: Files, edits: Vec<Edit>) -> impl Future<Output = ()> + Send + use<> {
+    fn commit(
+        &self,
+        files: Files,
+        edits: Vec<Edit>,
+        decisions: Vec<String>,
+    ) -> impl Future<Output = ()> + Send + use<> {
         let (store, metrics, mut snapshots) =
             (self.store.clone(), self.metrics.clone(), self.snapshots.clone());
         async move {
             match store.transact(&edits).await {
                 Ok(_) => {
                     metrics.fenced(&edits);
-                    log_changes(&store, &files, &edits).await;
+                    log_changes(&store, &files, &edits, decisions).await;
                 }
                 Err(error) if error.is_conflict() => {
                     tracing::debug!(reason = %error, "the manager's transaction conflicted with a concurrent write");
@@ -122,8 +127,8 @@ impl Planner {
     }
 }
 
-/// Logs the state changes of a committed transaction, locally and in the cluster log.
-async fn log_changes(store: &Store, before: &Files, edits: &[Edit]) {
+/// Logs the state changes of a committed transaction and the reasons for its moves, locally and in the cluster log.
+async fn log_changes(store: &Store, before: &Files, edits: &[Edit], decisions: Vec<String>) {
     let mut after = before.clone();
     if let Some(Edit::Put { text, .. }) = edits.first() {
         after.set(MANAGER, Some(File { text: text.as_str().into(), version: 0 }));
@@ -132,13 +137,14 @@ async fn log_changes(store: &Store, before: &Files, edits: &[Edit]) {
         return;
     }
     let mut lines = status::changes(before.manager(), after.manager());
+    lines.extend(decisions);
     for line in &lines {
         tracing::info!("{line}");
     }
     if lines.len() > CLUSTER_LOG_LINES_MAX {
         let more = lines.drain(CLUSTER_LOG_LINES_MAX..).len();
         lines.push(format!(
-            "{more} more HA state changes; see the log of had on '{}'",
+            "{more} more HA state changes and decisions; see the log of had on '{}'",
             after.manager().master_node
         ));
     }

@@ -103,7 +103,12 @@ impl StatusView {
                     let effect = if manager.has_containers() { "a node cannot run HA containers" } else { "containers are not protected yet" };
                     format!("{effect}: the HA agent of node '{node}' has not confirmed that it supports them; start its had, or upgrade that node")
                 }))
-                .chain(cluster.timeout_warning().filter(|_| !snapshot.files.resources().is_empty()))
+                .chain(
+                    [cluster.timeout_warning(), cluster.two_node_warning()]
+                        .into_iter()
+                        .flatten()
+                        .filter(|_| !snapshot.files.resources().is_empty()),
+                )
                 .collect(),
         }
     }

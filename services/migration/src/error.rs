@@ -25,7 +25,7 @@ pub(crate) enum Error {
     #[error("guest {vmid} is already on node '{node}'")]
     TargetIsSource { vmid: u32, node: String },
     #[error("guest {vmid} cannot be migrated; nothing was changed:\n  {}", obstacles.join("\n  "))]
-    Preflight { vmid: u32, obstacles: Vec<String> },
+    Preflight { vmid: u32, obstacles: Vec<String>, is_temporary: bool },
     #[error("guest {0} is already being migrated; 'qm migrations' shows the progress")]
     AlreadyRunning(u32),
     /// Cancelled during preflight.
@@ -121,7 +121,7 @@ impl From<Error> for Status {
                 (FailedPrecondition, Reason::GuestElsewhere, vec![("vmid", vmid.to_string()), ("node", node)])
             }
             Error::TargetIsSource { vmid, .. } => (FailedPrecondition, Reason::TargetIsSource, guest(vmid)),
-            Error::Preflight { vmid, obstacles } => {
+            Error::Preflight { vmid, obstacles, .. } => {
                 let metadata = vec![("vmid", vmid.to_string()), ("obstacles", obstacles.len().to_string())];
                 (FailedPrecondition, Reason::PreflightFailed, metadata)
             }
@@ -155,7 +155,7 @@ mod tests {
     #[test]
     fn a_failed_preflight_lists_one_obstacle_per_line() {
         let obstacles = vec!["no bridge".to_owned(), "no storage".to_owned()];
-        let status = Status::from(Error::Preflight { vmid: 100, obstacles });
+        let status = Status::from(Error::Preflight { vmid: 100, obstacles, is_temporary: false });
         let info = status::reason(&status).unwrap();
         assert_eq!((status.code(), info.reason.as_str()), (Code::FailedPrecondition, "PREFLIGHT_FAILED"));
         assert_eq!(info.metadata["obstacles"], "2");

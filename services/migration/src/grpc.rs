@@ -97,12 +97,12 @@ impl MigrationService for Service {
         }
         let id = preflight::new_id(migrate.vmid);
         let migrate = crate::ha::request_to_check(&self.node, &migrate).await?.unwrap_or(migrate);
-        let obstacles = match preflight::run(&self.node, &migrate, id, true).await {
-            Ok(_) => Vec::new(),
-            Err(Error::Preflight { obstacles, .. }) => obstacles,
+        let (obstacles, temporary) = match preflight::run(&self.node, &migrate, id, true).await {
+            Ok(_) => (Vec::new(), false),
+            Err(Error::Preflight { obstacles, is_temporary, .. }) => (obstacles, is_temporary),
             Err(error) => return Err(error.into()),
         };
-        Ok(Response::new(CheckResponse { obstacles }))
+        Ok(Response::new(CheckResponse { obstacles, temporary }))
     }
 
     async fn cancel(&self, request: Request<CancelRequest>) -> Result<Response<CancelResponse>, Status> {

@@ -72,7 +72,7 @@ pub(crate) async fn migrate(node: &Node, request: &MigrateRequest) -> Result<Opt
     }
     let seconds = began.elapsed().as_secs();
     let obstacle = format!("HA has not migrated the guest within {seconds} s; see 'ha-manager status'");
-    Err(Error::Preflight { vmid, obstacles: vec![obstacle] })
+    Err(Error::Preflight { vmid, obstacles: vec![obstacle], is_temporary: false })
 }
 
 /// The request that the preflight checks see; `None` unless it is for HA and the guest is an HA resource.
@@ -90,6 +90,9 @@ pub(crate) async fn request_to_check(
     Ok(Some(MigrateRequest {
         for_ha: true,
         restart: request.restart || sid.is_container(),
+        // The HA manager sets neither.
+        with_local_disks: false,
+        migration_network: String::new(),
         ..request.clone()
     }))
 }

@@ -45,8 +45,8 @@ impl Service {
         Self { node }
     }
 
-    /// Checks that this node's storages can hold the guest's disks.
-    async fn check_storages(&self, request: &InspectRequest, obstacles: &mut Vec<String>) -> Result<()> {
+    /// Checks that this node's storages can hold the guest's disks. Returns whether one is inactive.
+    async fn check_storages(&self, request: &InspectRequest, obstacles: &mut Vec<String>) -> Result<bool> {
         let names = request.storages.keys().cloned().collect();
         let query = deadline(ListStoragesRequest { names }, STORAGE_TIMEOUT);
         let storages = self.node.local.storage().list_storages(query).await?.into_inner().storages;
@@ -75,7 +75,7 @@ impl Service {
                 Some(_) => {}
             }
         }
-        Ok(())
+        Ok(storages.iter().any(|known| request.storages.contains_key(&known.name) && !known.active))
     }
 }
 
@@ -168,29 +168,33 @@ impl MigrationPeerService for Service {
                 String::new()
             }
         };
-        self.check_storages(&request, &mut obstacles).await?;
+        let mut temporary = self.check_storages(&request, &mut obstacles).await?;
         for volume_id in &request.volumes {
             let query = deadline(GetVolumeRequest { volume_id: volume_id.clone() }, STORAGE_TIMEOUT);
             if let Err(status) = self.node.local.storage().get_volume(query).await {
+                temporary |= status.code() != tonic::Code::NotFound;
                 let name = &self.node.name;
                 obstacles.push(format!("node '{name}' cannot use {volume_id}: {}", status.message()));
             }
         }
         let query = deadline(GetHostRequest { cpu: request.cpu_model.clone() }, STORAGE_TIMEOUT);
-        let host = self.node.local.support().get_host(query).await?;
-        obstacles.extend(check_runtime(&self.node.name, &request, &host.into_inner()));
+        let host = self.node.local.support().get_host(query).await?.into_inner();
+        temporary |=
+            !request.machine.is_empty() && version::too_old(&host.qemu_version, &request.machine).is_some();
+        obstacles.extend(check_runtime(&self.node.name, &request, &host));
         obstacles.extend(check_hardware(&self.node.name, &request));
         let pooled = free_huge_mib(Path::new(HUGE_PAGE_POOLS), &request.huge_pages);
         let needed = request.memory_mib.saturating_sub(pooled) + SPARE_MEMORY_MIB;
         let has_too_little = |available: &u64| request.memory_mib > 0 && *available < needed;
         if let Some(available) = available_mib().filter(has_too_little) {
+            temporary = true;
             let name = &self.node.name;
             obstacles.push(format!(
                 "node '{name}' has {available} MiB of memory available, {needed} MiB are needed"
             ));
         }
         let software_version = env!("CARGO_PKG_VERSION").to_owned();
-        Ok(Response::new(InspectResponse { obstacles, address, software_version }))
+        Ok(Response::new(InspectResponse { obstacles, address, software_version, temporary }))
     }
 
     async fn receive(

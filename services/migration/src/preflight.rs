@@ -244,10 +244,13 @@ async fn lock_and_check(
     let zeroing =
         |volume: &IncomingVolume| formats::zeroing_time(volume.virtual_bytes, storages.get(&volume.storage));
     let zeroing_time = volumes.iter().map(zeroing).sum();
-    match check_target(node, request, &facts, &config, &volumes, &network).await {
+    let inspection = check_target(node, request, &facts, &config, &volumes, &network).await;
+    let mut is_temporary = inspection.as_ref().map_or(true, |inspection| inspection.temporary);
+    match inspection {
         Ok(inspection) => {
             obstacles.extend(inspection.obstacles);
             let (theirs, ours) = (inspection.software_version, env!("CARGO_PKG_VERSION"));
+            is_temporary |= version::is_earlier_release(&theirs, ours);
             if record.online && version::is_earlier_release(&theirs, ours) {
                 obstacles.push(format!(
                     "node '{}' has Quorate {theirs}, but the guest runs under {ours}; upgrade it first",
@@ -274,7 +277,7 @@ async fn lock_and_check(
         Err(error) => obstacles.push(format!("node '{}': {}", request.target, error.message())),
     }
     if !obstacles.is_empty() {
-        return Err(Error::Preflight { vmid, obstacles });
+        return Err(Error::Preflight { vmid, obstacles, is_temporary });
     }
     // Volumes that QEMU has not opened are copied as files.
     let is_detached = |volume: &&&GuestVolume| record.online && volume.block_node.is_empty();

@@ -11,6 +11,7 @@ use super::{Enable, Unplaced};
 use crate::{
     error::Error,
     output::{Output, remark},
+    pvecm::explain::Verdict,
     time::{local, timestamp},
 };
 
@@ -67,20 +68,32 @@ pub(in crate::pvecm) struct Move {
     source: String,
     target: String,
     reason: String,
+    one_way: bool,
+    /// Only in a rebalancing.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    nodes: Vec<Verdict>,
 }
 
 impl From<&PlannedMove> for Move {
     fn from(planned: &PlannedMove) -> Self {
         let guest = planned.guest.clone().unwrap_or_default();
         let (target, reason) = (planned.target.clone(), planned.reason.clone());
-        Self { vmid: guest.vmid, r#type: guest.r#type, source: guest.node, target, reason }
+        let (one_way, nodes) = (planned.one_way, planned.nodes.iter().cloned().map(Verdict::from).collect());
+        Self { vmid: guest.vmid, r#type: guest.r#type, source: guest.node, target, reason, one_way, nodes }
     }
 }
 
 impl Move {
     pub(in crate::pvecm) fn text(&self) -> String {
         let how = if self.r#type == "lxc" { "restart" } else { "live" };
-        format!("{}: {} -> {} ({how})\n", self.vmid, self.source, self.target)
+        let caveat =
+            if self.one_way { "; with 'cpu: host', it cannot migrate back from that newer CPU" } else { "" };
+        format!("{}: {} -> {} ({how}): {}{caveat}\n", self.vmid, self.source, self.target, self.reason)
+    }
+
+    /// Like [`Self::text`], with the verdict on each other node.
+    pub(in crate::pvecm) fn explanation(&self) -> String {
+        self.nodes.iter().skip(1).fold(self.text(), |text, verdict| text + "  " + &verdict.line() + "\n")
     }
 }
 
@@ -100,7 +113,13 @@ pub(super) fn print_plan(
     response: EnableMaintenanceResponse,
     out: &mut Output<'_>,
 ) -> Result<bool, Error> {
-    let EnableMaintenanceResponse { plan, already_enabled, stopped } = response;
+    let EnableMaintenanceResponse { plan, already_enabled, stopped, unchecked } = response;
+    if unchecked > 0 {
+        remark(
+            "warning",
+            &format!("the migrations of {unchecked} guest(s) were not checked in time, and may fail"),
+        );
+    }
     let plan = plan.unwrap_or_default();
     let moves: Vec<Move> = plan.moves.iter().map(Move::from).collect();
     let mut text: String = moves.iter().map(Move::text).collect();

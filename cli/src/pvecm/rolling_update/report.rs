@@ -61,6 +61,7 @@ struct NodePlan {
 struct Move {
     vmid: u32,
     target: String,
+    reason: String,
 }
 
 /// `if-needed` for `REBOOT_POLICY_IF_NEEDED`.
@@ -97,7 +98,11 @@ impl From<PlanRollingUpdateResponse> for Plan {
             node: plan.node,
             command: plan.has_command.then_some(plan.command),
             in_maintenance: plan.in_maintenance,
-            moves: plan.moves.into_iter().map(|one| Move { vmid: one.vmid, target: one.target }).collect(),
+            moves: plan
+                .moves
+                .into_iter()
+                .map(|one| Move { vmid: one.vmid, target: one.target, reason: one.reason })
+                .collect(),
             shutdowns: plan.shutdowns,
             obstacles: plan.obstacles,
         };
@@ -141,8 +146,8 @@ pub(super) fn plan_text(plan: &Plan) -> String {
         };
         line("command:", &printable(node.command.as_deref().unwrap_or("-")));
         line("reboot:", node.reboot.as_deref().unwrap_or("-"));
-        for Move { vmid, target } in &node.moves {
-            line("move:", &format!("guest {vmid} to {target}"));
+        for Move { vmid, target, reason } in &node.moves {
+            line("move:", &format!("guest {vmid} to {target}: {reason}"));
         }
         for vmid in &node.shutdowns {
             line("stop:", &format!("guest {vmid}, which fits on no other node"));

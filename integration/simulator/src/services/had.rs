@@ -304,7 +304,7 @@ impl Node {
                 let edits: std::result::Result<Vec<Edit>, _> = if enabled {
                     mover::enable(
                         &snapshot.view(),
-                        &Enable { node: &of, user, via: &via, unplaced: Unplaced::Reject },
+                        &Enable { node: &of, user, via: &via, unplaced: Unplaced::Reject, immovable: &[] },
                     )
                     .map(|it| it.edits)
                 } else {

@@ -12,6 +12,7 @@ use quorate_proto::{
         EvacuationResult,
         evacuation_event::{Event, Remaining},
     },
+    ha::v1::Plan,
     migration::v1::ListRequest,
 };
 use quorate_types::Reason;
@@ -66,20 +67,9 @@ impl Evacuation {
         let remaining = self.remaining.iter().map(|(vmid, _)| vmid);
         let staying = self.migrated.iter().chain(remaining).copied().collect();
         let plan = placement::plan(clients, &self.options, staying).await?;
-        let blockers = plan.unplaced.iter().filter(|guest| !guest.pinned).map(placement::obstacle);
-        let blockers: Vec<String> = blockers.map(|(vmid, reason)| format!("{vmid}: {reason}")).collect();
-        if self.rounds == 0 && !self.options.partial && !blockers.is_empty() {
-            let (node, count) = (&self.options.node, blockers.len());
-            let message = format!("{count} guest(s) of node '{node}' have no target; no guest was migrated");
-            let next =
-                "free memory or change the HA rules; to migrate the other guests, add --partial".to_owned();
-            return Err(Error::with_lines(
-                Code::FailedPrecondition,
-                Reason::GuestsLeft,
-                message,
-                blockers,
-                Some(next),
-            ));
+        if self.rounds == 0 {
+            self.warn_of_absent_guests(clients, context).await?;
+            self.check_plan(clients, context, &plan).await?;
         }
         self.rounds += 1;
         for (vmid, reason) in plan.unplaced.iter().map(placement::obstacle) {
@@ -87,6 +77,51 @@ impl Evacuation {
         }
         self.queue = plan.moves.into_iter().map(Placement::from).collect();
         Ok(!self.queue.is_empty())
+    }
+
+    async fn warn_of_absent_guests(&self, clients: &Clients, context: &Context) -> Result<()> {
+        for guest in clients.store.guests().await? {
+            if self.options.vmids.contains(&guest.vmid) && guest.node != self.options.node {
+                context.warn(format!("{}: skipped, because it is on node '{}'", guest.vmid, guest.node));
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if a guest prevents the whole evacuation.
+    async fn check_plan(&self, clients: &Clients, context: &Context, plan: &Plan) -> Result<()> {
+        let options = &self.options;
+        let unplaced = plan.unplaced.iter().filter(|guest| options.is_blocked_by(guest));
+        let mut blockers: Vec<(u32, String)> = unplaced.map(placement::obstacle).collect();
+        for planned in &plan.moves {
+            if !options.strict || context.is_cancelled() {
+                break;
+            }
+            let vmid = planned.guest.as_ref().map_or(0, |guest| guest.vmid);
+            let obstacles = placement::check(clients, &self.principal, options, planned).await;
+            blockers.extend((!obstacles.is_empty()).then(|| (vmid, obstacles.join("; "))));
+        }
+        if blockers.is_empty() {
+            return Ok(());
+        }
+        let (problem, next) = if options.strict {
+            ("cannot move", "fix the causes; to migrate the other guests, replace --strict with --partial")
+        } else {
+            (
+                "have no target",
+                "free memory or change the HA rules; to migrate the other guests, add --partial",
+            )
+        };
+        let (node, count) = (&options.node, blockers.len());
+        let message = format!("{count} guest(s) of node '{node}' {problem}; no guest was migrated");
+        let lines = blockers.iter().map(|(vmid, reason)| format!("{vmid}: {reason}")).collect();
+        Err(Error::with_lines(
+            Code::FailedPrecondition,
+            Reason::GuestsLeft,
+            message,
+            lines,
+            Some(next.to_owned()),
+        ))
     }
 
     /// Queues a rejected guest for the nodes that can still take it, or gives it up.
@@ -175,7 +210,10 @@ impl Procedure for Evacuation {
     type Env = Clients;
 
     fn description(&self) -> String {
-        format!("evacuate node '{}'", self.options.node)
+        match self.options.vmids.len() {
+            0 => format!("evacuate node '{}'", self.options.node),
+            count => format!("migrate {count} guest(s) off node '{}'", self.options.node),
+        }
     }
 
     fn locks(&self) -> Vec<String> {

@@ -1,7 +1,10 @@
 //! The validated options of an evacuation.
 
+use std::collections::BTreeSet;
+
 use quorate_proto::{
     cluster::v1::EvacuationOptions,
+    ha::v1::UnplacedGuest,
     migration::v1::MigrateRequest,
     quorum::v1::{QuorumNode, quorum_node::State},
 };
@@ -24,13 +27,30 @@ pub(super) struct Options {
     /// A guest without room does not keep the others from being migrated.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) partial: bool,
+    /// Any obstacle prevents the whole evacuation.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) strict: bool,
+    /// The guests to migrate; empty means all.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) vmids: BTreeSet<u32>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    without_local_disks: bool,
 }
 
 impl Options {
     /// Checks a request against the cluster's nodes. The error has one sentence per problem.
     pub(super) fn validate(request: EvacuationOptions, nodes: &[QuorumNode]) -> Result<Self, Vec<String>> {
-        let EvacuationOptions { node, targets, max_parallel, migration_network, bytes_per_second, partial } =
-            request;
+        let EvacuationOptions {
+            node,
+            targets,
+            max_parallel,
+            migration_network,
+            bytes_per_second,
+            partial,
+            strict,
+            vmids,
+            without_local_disks,
+        } = request;
         let known: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
         let is_online =
             |name: &str| nodes.iter().any(|node| node.name == name && node.state() == State::Member);
@@ -55,6 +75,9 @@ impl Options {
         if max_parallel > PARALLEL_MAX {
             problems.push(format!("max_parallel: {max_parallel} exceeds the limit of {PARALLEL_MAX}"));
         }
+        if partial && strict {
+            problems.push("partial and strict exclude each other".to_owned());
+        }
         let is_allowed = |name: &str| targets.is_empty() || targets.iter().any(|target| target == name);
         let targets = known.iter().filter(|name| **name != node && is_online(name) && is_allowed(name));
         let targets: Vec<String> = targets.map(ToString::to_string).collect();
@@ -65,17 +88,37 @@ impl Options {
             return Err(problems);
         }
         let max_parallel = if max_parallel == 0 { DEFAULT_PARALLEL } else { max_parallel } as usize;
-        Ok(Self { node, targets, max_parallel, migration_network, bytes_per_second, partial })
+        let vmids = vmids.into_iter().collect();
+        Ok(Self {
+            node,
+            targets,
+            max_parallel,
+            migration_network,
+            bytes_per_second,
+            partial,
+            strict,
+            vmids,
+            without_local_disks,
+        })
     }
 
-    /// The request to migrationd: VMs are migrated live, containers are restarted, and local disks are copied.
+    pub(super) fn selects(&self, vmid: u32) -> bool {
+        self.vmids.is_empty() || self.vmids.contains(&vmid)
+    }
+
+    /// Whether a guest without a target keeps the others from being migrated.
+    pub(super) const fn is_blocked_by(&self, unplaced: &UnplacedGuest) -> bool {
+        self.strict || !(self.partial || unplaced.pinned)
+    }
+
+    /// The request to migrationd: VMs are migrated live, and containers are restarted.
     pub(super) fn migrate_request(&self, vmid: u32, target: &str) -> MigrateRequest {
         MigrateRequest {
             vmid,
             target: target.to_owned(),
             online: true,
             restart: true,
-            with_local_disks: true,
+            with_local_disks: !self.without_local_disks,
             migration_network: self.migration_network.clone(),
             bytes_per_second: self.bytes_per_second,
             ..MigrateRequest::default()
@@ -105,6 +148,12 @@ mod tests {
         let options = validate("a", &[], 0).unwrap();
         assert_eq!((options.targets, options.max_parallel), (vec!["b".to_owned(), "c".to_owned()], 2));
         assert_eq!(validate("a", &["c"], 16).unwrap().targets, ["c"]);
+    }
+
+    #[test]
+    fn partial_and_strict_exclude_each_other() {
+        let request = EvacuationOptions { partial: true, strict: true, ..Default::default() };
+        assert!(Options::validate(request, &[]).unwrap_err().concat().contains("exclude each other"));
     }
 
     #[test]

@@ -1,20 +1,29 @@
-//! The targets of an evacuation, which had's planner chooses.
+//! The targets of an evacuation, which had's planner chooses and migrationd checks.
 
 use std::time::{Duration, Instant};
 
 use quorate_daemon::client::deadline;
-use quorate_proto::ha::v1::{
-    ExplainGuestRequest, Plan, PlanDrainRequest, PlannedMove, UnplacedGuest, explain_guest_request::Scenario,
-    node_verdict::Outcome,
+use quorate_proto::{
+    ha::v1::{
+        ExplainGuestRequest, PlacementGuest, Plan, PlanDrainRequest, PlannedMove, UnplacedGuest,
+        explain_guest_request::Scenario, node_verdict::Outcome,
+    },
+    migration::v1::{CheckRequest, MigrateRequest},
 };
+use quorate_types::Reason;
 use serde::{Deserialize, Serialize};
 use tonic::{Code, Response, Status};
 
-use super::{clients::Clients, options::Options};
+use super::{
+    clients::{Clients, Principal},
+    options::Options,
+};
 use crate::error::Result;
 
 /// Deadline of a call to the planner.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(30);
+/// Deadline of one guest's preflight checks.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long calls are retried while had restarts.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(8);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
@@ -45,15 +54,46 @@ pub(super) fn obstacle(unplaced: &UnplacedGuest) -> (u32, String) {
     (vmid, format!("it fits on no other node: {}", unplaced.reason))
 }
 
-/// Plans the migration of all guests of the node but those that are `staying`.
-pub(super) async fn plan(clients: &Clients, options: &Options, staying: Vec<u32>) -> Result<Plan> {
+/// Plans the migration of the selected guests of the node but those that are `staying`.
+pub(super) async fn plan(clients: &Clients, options: &Options, mut staying: Vec<u32>) -> Result<Plan> {
+    if !options.vmids.is_empty() {
+        let all = clients.store.guests().await?.into_iter().map(|guest| guest.vmid);
+        staying.extend(all.filter(|vmid| !options.selects(*vmid)));
+    }
     let (node, targets) = (options.node.clone(), options.targets.clone());
     let request = PlanDrainRequest { node, targets, staying, only_active: false };
     let call = || {
         let (mut planner, request) = (clients.planner(), deadline(request.clone(), PLAN_TIMEOUT));
         async move { planner.plan_drain(request).await }
     };
-    Ok(with_retries(clients, call).await?.plan.unwrap_or_default())
+    let mut plan = with_retries(clients, call).await?.plan.unwrap_or_default();
+    // A guest may have been created since they were listed.
+    let is_selected = |guest: Option<&PlacementGuest>| guest.is_some_and(|guest| options.selects(guest.vmid));
+    plan.moves.retain(|planned| is_selected(planned.guest.as_ref()));
+    plan.unplaced.retain(|unplaced| is_selected(unplaced.guest.as_ref()));
+    Ok(plan)
+}
+
+/// The obstacles that migrationd's preflight checks find for a planned move.
+pub(super) async fn check(
+    clients: &Clients,
+    principal: &Principal,
+    options: &Options,
+    planned: &PlannedMove,
+) -> Vec<String> {
+    let guest = planned.guest.clone().unwrap_or_default();
+    // An HA VM is checked as the HA manager would migrate it.
+    let hand_to_ha = guest.r#type == "qemu";
+    let migrate = MigrateRequest { hand_to_ha, ..options.migrate_request(guest.vmid, &planned.target) };
+    let mut request = principal.request(CheckRequest { migrate: Some(migrate) });
+    request.set_timeout(CHECK_TIMEOUT);
+    let checked = clients.migrations().check(request).await;
+    match checked.map_err(|status| clients.explain("migrationd", status)) {
+        Ok(response) => response.into_inner().obstacles,
+        // HA relocates a container without migrationd.
+        Err(error) if error.is(Reason::HaManaged) => Vec::new(),
+        Err(error) => vec![error.message().to_owned()],
+    }
 }
 
 /// The nodes that can take a rejected guest now, best first. No other migration of the evacuation may be pending, or it could

@@ -1,18 +1,14 @@
 //! The gRPC service `EvacuationService`.
 
-use std::{pin::Pin, time::Duration};
+use std::pin::Pin;
 
 use futures_util::{Stream, StreamExt as _, stream};
 use quorate_client::ConfigStore;
 use quorate_daemon::Root;
-use quorate_proto::{
-    cluster::v1::{
-        EvacuateNodeRequest, EvacuateNodeResponse, EvacuationOptions, PlanEvacuationRequest,
-        PlanEvacuationResponse, evacuation_service_server::EvacuationService,
-    },
-    migration::v1::{CheckRequest, MigrateRequest},
+use quorate_proto::cluster::v1::{
+    EvacuateNodeRequest, EvacuateNodeResponse, EvacuationOptions, PlanEvacuationRequest,
+    PlanEvacuationResponse, evacuation_service_server::EvacuationService,
 };
-use quorate_types::Reason;
 use tonic::{Request, Response, Status};
 
 use super::{
@@ -25,9 +21,6 @@ use crate::{
     error::{Error, Result},
     procedure::Runner,
 };
-
-/// Deadline of one guest's preflight checks.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Implements `EvacuationService`.
 #[derive(Debug, Clone)]
@@ -50,7 +43,16 @@ impl Service {
 
     async fn validate(&self, options: Option<EvacuationOptions>) -> Result<Options> {
         let options = options.ok_or_else(|| Error::invalid_field("options", "the options are required"))?;
-        Options::validate(options, &self.clients.nodes().await?).map_err(Error::invalid_parameters)
+        let options =
+            Options::validate(options, &self.clients.nodes().await?).map_err(Error::invalid_parameters)?;
+        let mut unknown = options.vmids.clone();
+        if !unknown.is_empty() {
+            self.clients.store.guests().await?.iter().for_each(|guest| _ = unknown.remove(&guest.vmid));
+        }
+        if unknown.is_empty() {
+            return Ok(options);
+        }
+        Err(Error::invalid_parameters(unknown.iter().map(|vmid| format!("{vmid}: no such guest")).collect()))
     }
 }
 
@@ -65,15 +67,21 @@ impl EvacuationService for Service {
         let principal = Principal::of(&request);
         let options = self.validate(request.into_inner().options).await?;
         let plan = placement::plan(&self.clients, &options, Vec::new()).await?;
-        let is_partial = options.partial;
-        let unplaced = stream::iter(plan.unplaced).map(move |guest| {
-            let ((vmid, obstacle), blocks_all) = (placement::obstacle(&guest), !guest.pinned && !is_partial);
+        let unplaced = plan.unplaced.iter().map(|guest| {
+            let ((vmid, obstacle), blocks_all) = (placement::obstacle(guest), options.is_blocked_by(guest));
             PlanEvacuationResponse { vmid, obstacles: vec![obstacle], blocks_all, ..Default::default() }
         });
+        let unplaced = stream::iter(unplaced.collect::<Vec<_>>());
         let clients = self.clients.clone();
         let checks = stream::iter(plan.moves).then(move |planned| {
-            let migrate = options.migrate_request(planned.guest.unwrap_or_default().vmid, &planned.target);
-            check(clients.clone(), principal.clone(), migrate, planned.reason)
+            let (clients, principal, options) = (clients.clone(), principal.clone(), options.clone());
+            async move {
+                let obstacles = placement::check(&clients, &principal, &options, &planned).await;
+                let (vmid, target, reason) =
+                    (planned.guest.unwrap_or_default().vmid, planned.target, planned.reason);
+                let blocks_all = options.strict && !obstacles.is_empty();
+                PlanEvacuationResponse { vmid, target, obstacles, reason, blocks_all }
+            }
         });
         Ok(Response::new(Box::pin(checks.chain(unplaced).map(Ok))))
     }
@@ -95,24 +103,4 @@ impl EvacuationService for Service {
             self.runner.start(Evacuation::new(options, principal), self.clients.clone(), user).await?;
         Ok(Response::new(EvacuateNodeResponse { procedure_id, already_running: false }))
     }
-}
-
-/// Runs migrationd's preflight checks for one guest.
-async fn check(
-    clients: Clients,
-    principal: Principal,
-    migrate: MigrateRequest,
-    reason: String,
-) -> PlanEvacuationResponse {
-    let (vmid, target) = (migrate.vmid, migrate.target.clone());
-    let mut request = principal.request(CheckRequest { migrate: Some(migrate) });
-    request.set_timeout(CHECK_TIMEOUT);
-    let checked = clients.migrations().check(request).await;
-    let obstacles = match checked.map_err(|status| clients.explain("migrationd", status)) {
-        Ok(response) => response.into_inner().obstacles,
-        // The HA manager runs its own checks.
-        Err(error) if error.is(Reason::HaManaged) => Vec::new(),
-        Err(error) => vec![error.message().to_owned()],
-    };
-    PlanEvacuationResponse { vmid, target, obstacles, reason, blocks_all: false }
 }

@@ -6,6 +6,7 @@ use std::{
 };
 
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
+use quorate_formats::ha::Sid;
 use quorate_proto::{
     cluster::v1::evacuation_event::{self, Event, Migrated, Migrating},
     ha::v1::{
@@ -237,6 +238,12 @@ impl Worker {
         let command = Some(Command::Migrate(Move { sid: sid.clone(), node: target.to_owned() }));
         let response = self.clients.ha().command(self.principal.request(CommandRequest { command })).await;
         let mut ha_move = HaMove::new(&sid, target);
+        let along = response.iter().flat_map(|response| &response.get_ref().comigrated);
+        for partner in
+            along.filter(|sid| sid.parse::<Sid>().is_ok_and(|sid| !self.options.selects(sid.vmid())))
+        {
+            self.context.warn(format!("{vmid}: a positive affinity rule also moves {partner}"));
+        }
         if let Err(rejection) = response {
             // An affinity rule may have taken it along with another guest.
             let status = self.clients.ha().get_status(self.principal.unary(GetStatusRequest {})).await;

@@ -125,8 +125,8 @@ impl Driver {
         }
         if is_own_turn && step == Step::Check {
             local.drain_obstacles = match updates.drain_plan(name).await {
-                Ok(_) if record.options.shutdown_unplaced => Vec::new(),
-                Ok(plan) => observe::unplaced(name, &plan),
+                Ok(plan) if record.options.shutdown_unplaced => observe::one_way(name, &plan),
+                Ok(plan) => [observe::unplaced(name, &plan), observe::one_way(name, &plan)].concat(),
                 Err(why) => vec![why],
             };
             local.drain_obstacles.extend(updates.failed_guests().await);
@@ -152,7 +152,7 @@ impl Driver {
                 };
                 let request =
                     EnableMaintenanceRequest { node, unplaced: unplaced.into(), ..Default::default() };
-                let result = had.enable_maintenance(origin.apply(deadline(request, WRITE))).await;
+                let result = had.enable_maintenance(origin.apply(deadline(request, observe::DRAIN))).await;
                 self.updater
                     .called(result.map(drop).map_err(|status| updates.had_failed("drain the node", status)));
             }

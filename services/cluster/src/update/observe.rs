@@ -12,8 +12,8 @@ use quorate_proto::{
     },
     guest::v1::{GuestState, ListRequest, guest_service_client::GuestServiceClient},
     ha::v1::{
-        GetMaintenanceStatusRequest, GetStatusRequest, NodeMaintenance, Plan, PlanDrainRequest,
-        guest_progress, ha_service_client::HaServiceClient,
+        EnableMaintenanceRequest, GetMaintenanceStatusRequest, GetStatusRequest, NodeMaintenance, Plan,
+        PlanDrainRequest, PlannedMove, UnplacedPolicy, guest_progress, ha_service_client::HaServiceClient,
         maintenance_service_client::MaintenanceServiceClient, node_maintenance::Phase,
         placement_service_client::PlacementServiceClient,
     },
@@ -34,6 +34,8 @@ use crate::{
 
 /// Deadline of a query.
 pub(super) const QUERY: Duration = Duration::from_secs(15);
+/// Deadline of `EnableMaintenance`, which checks each migration first.
+pub(super) const DRAIN: Duration = Duration::from_secs(30);
 /// The name that guestd's health service knows once it has started the `onboot` guests.
 const ONBOOT_DONE: &str = "onboot";
 /// Guests that one message names.
@@ -90,6 +92,19 @@ pub(super) fn unplaced(node: &str, plan: &Plan) -> Vec<String> {
     });
     let more = plan.unplaced.len().saturating_sub(NAMED_MAX);
     named.chain((more > 0).then(|| format!("{more} more guests cannot leave node '{node}'"))).collect()
+}
+
+/// An obstacle for each VM that the update could not bring back.
+pub(super) fn one_way(node: &str, plan: &Plan) -> Vec<String> {
+    let moves = plan.moves.iter().filter(|one| one.one_way).take(NAMED_MAX);
+    let line = |one: &PlannedMove| {
+        let (vmid, target) = (one.guest.as_ref().map_or(0, |guest| guest.vmid), &one.target);
+        format!(
+            "guest {vmid} has 'cpu: host' and could not return to node '{node}' from the newer CPU of '{target}'; \
+             migrate or stop it first"
+        )
+    };
+    moves.map(line).collect()
 }
 
 impl Updates {
@@ -194,6 +209,19 @@ impl Updates {
             PlanDrainRequest { node: node.to_owned(), only_active: true, ..PlanDrainRequest::default() };
         let mut client = PlacementServiceClient::new(self.node.daemons.channel("had"));
         match client.plan_drain(deadline(request, QUERY)).await {
+            Ok(response) => Ok(response.into_inner().plan.unwrap_or_default()),
+            Err(status) => Err(self.had_failed(&format!("plan the drain of node '{node}'"), status)),
+        }
+    }
+
+    /// Like [`Self::drain_plan`], with the checks of each migration, which take too long to repeat.
+    pub(super) async fn checked_drain_plan(&self, node: &str) -> Result<Plan, String> {
+        // With a policy, the plan includes the guests that an earlier maintenance has left on the node.
+        let unplaced = UnplacedPolicy::Leave.into();
+        let request =
+            EnableMaintenanceRequest { node: node.to_owned(), unplaced, dry_run: true, wait: false };
+        let mut client = MaintenanceServiceClient::new(self.node.daemons.channel("had"));
+        match client.enable_maintenance(deadline(request, DRAIN)).await {
             Ok(response) => Ok(response.into_inner().plan.unwrap_or_default()),
             Err(status) => Err(self.had_failed(&format!("plan the drain of node '{node}'"), status)),
         }

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, time::UNIX_EPOCH};
 
+use futures_util::future::join_all;
 use quorate_client::ErrorKind;
 use quorate_proto::{
     cluster::v1::{
@@ -76,7 +77,8 @@ impl Updates {
         let maintenances = maintenances.map_err(|why| obstacles.push(why)).unwrap_or_default();
         let vmid = |guest: Option<&PlacementGuest>| guest.map_or(0, |guest| guest.vmid);
         let mut nodes = Vec::new();
-        for name in order {
+        let plans = join_all(order.iter().map(|name| self.checked_drain_plan(name))).await;
+        for (name, plan) in order.into_iter().zip(plans) {
             let readiness = responses.get(&name).and_then(|response| response.as_ref().ok());
             let mut node = NodeUpdatePlan {
                 command: readiness.map(|it| it.command.clone()).unwrap_or_default(),
@@ -87,8 +89,8 @@ impl Updates {
                 obstacles: facts.node_obstacles(&name, options.reboot),
                 ..NodeUpdatePlan::default()
             };
-            let plan =
-                self.drain_plan(&name).await.map_err(|why| node.obstacles.push(why)).unwrap_or_default();
+            let plan = plan.map_err(|why| node.obstacles.push(why)).unwrap_or_default();
+            node.obstacles.extend(observe::one_way(&name, &plan));
             if options.shutdown_unplaced {
                 node.shutdowns = plan.unplaced.iter().map(|one| vmid(one.guest.as_ref())).collect();
             } else {
@@ -97,8 +99,11 @@ impl Updates {
             if readiness.is_some() {
                 node.obstacles.extend(self.stale_locks(&name).await);
             }
-            let moves =
-                plan.moves.into_iter().map(|one| Move { vmid: vmid(one.guest.as_ref()), target: one.target });
+            let moves = plan.moves.into_iter().map(|one| Move {
+                vmid: vmid(one.guest.as_ref()),
+                target: one.target,
+                reason: one.reason,
+            });
             nodes.push(NodeUpdatePlan { node: name, moves: moves.collect(), ..node });
         }
         Ok(api::PlanRollingUpdateResponse { nodes, obstacles })

@@ -186,6 +186,14 @@ pub(super) fn ha_status(response: &mut ha::GetStatusResponse, viewer: &Viewer) -
     true
 }
 
+pub(super) fn ha_command(response: &mut ha::CommandResponse, viewer: &Viewer) -> bool {
+    response.unplaced.retain(|unplaced| {
+        unplaced.guest.as_ref().is_some_and(|guest| viewer.guest(guest.vmid))
+            && viewer.named_guests(&unplaced.reason)
+    });
+    true
+}
+
 pub(super) fn ha_resources(response: &mut ha::ListResourcesResponse, viewer: &Viewer) -> bool {
     response.resources.retain(|resource| viewer.ha_resource(&resource.sid));
     true

@@ -235,7 +235,10 @@ pub(super) fn evacuate(options: Option<EvacuationOptions>, needs: &mut Needs) {
     needs.on("/", &[SysConsole]);
     needs.if_overriding(!options.migration_network.is_empty());
     let node = if options.node.is_empty() { needs.node.clone() } else { options.node };
-    needs.guests_of(node, &[], &[VmMigrate]);
+    if options.vmids.is_empty() {
+        needs.guests_of(node, &[], &[VmMigrate]);
+    }
+    options.vmids.iter().for_each(|vmid| needs.guest(*vmid, &[VmMigrate]));
 }
 
 pub(super) fn call_agent(request: api::CallAgentRequest, needs: &mut Needs) {

@@ -524,7 +524,8 @@ fn placement() -> Services {
     const MOVE: &str = "`Sys.Console`, `VM.Audit` and `VM.Migrate` on `/`";
     const MOVE_OR_PLAN: &str = "`Sys.Console`, `VM.Audit` and `VM.Migrate` on `/`; `VM.Migrate` on each guest of the node or in `moves`, and `VM.PowerMgmt` to shut them down; only to plan, `Sys.Audit` and `VM.Audit` on `/`";
     const MIGRATE: &str = "`VM.Migrate` on the guest; `Datastore.AllocateSpace` on `target_storage`";
-    const EVACUATE: &str = "`Sys.Console` on `/`; `VM.Migrate` on `/vms` and on each guest of the node";
+    const EVACUATE: &str = "`Sys.Console` on `/`; `VM.Migrate` on each guest in `vmids`, or else on `/vms` and \
+                            on each guest of the node";
     const RESOURCES: &str = "guests with `VM.Audit`, or everything with `Sys.Audit` on `/`";
     vec![
         service(
@@ -623,8 +624,12 @@ fn placement() -> Services {
                 each("GetStatus", || list(RESOURCES, filters::ha_status)),
                 each("ListResources", || list(RESOURCES, filters::ha_resources)),
                 each("ListGroups ListRules", audit),
-                each("SetResource RemoveResource SetGroup RemoveGroup SetRule RemoveRule Command", || {
+                each("SetResource RemoveResource SetGroup RemoveGroup SetRule RemoveRule", || {
                     cluster(Manage, &[SysConsole])
+                }),
+                each("Command", || {
+                    cluster(Manage, &[SysConsole])
+                        .showing("the unplaced guests with `VM.Audit`", filters::ha_command)
                 }),
             ],
         ),

@@ -83,16 +83,7 @@ impl Caller {
 
     /// Problems after the guest has moved count as an error, so that they are reported.
     async fn migrate(&mut self, vmid: u32, target: String, hand_to_ha: bool) -> Result<(), String> {
-        let (online, with_local_disks, restart) = (true, true, true);
-        let request = MigrateRequest {
-            vmid,
-            target,
-            online,
-            with_local_disks,
-            restart,
-            hand_to_ha,
-            ..Default::default()
-        };
+        let request = migrate_request(vmid, target, hand_to_ha);
         let mut events =
             self.migrations.migrate(on_behalf(Request::new(request))).await.map_err(text)?.into_inner();
         while let Some(response) = events.message().await.map_err(text)? {
@@ -105,6 +96,12 @@ impl Caller {
         }
         Err("migrationd closed the stream without a result".to_owned())
     }
+}
+
+/// VMs migrate live with their local disks, and containers are restarted.
+pub(super) fn migrate_request(vmid: u32, target: String, hand_to_ha: bool) -> MigrateRequest {
+    let (online, with_local_disks, restart) = (true, true, true);
+    MigrateRequest { vmid, target, online, with_local_disks, restart, hand_to_ha, ..Default::default() }
 }
 
 fn text(status: Status) -> String {

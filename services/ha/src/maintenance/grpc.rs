@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use ha_core::mover::{self, Enable, Enabled, Rejection, Unplaced};
+use placement_core::{Cluster, Move, Plan};
 use prost::{Message as _, bytes::Bytes};
 use quorate_daemon::status::{invalid_field, plain};
 use quorate_formats::ha::maintenance::{Maintenance, PATH, Phase, Progress, State};
@@ -11,13 +12,19 @@ use quorate_task::{Methods, Spec, Style};
 use quorate_types::Reason;
 use tonic::{Code, Request, Response, Status};
 
-use super::{commit, decide, rejected, status};
+use super::{
+    Preflight, commit, decide,
+    preflight::{self, Immovable},
+    rejected, status,
+};
 use crate::{error::Error, model::Models, placement::convert, store::Store};
 
 /// The interval at which a waiting call reads the file.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The default and the largest number of migrations in a rebalancing.
 const MOVES: (usize, usize) = (10, 100);
+/// The most guests that an error names.
+const NAMED_MAX: usize = 10;
 
 type Reply<T> = Result<Response<T>, Status>;
 /// The guests that a call waits for, and its result once there is one.
@@ -27,11 +34,28 @@ pub(crate) struct Service {
     pub(crate) name: String,
     pub(crate) store: Store,
     pub(crate) models: Models,
+    pub(crate) preflight: Preflight,
 }
 
 impl Service {
     async fn file(&self) -> Result<Maintenance, Status> {
         mover::parse(&self.store.text(PATH).await?).map_err(rejected)
+    }
+
+    /// The guests that a drain could not migrate, and the number of unchecked ones. Errors are left to the request itself.
+    async fn immovable(&self, node: String, unplaced: Unplaced) -> Option<(Immovable, usize)> {
+        let plan = move |view: &mover::View<'_>| {
+            // Any policy plans all guests again.
+            let request =
+                Enable { node: &node, user: "", via: "", unplaced: Unplaced::Leave, immovable: &[] };
+            let Enabled { mut plan, was_enabled, .. } = mover::enable(view, &request).ok()?;
+            let model = view.model();
+            plan.moves.retain(|planned| preflight::applies(&model, planned));
+            // Without a policy, a repeated request only follows or retries the drain.
+            (!was_enabled || unplaced != Unplaced::Reject).then_some(plan.moves)
+        };
+        let moves = decide(self.models.fresh().await.ok()?, plan).await.ok()??;
+        Some(self.preflight.immovable(moves).await)
     }
 
     /// Copies the guests' progress to the task's log until there is a result. The work does not depend on this.
@@ -125,6 +149,31 @@ fn plan_drain(view: &mover::View<'_>, request: &Enable<'_>, dry_run: bool) -> Re
     }
 }
 
+fn cannot_migrate(node: &str, immovable: &Immovable) -> Rejection {
+    let lines =
+        immovable.iter().take(NAMED_MAX).map(|(vmid, why)| format!("guest {vmid} cannot migrate to {why}"));
+    Rejection::Infeasible(format!(
+        "cannot drain node '{node}': {} running guest(s) cannot migrate to any node. {}. Nothing was changed; fix the causes, \
+         stop such guests, or use 'pvecm maintenance enable' with --unplaced leave or --unplaced shutdown",
+        immovable.len(),
+        lines.collect::<Vec<_>>().join(". ")
+    ))
+}
+
+/// A plan in which the guests that cannot migrate are unplaced.
+fn with_immovable(model: &Cluster, plan: &Plan, immovable: &Immovable) -> api::Plan {
+    let mut plan = convert::plan(model, plan);
+    plan.moves
+        .retain(|planned| planned.guest.as_ref().is_none_or(|guest| !immovable.contains_key(&guest.vmid)));
+    plan.unplaced.extend(immovable.iter().map(|(vmid, reason)| api::UnplacedGuest {
+        guest: convert::guest(model, *vmid),
+        reason: reason.clone(),
+        pinned: true,
+        nodes: Vec::new(),
+    }));
+    plan
+}
+
 #[tonic::async_trait]
 impl MaintenanceService for Service {
     async fn enable_maintenance(
@@ -139,12 +188,24 @@ impl MaintenanceService for Service {
             Err(_) => return Err(invalid_field("unplaced", format!("unknown value {unplaced}"))),
         };
         let (name, user, via) = (node.clone(), quorate_task::user(), self.name.clone());
+        let (found, unchecked) = self.immovable(node.clone(), unplaced).await.unwrap_or_default();
+        let unchecked = u32::try_from(unchecked).unwrap_or(u32::MAX);
         let request = move |view: &mover::View<'_>| {
-            let enabled =
-                plan_drain(view, &Enable { node: &name, user: &user, via: &via, unplaced }, dry_run)?;
+            let immovable: &[u32] = &found.keys().copied().collect::<Vec<_>>();
+            let enabled = plan_drain(
+                view,
+                &Enable { node: &name, user: &user, via: &via, unplaced, immovable },
+                dry_run,
+            )?;
+            if unplaced == Unplaced::Reject && !dry_run && !found.is_empty() {
+                return Err(cannot_migrate(&name, &found));
+            }
             let Enabled { edits, plan, was_enabled, stopped } = enabled;
-            let plan = Some(convert::plan(&view.model(), &plan));
-            Ok((edits, api::EnableMaintenanceResponse { plan, already_enabled: was_enabled, stopped }))
+            let plan = Some(with_immovable(&view.model(), &plan, &found));
+            Ok((
+                edits,
+                api::EnableMaintenanceResponse { plan, already_enabled: was_enabled, stopped, unchecked },
+            ))
         };
         if dry_run {
             let view = self.models.fresh().await?;
@@ -222,8 +283,12 @@ impl MaintenanceService for Service {
             } else {
                 (Vec::new(), 0)
             };
-            let plan = placement_core::Plan { moves: proposal.moves, unplaced: Vec::new() };
-            let moves = convert::plan(&view.model(), &plan).moves;
+            let model = view.model();
+            let explained = |planned: &Move| api::PlannedMove {
+                nodes: convert::verdicts(&model, &planned.explanation),
+                ..convert::planned_move(&model, planned)
+            };
+            let moves = proposal.moves.iter().map(explained).collect();
             Ok((
                 edits,
                 api::RebalanceResponse {

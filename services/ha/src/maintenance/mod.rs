@@ -4,11 +4,13 @@
 //! |---|---|
 //! | `driver.rs` | runs the mover, and exports its metrics |
 //! | `calls.rs` | migrates, shuts down and starts guests on any node |
+//! | `preflight.rs` | runs migrationd's checks on the plan of a drain |
 //! | `grpc.rs`, `status.rs` | `MaintenanceService` and its tasks; the file as API messages |
 
 mod calls;
 mod driver;
 mod grpc;
+mod preflight;
 mod status;
 
 use std::time::Duration;
@@ -19,7 +21,9 @@ use ha_core::{
     Edit, manager,
     mover::{self, Enable, Rejection, Unplaced},
 };
+pub(crate) use preflight::Preflight;
 use quorate_formats::ha::maintenance::PATH;
+use quorate_proto::ha::v1::UnplacedGuest;
 use quorate_types::Reason;
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -28,6 +32,7 @@ use crate::{
     edit,
     error::{Error, Result},
     model::{Models, View},
+    placement::convert,
     status::unix_time,
     store::Store,
 };
@@ -96,20 +101,26 @@ async fn commit<T: Send + 'static>(
     }
 }
 
-/// `HaService.Command` for maintenance, which is accepted whether or not the guests fit elsewhere.
-pub(crate) async fn command(models: &Models, store: &Store, node: &str, enable: bool) -> Result<()> {
+/// `HaService.Command` for maintenance, which is accepted whether or not the guests fit elsewhere. Returns those that do not.
+pub(crate) async fn command(
+    models: &Models,
+    store: &Store,
+    node: &str,
+    enable: bool,
+) -> Result<Vec<UnplacedGuest>> {
     let (name, user) = (node.to_owned(), quorate_task::user());
     let request = move |view: &mover::View<'_>| {
-        let edits = if enable {
-            mover::enable(view, &Enable { node: &name, user: &user, via: "", unplaced: Unplaced::Unchecked })?
-                .edits
+        if enable {
+            let request =
+                Enable { node: &name, user: &user, via: "", unplaced: Unplaced::Unchecked, immovable: &[] };
+            let enabled = mover::enable(view, &request)?;
+            Ok((enabled.edits, convert::plan_explaining(&view.model(), &enabled.plan, 0).unplaced))
         } else if view.nodes.contains(&name) {
-            mover::disable(view, &name, &user, "", false)?
+            Ok((mover::disable(view, &name, &user, "", false)?, Vec::new()))
         } else {
             // The maintenance of a removed node ends by itself.
-            Vec::new()
-        };
-        Ok((edits, ()))
+            Ok(Default::default())
+        }
     };
     let is_unavailable = |error: &Status| {
         let reason = quorate_daemon::status::reason_of(error);
@@ -132,7 +143,8 @@ pub(crate) async fn command(models: &Models, store: &Store, node: &str, enable: 
                 manager::Command::DisableMaintenance
             };
             let command = command(node.to_owned());
-            edit::update(store, manager::COMMANDS, |text| Ok(edit::add_command(text, &command))).await
+            edit::update(store, manager::COMMANDS, |text| Ok(edit::add_command(text, &command))).await?;
+            Ok(Vec::new())
         }
         result => Ok(result?),
     }

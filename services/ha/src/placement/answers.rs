@@ -57,6 +57,7 @@ pub(super) fn explain(
         guest: convert::guest(model, vmid),
         chosen: explanation.chosen.unwrap_or_default(),
         nodes,
+        partners: planner.partners(vmid).into_iter().map(|partner| convert::sid(model, partner)).collect(),
     })
 }
 

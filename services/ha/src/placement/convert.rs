@@ -1,6 +1,6 @@
 //! The engine's plans and explanations as API messages.
 
-use placement_core::{Cluster, Explanation, NodeState, Obstacle, Outcome, Plan};
+use placement_core::{Cluster, Explanation, Move, NodeState, Obstacle, Outcome, Plan};
 use quorate_proto::ha::v1::{self as api, node_verdict};
 
 /// The unplaced guests of one response that come with their verdicts.
@@ -19,23 +19,32 @@ pub(crate) fn guest(model: &Cluster, vmid: u32) -> Option<api::PlacementGuest> {
     })
 }
 
+/// The resource ID of a guest of the model, such as `vm:100`.
+pub(super) fn sid(model: &Cluster, vmid: u32) -> String {
+    let is_container = model.guests.get(&vmid).is_some_and(|guest| guest.needs.is_container);
+    format!("{}:{vmid}", if is_container { "ct" } else { "vm" })
+}
+
+/// A move without its verdicts.
+pub(crate) fn planned_move(model: &Cluster, planned: &Move) -> api::PlannedMove {
+    let first = planned.explanation.nodes.first();
+    api::PlannedMove {
+        guest: guest(model, planned.vmid),
+        target: planned.to.clone(),
+        reason: first.map(|verdict| verdict.outcome.to_string()).unwrap_or_default(),
+        nodes: Vec::new(),
+        one_way: planned.is_one_way,
+    }
+}
+
 /// A plan that is the only one in its response.
 pub(crate) fn plan(model: &Cluster, plan: &Plan) -> api::Plan {
     plan_explaining(model, plan, EXPLAINED_MAX)
 }
 
 /// A plan in which the first `explained` unplaced guests have their verdicts.
-pub(super) fn plan_explaining(model: &Cluster, plan: &Plan, explained: usize) -> api::Plan {
-    let moves = plan.moves.iter().map(|planned| api::PlannedMove {
-        guest: guest(model, planned.vmid),
-        target: planned.to.clone(),
-        reason: planned
-            .explanation
-            .nodes
-            .first()
-            .map(|verdict| verdict.outcome.to_string())
-            .unwrap_or_default(),
-    });
+pub(crate) fn plan_explaining(model: &Cluster, plan: &Plan, explained: usize) -> api::Plan {
+    let moves = plan.moves.iter().map(|planned| planned_move(model, planned));
     let unplaced = plan.unplaced.iter().enumerate().map(|(index, explanation)| api::UnplacedGuest {
         guest: guest(model, explanation.vmid),
         reason: why_nowhere(model, explanation),
@@ -54,8 +63,7 @@ fn why_nowhere(model: &Cluster, explanation: &Explanation) -> String {
 }
 
 /// The verdict on each node.
-pub(super) fn verdicts(model: &Cluster, explanation: &Explanation) -> Vec<api::NodeVerdict> {
-    let is_ha = model.guests.get(&explanation.vmid).is_some_and(|guest| guest.is_ha);
+pub(crate) fn verdicts(model: &Cluster, explanation: &Explanation) -> Vec<api::NodeVerdict> {
     let verdicts = explanation.nodes.iter().map(|verdict| {
         let (outcome, obstacles) = match &verdict.outcome {
             Outcome::Chosen(_) => (node_verdict::Outcome::Chosen, &[][..]),
@@ -66,14 +74,18 @@ pub(super) fn verdicts(model: &Cluster, explanation: &Explanation) -> Vec<api::N
             node: verdict.node.clone(),
             outcome: outcome.into(),
             summary: verdict.outcome.to_string(),
-            objections: obstacles.iter().map(|obstacle| objection(obstacle, is_ha)).collect(),
+            objections: obstacles
+                .iter()
+                .map(|obstacle| objection(model, explanation.vmid, obstacle))
+                .collect(),
         }
     });
     verdicts.collect()
 }
 
 /// migrationd checks a node's equipment; only the HA manager also checks rules, memory and maintenance.
-fn objection(obstacle: &Obstacle, is_ha: bool) -> api::Objection {
+fn objection(model: &Cluster, vmid: u32, obstacle: &Obstacle) -> api::Objection {
+    let is_ha = model.guests.get(&vmid).is_some_and(|guest| guest.is_ha);
     let (code, blocks_migration) = match obstacle {
         Obstacle::State(NodeState::Offline) | Obstacle::Unknown => ("offline", true),
         Obstacle::State(NodeState::Maintenance) => ("maintenance", is_ha),
@@ -92,5 +104,10 @@ fn objection(obstacle: &Obstacle, is_ha: bool) -> api::Objection {
         Obstacle::Program(_) => ("program", true),
         Obstacle::Memory { .. } => ("memory", is_ha),
     };
-    api::Objection { code: code.to_owned(), message: obstacle.to_string(), blocks_migration }
+    let sid = match obstacle {
+        Obstacle::NotListed(_) | Obstacle::Together { .. } => sid(model, vmid),
+        Obstacle::Apart { partner, .. } | Obstacle::Partner(partner, _) => sid(model, *partner),
+        _ => String::new(),
+    };
+    api::Objection { code: code.to_owned(), message: obstacle.to_string(), blocks_migration, sid }
 }

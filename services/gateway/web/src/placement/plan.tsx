@@ -25,10 +25,10 @@ const vmidOf = ({ guest }: Row) => guest?.vmid ?? 0;
 
 function Reason({ row, brief }: { row: Row; brief: boolean }) {
   const text = row.reason && sentence(row.reason);
-  if ("target" in row) return <span class="muted">{text}</span>;
   return (
     <>
-      {text}
+      {"target" in row ? <span class="muted">{text}</span> : text}
+      {"target" in row && row.oneWay && " It cannot migrate back from that newer CPU."}
       {/* The reason names only the first nodes. */}
       {!brief && row.nodes.length > 2 && (
         <details class="placement-verdicts">

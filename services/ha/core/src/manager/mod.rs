@@ -79,6 +79,8 @@ pub struct Manager {
     failed_targets: BTreeMap<Sid, Vec<String>>,
     /// The inputs of the last plan, if it changed nothing.
     settled: Option<PlanInputs>,
+    /// Why the last round has chosen its nodes.
+    decisions: Vec<String>,
 }
 
 /// Everything that a plan depends on, besides `failed_migrations`.
@@ -130,7 +132,13 @@ impl Manager {
             failed_migrations: BTreeMap::new(),
             failed_targets: BTreeMap::new(),
             settled: None,
+            decisions: Vec::new(),
         }
+    }
+
+    /// The explanations of the last round's moves and recoveries: lines for the cluster log, if its edits commit.
+    pub fn take_decisions(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.decisions)
     }
 
     /// Reports that the config store is not writable, so that no agent can renew its lease.
@@ -170,6 +178,7 @@ impl Manager {
     /// `now` must be sampled after the files were read, so that observed ages are lower bounds. The transaction's result
     /// need not be reported: the next round reads it.
     pub fn round(&mut self, now: Moment, files: &Files, cluster: &ClusterView) -> Vec<Edit> {
+        self.decisions.clear();
         self.writable_since.get_or_insert(now);
         let health = self.node_health(now, files, cluster);
         // A decision based on a misread file could run a guest twice. A newer node's manager takes over.

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use placement_core::{Mode, Move, NodeState, Obstacle, Planner, Request};
+use placement_core::{Explanation, Mode, Move, NodeState, Obstacle, Planner, Request};
 use quorate_formats::{
     ha::maintenance::{self, Maintenance},
     syntax::property,
@@ -85,6 +85,13 @@ impl Round<'_> {
         self.change(sid, |_, service| service.reason = reason);
     }
 
+    /// Records why a guest goes to `target`, if that is the planner's choice.
+    fn explain(&mut self, explanation: &Explanation, target: &str) {
+        if explanation.chosen.as_deref() == Some(target) {
+            self.manager.decisions.push(explanation.to_string());
+        }
+    }
+
     /// Orders a migration or a relocation. A container, which has no live migration, is always relocated.
     pub(super) fn order_move(&mut self, planner: &mut Planner<'_>, sid: Sid, state: State, target: &str) {
         planner.reserve(sid.vmid(), target);
@@ -116,6 +123,8 @@ impl Round<'_> {
             self.change(sid, |round, service| {
                 round.remember_home(service);
                 round.reassign(sid, resource, service, planned.to);
+                // The transaction may have had no room for it.
+                round.explain(&planned.explanation, &service.node);
             });
         }
         for explanation in plan.unplaced {
@@ -149,6 +158,7 @@ impl Round<'_> {
         let chosen = if chooses && !is_locked { planner.select(&request) } else { None };
         match chosen.filter(|chosen| *chosen != node) {
             Some(target) => {
+                self.explain(&planner.explain(&request), target);
                 self.change(sid, |_, service| service.state = State::Stopped);
                 self.order_move(planner, sid, State::Relocate, target);
                 planner.set_guest(vmid, target, None, true);
@@ -179,6 +189,9 @@ impl Round<'_> {
             let request =
                 Request { excluded: &service.failed_nodes, ..Request::new(sid.vmid(), Mode::Start) };
             let target = planner.select(&request).filter(|_| service.failed_nodes.len() <= max_relocate);
+            if let Some(target) = target {
+                round.explain(&planner.explain(&request), target);
+            }
             planner.set_guest(sid.vmid(), target.unwrap_or(&service.node), None, target.is_some());
             match target {
                 Some(target) => round.issue_command(service, State::Relocate, Some(target.to_owned())),
@@ -226,6 +239,13 @@ impl Round<'_> {
             if moving.get(&self.new.service_status[&sid].node).is_some_and(|count| *count >= MOVES_MAX) {
                 continue;
             }
+            let service = &self.new.service_status[&sid];
+            if service.node != target {
+                let (excluded, home) = (&service.avoided_nodes, service.maintenance_node.as_deref());
+                let explanation =
+                    planner.explain(&Request { excluded, home, ..Request::new(sid.vmid(), Mode::Run) });
+                self.explain(&explanation, target);
+            }
             for guest in partners.into_iter().chain([sid]) {
                 let node = &self.new.service_status[&guest].node;
                 if node != target {
@@ -267,9 +287,16 @@ impl Round<'_> {
         for planned in &plan.moves {
             let Some(sid) = own.get(&planned.vmid) else { continue };
             let count = moving.entry(planned.from.clone()).or_default();
-            if *count < MOVES_MAX {
+            let stays = |node: &maintenance::Node| {
+                node.enabled && (node.leave.contains(&planned.vmid) || node.shut_down.contains(&planned.vmid))
+            };
+            if file.nodes.get(&planned.from).is_some_and(stays) {
+                let remedy = "repeat 'pvecm maintenance enable' with --unplaced to plan again";
+                self.set_reason(*sid, format!("{CANNOT_LEAVE}: it was chosen to stay; {remedy}"));
+            } else if *count < MOVES_MAX {
                 *count += 1;
                 let target = self.drain_target(planner, *sid, planned);
+                self.explain(&planned.explanation, target);
                 self.order_move(planner, *sid, State::Migrate, target);
             } else if self.new.service_status[sid].reason.starts_with(CANNOT) {
                 self.set_reason(*sid, String::new());

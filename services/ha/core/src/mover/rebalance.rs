@@ -55,6 +55,8 @@ impl Trigger {
             threshold: f64::from(settings.threshold) / 100.0,
             margin: f64::from(settings.margin) / 100.0,
             moves_max: LOOKAHEAD,
+            // Only the first move is made, so it should be the best one.
+            search_steps: 0,
             includes_non_ha: settings.all_guests,
             includes_containers: false,
             includes_local_disks: false,
@@ -64,7 +66,7 @@ impl Trigger {
         let proposal = if is_quiet { pass.planner().rebalance(&options) } else { Proposal::default() };
         // A gap in the samples, as without quorum, starts the hold duration again.
         let held = self.overloaded.take().filter(|_| age.is_some_and(|age| age < 3 * SAMPLE_INTERVAL));
-        let Some(Move { vmid, from, to, .. }) = proposal.moves.first() else { return };
+        let Some(Move { vmid, from, to, explanation, .. }) = proposal.moves.first() else { return };
         let since = held.filter(|(node, _)| node == from).map_or(now, |(_, since)| since);
         self.overloaded = Some((from.clone(), since));
         if now.saturating_sub(since) >= settings.hold {
@@ -72,6 +74,7 @@ impl Trigger {
             pass.log.push(format!(
                 "the imbalance is {percent:.0}%; migrating guest {vmid} from '{from}' to '{to}'"
             ));
+            pass.log.push(explanation.to_string());
             let guests = std::iter::once(*vmid).chain(pass.planner().partners(*vmid));
             pass.queue("", &guests.map(|vmid| (vmid, to.clone())).collect::<Vec<_>>());
         }
@@ -251,7 +254,13 @@ pub fn check_rebalancing(
         let planner = pass.planner();
         let explanation =
             planner.explain(&Request { vmid: *vmid, excluded: &excluded, ..Request::default() });
-        proposal.moves.push(Move { vmid: *vmid, from: guest.node.clone(), to: to.clone(), explanation });
+        proposal.moves.push(Move {
+            vmid: *vmid,
+            from: guest.node.clone(),
+            to: to.clone(),
+            explanation,
+            is_one_way: false,
+        });
         std::iter::once(*vmid)
             .chain(planner.partners(*vmid))
             .for_each(|vmid| planner.set_guest(vmid, to, None, true));

@@ -60,6 +60,8 @@ pub struct Enable<'a> {
     pub via: &'a str,
     /// What happens to guests that fit nowhere.
     pub unplaced: Unplaced,
+    /// Guests that cannot migrate, for causes that the planner does not know. They are left or shut down if `unplaced` says so.
+    pub immovable: &'a [u32],
 }
 
 /// An accepted request to enable maintenance.
@@ -134,6 +136,11 @@ pub fn enable(view: &View<'_>, request: &Enable<'_>) -> Result<Enabled, Rejectio
         node.leave.clear();
         node.shut_down.retain(|vmid| node.restart.contains(vmid));
     }
+    match request.unplaced {
+        Unplaced::Leave => node.leave.extend(request.immovable),
+        Unplaced::ShutDown => node.shut_down.extend(request.immovable),
+        Unplaced::Reject | Unplaced::Unchecked => {}
+    }
     let (plan, mut displaced) = Pass::new(*view, &model, pass.file.clone()).plan_drains(name);
     if !displaced.is_empty() {
         let (_, anyway) = Pass::new(*view, &model, before).plan_drains(name);
@@ -152,15 +159,20 @@ pub fn enable(view: &View<'_>, request: &Enable<'_>) -> Result<Enabled, Rejectio
         Unplaced::ShutDown => node.shut_down.extend(unplaced),
         Unplaced::Reject if plan.is_complete() => {}
         Unplaced::Reject => {
-            let remedy = "make room, stop such guests, or use --unplaced leave or --unplaced shutdown";
+            let remedy = "make room, stop such guests, or use 'pvecm maintenance enable' with \
+                          --unplaced leave or --unplaced shutdown";
             return Err(infeasible(name, "not every running guest has a place", &plan.unplaced, remedy));
         }
     }
     pass.update_nodes();
-    for why in &plan.unplaced {
-        let progress = pass.file.nodes.get_mut(name).and_then(|node| node.guests.get_mut(&why.vmid));
+    let immovable = request
+        .immovable
+        .iter()
+        .map(|vmid| (*vmid, "the checks of a migration reject every target".to_owned()));
+    for (vmid, cause) in plan.unplaced.iter().map(|why| (why.vmid, why.to_string())).chain(immovable) {
+        let progress = pass.file.nodes.get_mut(name).and_then(|node| node.guests.get_mut(&vmid));
         if let Some(progress) = progress.filter(|progress| progress.state == State::Left) {
-            set_cause(progress, &why.to_string());
+            set_cause(progress, &cause);
         }
     }
     let stopped = view.guests_on(name).into_iter().filter(|(_, guest)| !guest.is_active());

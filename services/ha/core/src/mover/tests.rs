@@ -155,7 +155,8 @@ impl World {
     }
 
     fn enable(&mut self, node: &str, unplaced: Unplaced) -> Result<(), Rejection> {
-        let enabled = enable(&self.view(), &Enable { node, user: "alice@pve", via: node, unplaced })?;
+        let enabled =
+            enable(&self.view(), &Enable { node, user: "alice@pve", via: node, unplaced, immovable: &[] })?;
         self.transact(enabled.edits);
         Ok(())
     }

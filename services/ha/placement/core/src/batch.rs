@@ -25,6 +25,8 @@ pub struct Move {
     /// Why that target and not the others, given the moves before this one. A guest that comes along with a partner has that
     /// partner's verdicts.
     pub explanation: Explanation,
+    /// It is a running VM with `cpu: host` that could not migrate back.
+    pub is_one_way: bool,
 }
 
 impl Plan {
@@ -135,8 +137,10 @@ impl Planner<'_> {
     }
 
     pub(crate) fn planned_move(&self, from: usize, to: usize, explanation: Explanation) -> Move {
+        let is_one_way = self.hosts[from].state != NodeState::Offline
+            && self.spot_index(explanation.vmid).is_some_and(|guest| self.cannot_return(guest, to));
         let (from, to) = (self.hosts[from].name.to_owned(), self.hosts[to].name.to_owned());
-        Move { vmid: explanation.vmid, from, to, explanation }
+        Move { vmid: explanation.vmid, from, to, explanation, is_one_way }
     }
 
     /// Gives each item the best node that has room.

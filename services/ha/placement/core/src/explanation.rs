@@ -159,24 +159,26 @@ impl Explanation {
 /// Nodes that the one-line form names; it is stored for each HA resource that waits.
 const NODES_MAX: usize = 4;
 
-/// One line: the chosen node and why, or the first obstacle of a few nodes.
+/// One line: the chosen node and why, if there is one, and the first reason against a few of the others.
 impl fmt::Display for Explanation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let (Some(node), Some(verdict)) = (&self.chosen, self.nodes.first()) {
-            return write!(f, "guest {} goes to '{node}': {}", self.vmid, verdict.outcome);
+        match &self.chosen {
+            Some(node) => write!(f, "guest {} goes to '{node}'", self.vmid)?,
+            None => write!(f, "guest {} fits nowhere", self.vmid)?,
         }
-        write!(f, "guest {} fits nowhere", self.vmid)?;
-        let mut firsts: Vec<(&str, &Obstacle)> = Vec::new();
-        for verdict in &self.nodes {
-            if let Outcome::Rejected(obstacles) = &verdict.outcome {
-                firsts.push((&verdict.node, &obstacles[0]));
+        let mut verdicts: Vec<&Verdict> = self.nodes.iter().collect();
+        verdicts.sort_by_key(|verdict| {
+            matches!(&verdict.outcome, Outcome::Rejected(all) if matches!(all[0], Obstacle::State(_) | Obstacle::Excluded))
+        });
+        for (index, Verdict { node, outcome }) in verdicts.iter().take(NODES_MAX).enumerate() {
+            f.write_str(if index == 0 { ": " } else { "; " })?;
+            match outcome {
+                Outcome::Chosen(_) => write!(f, "{outcome}")?,
+                Outcome::Outranked(_) => write!(f, "{node}: {outcome}")?,
+                Outcome::Rejected(obstacles) => write!(f, "{node}: {}", obstacles[0])?,
             }
         }
-        firsts.sort_by_key(|(_, obstacle)| matches!(obstacle, Obstacle::State(_) | Obstacle::Excluded));
-        for (index, (node, obstacle)) in firsts.iter().take(NODES_MAX).enumerate() {
-            write!(f, "{}{node}: {obstacle}", if index == 0 { ": " } else { "; " })?;
-        }
-        match firsts.len().saturating_sub(NODES_MAX) {
+        match verdicts.len().saturating_sub(NODES_MAX) {
             0 => Ok(()),
             more => write!(f, "; and {more} more node(s)"),
         }

@@ -56,14 +56,15 @@ impl Planner<'_> {
 
     /// Whether a VM with `cpu: host` could not migrate back from a node, because that has a newer CPU.
     pub(crate) fn is_one_way(&self, unit: &Unit, host: usize) -> bool {
-        let cpu = |host: usize| self.hosts[host].node.cpu.as_ref();
-        let mut spots = unit.guests.iter().map(|guest| &self.spots[*guest]);
-        unit.mode == Mode::Run
-            && spots.any(|spot| {
-                spot.is_active
-                    && spot.guest.needs.cpu == Cpu::Host
-                    && cpu(spot.node).is_some_and(|own| cpu_mismatch(&Cpu::Host, own, cpu(host)).is_some())
-            })
+        unit.mode == Mode::Run && unit.guests.iter().any(|guest| self.cannot_return(*guest, host))
+    }
+
+    /// [`Self::is_one_way`] for one guest that is migrated.
+    pub(crate) fn cannot_return(&self, guest: usize, host: usize) -> bool {
+        let (spot, cpu) = (&self.spots[guest], |host: usize| self.hosts[host].node.cpu.as_ref());
+        spot.is_active
+            && spot.guest.needs.cpu == Cpu::Host
+            && cpu(spot.node).is_some_and(|own| cpu_mismatch(&Cpu::Host, own, cpu(host)).is_some())
     }
 
     /// Whether the first guest of a unit is already running on a node, and so needs nothing new of it.

@@ -1,8 +1,11 @@
 //! Evens out the load with few migrations.
 //!
 //! The imbalance is the standard deviation of the available nodes' loads divided by their mean. Each step takes the move that
-//! lowers it most per migration. As every move lowers it, and none goes to a node of lower priority, from which failback would
-//! undo it, no sequence of plans returns to an earlier placement while the guests' loads stay the same.
+//! lowers it most per migration; a bounded search then looks for a shorter plan. As every move lowers it, and none goes to a node
+//! of lower priority, from which failback would undo it, no sequence of plans returns to an earlier placement while the guests'
+//! loads stay the same.
+
+mod search;
 
 use std::collections::BTreeSet;
 
@@ -24,6 +27,9 @@ pub struct RebalancingOptions {
     pub margin: f64,
     /// The most migrations.
     pub moves_max: usize,
+    /// The most steps that the search for a shorter plan evaluates. The default covers about three migrations among 20 guests
+    /// on four nodes.
+    pub search_steps: usize,
     /// Guests that HA does not manage may move, too.
     pub includes_non_ha: bool,
     /// Containers may move, which restarts them.
@@ -40,6 +46,7 @@ impl Default for RebalancingOptions {
             threshold: 0.3,
             margin: 0.1,
             moves_max: 1000,
+            search_steps: 200_000,
             includes_non_ha: true,
             includes_containers: false,
             includes_local_disks: true,
@@ -84,6 +91,14 @@ struct Movable {
     weight: (i64, i64),
 }
 
+/// The move of a unit.
+#[derive(Clone, Copy)]
+struct Step<'a> {
+    movable: &'a Movable,
+    from: usize,
+    to: usize,
+}
+
 impl Planner<'_> {
     /// How unevenly the available nodes are loaded: 0 if all have the same load.
     #[must_use]
@@ -101,20 +116,42 @@ impl Planner<'_> {
         if before <= options.threshold || is_idle {
             return unchanged;
         }
-        let (mut planner, mut movable, mut moves) = (self.clone(), self.movable(options), Vec::new());
-        while planner.imbalance() > options.threshold
-            && let Some((from, index, to)) = planner.best_move(&movable, options.moves_max - moves.len())
-        {
-            let unit = movable[from].remove(index).item.unit;
-            let explanation = planner.judge(&unit, Wishes::default(), &|host| host == from, Some(to));
-            for guest in unit.guests {
-                let vmid = self.spots[guest].vmid;
+        let movable = self.movable(options);
+        let (mut steps, is_enough) = self.greedy(&movable, options);
+        let count: usize = steps.iter().map(|step| step.movable.item.unit.guests.len()).sum();
+        let limit = if is_enough { count - 1 } else { options.moves_max };
+        let goal = options.threshold.min(before * (1.0 - options.margin));
+        steps = search::shortest(self, &movable, goal, limit, options.search_steps).unwrap_or(steps);
+        let (mut planner, mut moves) = (self.clone(), Vec::new());
+        for step in steps {
+            let (unit, Step { from, to, .. }) = (&step.movable.item.unit, step);
+            let explanation = planner.judge(unit, Wishes::default(), &|host| host == from, Some(to));
+            for guest in &unit.guests {
+                let vmid = self.spots[*guest].vmid;
                 moves.push(self.planned_move(from, to, Explanation { vmid, ..explanation.clone() }));
-                planner.update(guest, to, None, true);
             }
+            planner.take(step);
         }
         let after = planner.imbalance();
         if after > before * (1.0 - options.margin) { unchanged } else { Rebalancing { before, after, moves } }
+    }
+
+    /// The steps that each lower the imbalance most, and whether they reach the threshold.
+    fn greedy<'a>(&self, movable: &'a [Vec<Movable>], options: &RebalancingOptions) -> (Vec<Step<'a>>, bool) {
+        let mut unmoved: Vec<Vec<&Movable>> = movable.iter().map(|units| units.iter().collect()).collect();
+        let (mut planner, mut steps, mut left) = (self.clone(), Vec::new(), options.moves_max);
+        while planner.imbalance() > options.threshold {
+            let Some((from, index, to)) = planner.best_move(&unmoved, left) else { return (steps, false) };
+            let step = Step { movable: unmoved[from].remove(index), from, to };
+            left -= step.movable.item.unit.guests.len();
+            planner.take(step);
+            steps.push(step);
+        }
+        (steps, true)
+    }
+
+    fn take(&mut self, step: Step<'_>) {
+        step.movable.item.unit.guests.iter().for_each(|guest| self.update(*guest, step.to, None, true));
     }
 
     fn available(&self) -> impl Iterator<Item = usize> {
@@ -169,7 +206,7 @@ impl Planner<'_> {
     }
 
     /// The source, the index among its units, and the target of the best move of at most `guests_max` guests.
-    fn best_move(&self, movable: &[Vec<Movable>], guests_max: usize) -> Option<(usize, usize, usize)> {
+    fn best_move(&self, movable: &[Vec<&Movable>], guests_max: usize) -> Option<(usize, usize, usize)> {
         let loads = self.loads();
         let host_loads: Vec<f64> = self.hosts.iter().map(|host| host.load()).collect();
         let mut sources: Vec<usize> = self.available().collect();

@@ -158,7 +158,25 @@ fn a_vm_with_the_host_cpu_goes_where_it_can_come_back_from() {
     }
     vm(&mut cluster, 100, "n1", 1, "cpu: host");
     vm(&mut cluster, 200, "n3", 4, "");
-    assert_eq!(targets(&Planner::new(&cluster).drain("n1", &[], false)), [(100, "n3")]);
+    let planner = Planner::new(&cluster);
+    assert_eq!(targets(&planner.drain("n1", &[], false)), [(100, "n3")]);
+    for (target, is_one_way) in [("n2", true), ("n3", false)] {
+        assert_eq!(planner.drain("n1", &[target.to_owned()], false).moves[0].is_one_way, is_one_way);
+    }
+    let expected = "guest 100 goes to 'n3': it has the same CPU features, so the VM can migrate back; \
+                    n2: it has a newer CPU, from which the VM could not migrate back; n1: it is in maintenance";
+    assert_eq!(planner.drain("n1", &[], false).moves[0].explanation.to_string(), expected);
+}
+
+#[test]
+fn rebalancing_finds_two_moves_where_the_best_first_move_needs_three() {
+    let mut cluster = cluster(&[32, 32]);
+    for (vmid, gib) in (100..).zip([5, 4, 3, 1, 1]) {
+        vm(&mut cluster, vmid, "n1", gib, &format!("cores: {gib}"));
+    }
+    let options = RebalancingOptions { threshold: 0.1, ..RebalancingOptions::default() };
+    let proposal = Planner::new(&cluster).rebalance(&options);
+    assert_eq!(proposal.moves.iter().map(|it| it.vmid).collect::<Vec<_>>(), [101, 102]);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Random clusters. The plans are checked against the rules as they were generated, without the planner's indexes.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use placement_core::{Cluster, Mode, Move, NodeState, Planner, RebalancingOptions, Request, Scheduler};
 use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
@@ -131,6 +131,23 @@ impl Case {
         })
     }
 
+    /// Whether up to `count` sound moves of guests other than `moved`, each of which lowers the imbalance, reach the threshold.
+    fn can_balance(&self, count: usize, threshold: f64, moved: Option<u32>) -> bool {
+        let before = Planner::new(&self.cluster).imbalance();
+        let sources = self.cluster.nodes.iter().filter(|(_, node)| node.state == NodeState::Available);
+        let mut guests =
+            sources.flat_map(|(name, _)| self.active_on(name)).filter(|vmid| Some(*vmid) != moved);
+        let leads_there = |vmid: u32, node: &String| {
+            let mut after = self.clone();
+            after.apply(vmid, node);
+            after.fault(vmid).is_none()
+                && Planner::new(&after.cluster).imbalance() < before - 1e-4
+                && after.can_balance(count - 1, threshold, Some(vmid))
+        };
+        before < threshold
+            || (count > 0 && guests.any(|vmid| self.cluster.nodes.keys().any(|node| leads_there(vmid, node))))
+    }
+
     /// Whether one guest is in both a positive rule and another rule, whose effect on its partners `fault` does not model.
     fn has_inheritance(&self) -> bool {
         let positive = || self.rules.iter().filter(|rule| rule.demand == Demand::Together);
@@ -168,6 +185,38 @@ proptest! {
                 handled.sort_unstable();
                 prop_assert_eq!(handled, case.active_on(name));
                 prop_assert!(plan.unplaced.iter().all(|it| it.chosen.is_none()), "{:?}", plan.unplaced);
+            }
+        }
+    }
+
+    #[test]
+    fn with_measured_memory_no_node_gets_more_than_is_free(
+        case in case(14),
+        measured in vec(0..16_u64, 5),
+        quirks in vec((any::<bool>(), 0..7_u64), 14),
+    ) {
+        let mut case = case.joined();
+        for (node, gib) in case.cluster.nodes.values_mut().zip(measured) {
+            node.memory.as_mut().expect("a capacity").measured_free = Some(gib * GIB);
+        }
+        for (guest, (is_ha, spare)) in case.cluster.guests.values_mut().zip(quirks) {
+            let needs = Arc::make_mut(&mut guest.needs);
+            needs.spare_memory = (spare * GIB).min(needs.memory - GIB);
+            (guest.is_ha, guest.is_settled) = (is_ha, true);
+        }
+        let (planner, guests) = (Planner::new(&case.cluster), &case.cluster.guests);
+        for source in case.cluster.nodes.keys() {
+            for (plan, is_recovery) in [(planner.drain(source, &[], false), false), (planner.failover(source), true)] {
+                for (name, node) in &case.cluster.nodes {
+                    let arriving = || plan.moves.iter().filter(|it| it.to == *name).map(|it| &guests[&it.vmid].needs);
+                    let full: u64 = arriving().map(|needs| needs.memory).sum();
+                    // Only a recovery may count on a balloon.
+                    let spare: u64 = arriving().filter(|_| is_recovery).map(|needs| needs.spare_memory).sum();
+                    let assigned: u64 = case.active_on(name).iter().map(|vmid| guests[vmid].needs.memory).sum();
+                    let memory = node.memory.expect("a capacity");
+                    let free = memory.capacity.saturating_sub(assigned).max(memory.measured_free.expect("a figure"));
+                    prop_assert!(full - spare <= free, "{name} gets {full} - {spare} bytes, and has {free}");
+                }
             }
         }
     }
@@ -226,20 +275,13 @@ proptest! {
     }
 
     #[test]
-    fn rebalancing_takes_one_migration_if_one_is_enough(mut case in case(14)) {
+    fn rebalancing_takes_one_or_two_migrations_if_they_are_enough(mut case in case(10)) {
         set_rules(&mut case.cluster, "", &[]);
         case.rules.clear();
         let options = RebalancingOptions { margin: 0.0, ..RebalancingOptions::default() };
-        let is_enough = |(vmid, node): (u32, &String)| {
-            let mut after = case.clone();
-            after.apply(vmid, node);
-            after.fault(vmid).is_none() && Planner::new(&after.cluster).imbalance() < options.threshold - 1e-6
-        };
-        let sources = case.cluster.nodes.iter().filter(|(_, node)| node.state == NodeState::Available);
-        let guests: Vec<u32> = sources.flat_map(|(name, _)| case.active_on(name)).collect();
-        let mut single_moves = guests.iter().flat_map(|vmid| case.cluster.nodes.keys().map(|node| (*vmid, node)));
-        if single_moves.any(is_enough) {
-            prop_assert!(Planner::new(&case.cluster).rebalance(&options).moves.len() <= 1);
+        let proposal = Planner::new(&case.cluster).rebalance(&options);
+        if let Some(count) = (1..=2).find(|count| case.can_balance(*count, options.threshold - 1e-6, None)) {
+            prop_assert!(proposal.moves.len() <= count && proposal.after <= options.threshold, "{proposal:?}");
         }
     }
 }

@@ -1,16 +1,23 @@
 //! Migrating a guest or all guests of a node, and what a client checks beforehand.
 
+use std::time::Duration;
+
+use quorate_daemon::client::deadline;
 use quorate_proto::{
     cluster::v1::{
         EvacuateNodeRequest, EvacuationOptions, evacuation_service_client::EvacuationServiceClient,
     },
     guest::v1::{GetMobilityRequest, GetMobilityResponse, get_mobility_response::LocalVolume},
+    ha::v1::{
+        ExplainGuestRequest, ExplainGuestResponse, Objection,
+        placement_service_client::PlacementServiceClient,
+    },
     migration::v1::{MigrateRequest, MigrationType},
     task::v1::{ListTasksRequest, task_service_client::TaskServiceClient},
 };
 use serde_json::{Value, json};
 
-use super::{Kind, VM, bwlimit, bytes_per_second, guests, refuse, timeout, timeout_ms};
+use super::{Kind, VM, bwlimit, bytes_per_second, guests, timeout, timeout_ms, vmids};
 use crate::{Context, Error, Param, Result, Route, reply::flag};
 
 pub(super) fn routes(kind: Kind) -> Vec<Route> {
@@ -50,22 +57,18 @@ pub(super) fn node_route() -> Route {
         Param::string("target").describe("By default, the placement engine chooses for each guest."),
         workers("maxworkers"),
         workers("max-workers"),
-        Param::boolean("with-local-disks").describe("Must be 1: local disks are copied."),
-        Param::string("vms").describe("Not implemented."),
+        Param::boolean("with-local-disks").describe("Copy the local disks of running VMs."),
+        Param::list("vms").describe("Consider only these guests."),
     ])
 }
 
 async fn migrate_all(c: Context) -> Result<Value> {
-    refuse(&c, "vms", "migrate these guests one by one")?;
-    if c.bool("with-local-disks") == Some(false) {
-        return Err(Error::unsupported(
-            "with-local-disks=0 is not implemented: local disks are always copied",
-        ));
-    }
     let options = EvacuationOptions {
         node: c.node().to_owned(),
         targets: c.str("target").map(str::to_owned).into_iter().collect(),
         max_parallel: c.uint("max-workers")?.or(c.uint("maxworkers")?).unwrap_or(0),
+        vmids: vmids(&c)?,
+        without_local_disks: !c.flag("with-local-disks"),
         ..Default::default()
     };
     let request = EvacuateNodeRequest { options: Some(options) };
@@ -91,23 +94,49 @@ async fn mobility(c: &Context, kind: Kind) -> Result<GetMobilityResponse> {
         .into_inner())
 }
 
+/// The effects of HA rules. They are advice, so they are omitted if had is down or the caller lacks `Sys.Audit`.
+async fn explanation(c: &Context) -> ExplainGuestResponse {
+    let request = ExplainGuestRequest { vmid: c.vmid(), as_it_is: true, ..Default::default() };
+    let response = PlacementServiceClient::new(c.channel())
+        .explain_guest(deadline(request, Duration::from_secs(3)))
+        .await;
+    response.map(tonic::Response::into_inner).unwrap_or_default()
+}
+
+/// Why the HA manager would not move the guest to a node; nothing for a guest that it does not manage.
+fn ha_objections<'a>(explanation: &'a ExplainGuestResponse, node: &str) -> Vec<&'a Objection> {
+    let is_ha = explanation.guest.as_ref().is_some_and(|guest| guest.ha);
+    let verdict = explanation.nodes.iter().find(|it| is_ha && it.node == node);
+    verdict.into_iter().flat_map(|it| &it.objections).filter(|it| it.blocks_migration).collect()
+}
+
 async fn check(c: Context, kind: Kind) -> Result<Value> {
     let mobility = mobility(&c, kind).await?;
+    let explanation = explanation(&c).await;
     let (mut allowed, mut others) = (Vec::new(), json!({}));
     for target in
         mobility.targets.iter().filter(|target| c.str("target").is_none_or(|node| node == target.node))
     {
-        if target.online && target.missing_storages.is_empty() {
+        let objections = ha_objections(&explanation, &target.node);
+        if target.online && target.missing_storages.is_empty() && objections.is_empty() {
             allowed.push(&target.node);
-        } else {
-            others[&target.node] = json!({ "unavailable_storages": target.missing_storages });
+            continue;
+        }
+        others[&target.node] = json!({ "unavailable_storages": target.missing_storages });
+        let of_rules = objections.iter().filter(|it| !it.sid.is_empty());
+        let blocking: Vec<Value> = of_rules.map(|it| json!({ "sid": it.sid, "cause": it.code })).collect();
+        if !blocking.is_empty() {
+            others[&target.node]["blocking-ha-resources"] = blocking.into();
         }
     }
     // The reply for a container is younger, and spells its keys with hyphens.
     if kind != VM {
-        return Ok(
-            json!({ "running": flag(mobility.running), "allowed-nodes": allowed, "not-allowed-nodes": others }),
-        );
+        return Ok(json!({
+            "running": flag(mobility.running),
+            "allowed-nodes": allowed,
+            "not-allowed-nodes": others,
+            "dependent-ha-resources": explanation.partners,
+        }));
     }
     let disk = |volume: &LocalVolume| {
         json!({
@@ -125,6 +154,7 @@ async fn check(c: Context, kind: Kind) -> Result<Value> {
         "local_disks": mobility.local_volumes.iter().map(disk).collect::<Value>(),
         "local_resources": mobility.local_resources,
         "mapped-resources": [],
+        "dependent-ha-resources": explanation.partners,
     }))
 }
 

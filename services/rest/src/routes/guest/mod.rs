@@ -20,7 +20,7 @@ mod power;
 mod snapshots;
 
 use quorate_proto::guest::v1::{GuestType, guest_service_client::GuestServiceClient};
-use quorate_types::GuestKind;
+use quorate_types::{GuestKind, Vmid};
 
 use crate::{Channel, Context, Error, Param, Result, Route};
 
@@ -101,6 +101,14 @@ fn bytes_per_second(c: &Context) -> Option<u64> {
 /// `timeout` in milliseconds. In a request, 0 selects the default.
 fn timeout_ms(c: &Context) -> u64 {
     c.int("timeout").map_or(0, |seconds| (seconds.unsigned_abs() * 1000).max(1))
+}
+
+/// The parameter `vms`. An empty list is rejected, because the request would then select all guests.
+fn vmids(c: &Context) -> Result<Vec<u32>> {
+    let vmids: Option<Vec<u32>> = c.list("vms").iter().map(|id| id.parse().ok().map(Vmid::get)).collect();
+    vmids
+        .filter(|vmids| !vmids.is_empty() || !c.has("vms"))
+        .ok_or_else(|| Error::param("vms", "expected a list of VMIDs"))
 }
 
 /// A 501 if a parameter asks for a feature that does not exist. An empty value and 0 do not.

@@ -4,11 +4,10 @@ use quorate_proto::guest::v1::{
     RebootRequest, ResetRequest, ResumeGuestRequest, ShutdownRequest, StartAllRequest, StartRequest,
     StopAllRequest, StopRequest, SuspendGuestRequest,
 };
-use quorate_types::Vmid;
 use serde_json::Value;
 
-use super::{Kind, VM, refuse, skiplock, task, timeout, timeout_ms};
-use crate::{Context, Error, Param, Result, Route};
+use super::{Kind, VM, refuse, skiplock, task, timeout, timeout_ms, vmids};
+use crate::{Context, Param, Result, Route};
 
 pub(super) fn routes(kind: Kind) -> Vec<Route> {
     let path = |action: &str| kind.path(&format!("/status/{action}"));
@@ -110,14 +109,6 @@ async fn suspend(c: Context) -> Result<Value> {
 async fn resume(c: Context) -> Result<Value> {
     task(&c, "GuestService/ResumeGuest", ResumeGuestRequest { vmid: c.vmid(), skip_lock: c.flag("skiplock") })
         .await
-}
-
-/// The parameter `vms`. An empty list is rejected, because the request would then select all guests.
-fn vmids(c: &Context) -> Result<Vec<u32>> {
-    let vmids: Option<Vec<u32>> = c.list("vms").iter().map(|id| id.parse().ok().map(Vmid::get)).collect();
-    vmids
-        .filter(|vmids| !vmids.is_empty() || !c.has("vms"))
-        .ok_or_else(|| Error::param("vms", "expected a list of VMIDs"))
 }
 
 async fn start_all(c: Context) -> Result<Value> {

@@ -281,6 +281,18 @@ fn a_drain_leaves_room_for_the_guests_without_ha() {
 }
 
 #[test]
+fn a_guest_that_is_to_be_left_stays_although_it_has_a_place() {
+    let mut site = Site::new(&[("vm:100", "hp2"), ("vm:101", "hp2")], "", "");
+    site.settle();
+    let mut file = maintenance::Maintenance::default();
+    let node = file.nodes.entry("hp2".to_owned()).or_default();
+    (node.enabled, node.leave) = (true, [101].into());
+    site.lab.write(maintenance::PATH, &file.print());
+    assert_eq!(site.after(COMMANDS, "enable-node-maintenance hp2\n"), "migrate 100 hp1");
+    site.assert_reason(101, "chosen to stay");
+}
+
+#[test]
 fn four_guests_leave_a_node_at_a_time() {
     let guests = ["vm:100", "vm:101", "vm:102", "vm:103", "vm:104", "vm:105"].map(|sid| (sid, "hp2"));
     let mut site = Site::new(&guests, "", "");

@@ -81,6 +81,9 @@ impl Pass<'_> {
                 if let Some(planned) = moves.get(&vmid).filter(|_| self.has_slot(name)) {
                     let target = self.target(planned, &progress.failed);
                     self.launch(vmid, &mut progress, Purpose::Drain, name, target);
+                    if target == planned.to && self.launched.contains_key(&vmid) {
+                        self.log.push(planned.explanation.to_string());
+                    }
                 }
             }
             node.guests.insert(vmid, progress);

@@ -1,1 +1,0 @@
-import{a,b,c,d}from"./chunk-VXZX7HPE.js";import"./chunk-7ELXLVJK.js";import"./chunk-AQLKIO4Y.js";import"./chunk-5HMAVD2D.js";import"./chunk-MED57GWK.js";import"./chunk-FRRAUYXK.js";import"./chunk-FG6R2ZNS.js";import"./chunk-4RCCBBG6.js";import"./chunk-I3DWGQVW.js";import"./chunk-EGYI3FZI.js";export{d as GuestHaDialog,c as ResourceDialog,a as ServiceState,b as removeResource};
