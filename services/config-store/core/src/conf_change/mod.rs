@@ -10,7 +10,8 @@
 //!
 //! **Afterwards.** A change that can break the ring is watched: if those who took the file together are not together, or
 //! not quorate, within a bound, each takes the old content back, with the next `config_version`. All make the same file
-//! of it, whether they hear each other or not, and the lowest one that may write puts it into the tree.
+//! of it, whether they hear each other or not, and the lowest one that may write puts it into the tree. A member that has
+//! seen a restart during the trial repeats it once first, since operators restart the ring's daemons right after a change.
 //!
 //! **Two copies.** Whether the local file or the tree's is the one to use is decided by [`winner`].
 //!
@@ -119,6 +120,17 @@ pub struct Trial {
     pub bound: Duration,
 }
 
+/// Whether a failed trial is repeated.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Repeat {
+    /// No member has restarted.
+    Unneeded,
+    /// A member has restarted, which may be why one is missing.
+    Allowed,
+    /// It has been repeated.
+    Used,
+}
+
 /// One member's part in changes of corosync.conf.
 #[derive(Debug)]
 pub struct ConfChange {
@@ -128,6 +140,7 @@ pub struct ConfChange {
     offer: Option<Offer>,
     /// With its deadline.
     trial: Option<(Trial, Instant)>,
+    repeat: Repeat,
     members: BTreeSet<NodeId>,
     said: BTreeMap<NodeId, Word>,
     told: Option<Word>,
@@ -146,6 +159,7 @@ impl ConfChange {
             local: None,
             offer: None,
             trial: None,
+            repeat: Repeat::Unneeded,
             members: BTreeSet::new(),
             said: BTreeMap::new(),
             told: None,
@@ -178,6 +192,11 @@ impl ConfChange {
             ConfInput::Offered { conf, nodes, is_risky } => self.offered(conf, nodes, is_risky),
             ConfInput::Prepared { conf, result } => self.prepared(conf, result),
             ConfInput::Members(members) => {
+                let has_lost_group = members.is_empty();
+                let has_returned = members.iter().any(|node| !self.members.contains(node));
+                if self.repeat == Repeat::Unneeded && (has_lost_group || has_returned) {
+                    self.repeat = Repeat::Allowed;
+                }
                 self.members = members.into_iter().collect();
                 self.said.retain(|node, _| self.members.contains(node));
             }
@@ -208,7 +227,7 @@ impl ConfChange {
     /// Begins a trial, or repeats one that a restart has interrupted. It is dropped if the node uses another file.
     pub fn begin_trial(&mut self, now: Instant, trial: Trial) {
         let deadline = now + trial.bound;
-        self.trial = Some((trial, deadline));
+        (self.trial, self.repeat) = (Some((trial, deadline)), Repeat::Unneeded);
     }
 
     /// The file that is on its way, and the members that have not stored it.
@@ -380,7 +399,12 @@ impl ConfChange {
             self.outputs.push_back(ConfOutput::Confirmed(trial.conf));
             return;
         };
-        self.outputs.push_back(ConfOutput::RollBack { conf: trial.conf, reason });
+        if self.repeat == Repeat::Allowed {
+            self.begin_trial(now, trial);
+            self.repeat = Repeat::Used;
+        } else {
+            self.outputs.push_back(ConfOutput::RollBack { conf: trial.conf, reason });
+        }
     }
 }
 

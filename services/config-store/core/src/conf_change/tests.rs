@@ -250,6 +250,27 @@ fn the_end_of_an_override_does_not_roll_a_file_back_but_a_split_does() {
 }
 
 #[test]
+fn a_trial_is_repeated_once_if_the_ring_restarts_at_its_end() {
+    for (at_first_end, at_second_end, rollbacks) in
+        [(&[][..], &[1, 2][..], 0), (&[2], &[1, 2], 0), (&[2], &[2], 1)]
+    {
+        let mut group = Group::of(&[1, 2]);
+        group.offer(5, &[1, 2], true);
+        (0..2).for_each(|at| group.prepared(at, 5, Ok(())));
+        group.deliver();
+        // Node 1 has not noticed the restart of node 2 when its trial ends.
+        for members in [at_first_end, at_second_end] {
+            group.feed(1, ConfInput::Members(Vec::new()));
+            group.feed(1, ConfInput::Members(ids(members)));
+            assert!(group.take(|output| matches!(output, ConfOutput::RollBack { .. })).is_empty());
+            group.pass_the_bound();
+        }
+        assert_eq!(group.take(|output| matches!(output, ConfOutput::RollBack { .. })).len(), rollbacks);
+        assert_eq!(group.take(|output| matches!(output, ConfOutput::Confirmed(_))).len(), 2 - rollbacks);
+    }
+}
+
+#[test]
 fn a_trial_that_is_resumed_after_a_restart_rolls_back_unless_another_file_is_in_use() {
     for (local, rollbacks) in [(5, 1), (6, 0)] {
         let mut group = Group::of(&[1]);
