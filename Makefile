@@ -147,7 +147,7 @@ interop: build deps-test ## Of these, only the rings with corosync, as root: mak
 # The longest start first. The kernel VM runs alone: its emulated daemons miss their deadlines without two cores.
 suites: build deps-test
 	$(MAKE) -j3 --output-sync=target --keep-going -o build -o deps-test \
-	    ecosystem test-package bench-short browser python monitoring test-demo test-install
+	    browser ecosystem bench-short python test-package monitoring test-demo test-install
 	$(MAKE) -o build -o deps-test kernel
 
 python: build deps-test ## Test the Python client and the trace sink against real nodes
