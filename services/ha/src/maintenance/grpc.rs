@@ -50,12 +50,15 @@ impl Service {
                 Enable { node: &node, user: "", via: "", unplaced: Unplaced::Leave, immovable: &[] };
             let Enabled { mut plan, was_enabled, .. } = mover::enable(view, &request).ok()?;
             let model = view.model();
+            let sets = preflight::sets(&model, &plan.moves);
             plan.moves.retain(|planned| preflight::applies(&model, planned));
             // Without a policy, a repeated request only follows or retries the drain.
-            (!was_enabled || unplaced != Unplaced::Reject).then_some(plan.moves)
+            (!was_enabled || unplaced != Unplaced::Reject).then_some((plan.moves, sets))
         };
-        let moves = decide(self.models.fresh().await.ok()?, plan).await.ok()??;
-        Some(self.preflight.immovable(moves).await)
+        let (moves, sets) = decide(self.models.fresh().await.ok()?, plan).await.ok()??;
+        let (mut found, unchecked) = self.preflight.immovable(moves).await;
+        preflight::add_partners(&mut found, &sets);
+        Some((found, unchecked))
     }
 
     /// Copies the guests' progress to the task's log until there is a result. The work does not depend on this.
@@ -151,7 +154,7 @@ fn plan_drain(view: &mover::View<'_>, request: &Enable<'_>, dry_run: bool) -> Re
 
 fn cannot_migrate(node: &str, immovable: &Immovable) -> Rejection {
     let lines =
-        immovable.iter().take(NAMED_MAX).map(|(vmid, why)| format!("guest {vmid} cannot migrate to {why}"));
+        immovable.iter().take(NAMED_MAX).map(|(vmid, why)| format!("guest {vmid} cannot migrate: {why}"));
     Rejection::Infeasible(format!(
         "cannot drain node '{node}': {} running guest(s) cannot migrate to any node. {}. Nothing was changed; fix the causes, \
          stop such guests, or use 'pvecm maintenance enable' with --unplaced leave or --unplaced shutdown",

@@ -1,9 +1,12 @@
 //! Finds the guests of a drain that migrationd would reject for causes that the planner does not know, such as a local ISO image.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use futures_util::{StreamExt as _, stream};
-use placement_core::{Cluster, Move};
+use placement_core::{Cluster, Move, Obstacle, Outcome, Planner, Verdict};
 use quorate_daemon::{
     Root,
     client::{DaemonChannel, daemon_channel, deadline},
@@ -26,6 +29,30 @@ pub(super) type Immovable = BTreeMap<u32, String>;
 pub(super) fn applies(model: &Cluster, planned: &Move) -> bool {
     model.guests.get(&planned.vmid).is_some_and(|guest| !(guest.is_ha && guest.needs.is_container))
         && model.nodes.get(&planned.from).is_some_and(|node| node.memory.is_some())
+}
+
+/// Each guest of a plan that a positive affinity rule binds, with the first guest of its set.
+pub(super) fn sets(model: &Cluster, moves: &[Move]) -> BTreeMap<u32, u32> {
+    let (planner, mut sets) = (Planner::new(model), BTreeMap::new());
+    let moving: BTreeSet<u32> = moves.iter().map(|planned| planned.vmid).collect();
+    for vmid in &moving {
+        if !sets.contains_key(vmid) {
+            let partners = planner.partners(*vmid).into_iter().filter(|partner| moving.contains(partner));
+            sets.extend(partners.flat_map(|partner| [(*vmid, *vmid), (partner, *vmid)]));
+        }
+    }
+    sets
+}
+
+/// Adds the guests that must stay with an immovable one.
+pub(super) fn add_partners(found: &mut Immovable, sets: &BTreeMap<u32, u32>) {
+    let causes: BTreeMap<u32, u32> =
+        found.keys().filter_map(|vmid| Some((*sets.get(vmid)?, *vmid))).collect();
+    for (vmid, cause) in sets.iter().filter_map(|(vmid, set)| Some((*vmid, causes.get(set)?))) {
+        found
+            .entry(vmid)
+            .or_insert_with(|| format!("a rule keeps it with guest {cause}, which cannot migrate"));
+    }
 }
 
 pub(crate) struct Preflight(MigrationServiceClient<DaemonChannel>);
@@ -52,7 +79,13 @@ impl Preflight {
 
 /// `None` unless every possible target is rejected for good. The mover waits for a lock, and retries after other errors.
 async fn check(mut client: MigrationServiceClient<DaemonChannel>, planned: Move) -> Option<(u32, String)> {
-    let targets: Vec<String> = planned.explanation.candidates().map(str::to_owned).collect();
+    // A node that the plan fills may have room after all, if another guest cannot migrate.
+    let is_possible = |verdict: &&Verdict| match &verdict.outcome {
+        Outcome::Rejected(obstacles) => obstacles.iter().all(|it| matches!(it, Obstacle::Memory { .. })),
+        Outcome::Chosen(_) | Outcome::Outranked(_) => true,
+    };
+    let targets: Vec<String> =
+        planned.explanation.nodes.iter().filter(is_possible).map(|it| it.node.clone()).collect();
     let mut first = None;
     for target in targets {
         let request = CheckRequest { migrate: Some(migrate_request(planned.vmid, target.clone(), true)) };
@@ -63,4 +96,17 @@ async fn check(mut client: MigrationServiceClient<DaemonChannel>, planned: Move)
         first.get_or_insert_with(|| format!("{target}: {}", response.obstacles.join("; ")));
     }
     first.map(|reason| (planned.vmid, reason))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_positive_set_stays_as_a_whole() {
+        let mut found = Immovable::from([(101, "no ISO".to_owned()), (300, "no ISO".to_owned())]);
+        add_partners(&mut found, &[(100, 100), (101, 100), (200, 200), (201, 200)].into());
+        assert_eq!(found.keys().copied().collect::<Vec<_>>(), [100, 101, 300]);
+        assert!(found[&100].contains("guest 101") && found[&101] == "no ISO", "{found:?}");
+    }
 }

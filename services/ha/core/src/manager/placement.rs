@@ -272,6 +272,15 @@ impl Round<'_> {
             return;
         }
         let file = Maintenance::parse(self.files.text(maintenance::PATH)).unwrap_or_default();
+        let (staying, leaving): (Vec<Sid>, Vec<Sid>) = leaving.iter().partition(|sid| {
+            file.nodes.get(&self.new.service_status[*sid].node).is_some_and(|node| {
+                node.enabled && (node.leave.contains(&sid.vmid()) || node.shut_down.contains(&sid.vmid()))
+            })
+        });
+        for sid in staying {
+            let remedy = "repeat 'pvecm maintenance enable' with --unplaced to plan again";
+            self.set_reason(sid, format!("{CANNOT_LEAVE}: it was chosen to stay; {remedy}"));
+        }
         let others = cluster.guests.iter().filter(|(vmid, guest)| {
             let is_to_move = file.nodes.get(&guest.node).is_some_and(|node| {
                 node.enabled
@@ -280,20 +289,14 @@ impl Round<'_> {
             });
             is_to_move && guest.is_active && !guest.is_ha && guest.target.is_none()
         });
-        let all: Vec<u32> = others.map(|(vmid, _)| *vmid).chain(vmids(leaving)).collect();
+        let all: Vec<u32> = others.map(|(vmid, _)| *vmid).chain(vmids(&leaving)).collect();
         let plan = planner.place(&all, Mode::Run, &[]);
         let own: BTreeMap<u32, Sid> = leaving.iter().map(|sid| (sid.vmid(), *sid)).collect();
         plan.moves.iter().for_each(|planned| planner.reserve(planned.vmid, &planned.to));
         for planned in &plan.moves {
             let Some(sid) = own.get(&planned.vmid) else { continue };
             let count = moving.entry(planned.from.clone()).or_default();
-            let stays = |node: &maintenance::Node| {
-                node.enabled && (node.leave.contains(&planned.vmid) || node.shut_down.contains(&planned.vmid))
-            };
-            if file.nodes.get(&planned.from).is_some_and(stays) {
-                let remedy = "repeat 'pvecm maintenance enable' with --unplaced to plan again";
-                self.set_reason(*sid, format!("{CANNOT_LEAVE}: it was chosen to stay; {remedy}"));
-            } else if *count < MOVES_MAX {
+            if *count < MOVES_MAX {
                 *count += 1;
                 let target = self.drain_target(planner, *sid, planned);
                 self.explain(&planned.explanation, target);

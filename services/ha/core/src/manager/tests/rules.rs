@@ -281,9 +281,12 @@ fn a_drain_leaves_room_for_the_guests_without_ha() {
 }
 
 #[test]
-fn a_guest_that_is_to_be_left_stays_although_it_has_a_place() {
+fn a_guest_that_is_to_be_left_stays_and_takes_no_room() {
     let mut site = Site::new(&[("vm:100", "hp2"), ("vm:101", "hp2")], "", "");
     site.settle();
+    site.lab.write("nodes/hp2/qemu-server/100.conf", "memory: 3072\n");
+    site.lab.write("nodes/hp2/qemu-server/101.conf", "memory: 4096\n");
+    site.set_memory([4, 8, 1]);
     let mut file = maintenance::Maintenance::default();
     let node = file.nodes.entry("hp2".to_owned()).or_default();
     (node.enabled, node.leave) = (true, [101].into());
