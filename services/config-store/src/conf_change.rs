@@ -234,6 +234,12 @@ impl Task {
             self.running = Some(file.clone());
             self.parts.readers.reload_if_behind(file.id.version, &self.parts.shutdown).await;
         }
+        // The other members have rolled back while this node was repeating its trial.
+        let tried = self.change.trial().map(|trial| trial.conf);
+        let back = tried.zip(self.before.as_ref()).and_then(|(conf, before)| Back::of(conf, before));
+        if let Some(back) = back.filter(|back| back.file.id == file.id) {
+            self.announce_rollback(back.instead_of, "the other nodes have rolled it back".to_owned());
+        }
         let is_risky = self.running.as_ref().is_some_and(|running| file.is_risky_after(running));
         let nodes = file.conf.nodes.iter().map(|node| node.id).collect();
         let conf = file.id;

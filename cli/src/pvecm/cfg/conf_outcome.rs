@@ -10,8 +10,8 @@ use tonic::Code;
 
 use crate::{client::Client, error::Error, output::remark};
 
-/// The nodes watch the ring for 10 s, or for four failure detection times if that is longer.
-const PATIENCE: Duration = Duration::from_secs(90);
+/// The nodes watch the ring for 10 s, or for four failure detection times if that is longer; after a restart, twice.
+const PATIENCE: Duration = Duration::from_secs(150);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 // The flag of commands that can replace corosync.conf. A doc comment would replace their help.

@@ -24,8 +24,9 @@ use crate::{
 
 /// Time for examining all nodes: each has five seconds to accept the connection and ten to respond.
 pub(super) const EXAMINE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Time for an edit to take effect on all nodes. configd reverts a file with which no ring forms within half of it.
-const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for an edit to take effect on all nodes. configd reverts a file with which no ring forms within two trials, each of
+/// 10 s or four failure detection times.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time for which a working link may still be reported as down: knet's detection time plus a margin.
 const OTHER_LINK_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
