@@ -197,6 +197,10 @@ class GuestRoutes(unittest.TestCase):
         self.assertEqual(running(), [])
 
     def test_all_guests_migrate_off_a_node(self):
+        def vmids():
+            return {vm["vmid"] for vm in self.node.qemu.get()}
+
+        others = vmids()
         self.wait(self.create(7350).status.start.post())
         self.create(7351, scsi0="local:0.001")
         self.wait(self.create(7352, virtio0="local:0.001").status.start.post())
@@ -207,10 +211,10 @@ class GuestRoutes(unittest.TestCase):
         self.wait(migrate(target="hp1", vms="7350"))
         task = self.wait(migrate(target="hp1", vms="7350"))
         self.assertIn("7350: skipped", str(self.api.nodes(task["node"]).tasks(task["upid"]).log.get()))
-        self.assertEqual(sorted(vm["vmid"] for vm in self.node.qemu.get()), [7351, 7352])
-        self.fails_early_or_in_task("1 guest.s. could not be migrated", migrate, target="hp1", maxworkers=1)
-        self.assertEqual([vm["vmid"] for vm in self.node.qemu.get()], [7352])
-        self.wait(migrate(target="hp1", **{"with-local-disks": 1}))
+        self.assertEqual(vmids(), others | {7351, 7352})
+        self.fails_early_or_in_task("1 guest.s. could not be migrated", migrate, target="hp1", vms="7351,7352")
+        self.assertEqual(vmids(), others | {7352})
+        self.wait(migrate(target="hp1", maxworkers=1, **{"with-local-disks": 1}))
         states = [self.api.nodes("hp1").qemu(vmid).status.current.get()["status"] for vmid in (7350, 7351, 7352)]
         self.assertEqual(states, ["running", "stopped", "running"])
         self.assertEqual(self.node.qemu.get(), [])
