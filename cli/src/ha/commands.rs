@@ -79,11 +79,22 @@ pub(super) async fn crm(args: CrmArgs, client: &Client) -> Result<Exit, Error> {
             }
             let request = client.storage_request(EnableMaintenanceRequest { node, ..Default::default() });
             let response = MaintenanceServiceClient::new(client.channel()).enable_maintenance(request).await;
-            response.map(|_| Exit::Success).map_err(client.failure())
+            warn_of_unchecked(response.map_err(client.failure())?.into_inner().unchecked);
+            Ok(Exit::Success)
         }
         Crm::NodeMaintenance(MaintenanceArgs { what, node, .. }) => {
             ask(Command::Maintenance(Maintenance { node, enable: what == "enable" }), client).await
         }
+    }
+}
+
+/// Warns if a drain was accepted although some of its migrations were not checked.
+pub(crate) fn warn_of_unchecked(count: u32) {
+    if count > 0 {
+        output::remark(
+            "warning",
+            &format!("the migrations of {count} guest(s) could not be checked, and may fail"),
+        );
     }
 }
 

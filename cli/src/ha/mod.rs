@@ -16,7 +16,7 @@ mod rules;
 mod run;
 mod status;
 
-pub(crate) use commands::{is_managed, migrate_for_qm, want_for_qm};
+pub(crate) use commands::{is_managed, migrate_for_qm, want_for_qm, warn_of_unchecked};
 
 use std::{ffi::OsString, process::ExitCode};
 

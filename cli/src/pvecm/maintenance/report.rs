@@ -114,12 +114,7 @@ pub(super) fn print_plan(
     out: &mut Output<'_>,
 ) -> Result<bool, Error> {
     let EnableMaintenanceResponse { plan, already_enabled, stopped, unchecked } = response;
-    if unchecked > 0 {
-        remark(
-            "warning",
-            &format!("the migrations of {unchecked} guest(s) were not checked in time, and may fail"),
-        );
-    }
+    crate::ha::warn_of_unchecked(unchecked);
     let plan = plan.unwrap_or_default();
     let moves: Vec<Move> = plan.moves.iter().map(Move::from).collect();
     let mut text: String = moves.iter().map(Move::text).collect();

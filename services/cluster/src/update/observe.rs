@@ -325,6 +325,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn only_a_vm_that_could_not_return_is_an_obstacle() {
+        let planned = |(target, one_way): (&str, bool)| PlannedMove {
+            target: target.to_owned(),
+            one_way,
+            ..PlannedMove::default()
+        };
+        let plan = Plan { moves: [("same", false), ("newer", true)].map(planned).into(), ..Plan::default() };
+        let obstacles = one_way("old", &plan);
+        assert!(
+            obstacles.len() == 1 && obstacles[0].contains("node 'old' from the newer CPU of 'newer'"),
+            "{obstacles:?}"
+        );
+    }
+
+    #[test]
     fn the_flag_file_or_a_new_kernel_asks_for_a_reboot() {
         for (file, expected) in
             [("run/reboot-required", true), ("boot/vmlinuz-6.1", true), ("boot/grub.cfg", false)]

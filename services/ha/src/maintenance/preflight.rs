@@ -13,6 +13,7 @@ use quorate_daemon::{
 };
 use quorate_proto::migration::v1::{CheckRequest, migration_service_client::MigrationServiceClient};
 use tokio::time::{Instant, timeout_at};
+use tonic::{Code, Status};
 
 use super::calls::migrate_request;
 
@@ -62,7 +63,7 @@ impl Preflight {
         Self(MigrationServiceClient::new(daemon_channel(root, "migrationd")))
     }
 
-    /// Checks the moves. Also returns how many were not checked in time; their migrations run the same checks.
+    /// Checks the moves. Also returns how many got no answer in time; their migrations run the same checks.
     pub(super) async fn immovable(&self, moves: Vec<Move>) -> (Immovable, usize) {
         let (end, mut unchecked, mut found) = (Instant::now() + TIME_LIMIT, moves.len(), Immovable::new());
         let client = self.0.clone();
@@ -70,15 +71,26 @@ impl Preflight {
             .map(move |planned| check(client.clone(), planned))
             .buffer_unordered(CONCURRENCY);
         while let Ok(Some(result)) = timeout_at(end, results.next()).await {
+            match result {
+                Ok(immovable) => found.extend(immovable),
+                // The mover waits for a lock or a running migration.
+                Err(status) if status.code() == Code::FailedPrecondition => {}
+                Err(status) => {
+                    tracing::warn!(reason = status.message(), "cannot check a migration of the drain");
+                    continue;
+                }
+            }
             unchecked -= 1;
-            found.extend(result);
         }
         (found, unchecked)
     }
 }
 
-/// `None` unless every possible target is rejected for good. The mover waits for a lock, and retries after other errors.
-async fn check(mut client: MigrationServiceClient<DaemonChannel>, planned: Move) -> Option<(u32, String)> {
+/// `None` unless every possible target is rejected for good.
+async fn check(
+    mut client: MigrationServiceClient<DaemonChannel>,
+    planned: Move,
+) -> Result<Option<(u32, String)>, Status> {
     // A node that the plan fills may have room after all, if another guest cannot migrate.
     let is_possible = |verdict: &&Verdict| match &verdict.outcome {
         Outcome::Rejected(obstacles) => obstacles.iter().all(|it| matches!(it, Obstacle::Memory { .. })),
@@ -89,18 +101,31 @@ async fn check(mut client: MigrationServiceClient<DaemonChannel>, planned: Move)
     let mut first = None;
     for target in targets {
         let request = CheckRequest { migrate: Some(migrate_request(planned.vmid, target.clone(), true)) };
-        let response = client.check(deadline(request, TIME_LIMIT)).await.ok()?.into_inner();
+        let response = client.check(deadline(request, TIME_LIMIT)).await?.into_inner();
         if response.temporary || response.obstacles.is_empty() {
-            return None;
+            return Ok(None);
         }
         first.get_or_insert_with(|| format!("{target}: {}", response.obstacles.join("; ")));
     }
-    first.map(|reason| (planned.vmid, reason))
+    Ok(first.map(|reason| (planned.vmid, reason)))
 }
 
 #[cfg(test)]
 mod tests {
+    use placement_core::{Explanation, Preference};
+
     use super::*;
+
+    #[tokio::test]
+    async fn without_migrationd_a_move_counts_as_unchecked() {
+        let directory = tempfile::tempdir().unwrap();
+        let nodes = vec![Verdict { node: "b".to_owned(), outcome: Outcome::Chosen(Preference::OnlyFit) }];
+        let explanation = Explanation { vmid: 100, chosen: Some("b".to_owned()), nodes };
+        let planned =
+            Move { vmid: 100, from: "a".to_owned(), to: "b".to_owned(), explanation, is_one_way: false };
+        let preflight = Preflight::new(&Root::new(directory.path()));
+        assert_eq!(preflight.immovable(vec![planned]).await, (Immovable::new(), 1));
+    }
 
     #[test]
     fn a_positive_set_stays_as_a_whole() {
