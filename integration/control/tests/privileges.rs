@@ -10,6 +10,9 @@ use prost_types::{DescriptorProto, FileDescriptorSet, field_descriptor_proto::Ty
 use quorate_daemon::{client::DaemonChannel, status};
 use quorate_formats::access::built_in_roles;
 use quorate_proto::{
+    cluster::v1::{
+        EvacuateNodeRequest, EvacuationOptions, evacuation_service_client::EvacuationServiceClient,
+    },
     config::v1::{
         GetRequest, ListGuestsRequest, ListRequest, WatchRequest, WatchResponse,
         config_service_client::ConfigServiceClient, status_service_client::StatusServiceClient,
@@ -295,6 +298,23 @@ async fn next_change(watch: &mut Streaming<WatchResponse>) -> String {
         if let Some(change) = batch.unwrap().unwrap().changes.into_iter().next() {
             return change.entry.unwrap().path;
         }
+    }
+}
+
+#[tokio::test]
+async fn an_evacuation_needs_the_right_to_migrate_each_guest_that_it_selects() {
+    let (world, n1, _n2) = pair().await;
+    for vmid in [100, 200] {
+        world.cluster_store.put(&format!("nodes/n1/qemu-server/{vmid}.conf"), "cores: 1\n");
+    }
+    let grants = "role:Console:Sys.Console:\nacl:1:/:al@pve:Console:\nacl:1:/vms/100:al@pve:PVEVMAdmin:\n";
+    set_accounts(&world, &["al"], grants);
+    let mut client = EvacuationServiceClient::new(n1.remote(None).await);
+    for (vmids, is_allowed) in [(vec![100], true), (vec![100, 200], false), (vec![], false)] {
+        let options = EvacuationOptions { node: "n1".to_owned(), vmids: vmids.clone(), ..Default::default() };
+        let request = as_token("al", EvacuateNodeRequest { options: Some(options) });
+        let outcome = client.evacuate_node(request).await.err().unwrap_or_else(|| Status::ok(""));
+        assert_eq!(is_authorized("EvacuateNode", &outcome), is_allowed, "{vmids:?}: {outcome:?}");
     }
 }
 

@@ -302,6 +302,19 @@ mod tests {
     }
 
     #[test]
+    fn a_maintenance_command_names_only_guests_that_the_caller_may_audit() {
+        let unplaced = |(vmid, reason): (u32, &str)| ha::UnplacedGuest {
+            guest: Some(ha::PlacementGuest { vmid, ..Default::default() }),
+            reason: reason.into(),
+            ..Default::default()
+        };
+        let all = [(100, "no memory"), (200, "no memory"), (101, "a rule keeps it apart from guest 200")];
+        let mut response = ha::CommandResponse { unplaced: all.map(unplaced).into(), ..Default::default() };
+        assert!(ha_command(&mut response, &viewer("acl:1:/vms/100,/vms/101:al@pve:PVEVMUser:\n")));
+        assert_eq!(response.unplaced, [unplaced(all[0])]);
+    }
+
+    #[test]
     fn a_bridge_is_shown_to_the_users_of_it_or_of_one_of_its_vlans() {
         let bridge = |name: &str| usage::Bridge { name: name.into(), vlan_aware: false };
         let mut message =
