@@ -212,7 +212,9 @@ class GuestRoutes(unittest.TestCase):
         task = self.wait(migrate(target="hp1", vms="7350"))
         self.assertIn("7350: skipped", str(self.api.nodes(task["node"]).tasks(task["upid"]).log.get()))
         self.assertEqual(vmids(), others | {7351, 7352})
-        self.fails_early_or_in_task("1 guest.s. could not be migrated", migrate, target="hp1", vms="7351,7352")
+        self.fails_early_or_in_task("no guest was migrated", migrate, target="hp1", vms="7351,7352")
+        self.assertEqual(vmids(), others | {7351, 7352})
+        self.fails_early_or_in_task("1 guest.s. could not be", migrate, target="hp1", vms="7351,7352", partial=1)
         self.assertEqual(vmids(), others | {7352})
         self.wait(migrate(target="hp1", maxworkers=1, **{"with-local-disks": 1}))
         states = [self.api.nodes("hp1").qemu(vmid).status.current.get()["status"] for vmid in (7350, 7351, 7352)]

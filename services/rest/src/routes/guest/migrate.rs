@@ -58,6 +58,8 @@ pub(super) fn node_route() -> Route {
         workers("maxworkers"),
         workers("max-workers"),
         Param::boolean("with-local-disks").describe("Copy the local disks of running VMs."),
+        Param::boolean("partial")
+            .describe("Migrate the other guests if one cannot move; by default, none is migrated then."),
         Param::list("vms").describe("Consider only these guests."),
     ])
 }
@@ -69,6 +71,8 @@ async fn migrate_all(c: Context) -> Result<Value> {
         max_parallel: c.uint("max-workers")?.or(c.uint("maxworkers")?).unwrap_or(0),
         vmids: vmids(&c)?,
         without_local_disks: !c.flag("with-local-disks"),
+        partial: c.flag("partial"),
+        strict: !c.flag("partial"),
         ..Default::default()
     };
     let request = EvacuateNodeRequest { options: Some(options) };
