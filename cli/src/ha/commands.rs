@@ -12,6 +12,7 @@ use tonic::Status;
 use crate::{client::Client, error::Error, exit::Exit, output};
 
 /// Request moving an HA guest to a node: `migrate` moves a VM live; `relocate`, and any move of a container, restarts it.
+/// Local disks are copied.
 #[derive(Debug, clap::Args)]
 pub(crate) struct MoveArgs {
     /// Resource ID, such as vm:100, ct:101 or 100

@@ -1,8 +1,14 @@
 //! `qm migrate`, `qm migrations`, `qm migrate-watch`, `qm migrate-cancel`.
 
-use quorate_proto::migration::v1::{self as api, CancelRequest, ListRequest, MigrateRequest, MigrationType};
+use quorate_proto::{
+    ha::v1::{
+        ExplainGuestRequest, explain_guest_request::Scenario,
+        placement_service_client::PlacementServiceClient,
+    },
+    migration::v1::{self as api, CancelRequest, ListRequest, MigrateRequest, MigrationType},
+};
 use serde::Serialize;
-use tonic::Request;
+use tonic::{Code, Request, Status};
 
 use super::follow::follow;
 use crate::{
@@ -77,12 +83,19 @@ pub(crate) async fn carry_out(
     out: &mut Output<'_>,
 ) -> Result<Exit, Error> {
     let (vmid, target) = (request.vmid, request.target.clone());
+    let has_storage = !request.target_storage.is_empty();
     let has_options = !request.migration_network.is_empty()
         || request.migration_type() != MigrationType::Unspecified
         || request.bytes_per_second.is_some();
     let answers = match client.migrations().migrate(Request::new(request)).await {
         Ok(answers) => answers.into_inner(),
         Err(status) if ha::is_managed(&status) => {
+            if has_storage && has_local_disks(vmid, client).await? {
+                let why = format!(
+                    "guest {vmid} is managed by HA, which copies its disks to the storages of the same name; omit the target storage, or first run 'ha-manager set {vmid} --state ignored'"
+                );
+                return Err(client.failure()(Status::invalid_argument(why)));
+            }
             if has_options {
                 output::remark(
                     "note",
@@ -118,6 +131,20 @@ pub(crate) async fn carry_out(
     );
     output::remark("note", &left);
     Ok(Exit::Failed)
+}
+
+/// Whether local disks keep a guest from being recovered. Unlike guestd, had knows that on every node.
+async fn has_local_disks(vmid: u32, client: &Client) -> Result<bool, Error> {
+    let request = ExplainGuestRequest { vmid, scenario: Scenario::Failure.into(), as_it_is: true };
+    match PlacementServiceClient::new(client.channel()).explain_guest(client.request(request)).await {
+        Ok(response) => {
+            let mut objections = response.get_ref().nodes.iter().flat_map(|node| &node.objections);
+            Ok(objections.any(|objection| objection.code == "local-disk"))
+        }
+        // Release 0.1 has no planner.
+        Err(status) if status.code() == Code::Unimplemented => Ok(false),
+        Err(status) => Err(client.failure()(status)),
+    }
 }
 
 fn wanted(args: MigrateArgs) -> MigrateRequest {

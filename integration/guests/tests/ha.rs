@@ -10,9 +10,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster_tests::{Lab, cli, mount, wait};
+use cluster_tests::{Lab, cli, mount, networks, pair, wait};
 use guest_tests::{
-    cluster_with_shared_storage, counted, create, done, ha, has_qemu, pid, printed, qm, run, status_is,
+    cluster_with_shared_storage, counted, create, done, ha, has_qemu, pid, printed, qm, qm_line, run,
+    status_is,
 };
 use nix::{
     sys::signal::{Signal, kill},
@@ -174,6 +175,122 @@ async fn a_node_that_is_cut_off_ends_its_guest_before_another_starts_it() {
     assert!(qm(other, &["migrate", "100", "hp3", "--online"]).await.ok);
     status_is(node, "100", "running").await;
     assert!(done(node, &["config", "100"]).await.contains("counter"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn with_two_node_a_guest_is_taken_over_only_after_an_override_and_never_runs_twice() {
+    if has_qemu() && networks::possible() {
+        println!("{} has the guest", split_and_override(false).await);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "repeats a test of a minute"]
+async fn long_with_two_node_a_restart_of_membershipd_lets_the_survivor_win_the_merge() {
+    assert!(has_qemu() && networks::possible());
+    assert_eq!(split_and_override(true).await, "hp1");
+}
+
+/// Splits two nodes twice; the second time, hp1 recovers VM 100. Returns the VM's node after the merge. The VM has no disk, so
+/// no image lock hides a second start.
+async fn split_and_override(restarts_ring: bool) -> String {
+    let lab = pair::with_two_node().await;
+    let [first, second] = [1, 2].map(|number| lab.node(number));
+    let shows = async |node: &Node, texts: &[&str]| {
+        wait::until(&format!("the HA status shows {texts:?}"), async || {
+            let said = run(node, "ha-manager", &["status"]).await;
+            let status = said.out + &said.err;
+            if texts.iter().all(|text| status.contains(text)) { Ok(()) } else { Err(status) }
+        })
+        .await;
+    };
+    for (node, vmid) in [(first, "101"), (second, "100")] {
+        qm_line(node, &format!("create {vmid} --memory 16 --vga none --kvm 0 --startup down=1")).await;
+        ha(node, &["add", vmid]).await;
+        status_is(node, vmid, "running").await;
+    }
+    let pids = async || (pid(first, "101").await, pid(second, "100").await);
+    let before = pids().await;
+
+    lab.playground().partition(&"hp1/hp2".parse().unwrap()).unwrap();
+    shows(first, &["vm:100 (hp2, fence)", "'hp2' may be cut off"]).await;
+    shows(second, &["vm:101 (hp1, fence)", "'hp1' may be cut off"]).await;
+    // Each heartbeat of a master proves a round. The fourth comes after the takeover time.
+    for _ in 0..4 {
+        let status = async || cli::done(first, &["cfg", "get", "ha/manager_status"]).await;
+        let old = status().await;
+        wait::until("a heartbeat", async || (status().await != old).then_some(()).ok_or("none")).await;
+        assert_eq!(process(first), None);
+    }
+    lab.playground().heal().unwrap();
+    lab.settled(&lab.all()).await;
+    for node in [first, second] {
+        shows(node, &["vm:100 (hp2, started)", "vm:101 (hp1, started)"]).await;
+    }
+    assert_eq!(pids().await, before, "no guest was restarted");
+
+    // The operator confirms a split by powering hp2 off. It has begun a history of its own by then.
+    lab.playground().partition(&"hp1/hp2".parse().unwrap()).unwrap();
+    shows(second, &["vm:101 (hp1, fence)"]).await;
+    second.kill(None).await.unwrap();
+    shows(first, &["vm:100 (hp2, fence)", "pvecm expected 1"]).await;
+    cli::done(first, &["expected", "1"]).await;
+    shows(first, &["vm:100 (hp1, started)"]).await;
+    status_is(first, "100", "running").await;
+
+    if restarts_ring {
+        let ring = async || wait::votes_until(first, "quorum", |status| status.quorate).await.ring;
+        let (old_ring, old_pid) = (ring().await, process(first));
+        first.kill(Some("membershipd")).await.unwrap();
+        wait::votes_until(first, "a new ring", |status| status.quorate && status.ring != old_ring).await;
+        lab.settled(&[first]).await;
+        assert_eq!(process(first), old_pid);
+    }
+    lab.playground().heal().unwrap();
+    second.start().await.unwrap();
+    wait::until("the guest runs on its owner alone", async || {
+        let running: Vec<&Node> = lab.all().into_iter().filter(|node| process(node).is_some()).collect();
+        assert!(running.len() < 2, "both nodes have a process");
+        let said = run(second, "ha-manager", &["status"]).await.out;
+        let is_merged = said.contains("quorum OK") && !said.contains("dead?") && !said.contains("fence");
+        let is_on_owner = |node: &&Node| said.contains(&format!("vm:100 ({}, started)", node.name()));
+        let owner = running.into_iter().find(is_on_owner).filter(|_| is_merged);
+        owner.map(|node| node.name().to_owned()).ok_or(said)
+    })
+    .await
+}
+
+/// Only the ring's network fails, so the data arrives.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for the timeout of a commit"]
+async fn long_with_two_node_a_migration_does_not_commit_across_a_split() {
+    assert!(has_qemu() && networks::possible());
+    let lab = pair::with_two_node().await;
+    let [first, second] = [1, 2].map(|number| lab.node(number));
+    create(first, "100", &[]).await;
+    done(first, &["start", "100"]).await;
+    let line = "migrate 100 hp2 --online --with-local-disks --migration_network 192.168.30.0/24";
+    let slow: Vec<&str> = line.split(' ').chain(["--bwlimit", "100"]).collect();
+    let (said, ()) = tokio::join!(qm(first, &slow), async {
+        wait::until("the transfer", async || {
+            let list = done(first, &["migrations"]).await;
+            if list.contains("mirroring") || list.contains("precopy") { Ok(()) } else { Err(list) }
+        })
+        .await;
+        lab.playground().partition(&"hp1/hp2".parse().unwrap()).unwrap();
+        lab.playground().reconnect(0).unwrap();
+    });
+    assert!(!said.ok && said.err.contains("it has left the ring"), "{said:?}");
+    counted_on(first).await;
+
+    lab.playground().heal().unwrap();
+    lab.settled(&lab.all()).await;
+    wait::until("another migration", async || {
+        let said = qm(first, &line.split(' ').collect::<Vec<_>>()).await;
+        if said.ok { Ok(()) } else { Err(format!("{said:?}")) }
+    })
+    .await;
+    counted_on(second).await;
 }
 
 /// The steps from pvecm(1), on a node whose guest the cluster has taken over.

@@ -130,6 +130,70 @@ async fn a_node_is_drained_across_crashes_and_gets_its_guests_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn ha_guests_with_local_disks_and_ignored_resources_leave_and_return() {
+    if !has_qemu() || !containers::has_lxc() {
+        return;
+    }
+    let lab = Lab::cluster(2).await;
+    let [first, second] = [1, 2].map(|number| lab.node(number));
+    create(first, "100", &["--startup", "down=1"]).await;
+    create(first, "101", &["--startup", "down=1"]).await;
+    containers::create(first, "200", &[]).await;
+    for line in ["add 100", "add 101 --state ignored", "add 200"] {
+        ha(first, &line.split(' ').collect::<Vec<_>>()).await;
+    }
+    done(first, &["start", "101"]).await;
+    assert!(ha(first, &["config"]).await.contains("state ignored"));
+    let all_count_on = async |node: &Node| {
+        for vmid in ["100", "101"] {
+            status_is(node, vmid, "running").await;
+            counted(node, vmid, 2).await;
+        }
+        containers::status_is(node, "200", "running").await;
+        containers::counted(node, "200", 2).await;
+    };
+    let has_disks = |node: &Node| ["100", "101", "200"].map(|vmid| containers::image(node, vmid).exists());
+    let disks_are_on = async |node: &Node, other: &Node| {
+        wait::until("the source's copies are deleted", async || {
+            let found = (has_disks(node), has_disks(other));
+            (found == ([true; 3], [false; 3])).then_some(()).ok_or(format!("{found:?}"))
+        })
+        .await;
+    };
+    all_count_on(first).await;
+
+    pvecm(second, "maintenance enable hp1").await;
+    all_count_on(second).await;
+    disks_are_on(second, first).await;
+    pvecm(second, "maintenance disable hp1").await;
+    all_count_on(first).await;
+    disks_are_on(first, second).await;
+
+    let said = run(first, "qm", &["migrate", "100", "hp2", "--targetstorage", "other"]).await;
+    assert!(!said.ok && said.err.contains("omit the target storage"), "{said:?}");
+
+    // Offline migrations. A stopped guest stays stopped.
+    ha(first, &["set", "200", "--state", "stopped"]).await;
+    containers::status_is(first, "200", "stopped").await;
+    assert_eq!(containers::lives(first, "200"), 3);
+    ha(first, &["relocate", "100", "hp2"]).await;
+    wait::until("the container has stopped for HA", async || {
+        let status = ha(first, &["status"]).await;
+        if status.contains("ct:200 (hp1, stopped)") { Ok(()) } else { Err(status) }
+    })
+    .await;
+    ha(first, &["migrate", "200", "hp2"]).await;
+    wait::until("both have moved", async || {
+        let status = ha(first, &["status"]).await;
+        let have_moved = status.contains("vm:100 (hp2, started)") && status.contains("ct:200 (hp2, stopped)");
+        if have_moved { Ok(()) } else { Err(status) }
+    })
+    .await;
+    status_is(second, "100", "running").await;
+    assert_eq!(containers::lives(second, "200"), 3);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes; make test-long"]
 async fn long_ha_guests_and_containers_leave_return_and_are_rebalanced() {
     if !has_qemu() || !containers::has_lxc() {
@@ -140,7 +204,12 @@ async fn long_ha_guests_and_containers_leave_return_and_are_rebalanced() {
     for vmid in ["100", "101"] {
         qm_line(first, &format!("create {vmid} --memory 16 --vga none --kvm 0 --startup down=1")).await;
     }
-    qm_line(first, "create 102 --memory 16 --vga none --kvm 0 --startup down=1 --virtio0 local:0.01").await;
+    qm_line(first, "create 102 --memory 16 --vga none --kvm 0 --startup down=1").await;
+    // Only this node has the image.
+    let images = first.root().as_path().join("var/lib/vz/template/iso");
+    std::fs::create_dir_all(&images).unwrap();
+    std::fs::write(images.join("own.iso"), [0; 4096]).unwrap();
+    qm_line(first, "set 102 --ide2 local:iso/own.iso,media=cdrom").await;
     containers::create(first, "200", &[]).await;
     containers::pct(first, &["start", "200"]).await;
     for vmid in ["100", "101", "102"] {

@@ -6,6 +6,7 @@
 //! | `direct.rs` | [`store_channel`]: a local program's channel to configd, with the gateway as its fallback |
 //! | `transaction.rs` | [`Transaction`]: operations that are applied atomically |
 //! | `watch.rs` | [`Watch`]: a server stream that reconnects, and resumes at its [`Cursor`] |
+//! | `quorum.rs` | what a quorum status means for the absent nodes |
 //! | `error.rs` | [`Error`]: a classified failure that keeps the server's status |
 //! | `unavailable.rs` | the error for a daemon that does not respond |
 //! | `fake/` | an in-memory configd for the tests of other crates |
@@ -14,6 +15,7 @@ mod direct;
 mod error;
 pub mod fake;
 mod follow;
+pub mod quorum;
 mod store;
 #[cfg(test)]
 mod tests;

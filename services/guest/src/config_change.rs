@@ -310,7 +310,7 @@ impl Guests {
         purge: bool,
     ) -> Result<Vec<String>, Error> {
         if !purge {
-            self.check_ha(vmid, false).await?;
+            self.check_not_ha_resource(vmid).await?;
         }
         let _guest_lock = self.lock_guest(vmid).await;
         let loaded = self.load_latest_config(vmid).await?;
@@ -357,6 +357,9 @@ impl Guests {
     ) -> Result<(), Error> {
         if self.load_latest_config(vmid).await?.config.flag("protection") {
             return Err(Error::Protected(vmid.get()));
+        }
+        if !purge {
+            self.check_not_ha_resource(vmid).await?;
         }
         match self.stop(vmid, skip_lock, false).await {
             Err(Error::HaManaged(_)) if purge => {

@@ -5,6 +5,7 @@
 //! stopped ones. As a second line of defense, it also kills guests whose lease has expired.
 
 use std::{
+    collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
     process::Stdio,
@@ -15,7 +16,10 @@ use std::{
 use quorate_daemon::clock::since_boot;
 use quorate_formats::{
     guest::runtime::RuntimeFiles,
-    ha::{LocalLease, Sid, resources},
+    ha::{
+        LocalLease, Sid,
+        resources::{self, RequestedState, Resource},
+    },
 };
 use quorate_types::Vmid;
 use tokio::{
@@ -39,6 +43,8 @@ const MIN_LEASE_LEFT: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct HaState {
     /// The guest is an HA resource.
+    is_listed: bool,
+    /// It is one, and its requested state is not `ignored`.
     pub(crate) is_managed: bool,
     /// Version of `ha/resources.cfg`; 0 if it does not exist.
     pub(crate) version: u64,
@@ -66,13 +72,20 @@ impl Guests {
         let lease = self.ha_lease();
         let epoch = lease.epoch;
         let Some(file) = self.store.get(resources::PATH).await? else {
-            return Ok(HaState { is_managed: false, version: 0, epoch });
+            return Ok(HaState { is_listed: false, is_managed: false, version: 0, epoch });
         };
         let sid = vmid.into();
         // If the file is invalid, the agent's last valid version applies.
-        let is_managed = managed_resources(&file.content)
-            .map_or_else(|| lease.guarded.contains(&sid), |all| all.contains(&sid));
-        Ok(HaState { is_managed, version: file.version, epoch })
+        let entry = match listed_resources(&file.content) {
+            Some(all) => all.get(&sid).map(is_managed),
+            None => lease.guarded.contains(&sid).then_some(true),
+        };
+        Ok(HaState {
+            is_listed: entry.is_some(),
+            is_managed: entry == Some(true),
+            version: file.version,
+            epoch,
+        })
     }
 
     /// Rejects a request for an HA-managed guest unless it comes from the HA agent.
@@ -80,12 +93,25 @@ impl Guests {
         let ha = self.ha(vmid).await?;
         if ha.is_managed && !for_ha { Err(Error::HaManaged(vmid.get())) } else { Ok(ha) }
     }
+
+    /// Rejects a request that would leave an invalid entry in the HA resources, even an ignored one.
+    pub(crate) async fn check_not_ha_resource(&self, vmid: Vmid) -> Result<(), Error> {
+        if self.ha(vmid).await?.is_listed { Err(Error::HaManaged(vmid.get())) } else { Ok(()) }
+    }
+}
+
+/// The HA resources; `None` if the file is invalid.
+fn listed_resources(file: &[u8]) -> Option<BTreeMap<Sid, Resource>> {
+    Some(resources::Resources::parse(std::str::from_utf8(file).ok()?).ok()?.all())
+}
+
+fn is_managed(resource: &Resource) -> bool {
+    resource.wanted != RequestedState::Ignored
 }
 
 /// The HA-managed resources; `None` if the file is invalid.
 fn managed_resources(file: &[u8]) -> Option<Vec<Sid>> {
-    let resources = resources::Resources::parse(std::str::from_utf8(file).ok()?).ok()?;
-    Some(resources.all().into_keys().collect())
+    Some(listed_resources(file)?.into_iter().filter(|(_, it)| is_managed(it)).map(|(sid, _)| sid).collect())
 }
 
 /// The guard's path: next to this executable, else in `PATH`.

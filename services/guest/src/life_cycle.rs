@@ -251,7 +251,7 @@ impl Guests {
     /// Returns whether it is HA that starts the guest again, and rejects a reboot after which it would not.
     pub(crate) async fn check_reboot(&self, vmid: Vmid) -> Result<bool, Error> {
         let is_managed = self.ha(vmid).await?.is_managed;
-        // HA does not start a resource that is ignored or in the error state, and its lease does not list those.
+        // HA does not start a resource in the error state, and its lease does not list it.
         if is_managed && !self.ha_lease().guarded.contains(&vmid.into()) {
             return Err(Error::HaNoLease(vmid.get()));
         }

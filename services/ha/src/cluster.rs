@@ -6,8 +6,8 @@
 use std::{collections::BTreeSet, fs, io, path::PathBuf, time::Duration};
 
 use corosync_conf::{ClusterConf, Tree};
-use ha_core::times;
-use quorate_client::{ConfigStore, Event, Watch};
+use ha_core::{agent::Quorum, manager::Absent, times};
+use quorate_client::{ConfigStore, Event, Watch, quorum};
 use quorate_daemon::{
     Root,
     client::{daemon_channel, deadline},
@@ -33,6 +33,10 @@ const CONF_WAIT: Duration = Duration::from_millis(200);
 /// Default of `quorum.device.sync_timeout`, which only corosync members apply. Source: corosync-qdevice(8).
 const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// What `two_node` means for HA.
+pub(crate) const TWO_NODE: &str = "corosync.conf: with two_node, a failed node cannot be told from a failed link, so its HA guests are \
+                                   recovered only after 'pvecm expected 1'; for automatic failover, add a QDevice or a third node";
+
 /// The cluster as this node sees it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Cluster {
@@ -46,6 +50,8 @@ pub(crate) struct Cluster {
     pub(crate) members: BTreeSet<String>,
     /// Names of all nodes of the cluster.
     pub(crate) nodes: BTreeSet<String>,
+    /// What the nodes outside the ring may be doing.
+    pub(crate) absent: Absent,
     /// Worst-case time from a node's failure until the ring is operational again; `None` until there has been a ring.
     ring_worst_case: Option<Duration>,
     /// The last synchronized ring had no corosync member. False until one has been seen.
@@ -72,6 +78,15 @@ impl Cluster {
         Some(times::lease(self.ring_worst_case?, self.device_delay()))
     }
 
+    /// The quorum, for the agent.
+    pub(crate) fn quorum(&self) -> Quorum {
+        match self.quorate {
+            false => Quorum::None,
+            true if self.is_two_node && self.members == self.nodes => Quorum::WholePair,
+            true => Quorum::Other,
+        }
+    }
+
     /// A warning if even the longest lease ends before quorum returns.
     pub(crate) fn timeout_warning(&self) -> Option<String> {
         let (lease, outage) = (self.lease()?, self.ring_worst_case() + self.device_delay());
@@ -87,9 +102,7 @@ impl Cluster {
 
     /// A warning if both sides of a split would be quorate.
     pub(crate) fn two_node_warning(&self) -> Option<String> {
-        let warning = "corosync.conf: with two_node, both nodes stay quorate when their link fails, and HA guests then run \
-                       twice; add a QDevice or a third node";
-        self.is_two_node.then(|| warning.to_owned())
+        self.is_two_node.then(|| TWO_NODE.to_owned())
     }
 
     fn device_delay(&self) -> Duration {
@@ -101,7 +114,12 @@ impl Cluster {
     fn set_quorum(&mut self, status: &QuorumStatus) {
         let name = |node: &QuorumNode| node.name.clone();
         self.quorate = status.quorate;
-        self.is_two_node = status.flags.iter().any(|flag| flag == "2Node");
+        self.is_two_node = quorum::is_two_node(status);
+        self.absent = match (quorum::is_contested(status), quorum::waits_for_all(status)) {
+            (false, _) => Absent::Inquorate,
+            (true, true) => Absent::QuorateUntilReboot,
+            (true, false) => Absent::Quorate,
+        };
         self.members = status.nodes.iter().filter(|node| node.state() == State::Member).map(name).collect();
         self.nodes = status.nodes.iter().map(name).collect();
     }
@@ -272,11 +290,16 @@ mod tests {
     }
 
     #[test]
-    fn two_node_causes_a_warning() {
+    fn two_node_causes_a_warning_and_an_absent_node_may_be_quorate() {
         let mut cluster = Cluster::default();
-        for (flag, warns) in [("2Node", true), ("Quorate", false)] {
-            cluster.set_quorum(&QuorumStatus { flags: vec![flag.to_owned()], ..QuorumStatus::default() });
-            assert_eq!(cluster.two_node_warning().is_some(), warns);
+        for (flags, warns, absent) in [
+            ("2Node WaitForAll", true, Absent::QuorateUntilReboot),
+            ("2Node", true, Absent::Quorate),
+            ("Quorate", false, Absent::Inquorate),
+        ] {
+            let (flags, nodes) = (flags.split(' ').map(str::to_owned).collect(), vec![QuorumNode::default()]);
+            cluster.set_quorum(&QuorumStatus { flags, nodes, ..QuorumStatus::default() });
+            assert_eq!((cluster.two_node_warning().is_some(), cluster.absent), (warns, absent));
         }
     }
 }

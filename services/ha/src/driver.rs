@@ -175,9 +175,12 @@ impl Driver {
     /// Runs one round of the agent, and returns when the next is due.
     fn round(&mut self) -> Moment {
         let snapshot = self.inputs.snapshots.borrow_and_update().clone();
-        let lifetime = self.inputs.clusters.borrow_and_update().lease();
+        let (lifetime, quorum) = {
+            let cluster = self.inputs.clusters.borrow_and_update();
+            (cluster.lease(), cluster.quorum())
+        };
         let processes = self.inputs.processes.borrow_and_update().clone();
-        self.files = snapshot.files.clone();
+        let before = std::mem::replace(&mut self.files, snapshot.files.clone());
         let mut files = self.files.clone();
         let path = agent_path(&self.inputs.name);
         self.own_file.take_if(|own| own.version <= files.version(&path));
@@ -186,11 +189,13 @@ impl Driver {
         }
         // Sampled before any output is executed: see `Agent::round`.
         let now = since_boot();
+        self.agent.compare_snapshots(now, &before, &self.files);
         // A standalone node never renews its lease, although its store is writable. The guards then stop their guests.
         if let (true, Some(lifetime), Some(processes)) = (snapshot.is_loaded, lifetime, processes)
             && self.inputs.root.corosync_conf().exists()
         {
             self.agent.set_lifetime(lifetime);
+            self.agent.set_quorum(now, quorum);
             let outputs = self.agent.round(now, &files, &processes, unix_time());
             self.execute(outputs);
         }

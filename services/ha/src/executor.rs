@@ -165,12 +165,11 @@ impl Executor {
     async fn run(mut self, output: &Output, files: &Files) -> Outcome {
         let result = match output {
             Output::Start(sid) => self.start(*sid).await,
-            Output::Stop(sid) => {
-                self.stop(*sid, shutdown_timeout(files.text(&config_path(&self.node, *sid)))).await
-            }
+            Output::Stop(sid) => self.stop(*sid, self.shutdown_timeout(files, *sid)).await,
             Output::Kill(sid) => self.kill(*sid).await,
             Output::Migrate(sid, target) => {
-                return self.migrate(*sid, target).await.map_or_else(Outcome::Failed, |()| Outcome::Done);
+                let migrated = self.migrate(*sid, target, self.shutdown_timeout(files, *sid)).await;
+                return migrated.map_or_else(Outcome::Failed, |()| Outcome::Done);
             }
             Output::PublishLease(_) | Output::Write(_) => Ok(()),
         };
@@ -190,6 +189,10 @@ impl Executor {
             tokio::time::sleep(delay).await;
         }
         outcome
+    }
+
+    fn shutdown_timeout(&self, files: &Files, sid: Sid) -> Duration {
+        shutdown_timeout(files.text(&config_path(&self.node, sid)))
     }
 
     async fn is_only_offline_here(&mut self, storage: &str) -> bool {
@@ -222,11 +225,15 @@ impl Executor {
         self.guests.stop(deadline(request, KILL_TIMEOUT)).await.map(drop)
     }
 
-    async fn migrate(&mut self, sid: Sid, target: &str) -> Result<(), String> {
+    async fn migrate(&mut self, sid: Sid, target: &str, shutdown_timeout: Duration) -> Result<(), String> {
         let request = MigrateRequest {
             vmid: sid.vmid(),
             target: target.to_owned(),
             online: true,
+            with_local_disks: true,
+            restart: true,
+            // 0 would select migrationd's default.
+            shutdown_timeout_ms: u64::try_from(shutdown_timeout.as_millis()).unwrap_or(u64::MAX).max(1),
             for_ha: true,
             ..MigrateRequest::default()
         };

@@ -68,6 +68,7 @@ impl Planner {
             let view = ClusterView {
                 members: cluster.members.clone(),
                 nodes: cluster.nodes.clone(),
+                absent: cluster.absent,
                 inputs,
                 clock: unix_time(),
             };

@@ -43,7 +43,7 @@ fn agent_state(agent: &AgentStatus, health: Health, in_maintenance: bool) -> &'s
         (Health::Fenced | Health::Expired, _) => "fenced",
         (_, Mode::Restart) => "restarting",
         (_, Mode::Reboot | Mode::Shutdown) => "shutting down",
-        (Health::Unresponsive | Health::GracePeriod, _) => "old timestamp - dead?",
+        (Health::Unresponsive | Health::Contested | Health::GracePeriod, _) => "old timestamp - dead?",
         _ if in_maintenance || agent.leaving => "maintenance mode",
         _ if agent.state == AgentState::Active => "active",
         _ => "idle",

@@ -78,6 +78,7 @@ pub(crate) async fn requester(store: &ConfigStore, node: &str, output: &Output) 
         Output::Stop(sid) if sid.is_container() => (sid, ["hastop", "hamigrate"], "vzshutdown"),
         Output::Start(sid) => (sid, ["hastart", "hamigrate"], "qmstart"),
         Output::Stop(sid) => (sid, ["hastop", "hamigrate"], "qmshutdown"),
+        Output::Migrate(sid, _) if sid.is_container() => (sid, ["hamaintenance", "hamigrate"], "vzmigrate"),
         Output::Migrate(sid, _) => (sid, ["hamaintenance", "hamigrate"], "qmigrate"),
         _ => return ROOT.to_owned(),
     };

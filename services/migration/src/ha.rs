@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use quorate_daemon::client::deadline;
 use quorate_formats::ha::{
-    Sid, resources,
+    Sid,
+    resources::{self, RequestedState, Resources},
     status::{self, ManagerStatus, State},
 };
 use quorate_proto::{
@@ -30,7 +31,7 @@ const BEGIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long HA may take to shut a container down for a move.
 const RELOCATION_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// The events of the migration; `None` unless the request is for HA and the guest is an HA resource.
+/// The events of the migration; `None` unless the request is for HA and HA manages the guest.
 pub(crate) async fn migrate(node: &Node, request: &MigrateRequest) -> Result<Option<EventStream>> {
     let vmid = request.vmid;
     let Some(checked) = request_to_check(node, request).await? else { return Ok(None) };
@@ -46,7 +47,7 @@ pub(crate) async fn migrate(node: &Node, request: &MigrateRequest) -> Result<Opt
         .await?;
     quorate_task::log(format!("guest {vmid} is managed by HA, which migrates it with its own options"));
     let began = Instant::now();
-    // A container is relocated without a migration, and its shutdown may take longer.
+    // A container on shared storage is relocated without a migration, and its shutdown may take longer.
     let mut is_expected = true;
     while is_expected {
         let waited = began.elapsed();
@@ -75,7 +76,7 @@ pub(crate) async fn migrate(node: &Node, request: &MigrateRequest) -> Result<Opt
     Err(Error::Preflight { vmid, obstacles: vec![obstacle], is_temporary: false })
 }
 
-/// The request that the preflight checks see; `None` unless it is for HA and the guest is an HA resource.
+/// The request that the preflight checks see; `None` unless it is for HA and HA manages the guest.
 pub(crate) async fn request_to_check(
     node: &Node,
     request: &MigrateRequest,
@@ -90,8 +91,7 @@ pub(crate) async fn request_to_check(
     Ok(Some(MigrateRequest {
         for_ha: true,
         restart: request.restart || sid.is_container(),
-        // The HA manager sets neither.
-        with_local_disks: false,
+        // The HA manager uses the network in datacenter.cfg.
         migration_network: String::new(),
         ..request.clone()
     }))
@@ -99,8 +99,9 @@ pub(crate) async fn request_to_check(
 
 async fn resource(node: &Node, vmid: u32) -> Result<Option<Sid>> {
     let file = node.local.store.get(resources::PATH).await?;
-    let all = file.and_then(|file| resources::Resources::parse(&file.text()).ok());
-    Ok(all.zip(vmid.to_string().parse::<Sid>().ok()).and_then(|(all, sid)| all.listed(sid)))
+    let all = file.and_then(|file| Resources::parse(&file.text()).ok());
+    let managed = all.iter().flat_map(Resources::all).filter(|(_, it)| it.wanted != RequestedState::Ignored);
+    Ok(managed.map(|(sid, _)| sid).find(|sid| sid.vmid() == vmid))
 }
 
 async fn is_relocating(node: &Node, vmid: u32) -> Result<bool> {

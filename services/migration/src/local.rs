@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_client::{ConfigStore, Timeouts};
+use quorate_client::{ConfigStore, Timeouts, quorum};
 use quorate_daemon::{
     Root,
     client::{DaemonChannel, daemon_channel, deadline},
@@ -15,7 +15,9 @@ use quorate_proto::{
         storage_service_client::StorageServiceClient,
     },
     ha::v1::ha_service_client::HaServiceClient,
-    quorum::v1::{GetStatusRequest, quorum_node::State, quorum_service_client::QuorumServiceClient},
+    quorum::v1::{
+        GetStatusRequest, QuorumStatus, quorum_node::State, quorum_service_client::QuorumServiceClient,
+    },
 };
 
 use crate::error::Result;
@@ -74,10 +76,22 @@ impl LocalClients {
 
     /// Whether a node is currently a cluster member.
     pub(crate) async fn is_member(&self, node: &str) -> Result<bool> {
-        let request = deadline(GetStatusRequest {}, READ_TIMEOUT);
-        let status =
-            QuorumServiceClient::new(self.quorumd.clone()).get_status(request).await?.into_inner().status;
-        let nodes = status.map(|status| status.nodes).unwrap_or_default();
-        Ok(nodes.iter().any(|one| one.name == node && one.state() == State::Member))
+        Ok(has_member(&self.quorum().await?, node))
     }
+
+    /// Whether a node may be able to write to a config store: as a member, or on the other side of a split.
+    pub(crate) async fn may_write(&self, node: &str) -> Result<bool> {
+        let status = self.quorum().await?;
+        Ok(has_member(&status, node) || quorum::is_contested(&status))
+    }
+
+    pub(crate) async fn quorum(&self) -> Result<QuorumStatus> {
+        let request = deadline(GetStatusRequest {}, READ_TIMEOUT);
+        let response = QuorumServiceClient::new(self.quorumd.clone()).get_status(request).await?;
+        Ok(response.into_inner().status.unwrap_or_default())
+    }
+}
+
+fn has_member(status: &QuorumStatus, node: &str) -> bool {
+    status.nodes.iter().any(|one| one.name == node && one.state() == State::Member)
 }

@@ -7,6 +7,7 @@ use std::{
 
 use data_encoding::HEXLOWER;
 use migration_core::{Disk, MigrationId, Plan, formats, host::Cpu};
+use quorate_client::quorum;
 use quorate_daemon::{client::deadline, trace_context};
 use quorate_formats::{
     cidr::Cidr,
@@ -54,6 +55,10 @@ pub(crate) struct Preflight {
     pub(crate) kind: datacenter::MigrationType,
     /// Set for a running container, which is shut down and restarted on the target.
     pub(crate) shutdown_timeout: Option<Duration>,
+    /// The HA agent has requested the migration.
+    pub(crate) for_ha: bool,
+    /// With `two_node`, the source stays quorate without the target.
+    pub(crate) is_two_node: bool,
     /// How long the target may be busy zeroing its volumes.
     pub(crate) zeroing_time: Duration,
 }
@@ -287,7 +292,19 @@ async fn lock_and_check(
     record.free_volumes = local.iter().map(|volume| volume.volume_id.clone()).collect();
     let limit = bandwidth_limit(node, request, &volumes, bwlimit).await?;
     let plan = Plan { has_detached_volumes, ..plan(node, request, record, id, &facts, &config, limit)? };
-    Ok(Preflight { plan, stored, facts, volumes, network, kind, shutdown_timeout, zeroing_time })
+    let (for_ha, is_two_node) = (request.for_ha, quorum::is_two_node(&node.local.quorum().await?));
+    Ok(Preflight {
+        plan,
+        stored,
+        facts,
+        volumes,
+        network,
+        kind,
+        shutdown_timeout,
+        for_ha,
+        is_two_node,
+        zeroing_time,
+    })
 }
 
 fn is_container(facts: &BeginMigrationResponse) -> bool {

@@ -115,10 +115,10 @@ impl AbsentNodes {
 }
 
 /// Aborts a migration whose source has left the cluster, so that the target discards its copy and the guest can start
-/// elsewhere. Any node may do this: a non-member cannot commit, and finds the abort when it returns.
+/// elsewhere. Any node may do this: a node without quorum cannot commit, and finds the abort when it returns.
 async fn clean_up_foreign(node: &Node, record: Record, absent: &mut AbsentNodes) -> Result<()> {
-    let is_member = node.local.is_member(&record.source).await?;
-    if !absent.observe(&record.source, is_member) {
+    let may_commit = node.local.may_write(&record.source).await?;
+    if !absent.observe(&record.source, may_commit) {
         return Ok(());
     }
     let request = deadline(GetOwnerRequest { vmid: record.vmid }, WRITE_TIMEOUT);

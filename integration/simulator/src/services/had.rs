@@ -50,12 +50,18 @@ impl Snapshot {
         let inputs = Inputs { inventory: mirror.inventory.clone(), facts: world.facts.clone() };
         Some(Self {
             mirror,
-            cluster: ClusterView { members, nodes: world.names(), inputs, clock: world.unix_time() },
+            cluster: ClusterView {
+                members,
+                nodes: world.names(),
+                inputs,
+                clock: world.unix_time(),
+                ..ClusterView::default()
+            },
         })
     }
 
     fn view(&self) -> mover::View<'_> {
-        let ClusterView { members, nodes, inputs, clock } = &self.cluster;
+        let ClusterView { members, nodes, inputs, clock, .. } = &self.cluster;
         mover::View { files: &self.mirror.files, inputs, nodes, members, clock: *clock }
     }
 }

@@ -75,7 +75,22 @@ impl Evacuation {
         for (vmid, reason) in plan.unplaced.iter().map(placement::obstacle) {
             self.leave(context, vmid, vec![reason]);
         }
-        self.queue = plan.moves.into_iter().map(Placement::from).collect();
+        self.queue.clear();
+        for planned in plan.moves {
+            let is_ha = planned.guest.as_ref().is_some_and(|guest| guest.ha);
+            // The HA manager would copy the disks.
+            let obstacles = if is_ha && planned.local_volumes && self.options.without_local_disks {
+                placement::check(clients, &self.principal, &self.options, &planned).await
+            } else {
+                Vec::new()
+            };
+            let placement = Placement::from(planned);
+            if obstacles.is_empty() {
+                self.queue.push(placement);
+            } else {
+                self.leave(context, placement.vmid, obstacles);
+            }
+        }
         Ok(!self.queue.is_empty())
     }
 
@@ -105,7 +120,7 @@ impl Evacuation {
             return Ok(());
         }
         let (problem, next) = if options.strict {
-            ("cannot move", "fix the causes; to migrate the other guests, replace --strict with --partial")
+            ("cannot move", "fix the causes; or use the option 'partial' to migrate the other guests")
         } else {
             (
                 "have no target",

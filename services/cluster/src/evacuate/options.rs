@@ -34,7 +34,7 @@ pub(super) struct Options {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) vmids: BTreeSet<u32>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    without_local_disks: bool,
+    pub(super) without_local_disks: bool,
 }
 
 impl Options {

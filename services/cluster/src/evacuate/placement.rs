@@ -82,15 +82,15 @@ pub(super) async fn check(
     planned: &PlannedMove,
 ) -> Vec<String> {
     let guest = planned.guest.clone().unwrap_or_default();
-    // An HA VM is checked as the HA manager would migrate it.
-    let hand_to_ha = guest.r#type == "qemu";
+    // An HA guest is checked as the HA manager would migrate it.
+    let hand_to_ha = guest.r#type == "qemu" || planned.local_volumes;
     let migrate = MigrateRequest { hand_to_ha, ..options.migrate_request(guest.vmid, &planned.target) };
     let mut request = principal.request(CheckRequest { migrate: Some(migrate) });
     request.set_timeout(CHECK_TIMEOUT);
     let checked = clients.migrations().check(request).await;
     match checked.map_err(|status| clients.explain("migrationd", status)) {
         Ok(response) => response.into_inner().obstacles,
-        // HA relocates a container without migrationd.
+        // HA relocates a container on shared storage without migrationd.
         Err(error) if error.is(Reason::HaManaged) => Vec::new(),
         Err(error) => vec![error.message().to_owned()],
     }

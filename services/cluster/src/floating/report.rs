@@ -37,10 +37,6 @@ pub(super) fn total_votes(status: &QuorumStatus) -> u32 {
     votes.fold(0, u32::saturating_add).max(status.expected_votes)
 }
 
-pub(super) fn is_two_node(status: &QuorumStatus) -> bool {
-    status.flags.iter().any(|flag| flag == "2Node")
-}
-
 pub(super) async fn status(floating: &Floating) -> Result<GetFloatingAddressResponse> {
     let (node, what) = (&floating.node, "cannot show the floating address");
     let mut response = GetFloatingAddressResponse::default();
@@ -105,7 +101,7 @@ fn describe(member: &QuorumNode, offer: Option<&(Offer, Readiness)>, quorate: bo
 
 /// `None` if the others cannot take over from the node with the most votes.
 async fn failover_time(node: &LocalNode, votes: &QuorumStatus) -> Option<Duration> {
-    if is_two_node(votes) {
+    if quorate_client::quorum::is_two_node(votes) {
         return None;
     }
     let detection: Duration = node.daemons.ring_status().await.ok()?.detection_worst_case?.try_into().ok()?;

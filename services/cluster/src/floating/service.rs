@@ -140,7 +140,7 @@ async fn set(floating: &Floating, caller: &Caller, setting: &FloatingAddress) ->
             "the nodes' gateway_port settings differ, so the port changes when the address moves".to_owned(),
         );
     }
-    if report::is_two_node(&votes) {
+    if quorate_client::quorum::is_two_node(&votes) {
         warnings.push(report::TWO_NODE.to_owned());
     }
     node.store.put(PATH, setting.print(), Some(version)).await.context(SET)?;

@@ -373,37 +373,6 @@ fn quorum(status: &QuorumStatus) -> Quorum {
         }),
         votes: members.map(|node| (node.node_id, node.votes)).collect(),
         total: super::report::total_votes(status),
-        is_contested: super::report::is_two_node(status)
-            && status.nodes.iter().any(|node| node.state() != State::Member)
-            && status.expected_override.is_none_or(|it| it.expected_votes > status.total_votes),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use quorate_proto::quorum::v1::{ExpectedOverride, QuorumNode};
-
-    use super::*;
-
-    #[test]
-    fn a_lone_node_with_two_node_is_contested_unless_it_expects_only_its_own_vote() {
-        for (flag, peer, expected, is_contested) in [
-            ("2Node", State::Unspecified, None, true),
-            ("2Node", State::Unspecified, Some(2), true),
-            ("2Node", State::Unspecified, Some(1), false),
-            ("2Node", State::Member, None, false),
-            ("Qdevice", State::Unspecified, None, false),
-        ] {
-            let node = |state: State| QuorumNode { state: state.into(), ..QuorumNode::default() };
-            let status = QuorumStatus {
-                flags: vec![flag.to_owned()],
-                nodes: vec![node(State::Member), node(peer)],
-                total_votes: 1,
-                expected_override: expected
-                    .map(|expected_votes| ExpectedOverride { expected_votes, ..Default::default() }),
-                ..QuorumStatus::default()
-            };
-            assert_eq!(quorum(&status).is_contested, is_contested, "{status:?}");
-        }
+        is_contested: quorate_client::quorum::is_contested(status),
     }
 }

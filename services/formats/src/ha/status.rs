@@ -37,7 +37,7 @@ pub enum State {
     RequestStop,
     /// Running or being started on its node.
     Started,
-    /// Being live-migrated to `target`.
+    /// Being migrated to `target`: live, unless it is [offline](Service::is_offline).
     Migrate,
     /// Being stopped, to start on `target`.
     Relocate,
@@ -98,6 +98,10 @@ pub struct Service {
     /// The target of a migration or relocation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
+    /// The ID of a command that is an offline migration. Older managers would reject the whole file for an unknown [`State`],
+    /// and would keep a flag for their next command.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub offline_uid: Option<String>,
     /// The node that it left for maintenance or a shutdown, and returns to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub maintenance_node: Option<String>,
@@ -116,6 +120,14 @@ pub struct Service {
     /// Unknown keys.
     #[serde(flatten)]
     pub other: Map<String, Value>,
+}
+
+impl Service {
+    /// Whether it is being migrated offline, to copy its local volumes: it is stopped, or is stopped for that.
+    #[must_use]
+    pub fn is_offline(&self) -> bool {
+        self.state == State::Migrate && self.offline_uid.as_ref() == Some(&self.uid)
+    }
 }
 
 /// The state of a node, as seen by the manager.

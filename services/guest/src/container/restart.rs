@@ -146,7 +146,8 @@ impl Guests {
         if loaded.config.remove(ID).is_some() {
             loaded.config.remove("lock");
         }
-        if self.containers.get(vmid).is_some() {
+        // Only the HA agent starts its guests.
+        if self.containers.get(vmid).is_some() || self.ha(vmid).await?.is_managed {
             loaded.config.remove(RESTART);
         }
         let text = loaded.config.to_string();

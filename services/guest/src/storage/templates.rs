@@ -29,7 +29,7 @@ pub(crate) fn needs_base_images(vmid: Vmid, config: &VmConfig) -> bool {
 impl Guests {
     /// `qm template`.
     pub(crate) async fn make_template(&self, vmid: Vmid) -> Result<(), Error> {
-        self.check_ha(vmid, false).await?;
+        self.check_not_ha_resource(vmid).await?;
         let _guest_lock = self.lock_guest(vmid).await;
         self.make_template_holding_lock(vmid).await?;
         self.cluster_log(Priority::Info, format!("guest {vmid} is now a template")).await;

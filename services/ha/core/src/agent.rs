@@ -16,17 +16,21 @@
 //! Call [`Agent::round`] on every change, after every result, and at [`Agent::next_deadline`]. Execute its outputs in
 //! order, and report their results to [`Agent::handle_write_result`] and [`Agent::handle_command_result`], however late.
 
+mod merge;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
+use self::merge::Merge;
+pub use self::merge::Quorum;
 use crate::{
     files::{Edit, Files},
     local_lease::LocalLease,
     sid::Sid,
     status::{self, AgentState, AgentStatus, Mode, Outcome, Service, State},
-    times::{IDLE, Moment, RENEW, RESTART, START},
+    times::{IDLE, Moment, RENEW, RESTART, START, takeover},
 };
 
 /// The most retry causes that a renewal publishes. Thousands could exceed the file size limit and fail the renewal.
@@ -52,7 +56,7 @@ pub enum Output {
     Stop(Sid),
     /// Kill a guest that must not run on this node.
     Kill(Sid),
-    /// Live-migrate a guest to a node.
+    /// Migrate a guest to a node, with its local disks. A running VM migrates live, and a container is shut down.
     Migrate(Sid, String),
 }
 
@@ -101,8 +105,9 @@ pub struct Agent {
     /// Why commands are being retried, by their IDs.
     waiting: BTreeMap<String, String>,
     failures: BTreeMap<Sid, u32>,
-    /// When the guests of an expired lease were last killed.
+    /// When guests were last killed.
     last_kill: Option<Moment>,
+    merge: Merge,
 }
 
 impl Agent {
@@ -125,12 +130,23 @@ impl Agent {
             waiting: BTreeMap::new(),
             failures: BTreeMap::new(),
             last_kill: None,
+            merge: Merge::default(),
         }
     }
 
     /// Sets the lifetime of future leases.
     pub fn set_lifetime(&mut self, lifetime: Duration) {
         self.lifetime = lifetime;
+    }
+
+    /// Sets the quorum. Call it after [`Agent::set_lifetime`].
+    pub fn set_quorum(&mut self, now: Moment, quorum: Quorum) {
+        self.merge.set_quorum(now + takeover(self.lifetime), quorum);
+    }
+
+    /// Reports two successive snapshots of the config store, so that a merge that has discarded writes is noticed.
+    pub fn compare_snapshots(&mut self, now: Moment, before: &Files, after: &Files) {
+        self.merge.compare(now + takeover(self.lifetime), &self.name, before, after);
     }
 
     /// Sets the mode, which the next renewal announces to the manager.
@@ -153,7 +169,10 @@ impl Agent {
     #[must_use]
     pub fn next_deadline(&self, now: Moment) -> Moment {
         let renewals = self.last.iter().flat_map(|last| [last.sent + RENEW, last.sent + IDLE]);
-        renewals.chain([self.lease.until]).filter(|at| *at > now).fold(now + RENEW, Moment::min)
+        renewals
+            .chain([self.lease.until, self.merge.hold_end()])
+            .filter(|at| *at > now)
+            .fold(now + RENEW, Moment::min)
     }
 
     /// The lease as published to the guards.
@@ -194,19 +213,21 @@ impl Agent {
         if self.is_fenced(now, files) {
             self.drop_lease(&mut outputs);
         }
-        if self.lease.left(now).is_zero() {
-            // No process from an expired lease may survive into a new one.
-            let old = processes.iter().filter(|(_, process)| process.guarded);
-            let old: Vec<Output> = old.map(|(sid, _)| Output::Kill(*sid)).collect();
-            if !old.is_empty() {
-                // Each result starts a round, so unpaced kills would multiply while guestd is down.
-                if self.last_kill.is_none_or(|last| now >= last + RENEW) {
-                    self.last_kill = Some(now);
-                    outputs.extend(old);
-                }
-                return outputs;
+        // No process from an expired lease or a discarded history may survive into a new lease.
+        let has_expired = self.lease.left(now).is_zero();
+        let old = processes.iter().filter(|(sid, process)| {
+            process.guarded && (has_expired || self.merge.has_lost(&self.name, **sid, files))
+        });
+        let old: Vec<Output> = old.map(|(sid, _)| Output::Kill(*sid)).collect();
+        if !old.is_empty() {
+            // Each result starts a round, so unpaced kills would multiply while guestd is down.
+            if self.last_kill.is_none_or(|last| now >= last + RENEW) {
+                self.last_kill = Some(now);
+                outputs.extend(old);
             }
+            return outputs;
         }
+        self.merge.expire(now);
         let host_is_stopping = matches!(self.mode, Mode::Shutdown | Mode::Reboot);
         if host_is_stopping {
             self.stop_guests(processes, &mut outputs);
@@ -224,8 +245,13 @@ impl Agent {
         let mut commands = Vec::new();
         if self.lease.left(now) > START && self.mode == Mode::Active {
             let name = self.name.clone();
+            let may_launch = self.merge.may_launch(now);
             for (sid, service) in services.iter().filter(|(_, service)| service.node == name) {
-                self.reconcile(*sid, service, files, processes, &mut commands);
+                let command = self.reconcile(*sid, service, files, processes);
+                if let Some(command) = command.filter(|it| may_launch || matches!(it, Output::Stop(_))) {
+                    self.in_flight.insert(*sid, service.uid.clone());
+                    commands.push(command);
+                }
             }
         }
         if self.pending_renewal.is_none() {
@@ -378,53 +404,53 @@ impl Agent {
         vec![Output::PublishLease(self.lease.clone())]
     }
 
-    /// Executes the manager's current command for a guest.
+    /// The next action for the manager's current command. Records the result if none is needed.
     fn reconcile(
         &mut self,
         sid: Sid,
         service: &Service,
         files: &Files,
         processes: &BTreeMap<Sid, Process>,
-        outputs: &mut Vec<Output>,
-    ) {
+    ) -> Option<Output> {
         let is_guarded = self.last.as_ref().is_some_and(|last| last.status.guarded.contains(&sid));
         if !is_guarded
             || self.in_flight.contains_key(&sid)
             || self.results.contains_key(&service.uid) && service.state != State::Started
         {
-            return;
+            return None;
         }
         let runs = processes.contains_key(&sid);
         let is_off = !runs && files.lease_holder(sid).is_none();
         let failed = self.results.get(&service.uid).is_some_and(|result| result.exit_code != 0);
-        let output = match service.state {
-            State::Started if failed => return,
+        let result = match service.state {
+            State::Started if failed => return None,
             State::Started if runs => {
                 self.failures.remove(&sid);
-                return self.record_result(sid, &service.uid, Ok(()));
+                Ok(())
             }
-            State::Started if files.owner(sid) == Some(self.name.as_str()) => Output::Start(sid),
-            State::RequestStop | State::Relocate if is_off => {
-                return self.record_result(sid, &service.uid, Ok(()));
+            State::Started if files.owner(sid) == Some(self.name.as_str()) => {
+                return Some(Output::Start(sid));
             }
-            State::RequestStop | State::Relocate if runs => Output::Stop(sid),
-            State::Migrate if !runs => {
-                return self.record_result(sid, &service.uid, Err("the guest is not running".to_owned()));
-            }
-            State::Migrate => {
+            State::RequestStop | State::Relocate if is_off => Ok(()),
+            State::RequestStop | State::Relocate if runs => return Some(Output::Stop(sid)),
+            State::Migrate if !runs && !service.is_offline() => Err("the guest is not running".to_owned()),
+            State::Migrate if runs || is_off => {
                 let target = service.target.clone().unwrap_or_default();
                 // The target's lease must cover the guest before it arrives.
                 let target_is_ready =
                     files.agent(&target).is_some_and(|(agent, _)| agent.guarded.contains(&sid));
-                if !target_is_ready {
-                    return;
-                }
-                Output::Migrate(sid, target)
+                // migrationd shuts a container down itself, after its checks.
+                let stops_first = runs && service.is_offline() && !sid.is_container();
+                return target_is_ready.then_some(if stops_first {
+                    Output::Stop(sid)
+                } else {
+                    Output::Migrate(sid, target)
+                });
             }
-            _ => return,
+            _ => return None,
         };
-        self.in_flight.insert(sid, service.uid.clone());
-        outputs.push(output);
+        self.record_result(sid, &service.uid, result);
+        None
     }
 
     /// Publishes why a command is being retried. Call it before [`Agent::handle_command_result`].

@@ -17,6 +17,9 @@
 //!    otherwise the agent's next write does. Only then, and again conditional on that version, do configs and guest leases
 //!    move.
 //!
+//! With `two_node`, both sides of a split have a writable store, so an expired lease proves nothing. The manager then takes
+//! nothing from an absent node until an operator overrides the expected votes ([`manager::Absent`]).
+//!
 //! Clocks are never compared; only their rates must agree within one percent. `tests/explore.rs` searches for
 //! counterexamples.
 //!
@@ -24,7 +27,7 @@
 //! |---|---|
 //! | `manager/` | [`Manager`]: node health, fencing, the service state machine, placement |
 //! | `mover/` | [`mover::Mover`]: maintenance of nodes and rebalancing, for all guests |
-//! | `agent.rs` | [`Agent`]: lease renewal and command execution |
+//! | `agent.rs`, `agent/` | [`Agent`]: lease renewal, command execution, and merges of two histories |
 //! | `files.rs` | a snapshot of the config store, and edits to it |
 //! | `model/` | the placement engine's view of the cluster, from files and the nodes' reports |
 //! | `heartbeat.rs` | recognizes and writes a status file in which only the timestamp changes |

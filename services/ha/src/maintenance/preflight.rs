@@ -25,10 +25,12 @@ const CONCURRENCY: usize = 4;
 /// The guests that no target accepts, each with the obstacles of its planned move.
 pub(super) type Immovable = BTreeMap<u32, String>;
 
-/// Whether migrationd's checks apply to a move, and are free of side effects. HA relocates a container without migrationd, and
-/// release 0.1, which reports no resources, locks the guest for a check.
+/// Whether migrationd's checks apply to a move, and are free of side effects. HA relocates a container on shared storage without
+/// migrationd, and release 0.1, which reports no resources, locks the guest for a check.
 pub(super) fn applies(model: &Cluster, planned: &Move) -> bool {
-    model.guests.get(&planned.vmid).is_some_and(|guest| !(guest.is_ha && guest.needs.is_container))
+    let is_ha_container =
+        model.guests.get(&planned.vmid).is_none_or(|guest| guest.is_ha && guest.needs.is_container);
+    (!is_ha_container || model.has_local_volumes(planned.vmid))
         && model.nodes.get(&planned.from).is_some_and(|node| node.memory.is_some())
 }
 

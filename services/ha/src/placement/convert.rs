@@ -34,6 +34,7 @@ pub(crate) fn planned_move(model: &Cluster, planned: &Move) -> api::PlannedMove 
         reason: first.map(|verdict| verdict.outcome.to_string()).unwrap_or_default(),
         nodes: Vec::new(),
         one_way: planned.is_one_way,
+        local_volumes: model.has_local_volumes(planned.vmid),
     }
 }
 

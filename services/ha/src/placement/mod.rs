@@ -120,6 +120,9 @@ impl Service {
                 .warnings
                 .push("quorumd does not respond, so the quorum was not considered".to_owned());
         };
+        if quorate_client::quorum::is_two_node(&status) {
+            response.warnings.push(crate::cluster::TWO_NODE.to_owned());
+        }
         for member in status.nodes.iter().filter(|node| node.state() == State::Member) {
             if status.total_votes.saturating_sub(member.votes) < status.quorum {
                 answers::lose_quorum(response, &member.name);

@@ -232,6 +232,9 @@ impl Executor {
 
     pub(super) fn commit(&self) {
         self.spawn(|shared| async move {
+            if let Err(error) = shared.check_split().await {
+                return Input::Commit(WriteResult::Failed(error.message()));
+            }
             let volumes = shared.record.lock().await.record.volumes.clone().into_iter().collect();
             let request = CommitRequest {
                 vmid: shared.vmid,
@@ -373,6 +376,15 @@ impl Shared {
         Ok(owner_of(&owner, is_committed, &self.node.name, &self.target, &self.id))
     }
 
+    /// With `two_node`, a commit would succeed on one side of a split, where the target cannot see it.
+    async fn check_split(&self) -> Result<()> {
+        let is_two_node = self.preflight.as_ref().is_some_and(|preflight| preflight.is_two_node);
+        if is_two_node && !self.node.local.is_member(&self.target).await? {
+            return Err(Error::peer(&self.target, "it has left the ring"));
+        }
+        Ok(())
+    }
+
     /// Whether the guest is a container that restarts on the target.
     fn restarts(&self) -> bool {
         self.preflight.as_ref().is_some_and(|preflight| preflight.shutdown_timeout.is_some())
@@ -504,7 +516,7 @@ impl Shared {
         copied.unwrap_or(Err(Error::RolledBack))
     }
 
-    /// Shuts a container down. guestd restarts it on its owner when the migration ends.
+    /// Shuts a container down. guestd or HA restarts it on its owner when the migration ends.
     async fn shut_down(&self, timeout: Duration) -> Result<()> {
         self.publisher.publish(Event::Message("shutting down the container".to_owned()));
         self.restart().0 = Some(Instant::now());
@@ -513,6 +525,7 @@ impl Shared {
             timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
             force_stop: true,
             skip_lock: true,
+            for_ha: self.preflight.as_ref().is_some_and(|preflight| preflight.for_ha),
             ..ShutdownRequest::default()
         };
         let request = quorate_task::on_behalf(deadline(request, timeout + SLOW_TIMEOUT));

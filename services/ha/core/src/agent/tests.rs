@@ -232,3 +232,69 @@ fn an_idle_agent_withdraws_its_claim_to_manage_containers() {
     files.write(&path, text);
     assert!(!files.manages_containers("hp1") && round(&files).is_empty());
 }
+
+#[test]
+fn an_offline_migration_waits_until_the_vm_has_stopped_and_released_its_lease() {
+    let (mut agent, mut files) = (Agent::new("hp1", LEASE, LocalLease::default()), files(State::Migrate));
+    let mut manager = files.manager().clone();
+    let service = manager.service_status.get_mut(&sid()).unwrap();
+    (service.target, service.offline_uid) = (Some("hp2".into()), Some("1".into()));
+    write(&mut files, status::MANAGER, status::print(&manager));
+    let target = AgentStatus { guarded: [sid()].into(), ..AgentStatus::default() };
+    write(&mut files, &status::agent_path("hp2"), status::print(&target));
+    write(&mut files, "priv/lease/100", "node: hp1\nsince: 1\n".to_owned());
+    let (runs, none) = (BTreeMap::from([(sid(), Process { guarded: true })]), BTreeMap::new());
+    let first = agent.round(100 * S, &files, &none, 0);
+    renewed(&mut agent, &mut files, &first);
+    let second = agent.round(100 * S, &files, &runs, 0);
+    renewed(&mut agent, &mut files, &second);
+
+    assert_eq!(agent.round(100 * S, &files, &runs, 0), [Output::Stop(sid())]);
+    agent.handle_command_result(sid(), &Output::Stop(sid()), Ok(()), 1);
+    assert_eq!(agent.round(100 * S, &files, &none, 0), []);
+    files.set("priv/lease/100", None);
+    assert_eq!(agent.round(100 * S, &files, &none, 0), [Output::Migrate(sid(), "hp2".into())]);
+}
+
+#[test]
+fn nothing_starts_without_quorum_or_until_the_other_node_has_had_time_to_see_a_merge() {
+    let (mut agent, mut files) = (Agent::new("hp1", LEASE, LocalLease::default()), files(State::Started));
+    let (none, mut starts) = (BTreeMap::new(), Vec::new());
+    for second in (100..=120).step_by(2) {
+        let now = second * S;
+        agent.set_quorum(now, if second < 104 { Quorum::None } else { Quorum::WholePair });
+        let outputs = agent.round(now, &files, &none, 0);
+        renewed(&mut agent, &mut files, &outputs);
+        starts.extend(outputs.contains(&Output::Start(sid())).then_some(second));
+    }
+    assert_eq!(starts, [118], "the first round after 104 s and the takeover time");
+}
+
+#[test]
+fn only_a_guest_that_a_discarded_history_gave_to_this_node_is_killed_and_before_any_renewal() {
+    let path = status::agent_path("hp1");
+    // The owners before and after, and by how much the version of the agent's file falls.
+    for (owners, fall, is_killed) in [
+        (["hp1", "hp2"], 1, true),
+        (["hp1", "hp1"], 1, false),
+        (["hp2", "hp2"], 1, false), // an incoming migration
+        (["hp1", "hp2"], 0, false), // an outgoing one has committed
+    ] {
+        let (mut agent, mut files) = (Agent::new("hp1", LEASE, LocalLease::default()), files(State::Started));
+        let first = agent.round(100 * S, &files, &BTreeMap::new(), 0);
+        renewed(&mut agent, &mut files, &first);
+        files.set("nodes/hp1/qemu-server/100.conf", None);
+        let [before, mut after] = owners.map(|owner| {
+            let mut files = files.clone();
+            write(&mut files, &format!("nodes/{owner}/qemu-server/100.conf"), "cores: 1\n".to_owned());
+            files
+        });
+        let own = before.get(&path).unwrap().clone();
+        after.set(&path, Some(crate::File { version: own.version - fall, ..own }));
+        agent.set_quorum(102 * S, Quorum::WholePair);
+        agent.compare_snapshots(102 * S, &before, &after);
+        let outputs = agent.round(102 * S, &after, &BTreeMap::from([(sid(), Process { guarded: true })]), 0);
+        assert_eq!(outputs == [Output::Kill(sid())], is_killed, "{owners:?}, {fall}: {outputs:?}");
+        assert_eq!(outputs.iter().any(|output| matches!(output, Output::Write(_))), !is_killed);
+    }
+}

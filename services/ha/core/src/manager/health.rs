@@ -18,20 +18,90 @@ pub enum Health {
     GracePeriod,
     /// The agent does not renew; its guests may still be running.
     Unresponsive,
+    /// The agent does not renew here, but may do so in its own copy of the config store. Its lease proves nothing.
+    Contested,
     /// The lease has expired but the node is not fenced yet. Its guests are dead, unless a renewal is in flight.
     Expired,
     /// The fence is committed. Its guests are dead and stay so until the node has a new lease.
     Fenced,
 }
 
+/// What the nodes outside this node's quorate partition may be doing.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Absent {
+    /// They have no quorum, so their leases expire.
+    #[default]
+    Inquorate,
+    /// They may be quorate too, as with `two_node`, but not after a reboot: `wait_for_all`.
+    QuorateUntilReboot,
+    /// They may be quorate too.
+    Quorate,
+}
+
+/// Whether a node may have renewed its lease on the other side of a split, since its file was last written here.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Split {
+    None,
+    /// It is absent, but has stopped its guests for a shutdown of its host, and will wait for quorum.
+    ShutDown,
+    /// It is absent, and may be quorate.
+    Open,
+    /// It is a member again, but the merge may have discarded its renewals.
+    Healed,
+}
+
+impl Split {
+    pub(super) fn next(self, files: &Files, cluster: &ClusterView, node: &str) -> Self {
+        let has_shut_down = || {
+            files.agent(node).is_some_and(|(agent, _)| {
+                agent.state != AgentState::Active && matches!(agent.mode, Mode::Shutdown | Mode::Reboot)
+            })
+        };
+        match self {
+            Self::ShutDown | Self::Open if cluster.members.contains(node) => Self::Healed,
+            _ if !cluster.may_be_quorate(node) => self,
+            Self::None | Self::ShutDown
+                if cluster.absent == Absent::QuorateUntilReboot && has_shut_down() =>
+            {
+                Self::ShutDown
+            }
+            _ => Self::Open,
+        }
+    }
+}
+
+impl ClusterView {
+    /// Whether a node may be quorate outside this partition.
+    fn may_be_quorate(&self, node: &str) -> bool {
+        self.absent != Absent::Inquorate && !self.members.contains(node)
+    }
+}
+
 impl Round<'_> {
     pub(super) fn health(&self, node: &str) -> Health {
-        self.health.get(node).copied().unwrap_or(Health::Unresponsive)
+        self.health.get(node).copied().unwrap_or_else(|| match self.cluster.may_be_quorate(node) {
+            true => Health::Contested,
+            false => Health::Unresponsive,
+        })
     }
 }
 
 impl Manager {
     pub(super) fn health(&self, now: Moment, files: &Files, cluster: &ClusterView, node: &str) -> Health {
+        let is_contested = match self.agents.get(node).map(|seen| (seen.split, seen.since)) {
+            Some((Split::None | Split::ShutDown, _)) => false,
+            // Until its agent writes again, it may have a lease of any length.
+            Some((Split::Healed, since)) => now.saturating_sub(since) < takeover(RESTART),
+            Some((Split::Open, _)) | None => cluster.may_be_quorate(node),
+        };
+        match self.lease_health(now, files, cluster, node) {
+            Health::Unresponsive | Health::Expired | Health::Fenced if is_contested => Health::Contested,
+            health => health,
+        }
+    }
+
+    /// The health if the config store has a single history.
+    fn lease_health(&self, now: Moment, files: &Files, cluster: &ClusterView, node: &str) -> Health {
         let is_member = cluster.members.contains(node);
         // All leases expire together during a loss of quorum, and none exist before the first resource. Members get time to
         // renew.

@@ -19,10 +19,12 @@ use std::{
 };
 
 pub use command::{Command, PATH as COMMANDS};
-pub use health::Health;
+use health::Split;
+pub use health::{Absent, Health};
 pub(crate) use placement::CANNOT_LEAVE;
 use placement::Need;
 pub use request::{MoveRequest, Rejection};
+pub(crate) use service::MIGRATION_TO;
 
 use crate::{
     files::{Edit, Files},
@@ -46,6 +48,8 @@ pub struct ClusterView {
     pub members: BTreeSet<String>,
     /// All configured nodes. Empty means the members and the nodes that have an agent.
     pub nodes: BTreeSet<String>,
+    /// What the nodes that are not members may be doing.
+    pub absent: Absent,
     /// The guests' needs and the nodes' equipment, for the placement engine.
     pub inputs: Inputs,
     /// Unix time, for display only.
@@ -64,6 +68,14 @@ impl ClusterView {
 struct Observation {
     version: u64,
     since: Moment,
+    /// Whether the file's writer may have had a copy of its own since.
+    split: Split,
+}
+
+impl Observation {
+    const fn new(version: u64, since: Moment) -> Self {
+        Self { version, since, split: Split::None }
+    }
 }
 
 /// The manager of one node.
@@ -73,8 +85,10 @@ pub struct Manager {
     agents: BTreeMap<String, Observation>,
     master: Observation,
     writable_since: Option<Moment>,
-    /// Guests that are in their [`MIGRATION_BACKOFF`], and since when.
+    /// Guests that are in their [`MIGRATION_BACKOFF`], and until when.
     failed_migrations: BTreeMap<Sid, Moment>,
+    /// How often in a row a container was shut down for a migration that then failed.
+    vain_shutdowns: BTreeMap<Sid, u32>,
     /// The nodes to which a guest's migration has failed since its node entered maintenance, the latest last.
     failed_targets: BTreeMap<Sid, Vec<String>>,
     /// The inputs of the last plan, if it changed nothing.
@@ -96,6 +110,7 @@ impl PlanInputs {
         self.files.is_unchanged_since(&earlier.files)
             && self.cluster.members == earlier.cluster.members
             && self.cluster.nodes == earlier.cluster.nodes
+            && self.cluster.absent == earlier.cluster.absent
             && self.cluster.inputs == earlier.cluster.inputs
             && self.health == earlier.health
     }
@@ -127,9 +142,10 @@ impl Manager {
         Self {
             name: name.to_owned(),
             agents: BTreeMap::new(),
-            master: Observation { version: 0, since: Duration::ZERO },
+            master: Observation::new(0, Duration::ZERO),
             writable_since: None,
             failed_migrations: BTreeMap::new(),
+            vain_shutdowns: BTreeMap::new(),
             failed_targets: BTreeMap::new(),
             settled: None,
             decisions: Vec::new(),
@@ -153,7 +169,7 @@ impl Manager {
         files: &Files,
         cluster: &ClusterView,
     ) -> BTreeMap<String, Health> {
-        self.observe(now, files);
+        self.observe(now, files, cluster);
         let nodes = files.agents().chain(cluster.members.iter().map(String::as_str));
         nodes.map(|node| (node.to_owned(), self.health(now, files, cluster, node))).collect()
     }
@@ -164,10 +180,11 @@ impl Manager {
     pub fn next_deadline(&self, now: Moment, files: &Files) -> Option<Moment> {
         let agents = self.agents.iter().flat_map(|(node, seen)| {
             let lifetime = files.agent(node).map_or(Duration::ZERO, |(agent, _)| agent.lifetime());
-            [lifetime, takeover(lifetime), IDLE_TIMEOUT, RESTART].map(|age| seen.since + age)
+            [lifetime, takeover(lifetime), IDLE_TIMEOUT, RESTART, takeover(RESTART)]
+                .map(|age| seen.since + age)
         });
         let master = [MANAGER_HEARTBEAT, MANAGER_TIMEOUT].map(|age| self.master.since + age);
-        let backoffs = self.failed_migrations.values().map(|since| *since + MIGRATION_BACKOFF);
+        let backoffs = self.failed_migrations.values().copied();
         let grace = self.writable_since.map(|since| since + GRACE);
         agents.chain(master).chain(backoffs).chain(grace).filter(|at| *at > now).min()
     }
@@ -216,7 +233,7 @@ impl Manager {
     /// The next status and the edits that go with it; `None` if nothing changes.
     fn plan(&mut self, now: Moment, inputs: PlanInputs) -> Option<(ManagerStatus, Vec<Edit>)> {
         let in_backoff = self.failed_migrations.len();
-        self.failed_migrations.retain(|_, since| now.saturating_sub(*since) < MIGRATION_BACKOFF);
+        self.failed_migrations.retain(|_, until| now < *until);
         let is_settled = self.settled.take().is_some_and(|settled| inputs.is_unchanged_since(&settled));
         if !is_settled || self.failed_migrations.len() < in_backoff {
             let PlanInputs { files, cluster, health } = &inputs;
@@ -248,18 +265,22 @@ impl Manager {
     }
 
     /// Records when each file version was first observed.
-    fn observe(&mut self, now: Moment, files: &Files) {
+    fn observe(&mut self, now: Moment, files: &Files, cluster: &ClusterView) {
         self.agents.retain(|node, _| files.get(&status::agent_path(node)).is_some());
         for node in files.agents() {
             let version = files.version(&status::agent_path(node));
-            let seen = self.agents.entry(node.to_owned()).or_insert(Observation { version, since: now });
+            let seen = self.agents.entry(node.to_owned()).or_insert(Observation::new(version, now));
             if seen.version != version {
-                *seen = Observation { version, since: now };
+                *seen = Observation::new(version, now);
+            }
+            let split = seen.split.next(files, cluster, node);
+            if std::mem::replace(&mut seen.split, split) != split && split == Split::Healed {
+                seen.since = now;
             }
         }
         let version = files.version(status::MANAGER);
         if self.master.version != version || self.master.since.is_zero() {
-            self.master = Observation { version, since: now };
+            self.master = Observation::new(version, now);
         }
     }
 
@@ -300,7 +321,7 @@ impl Round<'_> {
                 _ if self.new.maintenance.contains(&node) => NodeState::Maintenance,
                 Health::Online if self.is_in_maintenance(&node) => NodeState::Maintenance,
                 Health::Online | Health::Frozen => NodeState::Online,
-                Health::Unresponsive | Health::GracePeriod => NodeState::Unknown,
+                Health::Unresponsive | Health::Contested | Health::GracePeriod => NodeState::Unknown,
                 Health::Expired | Health::Fenced => NodeState::Fence,
             };
             self.new.node_status.insert(node, state);
@@ -322,6 +343,7 @@ impl Round<'_> {
         let is_listed =
             |sid: &Sid| resources.get_key_value(sid).is_some_and(|(id, _)| id.kind() == sid.kind());
         self.new.service_status.retain(|sid, _| is_listed(sid));
+        self.manager.vain_shutdowns.retain(|sid, _| is_listed(sid));
         let admits_containers = self.files.blocks_containers(&self.cluster.members).is_none();
         for (sid, resource) in resources.iter().filter(|(sid, _)| admits_containers || !sid.is_container()) {
             let known = self.new.service_status.get(sid).cloned();
@@ -357,6 +379,7 @@ impl Round<'_> {
         service.uid = self.new.last_uid.to_string();
         service.state = state;
         service.target = target;
+        service.offline_uid = None;
         service.reason.clear();
     }
 }

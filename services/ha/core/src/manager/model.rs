@@ -30,7 +30,9 @@ pub(super) fn build(
     for (name, node) in &mut cluster.nodes {
         let is_active = files.agent(name).is_some_and(|(agent, _)| agent.mode == Mode::Active);
         node.state = match health.get(name) {
-            None | Some(Health::Unresponsive | Health::Expired | Health::Fenced) => NodeState::Offline,
+            None | Some(Health::Unresponsive | Health::Contested | Health::Expired | Health::Fenced) => {
+                NodeState::Offline
+            }
             _ if is_in_maintenance(files, status, name) => NodeState::Maintenance,
             Some(Health::Online) if is_active => NodeState::Available,
             Some(Health::Online | Health::Frozen | Health::GracePeriod) => NodeState::NotReady,

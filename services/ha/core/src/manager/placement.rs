@@ -92,13 +92,25 @@ impl Round<'_> {
         }
     }
 
-    /// Orders a migration or a relocation. A container, which has no live migration, is always relocated.
+    /// Orders a migration or a relocation. Only a running VM migrates live. A relocation moves only the config, so an offline
+    /// migration replaces it if there are local volumes.
     pub(super) fn order_move(&mut self, planner: &mut Planner<'_>, sid: Sid, state: State, target: &str) {
+        let is_started = self.new.service_status[&sid].state == State::Started;
+        let is_live = state == State::Migrate && is_started && !sid.is_container();
+        let is_offline = !is_live && planner.cluster().ha_copies_volumes(sid.vmid());
+        self.order(
+            planner,
+            sid,
+            if is_live || is_offline { State::Migrate } else { State::Relocate },
+            target,
+        );
+        self.change(sid, |_, service| service.offline_uid = is_offline.then(|| service.uid.clone()));
+    }
+
+    fn order(&mut self, planner: &mut Planner<'_>, sid: Sid, state: State, target: &str) {
         planner.reserve(sid.vmid(), target);
         self.change(sid, |round, service| {
             round.remember_home(service);
-            let is_live = state == State::Migrate && !sid.is_container() && service.state == State::Started;
-            let state = if is_live { State::Migrate } else { State::Relocate };
             round.issue_command(service, state, Some(target.to_owned()));
         });
     }
@@ -159,8 +171,7 @@ impl Round<'_> {
         match chosen.filter(|chosen| *chosen != node) {
             Some(target) => {
                 self.explain(&planner.explain(&request), target);
-                self.change(sid, |_, service| service.state = State::Stopped);
-                self.order_move(planner, sid, State::Relocate, target);
+                self.order(planner, sid, State::Relocate, target);
                 planner.set_guest(vmid, target, None, true);
             }
             None if is_forbidden => {

@@ -109,6 +109,10 @@ impl MoveRequest {
             files.resources().get(&sid).is_some_and(|resource| resource.wanted == RequestedState::Started);
         let mode = if is_stopped && is_wanted { Mode::Start } else { Mode::Run };
         let mut obstacles = planner.check(sid.vmid(), &self.node, mode);
+        if mode == Mode::Start && planner.cluster().ha_copies_volumes(sid.vmid()) {
+            // Unlike a start, a requested move copies the disks.
+            obstacles.retain(|obstacle| !matches!(obstacle, Obstacle::LocalDisk { .. }));
+        }
         if !self.is_live {
             // A restart does not depend on the source's CPU.
             let at_start = planner.check(sid.vmid(), &self.node, Mode::Start);

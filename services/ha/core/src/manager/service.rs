@@ -1,8 +1,10 @@
 //! The state machine of one service: its next state from the current state, the requested state and its node's health.
 
+use std::time::Duration;
+
 use quorate_formats::guest::{config::without_lock, lease};
 
-use super::{EDITS_MAX, Health, Need, Round, placement::CANNOT};
+use super::{EDITS_MAX, Health, MIGRATION_BACKOFF, Need, Round, placement::CANNOT};
 use crate::{
     files::{Edit, config_path},
     resources::{RequestedState, Resource},
@@ -10,6 +12,11 @@ use crate::{
     status::{self, AgentState, Service, State},
 };
 
+/// Begins the reason of a guest whose migration has failed.
+pub(crate) const MIGRATION_TO: &str = "migration to ";
+/// Replaces [`MIGRATION_BACKOFF`] for a container that was shut down in vain. It doubles each time, up to 21 hours.
+pub(super) const SHUTDOWN_BACKOFF: Duration = Duration::from_secs(300);
+const DOUBLINGS_MAX: u32 = 8;
 /// Bytes of guest configs that one transaction rewrites: half of the config store's limit, which leaves room for the status.
 const CONFIG_BYTES_MAX: usize = 2 << 20;
 
@@ -28,6 +35,9 @@ impl Round<'_> {
         }
         if owner != service.node {
             self.follow_config(resource, service, owner);
+            if self.manager.vain_shutdowns.remove(&sid).is_some() {
+                self.manager.failed_migrations.remove(&sid);
+            }
         }
         if resource.wanted == RequestedState::Ignored {
             (service.state, service.target) = (State::Ignored, None);
@@ -68,7 +78,7 @@ impl Round<'_> {
                 Health::Online => self.update_online_service(sid, resource, service, stops),
                 Health::Frozen => self.issue_command(service, State::Freeze, None),
                 Health::GracePeriod => {}
-                Health::Unresponsive | Health::Expired | Health::Fenced => {
+                Health::Unresponsive | Health::Contested | Health::Expired | Health::Fenced => {
                     self.issue_command(service, State::Fence, None)
                 }
             },
@@ -111,6 +121,8 @@ impl Round<'_> {
                 match self.health(&target) {
                     Health::Online => self.reassign(sid, resource, service, target),
                     Health::GracePeriod => {}
+                    // The target may have committed the relocation in its own copy of the config store.
+                    Health::Contested => service.reason = self.contested(&target),
                     _ => {
                         self.issue_command(service, State::Stopped, None);
                         service.reason =
@@ -119,20 +131,10 @@ impl Round<'_> {
                 }
             }
             State::Relocate => {}
-            _ if stops => self.issue_command(service, State::RequestStop, None),
+            _ if stops && !service.is_offline() => self.issue_command(service, State::RequestStop, None),
             State::Migrate => {
-                let target = service.target.clone().unwrap_or_default();
-                let failed = result.filter(|result| result.exit_code != 0).map(|result| result.message);
-                let lost = (self.health(&target) != Health::Online)
-                    .then(|| format!("node '{target}' is unresponsive"));
-                if let Some(reason) = failed.or(lost) {
-                    self.manager.failed_migrations.insert(sid, self.now);
-                    let failed = self.manager.failed_targets.entry(sid).or_default();
-                    failed.retain(|node| *node != target);
-                    failed.push(target.clone());
-                    self.issue_command(service, State::Started, None);
-                    service.reason = format!("migration to '{target}' failed: {reason}");
-                }
+                let failure = result.filter(|result| result.exit_code != 0).map(|result| result.message);
+                self.update_migration(sid, service, failure, stops);
             }
             State::Started => match result {
                 Some(result) if result.exit_code != 0 => {
@@ -154,6 +156,37 @@ impl Round<'_> {
             },
             _ => {}
         }
+    }
+
+    /// Gives a migration up if it has failed or its target is lost. Its success shows in the config's owner.
+    fn update_migration(&mut self, sid: Sid, service: &mut Service, failure: Option<String>, stops: bool) {
+        let target = service.target.clone().unwrap_or_default();
+        let is_stopped = service.is_offline() && self.files.lease_holder(sid).is_none();
+        let lost =
+            (self.health(&target) != Health::Online).then(|| format!("node '{target}' is unresponsive"));
+        let Some(reason) = failure.or(lost) else { return };
+        let mut backoff = MIGRATION_BACKOFF;
+        if is_stopped && service.has_run && sid.is_container() {
+            // A round is repeated if its transaction fails.
+            let is_new = !self.manager.failed_migrations.contains_key(&sid);
+            let count = self.manager.vain_shutdowns.entry(sid).or_default();
+            *count += u32::from(is_new);
+            backoff = SHUTDOWN_BACKOFF * (1 << count.saturating_sub(1).min(DOUBLINGS_MAX));
+        }
+        self.manager.failed_migrations.insert(sid, self.now + backoff);
+        let failed = self.manager.failed_targets.entry(sid).or_default();
+        failed.retain(|node| *node != target);
+        failed.push(target.clone());
+        let next = if stops {
+            State::RequestStop
+        } else if is_stopped && !service.has_run {
+            // A start is subject to its rules.
+            State::Stopped
+        } else {
+            State::Started
+        };
+        self.issue_command(service, next, None);
+        service.reason = format!("{MIGRATION_TO}'{target}' failed: {reason}");
     }
 
     /// A locked container stays: its relocation would interrupt the task, such as a backup, and remove the lock.
@@ -179,6 +212,11 @@ impl Round<'_> {
     /// Recovers a guest from an unresponsive node, as soon as it provably no longer runs there.
     fn recover(&mut self, sid: Sid, service: &mut Service) {
         let node = service.node.clone();
+        // Even a guest without a lease may have been started on the other side of a split.
+        if self.health(&node) == Health::Contested {
+            (service.state, service.reason) = (State::Fence, self.contested(&node));
+            return;
+        }
         if self.stopped_preconditions(sid).is_none() {
             if service.state == State::Freeze {
                 return;
@@ -199,6 +237,16 @@ impl Round<'_> {
         }
         service.state = State::Recovery;
         self.needs.insert(sid, Need::Recover);
+    }
+
+    /// The reason of a service that waits for a [`Health::Contested`] node.
+    fn contested(&self, node: &str) -> String {
+        if self.cluster.members.contains(node) {
+            return format!("'{node}' has returned and may still run the guest; waiting for its had");
+        }
+        format!(
+            "with two_node, '{node}' may be cut off and still run the guest; if that node is definitely powered off, run 'pvecm expected 1'"
+        )
     }
 
     /// Edits that fail the transaction unless the guest is provably stopped: its lease was released, or the holder is fenced

@@ -1,7 +1,9 @@
 //! A cluster as it is, one round, and what the manager makes of it.
 
 mod containers;
+mod local_volumes;
 mod rules;
+mod two_node;
 
 use std::{collections::BTreeSet, sync::Arc};
 

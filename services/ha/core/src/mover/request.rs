@@ -11,7 +11,7 @@ use super::{
     nodes::ATTEMPTS,
     pass::{Pass, set_cause},
 };
-use crate::{Edit, Files, status::MANAGER};
+use crate::{Edit, Files, manager::MIGRATION_TO, status::MANAGER};
 
 /// Guests that a rejection explains.
 const EXPLAINED_MAX: usize = 5;
@@ -127,8 +127,15 @@ pub fn enable(view: &View<'_>, request: &Enable<'_>) -> Result<Enabled, Rejectio
     let was_enabled = before.enabled().any(|node| node == name);
     // The policy also covers the guests whose migration has failed for good.
     let guests = before.nodes.get(name).filter(|node| node.enabled).into_iter().flat_map(|node| &node.guests);
-    let given_up: Vec<u32> =
-        guests.filter(|(_, guest)| guest.failed.len() >= ATTEMPTS).map(|(vmid, _)| *vmid).collect();
+    // A blocked HA guest has a target while the manager retries.
+    let has_failed_under_ha = |vmid: u32| {
+        let service = view.guest(vmid).and_then(|guest| guest.service);
+        service.is_some_and(|service| service.target.is_some() || service.reason.starts_with(MIGRATION_TO))
+    };
+    let given_up = guests.filter(|(vmid, guest)| {
+        guest.failed.len() >= ATTEMPTS || (guest.state == State::Blocked && has_failed_under_ha(**vmid))
+    });
+    let given_up: Vec<u32> = given_up.map(|(vmid, _)| *vmid).collect();
     let node = pass.set_mode(name, true, request.user);
     node.ha_only = false;
     // A repeated request without a policy keeps the earlier choice.

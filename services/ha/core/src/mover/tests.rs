@@ -422,6 +422,19 @@ fn a_node_is_not_drained_while_ha_is_about_to_start_a_guest_there() {
 }
 
 #[test]
+fn the_policy_covers_an_ha_guest_once_failed_migrations_have_blocked_it() {
+    let mut world = World::new(2, &[(100, "n1", 1)]);
+    world.write("ha/resources.cfg", Some("vm: 100\n"));
+    let service = r#"{"node":"n1","state":"started","uid":"1","reason":"migration to 'n2' failed: full"}"#;
+    world.write(MANAGER, Some(&format!(r#"{{"service_status":{{"vm:100":{service}}}}}"#)));
+    world.enable("n1", Unplaced::Leave).unwrap();
+    world.run(200);
+    assert_eq!(world.node("n1").phase, Phase::Blocked);
+    world.enable("n1", Unplaced::Leave).unwrap();
+    assert_eq!((world.node("n1").phase, world.node("n1").guests[&100].state), (Phase::Drained, State::Left));
+}
+
+#[test]
 fn older_releases_share_the_mode() {
     let mut world = World::new(3, &[(100, "n1", 1)]);
     world.write(

@@ -121,10 +121,17 @@ impl Planner<'_> {
     fn check_needs(&self, spot: &Spot<'_>, mode: Mode, host: usize, found: &mut Vec<Obstacle>) {
         let (needs, node) = (&spot.guest.needs, self.hosts[host].node);
         let is_own = spot.node == host;
-        let copies_disks = mode != Mode::Recover && !spot.guest.is_ha;
+        let copies_disks = match mode {
+            Mode::Recover => false,
+            _ if !spot.guest.is_ha => true,
+            Mode::Start => false,
+            Mode::Run => {
+                needs.disks.iter().any(|disk| self.cluster.is_local(disk))
+                    && self.cluster.ha_copies_volumes(spot.vmid)
+            }
+        };
         for disk in &needs.disks {
-            let is_local = !disk.is_everywhere && !self.cluster.shared_storages.contains(&disk.storage);
-            let is_elsewhere = is_local && !is_own;
+            let is_elsewhere = self.cluster.is_local(disk) && !is_own;
             let obstacle = if !(disk.is_attached || (is_elsewhere && copies_disks)) {
                 continue;
             } else if is_elsewhere && !copies_disks {

@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use crate::{Affinity, Needs};
+use crate::{Affinity, Disk, Needs};
 
 /// The inputs of all decisions.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -20,6 +20,25 @@ pub struct Cluster {
     pub affinity: Arc<Affinity>,
     /// How load is compared.
     pub scheduler: Scheduler,
+}
+
+impl Cluster {
+    /// Whether a guest has volumes that the other nodes do not see.
+    #[must_use]
+    pub fn has_local_volumes(&self, vmid: u32) -> bool {
+        self.guests.get(&vmid).is_some_and(|guest| guest.needs.disks.iter().any(|disk| self.is_local(disk)))
+    }
+
+    /// Whether HA copies a guest's local volumes when it moves it. The agent of release 0.1, which reports no memory, cannot.
+    #[must_use]
+    pub fn ha_copies_volumes(&self, vmid: u32) -> bool {
+        let node = self.guests.get(&vmid).and_then(|guest| self.nodes.get(&guest.node));
+        node.is_some_and(|node| node.memory.is_some()) && self.has_local_volumes(vmid)
+    }
+
+    pub(crate) fn is_local(&self, disk: &Disk) -> bool {
+        !disk.is_everywhere && !self.shared_storages.contains(&disk.storage)
+    }
 }
 
 /// How load is compared: `crs: ha=` in datacenter.cfg.
@@ -112,7 +131,7 @@ pub struct Guest {
     pub is_active: bool,
     /// It has run on its node for so long that the node's measured free memory reflects it.
     pub is_settled: bool,
-    /// HA manages it. Such a guest moves only between nodes that share its disks.
+    /// HA manages it. It is recovered, and started on another node, only where its disks are.
     pub is_ha: bool,
     /// It stays on a permitted node when one of a higher priority is available: `failback 0` or its group's `nofailback`.
     pub no_failback: bool,

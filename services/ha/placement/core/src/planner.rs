@@ -220,6 +220,12 @@ impl<'a> Planner<'a> {
         Some(self.hosts[self.host_index(node)?].load())
     }
 
+    /// The cluster as it was before any change.
+    #[must_use]
+    pub fn cluster(&self) -> &'a Cluster {
+        self.cluster
+    }
+
     /// The other active guests that must run on the same node as this one.
     #[must_use]
     pub fn partners(&self, vmid: u32) -> Vec<u32> {

@@ -9,7 +9,7 @@ mod search;
 
 use std::collections::BTreeSet;
 
-use crate::{Disk, Explanation, Mode, Move, NodeState, Planner, Scheduler, batch::Item, rank::Wishes};
+use crate::{Explanation, Mode, Move, NodeState, Planner, Scheduler, batch::Item, rank::Wishes};
 
 /// Once a step has a move, it looks at the guests of further, less loaded nodes only up to this many candidates.
 const SCAN: usize = 4096;
@@ -168,8 +168,6 @@ impl Planner<'_> {
     /// The units that may move, by node.
     fn movable(&self, options: &RebalancingOptions) -> Vec<Vec<Movable>> {
         let mut movable: Vec<Vec<Movable>> = self.hosts.iter().map(|_| Vec::new()).collect();
-        let is_local =
-            |disk: &Disk| !disk.is_everywhere && !self.cluster.shared_storages.contains(&disk.storage);
         let mut is_seen = vec![false; self.spots.len()];
         for (guest, first) in self.spots.iter().enumerate().filter(|(_, spot)| spot.is_active) {
             if is_seen[guest] {
@@ -183,7 +181,7 @@ impl Planner<'_> {
                     && spot.target.is_none()
                     && (spot.guest.is_ha || options.includes_non_ha)
                     && (!spot.guest.needs.is_container || options.includes_containers)
-                    && (options.includes_local_disks || !spot.guest.needs.disks.iter().any(is_local))
+                    && (options.includes_local_disks || !self.cluster.has_local_volumes(spot.vmid))
                     && !options.fixed.contains(&spot.vmid)
             });
             if !may_move {

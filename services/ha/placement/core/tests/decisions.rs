@@ -65,10 +65,12 @@ fn disks_and_devices_decide_between_recovery_and_migration() {
         node(&mut cluster, "n2").storages = Some(names("local san"));
         vm(&mut cluster, 100, "n1", 1, line);
         assert_eq!(Planner::new(&cluster).failover("n1").is_complete(), recovers, "{line}");
-        vm(&mut cluster, 100, "n1", 1, line).is_ha = false;
-        let plan = Planner::new(&cluster).drain("n1", &[], false);
-        assert_eq!(plan.is_complete(), migrates, "{line}");
-        assert!(plan.unplaced.iter().all(|explanation| explanation.is_pinned()), "{line}");
+        for is_ha in [true, false] {
+            vm(&mut cluster, 100, "n1", 1, line).is_ha = is_ha;
+            let plan = Planner::new(&cluster).drain("n1", &[], false);
+            assert_eq!(plan.is_complete(), migrates, "{line}");
+            assert!(plan.unplaced.iter().all(|explanation| explanation.is_pinned()), "{line}");
+        }
     }
 }
 
