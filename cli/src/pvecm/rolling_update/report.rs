@@ -53,6 +53,7 @@ struct NodePlan {
     reboot: Option<String>,
     in_maintenance: bool,
     moves: Vec<Move>,
+    unchecked: u32,
     shutdowns: Vec<u32>,
     obstacles: Vec<String>,
 }
@@ -103,6 +104,7 @@ impl From<PlanRollingUpdateResponse> for Plan {
                 .into_iter()
                 .map(|one| Move { vmid: one.vmid, target: one.target, reason: one.reason })
                 .collect(),
+            unchecked: plan.unchecked,
             shutdowns: plan.shutdowns,
             obstacles: plan.obstacles,
         };
@@ -149,6 +151,15 @@ pub(super) fn plan_text(plan: &Plan) -> String {
         for Move { vmid, target, reason } in &node.moves {
             line("move:", &format!("guest {vmid} to {target}: {reason}"));
         }
+        if node.unchecked > 0 {
+            line(
+                "warning:",
+                &format!(
+                    "{} of these migrations could not be checked; the drain may yet reject them",
+                    node.unchecked
+                ),
+            );
+        }
         for vmid in &node.shutdowns {
             line("stop:", &format!("guest {vmid}, which fits on no other node"));
         }
@@ -161,4 +172,17 @@ pub(super) fn plan_text(plan: &Plan) -> String {
     }
     let verdict = if plan.ready { "The update can start." } else { "The update cannot start." };
     format!("{text}\n{verdict} Nothing was changed.\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unchecked_migrations_are_a_warning_and_no_obstacle() {
+        let nodes = [0, 2].map(|unchecked| NodeUpdatePlan { unchecked, ..NodeUpdatePlan::default() }).into();
+        let text = plan_text(&PlanRollingUpdateResponse { nodes, obstacles: Vec::new() }.into());
+        assert_eq!(text.matches("warning:").count(), 1, "{text}");
+        assert!(text.contains("2 of these migrations") && text.contains("The update can start."), "{text}");
+    }
 }

@@ -214,15 +214,16 @@ impl Updates {
         }
     }
 
-    /// Like [`Self::drain_plan`], with the checks of each migration, which take too long to repeat.
-    pub(super) async fn checked_drain_plan(&self, node: &str) -> Result<Plan, String> {
+    /// Like [`Self::drain_plan`], with the checks of each migration, which take too long to repeat. Also returns the number of
+    /// unchecked migrations.
+    pub(super) async fn checked_drain_plan(&self, node: &str) -> Result<(Plan, u32), String> {
         // With a policy, the plan includes the guests that an earlier maintenance has left on the node.
         let unplaced = UnplacedPolicy::Leave.into();
         let request =
             EnableMaintenanceRequest { node: node.to_owned(), unplaced, dry_run: true, wait: false };
         let mut client = MaintenanceServiceClient::new(self.node.daemons.channel("had"));
-        match client.enable_maintenance(deadline(request, DRAIN)).await {
-            Ok(response) => Ok(response.into_inner().plan.unwrap_or_default()),
+        match client.enable_maintenance(deadline(request, DRAIN)).await.map(tonic::Response::into_inner) {
+            Ok(response) => Ok((response.plan.unwrap_or_default(), response.unchecked)),
             Err(status) => Err(self.had_failed(&format!("plan the drain of node '{node}'"), status)),
         }
     }

@@ -89,7 +89,7 @@ impl Updates {
                 obstacles: facts.node_obstacles(&name, options.reboot),
                 ..NodeUpdatePlan::default()
             };
-            let plan = plan.map_err(|why| node.obstacles.push(why)).unwrap_or_default();
+            let (plan, unchecked) = plan.map_err(|why| node.obstacles.push(why)).unwrap_or_default();
             node.obstacles.extend(observe::one_way(&name, &plan));
             if options.shutdown_unplaced {
                 node.shutdowns = plan.unplaced.iter().map(|one| vmid(one.guest.as_ref())).collect();
@@ -104,7 +104,7 @@ impl Updates {
                 target: one.target,
                 reason: one.reason,
             });
-            nodes.push(NodeUpdatePlan { node: name, moves: moves.collect(), ..node });
+            nodes.push(NodeUpdatePlan { node: name, moves: moves.collect(), unchecked, ..node });
         }
         Ok(api::PlanRollingUpdateResponse { nodes, obstacles })
     }

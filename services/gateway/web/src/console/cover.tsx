@@ -7,7 +7,7 @@ import { client } from "../api/client.js";
 import { type ErrorTexts, errorText } from "../api/errors.js";
 import { canGuest } from "../state/permissions.js";
 import { readOnly } from "../state/quorum.js";
-import { type GuestProps, guestKind, isContainer } from "../state/resources.js";
+import { guestKind, type GuestProps, isContainer, isManaged } from "../state/resources.js";
 import { runTask } from "../tasks/start.js";
 import { Button } from "../ui/index.js";
 import type { LinkState } from "./link.js";
@@ -77,7 +77,7 @@ function Content({ guest, state, isNodeLost, reconnect }: CoverProps) {
   if (isNodeLost || guest.state === GuestResource_State.UNSPECIFIED) {
     return (
       <Message busy title={`Node ${guest.node} is not responding`}>
-        {guest.haState
+        {isManaged(guest)
           ? "The console reconnects when HA has restarted the guest."
           : "The console reconnects when the node is back."}
       </Message>

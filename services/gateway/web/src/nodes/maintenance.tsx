@@ -1,7 +1,7 @@
 // Starting and ending a node's maintenance.
 import { MaintenanceService, UnplacedPolicy } from "../../gen/quorate/ha/v1/maintenance_pb.js";
 import { client } from "../api/client.js";
-import { PlanTable } from "../placement/plan.js";
+import { PlanTable, uncheckedText } from "../placement/plan.js";
 import { href, navigate } from "../state/router.js";
 import { CheckField, count, FormDialog, Loaded, Notice, SelectField, useForm, useQuery } from "../ui/index.js";
 
@@ -48,11 +48,12 @@ export function StartMaintenance({ node, close }: Props) {
     >
       <p>The running guests leave {node}, and return when you end the maintenance. The mode lasts across reboots.</p>
       <Loaded query={preview}>
-        {({ stopped }) => (
+        {({ stopped, unchecked }) => (
           <>
             {unplaced.length > 0 && (
               <Notice tone="warn">{count(unplaced.length, "guest fits", "guests fit")} on no other node.</Notice>
             )}
+            {unchecked > 0 && <Notice tone="warn">{uncheckedText(unchecked)}</Notice>}
             <PlanTable label="Planned migrations" moves={moves} unplaced={unplaced} migrates />
             {moves.length + unplaced.length === 0 && <Notice tone="good">No guest is running on {node}.</Notice>}
             {stopped.length > 0 && (

@@ -7,7 +7,7 @@ import { client } from "../api/client.js";
 import { NodeCharts } from "../charts/history.js";
 import { can } from "../state/permissions.js";
 import { configured, votes } from "../state/quorum.js";
-import { guests, type NodeProps, storages } from "../state/resources.js";
+import { guests, isManaged, type NodeProps, storages } from "../state/resources.js";
 import { href } from "../state/router.js";
 import { StorageTable } from "../storage/table.js";
 import {
@@ -96,7 +96,7 @@ function System({ node }: NodeProps) {
 function Offline({ name }: { name: string }) {
   const since = millis(votes.value?.nodes.find((one) => one.name === name)?.since);
   const own = guests.value.filter((guest) => guest.node === name && !guest.template);
-  const managed = own.filter(({ haState }) => haState).length;
+  const managed = own.filter(isManaged).length;
   return (
     <Card>
       <Empty

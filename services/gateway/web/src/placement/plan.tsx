@@ -5,7 +5,7 @@ import type { PlannedMove, UnplacedGuest } from "../../gen/quorate/ha/v1/placeme
 import { sentence } from "../api/errors.js";
 import { can } from "../state/permissions.js";
 import { findGuest, guestLabel } from "../state/resources.js";
-import { bytes, type Column, GuestLink, Status, Table } from "../ui/index.js";
+import { bytes, type Column, count, GuestLink, Status, Table } from "../ui/index.js";
 
 /** Whether the user may see plans, which name guests of the whole cluster. */
 export const maySeePlans = (): boolean => can("/", "Sys.Audit") && can("/", "VM.Audit");
@@ -18,6 +18,10 @@ export function nameOf(vmid: number): string {
   const guest = findGuest(vmid);
   return guest ? guestLabel(guest) : String(vmid);
 }
+
+/** The warning for a drain that was planned without the checks of some migrations. */
+export const uncheckedText = (unchecked: number): string =>
+  `${count(unchecked, "migration")} could not be checked, and may be rejected.`;
 
 type Row = PlannedMove | UnplacedGuest;
 

@@ -121,6 +121,9 @@ const LOCKS: Record<string, string> = {
   snapshot: "Taking snapshot",
 };
 
+/** Whether HA starts and stops a guest. */
+export const isManaged = ({ haState }: GuestResource): boolean => haState !== "" && haState !== "ignored";
+
 /** The state of a guest. */
 export function guestStatus({ state, lock, template, haState }: GuestResource): StatusText {
   if (haState === "error") return { tone: "bad", text: "HA error" };

@@ -7,7 +7,7 @@ import {
 } from "../../gen/quorate/cluster/v1/update_pb.js";
 import { client } from "../api/client.js";
 import { sentence } from "../api/errors.js";
-import { nameOf } from "../placement/plan.js";
+import { nameOf, uncheckedText } from "../placement/plan.js";
 import { can } from "../state/permissions.js";
 import { nodes } from "../state/resources.js";
 import { session } from "../state/session.js";
@@ -49,10 +49,11 @@ const NAMED_MAX = 4;
 const brief = (texts: string[]) =>
   list(texts.length > NAMED_MAX + 1 ? [...texts.slice(0, NAMED_MAX), `${texts.length - NAMED_MAX} more`] : texts);
 
-function Guests({ plan: { moves, shutdowns, inMaintenance, obstacles } }: { plan: NodeUpdatePlan }) {
+function Guests({ plan: { moves, unchecked, shutdowns, inMaintenance, obstacles } }: { plan: NodeUpdatePlan }) {
   return (
     <>
       {moves.length > 0 && <div>{brief(moves.map(({ vmid, target }) => `${nameOf(vmid)} to ${target}`))}</div>}
+      {unchecked > 0 && <Status tone="warn">{uncheckedText(unchecked)}</Status>}
       {shutdowns.length > 0 && <Status tone="warn">Shut down: {brief(shutdowns.map(nameOf))}</Status>}
       {moves.length + shutdowns.length + obstacles.length === 0 && <div class="muted">None is running</div>}
       {inMaintenance && <div class="muted">The node stays in maintenance.</div>}

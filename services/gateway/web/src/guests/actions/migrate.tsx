@@ -8,7 +8,7 @@ import type { GuestResource, NodeResource } from "../../../gen/quorate/usage/v1/
 import { client } from "../../api/client.js";
 import { sentence } from "../../api/errors.js";
 import { can } from "../../state/permissions.js";
-import { findGuest, inMaintenance, isContainer, isRunning, nodes, onlineNodes } from "../../state/resources.js";
+import { findGuest, inMaintenance, isContainer, isManaged, isRunning, nodes, onlineNodes } from "../../state/resources.js";
 import { TaskLog } from "../../tasks/log.js";
 import { startTask } from "../../tasks/start.js";
 import { tasks } from "../../tasks/store.js";
@@ -198,7 +198,7 @@ export function MigrateDialog({ guest: opened, close }: GuestDialogProps) {
           </Button>
         </div>
       )}
-      {disks.length > 0 && !guest.haState && (
+      {disks.length > 0 && !isManaged(guest) && (
         <SelectField
           form={form}
           name="storage"
@@ -207,11 +207,8 @@ export function MigrateDialog({ guest: opened, close }: GuestDialogProps) {
           hint={`Local disks are copied: ${diskList}.`}
         />
       )}
-      {disks.length > 0 && guest.haState && isRunning(guest) && !isContainer(guest) && (
-        <Notice tone="warn">
-          HA migrates a running VM only if its disks are on shared storage. Move {diskList} there, or remove the VM from
-          HA.
-        </Notice>
+      {disks.length > 0 && isManaged(guest) && (
+        <Notice tone="warn">Local disks are copied: {diskList}. HA cannot recover this guest if its node fails.</Notice>
       )}
     </FormDialog>
   );

@@ -5,7 +5,7 @@ import { GuestService } from "../../../gen/quorate/guest/v1/guest_pb.js";
 import { type GuestResource, GuestResource_State as State } from "../../../gen/quorate/usage/v1/usage_pb.js";
 import { client } from "../../api/client.js";
 import { readOnly } from "../../state/quorum.js";
-import { isRunning } from "../../state/resources.js";
+import { isManaged, isRunning } from "../../state/resources.js";
 import { startTask } from "../../tasks/start.js";
 import { type IconName, confirm } from "../../ui/index.js";
 import { GUEST_ERRORS, busy, idOf, titleOf } from "./rules.js";
@@ -93,7 +93,7 @@ export function runPower(power: Power, guest: GuestResource): unknown {
   const title = `${power.label} ${titleOf(guest)}`;
   const run = () => startTask(title, (options) => power.call(guest, options), { errors: GUEST_ERRORS });
   if (!power.warning) return run();
-  const body = [power.warning, guest.haState && power.underHa].filter(Boolean).join(" ");
+  const body = [power.warning, isManaged(guest) && power.underHa].filter(Boolean).join(" ");
   return void confirm({
     title: `${title}?`,
     body,

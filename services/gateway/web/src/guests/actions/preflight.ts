@@ -10,7 +10,7 @@ import { GUEST_ERRORS } from "./rules.js";
 /** Targets that are checked without being selected. */
 const AUTOMATIC_CHECKS = 8;
 
-/** The request to move a guest, running or not. HA keeps a guest's storages and does not copy a running VM's disks. */
+/** The request to move a guest, running or not. HA keeps a guest's storages. */
 export function migration(guest: GuestResource, target: string, targetStorage = "") {
   return {
     vmid: guest.vmid,
@@ -18,7 +18,7 @@ export function migration(guest: GuestResource, target: string, targetStorage = 
     targetStorage,
     online: true,
     restart: true,
-    withLocalDisks: !guest.haState,
+    withLocalDisks: true,
     handToHa: true,
   };
 }

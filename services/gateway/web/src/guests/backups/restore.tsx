@@ -6,7 +6,7 @@ import { ContainerService } from "../../../gen/quorate/guest/v1/container_pb.js"
 import type { GuestResource } from "../../../gen/quorate/usage/v1/usage_pb.js";
 import { client } from "../../api/client.js";
 import { can, canGuest, canSomewhere } from "../../state/permissions.js";
-import { findGuest, findStorage, isContainer, isRunning, onlineNodes } from "../../state/resources.js";
+import { findGuest, findStorage, isContainer, isManaged, isRunning, onlineNodes } from "../../state/resources.js";
 import { startTask } from "../../tasks/start.js";
 import { CheckField, FieldRow, FormDialog, Notice, SelectField, TextField, useForm } from "../../ui/index.js";
 import {
@@ -74,7 +74,7 @@ export function RestoreDialog({ node, volumeId, close }: { node: string; volumeI
         throw new Error("The guest no longer exists. Restore the backup as a new guest.");
       const entries = name ? [{ key: ofContainer ? "hostname" : "name", value: name }] : [];
       const identity = replaced
-        ? { vmid: replaced.vmid, force: true, start: start && !replaced.haState }
+        ? { vmid: replaced.vmid, force: true, start: start && !isManaged(replaced) }
         : { vmid: Number(vmid), pool, unique, entries, start };
       const [request, at] = [{ ...identity, archive: volumeId, storage }, replaced?.node ?? node];
       const call = (options: CallOptions) =>
@@ -139,7 +139,7 @@ export function RestoreDialog({ node, volumeId, close }: { node: string; volumeI
           hint="Needed to run it beside the original."
         />
       )}
-      {!replaced?.haState && <CheckField form={form} name="start" label="Start after the restore" />}
+      {!(replaced && isManaged(replaced)) && <CheckField form={form} name="start" label="Start after the restore" />}
       {replaced && !obstacle && (
         <TextField form={form} name="typed" label={`Type ${archived} to confirm`} autoComplete="off" />
       )}

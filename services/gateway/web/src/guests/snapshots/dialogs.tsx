@@ -1,7 +1,7 @@
 // Taking a snapshot, and rolling back to one.
 import { GuestService, type Snapshot } from "../../../gen/quorate/guest/v1/guest_pb.js";
 import { client } from "../../api/client.js";
-import { isContainer, isRunning } from "../../state/resources.js";
+import { isContainer, isManaged, isRunning } from "../../state/resources.js";
 import { startTask } from "../../tasks/start.js";
 import { CheckField, FormDialog, Notice, TextArea, TextField, useForm, when } from "../../ui/index.js";
 import type { GuestDialogProps } from "../actions/menu.js";
@@ -16,7 +16,7 @@ function nameProblem(name: string): string | false {
 export function SnapshotDialog({ guest, close }: GuestDialogProps) {
   const hasMemory = isRunning(guest) && !isContainer(guest);
   const form = useForm({
-    initial: { name: "", description: "", withMemory: hasMemory && !guest.haState },
+    initial: { name: "", description: "", withMemory: hasMemory && !isManaged(guest) },
     draft: `snapshot-${guest.vmid}`,
     validate: ({ name }) => ({ name: nameProblem(name) }),
     errors: { ...GUEST_ERRORS, SNAPSHOT_EXISTS: "A snapshot with this name already exists." },
@@ -30,7 +30,7 @@ export function SnapshotDialog({ guest, close }: GuestDialogProps) {
       );
     },
   });
-  const hint = guest.haState
+  const hint = isManaged(guest)
     ? "To roll back to such a snapshot, the VM must be removed from HA."
     : "The VM pauses while its memory is saved. A rollback resumes it from that moment.";
   return (
@@ -47,7 +47,7 @@ export function RollbackDialog({ guest, snapshot, close }: GuestDialogProps & { 
   const title = `Roll back ${titleOf(guest)} to ${snapshot.name}`;
   const form = useForm({
     // Only HA may start its guests.
-    initial: { start: isRunning(guest) && !guest.haState },
+    initial: { start: isRunning(guest) && !isManaged(guest) },
     errors: GUEST_ERRORS,
     submit: async ({ start }) => {
       await startTask(
@@ -65,13 +65,13 @@ export function RollbackDialog({ guest, snapshot, close }: GuestDialogProps & { 
       </p>
       {isRunning(guest) && (
         <Notice tone="warn">
-          The guest is running, and will be powered off.{guest.haState && " HA then starts it again."}
+          The guest is running, and will be powered off.{isManaged(guest) && " HA then starts it again."}
         </Notice>
       )}
       {snapshot.withMemory ? (
         <p>The snapshot includes RAM, so the VM resumes from that moment.</p>
       ) : (
-        !guest.haState && <CheckField form={form} name="start" label="Start the guest afterwards" />
+        !isManaged(guest) && <CheckField form={form} name="start" label="Start the guest afterwards" />
       )}
     </FormDialog>
   );

@@ -2,7 +2,7 @@
 import { GuestService, type Snapshot } from "../../../gen/quorate/guest/v1/guest_pb.js";
 import { client } from "../../api/client.js";
 import { canGuest } from "../../state/permissions.js";
-import { type GuestProps, guestFile } from "../../state/resources.js";
+import { guestFile, type GuestProps, isManaged } from "../../state/resources.js";
 import { startTask } from "../../tasks/start.js";
 import {
   Badge,
@@ -60,7 +60,7 @@ export function GuestSnapshots({ guest }: GuestProps) {
           disabled={
             disabled ||
             (snapshot.withMemory &&
-              guest.haState &&
+              isManaged(guest) &&
               "HA cannot resume a VM from saved RAM. Remove the VM from HA first.")
           }
           onClick={() => void openDialog((close) => <RollbackDialog guest={guest} snapshot={snapshot} close={close} />)}

@@ -5,7 +5,7 @@ import { client } from "../../api/client.js";
 import { sentence } from "../../api/errors.js";
 import { GuestCharts } from "../../charts/history.js";
 import { can } from "../../state/permissions.js";
-import { findPool, type GuestProps, guestStatus, isContainer, isRunning } from "../../state/resources.js";
+import { findPool, type GuestProps, guestStatus, isContainer, isManaged, isRunning } from "../../state/resources.js";
 import { href } from "../../state/router.js";
 import {
   Button,
@@ -142,7 +142,7 @@ export function GuestSummary({ guest }: GuestProps) {
       {isUnknown ? (
         <Notice tone="warn" title={`Node ${guest.node} does not report.`}>
           The state of this guest is unknown.
-          {guest.haState && " If the node stays down, HA recovers the guest on another one."}
+          {isManaged(guest) && " If the node stays down, HA recovers the guest on another one."}
         </Notice>
       ) : (
         config.error !== undefined && <ErrorState error={config.error} retry={config.reload} />

@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-2TY2Z6OF.js";import"./chunk-PPUDWSST.js";import"./chunk-FG6R2ZNS.js";import"./chunk-4RCCBBG6.js";import"./chunk-I3DWGQVW.js";import"./chunk-EGYI3FZI.js";export{c as NodeActions,b as nodeMenu,a as startMaintenance};

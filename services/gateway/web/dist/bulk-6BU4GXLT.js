@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-NHA5BA5W.js";import"./chunk-HCNMQARZ.js";import"./chunk-FG6R2ZNS.js";import"./chunk-4RCCBBG6.js";import"./chunk-I3DWGQVW.js";import"./chunk-EGYI3FZI.js";export{a as BULK,b as BulkActions};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-YYBN7YR2.js";import"./chunk-MED57GWK.js";import"./chunk-FRRAUYXK.js";import"./chunk-FG6R2ZNS.js";import"./chunk-EXOBXWXU.js";import"./chunk-3JGOUHD5.js";import"./chunk-4RCCBBG6.js";import"./chunk-I3DWGQVW.js";import"./chunk-EGYI3FZI.js";export{b as RollbackDialog,a as SnapshotDialog};

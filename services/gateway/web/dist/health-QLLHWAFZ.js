@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-LDIX6BF3.js";import"./chunk-LFWYUNFX.js";import"./chunk-76G53LUQ.js";import"./chunk-FG6R2ZNS.js";import"./chunk-4RCCBBG6.js";import"./chunk-I3DWGQVW.js";import"./chunk-EGYI3FZI.js";export{b as Health,a as HealthCard};

@@ -1,1 +1,0 @@
-import{a,b,c,d,e}from"./chunk-R76PPTCN.js";import"./chunk-LED6AKBC.js";import"./chunk-MED57GWK.js";import"./chunk-FRRAUYXK.js";import"./chunk-FG6R2ZNS.js";import"./chunk-EXOBXWXU.js";import"./chunk-3JGOUHD5.js";import"./chunk-4RCCBBG6.js";import"./chunk-I3DWGQVW.js";import"./chunk-EGYI3FZI.js";export{e as guestMenu,d as moreItems,a as open,b as powerActions,c as powerItem};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-VWS44VCQ.js";import"./chunk-HRREEXMO.js";import"./chunk-2TY2Z6OF.js";import"./chunk-PPUDWSST.js";import"./chunk-7UL36QBL.js";import"./chunk-76G53LUQ.js";import"./chunk-FG6R2ZNS.js";import"./chunk-4RCCBBG6.js";import"./chunk-I3DWGQVW.js";import"./chunk-EGYI3FZI.js";export{a as NodeTable,b as Nodes};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-GUWVLZTF.js";import"./chunk-SFGU6QAU.js";import"./chunk-YVPPDNPQ.js";import"./chunk-FG6R2ZNS.js";import"./chunk-4RCCBBG6.js";import"./chunk-I3DWGQVW.js";import"./chunk-EGYI3FZI.js";export{a as PoolMembers,b as Pools};

@@ -1,1 +1,0 @@
-import{a}from"./chunk-3SFVEMF3.js";import"./chunk-JGU4SW3J.js";import"./chunk-OR7ARWUL.js";import"./chunk-EXOBXWXU.js";import"./chunk-3JGOUHD5.js";import"./chunk-4RCCBBG6.js";import"./chunk-I3DWGQVW.js";import"./chunk-EGYI3FZI.js";export{a as TaskTable};

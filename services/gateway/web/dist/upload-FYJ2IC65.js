@@ -1,1 +1,0 @@
-import{c as a}from"./chunk-QVOKI2BE.js";import"./chunk-DS3USEPV.js";import"./chunk-7UL36QBL.js";import"./chunk-NN6NWWIO.js";import"./chunk-JGU4SW3J.js";import"./chunk-OR7ARWUL.js";import"./chunk-FRRAUYXK.js";import"./chunk-EXOBXWXU.js";import"./chunk-3JGOUHD5.js";import"./chunk-4RCCBBG6.js";import"./chunk-I3DWGQVW.js";import"./chunk-EGYI3FZI.js";export{a as UploadDialog};
