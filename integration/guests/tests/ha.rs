@@ -196,6 +196,8 @@ async fn long_with_two_node_a_restart_of_membershipd_lets_the_survivor_win_the_m
 async fn split_and_override(restarts_ring: bool) -> String {
     let lab = pair::with_two_node().await;
     let [first, second] = [1, 2].map(|number| lab.node(number));
+    let sides: Groups = "hp1/hp2".parse().expect("a partition");
+    let split = || lab.playground().partition(&sides).expect("root may do this");
     let shows = async |node: &Node, texts: &[&str]| {
         wait::until(&format!("the HA status shows {texts:?}"), async || {
             let said = run(node, "ha-manager", &["status"]).await;
@@ -212,7 +214,7 @@ async fn split_and_override(restarts_ring: bool) -> String {
     let pids = async || (pid(first, "101").await, pid(second, "100").await);
     let before = pids().await;
 
-    lab.playground().partition(&"hp1/hp2".parse().unwrap()).unwrap();
+    split();
     shows(first, &["vm:100 (hp2, fence)", "'hp2' may be cut off"]).await;
     shows(second, &["vm:101 (hp1, fence)", "'hp1' may be cut off"]).await;
     // Each heartbeat of a master proves a round. The fourth comes after the takeover time.
@@ -222,7 +224,7 @@ async fn split_and_override(restarts_ring: bool) -> String {
         wait::until("a heartbeat", async || (status().await != old).then_some(()).ok_or("none")).await;
         assert_eq!(process(first), None);
     }
-    lab.playground().heal().unwrap();
+    lab.playground().heal().expect("root may do this");
     lab.settled(&lab.all()).await;
     for node in [first, second] {
         shows(node, &["vm:100 (hp2, started)", "vm:101 (hp1, started)"]).await;
@@ -230,9 +232,9 @@ async fn split_and_override(restarts_ring: bool) -> String {
     assert_eq!(pids().await, before, "no guest was restarted");
 
     // The operator confirms a split by powering hp2 off. It has begun a history of its own by then.
-    lab.playground().partition(&"hp1/hp2".parse().unwrap()).unwrap();
+    split();
     shows(second, &["vm:101 (hp1, fence)"]).await;
-    second.kill(None).await.unwrap();
+    second.kill(None).await.expect("it runs");
     shows(first, &["vm:100 (hp2, fence)", "pvecm expected 1"]).await;
     cli::done(first, &["expected", "1"]).await;
     shows(first, &["vm:100 (hp1, started)"]).await;
@@ -241,13 +243,13 @@ async fn split_and_override(restarts_ring: bool) -> String {
     if restarts_ring {
         let ring = async || wait::votes_until(first, "quorum", |status| status.quorate).await.ring;
         let (old_ring, old_pid) = (ring().await, process(first));
-        first.kill(Some("membershipd")).await.unwrap();
+        first.kill(Some("membershipd")).await.expect("it runs");
         wait::votes_until(first, "a new ring", |status| status.quorate && status.ring != old_ring).await;
         lab.settled(&[first]).await;
         assert_eq!(process(first), old_pid);
     }
-    lab.playground().heal().unwrap();
-    second.start().await.unwrap();
+    lab.playground().heal().expect("root may do this");
+    second.start().await.expect("the node starts");
     wait::until("the guest runs on its owner alone", async || {
         let running: Vec<&Node> = lab.all().into_iter().filter(|node| process(node).is_some()).collect();
         assert!(running.len() < 2, "both nodes have a process");
