@@ -22,6 +22,10 @@ FLAGS := --workspace --locked
 NODE_PACKAGES := cluster-tests compat-tests faults guest-tests interop-tests
 space := $(subst ,, )
 NODES := kind(test) & package(/^($(subst $(space),|,$(NODE_PACKAGES)))$$/)
+# Those of them that need both cores. Even a compiler at the lowest priority slows down the other thread of its core.
+ALONE := test(thirty_two_of_ours) | test(/^ha::with_two_node/)
+# The tests that `make cluster` selects.
+CLUSTER ?= all()
 # Tests that only compute: they use no process, socket or real clock.
 PURE := package(/^(simulator|quorate-fuzz|(config-store|ha|membership|migration|quorum)-core)$$/) | (package(faults) & kind(lib))
 # The tests that `make unit` selects.
@@ -56,7 +60,8 @@ check: ## The quick check: format, lints, unit tests, a few seeds
 test: deps-test ## Everything that a change must pass
 	$(MAKE) -j1 format build test-build
 	$(MAKE) -j1 -o build unit UNIT='not ($$(PURE))'
-	$(MAKE) -j2 --output-sync=target --keep-going -o build -o deps-test cluster background
+	$(if $(HAS_NEXTEST),$(MAKE) -j1 -o build -o deps-test cluster CLUSTER='$$(ALONE)')
+	$(MAKE) -j2 --output-sync=target --keep-going -o build -o deps-test cluster background CLUSTER='not ($$(ALONE))'
 	$(MAKE) suites
 
 test-build: build
@@ -138,7 +143,7 @@ simulate: build ## Run seeds of the simulator: make simulate SEEDS=1..1000
 
 cluster: build deps-test ## Run the tests with whole nodes: crashes, partitions, guests, corosync, old data
 	$(if $(HAS_NEXTEST), \
-	    $(CARGO) nextest run $(FLAGS) --no-fail-fast -E '$(NODES)' --test-threads $(NODE_THREADS), \
+	    $(CARGO) nextest run $(FLAGS) --no-fail-fast -E '($(CLUSTER)) & $(NODES)' --test-threads $(NODE_THREADS), \
 	    $(CARGO) test --locked $(addprefix -p ,$(NODE_PACKAGES)) --test '*' --no-fail-fast -- --test-threads 2)
 
 interop: build deps-test ## Of these, only the rings with corosync, as root: make interop INTEROP_ROUNDS=200
