@@ -82,6 +82,8 @@ async fn an_old_node_serves_beside_the_new_features_and_as_master_keeps_their_st
         }
         lab.settled(&lab.all()).await;
         until_prints(second, "pvecm maintenance status", "hp1").await;
+        // While hp2 is still fenced, its container would be recovered on hp1.
+        until_prints(second, "ha-manager status", "lrm hp2 (active").await;
         ok(second, "pvecm maintenance disable hp1 --no-return").await;
         old.stop().await.expect("the daemons stop");
         until_prints(second, "ha-manager status", "service ct:131 (hp2, started)").await;
