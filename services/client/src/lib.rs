@@ -6,7 +6,7 @@
 //! | `direct.rs` | [`store_channel`]: a local program's channel to configd, with the gateway as its fallback |
 //! | `transaction.rs` | [`Transaction`]: operations that are applied atomically |
 //! | `watch.rs` | [`Watch`]: a server stream that reconnects, and resumes at its [`Cursor`] |
-//! | `quorum.rs` | what a quorum status means for the absent nodes |
+//! | `quorum.rs` | predicates on a quorum status |
 //! | `error.rs` | [`Error`]: a classified failure that keeps the server's status |
 //! | `unavailable.rs` | the error for a daemon that does not respond |
 //! | `fake/` | an in-memory configd for the tests of other crates |

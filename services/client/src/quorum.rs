@@ -1,4 +1,4 @@
-//! What a quorum status means for the nodes that are absent.
+//! Predicates on a quorum status, for detecting a possible split brain under `two_node`.
 
 use quorate_proto::quorum::v1::{QuorumStatus, quorum_node::State};
 

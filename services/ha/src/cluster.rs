@@ -33,7 +33,7 @@ const CONF_WAIT: Duration = Duration::from_millis(200);
 /// Default of `quorum.device.sync_timeout`, which only corosync members apply. Source: corosync-qdevice(8).
 const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What `two_node` means for HA.
+/// The warning that `two_node` disables automatic failover.
 pub(crate) const TWO_NODE: &str = "corosync.conf: with two_node, a failed node cannot be told from a failed link, so its HA guests are \
                                    recovered only after 'pvecm expected 1'; for automatic failover, add a QDevice or a third node";
 
@@ -50,7 +50,7 @@ pub(crate) struct Cluster {
     pub(crate) members: BTreeSet<String>,
     /// Names of all nodes of the cluster.
     pub(crate) nodes: BTreeSet<String>,
-    /// What the nodes outside the ring may be doing.
+    /// Whether non-members can be quorate.
     pub(crate) absent: Absent,
     /// Worst-case time from a node's failure until the ring is operational again; `None` until there has been a ring.
     ring_worst_case: Option<Duration>,

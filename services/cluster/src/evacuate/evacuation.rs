@@ -120,7 +120,7 @@ impl Evacuation {
             return Ok(());
         }
         let (problem, next) = if options.strict {
-            ("cannot move", "fix the causes; or use the option 'partial' to migrate the other guests")
+            ("cannot move", "fix the causes, or use the option 'partial' to migrate the other guests")
         } else {
             (
                 "have no target",

@@ -1,4 +1,4 @@
-//! What an agent does when two histories of the config store merge.
+//! The agent's split-brain recovery, after two histories of the config store have merged.
 //!
 //! A merge discards the writes of one side, even if that side has recovered guests after an override. The agent of that side
 //! kills those guests, and does not renew while one is alive, so the guards kill them if that fails. With `two_node`, such a

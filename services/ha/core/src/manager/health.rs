@@ -26,7 +26,7 @@ pub enum Health {
     Fenced,
 }
 
-/// What the nodes outside this node's quorate partition may be doing.
+/// Whether the nodes outside this quorate partition can be quorate too (split brain).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Absent {
     /// They have no quorum, so their leases expire.

@@ -48,7 +48,7 @@ pub struct ClusterView {
     pub members: BTreeSet<String>,
     /// All configured nodes. Empty means the members and the nodes that have an agent.
     pub nodes: BTreeSet<String>,
-    /// What the nodes that are not members may be doing.
+    /// Whether non-members can be quorate.
     pub absent: Absent,
     /// The guests' needs and the nodes' equipment, for the placement engine.
     pub inputs: Inputs,
@@ -87,8 +87,8 @@ pub struct Manager {
     writable_since: Option<Moment>,
     /// Guests that are in their [`MIGRATION_BACKOFF`], and until when.
     failed_migrations: BTreeMap<Sid, Moment>,
-    /// How often in a row a container was shut down for a migration that then failed.
-    vain_shutdowns: BTreeMap<Sid, u32>,
+    /// Consecutive migrations of a container that have failed after its shutdown.
+    restart_failures: BTreeMap<Sid, u32>,
     /// The nodes to which a guest's migration has failed since its node entered maintenance, the latest last.
     failed_targets: BTreeMap<Sid, Vec<String>>,
     /// The inputs of the last plan, if it changed nothing.
@@ -145,7 +145,7 @@ impl Manager {
             master: Observation::new(0, Duration::ZERO),
             writable_since: None,
             failed_migrations: BTreeMap::new(),
-            vain_shutdowns: BTreeMap::new(),
+            restart_failures: BTreeMap::new(),
             failed_targets: BTreeMap::new(),
             settled: None,
             decisions: Vec::new(),
@@ -343,7 +343,7 @@ impl Round<'_> {
         let is_listed =
             |sid: &Sid| resources.get_key_value(sid).is_some_and(|(id, _)| id.kind() == sid.kind());
         self.new.service_status.retain(|sid, _| is_listed(sid));
-        self.manager.vain_shutdowns.retain(|sid, _| is_listed(sid));
+        self.manager.restart_failures.retain(|sid, _| is_listed(sid));
         let admits_containers = self.files.blocks_containers(&self.cluster.members).is_none();
         for (sid, resource) in resources.iter().filter(|(sid, _)| admits_containers || !sid.is_container()) {
             let known = self.new.service_status.get(sid).cloned();

@@ -14,7 +14,7 @@ use crate::{
 
 /// Begins the reason of a guest whose migration has failed.
 pub(crate) const MIGRATION_TO: &str = "migration to ";
-/// Replaces [`MIGRATION_BACKOFF`] for a container that was shut down in vain. It doubles each time, up to 21 hours.
+/// Replaces [`MIGRATION_BACKOFF`] if the migration of a container has failed after its shutdown. It doubles each time, up to 21 hours.
 pub(super) const SHUTDOWN_BACKOFF: Duration = Duration::from_secs(300);
 const DOUBLINGS_MAX: u32 = 8;
 /// Bytes of guest configs that one transaction rewrites: half of the config store's limit, which leaves room for the status.
@@ -35,7 +35,7 @@ impl Round<'_> {
         }
         if owner != service.node {
             self.follow_config(resource, service, owner);
-            if self.manager.vain_shutdowns.remove(&sid).is_some() {
+            if self.manager.restart_failures.remove(&sid).is_some() {
                 self.manager.failed_migrations.remove(&sid);
             }
         }
@@ -169,7 +169,7 @@ impl Round<'_> {
         if is_stopped && service.has_run && sid.is_container() {
             // A round is repeated if its transaction fails.
             let is_new = !self.manager.failed_migrations.contains_key(&sid);
-            let count = self.manager.vain_shutdowns.entry(sid).or_default();
+            let count = self.manager.restart_failures.entry(sid).or_default();
             *count += u32::from(is_new);
             backoff = SHUTDOWN_BACKOFF * (1 << count.saturating_sub(1).min(DOUBLINGS_MAX));
         }

@@ -92,7 +92,7 @@ fn a_failed_migration_leaves_the_guest_in_its_requested_state() {
 }
 
 #[test]
-fn each_shutdown_in_vain_doubles_the_time_until_a_container_is_tried_again() {
+fn each_failure_after_a_shutdown_doubles_the_time_until_a_container_is_tried_again() {
     let mut lab = lab("ct:100", "started");
     command(&mut lab, "enable-node-maintenance hp2");
     for (target, backoff) in [("hp1", SHUTDOWN_BACKOFF), ("hp3", 2 * SHUTDOWN_BACKOFF)] {
