@@ -7,45 +7,42 @@ RELEASE := $(TARGET_DIR)/release
 PREFIX ?= /usr/local
 # The simulator's seeds in `make test`.
 SEEDS ?= 1..50
-# Its runs with a sick minority: each ailment once.
+# Its runs with a sick minority, and with outages under HA: each kind once.
 GRAY_SEEDS ?= 1..30
 # Its runs with HA and rolling updates, and its sweep of faults at their steps: quick, full, or empty for none.
 SERVICE_SEEDS ?= 1..5
 SWEEP ?= quick
 # The seed of the property tests that set none themselves. Other values try other cases.
 export PROPTEST_RNG_SEED ?= 1
-# Tests with whole nodes mostly wait, so more of them run at a time than there are cores.
-NODE_THREADS ?= 5
+# Targets that `make test-system` runs in the idle time of its tests with whole nodes. `.ci/run` passes `linters`.
+BESIDE ?=
+# The packages that `make docs` documents. `make linters` takes the public API.
+DOCUMENTED ?= --workspace
 
 FLAGS := --workspace --locked
-# The packages whose integration tests run whole nodes.
-NODE_PACKAGES := cluster-tests compat-tests faults guest-tests interop-tests
-space := $(subst ,, )
-NODES := kind(test) & package(/^($(subst $(space),|,$(NODE_PACKAGES)))$$/)
-# Those of them that need both cores. Even a compiler at the lowest priority slows down the other thread of its core.
-ALONE := test(thirty_two_of_ours) | test(/^ha::with_two_node/)
-# The tests that `make cluster` selects.
-CLUSTER ?= all()
-# Tests that only compute: they use no process, socket or real clock.
-PURE := package(/^(simulator|quorate-fuzz|(config-store|ha|membership|migration|quorum)-core)$$/) | (package(faults) & kind(lib))
-# The tests that `make unit` selects.
-UNIT ?= all()
-# The packages that `make docs` documents. `make test` takes the public API, `make test-long` all.
-DOCUMENTED ?= --workspace
-HAS_NEXTEST = $(shell PATH="$(PATH)" $(CARGO) nextest --version >/dev/null 2>&1 && echo yes)
+# Records a recipe's command as a part of the test report, under the target's name.
+PART = scripts/test-report part $@
+REPORT = scripts/test-report all $(TARGET_DIR)/test-reports/$@
+# For a sub-make, once its prerequisites are there.
+BUILT := --keep-going -o deps -o programs -o build -o deps-system
+# For work without deadlines, beside tests that mostly wait.
+IDLE := NEXTEST_PROFILE=background nice -n 19
 
+MAKEFLAGS += --no-print-directory
+export CARGO
 export PATH := $(PATH):$(HOME)/.cargo/bin
 
-.PHONY: help demo install package check test test-long programs build release deps deps-demo deps-lint deps-test format \
-    lint unit quick-unit docs licences simulate suites python ecosystem browser monitoring kernel cluster interop test-package test-install \
-    test-build background test-demo bench bench-short web clean
+.PHONY: help demo install package check test test-parts test-idle test-system system-parts system-idle programs build \
+    release deps deps-lint deps-system format linters lint clippy lint-other quick-unit docs doc-tests licences unit cores \
+    tools simulate cluster nodes-quick nodes-alone nodes-rest interop python ecosystem browser monitoring kernel \
+    test-package test-tutorial test-install test-scripts test-docker test-demo bench bench-short web clean
 
 help: ## List the targets
-	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/\1\t\2/p' $(MAKEFILE_LIST) | expand -t 14
+	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/\1\t\2/p' $(MAKEFILE_LIST) | expand -t 24
 
-demo: programs ## Run three nodes on this host through a cluster's life cycle, each step checked
+demo: programs ## Run three nodes on this host up to an HA failover; KEEP=1 leaves them running
 	@scripts/install-deps demo || echo "The demo runs without its guest."
-	$(BIN)/playground demo
+	$(BIN)/playground demo $(if $(filter-out 0,$(KEEP)),--keep)
 
 install: release ## Install the release build below PREFIX (default /usr/local), staged in DESTDIR if set
 	PREFIX="$(PREFIX)" DESTDIR="$(DESTDIR)" scripts/install $(RELEASE)
@@ -57,33 +54,35 @@ package: release ## Build the Debian package into the target directory
 check: ## The quick check: format, lints, unit tests, a few seeds
 	$(MAKE) -j1 format lint quick-unit simulate SEEDS=1..10 GRAY_SEEDS=1..4 SERVICE_SEEDS=1..3 SWEEP=
 
-test: deps-test ## Everything that a change must pass
-	$(MAKE) -j1 format build test-build
-	$(MAKE) -j1 -o build unit UNIT='not ($$(PURE))'
-	$(if $(HAS_NEXTEST),$(MAKE) -j1 -o build -o deps-test cluster CLUSTER='$$(ALONE)')
-	$(MAKE) -j2 --output-sync=target --keep-going -o build -o deps-test cluster background CLUSTER='not ($$(ALONE))'
-	$(MAKE) suites
+test: ## Run the unit tests, the simulator, and whole nodes through every daemon; safe on any host
+	@$(REPORT) $(MAKE) -j1 test-parts
 
-test-build: build
+test-parts: programs
+	@scripts/install-deps test || echo "The tests that need these packages are skipped."
+	for set in unit cores nodes-quick; do scripts/run-tests $$set --no-run || exit; done
+	$(MAKE) -j1 $(BUILT) unit; status=$$?; \
+	    $(MAKE) -j2 --output-sync=target $(BUILT) nodes-quick test-idle && exit $$status
+
+test-idle:
+	$(IDLE) $(MAKE) -j1 $(BUILT) cores simulate
+
+test-system: deps-system ## Run the other tests that a change must pass; as root, on a disposable machine only
+	@$(REPORT) $(MAKE) -j1 -o deps-system system-parts
+
+# The longest suites start first. The kernel VM runs alone: its emulated daemons miss their deadlines without two cores.
+system-parts: build
 	$(CARGO) test $(FLAGS) --tests --no-run
+	status=0; \
+	    $(MAKE) -j1 $(BUILT) nodes-alone || status=1; \
+	    $(MAKE) -j2 --output-sync=target $(BUILT) nodes-rest system-idle || status=1; \
+	    $(MAKE) -j3 --output-sync=target $(BUILT) browser ecosystem test-tutorial bench-short python test-package \
+	        monitoring test-demo test-install test-scripts || status=1; \
+	    $(MAKE) -j1 $(BUILT) kernel && exit $$status
 
-# The tests with whole nodes mostly wait. Work without deadlines fills their idle time at the lowest priority.
-background:
-	NEXTEST_PROFILE=background nice -n 19 $(MAKE) -j1 -o build simulate lint docs licences \
-	    DOCUMENTED='-p quorate-proto -p workspace-features' \
-	    $(if $(HAS_NEXTEST),unit UNIT='$$(PURE)')
+system-idle:
+	$(IDLE) $(MAKE) -j1 $(BUILT) tools $(BESIDE) doc-tests test-docker
 
-test-long: build deps-test ## Long seeds and chaos runs, the rolling upgrade, the release build, benchmarks
-	$(MAKE) -j1 docs simulate SEEDS=1..5000 GRAY_SEEDS=1..581 SERVICE_SEEDS=1..1001 SWEEP=full
-	$(MAKE) interop INTEROP_ROUNDS=100
-	integration/compat/build-release
-	$(CARGO) test $(FLAGS) --exclude kernel-tests --tests -- --ignored --test-threads 1 --skip soak:: long_
-	CARGO=$(CARGO) integration/kernel/run-tests --long
-	integration/web/run-tests --linux
-	$(MAKE) release
-	QUORATE_BIN_DIR="$(abspath $(RELEASE))" $(CARGO) test --locked -p cluster-tests --test main -- --ignored soak::
-	package="$$(scripts/package)" && integration/systemd/run-tests "$$package" && integration/systemd/run-cluster-tests "$$package"
-	$(MAKE) bench
+include integration/long.mk
 
 # workspace-features makes these the artifacts that the tests use as well.
 programs: deps ## Build the programs of a node (dev profile)
@@ -97,97 +96,113 @@ release: deps ## Build the programs of a node (release profile)
 
 deps: ## Install or name what the build needs
 	@scripts/install-deps
-	@CARGO=$(CARGO) scripts/build-rocksdb
+	@scripts/build-rocksdb
 
 deps-lint:
 	@scripts/install-deps lint
 
-deps-test: ## Install or name what the tests need
-	@scripts/install-deps test
+deps-system:
+	@echo "The system tests are for a disposable machine: they install hundreds of packages, and may upgrade systemd."
+	@scripts/install-deps system
 
 format: ## Check the format
-	$(CARGO) fmt --all --check
+	$(PART) $(CARGO) fmt --all --check
 
-lint: deps deps-lint ## Run clippy, buf, tsc, shellcheck, ruff, mypy and biome; warnings are errors
-	$(CARGO) clippy $(FLAGS) --all-targets -- -D warnings
-	scripts/lint
+linters: DOCUMENTED = -p quorate-proto -p workspace-features
+linters: format lint docs licences ## Run format, lint, docs and licences
 
-unit: build ## Run all tests but those with whole nodes or the kernel VM
-	$(if $(HAS_NEXTEST), \
-	    $(CARGO) nextest run $(FLAGS) --no-fail-fast -E '($(UNIT)) & not ($(NODES)) & not package(kernel-tests)', \
-	    $(CARGO) test $(FLAGS) --tests $(addprefix --exclude ,$(NODE_PACKAGES) kernel-tests) && \
-	    $(CARGO) test --locked --lib $(addprefix -p ,$(NODE_PACKAGES)))
+lint: lint-other clippy ## Run clippy, buf, tsc, shellcheck, ruff, mypy and biome; warnings are errors
 
-# The tests beside the code, and the style tests. Those of faults search long histories.
-quick-unit: deps
-	$(if $(HAS_NEXTEST), \
-	    $(CARGO) nextest run $(FLAGS) --lib --exclude faults --test-threads 4, \
-	    $(CARGO) test $(FLAGS) --lib --exclude faults)
-	$(CARGO) test --locked -p style-tests -p checklist --test '*'
+clippy: deps
+	$(PART) $(CARGO) clippy $(FLAGS) --all-targets --keep-going -- -D warnings
 
-docs: deps ## Run the doc tests and build the API documentation; broken links are errors
-	$(CARGO) test $(FLAGS) --doc
-	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked $(DOCUMENTED) --no-deps
+lint-other: deps-lint
+	$(PART) scripts/lint
+
+docs: deps ## Build the API documentation; broken links are errors
+	RUSTDOCFLAGS="-D warnings" $(PART) $(CARGO) doc --locked $(DOCUMENTED) --no-deps
 
 licences: deps ## Check licences, sources and banned crates; with cargo-deny, too, if it is installed
-	$(CARGO) test --locked -p style-tests --test main licences::
+	$(PART) $(CARGO) test --locked -p style-tests --test main licences::
 	if $(CARGO) deny --version >/dev/null 2>&1; then \
 	    $(CARGO) deny --locked check licenses bans sources; \
 	fi
 
-simulate: build ## Run seeds of the simulator: make simulate SEEDS=1..1000
-	$(BIN)/simulate --seeds $(SEEDS)
-	$(BIN)/simulate --gray --seeds $(GRAY_SEEDS)
-	$(BIN)/simulate --services --seeds $(SERVICE_SEEDS)
-	$(if $(SWEEP),$(BIN)/simulate --sweep $(SWEEP))
+doc-tests: deps
+	$(PART) $(CARGO) test $(FLAGS) --doc
 
-cluster: build deps-test ## Run the tests with whole nodes: crashes, partitions, guests, corosync, old data
-	$(if $(HAS_NEXTEST), \
-	    $(CARGO) nextest run $(FLAGS) --no-fail-fast -E '($(CLUSTER)) & $(NODES)' --test-threads $(NODE_THREADS), \
-	    $(CARGO) test --locked $(addprefix -p ,$(NODE_PACKAGES)) --test '*' --no-fail-fast -- --test-threads 2)
+quick-unit: deps
+	scripts/run-tests libraries
+	$(CARGO) test --locked -p style-tests -p checklist --test '*'
 
-interop: build deps-test ## Of these, only the rings with corosync, as root: make interop INTEROP_ROUNDS=200
-	$(CARGO) test --locked -p interop-tests --test main --no-fail-fast -- --test-threads 2
+# scripts/run-tests describes these sets.
+unit cores tools nodes-quick: programs
+	$(PART) scripts/run-tests $@
 
-# The longest start first. The kernel VM runs alone: its emulated daemons miss their deadlines without two cores.
-suites: build deps-test
-	$(MAKE) -j3 --output-sync=target --keep-going -o build -o deps-test \
-	    browser ecosystem bench-short python test-package monitoring test-demo test-install
-	$(MAKE) -o build -o deps-test kernel
+nodes-alone nodes-rest: deps-system build
+	$(PART) scripts/run-tests $@
 
-python: build deps-test ## Test the Python client and the trace sink against real nodes
-	integration/python/run-tests
+cluster: deps-system nodes-quick nodes-alone nodes-rest ## Run all tests with whole nodes
 
-ecosystem: build deps-test ## Test proxmoxer, Ansible and other clients of Proxmox VE against real nodes, as root
-	integration/ecosystem/run-tests
+interop: deps-system build ## Of these, only the rings with corosync: make interop INTEROP_ROUNDS=200
+	$(PART) $(CARGO) test --locked -p interop-tests --test main --no-fail-fast -- --test-threads 2
 
-browser: build deps-test ## Test the web UI in a real browser against real nodes, as root
-	integration/web/run-tests
+simulate: deps ## Run seeds of the simulator: make simulate SEEDS=1..1000
+	$(CARGO) build --locked -p simulator -p workspace-features
+	$(PART)-ring $(BIN)/simulate --seeds $(SEEDS)
+	$(PART)-gray $(BIN)/simulate --gray --seeds $(GRAY_SEEDS)
+	$(PART)-outages $(BIN)/simulate --outages --seeds $(SEEDS)
+	$(PART)-ha $(BIN)/simulate --services --seeds $(SERVICE_SEEDS)
+	$(PART)-ha-outages $(BIN)/simulate --services --outages --seeds $(GRAY_SEEDS)
+	$(if $(SWEEP),$(PART)-sweep $(BIN)/simulate --sweep $(SWEEP))
 
-monitoring: build deps-test ## Test alerts and dashboards with a real Prometheus
-	integration/monitoring/run-tests
+python: deps-system build ## Test the Python client and the trace sink against real nodes
+	$(PART) integration/clients/python/run-tests
 
-kernel: build deps-test ## Run the tests that need Debian's kernel in a VM: LVM, VLANs, NFS, softdog, cgroups
-	CARGO=$(CARGO) integration/kernel/run-tests
+ecosystem: deps-system build ## Test proxmoxer, Ansible and other clients of Proxmox VE against real nodes
+	$(PART) integration/clients/ecosystem/run-tests
 
-test-package: build deps-test ## Package the dev build, run lintian, and test it under a real systemd
-	export COMPRESSION=none; integration/systemd/run-tests "$$(QUORATE_BIN_DIR=$(BIN) scripts/package $(BIN))"
+browser: deps-system build ## Test the web UI in a real browser against real nodes
+	$(PART) integration/clients/web/run-tests
 
-test-install: build
-	integration/install/run-tests $(BIN)
+monitoring: deps-system build ## Test alerts and dashboards with a real Prometheus
+	$(PART) integration/clients/monitoring/run-tests
 
-test-demo: build deps-test
-	$(BIN)/playground demo
+kernel: deps-system build ## Run the tests that need Debian's kernel in a VM: LVM, VLANs, NFS, softdog, cgroups
+	$(PART) integration/nodes/kernel/run-tests
 
-bench: release deps-test ## Benchmark the release build beside corosync, etcd and QEMU, as root: make bench PARTS=migration
+# Packages the dev build into a directory named after the target, and expands to the package's path.
+DEV_PACKAGE = "$$(COMPRESSION=none QUORATE_BIN_DIR=$(BIN) scripts/package $(TARGET_DIR)/$@)"
+# Selects the host's release for the containers. The other tests use Debian 13, so a host with 12 covers both.
+HOST_DEBIAN = QUORATE_DEBIAN=$$(grep -qx VERSION_CODENAME=bookworm /etc/os-release && echo 12 || echo 13)
+
+test-package: deps-system build ## Package the dev build, run lintian, and test it under a real systemd
+	$(HOST_DEBIAN) COMPRESSION=none $(PART) integration/packaging/systemd/run-tests $(DEV_PACKAGE)
+
+test-tutorial: deps-system build ## Follow the tutorial on three systemd containers with the packaged units
+	$(PART) integration/packaging/systemd/run-cluster-tests $(DEV_PACKAGE) test_tutorial
+
+test-install: programs
+	$(PART) integration/packaging/install/run-tests $(BIN)
+
+test-scripts: deps-system
+	$(PART) integration/packaging/scripts/run-tests
+
+test-docker: programs
+	$(PART) integration/packaging/docker/check-context
+
+test-demo: deps-system programs
+	$(PART) $(BIN)/playground demo
+
+bench: deps-system release ## Benchmark the release build beside corosync, etcd and QEMU, as root: make bench PARTS=migration
 	$(CARGO) build --locked --release -p quorate -p bench
 	integration/bench/run $(PARTS)
 
-bench-short: build deps-test
+bench-short: deps-system build
 	if unshare --net true 2>/dev/null; then \
-	    QUORATE_BIN_DIR="$(abspath $(BIN))" integration/bench/run --short; \
+	    QUORATE_BIN_DIR="$(abspath $(BIN))" $(PART) integration/bench/run --short; \
 	else \
-	    . integration/skip.sh && not_tested bench "network namespaces need root"; \
+	    $(PART) sh -c '. integration/skip.sh && not_tested bench "network namespaces need root"'; \
 	fi
 
 web: deps-lint ## Rebuild the web UI's committed bundle from services/gateway/web and the protos

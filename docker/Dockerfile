@@ -1,4 +1,4 @@
-# The image of a node: the daemons, their supervisor, and pvecm. The build context is the top of the repository.
+# The image of a node: the daemons, their supervisor, and the commands. The build context is the top of the repository.
 #
 #   docker build -f docker/Dockerfile -t quorate .                       compiles inside of the builder
 #   docker build -f docker/Dockerfile -t quorate --target prebuilt .     packs target/release of this host, seconds
@@ -23,34 +23,35 @@ EXPOSE 5405/udp 8006/tcp 9100/tcp
 # SIGTERM stops the daemons one after the other; give them up to two minutes.
 ENTRYPOINT ["quorate-node", "--foreground-logs"]
 
+# Selects the programs of services/programs/programs.txt from this host's build.
+FROM ${BASE} AS collect
+WORKDIR /src
+COPY services/programs/programs.txt services/programs/
+COPY docker/collect-programs docker/
+COPY target/release target/release
+RUN docker/collect-programs target/release /programs
+
 # The node with the programs of this host.
 FROM base AS prebuilt
-COPY target/release/quorate-node target/release/membershipd target/release/quorumd target/release/configd target/release/gatewayd \
-    target/release/guestd target/release/migrationd target/release/had target/release/quorate-guard target/release/filterd \
-    target/release/pvecm target/release/qm target/release/pct target/release/pveam target/release/pvenode target/release/pvesh target/release/pvesm target/release/pveum target/release/ha-manager target/release/pve-firewall \
-    target/release/vzdump target/release/qmrestore target/release/clusterd /usr/local/bin/
+COPY --from=collect /programs /usr/local/bin/
 # A program that lacks a library fails here and not on the first start.
 RUN for program in /usr/local/bin/*; do "$program" --version || exit 1; done
 
-# The compiler, and what it makes of the sources.
+# Compiles the sources. integration/packaging/docker/check-context verifies that these files suffice.
 FROM ${BUILDER} AS build
 WORKDIR /src
 COPY Cargo.toml Cargo.lock Makefile ./
 COPY scripts scripts
 COPY proto proto
-COPY docs/operations/corosync-conf.md docs/operations/
+COPY docs/reference/corosync-conf.md docs/reference/
 COPY services services
 COPY cli cli
 COPY integration integration
 RUN make release
-RUN cd target/release && strip --strip-unneeded quorate-node membershipd quorumd configd gatewayd guestd migrationd had \
-    quorate-guard filterd clusterd pvecm qm pct pveam pvenode pvesh pvesm pveum ha-manager pve-firewall vzdump qmrestore
+COPY docker/collect-programs docker/
+RUN docker/collect-programs target/release /programs && strip --strip-unneeded /programs/*
 
 # The node with programs compiled here: what is built when no target is named.
 FROM base AS runtime
-COPY --from=build /src/target/release/quorate-node /src/target/release/membershipd /src/target/release/quorumd \
-    /src/target/release/configd /src/target/release/gatewayd /src/target/release/guestd /src/target/release/migrationd \
-    /src/target/release/had /src/target/release/quorate-guard /src/target/release/filterd /src/target/release/pvecm \
-    /src/target/release/qm /src/target/release/pct /src/target/release/pveam /src/target/release/pvenode /src/target/release/pvesh /src/target/release/pvesm /src/target/release/pveum /src/target/release/ha-manager /src/target/release/pve-firewall \
-    /src/target/release/vzdump /src/target/release/qmrestore /src/target/release/clusterd /usr/local/bin/
+COPY --from=build /programs /usr/local/bin/
 RUN for program in /usr/local/bin/*; do "$program" --version || exit 1; done

@@ -29,6 +29,7 @@ services:
   hp1:
     <<: *node
     hostname: hp1
+    ports: ["127.0.0.1:${QUORATE_HP1_PORT}:8006"]
     networks:
       ring: {ipv4_address: 10.78.0.11}
       monitoring: {}
@@ -40,6 +41,7 @@ services:
   hp2:
     <<: *node
     hostname: hp2
+    ports: ["127.0.0.1:${QUORATE_HP2_PORT}:8006"]
     networks:
       ring: {ipv4_address: 10.78.0.12}
       monitoring: {}
@@ -51,6 +53,7 @@ services:
   hp3:
     <<: *node
     hostname: hp3
+    ports: ["127.0.0.1:${QUORATE_HP3_PORT}:8006"]
     networks:
       ring: {ipv4_address: 10.78.0.13}
       monitoring: {}
@@ -97,7 +100,7 @@ networks:
     internal: true
     ipam:
       config: [{subnet: 10.78.0.0/24}]
-  # Metrics and traces.
+  # Metrics, traces and published ports.
   monitoring: {}
 
 volumes:

@@ -22,6 +22,7 @@ const FILES: &[&str] = &[
     "quorate/guest/v1/guest.proto",
     "quorate/ha/v1/ha.proto",
     "quorate/ha/v1/maintenance.proto",
+    "quorate/ha/v1/mover.proto",
     "quorate/ha/v1/placement.proto",
     "quorate/firewall/v1/firewall.proto",
     "quorate/guest/v1/backup.proto",
@@ -41,6 +42,8 @@ const FILES: &[&str] = &[
     "quorate/cluster/v1/floating_address.proto",
     "quorate/config/v1/replication.proto",
     "quorate/task/v1/task.proto",
+    "quorate/cluster/v1/host.proto",
+    "quorate/guest/v1/hold.proto",
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -245,7 +245,7 @@ impl Error {
             }
             Self::NotConfirmed => report(Reason::NotConfirmed,
                 vec![
-                    "next: confirm the prompt on a terminal, or use --force (--yes for expected and separate); --dry-run shows what would change"
+                    "next: confirm the prompt on a terminal, or use --force (--yes for expected, separate and shutdown); --dry-run shows what would change"
                         .into(),
                 ],
             ),

@@ -1,40 +1,28 @@
-//! `pvenode task`: lists, shows, follows and cancels tasks.
+//! `pvenode`: a node's tasks and options, and bulk actions on its guests.
 
-use std::{
-    ffi::OsString,
-    process::ExitCode,
-    time::{Duration, Instant},
-};
+mod bulk;
+mod config;
+mod task;
 
-use clap::{Parser, Subcommand, ValueEnum};
-use prost_types::Timestamp;
-use quorate_daemon::{client::DaemonChannel, status::error_named};
-use quorate_proto::task::v1::{self as api, TaskOutcome, TaskState, task_service_client::TaskServiceClient};
-use serde_json::{Value, json};
-use tonic::Code;
+use std::{ffi::OsString, process::ExitCode};
+
+use clap::{Parser, Subcommand};
 
 use crate::{
     client::Client,
     error::Error,
     exit::Exit,
     global::Global,
-    output::{self, Output, columns, printable},
+    output::Output,
     program::{self, Program},
-    time::{local, timestamp},
 };
-
-/// Largest response, in bytes.
-const RESPONSE_MAX: usize = 64 << 20;
-/// How long `--follow` keeps reconnecting after its stream broke.
-const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs `pvenode` with these arguments, the program's name first.
 pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     program::main::<Cli>(arguments)
 }
 
-/// Show and cancel the tasks of a node.
+/// Manage a node: its tasks, its options, and all of its guests at once.
 ///
 /// Every long operation is a task with an ID, its UPID. Commands that take a UPID work on any node of the cluster.
 #[derive(Debug, Parser)]
@@ -47,6 +35,8 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     max_term_width = 100,
     after_long_help = "\
 Examples:
+  pvenode stopall --timeout 60
+  pvenode config set --startall-onboot-delay 30
   pvenode task list --errors --vmid 100
   pvenode task list --source active --all-nodes
   pvenode task log --follow UPID:hp1:00000ABC:000412F0:6553F100:vzdump:100:root@pam:
@@ -64,92 +54,12 @@ pub(crate) struct Cli {
 enum Command {
     /// List, follow and cancel tasks.
     #[command(subcommand)]
-    Task(Action),
-}
-
-#[derive(Debug, Subcommand)]
-enum Action {
-    /// List tasks, newest first.
-    List(List),
-    /// Show the state of a task.
-    Status {
-        /// ID of the task
-        upid: String,
-    },
-    /// Print the log of a task.
-    Log {
-        /// ID of the task
-        upid: String,
-        /// Number of lines to skip
-        #[arg(long, value_name = "COUNT", default_value_t = 0)]
-        start: u32,
-        /// Keep printing until the task ends, and fail if it fails. Ctrl-C does not cancel the task
-        #[arg(long, short = 'f')]
-        follow: bool,
-    },
-    /// Request that a task stops at its next safe point.
-    Stop {
-        /// ID of the task
-        upid: String,
-    },
-}
-
-#[derive(Debug, clap::Args)]
-struct List {
-    /// Which tasks to list
-    #[arg(long, value_enum, default_value = "archive")]
-    source: Source,
-    /// List the tasks of all nodes
-    #[arg(long)]
-    all_nodes: bool,
-    /// Only tasks that failed or had warnings
-    #[arg(long)]
-    errors: bool,
-    /// Only tasks with one of these results, separated by commas
-    #[arg(long, value_enum, value_delimiter = ',', value_name = "RESULTS")]
-    statusfilter: Vec<Ending>,
-    /// Only tasks of this type, such as vzdump
-    #[arg(long, value_name = "TYPE")]
-    typefilter: Option<String>,
-    /// Only tasks whose user contains this text
-    #[arg(long, value_name = "USER")]
-    userfilter: Option<String>,
-    /// Only tasks of this guest
-    #[arg(long, value_parser = clap::value_parser!(u32).range(100..))]
-    vmid: Option<u32>,
-    /// Only tasks that started at or after this Unix time
-    #[arg(long, value_name = "SECONDS")]
-    since: Option<i64>,
-    /// Only tasks that started at or before this Unix time
-    #[arg(long, value_name = "SECONDS")]
-    until: Option<i64>,
-    /// Number of tasks to skip
-    #[arg(long, value_name = "COUNT", default_value_t = 0)]
-    start: u32,
-    /// Maximum number of tasks; 0 for all
-    #[arg(long, value_name = "COUNT", default_value_t = 50)]
-    limit: u32,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Source {
-    /// Finished tasks
-    Archive,
-    /// Running tasks
-    Active,
-    /// Both
-    All,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Ending {
-    Ok,
-    Warning,
-    Error,
-}
-
-fn tasks(client: &Client) -> TaskServiceClient<DaemonChannel> {
-    TaskServiceClient::new(client.channel()).max_decoding_message_size(RESPONSE_MAX)
+    Task(task::Action),
+    /// Show and change the node's options.
+    #[command(subcommand)]
+    Config(config::Action),
+    Startall(bulk::Start),
+    Stopall(bulk::Stop),
 }
 
 impl Program for Cli {
@@ -158,200 +68,20 @@ impl Program for Cli {
     }
 
     fn may_change(&self) -> bool {
-        matches!(self.command, Command::Task(Action::Stop { .. }))
+        match &self.command {
+            Command::Task(action) => matches!(action, task::Action::Stop { .. }),
+            Command::Config(action) => matches!(action, config::Action::Set(_)),
+            Command::Startall(_) | Command::Stopall(_) => true,
+        }
     }
 
     async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-        let Command::Task(action) = self.command;
-        match action {
-            Action::List(list) => list.run(client, out).await?,
-            Action::Status { upid } => {
-                let response = tasks(client).get_task(client.request(api::GetTaskRequest { upid })).await;
-                let task = response.map_err(client.failure())?.into_inner().task.unwrap_or_default();
-                let document = status(&task);
-                out.answer(&document, || {
-                    let line = |(key, value): (&String, &Value)| {
-                        format!(
-                            "{key}: {}\n",
-                            printable(&value.as_str().map_or_else(|| value.to_string(), str::to_owned))
-                        )
-                    };
-                    document.as_object().into_iter().flatten().map(line).collect()
-                })?;
-            }
-            Action::Log { upid, start, follow: true } => follow(client, upid, start, out).await?,
-            Action::Log { upid, start, follow: false } => {
-                let request = client.request(api::ReadTaskLogRequest { upid, start, limit: 0 });
-                let lines =
-                    tasks(client).read_task_log(request).await.map_err(client.failure())?.into_inner().lines;
-                let document: Vec<Value> = lines.iter().map(log_line).collect();
-                out.answer(&document, || {
-                    lines.iter().map(|line| format!("{}\n", printable(&line.text))).collect()
-                })?;
-            }
-            Action::Stop { upid } => {
-                let request = client.request(api::StopTaskRequest { upid: upid.clone() });
-                tasks(client).stop_task(request).await.map_err(client.failure())?;
-                out.answer(&json!({ "upid": upid }), String::new)?;
-            }
+        match self.command {
+            Command::Task(action) => action.run(client, out).await?,
+            Command::Config(action) => action.run(client, out).await?,
+            Command::Startall(args) => args.run(client, out).await?,
+            Command::Stopall(args) => args.run(client, out).await?,
         }
         Ok(Exit::Success)
-    }
-}
-
-fn log_line(line: &api::LogLine) -> Value {
-    json!({ "n": line.number, "t": line.text })
-}
-
-/// The exit status, or `RUNNING`.
-fn result(task: &api::Task) -> &str {
-    if task.state() == TaskState::Running { "RUNNING" } else { &task.exit_status }
-}
-
-/// A task as `list -o json` prints it. The keys are those of Proxmox VE.
-fn listed(task: &api::Task) -> Value {
-    let mut document = json!({
-        "upid": task.upid, "node": task.node, "type": task.r#type, "id": task.id, "user": task.user, "pid": task.pid,
-        "pstart": task.pstart, "starttime": task.start_time.unwrap_or_default().seconds, "status": result(task),
-    });
-    if let Some(end) = task.end_time {
-        document["endtime"] = end.seconds.into();
-    }
-    document
-}
-
-/// A task as `status` prints it.
-fn status(task: &api::Task) -> Value {
-    let mut document = listed(task);
-    document["status"] = if task.end_time.is_some() { "stopped" } else { "running" }.into();
-    if task.end_time.is_some() {
-        document["exitstatus"] = task.exit_status.clone().into();
-    }
-    if !task.error_reason.is_empty() {
-        document["reason"] = task.error_reason.clone().into();
-    }
-    if task.done_bytes > 0 || task.total_bytes > 0 {
-        document["done_bytes"] = task.done_bytes.into();
-        document["total_bytes"] = task.total_bytes.into();
-    }
-    document
-}
-
-impl List {
-    /// The outcomes that pass all filters.
-    fn outcomes(&self) -> Vec<i32> {
-        let endings = [
-            (Ending::Ok, TaskOutcome::Ok),
-            (Ending::Warning, TaskOutcome::Warning),
-            (Ending::Error, TaskOutcome::Error),
-        ];
-        let finished = endings.into_iter().filter(|(ending, _)| {
-            self.source != Source::Active
-                && !(self.errors && *ending == Ending::Ok)
-                && (self.statusfilter.is_empty() || self.statusfilter.contains(ending))
-        });
-        let has_running = self.source != Source::Archive && !self.errors && self.statusfilter.is_empty();
-        finished
-            .map(|(_, outcome)| outcome)
-            .chain(has_running.then_some(TaskOutcome::Running))
-            .map(i32::from)
-            .collect()
-    }
-
-    async fn run(self, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
-        let time = |seconds| Timestamp { seconds, nanos: 0 };
-        let wanted = if self.limit == 0 { u32::MAX } else { self.start.saturating_add(self.limit) };
-        let mut request = api::ListTasksRequest {
-            outcomes: self.outcomes(),
-            all_nodes: self.all_nodes,
-            vmid: self.vmid.unwrap_or_default(),
-            r#type: self.typefilter.unwrap_or_default(),
-            user: self.userfilter.unwrap_or_default(),
-            since: self.since.map(time),
-            until: self.until.map(time),
-            page_size: wanted,
-            page_token: String::new(),
-        };
-        let (mut all, mut missing) = (Vec::new(), std::collections::BTreeMap::new());
-        // To the API, no outcomes mean all.
-        while !request.outcomes.is_empty() && all.len() < wanted as usize {
-            let response =
-                tasks(client).list_tasks(client.with_new_deadline().request(request.clone())).await;
-            let page = response.map_err(client.failure())?.into_inner();
-            all.extend(page.tasks);
-            missing.extend(page.unreachable_nodes.into_iter().map(|one| (one.node, one.message)));
-            request.page_token = page.next_page_token;
-            if request.page_token.is_empty() {
-                break;
-            }
-        }
-        for (node, cause) in missing {
-            output::remark("warning", &format!("the tasks of node '{node}' are missing: {cause}"));
-        }
-        let all: Vec<api::Task> = all.into_iter().take(wanted as usize).skip(self.start as usize).collect();
-        out.answer(&all.iter().map(listed).collect::<Vec<_>>(), || {
-            let time =
-                |time: Option<Timestamp>| timestamp(time.as_ref()).map_or_else(|| "-".to_owned(), local);
-            let row = |task: &api::Task| {
-                let (start, end) = (time(task.start_time), time(task.end_time));
-                let cells =
-                    [task.upid.as_str(), &task.r#type, &task.id, &task.user, &start, &end, result(task)];
-                cells.map(|cell| printable(cell).into_owned()).to_vec()
-            };
-            let header = ["UPID", "TYPE", "ID", "USER", "START", "END", "STATUS"].map(str::to_owned).to_vec();
-            columns(&std::iter::once(header).chain(all.iter().map(row)).collect::<Vec<_>>())
-        })?;
-        Ok(())
-    }
-}
-
-/// Prints a task's log until the task ends, also across a restart of a gateway.
-async fn follow(client: &Client, upid: String, mut start: u32, out: &mut Output<'_>) -> Result<(), Error> {
-    let mut broken_since: Option<Instant> = None;
-    loop {
-        let failure = match tasks(client)
-            .watch_task(api::WatchTaskRequest { upid: upid.clone(), start })
-            .await
-        {
-            Ok(response) => {
-                let mut stream = response.into_inner();
-                let failure = loop {
-                    let message = match stream.message().await {
-                        Ok(Some(message)) => message,
-                        Ok(None) => break tonic::Status::unavailable("the stream ended before the task"),
-                        Err(status) => break status,
-                    };
-                    broken_since = None;
-                    for line in &message.lines {
-                        start = line.number;
-                        out.line(&log_line(line), || printable(&line.text).into_owned())?;
-                    }
-                    let task = message.task.unwrap_or_default();
-                    match task.state() {
-                        TaskState::Succeeded => return Ok(()),
-                        TaskState::Failed if task.error_reason.is_empty() => {
-                            return Err(tonic::Status::new(task.error_code.into(), task.exit_status).into());
-                        }
-                        TaskState::Failed => {
-                            return Err(error_named(
-                                task.error_code.into(),
-                                &task.error_reason,
-                                task.exit_status,
-                            )
-                            .into());
-                        }
-                        _ => {}
-                    }
-                };
-                broken_since.get_or_insert_with(Instant::now);
-                failure
-            }
-            Err(status) => status,
-        };
-        let is_final = matches!(failure.code(), Code::NotFound | Code::InvalidArgument);
-        if is_final || broken_since.is_none_or(|since| since.elapsed() > RECONNECT_TIMEOUT) {
-            return Err(client.failure()(failure));
-        }
-        tokio::time::sleep(RECONNECT_INTERVAL).await;
     }
 }

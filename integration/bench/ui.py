@@ -1,6 +1,7 @@
 """The web UI with many guests, in headless Chromium without a GPU: the first view, scrolling, filtering and changes.
 
-Usage: ui.py ROUNDS GUESTS, with a one-node playground in QUORATE_PLAYGROUND and integration/web in PYTHONPATH.
+Usage: ui.py ROUNDS GUESTS, with a one-node playground in QUORATE_PLAYGROUND,
+and ../clients/web and ../support in PYTHONPATH.
 `bench crowd` supplies the guests and 31 simulated nodes. All times are taken in the page, up to the painted frame.
 """
 

@@ -63,7 +63,18 @@ pub(super) struct Cli {
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     notes_template: String,
     /// Protect the archives from pruning and deletion
-    #[arg(long)]
+    #[arg(
+        long,
+        value_name = "0|1",
+        action = clap::ArgAction::Set,
+        num_args = 0..=1,
+        require_equals = true,
+        default_value = "false",
+        default_missing_value = "true",
+        value_parser = clap::builder::BoolishValueParser::new(),
+        hide_possible_values = true,
+        hide_default_value = true
+    )]
     protected: bool,
 }
 

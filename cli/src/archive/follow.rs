@@ -40,11 +40,11 @@ impl Cancellation {
 pub(crate) async fn follow<T, E>(
     client: &Client,
     vmid: u32,
-    answers: Streaming<T>,
+    mut answers: Streaming<T>,
     read: impl Fn(T) -> (Option<TaskEvent>, Option<E>),
     out: &mut Output<'_>,
 ) -> Result<E, Error> {
-    follow_with(client, vmid, answers, None, read, out).await
+    follow_with(client, vmid, &mut answers, None, read, out).await
 }
 
 /// Like [`follow`]. With `proves_task`, the guest's task may be another caller's, so Ctrl-C takes effect only once a response has
@@ -52,7 +52,7 @@ pub(crate) async fn follow<T, E>(
 pub(crate) async fn follow_with<T, E>(
     client: &Client,
     vmid: u32,
-    mut answers: Streaming<T>,
+    answers: &mut Streaming<T>,
     proves_task: Option<fn(&T) -> bool>,
     read: impl Fn(T) -> (Option<TaskEvent>, Option<E>),
     out: &mut Output<'_>,

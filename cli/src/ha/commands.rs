@@ -1,4 +1,4 @@
-//! `ha-manager migrate`, `relocate`, `crm-command`; and what `qm` does with a guest under high availability: it changes what is wanted.
+//! `ha-manager migrate`, `relocate`, `crm-command`; and the outcome of `queue_for_ha` in `qm` and `pct`.
 
 use clap::Subcommand;
 use quorate_proto::ha::v1::{
@@ -7,8 +7,9 @@ use quorate_proto::ha::v1::{
     maintenance_service_client::MaintenanceServiceClient,
 };
 use quorate_types::Reason;
-use tonic::Status;
+use tonic::{Response, Status};
 
+use super::arming;
 use crate::{client::Client, error::Error, exit::Exit, output};
 
 /// Request moving an HA guest to a node: `migrate` moves a VM live; `relocate`, and any move of a container, restarts it.
@@ -33,6 +34,9 @@ enum Crm {
     Migrate(MoveArgs),
     Relocate(MoveArgs),
     NodeMaintenance(MaintenanceArgs),
+    DisarmHa(arming::DisarmArgs),
+    /// Resume fencing and recovery after `disarm-ha`.
+    ArmHa,
 }
 
 /// Enable or disable maintenance mode, which moves the guests off a node and brings them back afterwards.
@@ -51,10 +55,7 @@ struct MaintenanceArgs {
 async fn ask(command: Command, client: &Client) -> Result<Exit, Error> {
     let request = client.request(CommandRequest { command: Some(command) });
     let response = client.ha().command(request).await.map_err(client.failure())?.into_inner();
-    if !response.comigrated.is_empty() {
-        let along = response.comigrated.join(", ");
-        output::remark("note", &format!("a positive affinity rule also moves {along}"));
-    }
+    note_comigrated(&response.comigrated);
     for unplaced in response.unplaced {
         let (vmid, reason) = (unplaced.guest.unwrap_or_default().vmid, unplaced.reason);
         output::remark("warning", &format!("guest {vmid} stays, because it fits on no other node: {reason}"));
@@ -72,6 +73,8 @@ pub(super) async fn relocate(args: MoveArgs, client: &Client) -> Result<Exit, Er
 
 pub(super) async fn crm(args: CrmArgs, client: &Client) -> Result<Exit, Error> {
     match args.command {
+        Crm::DisarmHa(args) => arming::disarm(args, client).await,
+        Crm::ArmHa => arming::arm(client).await,
         Crm::Migrate(args) => migrate(args, client).await,
         Crm::Relocate(args) => relocate(args, client).await,
         Crm::NodeMaintenance(MaintenanceArgs { what, node, strict: true }) => {
@@ -104,24 +107,47 @@ pub(crate) fn is_managed(status: &Status) -> bool {
     quorate_daemon::status::has_reason(status, Reason::HaManaged)
 }
 
-/// `qm start`, `shutdown` and `stop` of such a guest: changes what is wanted, and says so.
-pub(crate) async fn want_for_qm(vmid: u32, state: &str, client: &Client) -> Result<Exit, Error> {
-    let settings = vec![Setting { key: "state".to_owned(), value: state.to_owned() }];
-    let request = SetResourceRequest { sid: vmid.to_string(), settings, add: false, ..Default::default() };
-    client.ha().set_resource(client.request(request)).await.map_err(client.failure())?;
-    let text = format!(
-        "guest {vmid} is managed by HA; requested state '{state}', see 'ha-manager status' for progress"
-    );
-    output::remark("note", &text);
-    Ok(Exit::Success)
+/// The response to a start, shutdown or stop with `queue_for_ha`; `None` if it has become a request for the HA state `state`.
+pub(crate) async fn unless_queued<T>(
+    response: Result<Response<T>, Status>,
+    is_queued: fn(&T) -> bool,
+    vmid: u32,
+    state: &str,
+    client: &Client,
+) -> Result<Option<T>, Error> {
+    match response.map(Response::into_inner) {
+        Ok(response) if is_queued(&response) => {}
+        // The guest's node runs release 0.2.0 or older, or its had is down.
+        Err(status) if is_managed(&status) => {
+            let settings = vec![Setting { key: "state".to_owned(), value: state.to_owned() }];
+            let request = SetResourceRequest { sid: vmid.to_string(), settings, ..Default::default() };
+            client
+                .ha()
+                .set_resource(client.with_new_deadline().request(request))
+                .await
+                .map_err(client.failure())?;
+        }
+        response => return response.map(Some).map_err(client.failure()),
+    }
+    note_request(vmid, &format!("state '{state}'"));
+    Ok(None)
 }
 
-/// `qm migrate` of such a guest: asks for the move, and says so.
+/// Requests a migration that the guest's node has not queued.
 pub(crate) async fn migrate_for_qm(vmid: u32, target: &str, client: &Client) -> Result<Exit, Error> {
-    let exit = migrate(MoveArgs { sid: vmid.to_string(), node: target.to_owned() }, client).await?;
-    let text = format!(
-        "guest {vmid} is managed by HA; requested migration to '{target}', see 'ha-manager status' for progress"
-    );
+    migrate(MoveArgs { sid: vmid.to_string(), node: target.to_owned() }, client).await
+}
+
+/// Reports that a command has become a request to HA.
+pub(crate) fn note_request(vmid: u32, what: &str) {
+    let text =
+        format!("guest {vmid} is managed by HA; requested {what}, see 'ha-manager status' for progress");
     output::remark("note", &text);
-    Ok(exit)
+}
+
+/// Reports the resources that move with a guest.
+pub(crate) fn note_comigrated(resources: &[String]) {
+    if !resources.is_empty() {
+        output::remark("note", &format!("a positive affinity rule also moves {}", resources.join(", ")));
+    }
 }

@@ -7,8 +7,10 @@
 //! | `groups.rs` | `groupadd`, `groupset`, `groupremove`, `groupconfig` |
 //! | `rules.rs` | `rules` |
 //! | `commands.rs` | `migrate`, `relocate`, `crm-command`; and what `qm` asks for |
+//! | `arming.rs` | `crm-command disarm-ha`, `arm-ha` |
 //! | `run.rs` | which command does what |
 
+mod arming;
 mod commands;
 mod groups;
 mod resources;
@@ -16,7 +18,9 @@ mod rules;
 mod run;
 mod status;
 
-pub(crate) use commands::{is_managed, migrate_for_qm, want_for_qm, warn_of_unchecked};
+pub(crate) use commands::{
+    is_managed, migrate_for_qm, note_comigrated, note_request, unless_queued, warn_of_unchecked,
+};
 
 use std::{ffi::OsString, process::ExitCode};
 

@@ -116,7 +116,8 @@ pub(super) async fn add(args: AddArgs, client: &Client) -> Result<Exit, Error> {
         add: true,
         ..Default::default()
     };
-    client.ha().set_resource(client.request(request)).await.map_err(client.failure())?;
+    let response = client.ha().set_resource(client.request(request)).await.map_err(client.failure())?;
+    response.get_ref().warnings.iter().for_each(|warning| crate::output::remark("warning", warning));
     Ok(Exit::Success)
 }
 

@@ -1,5 +1,7 @@
 //! `ha-manager status`.
 
+use std::collections::BTreeMap;
+
 use jiff::tz::TimeZone;
 use quorate_proto::ha::v1::{GetStatusRequest, GetStatusResponse};
 use serde::{Serialize, Serializer};
@@ -33,7 +35,7 @@ struct Node {
     lease_ms: Option<u64>,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 struct Service {
     sid: String,
     node: String,
@@ -41,6 +43,9 @@ struct Service {
     wanted: String,
     target: String,
     reason: String,
+    fencing: String,
+    fencing_cause: String,
+    was_killed: bool,
 }
 
 /// `2026-03-07T09:15:02Z`.
@@ -49,7 +54,7 @@ fn rfc3339<S: Serializer>(time: &Option<jiff::Timestamp>, to: S) -> Result<S::Ok
 }
 
 /// All of it, as `-o json` prints it.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 struct Status {
     node: String,
     quorate: bool,
@@ -62,6 +67,9 @@ struct Status {
     nodes: Vec<Node>,
     services: Vec<Service>,
     mistakes: Vec<String>,
+    armed_state: String,
+    resource_mode: String,
+    armed_nodes: Vec<String>,
 }
 
 impl From<GetStatusResponse> for Status {
@@ -80,6 +88,9 @@ impl From<GetStatusResponse> for Status {
             wanted: service.wanted,
             target: service.target,
             reason: service.reason,
+            fencing: service.fencing,
+            fencing_cause: service.fencing_cause,
+            was_killed: service.was_killed,
         };
         Self {
             node: answer.node,
@@ -92,6 +103,9 @@ impl From<GetStatusResponse> for Status {
             nodes: answer.nodes.into_iter().map(node).collect(),
             services: answer.services.into_iter().map(service).collect(),
             mistakes: answer.mistakes,
+            armed_state: answer.armed_state,
+            resource_mode: answer.resource_mode,
+            armed_nodes: answer.armed_nodes,
         }
     }
 }
@@ -107,8 +121,28 @@ pub(super) async fn status(args: &StatusArgs, client: &Client, out: &mut Output<
         for service in status.services.iter().filter(|service| !service.reason.is_empty()) {
             output::remark("note", &format!("{}: {}", service.sid, service.reason));
         }
+        for (note, sids) in fencing_notes(&status) {
+            output::remark("note", &format!("{}: {note}", sids.join(", ")));
+        }
     }
     Ok(Exit::Success)
+}
+
+/// The guests that fencing does not simply suspend, grouped by what it does and why.
+fn fencing_notes(status: &Status) -> BTreeMap<String, Vec<&str>> {
+    let mut notes: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    for Service { sid, fencing, fencing_cause, was_killed, .. } in &status.services {
+        let effect = match fencing.as_str() {
+            "kill" => Some("killed instead of suspended if the HA lease expires"),
+            "exempt" if status.resource_mode.is_empty() => Some("neither fenced nor recovered automatically"),
+            _ => None,
+        };
+        let past = was_killed.then(|| "killed when the HA lease last expired".to_owned());
+        for note in effect.map(|effect| format!("{effect}: {fencing_cause}")).into_iter().chain(past) {
+            notes.entry(note).or_default().push(sid);
+        }
+    }
+    notes
 }
 
 /// The lines that Proxmox VE's `ha-manager status` prints.
@@ -124,6 +158,10 @@ fn text(status: &Status, verbose: bool, zone: &TimeZone) -> String {
     if !status.master.is_empty() {
         let state = if status.master_active { "active" } else { "old timestamp - dead?" };
         text += &format!("master {} ({state}, {})\n", status.master, when(status.master_time));
+    }
+    if !status.resource_mode.is_empty() {
+        let waiting: String = status.armed_nodes.iter().flat_map(|node| [", waiting for ", node]).collect();
+        text += &format!("fencing {} ({}{waiting})\n", status.armed_state, status.resource_mode);
     }
     for node in &status.nodes {
         text += &format!("lrm {} ({}, {})\n", node.name, node.state, when(node.time));
@@ -170,10 +208,9 @@ mod tests {
                 node: "node1".into(),
                 state: "started".into(),
                 wanted: "started".into(),
-                target: String::new(),
-                reason: String::new(),
+                ..Service::default()
             }],
-            mistakes: Vec::new(),
+            ..Status::default()
         };
         assert_eq!(
             text(&status, true, &TimeZone::UTC),

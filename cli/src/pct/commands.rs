@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use quorate_daemon::client::deadline;
+use quorate_formats::settings;
 use quorate_proto::{
     guest::v1::{self as api, GuestType},
     migration::v1::MigrateRequest,
@@ -13,9 +14,8 @@ use crate::{
     client::Client,
     error::Error,
     exit::Exit,
-    ha,
     output::Output,
-    qm::{config, list, migrate},
+    qm::{config, list, migrate, power},
 };
 
 pub(super) const CONTAINER: GuestType = GuestType::Container;
@@ -65,7 +65,7 @@ pub(crate) struct PendingArgs {
 ///
 /// Changes that cannot be applied to a running container stay pending until its next start.
 #[derive(Debug, clap::Args)]
-#[command(after_long_help = "\
+#[command(after_long_help = settings::help(&settings::CONTAINER) + "
 Examples:
   pct set 101 --memory 1024 --onboot 1
   pct set 101 --mp0 local:20,mp=/var/lib/data,backup=1 --mp1 /srv/media,mp=/media,ro=1
@@ -120,7 +120,7 @@ pub(crate) struct StartArgs {
     /// Ignore the configuration lock
     #[arg(long)]
     skiplock: bool,
-    /// Confirm that NODE, which holds the container's lease, is powered off
+    /// Confirm that NODE is powered off, and recover its container on this node
     #[arg(long, value_name = "NODE", default_value = "", hide_default_value = true)]
     node_is_off: String,
 }
@@ -260,17 +260,7 @@ pub(super) async fn start(args: StartArgs, client: &Client, out: &mut Output<'_>
         r#type: CONTAINER.into(),
         ..api::StartRequest::default()
     };
-    let answer = client.guests().start(deadline(message, client.timeout_or(START))).await;
-    if answer.as_ref().is_err_and(ha::is_managed) {
-        return ha::want_for_qm(vmid, "started", client).await;
-    }
-    let api::StartResponse { status, warnings } = answer.map_err(client.failure())?.into_inner();
-    config::warn(&warnings);
-    out.answer(
-        &list::GuestSummary::from(status.ok_or(Error::Incomplete("the status request"))?),
-        String::new,
-    )?;
-    Ok(Exit::Success)
+    power::send_start(message, client.timeout_or(START), client, out).await
 }
 
 pub(super) async fn shutdown(
@@ -287,26 +277,14 @@ pub(super) async fn shutdown(
         r#type: CONTAINER.into(),
         ..api::ShutdownRequest::default()
     };
-    let answer = client.guests().shutdown(deadline(message, within + ANSWER)).await;
-    if answer.as_ref().is_err_and(ha::is_managed) {
-        return ha::want_for_qm(args.vmid, "stopped", client).await;
-    }
-    let forced = answer.map_err(client.failure())?.into_inner().forced;
-    out.answer(&json!({ "forced": forced }), String::new)?;
-    Ok(Exit::Success)
+    power::send_shutdown(message, within + ANSWER, client, out).await
 }
 
 pub(super) async fn stop(args: &StopArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
     let (vmid, skip_lock) = (args.vmid, args.skiplock);
     let message =
         api::StopRequest { vmid, skip_lock, for_ha: false, r#type: CONTAINER.into(), ..Default::default() };
-    let answer = client.guests().stop(deadline(message, client.timeout_or(STOP))).await;
-    if answer.as_ref().is_err_and(ha::is_managed) {
-        return ha::want_for_qm(vmid, "stopped", client).await;
-    }
-    let was_running = answer.map_err(client.failure())?.into_inner().was_running;
-    out.answer(&json!({ "was_running": was_running }), String::new)?;
-    Ok(Exit::Success)
+    power::send_stop(message, client.timeout_or(STOP), client, out).await
 }
 
 pub(super) async fn reboot(args: &RebootArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {

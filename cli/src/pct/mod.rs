@@ -71,6 +71,7 @@ pub(crate) enum Command {
     Console(attach::ConsoleArgs),
     Push(files::PushArgs),
     Pull(files::PullArgs),
+    Rescan(crate::qm::rescan::RescanArgs),
     Resize(volumes::ResizeArgs),
     #[command(alias = "move_volume")]
     MoveVolume(volumes::MoveArgs),

@@ -25,7 +25,7 @@ const UNPACK: Duration = Duration::from_secs(30 * 60);
 /// The root file system is a new volume, specified as --rootfs STORAGE:SIZE in GiB (default: 4 GiB on --storage).
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
-Options besides the configuration keys:
+Options besides the configuration keys, which 'pct set --help' lists:
   --storage STORAGE        Storage for volumes that name none (default: local)
   --password [PASSWORD]    Password of root; prompts if it is omitted
   --ssh-public-keys FILE   Public SSH keys of root, one per line
@@ -185,6 +185,7 @@ pub(super) async fn create(args: CreateArgs, client: &Client, out: &mut Output<'
         template: args.template,
         credentials: Some(api::ContainerCredentials { password, ssh_public_keys }),
         pool,
+        setup: None,
     };
     let request = deadline(message, client.timeout_or(UNPACK));
     let response = client.guests().create(request).await.map_err(client.failure())?.into_inner();
@@ -229,12 +230,12 @@ pub(super) async fn clone(args: CloneArgs, client: &Client, out: &mut Output<'_>
         mode: args.full.unwrap_or(api::CloneMode::Auto).into(),
         ..Default::default()
     };
-    let responses =
+    let mut responses =
         client.containers().clone_container(request).await.map_err(client.failure())?.into_inner();
     let read = |response: api::CloneContainerResponse| (response.event, (response.vmid != 0).then_some(()));
     // Until its first event, the clone may be queued behind another one, which Ctrl-C must not cancel.
     let has_begun: fn(&api::CloneContainerResponse) -> bool = |_| true;
-    crate::archive::follow_with(client, vmid, responses, Some(has_begun), read, out).await?;
+    crate::archive::follow_with(client, vmid, &mut responses, Some(has_begun), read, out).await?;
     out.line(&json!({ "event": "cloned", "vmid": new_vmid }), || {
         format!("INFO: cloned container {vmid} to container {new_vmid}")
     })?;

@@ -54,6 +54,7 @@ impl Program for Cli {
             Command::Console(args) => attach::console(&args, client, out).await,
             Command::Push(args) => files::push(args, client).await,
             Command::Pull(args) => files::pull(args, client).await,
+            Command::Rescan(args) => crate::qm::rescan::rescan(CONTAINER, &args, client, out).await,
             Command::Resize(args) => volumes::resize(args, client, out).await,
             Command::MoveVolume(args) => volumes::move_volume(args, client, out).await,
             Command::Snapshot(args) => volumes::snapshot(args, client, out).await,

@@ -56,6 +56,7 @@ struct Node {
     memory_free_bytes: Option<u64>,
     ha_guests: u32,
     unplaced_guests: u32,
+    quorum_loss: String,
     moves: Vec<Move>,
     unplaced: Vec<Unplaced>,
 }
@@ -104,6 +105,7 @@ impl From<NodeCapacity> for Node {
             memory_free_bytes: node.memory_free_bytes,
             ha_guests: node.ha_guests,
             unplaced_guests: node.unplaced_guests,
+            quorum_loss: node.quorum_loss,
             moves: moves.collect(),
             unplaced: unplaced.collect(),
         }
@@ -165,8 +167,15 @@ fn text(capacity: &Capacity) -> String {
     let header = header.map(str::to_owned).to_vec();
     let mut text =
         columns(&std::iter::once(header).chain(capacity.nodes.iter().map(row)).collect::<Vec<_>>());
-    for node in capacity.nodes.iter().filter(|node| node.moves.len() + node.unplaced.len() > 0) {
+    for node in capacity
+        .nodes
+        .iter()
+        .filter(|node| node.moves.len() + node.unplaced.len() > 0 || !node.quorum_loss.is_empty())
+    {
         let _ = writeln!(text, "\nIf {} fails:", node.name);
+        if !node.quorum_loss.is_empty() {
+            let _ = writeln!(text, "  the HA guests of all nodes are affected: {}", node.quorum_loss);
+        }
         for Move { guest, target, reason } in &node.moves {
             let _ = writeln!(text, "  {} is recovered on {target}: {reason}", guest.label());
         }
@@ -174,7 +183,7 @@ fn text(capacity: &Capacity) -> String {
             let _ = writeln!(text, "  {} fits nowhere: {reason}", guest.label());
         }
     }
-    let short = capacity.nodes.iter().filter(|node| node.unplaced_guests > 0);
+    let short = capacity.nodes.iter().filter(|node| node.unplaced_guests > 0 || !node.quorum_loss.is_empty());
     let short: Vec<&str> = short.map(|node| node.name.as_str()).collect();
     let _ = match &capacity.nodes[..] {
         _ if !capacity.sufficient => {

@@ -27,18 +27,18 @@ const WARNING: &str = "the expected votes are overridden on all members of this 
 ///
 /// Use this only if the missing nodes are known to be powered off. The remaining members become quorate if their votes are a
 /// majority of the new value, which cannot be lower than the votes present. The configuration is not modified. The override ends
-/// after 30 minutes (see --for), on a restart, or when all missing nodes have returned or were removed; 'pvecm log' records
+/// after 30 minutes unless HA guests depend on it (see --for), on a reboot, or when all missing nodes have returned or were removed; 'pvecm log' records
 /// that. It survives changes of corosync.conf.
 ///
-/// If the missing nodes form a quorate partition of their own in the meantime, the files of one partition win when the two merge,
-/// regardless of its votes or how much it wrote. Acknowledged writes of the other partition are then available only through
-/// 'pvecm cfg conflicts' on its nodes. To avoid this, bring the missing nodes back one at a time.
+/// If the missing nodes form a quorate partition of their own in the meantime, the files of one partition win when the two merge:
+/// the one with users' changes, or this one if both or neither have any. The other partition's writes are then available only through
+/// 'pvecm cfg conflicts'. Read docs/guide/recovery.md before you bring the missing nodes back.
 ///
 /// On a terminal, you must confirm by typing the names of the missing nodes. Scripts are not prompted.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
-  pvecm expected 1                        make the last node quorate for 30 minutes
+  pvecm expected 1                        make the last node quorate
   pvecm expected 2 --for 2h --yes
   pvecm expected 1 --for never            no expiry, as in corosync
   pvecm expected 1 --dry-run              preview the result
@@ -48,9 +48,9 @@ pub(crate) struct Args {
     /// New number of expected votes
     #[arg(value_name = "VOTES", allow_negative_numbers = true, value_parser = positive)]
     votes: u32,
-    /// Lifetime of the override, such as 45m or 2h, or 'never' for no expiry
-    #[arg(long = "for", value_name = "DURATION", default_value = "30m")]
-    lifetime: Lifetime,
+    /// Lifetime of the override, such as 45m or 2h, or 'never' for no expiry [default: 30m; with HA guests: never]
+    #[arg(long = "for", value_name = "DURATION")]
+    lifetime: Option<Lifetime>,
     /// Do not prompt for confirmation
     #[arg(long)]
     yes: bool,
@@ -91,13 +91,20 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
         let missing = view::missing(&view::quorum_status(client).await?);
         confirm(missing.into_iter().map(|node| node.name).collect())?;
     }
-    let lifetime = prost_types::Duration::try_from(args.lifetime.0.unwrap_or_default()).ok();
+    let lifetime =
+        args.lifetime.and_then(|it| prost_types::Duration::try_from(it.0.unwrap_or_default()).ok());
     let request = OverrideVotesRequest { expected_votes: args.votes, lifetime, validate_only: args.dry_run };
     let answer = client.cluster().override_votes(client.request(request)).await.map_err(client.failure())?;
     let answer = answer.into_inner();
     if !args.dry_run {
         remark("warning", WARNING);
         remark("note", &end(&answer));
+        if args.lifetime.is_some() && answer.expires.is_some() {
+            remark(
+                "warning",
+                "HA guests stop running if quorum ends with the override; omit --for to prevent that",
+            );
+        }
     }
     let expected = Expected {
         expected_votes: answer.expected_votes,
@@ -115,7 +122,7 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
 fn end(answer: &OverrideVotesResponse) -> String {
     match timestamp(answer.expires.as_ref()) {
         Some(end) => format!("the override expires at {}; 'pvecm status' shows it until then", local(end)),
-        None => "the override does not expire; it ends on a restart, or when the missing nodes have returned or were removed".into(),
+        None => "the override does not expire; it ends on a reboot, or when the missing nodes have returned or were removed".into(),
     }
 }
 

@@ -24,7 +24,7 @@ use crate::{
 ///
 /// One healthy, quorate node holds the address and serves the API and the web UI on it. It moves at once when that node stops or
 /// enters maintenance, and within 5 s when it dies if there are three or more nodes;
-/// 'show' prints the time for this cluster. See docs/operations/floating-address.md.
+/// 'show' prints the time for this cluster. See docs/guide/floating-address.md.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:

@@ -6,6 +6,7 @@
 use std::{net::IpAddr, str::FromStr};
 
 use quorate_daemon::interfaces::address_in_network_of;
+use quorate_daemon::scoped::ScopedIp;
 use quorate_formats::syntax::property;
 
 use crate::error::Error;
@@ -89,7 +90,7 @@ impl FromStr for Address {
                 && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
         };
         let is_name = text.len() <= 253 && text.split('.').all(label);
-        let is_ip = text.parse::<IpAddr>().is_ok();
+        let is_ip = text.parse::<ScopedIp>().is_ok();
         if is_ip || is_name { Ok(Self(text.to_owned())) } else { Err(AddressError(text.to_owned())) }
     }
 }

@@ -37,6 +37,7 @@ mod rename;
 mod rolling_update;
 mod run;
 mod separate;
+mod shutdown;
 mod status;
 mod token;
 mod updatecerts;
@@ -103,6 +104,7 @@ pub(crate) enum Command {
     Rename(rename::Args),
     Readdress(readdress::Args),
     Evacuate(evacuate::Args),
+    Shutdown(shutdown::Args),
     Explain(explain::Args),
     Capacity(capacity::Args),
     RollingUpdate(rolling_update::Args),

@@ -17,7 +17,7 @@ pub(super) fn of_override(votes: &QuorumStatus) -> Option<String> {
     let overridden = votes.expected_override.as_ref()?;
     let until = match timestamp(overridden.expires.as_ref()) {
         Some(end) => format!("until {}", local(end)),
-        None => "until a restart".to_owned(),
+        None => "until a reboot".to_owned(),
     };
     Some(format!("the expected votes are overridden to {} {until}", overridden.expected_votes))
 }
@@ -26,7 +26,7 @@ pub(super) fn of_override(votes: &QuorumStatus) -> Option<String> {
 pub(super) fn of_quarantine(node: &str) -> String {
     format!(
         "node '{node}' is quarantined: it answers probes too late or too rarely, and rejoins when that ends; check its load and \
-         its links ('pvecm link status'), or raise totem.token if the delay is normal"
+         its links ('pvecm link status')"
     )
 }
 
@@ -81,7 +81,7 @@ mod tests {
             ..QuorumStatus::default()
         };
         assert!(of_override(&overridden(expires)).unwrap().contains("overridden to 1 until 2026-03-07"));
-        assert!(of_override(&overridden(None)).unwrap().contains("until a restart"));
+        assert!(of_override(&overridden(None)).unwrap().contains("until a reboot"));
         assert_eq!(of_override(&QuorumStatus::default()), None);
     }
 }

@@ -222,7 +222,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         }
     };
     if out.is_json() {
-        out.line(&Event::Ended { update: Update::from(&ended) }, String::new)?;
+        out.line(&Event::Ended { update: &Update::from(&ended) }, String::new)?;
     }
     match ended.state() {
         State::Failed => Err(status::plain(Code::Aborted, Reason::UpdateFailed, ended.failure).into()),

@@ -11,8 +11,8 @@ use clap::{CommandFactory as _, Parser as _};
 use super::{
     Cli, Command, add, adopt, apiver, capacity, cfg, completion, create, delnode, doctor, evacuate, expected,
     explain, floating_address, groups, guests, help, keygen, link, log, maintenance, man, netcheck, nodes,
-    procedure, qdevice, readdress, rebalance, rename, rolling_update, separate, status, token, updatecerts,
-    user, web,
+    procedure, qdevice, readdress, rebalance, rename, rolling_update, separate, shutdown, status, token,
+    updatecerts, user, web,
 };
 use crate::{
     client::{self, Client},
@@ -70,6 +70,7 @@ const fn may_change(command: &Command) -> bool {
         Command::Separate(args) => args.may_change(),
         Command::User(args) => args.may_change(),
         Command::Evacuate(args) => args.may_change(),
+        Command::Shutdown(args) => args.may_change(),
         Command::Maintenance(args) => args.may_change(),
         Command::Rebalance(args) => args.may_change(),
         Command::Qdevice(args) => args.may_change(),
@@ -113,6 +114,7 @@ const fn name(command: &Command) -> &'static str {
         Command::Rename(_) => "pvecm rename",
         Command::Readdress(_) => "pvecm readdress",
         Command::Evacuate(_) => "pvecm evacuate",
+        Command::Shutdown(_) => "pvecm shutdown",
         Command::Explain(_) => "pvecm explain",
         Command::Capacity(_) => "pvecm capacity",
         Command::Maintenance(args) => args.name(),
@@ -151,6 +153,7 @@ async fn call(command: Command, client: &Client, out: &mut Output<'_>) -> Result
         Command::Rename(args) => rename::run(args, client, out).await,
         Command::Readdress(args) => readdress::run(args, client, out).await,
         Command::Evacuate(args) => evacuate::run(args, client, out).await,
+        Command::Shutdown(args) => shutdown::run(args, client, out).await,
         Command::Explain(args) => explain::run(&args, client, out).await,
         Command::Capacity(args) => capacity::run(args, client, out).await,
         Command::Maintenance(args) => maintenance::run(args, client, out).await,

@@ -11,6 +11,7 @@ use std::{
 use jiff::ZonedDateTime;
 use quorate_daemon::last_error;
 use quorate_proto::{
+    config::v1::get_status_response::State as StoreState,
     gateway::v1::GetClusterRequest,
     membership::v1::{GetStatusRequest, GetStatusResponse as Ring},
     quorum::v1::QuorumStatus,
@@ -164,16 +165,22 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
     if let Some(error) = last_error::read(&client.root().socket("gatewayd")) {
         remark("warning", &format!("other nodes and the web UI cannot reach this node: {error}"));
     }
-    configuration_notes(client).await;
+    store_notes(client, status.quorum.quorate).await;
     Ok(if status.quorum.quorate { Exit::Success } else { Exit::NotQuorate })
 }
 
-/// Says beside the answer what is to be known of corosync.conf: members whose file differs, a change under way. Whoever
-/// asks for the status gets it without configd, too.
-async fn configuration_notes(client: &Client) {
+/// Prints configd's notes on corosync.conf, and why the store is read-only despite quorum. Prints nothing without configd.
+async fn store_notes(client: &Client, is_quorate: bool) {
     let request = client.request(quorate_proto::config::v1::GetStatusRequest {});
     if let Ok(answer) = client.config().get_status(request).await {
-        answer.into_inner().configuration_notes.iter().for_each(|note| remark("note", note));
+        let status = answer.into_inner();
+        if is_quorate && status.state() == StoreState::ReadOnly {
+            remark("warning", &status.reason);
+        }
+        status.configuration_notes.iter().for_each(|note| remark("note", note));
+        if !status.capacity_note.is_empty() {
+            remark("warning", &format!("{}; delete files, or edit limits.cfg", status.capacity_note));
+        }
     }
 }
 

@@ -336,7 +336,7 @@ pub(super) mod samples {
             votes: 1,
             vote: Vote::Granted.into(),
             encrypted: true,
-            error: String::new(),
+            ..QuorumDevice::default()
         };
         QuorumStatus {
             expected_votes: 3,

@@ -1,16 +1,19 @@
 //! `qm clone` and `qm template`.
 
+mod older;
+
 use std::time::Duration;
 
 use quorate_daemon::client::deadline;
-use quorate_formats::{paths, storage::StorageConfig, syntax::property::boolean};
+use quorate_formats::syntax::property::boolean;
 use quorate_proto::{
     guest::v1::{self as api, CloneMode},
     migration::v1::MigrateRequest,
     quorum::v1::{GetStatusRequest, quorum_node::State},
 };
 use serde_json::json;
-use tonic::Request;
+use tokio_stream::StreamExt as _;
+use tonic::{Request, Streaming};
 
 use super::migrate;
 use crate::{
@@ -99,36 +102,46 @@ pub(super) async fn clone(args: CloneArgs, client: &Client, out: &mut Output<'_>
         pool: args.pool,
         ..Default::default()
     };
-    let migration = match args.target {
-        Some(target) => plan_migration(client, target, &mut request).await?,
-        None => None,
-    };
+    let mut own_migration = None;
+    if let Some(target) = args.target
+        && let Some(source) = source_node(client, vmid, &target).await?
+    {
+        if older::needs_migration(client, vmid).await? {
+            own_migration = Some(older::plan_migration(client, &source, target, &mut request).await?);
+        } else {
+            (request.target, request.migrate) = (target, true);
+        }
+    }
     let has_new_options = request.mode() == CloneMode::Linked
         || [&request.format, &request.snapshot, &request.description, &request.pool]
             .iter()
             .any(|field| !field.is_empty());
-    let responses =
+    let mut responses =
         client.archives().clone_guest(Request::new(request)).await.map_err(client.failure())?.into_inner();
     let read = |response: api::CloneGuestResponse| {
-        let end = (response.vmid != 0).then_some((response.vmid, response.mode()));
+        let new_vmid = response.vmid.max(response.migrating_vmid);
+        let end = (new_vmid != 0).then_some((new_vmid, response.mode(), response.vmid == 0));
         (response.event, end)
     };
     // A linked clone runs beside the template's task, which may be a backup or a full clone.
     let is_full: fn(&api::CloneGuestResponse) -> bool = |response| response.mode() != CloneMode::Linked;
-    let (new_vmid, mode) = follow_with(client, vmid, responses, Some(is_full), read, out).await?;
+    let (new_vmid, mode, is_migrating) =
+        follow_with(client, vmid, &mut responses, Some(is_full), read, out).await?;
     if has_new_options && mode == CloneMode::Unspecified {
         remark(
             "warning",
             "the VM's node runs release 0.1.0, which has made a plain full clone of the current state",
         );
     }
-    if let Some(migration) = migration {
-        let client = client.with_new_deadline();
-        let migrated = migrate::carry_out(MigrateRequest { vmid: new_vmid, ..migration }, &client, out).await;
-        if !matches!(migrated, Ok(Exit::Success)) {
-            discard(&client, new_vmid).await;
-            return migrated;
+    let exit = match own_migration {
+        Some(migration) => {
+            older::migrate(MigrateRequest { vmid: new_vmid, ..migration }, client, out).await?
         }
+        None if is_migrating => follow_migration(new_vmid, responses, client, out).await?,
+        None => Exit::Success,
+    };
+    if !matches!(exit, Exit::Success) {
+        return Ok(exit);
     }
     out.line(&json!({ "event": "cloned", "vmid": new_vmid }), || {
         format!("INFO: cloned VM {vmid} to VM {new_vmid}")
@@ -136,19 +149,28 @@ pub(super) async fn clone(args: CloneArgs, client: &Client, out: &mut Output<'_>
     Ok(Exit::Success)
 }
 
-/// The migration that takes the clone to `target`; `None` if the VM is there. If the VM's node does not have the requested
-/// storage, the migration takes the disks to it.
-async fn plan_migration(
+/// Prints the clone's migration, and waits for the node to remove a clone that has not arrived.
+async fn follow_migration(
+    vmid: u32,
+    responses: Streaming<api::CloneGuestResponse>,
     client: &Client,
-    target: String,
-    request: &mut api::CloneGuestRequest,
-) -> Result<Option<MigrateRequest>, Error> {
-    let query = client.request(api::GetConfigRequest { vmid: request.vmid, ..Default::default() });
+    out: &mut Output<'_>,
+) -> Result<Exit, Error> {
+    let mut events = responses.filter_map(|response| response.map(|it| it.migration).transpose());
+    let followed = migrate::follow_own(vmid, &mut events, client, out).await;
+    if followed.as_ref().is_err_and(|error| !error.is_broken_pipe()) {
+        events.try_next().await.map_err(client.failure())?;
+    }
+    followed
+}
+
+/// The VM's node; `None` if that is `target`, which must be online.
+async fn source_node(client: &Client, vmid: u32, target: &str) -> Result<Option<String>, Error> {
+    let query = client.request(api::GetConfigRequest { vmid, ..Default::default() });
     let node = client.guests().get_config(query).await.map_err(client.failure())?.into_inner().node;
     if node == target {
         return Ok(None);
     }
-    // The migration would find out only after the disks were copied.
     let status = client.quorum().get_status(client.request(GetStatusRequest {})).await;
     let nodes = status.map_err(client.failure())?.into_inner().status.unwrap_or_default().nodes;
     if !nodes.iter().any(|one| one.name == target && one.state() == State::Member) {
@@ -156,39 +178,7 @@ async fn plan_migration(
             format!("--target: '{}' is not an online node; see 'pvecm nodes'", target.escape_debug());
         return Err(Error::Parameters(vec![reason]));
     }
-    let bytes_per_second = Some(request.bytes_per_second).filter(|limit| *limit > 0);
-    let mut migration = MigrateRequest { target, bytes_per_second, ..MigrateRequest::default() };
-    let file = client
-        .store()
-        .get(paths::STORAGE_CFG)
-        .await
-        .map_err(|error| client.failure()(error.into_status()))?;
-    // guestd reports an invalid file.
-    let storages = file.and_then(|file| StorageConfig::parse(&file.content).ok()).unwrap_or_default();
-    if storages.get(&request.storage).is_some_and(|storage| !storage.is_for(&node)) {
-        // A migration leaves a volume on a shared storage where it is.
-        let staging = storages.all().iter().find(|storage| {
-            !storage.is_shared()
-                && storage.is_for(&node)
-                && storage.path().is_some()
-                && storage.content().contains(&"images")
-        });
-        if let Some(staging) = staging {
-            migration.target_storage = std::mem::replace(&mut request.storage, staging.name.clone());
-        }
-    }
-    Ok(Some(migration))
-}
-
-/// Destroys a clone that did not reach its target.
-async fn discard(client: &Client, vmid: u32) {
-    let request = deadline(api::DestroyRequest { vmid, ..Default::default() }, VOLUMES);
-    match client.guests().destroy(request).await {
-        Ok(_) => remark("note", &format!("the clone, VM {vmid}, was removed because its migration failed")),
-        Err(status) => {
-            remark("warning", &format!("the clone, VM {vmid}, was not removed: {}", status.message()))
-        }
-    }
+    Ok(Some(node))
 }
 
 pub(super) async fn template(

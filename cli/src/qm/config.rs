@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, num::NonZeroU32, time::Duration};
 
 use quorate_daemon::client::deadline;
 use quorate_formats::guest::import;
+use quorate_formats::settings;
 use quorate_proto::guest::v1::{self as api, GuestType};
 use serde_json::json;
 
@@ -24,7 +25,7 @@ pub(super) const MACHINE: GuestType = GuestType::VirtualMachine;
 /// Create a VM and its disks.
 ///
 /// A disk specified as STORAGE:SIZE (in GiB) is allocated; append format=qcow2 to select that format.
-/// STORAGE:0,import-from=IMAGE creates the disk from an image file or a volume.
+/// STORAGE:0,import-from=IMAGE creates the disk from an image file or a volume. 'qm set --help' lists the keys.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -54,7 +55,7 @@ pub(crate) struct ConfigArgs {
 ///
 /// Changes that cannot be applied to a running VM stay pending until its next start.
 #[derive(Debug, clap::Args)]
-#[command(after_long_help = "\
+#[command(after_long_help = settings::help(&settings::VM) + "
 Examples:
   qm set 100 --memory 4096 --onboot 1
   qm set 100 --delete net1,startup
@@ -136,8 +137,18 @@ pub(crate) async fn make(
         .last()
         .map(|entry| entry.value)
         .unwrap_or_default();
-    let message =
-        api::CreateRequest { vmid, entries, start, r#type: kind.into(), template, credentials: None, pool };
+    let mut config = quorate_formats::guest::VmConfig::default();
+    entries.iter().filter(|_| start).for_each(|entry| config.set(&entry.key, &entry.value));
+    let patience = patience + quorate_formats::guest::start_timeout::extra(&config);
+    let message = api::CreateRequest {
+        vmid,
+        entries,
+        start,
+        r#type: kind.into(),
+        template,
+        pool,
+        ..Default::default()
+    };
     let request = deadline(message, client.timeout_or(patience));
     let answer = client.guests().create(request).await.map_err(client.failure())?.into_inner();
     warn(&answer.warnings);

@@ -16,7 +16,7 @@ use crate::{archive::follow, client::Client, error::Error, exit::Exit, output::O
 /// The default deadline of a resize.
 const RESIZE: Duration = Duration::from_secs(60);
 
-/// Import, move, grow or unlink the disks of a VM.
+/// Import, move, find, grow or unlink the disks of a VM.
 #[derive(Debug, clap::Args)]
 pub(crate) struct DiskArgs {
     #[command(subcommand)]
@@ -27,6 +27,7 @@ pub(crate) struct DiskArgs {
 enum DiskCommand {
     Import(ImportArgs),
     Move(MoveArgs),
+    Rescan(super::rescan::RescanArgs),
     Resize(ResizeArgs),
     Unlink(super::unlink::UnlinkArgs),
 }
@@ -116,6 +117,9 @@ pub(super) async fn disk(args: DiskArgs, client: &Client, out: &mut Output<'_>) 
     match args.command {
         DiskCommand::Import(args) => import(args, client, out).await,
         DiskCommand::Move(args) => move_disk(args, client, out).await,
+        DiskCommand::Rescan(args) => {
+            super::rescan::rescan(api::GuestType::VirtualMachine, &args, client, out).await
+        }
         DiskCommand::Resize(args) => resize(args, client, out).await,
         DiskCommand::Unlink(args) => super::unlink::unlink(args, client, out).await,
     }

@@ -13,6 +13,7 @@ use quorate_proto::migration::v1::{
 };
 use quorate_types::Reason;
 use serde::Serialize;
+use tokio_stream::{Stream, StreamExt as _};
 use tonic::{Code, Response, Status, Streaming};
 
 use super::progress::Display;
@@ -26,6 +27,9 @@ use crate::{
 /// How long to keep reconnecting after the stream of a migration broke.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The events of a migration that this command has started.
+pub(super) type Events<'a> = &'a mut (dyn Stream<Item = Result<MigrateResponse, Status>> + Send + Unpin);
 
 /// What is told, as `-o json` prints it: one document per line. Numbers: [`super::progress`].
 #[derive(Debug, Serialize)]
@@ -88,12 +92,11 @@ impl From<Status> for Failed {
     }
 }
 
-/// Prints the events of a guest's migration until it ends. `started` is the response stream of `Migrate`, if this command made
-/// that call.
+/// Prints the events of a guest's migration until it ends.
 pub(super) async fn follow(
     client: &Client,
     vmid: u32,
-    started: Option<Streaming<MigrateResponse>>,
+    started: Option<Events<'_>>,
     out: &mut Output<'_>,
 ) -> Result<Exit, Error> {
     let followed = to_the_end(client, vmid, started, out).await;
@@ -106,16 +109,17 @@ pub(super) async fn follow(
 async fn to_the_end(
     client: &Client,
     vmid: u32,
-    started: Option<Streaming<MigrateResponse>>,
+    started: Option<Events<'_>>,
     out: &mut Output<'_>,
 ) -> Result<Exit, Failed> {
     let mut display = Display::new(!out.is_json());
     let request = WatchRequest { vmid, ..WatchRequest::default() };
     let mut cursor = MigrationCursor { migrations: client.migrations(), request };
     let mut broken_since = None;
-    if let Some(mut responses) = started {
+    if let Some(responses) = started {
         loop {
-            let response = match responses.message().await {
+            let response = match responses.try_next().await {
+                Ok(Some(response)) if response.queued_for_ha.is_some() => return Ok(Exit::Success),
                 Ok(Some(response)) => response,
                 // Before the first response it is unknown whether a migration has started.
                 Err(status) if !cursor.is_identified() => return Err(status.into()),

@@ -40,6 +40,7 @@ pub(crate) struct GuestSummary {
     boot_disk_bytes: u64,
     pub(crate) lock: String,
     failure: String,
+    kvm_missing: bool,
 }
 
 impl From<GuestStatus> for GuestSummary {
@@ -55,6 +56,7 @@ impl From<GuestStatus> for GuestSummary {
             boot_disk_bytes: status.boot_disk_bytes,
             lock: status.lock,
             failure: status.failure,
+            kvm_missing: status.kvm_missing,
         }
     }
 }
@@ -123,6 +125,7 @@ pub(crate) async fn tell(
 fn text(guest: &GuestSummary, verbose: bool) -> String {
     let mut lines = vec![("status", guest.status.clone())];
     if verbose {
+        lines.extend(guest.kvm_missing.then(|| ("kvm", "missing, so the CPU is emulated".to_owned())));
         lines.extend([
             ("lock", guest.lock.clone()),
             ("memory", format!("{} MiB", guest.memory_mib)),

@@ -8,9 +8,10 @@ use quorate_proto::{
     migration::v1::{self as api, CancelRequest, ListRequest, MigrateRequest, MigrationType},
 };
 use serde::Serialize;
+use tokio_stream::StreamExt as _;
 use tonic::{Code, Request, Status};
 
-use super::follow::follow;
+use super::follow::{Events, follow};
 use crate::{
     client::Client,
     error::Error,
@@ -87,8 +88,17 @@ pub(crate) async fn carry_out(
     let has_options = !request.migration_network.is_empty()
         || request.migration_type() != MigrationType::Unspecified
         || request.bytes_per_second.is_some();
-    let answers = match client.migrations().migrate(Request::new(request)).await {
-        Ok(answers) => answers.into_inner(),
+    match client.migrations().migrate(Request::new(MigrateRequest { queue_for_ha: true, ..request })).await {
+        Ok(responses) => {
+            let mut queued = None;
+            let mut events = responses
+                .into_inner()
+                .map(|response| response.inspect(|it| queued.clone_from(&it.queued_for_ha)));
+            let exit = follow_own(vmid, &mut events, client, out).await?;
+            let Some(queued) = queued else { return Ok(exit) };
+            ha::note_comigrated(&queued.comigrated);
+        }
+        // The guest's node runs release 0.2.0 or older, or its had is down.
         Err(status) if ha::is_managed(&status) => {
             if has_storage && has_local_disks(vmid, client).await? {
                 let why = format!(
@@ -96,17 +106,28 @@ pub(crate) async fn carry_out(
                 );
                 return Err(client.failure()(Status::invalid_argument(why)));
             }
-            if has_options {
-                output::remark(
-                    "note",
-                    "HA migrates this guest with the network, type and bandwidth limit from datacenter.cfg; those options are ignored",
-                );
-            }
-            return ha::migrate_for_qm(vmid, &target, client).await;
+            ha::migrate_for_qm(vmid, &target, client).await?;
         }
         Err(status) => return Err(client.failure()(status)),
-    };
-    let followed = follow(client, vmid, Some(answers), out);
+    }
+    if has_options {
+        output::remark(
+            "note",
+            "HA migrates this guest with the network, type and bandwidth limit from datacenter.cfg; those options are ignored",
+        );
+    }
+    ha::note_request(vmid, &format!("migration to '{target}'"));
+    Ok(Exit::Success)
+}
+
+/// Follows a migration that this command has started. Ctrl-C cancels it.
+pub(super) async fn follow_own(
+    vmid: u32,
+    events: Events<'_>,
+    client: &Client,
+    out: &mut Output<'_>,
+) -> Result<Exit, Error> {
+    let followed = follow(client, vmid, Some(events), out);
     tokio::pin!(followed);
     tokio::select! {
         ended = &mut followed => return ended,

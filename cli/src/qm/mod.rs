@@ -12,8 +12,9 @@ mod guest;
 pub(crate) mod list;
 pub(crate) mod migrate;
 pub(crate) mod pending;
-mod power;
+pub(crate) mod power;
 mod progress;
+pub(crate) mod rescan;
 mod run;
 mod showcmd;
 pub(crate) mod snapshot;
@@ -31,7 +32,7 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     program::main::<Cli>(arguments)
 }
 
-/// Manage the VMs on this node.
+/// Manage VMs.
 ///
 /// A VM is owned by the node that holds its configuration, /etc/pve/nodes/NODE/qemu-server/VMID.conf. Changing or starting a VM
 /// requires quorum; running VMs keep running without it.
@@ -95,6 +96,8 @@ pub(crate) enum Command {
     /// Move a disk; the same as `qm disk move`.
     #[command(alias = "move_disk")]
     MoveDisk(disk::MoveArgs),
+    /// Find volumes that no configuration names; the same as `qm disk rescan`.
+    Rescan(rescan::RescanArgs),
     /// Grow a disk; the same as `qm disk resize`.
     Resize(disk::ResizeArgs),
     /// Detach or delete disks; the same as `qm disk unlink`.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use quorate_daemon::client::deadline;
+use quorate_formats::guest::start_timeout;
 use quorate_proto::guest::v1::{self as api, GuestState, GuestType, monitor_request::Command};
 use serde_json::json;
 use tonic::Request;
@@ -10,7 +11,7 @@ use tonic::Request;
 use super::list::GuestSummary;
 use crate::{client::Client, error::Error, exit::Exit, ha, output::Output};
 
-/// Time for a start.
+/// Time for the start of a small VM.
 const START: Duration = Duration::from_secs(60);
 /// Time that a machine has to switch itself off.
 const SHUTDOWN: Duration = Duration::from_secs(60);
@@ -22,7 +23,8 @@ const MACHINE: i32 = GuestType::VirtualMachine as i32;
 
 /// Start a VM.
 ///
-/// Requires quorum and the VM's lease, which ensures that it runs on only one node.
+/// Requires quorum and the VM's lease, which ensures that it runs on only one node. QEMU may take 1 s per GiB, at least 30 s,
+/// and longer with passthrough or huge pages; --timeout extends that.
 #[derive(Debug, clap::Args)]
 pub(crate) struct StartArgs {
     /// VM ID
@@ -33,7 +35,7 @@ pub(crate) struct StartArgs {
     /// Start with the CPUs paused; continue with `qm monitor ID cont`
     #[arg(long)]
     paused: bool,
-    /// Confirm that NODE, which holds the VM's lease, is powered off
+    /// Confirm that NODE is powered off, and recover its VM on this node
     #[arg(long, value_name = "NODE", default_value = "", hide_default_value = true)]
     node_is_off: String,
 }
@@ -131,6 +133,13 @@ pub(crate) struct MonitorArgs {
     command: Vec<String>,
 }
 
+/// How long to wait for a VM's start. If its configuration is unavailable, the start reports why.
+async fn start_deadline(vmid: u32, client: &Client) -> Duration {
+    let request = client.request(api::GetConfigRequest { vmid, ..Default::default() });
+    let config = client.guests().get_config(request).await;
+    config.map_or(START, |config| START + start_timeout::extra_for_file(&config.get_ref().text))
+}
+
 pub(super) async fn start(args: StartArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
     let StartArgs { vmid, skiplock: skip_lock, paused, node_is_off } = args;
     let message = api::StartRequest {
@@ -138,18 +147,36 @@ pub(super) async fn start(args: StartArgs, client: &Client, out: &mut Output<'_>
         skip_lock,
         paused,
         node_is_off,
+        timeout_ms: client.timeout().unwrap_or_default().as_millis().try_into().unwrap_or(u64::MAX),
         for_ha: false,
         r#type: MACHINE,
         ..Default::default()
     };
-    let answer = client.guests().start(deadline(message, client.timeout_or(START))).await;
-    if answer.as_ref().is_err_and(ha::is_managed) {
-        return ha::want_for_qm(vmid, "started", client).await;
+    let limit = match client.timeout() {
+        Some(limit) => limit,
+        None => start_deadline(vmid, client).await,
+    };
+    send_start(message, limit, client, out).await
+}
+
+/// Starts a VM or a container.
+pub(crate) async fn send_start(
+    request: api::StartRequest,
+    limit: Duration,
+    client: &Client,
+    out: &mut Output<'_>,
+) -> Result<Exit, Error> {
+    let (vmid, request) = (request.vmid, api::StartRequest { queue_for_ha: true, ..request });
+    let response = client.guests().start(deadline(request, limit)).await;
+    if let Some(response) =
+        ha::unless_queued(response, |it| it.queued_for_ha, vmid, "started", client).await?
+    {
+        super::config::warn(&response.warnings);
+        out.answer(
+            &GuestSummary::from(response.status.ok_or(Error::Incomplete("the status request"))?),
+            String::new,
+        )?;
     }
-    let answer = answer.map_err(client.failure())?.into_inner();
-    super::config::warn(&answer.warnings);
-    let guest = GuestSummary::from(answer.status.ok_or(Error::Incomplete("the status request"))?);
-    out.answer(&guest, String::new)?;
     Ok(Exit::Success)
 }
 
@@ -170,32 +197,56 @@ pub(super) async fn shutdown(
         r#type: MACHINE,
         ..Default::default()
     };
-    let answer = client.guests().shutdown(deadline(message, within + ANSWER)).await;
-    if answer.as_ref().is_err_and(ha::is_managed) {
-        return ha::want_for_qm(vmid, "stopped", client).await;
+    send_shutdown(message, within + ANSWER, client, out).await
+}
+
+/// Shuts a VM or a container down.
+pub(crate) async fn send_shutdown(
+    request: api::ShutdownRequest,
+    limit: Duration,
+    client: &Client,
+    out: &mut Output<'_>,
+) -> Result<Exit, Error> {
+    let (vmid, request) = (request.vmid, api::ShutdownRequest { queue_for_ha: true, ..request });
+    let response = client.guests().shutdown(deadline(request, limit)).await;
+    if let Some(response) =
+        ha::unless_queued(response, |it| it.queued_for_ha, vmid, "stopped", client).await?
+    {
+        out.answer(&json!({ "forced": response.forced }), String::new)?;
     }
-    let forced = answer.map_err(client.failure())?.into_inner().forced;
-    out.answer(&json!({ "forced": forced }), String::new)?;
     Ok(Exit::Success)
 }
 
 pub(super) async fn stop(args: &StopArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
     let (vmid, skip_lock) = (args.vmid, args.skiplock);
     let message = api::StopRequest { vmid, skip_lock, for_ha: false, r#type: MACHINE, ..Default::default() };
-    let answer = client.guests().stop(deadline(message, client.timeout_or(STOP))).await;
-    if answer.as_ref().is_err_and(ha::is_managed) {
-        return ha::want_for_qm(args.vmid, "stopped", client).await;
+    send_stop(message, client.timeout_or(STOP), client, out).await
+}
+
+/// Stops a VM or a container.
+pub(crate) async fn send_stop(
+    request: api::StopRequest,
+    limit: Duration,
+    client: &Client,
+    out: &mut Output<'_>,
+) -> Result<Exit, Error> {
+    let (vmid, request) = (request.vmid, api::StopRequest { queue_for_ha: true, ..request });
+    let response = client.guests().stop(deadline(request, limit)).await;
+    if let Some(response) =
+        ha::unless_queued(response, |it| it.queued_for_ha, vmid, "stopped", client).await?
+    {
+        out.answer(&json!({ "was_running": response.was_running }), String::new)?;
     }
-    let was_running = answer.map_err(client.failure())?.into_inner().was_running;
-    out.answer(&json!({ "was_running": was_running }), String::new)?;
     Ok(Exit::Success)
 }
 
 pub(super) async fn reboot(args: &RebootArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
     let within = client.timeout_or(SHUTDOWN);
     let timeout_ms = within.as_millis().try_into().unwrap_or(u64::MAX);
-    let request =
-        deadline(api::RebootRequest { vmid: args.vmid, timeout_ms, ..Default::default() }, within + START);
+    let request = deadline(
+        api::RebootRequest { vmid: args.vmid, timeout_ms, ..Default::default() },
+        within + start_deadline(args.vmid, client).await,
+    );
     let warnings = client.guests().reboot(request).await.map_err(client.failure())?.into_inner().warnings;
     super::config::warn(&warnings);
     out.answer(&json!({ "warnings": warnings }), String::new)?;

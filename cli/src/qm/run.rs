@@ -55,6 +55,9 @@ impl Program for Cli {
             Command::Disk(args) => disk::disk(args, client, out).await,
             Command::Importdisk(args) => disk::import(args, client, out).await,
             Command::MoveDisk(args) => disk::move_disk(args, client, out).await,
+            Command::Rescan(args) => {
+                super::rescan::rescan(GuestType::VirtualMachine, &args, client, out).await
+            }
             Command::Resize(args) => disk::resize(args, client, out).await,
             Command::Unlink(args) => super::unlink::unlink(args, client, out).await,
             Command::Snapshot(args) => snapshot::create(args, client, out).await,

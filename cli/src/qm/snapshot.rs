@@ -17,7 +17,7 @@ use crate::{client::Client, error::Error, exit::Exit, output::Output, time::loca
 /// Time for a snapshot: with the memory all of it is written.
 const SNAPSHOT: Duration = Duration::from_secs(3600);
 
-/// Create a snapshot of a VM. Its disks must be in qcow2 format.
+/// Create a snapshot of a VM. Its disks must be qcow2 images, or on LVM-thin, ZFS or RBD.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:

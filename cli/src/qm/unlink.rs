@@ -3,10 +3,7 @@
 use std::time::Duration;
 
 use quorate_daemon::client::deadline;
-use quorate_formats::guest::{
-    VmConfig,
-    references::{self, Reference},
-};
+use quorate_formats::guest::{VmConfig, references};
 use quorate_proto::guest::v1 as api;
 use serde_json::json;
 
@@ -44,7 +41,7 @@ pub(crate) struct UnlinkArgs {
 }
 
 pub(super) async fn unlink(args: UnlinkArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    let (vmid, keys): (u32, Vec<String>) = (args.vmid, key_list(&args.idlist).collect());
+    let (vmid, mut keys): (u32, Vec<String>) = (args.vmid, key_list(&args.idlist).collect());
     let (config, digest) = read(client, vmid).await?;
     if keys.is_empty() {
         return Err(Error::Parameters(vec!["--idlist: expected a disk, such as scsi1".to_owned()]));
@@ -57,13 +54,31 @@ pub(super) async fn unlink(args: UnlinkArgs, client: &Client, out: &mut Output<'
     }
     let mut doomed = references::active(&config);
     doomed.retain(|one| keys.contains(&one.key) && (args.force || one.is_unused()));
-    let attached: Vec<String> = keys.into_iter().filter(|key| !key.starts_with("unused")).collect();
-    let (mut pending, mut deleted) = (Vec::new(), Vec::new());
-    if !attached.is_empty() {
-        let response = remove(client, vmid, attached.clone(), digest, false).await?;
-        warn(&response.warnings);
-        pending = attached.into_iter().filter(|key| response.pending.contains(key)).collect();
+    let (own, foreign): (Vec<_>, Vec<_>) = doomed
+        .iter()
+        .partition(|one| one.volume().is_some() && one.owner().is_some_and(|owner| owner.get() == vmid));
+    let deletion = match (own.is_empty(), args.force) {
+        (true, _) => api::VolumeDeletion::Unspecified,
+        (false, false) => api::VolumeDeletion::Unused,
+        (false, true) => api::VolumeDeletion::All,
+    };
+    let mut request = api::SetConfigRequest {
+        vmid,
+        delete: keys.clone(),
+        digest,
+        r#type: MACHINE.into(),
+        volume_deletion: deletion.into(),
+        ..Default::default()
+    };
+    // `volume_deletion` would remove only the key of another guest's volume; `delete_volumes` rejects it.
+    if let Some(disk) = foreign.iter().find(|one| one.is_unused()) {
+        (request.delete, request.delete_volumes) = (vec![disk.key.clone()], true);
     }
+    let response = client.guests().set_config(deadline(request, client.timeout_or(DELETE))).await;
+    let response = response.map_err(client.failure())?.into_inner();
+    warn(&response.warnings);
+    keys.retain(|key| response.pending.contains(key));
+    let (pending, deleted) = (keys, response.deleted_volumes);
     if !pending.is_empty() {
         let keys = pending.join(", ");
         remark(
@@ -71,16 +86,12 @@ pub(super) async fn unlink(args: UnlinkArgs, client: &Client, out: &mut Output<'
             &format!("pending until the next start of VM {vmid}, and then kept as unused: {keys}"),
         );
     }
-    let (config, digest) = read(client, vmid).await?;
-    let unused = unused_keys(&config, &doomed);
-    if !unused.is_empty() {
-        deleted = remove(client, vmid, unused, digest, true).await?.deleted_volumes;
-        if deleted.is_empty() {
-            remark(
-                "warning",
-                "the VM's node runs release 0.1.0, which has removed the keys but kept the volumes",
-            );
-        }
+    // Later releases delete each of these, or warn.
+    if deleted.is_empty() && response.warnings.is_empty() && own.iter().any(|one| !one.is_cdrom) {
+        remark(
+            "warning",
+            "the VM's node runs release 0.1.0, which has removed the keys but kept the volumes",
+        );
     }
     out.answer(&json!({ "pending": pending, "deleted_volumes": deleted }), || {
         deleted.iter().map(|volume| format!("Removed volume '{volume}'\n")).collect::<Vec<_>>().concat()
@@ -88,23 +99,9 @@ pub(super) async fn unlink(args: UnlinkArgs, client: &Client, out: &mut Output<'
     Ok(Exit::Success)
 }
 
-/// The `unusedN` keys that have one of these volumes now.
-fn unused_keys(config: &VmConfig, volumes: &[Reference]) -> Vec<String> {
-    let is_wanted = |one: &Reference| {
-        let identity = one.identity();
-        identity.is_some() && volumes.iter().any(|wanted| wanted.identity() == identity)
-    };
-    references::active(config)
-        .into_iter()
-        .filter(|one| one.is_unused() && is_wanted(one))
-        .map(|one| one.key)
-        .collect()
-}
-
 /// A VM's configuration, and its digest.
 async fn read(client: &Client, vmid: u32) -> Result<(VmConfig, String), Error> {
     let query = api::GetConfigRequest { vmid, current: true, r#type: MACHINE.into(), ..Default::default() };
-    let client = client.with_new_deadline();
     let response =
         client.guests().get_config(client.request(query)).await.map_err(client.failure())?.into_inner();
     let mut config = VmConfig::default();
@@ -112,18 +109,4 @@ async fn read(client: &Client, vmid: u32) -> Result<(VmConfig, String), Error> {
         config.set(&entry.key, &entry.value);
     }
     Ok((config, response.digest))
-}
-
-async fn remove(
-    client: &Client,
-    vmid: u32,
-    delete: Vec<String>,
-    digest: String,
-    delete_volumes: bool,
-) -> Result<api::SetConfigResponse, Error> {
-    let r#type = MACHINE.into();
-    let message =
-        api::SetConfigRequest { vmid, delete, digest, r#type, delete_volumes, ..Default::default() };
-    let request = deadline(message, client.timeout_or(DELETE));
-    Ok(client.guests().set_config(request).await.map_err(client.failure())?.into_inner())
 }

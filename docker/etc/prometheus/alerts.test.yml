@@ -33,7 +33,7 @@ tests:
           - exp_labels: {severity: warning, cluster: lab}
             exp_annotations:
               summary: "The rolling update of lab has stopped at a failure"
-              description: "`pvecm rolling-update status` shows the cause. See docs/operations/update.md."
+              description: "`pvecm rolling-update status` shows the cause. See docs/guide/rolling-update.md."
       - {eval_time: 11m, alertname: QuorateRollingUpdateFailed, exp_alerts: []}
 
   - name: one node cut off is a warning about that node, not a cluster without quorum
@@ -71,7 +71,7 @@ tests:
           - exp_labels: {severity: critical, cluster: lab}
             exp_annotations:
               summary: "Cluster lab has no quorum: its configuration is read-only"
-              description: "`pvecm status -o json` shows which nodes are missing and since when. See docs/operations/recovery.md."
+              description: "`pvecm status -o json` shows which nodes are missing and since when. See docs/guide/recovery.md."
 
   - name: with one vote to spare there is no alert, with none there is
     interval: 15s
@@ -192,7 +192,7 @@ tests:
           - exp_labels: {severity: warning, cluster: lab, node: hp1}
             exp_annotations:
               summary: "Expected votes are overridden on hp1: the missing nodes must stay powered off"
-              description: "The override expires automatically; `pvecm status` shows when. See docs/operations/recovery.md."
+              description: "The override expires automatically; `pvecm status` shows when. See docs/guide/recovery.md."
 
   # Prometheus begins at 0 here; its own clock is a minute off, which does not matter.
   - name: one clock of three is ahead
@@ -304,7 +304,7 @@ tests:
           - exp_labels: {severity: warning, cluster: lab, node: hp1}
             exp_annotations:
               summary: "A migration from hp1 has made no progress for 4m 0s"
-              description: "`qm migrations` lists it; the log of migrationd shows what it is waiting for. See docs/operations/migration.md."
+              description: "`qm migrations` lists it; the log of migrationd shows what it is waiting for. See docs/reference/migration.md."
       - eval_time: 4m
         alertname: QuorateGuestDied
         exp_alerts:
@@ -325,7 +325,7 @@ tests:
           - exp_labels: {severity: warning, cluster: lab, node: hp2, storage: nas}
             exp_annotations:
               summary: "Storage nas is offline on hp2"
-              description: "`pvecm doctor` shows the cause. See docs/operations/storage.md."
+              description: "`pvecm doctor` shows the cause. See docs/guide/storage.md."
 
   - name: backups that fail until a later one succeeds, a missed one, and an invalid job
     interval: 1m
@@ -342,7 +342,7 @@ tests:
           - exp_labels: {severity: warning, cluster: lab}
             exp_annotations:
               summary: "The last scheduled backup of 2 guest(s) failed"
-              description: "`pvesm jobs` lists them with the cause. See docs/operations/backup.md."
+              description: "`pvesm jobs` lists them with the cause. See docs/guide/backup.md."
       - {eval_time: 4m, alertname: QuorateBackupMissed, exp_alerts: []}
       - {eval_time: 4m, alertname: QuorateBackupJobInvalid, exp_alerts: []}
       - {eval_time: 10m, alertname: QuorateBackupFailed, exp_alerts: []}
@@ -352,14 +352,14 @@ tests:
           - exp_labels: {severity: warning, cluster: lab}
             exp_annotations:
               summary: "The last scheduled backup of 1 guest(s) did not start"
-              description: "`pvesm jobs` lists them with the cause. See docs/operations/backup.md."
+              description: "`pvesm jobs` lists them with the cause. See docs/guide/backup.md."
       - eval_time: 10m
         alertname: QuorateBackupJobInvalid
         exp_alerts:
           - exp_labels: {severity: warning, cluster: lab}
             exp_annotations:
               summary: "1 backup job(s) in jobs.cfg are invalid and do not run"
-              description: "`pvesm jobs` names the fault. See docs/operations/backup.md."
+              description: "`pvesm jobs` names the fault. See docs/guide/backup.md."
 
   - name: a backup scheduler that stalls for long, and one that recovers
     interval: 1m
@@ -374,7 +374,7 @@ tests:
           - exp_labels: {severity: warning, cluster: lab, node: hp1}
             exp_annotations:
               summary: "hp1 starts no scheduled backups"
-              description: "`pvecm log` and the log of guestd have the cause. See docs/operations/backup.md."
+              description: "`pvecm log` and the log of guestd have the cause. See docs/guide/backup.md."
 
   - name: a lease that is renewed in time, one that hardly is, one of a slow ring, a node that has none, and a ring that becomes slow
     interval: 5s
@@ -397,11 +397,11 @@ tests:
           - exp_labels: {severity: warning, cluster: lab, node: hp2}
             exp_annotations:
               summary: "The HA lease of hp2 came within 1.5s of expiring"
-              description: "When the lease expires, the node is fenced and its guests are recovered elsewhere. Check for slow disks, a slow network and loss of quorum. See docs/operations/ha.md."
+              description: "When the lease expires, the node is fenced and its guests are recovered elsewhere. Check for slow disks, a slow network and loss of quorum. See docs/guide/ha.md."
           - exp_labels: {severity: warning, cluster: lab, node: hp3}
             exp_annotations:
               summary: "The HA lease of hp3 came within 15s of expiring"
-              description: "When the lease expires, the node is fenced and its guests are recovered elsewhere. Check for slow disks, a slow network and loss of quorum. See docs/operations/ha.md."
+              description: "When the lease expires, the node is fenced and its guests are recovered elsewhere. Check for slow disks, a slow network and loss of quorum. See docs/guide/ha.md."
 
   - name: a node that was fenced, and a machine that runs nowhere
     interval: 15s
@@ -418,7 +418,7 @@ tests:
           - exp_labels: {severity: critical, cluster: lab, node: hp1}
             exp_annotations:
               summary: "The HA manager on hp1 fenced a node; its guests are recovered on other nodes"
-              description: "`ha-manager status` names the node; `pvecm log` shows when. See docs/operations/ha.md."
+              description: "`ha-manager status` names the node; `pvecm log` shows when. See docs/guide/ha.md."
       - {eval_time: 3m, alertname: QuorateHaGuestNotRunning, exp_alerts: []}
       - eval_time: 6m
         alertname: QuorateHaGuestNotRunning
@@ -426,7 +426,7 @@ tests:
           - exp_labels: {severity: critical, cluster: lab, state: error}
             exp_annotations:
               summary: "1 HA resource(s) in state 'error'"
-              description: "`ha-manager status` lists them with the cause. See docs/operations/ha.md."
+              description: "`ha-manager status` lists them with the cause. See docs/guide/ha.md."
 
   - name: a lasting lack of failover capacity, and one during a reboot
     interval: 1m
@@ -442,7 +442,7 @@ tests:
           - exp_labels: {severity: warning, cluster: lab, failed_node: hp1}
             exp_annotations:
               summary: "If hp1 fails, 2 HA guest(s) fit on no other node"
-              description: "`pvecm capacity` lists them with the cause. See docs/operations/placement.md."
+              description: "`pvecm capacity` lists them with the cause. See docs/reference/placement.md."
 
   - name: a node that runs out of everything, beside one that does not
     interval: 1m

@@ -11,7 +11,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Cluster {{ $labels.cluster }} has no quorum: its configuration is read-only"
-          description: "`pvecm status -o json` shows which nodes are missing and since when. See docs/operations/recovery.md."
+          description: "`pvecm status -o json` shows which nodes are missing and since when. See docs/guide/recovery.md."
 
       - alert: QuorateNodeNotQuorate
         expr: quorum_quorate == 0 and on (cluster, node) membership_ring_up == 1
@@ -42,7 +42,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Expected votes are overridden on {{ $labels.node }}: the missing nodes must stay powered off"
-          description: "The override expires automatically; `pvecm status` shows when. See docs/operations/recovery.md."
+          description: "The override expires automatically; `pvecm status` shows when. See docs/guide/recovery.md."
 
   - name: ring
     rules:
@@ -120,11 +120,11 @@ groups:
           description: "The cause is a bug or a faulty disk. The replica was repaired from the other members; keep the logs of configd."
 
       - alert: QuorateStoreConflicts
-        expr: delta(store_conflicts_kept[1h]) > 0
+        expr: store_changes_undone > 0 unless store_changes_undone == store_changes_undone offset 1h
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} has saved the writes of a minority partition as conflict copies"
-          description: "`pvecm cfg status` lists them."
+          summary: "{{ $labels.node }} has saved users' undone changes as a conflict copy"
+          description: "`pvecm doctor` shows how to restore or dismiss them."
 
       - alert: QuorateDiskSlow
         expr: histogram_quantile(0.99, sum by (cluster, node, le) (rate(store_batch_duration_seconds_bucket[5m]))) > 0.5
@@ -174,7 +174,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A migration from {{ $labels.node }} has made no progress for {{ $value | humanizeDuration }}"
-          description: "`qm migrations` lists it; the log of migrationd shows what it is waiting for. See docs/operations/migration.md."
+          description: "`qm migrations` lists it; the log of migrationd shows what it is waiting for. See docs/reference/migration.md."
 
       - alert: QuorateGuestDied
         expr: increase(guest_failures_total[10m]) > 0
@@ -189,7 +189,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Storage {{ $labels.storage }} is offline on {{ $labels.node }}"
-          description: "`pvecm doctor` shows the cause. See docs/operations/storage.md."
+          description: "`pvecm doctor` shows the cause. See docs/guide/storage.md."
 
       # The gauges of the backup jobs are the same on every node. A failed or missed run counts until a later one succeeds.
       - alert: QuorateBackupFailed
@@ -197,14 +197,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The last scheduled backup of {{ $value }} guest(s) failed"
-          description: "`pvesm jobs` lists them with the cause. See docs/operations/backup.md."
+          description: "`pvesm jobs` lists them with the cause. See docs/guide/backup.md."
 
       - alert: QuorateBackupMissed
         expr: max by (cluster) (guest_backup_job_results{result="missed"}) > 0
         labels: {severity: warning}
         annotations:
           summary: "The last scheduled backup of {{ $value }} guest(s) did not start"
-          description: "`pvesm jobs` lists them with the cause. See docs/operations/backup.md."
+          description: "`pvesm jobs` lists them with the cause. See docs/guide/backup.md."
 
       - alert: QuorateBackupJobInvalid
         expr: max by (cluster) (guest_backup_jobs{state="invalid"}) > 0
@@ -212,7 +212,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} backup job(s) in jobs.cfg are invalid and do not run"
-          description: "`pvesm jobs` names the fault. See docs/operations/backup.md."
+          description: "`pvesm jobs` names the fault. See docs/guide/backup.md."
 
       - alert: QuorateBackupSchedulerStalled
         expr: max by (cluster, node) (guest_backup_scheduler_stalled) > 0
@@ -220,14 +220,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node }} starts no scheduled backups"
-          description: "`pvecm log` and the log of guestd have the cause. See docs/operations/backup.md."
+          description: "`pvecm log` and the log of guestd have the cause. See docs/guide/backup.md."
 
       - alert: QuorateHaNodeFenced
         expr: increase(ha_fenced_total[10m]) > 0
         labels: {severity: critical}
         annotations:
           summary: "The HA manager on {{ $labels.node }} fenced a node; its guests are recovered on other nodes"
-          description: "`ha-manager status` names the node; `pvecm log` shows when. See docs/operations/ha.md."
+          description: "`ha-manager status` names the node; `pvecm log` shows when. See docs/guide/ha.md."
 
       # A node without such machines has no lease, which is 0. Leases that have become longer are judged by what they were.
       - alert: QuorateHaLeaseNearEnd
@@ -235,7 +235,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The HA lease of {{ $labels.node }} came within {{ $value | humanizeDuration }} of expiring"
-          description: "When the lease expires, the node is fenced and its guests are recovered elsewhere. Check for slow disks, a slow network and loss of quorum. See docs/operations/ha.md."
+          description: "When the lease expires, the node is fenced and its guests are recovered elsewhere. Check for slow disks, a slow network and loss of quorum. See docs/guide/ha.md."
 
       # The same on every node: one of them is enough.
       - alert: QuorateHaGuestNotRunning
@@ -244,7 +244,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} HA resource(s) in state '{{ $labels.state }}'"
-          description: "`ha-manager status` lists them with the cause. See docs/operations/ha.md."
+          description: "`ha-manager status` lists them with the cause. See docs/guide/ha.md."
 
       # The delay covers the reboot of a node.
       - alert: QuorateFailoverCapacityLow
@@ -253,7 +253,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "If {{ $labels.failed_node }} fails, {{ $value }} HA guest(s) fit on no other node"
-          description: "`pvecm capacity` lists them with the cause. See docs/operations/placement.md."
+          description: "`pvecm capacity` lists them with the cause. See docs/reference/placement.md."
 
   - name: usage
     rules:
@@ -303,7 +303,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Cluster {{ $labels.cluster }} has run {{ $value }} versions for a day"
-          description: "Complete the upgrade. See docs/operations/upgrade.md."
+          description: "Complete the upgrade. See docs/guide/upgrade.md."
 
   - name: members
     rules:
@@ -320,7 +320,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The rolling update of {{ $labels.cluster }} has stopped at a failure"
-          description: "`pvecm rolling-update status` shows the cause. See docs/operations/update.md."
+          description: "`pvecm rolling-update status` shows the cause. See docs/guide/rolling-update.md."
 
       - alert: QuorateFloatingAddressUnheld
         expr: max by (cluster) (quorate_floating_address_configured) == 1 and max by (cluster) (quorate_floating_address_held) == 0

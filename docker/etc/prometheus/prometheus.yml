@@ -8,7 +8,7 @@ rule_files:
   - alerts.yml
 
 scrape_configs:
-  # One page per node with the metrics of all its daemons (label `daemon`): docs/operations/observability.md.
+  # One page per node with the metrics of all its daemons (label `daemon`): docs/reference/metrics.md.
   - job_name: quorate
     static_configs:
       - targets: ["hp1:9100", "hp2:9100", "hp3:9100"]

@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// Where the pages lie whose commands are run, and the test that runs them.
-const HANDBOOK: &str = "docs/handbook/";
+const HANDBOOK: &str = "docs/guide/";
 
 /// All that is wrong with the table, one line each: numbers that are missing or doubled, proofs that are not there, more
 /// open rows than its head allows. Files are looked for below `top`.
@@ -136,11 +136,13 @@ mod tests {
         assert!(faults(&format!("test {here} no_such_test"))[0].contains("no such function"));
         assert!(faults(&format!("test {here} faults"))[0].contains("no test"));
         assert!(faults("test nowhere.rs a")[0].contains("no such file"));
-        assert_eq!(faults("doc docs/glossary.md#glossary \"quorum  TERMS follow\""), [""; 0]);
-        assert!(faults("doc docs/glossary.md#glossary \"not said there\"")[0].contains("does not say"));
-        assert!(faults("doc docs/glossary.md#nowhere \"a\"")[0].contains("no such heading"));
-        assert!(faults("run docs/testing.md \"cargo\"")[0].contains("only the commands"));
-        let script = "integration/systemd/inside.sh";
+        assert_eq!(faults("doc docs/reference/glossary.md#glossary \"quorum  TERMS follow\""), [""; 0]);
+        assert!(
+            faults("doc docs/reference/glossary.md#glossary \"not said there\"")[0].contains("does not say")
+        );
+        assert!(faults("doc docs/reference/glossary.md#nowhere \"a\"")[0].contains("no such heading"));
+        assert!(faults("run docs/internals/testing.md \"cargo\"")[0].contains("only the commands"));
+        let script = "integration/packaging/systemd/inside.sh";
         assert_eq!(faults(&format!("step {script} \"systemctl restart corosync\"")), [""; 0]);
         assert!(faults(&format!("step {script} \"set -eu\""))[0].contains("no such step"));
         assert!(faults("open \"all of it\"")[0].contains("the head allows 0"));

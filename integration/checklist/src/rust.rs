@@ -13,7 +13,8 @@ pub enum Found {
     Test,
 }
 
-/// Looks for the test of this name. It is one if `#[test]`, or an attribute that ends in `::test`, stands above it.
+/// Looks for the test of this name. It is one if `#[test]`, or an attribute that ends in `::test`, stands above it, or if a
+/// test lists it in `scenarios!`.
 #[must_use]
 pub fn find_test(source: &str, name: &str) -> Found {
     let lines: Vec<&str> = source.lines().map(str::trim).collect();
@@ -26,7 +27,19 @@ pub fn find_test(source: &str, name: &str) -> Found {
         return Found::Ignored;
     }
     let is_test = attributes.iter().any(|line| is_test(line));
-    if is_test { Found::Test } else { Found::NoTest }
+    if is_test {
+        return Found::Test;
+    }
+    runner_of(source, name).map_or(Found::NoTest, |runner| find_test(source, runner))
+}
+
+/// The function whose `scenarios!` lists this name.
+fn runner_of<'a>(source: &'a str, name: &str) -> Option<&'a str> {
+    source.match_indices("scenarios!(").find_map(|(at, _)| {
+        let (_, list) = source[at..].split_once(';')?.0.rsplit_once('[')?;
+        let (runner, _) = source[..at].rsplit_once("async fn ")?.1.split_once("() {")?;
+        (runner != name && list.split([',', ']']).any(|listed| listed.trim() == name)).then_some(runner)
+    })
 }
 
 fn declares(line: &str, name: &str) -> bool {
@@ -44,6 +57,15 @@ fn is_test(attribute: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_scenario_counts_as_the_test_that_lists_it() {
+        let source = "#[tokio::test]\nasync fn all() {\n scenarios!(Lab::cluster(2), [one, two]);\n}\n\n\
+            async fn two(lab: &Lab) {}\nasync fn tw(lab: &Lab) {}\n";
+        assert_eq!(find_test(source, "two"), Found::Test);
+        assert_eq!(find_test(source, "tw"), Found::NoTest);
+        assert_eq!(find_test(&format!("#[ignore]\n{source}"), "two"), Found::Ignored);
+    }
 
     #[test]
     fn a_test_is_told_from_what_is_none() {

@@ -1,8 +1,8 @@
-//! The table is complete, and every proof that it names is there.
+//! The table is complete, and every proof that it names is there, and the links of all documents resolve.
 
-use std::fs;
+use std::{fs, path::Path};
 
-use checklist::{Table, check};
+use checklist::{Table, check, sections};
 
 fn table() -> Table {
     let path = style_tests::top().join("integration/checklist/table.md");
@@ -17,5 +17,49 @@ fn every_requirement_is_proven_or_counted_as_open() {
     assert!(wrong.is_empty(), "the table is wrong:\n  {}", wrong.join("\n  "));
     for row in table.open() {
         println!("open: {} {}", row.number, row.asks);
+    }
+}
+
+/// The relative links in the text of `page` whose file or heading does not exist.
+fn broken_links(page: &Path, text: &str) -> Vec<String> {
+    let resolves = |link: &str| {
+        let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
+        let target = if file.is_empty() { page.to_owned() } else { page.with_file_name(file) };
+        if anchor.is_empty() {
+            return target.exists();
+        }
+        fs::read_to_string(target).is_ok_and(|text| sections(&text).iter().any(|one| one.anchor == anchor))
+    };
+    let prose = text.split("```").step_by(2);
+    let links = prose.flat_map(|part| part.split("](").skip(1)).filter_map(|rest| rest.split(')').next());
+    links.filter(|link| !link.contains("://") && !resolves(link)).map(str::to_owned).collect()
+}
+
+#[test]
+fn a_missing_file_or_heading_is_a_broken_link() {
+    let text =
+        "[a](#quorate) [b](#nowhere) [c](LICENSE) [d](none.md) [e](https://example.org) ```[f](code)```";
+    assert_eq!(broken_links(&style_tests::top().join("README.md"), text), ["#nowhere", "none.md"]);
+}
+
+#[test]
+fn every_link_resolves() {
+    let mut broken = Vec::new();
+    for page in style_tests::sources(".md").unwrap() {
+        let links = broken_links(&style_tests::top().join(&page.path), &page.text);
+        broken.extend(links.iter().map(|link| format!("{}: {link}", page.path)));
+    }
+    assert!(broken.is_empty(), "broken links:\n  {}", broken.join("\n  "));
+}
+
+#[test]
+fn the_index_lists_every_page_of_the_guide_and_the_reference() {
+    let docs = style_tests::top().join("docs");
+    let index = fs::read_to_string(docs.join("README.md")).unwrap();
+    for part in ["guide", "reference"] {
+        for entry in fs::read_dir(docs.join(part)).unwrap() {
+            let link = format!("({part}/{})", entry.unwrap().file_name().to_string_lossy());
+            assert!(index.contains(&link), "docs/README.md has no link {link}");
+        }
     }
 }

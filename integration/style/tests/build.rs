@@ -41,7 +41,7 @@ fn every_package_has_the_workspace_features_as_a_dev_dependency() {
     };
     let without: Vec<String> = members()
         .into_iter()
-        .filter(|(directory, manifest)| directory != "integration/features" && !has_it(manifest))
+        .filter(|(directory, manifest)| directory != "integration/support/features" && !has_it(manifest))
         .map(|(directory, _)| directory)
         .collect();
     assert!(without.is_empty(), "add workspace-features to [dev-dependencies] of {without:?}");
@@ -56,7 +56,7 @@ fn one_package_resolves_the_same_features_as_the_workspace() {
         assert!(
             different.is_empty(),
             "{selection:?} would compile these again; enable the workspace's features in \
-             integration/features/Cargo.toml: {different:#?}"
+             integration/support/features/Cargo.toml: {different:#?}"
         );
     }
 }

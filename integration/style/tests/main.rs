@@ -3,6 +3,8 @@
 mod build;
 mod cli_modules;
 mod licences;
+mod node_tests;
 mod page;
 mod reasons;
 mod style;
+mod type_files;

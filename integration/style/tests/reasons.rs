@@ -1,17 +1,17 @@
-//! The list of reasons in `services/types` is the only place that spells a reason code, and the source of the error reference.
+//! The list of reasons in `services/lib/types` is the only place that spells a reason code, and the source of the error reference.
 
 use std::{collections::BTreeSet, fmt::Write as _, fs};
 
 use quorate_types::Reason;
 use style_tests::{Source, sources, top};
 
-const LIST: &str = "services/types/src/reason/list.rs";
+const LIST: &str = "services/lib/types/src/reason/list.rs";
 /// Spells the names of the gRPC codes, which stand in for the reason of a status that has none.
-const CODE_NAMES: &str = "services/daemon/src/status.rs";
+const CODE_NAMES: &str = "services/lib/daemon/src/status.rs";
 
 const HEAD: &str = "# Error reasons
 
-<!-- Generated from services/types/src/reason/list.rs: UPDATE_DOCS=1 cargo nextest run -p style-tests reasons -->
+<!-- Generated from services/lib/types/src/reason/list.rs: UPDATE_DOCS=1 cargo nextest run -p style-tests reasons -->
 
 The [API](api.md#errors) returns a reason in `google.rpc.ErrorInfo`, and commands print it as `error[REASON]: message`. Failed
 preconditions and the findings of [`pvecm doctor`](doctor.md) use the same codes. A reason never changes its meaning; later releases add new ones.
@@ -33,7 +33,7 @@ fn reference_page() -> String {
 fn product() -> Vec<Source> {
     let is_test = |path: &str| {
         let mut names = path.trim_end_matches(".rs").split('/');
-        names.any(|name| ["tests", "testing"].contains(&name) || name.ends_with("_tests"))
+        names.any(|name| ["tests", "testing", "playground"].contains(&name) || name.ends_with("_tests"))
     };
     let mut files = sources(".rs").expect("the sources can be read");
     files.retain(|file| ["services/", "cli/"].iter().any(|top| file.path.starts_with(top)));

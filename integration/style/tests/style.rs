@@ -34,21 +34,8 @@ const FORBIDDEN_IN_CORES: [&str; 14] = [
 const FORBIDDEN_DEPENDENCIES: [&str; 8] =
     ["tokio", "tonic", "nix", "socket2", "rand", "rocksdb", "quorate-daemon", "quorate-proto"];
 
-/// The directories under `services/` that every crate may depend on. Each other directory is one service.
-const SHARED: [&str; 12] = [
-    "client",
-    "config-backup",
-    "corosync-conf",
-    "daemon",
-    "formats",
-    "lxc",
-    "pki",
-    "rest",
-    "state",
-    "storage",
-    "task",
-    "types",
-];
+/// The directory under `services/` that every crate may depend on. Each other directory is one service.
+const SHARED: &str = "lib";
 
 fn all(ending: &str) -> Vec<Source> {
     sources(ending).expect("the sources can be read")
@@ -82,7 +69,9 @@ fn nothing_is_marked_as_unfinished() {
 
 fn is_in_core(path: &str) -> bool {
     let is_core = path.contains("/core/src/")
-        || ["services/types/src/", "services/formats/src/"].iter().any(|shared| path.starts_with(shared));
+        || ["services/lib/types/src/", "services/lib/formats/src/"]
+            .iter()
+            .any(|shared| path.starts_with(shared));
     let is_test = path.contains("/tests/") || path.ends_with("/tests.rs");
     path.starts_with("services/") && is_core && !is_test
 }
@@ -109,7 +98,8 @@ fn dependencies(manifest: &Source) -> Vec<String> {
 #[test]
 fn cores_depend_on_nothing_that_does_input_or_output() {
     let mut found = Vec::new();
-    let is_core = |path: &str| path.ends_with("/core/Cargo.toml") || path == "services/formats/Cargo.toml";
+    let is_core =
+        |path: &str| path.ends_with("/core/Cargo.toml") || path == "services/lib/formats/Cargo.toml";
     for manifest in all("Cargo.toml").into_iter().filter(|file| is_core(&file.path)) {
         for name in
             dependencies(&manifest).iter().filter(|name| FORBIDDEN_DEPENDENCIES.contains(&name.as_str()))
@@ -120,7 +110,8 @@ fn cores_depend_on_nothing_that_does_input_or_output() {
     refuse("cores must not depend on", &found);
 }
 
-/// This includes cores, dev-dependencies and the shared crates. Only `services/programs` links the services together.
+/// This includes cores, dev-dependencies and the shared crates. Only `services/programs` links the services together,
+/// and the playground links the supervisor.
 #[test]
 fn no_service_links_another_service() {
     let manifests = all("Cargo.toml");
@@ -131,10 +122,12 @@ fn no_service_links_another_service() {
             Some((directory, file.text.parse().expect("cargo has read it, too")))
         })
         .collect();
-    assert!(crates.len() > SHARED.len(), "the manifests were found");
+    assert!(crates.len() > 12, "the manifests were found");
     let mut found = Vec::new();
-    for (directory, manifest) in crates.iter().filter(|(directory, _)| *directory != "programs") {
-        for (_, other) in crates.iter().filter(|(other, _)| other != directory && !SHARED.contains(other)) {
+    for (directory, manifest) in
+        crates.iter().filter(|(directory, _)| !["programs", "playground"].contains(directory))
+    {
+        for (_, other) in crates.iter().filter(|(other, _)| other != directory && *other != SHARED) {
             let name = other["package"]["name"].as_str().expect("a package has a name");
             for table in ["dependencies", "dev-dependencies", "build-dependencies"] {
                 if manifest.get(table).is_some_and(|table| table.get(name).is_some()) {

@@ -2,11 +2,12 @@
 //!
 //! An update is a compare-and-swap loop: read, modify, increment `config_version`, and write if the file is unchanged.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::collections::BTreeMap;
 
 use corosync_conf::{ClusterConf, ConfErrors, LinkMode, NewNode, Transport, Tree as ConfTree};
 use quorate_client::Transaction;
 use quorate_daemon::Root;
+use quorate_daemon::scoped::ScopedIp;
 use quorate_types::{ClusterName, NodeId, NodeName, Reason};
 use tonic::Code;
 
@@ -57,7 +58,7 @@ pub struct NewLink {
     /// The link's number.
     pub number: u8,
     /// The first node's address.
-    pub address: IpAddr,
+    pub address: ScopedIp,
     /// `knet_link_priority`; `None` leaves it to the order of the links.
     pub priority: Option<u8>,
 }

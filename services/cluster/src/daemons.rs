@@ -1,11 +1,8 @@
 //! Clients of the other daemons on this node.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use quorate_daemon::{
     Root,
     client::{DaemonChannel, daemon_channel, deadline},
@@ -52,7 +49,7 @@ impl Daemons {
     /// The channel to a daemon.
     #[must_use]
     pub fn channel(&self, daemon: &str) -> DaemonChannel {
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channels = self.channels.lock();
         channels.entry(daemon.to_owned()).or_insert_with(|| daemon_channel(&self.root, daemon)).clone()
     }
 

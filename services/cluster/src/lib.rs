@@ -11,6 +11,7 @@
 //! | `links/`, `qdevice/`, `ssh_keys/` | `LinkService`, `QdeviceService`, `SshKeyService` |
 //! | `nodes/` | `NodeService`: renames a node, or changes its addresses |
 //! | `restore/`, `evacuate/` | `RestoreService`, `EvacuationService` |
+//! | `power/`, `node_options.rs` | `PowerService`: reboot, power-off, cluster shutdown; `NodeOptionsService` |
 //! | `update/` | `UpdateService`: the rolling update |
 //! | `floating/` | `FloatingAddressService`, and the lease on the address |
 //! | `name_probe/` | detection of another cluster with the same name |
@@ -35,7 +36,9 @@ pub mod lifecycle;
 pub mod links;
 pub mod name_probe;
 pub mod node;
+pub mod node_options;
 pub mod nodes;
+pub mod power;
 pub mod procedure;
 pub mod qdevice;
 pub mod restore;
@@ -48,7 +51,8 @@ use quorate_daemon::{BoundServer, Daemon, Failure, Health, Server, Tasks, tasks:
 use quorate_proto::cluster::v1::{
     evacuation_service_server::EvacuationServiceServer,
     floating_address_service_server::FloatingAddressServiceServer, link_service_server::LinkServiceServer,
-    node_service_server::NodeServiceServer, procedure_service_server::ProcedureServiceServer,
+    node_options_service_server::NodeOptionsServiceServer, node_service_server::NodeServiceServer,
+    power_service_server::PowerServiceServer, procedure_service_server::ProcedureServiceServer,
     qdevice_service_server::QdeviceServiceServer, restore_service_server::RestoreServiceServer,
     ssh_key_service_server::SshKeyServiceServer, update_service_server::UpdateServiceServer,
 };
@@ -94,7 +98,7 @@ impl Clusterd {
     /// See [`run`].
     pub async fn build(daemon: &Daemon, settings: Settings) -> Result<Self, Failure> {
         let node = Arc::new(LocalNode::open(daemon, settings).await?);
-        let procedures = ProcedureServices::open(&node)?;
+        let procedures = ProcedureServices::open(daemon, &node)?;
         let recorder = Recorder::new(&node.root, node.name.as_str(), NAME);
         let server = procedures.add_to(services(daemon, &node, &recorder));
         let floating = floating::Floating::new(node.clone(), &daemon.metrics);
@@ -152,6 +156,10 @@ impl Clusterd {
             let node = node.clone();
             async move { lifecycle::override_end::log_until_shutdown(&node).await }
         });
+        tasks.spawn("override-expiry", {
+            let node = node.clone();
+            async move { lifecycle::override_expiry::lift_until_shutdown(&node).await }
+        });
         tasks.spawn("file-override", {
             let node = node.clone();
             async move { lifecycle::file_override::log_until_shutdown(&node).await }
@@ -170,6 +178,7 @@ fn services(daemon: &Daemon, node: &Arc<LocalNode>, recorder: &Recorder) -> Serv
     let cluster = ClusterServiceServer::new(lifecycle::Service::new(node.clone()));
     Server::new(daemon)
         .service(recorder.wrap(Arc::new(lifecycle::tasks::LongMethods), cluster))
+        .service(NodeOptionsServiceServer::new(node_options::Service(node.clone())))
         .service(DiagnosticsServiceServer::new(diagnostics::Service::new(node.clone())))
 }
 
@@ -178,6 +187,7 @@ struct ProcedureServices {
     runner: procedure::Runner,
     links: links::Links,
     nodes: nodes::Nodes,
+    power: power::Power,
     qdevice: qdevice::Qdevice,
     ssh_keys: ssh_keys::SshKeys,
     restore: restore::Service,
@@ -185,7 +195,7 @@ struct ProcedureServices {
 }
 
 impl ProcedureServices {
-    fn open(node: &Arc<LocalNode>) -> Result<Self, Failure> {
+    fn open(daemon: &Daemon, node: &Arc<LocalNode>) -> Result<Self, Failure> {
         let directory = node.state_dir().join("procedures");
         let identity = node.identity.subscribe();
         let cluster = move || identity.borrow().ca_fingerprint().map(|ca| ca.to_string());
@@ -196,6 +206,7 @@ impl ProcedureServices {
         Ok(Self {
             links: links::Links::new(&node.root, runner.clone()),
             nodes: nodes::Nodes::new(node.clone(), runner.clone()),
+            power: power::Power::new(daemon, node.clone(), runner.clone()),
             qdevice: qdevice::Qdevice::new(&node.root, runner.clone()),
             ssh_keys: ssh_keys::SshKeys::new(&node.root, node.name.as_str(), runner.clone()),
             restore: restore::Service::new(
@@ -213,6 +224,7 @@ impl ProcedureServices {
             .service(ProcedureServiceServer::new(procedure::Procedures(self.runner.clone())))
             .service(LinkServiceServer::new(self.links.clone()))
             .service(NodeServiceServer::new(self.nodes.clone()))
+            .service(PowerServiceServer::new(self.power.clone()))
             .service(QdeviceServiceServer::new(self.qdevice.clone()))
             .service(SshKeyServiceServer::new(self.ssh_keys.clone()))
             .service(RestoreServiceServer::new(self.restore.clone()))
@@ -222,6 +234,7 @@ impl ProcedureServices {
     fn resume(&self) {
         self.links.resume();
         self.nodes.resume();
+        self.power.resume();
         self.qdevice.resume();
         self.ssh_keys.resume();
         self.restore.resume();

@@ -19,6 +19,7 @@ use quorate_pki::{
     identity::{self, IdentityStore},
     nodes, peer,
 };
+use quorate_proto::guest::v1::{GuestStatus, ListRequest, guest_service_client::GuestServiceClient};
 use quorate_proto::{
     config::v1::AppendLogRequest,
     quorum::v1::{QuorumStatus, quorum_node::State},
@@ -255,6 +256,17 @@ impl LocalNode {
         let published = self.gateway_of(member.name.as_str()).await;
         let link = member.addresses.values().next().map(String::as_str);
         peer::connect_to_member(&self.identity.current(), published, link, self.timeouts.dial).await
+    }
+
+    /// The guests of a member or of this node; `None` if its guestd does not respond in time.
+    pub(crate) async fn guests_of(&self, name: &str, timeout: Duration) -> Option<Vec<GuestStatus>> {
+        let channel = if name == self.name.as_str() {
+            self.daemons.channel("guestd")
+        } else {
+            self.peer(name).await.ok()?
+        };
+        let request = quorate_daemon::client::deadline(ListRequest {}, timeout);
+        Some(GuestServiceClient::new(channel).list(request).await.ok()?.into_inner().guests)
     }
 
     /// [`LocalNode::connect`] by node name.

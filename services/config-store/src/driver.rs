@@ -667,7 +667,10 @@ impl Driver {
 
     fn status(&self) -> proto::GetStatusResponse {
         let (replica, tree) = (&self.replica, self.replica.tree());
+        let (full, capacity_note) = crate::capacity::report(replica);
         proto::GetStatusResponse {
+            full,
+            capacity_note,
             state: convert::state(replica.state()).into(),
             version: tree.version(),
             checksum: tree.checksum().to_string(),
@@ -713,10 +716,15 @@ fn now_seconds() -> u32 {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |time| time.as_secs() as u32)
 }
 
-/// Whether [`Driver::open`] failed for a store that is damaged or too new: to start again would not help.
+/// Whether [`Driver::open`] failed for a store that is damaged, too new or unsupported: to start again would not help.
 pub(crate) fn would_fail_again(error: &Error) -> bool {
     matches!(
         error,
-        Error::Store(StoreError::Damaged { .. } | StoreError::Lost { .. } | StoreError::Newer { .. })
+        Error::Store(
+            StoreError::Damaged { .. }
+                | StoreError::Lost { .. }
+                | StoreError::Newer { .. }
+                | StoreError::Unsupported { .. }
+        )
     )
 }

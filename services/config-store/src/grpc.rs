@@ -43,6 +43,8 @@ const CATCH_UP: Duration = Duration::from_secs(2);
 const WATCH_ANSWERS_MAX: usize = 16;
 /// Further prefixes of a watch: every change is held against each.
 const MORE_PREFIXES_MAX: usize = 64;
+/// A new cluster has these directories. Scripts for 0.2.0 create them, so `Mkdir` succeeds if they exist.
+const PRECREATED: [&str; 7] = ["firewall", "ha", "mapping", "priv/acme", "priv/lock", "sdn", "virtual-guest"];
 
 /// The service. Cheap to clone.
 #[derive(Clone)]
@@ -122,7 +124,7 @@ fn must_be_directory(present: Entry, path: ConfigPath) -> Result<Entry, Error> {
     }
 }
 
-fn fresh_id() -> RequestId {
+pub(crate) fn fresh_id() -> RequestId {
     RequestId(rand::random())
 }
 
@@ -215,7 +217,8 @@ impl ConfigService for Grpc {
         let request = request.into_inner();
         let path = access.path(&self.links.follow(&request.path))?;
         self.authorize(access, Operation::Mkdir { path: path.clone() })?;
-        let entry = if request.parents {
+        let is_precreated = PRECREATED.contains(&path.as_str()) && self.entry_of(&path).is_ok();
+        let entry = if request.parents || is_precreated {
             self.make_directories(&path, deadline, &caller).await?
         } else {
             let ask = Ask { id: request_id(&request.request_id)?, deadline, caller: &caller };

@@ -178,6 +178,7 @@ impl ReplicaHandle {
             winner_version: header.winner_version,
             entries,
             changes,
+            ..Conflict::default()
         };
         Ok(conflicts.into_iter().map(conflict).collect())
     }

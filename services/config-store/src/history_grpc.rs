@@ -3,11 +3,13 @@
 use bytes::Bytes;
 use config_store_core::{ConfigPath, ConflictItem, EMPTY_VERSION, Entry, OperationError, Tree};
 use corosync_conf::ClusterConf;
+use quorate_daemon::caller;
 use quorate_proto::config::v1::{
-    BackupRequest, BackupResponse, DropConflictRequest, DropConflictResponse, GetConflictRequest,
-    GetConflictResponse, GetVersionRequest, GetVersionResponse, ListConflictsRequest, ListConflictsResponse,
-    ListVersionsRequest, ListVersionsResponse, backup_response as backup, get_conflict_response as conflict,
-    history_service_server::HistoryService,
+    BackupRequest, BackupResponse, DismissConflictRequest, DismissConflictResponse, DropConflictRequest,
+    DropConflictResponse, GetConflictRequest, GetConflictResponse, GetVersionRequest, GetVersionResponse,
+    ListConflictsRequest, ListConflictsResponse, ListVersionsRequest, ListVersionsResponse,
+    RestoreConflictRequest, RestoreConflictResponse, backup_response as backup,
+    get_conflict_response as conflict, history_service_server::HistoryService,
 };
 use quorate_types::NodeName;
 use tokio::sync::mpsc;
@@ -15,8 +17,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use crate::{
-    access::Access, conf_guard::COROSYNC_CONF, convert, error::Error, handle::ReplicaHandle,
-    identity::IdentitySource, mount::Links, view::View,
+    access::Access, commit::Committer, conf_guard::COROSYNC_CONF, conflicts::Conflicts, convert,
+    error::Error, handle::ReplicaHandle, identity::IdentitySource, mount::Links, view::View,
 };
 
 /// Versions of an answer unless asked otherwise, and at most.
@@ -33,17 +35,20 @@ pub(crate) struct HistoryGrpc {
     /// This node's name.
     node: String,
     links: Links,
+    conflicts: Conflicts,
     identities: IdentitySource,
 }
 
 impl HistoryGrpc {
     pub(crate) fn new(
+        committer: Committer,
         replica: ReplicaHandle,
         view: View,
         node: NodeName,
         identities: IdentitySource,
     ) -> Self {
-        Self { replica, view, node: node.to_string(), links: Links(node), identities }
+        let conflicts = Conflicts { replica: replica.clone(), view: view.clone(), committer };
+        Self { replica, view, conflicts, node: node.to_string(), links: Links(node), identities }
     }
 
     fn header(&self, tree: &Tree) -> backup::Header {
@@ -143,7 +148,7 @@ impl HistoryService for HistoryGrpc {
         &self,
         _: Request<ListConflictsRequest>,
     ) -> Result<Response<ListConflictsResponse>, Status> {
-        Ok(Response::new(ListConflictsResponse { conflicts: self.replica.conflicts().await? }))
+        Ok(Response::new(ListConflictsResponse { conflicts: self.conflicts.list().await? }))
     }
 
     async fn get_conflict(
@@ -158,6 +163,22 @@ impl HistoryService for HistoryGrpc {
         let (sender, receiver) = mpsc::channel(ANSWERS_MAX);
         tokio::spawn(send_conflict(self.replica.clone(), number, first, sender));
         Ok(Response::new(ReceiverStream::new(receiver)))
+    }
+
+    async fn restore_conflict(
+        &self,
+        request: Request<RestoreConflictRequest>,
+    ) -> Result<Response<RestoreConflictResponse>, Status> {
+        let caller = caller::of(&request);
+        Ok(Response::new(self.conflicts.restore(request.into_inner(), &caller).await?))
+    }
+
+    async fn dismiss_conflict(
+        &self,
+        request: Request<DismissConflictRequest>,
+    ) -> Result<Response<DismissConflictResponse>, Status> {
+        self.conflicts.dismiss(request.get_ref().number, &caller::of(&request)).await?;
+        Ok(Response::new(DismissConflictResponse {}))
     }
 
     async fn drop_conflict(
@@ -225,7 +246,7 @@ async fn send_conflict(
 
 fn part(item: ConflictItem) -> Option<conflict::Part> {
     match item {
-        ConflictItem::Header(_) => None,
+        ConflictItem::Header(_) | ConflictItem::Harmless => None,
         ConflictItem::Entry { path, entry } => {
             let content = entry.content().clone();
             Some(conflict::Part::Item(conflict::Item { entry: Some(convert::entry(&path, &entry)), content }))

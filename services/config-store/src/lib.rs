@@ -12,6 +12,7 @@
 //! | `driver.rs` | the one task that owns the replica |
 //! | `view.rs` | the tree as readers see it |
 //! | `rocks.rs`, `store_thread.rs`, `opening.rs` | RocksDB, the thread that writes to it, and how it is opened |
+//! | `rocks/format.rs` | the pinned file format, and how an unsupported one is recognized |
 //! | `scrub.rs` | damage of a store that is in use |
 //! | `group.rs`, `group_events.rs` | the process groups of all replicas and of all status stores |
 //! | `quorum.rs`, `votes.rs` | the votes |
@@ -32,9 +33,11 @@
 
 mod access;
 mod aside;
+mod capacity;
 mod commit;
 mod conf_change;
 mod conf_guard;
+mod conflicts;
 mod convert;
 mod driver;
 mod error;
@@ -134,7 +137,10 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
     let view = View::new(Tree::new());
     let replica = ReplicaHandle { commands };
     let identities = IdentitySource::new(&daemon, flags.local);
+    let membership = daemon_channel(&daemon.root, "membershipd");
+    let committer = Committer::new(replica.clone(), view.clone(), membership.clone());
     let history = history_grpc::HistoryGrpc::new(
+        committer.clone(),
         replica.clone(),
         view.clone(),
         daemon.node.name.clone(),
@@ -142,8 +148,6 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
     );
     let history = HistoryServiceServer::new(history).max_encoding_message_size(MESSAGE_MAX);
     let replication = ReplicationServiceServer::new(replication::ReplicationGrpc(replica.clone()));
-    let membership = daemon_channel(&daemon.root, "membershipd");
-    let committer = Committer::new(replica.clone(), view.clone(), membership.clone());
     let mounted = Mounted::default();
     let notes = ConfNotes::default();
     let links = Links(daemon.node.name.clone());

@@ -30,6 +30,7 @@ pub(crate) struct StoreMetrics {
     pending: Gauge<u64, AtomicU64>,
     divergences: Gauge<u64, AtomicU64>,
     conflicts: Gauge<u64, AtomicU64>,
+    undone: Gauge<u64, AtomicU64>,
     local_level: Gauge,
     cluster_level: Gauge,
     operations: Family<OperationLabels, Counter>,
@@ -46,6 +47,7 @@ impl StoreMetrics {
             pending: Gauge::default(),
             divergences: Gauge::default(),
             conflicts: Gauge::default(),
+            undone: Gauge::default(),
             local_level: Gauge::default(),
             cluster_level: Gauge::default(),
             operations: Family::default(),
@@ -59,6 +61,7 @@ impl StoreMetrics {
             registry.register("store_requests_pending", "Writes awaiting acknowledgement; a persistently high value means slow disks or no progress", new.pending.clone());
             registry.register("store_divergences_seen", "Times a replica diverged at the same version; anything but 0 is a bug or a broken disk", new.divergences.clone());
             registry.register("store_conflicts_kept", "Times that a minority's writes were saved as a conflict copy", new.conflicts.clone());
+            registry.register("store_changes_undone", "Times that users' acknowledged changes were undone and saved as a conflict copy", new.undone.clone());
             registry.register("store_local_level", "Highest protocol level that this replica supports", new.local_level.clone());
             registry.register("store_cluster_level", "Protocol level that all nodes support; below store_local_level while an upgrade is incomplete", new.cluster_level.clone());
             registry.register("store_operations", "Operations by kind and whether they were applied", new.operations.clone());
@@ -84,6 +87,7 @@ impl StoreMetrics {
         self.pending.set(replica.pending_requests() as u64);
         self.divergences.set(replica.stats().divergences);
         self.conflicts.set(replica.stats().conflicts_kept);
+        self.undone.set(replica.stats().conflicts_to_review);
         self.local_level.set(replica.local_level().get().into());
         self.cluster_level.set(replica.cluster_level().get().into());
     }

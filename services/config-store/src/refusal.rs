@@ -89,15 +89,15 @@ fn forgot(shortfall: &Shortfall, votes: &QuorumStatus) -> String {
     )
 }
 
-/// `last_man_standing` or `auto_tie_breaker` made a quorum of nodes that may not have every acknowledged write.
+/// A QDevice, `last_man_standing` or `auto_tie_breaker` made a quorum of nodes that may not have every acknowledged write.
 fn unheard(shortfall: &Shortfall, votes: &QuorumStatus) -> String {
     let names: Vec<String> = shortfall.unheard.iter().map(|node| name(node.get(), votes)).collect();
     let names = names.join(", ");
     format!(
         "the configuration is read-only: too few members of the last writing quorum are online, and acknowledged \
-         writes may exist only on {names}; start configd there, or run 'pvecm expected {}' to continue with the \
-         available data (the override lasts 30 minutes, or the time given with --for; then the votes of \
-         corosync.conf apply again)",
+         writes may exist only on {names}; start those nodes or their configd, or run 'pvecm expected {}' to continue with the \
+         available data (the override lasts 30 minutes unless HA guests depend on it, or the time given with \
+         --for; then the votes of corosync.conf apply again)",
         votes.total_votes
     )
 }
@@ -109,7 +109,9 @@ fn name(node: u32, votes: &QuorumStatus) -> String {
 
 fn numbers(shortfall: &Shortfall, votes: Option<&QuorumStatus>) -> Vec<(&'static str, String)> {
     let (present, needed, expected) = match votes {
-        Some(votes) if !votes.quorate => (votes.total_votes, votes.quorum, votes.expected_votes),
+        Some(votes) if !votes.quorate || !shortfall.unheard.is_empty() || !shortfall.forgot.is_empty() => {
+            (votes.total_votes, votes.quorum, votes.expected_votes)
+        }
         _ => (shortfall.votes_present, shortfall.votes_needed, shortfall.expected_votes),
     };
     let missing: Vec<_> = votes
@@ -201,6 +203,19 @@ mod tests {
         assert!(error.contains("store failed") && error.contains("No space left on device"), "{error}");
         let error = explain(RequestError::OutcomeUnknown, None, None).to_string();
         assert!(error.contains("the membership changed"), "{error}");
+    }
+
+    #[test]
+    fn a_quorate_node_that_waits_reports_the_votes_of_its_ring() {
+        let votes = QuorumStatus {
+            quorate: true,
+            total_votes: 2,
+            quorum: 2,
+            expected_votes: 3,
+            ..QuorumStatus::default()
+        };
+        let shortfall = Shortfall { unheard: vec![NodeId::new(1).expect("not 0")], ..Shortfall::default() };
+        assert!(numbers(&shortfall, Some(&votes)).contains(&("votes_expected", "3".to_owned())));
     }
 
     #[test]

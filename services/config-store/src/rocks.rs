@@ -9,6 +9,8 @@
 //! sync the file `SYNCED` notes how far the store has come. It is never synced itself: it may lag, but is never ahead, and
 //! a store that has less than it says is damaged.
 
+mod format;
+
 use std::{
     fs::{self, File},
     os::unix::fs::FileExt as _,
@@ -21,8 +23,8 @@ use config_store_core::{
     Write, conflict_key, conflict_removal, content_key, sha256,
 };
 use rocksdb::{
-    ColumnFamily, ColumnFamilyDescriptor, DB, Direction, ErrorKind, IteratorMode, Options, ReadOptions,
-    WriteBatch, WriteOptions,
+    ColumnFamily, ColumnFamilyDescriptor, DB, DBRecoveryMode, Direction, ErrorKind, IteratorMode, Options,
+    ReadOptions, WriteBatch, WriteOptions,
 };
 
 /// Memory for writes that are not yet in a table file, per column family: the tree is small.
@@ -92,6 +94,17 @@ pub enum StoreError {
         /// What shows it.
         what: String,
     },
+    /// Its files use a compression or format that the linked RocksDB lacks.
+    #[error(
+        "the store in {path} uses a RocksDB feature that this build cannot read, and was left unchanged; install the build of Quorate that wrote it, or, if the other nodes are quorate, move it away to resynchronize from them"
+    )]
+    Unsupported {
+        /// Its directory.
+        path: PathBuf,
+        /// RocksDB's error, which names the feature.
+        #[source]
+        source: rocksdb::Error,
+    },
     /// Writing failed: a full disk, or a broken one.
     #[error("cannot write the store in {path}")]
     Write {
@@ -104,6 +117,14 @@ pub enum StoreError {
 }
 
 impl StoreError {
+    fn open(path: &Path, source: rocksdb::Error) -> Self {
+        let path = path.to_owned();
+        match format::is_unsupported(&source) {
+            true => Self::Unsupported { path, source },
+            false => Self::Open { path, source },
+        }
+    }
+
     /// Whether what is stored is broken, rather than out of reach for the moment.
     #[must_use]
     pub fn is_damage(&self) -> bool {
@@ -112,13 +133,12 @@ impl StoreError {
             Self::Open { source, .. } | Self::Read { source, .. } | Self::Write { source, .. }
                 if source.kind() == ErrorKind::Corruption =>
             {
-                true
+                !is_inaccessible(source)
             }
             // Opening also writes: a disk that fails at that may still have everything.
             Self::Open { path, .. } => lacks_manifest(path),
             Self::Read { source, .. } => is_bad_sector(source),
-            Self::Write { .. } => false,
-            Self::Newer { .. } => false,
+            Self::Write { .. } | Self::Newer { .. } | Self::Unsupported { .. } => false,
         }
     }
 }
@@ -126,6 +146,12 @@ impl StoreError {
 /// RocksDB gives the errno as text only.
 fn is_bad_sector(error: &rocksdb::Error) -> bool {
     error.as_ref().contains("Input/output error")
+}
+
+/// Whether a `Corruption` only wraps an I/O error that is unrelated to the file's content, such as a missing permission.
+fn is_inaccessible(error: &rocksdb::Error) -> bool {
+    let text = error.as_ref();
+    text.contains("IO error") && !text.contains("No such file or directory") && !is_bad_sector(error)
 }
 
 /// Whether the file that `CURRENT` names, the list of all other files, is gone.
@@ -147,16 +173,17 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Open`], also when another process has it open; [`StoreError::Read`], [`StoreError::Lost`],
-    /// [`StoreError::Newer`].
+    /// [`StoreError::Newer`], [`StoreError::Unsupported`].
     pub fn open(path: &Path) -> Result<Self, StoreError> {
         // Opening for writing makes tables of the log and removes it: what is refused must stay as it is.
-        if path.join("CURRENT").exists()
-            && let Err(error @ (StoreError::Lost { .. } | StoreError::Newer { .. } | StoreError::Read { .. })) =
-                Self::open_read_only(path).and_then(|store| store.check_history())
-        {
-            return Err(error);
+        if !matches!(path.join("CURRENT").try_exists(), Ok(false)) {
+            match Self::open_read_only(path).and_then(|store| store.check_readable()) {
+                // A crash during the store's creation leaves column families missing, which only a writer adds.
+                Err(StoreError::Open { source, .. }) if source.kind() != ErrorKind::IOError => {}
+                checked => checked?,
+            }
         }
-        let mut options = Options::default();
+        let mut options = format::options();
         options.create_if_missing(true);
         options.create_missing_column_families(true);
         options.set_max_total_wal_size(WAL_BYTES_MAX);
@@ -164,7 +191,7 @@ impl Store {
         options.set_db_write_buffer_size(WRITE_BUFFER_BYTES * Space::ALL.len());
         options.set_max_background_jobs(2);
         let db = DB::open_cf_descriptors(&options, path, families())
-            .map_err(|source| StoreError::Open { path: path.to_owned(), source })?;
+            .map_err(|source| StoreError::open(path, source))?;
         let synced = File::options().write(true).create(true).truncate(false).open(path.join(SYNCED));
         let synced =
             synced.inspect_err(|error| tracing::warn!(%error, "cannot open the SYNCED marker file")).ok();
@@ -184,12 +211,20 @@ impl Store {
         }
         // First: the store may be written meanwhile.
         let synced = last_synced(path);
-        let db = DB::open_cf_descriptors_read_only(&Options::default(), path, families(), false).map_err(
-            |source| match is_bad_sector(&source) {
-                true => StoreError::Read { path: path.to_owned(), source },
-                false => StoreError::Open { path: path.to_owned(), source },
-            },
-        )?;
+        let open = |mode| {
+            let mut options = format::options();
+            options.set_wal_recovery_mode(mode);
+            DB::open_cf_descriptors_read_only(&options, path, families(), false)
+        };
+        // Only the strict mode reports a log record of an unknown kind; the other takes it for the torn end of the log.
+        let db = match open(DBRecoveryMode::AbsoluteConsistency) {
+            Err(error) if !format::is_unsupported(&error) => open(DBRecoveryMode::PointInTime),
+            opened => opened,
+        };
+        let db = db.map_err(|source| match is_bad_sector(&source) {
+            true => StoreError::Read { path: path.to_owned(), source },
+            false => StoreError::open(path, source),
+        })?;
         Self { db, path: path.to_owned(), synced: None }.checked(synced)
     }
 
@@ -209,11 +244,15 @@ impl Store {
         }
     }
 
-    /// Rejects history records of a newer format.
-    fn check_history(&self) -> Result<(), StoreError> {
-        for item in self.db.iterator_cf(self.family(Space::History), IteratorMode::Start) {
-            let (_, value) = item.map_err(|source| self.unread(source))?;
-            Loader::check_format(Space::History, &value).map_err(|source| self.unloadable(source))?;
+    /// Reads every block, since each has its own compression, and rejects history records of a newer format.
+    fn check_readable(&self) -> Result<(), StoreError> {
+        for space in Space::ALL {
+            for item in self.db.iterator_cf_opt(self.family(space), uncached(), IteratorMode::Start) {
+                let (_, value) = item.map_err(|source| self.unread(source))?;
+                if space == Space::History {
+                    Loader::check_format(space, &value).map_err(|source| self.unloadable(source))?;
+                }
+            }
         }
         Ok(())
     }
@@ -226,8 +265,7 @@ impl Store {
         let mut loader = Loader::new();
         for space in Space::ALL.into_iter().filter(|space| *space != Space::Conflict) {
             for item in self.db.iterator_cf(self.family(space), IteratorMode::Start) {
-                let (key, value) =
-                    item.map_err(|source| StoreError::Read { path: self.path.clone(), source })?;
+                let (key, value) = item.map_err(|source| self.unread(source))?;
                 loader.add(space, &key, Bytes::from(value)).map_err(|source| self.unloadable(source))?;
             }
         }
@@ -246,12 +284,14 @@ impl Store {
         self.db.disable_file_deletions().map_err(|source| self.unread(source))?;
         let second = Self::open_read_only(&self.path);
         self.db.enable_file_deletions().map_err(|source| self.unread(source))?;
-        let second = second?;
+        let second = second.map_err(|error| match error {
+            // This build has read or written every file, so none is from another version.
+            StoreError::Unsupported { path, source } => StoreError::Read { path, source },
+            error => error,
+        })?;
         let mut bytes = 0;
         for space in Space::ALL {
-            let mut options = ReadOptions::default();
-            options.fill_cache(false);
-            for item in second.db.iterator_cf_opt(second.family(space), options, IteratorMode::Start) {
+            for item in second.db.iterator_cf_opt(second.family(space), uncached(), IteratorMode::Start) {
                 let (key, value) = item.map_err(|source| self.unread(source))?;
                 bytes += key.len() + value.len();
                 if bytes >= SCRUB_BYTES {
@@ -351,6 +391,7 @@ impl Store {
             match (ConflictItem::decode(Bytes::from(value)), conflicts.last_mut()) {
                 (Ok(ConflictItem::Header(header)), _) => conflicts.push((header, 0, 0)),
                 (Ok(ConflictItem::Record(_)), Some((_, _, records))) => *records += 1,
+                (Ok(ConflictItem::Harmless), _) => {}
                 (_, Some((_, entries, _))) => *entries += 1,
                 (_, None) => {}
             }
@@ -386,7 +427,10 @@ impl Store {
         for item in self.conflict_keys(number, 0) {
             let (key, value) = item?;
             let item = ConflictItem::decode(value);
-            entries += u64::from(!matches!(item, Ok(ConflictItem::Header(_) | ConflictItem::Record(_))));
+            entries += u64::from(!matches!(
+                item,
+                Ok(ConflictItem::Header(_) | ConflictItem::Record(_) | ConflictItem::Harmless)
+            ));
             keys.push(key);
         }
         if keys.is_empty() {
@@ -412,7 +456,11 @@ impl Store {
     }
 
     fn unread(&self, source: rocksdb::Error) -> StoreError {
-        StoreError::Read { path: self.path.clone(), source }
+        let path = self.path.clone();
+        match format::is_unsupported(&source) {
+            true => StoreError::Unsupported { path, source },
+            false => StoreError::Read { path, source },
+        }
     }
 
     /// How many entries of the tree are kept as conflict copies; what cannot be read counts as one.
@@ -422,9 +470,10 @@ impl Store {
     pub fn conflict_entries(&self) -> Result<u64, StoreError> {
         let mut count = 0;
         for item in self.db.iterator_cf(self.family(Space::Conflict), IteratorMode::Start) {
-            let (_, value) = item.map_err(|source| StoreError::Read { path: self.path.clone(), source })?;
+            let (_, value) = item.map_err(|source| self.unread(source))?;
             let item = ConflictItem::decode(Bytes::from(value));
-            if !matches!(item, Ok(ConflictItem::Header(_) | ConflictItem::Record(_))) {
+            if !matches!(item, Ok(ConflictItem::Header(_) | ConflictItem::Record(_) | ConflictItem::Harmless))
+            {
                 count += 1;
             }
         }
@@ -449,12 +498,20 @@ fn index_of(key: &[u8]) -> u32 {
     key.last_chunk().map_or(u32::MAX, |index| u32::from_be_bytes(*index))
 }
 
-fn families() -> [ColumnFamilyDescriptor; Space::ALL.len()] {
-    Space::ALL.map(|space| {
-        let mut options = Options::default();
-        options.set_write_buffer_size(WRITE_BUFFER_BYTES);
-        ColumnFamilyDescriptor::new(space.name(), options)
-    })
+fn uncached() -> ReadOptions {
+    let mut options = ReadOptions::default();
+    options.fill_cache(false);
+    options
+}
+
+fn families() -> impl Iterator<Item = ColumnFamilyDescriptor> {
+    Space::ALL.into_iter().map(|space| family(space.name())).chain([family("default")])
+}
+
+fn family(name: &str) -> ColumnFamilyDescriptor {
+    let mut options = format::options();
+    options.set_write_buffer_size(WRITE_BUFFER_BYTES);
+    ColumnFamilyDescriptor::new(name, options)
 }
 
 #[cfg(test)]

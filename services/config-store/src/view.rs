@@ -5,11 +5,12 @@
 //! the process lives, unless an operator overrides the quorum.
 
 use std::sync::{
-    Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard,
+    Arc,
     atomic::{AtomicBool, Ordering},
 };
 
 use config_store_core::{Replacement, Touch, Tree};
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use tokio::sync::broadcast;
 
 /// Notices that may wait for a subscriber; one that falls further behind is told so ([`broadcast::error::RecvError::Lagged`])
@@ -54,7 +55,7 @@ impl View {
 
     /// The tree. Keep the guard for a moment only: the driver waits for it.
     pub(crate) fn tree(&self) -> RwLockReadGuard<'_, Tree> {
-        self.0.tree.read().unwrap_or_else(PoisonError::into_inner)
+        self.0.tree.read()
     }
 
     /// Whether the tree may be written: quorate, or stand-alone.
@@ -78,7 +79,7 @@ impl View {
             return self.reset(tree);
         }
         let mut touches = Vec::with_capacity(steps.len());
-        let mut tree = self.0.tree.write().unwrap_or_else(PoisonError::into_inner);
+        let mut tree = self.0.tree.write();
         for step in steps {
             touches.extend(tree.follow(step));
         }
@@ -89,7 +90,7 @@ impl View {
     /// Takes another tree.
     pub(crate) fn reset(&self, tree: Tree) {
         *self.behind() = None;
-        let mut own = self.0.tree.write().unwrap_or_else(PoisonError::into_inner);
+        let mut own = self.0.tree.write();
         *own = tree;
         self.tell(Notice::Reset);
     }
@@ -115,7 +116,7 @@ impl View {
     }
 
     fn behind(&self) -> MutexGuard<'_, Option<Tree>> {
-        self.0.behind.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.behind.lock()
     }
 
     /// Says whether the tree may be written.

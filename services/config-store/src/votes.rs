@@ -1,6 +1,8 @@
 //! From quorumd's state to what the replica needs to know of it.
 
-use config_store_core::{ChangingRule, QuorumView};
+use std::collections::BTreeMap;
+
+use config_store_core::{ChangingRule, DeviceView, QuorumView};
 use quorate_proto::quorum::v1::{QuorumNode, QuorumStatus, quorum_node::State};
 use quorate_types::NodeId;
 
@@ -14,6 +16,9 @@ pub(crate) fn view(status: &QuorumStatus) -> Option<QuorumView> {
     let votes = status.nodes.iter().filter(is_member).filter_map(|node| Some((id(node)?, node.votes)));
     let absent = status.nodes.iter().filter(|node| !is_member(node) && !node.name.is_empty()).filter_map(id);
     let configured = status.nodes.iter().filter(|node| !node.name.is_empty());
+    let configured: BTreeMap<_, _> = configured.filter_map(|node| Some((id(node)?, node.votes))).collect();
+    let device_votes = status.device.as_ref().map_or(0, |device| device.votes);
+    let all_votes = configured.values().copied().fold(device_votes, u32::saturating_add);
     Some(QuorumView {
         ring: status.ring?.into(),
         quorate: status.quorate,
@@ -21,8 +26,15 @@ pub(crate) fn view(status: &QuorumStatus) -> Option<QuorumView> {
         quorum: status.quorum,
         votes: votes.collect(),
         absent: absent.collect(),
+        is_overridden: status.expected_override.is_some() && status.expected_votes < all_votes,
+        device: status.device.as_ref().map(|device| DeviceView {
+            configured: configured.clone(),
+            votes: device.votes,
+            tenure: (device.tenure != 0).then_some(device.tenure),
+            is_exclusive: device.exclusive,
+        }),
         changing_rule: status.changing_rule.map(|rule| ChangingRule {
-            configured: configured.filter_map(|node| Some((id(node)?, node.votes))).collect(),
+            configured,
             tie_breaker: NodeId::new(rule.tie_breaker).ok(),
             is_forced: rule.forced,
         }),

@@ -47,9 +47,14 @@ impl FactCollector {
 
     /// The current facts. They include nodes that only the config store's corosync.conf lists, so these are allowed before they send.
     pub(crate) async fn collect(&mut self, files: &Files) -> Facts {
-        let own =
-            fs::read(self.root.corosync_conf()).ok().map(|own| String::from_utf8_lossy(&own).into_owned());
-        for (last, text) in self.confs.iter_mut().zip([files.corosync_conf.as_deref(), own.as_deref()]) {
+        let own = fs::read(self.root.corosync_conf()).map(|own| String::from_utf8_lossy(&own).into_owned());
+        let mut texts = vec![files.corosync_conf.as_deref()];
+        match &own {
+            Ok(text) => texts.push(Some(text.as_str())),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => texts.push(None),
+            Err(error) => tracing::warn!(%error, "cannot read corosync.conf; its last members stay allowed"),
+        }
+        for (last, text) in self.confs.iter_mut().zip(texts) {
             match text.map(ClusterConf::parse) {
                 Some(Ok(conf)) => *last = Some(conf),
                 // The ring also keeps its last valid configuration.
@@ -150,7 +155,10 @@ fn port(conf: &ClusterConf, link: u8) -> (u16, u16) {
 
 /// The network of each address that an interface of this node has.
 fn networks() -> BTreeMap<IpAddr, Addresses> {
-    let all = quorate_daemon::interfaces::configured().unwrap_or_default();
+    let all = quorate_daemon::interfaces::configured().unwrap_or_else(|error| {
+        tracing::warn!(%error, "the local network stays as it was last seen");
+        Vec::new()
+    });
     let network = |it: Configured| Some((it.address, Addresses::network(it.address, it.prefix)?));
     all.into_iter().filter_map(network).collect()
 }
@@ -194,5 +202,19 @@ mod tests {
 
         let broken = Files { corosync_conf: Some("totem {".into()), ..Files::default() };
         assert_eq!(collector.collect(&broken).await.members.len(), 2, "the last that made sense");
+    }
+
+    #[tokio::test]
+    async fn an_unreadable_corosync_conf_does_not_close_the_ring() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut collector = collector(&dir);
+        let path = collector.root.corosync_conf();
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(&path, CONF).unwrap();
+        collector.collect(&Files::default()).await;
+        fs::remove_file(&path).unwrap();
+        fs::create_dir(&path).unwrap();
+
+        assert_eq!(collector.collect(&Files::default()).await.members[0].addresses.len(), 2);
     }
 }

@@ -33,7 +33,7 @@ mod tasks;
 pub mod web;
 
 use std::{
-    net::{Ipv4Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::Arc,
     time::SystemTime,
 };
@@ -80,6 +80,8 @@ pub struct Gateway {
     socket: UnixListener,
     /// Or why they are not bound yet.
     ports: Result<Ports, String>,
+    /// `gateway_listen` of node.toml, or its default.
+    listen: Vec<IpAddr>,
     tls: Arc<ServerTls>,
     limits: Limits,
 }
@@ -105,7 +107,7 @@ impl Gateway {
     pub async fn build(daemon: Daemon) -> Result<Self, Failure> {
         let ports = Ports::bind(&daemon).await;
         let address = match &ports {
-            Ok(ports) => ports.tls.local_addr()?,
+            Ok(ports) => ports.address,
             Err(_) => {
                 let address = daemon.node.resolve_address().await.unwrap_or_else(|_| {
                     tokio::spawn(quorate_daemon::restart::when_address_resolves(daemon.clone()));
@@ -121,6 +123,7 @@ impl Gateway {
         Ok(Self {
             metrics: proxy.metrics_router(),
             router: proxy.into_router(),
+            listen: quorate_daemon::gateway_listen::effective(&daemon.root, &daemon.node)?,
             tls,
             daemon,
             node,
@@ -148,6 +151,7 @@ impl Gateway {
         tracing::info!(
             socket = %self.daemon.socket().display(),
             port = ?self.address().ok(),
+            gateway_listen = ?self.listen,
             metrics = ?self.daemon.node.metrics_listen,
             fingerprint = %Fingerprint::of(&self.node.identity.current().chain[0]),
             limits = ?self.limits,
@@ -156,7 +160,7 @@ impl Gateway {
         self.daemon.manager.ready();
         let (daemon, router, tls) = (self.daemon.clone(), self.router.clone(), self.tls.clone());
         let (ports, metrics, limits) = (self.ports, self.metrics, self.limits);
-        let store = self.node.store.clone();
+        let (store, listen) = (self.node.store.clone(), self.listen);
         tasks.spawn("tcp-ports", async move {
             let Some(ports) = Ports::wait(&daemon, ports).await else { return };
             let metrics = async {
@@ -165,9 +169,9 @@ impl Gateway {
                 }
             };
             let (connections, accepted) = tokio::sync::mpsc::channel(1);
-            let floating = proxy::floating::listen(&store, daemon.node.gateway_port, connections);
+            let others = proxy::addresses::listen(&store, ports.address, &listen, connections);
             let calls = serve::tls_calls(router, ports.tls, accepted, tls, limits, daemon.shutdown.clone());
-            tokio::join!(calls, metrics, daemon.shutdown.run_until_cancelled(floating));
+            tokio::join!(calls, metrics, daemon.shutdown.run_until_cancelled(others));
         });
         let local = serve::local_calls(self.router, self.socket, shutdown.clone());
         tasks.spawn("socket-calls", local);

@@ -1,20 +1,23 @@
 //! The errors of guestd, and their gRPC statuses.
 
-use std::{io, path::PathBuf, time::Duration};
+use std::{io, path::PathBuf};
 
+use guestd_qemu::qmp::QmpError;
 use quorate_daemon::{status, telemetry::chain};
-use quorate_formats::{
-    guest::{ReadError, config::ConfigError, keys::KeyError, volume::VolumeError},
-    storage::StorageError,
-};
+use quorate_formats::guest::{ReadError, config::ConfigError, keys::KeyError, volume};
 use quorate_types::{GuestKind, Reason, Vmid, VmidError};
 use tonic::{Code, Status};
 
-use crate::{backup::vma_writer::CopyError, qemu::qmp::QmpError};
+use crate::ops::backup::vma_writer::CopyError;
+
+pub(crate) use guestd_container::Error as ContainerError;
+pub(crate) use guestd_host::Error as HostError;
+pub(crate) use guestd_qemu::Error as VmError;
+pub(crate) use guestd_volumes::Error as VolumeError;
 
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub(crate) enum Error {
     /// A VMID is out of range.
     #[error(transparent)]
     Vmid(#[from] VmidError),
@@ -74,6 +77,11 @@ pub enum Error {
         /// The lease holder.
         node: String,
     },
+    /// The lease file does not name its holder, so any node may run the guest.
+    #[error(
+        "guest {0} may still be running: its lease file is invalid; if it runs on no node, delete /etc/pve/priv/lease/{0}"
+    )]
+    LeaseInvalid(u32),
     /// `--node-is-off` names a lease holder that is online.
     #[error(
         "node '{node}' is online: it releases the lease of guest {vmid} as soon as the guest is not running there"
@@ -90,17 +98,17 @@ pub enum Error {
          ...' or 'ha-manager migrate {0} NODE'"
     )]
     HaManaged(u32),
-    /// This node holds no valid HA lease.
-    #[error("guest {0} is managed by HA, and this node holds no HA lease to run it: see 'ha-manager status'")]
-    HaNoLease(u32),
-    /// The HA guard could not be started.
-    #[error("cannot start the HA guard of guest {vmid}: {reason}")]
-    GuardFailed {
-        /// The guest.
-        vmid: u32,
-        /// The cause.
-        reason: String,
-    },
+    /// A rollback would start a guest that HA does not want to run on this node.
+    #[error(
+        "this rollback would start guest {0}, which is managed by HA and not started on this node: run \
+         'ha-manager set {0} --state started' (or '--state ignored'), wait until 'ha-manager status' shows that, and retry"
+    )]
+    HaNotStarted(u32),
+    /// Fencing has suspended the VM.
+    #[error(
+        "VM {0} is suspended by fencing, and continues when this node's HA lease does: see 'ha-manager status'"
+    )]
+    Suspended(u32),
     /// A migration's source is online, so the target may not abort the migration.
     #[error("node '{node}' is online and finishes or aborts the migration of guest {vmid} itself")]
     OwnerOnline {
@@ -117,9 +125,6 @@ pub enum Error {
         /// The cause.
         source: ConfigError,
     },
-    /// No QEMU command line can be built from a configuration.
-    #[error("{0}")]
-    CommandLine(ReadError),
     /// A key cannot be set.
     #[error(transparent)]
     Key(#[from] KeyError),
@@ -131,26 +136,18 @@ pub enum Error {
         "the configuration of guest {0} was modified concurrently (digest mismatch): read it again and retry"
     )]
     DigestMismatch(u32),
-    /// A volume ID is invalid.
+    /// A storage or a volume cannot be used. It never holds a variant that this type has as well.
     #[error(transparent)]
-    VolumeName(#[from] VolumeError),
-    /// `storage.cfg` is invalid.
-    #[error("storage.cfg: {0}")]
-    StorageConfig(#[from] StorageError),
-    /// `storage.cfg` is not the one that the caller saw.
-    #[error("storage.cfg was modified concurrently: read it again and retry")]
-    StorageConfigChanged,
-    /// The name of a new storage is in use.
-    #[error("storage '{0}' already exists; change it with 'pvesm set', or choose another name")]
-    StorageExists(String),
-    /// A definition of a storage is rejected.
-    #[error("storage '{name}': {reason}")]
-    StorageInvalid {
-        /// Its name.
-        name: String,
-        /// The cause.
-        reason: String,
-    },
+    Volume(VolumeError),
+    /// A VM's QEMU failed, or cannot run on this node.
+    #[error(transparent)]
+    Vm(VmError),
+    /// A container's LXC failed, or cannot run on this node.
+    #[error(transparent)]
+    Container(ContainerError),
+    /// A guest's settings, guard, consoles or shutdown failed.
+    #[error(transparent)]
+    Host(HostError),
     /// `jobs.cfg` cannot be parsed.
     #[error("jobs.cfg: {0}; no backup job runs until this is corrected")]
     JobConfig(quorate_formats::syntax::section::SectionError),
@@ -174,116 +171,6 @@ pub enum Error {
     /// A backup of a one-time job failed. Clients of the REST API compare this text.
     #[error("job errors")]
     JobErrors,
-    /// A server did not describe the file at a URL.
-    #[error("cannot query the URL: {0}")]
-    UrlFailed(String),
-    /// The content type, name or ID of a file is invalid.
-    #[error(transparent)]
-    Content(#[from] quorate_formats::content::ContentError),
-    /// An upload or download did not complete.
-    #[error("'{volume}' was not stored: {reason}")]
-    TransferFailed {
-        /// The file.
-        volume: String,
-        /// The cause.
-        reason: String,
-    },
-    /// The data of an upload or download is not the expected one.
-    #[error("'{volume}' was not stored: its {algorithm} checksum is {found}, but {expected} was expected")]
-    ChecksumMismatch {
-        /// The file.
-        volume: String,
-        /// The hash function.
-        algorithm: &'static str,
-        /// The checksum of the request.
-        expected: String,
-        /// The checksum of the data.
-        found: String,
-    },
-    /// The limit of concurrent uploads and downloads is reached.
-    #[error(
-        "this node already runs {} uploads and downloads; retry when one has finished",
-        crate::content::journal::TRANSFERS_MAX
-    )]
-    TooManyTransfers,
-    /// There is no such storage.
-    #[error("storage '{0}' does not exist in storage.cfg")]
-    StorageUnknown(String),
-    /// The storage cannot be used here.
-    #[error("storage '{name}' cannot be used on this node: {reason}")]
-    StorageUnusable {
-        /// Its name.
-        name: String,
-        /// The cause.
-        reason: String,
-    },
-    /// The storage has too little free space.
-    #[error("storage '{name}' is full: {reason}")]
-    StorageFull {
-        /// Its name.
-        name: String,
-        /// What is exhausted, and the remedy.
-        reason: String,
-    },
-    /// The storage has not responded within its deadline.
-    #[error("storage '{name}' does not respond on this node: {reason}")]
-    StorageHung {
-        /// Its name.
-        name: String,
-        /// The cause.
-        reason: String,
-    },
-    /// There is no such volume.
-    #[error("volume '{0}' does not exist on this node")]
-    VolumeUnknown(String),
-    /// The volume already exists.
-    #[error("volume '{0}' already exists")]
-    VolumeExists(String),
-    /// A guest uses the volume.
-    #[error("volume '{0}' is in use by a running guest")]
-    VolumeInUse(String),
-    /// Another guest or image needs the volume.
-    #[error("volume '{volume}' {reason}")]
-    VolumeReferenced {
-        /// Its name.
-        volume: String,
-        /// Who needs it, and the remedy.
-        reason: String,
-    },
-    /// A template's image would be opened for writing.
-    #[error("volume '{0}' is a template's base image and is read-only; use a clone of the template")]
-    VolumeReadOnly(String),
-    /// A command cannot handle one of a guest's volumes.
-    #[error("{key} ({volume}): {reason}")]
-    VolumeUnsupported {
-        /// The key of its line.
-        key: String,
-        /// The volume as the line spells it.
-        volume: String,
-        /// The cause, and the remedy.
-        reason: String,
-    },
-    /// Another process or host holds an image.
-    #[error(
-        "guest {vmid} cannot start until its disk is released: {reason}; an NFS server releases the disks of a \
-         failed node when that node's NFS lease ends, typically after 90 s"
-    )]
-    ImageLocked {
-        /// The guest.
-        vmid: u32,
-        /// The image and the symptom.
-        reason: String,
-    },
-    /// Opening an image could reach a file outside its storage.
-    #[error(
-        "unsafe image '{volume}': {reason}; if you trust it, replace it with a standalone copy (qemu-img convert)"
-    )]
-    ImageUnsafe {
-        /// The volume or file.
-        volume: String,
-        /// The cause.
-        reason: String,
-    },
     /// A guest was destroyed, but not all of its volumes were deleted.
     #[error("guest {vmid} was removed, but some of its volumes were not deleted: {}", reasons.join("; "))]
     VolumesLeft {
@@ -295,14 +182,6 @@ pub enum Error {
     /// The guest is a template.
     #[error("guest {0} is a template: it cannot be started and its disks are read-only; use a clone of it")]
     Template(u32),
-    /// A volume cannot be created or read.
-    #[error("volume '{volume}': {reason}")]
-    VolumeFailed {
-        /// Its name.
-        volume: String,
-        /// The cause.
-        reason: String,
-    },
     /// A field of the request is invalid.
     #[error("{field}: {reason}")]
     InvalidField {
@@ -311,66 +190,9 @@ pub enum Error {
         /// The cause.
         reason: String,
     },
-    /// An LXC command failed.
-    #[error("LXC failed for guest {vmid}: {reason}")]
-    Lxc {
-        /// The guest.
-        vmid: u32,
-        /// The error output of LXC, or the OS error.
-        reason: String,
-    },
-    /// The node cannot provide or apply a setting of a container.
-    #[error("container {vmid}: {key}: {reason}")]
-    Container {
-        /// The guest.
-        vmid: u32,
-        /// The key.
-        key: String,
-        /// The cause, and the remedy.
-        reason: String,
-    },
     /// A container is still shutting down.
     #[error("guest {0} is still shutting down")]
     ShuttingDown(u32),
-    /// The file system of a container that has ended is still in use.
-    #[error("the file system of guest {0} is still mounted by another process of this node")]
-    StillMounted(u32),
-    /// Multiple mount protection has rejected a volume.
-    #[error("guest {vmid} cannot start until its disk is released: another node has {key} mounted")]
-    MountedElsewhere {
-        /// The guest.
-        vmid: u32,
-        /// The volume's key.
-        key: String,
-    },
-    /// A configuration has an invalid or rejected setting.
-    #[error("the configuration of guest {vmid} cannot be used: {key}: {reason}")]
-    InvalidSetting {
-        /// The guest.
-        vmid: u32,
-        /// The key.
-        key: String,
-        /// The cause.
-        reason: String,
-    },
-    /// QEMU failed to start, or a snapshot job failed.
-    #[error("QEMU failed for guest {vmid}: {reason}")]
-    Qemu {
-        /// The guest.
-        vmid: u32,
-        /// The error output of QEMU, or the OS error.
-        reason: String,
-    },
-    /// The node cannot provide what a setting of a VM needs.
-    #[error("guest {vmid} cannot start on this node: {key}: {reason}")]
-    HostLacks {
-        /// The guest.
-        vmid: u32,
-        /// The key.
-        key: String,
-        /// What is missing, and the remedy.
-        reason: String,
-    },
     /// The volume or the storage of a key cannot be used. The status has the code and the reason of `error`.
     #[error("{key}: {}", chain(error.as_ref()))]
     AboutKey {
@@ -378,33 +200,6 @@ pub enum Error {
         key: String,
         /// The cause.
         error: Box<Error>,
-    },
-    /// The guest agent is missing, silent, or has rejected a command.
-    #[error("guest agent of VM {vmid}: {reason}")]
-    Agent {
-        /// The guest.
-        vmid: u32,
-        /// The cause.
-        reason: String,
-    },
-    /// A QMP command failed.
-    #[error("QMP error for guest {vmid}")]
-    Qmp {
-        /// The guest.
-        vmid: u32,
-        /// The cause.
-        source: QmpError,
-    },
-    /// QEMU rejected a `qm monitor` command.
-    #[error("{0}")]
-    MonitorRejected(String),
-    /// The guest did not shut down in time.
-    #[error("shutdown of guest {vmid} timed out after {} s; to stop it immediately: qm stop {vmid}", timeout.as_secs())]
-    ShutdownTimeout {
-        /// The guest.
-        vmid: u32,
-        /// The timeout.
-        timeout: Duration,
     },
     /// The request does not match the guest's current migration.
     #[error("migration mismatch for guest {vmid}: {reason}")]
@@ -463,12 +258,6 @@ pub enum Error {
         /// Its name.
         name: String,
     },
-    /// Another console is attached to the serial port.
-    #[error("the serial port of guest {0} is in use by another console")]
-    ConsoleInUse(u32),
-    /// The guest has as many open consoles as it may.
-    #[error("guest {0} already has {max} open consoles; close one", max = crate::console::OPEN_MAX)]
-    TooManyConsoles(u32),
     /// The running guest lacks a console.
     #[error("guest {vmid} has no {console}; {remedy}")]
     ConsoleMissing {
@@ -503,16 +292,15 @@ pub enum Error {
     ConfigStore(Box<Status>),
 }
 
-/// Not a source: its message already has the cause, which a chain would repeat.
 impl From<ReadError> for Error {
     fn from(error: ReadError) -> Self {
-        Self::CommandLine(error)
+        VmError::from(error).into()
     }
 }
 
 /// What to do about a config lock that its operation has left behind.
 fn lock_remedy(vmid: u32, lock: &str) -> String {
-    if lock == crate::snapshot::native::ROLLBACK_LOCK {
+    if lock == quorate_formats::guest::config::ROLLBACK_LOCK {
         return "if it has failed, the disks may be partly reverted; repeat the rollback".to_owned();
     }
     format!("if the lock is stale, run 'qm unlock {vmid}', or 'pct unlock {vmid}' for a container")
@@ -525,44 +313,32 @@ impl Error {
         move |source| Self::File { path, source }
     }
 
+    /// For `map_err`: names the key in an error about its volume or its storage.
+    pub(crate) fn about_key<E: Into<Self>>(key: &str) -> impl Fn(E) -> Self {
+        move |error| {
+            let error = error.into();
+            let concerns_key = match &error {
+                Self::Volume(error) => error.concerns_key(),
+                Self::File { .. } | Self::InvalidField { .. } | Self::Vm(VmError::Qemu { .. }) => true,
+                _ => false,
+            };
+            if concerns_key { Self::AboutKey { key: key.to_owned(), error: Box::new(error) } } else { error }
+        }
+    }
+
     /// For `map_err`: a setting of this guest that cannot be used.
     pub(crate) fn setting(vmid: Vmid) -> impl Fn(KeyError) -> Self {
-        move |KeyError { key, reason }| Self::InvalidSetting { vmid: vmid.get(), key, reason }
-    }
-
-    /// For `map_err`: why this node cannot provide what a key needs.
-    pub(crate) fn host_lacks(vmid: Vmid, key: &str) -> impl Fn(String) -> Self {
-        move |reason| Self::HostLacks { vmid: vmid.get(), key: key.to_owned(), reason }
-    }
-
-    /// For `map_err`: names the key in an error about its volume or its storage.
-    pub(crate) fn about_key(key: &str) -> impl Fn(Self) -> Self {
-        move |error| match error {
-            Self::File { .. }
-            | Self::ImageUnsafe { .. }
-            | Self::InvalidField { .. }
-            | Self::Qemu { .. }
-            | Self::StorageFull { .. }
-            | Self::StorageHung { .. }
-            | Self::StorageUnknown(_)
-            | Self::StorageUnusable { .. }
-            | Self::VolumeExists(_)
-            | Self::VolumeFailed { .. }
-            | Self::VolumeInUse(_)
-            | Self::VolumeReadOnly(_)
-            | Self::VolumeUnknown(_) => Self::AboutKey { key: key.to_owned(), error: Box::new(error) },
-            other => other,
-        }
+        move |error| HostError::setting(vmid)(error).into()
     }
 
     /// For `map_err`: why a key of a container cannot take effect.
     pub(crate) fn container(vmid: Vmid, key: &str) -> impl Fn(String) -> Self {
-        move |reason| Self::Container { vmid: vmid.get(), key: key.to_owned(), reason }
+        move |reason| ContainerError::container(vmid, key)(reason).into()
     }
 
     /// For `map_err`: a QMP error of this VM.
     pub(crate) fn qmp(vmid: Vmid) -> impl Fn(QmpError) -> Self {
-        move |source| Self::Qmp { vmid: vmid.get(), source }
+        move |source| VmError::qmp(vmid)(source).into()
     }
 
     /// For `map_err`: a failed copy of this VM's disks.
@@ -579,7 +355,7 @@ impl Error {
             self,
             Self::ConfigStore(_)
                 | Self::FirewallNotInstalled { .. }
-                | Self::ImageLocked { .. }
+                | Self::Volume(VolumeError::ImageLocked { .. })
                 | Self::Unavailable(_)
         )
     }
@@ -587,8 +363,8 @@ impl Error {
     /// The gRPC code, the reason and the metadata.
     fn classify(&self) -> (Code, Reason, Vec<(&'static str, String)>) {
         use Code::{
-            Aborted, AlreadyExists, DeadlineExceeded, FailedPrecondition, Internal, InvalidArgument,
-            NotFound, PermissionDenied, ResourceExhausted,
+            Aborted, AlreadyExists, FailedPrecondition, Internal, InvalidArgument, NotFound,
+            PermissionDenied, ResourceExhausted,
         };
         let vmid = |vmid: &u32| ("vmid", vmid.to_string());
         match self {
@@ -607,120 +383,49 @@ impl Error {
             Self::Running(id) => (FailedPrecondition, Reason::GuestRunning, vec![vmid(id)]),
             Self::NotRunning(id) => (FailedPrecondition, Reason::GuestStopped, vec![vmid(id)]),
             Self::Protected(id) => (FailedPrecondition, Reason::GuestProtected, vec![vmid(id)]),
+            Self::LeaseInvalid(id) => {
+                (FailedPrecondition, Reason::LeaseHeld, vec![vmid(id), ("node", String::new())])
+            }
             Self::LeaseHeld { vmid: id, node } => {
                 (FailedPrecondition, Reason::LeaseHeld, vec![vmid(id), ("node", node.clone())])
             }
             Self::LeaseHolderOnline { vmid: id, node } | Self::OwnerOnline { vmid: id, node } => {
                 (FailedPrecondition, Reason::NodePresent, vec![vmid(id), ("node", node.clone())])
             }
-            Self::HaManaged(id) => (FailedPrecondition, Reason::HaManaged, vec![vmid(id)]),
-            Self::HaNoLease(id) => (FailedPrecondition, Reason::HaNoLease, vec![vmid(id)]),
-            Self::GuardFailed { vmid: id, .. } => (FailedPrecondition, Reason::HaGuardFailed, vec![vmid(id)]),
+            Self::HaManaged(id) | Self::HaNotStarted(id) => {
+                (FailedPrecondition, Reason::HaManaged, vec![vmid(id)])
+            }
+            Self::Suspended(id) => (FailedPrecondition, Reason::HaNoLease, vec![vmid(id)]),
             Self::ConfigSyntax { vmid: id, .. } => {
                 (FailedPrecondition, Reason::ConfigMalformed, vec![vmid(id)])
             }
-            Self::CommandLine(_) => (FailedPrecondition, Reason::ConfigMalformed, vec![]),
             Self::Key(error) => (InvalidArgument, Reason::KeyInvalid, vec![("key", error.key.clone())]),
             Self::OperatorOnly(error) => {
                 (PermissionDenied, Reason::OperatorOnly, vec![("key", error.key.clone())])
             }
             Self::DigestMismatch(id) => (Aborted, Reason::DigestMismatch, vec![vmid(id)]),
-            Self::VolumeName(_) => (InvalidArgument, Reason::VolumeInvalid, vec![]),
-            Self::StorageConfig(_) => (FailedPrecondition, Reason::StorageConfigMalformed, vec![]),
-            Self::StorageConfigChanged => (Aborted, Reason::DigestMismatch, vec![]),
-            Self::StorageExists(name) => {
-                (AlreadyExists, Reason::StorageExists, vec![("storage", name.clone())])
-            }
-            Self::StorageInvalid { name, .. } => {
-                (InvalidArgument, Reason::StorageInvalid, vec![("storage", name.clone())])
-            }
+            Self::Volume(error) => error.classify(),
+            Self::Vm(error) => error.classify(),
+            Self::Container(error) => error.classify(),
+            Self::Host(error) => error.classify(),
             Self::JobConfig(_) => (FailedPrecondition, Reason::JobConfigMalformed, vec![]),
             Self::JobsChanged => (Aborted, Reason::DigestMismatch, vec![]),
             Self::JobExists(id) => (AlreadyExists, Reason::JobExists, vec![("job", id.clone())]),
             Self::JobUnknown(id) => (NotFound, Reason::JobUnknown, vec![("job", id.clone())]),
             Self::JobInvalid { id, .. } => (InvalidArgument, Reason::JobInvalid, vec![("job", id.clone())]),
             Self::JobErrors => (Aborted, Reason::JobErrors, vec![]),
-            Self::UrlFailed(_) => (FailedPrecondition, Reason::TransferFailed, vec![]),
-            Self::Content(_) => (InvalidArgument, Reason::VolumeInvalid, vec![]),
-            Self::TransferFailed { volume, .. } => {
-                (FailedPrecondition, Reason::TransferFailed, vec![("volume", volume.clone())])
-            }
-            Self::ChecksumMismatch { volume, .. } => {
-                (FailedPrecondition, Reason::ChecksumMismatch, vec![("volume", volume.clone())])
-            }
-            Self::TooManyTransfers => (ResourceExhausted, Reason::TooManyTransfers, vec![]),
-            Self::StorageUnknown(name) => (NotFound, Reason::StorageUnknown, vec![("storage", name.clone())]),
-            Self::StorageFull { name, .. } => {
-                (ResourceExhausted, Reason::StorageFull, vec![("storage", name.clone())])
-            }
-            Self::StorageHung { name, .. } => {
-                (FailedPrecondition, Reason::StorageNotResponding, vec![("storage", name.clone())])
-            }
-            Self::StorageUnusable { name, .. } => {
-                (FailedPrecondition, Reason::StorageUnusable, vec![("storage", name.clone())])
-            }
-            Self::VolumeUnknown(volume) => {
-                (NotFound, Reason::VolumeUnknown, vec![("volume", volume.clone())])
-            }
-            Self::VolumeExists(volume) => {
-                (AlreadyExists, Reason::VolumeExists, vec![("volume", volume.clone())])
-            }
-            Self::VolumeInUse(volume) => {
-                (FailedPrecondition, Reason::VolumeInUse, vec![("volume", volume.clone())])
-            }
-            Self::VolumeReferenced { volume, .. } => {
-                (FailedPrecondition, Reason::VolumeReferenced, vec![("volume", volume.clone())])
-            }
-            Self::VolumeReadOnly(volume) => {
-                (FailedPrecondition, Reason::VolumeReadOnly, vec![("volume", volume.clone())])
-            }
-            Self::VolumeUnsupported { key, volume, .. } => (
-                FailedPrecondition,
-                Reason::VolumeUnsupported,
-                vec![("key", key.clone()), ("volume", volume.clone())],
-            ),
-            Self::ImageLocked { vmid: id, .. } | Self::MountedElsewhere { vmid: id, .. } => {
-                (FailedPrecondition, Reason::ImageLocked, vec![vmid(id)])
-            }
-            Self::ImageUnsafe { volume, .. } => {
-                (FailedPrecondition, Reason::ImageUnsafe, vec![("volume", volume.clone())])
-            }
             Self::VolumesLeft { vmid: id, .. } => (FailedPrecondition, Reason::VolumesLeft, vec![vmid(id)]),
             Self::Template(id) => (FailedPrecondition, Reason::GuestIsTemplate, vec![vmid(id)]),
-            Self::VolumeFailed { volume, .. } => {
-                (FailedPrecondition, Reason::VolumeFailed, vec![("volume", volume.clone())])
-            }
             Self::InvalidField { field, .. } => {
                 (InvalidArgument, Reason::FieldInvalid, vec![("field", (*field).to_owned())])
             }
-            Self::Lxc { vmid: id, .. } => (FailedPrecondition, Reason::LxcFailed, vec![vmid(id)]),
-            Self::Container { vmid: id, key, .. } => {
-                (FailedPrecondition, Reason::LxcFailed, vec![vmid(id), ("key", key.clone())])
-            }
             Self::ShuttingDown(id) => (FailedPrecondition, Reason::GuestEnding, vec![vmid(id)]),
-            Self::StillMounted(id) => (FailedPrecondition, Reason::RootMounted, vec![vmid(id)]),
-            Self::InvalidSetting { vmid: id, key, .. } => {
-                (FailedPrecondition, Reason::ConfigMalformed, vec![vmid(id), ("key", key.clone())])
-            }
-            Self::Qemu { vmid: id, .. } => (FailedPrecondition, Reason::QemuFailed, vec![vmid(id)]),
-            Self::HostLacks { vmid: id, key, .. } => {
-                (FailedPrecondition, Reason::QemuFailed, vec![vmid(id), ("key", key.clone())])
-            }
             Self::AboutKey { key, error } => {
                 let (code, reason, mut metadata) = error.classify();
                 metadata.push(("key", key.clone()));
                 (code, reason, metadata)
             }
-            Self::Agent { vmid: id, .. } => (FailedPrecondition, Reason::AgentFailed, vec![vmid(id)]),
-            Self::Qmp { vmid: id, .. } => (FailedPrecondition, Reason::QmpFailed, vec![vmid(id)]),
-            Self::MonitorRejected(_) => (InvalidArgument, Reason::MonitorRefused, vec![]),
-            Self::ShutdownTimeout { vmid: id, .. } => {
-                (DeadlineExceeded, Reason::ShutdownTimeout, vec![vmid(id)])
-            }
             Self::MigrationMismatch { vmid: id, .. } => (Aborted, Reason::MigrationMismatch, vec![vmid(id)]),
-            Self::ConsoleInUse(id) | Self::TooManyConsoles(id) => {
-                (ResourceExhausted, Reason::ConsoleInUse, vec![vmid(id)])
-            }
             Self::ConsoleMissing { vmid: id, .. } => {
                 (FailedPrecondition, Reason::ConsoleMissing, vec![vmid(id)])
             }
@@ -786,22 +491,52 @@ impl From<quorate_client::Error> for Error {
     }
 }
 
-impl From<quorate_storage::Error> for Error {
-    fn from(error: quorate_storage::Error) -> Self {
-        use quorate_storage::Error as Storage;
+/// A cause that both types know has one form here, so that a match on it holds wherever it arose.
+impl From<VolumeError> for Error {
+    fn from(error: VolumeError) -> Self {
         match error {
-            Storage::Unusable { storage, reason } => Self::StorageUnusable { name: storage, reason },
-            Storage::Full { storage, reason } => Self::StorageFull { name: storage, reason },
-            Storage::TimedOut { storage, program, deadline } => {
-                let reason = format!("{program} did not finish within {} s", deadline.as_secs());
-                Self::StorageHung { name: storage, reason }
-            }
-            Storage::Missing(volume) => Self::VolumeUnknown(volume),
-            Storage::Exists(volume) => Self::VolumeExists(volume),
-            Storage::Failed { volume, reason } => Self::VolumeFailed { volume, reason },
-            Storage::Unsafe { volume, reason } => Self::ImageUnsafe { volume, reason },
-            Storage::File { path, source } => Self::File { path, source },
+            VolumeError::ConfigStore(status) => Self::ConfigStore(status),
+            VolumeError::File { path, source } => Self::File { path, source },
+            VolumeError::InvalidField { field, reason } => Self::InvalidField { field, reason },
+            VolumeError::OperatorOnly(denied) => Self::OperatorOnly(denied),
+            error => Self::Volume(error),
         }
+    }
+}
+
+impl From<HostError> for Error {
+    fn from(error: HostError) -> Self {
+        match error {
+            HostError::AboutKey { key, error } => Self::about_key(&key)(error),
+            HostError::Volume(error) => error.into(),
+            error => Self::Host(error),
+        }
+    }
+}
+
+impl From<VmError> for Error {
+    fn from(error: VmError) -> Self {
+        match error {
+            VmError::Host(error) => error.into(),
+            VmError::Key(error) => error.into(),
+            error => Self::Vm(error),
+        }
+    }
+}
+
+impl From<ContainerError> for Error {
+    fn from(error: ContainerError) -> Self {
+        match error {
+            ContainerError::Abandoned(vmid) => Self::Cancelled(vmid),
+            ContainerError::Host(error) => error.into(),
+            error => Self::Container(error),
+        }
+    }
+}
+
+impl From<volume::VolumeError> for Error {
+    fn from(error: volume::VolumeError) -> Self {
+        VolumeError::from(error).into()
     }
 }
 
@@ -835,6 +570,39 @@ mod tests {
     fn a_full_disk_has_its_own_reason() {
         let full = Error::File { path: "/x".into(), source: io::ErrorKind::StorageFull.into() };
         assert_eq!(status::reason(&Status::from(full)).unwrap().reason, "STORAGE_FULL");
+    }
+
+    #[test]
+    fn an_error_of_a_volume_keeps_its_status_and_whether_it_is_retried() {
+        let missing = Status::from(Error::about_key("scsi0")(VolumeError::VolumeUnknown("s:a".into())));
+        let reason = status::reason(&missing).unwrap();
+        assert_eq!(missing.message(), "scsi0: volume 's:a' does not exist on this node");
+        assert_eq!((missing.code(), reason.reason.as_str()), (Code::NotFound, "VOLUME_UNKNOWN"));
+        assert_eq!((&*reason.metadata["volume"], &*reason.metadata["key"]), ("s:a", "scsi0"));
+
+        let locked = VolumeError::ImageLocked { vmid: 100, reason: String::new() };
+        for error in [locked, Status::unavailable("configd is down").into()] {
+            assert!(Error::about_key("scsi0")(error).is_retryable());
+        }
+    }
+
+    #[test]
+    fn an_error_of_a_volume_is_the_same_after_passing_through_a_vm_or_a_container() {
+        let causes: [fn() -> VolumeError; 4] = [
+            || VolumeError::ImageLocked { vmid: 100, reason: String::new() },
+            || VolumeError::StorageHung { name: "nas".into(), reason: String::new() },
+            || VolumeError::file("/x")(io::ErrorKind::StorageFull.into()),
+            || Status::unavailable("configd is down").into(),
+        ];
+        let check = |direct: Error, inner: &dyn Fn() -> HostError| {
+            for passed in [Error::from(VmError::from(inner())), ContainerError::from(inner()).into()] {
+                assert_eq!(format!("{passed:?}"), format!("{direct:?}"));
+            }
+        };
+        for cause in causes {
+            check(cause().into(), &|| cause().into());
+            check(Error::about_key("mp0")(cause()), &|| HostError::about_key("mp0")(cause()));
+        }
     }
 
     #[test]

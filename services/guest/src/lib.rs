@@ -8,105 +8,78 @@
 //! - **One node only**: a guest starts on the node that owns its configuration, with a lease that is acquired in the same
 //!   transaction that checks the configuration. Without quorum, nothing starts.
 //!
-//! A VM start goes through `life_cycle.rs`, `settings.rs`, `lease.rs`, `qemu/plan.rs` and `qemu/launch.rs`.
+//! A call goes from `grpc/` to a function in `ops/`, which takes the registry as its first argument. The work on the host is done by
+//! [`guestd_qemu`], [`guestd_container`] and [`guestd_volumes`], and [`guestd_usage`] measures it. None of them can reach the
+//! registry's state.
 //!
-//! | file | holds |
+//! | path | holds |
 //! |---|---|
-//! | `guests.rs` | [`guests::Guests`]: state shared by all requests, and per-guest locks |
-//! | `life_cycle.rs`, `status.rs` | start, shutdown, stop, suspend, reset; status |
-//! | `config_change.rs`, `snapshot.rs` | create, set, destroy; snapshots |
-//! | `config_view.rs`, `pools.rs` | a configuration as callers see it; pool membership and ACLs of new and destroyed guests |
-//! | `bulk.rs`, `ha_power.rs`, `mobility.rs` | all guests at once; start and stop through HA; what ties a guest to its node |
-//! | `new_values.rs` | what create and set generate: volumes, MAC addresses, UUIDs |
-//! | `cloud_init/`, `snippets.rs`, `password.rs` | the cloud-init drive; host files and password hashes for guests |
-//! | `qemu/`, `container/` | QEMU and LXC processes |
-//! | `migration/` | the source and target side of a migration |
-//! | `backup/`, `block/` | backup, restore and clone; NBD and image fleecing |
-//! | `storage/` | storages and volumes |
-//! | `storage_config/`, `content/` | `pvesm`: definitions and status of storages; their files, uploads and downloads |
-//! | `usage/` | usage of the node, its guests and storages; the list of all resources |
+//! | `grpc/` | the services, and which calls are recorded as tasks |
+//! | `ops/` | the operations, each with its VM and container variant |
+//! | `engine/`, `task.rs` | an operation's record, commit and recovery; its progress and cancellation |
+//! | `checks/` | checks of web sessions, settings, firewall rules and the failover capacity |
+//! | `registry/` | `Guests`: configurations, locks, leases and running guests |
+//! | `ha/` | guards, fencing and suspension |
+//! | `boot/` | guests at the host's boot and shutdown, and in a cluster shutdown |
 //! | `jobs/` | scheduled backups |
-//! | `console.rs` | displays, serial ports and the terminals of containers |
-//! | `hookscript.rs` | the script around a start and a stop |
-//! | `task.rs` | operations that copy disks: progress, cancellation, rollback after a crash |
-//! | `grpc/long_methods.rs` | which calls are recorded as tasks |
-//! | `lease.rs`, `ha.rs` | guest leases; HA guards |
-//! | `onboot.rs`, `host_shutdown.rs` | guests at the host's boot and shutdown |
-//! | `settings.rs`, `firewall.rs`, `access.rs`, `capacity.rs` | checks of settings, firewall rules, web sessions and the failover capacity |
-//! | `host.rs`, `process.rs`, `run_dir.rs`, `clock.rs` | host capabilities, pidfds, run directories, time |
-//! | `guest_index.rs`, `vmid.rs`, `members.rs` | the node and type of each guest; the next free VMID; the nodes |
-//! | `grpc/`, `error.rs`, `metrics.rs` | the services, their errors and metrics |
+//! | `error.rs`, `metrics.rs` | errors and metrics |
 
-mod access;
-mod backup;
-mod block;
-mod bridges;
-mod bulk;
-mod capacity;
-mod clock;
-mod cloud_init;
-mod config_change;
-mod config_view;
-mod console;
-mod container;
-mod content;
+mod boot;
+mod checks;
+mod engine;
 mod error;
-mod firewall;
 mod grpc;
-mod guest_index;
-pub mod guests;
 mod ha;
-mod ha_power;
-mod hookscript;
-mod host;
-mod host_shutdown;
 mod jobs;
-mod lease;
-mod life_cycle;
-mod members;
 mod metrics;
-mod migration;
-mod mobility;
-mod new_values;
-mod onboot;
-mod password;
-mod pools;
-mod process;
-mod qemu;
-mod run_dir;
-mod settings;
-mod snapshot;
-mod snippets;
-mod status;
-mod storage;
-mod storage_config;
+mod ops;
+mod registry;
 mod task;
 #[cfg(test)]
 mod testing;
-mod usage;
-mod vmid;
 
 use std::sync::Arc;
 
+use guestd_host::run_dir;
 use quorate_daemon::{Daemon, Failure, Health, Server, Tasks};
-use quorate_proto::guest::v1::{
-    backup_job_service_server::BackupJobServiceServer, backup_service_server::BackupServiceServer,
-    console_service_server::ConsoleServiceServer, container_service_server::ContainerServiceServer,
-    content_service_server::ContentServiceServer, guest_service_server::GuestServiceServer,
-    migration_support_service_server::MigrationSupportServiceServer,
-    storage_config_service_server::StorageConfigServiceServer, storage_service_server::StorageServiceServer,
+use quorate_proto::{
+    guest::v1::{
+        backup_job_service_server::BackupJobServiceServer, backup_service_server::BackupServiceServer,
+        console_service_server::ConsoleServiceServer, container_service_server::ContainerServiceServer,
+        content_service_server::ContentServiceServer, guest_service_server::GuestServiceServer,
+        hold_service_server::HoldServiceServer,
+        migration_support_service_server::MigrationSupportServiceServer,
+        storage_config_service_server::StorageConfigServiceServer,
+        storage_service_server::StorageServiceServer,
+    },
+    usage::v1::usage_service_server::UsageServiceServer,
 };
-
-use quorate_proto::usage::v1::usage_service_server::UsageServiceServer;
 use tokio_util::sync::CancellationToken;
 
-use crate::guests::Guests;
+use crate::{
+    boot::{host_shutdown, onboot},
+    engine::{drain, recovery},
+    grpc::{
+        backup, console, content, guest::Service, hold, long_methods::LongMethods, migration, storage,
+        storage_config, storage_status,
+    },
+    registry::{
+        Guests,
+        lease::release_stale,
+        stray,
+        supervisor::{
+            self,
+            reattach::{self, reattach_all},
+        },
+        usage,
+    },
+};
 
 /// Name of the daemon.
 pub const NAME: &str = "guestd";
 
 /// Its services, by their full names.
-const SERVICES: [&str; 10] = [
+const SERVICES: [&str; 11] = [
     "quorate.usage.v1.UsageService",
     "quorate.guest.v1.BackupJobService",
     "quorate.guest.v1.BackupService",
@@ -114,6 +87,7 @@ const SERVICES: [&str; 10] = [
     "quorate.guest.v1.ContainerService",
     "quorate.guest.v1.ContentService",
     "quorate.guest.v1.GuestService",
+    "quorate.guest.v1.HoldService",
     "quorate.guest.v1.MigrationSupportService",
     "quorate.guest.v1.StorageConfigService",
     "quorate.guest.v1.StorageService",
@@ -131,19 +105,20 @@ pub fn main() -> std::process::ExitCode {
 pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     // Cancelled later than `daemon.shutdown`: the guests may have to be shut down first.
     let ended = CancellationToken::new();
-    let guests = Arc::new(Guests::new(&daemon));
-    qemu::reattach::check_formats(&guests).map_err(Failure::configuration)?;
+    let guests = Guests::new(&daemon);
+    run_dir::check_readable(&guests.run_dir())?;
+    reattach::check_formats(&guests).map_err(Failure::configuration)?;
     let server = Server::new(&daemon);
     let health = server.health();
-    let (recorder, methods) = (&guests.recorder, Arc::new(grpc::long_methods::LongMethods(guests.clone())));
+    let monitor = usage::monitor(&guests);
+    let (recorder, methods) = (&guests.recorder, Arc::new(LongMethods(guests.clone())));
     let server = server
-        .service(recorder.wrap(
-            methods.clone(),
-            GuestServiceServer::new(grpc::guest::Service::new(guests.clone(), ended.clone())),
-        ))
         .service(
             recorder
-                .wrap(methods.clone(), BackupServiceServer::new(grpc::backup::Service::new(guests.clone()))),
+                .wrap(methods.clone(), GuestServiceServer::new(Service::new(guests.clone(), ended.clone()))),
+        )
+        .service(
+            recorder.wrap(methods.clone(), BackupServiceServer::new(backup::Service::new(guests.clone()))),
         )
         .service(recorder.wrap(
             methods.clone(),
@@ -151,23 +126,17 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
         ))
         .service(recorder.wrap(
             methods.clone(),
-            MigrationSupportServiceServer::new(grpc::migration::Service::new(guests.clone())),
+            MigrationSupportServiceServer::new(migration::Service::new(guests.clone())),
         ))
         .service(
-            recorder.wrap(
-                methods.clone(),
-                StorageServiceServer::new(grpc::storage::Service::new(guests.clone())),
-            ),
+            recorder.wrap(methods.clone(), StorageServiceServer::new(storage::Service::new(guests.clone()))),
         )
         .service(recorder.wrap(
             methods.clone(),
-            StorageConfigServiceServer::new(grpc::storage_config::Service::new(guests.clone())),
+            StorageConfigServiceServer::new(storage_config::Service::new(guests.clone())),
         ))
         .service(
-            recorder.wrap(
-                methods.clone(),
-                ContentServiceServer::new(grpc::content::Service::new(guests.clone())),
-            ),
+            recorder.wrap(methods.clone(), ContentServiceServer::new(content::Service::new(guests.clone()))),
         )
         .service(
             recorder
@@ -175,28 +144,34 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
         )
         .service(recorder.wrap(
             methods.clone(),
-            ConsoleServiceServer::new(grpc::console::Service::new(guests.clone(), ended.clone())),
+            ConsoleServiceServer::new(console::Service::new(guests.clone(), ended.clone())),
         ))
-        .service(UsageServiceServer::new(usage::Service::new(guests.clone(), ended.clone())))
+        .service(HoldServiceServer::new(hold::Service(guests.clone())))
+        .service(UsageServiceServer::new(guestd_usage::Service::new(monitor.clone(), ended.clone())))
         .bind(&daemon.socket())?;
     // No task of guestd is resumable.
     drop(recorder.recover());
-    content::journal::discard_leftovers(&guests);
     // Before serving, so that a running guest is never reported as stopped.
-    qemu::reattach::reattach_all(&guests).await;
-    container::reattach_all(&guests).await;
+    reattach_all(&guests).await;
+    supervisor::container::reattach_all(&guests).await;
     for service in SERVICES {
         health.set(service, true).await;
     }
     let mut tasks = Tasks::new(ended.clone());
     tasks.spawn("grpc", server.serve(ended.clone()));
-    tasks.spawn("leases", lease::release_stale(guests.clone(), ended.clone()));
+    tasks.spawn("leases", release_stale(guests.clone(), ended.clone()));
+    tasks.spawn("fencing", ha::enforce_lease(guests.clone(), ended.clone()));
     tasks.spawn("guards", ha::supervise_guards(guests.clone(), ended.clone()));
-    tasks.spawn("usage", usage::run(guests.clone(), ended.clone()));
-    tasks.spawn("balloons", qemu::balloon::run(guests.clone(), ended.clone()));
-    tasks.spawn("storages", storage::health::monitor(guests.clone(), ended.clone()));
-    tasks.spawn("volumes", storage::activation::close_idle(guests.clone(), ended.clone()));
-    tasks.spawn("clear-up", task::recover_interrupted(guests.clone(), ended.clone()));
+    tasks.spawn("strays", stray::monitor(guests.clone(), ended.clone()));
+    tasks.spawn("usage", guestd_usage::run(monitor, ended.clone()));
+    tasks.spawn("balloons", guestd_qemu::balloon::run(guests.vms.clone(), ended.clone()));
+    tasks.spawn("storages", storage_status::monitor(guests.clone(), ended.clone()));
+    tasks.spawn("volumes", guests.volumes.clone().close_idle(ended.clone()));
+    // After a boot, only `onboot` and `startup` decide which guests start.
+    if onboot::is_pending(&guests) {
+        guests.tasks.forget_restarts();
+    }
+    tasks.spawn("operations", recovery::run(guests.clone(), ended.clone()));
     tasks.spawn("jobs", jobs::run(guests.clone(), daemon.shutdown.clone(), ended.clone()));
     tasks.spawn("host", from_boot_to_shutdown(daemon, guests, health, ended));
     Ok(tasks.run().await?)
@@ -211,6 +186,7 @@ async fn from_boot_to_shutdown(
 ) {
     let life = async {
         onboot::run(guests.clone(), &health, daemon.shutdown.clone()).await;
+        drain::wait_for_tasks(&guests, &daemon.manager).await;
         host_shutdown::run(&guests, &daemon.manager).await;
     };
     ended.run_until_cancelled(life).await;

@@ -1,79 +1,50 @@
-//! Operations that copy disks: at most one per guest, cancellable, and rolled back after a crash. Each is part of a recorded
-//! task (`quorate_task`), which receives its log and progress.
-//!
-//! Before each step that would need cleanup, a task writes an undo record to `var/lib/quorate/guestd/tasks/VMID.json`. The
-//! next guestd applies leftover records as soon as the config store is writable.
+//! Operations that copy disks: at most one per guest, and cancellable. Each is part of a recorded task (`quorate_task`), which
+//! receives its log and progress.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
     fs,
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
 
-use quorate_client::Priority;
-use quorate_daemon::atomic_file::AtomicWrite;
-use quorate_formats::{
-    guest::{VolumeId, references},
-    paths,
-};
+use parking_lot::Mutex;
+use quorate_daemon::{Daemon, telemetry::chain};
 use quorate_proto::guest::v1::{TaskEvent, TaskProgress, task_event::Event};
 use quorate_state::{Format, Newer};
-use quorate_types::{GuestKind, Vmid};
-use serde::{Deserialize, Serialize};
+use quorate_types::Vmid;
 use tokio_util::sync::CancellationToken;
 
-use crate::{block::mirror, error::Error, guests::Guests};
+use crate::{
+    engine::{self, GuestLock, Operation},
+    error::Error,
+    registry::Guests,
+};
 
-/// Interval between attempts to roll back.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between progress reports.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-
-/// How to roll back an interrupted task.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum UndoRecord {
-    /// A backup, or the source of a clone: remove the config lock and the partial archive.
-    #[serde(rename = "read")]
-    Unlock {
-        /// The lock.
-        lock: String,
-        /// The partial archive, if any.
-        file: Option<PathBuf>,
-    },
-    /// A create, restore, clone, import or move: delete the unreferenced volumes, and delete or unlock the configuration.
-    #[serde(rename = "make")]
-    AbortCreate {
-        /// The volumes allocated so far.
-        volumes: Vec<String>,
-        /// The guest did not exist before.
-        is_new: bool,
-    },
-}
-
-/// A task file as it is read: fields beside the [`UndoRecord`] are ignored. It is written without a version marker, which the first
-/// release would reject.
-#[derive(Deserialize)]
-struct TaskFile {
-    #[serde(flatten)]
-    undo: UndoRecord,
-}
 
 /// The tasks of this node.
 #[derive(Debug)]
 pub(crate) struct Tasks {
-    directory: PathBuf,
+    state: PathBuf,
+    /// Has a file for each guest that an operation is to start again. Unlike a record, it can be changed without quorum.
+    restarts: PathBuf,
     running: Mutex<BTreeMap<Vmid, CancellationToken>>,
+    /// The interrupted operations that still hold their guests, by ID.
+    recovering: Mutex<BTreeMap<String, Vmid>>,
 }
 
 /// A running task. Dropping it ends the task.
 pub(crate) struct Task {
     guests: Arc<Guests>,
     vmid: Vmid,
+    /// Owns its lock and its volumes.
+    pub(crate) operation: Operation,
     /// Cancelled by `CancelTask`, with the recorded task, and on drop.
     pub(crate) cancelled: CancellationToken,
     /// Receives its messages and progress.
@@ -101,60 +72,67 @@ pub(crate) struct ByteCounters {
 }
 
 impl Tasks {
-    /// Keeps undo records in `state/tasks`.
-    pub(crate) fn new(state: &Path) -> Self {
-        Self { directory: state.join("tasks"), running: Mutex::default() }
+    pub(crate) fn new(daemon: &Daemon) -> Self {
+        let (state, restarts) = (daemon.state_dir(), daemon.root.run_dir().join("guest-restarts"));
+        Self { state, restarts, running: Mutex::default(), recovering: Mutex::default() }
     }
 
-    /// Whether the guest has a running task, or an interrupted one is being rolled back.
+    /// The number of running tasks.
+    pub(crate) fn count(&self) -> usize {
+        self.running.lock().len()
+    }
+
+    /// Whether the guest has a running task, or is held by an interrupted one.
     pub(crate) fn is_busy(&self, vmid: Vmid) -> bool {
-        self.running().contains_key(&vmid)
+        self.running.lock().contains_key(&vmid) || self.recovering.lock().values().any(|held| *held == vmid)
     }
 
-    fn running(&self) -> std::sync::MutexGuard<'_, BTreeMap<Vmid, CancellationToken>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Notes whether an interrupted operation still holds its guest.
+    pub(crate) fn note_recovery(&self, operation: &Operation) {
+        let (record, mut recovering) = (operation.record(), self.recovering.lock());
+        match record.guest().filter(|_| record.holds_guest()) {
+            Some(vmid) => recovering.insert(operation.id().to_owned(), vmid),
+            None => recovering.remove(operation.id()),
+        };
     }
 
-    /// Cancels the guest's task; [`Error::TaskUnknown`] if it has none.
+    /// Cancels the guest's task, or the restart after an interrupted one; [`Error::TaskUnknown`] if it has neither.
     pub(crate) fn cancel(&self, vmid: Vmid) -> Result<(), Error> {
-        self.running().get(&vmid).ok_or(Error::TaskUnknown(vmid.get()))?.cancel();
+        let running = self.running.lock().get(&vmid).cloned();
+        match running {
+            Some(task) => task.cancel(),
+            None if self.is_busy(vmid) => self.forget_restart(vmid),
+            None => return Err(Error::TaskUnknown(vmid.get())),
+        }
         Ok(())
     }
 
-    fn record_path(&self, vmid: Vmid) -> PathBuf {
-        self.directory.join(format!("{vmid}.json"))
+    /// Has the guest started if its present operation is interrupted.
+    pub(crate) fn request_restart(&self, vmid: Vmid) -> Result<(), Error> {
+        let path = self.restarts.join(vmid.to_string());
+        fs::create_dir_all(&self.restarts).and_then(|()| fs::write(&path, "")).map_err(Error::file(path))
     }
 
-    /// Writes an undo record durably.
-    fn save_record(&self, vmid: Vmid, undo: &UndoRecord) -> Result<(), Error> {
-        let path = self.record_path(vmid);
-        let text = serde_json::to_vec(undo).expect("names are JSON");
-        AtomicWrite::new().create_parents().write(&path, text).map_err(Error::file(path))
+    /// Whether a [request](Self::request_restart) stands.
+    pub(crate) fn should_run(&self, vmid: Vmid) -> bool {
+        self.restarts.join(vmid.to_string()).exists()
     }
 
-    fn remove_record(&self, vmid: Vmid) {
-        let _ = fs::remove_file(self.record_path(vmid));
+    /// Keeps an interrupted operation from starting the guest.
+    pub(crate) fn forget_restart(&self, vmid: Vmid) {
+        // Fails if there was no request.
+        let _ = fs::remove_file(self.restarts.join(vmid.to_string()));
+    }
+
+    /// [`Self::forget_restart`] for all guests.
+    pub(crate) fn forget_restarts(&self) {
+        let _ = fs::remove_dir_all(&self.restarts);
     }
 
     /// Rejects task files of a newer release.
     pub(crate) fn check_formats(&self) -> Result<(), Newer> {
-        let mut entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
+        let mut entries = fs::read_dir(self.state.join("tasks")).into_iter().flatten().flatten();
         entries.try_for_each(|entry| Format::V1.check_file(&entry.path()))
-    }
-
-    /// The undo records left by earlier runs.
-    fn load_records(&self) -> Vec<(Vmid, UndoRecord)> {
-        let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
-        let read = |entry: fs::DirEntry| {
-            let vmid = entry.file_name().to_str()?.strip_suffix(".json")?.parse().ok()?;
-            let path = entry.path();
-            let parsed = fs::read(&path).and_then(|text| Ok(serde_json::from_slice::<TaskFile>(&text)?));
-            let report = |error: &std::io::Error| {
-                tracing::error!(path = %path.display(), %error, "cannot read the task file: the task is not rolled back");
-            };
-            Some((vmid, parsed.inspect_err(report).ok()?.undo))
-        };
-        entries.filter_map(read).collect()
     }
 }
 
@@ -162,13 +140,15 @@ impl Task {
     /// Begins a task; [`Error::TaskRunning`] if the guest has one.
     pub(crate) fn begin(guests: &Arc<Guests>, vmid: Vmid, progress: ProgressSink) -> Result<Self, Error> {
         let cancelled = quorate_task::cancellation();
-        match guests.tasks.running().entry(vmid) {
+        match guests.tasks.running.lock().entry(vmid) {
             Entry::Occupied(_) => return Err(Error::TaskRunning(vmid.get())),
             Entry::Vacant(free) => {
                 free.insert(cancelled.clone());
             }
         }
-        let task = Self { guests: guests.clone(), vmid, cancelled, progress, counters: Arc::default() };
+        let operation = guests.volumes.journal.begin(vmid);
+        let task =
+            Self { guests: guests.clone(), vmid, operation, cancelled, progress, counters: Arc::default() };
         tokio::spawn(report(task.cancelled.child_token(), task.counters.clone(), task.progress.clone()));
         Ok(task)
     }
@@ -182,39 +162,18 @@ impl Task {
         });
     }
 
-    /// Replaces the task's undo record. Call it before the step that it covers.
-    pub(crate) fn record_undo(&self, undo: &UndoRecord) -> Result<(), Error> {
-        self.guests.tasks.save_record(self.vmid, undo)?;
-        if let UndoRecord::AbortCreate { volumes, .. } = undo {
-            for volume in volumes.iter().filter_map(|volume| volume.parse::<VolumeId>().ok()) {
-                self.guests.volume_journal.forget(&volume);
+    /// [`crate::engine::run`] with the task's operation. The caller learns of the volumes that are left.
+    pub(crate) fn run<T>(&self, work: impl Future<Output = T>) -> impl Future<Output = T> {
+        let work = Box::pin(work);
+        async move {
+            let result = work.await;
+            let kept = engine::settle(&self.guests, &self.operation, GuestLock::Take).await.kept;
+            for (volume, error) in kept {
+                let message = format!("{volume} could not be deleted: {}", chain(&error));
+                self.progress.send(TaskEvent { event: Some(Event::Message(message)) });
             }
+            result
         }
-        Ok(())
-    }
-
-    /// Adds a volume to an [`UndoRecord::AbortCreate`], and records that.
-    pub(crate) fn add_volume(&self, undo: &mut UndoRecord, volume: &VolumeId) -> Result<(), Error> {
-        if let UndoRecord::AbortCreate { volumes, .. } = undo {
-            volumes.push(volume.to_string());
-        }
-        self.record_undo(undo)
-    }
-
-    /// Rolls the task back. On failure, retries in the background.
-    pub(crate) async fn undo(&self, undo: UndoRecord) {
-        if let Err(error) = apply_undo(&self.guests, self.vmid, &undo).await {
-            let error = quorate_daemon::telemetry::chain(&error);
-            tracing::warn!(vmid = self.vmid.get(), error, "cannot roll back the task; will retry");
-            tokio::spawn(retry_undo(self.guests.clone(), self.vmid, undo));
-            return;
-        }
-        self.guests.tasks.remove_record(self.vmid);
-    }
-
-    /// Discards the undo record: the task's changes are final.
-    pub(crate) fn commit(&self) {
-        self.guests.tasks.remove_record(self.vmid);
     }
 
     /// Fails with [`Error::Cancelled`] if the task was cancelled.
@@ -226,7 +185,7 @@ impl Task {
 impl Drop for Task {
     fn drop(&mut self) {
         self.cancelled.cancel();
-        self.guests.tasks.running().remove(&self.vmid);
+        self.guests.tasks.running.lock().remove(&self.vmid);
     }
 }
 
@@ -283,170 +242,5 @@ async fn report(over: CancellationToken, counters: Arc<ByteCounters>, progress: 
             }
             progress.send(TaskEvent { event: Some(Event::Progress(now)) });
         }
-    }
-}
-
-/// Rolls back the tasks that an earlier guestd left unfinished, and then keeps the journal of volumes.
-pub(crate) async fn recover_interrupted(guests: Arc<Guests>, shutdown: CancellationToken) {
-    for (vmid, undo) in guests.tasks.load_records() {
-        tracing::info!(
-            vmid = vmid.get(),
-            ?undo,
-            "rolling back a task that an earlier guestd left unfinished"
-        );
-        // Blocks new tasks until the rollback is done.
-        guests.tasks.running().insert(vmid, CancellationToken::new());
-        let guests = guests.clone();
-        tokio::spawn(async move {
-            retry_undo(guests.clone(), vmid, undo).await;
-            guests.tasks.running().remove(&vmid);
-        });
-    }
-    crate::storage::journal::run(&guests, shutdown).await;
-}
-
-async fn retry_undo(guests: Arc<Guests>, vmid: Vmid, undo: UndoRecord) {
-    loop {
-        if guests.store.is_writable().await {
-            match apply_undo(&guests, vmid, &undo).await {
-                Ok(()) => break,
-                Err(error) => {
-                    tracing::warn!(vmid = vmid.get(), %error, "cannot roll back the task; will retry")
-                }
-            }
-        }
-        tokio::time::sleep(RETRY_INTERVAL).await;
-    }
-    guests.tasks.remove_record(vmid);
-    guests.cluster_log(Priority::Error, format!("guest {vmid}: an interrupted task was rolled back")).await;
-}
-
-/// Deletes a partial archive. A hung storage must not keep the guest locked, so the deletion is then left to a later time.
-async fn remove_partial(guests: &Guests, file: &Path) {
-    let (place, file) = (guests.place_of(file).await, file.to_owned());
-    let remove = move || {
-        let (place, file) = (place.clone(), file.clone());
-        async move { place.io(move || Ok(fs::remove_file(file))).await.is_ok() }
-    };
-    if !remove().await {
-        tokio::spawn(async move {
-            while !remove().await {
-                tokio::time::sleep(RETRY_INTERVAL).await;
-            }
-        });
-    }
-}
-
-async fn apply_undo(guests: &Guests, vmid: Vmid, undo: &UndoRecord) -> Result<(), Error> {
-    let (lock, is_new, volumes) = match undo {
-        UndoRecord::Unlock { lock, file } => {
-            if let Some(file) = file {
-                remove_partial(guests, file).await;
-            }
-            (lock.as_str(), false, &[][..])
-        }
-        UndoRecord::AbortCreate { volumes, is_new } => ("create", *is_new, volumes.as_slice()),
-    };
-    let _guest_lock = guests.lock_guest(vmid).await;
-    // Afterwards, a running VM has none of the volumes open unless its configuration refers to them.
-    let vm = guests.vm(vmid).filter(|_| !volumes.is_empty());
-    if let Some(vm) = &vm {
-        mirror::settle(guests, vm).await?;
-    }
-    match guests.load_latest_config(vmid).await {
-        Ok(mut loaded) if loaded.config.lock() == Some(lock) => {
-            if is_new {
-                guests.store.delete(&guests.config_path(loaded.kind, vmid), Some(loaded.version)).await?;
-                guests.notify_changed(vmid);
-            } else {
-                if loaded.kind == GuestKind::Container && matches!(undo, UndoRecord::Unlock { .. }) {
-                    guests.delete_temporary_snapshots(&loaded.config).await;
-                }
-                loaded.config.remove("lock");
-                let text = loaded.config.to_string();
-                guests.save_config(vmid, &loaded, text).await?;
-            }
-        }
-        // The task may have completed. If the configuration was moved by hand, the only copy of its disks is here.
-        Err(Error::OnOtherNode { node, .. }) => {
-            for kind in GuestKind::ALL {
-                let file = guests.store.get_linearizable(&paths::guest_config(&node, kind, vmid)).await?;
-                let named = file.map(|file| references::in_file(&file.content)).unwrap_or_default();
-                if named.iter().any(|reference| volumes.contains(&reference.text)) {
-                    return Ok(());
-                }
-            }
-        }
-        Ok(_) | Err(Error::GuestUnknown(_)) => {}
-        Err(error) => return Err(error),
-    }
-    let volumes: Vec<VolumeId> = volumes.iter().filter_map(|volume| volume.parse().ok()).collect();
-    for (_, outcome) in guests.free_volumes(&volumes, vm.is_some()).await? {
-        match outcome {
-            // A volume that a guest refers to is not a leftover.
-            Ok(_) | Err(Error::VolumeReferenced { .. }) => {}
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_undo_record_survives_a_restart() {
-        let dir = tempfile::tempdir().unwrap();
-        let vmid = Vmid::try_from(100).unwrap();
-        let undo =
-            UndoRecord::AbortCreate { volumes: vec!["local:100/vm-100-disk-0.raw".into()], is_new: true };
-        Tasks::new(dir.path()).save_record(vmid, &undo).unwrap();
-        let next = Tasks::new(dir.path());
-        assert_eq!(next.load_records(), [(vmid, undo)]);
-        assert_eq!(
-            fs::read_to_string(next.record_path(vmid)).unwrap(),
-            r#"{"make":{"volumes":["local:100/vm-100-disk-0.raw"],"is_new":true}}"#
-        );
-        next.remove_record(vmid);
-        assert_eq!(next.load_records(), []);
-    }
-
-    #[test]
-    fn a_task_file_may_have_unknown_fields() {
-        let state = tempfile::tempdir().unwrap();
-        let (tasks, vmid) = (Tasks::new(state.path()), "100".parse().unwrap());
-        let undo = UndoRecord::Unlock { lock: "backup".into(), file: None };
-        tasks.save_record(vmid, &undo).unwrap();
-        assert_eq!(
-            fs::read_to_string(tasks.record_path(vmid)).unwrap(),
-            r#"{"read":{"lock":"backup","file":null}}"#
-        );
-        fs::write(
-            tasks.record_path(vmid),
-            r#"{"later":1,"read":{"lock":"backup","more":2},"format_version":1}"#,
-        )
-        .unwrap();
-        assert_eq!(tasks.load_records(), [(vmid, undo)]);
-    }
-
-    #[tokio::test]
-    async fn undoing_keeps_the_disks_of_a_guest_that_was_completed_wherever_it_is_now() {
-        let configd = crate::testing::FakeStore::default();
-        let (_root, guests) = crate::testing::guests("hp1", &configd);
-        let vmid = Vmid::try_from(100).unwrap();
-        let volume = guests.allocate("local", vmid, 512, None, "").await.unwrap();
-        let undo = UndoRecord::AbortCreate { volumes: vec![volume.volume_id.clone()], is_new: true };
-        let [here, there] = ["hp1", "hp2"].map(|node| paths::guest_config(node, GuestKind::Vm, vmid));
-
-        configd.put(&here, format!("scsi0: {}\n", volume.volume_id));
-        apply_undo(&guests, vmid, &undo).await.unwrap();
-        configd.rename(&here, &there);
-        apply_undo(&guests, vmid, &undo).await.unwrap();
-        assert!(Path::new(&volume.path).exists());
-
-        configd.put(&there, "memory: 16\n");
-        apply_undo(&guests, vmid, &undo).await.unwrap();
-        assert!(!Path::new(&volume.path).exists());
     }
 }

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
-pub(crate) use quorate_client::fake::FakeStore;
 use quorate_daemon::{Daemon, NodeConfig, Root};
 use tempfile::TempDir;
 
-use crate::guests::Guests;
+use crate::registry::Guests;
+
+pub(crate) use quorate_client::fake::FakeStore;
 
 /// The guests of a node whose root is the returned directory.
 pub(crate) fn guests(node: &str, configd: &FakeStore) -> (TempDir, Arc<Guests>) {
@@ -14,5 +15,5 @@ pub(crate) fn guests(node: &str, configd: &FakeStore) -> (TempDir, Arc<Guests>) 
     let root = Root::new(directory.path());
     configd.serve(&root);
     let node = NodeConfig::named(node.parse().expect("a valid node name"));
-    (directory, Arc::new(Guests::new(&Daemon::new(crate::NAME, root, node))))
+    (directory, Guests::new(&Daemon::new(crate::NAME, root, node)))
 }

@@ -5,13 +5,18 @@
 
 use std::{collections::BTreeSet, fs, io, path::PathBuf, time::Duration};
 
-use corosync_conf::{ClusterConf, Tree};
-use ha_core::{agent::Quorum, manager::Absent, times};
+use corosync_conf::{ClusterConf, DeviceAlgorithm, Tree};
+use ha_core::{
+    agent::Quorum,
+    manager::{Absent, Timing},
+    times,
+};
 use quorate_client::{ConfigStore, Event, Watch, quorum};
 use quorate_daemon::{
     Root,
     client::{daemon_channel, deadline},
 };
+use quorate_formats::datacenter::DatacenterConfig;
 use quorate_proto::{
     membership::v1::{self as membership, membership_service_client::MembershipServiceClient},
     quorum::v1::{QuorumNode, QuorumStatus, quorum_node::State},
@@ -21,6 +26,8 @@ use tokio::{
     task::{self, JoinHandle},
 };
 use tokio_util::sync::CancellationToken;
+
+use crate::voters::Voters;
 
 /// Polling interval while the cluster is stable.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -32,6 +39,8 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 const CONF_WAIT: Duration = Duration::from_millis(200);
 /// Default of `quorum.device.sync_timeout`, which only corosync members apply. Source: corosync-qdevice(8).
 const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
+/// The config store's level from which every node can revoke a suspended guest through its storage.
+const REVOCATION_LEVEL: u32 = 3;
 
 /// The warning that `two_node` disables automatic failover.
 pub(crate) const TWO_NODE: &str = "corosync.conf: with two_node, a failed node cannot be told from a failed link, so its HA guests are \
@@ -58,6 +67,12 @@ pub(crate) struct Cluster {
     is_without_corosync: bool,
     device: Option<DeviceTimeouts>,
     is_two_node: bool,
+    is_overridden: bool,
+    pub(crate) voters: Voters,
+    /// IDs of the nodes in the ring.
+    pub(crate) member_ids: BTreeSet<u32>,
+    /// All nodes had the [`REVOCATION_LEVEL`] when the config store was last writable.
+    pub(crate) can_revoke: bool,
 }
 
 /// The timeouts of `quorum.device`.
@@ -65,6 +80,8 @@ pub(crate) struct Cluster {
 struct DeviceTimeouts {
     timeout: Duration,
     sync_timeout: Duration,
+    /// `lms` with three or more nodes: a partition must keep the vote for two heartbeats before it writes.
+    confirms_vote: bool,
 }
 
 impl Cluster {
@@ -73,7 +90,20 @@ impl Cluster {
         self.ring_worst_case.unwrap_or_default()
     }
 
-    /// The lifetime of a lease; `None` until the ring's timers are known.
+    /// The lifetime of a lease: `ha: lease=`, unless the timeouts need more.
+    pub(crate) fn configured_lease(&self, datacenter: &DatacenterConfig) -> Option<Duration> {
+        Some(self.lease()?.max(datacenter.ha_lease().unwrap_or_default()))
+    }
+
+    /// The times for the manager.
+    pub(crate) fn timing(&self, datacenter: &DatacenterConfig) -> Timing {
+        Timing {
+            recovery: self.ring_worst_case() + self.device_delay(),
+            lease: self.configured_lease(datacenter).unwrap_or(times::LEASE),
+        }
+    }
+
+    /// The shortest lifetime of a lease; `None` until the ring's timers are known.
     pub(crate) fn lease(&self) -> Option<Duration> {
         Some(times::lease(self.ring_worst_case?, self.device_delay()))
     }
@@ -83,7 +113,11 @@ impl Cluster {
         match self.quorate {
             false => Quorum::None,
             true if self.is_two_node && self.members == self.nodes => Quorum::WholePair,
-            true => Quorum::Other,
+            true if self.members == self.nodes => Quorum::Other,
+            true if self.is_overridden => {
+                Quorum::Overridden { may_be_stale: self.voters.suffice_without(&self.member_ids) }
+            }
+            true => Quorum::Partial,
         }
     }
 
@@ -93,7 +127,7 @@ impl Cluster {
         (!times::outlasts(lease, outage)).then(|| {
             format!(
                 "corosync.conf: after a node fails, quorum may take {} s to return, but an HA lease lasts at most {} s, so \
-                 guests on healthy nodes would be killed; lower totem.token or the timeouts in quorum.device",
+                 guests on healthy nodes would be fenced; lower totem.token or the timeouts in quorum.device",
                 outage.as_secs(),
                 lease.as_secs()
             )
@@ -107,20 +141,26 @@ impl Cluster {
 
     fn device_delay(&self) -> Duration {
         self.device.map_or(Duration::ZERO, |device| {
+            // The server's retry takes another quarter heartbeat, and a heartbeat is 0.8 timeouts.
+            let confirmation = if device.confirms_vote { device.timeout * 9 / 5 } else { Duration::ZERO };
             times::device_delay(device.timeout, (!self.is_without_corosync).then_some(device.sync_timeout))
+                + confirmation
         })
     }
 
     fn set_quorum(&mut self, status: &QuorumStatus) {
         let name = |node: &QuorumNode| node.name.clone();
         self.quorate = status.quorate;
+        self.is_overridden = status.expected_override.is_some();
         self.is_two_node = quorum::is_two_node(status);
+        self.voters = Voters::of(status);
         self.absent = match (quorum::is_contested(status), quorum::waits_for_all(status)) {
             (false, _) => Absent::Inquorate,
             (true, true) => Absent::QuorateUntilReboot,
             (true, false) => Absent::Quorate,
         };
-        self.members = status.nodes.iter().filter(|node| node.state() == State::Member).map(name).collect();
+        let members = status.nodes.iter().filter(|node| node.state() == State::Member);
+        (self.member_ids, self.members) = members.map(|node| (node.node_id, name(node))).unzip();
         self.nodes = status.nodes.iter().map(name).collect();
     }
 
@@ -139,6 +179,8 @@ impl Cluster {
         let Ok(conf) = ClusterConf::from_tree(&tree) else { return };
         let sync_timeout = tree.value("quorum.device.sync_timeout").and_then(|ms| ms.parse::<u32>().ok());
         self.device = conf.quorum.device.map(|device| DeviceTimeouts {
+            confirms_vote: conf.nodes.len() > 2
+                && device.net.is_some_and(|net| net.algorithm != DeviceAlgorithm::Ffsplit),
             timeout: Duration::from_millis(device.timeout.into()),
             sync_timeout: sync_timeout.map_or(SYNC_TIMEOUT, |ms| Duration::from_millis(ms.into())),
         });
@@ -185,7 +227,10 @@ pub(crate) async fn run(
     let tracking = async {
         loop {
             let request = deadline(membership::GetStatusRequest {}, QUERY_TIMEOUT);
-            let (ring, writable) = tokio::join!(membership.get_status(request), store.is_writable());
+            let (ring, replica) = tokio::join!(membership.get_status(request), store.status());
+            let level = replica.ok().filter(quorate_client::is_writable).map(|status| status.cluster_level);
+            let writable = level.is_some();
+            cluster.can_revoke = level.map_or(cluster.can_revoke, |level| level >= REVOCATION_LEVEL);
             // After the store's state: that of a node that has left its cluster is writable too.
             let read = conf_file.read().await;
             let ring = ring.map(tonic::Response::into_inner).unwrap_or_default();
@@ -300,6 +345,20 @@ mod tests {
             let (flags, nodes) = (flags.split(' ').map(str::to_owned).collect(), vec![QuorumNode::default()]);
             cluster.set_quorum(&QuorumStatus { flags, nodes, ..QuorumStatus::default() });
             assert_eq!((cluster.two_node_warning().is_some(), cluster.absent), (warns, absent));
+        }
+    }
+
+    #[test]
+    fn with_lms_and_three_nodes_the_lease_outlasts_the_confirmation_of_the_vote() {
+        for (count, seconds) in [(2, 22), (3, 40)] {
+            let node = |id| format!("node {{\nname: hp{id}\nnodeid: {id}\nring0_addr: 10.0.0.{id}\n}}\n");
+            let (mut cluster, nodes) = (Cluster::default(), (1..=count).map(node).collect::<String>());
+            cluster.set_conf(&format!(
+                "totem {{\nversion: 2\ncluster_name: lab\nconfig_version: 1\n}}\nnodelist {{\n{nodes}}}\n\
+                 quorum {{\nprovider: corosync_votequorum\n\
+                 device {{\nmodel: net\nnet {{\nhost: 10.0.0.9\nalgorithm: lms\n}}\n}}\n}}\n"
+            ));
+            assert_eq!(lease(&mut cluster, true, 1), seconds);
         }
     }
 }

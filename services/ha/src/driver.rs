@@ -3,12 +3,17 @@
 //! It has its own thread and its own connection to configd, and reads only data that is already parsed. Planning, parsing,
 //! the API and the calls to guestd all run on the daemon's main thread, so none of them can delay a renewal.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use ha_core::{
     Agent, Edit, File, Files, Moment, Sid,
-    agent::{Output, WriteResult},
-    status::agent_path,
+    agent::{Fencing, Output, WriteResult},
+    model::Inventory,
+    status::{Mode, agent_path},
     times,
 };
 use quorate_daemon::{Root, clock::since_boot, telemetry::chain};
@@ -23,13 +28,15 @@ use tracing::Instrument as _;
 use crate::{
     cluster::Cluster,
     executor::{Executor, Outcome},
+    fencing,
     lease_file::LeaseFile,
     metrics::HaMetrics,
     mirror::Snapshot,
     processes::Processes,
-    shutdown::Shutdown,
+    shutdown::{ANNOUNCE_TIMEOUT, Intent, Shutdown},
     status::unix_time,
     store::Store,
+    voters::LeaseVoters,
 };
 
 /// Delay after a failed renewal.
@@ -81,6 +88,8 @@ struct MainThread {
 enum Completion {
     /// After a failure, also the agent's file as the config store has it now.
     Renewal(WriteResult, Option<File>),
+    /// The guests whose lease this node holds; `None` if a read failed.
+    Leases(Option<BTreeSet<Sid>>),
     /// A start, stop or migration.
     Command(Output, Outcome),
 }
@@ -92,10 +101,15 @@ struct Driver {
     /// The connection for renewals.
     store: Store,
     lease: LeaseFile,
+    voters: LeaseVoters,
     /// The last write of the lease file failed.
     lease_is_unpublished: bool,
     /// The files of the last round.
     files: Files,
+    /// The inventory from which the agent has its pinned guests.
+    inventory: Inventory,
+    /// Why the lease has last expired.
+    expiry_cause: &'static str,
     /// The agent's file as read after the last failed renewal, so that the retry does not depend on the mirror.
     own_file: Option<File>,
     completion_sender: mpsc::Sender<Completion>,
@@ -112,12 +126,15 @@ impl Driver {
         let (completion_sender, completions) = mpsc::channel(COMPLETIONS_MAX);
         Self {
             store: Store::new(&inputs.root),
+            voters: LeaseVoters::open(inputs.root.run_dir().join("ha-voters.json")),
             inputs,
             main,
             agent,
             lease,
             lease_is_unpublished: false,
             files: Files::default(),
+            inventory: Inventory::default(),
+            expiry_cause: "",
             own_file: None,
             completion_sender,
             completions,
@@ -128,26 +145,36 @@ impl Driver {
     async fn run(mut self, stop: CancellationToken) {
         let mut stop_deadline: Option<Moment> = None;
         // Renewals and commands continue while the policy is looked up, and while the guests migrate.
-        let (leaving_sender, mut leaving) = watch::channel(false);
+        let (intent_sender, mut intents) = watch::channel(Intent::default());
         let shutdown = Shutdown {
             node: self.inputs.name.clone(),
             store: self.main.store.clone(),
             snapshots: self.inputs.snapshots.clone(),
             clusters: self.inputs.clusters.clone(),
-            leaving: leaving_sender,
+            root: self.inputs.root.clone(),
+            intent: intent_sender,
         };
-        let mut policy = self.main.runtime.spawn(async move {
-            stop.cancelled().await;
-            shutdown.prepare().await
-        });
+        let mut policy = self.main.runtime.spawn(shutdown.run(stop));
         loop {
+            // Without quorum the agent never drains, and the guests without HA are waiting for their turn.
+            if let Some(deadline) = &mut stop_deadline
+                && self
+                    .inputs
+                    .processes
+                    .borrow()
+                    .as_ref()
+                    .is_some_and(|all| all.values().all(|it| !it.process.guarded))
+            {
+                *deadline = (*deadline).min(since_boot() + ANNOUNCE_TIMEOUT);
+            }
             if let Some(deadline) =
                 stop_deadline.filter(|deadline| self.agent.is_drained() || since_boot() >= *deadline)
             {
                 tracing::info!(in_time = since_boot() < deadline, "finished handling HA guests for shutdown");
                 return;
             }
-            let deadline = self.round();
+            let lease_min = intents.borrow().lease_min;
+            let deadline = self.round(lease_min);
             let deadline = stop_deadline.map_or(deadline, |stop| stop.min(deadline));
             tokio::select! {
                 Some(completion) = self.completions.recv() => {
@@ -160,7 +187,13 @@ impl Driver {
                 () = files_changed(&mut self.inputs.snapshots, &self.files) => {}
                 Ok(()) = self.inputs.clusters.changed() => {}
                 Ok(()) = self.inputs.processes.changed() => {}
-                Ok(()) = leaving.changed() => self.agent.set_leaving(true),
+                Ok(()) = intents.changed() => {
+                    let intent = *intents.borrow();
+                    self.agent.set_leaving(intent.leaving);
+                    if stop_deadline.is_none() {
+                        self.agent.set_mode(if intent.is_held { Mode::Restart } else { Mode::Active });
+                    }
+                }
                 () = tokio::time::sleep(deadline.saturating_sub(since_boot())) => {}
                 policy = &mut policy, if stop_deadline.is_none() => {
                     let Ok((mode, timeout)) = policy else { return };
@@ -173,11 +206,15 @@ impl Driver {
     }
 
     /// Runs one round of the agent, and returns when the next is due.
-    fn round(&mut self) -> Moment {
+    fn round(&mut self, lease_min: Duration) -> Moment {
         let snapshot = self.inputs.snapshots.borrow_and_update().clone();
         let (lifetime, quorum) = {
             let cluster = self.inputs.clusters.borrow_and_update();
-            (cluster.lease(), cluster.quorum())
+            let has_lease = !self.agent.lease().left(since_boot()).is_zero();
+            (
+                cluster.configured_lease(snapshot.inventory.datacenter()),
+                self.voters.quorum(&cluster, has_lease),
+            )
         };
         let processes = self.inputs.processes.borrow_and_update().clone();
         let before = std::mem::replace(&mut self.files, snapshot.files.clone());
@@ -190,14 +227,22 @@ impl Driver {
         // Sampled before any output is executed: see `Agent::round`.
         let now = since_boot();
         self.agent.compare_snapshots(now, &before, &self.files);
-        // A standalone node never renews its lease, although its store is writable. The guards then stop their guests.
+        // A standalone node never renews its lease, although its store is writable. The guards then fence their guests.
         if let (true, Some(lifetime), Some(processes)) = (snapshot.is_loaded, lifetime, processes)
             && self.inputs.root.corosync_conf().exists()
         {
-            self.agent.set_lifetime(lifetime);
+            self.agent.set_lifetime(lifetime.max(lease_min));
             self.agent.set_quorum(now, quorum);
+            if snapshot.is_current && self.inventory != snapshot.inventory {
+                self.inventory = snapshot.inventory.clone();
+                self.agent.set_pinned(self.inventory.pinned(&self.inputs.name));
+            }
+            self.agent
+                .set_suspension(fencing::unsuspendable(&processes), self.inputs.clusters.borrow().can_revoke);
+            let processes = processes.iter().map(|(sid, guest)| (*sid, guest.process)).collect();
             let outputs = self.agent.round(now, &files, &processes, unix_time());
             self.execute(outputs);
+            self.log_fencing();
         }
         self.inputs.metrics.lease(self.agent.lease().left(now), lifetime.unwrap_or(times::LEASE));
         self.agent.next_deadline(now)
@@ -208,6 +253,7 @@ impl Driver {
             match output {
                 Output::PublishLease(lease) => self.publish(&lease),
                 Output::Write(edit) => self.renew(edit),
+                Output::ReadLeases(sids) => self.read_leases(sids),
                 output => {
                     tracing::info!(?output, "executing HA command");
                     let (executor, completion_sender, files) =
@@ -253,11 +299,41 @@ impl Driver {
         });
     }
 
+    fn read_leases(&self, sids: BTreeSet<Sid>) {
+        let (store, completion_sender, name) =
+            (self.store.clone(), self.completion_sender.clone(), self.inputs.name.clone());
+        tokio::spawn(async move {
+            let held = store.held_by(&name, sids).await;
+            if let Err(error) = &held {
+                tracing::warn!(reason = %error, "cannot read the guest leases");
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+            let _ = completion_sender.send(Completion::Leases(held.ok())).await;
+        });
+    }
+
+    /// Logs what fencing has done, locally and in the cluster log.
+    fn log_fencing(&mut self) {
+        for (event, sids) in self.agent.take_events() {
+            if event == Fencing::Fenced {
+                self.expiry_cause = fencing::expiry_cause(&self.inputs.clusters.borrow());
+            }
+            let line = fencing::log_line(&self.inputs.name, event, &sids, self.expiry_cause);
+            tracing::warn!("{line}");
+            let store = self.main.store.clone();
+            self.main.runtime.spawn(async move { store.log(line).await });
+        }
+    }
+
     fn handle_completion(&mut self, completion: Completion) {
         match completion {
             Completion::Renewal(written, own_file) => {
                 self.own_file = own_file;
                 let outputs = self.agent.handle_write_result(written);
+                self.execute(outputs);
+            }
+            Completion::Leases(held) => {
+                let outputs = self.agent.handle_leases(held);
                 self.execute(outputs);
             }
             Completion::Command(output, outcome) => {
@@ -302,7 +378,13 @@ async fn write(store: &Store, edit: &Edit) -> WriteResult {
         Ok(version) => WriteResult::Acknowledged(version),
         Err(error) => {
             tracing::warn!(reason = %error, "lease renewal failed");
-            if error.is_conflict() { WriteResult::Conflict } else { WriteResult::Unknown }
+            if error.is_conflict() {
+                WriteResult::Conflict
+            } else if error.is_lack_of_room() {
+                WriteResult::NoRoom
+            } else {
+                WriteResult::Unknown
+            }
         }
     }
 }

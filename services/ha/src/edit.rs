@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Compare-and-swap attempts under concurrent writes.
-const ATTEMPTS: usize = 8;
+pub(crate) const ATTEMPTS: usize = 8;
 
 /// Replaces a file's text by `change(text)`, retrying on conflicts.
 pub(crate) async fn update(store: &Store, path: &str, change: impl Fn(&str) -> Result<String>) -> Result<()> {

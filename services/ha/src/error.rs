@@ -53,6 +53,11 @@ pub(crate) enum Error {
 }
 
 impl Error {
+    /// Whether a write was rejected for its size, or because the config store is full.
+    pub(crate) fn is_lack_of_room(&self) -> bool {
+        matches!(self, Self::Upstream(error) if error.status().code() == Code::ResourceExhausted)
+    }
+
     /// Whether a transaction lost against a concurrent write. It was not applied.
     pub(crate) fn is_conflict(&self) -> bool {
         use quorate_client::ErrorKind::{AlreadyExists, NotFound, VersionMismatch};

@@ -2,17 +2,18 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use ha_core::{Files, Sid, agent::Output, files::config_path};
+use parking_lot::Mutex;
 use quorate_client::ConfigStore;
 use quorate_daemon::{
     Root,
     client::{DaemonChannel, daemon_channel, deadline},
 };
-use quorate_formats::guest::{VmConfig, startup::Startup};
+use quorate_formats::guest::{VmConfig, start_timeout, startup::Startup};
 use quorate_proto::{
     guest::v1::{
         GetStorageStatusRequest, NodeStorages, ShutdownRequest, StartRequest, StopRequest,
@@ -26,6 +27,7 @@ use quorate_task::on_behalf;
 use quorate_types::Reason;
 use tonic::{Code, Status};
 
+/// Deadline of a small guest's start.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Overridden by `down` in the guest's `startup` option.
 const DEFAULT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -36,16 +38,18 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Retries of a migration while the source of the guest's previous one is still cleaning up.
 const CLEANUP_RETRIES: u32 = 15;
-/// The delay doubles up to this while an image is locked, since each attempt runs QEMU and writes to the config store.
+/// The delay doubles up to this while an image is locked or offline, since each attempt writes to the config store.
 const LOCKED_DELAY_MAX: Duration = Duration::from_secs(5);
 /// After waiting this long for a storage that another node reaches, a start counts as failed, so that the guest is relocated.
 const STORAGE_PATIENCE: Duration = Duration::from_secs(120);
+/// After this long, the other nodes are asked. If none has the storage, the wait begins again, since nodes reconnect at different times.
+const STORAGE_QUERY_DELAY: Duration = Duration::from_secs(30);
 /// Failures that are further apart than this belong to different outages.
 const OUTAGE_GAP: Duration = Duration::from_secs(90);
 /// Deadline of the query for the other nodes' storages.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Transient failures, which do not count towards `max_restart`.
-const RETRYABLE_REASONS: [Reason; 12] = [
+const RETRYABLE_REASONS: [Reason; 11] = [
     Reason::NotQuorate,
     Reason::Synchronising,
     Reason::OutcomeUnknown,
@@ -60,9 +64,9 @@ const RETRYABLE_REASONS: [Reason; 12] = [
     Reason::ImageLocked,
     // A container's volume that the kernel is still unmounting, or that a backup has mounted.
     Reason::RootMounted,
-    // An outage of a file server must not leave all of its guests in the error state.
-    Reason::StorageNotResponding,
 ];
+/// A file server that hangs, or boots after its clients, must not leave all of its guests in the error state.
+const STORAGE_REASONS: [Reason; 2] = [Reason::StorageNotResponding, Reason::StorageUnusable];
 
 /// The result of a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -84,19 +88,18 @@ impl From<Result<(), Status>> for Outcome {
     }
 }
 
-/// The last retry delay of each guest whose image is locked.
+/// The last retry delay of each guest whose image is locked or offline.
 #[derive(Clone, Default)]
 struct Backoff(Arc<Mutex<BTreeMap<Sid, Duration>>>);
 
 impl Backoff {
     /// The delay before a start with this result is retried.
     fn next(&self, sid: Sid, result: &Result<(), Status>) -> Duration {
-        let mut delays = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut delays = self.0.lock();
         let last = delays.remove(&sid);
-        if !result
-            .as_ref()
-            .is_err_and(|status| quorate_daemon::status::has_reason(status, Reason::ImageLocked))
-        {
+        if !result.as_ref().is_err_and(|status| {
+            quorate_daemon::status::has_reason(status, Reason::ImageLocked) || is_of_storage(status)
+        }) {
             return RETRY_DELAY;
         }
         let delay = last.map_or(RETRY_DELAY, |last| (last * 2).min(LOCKED_DELAY_MAX));
@@ -105,23 +108,32 @@ impl Backoff {
     }
 }
 
-/// The first and the latest of each guest's starts that have failed in a row because a storage hangs.
+/// The first and the latest of each guest's starts that have failed in a row because a storage hangs or is offline.
 #[derive(Clone, Default)]
 struct Outages(Arc<Mutex<BTreeMap<Sid, (Instant, Instant)>>>);
 
 impl Outages {
-    /// Takes the result of a start, and returns the storage for which the guest has waited [`STORAGE_PATIENCE`].
+    /// Takes the result of a start, and returns the storage for which the guest has waited [`STORAGE_QUERY_DELAY`].
     fn overdue(&self, sid: Sid, result: &Result<(), Status>, now: Instant) -> Option<String> {
-        let mut outages = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut outages = self.0.lock();
         let known = outages.remove(&sid).filter(|(_, latest)| now - *latest < OUTAGE_GAP);
         let status = result.as_ref().err()?;
-        if !quorate_daemon::status::has_reason(status, Reason::StorageNotResponding) {
+        if !is_of_storage(status) {
             return None;
         }
         let first = known.map_or(now, |(first, _)| first);
         outages.insert(sid, (first, now));
         let storage = quorate_daemon::status::reason(status)?.metadata.remove("storage");
-        storage.filter(|_| now - first >= STORAGE_PATIENCE)
+        storage.filter(|_| now - first >= STORAGE_QUERY_DELAY)
+    }
+
+    /// Takes the other nodes' state of an overdue storage, and returns whether the start counts as failed.
+    fn gives_up(&self, sid: Sid, is_online_elsewhere: bool) -> bool {
+        let mut outages = self.0.lock();
+        if !is_online_elsewhere {
+            outages.remove(&sid);
+        }
+        outages.get(&sid).is_some_and(|(first, latest)| *latest - *first >= STORAGE_PATIENCE)
     }
 }
 
@@ -164,14 +176,14 @@ impl Executor {
 
     async fn run(mut self, output: &Output, files: &Files) -> Outcome {
         let result = match output {
-            Output::Start(sid) => self.start(*sid).await,
+            Output::Start(sid) => self.start(*sid, files).await,
             Output::Stop(sid) => self.stop(*sid, self.shutdown_timeout(files, *sid)).await,
             Output::Kill(sid) => self.kill(*sid).await,
             Output::Migrate(sid, target) => {
                 let migrated = self.migrate(*sid, target, self.shutdown_timeout(files, *sid)).await;
                 return migrated.map_or_else(Outcome::Failed, |()| Outcome::Done);
             }
-            Output::PublishLease(_) | Output::Write(_) => Ok(()),
+            Output::PublishLease(_) | Output::Write(_) | Output::ReadLeases(_) => Ok(()),
         };
         let delay = match output {
             Output::Start(sid) => self.backoff.next(*sid, &result),
@@ -180,7 +192,8 @@ impl Executor {
         if let Output::Start(sid) = output
             && let Some(storage) = self.outages.overdue(*sid, &result, Instant::now())
             && let Err(status) = &result
-            && self.is_only_offline_here(&storage).await
+            && let Ok(is_online_elsewhere) = self.is_only_offline_here(&storage).await
+            && self.outages.gives_up(*sid, is_online_elsewhere)
         {
             return Outcome::Failed(status.message().to_owned());
         }
@@ -195,15 +208,16 @@ impl Executor {
         shutdown_timeout(files.text(&config_path(&self.node, sid)))
     }
 
-    async fn is_only_offline_here(&mut self, storage: &str) -> bool {
+    async fn is_only_offline_here(&mut self, storage: &str) -> Result<bool, Status> {
         let request = deadline(GetStorageStatusRequest { all_nodes: true }, STATUS_TIMEOUT);
         let response = self.storages.get_storage_status(request).await;
-        response.is_ok_and(|response| is_online_elsewhere(&response.get_ref().nodes, &self.node, storage))
+        response.map(|response| is_online_elsewhere(&response.get_ref().nodes, &self.node, storage))
     }
 
-    async fn start(&mut self, sid: Sid) -> Result<(), Status> {
+    async fn start(&mut self, sid: Sid, files: &Files) -> Result<(), Status> {
+        let extra = start_timeout::extra_for_file(files.text(&config_path(&self.node, sid)).as_bytes());
         let request = StartRequest { vmid: sid.vmid(), for_ha: true, ..StartRequest::default() };
-        self.guests.start(on_behalf(deadline(request, START_TIMEOUT))).await.map(drop)
+        self.guests.start(on_behalf(deadline(request, START_TIMEOUT + extra))).await.map(drop)
     }
 
     async fn stop(&mut self, sid: Sid, timeout: Duration) -> Result<(), Status> {
@@ -259,13 +273,21 @@ impl Executor {
     }
 }
 
+fn is_of_storage(status: &Status) -> bool {
+    quorate_daemon::status::reason_of(status).is_some_and(|reason| STORAGE_REASONS.contains(&reason))
+}
+
 fn is_retryable(status: &Status) -> bool {
-    quorate_daemon::status::reason_of(status).is_some_and(|reason| RETRYABLE_REASONS.contains(&reason))
+    // guestd gives each of its errors a reason. These codes without one mean that it died or hung during the call.
+    let is_transport_error = matches!(status.code(), Code::Unknown | Code::Cancelled | Code::Internal);
+    quorate_daemon::status::reason_of(status)
+        .map_or(is_transport_error, |reason| RETRYABLE_REASONS.contains(&reason))
+        || is_of_storage(status)
         || matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded)
 }
 
 /// The time that a guest gets to shut down before it is killed.
-fn shutdown_timeout(config: &str) -> Duration {
+pub(crate) fn shutdown_timeout(config: &str) -> Duration {
     let config = VmConfig::parse(config.as_bytes()).unwrap_or_default();
     let startup = Startup::parse(config.get("startup").unwrap_or_default()).unwrap_or_default();
     startup.down.unwrap_or(DEFAULT_SHUTDOWN_TIMEOUT)
@@ -284,7 +306,16 @@ mod tests {
         };
         assert_eq!(outcome(Reason::GuestLocked), Outcome::Retryable("no".to_owned()));
         assert_eq!(outcome(Reason::ImageLocked), Outcome::Retryable("no".to_owned()));
+        assert_eq!(outcome(Reason::StorageUnusable), Outcome::Retryable("no".to_owned()));
         assert_eq!(outcome(Reason::QemuFailed), Outcome::Failed("no".to_owned()));
+    }
+
+    #[test]
+    fn a_crash_of_guestd_counts_as_no_failed_start() {
+        for code in [Code::Unknown, Code::Cancelled, Code::Internal] {
+            assert!(is_retryable(&Status::new(code, "transport error")), "{code}");
+            assert!(!is_retryable(&quorate_daemon::status::plain(code, Reason::QemuFailed, "no")), "{code}");
+        }
     }
 
     #[test]
@@ -312,8 +343,14 @@ mod tests {
         let hung =
             Err(quorate_daemon::status::error(Code::FailedPrecondition, reason, "no", [("storage", "nas")]));
         let overdue = |second: u64| outages.overdue(sid, &hung, began + Duration::from_secs(second));
-        let found = [0, 60, 119, 120, 130, 500].map(|second| overdue(second).as_deref() == Some("nas"));
+        let fails = |second, is_elsewhere| {
+            overdue(second).as_deref() == Some("nas") && outages.gives_up(sid, is_elsewhere)
+        };
+        let found = [0, 60, 119, 120, 130, 500].map(|second| fails(second, true));
         assert_eq!(found, [false, false, false, true, true, false]);
+        // The server boots late, and another node reconnects first.
+        let failure = (1000..2000).step_by(5).find(|second| fails(*second, *second >= 1300));
+        assert!(matches!(failure, Some(1390..=1420)), "{failure:?}");
 
         let node = |node: &str, shared, active| {
             let nas = quorate_proto::guest::v1::Storage {

@@ -6,9 +6,9 @@ use ha_core::{
     Files,
     manager::{self, ClusterView, MoveRequest},
 };
-use quorate_daemon::page::page;
+use quorate_daemon::{clock::since_boot, page::page};
 use quorate_formats::{
-    ha::{Groups, Resources, Sid, groups, resources},
+    ha::{Disarm, Groups, Resources, Sid, groups, resources},
     paths::HA_RULES,
     syntax::section::{self, Section},
 };
@@ -21,9 +21,11 @@ use tokio::{sync::watch, time::Instant};
 use tonic::{Request, Response, Status};
 
 use crate::{
-    edit,
+    arming, edit,
     error::{Error, Result},
+    lease_file::LeaseFile,
     model::Models,
+    processes::Processes,
     rules,
     status::StatusView,
     store::Store,
@@ -38,11 +40,21 @@ pub(crate) struct Service {
     store: Store,
     views: watch::Receiver<StatusView>,
     models: Models,
+    processes: watch::Receiver<Processes>,
+    lease: LeaseFile,
+    placement: crate::placement::Service,
 }
 
 impl Service {
-    pub(crate) fn new(store: Store, views: watch::Receiver<StatusView>, models: Models) -> Self {
-        Self { store, views, models }
+    pub(crate) fn new(
+        store: Store,
+        views: watch::Receiver<StatusView>,
+        models: Models,
+        processes: watch::Receiver<Processes>,
+        lease: LeaseFile,
+        placement: crate::placement::Service,
+    ) -> Self {
+        Self { store, views, models, processes, lease, placement }
     }
 
     /// The HA resources; the last valid version if the file is invalid.
@@ -144,7 +156,23 @@ impl HaService for Service {
         &self,
         _: Request<api::GetStatusRequest>,
     ) -> Result<Response<api::GetStatusResponse>, Status> {
-        Ok(Response::new(self.views.borrow().to_response()))
+        let lease_has_expired = self.lease.read().left(since_boot()).is_zero();
+        Ok(Response::new(self.views.borrow().to_response(&self.processes.borrow(), lease_has_expired)))
+    }
+
+    async fn disarm(
+        &self,
+        request: Request<api::DisarmRequest>,
+    ) -> Result<Response<api::DisarmResponse>, Status> {
+        let mode = Disarm::from_word(&request.get_ref().resource_mode)
+            .ok_or_else(|| edit::invalid("the resource mode must be 'freeze' or 'ignore'"))?;
+        arming::set(&self.store, Some(mode)).await?;
+        Ok(Response::new(api::DisarmResponse {}))
+    }
+
+    async fn arm(&self, _: Request<api::ArmRequest>) -> Result<Response<api::ArmResponse>, Status> {
+        arming::set(&self.store, None).await?;
+        Ok(Response::new(api::ArmResponse {}))
     }
 
     async fn list_resources(
@@ -200,7 +228,9 @@ impl HaService for Service {
             edit::set_resource(text, sid, &settings, add)
         })
         .await?;
-        Ok(Response::new(api::SetResourceResponse {}))
+        let warnings = if add { self.placement.recovery_warnings(sid.vmid()).await } else { Vec::new() };
+        warnings.iter().for_each(quorate_task::log);
+        Ok(Response::new(api::SetResourceResponse { warnings }))
     }
 
     async fn remove_resource(

@@ -3,8 +3,9 @@
 //! - **Owns** the node's lease, and the file `run/quorate/ha-lease` from which the guards read its expiry.
 //! - **Calls** configd, which holds all state; quorumd and membershipd for the members and the ring's worst-case recovery
 //!   time; guestd and migrationd to start, stop and migrate guests.
-//! - **Called by** gatewayd for `ha-manager`. Any node can serve a request, since requests are written to the config store.
-//! - **Safety does not depend on it**: if it hangs or dies, the lease expires and the guards kill the guests.
+//! - **Called by** gatewayd for `ha-manager`, and by clusterd.
+//!   Any node can serve a request, since requests are written to the config store.
+//! - **Safety does not depend on it**: if it hangs or dies, the lease expires and the guards suspend the guests.
 //!
 //! `ha-core` makes all decisions; this crate executes them:
 //!
@@ -18,17 +19,20 @@
 //! | `validation.rs`, `unsupported.rs` | invalid files; entries and rules that are not in force |
 //! | `executor.rs` | starts, stops and migrates guests |
 //! | `lease_file.rs`, `watchdog.rs` | self-fencing: the file that the guards read; the watchdog as the last resort |
+//! | `arming.rs`, `fencing.rs` | disarming HA; fencing in the log and the status |
 //! | `shutdown.rs` | the shutdown policy |
 //! | `grpc.rs`, `edit.rs`, `status.rs` | the API: configuration changes and status |
-//! | `maintenance/` | maintenance and rebalancing: runs the mover, and serves its API |
+//! | `maintenance/` | maintenance, evacuation and rebalancing: runs the mover, and serves its API |
 //! | `tasks.rs` | requests as tasks; the user behind an action |
 //! | `error.rs`, `metrics.rs` | the error type and its gRPC mapping; metrics |
 
+mod arming;
 mod cluster;
 mod driver;
 mod edit;
 mod error;
 mod executor;
+mod fencing;
 mod grpc;
 mod lease_file;
 mod maintenance;
@@ -45,6 +49,7 @@ mod store;
 mod tasks;
 mod unsupported;
 mod validation;
+mod voters;
 mod watchdog;
 
 use std::sync::Arc;
@@ -52,6 +57,7 @@ use std::sync::Arc;
 use quorate_daemon::{Daemon, Failure, Server, Tasks};
 use quorate_proto::ha::v1::ha_service_server::HaServiceServer;
 use quorate_proto::ha::v1::maintenance_service_server::MaintenanceServiceServer;
+use quorate_proto::ha::v1::mover_service_server::MoverServiceServer;
 use quorate_proto::ha::v1::placement_service_server::PlacementServiceServer;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -90,21 +96,36 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     let placement = placement::Service::new(&daemon.root, models.clone());
     let server = Server::new(&daemon).service(PlacementServiceServer::new(placement.clone()));
     let health = server.health();
-    let service = grpc::Service::new(store.clone(), views, models.clone());
+    let service = grpc::Service::new(
+        store.clone(),
+        views,
+        models.clone(),
+        processes.clone(),
+        lease_file::LeaseFile::new(&daemon.root),
+        placement.clone(),
+    );
     let recorder = quorate_task::Recorder::new(&daemon.root, daemon.node.name.as_str(), NAME);
     let service = recorder.wrap(Arc::new(tasks::LongMethods), HaServiceServer::new(service));
     let mover = maintenance::Service {
         name: daemon.node.name.to_string(),
         store: store.clone(),
         models: models.clone(),
+        placement: placement.clone(),
         preflight: maintenance::Preflight::new(&daemon.root),
     };
     let mover = recorder.wrap(Arc::new(maintenance::LongMethods), MaintenanceServiceServer::new(mover));
+    let evacuations = maintenance::Evacuations {
+        root: daemon.root.clone(),
+        models: models.clone(),
+        shutdown: drained.clone(),
+    };
+    let server = server.service(MoverServiceServer::new(evacuations));
     let server = server.service(mover).service(service).bind(&daemon.socket())?;
     // No task of had is resumable.
     drop(recorder.recover());
     health.set(SERVICE, true).await;
     health.set("quorate.ha.v1.MaintenanceService", true).await;
+    health.set("quorate.ha.v1.MoverService", true).await;
     health.set("quorate.ha.v1.PlacementService", true).await;
     let watchdog = watchdog::Watchdog::attach(&daemon).await?;
     let (root, name) = (daemon.root.clone(), daemon.node.name.to_string());

@@ -37,7 +37,7 @@ impl HaMetrics {
         new.services(&ManagerStatus::default());
         let registry = registry.sub_registry_with_prefix("ha");
         let lease =
-            "Remaining time of this node's lease; its HA guests are killed at 0. Also 0 without a lease";
+            "Remaining time of this node's lease; its HA guests are fenced at 0. Also 0 without a lease";
         registry.register_with_unit("lease", lease, Unit::Seconds, new.lease.clone());
         let lifetime = "Lifetime of this node's lease, counted from a renewal";
         registry.register_with_unit("lease_lifetime", lifetime, Unit::Seconds, new.lifetime.clone());

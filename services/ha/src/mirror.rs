@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     error::Result,
-    store::Store,
+    store::{READS_MAX, Store},
     unsupported,
     validation::{self, ConfigErrors},
 };
@@ -41,8 +41,6 @@ const CATCH_UP_MAX: Duration = Duration::from_secs(2);
 const PARTIAL_WAIT: Duration = Duration::from_millis(250);
 /// Delay after a failed read.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Concurrent reads.
-const READS_MAX: usize = 16;
 /// Events of the watch that one catch-up covers.
 const EVENTS_MAX: usize = 1024;
 
@@ -88,24 +86,28 @@ pub(crate) async fn run(
     mirrored: watch::Sender<u64>,
     shutdown: CancellationToken,
 ) {
-    let mirror = Mirror {
-        store,
-        snapshots,
-        mirrored,
-        files: Files::default(),
-        inventory: Inventory::default(),
-        inventoried: BTreeMap::new(),
-        config_errors: ConfigErrors::new(),
-        is_connected: false,
-        needs_listing: false,
-        changed: BTreeMap::new(),
-        watched: 0,
-        consistent_at: 0,
-    };
+    let mirror = Mirror::new(store, snapshots, mirrored);
     shutdown.run_until_cancelled(mirror.run()).await;
 }
 
 impl Mirror {
+    fn new(store: Store, snapshots: watch::Sender<Arc<Snapshot>>, mirrored: watch::Sender<u64>) -> Self {
+        Self {
+            store,
+            snapshots,
+            mirrored,
+            files: Files::default(),
+            inventory: Inventory::default(),
+            inventoried: BTreeMap::new(),
+            config_errors: ConfigErrors::new(),
+            is_connected: false,
+            needs_listing: false,
+            changed: BTreeMap::new(),
+            watched: 0,
+            consistent_at: 0,
+        }
+    }
+
     async fn run(mut self) {
         let mut changes = self.store.client.watch(PREFIXES);
         // When the files are published even if they are partial, or a failed read is retried.
@@ -157,7 +159,9 @@ impl Mirror {
             }
             Event::Message(batch) => {
                 self.watched = batch.version;
-                self.needs_listing |= batch.resync;
+                if batch.resync {
+                    self.invalidate();
+                }
                 for change in batch.changes {
                     let exists = change.kind() != Kind::Deleted;
                     self.note_change(change.old_path, false);
@@ -167,6 +171,14 @@ impl Mirror {
                     }
                 }
             }
+        }
+    }
+
+    /// Schedules a listing, and a read of all guest leases: after a merge, one may name another node at the same version.
+    fn invalidate(&mut self) {
+        self.needs_listing = true;
+        for (_, version) in self.inventoried.iter_mut().filter(|(path, _)| lease_of(path).is_some()) {
+            *version = 0;
         }
     }
 

@@ -4,6 +4,7 @@ use std::{pin::Pin, sync::Arc, time::Duration};
 
 use ha_core::{
     Edit, File, Files, Manager, Moment,
+    agent::Quorum,
     manager::ClusterView,
     model::{Facts, Inputs},
     status::MANAGER,
@@ -72,6 +73,8 @@ impl Planner {
                 inputs,
                 clock: unix_time(),
             };
+            let quorum = if cluster.writable { cluster.quorum() } else { Quorum::None };
+            manager.set_quorum(now, quorum, cluster.timing(snapshot.inventory.datacenter()));
             if !(snapshot.is_current && cluster.writable && cluster.quorate && cluster.in_cluster) {
                 manager.store_not_writable();
             } else if commit.is_none() {

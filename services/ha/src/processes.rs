@@ -14,8 +14,18 @@ use quorate_types::GuestKind;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+/// A guest that has a process.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Guest {
+    pub(crate) process: Process,
+    /// Fencing has suspended it.
+    pub(crate) is_suspended: bool,
+    /// Why fencing would kill it instead; otherwise empty.
+    pub(crate) kill_reason: String,
+}
+
 /// All guests with a process; `None` until guestd has sent its initial state.
-pub(crate) type Processes = Option<BTreeMap<Sid, Process>>;
+pub(crate) type Processes = Option<BTreeMap<Sid, Guest>>;
 
 /// Publishes guestd's state until shutdown.
 pub(crate) async fn run(root: Root, processes: watch::Sender<Processes>, shutdown: CancellationToken) {
@@ -47,14 +57,16 @@ pub(crate) async fn run(root: Root, processes: watch::Sender<Processes>, shutdow
 }
 
 /// Returns whether anything has changed.
-fn update(processes: &mut BTreeMap<Sid, Process>, status: &GuestStatus) -> bool {
+fn update(processes: &mut BTreeMap<Sid, Guest>, status: &GuestStatus) -> bool {
     let Ok(vmid) = status.vmid.try_into() else { return false };
     let kind = if status.r#type() == GuestType::Container { GuestKind::Container } else { GuestKind::Vm };
     let sid = Sid::new(kind, vmid);
     let process = Process { guarded: status.guarded };
+    let guest =
+        Guest { process, is_suspended: status.suspended, kill_reason: status.fence_kill_reason.clone() };
     if status.pid == 0 {
         processes.remove(&sid).is_some()
     } else {
-        processes.insert(sid, process) != Some(process)
+        processes.insert(sid, guest.clone()) != Some(guest)
     }
 }

@@ -2,27 +2,46 @@
 //!
 //! If only the daemon stops, as in an upgrade, the guests keep running under an extended lease. If the host shuts down,
 //! `ha: shutdown_policy=` in datacenter.cfg decides whether they migrate, or stop and are recovered elsewhere or wait.
+//! The lease is then extended to cover their shutdown, because the other hosts may be going down too and take quorum with them.
+//! During a cluster shutdown, guestd stops the guests, and they wait for their node under every policy.
+//!
 //! Source: datacenter.cfg(5).
 
 use std::{sync::Arc, time::Duration};
 
 use ha_core::{
+    files::config_path,
     shutdown::{self, EVACUATION_TIMEOUT, Evacuation, NOTICE_TIMEOUT},
     status::Mode,
+    times::RESTART,
 };
-use quorate_daemon::{HostPower, host_power};
+use quorate_daemon::{HostPower, Root, ServiceManager, host_power};
 use quorate_formats::{
     datacenter::{DatacenterConfig, ShutdownPolicy},
     paths,
 };
 use tokio::{sync::watch, time::timeout};
+use tokio_util::sync::CancellationToken;
 
-use crate::{cluster::Cluster, mirror::Snapshot, store::Store};
+use crate::{cluster::Cluster, executor::shutdown_timeout, mirror::Snapshot, store::Store};
 
 /// Time to publish the new mode.
-const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(6);
-/// Time for the guests to shut down.
-const GUEST_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(100);
+pub(crate) const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(6);
+/// Time on top of the guests' shutdown timeout, for the request and a forced stop.
+const STOP_MARGIN: Duration = Duration::from_secs(40);
+/// Interval for polling guestd's hold.
+const HOLD_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What the policy requires of the agent before its final mode.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Intent {
+    /// A cluster shutdown is in progress: the agent executes no commands, and the manager leaves its guests alone.
+    pub(crate) is_held: bool,
+    /// The guests are to migrate.
+    pub(crate) leaving: bool,
+    /// The shortest lifetime of the lease.
+    pub(crate) lease_min: Duration,
+}
 
 /// The inputs of the policy.
 pub(crate) struct Shutdown {
@@ -30,28 +49,60 @@ pub(crate) struct Shutdown {
     pub(crate) store: Store,
     pub(crate) snapshots: watch::Receiver<Arc<Snapshot>>,
     pub(crate) clusters: watch::Receiver<Cluster>,
-    /// Makes the agent publish `leaving`.
-    pub(crate) leaving: watch::Sender<bool>,
+    pub(crate) root: Root,
+    pub(crate) intent: watch::Sender<Intent>,
 }
 
 impl Shutdown {
+    /// Follows the hold of a cluster shutdown until `stop`, and then returns the result of [`Self::prepare`].
+    pub(crate) async fn run(self, stop: CancellationToken) -> (Mode, Duration) {
+        while !stop.is_cancelled() {
+            let is_held = host_power::is_held(&self.root);
+            self.intent.send_if_modified(|intent| std::mem::replace(&mut intent.is_held, is_held) != is_held);
+            stop.run_until_cancelled(tokio::time::sleep(HOLD_INTERVAL)).await;
+        }
+        self.prepare().await
+    }
+
+    /// Requests a lease that outlasts `delay` and then the slowest guest's shutdown. Returns the time for that shutdown.
+    fn extend_lease(&self, delay: Duration) -> Duration {
+        let files = self.snapshots.borrow().files.clone();
+        let resources = files.resources();
+        let local = resources.keys().filter(|sid| files.owner(**sid) == Some(&self.node));
+        let slowest = local.map(|sid| shutdown_timeout(files.text(&config_path(&self.node, *sid)))).max();
+        // A guest may still be arriving.
+        let time = slowest.unwrap_or_else(|| shutdown_timeout("")) + STOP_MARGIN;
+        self.intent.send_modify(|intent| intent.lease_min = (delay + time).min(RESTART));
+        time
+    }
+
     /// The agent's mode while the daemon stops, and how long stopping may take. Waits for the guests to migrate first if the
     /// policy requires it.
-    pub(crate) async fn prepare(mut self) -> (Mode, Duration) {
+    async fn prepare(mut self) -> (Mode, Duration) {
         let power = host_power::planned().await;
         if power == HostPower::Stays || self.snapshots.borrow().files.resources().is_empty() {
             return (Mode::Restart, ANNOUNCE_TIMEOUT);
         }
-        let datacenter_cfg = self.store.text(paths::DATACENTER_CFG).await.unwrap_or_default();
-        let policy = DatacenterConfig::parse(&datacenter_cfg).shutdown_policy();
+        let policy = match self.store.text(paths::DATACENTER_CFG).await {
+            _ if host_power::is_held(&self.root) => ShutdownPolicy::Freeze,
+            Ok(text) => DatacenterConfig::parse(&text).shutdown_policy(),
+            Err(error) => {
+                tracing::warn!(%error, "cannot read datacenter.cfg; using the last known shutdown policy");
+                self.snapshots.borrow().inventory.datacenter().shutdown_policy()
+            }
+        };
         if policy == ShutdownPolicy::Migrate {
-            self.leaving.send_replace(true);
+            // The wait ends this long after a loss of quorum.
+            self.extend_lease(NOTICE_TIMEOUT);
+            self.intent.send_modify(|intent| intent.leaving = true);
             tracing::info!("waiting for the HA guests to migrate");
             if let Err(cause) = self.evacuate().await {
                 tracing::warn!("{cause}; the remaining HA guests are stopped");
             }
         }
-        (shutdown::mode(policy, power == HostPower::Reboots), GUEST_SHUTDOWN_TIMEOUT)
+        let time = self.extend_lease(Duration::ZERO);
+        ServiceManager::from_env().unwrap_or_default().needs_time(time + STOP_MARGIN);
+        (shutdown::mode(policy, power == HostPower::Reboots), time)
     }
 
     async fn evacuate(&mut self) -> Result<(), &'static str> {

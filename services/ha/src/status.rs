@@ -10,7 +10,13 @@ use ha_core::{
 use prost_types::Timestamp;
 use quorate_proto::ha::v1::{GetStatusResponse, Node, Service};
 
-use crate::{cluster::Cluster, mirror::Snapshot};
+use crate::{
+    arming,
+    cluster::Cluster,
+    fencing::{self, Local},
+    mirror::Snapshot,
+    processes::Processes,
+};
 
 /// The latest snapshot and the node health derived from it.
 #[derive(Debug, Clone, Default)]
@@ -60,11 +66,11 @@ fn node_state(state: Option<&NodeState>) -> &'static str {
 }
 
 impl StatusView {
-    pub(crate) fn to_response(&self) -> GetStatusResponse {
+    pub(crate) fn to_response(&self, processes: &Processes, lease_has_expired: bool) -> GetStatusResponse {
         let (snapshot, cluster) = (&self.snapshot, &self.cluster);
         let manager = snapshot.files.manager();
         let agents = snapshot.files.agents().filter_map(|name| Some((name, snapshot.files.agent(name)?.0)));
-        let mut slowest = cluster.lease().unwrap_or(times::LEASE);
+        let mut slowest = cluster.timing(snapshot.inventory.datacenter()).lease;
         let mut nodes = Vec::new();
         for (name, agent) in agents {
             let health = self.health.get(name).copied().unwrap_or(Health::Unresponsive);
@@ -83,12 +89,16 @@ impl StatusView {
             nodes.push(Node { name: name.clone(), state, manager_state, time: None, lease: None });
         }
         nodes.sort_by(|a, b| a.name.cmp(&b.name));
+        let (armed_state, armed_nodes) = arming::state(&snapshot.files, &cluster.members);
         GetStatusResponse {
+            armed_state: armed_state.to_owned(),
+            resource_mode: snapshot.files.disarm().map(|mode| mode.word().to_owned()).unwrap_or_default(),
+            armed_nodes,
             node: self.node.clone(),
             quorate: cluster.quorate,
             master_active: cluster.quorate && cluster.members.contains(&manager.master_node),
             master_time: time(snapshot.files.timestamp(MANAGER)),
-            services: self.services(manager),
+            services: self.services(manager, processes, lease_has_expired),
             master: manager.master_node.clone(),
             nodes,
             takeover: duration(times::takeover(slowest)),
@@ -104,7 +114,7 @@ impl StatusView {
                     format!("{effect}: the HA agent of node '{node}' has not confirmed that it supports them; start its had, or upgrade that node")
                 }))
                 .chain(
-                    [cluster.timeout_warning(), cluster.two_node_warning()]
+                    [cluster.timeout_warning(), cluster.two_node_warning(), self.lease_warning(), self.disarm_warning()]
                         .into_iter()
                         .flatten()
                         .filter(|_| !snapshot.files.resources().is_empty()),
@@ -113,7 +123,25 @@ impl StatusView {
         }
     }
 
-    fn services(&self, manager: &ManagerStatus) -> Vec<Service> {
+    fn lease_warning(&self) -> Option<String> {
+        let (configured, needed) =
+            (self.snapshot.inventory.datacenter().ha_lease()?.as_secs(), self.cluster.lease()?.as_secs());
+        (configured < needed).then(|| {
+            format!("datacenter.cfg: the HA lease lasts {needed} s instead of {configured} s, because the timeouts in corosync.conf need that")
+        })
+    }
+
+    fn disarm_warning(&self) -> Option<String> {
+        let warning = "HA is disarmed, so no guest is restarted or recovered; 'ha-manager crm-command arm-ha' ends that";
+        self.snapshot.files.disarm().map(|_| warning.to_owned())
+    }
+
+    fn services(
+        &self,
+        manager: &ManagerStatus,
+        processes: &Processes,
+        lease_has_expired: bool,
+    ) -> Vec<Service> {
         let files = &self.snapshot.files;
         files
             .resources()
@@ -124,14 +152,19 @@ impl StatusView {
                 let node = files.owner(*sid).unwrap_or(&service.node).to_owned();
                 let waiting =
                     files.agent(&service.node).and_then(|(agent, _)| agent.waiting.get(&service.uid));
-                Service {
+                let local = processes.as_ref().filter(|_| node == self.node);
+                let local = local.map(|all| Local { guest: all.get(sid), lease_has_expired });
+                let mut shown = Service {
                     sid: sid.to_string(),
                     node,
                     state: known.map_or("queued", |service| service.state.word()).to_owned(),
                     wanted: resource.wanted.to_string(),
                     reason: waiting.map_or(service.reason, |cause| format!("waiting: {cause}")),
                     target: service.target.unwrap_or_default(),
-                }
+                    ..Service::default()
+                };
+                fencing::describe(&self.snapshot, *sid, local, &mut shown);
+                shown
             })
             .collect()
     }
@@ -146,7 +179,8 @@ pub(crate) fn changes(before: &ManagerStatus, after: &ManagerStatus) -> Vec<Stri
     for (node, state) in &after.node_status {
         let old = before.node_status.get(node);
         if old != Some(state) && (old.is_some() || *state != NodeState::Online) {
-            lines.push(format!("node '{node}': {} -> {}", node_state(old), node_state(Some(state))));
+            let cause = if *state == NodeState::Fence { ": it has not renewed its HA lease" } else { "" };
+            lines.push(format!("node '{node}': {} -> {}{cause}", node_state(old), node_state(Some(state))));
         }
     }
     for (sid, service) in &after.service_status {

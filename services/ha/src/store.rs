@@ -5,9 +5,11 @@ use std::{
     time::Duration,
 };
 
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use ha_core::{Edit, File, Sid};
 use quorate_client::{ConfigStore, ErrorKind, Priority, Timeouts, Transaction};
 use quorate_daemon::Root;
+use quorate_formats::guest::{Lease, lease};
 use quorate_proto::config::v1::EntryKind;
 use quorate_types::GuestKind;
 
@@ -15,6 +17,8 @@ use crate::error::Result;
 
 /// The write deadline is shorter than a lease, which leaves time for another renewal.
 const TIMEOUTS: Timeouts = Timeouts { read: Duration::from_secs(2), write: Duration::from_secs(5) };
+/// Concurrent reads.
+pub(crate) const READS_MAX: usize = 16;
 
 /// The local replica of the config store.
 #[derive(Clone)]
@@ -39,6 +43,15 @@ impl Store {
     /// The text of a file; empty if it does not exist.
     pub(crate) async fn text(&self, path: &str) -> Result<String> {
         Ok(self.client.get(path).await?.map(|file| file.text()).unwrap_or_default())
+    }
+
+    /// Those of the guests whose lease a node holds.
+    pub(crate) async fn held_by(&self, node: &str, sids: BTreeSet<Sid>) -> Result<BTreeSet<Sid>> {
+        let read =
+            |sid: Sid| async move { self.text(&lease::path(sid.guest())).await.map(|text| (sid, text)) };
+        let leases: Vec<_> = stream::iter(sids).map(read).buffer_unordered(READS_MAX).try_collect().await?;
+        let is_held = |text: &str| Lease::parse(text.as_bytes()).is_ok_and(|lease| lease.node == node);
+        Ok(leases.into_iter().filter(|(_, text)| is_held(text)).map(|(sid, _)| sid).collect())
     }
 
     /// The version of every file below a directory, by path.

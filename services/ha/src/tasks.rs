@@ -33,8 +33,15 @@ fn spec(kind: &str, sid: &str, summary: String) -> Spec {
 #[tonic::async_trait]
 impl Methods for LongMethods {
     fn style(&self, method: &str) -> Option<Style> {
-        matches!(method, "HaService/Command" | "HaService/SetResource" | "HaService/RemoveResource")
-            .then_some(Style::Detached)
+        matches!(
+            method,
+            "HaService/Command"
+                | "HaService/SetResource"
+                | "HaService/RemoveResource"
+                | "HaService/Disarm"
+                | "HaService/Arm"
+        )
+        .then_some(Style::Detached)
     }
 
     async fn describe(&self, method: &str, request: Bytes) -> Option<Spec> {
@@ -55,6 +62,8 @@ impl Methods for LongMethods {
                 let sid = RemoveResourceRequest::decode(request).ok()?.sid;
                 spec("haconfig", &sid, format!("removing HA resource {sid}"))
             }
+            "HaService/Disarm" => spec("hadisarm", "", "disarming HA".to_owned()),
+            "HaService/Arm" => spec("haarm", "", "arming HA".to_owned()),
             _ => match CommandRequest::decode(request).ok()?.command? {
                 Command::Migrate(to) | Command::Relocate(to) => spec(
                     "hamigrate",

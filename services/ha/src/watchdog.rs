@@ -3,6 +3,8 @@
 //! had never opens the device. The feeder outlives it, and lets the watchdog reset the host only if a guarded guest survives its
 //! lease. That takes up to [`Watchdog::fence_delay`], which the agent adds to each lease that it announces.
 
+mod select;
+
 use std::{
     io,
     os::fd::OwnedFd,
@@ -46,6 +48,14 @@ pub(crate) enum WatchdogError {
         /// The cause and the remedy.
         reason: String,
     },
+    /// Not exactly one watchdog has the configured identity.
+    #[error("cannot select watchdog '{identity}': {reason}")]
+    NotSelected {
+        /// The identity.
+        identity: String,
+        /// The cause and the remedy.
+        reason: String,
+    },
     /// A new feeder reports a timeout that the announced leases do not cover.
     #[error("the watchdog's timeout has grown to {} s; had must restart to announce it", .0.as_secs())]
     TimeoutGrew(Duration),
@@ -64,7 +74,9 @@ impl Watchdog {
     /// # Errors
     /// [`WatchdogError`].
     pub(crate) async fn attach(daemon: &Daemon) -> Result<Self, WatchdogError> {
-        let (root, wanted) = (daemon.root.clone(), daemon.node.watchdog.as_deref());
+        let select = |device| select::path(device, Path::new(select::CLASS));
+        let path = daemon.node.watchdog.as_ref().map(select).transpose()?;
+        let (root, wanted) = (daemon.root.clone(), path.as_deref());
         let mut feeder = Feeder::connect(&root, wanted.unwrap_or(Path::new("/dev/watchdog"))).await?;
         if let Some(old) = feeder.as_mut().filter(|old| Some(old.device.as_path()) != wanted)
             && old.release().await
@@ -155,7 +167,14 @@ impl Feeder {
     async fn connect(root: &Root, device: &Path) -> Result<Option<Self>, WatchdogError> {
         match UnixStream::connect(root.run_dir().join(SOCKET)).await {
             Ok(stream) => Self::greeted(stream, device).await,
-            Err(_) => Ok(None),
+            Err(error)
+                if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) =>
+            {
+                Ok(None)
+            }
+            // The path is too long for a socket, so no feeder can have bound it.
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(None),
+            Err(error) => Err(error.into()),
         }
     }
 

@@ -296,9 +296,11 @@ impl ActiveRing {
         }
     }
 
-    /// A link must be given up before the token is.
+    /// A link must be given up before the token is, also once a measured delay no longer stretches its timeout.
     fn links_follow_token(&mut self, now: Instant) {
-        let token = self.stack.status().ring.pace.token;
+        let params = &self.config.params;
+        let is_fast = params.fast_detection && self.stack.status().features.has_fast_detection();
+        let token = if is_fast { membership_core::srp::Pace::fast(params).token } else { params.token };
         self.transport.set_token_timeout(now, &self.config, token);
     }
 

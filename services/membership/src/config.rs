@@ -10,7 +10,10 @@ use std::{
 
 use corosync_conf::{ClusterConf, ConfError, ConfErrors, Interface, IpVersion, Node, Totem, Transport, Tree};
 use membership_core::srp::{Params, ParamsError, TotemSettings, Votes};
-use quorate_daemon::{Daemon, NodeConfig, Root};
+use quorate_daemon::{
+    Daemon, NodeConfig, Root,
+    scoped::{self, ScopedIp},
+};
 use quorate_types::{NodeId, NodeName};
 
 use crate::transport::{Group, KnetConfig};
@@ -130,6 +133,19 @@ pub enum ConfigError {
         #[source]
         source: io::Error,
     },
+    /// The interface of this node's link-local address is unknown.
+    #[error("{path}: cannot find the interface of this node's ring{link}_addr '{address}'")]
+    Zone {
+        /// The file.
+        path: PathBuf,
+        /// The link.
+        link: u8,
+        /// The address as it is written.
+        address: String,
+        /// The cause.
+        #[source]
+        source: io::Error,
+    },
     /// Timers contradict each other.
     #[error("{path} has invalid settings in the totem section (line {line})")]
     Params {
@@ -220,6 +236,8 @@ pub struct RingConfig {
     pub members: Vec<MemberConfig>,
     /// UDP port of each link that this node has.
     pub ports: BTreeMap<u8, u16>,
+    /// The scope ID of the link-local addresses on each link: the index of this node's interface.
+    pub scope_ids: BTreeMap<u8, u32>,
     /// How packets travel.
     pub transport: TransportConfig,
     /// Whether the ring's thread may run in real time.
@@ -258,7 +276,8 @@ impl RingConfig {
 
     fn at(&self, member: &MemberConfig) -> BTreeMap<u8, SocketAddr> {
         let at = |(&link, &address): (&u8, &IpAddr)| {
-            Some((link, SocketAddr::new(address, *self.ports.get(&link)?)))
+            let scope_id = self.scope_ids.get(&link).copied().unwrap_or(0);
+            Some((link, scoped::with_scope(SocketAddr::new(address, *self.ports.get(&link)?), scope_id)))
         };
         member.addresses.iter().filter_map(at).collect()
     }
@@ -361,6 +380,7 @@ fn parse(text: &str, local: &NodeConfig, path: PathBuf, root: &Root) -> Result<R
     let version = conf.totem.ip_version;
     let member = |node: &Node| member(node, &links, version, &path);
     let members: Vec<MemberConfig> = conf.nodes.iter().map(member).collect::<Result<_, _>>()?;
+    let scope_ids = scope_ids(me, &members, &path)?;
     let transport = transport(&conf, me, &members, &path, root)?;
     if conf.totem.transport == Transport::Knet && !chooses_protection(text) {
         return Err(ConfigError::ProtectionNotChosen { path, line: totem_line(text, "secauth") });
@@ -385,6 +405,7 @@ fn parse(text: &str, local: &NodeConfig, path: PathBuf, root: &Root) -> Result<R
     Ok(RingConfig {
         me: me.id,
         ports,
+        scope_ids,
         cluster_name: conf.totem.cluster_name,
         config_version: conf.totem.config_version,
         members,
@@ -392,6 +413,22 @@ fn parse(text: &str, local: &NodeConfig, path: PathBuf, root: &Root) -> Result<R
         real_time: conf.sched_rr,
         params,
     })
+}
+
+fn scope_ids(me: &Node, members: &[MemberConfig], path: &Path) -> Result<BTreeMap<u8, u32>, ConfigError> {
+    let resolved =
+        members.iter().filter(|member| member.node == me.id).flat_map(|own| own.addresses.values());
+    let of_link = |((&link, address), &ip): ((&u8, &String), &IpAddr)| {
+        let own =
+            if address.contains('%') && scoped::needs_zone(ip) { address.parse() } else { Ok(ip.into()) };
+        match own.map_err(io::Error::other).and_then(ScopedIp::scope_id) {
+            Ok(scope_id) => Ok((link, scope_id)),
+            Err(source) => {
+                Err(ConfigError::Zone { path: path.to_owned(), link, address: address.clone(), source })
+            }
+        }
+    };
+    me.addresses.iter().zip(resolved).map(of_link).collect()
 }
 
 fn interface(totem: &Totem, link: u8) -> Option<&Interface> {
@@ -472,7 +509,7 @@ fn member(
 /// A literal address as it is; else the first address of the wanted family. Source: corosync.conf(5),
 /// `ip_version`.
 fn resolve(address: &str, version: IpVersion) -> io::Result<IpAddr> {
-    if let Ok(literal) = address.parse() {
+    if let Some(literal) = scoped::ip_of(address) {
         return Ok(literal);
     }
     let found: Vec<IpAddr> = (address, 0).to_socket_addrs()?.map(|found| found.ip()).collect();
@@ -578,6 +615,15 @@ mod tests {
             config.peer_addresses().into_iter().map(|(node, to)| (node.get(), to.to_string())).collect();
         assert_eq!(peers, [(1, "127.0.0.1:5405".to_owned())]);
         assert_eq!(config.params.token, Duration::from_secs(1));
+    }
+
+    #[test]
+    fn link_local_peers_are_reached_through_the_interface_of_the_own_address() {
+        let text = TWO_NODES.replace("127.0.0.1", "fe80::1%lo").replace("127.0.0.2", "fe80::2%missing0");
+        let config = load(&text, "hp1").expect("valid");
+        assert_eq!(config.local_address().to_string(), "[fe80::1%1]:5405");
+        assert!(config.peer_addresses().values().map(ToString::to_string).eq(["[fe80::2%1]:5405"]));
+        assert!(matches!(load(&text, "hp2"), Err(ConfigError::Zone { link: 0, .. })));
     }
 
     #[test]

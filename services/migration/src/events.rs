@@ -3,10 +3,11 @@
 use std::{
     collections::VecDeque,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use quorate_proto::migration::v1::{MigrateResponse, migrate_response::Event};
 use tokio::sync::broadcast;
 use tokio_stream::{Stream, StreamExt as _, wrappers::BroadcastStream};
@@ -33,10 +34,6 @@ pub(crate) struct EventPublisher {
     last_progress: Arc<Mutex<Instant>>,
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl EventPublisher {
     pub(crate) fn new(id: String, source: String) -> Self {
         Self {
@@ -50,16 +47,21 @@ impl EventPublisher {
 
     /// Wraps an event in a response.
     pub(crate) fn response(&self, event: Event) -> MigrateResponse {
-        MigrateResponse { migration_id: self.id.clone(), source: self.source.clone(), event: Some(event) }
+        MigrateResponse {
+            migration_id: self.id.clone(),
+            source: self.source.clone(),
+            event: Some(event),
+            queued_for_ha: None,
+        }
     }
 
     /// Sends an event to all subscribers.
     pub(crate) fn publish(&self, event: Event) {
         let response = self.response(event);
-        let mut last = locked(&self.last);
+        let mut last = self.last.lock();
         if !matches!(response.event, Some(Event::Message(_))) {
             if last.as_ref().map(position) != Some(position(&response)) {
-                *locked(&self.last_progress) = Instant::now();
+                *self.last_progress.lock() = Instant::now();
             }
             *last = Some(response.clone());
         }
@@ -69,12 +71,12 @@ impl EventPublisher {
 
     /// Time since the last progress.
     pub(crate) fn idle(&self) -> Duration {
-        locked(&self.last_progress).elapsed()
+        self.last_progress.lock().elapsed()
     }
 
     /// The latest progress, followed by all later events.
     pub(crate) fn subscribe(&self) -> EventStream {
-        let last = locked(&self.last);
+        let last = self.last.lock();
         // A slow subscriber loses progress events, but never the result.
         let next = BroadcastStream::new(self.subscribers.subscribe()).filter_map(Result::ok);
         let response = tokio_stream::iter(last.clone()).chain(next);
@@ -100,7 +102,7 @@ pub(crate) struct RecentResults(Mutex<VecDeque<MigrateResponse>>);
 
 impl RecentResults {
     pub(crate) fn push(&self, ended: MigrateResponse) {
-        let mut all = locked(&self.0);
+        let mut all = self.0.lock();
         all.push_back(ended);
         if all.len() > RECENT_RESULTS_MAX {
             all.pop_front();
@@ -108,7 +110,7 @@ impl RecentResults {
     }
 
     pub(crate) fn get(&self, id: &str) -> Option<MigrateResponse> {
-        locked(&self.0).iter().find(|ended| ended.migration_id == id).cloned()
+        self.0.lock().iter().find(|ended| ended.migration_id == id).cloned()
     }
 }
 

@@ -2,12 +2,13 @@
 
 use std::{pin::Pin, sync::Arc};
 
-use quorate_daemon::{caller, client::deadline};
+use quorate_daemon::{caller, client::deadline, status::has_reason};
 use quorate_proto::migration::v1::{
     CancelRequest, CancelResponse, CheckRequest, CheckResponse, ListRequest, ListResponse, MigrateRequest,
     Migration, WatchRequest, WatchResponse, migration_service_server::MigrationService,
 };
 use quorate_proto::task::ID_HEADER;
+use quorate_types::Reason;
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status};
 
@@ -78,7 +79,15 @@ impl MigrationService for Service {
             }
             return Err(Error::Cancelled(vmid).into());
         }
-        let events = source::start(self.node.clone(), checked?);
+        let events = match checked {
+            Err(Error::Upstream(status))
+                if request.get_ref().queue_for_ha && has_reason(&status, Reason::HaManaged) =>
+            {
+                drop(reservation);
+                return crate::ha::queue(&self.node, request.get_ref(), status).await.map(Response::new);
+            }
+            checked => source::start(self.node.clone(), checked?),
+        };
         // A cancel may have arrived between the check above and the driver's start.
         if reservation.is_cancelled() {
             self.node.active.cancel(vmid).await;

@@ -1,21 +1,24 @@
-//! `hand_to_ha`: asks HA to migrate one of its guests, and follows the migration that HA then starts.
+//! Asks HA to migrate one of its guests. `hand_to_ha` follows the migration that HA then starts; `queue_for_ha` does not.
 
 use std::time::Duration;
 
 use quorate_daemon::client::deadline;
 use quorate_formats::ha::{
     Sid,
+    disarm::{self, Disarm},
     resources::{self, RequestedState, Resources},
     status::{self, ManagerStatus, State},
 };
 use quorate_proto::{
     ha::v1::{
-        CommandRequest,
+        CommandRequest, ExplainGuestRequest,
         command_request::{Command, Move},
+        explain_guest_request::Scenario,
     },
-    migration::v1::{Ended, MigrateRequest, MigrateResponse, migrate_response::Event},
+    migration::v1::{Ended, MigrateRequest, MigrateResponse, QueuedMigration, migrate_response::Event},
 };
 use tokio::time::Instant;
+use tonic::{Code, Status};
 
 use crate::{
     Node,
@@ -40,12 +43,7 @@ pub(crate) async fn migrate(node: &Node, request: &MigrateRequest) -> Result<Opt
     let reservation = node.active.reserve(vmid, &id).ok_or(Error::AlreadyRunning(vmid))?;
     preflight::run(node, &checked, id, true).await?;
     drop(reservation);
-    let command = Some(Command::Migrate(Move { sid: vmid.to_string(), node: request.target.clone() }));
-    node.local
-        .ha()
-        .command(quorate_task::on_behalf(deadline(CommandRequest { command }, WRITE_TIMEOUT)))
-        .await?;
-    quorate_task::log(format!("guest {vmid} is managed by HA, which migrates it with its own options"));
+    request_move(node, request).await?;
     let began = Instant::now();
     // A container on shared storage is relocated without a migration, and its shutdown may take longer.
     let mut is_expected = true;
@@ -76,6 +74,51 @@ pub(crate) async fn migrate(node: &Node, request: &MigrateRequest) -> Result<Opt
     Err(Error::Preflight { vmid, obstacles: vec![obstacle], is_temporary: false })
 }
 
+/// Passes on a request that has failed with `rejection`, `HA_MANAGED`. That stays the result if this node's had does not respond, so
+/// that the caller can turn to that of another node.
+pub(crate) async fn queue(
+    node: &Node,
+    request: &MigrateRequest,
+    rejection: Status,
+) -> Result<EventStream, Status> {
+    let queued = async {
+        check_target_storage(node, request).await?;
+        request_move(node, request).await
+    };
+    let queued = queued.await.map_err(|status| match status.code() {
+        Code::Unavailable | Code::DeadlineExceeded => rejection,
+        _ => status,
+    })?;
+    let response = MigrateResponse { queued_for_ha: Some(queued), ..MigrateResponse::default() };
+    Ok(Box::pin(tokio_stream::once(Ok(response))))
+}
+
+/// Rejects a target storage that would have an effect without HA.
+async fn check_target_storage(node: &Node, request: &MigrateRequest) -> Result<(), Status> {
+    if request.target_storage.is_empty() {
+        return Ok(());
+    }
+    let vmid = request.vmid;
+    let query = ExplainGuestRequest { vmid, scenario: Scenario::Failure.into(), as_it_is: true };
+    let nodes =
+        node.local.placement().explain_guest(deadline(query, WRITE_TIMEOUT)).await?.into_inner().nodes;
+    if nodes.iter().flat_map(|node| &node.objections).any(|objection| objection.code == "local-disk") {
+        return Err(Status::invalid_argument(format!(
+            "guest {vmid} is managed by HA, which copies its disks to the storages of the same name; omit the target storage, or first run 'ha-manager set {vmid} --state ignored'"
+        )));
+    }
+    Ok(())
+}
+
+async fn request_move(node: &Node, request: &MigrateRequest) -> Result<QueuedMigration, Status> {
+    let vmid = request.vmid;
+    let command = Some(Command::Migrate(Move { sid: vmid.to_string(), node: request.target.clone() }));
+    let command = quorate_task::on_behalf(deadline(CommandRequest { command }, WRITE_TIMEOUT));
+    let comigrated = node.local.ha().command(command).await?.into_inner().comigrated;
+    quorate_task::log(format!("guest {vmid} is managed by HA, which migrates it with its own options"));
+    Ok(QueuedMigration { comigrated })
+}
+
 /// The request that the preflight checks see; `None` unless it is for HA and HA manages the guest.
 pub(crate) async fn request_to_check(
     node: &Node,
@@ -83,6 +126,9 @@ pub(crate) async fn request_to_check(
 ) -> Result<Option<MigrateRequest>> {
     if !request.hand_to_ha {
         return Ok(None);
+    }
+    if request.queue_for_ha {
+        return Err(Error::invalid_field("queue_for_ha", "it excludes hand_to_ha; set only one"));
     }
     let Some(sid) = resource(node, request.vmid).await? else { return Ok(None) };
     if !request.target_storage.is_empty() {
@@ -98,6 +144,15 @@ pub(crate) async fn request_to_check(
 }
 
 async fn resource(node: &Node, vmid: u32) -> Result<Option<Sid>> {
+    if node
+        .local
+        .store
+        .get(disarm::PATH)
+        .await?
+        .is_some_and(|file| Disarm::parse(&file.text()) == Disarm::Ignore)
+    {
+        return Ok(None);
+    }
     let file = node.local.store.get(resources::PATH).await?;
     let all = file.and_then(|file| Resources::parse(&file.text()).ok());
     let managed = all.iter().flat_map(Resources::all).filter(|(_, it)| it.wanted != RequestedState::Ignored);

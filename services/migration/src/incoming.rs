@@ -14,10 +14,11 @@ use std::{
     collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use quorate_daemon::{atomic_file, client::deadline, status::has_reason};
 use quorate_proto::guest::v1::{
     FreeVolumeRequest, GetConfigRequest, GetOwnerRequest, GetOwnerResponse, GuestState, ListVolumesRequest,
@@ -92,10 +93,6 @@ pub(crate) struct Journal {
     locks: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Journal {
     /// Reads the journal. An entry of a newer release is an error.
     pub(crate) fn open(state: &Path) -> Result<Self> {
@@ -125,7 +122,7 @@ impl Journal {
     /// Locks a migration, so that an allocation cannot race with a discard.
     pub(crate) async fn lock_migration(&self, id: &str) -> OwnedMutexGuard<()> {
         let guard = {
-            let mut locks = locked(&self.locks);
+            let mut locks = self.locks.lock();
             // Drop the locks that are neither held nor awaited.
             locks.retain(|_, guard| Arc::strong_count(guard) > 1);
             locks.entry(id.to_owned()).or_default().clone()
@@ -148,7 +145,7 @@ impl Journal {
     }
 
     fn is_busy(&self, id: &str) -> bool {
-        locked(&self.locks).get(id).is_some_and(|guard| guard.try_lock().is_err())
+        self.locks.lock().get(id).is_some_and(|guard| guard.try_lock().is_err())
     }
 
     /// The entry of a migration.
@@ -175,8 +172,8 @@ impl Journal {
         }
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Entry>> {
-        locked(&self.entries)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, BTreeMap<String, Entry>> {
+        self.entries.lock()
     }
 }
 

@@ -41,8 +41,9 @@ mod throttle;
 mod tls;
 mod tunnel;
 
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
 use quorate_daemon::{Daemon, Failure, Server, Tasks};
 use quorate_proto::migration::v1::{
     migration_peer_service_server::MigrationPeerServiceServer,
@@ -107,7 +108,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
             recorder.wrap(methods, MigrationPeerServiceServer::new(peer_grpc::Service::new(node.clone()))),
         )
         .bind(&daemon.socket())?;
-    *node.interrupted.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = recorder.recover();
+    *node.interrupted.lock() = recorder.recover();
     let mut tasks = Tasks::new(shutdown.clone());
     tasks.spawn("grpc", server.serve(shutdown.clone()));
     tasks.spawn("recovery", recovery::reconcile_loop(node.clone(), shutdown.clone()));

@@ -14,7 +14,7 @@ use quorate_proto::{
         migration_support_service_client::MigrationSupportServiceClient,
         storage_service_client::StorageServiceClient,
     },
-    ha::v1::ha_service_client::HaServiceClient,
+    ha::v1::{ha_service_client::HaServiceClient, placement_service_client::PlacementServiceClient},
     quorum::v1::{
         GetStatusRequest, QuorumStatus, quorum_node::State, quorum_service_client::QuorumServiceClient,
     },
@@ -64,6 +64,10 @@ impl LocalClients {
 
     pub(crate) fn ha(&self) -> HaServiceClient<DaemonChannel> {
         HaServiceClient::new(self.had.clone())
+    }
+
+    pub(crate) fn placement(&self) -> PlacementServiceClient<DaemonChannel> {
+        PlacementServiceClient::new(self.had.clone())
     }
 
     pub(crate) fn support(&self) -> MigrationSupportServiceClient<DaemonChannel> {

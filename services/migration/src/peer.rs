@@ -3,11 +3,11 @@
 use std::{
     collections::BTreeMap,
     io,
-    sync::{Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use quorate_daemon::{
     Root,
     client::{DaemonChannel, traced},
@@ -80,7 +80,7 @@ impl Peers {
 
     /// The channel to a node. It is cached so that a paused guest never waits for a TLS handshake.
     async fn channel(&self, node: &str) -> Result<DaemonChannel> {
-        let channels = || self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let channels = || self.channels.lock();
         channels().retain(|_, (since, _)| since.elapsed() < CHANNEL_TTL);
         if let Some((_, channel)) = channels().get(node) {
             return Ok(channel.clone());
@@ -143,7 +143,7 @@ async fn dial(
     name: ServerName<'static>,
     connector: TlsConnector,
 ) -> io::Result<TlsStream<TcpStream>> {
-    let stream = TcpStream::connect(&address).await?;
+    let stream = quorate_daemon::scoped::connect(&address).await?;
     stream.set_nodelay(true)?;
     connector.connect(name, stream).await
 }

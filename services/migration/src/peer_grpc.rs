@@ -3,11 +3,11 @@
 use std::{path::Path, sync::Arc};
 
 use migration_core::host::Cpu;
-use quorate_daemon::client::deadline;
+use quorate_daemon::{client::deadline, host_memory::HostMemory};
 use quorate_formats::version;
 use quorate_proto::{
     guest::v1::{
-        GetHostRequest, GetHostResponse, GetOwnerRequest, GetVolumeRequest, ListStoragesRequest,
+        GetHostRequest, GetHostResponse, GetOwnerRequest, GetVolumeRequest, ListRequest, ListStoragesRequest,
         WriteVolumeRequest as GuestWriteVolumeRequest,
     },
     migration::v1::{
@@ -43,6 +43,16 @@ pub(crate) struct Service {
 impl Service {
     pub(crate) fn new(node: Arc<Node>) -> Self {
         Self { node }
+    }
+
+    /// Whether node.toml has `guest_memory_mib`, and the running guests leave `mib` of it. That overrides the measured figure,
+    /// as it does for placement. Overcommit does not: on a full host, the OOM killer would end a guest.
+    async fn fits_configured_memory(&self, mib: u64) -> Result<bool> {
+        let Some(configured) = self.node.config.guest_memory_mib else { return Ok(false) };
+        let listed = self.node.local.guests().list(deadline(ListRequest {}, STORAGE_TIMEOUT)).await?;
+        let running = listed.into_inner().guests.into_iter().filter(|guest| guest.pid != 0);
+        let needed = running.fold(mib, |sum, guest| sum.saturating_add(guest.memory_mib));
+        Ok(needed <= u64::from(configured))
     }
 
     /// Checks that this node's storages can hold the guest's disks. Returns whether one is inactive.
@@ -136,13 +146,6 @@ fn check_hardware(name: &str, request: &InspectRequest) -> Vec<String> {
     obstacles
 }
 
-/// Available memory in MiB. Source: proc(5), `MemAvailable`.
-fn available_mib() -> Option<u64> {
-    let meminfo = std::fs::read_to_string("/proc/meminfo").ok()?;
-    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemAvailable:"))?;
-    line.split_whitespace().next()?.parse::<u64>().ok().map(|kib| kib / 1024)
-}
-
 /// The MiB that a VM with this `hugepages` setting can take from a pool. `MemAvailable` does not include them.
 fn free_huge_mib(pools: &Path, setting: &str) -> u64 {
     let free_mib = |page_mib: u64| {
@@ -186,7 +189,10 @@ impl MigrationPeerService for Service {
         let pooled = free_huge_mib(Path::new(HUGE_PAGE_POOLS), &request.huge_pages);
         let needed = request.memory_mib.saturating_sub(pooled) + SPARE_MEMORY_MIB;
         let has_too_little = |available: &u64| request.memory_mib > 0 && *available < needed;
-        if let Some(available) = available_mib().filter(has_too_little) {
+        let available = HostMemory::read().map(|memory| memory.available_bytes >> 20);
+        if let Some(available) = available.filter(has_too_little)
+            && !self.fits_configured_memory(request.memory_mib).await?
+        {
             temporary = true;
             let name = &self.node.name;
             obstacles.push(format!(

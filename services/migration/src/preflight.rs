@@ -255,20 +255,21 @@ async fn lock_and_check(
         Ok(inspection) => {
             obstacles.extend(inspection.obstacles);
             let (theirs, ours) = (inspection.software_version, env!("CARGO_PKG_VERSION"));
+            let is_first_release = version::is_earlier_release(&theirs, "0.2");
             is_temporary |= version::is_earlier_release(&theirs, ours);
             if record.online && version::is_earlier_release(&theirs, ours) {
                 obstacles.push(format!(
                     "node '{}' has Quorate {theirs}, but the guest runs under {ours}; upgrade it first",
                     request.target
                 ));
-            } else if version::is_earlier_release(&theirs, ours)
+            } else if is_first_release
                 && volumes.iter().any(|volume| cloud_init::is_volume(&volume.volume_id))
             {
                 obstacles.push(format!(
                     "node '{}' has Quorate {theirs}, which cannot take a cloud-init drive; upgrade it first",
                     request.target
                 ));
-            } else if version::is_earlier_release(&theirs, ours)
+            } else if is_first_release
                 && is_container(&facts)
                 && let Some(key) = migration_core::container::key_unknown_to_first_release(&config)
             {

@@ -2,7 +2,10 @@
 
 use quorate_client::{ConfigStore, File, Transaction};
 use quorate_formats::migration::{Record, State};
-use quorate_proto::config::v1::transact_operation::{Operation, Rename};
+use quorate_proto::config::v1::{
+    EntryKind,
+    transact_operation::{Operation, Rename},
+};
 use tonic::Code;
 
 use crate::error::{Error, Result};
@@ -134,8 +137,11 @@ pub(crate) async fn list_archived(store: &ConfigStore) -> Result<Vec<Record>> {
 async fn list_directory(store: &ConfigStore, directory: &str) -> Result<Vec<Record>> {
     let mut records = Vec::new();
     for entry in store.list(directory).await? {
-        // The entry may be a directory, or have been deleted since the listing.
-        let Ok(Some(file)) = store.get(&entry.path).await else { continue };
+        if entry.kind() == EntryKind::Directory {
+            continue;
+        }
+        // It may have been deleted since the listing.
+        let Some(file) = store.get(&entry.path).await? else { continue };
         match Record::parse(&file.content) {
             Ok(record) => records.push(record),
             Err(error) => tracing::warn!(path = entry.path, %error, "ignoring an invalid migration record"),

@@ -7,7 +7,7 @@ mod volumes;
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -15,6 +15,7 @@ use migration_core::{
     Input, Migration, MigrationId, Outcome, Output, Side, Timings,
     qmp::{self, Command},
 };
+use parking_lot::Mutex;
 use quorate_client::Priority;
 use quorate_daemon::trace_context;
 use quorate_formats::migration::{Record, State};
@@ -61,25 +62,25 @@ pub(crate) struct Reservation<'a>(&'a ActiveMigrations, u32);
 impl Reservation<'_> {
     /// Whether a cancel arrived during preflight.
     pub(crate) fn is_cancelled(&self) -> bool {
-        let reserved = self.0.reserved.lock().unwrap_or_else(PoisonError::into_inner);
+        let reserved = self.0.reserved.lock();
         reserved.get(&self.1).is_some_and(|entry| entry.is_cancelled)
     }
 }
 
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        self.0.reserved.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.1);
+        self.0.reserved.lock().remove(&self.1);
     }
 }
 
 impl ActiveMigrations {
-    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<u32, Handle>> {
-        self.handles.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, BTreeMap<u32, Handle>> {
+        self.handles.lock()
     }
 
     /// Reserves a guest; `None` if it is already being migrated.
     pub(crate) fn reserve(&self, vmid: u32, id: &MigrationId) -> Option<Reservation<'_>> {
-        let mut reserved = self.reserved.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reserved = self.reserved.lock();
         if self.lock().contains_key(&vmid) || reserved.contains_key(&vmid) {
             return None;
         }
@@ -90,7 +91,7 @@ impl ActiveMigrations {
     /// Requests cancellation; returns the migration ID.
     pub(crate) async fn cancel(&self, vmid: u32) -> Option<String> {
         let handle = {
-            let mut reserved = self.reserved.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut reserved = self.reserved.lock();
             let Some(handle) = self.lock().get(&vmid).cloned() else {
                 let entry = reserved.get_mut(&vmid)?;
                 entry.is_cancelled = true;
@@ -124,7 +125,7 @@ impl ActiveMigrations {
 
     /// Whether the guest has a migration in preflight or running.
     pub(crate) fn has(&self, vmid: u32) -> bool {
-        let reserved = self.reserved.lock().unwrap_or_else(PoisonError::into_inner);
+        let reserved = self.reserved.lock();
         reserved.contains_key(&vmid) || self.lock().contains_key(&vmid)
     }
 }
@@ -147,8 +148,9 @@ struct Driver {
 /// Starts a driver and subscribes to its events.
 pub(crate) fn start(node: Arc<Node>, preflight: Preflight) -> EventStream {
     let mut timings = Timings::default();
-    // Preparation includes the shutdown of a container.
+    // Preparation includes the shutdown of a container, and the start of the target's QEMU.
     timings.prepare += preflight.shutdown_timeout.unwrap_or_default();
+    timings.prepare += quorate_formats::guest::start_timeout::extra_for_file(&preflight.facts.config);
     timings.stall += preflight.zeroing_time;
     let state_machine = Migration::new(Instant::now(), preflight.plan.clone(), timings);
     let stored = preflight.stored.clone();
@@ -272,6 +274,7 @@ impl Driver {
             Output::ReleaseSource { with_disks } => self.executor.release_source(with_disks),
             // The record is deleted together with `Ended`, which follows.
             Output::DeleteRecord | Output::Ended(_) => {}
+            Output::Notice(message) => self.publisher.publish(Event::Message(message)),
             Output::Progress(progress) => self.publish_progress(&progress),
         }
     }

@@ -1,9 +1,6 @@
 //! A migration as a task: its log, its cancellation, and its result after a restart of migrationd.
 
-use std::{
-    sync::{Arc, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use prost::{Message as _, bytes::Bytes};
 use quorate_daemon::status::error_named;
@@ -80,7 +77,7 @@ fn record(task: &Task, response: MigrateResponse) -> Result<(), Status> {
 
 /// Takes the guest's tasks that the previous run left unfinished.
 fn take_interrupted(node: &Node, vmid: u32) -> Vec<Task> {
-    let mut all = node.interrupted.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut all = node.interrupted.lock();
     all.extract_if(.., |task| vmid_of(task) == vmid).collect()
 }
 
@@ -110,8 +107,7 @@ async fn follow(tasks: Vec<Task>, mut events: EventStream) {
 
 /// Ends the interrupted tasks whose migration has no record to recover from.
 pub(crate) async fn end_orphans(node: &Node) -> Result<()> {
-    let vmids: Vec<u32> =
-        node.interrupted.lock().unwrap_or_else(PoisonError::into_inner).iter().map(vmid_of).collect();
+    let vmids: Vec<u32> = node.interrupted.lock().iter().map(vmid_of).collect();
     for vmid in vmids {
         let record = records::get_linearizable(&node.local.store, vmid).await?;
         if record.is_some_and(|record| record.source == node.name) {

@@ -3,12 +3,13 @@
 use std::{
     io,
     pin::Pin,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     task::{Context, Poll, ready},
     time::{Duration, Instant},
 };
 
 use migration_core::bandwidth::TokenBucket;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::CancellationToken;
 
@@ -58,7 +59,7 @@ impl Throttle {
     fn pause(&self, bytes: usize) -> Option<impl Future<Output = ()> + Send + 'static> {
         let limit = self.0.clone().filter(|limit| !limit.lifted.is_cancelled())?;
         let pause = {
-            let mut bucket = limit.bucket.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut bucket = limit.bucket.lock();
             bucket.take(Instant::now(), u64::try_from(bytes).unwrap_or(u64::MAX))
         };
         (pause > Duration::ZERO).then_some(async move {

@@ -6,13 +6,14 @@
 
 use std::{
     io,
-    net::{IpAddr, SocketAddr},
+    net::SocketAddr,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
 
 use migration_core::handshake::{self, ChannelHeader, LINE_MAX, Transport};
+use quorate_daemon::scoped::{self, ScopedIp};
 use rustls::{ClientConfig, ServerConfig};
 use rustls_pki_types::ServerName;
 use socket2::TcpKeepalive;
@@ -58,6 +59,8 @@ pub(crate) struct TunnelClient {
     pub(crate) id: String,
     pub(crate) secret: String,
     pub(crate) endpoint: String,
+    /// This node's address in the migration network. Its interface leads to a link-local endpoint.
+    pub(crate) source: ScopedIp,
     pub(crate) target: ServerName<'static>,
     pub(crate) tls: Arc<ClientConfig>,
     pub(crate) throttle: Throttle,
@@ -112,7 +115,8 @@ async fn outgoing(
 
 impl TunnelClient {
     async fn dial(&self, transport: Transport) -> io::Result<TcpStream> {
-        let mut stream = with_timeout(connect(self.endpoint.parse().map_err(io::Error::other)?)).await?;
+        let endpoint = self.endpoint.parse().map_err(io::Error::other)?;
+        let mut stream = with_timeout(connect(scoped::with_scope(endpoint, self.source.scope_id()?))).await?;
         set_socket_options(&stream)?;
         stream.write_all(handshake::preamble(transport).as_bytes()).await?;
         Ok(stream)
@@ -172,12 +176,12 @@ enum Destination<'a> {
 
 /// Accepts tunnel connections until `closed`. Returns the bound address.
 pub(crate) async fn accept(
-    address: IpAddr,
+    address: ScopedIp,
     server: TunnelServer,
     closed: CancellationToken,
 ) -> io::Result<SocketAddr> {
     let listener = bind(address).await?;
-    let bound = listener.local_addr()?;
+    let bound = SocketAddr::new(address.ip, listener.local_addr()?.port());
     tokio::spawn(async move {
         while let Some(Ok((stream, from))) = closed.run_until_cancelled(listener.accept()).await {
             let (server, closed) = (server.clone(), closed.clone());
@@ -192,10 +196,10 @@ pub(crate) async fn accept(
 }
 
 /// The first free port of the range.
-async fn bind(address: IpAddr) -> io::Result<TcpListener> {
+async fn bind(address: ScopedIp) -> io::Result<TcpListener> {
     let mut last = io::Error::from(io::ErrorKind::AddrInUse);
     for port in PORTS {
-        match TcpListener::bind((address, port)).await {
+        match TcpListener::bind(address.local(port)?).await {
             Ok(listener) => return Ok(listener),
             Err(error) => last = error,
         }

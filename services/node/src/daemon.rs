@@ -22,7 +22,7 @@ use crate::{Settings, files, probe::Probe, restart::Restarts};
 const GRACE: Duration = Duration::from_secs(15);
 /// The same when the host goes down, and guests are shut down before: the service manager has patience for half an hour.
 const GRACE_OF_GUESTS: Duration = Duration::from_secs(1800);
-/// The same for had, which gives its guests 15 minutes to migrate and 100 s to stop. Source: `TimeoutStopSec` of quorate-had.service.
+/// The same for had, which gives its guests 15 minutes to migrate and three more to stop. Source: `TimeoutStopSec` of quorate-had.service.
 const GRACE_OF_HA: Duration = Duration::from_secs(1080);
 
 /// How often corosync.conf is read while a daemon waits for its restart.
@@ -158,9 +158,9 @@ impl Daemon {
         if let Err(error) = kill(Pid::from_raw(pid), Signal::SIGTERM) {
             tracing::warn!(daemon = self.name, %error, "cannot send SIGTERM");
         }
-        let grace = match (host_power::planned().await, self.name) {
-            (HostPower::Reboots | HostPower::GoesOff, "guestd") => GRACE_OF_GUESTS,
-            (HostPower::Reboots | HostPower::GoesOff, "had") => GRACE_OF_HA,
+        let grace = match self.name {
+            "guestd" if host_power::planned().await != HostPower::Stays => GRACE_OF_GUESTS,
+            "had" if host_power::planned().await != HostPower::Stays => GRACE_OF_HA,
             _ => GRACE,
         };
         match tokio::time::timeout(grace, child.wait()).await {

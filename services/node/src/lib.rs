@@ -22,6 +22,8 @@
 
 mod daemon;
 mod files;
+#[cfg(test)]
+mod packaging_tests;
 mod probe;
 pub mod program;
 mod reload;

@@ -1,6 +1,6 @@
 //! `pvecm netcheck` over real sockets: three processes on the loopback, and two in network namespaces that lose packets.
 
-use playground::skip;
+use test_support::skip;
 
 use std::{
     io::{BufRead as _, BufReader},

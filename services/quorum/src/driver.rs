@@ -20,7 +20,7 @@ use crate::{
     error::Error,
     membership::{Attachment, LinkEvent, RingEvent},
     metrics::QuorumMetrics,
-    overridden::Overridden,
+    overridden::{Overridden, file::OverrideFile},
     publish::Published,
     tracking::{TrackingError, TrackingFile},
 };
@@ -131,6 +131,7 @@ pub(crate) struct Driver {
     asked: Option<oneshot::Sender<Result<(), Error>>>,
     /// The operator's override that was asked for here.
     overridden: Option<Overridden>,
+    override_file: OverrideFile,
     /// The core has just taken an override.
     accepted: bool,
     published: Arc<Published>,
@@ -149,7 +150,10 @@ impl Driver {
         let ring = Ring::Absent("not connected to membershipd yet".to_owned());
         let now = SystemTime::now();
         let mut board = Board::new(now);
-        let status = board.status(&role, &ring, engine.as_ref().map(Votequorum::status).as_ref(), now);
+        let mut status = board.status(&role, &ring, engine.as_ref().map(Votequorum::status).as_ref(), now);
+        let override_file = OverrideFile::open(&daemon.root);
+        let mut overridden = override_file.restore(role.cluster(), role.expected_votes());
+        status.expected_override = Overridden::follow(&mut overridden, &status, role.expected_votes());
         let metrics = daemon.metrics.register(QuorumMetrics::register);
         metrics.copy(&status, &status);
         Ok(Self {
@@ -163,7 +167,8 @@ impl Driver {
             tracking_file,
             tracked,
             asked: None,
-            overridden: None,
+            overridden,
+            override_file,
             accepted: false,
             published: Arc::new(Published::new(status)),
             metrics,
@@ -512,6 +517,7 @@ impl Driver {
         let mut status = self.board.status(&self.role, &self.ring, count.as_ref(), SystemTime::now());
         status.expected_override =
             Overridden::follow(&mut self.overridden, &status, self.role.expected_votes());
+        self.override_file.store(&self.role, self.overridden.as_ref());
         status.device = device_status(&self.role, self.device.as_ref(), count.as_ref());
         let before = self.published.current();
         self.metrics.copy(&before, &status);

@@ -1,6 +1,8 @@
 //! The operator's override of the expected votes. It survives changes of corosync.conf, and ends when it expires, when the
 //! missing nodes return or are removed, or when other votes are expected.
 
+pub(crate) mod file;
+
 use std::{
     collections::BTreeSet,
     time::{Duration, Instant, SystemTime},

@@ -1,8 +1,7 @@
 //! The present state of the votes, and every change of it, for any number of watchers.
 
-use std::sync::{Mutex, PoisonError};
-
 use futures_util::stream::{self, Stream};
+use parking_lot::Mutex;
 use quorate_proto::quorum::v1::QuorumStatus;
 use tokio::sync::broadcast::{self, error::RecvError};
 
@@ -23,12 +22,12 @@ impl Published {
 
     /// The present state.
     pub(crate) fn current(&self) -> QuorumStatus {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.current.lock().clone()
     }
 
     /// Replaces the present state and tells all watchers; false if it is the same as before.
     pub(crate) fn publish(&self, status: QuorumStatus) -> bool {
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current.lock();
         if *current == status {
             return false;
         }
@@ -57,7 +56,7 @@ impl Published {
     }
 
     fn subscribe(&self) -> (QuorumStatus, broadcast::Receiver<QuorumStatus>) {
-        let current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let current = self.current.lock();
         (current.clone(), self.changes.subscribe())
     }
 }

@@ -41,6 +41,8 @@ struct Member {
     link: Attached,
     watch: Watch,
     id: u32,
+    /// The sequence number of the last ring.
+    seq: u64,
 }
 
 impl Member {
@@ -48,18 +50,25 @@ impl Member {
         let mut node = Node::start_as(&format!("hp{id}"), Some(conf));
         let watch = node.watch().await;
         let link = node.attached().await;
-        Self { node, link, watch, id }
+        Self { node, link, watch, id, seq: 0 }
     }
 
     /// A ring with these nodes, in which this one sees the others.
     async fn ring(&mut self, seq: u64, ids: &[u32]) {
         let others = ids.iter().filter(|id| **id != self.id).map(|id| (*id, 1, 3));
         let members: Vec<_> = [(self.id, 1, 3)].into_iter().chain(others).collect();
+        self.seq = seq;
         self.link.form_ring_of(seq, ids[0], &members).await;
     }
 
+    /// Skips the statuses of earlier rings, which may still be queued.
     async fn until_vote(&mut self, vote: Vote) -> QuorumStatus {
-        self.watch.until(|status| status.device.as_ref().is_some_and(|device| device.vote() == vote)).await
+        self.watch
+            .until(|status| {
+                status.ring.is_some_and(|ring| ring.seq == self.seq)
+                    && status.device.as_ref().is_some_and(|device| device.vote() == vote)
+            })
+            .await
     }
 }
 

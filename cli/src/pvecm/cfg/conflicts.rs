@@ -1,30 +1,33 @@
-//! `pvecm cfg conflicts`: what this node wrote and another history replaced.
+//! `pvecm cfg conflicts`: shows, restores and dismisses conflict copies.
 
 use clap::Subcommand;
+use quorate_daemon::client::deadline;
 use quorate_proto::config::v1::{
-    Conflict, DropConflictRequest, GetConflictRequest, ListConflictsRequest, change,
-    get_conflict_response::Part,
+    Conflict, DismissConflictRequest, DropConflictRequest, GetConflictRequest, ListConflictsRequest,
+    RestoreConflictRequest, UndoneChange, change, get_conflict_response::Part,
 };
 use serde::Serialize;
 
-use super::entry::Entry;
+use super::{backup::SNAPSHOT_TIMEOUT, entry::Entry};
 use crate::{
     client::Client,
     error::Error,
     exit::Exit,
-    output::{Output, columns, printable},
+    output::{Output, columns, printable, remark},
 };
 
 /// Show conflict copies: writes on this node that the cluster's history has replaced.
 ///
 /// These writes were never acknowledged, or were made while quorum was overridden. A conflict copy is kept until it is
-/// dropped. To recover a file, print it with 'show N PATH' and write it back with 'pvecm cfg put'.
+/// dropped. If it holds users' changes, 'pvecm doctor' reports it until you restore or dismiss it.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   pvecm cfg conflicts
   pvecm cfg conflicts show 0
   pvecm cfg conflicts show 0 storage.cfg > storage.cfg
+  pvecm cfg conflicts restore 0 --dry-run
+  pvecm cfg conflicts dismiss 0
   pvecm cfg conflicts drop 0")]
 pub(super) struct Args {
     #[command(subcommand)]
@@ -44,6 +47,27 @@ enum Action {
         #[arg(value_name = "PATH")]
         path: Option<String>,
     },
+    /// Apply the users' changes of a conflict copy again; changes nothing if any of them is blocked
+    Restore {
+        /// Number of the conflict copy
+        #[arg(value_name = "N", value_parser = crate::number::version)]
+        number: u64,
+        /// Show the changes without applying them
+        #[arg(long)]
+        dry_run: bool,
+        /// Also replace files that the cluster has changed or deleted since
+        #[arg(long)]
+        overwrite: bool,
+        /// Skip the blocked changes and apply the others
+        #[arg(long)]
+        partial: bool,
+    },
+    /// Accept the loss of a conflict copy's changes; the copy stays on disk
+    Dismiss {
+        /// Number of the conflict copy
+        #[arg(value_name = "N", value_parser = crate::number::version)]
+        number: u64,
+    },
     /// Delete a conflict copy permanently
     Drop {
         /// Number of the conflict copy
@@ -53,9 +77,12 @@ enum Action {
 }
 
 impl Args {
-    /// Whether something may be removed.
+    /// Whether the config store or a copy may be changed.
     pub(super) const fn may_change(&self) -> bool {
-        matches!(self.action, Some(Action::Drop { .. }))
+        matches!(
+            self.action,
+            Some(Action::Drop { .. } | Action::Dismiss { .. } | Action::Restore { dry_run: false, .. })
+        )
     }
 }
 
@@ -70,12 +97,20 @@ struct Listed {
     winner_version: u64,
     entries: u64,
     changes: u64,
+    /// `open`, `resolved`, `harmless`, or `unknown` from an older release.
+    state: &'static str,
 }
 
 impl From<Conflict> for Listed {
     fn from(conflict: Conflict) -> Self {
-        let Conflict { number, version, common_version, winner_version, entries, changes } = conflict;
-        Self { number, version, common_version, winner_version, entries, changes }
+        let Conflict { number, version, common_version, winner_version, entries, changes, .. } = conflict;
+        let state = match conflict {
+            _ if conflict.id.is_empty() => "unknown",
+            Conflict { resolved: true, .. } => "resolved",
+            Conflict { undone_files: 0, .. } => "harmless",
+            _ => "open",
+        };
+        Self { number, version, common_version, winner_version, entries, changes, state }
     }
 }
 
@@ -99,6 +134,17 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
     match args.action.unwrap_or(Action::List) {
         Action::List => list(client, out).await,
         Action::Show { number, path } => show(client, out, number, path).await,
+        Action::Restore { number, dry_run, overwrite, partial } => {
+            restore(client, out, RestoreConflictRequest { number, dry_run, overwrite, partial }).await
+        }
+        Action::Dismiss { number } => {
+            let request = client.request(DismissConflictRequest { number });
+            client.history().dismiss_conflict(request).await.map_err(client.failure())?;
+            out.answer(&serde_json::json!({ "number": number }), || {
+                format!("conflict copy {number} dismissed\n")
+            })?;
+            Ok(Exit::Success)
+        }
         Action::Drop { number } => {
             let request = client.request(DropConflictRequest { number });
             let answer =
@@ -110,6 +156,39 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
             Ok(Exit::Success)
         }
     }
+}
+
+async fn restore(
+    client: &Client,
+    out: &mut Output<'_>,
+    request: RestoreConflictRequest,
+) -> Result<Exit, Error> {
+    let response =
+        client.history().restore_conflict(deadline(request, client.timeout_or(SNAPSHOT_TIMEOUT))).await;
+    let response = response.map_err(client.failure())?.into_inner();
+    let described =
+        |change: &UndoneChange| printable(&format!("{}: {}", change.path, change.obstacle)).into_owned();
+    let blocked: Vec<String> =
+        response.changes.iter().filter(|change| !change.obstacle.is_empty()).map(described).collect();
+    if !response.applied && !request.dry_run {
+        remark("note", "--partial skips the blocked changes and restores the others");
+        return Err(Error::Conflicts(blocked));
+    }
+    let json = |UndoneChange { path, deletion, obstacle }: &UndoneChange| serde_json::json!({ "path": path, "deletion": deletion, "obstacle": obstacle });
+    let line = |change: &UndoneChange| match (change.obstacle.is_empty(), change.deletion) {
+        (false, _) => format!("blocked  {}\n", described(change)),
+        (true, true) => format!("delete   {}\n", printable(&change.path)),
+        (true, false) => format!("write    {}\n", printable(&change.path)),
+    };
+    let changes: Vec<_> = response.changes.iter().map(json).collect();
+    let state = if response.applied { "restored" } else { "to restore" };
+    let totals = format!("{} {state}, {} blocked\n", changes.len() - blocked.len(), blocked.len());
+    let document = serde_json::json!({ "applied": response.applied, "changes": changes });
+    out.answer(&document, || response.changes.iter().map(line).chain([totals]).collect())?;
+    if response.applied && !blocked.is_empty() {
+        remark("note", "'pvecm doctor' reports the copy until you restore the rest or dismiss it");
+    }
+    Ok(Exit::Success)
 }
 
 async fn list(client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
@@ -124,11 +203,15 @@ fn table(listed: &[Listed]) -> String {
     if listed.is_empty() {
         return "no conflict copies on this node\n".to_owned();
     }
-    let header = ["NUMBER", "ENTRIES", "CHANGES", "VERSIONS", "REPLACED BY"].map(str::to_owned).to_vec();
+    let header =
+        ["NUMBER", "ENTRIES", "CHANGES", "VERSIONS", "REPLACED BY", "STATE"].map(str::to_owned).to_vec();
     let row = |copy: &Listed| {
         let versions = format!("{} to {}", copy.common_version + 1, copy.version);
         let numbers = [copy.number.to_string(), copy.entries.to_string(), copy.changes.to_string()];
-        numbers.into_iter().chain([versions, format!("version {}", copy.winner_version)]).collect()
+        numbers
+            .into_iter()
+            .chain([versions, format!("version {}", copy.winner_version), copy.state.to_owned()])
+            .collect()
     };
     columns(&std::iter::once(header).chain(listed.iter().map(row)).collect::<Vec<_>>())
 }
@@ -173,19 +256,13 @@ async fn show(
 
 impl Shown {
     fn text(&self) -> String {
-        let mut text = columns(&self.entries.iter().map(Entry::row).collect::<Vec<_>>());
-        for left in &self.changes {
-            text.push_str(&format!(
-                "{} {} {} {}",
-                left.version,
-                left.kind,
-                printable(&left.path),
-                left.caller
-            ));
-            text.truncate(text.trim_end().len());
-            text.push('\n');
-        }
-        text
+        let mut entries = vec![["VERSION", "WRITER", "SIZE", "MODIFIED", "PATH"].map(str::to_owned).to_vec()];
+        entries.extend(self.entries.iter().map(Entry::row));
+        let mut changes = vec![["VERSION", "CHANGE", "PATH", "CALLER"].map(str::to_owned).to_vec()];
+        changes.extend(self.changes.iter().map(|Left { version, kind, path, caller }| {
+            vec![version.to_string(), (*kind).to_owned(), printable(path).into(), printable(caller).into()]
+        }));
+        format!("{}\n{}", columns(&entries), columns(&changes))
     }
 }
 
@@ -202,9 +279,12 @@ mod tests {
             winner_version: 41,
             entries: 4,
             changes: 3,
+            id: "1f".to_owned(),
+            undone_files: 1,
+            resolved: false,
         };
         let text = table(&[Listed::from(copy)]);
-        assert_eq!(text.lines().nth(1), Some("2       4        3        28 to 30  version 41"));
+        assert_eq!(text.lines().nth(1), Some("2       4        3        28 to 30  version 41   open"));
         assert_eq!(table(&[]), "no conflict copies on this node\n");
     }
 }

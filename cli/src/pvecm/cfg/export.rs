@@ -2,7 +2,10 @@
 
 use std::path::PathBuf;
 
-use quorate_config_backup::{database, paths::is_runtime_state};
+use quorate_config_backup::{
+    database,
+    paths::{IMPORT_HOLD, is_runtime_state},
+};
 
 use super::backup;
 use crate::{
@@ -19,7 +22,8 @@ const PMXCFS_FILE_MAX: usize = 1 << 20;
 ///
 /// On that node, stop pve-cluster, move /var/lib/pve-cluster/config.db away together with config.db-wal and config.db-shm,
 /// and put this file in its place. It contains the cluster's private keys and is created with mode 0600. Locks and other
-/// runtime state are omitted. An existing file is not replaced. Works without quorum, from this node's replica.
+/// runtime state are omitted, and so are node certificates, whose keys never leave their nodes.
+/// An existing file is not replaced. Works without quorum, from this node's replica.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -33,6 +37,25 @@ pub(super) struct Args {
 pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
     let (header, mut tree) = backup::snapshot(client).await?;
     tree.retain(|path, _| !is_runtime_state(path));
+    // Proxmox VE creates a missing key but keeps an existing certificate, so the two would not match.
+    let lacks_key = |path: &&String| key_of(path).is_some_and(|key| !tree.contains_key(&key));
+    for path in tree.keys().filter(lacks_key).cloned().collect::<Vec<_>>() {
+        tree.remove(&path);
+        if !path.ends_with("/pve-ssl.pem") {
+            remark("warning", &format!("'{}' is omitted because its key is missing", printable(&path)));
+        }
+    }
+    // A key that was imported from Proxmox VE does not match the certificate that Quorate issued later.
+    let is_reissued = |path: &&String| {
+        let node = path.strip_suffix("/pve-ssl.pem").or_else(|| path.strip_suffix("/pve-ssl.key"));
+        node.is_some_and(|node| tree.contains_key(&format!("{node}/gateway")))
+    };
+    for path in tree.keys().filter(is_reissued).cloned().collect::<Vec<_>>() {
+        tree.remove(&path);
+    }
+    if tree.contains_key(IMPORT_HOLD) {
+        remark("warning", "held settings are exported as inactive; see 'pvecm cfg activate --dry-run'");
+    }
     let (version, entries) = (header.version, tree.len());
     let written = database::write(&args.file, version, &tree);
     written.map_err(|source| Error::Export { path: args.file.clone(), source })?;
@@ -42,4 +65,13 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
     let text = || format!("{}: version {version}, {entries} entries\n", args.file.display());
     out.answer(&serde_json::json!({ "version": version, "entries": entries }), text)?;
     Ok(Exit::Success)
+}
+
+/// The path of the private key, if `path` is a certificate of the cluster or of a node.
+fn key_of(path: &str) -> Option<String> {
+    match path.split('/').collect::<Vec<_>>()[..] {
+        ["pve-root-ca.pem"] => Some("priv/pve-root-ca.key".to_owned()),
+        [.., "pve-ssl.pem" | "pveproxy-ssl.pem"] => Some(format!("{}.key", path.strip_suffix(".pem")?)),
+        _ => None,
+    }
 }

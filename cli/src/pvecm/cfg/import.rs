@@ -22,6 +22,8 @@ const FORMAT: BackupFormat = BackupFormat::PmxcfsDatabase;
 /// config.db-wal with it if that exists. The database is only read. Nothing is changed if one of its VMIDs is in use or appears
 /// twice, or if a path is a file on one side and a directory on the other. corosync.conf is imported only on request, and
 /// locks never are. Files that are not in the database are kept. Requires quorum.
+///
+/// HA resources, onboot flags and jobs stay inactive until `pvecm cfg activate`.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:

@@ -1,5 +1,6 @@
 //! `pvecm cfg`: the config store (`/etc/pve`).
 
+mod activate;
 pub(super) mod backup;
 mod conf_outcome;
 mod conflicts;
@@ -60,6 +61,7 @@ enum Action {
     Backup(backup::Args),
     Restore(restore::Args),
     Import(import::Args),
+    Activate(activate::Args),
     Export(export::Args),
     Conflicts(conflicts::Args),
 }
@@ -82,6 +84,7 @@ impl Args {
             Action::Backup(_) => "pvecm cfg backup",
             Action::Restore(_) => "pvecm cfg restore",
             Action::Import(_) => "pvecm cfg import",
+            Action::Activate(_) => "pvecm cfg activate",
             Action::Export(_) => "pvecm cfg export",
             Action::Conflicts(_) => "pvecm cfg conflicts",
         }
@@ -94,6 +97,7 @@ impl Args {
             Action::Restore(args) => args.may_change(),
             Action::Import(args) => args.may_change(),
             Action::Conflicts(args) => args.may_change(),
+            Action::Activate(args) => !args.dry_run,
             _ => false,
         }
     }
@@ -115,6 +119,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         Action::Backup(args) => backup::run(args, client, out).await,
         Action::Restore(args) => restore::run(args, client, out).await,
         Action::Import(args) => import::run(args, client, out).await,
+        Action::Activate(args) => activate::run(args, client, out).await,
         Action::Export(args) => export::run(args, client, out).await,
         Action::Conflicts(args) => conflicts::run(args, client, out).await,
     }

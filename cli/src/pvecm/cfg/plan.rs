@@ -6,6 +6,9 @@ use tonic::{Status, Streaming};
 
 use crate::output::printable;
 
+const NO_HOLD: &str =
+    "the serving node runs an older release, which activates another cluster's HA resources and jobs at once";
+
 /// The document of `pvecm cfg restore -o json` and `pvecm cfg import -o json`.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Plan {
@@ -16,6 +19,9 @@ pub(super) struct Plan {
     #[serde(rename = "spared")]
     skipped: Vec<String>,
     pub(super) conflicts: Vec<String>,
+    /// Settings that stay inactive until `pvecm cfg activate`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) held: Vec<String>,
     /// Empty if the plan cannot be applied.
     #[serde(skip)]
     pub(super) id: String,
@@ -53,11 +59,15 @@ impl Plan {
             plan.changes.extend(page.changes.into_iter().map(Change::from));
             plan.skipped.extend(page.skipped);
             plan.conflicts.extend(page.conflicts.iter().map(|conflict| printable(conflict).into_owned()));
-            if let Some(summary) = page.summary {
+            if let Some(mut summary) = page.summary {
+                if !summary.supports_hold {
+                    summary.warnings.push(NO_HOLD.to_owned());
+                }
                 let (unchanged, only_in_store) = (summary.unchanged, summary.only_in_store);
                 return Ok(Some(Self {
                     id: summary.plan_id,
                     warnings: summary.warnings,
+                    held: summary.held,
                     unchanged,
                     only_in_store,
                     ..plan
@@ -77,6 +87,7 @@ impl Plan {
         let mut text: String = self.changes.iter().map(line).collect();
         let why = "the cluster keeps its current identity and credentials";
         text.extend(self.skipped.iter().map(|path| format!("spared     {}  {why}\n", printable(path))));
+        text.extend(self.held.iter().map(|setting| format!("held       {}\n", printable(setting))));
         text.extend(self.conflicts.iter().map(|conflict| format!("conflict   {conflict}\n")));
         text + &format!(
             "{} to change, {} unchanged, {} not in the backup (kept), {} conflicts\n",

@@ -31,6 +31,8 @@ use crate::{
 /// applied in atomic transactions of up to 200 files; a concurrent write to a file makes its transaction fail. Ctrl-C stops
 /// the restore after the current transaction; if this command is killed, the restore completes. Replaced content stays
 /// available through `pvecm cfg history` and `pvecm cfg rollback`. Requires quorum.
+///
+/// Another cluster's HA resources, onboot flags and jobs stay inactive until `pvecm cfg activate`.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -109,6 +111,13 @@ impl Options {
         }
         let result = apply(plan.id, client).await?;
         remark("done", &format!("the config store is at version {}", result.version));
+        if !plan.held.is_empty() {
+            let next = "once the guests are off in the other cluster, run 'pvecm cfg activate'";
+            remark(
+                "note",
+                &format!("{} setting(s) that start guests or jobs are held; {next}", plan.held.len()),
+            );
+        }
         crate::pvecm::user::warn_of_restrictions(&client.with_new_deadline()).await;
         Ok(Exit::Success)
     }

@@ -33,6 +33,10 @@ struct Replica {
     durable_version: u64,
     entries: u64,
     content_bytes: u64,
+    /// Whether the store has reached a limit of `limits.cfg`.
+    full: bool,
+    /// The usage and the limits if the store is full or nearly full; otherwise empty.
+    capacity_note: String,
     /// Oldest version from which a watch may go on.
     oldest_version: u64,
     /// Node ids that take part in replication.
@@ -92,6 +96,8 @@ impl From<GetStatusResponse> for Replica {
             durable_version: status.durable_version,
             entries: status.entries,
             content_bytes: status.content_bytes,
+            full: status.full,
+            capacity_note: status.capacity_note,
             oldest_version: status.oldest_version,
             members: status.members,
             conflict_copies: status.conflict_copies,
@@ -130,6 +136,9 @@ impl Replica {
         field("On disk", &self.durable_version.to_string());
         field("Entries", &self.entries.to_string());
         field("Content bytes", &self.content_bytes.to_string());
+        if !self.capacity_note.is_empty() {
+            field("Capacity", &self.capacity_note);
+        }
         field("Oldest version", &self.oldest_version.to_string());
         field("Members", &members.join(" "));
         field("Conflict copies", &self.conflict_copies.to_string());

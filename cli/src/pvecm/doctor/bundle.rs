@@ -21,11 +21,12 @@ const DAEMONS: [&str; 9] =
 /// Lines of the journal that are read for each: more than [`LOG_MAX`] has, as a rule.
 const JOURNAL_LINES: &str = "10000";
 /// The keys of node.toml whose values hold no secret. A command may, and an unknown key may be a misspelled command.
-const PUBLIC_KEYS: [&str; 12] = [
+const PUBLIC_KEYS: [&str; 13] = [
     "name",
     "address",
     "further_addresses",
     "gateway_port",
+    "gateway_listen",
     "metrics_listen",
     "real_time",
     "mount",

@@ -10,6 +10,7 @@ use std::{
 
 use guest_core::readiness::{self, Cluster};
 use quorate_config_backup::{FILE_MAX, Node, database};
+use quorate_formats::node_options;
 use quorate_formats::settings::{Finding, check_file, checked_files};
 use quorate_types::GuestKind;
 use serde::Serialize;
@@ -68,7 +69,9 @@ pub(in crate::pvecm) fn run(source: &Path, out: &mut Output<'_>) -> Result<Exit,
 
 /// No secret is read.
 fn is_wanted(path: &str) -> bool {
-    readiness::is_input(path) || !path.starts_with("priv/") && checked_files().any(|file| file == path)
+    readiness::is_input(path)
+        || node_options::is_path(path)
+        || !path.starts_with("priv/") && checked_files().any(|file| file == path)
 }
 
 fn read(source: &Path) -> io::Result<Files> {
@@ -131,7 +134,9 @@ fn examine(files: &Files) -> Document {
         }
     });
     let mut remarks = Vec::new();
-    for (path, content) in checked_files().filter_map(|path| Some((path, files.get(path)?))) {
+    let mut paths: Vec<&str> = checked_files().collect();
+    paths.extend(files.keys().map(String::as_str).filter(|path| node_options::is_path(path)));
+    for (path, content) in paths.into_iter().filter_map(|path| Some((path, files.get(path)?))) {
         remarks.extend(check_file(path, content).into_iter().map(|finding| {
             let reason = if finding.key == path { finding.reason } else { finding.to_string() };
             Remark { key: path.to_owned(), reason }

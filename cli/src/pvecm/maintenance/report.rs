@@ -113,7 +113,8 @@ pub(super) fn print_plan(
     response: EnableMaintenanceResponse,
     out: &mut Output<'_>,
 ) -> Result<bool, Error> {
-    let EnableMaintenanceResponse { plan, already_enabled, stopped, unchecked } = response;
+    let EnableMaintenanceResponse { plan, already_enabled, stopped, unchecked, warnings } = response;
+    warnings.iter().for_each(|warning| crate::output::remark("warning", warning));
     crate::ha::warn_of_unchecked(unchecked);
     let plan = plan.unwrap_or_default();
     let moves: Vec<Move> = plan.moves.iter().map(Move::from).collect();
@@ -142,7 +143,7 @@ pub(super) fn print_plan(
     };
     let document = json!({
         "event": "plan", "node": args.node, "already_enabled": already_enabled,
-        "moves": moves, "unplaced": unplaced, "stopped": stopped,
+        "moves": moves, "unplaced": unplaced, "stopped": stopped, "warnings": warnings,
     });
     out.line(&document, || format!("{text}node '{}' {state}", args.node))?;
     Ok(is_feasible)

@@ -30,7 +30,7 @@ use crate::{
 /// Set up, show or remove the QDevice, an external vote from a QNetd server.
 ///
 /// With a QDevice, a cluster of two nodes survives the loss of either. SSH access to the server, a host that runs
-/// corosync-qnetd, is optional: sign one file there and copy two files back. See docs/operations/qdevice.md.
+/// corosync-qnetd, is optional: sign one file there and copy two files back. See docs/guide/qdevice.md.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:

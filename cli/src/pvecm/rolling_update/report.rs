@@ -21,6 +21,8 @@ pub(super) struct Update {
     nodes: Vec<Node>,
     waiting_for: String,
     failure: String,
+    restarted_guests: Vec<u32>,
+    stopped_guests: Vec<u32>,
 }
 
 #[derive(Debug, Serialize)]
@@ -35,7 +37,7 @@ struct Node {
 #[serde(tag = "event", rename_all = "snake_case")]
 pub(super) enum Event<'a> {
     Log { sequence: u64, text: &'a str, output: bool, warning: bool },
-    Ended { update: Update },
+    Ended { update: &'a Update },
 }
 
 /// A plan, as `-o json` prints it.
@@ -86,6 +88,8 @@ impl From<&RollingUpdate> for Update {
             nodes: nodes.collect(),
             waiting_for: update.waiting_for.clone(),
             failure: update.failure.clone(),
+            restarted_guests: update.restarted_guests.clone(),
+            stopped_guests: update.stopped_guests.clone(),
         }
     }
 }
@@ -125,6 +129,12 @@ pub(super) fn status_text(update: &RollingUpdate) -> String {
     let mut text = String::new();
     for (name, value) in facts.iter().filter(|(_, value)| !value.is_empty()) {
         let _ = writeln!(text, "{name:<9}{value}");
+    }
+    for (name, vmids) in [("Restarted", &update.restarted_guests), ("Stopped", &update.stopped_guests)] {
+        if !vmids.is_empty() {
+            let vmids: Vec<String> = vmids.iter().map(u32::to_string).collect();
+            let _ = writeln!(text, "{name} guests: {}", vmids.join(", "));
+        }
     }
     let row = |node: Node| vec![node.name, node.step, if node.rebooted { "yes" } else { "no" }.to_owned()];
     let header = ["NODE", "STEP", "REBOOTED"].map(str::to_owned).to_vec();

@@ -23,8 +23,8 @@ use crate::qemu::Qemu;
 
 /// Number of the guest.
 const VMID: u32 = 900;
-/// A boot sector that counts, see `integration/guests`.
-const GUEST: &[u8] = include_bytes!("../../../guests/data/guest.bin");
+/// A boot sector that counts, see `integration/nodes/guests`.
+const GUEST: &[u8] = include_bytes!("../../../nodes/guests/data/guest.bin");
 /// Where it reads how many pages it fills and checks.
 const PAGES: u64 = 8;
 /// Memory that the guest leaves alone, in MiB.

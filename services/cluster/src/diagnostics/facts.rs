@@ -19,7 +19,7 @@ use quorate_proto::{
 use sha2::{Digest as _, Sha256};
 use tonic::Code;
 
-use super::storages;
+use super::{hardware, storages};
 use crate::{
     LocalNode,
     corosync::COROSYNC_CONF,
@@ -36,7 +36,7 @@ const BLOCK: [u8; 4096] = [0; 4096];
 pub(super) async fn collect(node: &LocalNode, proposed: &str) -> NodeFacts {
     let received = SystemTime::now();
     let state_dir = node.root.state_dir(STATE_DIR);
-    let (votes, tree, conf, links, daemons, sync_time, offline_storages) = tokio::join!(
+    let (votes, tree, conf, links, daemons, sync_time, offline_storages, volumes, kvm) = tokio::join!(
         node.daemons.quorum_status(),
         node.daemons.store_status(),
         node.store.get(COROSYNC_CONF),
@@ -44,6 +44,8 @@ pub(super) async fn collect(node: &LocalNode, proposed: &str) -> NodeFacts {
         overview::node(node),
         sync_time(state_dir.clone()),
         storages::offline(node),
+        storages::volumes(node),
+        hardware::has_kvm(node),
     );
     let tree = tree.unwrap_or_default();
     let tree_synchronised = tree.state() == State::Synchronised;
@@ -80,6 +82,8 @@ pub(super) async fn collect(node: &LocalNode, proposed: &str) -> NodeFacts {
         conf_rollback: copies.rollback.map(|rollback| rollback.description).unwrap_or_default(),
         conf_difference: difference.map(|difference| difference.description).unwrap_or_default(),
         offline_storages: offline_storages.unwrap_or_default(),
+        volumes,
+        kvm,
         answered: Some(SystemTime::now().into()),
     }
 }

@@ -6,6 +6,7 @@
 //! | `collect` | querying all nodes, and measuring their clocks |
 //! | `evaluate` | findings from the facts, without I/O |
 //! | `capacity` | HA guests that would have no place after a node failure |
+//! | `hardware` | VMs that lack KVM, or need firmware that Debian 13 lacks |
 //! | `logins` | users who are denied login |
 //! | `overrides` | a local corosync.conf that has overridden the quorum |
 //! | `policies` | firewall and HA configuration that is not in effect |
@@ -13,12 +14,15 @@
 //! | `rollbacks` | the last rollback of corosync.conf |
 //! | `settings` | ignored and unsupported settings |
 //! | `storages` | storages that are offline |
+//! | `strays` | guests that run on a node without their configuration or lease |
+//! | `store` | a full config store, a held import, undone changes |
 //! | `updates` | a failed or unfinished rolling update |
 
 mod capacity;
 mod collect;
 mod evaluate;
 pub(crate) mod facts;
+mod hardware;
 mod logins;
 mod maintenance;
 mod overrides;
@@ -27,6 +31,8 @@ mod renames;
 mod rollbacks;
 mod settings;
 mod storages;
+mod store;
+mod strays;
 mod updates;
 
 use std::{sync::Arc, time::SystemTime};
@@ -84,23 +90,35 @@ impl DiagnosticsService for Service {
     ) -> Result<Response<ExamineClusterResponse>, Status> {
         let proposed = &request.get_ref().corosync_conf;
         check_proposal(&Caller::of(&request), proposed)?;
-        let (mut reports, of_ha, mut settings, (split, overridden)) = tokio::join!(
+        let (mut reports, of_ha, mut settings, (split, overridden), strays) = tokio::join!(
             collect::all(&self.node, proposed),
             policies::of_ha(self.node.daemons.channel("had")),
             settings::examine(&self.node.store, proposed),
-            overrides::examine(&self.node)
+            overrides::examine(&self.node),
+            strays::findings(&self.node)
         );
         reports.sort_by(|a, b| a.name.cmp(&b.name));
         let mut findings = evaluate::evaluate(&reports, SystemTime::now());
-        findings.extend(of_ha);
-        findings.extend(capacity::findings(self.node.daemons.channel("had")).await);
+        let of_capacity = capacity::findings(self.node.daemons.channel("had")).await;
+        let mut timed_out = Vec::new();
+        for (what, result) in [("the HA configuration", of_ha), ("the failover capacity", of_capacity)] {
+            match result {
+                Ok(found) => findings.extend(found),
+                Err(status) => timed_out.extend(policies::not_checked(what, &status)),
+            }
+        }
         let (of_logins, not_checked) = logins::findings(&self.node).await;
         findings.extend(of_logins);
         settings.add_firewalls(&reports);
+        let of_hardware = settings.hardware.warnings(&reports);
         let (unsupported, mut warnings) = settings.finish();
+        warnings.extend(of_hardware);
+        warnings.extend(storages::warnings(&reports));
         warnings.extend(not_checked);
+        warnings.extend(timed_out);
         findings.extend(unsupported);
         findings.extend(split);
+        findings.extend(strays);
         let (blocked, in_maintenance) = maintenance::examine(&self.node.store).await;
         findings.extend(blocked);
         warnings.extend(in_maintenance);
@@ -115,6 +133,9 @@ impl DiagnosticsService for Service {
         let nodes: Vec<_> =
             reports.into_iter().filter_map(|report| Some(report.answer.ok()?.facts)).collect();
         warnings.extend(rollbacks::warnings(&self.node.store, &nodes).await);
+        let (of_store, store_warnings) = store::examine(&self.node, &nodes).await;
+        findings.extend(of_store);
+        warnings.extend(store_warnings);
         Ok(Response::new(ExamineClusterResponse { nodes, findings, warnings }))
     }
 }

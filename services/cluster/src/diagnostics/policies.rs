@@ -22,11 +22,18 @@ pub(super) async fn firewall_status(channel: DaemonChannel) -> Option<firewall::
 }
 
 /// The HA entries that had does not apply. All nodes have the same files.
-pub(super) async fn of_ha(had: DaemonChannel) -> Vec<Finding> {
+pub(super) async fn of_ha(had: DaemonChannel) -> Result<Vec<Finding>, tonic::Status> {
     let answer = HaServiceClient::new(had).get_status(deadline(ha::GetStatusRequest {}, LIMIT)).await;
-    let errors = answer.map(|answer| answer.into_inner().mistakes).unwrap_or_default();
+    let errors = answer?.into_inner().mistakes;
     let way_out = "correct or remove the entries; 'ha-manager status' shows what is managed";
-    errors.into_iter().map(|reason| finding(Reason::HaConfigNotInForce, "", reason, way_out)).collect()
+    Ok(errors.into_iter().map(|reason| finding(Reason::HaConfigNotInForce, "", reason, way_out)).collect())
+}
+
+/// The warning for a check that had did not finish in time. A had that is down or has no quorum has a finding of its own.
+pub(super) fn not_checked(what: &str, status: &tonic::Status) -> Option<Finding> {
+    let reason = format!("{what} was not checked: had did not respond in time");
+    matches!(status.code(), tonic::Code::DeadlineExceeded | tonic::Code::Cancelled)
+        .then(|| finding(Reason::SettingsNotChecked, "", reason, "run 'pvecm doctor' again"))
 }
 
 /// The findings of each node's firewall. An error that all nodes report is listed once.

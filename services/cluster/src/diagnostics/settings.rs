@@ -5,11 +5,14 @@ use std::{collections::BTreeSet, time::Duration};
 use corosync_conf::ClusterConf;
 use futures_util::{StreamExt as _, stream};
 use quorate_client::ConfigStore;
-use quorate_formats::{paths::GuestPath, settings as table};
+use quorate_formats::{guest::VmConfig, paths::GuestPath, settings as table};
 use quorate_proto::gateway::v1::Finding;
-use quorate_types::Reason;
+use quorate_types::{GuestKind, Reason};
 
-use super::evaluate::{NodeReport, finding};
+use super::{
+    evaluate::{NodeReport, finding},
+    hardware::Needs,
+};
 use crate::{
     corosync::COROSYNC_CONF,
     error::{Error, Result},
@@ -29,6 +32,8 @@ const REMOVE_FROM_GUEST: &str = "remove or change the setting with 'qm set' or '
 pub(super) struct Report {
     findings: Bounded,
     warnings: Bounded,
+    /// What the VMs among the files need of their nodes.
+    pub(super) hardware: Needs,
 }
 
 #[derive(Debug, Default)]
@@ -84,11 +89,16 @@ impl Report {
         let mut paths: Vec<String> = table::checked_files().map(str::to_owned).collect();
         let entries = store.list_recursive("nodes").await?;
         paths.extend(
-            entries.into_iter().map(|entry| entry.path).filter(|path| GuestPath::parse(path).is_some()),
+            entries.into_iter().map(|entry| entry.path).filter(|path| {
+                GuestPath::parse(path).is_some() || quorate_formats::node_options::is_path(path)
+            }),
         );
         let mut files = stream::iter(paths).map(|path| read_and_check(store, path)).buffered(CONCURRENCY);
         while let Some(file) = files.next().await {
-            let (path, found) = file?;
+            let (path, found, vm) = file?;
+            if let Some((guest, config)) = GuestPath::parse(&path).zip(vm) {
+                self.hardware.add(guest, &config);
+            }
             found.iter().for_each(|one| self.add(&path, one));
         }
         Ok(())
@@ -123,11 +133,17 @@ impl Report {
     }
 }
 
-async fn read_and_check(store: &ConfigStore, path: String) -> Result<(String, Vec<table::Finding>)> {
-    let Some(file) = store.get(&path).await? else { return Ok((path, Vec::new())) };
+/// Returns the path, the findings, and the configuration if it is a VM's.
+async fn read_and_check(
+    store: &ConfigStore,
+    path: String,
+) -> Result<(String, Vec<table::Finding>, Option<VmConfig>)> {
+    let Some(file) = store.get(&path).await? else { return Ok((path, Vec::new(), None)) };
     let checked = tokio::task::spawn_blocking(move || {
         let found = table::check_file(&path, &file.content);
-        (path, found)
+        let vm = GuestPath::parse(&path).filter(|guest| guest.kind == GuestKind::Vm);
+        let config = vm.and_then(|_| VmConfig::parse(&file.content).ok());
+        (path, found, config)
     });
     checked.await.map_err(|error| Error::internal(error.to_string()))
 }

@@ -1,6 +1,9 @@
-//! The storages that this node should be able to use, but cannot.
+//! The storages that this node should be able to use, but cannot, and the volumes that no configuration names.
 
-use std::time::Duration;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use quorate_daemon::client::deadline;
 use quorate_formats::{
@@ -9,10 +12,16 @@ use quorate_formats::{
     storage::{Storage, StorageConfig},
 };
 use quorate_proto::{
-    gateway::v1::OfflineStorage,
-    guest::v1::{ListStoragesRequest, storage_service_client::StorageServiceClient},
+    gateway::v1::{Finding, OfflineStorage},
+    guest::v1::{
+        ListStoragesRequest, RescanVolumesRequest, RescanVolumesResponse,
+        guest_service_client::GuestServiceClient, storage_service_client::StorageServiceClient,
+    },
 };
+use quorate_types::Reason;
+use tonic::Code;
 
+use super::evaluate::{NodeReport, finding};
 use crate::LocalNode;
 
 /// guestd responds within half a second, even with a hung storage.
@@ -30,4 +39,63 @@ pub(super) async fn offline(node: &LocalNode) -> Option<Vec<OfflineStorage>> {
     let storages = listed.into_inner().storages.into_iter();
     let offline = storages.filter(|one| !one.active && config.get(&one.name).is_some_and(is_expected));
     Some(offline.map(|one| OfflineStorage { name: one.name, problem: one.problem }).collect())
+}
+
+/// A dry run of a rescan; `None` if guestd is down.
+pub(super) async fn volumes(node: &LocalNode) -> Option<RescanVolumesResponse> {
+    let mut guestd = GuestServiceClient::new(node.daemons.channel("guestd"));
+    let request = RescanVolumesRequest { dry_run: true, ..Default::default() };
+    match guestd.rescan_volumes(deadline(request, TIMEOUT)).await {
+        Ok(response) => Some(response.into_inner()),
+        Err(status) if matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled) => {
+            let problem = format!("the scan took more than {} s", TIMEOUT.as_secs());
+            Some(RescanVolumesResponse { problems: vec![problem], ..Default::default() })
+        }
+        Err(_) => None,
+    }
+}
+
+/// At most one warning of each kind per node. A volume on a shared storage is named once.
+pub(super) fn warnings(reports: &[NodeReport]) -> Vec<Finding> {
+    let nodes = reports.iter().filter_map(|report| Some(&report.answer.as_ref().ok()?.facts));
+    let scans: Vec<_> = nodes.filter_map(|node| Some((node, node.volumes.as_ref()?))).collect();
+    // A node that destroys a guest deletes the volumes last, which the others cannot know.
+    let busy: BTreeSet<u32> = scans.iter().flat_map(|(_, scan)| scan.busy_vmids.iter().copied()).collect();
+    let (mut named, mut warnings) = (BTreeSet::new(), Vec::new());
+    let mut warn = |id, node: &str, fault: String, remedy: &str| {
+        // The text report prints only the reason of a warning.
+        warnings.push(finding(id, node, format!("node {node}: {fault}; {remedy}"), remedy));
+    };
+    for (is_pending, id, fault, remedy) in [
+        (true, Reason::DeletionPending, "it has yet to delete", "it retries until the storage allows that"),
+        (
+            false,
+            Reason::VolumeUnreferenced,
+            "no configuration names",
+            "add them to their guests with 'qm rescan' or 'pct rescan', or delete unneeded ones with 'pvesm free'",
+        ),
+    ] {
+        let mut by_node: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        for (node, stray) in
+            scans.iter().flat_map(|(node, scan)| scan.strays.iter().map(move |one| (node, one)))
+        {
+            if stray.deletion_pending == is_pending
+                && (is_pending || !busy.contains(&stray.vmid))
+                && named.insert(((!stray.shared).then_some(&node.name), &stray.volume_id))
+            {
+                by_node.entry(&node.name).or_default().push(&stray.volume_id);
+            }
+        }
+        for (node, volumes) in by_node {
+            warn(id, node, format!("{fault} {}", volumes.join(", ")), remedy);
+        }
+    }
+    // Offline storages and a lack of quorum have findings of their own.
+    for (node, scan) in scans.iter().filter(|(node, _)| node.quorate && node.offline_storages.is_empty()) {
+        if let Some(problem) = scan.problems.first() {
+            let fault = format!("not all volumes were checked: {problem}");
+            warn(Reason::VolumeUnreferenced, &node.name, fault, "run 'qm rescan --dryrun' there");
+        }
+    }
+    warnings
 }

@@ -9,7 +9,7 @@ use quorate_daemon::{
     client::{DaemonChannel, daemon_channel, deadline},
 };
 use quorate_proto::{
-    ha::v1::{ha_service_client::HaServiceClient, placement_service_client::PlacementServiceClient},
+    ha::v1::{mover_service_client::MoverServiceClient, placement_service_client::PlacementServiceClient},
     migration::v1::migration_service_client::MigrationServiceClient,
     quorum::v1::{GetStatusRequest, QuorumNode, quorum_service_client::QuorumServiceClient},
 };
@@ -78,8 +78,8 @@ impl Clients {
         MigrationServiceClient::new(self.migrationd.clone())
     }
 
-    pub(super) fn ha(&self) -> HaServiceClient<DaemonChannel> {
-        HaServiceClient::new(self.had.clone())
+    pub(super) fn mover(&self) -> MoverServiceClient<DaemonChannel> {
+        MoverServiceClient::new(self.had.clone())
     }
 
     pub(super) fn planner(&self) -> PlacementServiceClient<DaemonChannel> {

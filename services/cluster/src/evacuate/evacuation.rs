@@ -1,7 +1,7 @@
 //! The procedure that evacuates a node.
 //!
-//! The journal holds the queue and the outcomes, but not the migrations in progress. migrationd records those in the config
-//! store, so after a restart each queued guest is first looked up there.
+//! had's mover migrates the guests. The journal holds the queue and the outcomes; after a restart of either daemon, the mover
+//! gets the rest of the queue, and finds the migrations that are still running.
 
 use std::time::Duration;
 
@@ -9,22 +9,22 @@ use futures_util::{StreamExt as _, stream};
 use prost_types::Any;
 use quorate_proto::{
     cluster::v1::{
-        EvacuationResult,
+        EvacuationEvent, EvacuationResult,
         evacuation_event::{Event, Remaining},
     },
-    ha::v1::Plan,
+    ha::v1::{EvacuateRequest, Plan, evacuate_request::Move, evacuate_response::Content},
     migration::v1::ListRequest,
 };
 use quorate_types::Reason;
 use serde::{Deserialize, Serialize};
-use tonic::Code;
+use tokio_util::sync::CancellationToken;
+use tonic::{Code, Status};
 
 use super::{
     clients::{Clients, Principal},
     events,
     options::Options,
     placement::{self, Placement},
-    worker::{Outcome, Worker},
 };
 use crate::{
     error::{Error, Result},
@@ -35,6 +35,11 @@ use crate::{
 pub(super) const ROUNDS: u32 = 3;
 /// Interval at which the state is saved while migrations run, so that a long one does not count as an interruption.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
+/// Failed calls to the mover after which its guests are given up.
+const RECONNECTS: u32 = 300;
+/// The same once the evacuation is stopping.
+const RECONNECTS_TO_STOP: u32 = 8;
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The journaled state of an evacuation.
@@ -46,7 +51,7 @@ pub(super) struct Evacuation {
     rounds: u32,
     /// Guests of the current round that have no outcome yet, in the order in which they start.
     queue: Vec<Placement>,
-    /// Guests that their planned targets have rejected. Once the queue is empty, they try the other nodes one at a time.
+    /// More guests for the queue; only release 0.2 wrote them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     rejected: Vec<Placement>,
     migrated: Vec<u32>,
@@ -139,19 +144,9 @@ impl Evacuation {
         ))
     }
 
-    /// Queues a rejected guest for the nodes that can still take it, or gives it up.
-    async fn fall_back(&mut self, worker: &Worker, mut rejected: Placement) {
-        let targets = if worker.is_stopping() {
-            Ok(Vec::new())
-        } else {
-            placement::fallbacks(&worker.clients, &self.options, &rejected).await
-        };
-        match targets {
-            Ok(targets) if !targets.is_empty() => return self.queue.push(Placement { targets, ..rejected }),
-            Ok(_) => {}
-            Err(error) => rejected.rejections.push(format!("no other target was tried: {}", error.message())),
-        }
-        self.leave(&worker.context, rejected.vmid, rejected.rejections);
+    /// Whether no further migration may start.
+    fn is_stopping(&self, context: &Context) -> bool {
+        self.is_stale || context.is_cancelled()
     }
 
     /// Records that a guest remains on the node.
@@ -175,32 +170,97 @@ impl Evacuation {
         }
     }
 
-    /// Runs the queued guests to their outcomes.
-    async fn drain_queue(&mut self, worker: Worker) -> Result<()> {
-        let context = worker.context.clone();
-        // Each migration has a task, so that it is served while the journal is written. Dropping the handle aborts the task.
-        let start = move |placement: Placement| {
-            let worker = worker.clone();
-            let mut task = tokio::task::JoinSet::new();
-            task.spawn(async move { (placement.vmid, worker.migrate(&placement).await) });
-            async move { task.join_all().await.remove(0) }
-        };
-        let mut outcomes =
-            stream::iter(self.queue.clone()).map(start).buffer_unordered(self.options.max_parallel);
-        loop {
-            context.save(self).await?;
-            let Ok(next) = tokio::time::timeout(HEARTBEAT_INTERVAL, outcomes.next()).await else { continue };
-            let Some((vmid, outcome)) = next else { return Ok(()) };
-            self.queue.retain(|placement| placement.vmid != vmid);
-            match outcome {
-                Outcome::Migrated(migrated) => {
-                    self.migrated.push(vmid);
-                    events::publish(&context, &self.options.node, Event::Migrated(migrated));
+    /// Runs the queued guests to their outcomes, also across restarts of had.
+    async fn drain_queue(&mut self, clients: &Clients, context: &Context, is_resumed: bool) -> Result<()> {
+        let (mut failures, mut failures_to_stop) = (0, 0);
+        while !self.queue.is_empty() {
+            let Err(status) = self.call_mover(clients, context, is_resumed || failures > 0).await? else {
+                break;
+            };
+            let cause = format!("lost the connection to had: {}", clients.explain("had", status).message());
+            if failures == 0 {
+                context.warn(format!("{cause}; retrying"));
+            }
+            failures += 1;
+            failures_to_stop += u32::from(self.is_stopping(context));
+            if failures >= RECONNECTS || failures_to_stop >= RECONNECTS_TO_STOP {
+                let reason = format!("{cause}; 'qm migrations' shows whether the guest is being migrated");
+                for placement in std::mem::take(&mut self.queue) {
+                    self.leave(context, placement.vmid, vec![reason.clone()]);
                 }
-                Outcome::Rejected(placement) => self.rejected.push(placement),
-                Outcome::Remaining(reasons) => self.leave(&context, vmid, reasons),
+                self.rounds = ROUNDS;
+            }
+            tokio::time::sleep(RECONNECT_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Hands the queue to the mover, and journals the outcomes. The inner error is that of the call.
+    async fn call_mover(
+        &mut self,
+        clients: &Clients,
+        context: &Context,
+        resumed: bool,
+    ) -> Result<Result<(), Status>> {
+        context.save(self).await?;
+        let planned =
+            |it: &Placement| Move { vmid: it.vmid, target: it.targets.first().cloned().unwrap_or_default() };
+        let first = EvacuateRequest {
+            options: Some(self.options.for_mover()),
+            moves: self.queue.iter().map(planned).collect(),
+            resumed,
+            follow_only: self.is_stale,
+            cancel: context.is_cancelled(),
+        };
+        // The transport keeps the requests until they end, so they must end with this call.
+        let (ended, watched) = (CancellationToken::new(), context.clone());
+        let _guard = ended.clone().drop_guard();
+        let cancel = stream::once(async move {
+            watched.cancelled().await;
+            EvacuateRequest { cancel: true, ..EvacuateRequest::default() }
+        });
+        let requests = stream::iter([first]).chain(cancel).take_until(ended.cancelled_owned());
+        let mut responses = match clients.mover().evacuate(self.principal.request(requests)).await {
+            Ok(responses) => responses.into_inner(),
+            Err(status) => return Ok(Err(status)),
+        };
+        let mut heartbeat = tokio::time::interval(HEARTBEAT_INTERVAL);
+        while !self.queue.is_empty() {
+            let must_save = tokio::select! {
+                _ = heartbeat.tick() => true,
+                response = responses.message() => match response {
+                    Ok(Some(response)) => self.record(context, response.content),
+                    Ok(None) => return Ok(Err(Status::unavailable("it is shutting down"))),
+                    Err(status) => return Ok(Err(status)),
+                },
+            };
+            if must_save {
+                context.save(self).await?;
             }
         }
+        Ok(Ok(()))
+    }
+
+    /// Publishes a message of the mover. Returns whether it is a guest's outcome.
+    fn record(&mut self, context: &Context, content: Option<Content>) -> bool {
+        if let Some(Content::Warning(warning)) = &content {
+            context.warn(warning);
+        }
+        let Some(Content::Event(EvacuationEvent { event: Some(event) })) = content else { return false };
+        events::publish(context, &self.options.node, event.clone());
+        let vmid = match event {
+            Event::Migrated(migrated) => {
+                self.migrated.push(migrated.vmid);
+                migrated.vmid
+            }
+            Event::Remaining(Remaining { vmid, reasons }) => {
+                self.remaining.push((vmid, reasons));
+                vmid
+            }
+            Event::Migrating(_) | Event::Progress(_) | Event::Finished(_) => return false,
+        };
+        self.queue.retain(|placement| placement.vmid != vmid);
+        true
     }
 
     fn finish(self, context: &Context) -> Result<Any> {
@@ -238,26 +298,14 @@ impl Procedure for Evacuation {
     async fn run(mut self, clients: Clients, context: Context) -> Result<Any> {
         if context.is_resumed() {
             self.prepare_resume(&clients, &context).await;
+            self.queue.append(&mut self.rejected);
+            self.drain_queue(&clients, &context, true).await?;
         }
-        let worker = Worker {
-            clients: clients.clone(),
-            context: context.clone(),
-            options: self.options.clone(),
-            principal: self.principal.clone(),
-            is_stale: self.is_stale,
-        };
-        loop {
-            if !self.queue.is_empty() {
-                self.drain_queue(worker.clone()).await?;
-            } else if let Some(rejected) = self.rejected.pop() {
-                self.fall_back(&worker, rejected).await;
-            } else {
-                // The first round always runs, so that the outcome lists the guests that remain.
-                let is_over = self.rounds >= ROUNDS || (self.rounds > 0 && worker.is_stopping());
-                if is_over || !self.start_round(&clients, &context).await? {
-                    break;
-                }
-            }
+        // The first round always runs, so that the outcome lists the guests that remain.
+        while (self.rounds == 0 || (self.rounds < ROUNDS && !self.is_stopping(&context)))
+            && self.start_round(&clients, &context).await?
+        {
+            self.drain_queue(&clients, &context, false).await?;
         }
         self.finish(&context)
     }

@@ -8,21 +8,17 @@
 //! | `service.rs` | [`Service`]: the gRPC service |
 //! | `options.rs` | validation of a request |
 //! | `placement.rs` | the targets, from had's planner |
-//! | `evacuation.rs` | the procedure: schedules the guests and journals their outcomes |
-//! | `worker.rs` | the migration of one guest |
-//! | `ha_move.rs` | how long to wait for the HA manager, without I/O |
+//! | `evacuation.rs` | the procedure: hands the guests to had's mover, and journals their outcomes |
 //! | `events.rs` | progress events and their text |
 //! | `clients.rs` | calls to the local daemons |
 
 mod clients;
 mod evacuation;
 mod events;
-mod ha_move;
 mod options;
 mod placement;
 mod service;
 #[cfg(test)]
 mod tests;
-mod worker;
 
 pub use self::service::Service;

@@ -20,7 +20,7 @@ pub(super) struct Options {
     pub(super) node: String,
     /// The nodes that may receive guests; never empty.
     pub(super) targets: Vec<String>,
-    pub(super) max_parallel: usize,
+    pub(super) max_parallel: u32,
     pub(super) migration_network: String,
     /// Limit per guest; 0 is unlimited, `None` uses `datacenter.cfg` and `storage.cfg`.
     pub(super) bytes_per_second: Option<u64>,
@@ -65,7 +65,7 @@ impl Options {
         if known.contains(&node.as_str()) && !is_online(&node) {
             problems.push(
                 "guests can be migrated only from a running node; for a node that has failed, see 'A node is down' in \
-                 docs/operations/recovery.md"
+                 docs/guide/recovery.md"
                     .to_owned(),
             );
         }
@@ -87,7 +87,7 @@ impl Options {
         if !problems.is_empty() {
             return Err(problems);
         }
-        let max_parallel = if max_parallel == 0 { DEFAULT_PARALLEL } else { max_parallel } as usize;
+        let max_parallel = if max_parallel == 0 { DEFAULT_PARALLEL } else { max_parallel };
         let vmids = vmids.into_iter().collect();
         Ok(Self {
             node,
@@ -111,7 +111,21 @@ impl Options {
         self.strict || !(self.partial || unplaced.pinned)
     }
 
-    /// The request to migrationd: VMs are migrated live, and containers are restarted.
+    /// The options that concern the mover.
+    pub(super) fn for_mover(&self) -> EvacuationOptions {
+        EvacuationOptions {
+            node: self.node.clone(),
+            targets: self.targets.clone(),
+            max_parallel: self.max_parallel,
+            migration_network: self.migration_network.clone(),
+            bytes_per_second: self.bytes_per_second,
+            vmids: self.vmids.iter().copied().collect(),
+            without_local_disks: self.without_local_disks,
+            ..EvacuationOptions::default()
+        }
+    }
+
+    /// The request that migrationd checks: VMs are migrated live, and containers are restarted.
     pub(super) fn migrate_request(&self, vmid: u32, target: &str) -> MigrateRequest {
         MigrateRequest {
             vmid,

@@ -4,15 +4,12 @@ use std::time::{Duration, Instant};
 
 use quorate_daemon::client::deadline;
 use quorate_proto::{
-    ha::v1::{
-        ExplainGuestRequest, PlacementGuest, Plan, PlanDrainRequest, PlannedMove, UnplacedGuest,
-        explain_guest_request::Scenario, node_verdict::Outcome,
-    },
+    ha::v1::{PlacementGuest, Plan, PlanDrainRequest, PlannedMove, UnplacedGuest},
     migration::v1::{CheckRequest, MigrateRequest},
 };
 use quorate_types::Reason;
 use serde::{Deserialize, Serialize};
-use tonic::{Code, Response, Status};
+use tonic::Code;
 
 use super::{
     clients::{Clients, Principal},
@@ -28,23 +25,17 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(8);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A guest to migrate, with its targets in order of preference.
+/// A guest to migrate. The first of its targets is the planned one.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Placement {
     pub(super) vmid: u32,
     pub(super) targets: Vec<String>,
-    /// The HA manager moves it.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(super) is_ha: bool,
-    /// Why its planned target has rejected it; empty before that.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) rejections: Vec<String>,
 }
 
 impl From<PlannedMove> for Placement {
     fn from(planned: PlannedMove) -> Self {
         let guest = planned.guest.unwrap_or_default();
-        Self { vmid: guest.vmid, targets: vec![planned.target], is_ha: guest.ha, rejections: Vec::new() }
+        Self { vmid: guest.vmid, targets: vec![planned.target] }
     }
 }
 
@@ -62,11 +53,15 @@ pub(super) async fn plan(clients: &Clients, options: &Options, mut staying: Vec<
     }
     let (node, targets) = (options.node.clone(), options.targets.clone());
     let request = PlanDrainRequest { node, targets, staying, only_active: false };
-    let call = || {
-        let (mut planner, request) = (clients.planner(), deadline(request.clone(), PLAN_TIMEOUT));
-        async move { planner.plan_drain(request).await }
+    let started = Instant::now();
+    let response = loop {
+        match clients.planner().plan_drain(deadline(request.clone(), PLAN_TIMEOUT)).await {
+            Err(status) if status.code() == Code::Unavailable && started.elapsed() < RETRY_TIMEOUT => {}
+            result => break result.map_err(|status| clients.explain("had", status))?,
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
     };
-    let mut plan = with_retries(clients, call).await?.plan.unwrap_or_default();
+    let mut plan = response.into_inner().plan.unwrap_or_default();
     // A guest may have been created since they were listed.
     let is_selected = |guest: Option<&PlacementGuest>| guest.is_some_and(|guest| options.selects(guest.vmid));
     plan.moves.retain(|planned| is_selected(planned.guest.as_ref()));
@@ -93,44 +88,5 @@ pub(super) async fn check(
         // HA relocates a container on shared storage without migrationd.
         Err(error) if error.is(Reason::HaManaged) => Vec::new(),
         Err(error) => vec![error.message().to_owned()],
-    }
-}
-
-/// The nodes that can take a rejected guest now, best first. No other migration of the evacuation may be pending, or it could
-/// lose its room.
-pub(super) async fn fallbacks(
-    clients: &Clients,
-    options: &Options,
-    rejected: &Placement,
-) -> Result<Vec<String>> {
-    let is_untried = |node: &String| options.targets.contains(node) && !rejected.targets.contains(node);
-    if !options.targets.iter().any(is_untried) {
-        return Ok(Vec::new());
-    }
-    let request =
-        ExplainGuestRequest { vmid: rejected.vmid, scenario: Scenario::Drain.into(), as_it_is: true };
-    let call = || {
-        let mut planner = clients.planner();
-        async move { planner.explain_guest(deadline(request, PLAN_TIMEOUT)).await }
-    };
-    let verdicts = with_retries(clients, call).await?.nodes.into_iter();
-    let possible =
-        verdicts.filter(|verdict| matches!(verdict.outcome(), Outcome::Chosen | Outcome::Possible));
-    Ok(possible.map(|verdict| verdict.node).filter(is_untried).collect())
-}
-
-async fn with_retries<T, F>(clients: &Clients, call: impl Fn() -> F) -> Result<T>
-where
-    F: Future<Output = Result<Response<T>, Status>>,
-{
-    let started = Instant::now();
-    loop {
-        match call().await {
-            Err(status) if status.code() == Code::Unavailable && started.elapsed() < RETRY_TIMEOUT => {}
-            result => {
-                return result.map(Response::into_inner).map_err(|status| clients.explain("had", status));
-            }
-        }
-        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }

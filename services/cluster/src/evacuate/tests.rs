@@ -1,4 +1,4 @@
-//! Resuming an evacuation from its journal, against a fake configd and a fake migrationd.
+//! Resuming an evacuation from its journal, against fakes of configd, migrationd and had.
 
 use std::{
     sync::{Arc, Mutex},
@@ -8,18 +8,24 @@ use std::{
 use quorate_client::{ConfigStore, fake::FakeStore};
 use quorate_daemon::{Daemon, NodeConfig, Root, Server, caller, status};
 use quorate_proto::{
-    cluster::v1::EvacuationResult,
+    cluster::v1::{
+        EvacuationEvent, EvacuationResult,
+        evacuation_event::{Event, Migrated, Remaining},
+    },
+    ha::v1::{
+        EvacuateRequest, EvacuateResponse,
+        evacuate_response::Content,
+        mover_service_server::{MoverService, MoverServiceServer},
+    },
     migration::v1::{
-        self as api, Ended, MigrateResponse, Migration, WatchResponse,
-        migrate_response::Event,
+        self as api, MigrateResponse, WatchResponse,
         migration_service_server::{MigrationService, MigrationServiceServer},
     },
 };
 use quorate_types::Reason;
-use tokio::sync::Notify;
-use tokio_stream::Once;
+use tokio_stream::{Iter, Once};
 use tokio_util::sync::CancellationToken;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, Streaming};
 use tonic_types::StatusExt as _;
 
 use super::{Service, evacuation::ROUNDS};
@@ -28,21 +34,40 @@ use crate::{error::Result, procedure::Runner};
 const ID: &str = "00000000000000aa";
 /// The guest whose migration was running when clusterd stopped.
 const RUNNING: u32 = 102;
+const CALLS: [&str; 2] = ["101 to b, 102 to b, 103 to c", "102 to b, 103 to c"];
 
 type Reply<T> = Result<Response<T>, Status>;
 
-/// Records its calls. Node `b` rejects every guest.
+/// Records its calls. It restarts after the outcome of guest 101.
 #[derive(Clone, Default)]
-struct FakeMigrationd {
-    calls: Arc<Mutex<Vec<String>>>,
-    /// If set, the running migration ends only when it is cancelled.
-    cancelled: Option<Arc<Notify>>,
-}
+struct FakeMover(Arc<Mutex<Vec<String>>>);
 
-impl FakeMigrationd {
-    fn record<T>(&self, request: &Request<T>, call: String) {
-        assert_eq!((caller::of(request).as_str(), caller::sees_private(request)), ("alice@pve", false));
-        self.calls.lock().unwrap().push(call);
+#[tonic::async_trait]
+impl MoverService for FakeMover {
+    type EvacuateStream = Iter<std::vec::IntoIter<Result<EvacuateResponse, Status>>>;
+
+    async fn evacuate(&self, request: Request<Streaming<EvacuateRequest>>) -> Reply<Self::EvacuateStream> {
+        assert_eq!((caller::of(&request).as_str(), caller::sees_private(&request)), ("alice@pve", false));
+        let request = request.into_inner().message().await?.unwrap();
+        assert!(request.resumed && request.options.unwrap().max_parallel == 1);
+        let moves: Vec<String> =
+            request.moves.iter().map(|it| format!("{} to {}", it.vmid, it.target)).collect();
+        self.0.lock().unwrap().push(moves.join(", "));
+        let mut responses = Vec::new();
+        for vmid in request.moves.iter().map(|planned| planned.vmid) {
+            let remaining =
+                |reason: &str| Event::Remaining(Remaining { vmid, reasons: vec![reason.to_owned()] });
+            let event = Some(match vmid {
+                RUNNING if request.cancel => remaining("cancelled"),
+                103 if request.cancel || request.follow_only => remaining("the migration was not started"),
+                _ => Event::Migrated(Migrated { vmid, ..Migrated::default() }),
+            });
+            responses.push(Ok(EvacuateResponse { content: Some(Content::Event(EvacuationEvent { event })) }));
+            if vmid == 101 {
+                break;
+            }
+        }
+        Ok(Response::new(tokio_stream::iter(responses)))
     }
 }
 
@@ -50,48 +75,28 @@ fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs()
 }
 
-fn ended(ended: Ended) -> MigrateResponse {
-    MigrateResponse { event: Some(Event::Ended(ended)), ..MigrateResponse::default() }
-}
+/// Only shows that it is up.
+struct FakeMigrationd;
 
 #[tonic::async_trait]
 impl MigrationService for FakeMigrationd {
     type MigrateStream = Once<Result<MigrateResponse, Status>>;
     type WatchStream = Once<Result<WatchResponse, Status>>;
 
-    async fn migrate(&self, request: Request<api::MigrateRequest>) -> Reply<Self::MigrateStream> {
-        let api::MigrateRequest { vmid, target, .. } = request.get_ref();
-        self.record(&request, format!("migrate {vmid} to {target}"));
-        if target == "b" {
-            return Err(Status::failed_precondition("not enough memory"));
-        }
-        Ok(Response::new(tokio_stream::once(Ok(ended(Ended { moved: true, ..Ended::default() })))))
+    async fn migrate(&self, _: Request<api::MigrateRequest>) -> Reply<Self::MigrateStream> {
+        Err(Status::unimplemented("not used"))
     }
 
-    async fn watch(&self, request: Request<api::WatchRequest>) -> Reply<Self::WatchStream> {
-        let mut end = Ended { moved: true, ..Ended::default() };
-        if let Some(cancelled) = &self.cancelled {
-            cancelled.notified().await;
-            end = Ended {
-                reason: Reason::MigrationCancelled.into(),
-                message: "cancelled".into(),
-                ..Ended::default()
-            };
-        }
-        self.record(&request, format!("watch {}", request.get_ref().vmid));
-        Ok(Response::new(tokio_stream::once(Ok(WatchResponse { told: Some(ended(end)) }))))
+    async fn watch(&self, _: Request<api::WatchRequest>) -> Reply<Self::WatchStream> {
+        Err(Status::unimplemented("not used"))
     }
 
-    async fn cancel(&self, request: Request<api::CancelRequest>) -> Reply<api::CancelResponse> {
-        self.record(&request, format!("cancel {}", request.get_ref().vmid));
-        self.cancelled.as_ref().unwrap().notify_one();
-        Ok(Response::new(api::CancelResponse::default()))
+    async fn cancel(&self, _: Request<api::CancelRequest>) -> Reply<api::CancelResponse> {
+        Err(Status::unimplemented("not used"))
     }
 
     async fn list(&self, _: Request<api::ListRequest>) -> Reply<api::ListResponse> {
-        let running =
-            Migration { vmid: RUNNING, source: "a".into(), target: "c".into(), ..Migration::default() };
-        Ok(Response::new(api::ListResponse { migrations: vec![running] }))
+        Ok(Response::new(api::ListResponse::default()))
     }
 
     async fn check(&self, _: Request<api::CheckRequest>) -> Reply<api::CheckResponse> {
@@ -100,21 +105,20 @@ impl MigrationService for FakeMigrationd {
 }
 
 /// Resumes an evacuation of node `a` from a journal of format 1. Guest 100 is journaled as migrated, 101 arrived unrecorded,
-/// 102 is being migrated, and 103 has not started. Returns the outcome and the calls to migrationd.
+/// 102 is being migrated, and 103 was rejected once. Returns the outcome and the calls to the mover.
 async fn resume(is_cancelled: bool, last_active: u64) -> (Result<EvacuationResult>, Vec<String>) {
     let directory = tempfile::tempdir().unwrap();
     let (root, store) = (Root::new(directory.path()), FakeStore::default());
     store.serve(&root);
-    for (node, vmid) in [("c", 100), ("c", 101), ("a", RUNNING), ("a", 103)] {
-        store.put(&format!("nodes/{node}/qemu-server/{vmid}.conf"), "");
-    }
-    let migrationd =
-        FakeMigrationd { cancelled: is_cancelled.then(Arc::default), ..FakeMigrationd::default() };
+    let mover = FakeMover::default();
+    let had = Daemon::new("had", root.clone(), NodeConfig::named("a".parse().unwrap()));
+    let server = Server::new(&had).service(MoverServiceServer::new(mover.clone()));
+    tokio::spawn(server.bind(&had.socket()).unwrap().serve(had.shutdown.clone()));
     let daemon = Daemon::new("migrationd", root.clone(), NodeConfig::named("a".parse().unwrap()));
-    let server = Server::new(&daemon).service(MigrationServiceServer::new(migrationd.clone()));
+    let server = Server::new(&daemon).service(MigrationServiceServer::new(FakeMigrationd));
     tokio::spawn(server.bind(&daemon.socket()).unwrap().serve(daemon.shutdown.clone()));
 
-    let queue = [101, RUNNING, 103].map(|vmid| serde_json::json!({ "vmid": vmid, "targets": ["b", "c"] }));
+    let queue = [101, RUNNING].map(|vmid| serde_json::json!({ "vmid": vmid, "targets": ["b", "c"] }));
     let record = serde_json::json!({
         "format_version": 1, "id": ID, "kind": "evacuation", "description": "", "user": "alice@pve",
         "root_only": false, "locks": ["evacuation/a"], "started": 1, "resumes": 0, "cancel_requested": is_cancelled,
@@ -125,7 +129,7 @@ async fn resume(is_cancelled: bool, last_active: u64) -> (Result<EvacuationResul
             },
             "principal": { "name": "alice@pve", "is_session": true },
             "rounds": ROUNDS, "queue": queue, "migrated": [100], "remaining": [],
-            "is_stale": false,
+            "is_stale": false, "rejected": [{ "vmid": 103, "targets": ["c"], "is_ha": true, "rejections": ["full"] }],
         },
     });
     let journal = directory.path().join("journal");
@@ -134,7 +138,7 @@ async fn resume(is_cancelled: bool, last_active: u64) -> (Result<EvacuationResul
     let runner = Runner::open(journal, CancellationToken::new()).unwrap();
     Service::new(&root, ConfigStore::local(&root), runner.clone()).resume();
     let result = runner.wait(ID).await;
-    (result, migrationd.calls.lock().unwrap().clone())
+    (result, mover.0.lock().unwrap().clone())
 }
 
 fn remaining(result: Result<EvacuationResult>) -> Vec<String> {
@@ -145,22 +149,22 @@ fn remaining(result: Result<EvacuationResult>) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_resumed_evacuation_follows_the_running_migration_and_moves_no_guest_twice() {
+async fn a_resumed_evacuation_hands_the_mover_only_the_guests_without_an_outcome() {
     let (result, calls) = resume(false, now()).await;
     assert_eq!(result.unwrap(), EvacuationResult { migrated: 4, remaining: 0 });
-    assert_eq!(calls, ["watch 102", "migrate 103 to b", "migrate 103 to c"]);
+    assert_eq!(calls, CALLS);
 }
 
 #[tokio::test]
 async fn a_cancellation_survives_the_restart() {
     let (result, calls) = resume(true, now()).await;
     assert_eq!(remaining(result), ["102: cancelled", "103: the migration was not started"]);
-    assert_eq!(calls, ["cancel 102", "watch 102"]);
+    assert_eq!(calls, CALLS);
 }
 
 #[tokio::test]
 async fn after_a_long_interruption_no_migration_is_started() {
     let (result, calls) = resume(false, now() - 2 * 3600).await;
     assert_eq!(remaining(result), ["103: the migration was not started"]);
-    assert_eq!(calls, ["watch 102"]);
+    assert_eq!(calls, CALLS);
 }

@@ -165,7 +165,7 @@ pub(crate) async fn examine(node: &LocalNode) -> (Vec<Finding>, Vec<Finding>) {
             Reason::FloatingAddressNoStandby,
             &it.name,
             reason,
-            "correct that; see docs/operations/floating-address.md",
+            "correct that; see docs/guide/floating-address.md",
         )
     });
     (problem.into_iter().collect(), warnings.collect())

@@ -59,7 +59,7 @@ async fn check(floating: &Floating, setting: FloatingAddress) -> Result<String> 
     // The holder answers for these.
     let current = floating.setting.borrow().as_ref().map(FloatingAddress::ips).unwrap_or_default();
     let check = move || {
-        let own = interfaces::configured().unwrap_or_default();
+        let own = interfaces::configured().map_err(|error| Error::internal(error.to_string()))?;
         if let Some(it) = own.iter().find(|it| setting.ips().contains(&it.address)) {
             let why = format!("{} is the address of node '{}' on {}", it.address, node.name, it.interface);
             return Err(in_use(&why).with("node", &node.name));

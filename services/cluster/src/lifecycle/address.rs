@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use quorate_daemon::scoped::{self, ScopedIp};
 use quorate_types::Reason;
 
 use crate::{checks::Checks, error::Result};
@@ -22,13 +23,14 @@ pub async fn resolve(
     own: IpAddr,
     checks: &mut Checks,
     warnings: &mut Vec<String>,
-) -> Vec<IpAddr> {
+) -> Vec<ScopedIp> {
     let named: Vec<String> = named.iter().filter(|name| !name.is_empty()).cloned().collect();
     let named = if named.is_empty() { vec![own.to_string()] } else { named };
     let mut addresses = Vec::new();
     for name in &named {
         let Some(address) = lookup(name, own, checks, warnings).await else { continue };
-        if let Err(why) = is_local(address) {
+        let address = address.completed().unwrap_or(address);
+        if let Err(why) = address.local(0).and_then(UdpSocket::bind).and_then(|_| is_local(address.ip)) {
             let description = format!(
                 "address {address} is not configured on an interface of this node ({why}); specify a local address"
             );
@@ -44,6 +46,12 @@ pub async fn resolve(
     addresses
 }
 
+/// The addresses without their zones.
+#[must_use]
+pub fn ips(addresses: &[ScopedIp]) -> Vec<IpAddr> {
+    addresses.iter().map(|address| address.ip).collect()
+}
+
 /// The link number of each address that [`resolve`] returns for `named`.
 #[must_use]
 pub fn link_numbers(named: &[String]) -> Vec<u8> {
@@ -54,7 +62,7 @@ pub fn link_numbers(named: &[String]) -> Vec<u8> {
 
 /// The addresses as a request carries them: by link number, with an empty string for each number that is skipped.
 #[must_use]
-pub fn by_link_number(links: &[u8], addresses: &[IpAddr]) -> Vec<String> {
+pub fn by_link_number(links: &[u8], addresses: &[ScopedIp]) -> Vec<String> {
     let mut named = Vec::new();
     for (&link, address) in links.iter().zip(addresses) {
         named.resize(link.into(), String::new());
@@ -64,9 +72,10 @@ pub fn by_link_number(links: &[u8], addresses: &[IpAddr]) -> Vec<String> {
 }
 
 /// Checks that the ring's UDP ports are free; corosync may still be running.
-pub fn check_ports(links: &[u8], addresses: &[IpAddr], checks: &mut Checks) {
+pub fn check_ports(links: &[u8], addresses: &[ScopedIp], checks: &mut Checks) {
     for (&link, &address) in links.iter().zip(addresses) {
-        let at = SocketAddr::new(address, RING_PORT + u16::from(link));
+        // `resolve` has reported an unknown interface.
+        let Ok(at) = address.local(RING_PORT + u16::from(link)) else { continue };
         if UdpSocket::bind(at).is_err_and(|error| error.kind() == ErrorKind::AddrInUse) {
             checks.fail(Reason::AddressNotUsable, at, port_taken(at));
         }
@@ -94,9 +103,19 @@ pub async fn check_name(name: &str, limit: Duration, warnings: &mut Vec<String>)
     }
 }
 
-async fn lookup(name: &str, own: IpAddr, checks: &mut Checks, warnings: &mut Vec<String>) -> Option<IpAddr> {
-    if let Ok(address) = name.parse() {
-        return Some(address);
+async fn lookup(
+    name: &str,
+    own: IpAddr,
+    checks: &mut Checks,
+    warnings: &mut Vec<String>,
+) -> Option<ScopedIp> {
+    match name.parse() {
+        Ok(address) => return Some(address),
+        Err(error @ scoped::ParseError::Zone) => {
+            checks.fail(Reason::AddressUnresolvable, name, format!("'{name}': {error}"));
+            return None;
+        }
+        Err(scoped::ParseError::Address) => {}
     }
     let found = of_name(name).await;
     let same_family = found.iter().find(|address| address.is_ipv4() == own.is_ipv4());
@@ -111,11 +130,14 @@ async fn lookup(name: &str, own: IpAddr, checks: &mut Checks, warnings: &mut Vec
             format!("'{name}' is not an IP address and does not resolve; specify an IP address"),
         ),
     }
-    address
+    address.map(ScopedIp::from)
 }
 
 /// Resolves a host name or an IP literal. Empty if the lookup fails or times out.
 pub(crate) async fn of_name(name: &str) -> Vec<IpAddr> {
+    if let Some(ip) = scoped::ip_of(name) {
+        return vec![ip];
+    }
     match tokio::time::timeout(LOOKUP, tokio::net::lookup_host((name, 0))).await {
         Ok(Ok(found)) => found.map(|found| found.ip()).collect(),
         Ok(Err(_)) | Err(_) => Vec::new(),
@@ -126,6 +148,10 @@ pub(crate) async fn of_name(name: &str) -> Vec<IpAddr> {
 pub(crate) fn is_local(address: IpAddr) -> Result<(), std::io::Error> {
     if quorate_daemon::interfaces::is_floating(address) {
         return Err(std::io::Error::other("it is the cluster's floating address"));
+    }
+    if scoped::needs_zone(address) {
+        let is_listed = quorate_daemon::interfaces::configured()?.iter().any(|own| own.address == address);
+        return if is_listed { Ok(()) } else { Err(ErrorKind::AddrNotAvailable.into()) };
     }
     UdpSocket::bind(SocketAddr::new(address, 0)).map(drop)
 }
@@ -142,7 +168,7 @@ mod tests {
         let named: Vec<String> = named.iter().map(ToString::to_string).collect();
         let (mut checks, mut warnings) = (Checks::default(), Vec::new());
         let addresses = resolve(&named, own(), &mut checks, &mut warnings).await;
-        (addresses, checks, warnings)
+        (ips(&addresses), checks, warnings)
     }
 
     #[tokio::test]
@@ -165,7 +191,7 @@ mod tests {
         let ring: IpAddr = "127.211.9.1".parse().unwrap();
         let _corosync = UdpSocket::bind((ring, RING_PORT + 1)).unwrap();
         let mut checks = Checks::default();
-        check_ports(&[0, 1], &["127.211.9.2".parse().unwrap(), ring], &mut checks);
+        check_ports(&[0, 1], &["127.211.9.2".parse().unwrap(), ring.into()], &mut checks);
         let error = checks.finish("cannot create").unwrap_err();
         assert!(error.message().contains("UDP 127.211.9.1:5406, which another program"), "{error:?}");
     }

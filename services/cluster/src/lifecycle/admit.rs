@@ -3,7 +3,7 @@
 //! A node without votes cannot cost the cluster its quorum if the join fails. It is [promoted](super::promote) once it is
 //! in the ring and its replica is in sync.
 
-use std::{net::IpAddr, time::SystemTime};
+use std::time::SystemTime;
 
 use bytes::Bytes;
 use corosync_conf::{ClusterConf, NewNode};
@@ -19,7 +19,7 @@ use tonic::Code;
 use super::{
     candidate::{Candidate, ClusterView, Validated, check, validate},
     clock,
-    create::make_guest_directories,
+    create::make_directories,
     link_probe, rekey, replace,
     tokens::{self, PresentedToken},
     withdraw,
@@ -121,7 +121,7 @@ async fn sign(
         return Err(Error::new(Code::FailedPrecondition, Reason::CaMissing, message));
     };
     let ca = ClusterCa::from_pem(&certificate.text(), &key.text()).context(what)?;
-    let mut addresses = candidate.addresses.clone();
+    let mut addresses = super::address::ips(&candidate.addresses);
     if !addresses.contains(&candidate.gateway.ip()) {
         addresses.push(candidate.gateway.ip());
     }
@@ -149,8 +149,12 @@ async fn add_non_voter(
         let id = check(&current.conf, candidate, view, &mut checks);
         checks.finish(what)?;
         let id = id.ok_or_else(|| Error::without_reason(Code::ResourceExhausted, "no node ID is free"))?;
-        let addresses =
-            current.conf.links().into_iter().zip(candidate.addresses.iter().map(IpAddr::to_string)).collect();
+        let addresses = current
+            .conf
+            .links()
+            .into_iter()
+            .zip(candidate.addresses.iter().map(ToString::to_string))
+            .collect();
         let new = NewNode { name: candidate.name.clone(), id, votes: 0, addresses };
         current
             .tree
@@ -180,7 +184,7 @@ async fn publish(node: &LocalNode, candidate: &Candidate, id: NodeId, certificat
     node.store.put(&paths::joining(name), format!("{id}\n"), None).await?;
     node.store.put(&paths::certificate(name), certificate.to_owned(), None).await?;
     node.store.put(&paths::gateway(name), format!("{}\n", candidate.gateway), None).await?;
-    make_guest_directories(node, name).await
+    make_directories(node, name).await
 }
 
 /// The ring key for the new node: a rotated key that this member is about to activate, else the current one.

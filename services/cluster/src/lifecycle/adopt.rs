@@ -49,7 +49,7 @@ pub async fn adopt(node: &LocalNode, caller: &str) -> Result<AdoptRingResponse> 
         share(node, corosync::CurrentConf::parse(WHAT, &text, version)?, needs_ca).await?;
     }
     let conf = corosync::read(node, WHAT).await?.conf;
-    create::make_guest_directories(node, node.name.as_str()).await.context(WHAT)?;
+    create::make_directories(node, node.name.as_str()).await.context(WHAT)?;
     let certificate = maintenance::renew(node).await.context(WHAT)?;
     maintenance::publish(node, certificate).await.context(WHAT)?;
     node.log(caller, &format!("node '{}' has adopted the ring", node.name)).await;

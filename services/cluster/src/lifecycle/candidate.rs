@@ -2,11 +2,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, SocketAddr},
+    net::SocketAddr,
     time::{Duration, SystemTime},
 };
 
 use corosync_conf::ClusterConf;
+use quorate_daemon::scoped::{self, ScopedIp};
 use quorate_pki::paths;
 use quorate_proto::gateway::v1::{AdmitNodeRequest, ProtocolVersions};
 use quorate_types::{NodeId, NodeName, Protocols, Reason};
@@ -30,7 +31,7 @@ pub struct Candidate {
     /// Requested node ID; `None` for the lowest free one.
     pub node_id: Option<NodeId>,
     /// One address per link.
-    pub addresses: Vec<IpAddr>,
+    pub addresses: Vec<ScopedIp>,
     /// Their link numbers, if the request skips any. Otherwise they belong to the cluster's links in ascending order.
     pub links: Option<Vec<u8>>,
     /// Listen address of its gateway.
@@ -87,8 +88,9 @@ pub(super) async fn validate(
         replace::check_gone(node, known, &candidate, &view, &mut checks).await;
     }
     let floating = crate::floating::stored(node).await.context(what)?.map(|it| it.ips()).unwrap_or_default();
-    for address in
-        floating.iter().filter(|ip| candidate.addresses.contains(ip) || candidate.gateway.ip() == **ip)
+    for address in floating
+        .iter()
+        .filter(|ip| candidate.addresses.contains(&(**ip).into()) || candidate.gateway.ip() == **ip)
     {
         let why = format!("address {address} is the cluster's floating address; give this node another one");
         checks.fail(Reason::AddressTaken, address, why);
@@ -112,7 +114,7 @@ impl Candidate {
         let name = name.map_err(|why| Error::invalid_field("node_name", why.to_string()))?;
         let named = &request.link_addresses;
         let links = named.iter().any(String::is_empty).then(|| super::address::link_numbers(named));
-        let addresses: Result<Vec<IpAddr>, _> =
+        let addresses: Result<Vec<ScopedIp>, _> =
             named.iter().filter(|a| !a.is_empty()).map(|a| a.parse()).collect();
         let addresses =
             addresses.map_err(|_| Error::invalid_field("link_addresses", "must be IP addresses"))?;
@@ -232,7 +234,7 @@ pub fn check(
 
 fn check_addresses(conf: &ClusterConf, candidate: &Candidate, view: &ClusterView, checks: &mut Checks) {
     let others = || conf.nodes.iter().filter(|node| node.name != candidate.name);
-    let same = |text: &str, address: &IpAddr| text.parse().is_ok_and(|other: IpAddr| other == *address);
+    let same = |text: &str, address: &ScopedIp| scoped::ip_of(text) == Some(address.ip);
     for (at, address) in candidate.addresses.iter().enumerate() {
         if candidate.addresses[..at].contains(address) {
             checks.fail(

@@ -9,13 +9,12 @@
 
 use std::{
     collections::BTreeSet,
-    net::IpAddr,
     time::{Duration, SystemTime},
 };
 
 use bytes::Bytes;
 use corosync_conf::{LinkMode, Transport};
-use quorate_formats::paths::guest_directory;
+use quorate_daemon::scoped::ScopedIp;
 use quorate_pki::{
     ca::{CaError, ClusterCa},
     paths::{self, CA_CERTIFICATE, CA_KEY},
@@ -24,7 +23,7 @@ use quorate_proto::{
     config::v1::EntryKind,
     gateway::v1::{self as proto, CreateClusterRequest, CreateClusterResponse},
 };
-use quorate_types::{ClusterName, GuestKind, NodeId, Reason};
+use quorate_types::{ClusterName, NodeId, Reason};
 use tonic::Code;
 
 use super::{
@@ -83,8 +82,10 @@ pub async fn create(node: &LocalNode, request: CreateClusterRequest) -> Result<C
         });
     }
     let mut undo_log = Vec::new();
-    let directories = directories(node).await;
-    let had_key = files::read(&node.root.authkey()).is_ok_and(|key| key.is_some());
+    let directories = directories(node).await?;
+    let key = files::read(&node.root.authkey());
+    // A rollback must not delete a key that is merely unreadable.
+    let had_key = !matches!(key, Ok(None));
     match bootstrap(node, &what, &plan, &mut undo_log).await {
         Ok(()) => {
             let ring = node.daemons.ring_status().await.ok();
@@ -160,7 +161,8 @@ async fn check(node: &LocalNode, what: &str, request: CreateClusterRequest) -> R
         address::check_ports(&address::link_numbers(&request.link_addresses), &addresses, &mut checks);
         let limit = node.timeouts.probe;
         let elsewhere = address::check_name(node.name.as_str(), limit, &mut warnings);
-        let search = name_probe::search(&request.cluster_name, &addresses, limit);
+        let ips = address::ips(&addresses);
+        let search = name_probe::search(&request.cluster_name, &ips, limit);
         let (found, ()) = tokio::join!(search, elsewhere);
         if let Some(found) = found {
             let why = name_taken(&request.cluster_name, &found);
@@ -220,7 +222,7 @@ fn token_coefficient(asked: Option<prost_types::Duration>, checks: &mut Checks) 
 
 /// The links with their priorities.
 fn links(
-    addresses: &[IpAddr],
+    addresses: &[ScopedIp],
     request: &CreateClusterRequest,
     transport: Transport,
     checks: &mut Checks,
@@ -309,7 +311,7 @@ async fn bootstrap(node: &LocalNode, what: &str, plan: &Plan, undo_log: &mut Vec
     let name = node.name.as_str();
     put(node, paths::certificate(name), certificate.clone().into(), undo_log).await.context(what)?;
     put(node, paths::gateway(name), format!("{}\n", node.gateway()).into(), undo_log).await.context(what)?;
-    make_guest_directories(node, name).await.context(what)?;
+    make_directories(node, name).await.context(what)?;
     if plan.cluster.is_protected() {
         make_authkey(node).context(what)?;
     }
@@ -333,13 +335,18 @@ fn make_authkey(node: &LocalNode) -> Result<()> {
     node.write_authkey(&rekey::random())
 }
 
-/// Creates a node's directories for guest configs.
+/// Creates those of the cluster's and a node's standard directories that are missing. A file with such a name is kept.
 ///
 /// # Errors
 /// A config store error.
-pub(super) async fn make_guest_directories(node: &LocalNode, name: &str) -> Result<()> {
-    node.store.create_dir_all(&guest_directory(name, GuestKind::Vm)).await?;
-    Ok(node.store.create_dir_all(&guest_directory(name, GuestKind::Container)).await?)
+pub(super) async fn make_directories(node: &LocalNode, name: &str) -> Result<()> {
+    let entries = node.store.list_recursive("").await?;
+    for path in standard_directories(name) {
+        if !entries.iter().any(|entry| entry.path == path) {
+            node.store.create_dir_all(&path).await?;
+        }
+    }
+    Ok(())
 }
 
 /// The CA that the operator put in the config store, or else a new one.
@@ -363,8 +370,8 @@ async fn load_or_create_ca(
 fn certify(node: &LocalNode, ca: &ClusterCa, links: &[NewLink], now: SystemTime) -> Result<String, CaError> {
     let mut subject = node.subject();
     for link in links {
-        if !subject.addresses.contains(&link.address) {
-            subject.addresses.push(link.address);
+        if !subject.addresses.contains(&link.address.ip) {
+            subject.addresses.push(link.address.ip);
         }
     }
     let request = node.identity.current().key.request(&node.name)?;
@@ -380,16 +387,23 @@ async fn put(node: &LocalNode, path: String, content: Bytes, undo_log: &mut Vec<
     put.map(drop).context(format!("cannot write {path}"))
 }
 
-/// The directories that a create may add, children first.
-fn made_directories(name: &str) -> [String; 5] {
-    let [vms, containers] = GuestKind::ALL.map(|kind| guest_directory(name, kind));
-    [vms, containers, format!("nodes/{name}"), "nodes".to_owned(), "priv".to_owned()]
+/// The directories that Proxmox VE creates for a cluster and for a node, children first.
+fn standard_directories(name: &str) -> Vec<String> {
+    let of_node =
+        ["/qemu-server", "/lxc", "/openvz", "/priv", ""].map(|child| format!("nodes/{name}{child}"));
+    let shared =
+        ["nodes", "priv/acme", "priv/lock", "priv", "firewall", "ha", "mapping", "sdn", "virtual-guest"];
+    of_node.into_iter().chain(shared.map(str::to_owned)).collect()
 }
 
 /// All directories in the config store.
-async fn directories(node: &LocalNode) -> BTreeSet<String> {
-    let entries = node.store.list_recursive("").await.unwrap_or_default();
-    entries.into_iter().filter(|entry| entry.kind() == EntryKind::Directory).map(|entry| entry.path).collect()
+async fn directories(node: &LocalNode) -> Result<BTreeSet<String>> {
+    let entries = node.store.list_recursive("").await?;
+    Ok(entries
+        .into_iter()
+        .filter(|entry| entry.kind() == EntryKind::Directory)
+        .map(|entry| entry.path)
+        .collect())
 }
 
 /// Rolls back a failed create and describes the outcome.
@@ -408,7 +422,9 @@ async fn roll_back(
         };
         record_failure(&mut left, restored.context(format!("{path} in the config store")));
     }
-    for made in made_directories(node.name.as_str()).into_iter().filter(|made| !directories.contains(made)) {
+    for made in
+        standard_directories(node.name.as_str()).into_iter().filter(|made| !directories.contains(made))
+    {
         // A directory that is not empty is in use by now, and stays.
         let _ = node.store.delete(&made, None).await;
     }

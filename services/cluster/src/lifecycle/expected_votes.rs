@@ -15,6 +15,7 @@ use quorate_types::Reason;
 use tokio::time::{sleep, timeout};
 use tonic::Code;
 
+use super::override_expiry;
 use crate::{
     LocalNode,
     checks::NOTHING_CHANGED,
@@ -22,7 +23,7 @@ use crate::{
     error::{Context as _, Error, Result},
 };
 
-/// Default lifetime of an override: long enough to remove or restore nodes.
+/// Default lifetime of an override without HA guests: long enough to remove or restore nodes.
 pub const LIFETIME_DEFAULT: Duration = Duration::from_secs(30 * 60);
 /// Audit file of overrides, one per line.
 pub const AUDIT_FILE: &str = "priv/quorate/overrides.log";
@@ -40,7 +41,12 @@ pub async fn set(
 ) -> Result<OverrideVotesResponse> {
     let votes = request.expected_votes;
     let what = format!("cannot set the expected votes to {votes}");
-    let lifetime = request.lifetime.map_or(LIFETIME_DEFAULT, |it| Duration::try_from(it).unwrap_or_default());
+    let lifetime = match request.lifetime {
+        Some(given) => Duration::try_from(given).unwrap_or_default(),
+        // If configd does not respond now, the expiry is removed later.
+        None if override_expiry::has_ha_guests(node).await.unwrap_or(false) => Duration::ZERO,
+        None => LIFETIME_DEFAULT,
+    };
     let before = node.daemons.quorum_status().await.context(&what)?;
     if request.validate_only {
         return dry_run(&what, votes, lifetime, &before);
@@ -49,6 +55,12 @@ pub async fn set(
     let message = SetExpectedRequest { expected_votes: votes, lifetime };
     let answer = node.daemons.quorum().set_expected(deadline(message, WRITE)).await;
     let after = answer.context(&what)?.into_inner().status.unwrap_or_default();
+    if let Err(error) = override_expiry::record(node, &after, request.lifetime.is_none()) {
+        tracing::warn!(
+            reason = error.message(),
+            "cannot record the override; it expires even if HA guests are added"
+        );
+    }
     let missing = missing(&before);
     let note = note(node, caller, votes, &missing, &after);
     node.log(caller, &note).await;

@@ -2,26 +2,24 @@
 
 use std::fs;
 
+use quorate_daemon::host_memory::HostMemory;
 use quorate_proto::gateway::v1::HostLoad;
 
 /// Reads the current values.
 #[must_use]
 pub(crate) fn load() -> HostLoad {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
-    parse(&read("/proc/loadavg"), &read("/proc/meminfo"), &read("/proc/uptime"))
+    parse(&read("/proc/loadavg"), HostMemory::read(), &read("/proc/uptime"))
 }
 
-fn parse(loadavg: &str, meminfo: &str, uptime: &str) -> HostLoad {
+fn parse(loadavg: &str, memory: Option<HostMemory>, uptime: &str) -> HostLoad {
     let first = |text: &str| text.split([' ', '.']).next().and_then(|word| word.parse().ok());
-    let memory = |name: &str| {
-        let line = meminfo.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
-        Some(first(line.trim())? * 1024)
-    };
+    let memory = memory.unwrap_or_default();
     HostLoad {
         processors: std::thread::available_parallelism().map_or(0, |n| u32::try_from(n.get()).unwrap_or(0)),
         load: loadavg.split(' ').next().and_then(|word| word.parse().ok()).unwrap_or_default(),
-        memory_bytes: memory("MemTotal").unwrap_or_default(),
-        memory_available_bytes: memory("MemAvailable").unwrap_or_default(),
+        memory_bytes: memory.total_bytes,
+        memory_available_bytes: memory.available_bytes,
         uptime_seconds: first(uptime).unwrap_or_default(),
     }
 }
@@ -33,11 +31,12 @@ mod tests {
     #[test]
     fn the_proc_files_are_parsed() {
         let memory = "MemTotal:       24689740 kB\nMemFree:  1 kB\nMemAvailable:   21474836 kB\n";
-        let host = parse("1.25 0.80 0.40 2/345 6789\n", memory, "93784.21 180000.00\n");
+        let host =
+            parse("1.25 0.80 0.40 2/345 6789\n", HostMemory::parse(memory, ""), "93784.21 180000.00\n");
         assert!((host.load - 1.25).abs() < 1e-9);
         assert_eq!(host.memory_bytes, 24_689_740 * 1024);
         assert_eq!(host.memory_available_bytes, 21_474_836 * 1024);
         assert_eq!(host.uptime_seconds, 93_784);
-        assert_eq!(parse("", "", "").memory_bytes, 0);
+        assert_eq!(parse("", None, "").memory_bytes, 0);
     }
 }

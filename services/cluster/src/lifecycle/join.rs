@@ -112,8 +112,11 @@ async fn join_with_token(
         }
     };
     probe::check(node, &mut plan, &found, force, &mut checks).await;
-    let outside =
-        network::warnings(&plan.addresses, &found.nodes, &interfaces::configured().unwrap_or_default());
+    let outside = network::warnings(
+        &address::ips(&plan.addresses),
+        &found.nodes,
+        &interfaces::configured().unwrap_or_default(),
+    );
     checks.finish(&what).map_err(|error| outside.iter().fold(error, Error::outcome))?;
     plan.warnings.extend(outside);
     if let Some(kept) = found.replaced_votes {

@@ -9,6 +9,7 @@ use std::{
 };
 
 use corosync_conf::{ClusterConf, Transport};
+use quorate_daemon::scoped::{self, ScopedIp};
 use quorate_proto::{
     gateway::v1::{ProbeLinksRequest, ProbeLinksResponse},
     membership::v1::Stranger,
@@ -56,8 +57,9 @@ pub async fn answer(node: &LocalNode, request: &ProbeLinksRequest) -> Result<Pro
     let own = conf.node_named(node.name.as_str()).map(|me| me.addresses.values()).into_iter().flatten();
     let mut links = Vec::new();
     for ((own, their), port) in own.zip(theirs).zip(ports(&conf)) {
-        let own: IpAddr = own.parse().unwrap_or(node.address);
-        links.push((UdpSocket::bind((own, 0)).await.map_err(Error::from_io)?, SocketAddr::new(their, port)));
+        let own: ScopedIp = own.parse().unwrap_or(node.address.into());
+        let own = own.local(0).map_err(Error::from_io)?;
+        links.push((UdpSocket::bind(own).await.map_err(Error::from_io)?, SocketAddr::new(their, port)));
     }
     let (end, mut sent) = (Instant::now() + LIMIT, 0);
     loop {
@@ -77,7 +79,7 @@ pub async fn answer(node: &LocalNode, request: &ProbeLinksRequest) -> Result<Pro
 
 /// membershipd does not track an address that is already listed, as after an earlier admission. It counts as reachable.
 fn is_heard(conf: &ClusterConf, strangers: &[Stranger], from: IpAddr) -> bool {
-    let is = |text: &str| text.parse().is_ok_and(|address: IpAddr| address == from);
+    let is = |text: &str| scoped::ip_of(text) == Some(from);
     let lately = |stranger: &Stranger| {
         stranger.silence.and_then(|silence| Duration::try_from(silence).ok()).is_some_and(|it| it < LATELY)
     };

@@ -9,7 +9,7 @@
 //! | `replace` | the member's side for a reinstalled node |
 //! | `remove`, `rekey`, `removed` | removing another node, and rotating the ring key afterwards |
 //! | `separate`, `membership_check` | leaving a cluster; detecting this node's own removal |
-//! | `expected_votes`, `override_end` | overriding the expected votes; logging the end of that |
+//! | `expected_votes`, `override_expiry`, `override_end` | overriding the expected votes; its default expiry; logging the end of that |
 //! | `file_override` | reporting a local corosync.conf that overrides the quorum |
 //! | `maintenance` | certificate renewal and other periodic work |
 //! | `overview`, `host_load` | `GetCluster` and `GetNode` |
@@ -36,6 +36,7 @@ mod local;
 pub mod maintenance;
 pub mod membership_check;
 pub mod override_end;
+pub mod override_expiry;
 pub mod overview;
 pub mod progress;
 pub mod promote;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use quorate_client::unavailable;
 use quorate_client::{Event, Watch};
+use quorate_daemon::client::deadline;
 use quorate_proto::{
     config::v1::get_status_response::State,
     membership::v1::{self as membership, RingState},
@@ -20,6 +21,11 @@ use crate::{
     daemons::Daemons,
     error::{Error, Result},
 };
+
+/// From this round trip on, a ring forms so slowly that latency is the likely cause of a timeout.
+const SLOW: Duration = Duration::from_millis(200);
+/// Timeout of the query for the links.
+const QUERY: Duration = Duration::from_secs(2);
 
 /// Waits until this node is ready, and reports each stage to `progress`.
 ///
@@ -108,7 +114,38 @@ async fn ring_state(daemons: &Daemons, limit: Duration) -> String {
         }
         Err(error) => format!("membershipd: {}", error.message()),
     };
-    format!("the ring did not form within {} s; {now}", limit.as_secs())
+    let cause = network_fault(daemons).await.unwrap_or_default();
+    format!("the ring did not form within {} s; {now}{cause}", limit.as_secs())
+}
+
+/// A clause to append to a timeout, if the members' packets arrive, but too late or too rarely.
+async fn network_fault(daemons: &Daemons) -> Option<String> {
+    let (ring, votes) = (daemons.ring_status().await.ok()?, daemons.quorum_status().await.ok()?);
+    let links = daemons.membership().list_links(deadline(membership::ListLinksRequest {}, QUERY)).await;
+    let links = links.ok()?.into_inner().links;
+    let round_trips = votes.nodes.iter().filter_map(|node| {
+        let own = links.iter().filter(|link| link.node_id == node.node_id);
+        let measured = own.filter_map(|link| Duration::try_from(link.latency?).ok());
+        Some((measured.filter(|time| !time.is_zero()).min()?, &node.name))
+    });
+    let is_quarantined =
+        votes.nodes.iter().any(|node| node.node_id == ring.node_id && ring.quarantined.contains(&node.name));
+    let slowest = round_trips.max();
+    let measured = slowest
+        .map(|(time, name)| format!(" (the round trip to node '{name}' takes {} ms)", time.as_millis()));
+    let measured = measured.unwrap_or_default();
+    if slowest.is_some_and(|(time, _)| time >= SLOW) {
+        return Some(format!(
+            "; the network's latency is too high{measured}. The ring tolerates 500 ms, or half of totem.token if that is less; use a \
+             faster or less busy link"
+        ));
+    }
+    is_quarantined.then(|| {
+        format!(
+            "; the members keep this node in quarantine because of latency or packet loss{measured}; measure the link with \
+             'pvecm netcheck', and check this node's load"
+        )
+    })
 }
 
 /// A ring with only this node usually means that the network blocks its packets.
@@ -126,6 +163,9 @@ async fn quorum_state(daemons: &Daemons, limit: Duration) -> String {
         votes.expected_votes,
         votes.quorum
     );
+    if let Some(cause) = network_fault(daemons).await {
+        return numbers + &cause;
+    }
     let members = online(&votes);
     if members.len() < 2 && votes.nodes.len() > 1 {
         let others: Vec<String> = votes
@@ -151,5 +191,6 @@ async fn store_state(daemons: &Daemons, limit: Duration) -> String {
         }
         Err(error) => format!("configd: {}", error.message()),
     };
-    format!("the config store did not synchronize within {} s; {now}", limit.as_secs())
+    let cause = network_fault(daemons).await.unwrap_or_default();
+    format!("the config store did not synchronize within {} s; {now}{cause}", limit.as_secs())
 }

@@ -311,7 +311,7 @@ fn find<'a>(conf: &'a ClusterConf, named: &str, what: &str) -> Result<&'a Node> 
 }
 
 fn same_address(one: &str, other: &str) -> bool {
-    let parsed = |text: &str| text.parse::<std::net::IpAddr>().ok();
+    let parsed = quorate_daemon::scoped::ip_of;
     one.eq_ignore_ascii_case(other) || parsed(one).is_some_and(|address| parsed(other) == Some(address))
 }
 

@@ -5,6 +5,7 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
+use quorate_daemon::scoped;
 use quorate_proto::{gateway::v1::RemovedNode, membership::v1::Stranger};
 
 use super::remove::record::{self, RemovalRecord};
@@ -26,7 +27,7 @@ pub async fn list(node: &LocalNode) -> Result<Vec<RemovedNode>> {
 
 fn describe(removed: RemovalRecord, senders: &[Stranger]) -> RemovedNode {
     let addresses: Vec<IpAddr> =
-        removed.addresses.iter().filter_map(|address| address.parse().ok()).collect();
+        removed.addresses.iter().filter_map(|address| scoped::ip_of(address)).collect();
     let matches = |stranger: &&Stranger| stranger.address.parse().is_ok_and(|from| addresses.contains(&from));
     let matching: Vec<&Stranger> = senders.iter().filter(matches).collect();
     let silence = |stranger: &Stranger| Duration::try_from(stranger.silence?).ok();

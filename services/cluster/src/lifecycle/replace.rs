@@ -4,10 +4,11 @@
 //! keys and the ring key. The votes are never taken away, so an interrupted join leaves only an offline member, and can be
 //! repeated. The replication protocol discounts the votes of an empty replica until it is in sync.
 
-use std::{net::IpAddr, time::SystemTime};
+use std::time::SystemTime;
 
 use corosync_conf::{ClusterConf, Node};
 use quorate_client::Transaction;
+use quorate_daemon::scoped::{self, ScopedIp};
 use quorate_formats::ssh_keys::{self, KEY_FILES};
 use quorate_pki::{fingerprint::Fingerprint, paths, token::unix_seconds};
 use quorate_types::{NodeId, Reason};
@@ -15,7 +16,7 @@ use tonic::Code;
 
 use super::{
     candidate::{self, Candidate, ClusterView},
-    create::make_guest_directories,
+    create::make_directories,
     online,
     rekey::{self, RotationBlocker},
     remove::{
@@ -58,7 +59,8 @@ pub(super) fn check(known: &Node, candidate: &Candidate, view: &ClusterView, che
         checks.fail(Reason::NodeIdDiffers, name, why);
     }
     // --force has other uses, and an unrelated host may have the same name.
-    let is_its_address = |address: &String| address.parse().is_ok_and(|ip| candidate.addresses.contains(&ip));
+    let is_its_address =
+        |address: &String| candidate.addresses.iter().any(|new| scoped::ip_of(address) == Some(new.ip));
     let is_same_host = known.addresses.values().any(is_its_address)
         || view.gateways.get(name.as_str()) == Some(&candidate.gateway.to_string());
     if !is_same_host && candidate.node_id.is_none() && !checks.has(Reason::NodeOnline) {
@@ -123,7 +125,7 @@ pub(super) async fn commit(
     warnings: &mut Vec<String>,
 ) -> Result<Changed<NodeId>> {
     let (name, mut view) = (candidate.name.as_str(), view);
-    make_guest_directories(node, name).await.context(what)?;
+    make_directories(node, name).await.context(what)?;
     for _ in 0..corosync::TRIES {
         let mut current = corosync::read(node, what).await?;
         let votes = node.require_quorum(what).await?;
@@ -195,7 +197,7 @@ async fn add_record(
 
 fn set_addresses(current: &mut CurrentConf, known: &Node, candidate: &Candidate) -> Result<()> {
     for ((&link, old), new) in known.addresses.iter().zip(&candidate.addresses) {
-        if old.parse::<IpAddr>().ok() != Some(*new) {
+        if old.parse::<ScopedIp>().ok() != Some(*new) {
             let set = current.tree.set_address(known.name.as_str(), link, &new.to_string());
             set.map_err(|error| Error::without_reason(Code::InvalidArgument, error.to_string()))?;
         }

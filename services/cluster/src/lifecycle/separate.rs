@@ -74,8 +74,11 @@ async fn plan_separation(
     ha::check(node, &mut checks).await?;
     let mut warnings = storages::check(node, request.force, &mut checks).await?;
     checks.finish(what)?;
-    if let Ok(votes) = node.daemons.quorum_status().await {
-        warnings.extend(lost_quorum(&votes));
+    match node.daemons.quorum_status().await {
+        Ok(votes) => warnings.extend(lost_quorum(&votes)),
+        Err(_) => warnings.push(
+            "quorumd does not respond: check that the other nodes keep quorum without this one".to_owned(),
+        ),
     }
     let cluster = conf.as_ref().map_or_else(String::new, |conf| conf.totem.cluster_name.clone());
     let Cleanup { steps, .. } = cleanup::of(&node.store, node.name.as_str()).await?;

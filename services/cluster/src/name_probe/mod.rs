@@ -16,6 +16,7 @@ use std::{
 use corosync_conf::{ClusterConf, multicast_group};
 use futures_util::{StreamExt as _, future::Either, stream::FuturesUnordered};
 use quorate_daemon::multicast;
+use quorate_daemon::scoped::{self, ScopedIp};
 use quorate_types::NodeName;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::{
@@ -74,7 +75,8 @@ pub async fn search(cluster: &str, addresses: &[IpAddr], limit: Duration) -> Opt
 
 /// Sends queries on one network until a reply arrives.
 async fn send_queries(cluster: &str, local: IpAddr) -> io::Result<NameConflict> {
-    let socket = open(SocketAddr::new(local, 0), |socket| multicast::send_from(socket, local, TTL, true))?;
+    let socket =
+        open(ScopedIp::from(local).local(0)?, |socket| multicast::send_from(socket, local, TTL, true))?;
     let group = SocketAddr::new(multicast_group(cluster, 0, local.is_ipv6()), PORT);
     let query = Query::new(cluster);
     let (bytes, mut again, mut buffer) = (query.encode(), interval(RETRANSMIT), [0; SIZE]);
@@ -138,7 +140,7 @@ pub async fn respond(node: Arc<LocalNode>, shutdown: CancellationToken) {
 fn own_cluster(node: &LocalNode) -> Option<(String, Vec<IpAddr>)> {
     let conf = ClusterConf::parse(&node.local_conf()?).ok()?;
     let me = conf.node_named(node.name.as_str())?;
-    let addresses: Vec<IpAddr> = me.addresses.values().filter_map(|address| address.parse().ok()).collect();
+    let addresses: Vec<IpAddr> = me.addresses.values().filter_map(|address| scoped::ip_of(address)).collect();
     let first = *addresses.first()?;
     // A socket has one address family. A rare dual-stack cluster is still found on the first link's family.
     let same_family = addresses.into_iter().filter(|address| address.is_ipv4() == first.is_ipv4()).collect();
@@ -152,7 +154,7 @@ async fn serve(name: &NodeName, cluster: &str, addresses: &[IpAddr]) -> io::Erro
         let join =
             |socket: &Socket| addresses.iter().try_for_each(|&own| multicast::join(socket, group, own));
         let queries = open(SocketAddr::new(group, PORT), join)?;
-        let replies = open(SocketAddr::new(addresses[0], 0), |_| Ok(()))?;
+        let replies = open(ScopedIp::from(addresses[0]).local(0)?, |_| Ok(()))?;
         let mut buffer = [0; SIZE + 1];
         loop {
             let (length, from) = queries.recv_from(&mut buffer).await?;

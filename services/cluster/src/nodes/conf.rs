@@ -4,6 +4,7 @@
 //! once the ring has formed with it.
 
 use corosync_conf::ClusterConf;
+use quorate_daemon::scoped;
 use quorate_proto::{cluster::v1::GetConfResponse, config::v1::get_status_response::State};
 use quorate_types::Reason;
 use tonic::Code;
@@ -45,9 +46,14 @@ pub(super) async fn newest(node: &LocalNode) -> Result<GetConfResponse> {
 
 /// `InstallConf`, on behalf of `user`.
 pub(super) async fn install(node: &LocalNode, text: &str, user: &str) -> Result<()> {
-    if !is_writable(node).await {
-        return install_locally(node, text, user).await;
+    match is_writable(node).await {
+        true => install_in_store(node, text, user).await,
+        false => install_locally(node, text, user).await,
     }
+}
+
+/// Replaces the file in the config store with a newer one, which takes it to every member of the ring.
+pub(super) async fn install_in_store(node: &LocalNode, text: &str, user: &str) -> Result<()> {
     let what = format!("cannot replace corosync.conf on node '{}'", node.name);
     let new = CurrentConf::parse(&what, text, 0)?.conf;
     check(node, &local(node, &what)?.1.conf, &new, &what)?;
@@ -99,7 +105,7 @@ pub(super) fn check(node: &LocalNode, current: &ClusterConf, new: &ClusterConf, 
         None => checks.fail(Reason::NodeNotListed, name, format!("the new file does not list '{name}'")),
         Some(own) => {
             let is_new = |(link, text): &(&u8, &String)| before.is_none_or(|old| old.get(link) != Some(text));
-            for ip in own.addresses.iter().filter(is_new).filter_map(|(_, text)| text.parse().ok()) {
+            for ip in own.addresses.iter().filter(is_new).filter_map(|(_, text)| scoped::ip_of(text)) {
                 require_local(ip, &mut checks);
             }
         }

@@ -4,10 +4,11 @@ use std::{
     collections::VecDeque,
     io,
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
 };
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use prost_types::Any;
 use quorate_state::Newer;
@@ -312,7 +313,7 @@ impl Runner {
     }
 
     fn procedures(&self) -> MutexGuard<'_, Vec<Context>> {
-        self.0.procedures.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.procedures.lock()
     }
 }
 

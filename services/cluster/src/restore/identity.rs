@@ -5,6 +5,9 @@ use corosync_conf::{DEVICE_CREDENTIALS_PATH, RING_KEY_PATH};
 
 use quorate_config_backup::{Node, Snapshot, paths::is_below};
 use quorate_formats::ssh_keys::{AUTHORIZED_KEYS, KNOWN_HOSTS};
+use quorate_proto::config::v1::backup_response::Header;
+
+use super::upload::Backup;
 
 const CA_CERTIFICATE: &str = "pve-root-ca.pem";
 /// Used or revoked credentials must stay invalid.
@@ -37,6 +40,14 @@ const NODE_PATHS: [&str; 5] =
 pub(super) fn differs(backup: &Snapshot, current: &Snapshot) -> bool {
     let other = backup.get(CA_CERTIFICATE).map(|other| &other.node);
     current.get(CA_CERTIFICATE).is_some_and(|own| other != Some(&own.node))
+}
+
+/// Whether a backup was certainly taken from this cluster, or from this standalone node.
+pub(super) fn is_own(backup: &Backup, header: &Header, current: &Snapshot) -> bool {
+    let ca = |snapshot: &Snapshot| snapshot.get(CA_CERTIFICATE).map(|entry| entry.node.clone());
+    backup.cluster.as_ref() == Some(&header.cluster)
+        && ca(&backup.snapshot) == ca(current)
+        && (!header.cluster.is_empty() || backup.node.as_ref() == Some(&header.node))
 }
 
 /// Whether a path is part of the identity.

@@ -9,6 +9,7 @@
 //! | `upload.rs` | receiving and parsing an upload |
 //! | `plan.rs` | the planner: changes and conflicts, without I/O |
 //! | `identity.rs` | the files that identify a cluster and must not be replaced |
+//! | `hold.rs` | keeping another cluster's guests and jobs inactive |
 //! | `capacity.rs` | the store's limits and usage |
 //! | `pending.rs` | plans that wait for `ApplyRestore` |
 //! | `apply.rs` | the procedure that commits a plan |
@@ -17,10 +18,12 @@
 mod apply;
 pub mod backup;
 mod capacity;
+mod hold;
 mod identity;
 mod pending;
 mod plan;
 mod service;
 mod upload;
 
+pub(crate) use self::hold::Hold;
 pub use self::service::Service;

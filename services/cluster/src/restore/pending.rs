@@ -1,10 +1,8 @@
 //! Plans that wait for `ApplyRestore`, in memory.
 
-use std::{
-    collections::VecDeque,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// Plans that are kept; a further one evicts the oldest.
 const PLANS_MAX: usize = 4;
@@ -47,7 +45,7 @@ impl<T: Clone + Send + 'static> Pending<T> {
     }
 
     fn plans(&self) -> MutexGuard<'_, VecDeque<(String, usize, T)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -6,9 +6,12 @@ use bytes::Bytes;
 use corosync_conf::{ClusterConf, DEVICE_CREDENTIALS_PATH, RING_KEY_PATH};
 use quorate_config_backup::{
     Entry, FILE_MAX, Node, Snapshot,
-    paths::{is_below, is_runtime_state, vmid},
+    paths::{IMPORT_HOLD, is_below, is_runtime_state, vmid},
 };
-use quorate_formats::{limits::Limits, paths::LIMITS_CFG};
+use quorate_formats::{
+    limits::Limits,
+    paths::{HA_RESOURCES, LIMITS_CFG},
+};
 use quorate_proto::cluster::v1::RestoreChangeKind as ChangeKind;
 
 use super::{capacity, identity};
@@ -23,11 +26,14 @@ pub(super) struct Selection {
     pub(super) corosync_conf: bool,
     /// The node is standalone or in local mode, where configd accepts any valid `corosync.conf`.
     pub(super) standalone: bool,
+    /// Files that are included whatever the prefix is.
+    pub(super) also: Vec<&'static str>,
 }
 
 impl Selection {
-    fn contains(&self, path: &str) -> bool {
-        let is_below_prefix = self.prefix.as_ref().is_none_or(|prefix| is_below(path, prefix));
+    pub(super) fn contains(&self, path: &str) -> bool {
+        let is_below_prefix =
+            self.also.contains(&path) || self.prefix.as_ref().is_none_or(|prefix| is_below(path, prefix));
         // Removed nodes may still have an earlier ring key.
         let belongs_to_ring = [CONF_PATH, RING_KEY_PATH, DEVICE_CREDENTIALS_PATH].contains(&path);
         is_below_prefix && (self.corosync_conf || !belongs_to_ring) && !is_runtime_state(path)
@@ -144,7 +150,10 @@ impl Plan {
     /// not enough, the limits are raised in between.
     fn fit_into_limits(&mut self, backup: &Snapshot, current: &Snapshot, selection: &Selection) {
         self.changes.sort_by_key(|change| {
-            (change.path == LIMITS_CFG, change.content.len() >= size(current, &change.path))
+            // A hold is recorded, and in effect, before any guest's config changes.
+            let hold = [IMPORT_HOLD, "ha", HA_RESOURCES].iter().position(|path| *path == change.path);
+            let rank = hold.filter(|_| selection.also.contains(&IMPORT_HOLD)).unwrap_or(usize::MAX);
+            (rank, change.path == LIMITS_CFG, change.content.len() >= size(current, &change.path))
         });
         let (active, needed) = (capacity::limits(current), self.needed_limits(current));
         let shortfalls = capacity::shortfalls(active, needed);
@@ -287,7 +296,7 @@ mod tests {
         let plan = Plan::of(
             &backup,
             &current("other"),
-            &Selection { corosync_conf: true, standalone: false, prefix: None },
+            &Selection { corosync_conf: true, standalone: false, prefix: None, also: Vec::new() },
         );
         assert_eq!(steps(&plan), [(ChangeKind::New, "user.cfg")]);
         assert_eq!(plan.skipped, paths[..6]);
@@ -350,7 +359,7 @@ mod tests {
             Snapshot::from([(CONF_PATH.to_owned(), entry)])
         };
         let current = conf("lab", 5, "a");
-        let standalone = Selection { corosync_conf: true, standalone: true, prefix: None };
+        let standalone = Selection { corosync_conf: true, standalone: true, prefix: None, also: Vec::new() };
         assert!(Plan::of(&conf("lab", 4, "a"), &current, &standalone).conflicts.is_empty());
         for (backup, conflicts) in [
             (conf("lab", 4, "a"), 1),
@@ -363,11 +372,15 @@ mod tests {
             let plan = Plan::of(
                 &backup,
                 &current,
-                &Selection { corosync_conf: true, standalone: false, prefix: None },
+                &Selection { corosync_conf: true, standalone: false, prefix: None, also: Vec::new() },
             );
             assert_eq!(plan.conflicts.len(), conflicts, "{plan:?}");
-            let elsewhere =
-                Selection { corosync_conf: true, standalone: false, prefix: Some("priv".to_owned()) };
+            let elsewhere = Selection {
+                corosync_conf: true,
+                standalone: false,
+                prefix: Some("priv".to_owned()),
+                also: Vec::new(),
+            };
             assert!(Plan::of(&backup, &current, &elsewhere).conflicts.is_empty());
         }
     }
@@ -388,8 +401,12 @@ mod tests {
             steps(&plan(&Selection::default())),
             [(ChangeKind::Directory, "priv"), (ChangeKind::New, "priv/key")]
         );
-        let with =
-            Selection { corosync_conf: true, standalone: false, prefix: Some("corosync.conf".to_owned()) };
+        let with = Selection {
+            corosync_conf: true,
+            standalone: false,
+            prefix: Some("corosync.conf".to_owned()),
+            also: Vec::new(),
+        };
         assert_eq!(steps(&plan(&with)), [(ChangeKind::New, "corosync.conf")]);
     }
 

@@ -4,12 +4,14 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
-use quorate_client::ConfigStore;
+use quorate_client::{ConfigStore, Transaction};
+use quorate_config_backup::paths::IMPORT_HOLD;
 use quorate_daemon::caller;
 use quorate_proto::{
     cluster::v1::{
-        ApplyRestoreRequest, ApplyRestoreResponse, PlanRestoreRequest, PlanRestoreResponse, RestoreChange,
-        RestoreResult, RestoreSummary, plan_restore_request::Part, restore_service_server::RestoreService,
+        ActivateImportRequest, ActivateImportResponse, ApplyRestoreRequest, ApplyRestoreResponse,
+        PlanRestoreRequest, PlanRestoreResponse, RestoreChange, RestoreResult, RestoreSummary,
+        plan_restore_request::Part, restore_service_server::RestoreService,
     },
     config::v1::get_status_response::State,
 };
@@ -20,13 +22,15 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use super::{
     apply::{self, Restore},
     backup::{self, blocking},
+    hold::Hold,
+    identity,
     pending::Pending,
     plan::{Change, Plan, Selection},
     upload,
 };
 use crate::{
     error::{Error, Result},
-    procedure::Runner,
+    procedure::{Runner, Store},
 };
 
 /// Items per response. A conflict names up to two paths of 4 KiB, and clients accept messages of 4 MiB.
@@ -85,7 +89,7 @@ impl RestoreService for Service {
             return Err(Error::new(Code::ResourceExhausted, Reason::Overloaded, message).into());
         };
         let requests = requests.map_err(Error::from);
-        let upload =
+        let mut upload =
             upload::receive(options.format(), requests, upload::limit(&self.spool), &self.spool).await?;
         if !options.dry_run {
             self.wait_until_idle().await?;
@@ -94,14 +98,20 @@ impl RestoreService for Service {
         let standalone = self.store.status().await?.state() == State::Standalone;
         let (header, current) = backup::snapshot(&self.store).await?;
         let prefix = options.prefix.map(|prefix| prefix.trim_end_matches('/').to_owned());
-        let selection = Selection { prefix, corosync_conf: options.with_corosync_conf, standalone };
-        let (plan, procedure) = blocking(move || {
+        let mut selection =
+            Selection { prefix, corosync_conf: options.with_corosync_conf, standalone, also: Vec::new() };
+        // An interrupted import may have brought the other cluster's identity along.
+        let needs_hold = !identity::is_own(&upload, &header, &current) || current.contains_key(IMPORT_HOLD);
+        let (plan, procedure, (hold, warnings)) = blocking(move || {
+            let held = needs_hold
+                .then(|| Hold::apply(&mut upload.snapshot, &current, &mut selection))
+                .transpose()?;
             let plan = Plan::of(&upload.snapshot, &current, &selection);
             let is_applicable = !options.dry_run && plan.conflicts.is_empty() && !plan.changes.is_empty();
             let procedure = is_applicable.then(|| Restore::of(&plan, &current, standalone));
-            (plan, procedure)
+            Ok::<_, Error>((plan, procedure, held.unwrap_or_default()))
         })
-        .await?;
+        .await??;
         let foreign = upload.cluster.filter(|cluster| *cluster != header.cluster);
         let warning =
             |cluster| format!("the backup is from cluster '{cluster}', but this is '{}'", header.cluster);
@@ -111,7 +121,9 @@ impl RestoreService for Service {
                 .unwrap_or_default(),
             unchanged: plan.unchanged as u64,
             only_in_store: plan.only_in_store as u64,
-            warnings: foreign.map(warning).into_iter().collect(),
+            warnings: foreign.map(warning).into_iter().chain(warnings).collect(),
+            held: hold.items(),
+            supports_hold: true,
         };
         Ok(Response::new(tokio_stream::iter(pages(&plan, summary).map(Ok).collect::<Vec<_>>())))
     }
@@ -129,6 +141,34 @@ impl RestoreService for Service {
         let procedure_id =
             self.runner.start_with_input(restore, self.store.clone(), user, operations).await?;
         Ok(Response::new(ApplyRestoreResponse { procedure_id }))
+    }
+
+    async fn activate_import(
+        &self,
+        request: Request<ActivateImportRequest>,
+    ) -> Result<Response<ActivateImportResponse>, Status> {
+        let store = Store::from(self.store.clone()).as_user(&caller::of(&request));
+        let dry_run = request.get_ref().dry_run;
+        if !dry_run {
+            self.wait_until_idle().await?;
+            // A linearizable read brings this replica up to date.
+            store.read(IMPORT_HOLD).await?;
+        }
+        let (_, current) = backup::snapshot(&self.store).await?;
+        let (files, released) = Hold::of(&current)?.release(&current)?;
+        if let Some(record) = current.get(IMPORT_HOLD).filter(|_| !dry_run) {
+            for (path, text) in files {
+                let mut transaction = Transaction::default();
+                transaction.check(IMPORT_HOLD, record.version);
+                transaction.put(&path, text, Some(current.get(&path).map_or(0, |file| file.version)));
+                store.transact(transaction).await?;
+            }
+            // The record goes last, so that an interrupted activation can be repeated.
+            let mut transaction = Transaction::default();
+            transaction.delete(IMPORT_HOLD, Some(record.version));
+            store.transact(transaction).await?;
+        }
+        Ok(Response::new(ActivateImportResponse { settings: released.items() }))
     }
 }
 

@@ -36,6 +36,8 @@ pub(super) struct Backup {
     pub(super) snapshot: Snapshot,
     /// Name of the cluster that it was taken from; a database does not record one.
     pub(super) cluster: Option<String>,
+    /// Name of the node that took it; a database does not record one.
+    pub(super) node: Option<String>,
 }
 
 /// The largest upload that this host can take now, in bytes.
@@ -131,7 +133,7 @@ impl<S: Stream<Item = Result<PlanRestoreRequest>> + Unpin> Upload<S> {
         let (manifest, snapshot) = parsed.await?.map_err(|error| invalid(self.reason, &chain(&error)))?;
         // Padding may follow the end of a tar archive.
         while self.next().await?.is_some() {}
-        Ok(Backup { snapshot, cluster: Some(manifest.cluster) })
+        Ok(Backup { snapshot, cluster: Some(manifest.cluster), node: Some(manifest.node) })
     }
 
     /// SQLite needs random access, so the upload is written to a private directory first.
@@ -162,7 +164,7 @@ impl<S: Stream<Item = Result<PlanRestoreRequest>> + Unpin> Upload<S> {
         }
         let snapshot = blocking(move || database::read(&path)).await?;
         let snapshot = snapshot.map_err(|error| invalid(self.reason, &chain(&error)))?;
-        Ok(Backup { snapshot, cluster: None })
+        Ok(Backup { snapshot, cluster: None, node: None })
     }
 }
 

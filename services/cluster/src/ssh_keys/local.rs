@@ -73,8 +73,17 @@ pub(super) fn user_keys(root: &Path, node: &str, notes: &mut Vec<String>) -> Vec
 }
 
 /// The keys that may log in as root on this node.
-pub(super) fn authorized_keys(root: &Path) -> String {
-    fs::read_to_string(root.join("root/.ssh/authorized_keys")).unwrap_or_default()
+pub(super) fn authorized_keys(root: &Path) -> Result<String, Error> {
+    read(&root.join("root/.ssh/authorized_keys"))
+}
+
+/// A file of keys, whose comments may have any encoding. A missing file is empty.
+fn read(path: &Path) -> Result<String, Error> {
+    match fs::read(path) {
+        Ok(content) => Ok(String::from_utf8_lossy(&content).into_owned()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+        Err(source) => Err(Error::Read { path: path.to_owned(), source }),
+    }
 }
 
 /// The public keys of this host's SSH server.
@@ -106,7 +115,7 @@ pub(super) fn link(root: &Path) -> Result<(), Error> {
     for (from, to) in &wanted {
         // Every key that works today must be in the shared file, or its owner would be locked out.
         let shared = fs::read_to_string(to).map_err(|source| Error::Read { path: to.clone(), source })?;
-        let own = fs::read_to_string(from).unwrap_or_default();
+        let own = read(from)?;
         let missing = missing(&own, &shared);
         if !missing.is_empty() {
             let missing = missing.iter().map(ToString::to_string).collect();
@@ -138,7 +147,7 @@ pub(super) fn unmerge_known_hosts(root: &Path) -> Result<bool, Error> {
     if fs::read_link(&path).is_err() {
         return Ok(false);
     }
-    let content = fs::read(&path).unwrap_or_default();
+    let content = read(&path)?;
     // Every user's ssh reads this file, whatever the daemon's umask is.
     let written = atomic_file::write(&path, content)
         .and_then(|()| fs::set_permissions(&path, fs::Permissions::from_mode(0o644)));
@@ -189,5 +198,22 @@ mod tests {
         assert_eq!(read("root/.ssh/authorized_keys.org"), "ssh-rsa AAAA7 admin\n");
         assert!(unmerge_known_hosts(root).unwrap() && !unmerge_known_hosts(root).unwrap());
         assert_eq!(read("etc/ssh/ssh_known_hosts"), "hp1 ssh-rsa AAAA2\n");
+    }
+
+    #[test]
+    fn keys_that_cannot_be_read_as_text_are_not_taken_for_none() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path();
+        for path in
+            ["root/.ssh/config", "etc/ssh/moduli", "etc/pve/priv/authorized_keys", "etc/pve/priv/known_hosts"]
+        {
+            write(root, path, "");
+        }
+        fs::write(root.join("root/.ssh/authorized_keys"), b"ssh-rsa AAAA7 caf\xe9\n").unwrap();
+        assert!(matches!(link(root), Err(Error::KeysNotShared { .. })));
+        assert!(authorized_keys(root).unwrap().contains("AAAA7"));
+
+        symlink(root, root.join("etc/ssh/ssh_known_hosts")).unwrap();
+        assert!(matches!(unmerge_known_hosts(root), Err(Error::Read { .. })));
     }
 }

@@ -137,10 +137,11 @@ impl Host {
             .with_files(move |root| {
                 let mut notes = Vec::new();
                 let user_keys = local::user_keys(root, &name, &mut notes);
-                let imported = if import { local::authorized_keys(root) } else { String::new() };
+                let imported = if import { local::authorized_keys(root) } else { Ok(String::new()) };
                 (user_keys, imported, local::host_keys(root), notes)
             })
             .await?;
+        let imported = imported?;
         if !user_keys.is_empty() || !imported.is_empty() {
             self.merge(AUTHORIZED_KEYS, |text| ssh_keys::authorized(text, &self.name, &user_keys, &imported))
                 .await?;

@@ -68,6 +68,8 @@ pub(super) fn update(record: &Record) -> RollingUpdate {
         nodes: nodes.collect(),
         waiting_for: record.waiting_for.clone(),
         failure: record.failure.clone(),
+        restarted_guests: record.guests.restarted.iter().copied().collect(),
+        stopped_guests: record.guests.stopped.iter().copied().collect(),
         upid: record.task.clone(),
         user: record.user.clone(),
         start_time: UNIX_EPOCH.checked_add(Duration::from_secs(record.started)).map(Into::into),

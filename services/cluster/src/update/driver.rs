@@ -61,7 +61,8 @@ impl Updates {
     /// Takes part in rolling updates until the daemon stops.
     pub async fn run(self) {
         let node = self.node.clone();
-        let (updater, boot) = (Updater::new(node.name.as_str()), observe::boot(&node.root));
+        let (updater, boot) =
+            (Updater::new(node.name.as_str()), quorate_daemon::host_power::boot_id(&node.root));
         let mut driver = Driver { updates: self, updater, boot, start: Instant::now() };
         let rounds = async {
             let mut changes = node.store.watch([PATH]);
@@ -143,7 +144,12 @@ impl Driver {
         let mut had = MaintenanceServiceClient::new(updates.node.daemons.channel("had"));
         let origin = Origin { user: record.user.clone(), is_async: false };
         match action {
-            Action::Write(next) => self.write(&next, record, version).await?,
+            Action::Write(mut next) => {
+                if (next.state, next.round) != (record.state, record.round) {
+                    next.track_guests(&updates.running_guests().await?);
+                }
+                self.write(&next, record, version).await?;
+            }
             Action::Drain => {
                 let unplaced = if record.options.shutdown_unplaced {
                     UnplacedPolicy::Shutdown

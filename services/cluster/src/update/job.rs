@@ -1,4 +1,4 @@
-//! Update and reboot commands.
+//! Update, reboot and power-off commands.
 //!
 //! A command may restart or replace clusterd, so a separate process runs it: clusterd's own program with [`FLAG`]. Under systemd
 //! that is a transient unit, outside clusterd's sandbox and control group. It takes the command from node.toml, never from its caller.
@@ -44,7 +44,7 @@ struct Outcome {
 
 /// The jobs of one node.
 #[derive(Debug, Clone)]
-pub(super) struct Jobs {
+pub(crate) struct Jobs {
     root: Root,
     directory: PathBuf,
     has_systemd: bool,
@@ -55,7 +55,7 @@ pub(super) struct Jobs {
 pub fn main() -> Option<ExitCode> {
     let arguments: Vec<_> = env::args_os().skip(1).collect();
     let [flag, kind, id, root] = &arguments[..] else { return None };
-    let kind = [JobKind::Update, JobKind::Reboot].into_iter().find(|known| kind == word(*known))?;
+    let kind = [Kind::Update, Kind::Reboot, Kind::PowerOff].into_iter().find(|known| kind == known.word())?;
     let id = id.to_str().filter(|_| flag == FLAG)?;
     Some(match Jobs::new(&Root::new(root), false).run(id, kind) {
         Ok(()) => ExitCode::SUCCESS,
@@ -66,21 +66,46 @@ pub fn main() -> Option<ExitCode> {
     })
 }
 
-fn word(kind: JobKind) -> &'static str {
-    match kind {
-        JobKind::Update => "update",
-        JobKind::Reboot => "reboot",
+/// The command of node.toml that a job runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Update,
+    Reboot,
+    PowerOff,
+}
+
+impl From<JobKind> for Kind {
+    fn from(kind: JobKind) -> Self {
+        match kind {
+            JobKind::Update => Self::Update,
+            JobKind::Reboot => Self::Reboot,
+        }
     }
 }
 
-/// A node below another root shares its host, so it has no default.
-pub(super) fn reboot_command(root: &Root, config: &UpdateConfig) -> Option<String> {
-    let default = (root.as_path() == Path::new("/")).then(|| "systemctl reboot".to_owned());
-    config.reboot_command.clone().or(default)
+impl Kind {
+    /// The key in node.toml, without `_command`.
+    pub(crate) fn word(self) -> &'static str {
+        match self {
+            Self::Update => "update",
+            Self::Reboot => "reboot",
+            Self::PowerOff => "poweroff",
+        }
+    }
+
+    /// A node below another root shares its host, so it has no defaults.
+    pub(crate) fn command(self, root: &Root, config: &UpdateConfig) -> Option<String> {
+        let default = (root.as_path() == Path::new("/")).then(|| format!("systemctl {}", self.word()));
+        match self {
+            Self::Update => config.command.clone(),
+            Self::Reboot => config.reboot_command.clone().or(default),
+            Self::PowerOff => config.poweroff_command.clone().or(default),
+        }
+    }
 }
 
 impl Jobs {
-    pub(super) fn new(root: &Root, has_systemd: bool) -> Self {
+    pub(crate) fn new(root: &Root, has_systemd: bool) -> Self {
         Self { root: root.clone(), directory: root.state_dir(crate::NAME).join("update"), has_systemd }
     }
 
@@ -93,13 +118,13 @@ impl Jobs {
     }
 
     /// Whether any job is running.
-    pub(super) fn is_busy(&self) -> bool {
+    pub(crate) fn is_busy(&self) -> bool {
         let lock = File::open(self.directory.join("lock"));
         lock.is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
     }
 
     /// The state of a job, and its output from `offset` on.
-    pub(super) fn observe(&self, id: &str, offset: u64) -> (Job, Output) {
+    pub(crate) fn observe(&self, id: &str, offset: u64) -> (Job, Output) {
         // In this order, a job that starts or ends meanwhile is never reported as interrupted.
         let (has_started, is_busy) = (self.file(id, "log").exists(), self.is_busy());
         let path = self.file(id, "json");
@@ -118,8 +143,8 @@ impl Jobs {
     ///
     /// # Errors
     /// If that failure cannot be recorded.
-    pub(super) async fn launch(&self, id: &str, kind: JobKind) -> io::Result<()> {
-        let cause = match tokio::time::timeout(LAUNCH_TIMEOUT, self.spawn(id, kind)).await {
+    pub(crate) async fn launch(&self, id: &str, kind: impl Into<Kind>) -> io::Result<()> {
+        let cause = match tokio::time::timeout(LAUNCH_TIMEOUT, self.spawn(id, kind.into())).await {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("no process within {} s", LAUNCH_TIMEOUT.as_secs()),
@@ -130,7 +155,7 @@ impl Jobs {
         }
     }
 
-    async fn spawn(&self, id: &str, kind: JobKind) -> io::Result<()> {
+    async fn spawn(&self, id: &str, kind: Kind) -> io::Result<()> {
         // The kernel marks the path of a program that a package has replaced.
         let program = env::current_exe()?;
         let program =
@@ -138,15 +163,19 @@ impl Jobs {
         let mut command =
             tokio::process::Command::new(if self.has_systemd { Path::new("systemd-run") } else { program });
         if self.has_systemd {
-            command.args(["--quiet", "--collect", "--description=Quorate: rolling update"]);
-            if kind == JobKind::Update {
+            command.args([
+                "--quiet",
+                "--collect",
+                &format!("--description=Quorate: {} command", kind.word()),
+            ]);
+            if kind == Kind::Update {
                 // A package upgrade that fails halfway leaves clusterd stopped, and nothing would report the failure.
                 command
                     .arg("--property=ExecStopPost=-/bin/systemctl start --no-block quorate-clusterd.service");
             }
             command.arg(format!("--unit=quorate-update-{id}")).arg("--").arg(program);
         }
-        command.args([FLAG, word(kind), id]).arg(std::path::absolute(self.root.as_path())?);
+        command.args([FLAG, kind.word(), id]).arg(std::path::absolute(self.root.as_path())?);
         command.env_remove(SUPERVISED).env_remove("NOTIFY_SOCKET");
         command.stdin(Stdio::null()).stdout(Stdio::null()).process_group(0);
         let mut child = command.spawn()?;
@@ -188,7 +217,7 @@ impl Jobs {
 }
 
 /// Describes an error in node.toml without its values, which only root may read.
-pub(super) fn invalid_config(error: &quorate_daemon::node::NodeConfigError) -> String {
+pub(crate) fn invalid_config(error: &quorate_daemon::node::NodeConfigError) -> String {
     use quorate_daemon::node::NodeConfigError::Mistakes;
     match error {
         Mistakes { path, mistakes } => {
@@ -216,7 +245,7 @@ mod tests {
         (directory, Jobs::new(&root, false))
     }
 
-    fn run(settings: &str, kind: JobKind) -> (Job, Vec<String>) {
+    fn run(settings: &str, kind: Kind) -> (Job, Vec<String>) {
         let (_directory, jobs) = node(settings);
         jobs.run("a-1", kind).unwrap();
         let (job, output) = jobs.observe("a-1", 0);
@@ -229,8 +258,8 @@ mod tests {
             r#"update_command = 'echo x >>runs; echo $QUORATE_NODE http://u:pw@h/ >&2; printf "1%%\r2%%\nend"'"#,
         );
         assert_eq!(jobs.observe("a-1", 0).0, Job::NotStarted);
-        jobs.run("a-1", JobKind::Update).unwrap();
-        jobs.run("a-1", JobKind::Update).unwrap();
+        jobs.run("a-1", Kind::Update).unwrap();
+        jobs.run("a-1", Kind::Update).unwrap();
         let (job, output) = jobs.observe("a-1", 0);
         assert_eq!(
             (job, output.lines),
@@ -243,17 +272,13 @@ mod tests {
     #[test]
     fn each_failure_has_its_cause() {
         for (settings, kind, cause) in [
-            ("update_command = 'exit 3'", JobKind::Update, "exited with status 3"),
-            ("update_command = 'kill -9 $$'", JobKind::Update, "was killed"),
-            (
-                "update_command = 'exec sleep 600'\nupdate_timeout = 1",
-                JobKind::Update,
-                "was killed after 1 s",
-            ),
-            ("", JobKind::Update, "has no 'update_command'"),
-            ("update_command = ['secret']", JobKind::Update, "update_command: expected a shell command"),
-            ("update_command = secret", JobKind::Update, "is not valid TOML"),
-            ("reboot_command = 'exit 1'", JobKind::Reboot, "exited with status 1"),
+            ("update_command = 'exit 3'", Kind::Update, "exited with status 3"),
+            ("update_command = 'kill -9 $$'", Kind::Update, "was killed"),
+            ("update_command = 'exec sleep 600'\nupdate_timeout = 1", Kind::Update, "was killed after 1 s"),
+            ("", Kind::Update, "has no 'update_command'"),
+            ("update_command = ['secret']", Kind::Update, "update_command: expected a shell command"),
+            ("update_command = secret", Kind::Update, "is not valid TOML"),
+            ("reboot_command = 'exit 1'", Kind::Reboot, "exited with status 1"),
         ] {
             let (job, _) = run(settings, kind);
             assert!(
@@ -266,8 +291,10 @@ mod tests {
     #[test]
     fn only_a_node_that_has_its_own_host_has_a_default_reboot_command() {
         let config = UpdateConfig::default();
-        assert_eq!(reboot_command(&Root::new("/"), &config).as_deref(), Some("systemctl reboot"));
-        assert_eq!(reboot_command(&Root::new("/tmp/n1"), &config), None);
+        for (kind, default) in [(Kind::Reboot, "systemctl reboot"), (Kind::PowerOff, "systemctl poweroff")] {
+            assert_eq!(kind.command(&Root::new("/"), &config).as_deref(), Some(default));
+            assert_eq!(kind.command(&Root::new("/tmp/n1"), &config), None);
+        }
     }
 
     #[test]
@@ -287,7 +314,7 @@ mod tests {
 
     #[test]
     fn lengthy_output_keeps_its_start_and_its_end() {
-        let (_, lines) = run("update_command = 'seq 100000'", JobKind::Update);
+        let (_, lines) = run("update_command = 'seq 100000'", Kind::Update);
         assert_eq!(lines.len(), BATCH_LINES + 1 + TAIL_LINES);
         assert_eq!((&*lines[0], &*lines[lines.len() - 1]), ("1", "100000"));
         assert!(lines[BATCH_LINES].contains("a-1.log has the whole output"));

@@ -4,7 +4,7 @@
 
 use quorate_daemon::client::deadline;
 use quorate_proto::{
-    guest::v1::{GuestStatus, GuestType, ListRequest, guest_service_client::GuestServiceClient},
+    guest::v1::{GuestStatus, GuestType},
     task::v1::{ListTasksRequest, Task, TaskOutcome, task_service_client::TaskServiceClient},
 };
 
@@ -66,14 +66,7 @@ impl Updates {
     }
 
     async fn locked_guests(&self, node: &str) -> Option<Vec<GuestStatus>> {
-        let channel = if node == self.node.name.as_str() {
-            self.node.daemons.channel("guestd")
-        } else {
-            self.node.peer(node).await.ok()?
-        };
-        let mut client = GuestServiceClient::new(channel);
-        let list = client.list(deadline(ListRequest {}, QUERY)).await.ok()?.into_inner();
-        Some(list.guests.into_iter().filter(is_locked).collect())
+        Some(self.node.guests_of(node, QUERY).await?.into_iter().filter(is_locked).collect())
     }
 
     /// The running tasks of all nodes, since that of a migration stays on its source. `None` if some may be missing.

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, fs, os::unix::fs::MetadataExt as _, time::Durat
 use futures_util::future::join_all;
 use quorate_client::unavailable;
 use quorate_daemon::{NodeConfig, Root, client::deadline, last_error, node_update::UpdateReboot};
+use quorate_formats::guest::lease;
 use quorate_proto::{
     cluster::v1::{
         GetUpdateReadinessRequest, GetUpdateReadinessResponse as Readiness, RebootPolicy,
@@ -43,17 +44,6 @@ pub(super) const NAMED_MAX: usize = 10;
 
 /// The members' responses, or why there is none.
 pub(super) type Responses = BTreeMap<String, Result<Readiness, String>>;
-
-/// Identifies this boot. A container shares the kernel but has its own init process, and nodes below a `--root` have their own supervisor.
-pub(super) fn boot(root: &Root) -> String {
-    let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
-    let (kernel, init) = (read("/proc/sys/kernel/random/boot_id"), read("/proc/1/stat"));
-    // Field 22, `starttime`; the third follows the name. Source: proc_pid_stat(5).
-    let init = init.rsplit_once(") ").and_then(|(_, fields)| fields.split(' ').nth(19)).unwrap_or_default();
-    let supervisor = fs::metadata(root.run_dir().join("quorate-node.pid")).and_then(|file| file.modified());
-    let supervisor = supervisor.ok().and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
-    format!("{}/{init}/{}", kernel.trim(), supervisor.unwrap_or_default().as_nanos())
-}
 
 /// Whether the system asks for a reboot, or a kernel was installed since the boot, which Debian does not flag by itself.
 pub(super) fn needs_reboot(root: &Root) -> bool {
@@ -153,7 +143,7 @@ impl Updates {
         };
         Readiness {
             problems,
-            can_reboot: job::reboot_command(&node.root, &config).is_some(),
+            can_reboot: job::Kind::Reboot.command(&node.root, &config).is_some(),
             command: config.command.unwrap_or_default(),
             reboot: reboot.into(),
             busy: self.jobs.is_busy(),
@@ -196,6 +186,19 @@ impl Updates {
             }
             _ => format!("does not respond: {error}"),
         })
+    }
+
+    /// The guests that have a lease, each with its start time if the lease has one.
+    pub(super) async fn running_guests(&self) -> Result<BTreeMap<u32, Option<u64>>> {
+        let mut running = BTreeMap::new();
+        for name in self.node.store.names(lease::DIRECTORY).await? {
+            if let Ok(vmid) = name.parse()
+                && let Some(file) = self.node.store.get(&lease::path(vmid)).await?
+            {
+                running.insert(vmid.get(), lease::started(&file.content));
+            }
+        }
+        Ok(running)
     }
 
     /// The message of a failed call to had.

@@ -135,6 +135,7 @@ impl Updates {
         let nodes: Vec<String> = plan.nodes.into_iter().map(|node| node.node).collect();
         let mut record = Record::new(&format!("{:016x}", rand::random::<u64>()), user, &nodes, options);
         record.started = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        record.track_guests(&self.running_guests().await.context(CANNOT_START)?);
         let task = self.begin(&record.id, user).await;
         if self
             .store(&mut record, previous.map_or(0, |(_, version)| version), Some((task, 0)))
@@ -149,6 +150,9 @@ impl Updates {
 
     /// Writes a record, and returns false if it has changed since `version`. A new task logs the lines after the given one.
     async fn store(&self, record: &mut Record, version: u64, task: Option<(Task, u64)>) -> Result<bool> {
+        if record.state.is_final() {
+            record.track_guests(&self.running_guests().await?);
+        }
         if let Some((task, _)) = &task {
             record.task = task.upid().to_string();
         }

@@ -4,7 +4,7 @@
 //!
 //! | space | key | value |
 //! |---|---|---|
-//! | meta | `replica`, `epochs` | [`Meta`]; the table of epochs |
+//! | meta | `replica`, `epochs`, `lineage` | [`Meta`]; the table of epochs; see `lineage.rs` |
 //! | entry | inode, big-endian | fields of an entry, and the version under which its content lies |
 //! | content | inode, version, big-endian | bytes of a file, now or before; absent when empty |
 //! | history | version, big-endian, then the path | a version of a path (`history/`) |
@@ -23,6 +23,7 @@ use crate::{
     electorate::Electorates,
     entry::Entry,
     epoch::{Epoch, Epochs},
+    lineage::LINEAGE_KEY,
     log::{ChainHash, Record},
     message::put_epochs,
     tree::{Root, Step, Touched},
@@ -233,6 +234,12 @@ impl BatchBuilder {
         let mut out = BytesMut::new();
         put_epochs(&mut out, epochs);
         self.put(Space::Meta, Bytes::from_static(EPOCHS_KEY), out.freeze());
+    }
+
+    pub(crate) fn put_lineage(&mut self, stored: Option<Bytes>) {
+        if let Some(stored) = stored {
+            self.put(Space::Meta, Bytes::from_static(LINEAGE_KEY), stored);
+        }
     }
 
     /// Everything collected, with the meta record, as one batch.

@@ -1,17 +1,25 @@
-//! Conflict copies: what this replica wrote beyond the history that won.
+//! Conflict copies: this replica's writes that the prevailing history lacks.
 //!
-//! It was never acknowledged, or the operator overrode the quorum, but it is somebody's work: before the
-//! winner's state replaces it, it goes to a key space of its own, in the same batch. A copy has a number;
-//! under it, index 0 is a header, and the following ones are the entries that the replica had changed
-//! (with path and content) and the records of what it had done. Only the operator removes copies.
+//! A copy is stored in its own key space, in the batch that adopts the winner's state. Index 0 is a header, followed by the
+//! modified entries and the log records. Only the operator removes copies.
+
+mod restore;
+mod undone;
+
+use std::collections::BTreeSet;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+pub use self::{
+    restore::{RestorePlan, RestoreStep},
+    undone::UndoneChanges,
+};
 use crate::{
     batch::{BatchBuilder, Space, Write},
     entry::Entry,
     epoch::Epoch,
-    log::{Log, Record},
+    log::{Change, ChangeKind, Log, Record},
+    operation::RequestId,
     path::ConfigPath,
     tree::Tree,
     wire::{Put, Reader, WireError},
@@ -48,6 +56,8 @@ pub enum ConflictItem {
     },
     /// Something that the replica had done.
     Record(Record),
+    /// The last item of a copy that needs no review: no acknowledged change of a user was undone. Releases up to 0.2.0 skip it.
+    Harmless,
 }
 
 impl ConflictItem {
@@ -72,6 +82,7 @@ impl ConflictItem {
                 out.put_u8(3);
                 record.encode_to(&mut out);
             }
+            Self::Harmless => out.put_u8(4),
         }
         out.freeze()
     }
@@ -93,6 +104,7 @@ impl ConflictItem {
             }),
             2 => Self::Entry { path: reader.path()?, entry: Entry::decode(&mut reader)? },
             3 => Self::Record(Record::decode(&mut reader)?),
+            4 => Self::Harmless,
             value => return Err(WireError::Unknown { what: "conflict item", value: value.into() }),
         };
         reader.finish()?;
@@ -115,25 +127,76 @@ pub fn removal(keys: impl IntoIterator<Item = Bytes>) -> Vec<Write> {
     keys.into_iter().map(write).collect()
 }
 
-/// Adds a copy to a batch: all entries with a version above `header.common` or listed in `also`, and all
-/// records above it. Returns the paths of the entries.
-pub(crate) fn keep(
-    builder: &mut BatchBuilder,
+/// The items of a copy: all entries with a version above `header.common` or listed in `also`, and all records above it.
+/// `may_matter` is false if no acknowledged change of a user can be among them.
+pub(crate) fn items(
     header: &ConflictHeader,
     also: &[u64],
     tree: &Tree,
     log: &Log,
-) -> Vec<ConfigPath> {
+    winner: &Tree,
+    may_matter: bool,
+) -> Vec<ConflictItem> {
     let changed = |entry: &&Entry| entry.head().version > header.common || also.contains(&entry.inode());
-    let located = |entry: &Entry| Some((tree.path_of(entry.inode())?, entry.clone()));
-    let entries: Vec<(ConfigPath, Entry)> = tree.entries().filter(changed).filter_map(located).collect();
-    let paths = entries.iter().map(|(path, _)| path.clone()).collect();
-    let header_item = std::iter::once(ConflictItem::Header(header.clone()));
-    let entry_items = entries.into_iter().map(|(path, entry)| ConflictItem::Entry { path, entry });
-    let record_items = log.after(header.common).cloned().map(ConflictItem::Record);
-    for (index, item) in header_item.chain(entry_items).chain(record_items).enumerate() {
-        let index = u32::try_from(index).expect("a tree has far fewer than 2^32 entries");
-        builder.put(Space::Conflict, conflict_key(header.number, index), item.encode());
+    let located = |entry: &Entry| {
+        Some(ConflictItem::Entry { path: tree.path_of(entry.inode())?, entry: entry.clone() })
+    };
+    let mut items = vec![ConflictItem::Header(header.clone())];
+    items.extend(tree.entries().filter(changed).filter_map(located));
+    let records = compacted(header, tree, log, winner).into_iter().chain(log.after(header.common).cloned());
+    items.extend(records.map(ConflictItem::Record));
+    if !may_matter || UndoneChanges::of(&items).are_in_effect(winner) {
+        items.push(ConflictItem::Harmless);
+    }
+    items
+}
+
+/// Reconstructs the deletions and renames of common files that the log no longer covers. They get the common version.
+fn compacted(header: &ConflictHeader, tree: &Tree, log: &Log, winner: &Tree) -> Vec<Record> {
+    let common = header.common;
+    if header.version <= common || log.get(common + 1).is_some() {
+        return Vec::new();
+    }
+    let removed: BTreeSet<u64> = log.after(common).filter_map(|record| record.change.removed).collect();
+    let record = |entry: &Entry| {
+        let inode = entry.inode();
+        let old = winner.path_of(inode)?;
+        let (kind, path, from, removed) = match tree.path_of(inode) {
+            None if !removed.contains(&inode) => (ChangeKind::Deleted, old, None, Some(inode)),
+            Some(new) if new != old && tree.entry(inode)?.head().version > common => {
+                (ChangeKind::Renamed, new, Some(old), None)
+            }
+            _ => return None,
+        };
+        let change = Change {
+            version: common,
+            kind,
+            path,
+            from,
+            inode,
+            removed,
+            writer: 0,
+            mtime: 0,
+            caller: None,
+            more: false,
+        };
+        Some(Record { epoch: header.epoch, chain: [0; 32], request: RequestId([0; 16]), change })
+    };
+    winner
+        .entries()
+        .filter(|entry| entry.inode() <= common && !entry.is_directory())
+        .filter_map(record)
+        .collect()
+}
+
+/// Adds a copy to a batch, and returns the paths of its entries.
+pub(crate) fn keep(builder: &mut BatchBuilder, number: u64, items: Vec<ConflictItem>) -> Vec<ConfigPath> {
+    let mut paths = Vec::new();
+    for (index, item) in (0..).zip(items) {
+        builder.put(Space::Conflict, conflict_key(number, index), item.encode());
+        if let ConflictItem::Entry { path, .. } = item {
+            paths.push(path);
+        }
     }
     paths
 }
@@ -167,7 +230,8 @@ mod tests {
 
         // when
         let mut builder = BatchBuilder::default();
-        let paths = keep(&mut builder, &header, &[], &tree, &Log::new(3, [0; 32]));
+        let paths =
+            keep(&mut builder, 4, items(&header, &[], &tree, &Log::new(3, [0; 32]), &Tree::new(), true));
         let meta = Meta {
             promised: Epoch::LOCAL,
             epoch: Epoch::LOCAL,
@@ -188,5 +252,12 @@ mod tests {
         assert_eq!(items[0], ConflictItem::Header(header));
         assert!(matches!(&items[1], ConflictItem::Entry { entry, .. } if &entry.content()[..] == b"new"));
         assert_eq!(items.len(), 2);
+    }
+
+    #[test]
+    fn the_stored_marker_of_a_harmless_copy_is_read_and_written() {
+        let stored = Bytes::from_static(include_bytes!("../tests/data/conflict-harmless-v1"));
+        assert_eq!(ConflictItem::Harmless.encode(), stored);
+        assert_eq!(ConflictItem::decode(stored), Ok(ConflictItem::Harmless));
     }
 }

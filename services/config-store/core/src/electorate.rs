@@ -5,7 +5,7 @@
 //!
 //! Sources: Jajodia and Mutchler, "Dynamic voting algorithms for maintaining the consistency of a replicated database",
 //! 1990; for promises whose fate is unknown, Yeger Lotem, Keidar and Dolev, "Dynamic voting for consistent primary
-//! components", 1997. `docs/protocols/replication.md`, "When the rule for quorum changes".
+//! components", 1997. `docs/internals/replication.md`, "When the rule for quorum changes".
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -65,7 +65,7 @@ fn sum<'a>(votes: impl IntoIterator<Item = (&'a NodeId, &'a u32)>) -> u64 {
 }
 
 /// The electorates that a replica knows: of its last epoch, and of later ones that it promised and that others may have
-/// begun. Empty in a cluster without the two options.
+/// begun. Empty in a cluster without the two options or a QDevice.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Electorates(pub Vec<(Epoch, Electorate)>);
 
@@ -90,7 +90,7 @@ impl Electorates {
         self.0 = all.into_iter().chain([promise]).collect();
     }
 
-    fn since(&self, first: Epoch) -> impl Iterator<Item = &(Epoch, Electorate)> {
+    pub(crate) fn since(&self, first: Epoch) -> impl Iterator<Item = &(Epoch, Electorate)> {
         self.0.iter().filter(move |(epoch, _)| *epoch >= first)
     }
 

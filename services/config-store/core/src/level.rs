@@ -1,6 +1,6 @@
 //! Protocol levels, the features that they unlock, and how a replica announces its level.
 //!
-//! See `docs/protocols/feature-levels.md`, "Config store levels".
+//! See `docs/internals/feature-levels.md`, "Config store levels".
 
 use std::fmt;
 
@@ -12,7 +12,7 @@ impl Level {
     /// The level of the first release, whose replicas announce nothing.
     pub const BASE: Self = Self(1);
     /// The highest level that this release supports.
-    pub const OURS: Self = Self(2);
+    pub const OURS: Self = Self(3);
 
     /// The level with this number; `None` for 0.
     #[must_use]
@@ -42,6 +42,10 @@ pub enum Feature {
     /// Members that enter an epoch without taking part in its round, and the `Fetch` and `Fetched` messages. The participants of
     /// each round decide it, so offline nodes do not hold it back.
     Learners,
+    /// Operations that are exempt from `limits.cfg`. Only the members of the group need it: the others adopt the result.
+    Reserve,
+    /// Forked histories are ranked by users' changes and overrides (`fork.rs`). The participants of each round decide it.
+    Lineage,
 }
 
 impl Feature {
@@ -50,6 +54,8 @@ impl Feature {
     pub const fn level(self) -> Level {
         match self {
             Self::ExtensibleRecords | Self::Learners => Level(2),
+            Self::Reserve => Level(3),
+            Self::Lineage => Level(3),
         }
     }
 }

@@ -55,9 +55,9 @@
 //! **What is promised**, and where it is argued:
 //!
 //! - An acknowledged write is on disk at a majority, in an epoch that this majority has on disk, so every
-//!   later quorate history contains it (`replica/update.rs`, `epoch.rs`). What an override of the quorum
-//!   or a quorum device's vote lets happen without a majority of copies is outside of it; whatever loses
-//!   then is kept as a conflict copy (`conflict.rs`).
+//!   later quorate history contains it (`replica/update.rs`, `epoch.rs`). With a QDevice, a ring that may
+//!   have missed writes waits (`replica/witness.rs`). An override or `two_node` can fork the history: `fork.rs`
+//!   chooses the side that continues, and the other becomes a conflict copy (`conflict.rs`).
 //! - An answer is given once: success, refusal, "nothing was sent", or "unknown" (`request.rs`). A
 //!   request id is performed at most once within the last [`LOG_WINDOW`] versions (`log.rs`).
 //! - Watchers see only what can no longer be lost, each version once (`replica/active.rs`).
@@ -80,6 +80,7 @@
 #![forbid(unsafe_code)]
 
 mod ack;
+mod authorship;
 mod batch;
 mod checksum;
 pub mod conf_change;
@@ -88,10 +89,12 @@ mod electorate;
 mod entry;
 mod epoch;
 mod fetch;
+mod fork;
 mod guest;
 mod history;
 mod io;
 mod level;
+mod lineage;
 mod load;
 mod log;
 mod message;
@@ -101,6 +104,7 @@ mod path;
 mod quorum;
 mod replica;
 mod request;
+mod reserve;
 mod sha256;
 mod stats;
 pub mod status;
@@ -110,9 +114,13 @@ mod transfer;
 mod tree;
 mod wire;
 
+pub use authorship::is_automatic;
 pub use batch::{Batch, BatchId, META_FORMAT, META_KEY, Meta, Space, Write, content_key};
 pub use checksum::Checksum;
-pub use conflict::{ConflictHeader, ConflictItem, conflict_key, removal as conflict_removal};
+pub use conflict::{
+    ConflictHeader, ConflictItem, RestorePlan, RestoreStep, UndoneChanges, conflict_key,
+    removal as conflict_removal,
+};
 pub use electorate::{Electorate, Electorates, Proposal};
 pub use entry::{Entry, Head, Kind, ROOT};
 pub use epoch::{EPOCHS_MAX, Epoch, Epochs};
@@ -120,6 +128,7 @@ pub use guest::{GuestConfig, GuestKind};
 pub use history::{FileVersion, History, HistoryLimits, KeptContent, VersionKind};
 pub use io::{Input, Output, Progress, Reason, State};
 pub use level::{Feature, Level};
+pub use lineage::{Lineage, Report};
 pub use load::{Image, LoadError, Loader};
 pub use log::{ChainHash, Change, ChangeKind, Compacted, LOG_WINDOW, Log, Record};
 pub use message::{MemberState, Message, PIECE_MAX, RoundId, Signed, StreamKind};
@@ -127,7 +136,7 @@ pub use operation::{
     CALLER_MAX, CALLER_TAG, Envelope, Expect, Extensions, Operation, RequestId, TraceContext,
 };
 pub use path::{ConfigPath, NAME_MAX, PATH_MAX, PathError};
-pub use quorum::{ChangingRule, QuorumView, Shortfall};
+pub use quorum::{ChangingRule, DeviceView, QuorumView, Shortfall};
 pub use replica::{LOCK_LIFETIME, REPORT_IN_ORDER_WITHIN, Replica, Settings};
 pub use request::{Applied, Handle, OperationRequest, QUEUE_BYTES_MAX, QUEUE_MAX, Reply, RequestError};
 pub use sha256::sha256;

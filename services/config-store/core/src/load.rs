@@ -11,6 +11,7 @@ use crate::{
     entry::Entry,
     epoch::{Epoch, Epochs},
     history::{FileVersion, HISTORY_FORMAT, History},
+    lineage::{LINEAGE_KEY, Lineage},
     log::{Log, Record},
     message::epochs,
     tree::{EMPTY_VERSION, ReplaceError, Replacement, Root, Tree},
@@ -67,6 +68,7 @@ pub struct Image {
     pub(crate) epoch: Epoch,
     pub(crate) promised: Epoch,
     pub(crate) electorates: Electorates,
+    pub(crate) lineage: Lineage,
     pub(crate) conflicts: u64,
     pub(crate) committed: u64,
     pub(crate) history: History,
@@ -81,6 +83,7 @@ impl Default for Image {
             log: Log::default(),
             epochs: Epochs::default(),
             electorates: Electorates::default(),
+            lineage: Lineage::default(),
             epoch: Epoch::LOCAL,
             promised: Epoch::LOCAL,
             conflicts: 0,
@@ -95,6 +98,7 @@ impl Default for Image {
 #[derive(Debug, Default)]
 pub struct Loader {
     meta: Option<Meta>,
+    lineage: Option<Bytes>,
     epochs: Epochs,
     heads: BTreeMap<u64, Bytes>,
     /// By inode and version.
@@ -140,6 +144,7 @@ impl Loader {
                 self.epochs = epochs(&mut reader)?;
                 reader.finish()?;
             }
+            Space::Meta if key == LINEAGE_KEY => self.lineage = Some(value),
             Space::Meta | Space::Conflict => {}
             Space::Entry => drop(self.heads.insert(number(key)?, value)),
             Space::Content => drop(self.contents.insert(place(key)?, value)),
@@ -171,6 +176,7 @@ impl Loader {
         let log = log(&meta, self.records)?;
         let (history, garbage) = History::load(self.history, &tree, &self.contents);
         Ok(Image {
+            lineage: Lineage::load(self.lineage, meta.epoch, &log),
             tree,
             log,
             epochs: self.epochs,

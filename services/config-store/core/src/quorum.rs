@@ -21,6 +21,23 @@ pub struct QuorumView {
     pub absent: Vec<NodeId>,
     /// With `last_man_standing` or `auto_tie_breaker`.
     pub changing_rule: Option<ChangingRule>,
+    /// An operator has set the expected votes below those of corosync.conf.
+    pub is_overridden: bool,
+    /// The QDevice, if one is configured.
+    pub device: Option<DeviceView>,
+}
+
+/// The QDevice as this node sees it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DeviceView {
+    /// Votes of all nodes of corosync.conf.
+    pub configured: BTreeMap<NodeId, u32>,
+    /// Votes of the device.
+    pub votes: u32,
+    /// Identifies the unbroken period in which the device has voted for this node's rings. Never reused.
+    pub tenure: Option<u64>,
+    /// This ring has the vote, and the other partitions' tenures have ended.
+    pub is_exclusive: bool,
 }
 
 /// What an [`Electorate`](crate::Electorate) is made from.
@@ -108,6 +125,8 @@ pub(crate) mod tests {
         let votes: BTreeMap<NodeId, u32> = present.iter().map(|id| (node(*id), 1)).collect();
         QuorumView {
             changing_rule: None,
+            is_overridden: false,
+            device: None,
             ring: RingId { rep: present[0], seq: 4 },
             quorate: votes.len() as u32 >= quorum,
             expected_votes: expected,

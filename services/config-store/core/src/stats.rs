@@ -43,6 +43,8 @@ pub struct Stats {
     pub indexes_adopted: u64,
     /// Conflict copies kept.
     pub conflicts_kept: u64,
+    /// Conflict copies kept that hold users' acknowledged changes.
+    pub conflicts_to_review: u64,
     /// Trees of equal history that were not the same.
     pub divergences: u64,
     /// Batches handed to the store.

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use quorate_types::{NodeId, RingId};
 
-use crate::{checksum::Checksum, epoch::Epoch, message::MemberState, tree::EMPTY_VERSION};
+use crate::{checksum::Checksum, epoch::Epoch, fork, message::MemberState, tree::EMPTY_VERSION};
 
 /// What a replica needs to have the winner's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,14 +22,15 @@ pub enum CatchUp {
     },
 }
 
-/// The winner of a round: highest epoch, then highest version. Among replicas that should be the same,
-/// the checksum that most of them have; then the lowest node id.
+/// The winner of a round: highest epoch unless histories have forked (`fork.rs`), then highest version. Among replicas
+/// that should be the same, the checksum that most of them have; then the lowest node id.
 ///
 /// # Panics
 /// If there is no state.
 #[must_use]
 pub fn winner(states: &BTreeMap<NodeId, MemberState>) -> NodeId {
-    let rank = |state: &MemberState| (state.epoch, state.version);
+    let prevailing = fork::prevailing_epoch(states);
+    let rank = |state: &MemberState| (Some(state.epoch) == prevailing, state.epoch, state.version);
     let best = states.values().map(rank).max().expect("a round has participants");
     let mut groups: BTreeMap<Checksum, (usize, NodeId)> = BTreeMap::new();
     for (node, state) in states.iter().filter(|(_, state)| rank(state) == best) {
@@ -81,6 +82,7 @@ mod tests {
             log_first: 2,
             epochs: Epochs::new(history.iter().map(|(seq, start)| (epoch(*seq), *start)).collect()),
             electorates: Default::default(),
+            report: None,
         }
     }
 
@@ -130,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn after_an_override_the_ring_decides_and_neither_votes_nor_versions() {
+    fn below_level_3_the_ring_decides_and_neither_votes_nor_versions() {
         let side = |seq, rep, version| MemberState {
             epoch: Epoch { seq, rep, round: 0 },
             ..state(seq, version, &[])

@@ -290,6 +290,8 @@ fn two_nodes_write_together_and_the_survivor_alone() {
     let mut world = synced(2);
     let view = |world: &World, present: &[u32]| QuorumView {
         changing_rule: None,
+        is_overridden: false,
+        device: None,
         ring: world.components[0].ring,
         quorate: true,
         expected_votes: 2,
@@ -449,6 +451,8 @@ fn what_became_certain_is_shown_though_the_quorum_is_lost_meanwhile_in_the_same_
         votes,
         absent: Vec::new(),
         changing_rule: None,
+        is_overridden: false,
+        device: None,
     };
     world.machines.get_mut(&node(2)).unwrap().view = Some(view);
     world.vote(node(2));

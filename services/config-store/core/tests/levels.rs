@@ -53,6 +53,8 @@ fn configure_offline(world: &mut World, absent: &[u32]) {
         votes: (1..=3).map(|id| (node(id), 1)).collect(),
         absent: absent.iter().copied().map(node).collect(),
         changing_rule: None,
+        is_overridden: false,
+        device: None,
     };
     for id in 1..=3 {
         world.input(node(id), Input::Quorum(view.clone()));
@@ -163,6 +165,35 @@ fn random_upgrades_and_downgrades_end_at_the_lowest_level() {
                 world.drain();
                 assert_eq!(level(&mut world, &[1, 2, 3, 4]), *levels.iter().min().unwrap(), "seed {seed}");
             }
+        }
+    }
+}
+
+#[test]
+fn a_full_store_exempts_essential_writes_only_while_no_older_replica_applies_them() {
+    let mut world = cluster(3, &[3, 3, 2]);
+    world.put(node(1), "limits.cfg", b"total: 1");
+    world.drain();
+    for (size, (third, is_accepted)) in
+        (1..).zip([(Some(2), false), (None, true), (Some(2), false), (Some(3), true), (Some(2), false)])
+    {
+        match third {
+            Some(release) => install(&mut world, 3, release),
+            None => world.kill_process(node(3)),
+        }
+        let online: &[u32] = if third.is_some() { &[1, 2, 3] } else { &[1, 2] };
+        world.drain();
+        level(&mut world, online);
+        let content = vec![b'#'; size];
+        world.put(node(1), "corosync.conf", &content);
+        world.drain();
+        for id in online.iter().copied().map(node) {
+            assert_eq!(
+                world.content(id, "corosync.conf").is_some_and(|found| found == content),
+                is_accepted,
+                "step {size}"
+            );
+            assert_eq!(world.replica(id).tree().checksum(), world.replica(node(1)).tree().checksum());
         }
     }
 }

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use config_store_core::{
-    ChangingRule, Compacted, ConfigPath, ConflictItem, Epoch, Expect, Input, LOG_WINDOW, Message, Operation,
-    QuorumView, RequestError, Signed, Space, State,
+    ChangingRule, Compacted, ConfigPath, ConflictItem, Epoch, Expect, Input, LOG_WINDOW, Level, Message,
+    Operation, QuorumView, RequestError, Signed, Space, State,
 };
 use world::{World, machine_events, node};
 
@@ -344,11 +344,15 @@ fn a_replica_that_silently_diverged_is_found_at_once_and_repaired() {
     assert_eq!(world.checks.conflicts, 1);
 }
 
-#[test]
-fn an_operators_override_voids_the_promise_and_tells_the_watchers() {
+/// Merges a write under an override with idle nodes in a later ring. Node 3 is at `level`.
+fn merged_after_override(level: Level) -> World {
     // given: node 1 is forced to be quorate alone and writes
     let mut world = synced(3);
     write(&mut world, 2, 3, 10);
+    world.kill_process(node(3));
+    world.machines.get_mut(&node(3)).unwrap().level = Some(level);
+    world.start_process(node(3));
+    world.run_until("in sync", 20, World::all_synced);
     apart(&mut world, &[&[1], &[2, 3]]);
     world.run_until("in sync", 5, |world| world.replica(node(2)).state() == State::Synced);
     let ring = world.components[0].ring;
@@ -359,8 +363,10 @@ fn an_operators_override_voids_the_promise_and_tells_the_watchers() {
         expected_votes: 1,
         quorum: 1,
         votes,
-        absent: vec![],
+        absent: vec![node(2), node(3)],
         changing_rule: None,
+        is_overridden: true,
+        device: None,
     };
     world.machines.get_mut(&node(1)).unwrap().view = Some(forced);
     world.run_until("forced", 5, |world| world.replica(node(1)).state() == State::Synced);
@@ -373,8 +379,20 @@ fn an_operators_override_voids_the_promise_and_tells_the_watchers() {
     apart(&mut world, &[&[1], &[2, 3]]);
     world.run_until("in sync", 5, |world| world.replica(node(2)).state() == State::Synced);
     together_again(&mut world);
+    world
+}
 
-    // then
+#[test]
+fn a_write_under_an_override_survives_idle_nodes_in_a_later_ring() {
+    let world = merged_after_override(Level::OURS);
+    assert_eq!(world.content(node(2), "forced").unwrap(), "x");
+    assert_eq!((world.checks.conflicts, world.checks.resets), (0, 0));
+}
+
+#[test]
+fn an_operators_override_voids_the_promise_and_tells_the_watchers() {
+    // With a member below level 3, all rank by epoch.
+    let world = merged_after_override(Level::new(2).unwrap());
     assert_eq!(world.content(node(1), "forced"), None);
     assert!(world.conflict_keys(node(1)) > 0);
     assert_eq!(world.checks.resets, 1);

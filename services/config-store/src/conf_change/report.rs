@@ -1,9 +1,10 @@
 //! Publishes the state of corosync.conf on this node: for writers that wait for the outcome, for the preconditions of
 //! membership changes, and for `pvecm status` and `pvecm doctor`.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use config_store_core::conf_change::{Phase, Winner, Word};
+use parking_lot::Mutex;
 use quorate_proto::config::v1::{ConfDifference, ConfRollback, ConfState};
 
 use super::{Task, journal::Rollback};
@@ -19,16 +20,16 @@ pub(crate) struct ConfNotes(Arc<Mutex<(Vec<String>, Option<ConfState>)>>);
 impl ConfNotes {
     /// Sentences; none if all members use the same file and none is on its way.
     pub(crate) fn get(&self) -> Vec<String> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).0.clone()
+        self.0.lock().0.clone()
     }
 
     /// `None` in local mode.
     pub(crate) fn state(&self) -> Option<ConfState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).1.clone()
+        self.0.lock().1.clone()
     }
 
     pub(super) fn set(&self, notes: Vec<String>, state: ConfState) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = (notes, Some(state));
+        *self.0.lock() = (notes, Some(state));
     }
 }
 

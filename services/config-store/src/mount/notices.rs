@@ -12,12 +12,13 @@
 use std::{
     collections::{HashSet, VecDeque},
     ffi::OsStr,
-    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
 use config_store_core::{Place, ROOT, Touch, Tree};
 use fuser::{INodeNo, Notifier};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::{
     sync::{
         Notify,
@@ -85,7 +86,7 @@ pub(super) struct Jobs {
 
 impl Jobs {
     fn lock(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queue.lock()
     }
 
     pub(super) fn push(&self, mut jobs: Vec<Job>) {
@@ -134,7 +135,7 @@ impl Jobs {
             if let Some(job) = queue.jobs.pop_front() {
                 return Some(job);
             }
-            queue = self.filled.wait(queue).unwrap_or_else(PoisonError::into_inner);
+            self.filled.wait(&mut queue);
         }
     }
 }

@@ -6,12 +6,13 @@
 
 use std::{
     ffi::OsStr,
-    sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock, PoisonError, atomic::AtomicBool},
+    sync::{Arc, LazyLock, OnceLock, atomic::AtomicBool},
     time::{Duration, Instant, SystemTime},
 };
 
 use config_store_core::{Applied, ConfigPath, LOCK_DIRECTORY, Operation, ROOT, RequestId, Transaction, Tree};
 use fuser::{Errno, FileType, INodeNo, Notifier};
+use parking_lot::{Mutex, MutexGuard};
 use quorate_types::NodeName;
 use tokio::{runtime::Handle as Runtime, time::timeout_at};
 use tracing::Span;
@@ -118,7 +119,7 @@ impl Shared {
     }
 
     pub(super) fn table(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock()
     }
 
     /// Whether this entry of the tree is the directory of locks.
@@ -147,13 +148,13 @@ impl Shared {
     }
 
     pub(super) fn set_notifier(&self, notifier: Option<Notifier>) {
-        *self.notifier.lock().unwrap_or_else(PoisonError::into_inner) = notifier;
+        *self.notifier.lock() = notifier;
     }
 
     /// Has the kernel drop its pages of an entry now; false if that failed. It waits for pages that are in use, so the caller
     /// must know that there are none.
     pub(super) fn drop_pages(&self, ino: u64) -> bool {
-        let notifier = self.notifier.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let notifier = self.notifier.lock().clone();
         notifier.is_some_and(|notifier| notifier.inval_inode(INodeNo(ino), 0, 0).is_ok())
     }
 
@@ -205,7 +206,7 @@ impl Shared {
     }
 
     fn may_log(&self) -> bool {
-        let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = self.logged.lock();
         let (since, count) = &mut *logged;
         if since.is_none_or(|since| since.elapsed() > WINDOW) {
             (*since, *count) = (Some(Instant::now()), 0);

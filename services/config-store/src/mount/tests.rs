@@ -2,10 +2,6 @@
 //!
 //! Needs root and /dev/fuse; says so and passes where they are missing.
 
-#[allow(unreachable_pub, reason = "it is public in the playground")]
-#[path = "../../../../integration/playground/src/skip.rs"]
-mod skip;
-
 use std::{
     fs,
     io::{Seek as _, Write as _},
@@ -61,7 +57,7 @@ impl World {
         };
         let running = match mount(settings).await {
             Err(why @ (MountError::NotRoot | MountError::NoFuse)) => {
-                skip::not_tested(why);
+                test_support::skip::not_tested(why);
                 return None;
             }
             running => running.expect("mounted"),

@@ -17,7 +17,7 @@ mod tests;
 
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
+        Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::{Instant, SystemTime},
@@ -25,6 +25,7 @@ use std::{
 
 use bytes::Bytes;
 use config_store_core::status::{LogDraft, LogEntry, StatusStore};
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use quorate_types::NodeId;
 use tokio::sync::Notify;
 
@@ -137,16 +138,16 @@ impl Status {
     }
 
     fn store(&self) -> RwLockReadGuard<'_, StatusStore> {
-        self.0.store.read().unwrap_or_else(PoisonError::into_inner)
+        self.0.store.read()
     }
 
     fn change(&self) -> RwLockWriteGuard<'_, StatusStore> {
-        self.0.store.write().unwrap_or_else(PoisonError::into_inner)
+        self.0.store.write()
     }
 
     /// The index, brought up to date.
     fn index(&self) -> MutexGuard<'_, TreeIndex> {
-        let mut index = self.0.index.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut index = self.0.index.lock();
         index.catch_up(&self.0.view, self.0.identities.root());
         index
     }

@@ -4,11 +4,15 @@ use std::collections::BTreeSet;
 
 use config_store_core::{ConfigPath, Tree};
 use quorate_daemon::status;
-use quorate_formats::{datacenter::DatacenterConfig, paths::DATACENTER_CFG};
+use quorate_formats::{
+    datacenter::DatacenterConfig,
+    guest::purge::excluded_from_jobs,
+    paths::{DATACENTER_CFG, JOBS_CFG},
+};
 use quorate_types::{Reason, Vmid};
 use tonic::{Code, Status};
 
-/// Returns `requested` if it is free or, if that is 0, the lowest free VMID in the range `next-id`.
+/// Returns `requested` if it is free or, if that is 0, the lowest free VMID in the range `next-id` that no backup job excludes.
 pub(super) fn find(tree: &Tree, used: &BTreeSet<u32>, requested: u32) -> Result<u32, Status> {
     if requested != 0 {
         if let Err(error) = Vmid::try_from(requested) {
@@ -25,10 +29,15 @@ pub(super) fn find(tree: &Tree, used: &BTreeSet<u32>, requested: u32) -> Result<
         }
         return Ok(requested);
     }
-    let path: ConfigPath = DATACENTER_CFG.parse().expect("a constant path is valid");
-    let content = tree.get(&path).map(|entry| entry.content().clone()).unwrap_or_default();
-    let range = DatacenterConfig::parse(&String::from_utf8_lossy(&content)).next_ids();
-    range.clone().find(|vmid| !used.contains(vmid)).ok_or_else(|| {
+    let read = |path: &str| {
+        let path: ConfigPath = path.parse().expect("a constant path is valid");
+        tree.get(&path).map(|entry| String::from_utf8_lossy(entry.content()).into_owned()).unwrap_or_default()
+    };
+    let range = DatacenterConfig::parse(&read(DATACENTER_CFG)).next_ids();
+    let excluded: BTreeSet<u32> =
+        excluded_from_jobs(&read(JOBS_CFG)).into_iter().map(|(vmid, _)| vmid).collect();
+    let mut free = range.clone().filter(|vmid| !used.contains(vmid));
+    free.clone().find(|vmid| !excluded.contains(vmid)).or_else(|| free.next()).ok_or_else(|| {
         let message = format!(
             "no VMID from {} up to {} is free; widen 'next-id' in datacenter.cfg",
             range.start, range.end

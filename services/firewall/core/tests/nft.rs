@@ -2,10 +2,6 @@
 
 use crate::support;
 
-#[path = "../../../../integration/playground/src/skip.rs"]
-#[allow(unreachable_pub, reason = "the file is a module of a library, too")]
-mod skip;
-
 use std::{
     io::Write as _,
     process::{Command, Stdio},
@@ -71,7 +67,7 @@ fn combinations() -> Texts {
 #[test]
 fn the_kernel_takes_a_ruleset_with_everything_in_it() {
     if let Err(why) = nft("table inet check\n") {
-        skip::not_tested(format!("needs root, nftables and unshare: {}", why.trim()));
+        test_support::skip::not_tested(format!("needs root, nftables and unshare: {}", why.trim()));
         return;
     }
     let texts =

@@ -1,11 +1,9 @@
 //! Decides whether a user or API token is accepted now. Logins, every call and the user lists share this decision.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::{Mutex, PoisonError},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quorate_formats::{
     access::{AccessControl, Permissions},
     credentials::shadow,
@@ -141,7 +139,7 @@ impl Accounts {
         } else if is_past(self.access.tokens.get(id).ok_or(Denial::Unknown)?.expires, now) {
             return Err(Denial::TokenExpired);
         }
-        let mut known = self.permissions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.permissions.lock();
         Ok(known.entry(id.to_owned()).or_insert_with(|| self.access.permissions(id)).clone())
     }
 

@@ -4,11 +4,11 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 
 use super::Role;
@@ -34,7 +34,7 @@ impl LoginLinks {
     /// Creates a link and returns its secret.
     pub fn create(&self, role: Role, lifetime: Duration, now: Instant) -> String {
         let secret = URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>());
-        let mut links = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut links = self.0.lock();
         links.retain(|_, link| link.expires > now);
         if links.len() >= LINKS_MAX
             && let Some(first) = links.iter().min_by_key(|(_, link)| link.expires).map(|(hash, _)| *hash)
@@ -47,7 +47,7 @@ impl LoginLinks {
 
     /// Consumes a link and returns its role; `None` if it is unknown or expired.
     pub fn redeem(&self, secret: &str, now: Instant) -> Option<Role> {
-        let link = self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&hash(secret))?;
+        let link = self.0.lock().remove(&hash(secret))?;
         (link.expires > now).then_some(link.role)
     }
 }

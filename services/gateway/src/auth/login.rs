@@ -2,10 +2,11 @@
 
 use std::{
     net::IpAddr,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant, SystemTime},
 };
 
+use parking_lot::Mutex;
 use quorate_daemon::client::deadline;
 use quorate_formats::{access::Permissions, users::ROOT};
 use quorate_pki::fingerprint::Fingerprint;
@@ -159,13 +160,12 @@ impl Logins {
 
     /// Counts an attempt as failed, until [`Self::succeeded`].
     pub(super) fn attempt(&self, user: &str, from: Option<IpAddr>) -> Result<(), Error> {
-        let begun =
-            self.attempts.lock().unwrap_or_else(PoisonError::into_inner).begin(from, user, Instant::now());
+        let begun = self.attempts.lock().begin(from, user, Instant::now());
         begun.map_err(|wait| Error::TooManyAttempts { seconds: wait.as_secs() + 1 })
     }
 
     pub(super) fn succeeded(&self, user: &str, from: Option<IpAddr>) {
-        self.attempts.lock().unwrap_or_else(PoisonError::into_inner).succeeded(from, user);
+        self.attempts.lock().succeeded(from, user);
     }
 
     pub(super) async fn log_failure(&self, user: &str, from: Option<IpAddr>) {
@@ -214,8 +214,7 @@ impl Logins {
         purpose: &str,
         instead: &'static str,
     ) -> Result<(), Error> {
-        let begun =
-            self.attempts.lock().unwrap_or_else(PoisonError::into_inner).begin(from, ROOT, Instant::now());
+        let begun = self.attempts.lock().begin(from, ROOT, Instant::now());
         begun.map_err(|wait| Error::TooManyRootPasswords { seconds: wait.as_secs() + 1, instead })?;
         let root = self.node.daemons.root().clone();
         let verdict = self.hashes.run(move || root_password::verify(&root, &password, now())).await;

@@ -7,12 +7,10 @@
 //! A renewal keeps the key and revokes nothing: open connections still present the old certificate, and new ones may present
 //! the new one before it is published.
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Instant,
-};
+use std::{sync::Arc, time::Instant};
 
 use corosync_conf::ClusterConf;
+use parking_lot::{Mutex, MutexGuard};
 use quorate_client::ConfigStore;
 use quorate_daemon::Root;
 use quorate_pki::{
@@ -62,7 +60,7 @@ impl Members {
     }
 
     fn busy(&self) -> MutexGuard<'_, BusyCallers> {
-        self.busy.lock().unwrap_or_else(PoisonError::into_inner)
+        self.busy.lock()
     }
 
     async fn check_certificate(&self, certificate: &[u8]) -> Result<NodeName, Error> {

@@ -3,14 +3,11 @@
 //! Both are in `priv/quorate/sessions`, which no session can read. The file is written on logout and revocation. Validation
 //! reads only the local replica, so it works without quorum; while configd is unavailable it uses the last content read.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
-    time::SystemTime,
-};
+use std::{collections::BTreeMap, sync::Arc, time::SystemTime};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quorate_client::{ConfigStore, File};
 use quorate_formats::{access::Permissions, users::ROOT};
 use quorate_pki::token::unix_seconds;
@@ -120,8 +117,8 @@ impl Sessions {
         Self { store, cache: Arc::default() }
     }
 
-    fn cache(&self) -> std::sync::MutexGuard<'_, Cache> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+    fn cache(&self) -> parking_lot::MutexGuard<'_, Cache> {
+        self.cache.lock()
     }
 
     /// The current files, or the last ones read while configd is unavailable.

@@ -2,11 +2,12 @@
 
 use quorate_formats::{
     access::Privilege::{
-        self, DatastoreAllocate, PoolAllocate, SysConsole, VmAllocate, VmBackup, VmClone, VmConfigDisk,
-        VmGuestAgentAudit, VmGuestAgentFileRead, VmGuestAgentFileSystemMgmt, VmGuestAgentFileWrite,
-        VmGuestAgentUnrestricted, VmMigrate, VmPowerMgmt,
+        self, DatastoreAllocate, PoolAllocate, SysConsole, VmAllocate, VmAudit, VmBackup, VmClone,
+        VmConfigDisk, VmGuestAgentAudit, VmGuestAgentFileRead, VmGuestAgentFileSystemMgmt,
+        VmGuestAgentFileWrite, VmGuestAgentUnrestricted, VmMigrate, VmPowerMgmt,
     },
-    guest::{VmConfig, container::ROOTFS, network, references},
+    guest::{VmConfig, container::ROOTFS, network, references, volume},
+    syntax::property,
 };
 use quorate_proto::{cluster::v1::EvacuationOptions, guest::v1 as api, migration::v1::MigrateRequest};
 use quorate_types::GuestKind;
@@ -26,12 +27,25 @@ pub(super) fn power(vmid: u32, is_overriding: bool, needs: &mut Needs) {
     needs.if_overriding(is_overriding);
 }
 
+/// Requires what `HaService` does, if the request stands for a call of it.
+pub(super) fn if_changing_ha(changes_ha: bool, needs: &mut Needs) {
+    if changes_ha {
+        needs.on("/", &[SysConsole]);
+    }
+}
+
 /// Starting or stopping the listed guests, or all of the node.
 pub(super) fn power_all(vmids: &[u32], needs: &mut Needs) {
     if vmids.is_empty() {
         needs.guests_of(needs.node.clone(), &[], &[VmPowerMgmt]);
     }
     vmids.iter().for_each(|vmid| needs.guest(*vmid, &[VmPowerMgmt]));
+}
+
+pub(super) fn features(request: api::GetFeaturesRequest, needs: &mut Needs) {
+    if request.vmid != 0 {
+        needs.guest(request.vmid, &[VmAudit, VmClone]);
+    }
 }
 
 /// Taking a free VMID. guestd rejects one that is in use, so a pool's privileges never reach an existing guest this way.
@@ -55,6 +69,26 @@ pub(super) fn create(request: api::CreateRequest, needs: &mut Needs) {
         volumes::read(&request.template, needs);
     }
     if request.start {
+        guest.require(&[VmPowerMgmt], needs);
+    }
+    let Some(steps) = &request.setup else { return };
+    setup(guest, steps, needs);
+    // An existing volume can be attached without the right to space, but not grown.
+    for entry in request.entries.iter().filter(|entry| steps.min_disk_mib.contains_key(&entry.key)) {
+        let files =
+            property::parts(&entry.value).filter(|part| matches!(part.key, None | Some("file" | "volume")));
+        files.filter_map(|part| volume::storage_of(part.value)).for_each(|storage| needs.space(storage));
+    }
+}
+
+/// The steps of a setup, except for the space on the storages of the disks that it grows.
+fn setup(guest: Subject<'_>, steps: &api::GuestSetup, needs: &mut Needs) {
+    steps.entries.iter().for_each(|entry| guest.set(&entry.key, &entry.value, needs));
+    if !steps.min_disk_mib.is_empty() {
+        guest.require(&[VmConfigDisk], needs);
+    }
+    if_changing_ha(steps.ha, needs);
+    if steps.start {
         guest.require(&[VmPowerMgmt], needs);
     }
 }
@@ -121,6 +155,12 @@ fn clone(source: u32, new: Subject<'_>, storage: &str, snapshot: String, needs: 
 pub(super) fn clone_vm(request: api::CloneGuestRequest, needs: &mut Needs) {
     let new = Subject { vmid: request.new_vmid, kind: GuestKind::Vm, pool: &request.pool };
     clone(request.vmid, new, &request.storage, request.snapshot, needs);
+    if request.migrate {
+        new.require(&[VmMigrate], needs);
+    }
+    if let Some(steps) = &request.setup {
+        setup(new, steps, needs);
+    }
 }
 
 pub(super) fn clone_container(request: api::CloneContainerRequest, needs: &mut Needs) {
@@ -222,6 +262,7 @@ pub(super) fn set_backup_job(request: api::SetBackupJobRequest, needs: &mut Need
 
 pub(super) fn migrate(request: MigrateRequest, needs: &mut Needs) {
     needs.guest(request.vmid, &[VmMigrate]);
+    if_changing_ha(request.queue_for_ha, needs);
     if !request.target_storage.is_empty() {
         needs.space(&request.target_storage);
     }

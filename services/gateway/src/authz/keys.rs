@@ -5,7 +5,7 @@ use quorate_formats::{
         self, SdnUse, SysAccessNetwork, VmAllocate, VmConfigCdrom, VmConfigCloudinit, VmConfigCpu,
         VmConfigDisk, VmConfigHwType, VmConfigMemory, VmConfigNetwork, VmConfigOptions,
     },
-    guest::{VolumeId, cloud_init, drive::Slot, import, keys, network, references, volume},
+    guest::{VolumeId, cloud_init, drive::Slot, import, keys, network, references, settings::schema, volume},
     syntax::property,
 };
 use quorate_types::GuestKind;
@@ -49,7 +49,7 @@ impl Subject<'_> {
         if key == "template" {
             self.require(&[VmAllocate], needs);
         }
-        needs.if_overriding(matches!(key, "lock" | "startup") || keys::gives_host_access(key));
+        needs.if_overriding(schema(self.kind).policy(key).needs_sys_modify || keys::gives_host_access(key));
     }
 
     /// Setting a key to this value.
@@ -92,23 +92,13 @@ fn is_cd_drive(value: &str) -> bool {
 }
 
 fn privileges(kind: GuestKind, key: &str, value: &str) -> &'static [Privilege] {
-    match (key.trim_end_matches(|letter: char| letter.is_ascii_digit()), kind) {
-        _ if Slot::of(key).is_some() && is_cd_drive(value) => &[VmConfigCdrom],
-        _ if references::is_volume_key(key) => &[VmConfigDisk],
-        ("boot" | "bootdisk" | "vmstatestorage", _) => &[VmConfigDisk],
-        ("cores" | "sockets" | "cpu" | "vcpus" | "numa" | "cpulimit" | "cpuunits" | "affinity", _) => {
-            &[VmConfigCpu]
-        }
-        ("memory" | "balloon" | "shares" | "swap" | "hugepages" | "keephugepages", _) => &[VmConfigMemory],
-        ("net", _) | ("hostname" | "nameserver" | "searchdomain", GuestKind::Container) => &[VmConfigNetwork],
-        (
-            "acpi" | "audio" | "hostpci" | "hotplug" | "kvm" | "machine" | "rng" | "scsihw" | "serial"
-            | "smbios" | "tablet" | "usb" | "vga" | "watchdog",
-            _,
-        ) => &[VmConfigHwType],
-        ("features", GuestKind::Container) => &[VmAllocate],
-        _ if cloud_init::is_key(key) => &[VmConfigCloudinit, VmConfigNetwork],
-        _ => &[VmConfigOptions],
+    if Slot::of(key).is_some() && is_cd_drive(value) {
+        &[VmConfigCdrom]
+    } else if references::is_volume_key(key) {
+        // Also a key that the table lacks, such as `scsi31`, keeps a volume.
+        &[VmConfigDisk]
+    } else {
+        schema(kind).policy(key).privileges
     }
 }
 

@@ -50,13 +50,13 @@ fn service<const N: usize>(name: &'static str, methods: [Methods; N]) -> (&'stat
 }
 
 const NONE: &str = "no privilege";
-const READ: &str = "[read access](../security.md#files) to the path";
+const READ: &str = "[read access](security.md#files) to the path";
 
 /// The gateway's own services. Those for access control check privileges themselves, against the version of `user.cfg` that
 /// they replace; the task service knows who owns a task.
 fn access() -> Services {
-    const ACCOUNTS: &str = "[depends on the account](../operations/access.md)";
-    const PERMISSIONS: &str = "[depends on the object](../operations/access.md)";
+    const ACCOUNTS: &str = "[depends on the account](../guide/users.md)";
+    const PERMISSIONS: &str = "[depends on the object](../guide/users.md)";
     vec![
         service(
             "quorate.gateway.v1.AccessService",
@@ -191,8 +191,31 @@ fn membership() -> Services {
                 each("CheckFloatingAddress", || only(Root)),
             ],
         ),
+        service(
+            "quorate.cluster.v1.PowerService",
+            [
+                each("SetNodePower", || node(Manage, &[SysPowerMgmt])),
+                each("ShutDownCluster CancelClusterShutdown", || {
+                    by(Manage, "`Sys.PowerMgmt` and `VM.PowerMgmt` on `/`", |(): (), needs| {
+                        needs.on("/", &[SysPowerMgmt]);
+                        needs.on("/", &[VmPowerMgmt]);
+                    })
+                }),
+            ],
+        ),
+        service(
+            "quorate.guest.v1.HoldService",
+            [each("HoldGuests ShutDownHeldGuests ReleaseGuests", || only(NodeCertificate))],
+        ),
+        service(
+            "quorate.cluster.v1.NodeOptionsService",
+            [each("GetNodeOptions", audit_node), each("SetNodeOptions", || node(Manage, &[SysModify]))],
+        ),
         service("quorate.cluster.v1.SshKeyService", [each("UpdateSshKeys", || only(Local))]),
-        service("quorate.cluster.v1.RestoreService", [each("PlanRestore ApplyRestore", || only(Root))]),
+        service(
+            "quorate.cluster.v1.RestoreService",
+            [each("PlanRestore ApplyRestore ActivateImport", || only(Root))],
+        ),
         service(
             "quorate.quorum.v1.QuorumService",
             [each("GetStatus Watch", audit), each("SetExpected Reload", || only(Local))],
@@ -220,8 +243,8 @@ fn membership() -> Services {
 }
 
 fn config_store() -> Services {
-    const WRITE: &str = "[write access](../security.md#files) to each path";
-    const VISIBLE: &str = "the [paths](../security.md#files) that it may read";
+    const WRITE: &str = "[write access](security.md#files) to each path";
+    const VISIBLE: &str = "the [paths](security.md#files) that it may read";
     vec![
         service(
             "quorate.config.v1.ConfigService",
@@ -264,7 +287,7 @@ fn config_store() -> Services {
                     by(Read, READ, |r: config::GetVersionRequest, needs| files::read(&r.path, needs))
                 }),
                 each("ListConflicts", audit),
-                each("Backup GetConflict", || only(Root)),
+                each("Backup GetConflict RestoreConflict DismissConflict", || only(Root)),
                 each("DropConflict", || only(Local)),
             ],
         ),
@@ -275,13 +298,13 @@ fn config_store() -> Services {
 const GUESTS: &str = "guests with `VM.Audit`";
 
 fn guest_services() -> Services {
-    const CREATE: &str =
-        "`VM.Allocate` on the new guest or its pool; [each setting's](../security.md#settings)";
-    const SET: &str = "[each setting's](../security.md#settings)";
+    const CREATE: &str = "`VM.Allocate` on the new guest or its pool; [each setting's](security.md#settings)";
+    const FEATURES: &str = "`VM.Audit` or `VM.Clone` on the guest, if it names one";
+    const SET: &str = "[each setting's](security.md#settings)";
     const CLONE: &str = "`VM.Clone` on the source; `VM.Allocate` on the new guest or its pool; \
                          `Datastore.AllocateSpace`; `SDN.Use`";
     const RESTORE: &str = "`VM.Allocate` on the new guest or its pool, or `VM.Backup` to replace a guest with its own \
-                           archive; [the archive's](../security.md#volumes); `Datastore.AllocateSpace`";
+                           archive; [the archive's](security.md#volumes); `Datastore.AllocateSpace`";
     const BACKUP: &str =
         "`VM.Backup` on each guest; `Datastore.AllocateSpace`; `Datastore.Allocate` for `prune_backups`";
     const DISK: &str = "`VM.Config.Disk` on the guest; `Datastore.AllocateSpace`";
@@ -298,6 +321,7 @@ fn guest_services() -> Services {
                 vec![
                     ("List", list(GUESTS, filters::guests)),
                     ("Watch", list(GUESTS, filters::guest_event)),
+                    ("GetFeatures", by(Read, FEATURES, guests::features)),
                     ("Create", by(Manage, CREATE, guests::create)),
                     ("SetConfig", by(Manage, SET, guests::set_config)),
                     ("ResizeDisk", by(Manage, DISK, guests::resize)),
@@ -305,18 +329,21 @@ fn guest_services() -> Services {
                         "Start",
                         by(Manage, POWER, |r: api::StartRequest, needs| {
                             power(r.vmid, r.skip_lock || r.for_ha || !r.node_is_off.is_empty(), needs);
+                            guests::if_changing_ha(r.queue_for_ha, needs);
                         }),
                     ),
                     (
                         "Shutdown",
                         by(Manage, POWER, |r: api::ShutdownRequest, needs| {
                             power(r.vmid, r.skip_lock || r.for_ha, needs);
+                            guests::if_changing_ha(r.queue_for_ha, needs);
                         }),
                     ),
                     (
                         "Stop",
                         by(Manage, POWER, |r: api::StopRequest, needs| {
                             power(r.vmid, r.skip_lock || r.for_ha, needs);
+                            guests::if_changing_ha(r.queue_for_ha, needs);
                         }),
                     ),
                     (
@@ -377,7 +404,7 @@ fn guest_services() -> Services {
                 // A dump has the hash of the password.
                 each("DumpCloudInit UpdateCloudInit", || guest(Manage, &[VmConfigCloudinit])),
                 each("Console", || guest(Manage, &[VmConsole])),
-                each("GetCommandLine Monitor", || only(Root)),
+                each("GetCommandLine Monitor RescanVolumes", || only(Root)),
             ],
         ),
         service(
@@ -449,11 +476,11 @@ fn guest_services() -> Services {
     ]
 }
 
-const VOLUMES: &str = "the [volumes](../security.md#volumes) that it may see";
+const VOLUMES: &str = "the [volumes](security.md#volumes) that it may see";
 
 fn storages() -> Services {
     const STORAGES: &str = "storages with any `Datastore.*` privilege";
-    const VOLUME: &str = "[the volume's](../security.md#volumes)";
+    const VOLUME: &str = "[the volume's](security.md#volumes)";
     const ALLOCATE: &str =
         "`Datastore.AllocateSpace` on the storage; `VM.Config.Disk` on the guest, or `Datastore.Allocate`";
     const UPLOAD: &str = "`Datastore.AllocateTemplate` on the storage";
@@ -586,6 +613,7 @@ fn placement() -> Services {
                 }),
             ],
         ),
+        service("quorate.ha.v1.MoverService", [each("Evacuate", || only(Local))]),
         service(
             "quorate.ha.v1.MaintenanceService",
             [
@@ -624,7 +652,7 @@ fn placement() -> Services {
                 each("GetStatus", || list(RESOURCES, filters::ha_status)),
                 each("ListResources", || list(RESOURCES, filters::ha_resources)),
                 each("ListGroups ListRules", audit),
-                each("SetResource RemoveResource SetGroup RemoveGroup SetRule RemoveRule", || {
+                each("SetResource RemoveResource SetGroup RemoveGroup SetRule RemoveRule Disarm Arm", || {
                     cluster(Manage, &[SysConsole])
                 }),
                 each("Command", || {

@@ -18,6 +18,9 @@ pool:dev::100,102::
 pool:prod::200::
 acl:1:/pool/dev:al@pve:PVEVMAdmin,PVEPoolUser:
 acl:1:/vms/300:al@pve:PVEVMUser:
+role:Allocator:VM.Allocate:
+acl:1:/vms/400:al@pve:Allocator:
+acl:1:/storage/audited:al@pve:PVEAuditor:
 acl:1:/storage/dev:al@pve:PVEDatastoreUser:
 acl:1:/sdn/zones/localnetwork/vmbr0:al@pve:PVESDNUser:
 acl:1:/sdn/zones/localnetwork/vmbr1/10:al@pve:PVESDNUser:
@@ -89,7 +92,7 @@ fn reference_page() -> String {
     let mut page = "# Methods\n\n\
         <!-- Generated from the .proto files and services/gateway/src/authz/table.rs: UPDATE_DOCS=1 cargo test -p gatewayd reference -->\n\n\
         Every gRPC method, with the privileges that a user or API token needs for it. Root on a node's socket and the cluster's nodes\n\
-        need none. [Security](../security.md#authorization) explains the checks, and lists the options that also need `Sys.Modify`.\n\
+        need none. [Security](security.md#authorization) explains the checks, and lists the options that also need `Sys.Modify`.\n\
         The `.proto` files document the messages.\n"
         .to_owned();
     let mut files = files();
@@ -111,8 +114,8 @@ fn reference_page() -> String {
                 };
                 let password = match (entry.takes_root_password, entry.rule) {
                     (false, _) => "",
-                    (true, Rule::Manage) => "; takes [the root password](../security.md#the-root-password)",
-                    (true, _) => "; needs [the root password](../security.md#the-root-password)",
+                    (true, Rule::Manage) => "; takes [the root password](security.md#the-root-password)",
+                    (true, _) => "; needs [the root password](security.md#the-root-password)",
                 };
                 let summary = summary(file, service_index, index);
                 writeln!(page, "| `{}` | {summary} | {requirement}{password} |", described.name()).unwrap();
@@ -325,6 +328,48 @@ async fn clones_backups_and_restores_stay_inside_the_pool() {
         };
         judge.expect("BackupJobService/RunBackupJob", request, expected).await;
     }
+}
+
+#[tokio::test]
+async fn a_field_that_stands_for_a_call_needs_its_privileges() {
+    let judge = Judge::new();
+    let none = api::GuestSetup::default;
+    let grow = api::GuestSetup { min_disk_mib: [("scsi0".into(), 8)].into(), ..none() };
+    let create = |vmid, setup| api::CreateRequest { vmid, setup: Some(setup), ..Default::default() };
+    let clone = api::CloneGuestRequest { vmid: 100, new_vmid: 400, ..Default::default() };
+    for (vmid, setup, expected) in [
+        (400, none(), ""),
+        (400, api::GuestSetup { entries: entries("cores:2"), ..none() }, "/vms/400 VM.Config.CPU"),
+        (400, grow.clone(), "/vms/400 VM.Config.Disk"),
+        (400, api::GuestSetup { start: true, ..none() }, "/vms/400 VM.PowerMgmt"),
+        (102, api::GuestSetup { entries: entries("cores:2"), start: true, ..grow.clone() }, ""),
+        (102, api::GuestSetup { ha: true, ..none() }, "/ Sys.Console"),
+    ] {
+        judge.expect("GuestService/Create", create(vmid, setup.clone()), expected).await;
+        let request = api::CloneGuestRequest { new_vmid: vmid, setup: Some(setup), ..clone.clone() };
+        judge.expect("BackupService/CloneGuest", request, expected).await;
+    }
+    for (setup, expected) in [(none(), ""), (grow, "/storage/audited Datastore.AllocateSpace")] {
+        let request =
+            api::CreateRequest { entries: entries("scsi0:audited:vm-102-disk-0"), ..create(102, setup) };
+        judge.expect("GuestService/Create", request, expected).await;
+    }
+    judge
+        .expect(
+            "BackupService/CloneGuest",
+            api::CloneGuestRequest { migrate: true, ..clone },
+            "/vms/400 VM.Migrate",
+        )
+        .await;
+    let (vmid, queue_for_ha, missing) = (100, true, "/ Sys.Console");
+    let request = api::StartRequest { vmid, queue_for_ha, ..Default::default() };
+    judge.expect("GuestService/Start", request, missing).await;
+    let request = api::ShutdownRequest { vmid, queue_for_ha, ..Default::default() };
+    judge.expect("GuestService/Shutdown", request, missing).await;
+    let request = api::StopRequest { vmid, queue_for_ha, ..Default::default() };
+    judge.expect("GuestService/Stop", request, missing).await;
+    let request = migration::MigrateRequest { vmid, queue_for_ha, ..Default::default() };
+    judge.expect("MigrationService/Migrate", request, missing).await;
 }
 
 #[tokio::test]

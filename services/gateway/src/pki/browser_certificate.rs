@@ -42,16 +42,21 @@ pub fn with(config: &ServerConfig, own: Arc<CertifiedKey>) -> Arc<ServerConfig> 
     Arc::new(config)
 }
 
-/// Loads the custom certificate; `None` if there is none or configd is unavailable.
+/// Loads the custom certificate; `None` if there is none. While configd is unavailable, `current` stays in use.
 ///
 /// # Errors
 /// A description of the problem with the files.
-pub async fn find(store: &ConfigStore, node: &str) -> Result<Option<Arc<CertifiedKey>>, String> {
+pub async fn find(
+    store: &ConfigStore,
+    node: &str,
+    current: Option<Arc<CertifiedKey>>,
+) -> Result<Option<Arc<CertifiedKey>>, String> {
     let path = format!("nodes/{node}/pveproxy-ssl");
     let (certificate, key) =
         (store.get(&format!("{path}.pem")).await, store.get(&format!("{path}.key")).await);
-    let Ok(Some(certificate)) = certificate else { return Ok(None) };
-    let Ok(Some(key)) = key else { return Err(format!("{path}.pem exists, but {path}.key is missing")) };
+    let (Ok(certificate), Ok(key)) = (certificate, key) else { return Ok(current) };
+    let Some(certificate) = certificate else { return Ok(None) };
+    let Some(key) = key else { return Err(format!("{path}.pem exists, but {path}.key is missing")) };
     load(&certificate.text(), &key.content)
         .map(Some)
         .map_err(|why| format!("{path}.pem cannot be used: {why}"))

@@ -1,7 +1,8 @@
 //! The TLS configuration of the gateway's port, which follows the node's identity and the certificate for browsers.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use quorate_daemon::telemetry::chain;
 use quorate_pki::{
     identity::Identity,
@@ -41,7 +42,7 @@ impl ServerTls {
     #[must_use]
     pub fn current(&self) -> Arc<ServerConfig> {
         let identity = self.node.identity.current();
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         if !Arc::ptr_eq(&identity, &state.identity) {
             match tls::server_config(&identity) {
                 Ok(config) => state.config = config,
@@ -65,7 +66,8 @@ impl ServerTls {
         let mut identity = self.node.identity.subscribe();
         let mut last_problem = None;
         loop {
-            let found = browser_certificate::find(&self.node.store, self.node.name.as_str()).await;
+            let current = self.state.lock().for_browsers.clone();
+            let found = browser_certificate::find(&self.node.store, self.node.name.as_str(), current).await;
             let problem = found.as_ref().err().cloned();
             if problem.is_some() && problem != last_problem {
                 tracing::warn!(
@@ -74,7 +76,7 @@ impl ServerTls {
                 );
             }
             last_problem = problem;
-            self.state.lock().unwrap_or_else(PoisonError::into_inner).for_browsers = found.ok().flatten();
+            self.state.lock().for_browsers = found.ok().flatten();
             tokio::select! {
                             changed = identity.changed() => if changed.is_err() { return },
             () = tokio::time::sleep(browser_certificate::RELOAD_INTERVAL) => {}

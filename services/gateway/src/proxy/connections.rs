@@ -12,10 +12,11 @@
 use std::{
     collections::BTreeMap,
     net::{IpAddr, Ipv6Addr},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
     time::{Instant, sleep, sleep_until},
@@ -87,10 +88,6 @@ pub struct RunningCall(Arc<Connection>);
 /// A credential check in progress.
 pub struct Verification(Arc<Connection>);
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Addresses that one host may have count as one.
 fn host(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
@@ -116,7 +113,7 @@ impl Connections {
             anonymous_calls: Semaphore::new(ANONYMOUS_CALLS),
             usage: Mutex::new(Usage { place: None, has_request: false, running: 0, last: Instant::now() }),
         });
-        lock(&self.table).insert(&connection, Class::Anonymous, connection.address.to_string());
+        self.table.lock().insert(&connection, Class::Anonymous, connection.address.to_string());
         Slot(connection)
     }
 }
@@ -137,11 +134,11 @@ impl Table {
         let pool = &mut self.pools[class as usize];
         pool.groups.entry(group.clone()).or_default().push(connection.clone());
         pool.len += 1;
-        lock(&connection.usage).place = Some((class, group));
+        connection.usage.lock().place = Some((class, group));
     }
 
     fn remove(&mut self, connection: &Arc<Connection>) {
-        let Some((class, name)) = lock(&connection.usage).place.take() else { return };
+        let Some((class, name)) = connection.usage.lock().place.take() else { return };
         let pool = &mut self.pools[class as usize];
         let Some(group) = pool.groups.get_mut(&name) else { return };
         group.retain(|other| !Arc::ptr_eq(other, connection));
@@ -164,7 +161,7 @@ impl Pool {
             _ => return None,
         };
         let rank = |connection: &&Arc<Connection>| {
-            let usage = lock(&connection.usage);
+            let usage = connection.usage.lock();
             (usage.running > 0, usage.last)
         };
         candidates.into_iter().min_by_key(rank).cloned()
@@ -181,18 +178,18 @@ impl Slot {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        lock(&self.0.all.table).remove(&self.0);
+        self.0.all.table.lock().remove(&self.0);
     }
 }
 
 impl Connection {
     fn class(&self) -> Option<Class> {
-        lock(&self.usage).place.as_ref().map(|(class, _)| *class)
+        self.usage.lock().place.as_ref().map(|(class, _)| *class)
     }
 
     /// Moves an anonymous connection to another pool; any other stays where it is.
     fn promote(self: &Arc<Self>, class: Class, group: &str) {
-        let mut table = lock(&self.all.table);
+        let mut table = self.all.table.lock();
         if self.class() == Some(Class::Anonymous) {
             table.remove(self);
             table.insert(self, class, group.to_owned());
@@ -212,14 +209,14 @@ impl Connection {
 
     /// Records that a request arrived.
     pub fn note_request(&self) {
-        lock(&self.usage).has_request = true;
+        self.usage.lock().has_request = true;
     }
 
     /// Records a call that was authenticated as `caller`.
     #[must_use]
     pub fn begin_call(self: &Arc<Self>, caller: &str) -> RunningCall {
         self.promote(Class::User, caller);
-        lock(&self.usage).running += 1;
+        self.usage.lock().running += 1;
         RunningCall(self.clone())
     }
 
@@ -239,7 +236,7 @@ impl Connection {
         if matches!(self.class(), Some(Class::User | Class::Member)) {
             return Ok(None);
         }
-        let verifications = &mut lock(&self.all.table).verifications;
+        let verifications = &mut self.all.table.lock().verifications;
         if verifications.get(&self.address).is_some_and(|own| *own >= VERIFICATIONS_PER_ADDRESS) {
             return Err(too_many("from one address", VERIFICATIONS_PER_ADDRESS));
         }
@@ -262,7 +259,7 @@ impl Connection {
         }
         let start = Instant::now();
         sleep(self.all.limits.first_request).await;
-        if lock(&self.usage).has_request {
+        if self.usage.lock().has_request {
             self.idle_for(self.all.limits.idle, start).await;
         }
     }
@@ -270,7 +267,7 @@ impl Connection {
     /// Returns when a connection that was asked to close has had enough time to do so.
     pub async fn grace_ended(&self) {
         // Without a request there is nothing to finish, except one that crosses the GOAWAY frame.
-        let has_request = lock(&self.usage).has_request;
+        let has_request = self.usage.lock().has_request;
         let grace = self.all.limits.grace;
         self.idle_for(if has_request { grace } else { grace / 10 }, Instant::now()).await;
     }
@@ -279,7 +276,7 @@ impl Connection {
     async fn idle_for(&self, limit: Duration, start: Instant) {
         loop {
             let end = {
-                let usage = lock(&self.usage);
+                let usage = self.usage.lock();
                 let since = if usage.running > 0 { Instant::now() } else { usage.last.max(start) };
                 since + limit
             };
@@ -297,7 +294,7 @@ fn too_many(scope: &'static str, limit: usize) -> Error {
 
 impl Drop for RunningCall {
     fn drop(&mut self) {
-        let mut usage = lock(&self.0.usage);
+        let mut usage = self.0.usage.lock();
         usage.running -= 1;
         usage.last = Instant::now();
     }
@@ -305,7 +302,7 @@ impl Drop for RunningCall {
 
 impl Drop for Verification {
     fn drop(&mut self) {
-        let verifications = &mut lock(&self.0.all.table).verifications;
+        let verifications = &mut self.0.all.table.lock().verifications;
         let Some(count) = verifications.get_mut(&self.0.address) else { return };
         *count -= 1;
         if *count == 0 {
@@ -342,7 +339,7 @@ mod tests {
 
         assert!(is_evicted(&own[0]) && !own[1..].iter().any(is_evicted) && !is_evicted(&other));
         drop((own, other));
-        assert!(lock(&all.table).pools.iter().all(|pool| pool.len == 0 && pool.groups.is_empty()));
+        assert!(all.table.lock().pools.iter().all(|pool| pool.len == 0 && pool.groups.is_empty()));
     }
 
     #[test]
@@ -397,7 +394,7 @@ mod tests {
         drop(user.0.begin_call("alice@pve"));
         assert!(user.0.begin_verification().is_ok(), "an authenticated connection is exempt");
         drop(held);
-        assert!(lock(&all.table).verifications.is_empty());
+        assert!(all.table.lock().verifications.is_empty());
     }
 
     #[tokio::test]

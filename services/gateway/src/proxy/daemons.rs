@@ -101,13 +101,15 @@ pub fn daemon_of(service: &str) -> Option<&'static str> {
         | "quorate.guest.v1.ConsoleService"
         | "quorate.guest.v1.ContainerService"
         | "quorate.guest.v1.ContentService"
+        | "quorate.guest.v1.HoldService"
         | "quorate.usage.v1.UsageService"
         | "quorate.guest.v1.StorageConfigService"
         | "quorate.guest.v1.MigrationSupportService"
         | "quorate.guest.v1.StorageService" => Some("guestd"),
-        "quorate.ha.v1.HaService" | "quorate.ha.v1.MaintenanceService" | "quorate.ha.v1.PlacementService" => {
-            Some("had")
-        }
+        "quorate.ha.v1.HaService"
+        | "quorate.ha.v1.MaintenanceService"
+        | "quorate.ha.v1.MoverService"
+        | "quorate.ha.v1.PlacementService" => Some("had"),
         "quorate.gateway.v1.ClusterService" | "quorate.gateway.v1.DiagnosticsService" => Some("clusterd"),
         _ if service.starts_with("quorate.cluster.v1.") => Some("clusterd"),
         _ => None,

@@ -3,11 +3,17 @@
 //! Only the first bytes of the request, which hold the VMID, are inspected; both bodies stream through unchanged. A call that
 //! comes from a node, or names one, is served where it arrives, so it is never forwarded twice.
 
+use std::time::Duration;
+
 use axum::body::Body as AxumBody;
 use bytes::{Buf as _, Bytes, BytesMut};
 use futures_util::{StreamExt as _, stream};
-use http::Request;
+use http::{HeaderValue, Request};
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
+use quorate_daemon::{caller::OWNER_OFFLINE_HEADER, client::deadline};
+use quorate_proto::quorum::v1::{
+    self as quorum, quorum_node::State, quorum_service_client::QuorumServiceClient,
+};
 use quorate_types::NodeName;
 
 use super::{
@@ -17,6 +23,8 @@ use super::{
 };
 use crate::auth::Caller;
 
+/// Without a response from quorumd in this time, a call is forwarded to the owner.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 /// Largest encoding of a first field of type `uint32`: the tag and five bytes.
 const FIRST_FIELD: usize = 6;
 /// The protobuf tag of field 1 as a varint.
@@ -30,16 +38,56 @@ pub fn applies_to((service, method): (&str, &str), caller: &Caller) -> bool {
     originates_here && targets_existing_guest(service, method)
 }
 
-/// The guest's owner, if that is another node, and the unchanged request.
+/// The guest's owner, if that is another node, and the request. The calls that edit or recover the guest of an offline node
+/// stay here, with a header that says so.
 pub async fn owner(
     peers: &Peers,
     daemons: &Daemons,
     request: Request<AxumBody>,
 ) -> (Option<NodeName>, Request<AxumBody>) {
-    let (parts, body) = request.into_parts();
+    let (mut parts, body) = request.into_parts();
     let (vmid, body) = peek_vmid(body).await;
     let owner = if vmid == 0 { None } else { owner_of(daemons, vmid).await };
-    (owner.filter(|name| name != peers.own()), Request::from_parts(parts, body))
+    let mut owner = owner.filter(|name| name != peers.own());
+    let method = parts.uri.path().strip_prefix("/quorate.guest.v1.GuestService/");
+    if matches!(method, Some("GetConfig" | "SetConfig" | "Start"))
+        && let Some(name) = &owner
+        && is_offline(daemons, name).await
+    {
+        parts.headers.insert(OWNER_OFFLINE_HEADER, HeaderValue::from_static("1"));
+        owner = None;
+    }
+    (owner, Request::from_parts(parts, body))
+}
+
+/// The destination of a call that names another node. One for the configuration of a guest stays here, as in [`owner`], if that
+/// node owns the guest and is offline.
+pub async fn named(
+    daemons: &Daemons,
+    node: NodeName,
+    request: Request<AxumBody>,
+) -> (Option<NodeName>, Request<AxumBody>) {
+    let method = request.uri().path().strip_prefix("/quorate.guest.v1.GuestService/");
+    if !matches!(method, Some("GetConfig" | "SetConfig")) || !is_offline(daemons, &node).await {
+        return (Some(node), request);
+    }
+    let (mut parts, body) = request.into_parts();
+    let (vmid, body) = peek_vmid(body).await;
+    let is_owner = owner_of(daemons, vmid).await.as_ref() == Some(&node);
+    if is_owner {
+        parts.headers.insert(OWNER_OFFLINE_HEADER, HeaderValue::from_static("1"));
+    }
+    ((!is_owner).then_some(node), Request::from_parts(parts, body))
+}
+
+/// Whether this node is quorate without `node`.
+async fn is_offline(daemons: &Daemons, node: &NodeName) -> bool {
+    let request = deadline(quorum::GetStatusRequest {}, QUORUM_TIMEOUT);
+    let response = QuorumServiceClient::new(daemons.channel("quorumd")).get_status(request).await;
+    response.ok().and_then(|response| response.into_inner().status).is_some_and(|status| {
+        status.quorate
+            && !status.nodes.iter().any(|it| it.name == node.as_str() && it.state() == State::Member)
+    })
 }
 
 /// The node that owns a guest. If the lookup fails, the call goes to the local guestd, which returns a better error.

@@ -1,4 +1,4 @@
-//! The limits of the gateway's TCP ports. `docs/operations/limits.md` documents them.
+//! The limits of the gateway's TCP ports. `docs/reference/limits.md` documents them.
 
 use std::time::Duration;
 

@@ -2,6 +2,7 @@
 
 use std::{io, net::SocketAddr};
 
+use quorate_daemon::scoped::ScopedIp;
 use tokio::net::TcpListener;
 
 /// The purpose of a port.
@@ -88,7 +89,17 @@ pub async fn bind(
     node_toml: &std::path::Path,
 ) -> Result<TcpListener, PortError> {
     let node_toml = node_toml.display().to_string();
-    TcpListener::bind(address).await.map_err(|source| match source.kind() {
+    let local = match address {
+        SocketAddr::V6(v6) if v6.scope_id() == 0 => ScopedIp::from(address.ip()).local(address.port()),
+        _ => Ok(address),
+    };
+    let local = local.map_err(|source| PortError::Other {
+        address,
+        purpose,
+        node_toml: node_toml.clone(),
+        source,
+    })?;
+    TcpListener::bind(local).await.map_err(|source| match source.kind() {
         io::ErrorKind::AddrInUse => PortError::InUse { address, purpose, node_toml },
         io::ErrorKind::AddrNotAvailable => PortError::NotLocal { address, purpose, node_toml },
         _ => PortError::Other { address, purpose, node_toml, source },

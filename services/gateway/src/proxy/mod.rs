@@ -3,7 +3,7 @@
 //! | file | holds |
 //! |---|---|
 //! | `listen.rs`, `ports.rs`, `serve.rs` | binding the ports, with retries; TLS handshakes and HTTP connections |
-//! | `floating.rs` | listeners on the floating address |
+//! | `addresses.rs` | listeners on the host's other addresses and on the floating address |
 //! | `limits.rs`, `connections.rs`, `anonymous.rs` | limits of the ports; connection pools; requests before login |
 //! | `router.rs` | authorization and dispatch |
 //! | `local.rs`, `daemons.rs` | forwarding to this node's daemons |
@@ -13,10 +13,10 @@
 //! | `health.rs` | one health service for the whole node |
 
 pub mod abort;
+pub mod addresses;
 pub mod anonymous;
 pub mod connections;
 pub mod daemons;
-pub mod floating;
 pub mod framing;
 pub mod guest_routing;
 pub mod health;

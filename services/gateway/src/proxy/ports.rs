@@ -13,6 +13,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 pub struct Ports {
     /// Calls over TLS.
     pub tls: TcpListener,
+    /// The address of `tls`.
+    pub address: SocketAddr,
     /// Metrics, if node.toml asks for them.
     pub metrics: Option<TcpListener>,
 }
@@ -31,7 +33,9 @@ impl Ports {
                 Some(address) => Some(listen::bind(address, Port::Metrics, &node_toml).await?),
                 None => None,
             };
-            Ok::<_, BoxError>(Self { tls, metrics })
+            // Without the scope ID, which means nothing to other nodes.
+            let address = SocketAddr::new(address.ip(), tls.local_addr()?.port());
+            Ok::<_, BoxError>(Self { address, tls, metrics })
         };
         bind.await.map_err(|error| chain(error.as_ref()))
     }

@@ -5,11 +5,12 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use http::{HeaderMap, HeaderValue, Request, Response};
+use parking_lot::Mutex;
 use quorate_daemon::{client::DaemonChannel, rpc::client::NODE_HEADER, status};
 use quorate_formats::access::Privileges;
 use quorate_pki::{nodes, peer, validity};
@@ -183,7 +184,7 @@ impl Peers {
     }
 
     async fn channel(&self, node: &NodeName) -> Result<DaemonChannel, Error> {
-        let channels = || self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let channels = || self.channels.lock();
         channels().retain(|_, (since, _)| since.elapsed() < CHANNEL_TTL);
         if let Some((_, channel)) = channels().get(node.as_str()) {
             return Ok(channel.clone());
@@ -194,7 +195,7 @@ impl Peers {
     }
 
     fn evict(&self, node: &NodeName) {
-        self.channels.lock().unwrap_or_else(PoisonError::into_inner).remove(node.as_str());
+        self.channels.lock().remove(node.as_str());
     }
 
     async fn connect(&self, node: &NodeName) -> Result<DaemonChannel, Error> {

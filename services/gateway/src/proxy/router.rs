@@ -301,8 +301,12 @@ impl ProxyState {
         name: &str,
     ) -> HttpResponse {
         let mut node = named.clone().filter(|name| name != self.peers.own());
-        if named.is_none() && guest_routing::applies_to((service, method), caller) {
-            (node, request) = guest_routing::owner(&self.peers, &self.daemons, request).await;
+        if guest_routing::applies_to((service, method), caller) {
+            (node, request) = match node {
+                Some(node) => guest_routing::named(&self.daemons, node, request).await,
+                None if named.is_none() => guest_routing::owner(&self.peers, &self.daemons, request).await,
+                None => (None, request),
+            };
         }
         match (node, daemon_of(service)) {
             (Some(node), _) => {

@@ -33,6 +33,7 @@ use tokio::{
     net::{TcpListener, TcpStream, UnixListener},
     sync::mpsc,
     task::JoinSet,
+    time::{Instant, timeout_at},
 };
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
@@ -43,11 +44,11 @@ use tonic::{
 use tower::{Service, ServiceExt as _};
 
 use super::{
+    addresses::Accepted,
     connections::{Connection, Connections},
-    floating::Accepted,
     limits::{HANDSHAKE_TIMEOUT, Limits},
 };
-use crate::pki::server_tls::ServerTls;
+use crate::{pki::server_tls::ServerTls, web::redirect};
 
 /// How long running calls may take to end once the daemon stops.
 const DRAIN: Duration = Duration::from_secs(5);
@@ -91,11 +92,11 @@ pub async fn local_calls(
     }
 }
 
-/// Serves the TLS port, and the connections to the `floating` address, until `shutdown`; then lets running calls end for a few seconds.
+/// Serves the TLS port, and the connections from `others`, until `shutdown`; then lets running calls end for a few seconds.
 pub async fn tls_calls(
     router: Router,
     listener: TcpListener,
-    floating: mpsc::Receiver<Accepted>,
+    others: mpsc::Receiver<Accepted>,
     config: Arc<ServerTls>,
     limits: Limits,
     shutdown: CancellationToken,
@@ -105,7 +106,17 @@ pub async fn tls_calls(
         let (router, shutdown) = (router.clone(), shutdown.clone());
         Box::pin(async move {
             let peer = stream.peer_addr().ok();
-            let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream));
+            let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
+            let is_plain = shutdown.run_until_cancelled(timeout_at(deadline, is_plain_http(&stream))).await;
+            if let (Some(Ok(true)), Ok(local)) = (is_plain, stream.local_addr()) {
+                let router = redirect::router(local);
+                let requests = Requests { router, connection, tls: None, tunnel: Tunnel::default() };
+                // The connection cannot authenticate, so it gets no more time than a handshake.
+                _ = timeout_at(deadline, serve_connection(stream, public_settings(), requests, shutdown))
+                    .await;
+                return;
+            }
+            let handshake = timeout_at(deadline, acceptor.accept(stream));
             let stream = match shutdown.run_until_cancelled(handshake).await {
                 Some(Ok(Ok(stream))) => stream,
                 Some(Ok(Err(error))) => return tracing::debug!(?peer, %error, "TLS handshake failed"),
@@ -121,7 +132,13 @@ pub async fn tls_calls(
             serve_connection(Coalesced::new(stream, Writes::Coalesced), settings, requests, shutdown).await;
         })
     };
-    accept(listener, floating, limits, &shutdown, serve).await;
+    accept(listener, others, limits, &shutdown, serve).await;
+}
+
+/// An HTTP request starts with its method in upper case, a TLS handshake with the byte 22.
+async fn is_plain_http(stream: &TcpStream) -> bool {
+    let mut first = [0];
+    stream.peek(&mut first).await.is_ok() && first[0].is_ascii_uppercase()
 }
 
 /// Serves `GET /metrics` over plain HTTP until `shutdown`.

@@ -1,15 +1,10 @@
 //! `ListTasks`. A page token is the [name](Upid::name) of the page's last task. Names sort by start time on every node, so the
 //! same token continues the list of each.
 
-use std::{
-    cmp::Reverse,
-    collections::BTreeMap,
-    io,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{cmp::Reverse, collections::BTreeMap, io, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use quorate_daemon::{client::deadline, status::invalid_field};
 use quorate_formats::access::Privilege;
 use quorate_proto::{
@@ -36,7 +31,7 @@ impl Cache {
     /// All readable records with their names, newest first.
     pub(super) fn records(&self, store: &Store) -> io::Result<Vec<(String, Arc<Record>)>> {
         let names = store.names()?;
-        let mut finished = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut finished = self.0.lock();
         finished.retain(|name, _| names.contains(name));
         let with_record = |name: String| {
             if let Some(record) = finished.get(&name) {

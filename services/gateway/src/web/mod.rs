@@ -1,6 +1,7 @@
-//! Browser support: the web UI's files, gRPC-Web and CSRF protection.
+//! Browser support: the web UI's files, gRPC-Web, CSRF protection and the redirect to HTTPS.
 
 pub mod assets;
 pub mod grpc_web;
 pub mod origin;
+pub mod redirect;
 pub mod rest;

@@ -1,6 +1,6 @@
 //! Mounts the REST API at `/api2`. Its gRPC calls enter the router like those of any client, with the same credentials.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use axum::{Router, body::Body as AxumBody, extract::Request, response::Response, routing::any};
 use http::{
@@ -9,6 +9,7 @@ use http::{
     request::Parts,
 };
 use http_body::Body as _;
+use parking_lot::Mutex;
 use quorate_daemon::server::Boxed;
 use quorate_rest::Backend;
 use tonic::{Status, body::Body};
@@ -36,7 +37,7 @@ impl Identified {
     }
 
     fn replace(&self, caller: Option<Caller>) -> Option<Caller> {
-        std::mem::replace(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner), caller)
+        std::mem::replace(&mut self.0.lock(), caller)
     }
 }
 

@@ -8,6 +8,7 @@ use quorate_formats::{
         settings::{self, Finding},
         values::hot_plugs,
     },
+    settings::{Applies, VM},
     syntax::property::Properties,
 };
 use quorate_types::GuestKind;
@@ -48,6 +49,9 @@ pub enum Change {
 /// How to apply the pending change of a key; `None` if it waits for the next start.
 #[must_use]
 pub fn change_of(config: &VmConfig, key: &str) -> Option<Change> {
+    if VM.policy(key).applies != Applies::Live {
+        return None;
+    }
     let pending = config.pending();
     let (old, new) = (config.get(key), pending.get(key));
     let is_rejected = |value| settings::of_entry(GuestKind::Vm, key, value).iter().any(Finding::is_rejected);

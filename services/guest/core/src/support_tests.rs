@@ -130,6 +130,18 @@ fn implemented_hardware_settings_reach_qemu_or_lxc() {
 }
 
 #[test]
+fn a_stated_default_is_what_applies_without_the_key() {
+    for kind in GuestKind::ALL {
+        for (key, _, row) in schema(kind).settings() {
+            let Some(default) = row.policy.default else { continue };
+            let line = format!("{key}: {default}");
+            assert_eq!(schema(kind).check(key, default), [], "{line}");
+            assert_eq!(launched(kind, &line), launched(kind, ""), "{line}");
+        }
+    }
+}
+
+#[test]
 fn no_key_that_is_always_ignored_reaches_qemu_or_lxc() {
     for kind in GuestKind::ALL {
         let is_ignored = |row: &&quorate_formats::settings::Row| {

@@ -1,9 +1,6 @@
 //! BackupService: each call is a task, which goes on if its caller goes away.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
-};
+use std::sync::Arc;
 
 use quorate_proto::guest::v1::{self as api, TaskEvent, backup_service_server::BackupService};
 use quorate_types::Vmid;
@@ -14,10 +11,18 @@ use tracing::Instrument as _;
 
 use super::ResponseStream;
 use crate::{
-    access::Access,
-    backup::{archives, clone, restore, vzdump},
+    checks::access::Access,
     error::Error,
-    guests::Guests,
+    ops::{
+        backup::{self, archives},
+        clone,
+        disk::{
+            import::import_disk,
+            move_disk::{container::move_container_volume, vm::move_disk},
+        },
+        restore,
+    },
+    registry::Guests,
     task::{ProgressSink, Task},
 };
 
@@ -40,13 +45,17 @@ pub(super) fn stream_task<T: Send + 'static>(
     event: impl Fn(TaskEvent) -> T + Send + Sync + 'static,
     work: impl FnOnce(ProgressSink) -> futures_util::future::BoxFuture<'static, Result<T, Error>>,
 ) -> Response<ResponseStream<T>> {
+    stream_responses(|send| work(ProgressSink::new(move |update| send(event(update)))))
+}
+
+/// Like [`stream_task`], for work that builds its own responses.
+fn stream_responses<T: Send + 'static>(
+    work: impl FnOnce(Arc<dyn Fn(T) + Send + Sync>) -> futures_util::future::BoxFuture<'static, Result<T, Error>>,
+) -> Response<ResponseStream<T>> {
     let (responses, stream) = mpsc::channel(CHANNEL_CAPACITY);
     let progress = responses.clone();
-    let sink = ProgressSink::new(move |update| {
-        // Nobody may be listening.
-        let _ = progress.try_send(Ok(event(update)));
-    });
-    let work = work(sink);
+    // Nobody may be listening.
+    let work = work(Arc::new(move |response| drop(progress.try_send(Ok(response)))));
     let whole = async move {
         let ended = work.await.map_err(|error| {
             let status = Status::from(error);
@@ -78,7 +87,7 @@ impl BackupService for Service {
         Ok(stream_task(event, move |progress| {
             Box::pin(async move {
                 let mut task = Task::begin(&guests, vmid, progress)?;
-                let archive = vzdump::backup(&guests, &mut task, &request).await?;
+                let archive = backup::vm::backup(&guests, &mut task, &request).await?;
                 Ok(api::BackupResponse { event: None, archive: Some(archive) })
             })
         }))
@@ -97,7 +106,7 @@ impl BackupService for Service {
         Ok(stream_task(event, move |progress| {
             Box::pin(async move {
                 let task = Task::begin(&guests, vmid, progress)?;
-                restore::restore(&guests, &task, &request, access).await?;
+                restore::vm::restore(&guests, &task, &request, access).await?;
                 Ok(api::RestoreResponse { event: None, vmid: vmid.get() })
             })
         }))
@@ -111,19 +120,8 @@ impl BackupService for Service {
     ) -> Result<Response<Self::CloneGuestStream>, Status> {
         let access = Access::of(&request);
         let (guests, request) = (self.guests.clone(), request.into_inner());
-        let is_full = Arc::new(AtomicBool::new(false));
-        let shared = is_full.clone();
-        let on_full = move || shared.store(true, Ordering::SeqCst);
-        let event = move |event| {
-            let mode =
-                if is_full.load(Ordering::SeqCst) { api::CloneMode::Full } else { api::CloneMode::Linked };
-            api::CloneGuestResponse { event: Some(event), vmid: 0, mode: mode.into() }
-        };
-        Ok(stream_task(event, move |progress| {
-            Box::pin(async move {
-                let (vmid, mode) = clone::clone_vm(&guests, &progress, &request, access, on_full).await?;
-                Ok(api::CloneGuestResponse { event: None, vmid: vmid.get(), mode: mode.into() })
-            })
+        Ok(stream_responses(|send| {
+            Box::pin(async move { clone::clone(&guests, access, request, send).await })
         }))
     }
 
@@ -139,7 +137,7 @@ impl BackupService for Service {
         Ok(stream_task(event, move |progress| {
             Box::pin(async move {
                 let task = Task::begin(&guests, vmid, progress)?;
-                let (key, volume) = guests.import_disk(&task, &request).await?;
+                let (key, volume) = import_disk(&guests, &task, &request).await?;
                 Ok(api::ImportDiskResponse { event: None, volume_id: volume.to_string(), key })
             })
         }))
@@ -158,8 +156,8 @@ impl BackupService for Service {
             Box::pin(async move {
                 let task = Task::begin(&guests, vmid, progress)?;
                 let volume = match request.r#type() {
-                    api::GuestType::Container => guests.move_container_volume(&task, &request).await?,
-                    _ => guests.move_disk(&task, &request).await?,
+                    api::GuestType::Container => move_container_volume(&guests, &task, &request).await?,
+                    _ => move_disk(&guests, &task, &request).await?,
                 };
                 Ok(api::MoveDiskResponse { event: None, volume_id: volume.to_string() })
             })

@@ -17,10 +17,10 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::ResponseStream;
 use crate::{
-    access::Access,
-    console::{self, Connection},
+    checks::access::Access,
     error::Error,
-    guests::Guests,
+    ops::console::{self, Connection, console_outcome, find_console},
+    registry::Guests,
 };
 
 /// Bytes of output in one response.
@@ -50,7 +50,7 @@ impl Service {
     ) -> Result<ResponseStream<api::OpenConsoleResponse>, Status> {
         let first = requests.next().await.ok_or_else(|| invalid_field("vmid", "a VMID is required"))??;
         let vmid = Vmid::try_from(first.vmid).map_err(Error::from)?;
-        let connection = self.guests.find_console(vmid, first.console(), access).await?.open().await?;
+        let connection = find_console(&self.guests, vmid, first.console(), access).await?.open().await?;
         let opened = format!("opened the {} of guest {vmid}", console::name(first.console()));
         let guests = self.guests.clone();
         tokio::spawn(quorate_task::inherit(async move { guests.cluster_log(Priority::Info, opened).await }));
@@ -62,7 +62,7 @@ impl Service {
             let ended = connection.ended.clone();
             let outcome = match shutdown.run_until_cancelled(relay(connection, requests, &responses)).await {
                 Some(ClosedBy::Caller) => Ok(()),
-                Some(ClosedBy::Guest) => guests.console_outcome(vmid, &ended).await.map_err(Status::from),
+                Some(ClosedBy::Guest) => console_outcome(&guests, vmid, &ended).await.map_err(Status::from),
                 None => Err(Status::unavailable("guestd is stopping")),
             };
             if let Err(status) = outcome {
@@ -91,7 +91,7 @@ impl ConsoleService for Service {
     ) -> Result<Response<api::CheckConsoleResponse>, Status> {
         let (access, request) = (Access::of(&request), request.into_inner());
         let vmid = Vmid::try_from(request.vmid).map_err(Error::from)?;
-        self.guests.find_console(vmid, request.console(), access).await?;
+        find_console(&self.guests, vmid, request.console(), access).await?;
         quorate_task::log(format!("the {} is available", console::name(request.console())));
         Ok(Response::new(api::CheckConsoleResponse {}))
     }

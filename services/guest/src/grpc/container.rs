@@ -11,10 +11,14 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{ResponseStream, backup::stream_task};
 use crate::{
-    access::Access,
-    backup::clone::wait_for_turn,
+    checks::access::Access,
     error::Error,
-    guests::Guests,
+    ops::{
+        clone::{container::clone_container, vm::wait_for_turn},
+        console::{self, container::container_interfaces},
+        restore::container::restore_container,
+    },
+    registry::Guests,
     task::{ProgressSink, Task},
 };
 
@@ -45,7 +49,8 @@ impl ContainerService for Service {
         let first = requests.message().await?;
         let first =
             first.ok_or_else(|| quorate_daemon::status::invalid_field("vmid", "a VMID is required"))?;
-        let (session, shutdown) = (self.guests.attach(&first).await?, self.shutdown.clone());
+        let (session, shutdown) =
+            (console::container::attach(&self.guests, &first).await?, self.shutdown.clone());
         let (responses, stream) = mpsc::channel(CHANNEL_CAPACITY);
         tokio::spawn(async move {
             if shutdown.run_until_cancelled(session.relay(first, requests, &responses)).await.is_none() {
@@ -71,7 +76,7 @@ impl ContainerService for Service {
                 let task = Task::begin(&guests, vmid, progress)?;
                 let clone_task =
                     Task::begin(&guests, Vmid::try_from(request.new_vmid)?, ProgressSink::new(|_| ()))?;
-                guests.clone_container(&task, &clone_task, &request, access).await?;
+                clone_container(&guests, &task, &clone_task, &request, access).await?;
                 Ok(api::CloneContainerResponse { event: None, vmid: request.new_vmid })
             })
         }))
@@ -89,7 +94,7 @@ impl ContainerService for Service {
         Ok(stream_task(event, move |progress| {
             Box::pin(async move {
                 let task = Task::begin(&guests, Vmid::try_from(request.vmid)?, progress)?;
-                guests.restore_container(&task, &request, access).await?;
+                restore_container(&guests, &task, &request, access).await?;
                 Ok(api::RestoreContainerResponse { event: None, vmid: request.vmid })
             })
         }))
@@ -101,7 +106,7 @@ impl ContainerService for Service {
     ) -> Result<Response<api::ListInterfacesResponse>, Status> {
         let vmid = Vmid::try_from(request.get_ref().vmid).map_err(Error::from)?;
         Ok(Response::new(api::ListInterfacesResponse {
-            interfaces: self.guests.container_interfaces(vmid).await?,
+            interfaces: container_interfaces(&self.guests, vmid).await?,
         }))
     }
 
@@ -109,7 +114,7 @@ impl ContainerService for Service {
         &self,
         request: Request<api::ListTemplatesRequest>,
     ) -> Result<Response<api::ListTemplatesResponse>, Status> {
-        let templates = self.guests.container_templates(&request.get_ref().storage).await?;
+        let templates = self.guests.storages.container_templates(&request.get_ref().storage).await?;
         Ok(Response::new(api::ListTemplatesResponse { templates }))
     }
 }

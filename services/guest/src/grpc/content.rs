@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use guestd_volumes::content::{download::download, query::query, sort_key, upload::upload};
 use quorate_daemon::page::page;
 use quorate_proto::guest::v1::{self as api, content_service_server::ContentService};
 use quorate_types::Vmid;
@@ -11,12 +12,7 @@ use tonic::{Request, Response, Status, Streaming};
 use tracing::Instrument as _;
 
 use super::{ResponseStream, run_to_completion};
-use crate::{
-    access::Access,
-    content::{download::download, query::query, sort_key, upload::upload},
-    error::Error,
-    guests::Guests,
-};
+use crate::{checks::access::Access, error::Error, ops::disk::free, registry::Guests};
 
 /// Progress reports that a slow reader may be behind; it misses further ones, but never the end.
 const CHANNEL_CAPACITY: usize = 16;
@@ -40,7 +36,7 @@ impl ContentService for Service {
     ) -> Result<Response<api::ListContentResponse>, Status> {
         let api::ListContentRequest { storage, content, vmid, page_size, page_token } = request.into_inner();
         let vmid = (vmid != 0).then(|| Vmid::try_from(vmid)).transpose().map_err(Error::from)?;
-        let contents = self.guests.list_content(&storage, &content, vmid).await?;
+        let contents = self.guests.contents.list_content(&storage, &content, vmid).await?;
         let (contents, next_page_token) = page(contents, page_size, &page_token, sort_key)?;
         Ok(Response::new(api::ListContentResponse { contents, next_page_token }))
     }
@@ -49,7 +45,7 @@ impl ContentService for Service {
         &self,
         request: Request<api::GetContentRequest>,
     ) -> Result<Response<api::GetContentResponse>, Status> {
-        let content = self.guests.content(&request.into_inner().volume_id).await?;
+        let content = self.guests.contents.content(&request.into_inner().volume_id).await?;
         Ok(Response::new(api::GetContentResponse { content: Some(content) }))
     }
 
@@ -58,7 +54,10 @@ impl ContentService for Service {
         request: Request<Streaming<api::UploadContentRequest>>,
     ) -> Result<Response<api::UploadContentResponse>, Status> {
         let (guests, access, messages) = (self.guests.clone(), Access::of(&request), request.into_inner());
-        run_to_completion(async move { upload(&guests, messages, access).await }).await
+        run_to_completion(async move {
+            Ok(upload(&guests.contents, messages, &|kind| access.check_file(kind)).await?)
+        })
+        .await
     }
 
     type DownloadContentStream = ResponseStream<api::DownloadContentResponse>;
@@ -79,9 +78,14 @@ impl ContentService for Service {
                     ..Default::default()
                 }));
             };
-            let ended =
-                download(&guests, request, access, &report, quorate_task::cancellation().cancelled_owned())
-                    .await;
+            let ended = download(
+                &guests.contents,
+                request,
+                &|kind| access.check_file(kind),
+                &report,
+                quorate_task::cancellation().cancelled_owned(),
+            )
+            .await;
             let _ = responses.send(ended.map_err(Status::from)).await;
         };
         tokio::spawn(quorate_task::inherit(work).in_current_span());
@@ -92,7 +96,7 @@ impl ContentService for Service {
         &self,
         request: Request<api::QueryUrlRequest>,
     ) -> Result<Response<api::QueryUrlResponse>, Status> {
-        Ok(Response::new(query(&self.guests, request.get_ref()).await?))
+        Ok(Response::new(query(&self.guests.contents, request.get_ref()).await?))
     }
 
     async fn delete_content(
@@ -105,9 +109,85 @@ impl ContentService for Service {
         }
         let (guests, request) = (self.guests.clone(), request.into_inner());
         run_to_completion(async move {
-            guests.delete_content(&request.volume_id, request.force, access).await?;
+            free::delete_content(&guests, &request.volume_id, request.force, access).await?;
             Ok(api::DeleteContentResponse {})
         })
         .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use bytes::Bytes;
+    use quorate_proto::guest::v1::{NewFile, UploadContentRequest};
+    use quorate_types::Reason;
+
+    use super::*;
+    use crate::{
+        error::VolumeError,
+        testing::{self, FakeStore},
+    };
+
+    #[tokio::test]
+    async fn a_rejected_upload_has_its_reason_and_leaves_no_file() {
+        let configd = FakeStore::default();
+        configd.put("storage.cfg", "dir: local\n\tpath /vz\n\tcontent iso,snippets,vztmpl\n");
+        let (root, guests) = testing::guests("hp1", &configd);
+        let file = NewFile {
+            storage: "local".into(),
+            content: "iso".into(),
+            filename: "a.iso".into(),
+            ..NewFile::default()
+        };
+        let whole = UploadContentRequest {
+            file: Some(file.clone()),
+            data: Bytes::from("abc"),
+            complete: true,
+            ..Default::default()
+        };
+        let with = |file| UploadContentRequest { file: Some(file), ..whole.clone() };
+        let named = |content: &str, filename: &str| {
+            with(NewFile { content: content.into(), filename: filename.into(), ..file.clone() })
+        };
+        let send = async |message, access: Access| {
+            upload(&guests.contents, futures_util::stream::iter([Ok(message)]), &|kind| {
+                access.check_file(kind)
+            })
+            .await
+        };
+
+        for (message, reason) in [
+            (UploadContentRequest { complete: false, ..whole.clone() }, Reason::TransferFailed),
+            (UploadContentRequest { file_bytes: Some(2), ..whole.clone() }, Reason::TransferFailed),
+            (UploadContentRequest { file_bytes: Some(4), ..whole.clone() }, Reason::TransferFailed),
+            (UploadContentRequest { file_bytes: Some(u64::MAX), ..whole.clone() }, Reason::StorageFull),
+            (UploadContentRequest { checksum: "0".repeat(64), ..whole.clone() }, Reason::ChecksumMismatch),
+            (with(NewFile { checksum: "0".into(), ..file.clone() }), Reason::FieldInvalid),
+            (with(NewFile { filename: "../a".into(), ..file.clone() }), Reason::VolumeInvalid),
+            (with(NewFile { executable: true, ..file.clone() }), Reason::FieldInvalid),
+            (named("import", "a.raw"), Reason::StorageUnusable),
+            (named("snippets", "a.py"), Reason::OperatorOnly),
+            (named("vztmpl", "a.tar"), Reason::OperatorOnly),
+        ] {
+            let status = Status::from(send(message, Access::Session).await.unwrap_err());
+            assert_eq!(quorate_daemon::status::reason_of(&status), Some(reason), "{status}");
+        }
+        let count = |directory: &str| fs::read_dir(root.path().join(directory)).unwrap().count();
+        assert_eq!([count("vz/template/iso"), count("var/lib/quorate/guestd/operations")], [0, 0]);
+
+        let stored = send(whole.clone(), Access::Session).await.unwrap();
+        assert!(stored.checksum.starts_with("ba7816bf"), "the SHA-256 of 'abc'");
+        assert_eq!(fs::read(stored.content.unwrap().path).unwrap(), b"abc");
+        assert!(matches!(send(whole.clone(), Access::Full).await, Err(VolumeError::VolumeExists(_))));
+        free::delete_content(&guests, "local:iso/a.iso", false, Access::Session).await.unwrap();
+
+        for (content, filename) in [("snippets", "a.py"), ("vztmpl", "a.tar")] {
+            let stored = send(named(content, filename), Access::Full).await.unwrap().content.unwrap();
+            let denied = free::delete_content(&guests, &stored.volume_id, false, Access::Session).await;
+            assert!(matches!(denied, Err(Error::OperatorOnly(_))), "{content}");
+            free::delete_content(&guests, &stored.volume_id, false, Access::Full).await.unwrap();
+        }
     }
 }

@@ -1,9 +1,10 @@
 //! GuestService.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
-use quorate_daemon::status;
-use quorate_formats::guest::{VolumeId, cloud_init::pending};
+use guestd_qemu::{agent, monitor};
+use quorate_daemon::{caller::OWNER_OFFLINE_HEADER, status};
+use quorate_formats::guest::cloud_init::pending;
 use quorate_proto::guest::v1::{self as api, guest_service_server::GuestService, monitor_request::Command};
 use quorate_types::{GuestKind, Reason, Vmid};
 use tokio::sync::{broadcast::error::RecvError, mpsc};
@@ -11,19 +12,24 @@ use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::{ResponseStream, backup::stream_task, run_to_completion};
+use super::{ResponseStream, backup::stream_task, console, run_to_completion};
 use crate::{
-    access::Access,
-    bulk::Bulk,
-    config_change::{ConfigUpdate, apply_pending},
+    checks::access::Access,
     error::Error,
-    guests::Guests,
-    life_cycle::{StartOptions, check_lock},
-    qemu::{agent, monitor, plan},
+    ha::fence,
+    ops::{
+        cloud_init::{cloud_init_data, update_cloud_init},
+        configure::{self, change::apply_pending, view::view_config},
+        create,
+        disk::rescan,
+        migrate::mobility,
+        power::{self, bulk::Bulk, life_cycle, vm::next_command_line},
+        recover::{self, OfflineGuest},
+        snapshot,
+    },
+    registry::{Guests, config::check_lock},
 };
 
-/// How long a guest has to switch itself off if the caller says nothing.
-const DEFAULT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Answers that a slow reader may be behind.
 const CHANNEL_CAPACITY: usize = 16;
 
@@ -54,14 +60,32 @@ impl Service {
             _ => Ok(vmid),
         }
     }
+
+    /// The guest of a request, if `is_wanted` and its owner is offline.
+    async fn offline(
+        &self,
+        is_wanted: bool,
+        vmid: Vmid,
+        wanted: api::GuestType,
+    ) -> Result<Option<OfflineGuest>, Error> {
+        let guest = if is_wanted { recover::offline_guest(&self.guests, vmid).await? } else { None };
+        match (guest.as_ref().map(|guest| guest.loaded.kind), wanted) {
+            (Some(is @ GuestKind::Vm), api::GuestType::Container)
+            | (Some(is @ GuestKind::Container), api::GuestType::VirtualMachine) => {
+                Err(Error::WrongGuestType { vmid: vmid.get(), is })
+            }
+            _ => Ok(guest),
+        }
+    }
+}
+
+/// Whether the gateway has sent a request here in place of the guest's offline owner.
+fn is_redirected<T>(request: &Request<T>) -> bool {
+    request.metadata().contains_key(OWNER_OFFLINE_HEADER)
 }
 
 fn vmid(number: u32) -> Result<Vmid, Status> {
     Ok(Vmid::try_from(number).map_err(Error::from)?)
-}
-
-fn shutdown_timeout(milliseconds: u64) -> Duration {
-    if milliseconds == 0 { DEFAULT_SHUTDOWN_TIMEOUT } else { Duration::from_millis(milliseconds) }
 }
 
 #[tonic::async_trait]
@@ -70,13 +94,30 @@ impl GuestService for Service {
         Ok(Response::new(api::ListResponse { guests: self.guests.statuses().await? }))
     }
 
+    async fn get_features(
+        &self,
+        _: Request<api::GetFeaturesRequest>,
+    ) -> Result<Response<api::GetFeaturesResponse>, Status> {
+        Ok(Response::new(api::GetFeaturesResponse { setup: true, clone_migration: true }))
+    }
+
     async fn get_config(
         &self,
         request: Request<api::GetConfigRequest>,
     ) -> Result<Response<api::GetConfigResponse>, Status> {
+        let is_redirected = is_redirected(&request);
         let (access, request) = (Access::of(&request), request.into_inner());
         let vmid = self.guest(request.vmid, request.r#type()).await?;
-        Ok(Response::new(self.guests.view_config(vmid, &request, access).await?))
+        if let Some(guest) = self.offline(is_redirected, vmid, request.r#type()).await? {
+            return Ok(Response::new(configure::view::view(
+                vmid,
+                guest.node,
+                guest.loaded,
+                &request,
+                access,
+            )?));
+        }
+        Ok(Response::new(view_config(&self.guests, vmid, &request, access).await?))
     }
 
     async fn create(
@@ -85,57 +126,39 @@ impl GuestService for Service {
     ) -> Result<Response<api::CreateResponse>, Status> {
         let access = Access::of(&request);
         let (guests, request) = (self.guests.clone(), request.into_inner());
-        let abandoned = quorate_task::cancellation();
-        run_to_completion(async move {
-            let with = |vmid: Vmid| api::CreateRequest { vmid: vmid.get(), ..request.clone() };
-            let (vmid, ()) = guests
-                .with_vmid(request.vmid, |vmid| create(&guests, access, with(vmid), &abandoned))
-                .await?;
-            if request.start {
-                guests.start(vmid, StartOptions::default()).await?;
-            }
-            let warnings = guests.warnings(vmid).await?;
-            Ok(api::CreateResponse { status: Some(guests.status(vmid).await?), warnings })
-        })
-        .await
+        run_to_completion(async move { create::create(&guests, access, request).await }).await
     }
 
     async fn set_config(
         &self,
         request: Request<api::SetConfigRequest>,
     ) -> Result<Response<api::SetConfigResponse>, Status> {
+        let is_redirected = is_redirected(&request);
         let (access, guests, mut request) = (Access::of(&request), self.guests.clone(), request.into_inner());
         let vmid = self.guest(request.vmid, request.r#type()).await?;
-        guests.drop_repeated_mounts(vmid, &mut request.entries).await?;
+        if let Some(guest) = self.offline(is_redirected, vmid, request.r#type()).await? {
+            return Ok(Response::new(recover::set_offline_config(&guests, &guest, &request, access).await?));
+        }
+        configure::change::drop_repeated_mounts(&guests, vmid, &mut request.entries).await?;
         access.check_set(&guests, &request).await?;
         let abandoned = quorate_task::cancellation();
-        run_to_completion(async move { set_config(&guests, vmid, request, &abandoned).await }).await
+        run_to_completion(async move { configure::set_config(&guests, vmid, request, &abandoned).await })
+            .await
     }
 
     async fn start(
         &self,
         request: Request<api::StartRequest>,
     ) -> Result<Response<api::StartResponse>, Status> {
+        let is_redirected = is_redirected(&request);
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = self.guest(request.vmid, request.r#type()).await?;
-        run_to_completion(async move {
-            let api::StartRequest { skip_lock, paused, node_is_off, for_ha, hand_to_ha, .. } = request;
-            let options = StartOptions { skip_lock, paused, node_is_off, for_ha, ..StartOptions::default() };
-            match guests.start(vmid, options).await {
-                Err(Error::HaManaged(_)) if hand_to_ha => {
-                    guests.start_through_ha(vmid, skip_lock).await?;
-                    // HA may have chosen another node.
-                    return Ok(api::StartResponse {
-                        status: guests.status(vmid).await.ok(),
-                        warnings: Vec::new(),
-                    });
-                }
-                started => started?,
-            }
-            let warnings = guests.warnings(vmid).await?;
-            Ok(api::StartResponse { status: Some(guests.status(vmid).await?), warnings })
-        })
-        .await
+        let offline =
+            self.offline(is_redirected || !request.node_is_off.is_empty(), vmid, request.r#type()).await?;
+        if let Some(guest) = offline.filter(|guest| guest.node != request.node_is_off) {
+            return Err(guest.unreachable("start").into());
+        }
+        run_to_completion(async move { power::start(&guests, vmid, request).await }).await
     }
 
     async fn shutdown(
@@ -143,33 +166,14 @@ impl GuestService for Service {
         request: Request<api::ShutdownRequest>,
     ) -> Result<Response<api::ShutdownResponse>, Status> {
         let request = request.into_inner();
-        let timeout = shutdown_timeout(request.timeout_ms);
         let vmid = self.guest(request.vmid, request.r#type()).await?;
-        let api::ShutdownRequest { force_stop, skip_lock, for_ha, hand_to_ha, .. } = request;
-        let forced = match self.guests.shut_down(vmid, timeout, force_stop, skip_lock, for_ha).await {
-            Err(Error::HaManaged(_)) if hand_to_ha => {
-                self.guests.stop_through_ha(vmid, timeout, force_stop, skip_lock).await?
-            }
-            forced => forced?,
-        };
-        Ok(Response::new(api::ShutdownResponse { forced }))
+        Ok(Response::new(power::shut_down(&self.guests, vmid, request).await?))
     }
 
     async fn stop(&self, request: Request<api::StopRequest>) -> Result<Response<api::StopResponse>, Status> {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = self.guest(request.vmid, request.r#type()).await?;
-        run_to_completion(async move {
-            let was_running = match guests.stop(vmid, request.skip_lock, request.for_ha).await {
-                Err(Error::HaManaged(_)) if request.hand_to_ha => {
-                    let was_running = guests.is_running(vmid);
-                    guests.stop_through_ha(vmid, Duration::ZERO, true, request.skip_lock).await?;
-                    was_running
-                }
-                was_running => was_running?,
-            };
-            Ok(api::StopResponse { was_running })
-        })
-        .await
+        run_to_completion(async move { power::stop(&guests, vmid, request).await }).await
     }
 
     async fn reset(
@@ -177,7 +181,7 @@ impl GuestService for Service {
         request: Request<api::ResetRequest>,
     ) -> Result<Response<api::ResetResponse>, Status> {
         let request = request.into_inner();
-        self.guests.reset(vmid(request.vmid)?, request.skip_lock).await?;
+        life_cycle::reset(&self.guests, vmid(request.vmid)?, request.skip_lock).await?;
         Ok(Response::new(api::ResetResponse {}))
     }
 
@@ -187,15 +191,7 @@ impl GuestService for Service {
     ) -> Result<Response<api::RebootResponse>, Status> {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = vmid(request.vmid)?;
-        run_to_completion(async move {
-            let timeout = shutdown_timeout(request.timeout_ms);
-            match request.r#type() {
-                api::GuestType::Container => guests.reboot_container(vmid, timeout).await?,
-                _ => guests.reboot(vmid, timeout).await?,
-            }
-            Ok(api::RebootResponse { warnings: guests.warnings(vmid).await? })
-        })
-        .await
+        run_to_completion(async move { power::reboot(&guests, vmid, request).await }).await
     }
 
     async fn destroy(
@@ -204,15 +200,7 @@ impl GuestService for Service {
     ) -> Result<Response<api::DestroyResponse>, Status> {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = self.guest(request.vmid, request.r#type()).await?;
-        run_to_completion(async move {
-            if request.force && guests.is_running(vmid) {
-                guests.stop_for_destroy(vmid, request.skip_lock, request.purge).await?;
-            }
-            let freed =
-                guests.destroy(vmid, request.unreferenced_disks, request.skip_lock, request.purge).await?;
-            Ok(api::DestroyResponse { freed })
-        })
-        .await
+        run_to_completion(async move { create::destroy(&guests, vmid, request).await }).await
     }
 
     async fn convert_to_template(
@@ -221,16 +209,7 @@ impl GuestService for Service {
     ) -> Result<Response<api::ConvertToTemplateResponse>, Status> {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = self.guest(request.vmid, request.r#type()).await?;
-        run_to_completion(async move {
-            if request.r#type() == api::GuestType::Container {
-                let entry = api::ConfigEntry { key: "template".to_owned(), value: "1".to_owned() };
-                guests.set_config(vmid, &[entry], &[], "", false).await?;
-            } else {
-                guests.make_template(vmid).await?;
-            }
-            Ok(api::ConvertToTemplateResponse {})
-        })
-        .await
+        run_to_completion(async move { configure::convert_to_template(&guests, vmid, request).await }).await
     }
 
     async fn suspend_guest(
@@ -238,7 +217,7 @@ impl GuestService for Service {
         request: Request<api::SuspendGuestRequest>,
     ) -> Result<Response<api::SuspendGuestResponse>, Status> {
         let request = request.into_inner();
-        self.guests.set_paused(vmid(request.vmid)?, true, request.skip_lock).await?;
+        life_cycle::set_paused(&self.guests, vmid(request.vmid)?, true, request.skip_lock).await?;
         Ok(Response::new(api::SuspendGuestResponse {}))
     }
 
@@ -247,8 +226,19 @@ impl GuestService for Service {
         request: Request<api::ResumeGuestRequest>,
     ) -> Result<Response<api::ResumeGuestResponse>, Status> {
         let request = request.into_inner();
-        self.guests.set_paused(vmid(request.vmid)?, false, request.skip_lock).await?;
+        life_cycle::set_paused(&self.guests, vmid(request.vmid)?, false, request.skip_lock).await?;
         Ok(Response::new(api::ResumeGuestResponse {}))
+    }
+
+    async fn rescan_volumes(
+        &self,
+        request: Request<api::RescanVolumesRequest>,
+    ) -> Result<Response<api::RescanVolumesResponse>, Status> {
+        let (guests, request) = (self.guests.clone(), request.into_inner());
+        if request.vmid != 0 {
+            self.guest(request.vmid, request.r#type()).await?;
+        }
+        run_to_completion(async move { rescan::rescan(&guests, &request).await }).await
     }
 
     async fn resize_disk(
@@ -257,17 +247,7 @@ impl GuestService for Service {
     ) -> Result<Response<api::ResizeDiskResponse>, Status> {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = vmid(request.vmid)?;
-        run_to_completion(async move {
-            if request.r#type() == api::GuestType::Container {
-                return Ok(api::ResizeDiskResponse {
-                    virtual_bytes: guests.resize_container(vmid, &request).await?,
-                });
-            }
-            let api::ResizeDiskRequest { disk, size, digest, skip_lock, .. } = request;
-            let virtual_bytes = guests.resize(vmid, &disk, &size, &digest, skip_lock).await?;
-            Ok(api::ResizeDiskResponse { virtual_bytes })
-        })
-        .await
+        run_to_completion(async move { configure::resize_disk(&guests, vmid, request).await }).await
     }
 
     async fn create_snapshot(
@@ -276,20 +256,7 @@ impl GuestService for Service {
     ) -> Result<Response<api::CreateSnapshotResponse>, Status> {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = vmid(request.vmid)?;
-        run_to_completion(async move {
-            match request.r#type() {
-                api::GuestType::Container if request.with_memory => {
-                    let reason = "the memory of a container cannot be saved".to_owned();
-                    return Err(Error::InvalidField { field: "with_memory", reason });
-                }
-                api::GuestType::Container => {
-                    guests.snapshot_container(vmid, &request.name, &request.description).await?
-                }
-                _ => guests.snapshot(vmid, &request.name, &request.description, request.with_memory).await?,
-            }
-            Ok(api::CreateSnapshotResponse {})
-        })
-        .await
+        run_to_completion(async move { snapshot::create(&guests, vmid, request).await }).await
     }
 
     async fn list_snapshots(
@@ -302,7 +269,7 @@ impl GuestService for Service {
             given => given,
         };
         let (snapshots, current_parent) =
-            self.guests.snapshots(self.guest(request.vmid, wanted).await?).await?;
+            snapshot::vm::snapshots(&self.guests, self.guest(request.vmid, wanted).await?).await?;
         Ok(Response::new(api::ListSnapshotsResponse { snapshots, current_parent }))
     }
 
@@ -312,16 +279,7 @@ impl GuestService for Service {
     ) -> Result<Response<api::DeleteSnapshotResponse>, Status> {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = vmid(request.vmid)?;
-        run_to_completion(async move {
-            match request.r#type() {
-                api::GuestType::Container => {
-                    guests.delete_container_snapshot(vmid, &request.name, request.force).await?
-                }
-                _ => guests.delete_snapshot(vmid, &request.name, request.force).await?,
-            }
-            Ok(api::DeleteSnapshotResponse {})
-        })
-        .await
+        run_to_completion(async move { snapshot::delete(&guests, vmid, request).await }).await
     }
 
     async fn rollback_snapshot(
@@ -331,16 +289,7 @@ impl GuestService for Service {
         Access::of(&request).check_rollback(&self.guests, request.get_ref()).await?;
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = vmid(request.vmid)?;
-        run_to_completion(async move {
-            match request.r#type() {
-                api::GuestType::Container => {
-                    guests.roll_back_container(vmid, &request.name, request.start).await?
-                }
-                _ => guests.roll_back(vmid, &request.name, request.start).await?,
-            }
-            Ok(api::RollbackSnapshotResponse { status: Some(guests.status(vmid).await?) })
-        })
-        .await
+        run_to_completion(async move { snapshot::roll_back(&guests, vmid, request).await }).await
     }
 
     async fn unlock(
@@ -348,7 +297,8 @@ impl GuestService for Service {
         request: Request<api::UnlockRequest>,
     ) -> Result<Response<api::UnlockResponse>, Status> {
         let request = request.into_inner();
-        let lock = self.guests.unlock(self.guest(request.vmid, request.r#type()).await?).await?;
+        let lock = configure::change::unlock(&self.guests, self.guest(request.vmid, request.r#type()).await?)
+            .await?;
         Ok(Response::new(api::UnlockResponse { lock }))
     }
 
@@ -392,10 +342,11 @@ impl GuestService for Service {
         let request = request.into_inner();
         let vmid = vmid(request.vmid)?;
         self.guests.load_vm_config(vmid).await?;
+        fence::check_not_suspended(&self.guests, vmid)?;
         let vm = self.guests.running_vm(vmid)?;
         let output = match request.command {
-            Some(Command::Human(line)) => monitor::human_monitor(&vm, &line).await?,
-            Some(Command::Qmp(command)) => monitor::qmp_monitor(&vm, &command).await?,
+            Some(Command::Human(line)) => monitor::human_monitor(&vm, &line).await.map_err(Error::from)?,
+            Some(Command::Qmp(command)) => monitor::qmp_monitor(&vm, &command).await.map_err(Error::from)?,
             None => return Err(quorate_daemon::status::invalid_field("command", "a command is required")),
         };
         Ok(Response::new(api::MonitorResponse { output }))
@@ -408,7 +359,7 @@ impl GuestService for Service {
         let vmid = vmid(request.get_ref().vmid)?;
         let mut config = self.guests.load_vm_config(vmid).await?.config;
         apply_pending(&mut config);
-        let data = self.guests.cloud_init_data(vmid, &config).await?;
+        let data = cloud_init_data(&self.guests, vmid, &config).await?;
         Ok(Response::new(api::DumpCloudInitResponse {
             user_data: data.user.into(),
             network_data: data.network.into(),
@@ -435,7 +386,7 @@ impl GuestService for Service {
     ) -> Result<Response<api::UpdateCloudInitResponse>, Status> {
         let (guests, vmid) = (self.guests.clone(), vmid(request.get_ref().vmid)?);
         run_to_completion(async move {
-            guests.update_cloud_init(vmid).await.map(|()| api::UpdateCloudInitResponse {})
+            update_cloud_init(&guests, vmid).await.map(|()| api::UpdateCloudInitResponse {})
         })
         .await
     }
@@ -444,7 +395,7 @@ impl GuestService for Service {
         &self,
         request: Request<api::GetCommandLineRequest>,
     ) -> Result<Response<api::GetCommandLineResponse>, Status> {
-        let words = plan::next_command_line(&self.guests, vmid(request.get_ref().vmid)?).await?;
+        let words = next_command_line(&self.guests, vmid(request.get_ref().vmid)?).await?;
         Ok(Response::new(api::GetCommandLineResponse { words }))
     }
 
@@ -460,8 +411,9 @@ impl GuestService for Service {
                 .map_err(|_| quorate_daemon::status::invalid_field("arguments", "expected a JSON object"))?,
         };
         self.guests.load_vm_config(vmid).await?;
+        fence::check_not_suspended(&self.guests, vmid)?;
         let vm = self.guests.running_vm(vmid)?;
-        let result = agent::call(&vm, &request.command, arguments.into()).await?;
+        let result = agent::call(&vm, &request.command, arguments.into()).await.map_err(Error::from)?;
         Ok(Response::new(api::CallAgentResponse { result: result.to_string() }))
     }
 
@@ -472,8 +424,9 @@ impl GuestService for Service {
         let request = request.into_inner();
         let vmid = vmid(request.vmid)?;
         check_lock(vmid, &self.guests.load_vm_config(vmid).await?.config, request.skip_lock)?;
+        fence::check_not_suspended(&self.guests, vmid)?;
         let vm = self.guests.running_vm(vmid)?;
-        monitor::send_key(&vm, &request.key).await?;
+        monitor::send_key(&vm, &request.key).await.map_err(Error::from)?;
         Ok(Response::new(api::SendKeyResponse {}))
     }
 
@@ -482,7 +435,9 @@ impl GuestService for Service {
         request: Request<api::GetMobilityRequest>,
     ) -> Result<Response<api::GetMobilityResponse>, Status> {
         let request = request.into_inner();
-        Ok(Response::new(self.guests.mobility(self.guest(request.vmid, request.r#type()).await?).await?))
+        Ok(Response::new(
+            mobility::mobility(&self.guests, self.guest(request.vmid, request.r#type()).await?).await?,
+        ))
     }
 
     type StartAllStream = ResponseStream<api::StartAllResponse>;
@@ -535,7 +490,7 @@ impl GuestService for Service {
                 size: None,
             })
         });
-        let consoles = super::console::Service::new(self.guests.clone(), self.shutdown.clone());
+        let consoles = console::Service::new(self.guests.clone(), self.shutdown.clone());
         let responses = consoles.open(access, Box::pin(requests)).await.map_err(|error| {
             if !status::has_reason(&error, Reason::ConsoleMissing) {
                 return error;
@@ -557,61 +512,6 @@ impl GuestService for Service {
 
 fn line_of(event: api::TaskEvent) -> String {
     if let Some(api::task_event::Event::Message(line)) = event.event { line } else { String::new() }
-}
-
-/// Changes a configuration, with the imports and the deletions of volumes that the request asks for.
-async fn set_config(
-    guests: &Arc<Guests>,
-    vmid: Vmid,
-    request: api::SetConfigRequest,
-    abandoned: &CancellationToken,
-) -> Result<api::SetConfigResponse, Error> {
-    let deletion = request.volume_deletion();
-    let api::SetConfigRequest { mut entries, mut delete, revert, digest, skip_lock, delete_volumes, .. } =
-        request;
-    let names = |volumes: Vec<VolumeId>| -> Vec<String> { volumes.iter().map(ToString::to_string).collect() };
-    if delete_volumes {
-        if !entries.is_empty() || !revert.is_empty() {
-            let reason = "expected none with delete_volumes".to_owned();
-            return Err(Error::InvalidField {
-                field: if entries.is_empty() { "revert" } else { "entries" },
-                reason,
-            });
-        }
-        let (digest, volumes) = guests.delete_unused(vmid, &delete, &digest, skip_lock).await?;
-        return Ok(api::SetConfigResponse { digest, deleted_volumes: names(volumes), ..Default::default() });
-    }
-    let doomed = guests.volumes_to_delete(vmid, &mut delete, deletion).await?;
-    let imports = guests.stage_imports(vmid, &mut entries, &digest, skip_lock, abandoned).await?;
-    let changed = guests.change_config(vmid, &entries, &delete, &revert, &digest, skip_lock).await;
-    imports.finish(changed.is_ok()).await;
-    let ConfigUpdate { pending, digest, mut warnings } = changed?;
-    let (digest, volumes) =
-        guests.delete_detached(vmid, &doomed, skip_lock).await?.unwrap_or((digest, Vec::new()));
-    for kept in doomed.iter().filter(|volume| !volumes.contains(volume)) {
-        warnings.push(format!(
-            "{kept} was not deleted: it is in use until the next start, and then kept as unused"
-        ));
-    }
-    Ok(api::SetConfigResponse { pending, digest, warnings, deleted_volumes: names(volumes) })
-}
-
-/// Creates a guest of either type.
-async fn create(
-    guests: &Arc<Guests>,
-    access: Access,
-    request: api::CreateRequest,
-    abandoned: &CancellationToken,
-) -> Result<(), Error> {
-    access.check_create(&request)?;
-    let vmid = Vmid::try_from(request.vmid)?;
-    access.check_vmid(guests, vmid).await?;
-    access.check_volumes(guests, &request.entries).await?;
-    if request.r#type() == api::GuestType::Container {
-        guests.create_container(vmid, &request, abandoned).await
-    } else {
-        guests.create(vmid, &request.entries, &request.pool, abandoned).await
-    }
 }
 
 /// Sends all states, then each that changes, until nobody listens.

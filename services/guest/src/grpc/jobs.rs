@@ -6,7 +6,11 @@ use quorate_proto::guest::v1::{self as api, backup_job_service_server::BackupJob
 use tonic::{Request, Response, Status};
 
 use super::{ResponseStream, backup::stream_task, run_to_completion};
-use crate::{access::Access, guests::Guests, jobs::one_time};
+use crate::{
+    checks::access::Access,
+    jobs::{self, one_time},
+    registry::Guests,
+};
 
 /// Serves the backup jobs.
 pub(crate) struct Service {
@@ -25,7 +29,7 @@ impl BackupJobService for Service {
         &self,
         _: Request<api::ListBackupJobsRequest>,
     ) -> Result<Response<api::ListBackupJobsResponse>, Status> {
-        Ok(Response::new(self.guests.backup_jobs().await?))
+        Ok(Response::new(jobs::list::backup_jobs(&self.guests).await?))
     }
 
     async fn set_backup_job(
@@ -33,7 +37,7 @@ impl BackupJobService for Service {
         request: Request<api::SetBackupJobRequest>,
     ) -> Result<Response<api::SetBackupJobResponse>, Status> {
         let (guests, access, request) = (self.guests.clone(), Access::of(&request), request.into_inner());
-        run_to_completion(async move { guests.set_backup_job(request, access).await }).await
+        run_to_completion(async move { jobs::edit::set_backup_job(&guests, request, access).await }).await
     }
 
     async fn delete_backup_job(
@@ -42,7 +46,7 @@ impl BackupJobService for Service {
     ) -> Result<Response<api::DeleteBackupJobResponse>, Status> {
         let (guests, id) = (self.guests.clone(), request.into_inner().id);
         run_to_completion(async move {
-            guests.delete_backup_job(&id).await.map(|()| api::DeleteBackupJobResponse {})
+            jobs::edit::delete_backup_job(&guests, &id).await.map(|()| api::DeleteBackupJobResponse {})
         })
         .await
     }

@@ -4,12 +4,16 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use prost::Message;
+use quorate_formats::guest::advice;
 use quorate_proto::guest::v1::{self as api, GuestType};
 use quorate_task::{Methods, Spec, Style, Task};
 use quorate_types::{GuestKind, Vmid};
 use tonic::Status;
 
-use crate::guests::Guests;
+use crate::{
+    ops::configure::boot_disk,
+    registry::{Guests, vmid},
+};
 
 /// How long a task waits for the type of its guest.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -160,7 +164,13 @@ impl Methods for LongMethods {
             }
             _ => None,
         };
-        warnings.iter().flatten().for_each(|warning| task.warn(warning));
+        for warning in warnings.iter().flatten() {
+            // Clients compare the exit status with `OK`, which these guests had in earlier releases.
+            match advice::is_advice(warning) || boot_disk::is_advice(warning) || vmid::is_advice(warning) {
+                true => task.log(&format!("NOTICE: {warning}")),
+                false => task.warn(warning),
+            }
+        }
         if method == "GuestService/Shutdown"
             && decode::<api::ShutdownResponse>(&response).is_some_and(|one| one.forced)
         {

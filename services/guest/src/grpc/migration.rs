@@ -2,12 +2,18 @@
 
 use std::sync::Arc;
 
-use quorate_proto::guest::v1::{self as api, migration_support_service_server::MigrationSupportService};
+use guestd_qemu::host::{kvm_flag, probe_cpu, qemu_version};
+use quorate_proto::guest::v1::{
+    self as api, GetHostResponse, migration_support_service_server::MigrationSupportService,
+};
 use quorate_types::Vmid;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{ResponseStream, qmp_stream, run_to_completion};
-use crate::{guests::Guests, host};
+use crate::{
+    ops::migrate::{self, owner, source::release_source},
+    registry::Guests,
+};
 
 /// Serves migrationd.
 pub(crate) struct Service {
@@ -26,7 +32,7 @@ impl MigrationSupportService for Service {
         &self,
         request: Request<api::GetHostRequest>,
     ) -> Result<Response<api::GetHostResponse>, Status> {
-        Ok(Response::new(host::describe(&self.guests, &request.get_ref().cpu).await))
+        Ok(Response::new(describe_host(&self.guests, &request.get_ref().cpu).await))
     }
 
     async fn begin_migration(
@@ -37,7 +43,7 @@ impl MigrationSupportService for Service {
         run_to_completion(async move {
             let vmid = Vmid::try_from(request.vmid)?;
             let api::BeginMigrationRequest { migration_id, for_ha, restart, check_only, .. } = request;
-            guests.begin_migration(vmid, &migration_id, for_ha, restart, check_only).await
+            migrate::source::begin_migration(&guests, vmid, &migration_id, for_ha, restart, check_only).await
         })
         .await
     }
@@ -50,10 +56,16 @@ impl MigrationSupportService for Service {
         run_to_completion(async move {
             let vmid = Vmid::try_from(request.vmid)?;
             if !request.owner.is_empty() && request.owner != guests.node {
-                guests.abort_for_offline_source(vmid, &request.migration_id, &request.owner).await?;
+                migrate::target::abort_for_offline_source(
+                    &guests,
+                    vmid,
+                    &request.migration_id,
+                    &request.owner,
+                )
+                .await?;
                 return Ok(api::EndMigrationResponse::default());
             }
-            guests.end_migration(vmid, &request.migration_id).await?;
+            migrate::source::end_migration(&guests, vmid, &request.migration_id).await?;
             Ok(api::EndMigrationResponse { status: Some(guests.status(vmid).await?) })
         })
         .await
@@ -64,7 +76,7 @@ impl MigrationSupportService for Service {
         request: Request<api::StartIncomingRequest>,
     ) -> Result<Response<api::StartIncomingResponse>, Status> {
         let (guests, request) = (self.guests.clone(), request.into_inner());
-        run_to_completion(async move { guests.start_incoming(request).await }).await
+        run_to_completion(async move { migrate::target::start_incoming(&guests, request).await }).await
     }
 
     async fn stop_incoming(
@@ -73,7 +85,9 @@ impl MigrationSupportService for Service {
     ) -> Result<Response<api::StopIncomingResponse>, Status> {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         run_to_completion(async move {
-            let stopped = guests.stop_incoming(Vmid::try_from(request.vmid)?, &request.migration_id).await?;
+            let stopped =
+                migrate::target::stop_incoming(&guests, Vmid::try_from(request.vmid)?, &request.migration_id)
+                    .await?;
             let (was_running, stderr) = stopped;
             Ok(api::StopIncomingResponse { was_running, stderr })
         })
@@ -87,8 +101,14 @@ impl MigrationSupportService for Service {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         run_to_completion(async move {
             let vmid = Vmid::try_from(request.vmid)?;
-            let version =
-                guests.commit(vmid, &request.migration_id, &request.target, &request.volumes).await?;
+            let version = migrate::source::commit(
+                &guests,
+                vmid,
+                &request.migration_id,
+                &request.target,
+                &request.volumes,
+            )
+            .await?;
             Ok(api::CommitResponse { version })
         })
         .await
@@ -99,7 +119,7 @@ impl MigrationSupportService for Service {
         request: Request<api::GetOwnerRequest>,
     ) -> Result<Response<api::GetOwnerResponse>, Status> {
         let (guests, request) = (self.guests.clone(), request.into_inner());
-        run_to_completion(async move { guests.owner(Vmid::try_from(request.vmid)?).await }).await
+        run_to_completion(async move { owner::owner(&guests, Vmid::try_from(request.vmid)?).await }).await
     }
 
     async fn resume(
@@ -109,7 +129,14 @@ impl MigrationSupportService for Service {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         run_to_completion(async move {
             let vmid = Vmid::try_from(request.vmid)?;
-            guests.resume(vmid, &request.migration_id, request.stay_paused, request.keep_lock).await?;
+            migrate::target::resume(
+                &guests,
+                vmid,
+                &request.migration_id,
+                request.stay_paused,
+                request.keep_lock,
+            )
+            .await?;
             Ok(api::ResumeResponse { status: Some(guests.status(vmid).await?) })
         })
         .await
@@ -124,7 +151,7 @@ impl MigrationSupportService for Service {
             let vmid = Vmid::try_from(request.vmid)?;
             let api::ReleaseSourceRequest { migration_id, nocheck, free_volumes, .. } = request;
             let (was_running, left_over) =
-                guests.release_source(vmid, &migration_id, nocheck, &free_volumes).await?;
+                release_source(&guests, vmid, &migration_id, nocheck, &free_volumes).await?;
             Ok(api::ReleaseSourceResponse { was_running, left_over })
         })
         .await
@@ -137,5 +164,16 @@ impl MigrationSupportService for Service {
         request: Request<Streaming<api::QmpRequest>>,
     ) -> Result<Response<Self::QmpStream>, Status> {
         Ok(Response::new(qmp_stream::open(self.guests.clone(), request.into_inner()).await?))
+    }
+}
+
+/// The host's software and guests. If `cpu` is not empty, also QEMU's error for that value of `-cpu`.
+async fn describe_host(guests: &Guests, cpu: &str) -> GetHostResponse {
+    GetHostResponse {
+        qemu_version: qemu_version().await.unwrap_or_default(),
+        kvm: kvm_flag().is_some(),
+        processes: guests.running_vmids().into_iter().map(Vmid::get).collect(),
+        lxc_version: guestd_container::launch::lxc_version().await.unwrap_or_default(),
+        cpu_problem: if cpu.is_empty() { String::new() } else { probe_cpu(cpu).await.unwrap_or_default() },
     }
 }

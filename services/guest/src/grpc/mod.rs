@@ -5,12 +5,14 @@ pub(crate) mod console;
 pub(crate) mod container;
 pub(crate) mod content;
 pub(crate) mod guest;
+pub(crate) mod hold;
 pub(crate) mod jobs;
 pub(crate) mod long_methods;
 pub(crate) mod migration;
 mod qmp_stream;
 pub(crate) mod storage;
 pub(crate) mod storage_config;
+pub(crate) mod storage_status;
 
 use std::pin::Pin;
 

@@ -3,6 +3,10 @@
 use std::{os::fd::AsRawFd as _, sync::Arc, time::Duration};
 
 use guest_core::qmp::{CommandError, Event};
+use guestd_qemu::{
+    qmp::{COMMAND_TIMEOUT, QmpError},
+    vm::Vm,
+};
 use prost_types::Timestamp;
 use quorate_proto::guest::v1::{
     QmpRequest, QmpResponse,
@@ -13,17 +17,17 @@ use quorate_types::Vmid;
 use serde_json::Value;
 use tokio::sync::{broadcast::error::RecvError, mpsc};
 use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
+use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
 use super::ResponseStream;
 use crate::{
     error::Error,
-    guests::Guests,
-    migration::{self, fd_passing::PassedSocket},
-    qemu::{
-        qmp::{COMMAND_TIMEOUT, QmpError},
-        vm::Vm,
+    ops::{
+        disk::live_copy,
+        migrate::{self, fd_passing::PassedSocket},
     },
+    registry::Guests,
 };
 
 /// Answers that a slow reader may be behind.
@@ -32,6 +36,8 @@ const CHANNEL_CAPACITY: usize = 64;
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The command with which QEMU takes a descriptor.
 const GETFD: &str = "getfd";
+/// An extension that guestd executes itself: it limits the writes to `disk` to `bytes-per-second` until the stream ends.
+const LIMIT_WRITES: &str = "__quorate_limit-writes";
 
 type Sender = mpsc::Sender<Result<QmpResponse, Status>>;
 
@@ -55,7 +61,7 @@ pub(super) async fn open(
         socket_directory: vm.directory.display().to_string(),
     };
     let _ = responses.send(Ok(QmpResponse { response: Some(ResponseKind::Attached(attached)) })).await;
-    tokio::spawn(relay(vm, requests, events, responses));
+    tokio::spawn(relay(guests, vm, requests, events, responses));
     Ok(Box::pin(ReceiverStream::new(stream)))
 }
 
@@ -65,7 +71,7 @@ async fn find(guests: &Guests, attach: &Attach) -> Result<Arc<Vm>, Error> {
     if vm.run_state().incoming.as_deref() == Some(attach.migration_id.as_str()) {
         return Ok(vm);
     }
-    let found = guests.load_vm_config(vmid).await?.config.get(migration::ID).unwrap_or_default().to_owned();
+    let found = guests.load_vm_config(vmid).await?.config.get(migrate::ID).unwrap_or_default().to_owned();
     if found == attach.migration_id && !found.is_empty() {
         return Ok(vm);
     }
@@ -85,16 +91,19 @@ async fn block_nodes(vm: &Vm) -> Result<std::collections::HashMap<String, String
 }
 
 async fn relay(
+    guests: Arc<Guests>,
     vm: Arc<Vm>,
     mut requests: Streaming<QmpRequest>,
     mut events: tokio::sync::broadcast::Receiver<Event>,
     responses: Sender,
 ) {
+    let ended = CancellationToken::new();
+    let _guard = ended.clone().drop_guard();
     loop {
         let response = tokio::select! {
             next = requests.next() => match next {
                 Some(Ok(QmpRequest { request: Some(RequestKind::Command(command)) })) => {
-                    tokio::spawn(execute(vm.clone(), command, responses.clone()));
+                    tokio::spawn(execute(guests.clone(), vm.clone(), command, responses.clone(), ended.clone()));
                     continue;
                 }
                 Some(Ok(_)) => Err(quorate_daemon::status::invalid_field("command", "expected a command")),
@@ -150,12 +159,41 @@ async fn pass_socket(vm: &Vm, arguments: Value, timeout: Duration) -> Result<Val
     Ok(response)
 }
 
-async fn execute(vm: Arc<Vm>, command: Command, responses: Sender) {
+async fn limit_writes(
+    guests: Arc<Guests>,
+    vm: Arc<Vm>,
+    arguments: Value,
+    ended: CancellationToken,
+) -> Result<Value, QmpError> {
+    let rejected = |description| QmpError::Rejected {
+        command: LIMIT_WRITES.into(),
+        source: CommandError { class: "GenericError".into(), description },
+    };
+    let (Some(key), Some(limit)) = (arguments["disk"].as_str(), arguments["bytes-per-second"].as_u64())
+    else {
+        return Err(rejected("expected 'disk' and 'bytes-per-second'".to_owned()));
+    };
+    let imposed = live_copy::impose_limit(&guests, &vm, key, limit).await;
+    tokio::spawn(async move {
+        ended.cancelled().await;
+        live_copy::lift_eventually(guests, vm).await;
+    });
+    imposed.map(|()| serde_json::json!({})).map_err(|error| rejected(error.to_string()))
+}
+
+async fn execute(
+    guests: Arc<Guests>,
+    vm: Arc<Vm>,
+    command: Command,
+    responses: Sender,
+    ended: CancellationToken,
+) {
     let Command { id, execute, arguments, oob, timeout_ms } = command;
     let timeout = if timeout_ms == 0 { COMMAND_TIMEOUT } else { Duration::from_millis(timeout_ms) };
     let arguments = if arguments.is_empty() { Ok(Value::Null) } else { serde_json::from_str(&arguments) };
     let connection = if oob { &vm.oob } else { &vm.qmp };
     let result = match arguments {
+        Ok(arguments) if execute == LIMIT_WRITES => limit_writes(guests, vm.clone(), arguments, ended).await,
         Ok(arguments) if execute == GETFD => pass_socket(&vm, arguments, timeout).await,
         Ok(arguments) => connection.execute(&execute, arguments, oob, timeout).await,
         Err(_) => {

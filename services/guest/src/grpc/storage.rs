@@ -10,7 +10,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{ResponseStream, run_to_completion};
-use crate::{error::Error, guests::Guests};
+use crate::{error::Error, ops::disk, registry::Guests};
 
 /// Serves volumes.
 pub(crate) struct Service {
@@ -31,12 +31,14 @@ impl StorageService for Service {
     ) -> Result<Response<api::ListStoragesResponse>, Status> {
         let names = request.into_inner().names;
         if names.is_empty() {
-            return Ok(Response::new(api::ListStoragesResponse { storages: self.guests.storages().await? }));
+            return Ok(Response::new(api::ListStoragesResponse {
+                storages: self.guests.storages.storages().await?,
+            }));
         }
-        let config = self.guests.storage_config().await?;
+        let config = self.guests.storages.storage_config().await?;
         let wanted = config.all().iter().filter(|entry| names.contains(&entry.name));
-        let found = join_all(wanted.map(|entry| self.guests.storage_status(&entry.name))).await;
-        let mut storages = found.into_iter().collect::<Result<Vec<_>, Error>>()?;
+        let found = join_all(wanted.map(|entry| self.guests.storages.storage_status(&entry.name))).await;
+        let mut storages = found.into_iter().collect::<Result<Vec<_>, _>>()?;
         storages.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(Response::new(api::ListStoragesResponse { storages }))
     }
@@ -50,7 +52,7 @@ impl StorageService for Service {
             0 => None,
             number => Some(Vmid::try_from(number).map_err(Error::from)?),
         };
-        let volumes = self.guests.volumes(&request.storage, vmid).await?;
+        let volumes = self.guests.volumes.volumes(&request.storage, vmid).await?;
         Ok(Response::new(api::ListVolumesResponse { volumes }))
     }
 
@@ -67,14 +69,16 @@ impl StorageService for Service {
                 name => Some(name.parse()?),
             };
             let is_for_containers =
-                guests.storage_entry(&request.storage).await?.content().contains(&"rootdir");
+                guests.storages.storage_entry(&request.storage).await?.content().contains(&"rootdir");
             let kind = if is_for_containers { GuestKind::Container } else { GuestKind::Vm };
-            guests.check_content(&request.storage, kind).await?;
-            let volume =
-                guests.allocate(&request.storage, vmid, request.virtual_bytes, format, &request.name).await?;
-            // It is the caller's, and no configuration has to refer to it.
-            guests.volume_journal.forget(&volume.volume_id.parse::<VolumeId>()?);
-            guests.volume_journal.sync()?;
+            guests.storages.check_content(&request.storage, kind).await?;
+            if let Ok(named) = format!("{}:{}", request.storage, request.name).parse() {
+                guests.volumes.check_not_reserved(&named).await?;
+            }
+            let volume = guests
+                .volumes
+                .allocate(&request.storage, vmid, request.virtual_bytes, format, &request.name)
+                .await?;
             Ok(api::AllocateVolumeResponse { volume: Some(volume) })
         })
         .await
@@ -85,7 +89,7 @@ impl StorageService for Service {
         request: Request<api::FreeVolumeRequest>,
     ) -> Result<Response<api::FreeVolumeResponse>, Status> {
         let volume: VolumeId = request.into_inner().volume_id.parse().map_err(Error::from)?;
-        let existed = self.guests.free_requested(&volume).await?;
+        let existed = self.guests.volumes.free_requested(&volume).await?;
         Ok(Response::new(api::FreeVolumeResponse { existed }))
     }
 
@@ -94,7 +98,7 @@ impl StorageService for Service {
         request: Request<api::GetVolumeRequest>,
     ) -> Result<Response<api::GetVolumeResponse>, Status> {
         let volume: VolumeId = request.into_inner().volume_id.parse().map_err(Error::from)?;
-        Ok(Response::new(api::GetVolumeResponse { volume: Some(self.guests.volume(&volume).await?) }))
+        Ok(Response::new(api::GetVolumeResponse { volume: Some(self.guests.volumes.volume(&volume).await?) }))
     }
 
     type ReadVolumeStream = ResponseStream<api::ReadVolumeResponse>;
@@ -103,7 +107,7 @@ impl StorageService for Service {
         &self,
         request: Request<api::ReadVolumeRequest>,
     ) -> Result<Response<Self::ReadVolumeStream>, Status> {
-        let parts = self.guests.read_volume(request.into_inner()).await?;
+        let parts = self.guests.volumes.read_volume(request.into_inner()).await?;
         Ok(Response::new(Box::pin(ReceiverStream::new(parts))))
     }
 
@@ -116,7 +120,9 @@ impl StorageService for Service {
             .message()
             .await?
             .ok_or_else(|| quorate_daemon::status::invalid_field("volume_id", "a volume ID is required"))?;
-        let bytes_written = self.guests.write_volume(first, parts).await?;
+        let unpack =
+            |volume, archive| async move { Ok(disk::files::unpack(&self.guests, &volume, archive).await?) };
+        let bytes_written = self.guests.volumes.write_volume(first, parts, unpack).await?;
         Ok(Response::new(api::WriteVolumeResponse { bytes_written }))
     }
 }

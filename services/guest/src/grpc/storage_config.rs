@@ -6,8 +6,8 @@ use quorate_formats::{settings::excerpt, storage::SESSION_KEYS};
 use quorate_proto::guest::v1::{self as api, storage_config_service_server::StorageConfigService};
 use tonic::{Request, Response, Status};
 
-use super::run_to_completion;
-use crate::{access::Access, error::Error, guests::Guests};
+use super::{run_to_completion, storage_status::storage_status_by_node};
+use crate::{checks::access::Access, error::Error, registry::Guests};
 
 /// Serves the definitions and the status of storages.
 pub(crate) struct Service {
@@ -37,7 +37,7 @@ impl StorageConfigService for Service {
         &self,
         request: Request<api::GetStorageStatusRequest>,
     ) -> Result<Response<api::GetStorageStatusResponse>, Status> {
-        let nodes = self.guests.storage_status_by_node(request.into_inner().all_nodes).await?;
+        let nodes = storage_status_by_node(&self.guests, request.into_inner().all_nodes).await?;
         Ok(Response::new(api::GetStorageStatusResponse { nodes }))
     }
 
@@ -45,7 +45,7 @@ impl StorageConfigService for Service {
         &self,
         _: Request<api::GetStorageConfigRequest>,
     ) -> Result<Response<api::GetStorageConfigResponse>, Status> {
-        Ok(Response::new(self.guests.storage_definitions().await?))
+        Ok(Response::new(self.guests.storages.storage_definitions().await?))
     }
 
     async fn add_storage(
@@ -57,7 +57,7 @@ impl StorageConfigService for Service {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         run_to_completion(async move {
             Ok(api::AddStorageResponse {
-                warnings: guests.add_storage(request.storage.unwrap_or_default()).await?,
+                warnings: guests.storages.add_storage(request.storage.unwrap_or_default()).await?,
             })
         })
         .await
@@ -72,7 +72,7 @@ impl StorageConfigService for Service {
         let api::UpdateStorageRequest { name, entries, delete, digest } = request.into_inner();
         run_to_completion(async move {
             Ok(api::UpdateStorageResponse {
-                warnings: guests.update_storage(&name, entries, delete, &digest).await?,
+                warnings: guests.storages.update_storage(&name, entries, delete, &digest).await?,
             })
         })
         .await
@@ -84,7 +84,7 @@ impl StorageConfigService for Service {
     ) -> Result<Response<api::RemoveStorageResponse>, Status> {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         run_to_completion(async move {
-            Ok(api::RemoveStorageResponse { warnings: guests.remove_storage(&request.name).await? })
+            Ok(api::RemoveStorageResponse { warnings: guests.storages.remove_storage(&request.name).await? })
         })
         .await
     }

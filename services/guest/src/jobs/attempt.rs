@@ -11,9 +11,9 @@ use quorate_types::Vmid;
 use tracing::Instrument as _;
 
 use crate::{
-    backup::vzdump,
     error::Error,
-    guests::Guests,
+    ops::backup,
+    registry::Guests,
     task::{ProgressSink, Task},
 };
 
@@ -51,7 +51,7 @@ pub(super) fn request(vmid: Vmid, options: &BackupOptions) -> BackupRequest {
 pub(super) async fn run(guests: Arc<Guests>, request: BackupRequest) -> Ending {
     let backup = async {
         let mut task = Task::begin(&guests, Vmid::try_from(request.vmid)?, ProgressSink::new(|_| ()))?;
-        vzdump::backup(&guests, &mut task, &request).await
+        backup::vm::backup(&guests, &mut task, &request).await
     };
     let detail = |error: &Error| chain(error).chars().take(DETAIL_MAX).collect();
     let span = tracing::info_span!("backup.scheduled", vmid = request.vmid);

@@ -13,7 +13,7 @@ use quorate_formats::{
 use quorate_proto::guest::v1::{ConfigEntry, SetBackupJobRequest, SetBackupJobResponse};
 
 use super::view::pool_members;
-use crate::{access::Access, config_change::digest, error::Error, guests::Guests};
+use crate::{checks::access::Access, error::Error, ops::configure::change::digest, registry::Guests};
 
 /// Attempts of a change that conflicts with another one.
 const ATTEMPTS: usize = 8;
@@ -24,69 +24,67 @@ const RESERVED: [&str; 3] = ["dumpdir", "tmpdir", "script"];
 /// The keys of each way to select guests.
 const SELECTORS: [&[&str]; 3] = [&["vmid"], &["pool"], &["all", "exclude"]];
 
-impl Guests {
-    /// Creates or changes a job.
-    pub(crate) async fn set_backup_job(
-        &self,
-        mut request: SetBackupJobRequest,
-        access: Access,
-    ) -> Result<SetBackupJobResponse, Error> {
-        if request.add && request.id.is_empty() {
-            request.id = format!("backup-{:08x}-{:04x}", rand::random::<u32>(), rand::random::<u16>());
-        }
-        for ConfigEntry { key, value } in request.entries.iter().filter(|entry| !entry.value.is_empty()) {
-            match key.as_str() {
-                "storage" => drop(self.storage_entry(value).await?),
-                "pool" => drop(pool_members(self, value).await?),
-                _ => {}
-            }
-        }
-        self.change_jobs(&request.digest, |text| set(text, &request, access)).await?;
-        let findings = request.entries.iter().filter(|entry| !entry.value.is_empty());
-        let findings = findings.flat_map(|entry| JOBS.keys.check(&entry.key, &entry.value));
-        let warnings: Vec<String> = findings.map(|finding| finding.to_string()).collect();
-        let (id, verb) = (request.id, if request.add { "added" } else { "changed" });
-        self.cluster_log(Priority::Info, format!("backup job '{id}' was {verb}")).await;
-        if !warnings.is_empty() {
-            self.cluster_log(Priority::Warning, format!("backup job '{id}': {}", warnings.join("; "))).await;
-        }
-        Ok(SetBackupJobResponse { id, warnings })
+/// Creates or changes a job.
+pub(crate) async fn set_backup_job(
+    guests: &Guests,
+    mut request: SetBackupJobRequest,
+    access: Access,
+) -> Result<SetBackupJobResponse, Error> {
+    if request.add && request.id.is_empty() {
+        request.id = format!("backup-{:08x}-{:04x}", rand::random::<u32>(), rand::random::<u16>());
     }
+    for ConfigEntry { key, value } in request.entries.iter().filter(|entry| !entry.value.is_empty()) {
+        match key.as_str() {
+            "storage" => drop(guests.storages.storage_entry(value).await?),
+            "pool" => drop(pool_members(guests, value).await?),
+            _ => {}
+        }
+    }
+    change_jobs(guests, &request.digest, |text| set(text, &request, access)).await?;
+    let findings = request.entries.iter().filter(|entry| !entry.value.is_empty());
+    let findings = findings.flat_map(|entry| JOBS.keys.check(&entry.key, &entry.value));
+    let warnings: Vec<String> = findings.map(|finding| finding.to_string()).collect();
+    let (id, verb) = (request.id, if request.add { "added" } else { "changed" });
+    guests.cluster_log(Priority::Info, format!("backup job '{id}' was {verb}")).await;
+    if !warnings.is_empty() {
+        guests.cluster_log(Priority::Warning, format!("backup job '{id}': {}", warnings.join("; "))).await;
+    }
+    Ok(SetBackupJobResponse { id, warnings })
+}
 
-    /// Deletes a job.
-    pub(crate) async fn delete_backup_job(&self, id: &str) -> Result<(), Error> {
-        let remove = |text: &str| {
-            let mut file = section::parse(text).map_err(Error::JobConfig)?;
-            match file.remove_matching(|section| section.kind == KIND && section.name == id) {
-                true => Ok(file.to_string()),
-                false => Err(Error::JobUnknown(excerpt(id))),
-            }
-        };
-        self.change_jobs("", remove).await?;
-        self.cluster_log(Priority::Info, format!("backup job '{id}' was deleted")).await;
-        Ok(())
-    }
-
-    async fn change_jobs(
-        &self,
-        expected_digest: &str,
-        change: impl Fn(&str) -> Result<String, Error>,
-    ) -> Result<(), Error> {
-        for _ in 0..ATTEMPTS {
-            let file = self.store.get_linearizable(JOBS_CFG).await?;
-            let (content, version) = file.map(|file| (file.content, file.version)).unwrap_or_default();
-            if !expected_digest.is_empty() && expected_digest != digest(&content) {
-                break;
-            }
-            let text = change(&String::from_utf8_lossy(&content))?;
-            match self.store.put(JOBS_CFG, text, Some(version)).await {
-                Ok(_) => return Ok(()),
-                Err(error) if error.is_conflict() => {}
-                Err(error) => return Err(error.into()),
-            }
+/// Deletes a job.
+pub(crate) async fn delete_backup_job(guests: &Guests, id: &str) -> Result<(), Error> {
+    let remove = |text: &str| {
+        let mut file = section::parse(text).map_err(Error::JobConfig)?;
+        match file.remove_matching(|section| section.kind == KIND && section.name == id) {
+            true => Ok(file.to_string()),
+            false => Err(Error::JobUnknown(excerpt(id))),
         }
-        Err(Error::JobsChanged)
+    };
+    change_jobs(guests, "", remove).await?;
+    guests.cluster_log(Priority::Info, format!("backup job '{id}' was deleted")).await;
+    Ok(())
+}
+
+async fn change_jobs(
+    guests: &Guests,
+    expected_digest: &str,
+    change: impl Fn(&str) -> Result<String, Error>,
+) -> Result<(), Error> {
+    for _ in 0..ATTEMPTS {
+        let file = guests.store.get_linearizable(JOBS_CFG).await?;
+        let (content, version) = file.map(|file| (file.content, file.version)).unwrap_or_default();
+        if !expected_digest.is_empty() && expected_digest != digest(&content) {
+            break;
+        }
+        let text = change(&String::from_utf8_lossy(&content))?;
+        match guests.store.put(JOBS_CFG, text, Some(version)).await {
+            Ok(_) => return Ok(()),
+            Err(error) if error.is_conflict() => {}
+            Err(error) => return Err(error.into()),
+        }
     }
+    Err(Error::JobsChanged)
 }
 
 /// The text of the file after a request.

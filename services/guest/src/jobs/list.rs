@@ -11,24 +11,22 @@ use quorate_proto::guest::v1::{
 };
 
 use super::view::{Records, View};
-use crate::{error::Error, guests::Guests};
+use crate::{error::Error, registry::Guests};
 
-impl Guests {
-    /// The backup jobs of the cluster.
-    pub(crate) async fn backup_jobs(&self) -> Result<ListBackupJobsResponse, Error> {
-        let mut records = Records::default();
-        records.refresh(self).await?;
-        let view = View::read(self).await?;
-        let definitions = view.definitions.as_ref().map_err(|error| Error::JobConfig(error.clone()))?;
-        let running = definitions.iter().filter(|definition| definition.is_enabled);
-        let running: Vec<_> = running.filter_map(|definition| definition.job.as_ref().ok()).collect();
-        let not_backed_up = view.guests().filter(|guest| !running.iter().any(|job| selects(job, *guest)));
-        Ok(ListBackupJobsResponse {
-            jobs: definitions.iter().map(|definition| describe(definition, &view, &records)).collect(),
-            not_backed_up: not_backed_up.map(|guest| guest.vmid.get()).collect(),
-            digest: view.digest.clone(),
-        })
-    }
+/// The backup jobs of the cluster.
+pub(crate) async fn backup_jobs(guests: &Guests) -> Result<ListBackupJobsResponse, Error> {
+    let mut records = Records::default();
+    records.refresh(guests).await?;
+    let view = View::read(guests).await?;
+    let definitions = view.definitions.as_ref().map_err(|error| Error::JobConfig(error.clone()))?;
+    let running = definitions.iter().filter(|definition| definition.is_enabled);
+    let running: Vec<_> = running.filter_map(|definition| definition.job.as_ref().ok()).collect();
+    let not_backed_up = view.guests().filter(|guest| !running.iter().any(|job| selects(job, *guest)));
+    Ok(ListBackupJobsResponse {
+        jobs: definitions.iter().map(|definition| describe(definition, &view, &records)).collect(),
+        not_backed_up: not_backed_up.map(|guest| guest.vmid.get()).collect(),
+        digest: view.digest.clone(),
+    })
 }
 
 fn describe(definition: &Definition, view: &View, records: &Records) -> BackupJob {

@@ -11,8 +11,8 @@
 //! | `one_time.rs` | a job that runs once, on request |
 
 mod attempt;
-mod edit;
-mod list;
+pub(crate) mod edit;
+pub(crate) mod list;
 pub(crate) mod one_time;
 mod report;
 mod view;
@@ -31,12 +31,13 @@ use quorate_types::Vmid;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::report::JobMetrics;
 use self::{
     report::Reporter,
     view::{Records, View},
 };
-use crate::{error::Error, guests::Guests};
+use crate::{error::Error, registry::Guests};
+
+pub(crate) use self::report::JobMetrics;
 
 /// The longest pause between two rounds. It bounds how late the other nodes' results and absences are noticed.
 const INTERVAL: Duration = Duration::from_secs(30);
@@ -118,8 +119,11 @@ impl Driver {
         // The run of a job that was removed may still be in progress.
         self.has_jobs = !(jobs.is_empty() && self.records.is_empty());
         // The store is writable without quorumd only on a standalone node.
-        let nodes =
-            if self.has_jobs { guests.cluster_nodes().await.unwrap_or_default() } else { Default::default() };
+        let nodes = match if self.has_jobs { guests.cluster_nodes().await } else { Ok(Default::default()) } {
+            // All other nodes would count as offline, and their runs as missed.
+            Err(error) if guests.root.corosync_conf().exists() => return Err(error),
+            nodes => nodes.unwrap_or_default(),
+        };
         let online: BTreeSet<String> =
             nodes.into_iter().filter_map(|(node, is_online)| is_online.then_some(node)).collect();
         self.scheduler.set_zone(TimeZone::system());

@@ -9,9 +9,9 @@ use quorate_types::Vmid;
 
 use super::view::pool_members;
 use crate::{
-    backup::vzdump,
     error::Error,
-    guests::Guests,
+    ops::backup,
+    registry::Guests,
     task::{ProgressSink, Task},
 };
 
@@ -44,7 +44,7 @@ pub(crate) async fn run(
         let request = BackupRequest { vmid: vmid.get(), ..options.clone() };
         let backup = async {
             let mut task = Task::begin(guests, vmid, progress.clone())?;
-            vzdump::backup(guests, &mut task, &request).await
+            backup::vm::backup(guests, &mut task, &request).await
         };
         match backup.await {
             Ok(archive) => archives.push(archive),

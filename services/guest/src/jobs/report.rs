@@ -23,7 +23,7 @@ use quorate_formats::{
 use quorate_types::Vmid;
 
 use super::view::{Records, View};
-use crate::guests::Guests;
+use crate::registry::Guests;
 
 /// The most guests that one log entry names.
 const NAMED_MAX: usize = 20;

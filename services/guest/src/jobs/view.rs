@@ -16,7 +16,7 @@ use quorate_formats::{
 };
 use quorate_types::Vmid;
 
-use crate::{config_change::digest, error::Error, guests::Guests};
+use crate::{error::Error, ops::configure::change::digest, registry::Guests};
 
 /// The record of a guest that has none.
 static EMPTY: Record = Record { jobs: BTreeMap::new() };

@@ -1,21 +1,10 @@
 //! The agent (Proxmox VE's LRM): renews the node's lease and executes the manager's commands.
 //!
-//! # The lease
-//!
-//! A renewal is a compare-and-swap of `nodes/NODE/lrm_status`. Once acknowledged, it grants a lease for its lifetime,
-//! counted from *before* it was sent. An unacknowledged renewal may still have been applied. So the local lease never lasts
-//! longer, and never guards fewer guests, than any renewal that a manager may have seen, and an extension takes effect only
-//! after the acknowledgement. A conflict means that a manager wrote the file first.
-//!
-//! A long lease, such as that of an upgrade, is shortened in two steps, so that a failed renewal costs the guests nothing.
-//! Renewals publish the remaining time until one is acknowledged. Only then does the local lease shrink, and the next
-//! renewal publishes the short lifetime.
-//!
-//! # Driving the agent
-//!
 //! Call [`Agent::round`] on every change, after every result, and at [`Agent::next_deadline`]. Execute its outputs in
-//! order, and report their results to [`Agent::handle_write_result`] and [`Agent::handle_command_result`], however late.
+//! order, and report their results to the methods that [`Output`] names, however late.
 
+mod expiry;
+mod lease;
 mod merge;
 
 use std::{
@@ -23,23 +12,29 @@ use std::{
     time::Duration,
 };
 
-use self::merge::Merge;
-pub use self::merge::Quorum;
+use self::{
+    expiry::Expiry,
+    lease::{Guests, Renewal},
+    merge::Merge,
+};
+pub use self::{expiry::Fencing, merge::Quorum};
 use crate::{
     files::{Edit, Files},
     local_lease::LocalLease,
     sid::Sid,
-    status::{self, AgentState, AgentStatus, Mode, Outcome, Service, State},
-    times::{IDLE, Moment, RENEW, RESTART, START, takeover},
+    status::{self, AgentState, Mode, Outcome, Service, State},
+    times::{IDLE, Moment, RENEW, START, takeover},
 };
 
 /// The most retry causes that a renewal publishes. Thousands could exceed the file size limit and fail the renewal.
 const WAITING_MAX: usize = 100;
+/// The most characters of one published cause or error message.
+const MESSAGE_MAX: usize = 2000;
 
 /// A guest's process on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Process {
-    /// A guard kills it when the lease expires.
+    /// A guard suspends or kills it when the lease expires.
     pub guarded: bool,
 }
 
@@ -50,6 +45,8 @@ pub enum Output {
     PublishLease(LocalLease),
     /// Write to the config store; report to [`Agent::handle_write_result`].
     Write(Edit),
+    /// Read the leases of these guests from the local replica, not from a snapshot; report to [`Agent::handle_leases`].
+    ReadLeases(BTreeSet<Sid>),
     /// Start a guest; report to [`Agent::handle_command_result`].
     Start(Sid),
     /// Shut a guest down, forcibly after a timeout.
@@ -67,17 +64,10 @@ pub enum WriteResult {
     Acknowledged(u64),
     /// Rejected, because the file changed concurrently.
     Conflict,
+    /// Rejected, because the file is too large or the config store is full.
+    NoRoom,
     /// Not sent, or the outcome is unknown.
     Unknown,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Renewal {
-    sent: Moment,
-    epoch: u64,
-    /// The lifetime of the local lease. The status may publish a longer one.
-    lifetime: Duration,
-    status: AgentStatus,
 }
 
 /// The agent of one node.
@@ -108,6 +98,17 @@ pub struct Agent {
     /// When guests were last killed.
     last_kill: Option<Moment>,
     merge: Merge,
+    expiry: Expiry,
+    /// The processes of the last round.
+    processes: BTreeMap<Sid, Process>,
+    /// The VMIDs of the guests that no other node could take over.
+    pinned: BTreeSet<u32>,
+    unsuspendable: BTreeMap<String, BTreeSet<u32>>,
+    is_revocable: bool,
+    /// When suspended guests resume although nodes are absent.
+    resume_at: Option<Moment>,
+    /// How many renewals have found no room recently, and when the last one was sent.
+    no_room: Option<(u32, Moment)>,
 }
 
 impl Agent {
@@ -131,6 +132,13 @@ impl Agent {
             failures: BTreeMap::new(),
             last_kill: None,
             merge: Merge::default(),
+            expiry: Expiry::default(),
+            processes: BTreeMap::new(),
+            pinned: BTreeSet::new(),
+            unsuspendable: BTreeMap::new(),
+            is_revocable: false,
+            resume_at: None,
+            no_room: None,
         }
     }
 
@@ -142,6 +150,22 @@ impl Agent {
     /// Sets the quorum. Call it after [`Agent::set_lifetime`].
     pub fn set_quorum(&mut self, now: Moment, quorum: Quorum) {
         self.merge.set_quorum(now + takeover(self.lifetime), quorum);
+        self.resume_at.take_if(|_| quorum == Quorum::None);
+    }
+
+    /// Sets the VMIDs of the guests that no other node could take over. They are exempt from fencing.
+    pub fn set_pinned(&mut self, pinned: BTreeSet<u32>) {
+        self.pinned = pinned;
+    }
+
+    /// Sets the VMIDs of the guests that an expiry would kill, by cause, and [`LocalLease::revocable`].
+    pub fn set_suspension(&mut self, unsuspendable: BTreeMap<String, BTreeSet<u32>>, is_revocable: bool) {
+        (self.unsuspendable, self.is_revocable) = (unsuspendable, is_revocable);
+    }
+
+    /// What fencing has done to guests since the last call.
+    pub fn take_events(&mut self) -> BTreeMap<Fencing, BTreeSet<Sid>> {
+        std::mem::take(&mut self.expiry.events)
     }
 
     /// Reports two successive snapshots of the config store, so that a merge that has discarded writes is noticed.
@@ -189,7 +213,7 @@ impl Agent {
         processes: &BTreeMap<Sid, Process>,
         clock: u64,
     ) -> Vec<Output> {
-        // Commands or a lease in a newer format cannot be read. Without renewals, the guards stop the guests in time.
+        // Commands or a lease in a newer format cannot be read. Without renewals, the guards fence the guests in time.
         if files.is_newer(status::MANAGER) || files.is_newer(&status::agent_path(&self.name)) {
             return Vec::new();
         }
@@ -210,40 +234,27 @@ impl Agent {
             .map(|(sid, _)| *sid)
             .collect();
         let mut outputs = Vec::new();
-        if self.is_fenced(now, files) {
-            self.drop_lease(&mut outputs);
-        }
-        // No process from an expired lease or a discarded history may survive into a new lease.
-        let has_expired = self.lease.left(now).is_zero();
-        let old = processes.iter().filter(|(sid, process)| {
-            process.guarded && (has_expired || self.merge.has_lost(&self.name, **sid, files))
-        });
-        let old: Vec<Output> = old.map(|(sid, _)| Output::Kill(*sid)).collect();
-        if !old.is_empty() {
-            // Each result starts a round, so unpaced kills would multiply while guestd is down.
-            if self.last_kill.is_none_or(|last| now >= last + RENEW) {
-                self.last_kill = Some(now);
-                outputs.extend(old);
-            }
-            return outputs;
-        }
-        self.merge.expire(now);
+        self.processes.clone_from(processes);
+        self.notice_fence(now, files, &mut outputs);
+        self.kill_revoked(now, files, &mut outputs);
+        self.expiry.observe(now, &self.lease, processes, |sid| files.owner(sid) == Some(&self.name));
         let host_is_stopping = matches!(self.mode, Mode::Shutdown | Mode::Reboot);
         if host_is_stopping {
             self.stop_guests(processes, &mut outputs);
         }
-        let mut guardable = self.guardable(&wanted, files, processes);
+        // A guest that has left HA, or is ignored, would be fenced if the lease ended while it still has its guard.
+        let has_guards = self.guards().next().is_some();
+        let mut guests =
+            Guests { covered: self.guardable(&wanted, files, processes), dependent: self.guards().collect() };
         if host_is_stopping {
-            guardable.retain(|sid| processes.contains_key(sid));
+            guests.covered.retain(|sid| processes.contains_key(sid));
+        } else {
+            guests.dependent.extend(wanted);
         }
-        // A guest that has left HA, or is ignored, would be killed if the lease ended while it still has its guard.
-        let has_guards = processes.values().any(|process| process.guarded);
-        let has_guests =
-            if host_is_stopping { !guardable.is_empty() } else { !wanted.is_empty() || has_guards };
         self.prune(&services);
         // Before the renewal, which publishes the results that this records.
         let mut commands = Vec::new();
-        if self.lease.left(now) > START && self.mode == Mode::Active {
+        if self.lease.left(now) > START && self.mode == Mode::Active && files.disarm().is_none() {
             let name = self.name.clone();
             let may_launch = self.merge.may_launch(now);
             for (sid, service) in services.iter().filter(|(_, service)| service.node == name) {
@@ -258,7 +269,7 @@ impl Agent {
             let is_needed = !resources.is_empty() || !self.lease.guarded.is_empty() || has_guards;
             // A claim to manage containers is withdrawn, because an agent of release 0.1.0 would keep it after a downgrade.
             if is_needed || files.manages_containers(&self.name) {
-                self.renew(now, files, guardable, has_guests, clock, &mut outputs);
+                self.renew(now, files, guests, clock, &mut outputs);
             }
         }
         outputs.extend(commands);
@@ -275,7 +286,7 @@ impl Agent {
         }
     }
 
-    /// Whether the daemon may exit: the guests are stopped or hold the extended lease, and the manager has been notified.
+    /// Whether the daemon may exit: the guests are stopped or exempt, and the manager has been notified.
     #[must_use]
     pub fn is_drained(&self) -> bool {
         if self.last.is_none() && self.pending_renewal.is_none() && self.lease.guarded.is_empty() {
@@ -283,22 +294,9 @@ impl Agent {
         }
         let announced = self.last.as_ref().filter(|last| last.status.mode == self.mode);
         announced.is_some_and(|last| {
-            self.mode == Mode::Restart || last.status.state == AgentState::WaitForAgentLock
+            (self.mode == Mode::Restart && last.status.exempt == self.lease.exempt)
+                || last.status.state == AgentState::WaitForAgentLock
         })
-    }
-
-    /// Whether a manager has fenced this node while its lease still appears valid.
-    fn is_fenced(&self, now: Moment, files: &Files) -> bool {
-        let fenced = files
-            .agent(&self.name)
-            .is_some_and(|(agent, version)| agent.state == AgentState::Fenced && version > self.acknowledged);
-        fenced && !self.lease.left(now).is_zero()
-    }
-
-    fn drop_lease(&mut self, outputs: &mut Vec<Output>) {
-        self.lease.until = Duration::ZERO;
-        self.last = None;
-        outputs.push(Output::PublishLease(self.lease.clone()));
     }
 
     /// The guests that the lease can cover: they have a guard or no process.
@@ -309,7 +307,7 @@ impl Agent {
         processes: &BTreeMap<Sid, Process>,
     ) -> BTreeSet<Sid> {
         let is_safe = |sid: &Sid| match processes.get(sid) {
-            Some(process) => process.guarded,
+            Some(process) => process.guarded && !self.lease.revoked.contains(sid),
             // The guest lease is taken before the process appears. A guest that is already listed starts with a guard.
             None => {
                 self.lease.guarded.contains(sid)
@@ -327,81 +325,8 @@ impl Agent {
             let uids: BTreeSet<&String> = services.values().map(|service| &service.uid).collect();
             self.waiting.retain(|uid, _| uids.contains(uid));
         }
+        self.expiry.killed.retain(|sid| services.get(sid).is_some_and(|it| it.state != State::Stopped));
         self.failures.retain(|sid, _| services.contains_key(sid));
-    }
-
-    /// Sends a renewal if one is due or the status has changed.
-    fn renew(
-        &mut self,
-        now: Moment,
-        files: &Files,
-        guarded: BTreeSet<Sid>,
-        has_guests: bool,
-        clock: u64,
-        outputs: &mut Vec<Output>,
-    ) {
-        let (state, lifetime, interval) = match self.mode {
-            _ if !has_guests && self.lease.guarded.is_empty() => {
-                (AgentState::WaitForAgentLock, Duration::ZERO, IDLE)
-            }
-            Mode::Restart => (AgentState::Active, RESTART, RENEW),
-            _ => (AgentState::Active, self.lifetime, RENEW),
-        };
-        let published = match state {
-            AgentState::Active => lifetime.max(self.lease.left(now)) + self.fence_delay,
-            _ => lifetime,
-        };
-        let other = files.agent(&self.name).map(|(old, _)| old.other.clone()).unwrap_or_default();
-        let status = AgentStatus {
-            state,
-            mode: self.mode,
-            leaving: self.leaving,
-            timestamp: clock,
-            lifetime_ms: published.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u64::MAX),
-            guarded,
-            results: self.results.clone(),
-            waiting: self.waiting.clone(),
-            containers: files.resources().keys().any(|sid| sid.is_container()),
-            other,
-        };
-        let is_due = self.last.as_ref().is_none_or(|last| {
-            let same = AgentStatus { timestamp: clock, ..last.status.clone() } == status;
-            !same || now.saturating_sub(last.sent) >= interval
-        });
-        if !is_due {
-            return;
-        }
-        let until = now + published.saturating_sub(self.fence_delay);
-        let both: BTreeSet<Sid> = self.lease.guarded.union(&status.guarded).copied().collect();
-        if self.lease.until > until || self.lease.guarded != both {
-            self.lease.until = self.lease.until.min(until);
-            self.lease.guarded = both;
-            outputs.push(Output::PublishLease(self.lease.clone()));
-        }
-        let path = status::agent_path(&self.name);
-        let text = status::print(&status);
-        let expected = files.version(&path).max(self.version);
-        outputs.push(Output::Write(Edit::Put { path, text, expected }));
-        let epoch = self.lease.epoch + u64::from(self.lease.left(now).is_zero());
-        self.pending_renewal = Some(Renewal { sent: now, epoch, lifetime, status });
-    }
-
-    /// Processes the result of the pending renewal.
-    #[must_use]
-    pub fn handle_write_result(&mut self, written: WriteResult) -> Vec<Output> {
-        let Some(renewal) = self.pending_renewal.take() else { return Vec::new() };
-        let WriteResult::Acknowledged(version) = written else {
-            // Retry with the version of the next snapshot.
-            self.version = 0;
-            self.last = None;
-            return Vec::new();
-        };
-        (self.version, self.acknowledged) = (version, version);
-        self.lease.until = renewal.sent + renewal.lifetime;
-        self.lease.epoch = renewal.epoch;
-        self.lease.guarded.clone_from(&renewal.status.guarded);
-        self.last = Some(renewal);
-        vec![Output::PublishLease(self.lease.clone())]
     }
 
     /// The next action for the manager's current command. Records the result if none is needed.
@@ -412,8 +337,9 @@ impl Agent {
         files: &Files,
         processes: &BTreeMap<Sid, Process>,
     ) -> Option<Output> {
-        let is_guarded = self.last.as_ref().is_some_and(|last| last.status.guarded.contains(&sid));
+        let is_guarded = self.last.as_ref().is_some_and(|last| last.covered.contains(&sid));
         if !is_guarded
+            || self.lease.revoked.contains(&sid)
             || self.in_flight.contains_key(&sid)
             || self.results.contains_key(&service.uid) && service.state != State::Started
         {
@@ -458,7 +384,7 @@ impl Agent {
         if let Some(uid) = self.in_flight.get(&sid)
             && (self.waiting.len() < WAITING_MAX || self.waiting.contains_key(uid))
         {
-            self.waiting.insert(uid.clone(), cause);
+            self.waiting.insert(uid.clone(), truncated(cause));
         }
     }
 
@@ -502,10 +428,18 @@ impl Agent {
             }
             // A failure replaces an earlier success: the guest may have crashed and failed to restart.
             Err(message) => {
-                self.results.insert(uid.to_owned(), Outcome { sid, exit_code: 1, message });
+                self.results
+                    .insert(uid.to_owned(), Outcome { sid, exit_code: 1, message: truncated(message) });
             }
         }
     }
+}
+
+fn truncated(mut message: String) -> String {
+    if let Some((end, _)) = message.char_indices().nth(MESSAGE_MAX) {
+        message.replace_range(end.., "...");
+    }
+    message
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use std::{
 use quorate_formats::{
     guest::{Lease, lease},
     ha::{
+        disarm::{self, Disarm},
         maintenance,
         rules::{self, Rules},
     },
@@ -25,7 +26,7 @@ use crate::{
     groups::{self, Groups},
     heartbeat,
     manager::COMMANDS,
-    resources::{self, Resource, Resources},
+    resources::{self, RequestedState, Resource, Resources},
     sid::Sid,
     status::{self, AgentStatus, ManagerStatus},
 };
@@ -150,8 +151,12 @@ impl Files {
             None => self.cluster.remove(path),
         };
         let text = file.as_ref().map_or("", |file| &*file.text);
-        if path == resources::PATH {
-            self.resources = Arc::new(Resources::parse(text).unwrap_or_default().all());
+        if path == resources::PATH || path == disarm::PATH {
+            let mut all = Resources::parse(self.text(resources::PATH)).unwrap_or_default().all();
+            if self.disarm() == Some(Disarm::Ignore) {
+                all.values_mut().for_each(|resource| resource.wanted = RequestedState::Ignored);
+            }
+            self.resources = Arc::new(all);
         } else if path == groups::PATH {
             self.groups = Arc::new(Groups::parse(text).unwrap_or_default());
         } else if path == rules::PATH {
@@ -215,6 +220,7 @@ impl Files {
             && self.groups == earlier.groups
             && self.rules == earlier.rules
             && self.version(maintenance::PATH) == earlier.version(maintenance::PATH)
+            && self.disarm() == earlier.disarm()
             && self.manager == earlier.manager
             && self.newer == earlier.newer
             && self.version(COMMANDS) == earlier.version(COMMANDS)
@@ -232,7 +238,13 @@ impl Files {
                 || self.resources == earlier.resources && ids.all(|(new, old)| new.kind() == old.kind()))
     }
 
-    /// The HA resources. An invalid file has none, which leaves running guests untouched.
+    /// The resource mode, if HA is disarmed.
+    #[must_use]
+    pub fn disarm(&self) -> Option<Disarm> {
+        self.get(disarm::PATH).map(|file| Disarm::parse(&file.text))
+    }
+
+    /// The HA resources; all are ignored under [`Disarm::Ignore`]. An invalid file has none, which leaves running guests untouched.
     #[must_use]
     pub fn resources(&self) -> &BTreeMap<Sid, Resource> {
         &self.resources
@@ -415,6 +427,7 @@ mod tests {
             (rules::PATH, "node-affinity: web\n"),
             (maintenance::PATH, "{}"),
             (COMMANDS, ""),
+            (disarm::PATH, ""),
             ("priv/lease/100", ""),
             ("nodes/hp1/qemu-server/100.conf", ""),
         ] {

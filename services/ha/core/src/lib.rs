@@ -9,13 +9,14 @@
 //!
 //! 1. An agent writes `nodes/NODE/lrm_status` every two seconds. An acknowledged write is a lease for at most its `lifetime_ms`,
 //!    counted from *before* the write was sent ([`Agent`]).
-//! 2. The file lists the *guarded* guests: each is either stopped or has a guard that kills it when the lease expires
+//! 2. The file lists the *guarded* guests: each is either stopped or has a guard that suspends it when the lease expires
 //!    ([`LocalLease`]). A running guest is listed only once it has a guard, and a stopped one before it is started. A guard
-//!    is bound to the lease *epoch* in which its guest started, so a new lease does not revive an expired one.
+//!    is bound to the lease *epoch* in which its guest started, so a new lease alone does not resume it.
 //! 3. A manager counts the lifetime from when it *observed* the file, which is later, and adds [`times::MARGIN`]. It then
 //!    fences the node by a compare-and-swap on the observed version. If the agent renewed first, that transaction fails;
 //!    otherwise the agent's next write does. Only then, and again conditional on that version, do configs and guest leases
-//!    move.
+//!    move. A running guest that is not listed, because it is *exempt*, is never taken over.
+//! 4. A suspended guest resumes only if its node still holds its guest lease after a new renewal. Any other is killed.
 //!
 //! With `two_node`, both sides of a split have a writable store, so an expired lease proves nothing. The manager then takes
 //! nothing from an absent node until an operator overrides the expected votes ([`manager::Absent`]).
@@ -26,7 +27,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `manager/` | [`Manager`]: node health, fencing, the service state machine, placement |
-//! | `mover/` | [`mover::Mover`]: maintenance of nodes and rebalancing, for all guests |
+//! | `mover/` | [`mover::Mover`]: maintenance and evacuation of nodes, and rebalancing, for all guests |
 //! | `agent.rs`, `agent/` | [`Agent`]: lease renewal, command execution, and merges of two histories |
 //! | `files.rs` | a snapshot of the config store, and edits to it |
 //! | `model/` | the placement engine's view of the cluster, from files and the nodes' reports |

@@ -43,6 +43,10 @@ pub fn mode(policy: ShutdownPolicy, is_reboot: bool) -> Mode {
 /// The progress of a node whose agent has published `leaving`.
 #[must_use]
 pub fn evacuation(files: &Files, node: &str) -> Evacuation {
+    // No manager moves a guest then.
+    if files.disarm().is_some() {
+        return Evacuation::Finished;
+    }
     let manager = files.manager();
     let mut local = manager
         .service_status

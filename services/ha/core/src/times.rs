@@ -5,7 +5,7 @@
 //!    |--- up to LEASE ----|------- MARGIN -----------|
 //! ```
 //!
-//! A lease must outlast the ring's recovery from the failure of *another* node; otherwise one failure would kill the guests
+//! A lease must outlast the ring's recovery from the failure of *another* node; otherwise one failure would suspend the guests
 //! of all nodes. [`lease`] derives it from the ring's worst-case recovery time and the time that a quorum device may take to
 //! vote.
 
@@ -13,13 +13,13 @@ use std::time::Duration;
 
 pub use quorate_formats::ha::local_lease::{LEASE_MAX, Moment, RESTART};
 
-/// Minimum lease lifetime. None of a node's HA guests runs after its lease has expired.
+/// Minimum lease lifetime. None of a node's guarded guests runs after its lease has expired.
 pub const LEASE: Duration = Duration::from_secs(10);
 /// Interval between lease renewals.
 pub const RENEW: Duration = Duration::from_secs(2);
 /// Minimum remaining lease for starting a guest.
 pub const START: Duration = Duration::from_secs(3);
-/// Delay between lease expiry and takeover. Covers the guards' polling interval, the kill, and clock drift.
+/// Delay between lease expiry and takeover. Covers the guards' polling interval, the suspension, and clock drift.
 pub const MARGIN: Duration = Duration::from_secs(3);
 /// Heartbeat interval of an agent without guests.
 pub const IDLE: Duration = Duration::from_secs(10);
@@ -31,6 +31,8 @@ pub const MANAGER_HEARTBEAT: Duration = Duration::from_secs(5);
 pub const MANAGER_TIMEOUT: Duration = Duration::from_secs(12);
 /// Time for agents to renew their leases after the config store becomes writable again.
 pub const GRACE: Duration = Duration::from_secs(6);
+/// How long suspended guests wait for absent nodes after quorum has returned.
+pub const RESUME_DELAY: Duration = Duration::from_secs(10);
 
 /// The lease lifetime: twice the ring's worst-case recovery time plus three renewals, but at least [`LEASE`], and on top of
 /// that the [`device_delay`].

@@ -39,7 +39,7 @@ fn a_strict_rule_always_holds_and_the_others_hold_again_after_the_faults() {
 }
 
 #[test]
-fn a_node_without_quorum_after_an_upgrade_keeps_its_guest_until_the_long_lease_ends() {
+fn a_node_without_quorum_after_an_upgrade_keeps_its_guest() {
     for seed in 1..=3 {
         assert_eq!(World::new(seed, None).run_isolated_upgrade(), Ok(()), "seed {seed}");
     }
@@ -62,6 +62,6 @@ fn a_manager_in_a_hurry_and_guards_that_sleep_make_a_guest_run_twice() {
 
 #[test]
 #[ignore = "searches for many minutes: subtle mistakes need rare coincidences"]
-fn subtle_mistakes_make_a_guest_run_twice() {
+fn long_subtle_mistakes_make_a_guest_run_twice() {
     InjectedBug::SUBTLE.into_iter().for_each(must_be_found);
 }

@@ -2,7 +2,9 @@
 
 use std::{io, path::Path};
 
-use quorate_lxc::{Processes, Volumes};
+use quorate_lxc::{ContainerFiles, Processes, Volumes};
+
+use crate::process::Process;
 
 /// A guarded container.
 pub(crate) struct Container {
@@ -45,7 +47,12 @@ impl Container {
 }
 
 /// Whether the container with this run directory has a monitor, or a volume to which the kernel may still write.
-pub(crate) fn may_write(directory: &Path) -> bool {
-    Processes::open(directory).is_some()
-        || Volumes::load(directory).is_some_and(|volumes| volumes.is_in_use())
+pub(crate) fn may_write(directory: &Path) -> io::Result<bool> {
+    let files = ContainerFiles(directory);
+    for mark in files.monitor_marks() {
+        if Process::open(&files.pid(), &mark)?.is_some() {
+            return Ok(true);
+        }
+    }
+    Ok(Volumes::load(directory).is_some_and(|volumes| volumes.is_in_use()))
 }

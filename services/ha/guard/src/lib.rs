@@ -1,25 +1,33 @@
-//! `quorate-guard`: kills one HA guest, a QEMU or a container, when the node's lease expires.
+//! `quorate-guard`: fences one HA guest when the node's lease ends. It freezes a VM until the lease continues or is lost, and
+//! kills a container.
 //!
-//! It depends on no daemon, socket or network. Once a second, and at the known expiry, it reads the lease file that had
-//! writes ([`LocalLease`]). A stale, missing or invalid file counts as expired, so the guest is killed in time whichever
-//! daemon hangs or dies. guestd starts the guard before the guest runs, and replaces one that has exited or was stopped. A
-//! watchdog, if present, covers the remaining cases: had runs `quorate-guard --root ROOT --watchdog DEVICE` to feed it
-//! (`watchdog/`).
+//! Fencing depends on no daemon, network or storage. Once a second, and at the known expiry, the guard reads the lease file that
+//! had writes ([`LocalLease`]). A missing or invalid file counts as a lost lease. guestd starts the guard before the guest runs,
+//! and replaces one that has exited or was stopped. A watchdog, if present, covers the remaining cases: had runs
+//! `quorate-guard --root ROOT --watchdog DEVICE` to feed it (`watchdog/`).
 //!
 //! Its clock counts suspended time, so the guard fires immediately after a resume. It blocks all signals, and locks its
 //! memory and uses real-time priority where permitted.
 //!
-//! Usage: `quorate-guard --root ROOT DIRECTORY EPOCH`, with the node's root, the guest's run directory, and the lease epoch
-//! in which the guest was started. Prints `armed` when ready. Exit codes: 0 the guest has exited, 1 setup failed, 3 there is
-//! no lease.
+//! Usage: `quorate-guard --root ROOT DIRECTORY EPOCH [--guest new|guarded]`, with the node's root, the guest's run directory, and
+//! its lease epoch. For a guest that is `guarded` already, it arms without a lease too. Without `--guest`, as guestd 0.2.0 starts
+//! it, it kills instead of freezing. Prints `armed` when ready. Exit codes: 0 the guest has exited, 1 setup failed, 3 there is no
+//! lease.
 
 mod container;
+mod images;
+mod notes;
+mod process;
+mod vm;
 mod watchdog;
 
 use std::{
     fs,
     io::{self, Write as _},
-    os::fd::{AsFd as _, AsRawFd, OwnedFd, RawFd},
+    os::{
+        fd::{AsFd as _, AsRawFd, RawFd},
+        unix::fs::MetadataExt as _,
+    },
     path::{Path, PathBuf},
     process::ExitCode,
     time::Duration,
@@ -36,22 +44,39 @@ use nix::{
 };
 use quorate_formats::{
     guest::runtime::RuntimeFiles,
-    ha::local_lease::{LocalLease, Moment},
+    ha::{
+        Sid,
+        local_lease::{LocalLease, Moment, Verdict},
+        watchdog::SOCKET,
+    },
 };
 use quorate_lxc::ContainerFiles;
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use thread_priority::{
     RealtimeThreadSchedulePolicy, ThreadPriority, ThreadSchedulePolicy, set_thread_priority_and_policy,
     thread_native_id,
 };
 use tokio::io::{Interest, unix::AsyncFd};
 
-use crate::container::Container;
+use crate::{
+    container::Container,
+    vm::{Conditions, Vm},
+};
 
 /// Interval between reads of the lease file.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The same while the guest is fenced.
+const FENCED_INTERVAL: Duration = Duration::from_millis(200);
 /// Exit code without a lease.
 const NO_LEASE: u8 = 3;
+
+/// The value of `--guest`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    /// The option is missing.
+    KillOnly,
+    New,
+    Guarded,
+}
 
 /// Entry point of the `quorate-guard` program.
 pub fn main() -> ExitCode {
@@ -65,9 +90,15 @@ pub fn main() -> ExitCode {
         [_, root, mode, device] if mode.as_os_str() == "--watchdog" => {
             (device, watchdog::run(root, device).map(|()| ExitCode::SUCCESS))
         }
-        [_, root, directory, epoch] => {
+        [_, root, directory, epoch, options @ ..] => {
+            let mode = match options.iter().map(|option| option.to_str()).collect::<Vec<_>>()[..] {
+                [] => Mode::KillOnly,
+                [Some("--guest"), Some("new")] => Mode::New,
+                [Some("--guest"), Some("guarded")] => Mode::Guarded,
+                _ => return usage(),
+            };
             let Some(epoch) = epoch.to_str().and_then(|epoch| epoch.parse().ok()) else { return usage() };
-            (directory, run(root, directory, epoch))
+            (directory, run(root, directory, epoch, mode))
         }
         _ => return usage(),
     };
@@ -78,7 +109,9 @@ pub fn main() -> ExitCode {
 }
 
 fn usage() -> ExitCode {
-    eprintln!("usage: quorate-guard --root ROOT DIRECTORY EPOCH (started by guestd for each HA guest)");
+    eprintln!(
+        "usage: quorate-guard --root ROOT DIRECTORY EPOCH [--guest new|guarded] (started by guestd for each HA guest)"
+    );
     eprintln!("       quorate-guard --root ROOT --watchdog DEVICE (started by had)");
     ExitCode::FAILURE
 }
@@ -98,11 +131,16 @@ fn now() -> io::Result<Moment> {
     Ok(Clock::CLOCK_BOOTTIME.now()?.into())
 }
 
-fn run(root: &Path, directory: &Path, epoch: u64) -> io::Result<ExitCode> {
+/// The guest that has this run directory.
+fn sid_of(directory: &Path) -> Option<Sid> {
+    directory.file_name()?.to_str()?.parse().ok()
+}
+
+fn run(root: &Path, directory: &Path, epoch: u64, mode: Mode) -> io::Result<ExitCode> {
     // Only SIGKILL and SIGSTOP get through.
     SigSet::all().thread_block()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
-    runtime.block_on(guard(root, directory, epoch))
+    runtime.block_on(guard(root, directory, epoch, mode))
 }
 
 /// A timer that can be waited for together with other things.
@@ -119,87 +157,133 @@ fn register<T: AsRawFd>(fd: T) -> io::Result<AsyncFd<T>> {
     AsyncFd::with_interest(fd, Interest::READABLE)
 }
 
-/// What a guard kills.
+/// The guarded guest.
 enum Guest {
-    Vm(AsyncFd<OwnedFd>),
+    Vm(Vm),
     Container(Container),
 }
 
 impl Guest {
-    fn open(directory: &Path) -> io::Result<Self> {
+    fn open(directory: &Path, sid: Sid) -> io::Result<Self> {
         if ContainerFiles(directory).settings().exists() {
             Container::open(directory).map(Self::Container)
         } else {
-            register(open_pidfd(directory)?).map(Self::Vm)
+            Vm::open(directory, sid.vmid()).map(Self::Vm)
         }
     }
 
     fn kill(&mut self) {
         match self {
-            Self::Vm(process) => _ = pidfd_send_signal(process.get_ref(), Signal::KILL),
+            Self::Vm(vm) => vm.kill(),
             Self::Container(container) => container.kill(),
         }
     }
 
     /// Waits for the exit of a VM. A container is only checked once, so this must be called again after each interval.
     async fn exited(&mut self) {
-        let has_exited = match self {
-            Self::Vm(process) => {
-                let _ = process.readable().await;
-                true
+        match self {
+            Self::Vm(vm) => vm.exited().await,
+            Self::Container(container) => {
+                if container.poll() {
+                    std::future::pending::<()>().await;
+                }
             }
-            Self::Container(container) => !container.poll(),
-        };
-        if !has_exited {
-            std::future::pending::<()>().await;
         }
     }
 }
 
-async fn guard(root: &Path, directory: &Path, epoch: u64) -> io::Result<ExitCode> {
-    let mut guest = Guest::open(directory)?;
-    let run_dir = root.join("run/quorate");
-    let lease = || read_lease(&run_dir);
+struct Guard {
+    guest: Guest,
+    sid: Sid,
+    epoch: u64,
+    mode: Mode,
+    run_dir: PathBuf,
+}
+
+impl Guard {
+    /// Freezes or thaws the guest, and returns the time until the next step. The error is the cause for which it must be killed.
+    fn step(&mut self, lease: &LocalLease, now: Moment) -> Result<Duration, String> {
+        let ended = |cause: &str| format!("this node's HA lease has ended, and {cause}");
+        let feeder = fs::metadata(self.run_dir.join(SOCKET)).ok();
+        // See `SOCKET_LINK`. Such a feeder would reset the host, with all its other guests.
+        if feeder.as_ref().is_some_and(|socket| socket.nlink() == 1)
+            && lease.left_in(self.epoch, now).is_zero()
+        {
+            return Err(ended("the watchdog's feeder is of an earlier release"));
+        }
+        let left = match (lease.verdict(self.sid, self.epoch, now), &mut self.guest) {
+            (Verdict::Run(left), _) => left.min(POLL_INTERVAL),
+            (Verdict::Exempt, _) => POLL_INTERVAL,
+            (Verdict::Kill, _) => {
+                return Err("this node has lost its HA lease, so another node may have taken the guest over"
+                    .to_owned());
+            }
+            (Verdict::Suspend, Guest::Container(_)) => {
+                return Err(ended("a container's mounted file systems cannot be suspended"));
+            }
+            (Verdict::Suspend, _) if self.mode == Mode::KillOnly => {
+                return Err(ended("its guard was started by an earlier release"));
+            }
+            (Verdict::Suspend, Guest::Vm(vm)) => {
+                let conditions = Conditions { has_watchdog: feeder.is_some(), peers_revoke: lease.revocable };
+                return vm.freeze(now, conditions).map(|()| FENCED_INTERVAL).map_err(|cause| ended(&cause));
+            }
+        };
+        if let Guest::Vm(vm) = &mut self.guest {
+            vm.thaw(now);
+        }
+        Ok(left)
+    }
+}
+
+async fn guard(root: &Path, directory: &Path, epoch: u64, mode: Mode) -> io::Result<ExitCode> {
+    let sid = sid_of(directory).ok_or_else(|| io::Error::other("the directory's name is not a VMID"))?;
+    let mut guard =
+        Guard { guest: Guest::open(directory, sid)?, sid, epoch, mode, run_dir: root.join("run/quorate") };
     let flags = TimerFlags::TFD_NONBLOCK | TimerFlags::TFD_CLOEXEC;
     let timer = register(Timer(TimerFd::new(ClockId::CLOCK_BOOTTIME, flags)?))?;
-    if lease().left_in(epoch, now()?).is_zero() {
+    let verdict = read_lease(&guard.run_dir).verdict(sid, epoch, now()?);
+    if mode != Mode::Guarded && matches!(verdict, Verdict::Suspend | Verdict::Kill) {
         log("this node has no lease");
         return Ok(ExitCode::from(NO_LEASE));
     }
     harden();
     // guestd may have exited already.
     let _ = writeln!(io::stdout(), "armed");
+    // A kill is final, whatever becomes of the lease.
+    let mut is_killed = false;
     loop {
-        let now = now()?;
-        let left = lease().left_in(epoch, now);
-        if left.is_zero() {
-            guest.kill();
-            log(&format!("at {} ms the lease of this node has expired; killing the guest", now.as_millis()));
+        let (mut lease, now) = (read_lease(&guard.run_dir), now()?);
+        // The guard may have been delayed after the read, and an outdated copy must not kill a guest.
+        if lease.left(now).is_zero() {
+            lease = read_lease(&guard.run_dir);
         }
-        let next = now + if left.is_zero() { POLL_INTERVAL } else { left.min(POLL_INTERVAL) };
-        let next = Expiration::OneShot(TimeSpec::from(next));
+        let mut interval = POLL_INTERVAL;
+        if is_killed {
+            guard.guest.kill();
+        } else {
+            match guard.step(&lease, now) {
+                Ok(left) => interval = left,
+                Err(cause) => {
+                    is_killed = true;
+                    let record = fs::File::create_new(RuntimeFiles(directory).kill_cause());
+                    let _ = record.and_then(|mut file| file.write_all(cause.as_bytes()));
+                    guard.guest.kill();
+                    log(&format!("at {} ms {cause}; fencing: killing the guest", now.as_millis()));
+                }
+            }
+        }
+        let next = Expiration::OneShot(TimeSpec::from(now + interval));
         timer.get_ref().0.set(next, TimerSetTimeFlags::TFD_TIMER_ABSTIME)?;
         tokio::select! {
             biased;
-            () = guest.exited() => return Ok(ExitCode::SUCCESS),
+            () = guard.guest.exited() => return Ok(ExitCode::SUCCESS),
             woken = timer.readable() => {
                 timer.get_ref().0.wait()?;
                 woken?.clear_ready();
             }
         }
     }
-}
-
-/// Opens the guest's process and then verifies its identity, which rules out PID reuse.
-fn open_pidfd(directory: &Path) -> io::Result<OwnedFd> {
-    let files = RuntimeFiles(directory);
-    let missing = || io::Error::new(io::ErrorKind::NotFound, "the guest's QEMU is not running");
-    let pid =
-        fs::read_to_string(files.pid())?.trim().parse().ok().and_then(Pid::from_raw).ok_or_else(missing)?;
-    let process = pidfd_open(pid, PidfdFlags::empty())?;
-    let command = fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero()))?;
-    let is_qemu = command.split(|byte| *byte == 0).any(|word| word == files.mark().as_bytes());
-    if is_qemu { Ok(process) } else { Err(missing()) }
 }
 
 /// Protects the guard against memory and CPU pressure, best effort.

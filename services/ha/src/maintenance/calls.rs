@@ -2,19 +2,21 @@
 
 use std::time::Duration;
 
+use futures_util::{StreamExt as _, TryStreamExt as _, stream::BoxStream};
 use ha_core::mover::{Action, Call};
 use quorate_daemon::{
     Root,
     client::{DaemonChannel, daemon_channel, deadline},
 };
 use quorate_formats::{
-    guest::{VmConfig, startup::Startup},
+    guest::{VmConfig, start_timeout, startup::Startup},
     paths::guest_config,
 };
 use quorate_proto::{
     guest::v1::{ShutdownRequest, StartRequest, guest_service_client::GuestServiceClient},
     migration::v1::{
-        MigrateRequest, migrate_response::Event, migration_service_client::MigrationServiceClient,
+        Ended, MigrateRequest, MigrateResponse, Progress, WatchRequest, migrate_response::Event,
+        migration_service_client::MigrationServiceClient,
     },
 };
 use quorate_task::{ROOT, as_user, on_behalf};
@@ -28,11 +30,14 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(180);
 /// Deadline of a start, and the margin that a shutdown gets on top of the guest's timeout.
 const POWER_TIMEOUT: Duration = Duration::from_secs(300);
 
+/// The events of one migration.
+pub(super) type Events = BoxStream<'static, Result<MigrateResponse, Status>>;
+
 #[derive(Clone)]
 pub(super) struct Caller {
     store: Store,
     guests: GuestServiceClient<DaemonChannel>,
-    migrations: MigrationServiceClient<DaemonChannel>,
+    pub(super) migrations: MigrationServiceClient<DaemonChannel>,
 }
 
 impl Caller {
@@ -66,7 +71,9 @@ impl Caller {
                 }
                 Action::Start => {
                     let request = StartRequest { vmid, hand_to_ha, ..Default::default() };
-                    self.guests.start(on_behalf(deadline(request, POWER_TIMEOUT))).await.map(drop)
+                    let extra =
+                        self.config(vmid).await.as_ref().map(start_timeout::extra).unwrap_or_default();
+                    self.guests.start(on_behalf(deadline(request, POWER_TIMEOUT + extra))).await.map(drop)
                 }
             }
             .map_err(text)
@@ -75,27 +82,48 @@ impl Caller {
     }
 
     async fn shutdown_timeout(&self, vmid: u32) -> Option<Duration> {
+        Startup::parse(self.config(vmid).await?.get("startup")?).ok()?.down
+    }
+
+    async fn config(&self, vmid: u32) -> Option<VmConfig> {
         let guest = self.store.client.guests().await.ok()?.into_iter().find(|guest| guest.vmid == vmid)?;
         let kind = if guest.r#type == "lxc" { GuestKind::Container } else { GuestKind::Vm };
         let text = self.store.text(&guest_config(&guest.node, kind, vmid.try_into().ok()?)).await.ok()?;
-        Startup::parse(VmConfig::parse(text.as_bytes()).ok()?.get("startup")?).ok()?.down
+        VmConfig::parse(text.as_bytes()).ok()
     }
 
     /// Problems after the guest has moved count as an error, so that they are reported.
-    async fn migrate(&mut self, vmid: u32, target: String, hand_to_ha: bool) -> Result<(), String> {
-        let request = migrate_request(vmid, target, hand_to_ha);
-        let mut events =
-            self.migrations.migrate(on_behalf(Request::new(request))).await.map_err(text)?.into_inner();
-        while let Some(response) = events.message().await.map_err(text)? {
-            match response.event {
-                Some(Event::Ended(ended)) if !ended.moved => return Err(ended.message),
-                Some(Event::Ended(ended)) if ended.problems.is_empty() => return Ok(()),
-                Some(Event::Ended(ended)) => return Err(ended.problems.join("; ")),
-                _ => {}
-            }
+    async fn migrate(&self, vmid: u32, target: String, hand_to_ha: bool) -> Result<(), String> {
+        let events = self.start(migrate_request(vmid, target, hand_to_ha)).await.map_err(text)?;
+        match follow(events, drop).await.map_err(text)? {
+            ended if !ended.moved => Err(ended.message),
+            ended if ended.problems.is_empty() => Ok(()),
+            ended => Err(ended.problems.join("; ")),
         }
-        Err("migrationd closed the stream without a result".to_owned())
     }
+
+    /// Starts a migration.
+    pub(super) async fn start(&self, request: MigrateRequest) -> Result<Events, Status> {
+        Ok(self.migrations.clone().migrate(on_behalf(Request::new(request))).await?.into_inner().boxed())
+    }
+
+    /// Attaches to a guest's running migration.
+    pub(super) async fn watch(&self, vmid: u32) -> Result<Events, Status> {
+        let responses = self.migrations.clone().watch(WatchRequest { vmid, ..Default::default() }).await?;
+        Ok(responses.into_inner().map_ok(|response| response.told.unwrap_or_default()).boxed())
+    }
+}
+
+/// Reports the progress of a migration until it ends.
+pub(super) async fn follow(mut events: Events, mut report: impl FnMut(Progress)) -> Result<Ended, Status> {
+    while let Some(response) = events.try_next().await? {
+        match response.event {
+            Some(Event::Progress(progress)) => report(progress),
+            Some(Event::Ended(ended)) => return Ok(ended),
+            Some(Event::Message(_)) | None => {}
+        }
+    }
+    Err(Status::unavailable("migrationd closed the stream without a result"))
 }
 
 /// VMs migrate live with their local disks, and containers are restarted.

@@ -34,6 +34,7 @@ pub(crate) struct Service {
     pub(crate) name: String,
     pub(crate) store: Store,
     pub(crate) models: Models,
+    pub(crate) placement: crate::placement::Service,
     pub(crate) preflight: Preflight,
 }
 
@@ -193,6 +194,11 @@ impl MaintenanceService for Service {
         let (name, user, via) = (node.clone(), quorate_task::user(), self.name.clone());
         let (found, unchecked) = self.immovable(node.clone(), unplaced).await.unwrap_or_default();
         let unchecked = u32::try_from(unchecked).unwrap_or(u32::MAX);
+        // The request itself reports an unreadable file.
+        let file = self.file().await.unwrap_or_default();
+        let in_maintenance: Vec<&str> = file.enabled().collect();
+        let warnings = Vec::from_iter(self.placement.maintenance_warning(&node, &in_maintenance).await);
+        warnings.iter().for_each(quorate_task::log);
         let request = move |view: &mover::View<'_>| {
             let immovable: &[u32] = &found.keys().copied().collect::<Vec<_>>();
             let enabled = plan_drain(
@@ -207,7 +213,13 @@ impl MaintenanceService for Service {
             let plan = Some(with_immovable(&view.model(), &plan, &found));
             Ok((
                 edits,
-                api::EnableMaintenanceResponse { plan, already_enabled: was_enabled, stopped, unchecked },
+                api::EnableMaintenanceResponse {
+                    plan,
+                    already_enabled: was_enabled,
+                    stopped,
+                    unchecked,
+                    warnings: warnings.clone(),
+                },
             ))
         };
         if dry_run {

@@ -1,14 +1,16 @@
-//! Maintenance and rebalancing. `ha_core::mover` decides; this module stores its requests and makes its calls.
+//! Maintenance, evacuation and rebalancing. `ha_core::mover` decides; this module stores its requests and makes its calls.
 //!
 //! | file | contents |
 //! |---|---|
 //! | `driver.rs` | runs the mover, and exports its metrics |
 //! | `calls.rs` | migrates, shuts down and starts guests on any node |
+//! | `evacuation.rs` | `MoverService`: runs the evacuations of clusterd |
 //! | `preflight.rs` | runs migrationd's checks on the plan of a drain |
 //! | `grpc.rs`, `status.rs` | `MaintenanceService` and its tasks; the file as API messages |
 
 mod calls;
 mod driver;
+mod evacuation;
 mod grpc;
 mod preflight;
 mod status;
@@ -16,6 +18,7 @@ mod status;
 use std::time::Duration;
 
 pub(crate) use driver::{Driver, Metrics};
+pub(crate) use evacuation::Evacuations;
 pub(crate) use grpc::{LongMethods, Service};
 use ha_core::{
     Edit, manager,

@@ -123,3 +123,23 @@ async fn it_stays_current_and_advances_under_continuous_changes() {
         versions.insert(snapshot.files.version(AGENT));
     }
 }
+
+#[tokio::test]
+async fn a_merge_replaces_a_guest_lease_that_has_the_same_version() {
+    let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let roots = directories.each_ref().map(|directory| Root::new(directory.path()));
+    let mut mirror =
+        Mirror::new(Store::new(&roots[0]), watch::channel(Arc::default()).0, watch::channel(0).0);
+    for (root, holder) in roots.iter().zip(["hp1", "hp2"]) {
+        let fake = FakeStore::default();
+        let _server = fake.serve(root).drop_guard();
+        fake.put(HA_RESOURCES, "vm: 100\n");
+        fake.put("priv/lease/100", format!("node: {holder}\nsince: 1\n"));
+        mirror.store = Store::new(root);
+
+        mirror.invalidate();
+        mirror.read_changes().await.unwrap();
+
+        assert_eq!(mirror.files.lease_holder("100".parse().unwrap()), Some(holder));
+    }
+}

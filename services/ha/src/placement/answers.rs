@@ -53,10 +53,17 @@ pub(super) fn explain(
             _ => {}
         }
     }
+    let warning = (scenario == Scenario::Failure && explanation.chosen.is_none()).then(|| {
+        format!(
+            "HA could not recover guest {vmid} if node '{node}' failed: {}",
+            convert::why_nowhere(model, &explanation)
+        )
+    });
     Ok(api::ExplainGuestResponse {
         guest: convert::guest(model, vmid),
         chosen: explanation.chosen.unwrap_or_default(),
         nodes,
+        warnings: warning.into_iter().collect(),
         partners: planner.partners(vmid).into_iter().map(|partner| convert::sid(model, partner)).collect(),
     })
 }
@@ -113,6 +120,7 @@ pub(super) fn capacity(
             memory_free_bytes: planner.free_memory(name),
             ha_guests: count(plan.moves.len() + plan.unplaced.len()),
             unplaced_guests: count(plan.unplaced.len()),
+            quorum_loss: String::new(),
             plan: (!request.summary_only).then(|| convert::plan_explaining(model, &plan, explained)),
         });
         explained = explained.saturating_sub(plan.unplaced.len());
@@ -121,11 +129,11 @@ pub(super) fn capacity(
 }
 
 /// Records that none of a node's HA guests is recovered, because the other nodes would have no quorum.
-pub(super) fn lose_quorum(response: &mut api::GetCapacityResponse, name: &str) {
-    let Some(node) = response.nodes.iter_mut().find(|node| node.node == name && node.ha_guests > 0) else {
+pub(super) fn lose_quorum(response: &mut api::GetCapacityResponse, name: &str, loss: String) {
+    let Some(node) = response.nodes.iter_mut().find(|node| node.node == name) else {
         return;
     };
-    (response.sufficient, node.unplaced_guests) = (false, node.ha_guests);
+    (response.sufficient, node.unplaced_guests, node.quorum_loss) = (false, node.ha_guests, loss);
     if let Some(plan) = &mut node.plan {
         let reason = "the other nodes would have no quorum; add a node or a QDevice";
         let unplaced = |planned: api::PlannedMove| api::UnplacedGuest {
@@ -197,9 +205,12 @@ mod tests {
     fn without_quorum_no_guest_has_a_place() {
         let mut answer =
             capacity(&model(&[(100, "a", 60, true)]), &api::GetCapacityRequest::default()).unwrap();
-        lose_quorum(&mut answer, "b");
-        assert!(answer.sufficient, "b has no HA guest");
-        lose_quorum(&mut answer, "a");
+        lose_quorum(&mut answer, "b", "1 of 2".to_owned());
+        assert!(
+            !answer.sufficient && answer.nodes[1].quorum_loss == "1 of 2",
+            "the guest of a needs the vote of b"
+        );
+        lose_quorum(&mut answer, "a", "1 of 2".to_owned());
         let plan = answer.nodes[0].plan.as_ref().unwrap();
         assert_eq!((answer.sufficient, answer.nodes[0].unplaced_guests, plan.moves.len()), (false, 1, 0));
         assert!(plan.unplaced[0].reason.contains("no quorum"));

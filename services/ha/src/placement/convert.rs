@@ -56,7 +56,7 @@ pub(crate) fn plan_explaining(model: &Cluster, plan: &Plan, explained: usize) ->
 }
 
 /// The first obstacle of a few of the other nodes.
-fn why_nowhere(model: &Cluster, explanation: &Explanation) -> String {
+pub(super) fn why_nowhere(model: &Cluster, explanation: &Explanation) -> String {
     let own = model.guests.get(&explanation.vmid).map(|guest| &guest.node);
     let nodes = explanation.nodes.iter().filter(|verdict| Some(&verdict.node) != own).cloned().collect();
     let text = Explanation { vmid: explanation.vmid, chosen: None, nodes }.to_string();

@@ -5,23 +5,24 @@
 //! | `answers.rs` | the answers for a given model, without I/O |
 //! | `convert.rs` | the engine's plans and explanations as API messages |
 //! | `monitor.rs` | the failover capacity as metrics |
+//! | `quorum.rs` | the effect of a node's loss on the quorum |
 
 mod answers;
 pub(crate) mod convert;
 mod monitor;
+mod quorum;
 
 use std::{sync::Arc, time::Duration};
 
 use ha_core::{File, Sid, model::awaits_restart};
 use quorate_daemon::{
     Root,
-    client::{DEADLINE, DaemonChannel, daemon_channel, deadline},
+    client::{DaemonChannel, daemon_channel},
     status,
 };
 use quorate_formats::{datacenter::DatacenterConfig, ha::resources, paths::DATACENTER_CFG};
-use quorate_proto::{
-    ha::v1::{self as api, placement_service_server::PlacementService},
-    quorum::v1::{self as quorum, quorum_node::State, quorum_service_client::QuorumServiceClient},
+use quorate_proto::ha::v1::{
+    self as api, explain_guest_request::Scenario, placement_service_server::PlacementService,
 };
 use quorate_types::Reason;
 use tokio::{
@@ -108,26 +109,13 @@ impl Service {
         Ok(response)
     }
 
-    /// Corrects the answer for each node whose failure would cost the quorum, without which nothing is recovered.
-    async fn count_quorum(&self, response: &mut api::GetCapacityResponse) {
-        if response.nodes.iter().all(|node| node.ha_guests == 0) {
-            return;
+    async fn explain(&self, request: api::ExplainGuestRequest) -> Result<api::ExplainGuestResponse> {
+        let view = self.models.fresh().await?;
+        let mut response = compute(move || answers::explain(&view.model(), request)).await?;
+        if let Some(guest) = response.guest.as_ref().filter(|_| request.scenario() == Scenario::Failure) {
+            response.warnings.extend(self.recovery_warning(guest).await);
         }
-        let request = deadline(quorum::GetStatusRequest {}, DEADLINE);
-        let answer = QuorumServiceClient::new(self.quorumd.clone()).get_status(request).await;
-        let Some(status) = answer.ok().and_then(|answer| answer.into_inner().status) else {
-            return response
-                .warnings
-                .push("quorumd does not respond, so the quorum was not considered".to_owned());
-        };
-        if quorate_client::quorum::is_two_node(&status) {
-            response.warnings.push(crate::cluster::TWO_NODE.to_owned());
-        }
-        for member in status.nodes.iter().filter(|node| node.state() == State::Member) {
-            if status.total_votes.saturating_sub(member.votes) < status.quorum {
-                answers::lose_quorum(response, &member.name);
-            }
-        }
+        Ok(response)
     }
 }
 
@@ -187,11 +175,10 @@ impl PlacementService for Service {
         request: Request<api::ExplainGuestRequest>,
     ) -> Result<Response<api::ExplainGuestResponse>, Status> {
         let request = request.into_inner();
-        if api::explain_guest_request::Scenario::try_from(request.scenario).is_err() {
+        if Scenario::try_from(request.scenario).is_err() {
             return Err(status::invalid_field("scenario", format!("unknown value {}", request.scenario)));
         }
-        let view = self.models.fresh().await?;
-        Ok(Response::new(compute(move || answers::explain(&view.model(), request)).await?))
+        Ok(Response::new(self.explain(request).await?))
     }
 
     async fn plan_drain(

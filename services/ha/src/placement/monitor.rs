@@ -48,18 +48,19 @@ impl CapacityMetrics {
             // A partition without quorum recovers nothing, but its view says nothing about the rest of the cluster.
             let (is_quorate, has_resources) =
                 (view.cluster.quorate, !view.snapshot.files.resources().is_empty());
+            let mut is_sufficient = is_quorate || !has_resources;
             let counts: Vec<(String, u32)> = if !has_resources || !is_quorate {
                 view.cluster.nodes.into_iter().map(|node| (node, 0)).collect()
             } else if view.snapshot.is_current
                 && let Ok(mut summary) = service.summary(view, AGE_MAX).await
             {
                 service.count_quorum(&mut summary).await;
+                is_sufficient = summary.sufficient;
                 summary.nodes.into_iter().map(|node| (node.node, node.unplaced_guests)).collect()
             } else {
                 continue;
             };
-            let is_sufficient = is_quorate || !has_resources;
-            self.sufficient.set((is_sufficient && counts.iter().all(|(_, count)| *count == 0)).into());
+            self.sufficient.set(is_sufficient.into());
             let gone = std::mem::take(&mut labels);
             for (failed_node, count) in counts {
                 let label = NodeLabel { failed_node };

@@ -1,4 +1,4 @@
-//! The shapes of known holes of corosync and knet: none of them opens here. `docs/security.md` says which is which.
+//! The shapes of known holes of corosync and knet: none of them opens here. `docs/reference/security.md` says which is which.
 
 #![allow(clippy::unwrap_used)]
 

@@ -501,6 +501,7 @@ mod tests {
             cluster_name: "lab".to_owned(),
             config_version: 1,
             me,
+            scope_ids: BTreeMap::new(),
             members: vec![MemberConfig { node: me, name: "hp1".to_owned(), addresses }],
             ports: [(0, 0)].into(),
             transport: TransportConfig::Knet(Box::new(knet.clone())),

@@ -71,7 +71,8 @@ impl Multicast {
     /// Whatever the operating system says: address in use, address not local, no such device for the group.
     pub(super) fn open(local: SocketAddr, group: Group) -> io::Result<Self> {
         let to_all = SocketAddr::new(group.address, local.port());
-        let from = SocketAddr::new(local.ip(), local.port().wrapping_sub(1));
+        let mut from = local;
+        from.set_port(local.port().wrapping_sub(1));
         Ok(Self {
             groups: open(to_all, |socket| multicast::join(socket, group.address, local.ip()))?,
             tokens: open(local, |_| Ok(()))?,

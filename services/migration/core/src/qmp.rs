@@ -7,6 +7,10 @@ use serde_json::{Value, json};
 
 /// Overrides QEMU's default of 128 MiB/s. The real limit is enforced outside QEMU, for memory and disks together.
 const UNLIMITED: u64 = 16 << 30;
+/// QEMU throttles the vCPUs once the guest has twice dirtied this percentage of what was sent. Below it, precopy converges.
+const THROTTLE_THRESHOLD: u8 = 80;
+/// The percentage of their time that the vCPUs then lose in addition, up to 99.
+const THROTTLE_STEP: u8 = 30;
 
 /// A command to one of the two QEMUs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -16,7 +20,7 @@ pub enum Command {
         /// Send pages over two additional connections.
         multifd: bool,
     },
-    /// Sets the downtime limit and removes QEMU's bandwidth limit.
+    /// Sets the downtime limit and the steps of auto-converge, and removes QEMU's bandwidth limit.
     SetParameters {
         /// Milliseconds.
         downtime_ms: u64,
@@ -76,6 +80,13 @@ pub enum Command {
         /// To.
         target: String,
     },
+    /// Limits the guest's writes to a disk. guestd executes it, and lifts the limit when the QMP stream ends.
+    LimitWrites {
+        /// The disk's key.
+        disk: String,
+        /// The limit.
+        bytes_per_second: u64,
+    },
     /// Cancels a job. Cancelling a ready mirror leaves a complete copy.
     JobCancel {
         /// The job.
@@ -125,6 +136,7 @@ impl Command {
             Self::NbdStop => "nbd-server-stop",
             Self::BlockdevAdd { .. } => "blockdev-add",
             Self::Mirror { .. } => "blockdev-mirror",
+            Self::LimitWrites { .. } => "__quorate_limit-writes",
             Self::JobCancel { .. } => "block-job-cancel",
             Self::JobDismiss { .. } => "job-dismiss",
             Self::BlockdevDel { .. } => "blockdev-del",
@@ -156,16 +168,20 @@ impl Command {
     pub fn arguments(&self) -> Option<Value> {
         match self {
             Self::SetCapabilities { multifd } => {
-                let on = ["events", "return-path", "pause-before-switchover"];
+                let on = ["events", "return-path", "pause-before-switchover", "auto-converge"];
                 // Disable explicitly, since QEMU keeps the capabilities of its previous migration.
                 let all = on.into_iter().map(|name| (name, true)).chain([("multifd", *multifd)]);
                 let all: Vec<Value> =
                     all.map(|(name, state)| json!({ "capability": name, "state": state })).collect();
                 Some(json!({ "capabilities": all }))
             }
-            Self::SetParameters { downtime_ms } => {
-                Some(json!({ "max-bandwidth": UNLIMITED, "downtime-limit": downtime_ms }))
-            }
+            Self::SetParameters { downtime_ms } => Some(json!({
+                "max-bandwidth": UNLIMITED,
+                "downtime-limit": downtime_ms,
+                "throttle-trigger-threshold": THROTTLE_THRESHOLD,
+                "cpu-throttle-initial": THROTTLE_STEP,
+                "cpu-throttle-increment": THROTTLE_STEP,
+            })),
             Self::GetFd { name } => Some(json!({ "fdname": name })),
             Self::Incoming { uri } | Self::Migrate { uri } => Some(json!({ "uri": uri })),
             Self::Continue => Some(json!({ "state": "pre-switchover" })),
@@ -193,6 +209,9 @@ impl Command {
                 "copy-mode": "background",
                 "auto-dismiss": false,
             })),
+            Self::LimitWrites { disk, bytes_per_second } => {
+                Some(json!({ "disk": disk, "bytes-per-second": bytes_per_second }))
+            }
             Self::JobCancel { job, force } => Some(json!({ "device": job, "force": force })),
             Self::JobDismiss { job } => Some(json!({ "id": job })),
             Self::BlockdevDel { name } => Some(json!({ "node-name": name })),
@@ -257,6 +276,8 @@ pub struct MigrateInfo {
     pub downtime: u64,
     /// How long it would be stopped if it were now, in milliseconds.
     pub expected_downtime: u64,
+    /// The percentage of their time that auto-converge takes from the vCPUs.
+    pub cpu_throttle_percentage: u64,
     /// Why it failed.
     pub error_desc: Option<String>,
 }

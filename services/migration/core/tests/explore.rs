@@ -210,3 +210,30 @@ fn a_guest_that_was_started_elsewhere_before_any_commit_ends_at_the_source_and_k
         }
     }
 }
+
+#[test]
+fn a_commit_is_not_retried_once_the_target_has_lost_its_qemu_or_may_have_lost_its_ha_lease() {
+    for (seconds, fault) in [(1, Some(Fault::TargetQemu)), (8, None)] {
+        let mut world = Kind::new(0, Guest::Runs).world(None);
+        let until = world.start + std::time::Duration::from_secs(600);
+        while !world.sent.contains(&Output::Commit) {
+            assert!(world.step(until), "it is never committed");
+        }
+        world.inject(Fault::Quorum);
+        if let Some(fault) = fault {
+            world.inject(fault);
+        }
+        let end = world.now + std::time::Duration::from_secs(seconds);
+        while world.now < end && world.step(until) {}
+
+        (world.source_quorate, world.target_quorate) = (true, true);
+        world.settle();
+
+        assert_eq!(world.violation, None);
+        assert!(
+            matches!(world.outcome, Some(Outcome::Failed(_))) && world.a.is_some(),
+            "{fault:?}: {:?}",
+            world.outcome
+        );
+    }
+}

@@ -53,7 +53,7 @@ fn answer(migration: &mut Migration, now: Instant, command: Command, answer: Val
 /// Memory of which the same is left after each pass.
 fn active(pass: u64) -> Value {
     let ram = json!({
-        "transferred": pass, "remaining": 1 << 27, "total": 1 << 28, "dirty-sync-count": pass,
+        "transferred": pass << 27, "remaining": 1 << 27, "total": 1 << 28, "dirty-sync-count": pass,
         "dirty-pages-rate": 25600, "page-size": 4096,
     });
     json!({ "status": "active", "ram": ram, "expected-downtime": 3685 })
@@ -91,6 +91,42 @@ fn a_guest_that_changes_its_memory_too_fast_is_given_up_with_numbers() {
     }
 }
 
+#[test]
+fn each_step_of_the_cpu_throttle_is_reported_and_gets_its_time() {
+    let now = Instant::now();
+    let (mut migration, mut notices) = (under_way(now, 0), 0);
+    for pass in 1..=42 {
+        assert_eq!(migration.state(), State::Precopy, "pass {pass}");
+        let mut info = active(pass);
+        info["cpu-throttle-percentage"] = (pass / 8 * 30).min(99).into();
+        let seen = answer(&mut migration, now + Duration::from_secs(pass), Command::QueryMigrate, info);
+        notices += seen.iter().filter(|output| matches!(output, Output::Notice(_))).count();
+    }
+    assert_eq!((notices, migration.state()), (4, State::Aborting));
+}
+
+#[test]
+fn writes_are_throttled_in_steps_and_only_while_the_mirror_does_not_gain() {
+    let limits = |left: fn(u64) -> u64| {
+        let now = Instant::now();
+        let mut migration = under_way(now, 1);
+        let seen = (0..100).flat_map(|second| {
+            let (done, total) = (second * 1600, second * 1600 + left(second));
+            let job = json!({ "id": "mig0", "status": "running", "current-progress": done, "total-progress": total });
+            answer(&mut migration, now + Duration::from_secs(second), Command::QueryJobs, json!([job]))
+        });
+        let limit = |output| match output {
+            Output::Qmp { command: Command::LimitWrites { bytes_per_second, .. }, .. } => {
+                Some(bytes_per_second)
+            }
+            _ => None,
+        };
+        seen.filter_map(limit).collect::<Vec<_>>()
+    };
+    assert_eq!(limits(|_| 5000), [400, 200, 100]);
+    assert_eq!(limits(|second| 5000 - second), [0_u64; 0]);
+}
+
 /// Sends 10 MiB of a disk between two looks, at each of which so many MiB are left; gives why that was given up.
 fn mirror(left: impl Iterator<Item = u64>) -> Option<Failure> {
     let mut now = Instant::now();
@@ -112,7 +148,7 @@ fn mirror(left: impl Iterator<Item = u64>) -> Option<Failure> {
 #[test]
 fn a_guest_that_rewrites_its_disk_too_fast_is_given_up() {
     for left in [[50, 50], [50, 55]] {
-        let failure = mirror(left.into_iter().cycle().take(30)).expect("it is given up");
+        let failure = mirror(left.into_iter().cycle().take(60)).expect("it is given up");
         assert_eq!(failure.reason, Reason::NotConverging);
     }
 }

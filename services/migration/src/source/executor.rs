@@ -76,12 +76,12 @@ struct Shared {
     record: Mutex<StoredRecord>,
     writes: TaskTracker,
     preflight: Option<Preflight>,
-    links: std::sync::Mutex<Links>,
+    links: parking_lot::Mutex<Links>,
     /// Commands that were sent through the monitor RPC.
     monitor_commands: PendingCommands,
     closed: CancellationToken,
     /// For a container restart: when it was shut down, and its downtime once it runs on the target.
-    restart: std::sync::Mutex<(Option<Instant>, Duration)>,
+    restart: parking_lot::Mutex<(Option<Instant>, Duration)>,
     /// Cancelled on rollback, to stop the volume copy or the container shutdown.
     cancelled: CancellationToken,
     throttle: Throttle,
@@ -115,10 +115,10 @@ impl Executor {
             inputs,
             publisher,
             preflight,
-            links: std::sync::Mutex::default(),
+            links: parking_lot::Mutex::default(),
             monitor_commands: PendingCommands::default(),
             closed: CancellationToken::new(),
-            restart: std::sync::Mutex::default(),
+            restart: parking_lot::Mutex::default(),
         };
         Self { shared: Arc::new(shared), rollback_start: OnceLock::new(), slow_rollback_notice: Once::new() }
     }
@@ -353,12 +353,12 @@ impl Executor {
 }
 
 impl Shared {
-    fn links(&self) -> std::sync::MutexGuard<'_, Links> {
-        self.links.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    fn links(&self) -> parking_lot::MutexGuard<'_, Links> {
+        self.links.lock()
     }
 
-    fn restart(&self) -> std::sync::MutexGuard<'_, (Option<Instant>, Duration)> {
-        self.restart.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    fn restart(&self) -> parking_lot::MutexGuard<'_, (Option<Instant>, Duration)> {
+        self.restart.lock()
     }
 
     fn record_restart_downtime(&self) {
@@ -373,7 +373,14 @@ impl Shared {
         let owner = self.node.local.support().get_owner(request).await?.into_inner();
         // Read after the owner: the commit writes both in one transaction.
         let is_committed = records::is_committed(&self.node.local.store, self.vmid, &self.id).await?;
-        Ok(owner_of(&owner, is_committed, &self.node.name, &self.target, &self.id))
+        match owner_of(&owner, is_committed, &self.node.name, &self.target, &self.id) {
+            // The lease may be this node's, and its process the only one.
+            Owner::Other if owner.lease_invalid && !is_committed => Err(Error::Internal(format!(
+                "the lease file priv/lease/{} is invalid; restore it from its history",
+                self.vmid
+            ))),
+            owner => Ok(owner),
+        }
     }
 
     /// With `two_node`, a commit would succeed on one side of a split, where the target cannot see it.
@@ -413,7 +420,8 @@ impl Shared {
         self.links().target = Some(peer);
         self.record.lock().await.record.volumes = ready.volumes.clone().into_iter().collect();
         if !ready.endpoint.is_empty() {
-            self.links().tunnel_client = Some(self.tunnel_client(&ready)?);
+            let tunnel_client = self.tunnel_client(&ready, &preflight.network).await?;
+            self.links().tunnel_client = Some(tunnel_client);
             let migration_type =
                 if self.online { preflight.kind.as_str() } else { MigrationType::Secure.as_str() };
             self.publisher.publish(Event::Message(format!(
@@ -447,7 +455,9 @@ impl Shared {
         Error::Tunnel { target: self.target.clone(), cause: cause.to_owned() }
     }
 
-    fn tunnel_client(&self, ready: &receive_response::Ready) -> Result<TunnelClient> {
+    async fn tunnel_client(&self, ready: &receive_response::Ready, network: &str) -> Result<TunnelClient> {
+        let source = crate::receive::address(&self.node, network).await;
+        let source = source.map_err(|cause| self.tunnel_error(&cause))?;
         let target = ServerName::try_from(self.target.clone());
         let target = target.map_err(|error| self.tunnel_error(&error.to_string()))?;
         let tls = tls::client(self.node.peers.root(), &[]);
@@ -456,6 +466,7 @@ impl Shared {
             id: self.id.clone(),
             secret: ready.secret.clone(),
             endpoint: ready.endpoint.clone(),
+            source,
             target,
             tls,
             throttle: self.throttle.clone(),

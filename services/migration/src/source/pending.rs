@@ -5,13 +5,11 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{
-        Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::atomic::{AtomicU64, Ordering},
 };
 
 use migration_core::qmp::Command;
+use parking_lot::{Mutex, MutexGuard};
 
 /// How often the same command may be outstanding. With two, a query that follows an event need not wait for the next poll.
 const DUPLICATES_MAX: usize = 2;
@@ -40,6 +38,6 @@ impl PendingCommands {
     }
 
     fn open(&self) -> MutexGuard<'_, BTreeMap<u64, Command>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock()
     }
 }

@@ -27,6 +27,8 @@ pub(crate) struct Device {
     client: qdevice_core::Client,
     connection: Option<Connection>,
     root: Root,
+    /// Added to the numbers of tenures, so that they differ from those of earlier clients and processes.
+    tenure_base: u64,
 }
 
 /// What the driver must do.
@@ -41,7 +43,9 @@ impl Device {
     pub(crate) fn of(role: &Role, root: &Root) -> Option<Self> {
         let Role::Node(cluster) = role else { return None };
         let client = qdevice_core::Client::new(config(cluster)?);
-        Some(Self { client, connection: None, root: root.clone() })
+        let started = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let tenure_base = u64::try_from(started.as_micros()).unwrap_or_default();
+        Some(Self { client, connection: None, root: root.clone(), tenure_base })
     }
 
     /// Applies another corosync.conf to a device that stays.

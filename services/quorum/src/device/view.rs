@@ -28,6 +28,7 @@ pub(crate) fn device_status(
         return Some(QuorumDevice { votes, vote: vote.into(), error, ..QuorumDevice::default() });
     };
     let summary = device.client.summary();
+    let (tenure, ring) = (device.client.tenure(), count.and_then(|count| count.ring));
     Some(QuorumDevice {
         host: net.host.clone(),
         port: net.port.into(),
@@ -36,6 +37,8 @@ pub(crate) fn device_status(
         vote: vote.into(),
         encrypted: summary.encrypted,
         error: summary.error,
+        tenure: tenure.map_or(0, |tenure| device.tenure_base + tenure.number),
+        exclusive: ring.is_some() && tenure.is_some_and(|tenure| tenure.exclusive_in == ring),
     })
 }
 

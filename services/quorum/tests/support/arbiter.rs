@@ -8,19 +8,13 @@ use std::{
     time::Duration,
 };
 
-/// Whether there is a corosync-qnetd; root, for whom scripts/install-deps installs it, cannot do without.
+/// Whether corosync-qnetd is installed. If not, the test is reported as not run.
 pub(crate) fn is_there() -> bool {
     let is_there = Command::new("corosync-qnetd").arg("-v").output().is_ok();
-    if !is_there && !is_root() {
-        eprintln!("SKIPPED: corosync-qnetd is not installed");
-        return false;
+    if !is_there {
+        test_support::skip::not_tested("corosync-qnetd is needed: scripts/install-deps system");
     }
-    true
-}
-
-fn is_root() -> bool {
-    let id = Command::new("id").arg("-u").output().expect("every system has id");
-    id.stdout.trim_ascii() == b"0"
+    is_there
 }
 
 /// An arbiter on loopback, killed when it is dropped.
@@ -59,7 +53,7 @@ impl Arbiter {
         let log = fs::File::create(self.dir.path().join("log")).unwrap();
         let process =
             Command::new("corosync-qnetd").args(arguments).stderr(log).stdout(Stdio::null()).spawn();
-        self.process = Some(process.expect("corosync-qnetd is installed: scripts/install-deps test"));
+        self.process = Some(process.expect("corosync-qnetd is installed: scripts/install-deps system"));
     }
 
     /// It tells nobody when it is ready.
@@ -116,7 +110,7 @@ impl Arbiter {
             command.arg("-z").arg(path("noise"));
         }
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = command.spawn().expect("certutil is installed: scripts/install-deps test");
+        let mut child = command.spawn().expect("certutil is installed: scripts/install-deps system");
         // certutil may have ended without reading.
         let _ = child.stdin.take().unwrap().write_all(answers.as_bytes());
         let output = child.wait_with_output().unwrap();

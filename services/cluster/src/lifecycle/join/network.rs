@@ -2,13 +2,13 @@
 
 use std::net::IpAddr;
 
-use quorate_daemon::interfaces::Configured;
+use quorate_daemon::{interfaces::Configured, scoped};
 use quorate_proto::gateway::v1::ClusterNode;
 
 /// One warning for each of the `own` addresses whose subnet contains no member's address on the same link.
 pub(super) fn warnings(own: &[IpAddr], members: &[ClusterNode], interfaces: &[Configured]) -> Vec<String> {
     let warning = |(index, &address): (usize, &IpAddr)| {
-        let on_link = |member: &ClusterNode| member.link_addresses.get(index)?.parse::<IpAddr>().ok();
+        let on_link = |member: &ClusterNode| scoped::ip_of(member.link_addresses.get(index)?);
         let theirs: Vec<IpAddr> = members.iter().filter_map(on_link).collect();
         let example = theirs.first()?;
         let has_member =

@@ -1,7 +1,8 @@
 //! The local preconditions of a join: the token, this node's state and its addresses.
 
-use std::{net::IpAddr, time::SystemTime};
+use std::time::SystemTime;
 
+use quorate_daemon::scoped::ScopedIp;
 use quorate_pki::{
     fingerprint::Fingerprint,
     peer,
@@ -34,7 +35,7 @@ pub(super) struct Plan {
     /// Requested votes.
     pub(super) votes: u32,
     /// This node's addresses, one per link.
-    pub(super) addresses: Vec<IpAddr>,
+    pub(super) addresses: Vec<ScopedIp>,
     /// The link number of each address.
     pub(super) links: Vec<u8>,
     /// Whether this node may replace an offline member of its name.

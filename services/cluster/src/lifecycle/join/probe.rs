@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, io::ErrorKind, net::IpAddr, sync::Mutex, time::Duration};
 
 use futures_util::future::join_all;
-use quorate_daemon::client::DaemonChannel;
+use quorate_daemon::{client::DaemonChannel, scoped};
 use quorate_pki::{peer, tls};
 use quorate_proto::gateway::v1::{
     CheckNodeResponse, ClusterNode, ProbeLinksRequest, cluster_service_client::ClusterServiceClient,
@@ -41,11 +41,11 @@ pub(super) async fn check(
         return;
     }
     let mut sockets = Vec::new();
-    for at in plan.addresses.iter().copied().zip(ports.iter().copied()) {
+    for at in plan.addresses.iter().zip(&ports).filter_map(|(address, &port)| address.local(port).ok()) {
         match UdpSocket::bind(at).await {
             Ok(socket) => sockets.push(socket),
             Err(error) if error.kind() == ErrorKind::AddrInUse && !checks.has(Reason::AddressNotUsable) => {
-                checks.fail(Reason::AddressNotUsable, at.0, address::port_taken(at.into()));
+                checks.fail(Reason::AddressNotUsable, at.ip(), address::port_taken(at));
             }
             // An earlier check has reported the foreign address or the busy port.
             Err(error) => tracing::debug!(%error, "a link cannot be probed"),
@@ -135,7 +135,7 @@ fn describe(member: &str, at: IpAddr, port: u16, heard: bool, hears_us: bool) ->
 }
 
 fn addresses(member: &ClusterNode) -> Vec<IpAddr> {
-    member.link_addresses.iter().filter_map(|address| address.parse().ok()).collect()
+    member.link_addresses.iter().filter_map(|address| scoped::ip_of(address)).collect()
 }
 
 async fn listen(link: usize, socket: &UdpSocket, mark: &[u8], heard: &Heard) {
@@ -159,7 +159,7 @@ async fn ask(plan: &Plan, member: &ClusterNode, mark: &[u8]) -> Option<Vec<bool>
     // Pin the CA, since each member has its own certificate.
     let config = tls::client_config(plan.token.fingerprint, None).ok()?;
     let channel: DaemonChannel = peer::connect(&member.gateway_address, config, LIMIT).await.ok()?;
-    let link_addresses = plan.addresses.iter().map(ToString::to_string).collect();
+    let link_addresses = plan.addresses.iter().map(|address| address.ip.to_string()).collect();
     let request = ProbeLinksRequest { link_addresses, mark: mark.to_vec().into() };
     let answer = ClusterServiceClient::new(channel).probe_links(authorized(plan, request, LIMIT)).await;
     match answer {

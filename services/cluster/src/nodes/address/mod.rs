@@ -93,7 +93,12 @@ fn parse(
     request: &ChangeAddressRequest,
 ) -> Result<(Vec<Move>, Option<IpAddr>), Vec<String>> {
     let (mut moves, mut problems) = (Vec::<Move>::new(), Vec::new());
-    let ip = |text: &str| text.parse::<IpAddr>().map_err(|_| format!("'{text}' is not an IP address"));
+    let ip = |text: &str| {
+        text.parse::<IpAddr>().map_err(|_| match quorate_daemon::scoped::ip_of(text) {
+            Some(ip) => format!("'{text}': an address change takes no zone; specify {ip}"),
+            None => format!("'{text}' is not an IP address"),
+        })
+    };
     for NodeAddress { node: name, link, address } in &request.addresses {
         let name = if name.is_empty() { node.name.to_string() } else { name.clone() };
         match (u8::try_from(*link), ip(address)) {

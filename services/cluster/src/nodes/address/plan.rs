@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, fmt, net::IpAddr};
 
 use corosync_conf::{ClusterConf, Node, Tree};
+use quorate_daemon::scoped;
 use serde::{Deserialize, Serialize};
 
 /// A node's new address on one link. Stored in the journal.
@@ -65,7 +66,7 @@ fn base(copies: &[ConfCopy]) -> (&String, &ClusterConf) {
 }
 
 fn address_on(node: &Node, link: u8) -> Option<IpAddr> {
-    node.addresses.get(&link)?.parse().ok()
+    scoped::ip_of(node.addresses.get(&link)?)
 }
 
 /// The file that all nodes must use, or all problems.

@@ -10,6 +10,7 @@ use corosync_conf::{ClusterConf, Node};
 use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use quorate_client::ConfigStore;
 use quorate_daemon::client::{DaemonChannel, deadline};
+use quorate_daemon::scoped;
 use quorate_pki::peer;
 use quorate_proto::cluster::v1::{
     GetConfRequest, GetConfResponse, InstallConfRequest, node_service_client::NodeServiceClient,
@@ -105,6 +106,8 @@ impl Survey {
         let due: Vec<&ConfCopy> = writable.into_iter().chain(self.copies.iter().filter(is_due)).collect();
         for copy in due {
             match self.clients.get(&copy.node) {
+                // The other writable nodes depend on this write. If quorum is lost meanwhile, it must fail and be retried.
+                None if copy.writable => conf::install_in_store(node, text, user).await?,
                 None => conf::install(node, text, user).await?,
                 Some(client) => {
                     let request = InstallConfRequest { corosync_conf: text.to_owned() };
@@ -134,7 +137,7 @@ async fn query(node: &LocalNode, member: &Node, moves: &[Move]) -> Result<(Membe
     let port =
         published.as_ref().and_then(|at| at.parse::<SocketAddr>().ok()).map_or(peer::PORT, |at| at.port());
     let new = moves.iter().filter(|one| one.node == name).map(|one| one.address);
-    let old = member.addresses.values().filter_map(|address| address.parse().ok());
+    let old = member.addresses.values().filter_map(|address| scoped::ip_of(address));
     let addresses: BTreeSet<String> =
         new.chain(old).map(|ip| SocketAddr::new(ip, port).to_string()).chain(published).collect();
     let mut attempts: FuturesUnordered<_> =

@@ -14,9 +14,8 @@ use nix::{
     unistd::Pid,
 };
 use quorate_daemon::NodeConfig;
-use update_core::JobKind;
 
-use super::{Jobs, POLL, invalid_config, reboot_command, word};
+use super::{Jobs, Kind, POLL, invalid_config};
 
 /// How long a job waits for the lock, which clusterd takes briefly to test it.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -27,7 +26,7 @@ const KEPT: usize = 20;
 
 impl Jobs {
     /// Takes the lock, claims the job, runs its command and records the result.
-    pub(super) fn run(&self, id: &str, kind: JobKind) -> io::Result<()> {
+    pub(super) fn run(&self, id: &str, kind: Kind) -> io::Result<()> {
         fs::create_dir_all(&self.directory)?;
         let lock = File::create(self.directory.join("lock"))?;
         let is_locked = poll(LOCK_TIMEOUT, || Ok(lock.try_lock().ok()))?.is_some();
@@ -41,8 +40,8 @@ impl Jobs {
             Ok(status) if status.success() => None,
             Ok(status) => match status.code() {
                 Some(code) => Some(format!("exited with status {code}")),
-                // A reboot command may be killed by the shutdown that it initiates.
-                None if kind == JobKind::Reboot => return Ok(()),
+                // A reboot or power-off command may be killed by the shutdown that it initiates.
+                None if kind != Kind::Update => return Ok(()),
                 None => Some(format!("was killed ({status})")),
             },
             Err(failure) => Some(failure),
@@ -50,15 +49,12 @@ impl Jobs {
         self.finish(id, failure)
     }
 
-    fn execute(&self, kind: JobKind, log: File) -> Result<ExitStatus, String> {
+    fn execute(&self, kind: Kind, log: File) -> Result<ExitStatus, String> {
         let not_started = |cause: String| format!("could not be started: {cause}");
         let config = NodeConfig::load(&self.root).map_err(|error| not_started(invalid_config(&error)))?;
-        let text = match kind {
-            JobKind::Update => config.update.command.clone(),
-            JobKind::Reboot => reboot_command(&self.root, &config.update),
-        };
+        let text = kind.command(&self.root, &config.update);
         let text =
-            text.ok_or_else(|| format!("is missing: its node.toml has no '{}_command'", word(kind)))?;
+            text.ok_or_else(|| format!("is missing: its node.toml has no '{}_command'", kind.word()))?;
         let mut command = Command::new("/bin/sh");
         command.arg("-c").arg(text).current_dir(self.root.as_path()).process_group(0);
         command.env("QUORATE_ROOT", self.root.as_path()).env("QUORATE_NODE", config.name.as_str());

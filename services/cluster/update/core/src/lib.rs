@@ -21,5 +21,7 @@ mod record;
 mod updater;
 
 pub use facts::{Facts, Job, Local, Maintenance, Member, OFFLINE, Output, Report};
-pub use record::{Line, LineKind, Node, Options, PATH, Reboot, Record, Rejected, Request, State, Step};
+pub use record::{
+    Guests, Line, LineKind, Node, Options, PATH, Reboot, Record, Rejected, Request, State, Step,
+};
 pub use updater::{Action, JobKind, Updater};

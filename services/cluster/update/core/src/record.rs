@@ -1,5 +1,6 @@
 //! The stored state of a rolling update. `transition` changes it, and `log` maintains its log.
 
+mod guests;
 mod log;
 mod transition;
 
@@ -8,6 +9,7 @@ use std::fmt;
 use quorate_state::Format;
 use serde::{Deserialize, Serialize, de::Error as _};
 
+pub use guests::Guests;
 pub(crate) use log::clean;
 pub use log::{Line, LineKind};
 pub use transition::{Rejected, Request};
@@ -160,6 +162,9 @@ pub struct Record {
     pub waiting_for: String,
     /// In the state `Failed`: the cause, the state of the node, and the remedy.
     pub failure: String,
+    /// The guests that have run. Release 0.2.0 drops this when it writes the record.
+    #[serde(default, skip_serializing_if = "Guests::is_empty")]
+    pub guests: Guests,
     /// The latest lines of the log.
     pub log: Vec<Line>,
 }
@@ -191,6 +196,7 @@ impl Record {
             output_offset: 0,
             waiting_for: String::new(),
             failure: String::new(),
+            guests: Guests::default(),
             log: Vec::new(),
         };
         record.info(&format!("rolling update of {}, started by {user}", nodes.join(", ")));

@@ -237,6 +237,7 @@ fn state(body: &mut Reader) -> Result<MemberState, WireError> {
         log_first: body.u64()?,
         epochs: epochs(body)?,
         electorates: Electorates::decode(body)?,
+        report: None,
     })
 }
 

@@ -22,6 +22,7 @@ use crate::{
     checksum::Checksum,
     electorate::{Electorates, Proposal},
     epoch::{Epoch, Epochs},
+    lineage::Report,
     log::ChainHash,
     operation::RequestId,
 };
@@ -63,6 +64,8 @@ pub struct MemberState {
     pub epochs: Epochs,
     /// Whose votes count in its epoch, and in those that it promised.
     pub electorates: Electorates,
+    /// `None` below level 3. It travels in a message of its own.
+    pub report: Option<Box<Report>>,
 }
 
 /// What a piece of a transfer belongs to.
@@ -118,7 +121,7 @@ pub enum Message {
     Piece {
         /// The round.
         round: RoundId,
-        /// Whom it is for.
+        /// The recipients. Without any, the bytes are a [`Report`].
         to: Vec<NodeId>,
         /// What it belongs to.
         kind: StreamKind,

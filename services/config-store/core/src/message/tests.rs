@@ -47,6 +47,7 @@ fn states() -> impl Strategy<Value = MemberState> {
                 log_first,
                 epochs,
                 electorates,
+                report: None,
             }
         })
 }

@@ -20,6 +20,7 @@ use crate::{
     message::{Message, PIECE_MAX},
     operation::Envelope,
     request::{Applied, Wish},
+    reserve,
     tree::{COROSYNC_CONF, OperationError},
 };
 
@@ -117,7 +118,12 @@ impl Replica {
         envelope: &Envelope,
         head: &[u8],
     ) -> Result<Applied, OperationError> {
-        let steps = self.tree.transact(envelope.origin, envelope.mtime, &envelope.operation)?;
+        let steps = self.tree.transact_with(
+            reserve::quota(envelope),
+            envelope.origin,
+            envelope.mtime,
+            &envelope.operation,
+        )?;
         let records = Record::of(epoch, self.log.chain(), envelope, head, &steps);
         let Some(applied) = records.last().map(Applied::of) else {
             return Ok(Applied { version: self.tree.version(), epoch: self.epoch, inode: 0 });
@@ -139,6 +145,7 @@ impl Replica {
                 self.builder.delete_record(old);
             }
         }
+        self.lineage.follow(&self.log, &steps);
         Ok(applied)
     }
 
@@ -179,10 +186,18 @@ impl Replica {
         }
     }
 
+    /// Completes an envelope for one attempt. A retry in another epoch decides on the exemption again.
+    fn outgoing(&self, origin: u32, mut envelope: Envelope) -> Envelope {
+        if self.has_reserve() {
+            reserve::mark(&mut envelope, &self.tree);
+        }
+        Envelope { origin, ..envelope }
+    }
+
     fn send_wish(&mut self, epoch: Epoch, wish: Wish) {
         let envelope = match wish {
             Wish::Barrier(request) => return self.barriers.add(request),
-            Wish::Operation(envelope) => Envelope { origin: self.settings.node.get(), ..envelope },
+            Wish::Operation(envelope) => self.outgoing(self.settings.node.get(), envelope),
         };
         let (head, content) = (envelope.encode_head(), envelope.operation.content());
         if content.len() <= PIECE_MAX {
@@ -203,7 +218,7 @@ impl Replica {
             let id = wish.id();
             let result = match wish {
                 Wish::Operation(envelope) => {
-                    let envelope = Envelope { origin: 0, ..envelope };
+                    let envelope = self.outgoing(0, envelope);
                     let head = envelope.encode_head();
                     self.perform(now, Epoch::LOCAL, envelope, &head)
                 }
@@ -242,6 +257,8 @@ impl Replica {
             (Phase::Local(ledger), _) => (ledger, true),
             (Phase::Active(active), Some(view)) => {
                 active.ledger.commit(view, also);
+                self.lineage.committed =
+                    self.lineage.committed.max(active.ledger.committed_version().unwrap_or(0));
                 (&mut active.ledger, quorate)
             }
             _ => return,

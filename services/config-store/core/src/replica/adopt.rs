@@ -177,7 +177,12 @@ impl Replica {
         };
         let replaced = [adoption.changed.as_slice(), adoption.removed.as_slice()].concat();
         let also = if diverged { replaced.as_slice() } else { &[] };
-        let paths = conflict::keep(&mut self.builder, &header, also, &self.tree, &self.log);
+        let has_user_changes = self.lineage.last_user_change > common || self.lineage.version != version;
+        let may_matter = has_user_changes && self.committed.max(self.loaded_version) > common;
+        let items = conflict::items(&header, also, &self.tree, &self.log, &adoption.tree, may_matter);
+        self.stats.conflicts_to_review += u64::from(items.last() != Some(&conflict::ConflictItem::Harmless));
+        let paths = conflict::keep(&mut self.builder, header.number, items);
+        self.loaded_version = self.loaded_version.min(common);
         self.conflicts += 1;
         self.stats.conflicts_kept += 1;
         tracing::warn!(node = %self.settings.node, version, common, entries = paths.len(), "conflict copy kept");

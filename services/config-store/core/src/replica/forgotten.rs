@@ -7,7 +7,7 @@
 //! is nothing to wait for.
 //!
 //! A blank replica judges this itself before it adopts anything, so it needs the votes of its ring to take part in a round.
-//! `docs/protocols/replication.md`, "A disk that forgets".
+//! `docs/internals/replication.md`, "A disk that forgets".
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -100,6 +100,7 @@ mod tests {
             log_first: 2,
             epochs: Epochs::default(),
             electorates: Default::default(),
+            report: None,
         };
         let with = |ids: &[u32], seq| ids.iter().map(|id| (node(*id), state(seq))).collect::<Vec<_>>();
         [with(remembering, 4), with(blank, 0)].into_iter().flatten().collect()

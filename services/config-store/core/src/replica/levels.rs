@@ -1,4 +1,4 @@
-//! Negotiation of the protocol level. See `docs/protocols/feature-levels.md`, "Config store levels".
+//! Negotiation of the protocol level. See `docs/internals/feature-levels.md`, "Config store levels".
 //!
 //! Every `State` carries an [`Announcement`]. All participants of a round receive the same ones, so they compute the same level
 //! for the epoch that follows. Nothing is stored: the level falls again when an older node joins.
@@ -23,6 +23,8 @@ pub(super) struct Levels {
     agreed: Option<Level>,
     /// The last announcement of each node, including nodes that have gone offline since.
     pub(super) announced: BTreeMap<NodeId, Announcement>,
+    /// The nodes that have announced since the group last changed, and so cannot have been downgraded since.
+    pub(super) confirmed: BTreeSet<NodeId>,
     /// Configured nodes and ring members in the last quorum view; empty before the first one.
     nodes: BTreeSet<NodeId>,
 }
@@ -66,6 +68,16 @@ impl Replica {
     #[must_use]
     pub fn allows(&self, feature: Feature) -> bool {
         matches!(self.phase, Phase::Active(_) | Phase::Local(_)) && self.cluster_level() >= feature.level()
+    }
+
+    /// Whether essential writes are exempt from `limits.cfg`. Every member of the group must support that, learners included. An
+    /// operation is applied only in the epoch in which it was sent, and a change of the group ends the epoch.
+    #[must_use]
+    pub fn has_reserve(&self) -> bool {
+        let (levels, level) = (&self.levels, Feature::Reserve.level());
+        let supports = |node: &NodeId| levels.confirmed.contains(node) && levels.supported_by(*node) >= level;
+        self.settings.level >= level
+            && (!matches!(self.phase, Phase::Active(_)) || self.members().iter().all(supports))
     }
 
     /// The nodes that may keep the cluster below [`Replica::local_level`]: they run an older release, or are offline.

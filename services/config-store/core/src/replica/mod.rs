@@ -12,7 +12,8 @@
 //!
 //! Rounds are in `round.rs`, catching up in `update.rs`, the work of a synchronised replica in
 //! `active.rs`, linearizable reads in `barriers.rs`, storing in `storing.rs`, who has stored what in `reports.rs`,
-//! phases in `phase.rs`, whose votes count in `succession.rs`, the end of a membership in `separated.rs`, protocol
+//! phases in `phase.rs`, whose votes count in `succession.rs` and `witness.rs`, the lineage in `reporting.rs`,
+//! the end of a membership in `separated.rs`, protocol
 //! levels in `levels.rs`. Slow members are left out in `stragglers.rs` and come back in `observer.rs` and `learner/`, which
 //! fetches from `snapshots.rs` into `staging.rs`.
 
@@ -26,6 +27,7 @@ mod levels;
 mod locks;
 mod observer;
 mod phase;
+mod reporting;
 mod reports;
 mod round;
 mod separated;
@@ -35,6 +37,7 @@ mod storing;
 mod stragglers;
 mod succession;
 mod update;
+mod witness;
 
 pub use locks::LOCK_LIFETIME;
 pub use reports::REPORT_IN_ORDER_WITHIN;
@@ -45,7 +48,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_types::NodeId;
+use quorate_types::{NodeId, RingId};
 
 use self::{
     barriers::Barriers,
@@ -53,6 +56,7 @@ use self::{
     levels::Levels,
     locks::LockAges,
     phase::{Group, Phase},
+    reporting::Reported,
     staging::Staging,
     storing::InFlight,
 };
@@ -64,13 +68,14 @@ use crate::{
     history::{History, HistoryLimits},
     io::{Input, Output, Reason, State},
     level::{Announcement, Level},
+    lineage::{Lineage, Report},
     load::Image,
     log::{Change, Compacted, Log},
-    message::{MESSAGE_FORMAT, Message, Signed},
+    message::{MESSAGE_FORMAT, Message, RoundId, Signed},
     operation::{Envelope, RequestId},
     outbox::Outbox,
     path::ConfigPath,
-    quorum::{QuorumView, Shortfall},
+    quorum::{DeviceView, QuorumView, Shortfall},
     request::{Handle, OperationRequest, RequestError, Requests, Wish},
     stats::Stats,
     tree::Tree,
@@ -139,9 +144,21 @@ pub struct Replica {
     epoch_members: BTreeSet<NodeId>,
     promised: Epoch,
     electorates: Electorates,
+    lineage: Lineage,
+    /// Reports whose `State` message has not been delivered yet.
+    pending_reports: BTreeMap<NodeId, (RoundId, Box<Report>)>,
+    reported: Reported,
+    /// The last ring in which this replica saw an operator lower the expected votes.
+    overridden_in: Option<RingId>,
+    /// The QDevice of the last view. Its rule still applies while quorumd is unreachable.
+    device: Option<DeviceView>,
+    /// The tenure of the device's vote that this replica had in its last completed round.
+    synced_tenure: Option<u64>,
     levels: Levels,
     conflicts: u64,
     committed: u64,
+    /// The version at startup. The stored `committed` lags, so any write up to here may have been acknowledged.
+    loaded_version: u64,
     uncertain: Uncertain,
     lock_ages: LockAges,
     history: History,
@@ -192,6 +209,7 @@ impl Replica {
     pub fn load(settings: Settings, image: Image) -> Self {
         let mut history = image.history;
         history.set_limits(settings.history);
+        let loaded_version = image.tree.version();
         let mut builder = BatchBuilder::default();
         image.garbage.into_iter().for_each(|key| builder.delete(Space::Content, key));
         Self {
@@ -204,9 +222,16 @@ impl Replica {
             epoch_members: BTreeSet::new(),
             promised: image.promised,
             electorates: image.electorates,
+            lineage: image.lineage,
+            pending_reports: BTreeMap::new(),
+            reported: Reported::default(),
+            overridden_in: None,
+            device: None,
+            synced_tenure: None,
             levels: Levels::default(),
             conflicts: image.conflicts,
             committed: image.committed,
+            loaded_version,
             uncertain: Uncertain::default(),
             lock_ages: LockAges::default(),
             history,
@@ -426,7 +451,12 @@ impl Replica {
             Message::SyncStart { round, ring, participants, proposal } => {
                 self.sync_start(now, round, ring, participants, proposal);
             }
-            Message::State { round, state } => {
+            Message::Piece { round, to, bytes, .. } if to.is_empty() && self.supports_lineage() => {
+                self.member_report(from, round, bytes);
+            }
+            Message::State { round, mut state } => {
+                let report = self.pending_reports.remove(&from).filter(|(of, _)| *of == round);
+                state.report = report.map(|(_, report)| report);
                 self.member_state(now, from, round, state, Announcement::from_serial(serial));
             }
             Message::SyncRequest => self.sync_request(now),
@@ -466,19 +496,28 @@ impl Replica {
 
     fn quorum(&mut self, now: Instant, view: Option<QuorumView>) {
         let (could, awaited) = (self.may_start(), self.awaits_view());
+        let was_exclusive = self.device.as_ref().is_some_and(|device| device.is_exclusive);
+        if let Some(view) = view.as_ref().filter(|_| self.supports_lineage()) {
+            self.device.clone_from(&view.device);
+            self.note_override(view);
+        }
         let before = std::mem::replace(&mut self.view, view);
         if could {
             self.quorate_view = before;
         }
         self.reason = Reason::QuorumChanged;
         let is_due = self.start_at.is_some() && !matches!(self.phase, Phase::Excluded(Some(_)));
-        if (!could || !self.unheard.is_empty()) && self.may_start() && is_due {
+        let is_exclusive = self.device.as_ref().is_some_and(|device| device.is_exclusive);
+        let may_succeed_now = !self.unheard.is_empty()
+            || (is_exclusive && !was_exclusive && matches!(self.phase, Phase::Waiting));
+        if (!could || may_succeed_now) && self.may_start() && is_due {
             self.arm(now, Duration::ZERO);
         }
         self.follow_votes(now);
         self.update_level_nodes();
         self.answer_if_view_came(awaited);
         self.follow_level(now);
+        self.follow_report(now);
     }
 
     fn local_mode(&mut self, local: bool) {

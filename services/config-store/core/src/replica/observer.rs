@@ -19,6 +19,7 @@ use crate::{
     electorate::Proposal,
     epoch::Epoch,
     io::Reason,
+    lineage::Lineage,
     message::{MemberState, RoundId},
     sync::{self, CatchUp},
 };
@@ -74,12 +75,22 @@ impl Replica {
         if (observer.states.len(), observer.ready.len()) == (count, count)
             && let Phase::Excluded(Some(observer)) = std::mem::replace(&mut self.phase, Phase::Excluded(None))
         {
-            self.observed_epoch(*observer);
+            self.observed_epoch(now, *observer);
         }
     }
 
+    /// Whether this replica's history would win against an epoch that begins with `target`. Being slow must not cost it that.
+    fn would_prevail(&self, winner: NodeId, target: &MemberState, epoch: Epoch, lineage: &Lineage) -> bool {
+        let mut theirs = MemberState { epoch, ..target.clone() };
+        if let Some(report) = &mut theirs.report {
+            report.lineage.clone_from(lineage);
+        }
+        let me = self.settings.node;
+        sync::winner(&BTreeMap::from([(winner, theirs), (me, self.own_state())])) == me
+    }
+
     /// All participants are ready: their epoch begins here. If this replica cannot enter it, it asks for a round later.
-    fn observed_epoch(&mut self, observer: Observer) {
+    fn observed_epoch(&mut self, now: Instant, observer: Observer) {
         let Observer { participants, proposal, states, ready, .. } = observer;
         let Some(group) = &self.group else { return };
         let (winner, epoch) = (sync::winner(&states), sync::next_epoch(group.ring, &states));
@@ -87,6 +98,13 @@ impl Replica {
         let has_begun = ready.values().all(|ready| *ready == (epoch, target.checksum));
         if !has_begun || self.promised.max(self.epoch) >= epoch || !self.support_learners(&participants) {
             return;
+        }
+        let reports = states.values().filter_map(|state| state.report.as_deref());
+        let lineage = target.report.as_ref().map(|report| report.lineage.clone()).unwrap_or_default();
+        let lineage = lineage.begin(epoch, target.version, reports);
+        if self.would_prevail(winner, target, epoch, &lineage) {
+            tracing::warn!(node = %self.settings.node, "the others continue a history that loses to this replica's: requesting a round");
+            return self.arm(now, self.settings.step);
         }
         self.levels.agree(&participants);
         // After a downgrade. The others start another round when they get this replica's announcement.
@@ -96,7 +114,8 @@ impl Replica {
         self.forgot.clear();
         self.unheard.clear();
         self.start_at = None;
-        let start = EpochStart { epoch, electorate: proposal.map(|proposal| proposal.next), participants };
+        let start =
+            EpochStart { lineage, epoch, electorate: proposal.map(|proposal| proposal.next), participants };
         let (common, diverged) = match sync::catch_up(target, &self.own_state()) {
             CatchUp::Nothing => {
                 self.epochs = target.epochs.clone();

@@ -15,6 +15,7 @@ use crate::{
     electorate::{Electorate, Proposal},
     epoch::Epoch,
     io::{Reason, State},
+    lineage::Lineage,
     message::{MemberState, RoundId},
     operation::RequestId,
     sync::CatchUp,
@@ -102,6 +103,7 @@ pub(super) struct Update {
 /// The result of a round.
 #[derive(Debug)]
 pub(super) struct EpochStart {
+    pub(super) lineage: Lineage,
     pub(super) epoch: Epoch,
     pub(super) electorate: Option<Electorate>,
     pub(super) participants: BTreeSet<NodeId>,

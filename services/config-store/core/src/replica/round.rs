@@ -43,9 +43,11 @@ impl Replica {
         members.dedup();
         self.outbox.reset();
         self.group = Some(Group { ring, members, settled: true });
+        self.levels.confirmed.clear();
         self.forgot.clear();
         self.unheard.clear();
         self.incompatible.clear();
+        self.pending_reports.clear();
         (self.was_invited, self.has_announced) = (false, false);
         (self.may_widen, self.was_narrow) = (true, false);
         self.enter(Phase::Waiting, Reason::GroupChanged);
@@ -213,6 +215,9 @@ impl Replica {
     fn send_state(&mut self, round: RoundId, participants: &BTreeSet<NodeId>) {
         self.has_announced = true;
         let (announcement, state) = (self.announcement(participants), self.own_state());
+        if let Some(report) = &state.report {
+            self.send_report(round, report);
+        }
         let bytes = self.outbox.announcing(announcement, Message::State { round, state });
         self.outputs.push_back(Output::Multicast(bytes));
     }
@@ -227,6 +232,7 @@ impl Replica {
             log_first: self.log.first(),
             epochs: self.epochs.clone(),
             electorates: self.electorates.clone(),
+            report: self.own_report(),
         }
     }
 
@@ -240,6 +246,7 @@ impl Replica {
     ) {
         // Also from a member that is too late for its round.
         self.levels.announced.insert(from, announcement);
+        self.levels.confirmed.insert(from);
         let exchange = match &mut self.phase {
             Phase::Exchange(exchange) if exchange.round == round && exchange.participants.contains(&from) => {
                 exchange

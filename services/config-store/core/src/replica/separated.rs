@@ -8,6 +8,7 @@ use super::{Replica, phase::Phase};
 use crate::{
     electorate::Electorates,
     epoch::{Epoch, Epochs},
+    lineage::Lineage,
     tree::EMPTY_VERSION,
 };
 
@@ -25,6 +26,7 @@ impl Replica {
         tracing::info!(node = %self.settings.node, epoch = %self.epoch, "discarded the epochs of the previous cluster");
         (self.epoch, self.promised, self.epochs) = (Epoch::LOCAL, Epoch::LOCAL, own);
         self.electorates = Electorates::default();
+        self.lineage = Lineage::load(None, Epoch::LOCAL, &self.log);
         // What was removed because it is the cluster's, its keys among it, is nobody's business in another one.
         self.history.forget_gone(&mut self.builder, &self.tree);
         self.builder.put_epochs(&self.epochs);

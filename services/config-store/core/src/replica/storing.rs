@@ -44,6 +44,7 @@ impl Replica {
         self.history.put_all(&mut builder);
         self.staging.put_all(&mut builder);
         builder.put_epochs(&self.epochs);
+        builder.put_lineage(self.stored_lineage());
         builder.cut(self.last_batch, &self.meta())
     }
 
@@ -72,6 +73,7 @@ impl Replica {
             update.ready_batch = Some(id);
         }
         let meta = self.meta();
+        self.builder.put_lineage(self.stored_lineage());
         let batch = self.builder.cut(id, &meta);
         self.staging.batch_cut();
         self.stats.batches += 1;

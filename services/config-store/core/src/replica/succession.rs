@@ -1,6 +1,6 @@
 //! With `last_man_standing` or `auto_tie_breaker`, an epoch is followed only by one that a quorum of its electorate begins.
 //!
-//! `docs/protocols/replication.md`, "When the rule for quorum changes".
+//! `docs/internals/replication.md`, "When the rule for quorum changes".
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,7 +26,15 @@ impl Replica {
     ) -> bool {
         // The starter may have been away when the option was set.
         let own = self.proposal(&Vec::from_iter(states.keys().copied()));
-        let unheard = proposal.or(own.as_ref()).map(|proposal| unheard(proposal, states)).unwrap_or_default();
+        let unheard = match proposal.or(own.as_ref()) {
+            Some(proposal) => unheard(proposal, states),
+            None => self.may_have_continued(states),
+        };
+        if !unheard.is_empty() && self.has_kept_vote() {
+            // This replica is about to be a witness, so requests wait instead of failing.
+            self.unheard.clear();
+            return false;
+        }
         if unheard != self.unheard && !unheard.is_empty() {
             tracing::warn!(node = %self.settings.node, ?unheard, "too few members of the last writing quorum are online: waiting for the others");
         }

@@ -27,6 +27,7 @@ use crate::{
     electorate::Electorates,
     epoch::Epoch,
     io::{Output, Reason},
+    lineage::Lineage,
     message::{MemberState, Message, RoundId, StreamKind},
     sync::{self, CatchUp},
     transfer::{History, Job, Received},
@@ -134,10 +135,17 @@ impl Replica {
     /// This replica has the winner's state, and promises the epoch in the same batch. An earlier promise would end a blank
     /// replica's status (rule 7) while its tree is still empty.
     pub(super) fn promise(&mut self) {
+        let device_electorate = self.device_electorate();
         let Phase::Update(update) = &mut self.phase else { return };
         update.done = true;
         self.promised = update.epoch;
-        if let Some(electorate) = &update.electorate {
+        match (&update.target.report, update.catch_up) {
+            (Some(report), _) => self.lineage.clone_from(&report.lineage),
+            (None, CatchUp::Index { .. }) => self.lineage = Lineage::default(),
+            (None, CatchUp::Nothing | CatchUp::Delta) => {}
+        }
+        self.lineage.follow(&self.log, &[]);
+        if let Some(electorate) = update.electorate.as_ref().or(device_electorate.as_ref()) {
             let known = update.states.values().map(|state| &state.electorates);
             self.electorates.promise(known, update.target.epoch, (update.epoch, electorate.clone()));
         }
@@ -284,7 +292,10 @@ impl Replica {
     fn begin_epoch(&mut self, now: Instant) {
         let Phase::Update(update) = std::mem::replace(&mut self.phase, Phase::Waiting) else { return };
         assert!(update.done, "everybody is ready only after this replica said so");
-        let Update { epoch, electorate, participants, target, again, .. } = *update;
+        let Update { epoch, electorate, participants, target, again, states, .. } = *update;
+        let reports = states.values().filter_map(|state| state.report.as_deref());
+        let lineage = self.lineage.clone().begin(epoch, target.version, reports);
+        self.become_witness();
         self.levels.agree(&participants);
         let has_learners = self.support_learners(&participants);
         // Who was left out for its slow disk, and must come back by a round, needs the time.
@@ -294,13 +305,14 @@ impl Replica {
         // The winner then has the longest end of the last epoch: none is left with a replica that is away.
         let is_whole = self.begun.as_ref().is_some_and(|(last, _)| *last == target.epoch)
             && self.epoch_members.is_subset(&participants);
-        self.activate(EpochStart { epoch, electorate, participants }, 0, false, has_learners);
+        self.activate(EpochStart { lineage, epoch, electorate, participants }, 0, false, has_learners);
         if again {
             self.arm(now, std::time::Duration::ZERO);
         }
         self.resolve_requests(is_whole);
         self.follow_votes(now);
         self.follow_level(now);
+        self.follow_report(now);
     }
 
     /// Enters an epoch without having taken part in its round. The tree must be the epoch's at `position`; it is stored in one
@@ -312,9 +324,12 @@ impl Replica {
     }
 
     fn activate(&mut self, start: EpochStart, position: u64, is_late: bool, has_learners: bool) {
-        let EpochStart { epoch, electorate, participants } = start;
+        let EpochStart { lineage, epoch, electorate, participants } = start;
         self.epoch = epoch;
-        self.electorates = Electorates(electorate.iter().map(|it| (epoch, it.clone())).collect());
+        let stored = electorate.clone().or_else(|| self.device_electorate());
+        self.electorates = Electorates(stored.into_iter().map(|it| (epoch, it)).collect());
+        self.lineage = lineage;
+        self.lineage.follow(&self.log, &[]);
         self.staging.release(&mut self.builder, &self.tree);
         self.builder.touch_meta();
         self.stats.epochs_begun += 1;

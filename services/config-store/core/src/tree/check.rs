@@ -8,13 +8,32 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 
-use super::{LIMITS_PATH, LOCK_DIRECTORY, Limits, OperationError, Tree, limits::TEXT_MAX};
+use super::{FILE_MAX, LIMITS_PATH, LOCK_DIRECTORY, Limits, OperationError, Tree, limits::TEXT_MAX};
 use crate::{
     entry::{Entry, Kind, ROOT},
     guest::GuestConfig,
     operation::{Expect, Operation},
     path::ConfigPath,
 };
+
+/// Whether `limits.cfg` applies to an operation.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Quota {
+    Enforced,
+    /// Only the size of each file is limited, to no less than the default.
+    Exempt,
+}
+
+impl Quota {
+    fn of(self, limits: Limits) -> Limits {
+        match self {
+            Self::Enforced => limits,
+            Self::Exempt => {
+                Limits { file: limits.file.max(FILE_MAX), total: usize::MAX, entries: usize::MAX }
+            }
+        }
+    }
+}
 
 /// What an allowed operation changes.
 #[derive(Debug)]
@@ -37,8 +56,8 @@ struct Slot<'a> {
 type Checked<T = Plan> = Result<T, OperationError>;
 
 impl Tree {
-    pub(super) fn check(&self, origin: u32, operation: &Operation) -> Checked {
-        let plan = self.check_rules(origin, operation)?;
+    pub(super) fn check(&self, quota: Quota, origin: u32, operation: &Operation) -> Checked {
+        let plan = self.check_rules(quota, origin, operation)?;
         self.check_limits(&plan)?;
         Ok(plan)
     }
@@ -56,13 +75,13 @@ impl Tree {
         content.map_or(Ok(()), |content| Limits::parse(content).map(drop).map_err(OperationError::Limits))
     }
 
-    fn check_rules(&self, origin: u32, operation: &Operation) -> Checked {
+    fn check_rules(&self, quota: Quota, origin: u32, operation: &Operation) -> Checked {
         match operation {
-            Operation::Create { path } => self.check_new(path, Kind::File),
-            Operation::Mkdir { path } => self.check_new(path, Kind::Directory),
-            Operation::Put { path, expect, content } => self.check_put(path, *expect, content),
+            Operation::Create { path } => self.check_new(quota, path, Kind::File),
+            Operation::Mkdir { path } => self.check_new(quota, path, Kind::Directory),
+            Operation::Put { path, expect, content } => self.check_put(quota, path, *expect, content),
             Operation::Write { path, offset, truncate, content } => {
-                self.check_write(path, *offset as usize, *truncate, content)
+                self.check_write(quota, path, *offset as usize, *truncate, content)
             }
             Operation::Rename { from, to, expect, no_replace } => {
                 self.check_rename(from, to, *expect, *no_replace)
@@ -101,7 +120,7 @@ impl Tree {
         entry.ok_or_else(|| OperationError::NotFound { path: path.clone() })
     }
 
-    fn check_new(&self, path: &ConfigPath, kind: Kind) -> Checked {
+    fn check_new(&self, quota: Quota, path: &ConfigPath, kind: Kind) -> Checked {
         let slot = self.slot(path)?;
         if slot.inode.is_some() {
             return Err(OperationError::AlreadyExists { path: path.clone() });
@@ -109,11 +128,11 @@ impl Tree {
         if kind == Kind::File {
             self.check_guest(path, None)?;
         }
-        self.insert(slot, kind, Bytes::new())
+        self.insert(quota, slot, kind, Bytes::new())
     }
 
-    fn insert(&self, slot: Slot<'_>, kind: Kind, content: Bytes) -> Checked {
-        let max = self.limits().entries;
+    fn insert(&self, quota: Quota, slot: Slot<'_>, kind: Kind, content: Bytes) -> Checked {
+        let max = quota.of(self.limits()).entries;
         let is_limits = kind == Kind::File && slot.parent == ROOT && slot.name == LIMITS_PATH;
         if self.entries.len() >= max && !is_limits {
             return Err(OperationError::TooManyEntries { max });
@@ -121,31 +140,38 @@ impl Tree {
         Ok(Plan::Insert { parent: slot.parent, name: Arc::from(slot.name), kind, content })
     }
 
-    fn check_put(&self, path: &ConfigPath, expect: Expect, content: &Bytes) -> Checked {
+    fn check_put(&self, quota: Quota, path: &ConfigPath, expect: Expect, content: &Bytes) -> Checked {
         let slot = self.slot(path)?;
         let Some(entry) = slot.inode.and_then(|inode| self.entry(inode)) else {
             return match expect {
                 Expect::Any | Expect::Absent => {
-                    self.check_size(path, 0, content.len())?;
+                    self.check_size(quota, path, 0, content.len())?;
                     self.check_guest(path, None)?;
-                    self.insert(slot, Kind::File, content.clone())
+                    self.insert(quota, slot, Kind::File, content.clone())
                 }
                 _ => Err(OperationError::NotFound { path: path.clone() }),
             };
         };
         check_expect(path, entry, expect)?;
         self.check_file(path, entry)?;
-        self.check_size(path, entry.content().len(), content.len())?;
+        self.check_size(quota, path, entry.content().len(), content.len())?;
         Ok(Plan::Replace { inode: entry.inode(), content: content.clone() })
     }
 
-    fn check_write(&self, path: &ConfigPath, offset: usize, truncate: bool, content: &Bytes) -> Checked {
+    fn check_write(
+        &self,
+        quota: Quota,
+        path: &ConfigPath,
+        offset: usize,
+        truncate: bool,
+        content: &Bytes,
+    ) -> Checked {
         let entry = self.existing(path)?;
         self.check_file(path, entry)?;
         let old = entry.content();
         let end = offset + content.len();
         let size = if truncate { end } else { end.max(old.len()) };
-        self.check_size(path, old.len(), size)?;
+        self.check_size(quota, path, old.len(), size)?;
         let mut new = BytesMut::from(&old[..old.len().min(size)]);
         new.resize(size, 0);
         new[offset..end].copy_from_slice(content);
@@ -159,11 +185,11 @@ impl Tree {
         Ok(())
     }
 
-    fn check_size(&self, path: &ConfigPath, old: usize, new: usize) -> Checked<()> {
+    fn check_size(&self, quota: Quota, path: &ConfigPath, old: usize, new: usize) -> Checked<()> {
         if new <= old {
             return Ok(());
         }
-        let limits = self.limits();
+        let limits = quota.of(self.limits());
         // `Tree::file_max`, without looking the file up again.
         let max = if path.as_str() == LIMITS_PATH { TEXT_MAX } else { limits.file.max(old) };
         if new > max {

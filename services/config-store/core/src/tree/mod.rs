@@ -18,6 +18,7 @@ mod transact;
 
 use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
+pub(crate) use check::Quota;
 pub use error::OperationError;
 pub use follow::{Place, Touch};
 pub use perform::{Effect, Touched};

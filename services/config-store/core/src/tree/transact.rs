@@ -1,6 +1,6 @@
 //! Operations one by one or as a transaction: what each did, and how all of it is taken back.
 
-use super::{Effect, OperationError, Root, Touched, Tree, check::Plan};
+use super::{Effect, OperationError, Quota, Root, Touched, Tree, check::Plan};
 use crate::{
     entry::{Entry, ROOT},
     log::ChangeKind,
@@ -37,13 +37,24 @@ impl Tree {
         mtime: u32,
         operation: &Operation,
     ) -> Result<Vec<Step>, OperationError> {
+        self.transact_with(Quota::Enforced, origin, mtime, operation)
+    }
+
+    /// [`Tree::transact`] under a quota.
+    pub(crate) fn transact_with(
+        &mut self,
+        quota: Quota,
+        origin: u32,
+        mtime: u32,
+        operation: &Operation,
+    ) -> Result<Vec<Step>, OperationError> {
         let Operation::Transaction(transaction) = operation else {
-            return Ok(self.step(origin, mtime, operation)?.into_iter().collect());
+            return Ok(self.step(quota, origin, mtime, operation)?.into_iter().collect());
         };
         let root = self.root;
         let mut steps = Vec::with_capacity(transaction.operations().len());
         for (index, operation) in transaction.operations().iter().enumerate() {
-            match self.step(origin, mtime, operation) {
+            match self.step(quota, origin, mtime, operation) {
                 Ok(step) => steps.extend(step),
                 Err(source) => {
                     self.take_back(steps, root);
@@ -58,7 +69,7 @@ impl Tree {
     /// Whether a single operation would be performed if it came next; of locks it is not told whose they are.
     #[must_use]
     pub fn allows(&self, operation: &Operation) -> bool {
-        !matches!(operation, Operation::Transaction(_)) && self.check(0, operation).is_ok()
+        !matches!(operation, Operation::Transaction(_)) && self.check(Quota::Enforced, 0, operation).is_ok()
     }
 
     /// Performs an operation; the effect is that of its last change. A check has none but on the root, with the present
@@ -80,11 +91,12 @@ impl Tree {
 
     fn step(
         &mut self,
+        quota: Quota,
         origin: u32,
         mtime: u32,
         operation: &Operation,
     ) -> Result<Option<Step>, OperationError> {
-        let plan = self.check(origin, operation)?;
+        let plan = self.check(quota, origin, operation)?;
         let (inode, over) = match &plan {
             Plan::Nothing | Plan::Insert { .. } => (None, None),
             Plan::Replace { inode, .. } | Plan::Touch { inode, .. } | Plan::Remove { inode } => {

@@ -184,6 +184,8 @@ impl World {
                 votes,
                 absent,
                 changing_rule: None,
+                is_overridden: false,
+                device: None,
             };
             for id in &component.machines {
                 self.machines.get_mut(id).unwrap().view = Some(view.clone());

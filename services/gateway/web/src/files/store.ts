@@ -71,7 +71,7 @@ export async function listAll(signal: AbortSignal): Promise<Entry[]> {
   return entries;
 }
 
-/** Whether to offer changes to a path; see "Files" in docs/security.md. The store also validates the content. */
+/** Whether to offer changes to a path; see "Files" in docs/reference/security.md. The store also validates the content. */
 export function mayWrite(path: string): boolean {
   const [, vmid] = /^firewall\/(\d+)\.fw$/.exec(path) ?? [];
   const [, node] = /^nodes\/([^/]+)\/host\.fw$/.exec(path) ?? [];

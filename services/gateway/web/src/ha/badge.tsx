@@ -9,15 +9,16 @@ import type { GuestProps } from "../state/resources.js";
 import { Badge, useQuery } from "../ui/index.js";
 import { sidOf } from "./settings.js";
 
-/** Whether the lease in a node's status file covers a resource. HA recovers only such resources. */
-async function isGuarded(path: string, sid: string, signal: AbortSignal): Promise<boolean> {
+/** How the lease in a node's status file lists a resource. HA recovers only a guarded one. */
+async function coverage(path: string, sid: string, signal: AbortSignal): Promise<string> {
   try {
     const { content } = await client(ConfigService).get({ path }, { signal });
-    const { guarded }: { guarded?: unknown } = JSON.parse(new TextDecoder().decode(content));
+    const status: Record<string, unknown> = JSON.parse(new TextDecoder().decode(content));
     // The file lists a container by its bare VMID.
-    return Array.isArray(guarded) && guarded.includes(sid.replace("ct:", ""));
+    const lists = (list: unknown) => Array.isArray(list) && list.includes(sid.replace("ct:", ""));
+    return ["guarded", "exempt"].find((key) => lists(status[key])) ?? "none";
   } catch (error) {
-    if (isMissing(error)) return false;
+    if (isMissing(error)) return "none";
     throw error;
   }
 }
@@ -29,14 +30,15 @@ function Started({ guest }: GuestProps) {
   const [isProtected, setProtected] = useState(false);
   const { data, error } = useQuery(
     async (signal) => {
-      const found = await isGuarded(path, sid, signal);
-      setProtected(found);
+      const found = await coverage(path, sid, signal);
+      setProtected(found === "guarded");
       return found;
     },
     [path, sid],
     { watch: isProtected ? undefined : path },
   );
-  if (data === false) return <Badge tone="warn">HA: not protected yet</Badge>;
+  if (data === "exempt") return <Badge tone="warn">HA: started, no failover</Badge>;
+  if (data === "none") return <Badge tone="warn">HA: not protected yet</Badge>;
   return <Badge tone="busy">{data || error !== undefined ? "HA: started" : "HA"}</Badge>;
 }
 

@@ -1,6 +1,6 @@
 // Putting a guest under HA, and its HA settings.
-import { GuestService } from "../../gen/quorate/guest/v1/guest_pb.js";
 import { type Group, HaService, type Resource, type Service } from "../../gen/quorate/ha/v1/ha_pb.js";
+import { PlacementService, ExplainGuestRequest_Scenario as Scenario } from "../../gen/quorate/ha/v1/placement_pb.js";
 import type { GuestResource } from "../../gen/quorate/usage/v1/usage_pb.js";
 import { client } from "../api/client.js";
 import { isMissing, sentence } from "../api/errors.js";
@@ -8,7 +8,7 @@ import type { GuestDialogProps } from "../guests/actions/menu.js";
 import { titleOf } from "../guests/actions/rules.js";
 import { AddStorageButton, hasSharedDisks } from "../shell/create.js";
 import { can, canGuest } from "../state/permissions.js";
-import { findGuest, guestLabel, guests, isRunning, nodes } from "../state/resources.js";
+import { findGuest, guestLabel, guests, isRunning } from "../state/resources.js";
 import {
   Advanced,
   Button,
@@ -23,7 +23,6 @@ import {
   Status,
   TextField,
   confirm,
-  list,
   toast,
   useForm,
   useQuery,
@@ -70,21 +69,24 @@ export function removeResource(sid: string, removed: () => void): void {
 
 /** What would keep HA from recovering a guest on another node. */
 function Readiness({ guest }: { guest: GuestResource }) {
-  const { data } = useQuery(
-    (signal) => client(GuestService).getMobility({ vmid: guest.vmid }, { signal }),
+  const { data, error } = useQuery(
+    (signal) => client(PlacementService).explainGuest({ vmid: guest.vmid, scenario: Scenario.FAILURE }, { signal }),
     [guest.vmid],
-    { enabled: canGuest(guest, "VM.Migrate") },
+    { enabled: can("/", "Sys.Audit") && canGuest(guest, "VM.Audit") },
   );
-  const local = [...(data?.localVolumes.map(({ key }) => key) ?? []), ...(data?.localResources ?? [])];
-  if (!local.length) return null;
+  if (error) return <Notice tone="warn">Whether HA could recover this guest is unknown: the check has failed.</Notice>;
+  if (!data?.warnings.length) return null;
+  const isLocal = data.nodes.some(({ objections }) =>
+    objections.some(({ code }) => /local-disk|host-device/.test(code)),
+  );
   return (
     <Notice
       tone="warn"
       title="It may not be recoverable on another node."
-      actions={!hasSharedDisks() && <AddStorageButton small />}
+      actions={isLocal && !hasSharedDisks() && <AddStorageButton small />}
     >
-      Local to {guest.node}: {list(local)}. In its Hardware tab, move disks to shared storage, and remove local CDs and
-      devices.
+      {data.warnings.map(sentence).join(" ")}
+      {isLocal && " In its Hardware tab, move disks to shared storage, and remove local CDs and devices."}
     </Notice>
   );
 }
@@ -121,12 +123,13 @@ export function ResourceDialog({ guest: given, resource, service, groups, close 
     submit: async ({ vmid, failback, ...values }) => {
       const settings = changes(stored, { ...values, failback: failback ? "1" : "0" });
       const added = findGuest(Number(vmid));
-      await client(HaService).setResource({
+      const { warnings } = await client(HaService).setResource({
         sid: resource?.sid ?? (added ? sidOf(added) : vmid),
         settings,
         add: !resource,
       });
       if (!resource) toast(`HA now manages ${added ? titleOf(added) : vmid}.`);
+      for (const warning of warnings) toast(sentence(warning), "warn");
     },
   });
   const { vmid, state, group } = form.values;
@@ -165,7 +168,6 @@ export function ResourceDialog({ guest: given, resource, service, groups, close 
           ]}
         />
       )}
-      {nodes.value.length < 3 && <Notice tone="warn">Failover needs three nodes, or two and a QDevice.</Notice>}
       {guest && <Readiness key={guest.vmid} guest={guest} />}
       <SelectField form={form} name="state" label="Requested state" options={WANTED} hint={effect || undefined} />
       {groupNames.length > 1 && (

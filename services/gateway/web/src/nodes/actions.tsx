@@ -1,4 +1,4 @@
-// What can be done to a node: drain, maintenance mode and removal.
+// What can be done to a node: drain, maintenance mode, reboot, shutdown and removal.
 import { type NodeResource, NodeResource_State as State } from "../../gen/quorate/usage/v1/usage_pb.js";
 import { can } from "../state/permissions.js";
 import { readOnly } from "../state/quorum.js";
@@ -9,6 +9,7 @@ import { mayMoveGuests } from "./may.js";
 const DrainDialog = lazy(() => import("./drain.js").then((module) => module.DrainDialog), true);
 const StartMaintenance = lazy(() => import("./maintenance.js").then((module) => module.StartMaintenance), true);
 const EndMaintenance = lazy(() => import("./maintenance.js").then((module) => module.EndMaintenance), true);
+const PowerDialog = lazy(() => import("./power.js").then((module) => module.PowerDialog), true);
 const RemoveDialog = lazy(() => import("./remove.js").then((module) => module.RemoveDialog), true);
 
 const mayDrain = () => can("/", "Sys.Console") && can("/vms", "VM.Migrate") && nodes.value.length > 1;
@@ -35,10 +36,21 @@ const maintenanceOf = (node: NodeResource) => ({
   run: () => (inMaintenance(node) ? endMaintenance : startMaintenance)(node.name),
 });
 
+/** These work without quorum. */
+const powerItem = ({ name, state }: NodeResource, reboot: boolean): MenuItem =>
+  can(`/nodes/${name}`, "Sys.PowerMgmt") && {
+    label: reboot ? "Reboot" : "Shut down",
+    icon: reboot ? "restart" : "power",
+    disabled: state === State.OFFLINE && "The node is offline.",
+    run: () => void openDialog((close) => <PowerDialog node={name} reboot={reboot} close={close} />),
+  };
+
 function moreItems(node: NodeResource): MenuItem[] {
   const { name, state } = node;
   return [
     mayDrain() && { label: "Drain", icon: "migrate", disabled: drainObstacle(node), run: () => drain(name) },
+    powerItem(node, true),
+    powerItem(node, false),
     can("/", "Sys.Modify") && {
       label: "Remove from cluster",
       icon: "trash",

@@ -1,6 +1,7 @@
 // Starting and ending a node's maintenance.
 import { MaintenanceService, UnplacedPolicy } from "../../gen/quorate/ha/v1/maintenance_pb.js";
 import { client } from "../api/client.js";
+import { sentence } from "../api/errors.js";
 import { PlanTable, uncheckedText } from "../placement/plan.js";
 import { href, navigate } from "../state/router.js";
 import { CheckField, count, FormDialog, Loaded, Notice, SelectField, useForm, useQuery } from "../ui/index.js";
@@ -48,8 +49,9 @@ export function StartMaintenance({ node, close }: Props) {
     >
       <p>The running guests leave {node}, and return when you end the maintenance. The mode lasts across reboots.</p>
       <Loaded query={preview}>
-        {({ stopped, unchecked }) => (
+        {({ stopped, unchecked, warnings }) => (
           <>
+            {warnings.length > 0 && <Notice tone="warn">{warnings.map(sentence).join(" ")}</Notice>}
             {unplaced.length > 0 && (
               <Notice tone="warn">{count(unplaced.length, "guest fits", "guests fit")} on no other node.</Notice>
             )}

@@ -32,6 +32,8 @@ const useCapacity = (every: number) =>
   });
 
 function shortage({ nodes }: GetCapacityResponse): string {
+  const needed = nodes.filter(({ quorumLoss }) => quorumLoss).map(({ node }) => node);
+  if (needed.length) return `If ${needed.join(" or ")} fails, the cluster has no quorum, which all HA guests need.`;
   const short = nodes.filter(({ unplacedGuests }) => unplacedGuests > 0);
   const worst = count(Math.max(...short.map(({ unplacedGuests }) => unplacedGuests)), "HA guest");
   const names = short.map(({ node }) => node);
@@ -71,7 +73,8 @@ function PlanDialog({ node, close }: { node: string; close: () => void }) {
   );
 }
 
-function Outlook({ node: { haGuests, unplacedGuests } }: { node: NodeCapacity }) {
+function Outlook({ node: { haGuests, unplacedGuests, quorumLoss } }: { node: NodeCapacity }) {
+  if (quorumLoss) return <Status tone="bad">No quorum for any HA guest</Status>;
   if (haGuests === 0) return <Status tone="off">No HA guest is affected</Status>;
   if (unplacedGuests === 0)
     return <Status tone="good">{count(haGuests, "HA guest finds a place", "HA guests find a place")}</Status>;

@@ -46,6 +46,8 @@ const TITLES = new Map(
     hastop: "HA request: stop $",
     hamigrate: "HA request: migrate $",
     haconfig: "HA request: configure $",
+    hadisarm: "Disarm HA",
+    haarm: "Arm HA",
     hamaintenance: "Maintenance of $",
     rebalance: "Rebalance the cluster",
     clustercreate: "Create cluster $",
@@ -53,6 +55,7 @@ const TITLES = new Map(
     clusterdelnode: "Remove node $",
     clusterseparate: "Leave the cluster",
     clusterupdate: "Rolling update",
+    "cluster-shutdown": "Shut the cluster down",
     evacuation: "Drain a node",
   }),
 );

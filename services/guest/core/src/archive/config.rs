@@ -94,6 +94,14 @@ impl ArchivedConfig {
     /// # Errors
     /// [`ConfigError`].
     pub fn parse(bytes: &[u8]) -> Result<Self, ConfigError> {
+        Self::parse_trusting(bytes, &VmConfig::default())
+    }
+
+    /// Like [`Self::parse`], but keeps a line that gives access to the host if `trusted` has the same one.
+    ///
+    /// # Errors
+    /// [`ConfigError`].
+    pub fn parse_trusting(bytes: &[u8], trusted: &VmConfig) -> Result<Self, ConfigError> {
         let text = std::str::from_utf8(bytes).map_err(|_| ConfigError::NoText)?;
         let mut disks: Vec<ArchivedDisk> = Vec::new();
         for disk in lines(text).filter_map(|line| disk(line.strip_prefix(MAP)?)) {
@@ -111,7 +119,9 @@ impl ArchivedConfig {
             archived.config.remove(key);
         }
         for key in host_access_keys(&archived.config) {
-            if let Some(value) = archived.config.remove(&key) {
+            if archived.config.get(&key) != trusted.get(&key)
+                && let Some(value) = archived.config.remove(&key)
+            {
                 archived.remarks.push(format!(
                     "{key} was not restored, because it gives access to the host; if you trust the archive: qm set VMID --{key} '{}'",
                     value.replace('\'', r"'\''")
@@ -125,7 +135,7 @@ impl ArchivedConfig {
                 archived.remarks.push(format!("{key} was not restored: {}", refused.reason));
             }
         }
-        archived.keep_known_drives();
+        archived.keep_known_drives(trusted);
         Ok(archived)
     }
 
@@ -144,14 +154,17 @@ impl ArchivedConfig {
     }
 
     /// Drives that are not in the archive would be other guests' disks, or nobody's. ISO images and empty CD drives stay,
-    /// and so does the line of a cloud-init drive, whose volume the caller must replace.
-    fn keep_known_drives(&mut self) {
+    /// and so does the line of a cloud-init drive, whose volume the caller must replace, and a `trusted` path of the host.
+    fn keep_known_drives(&mut self, trusted: &VmConfig) {
+        let mut of_host = references::active(trusted);
+        of_host.retain(|one| one.is_attached() && one.target == references::Target::HostPath);
         let lines: Vec<(String, String)> =
             self.config.values().map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
         for (key, value) in lines {
             let stays = !references::is_volume_key(&key)
                 || self.disks.iter().any(|disk| disk.key == key)
                 || is_plain_cdrom(&key, &value)
+                || (of_host.iter().any(|one| one.key == key) && trusted.get(&key) == Some(value.as_str()))
                 || (Slot::of(&key).is_some() && cloud_init::storage_of(&value).is_some());
             if !stays {
                 self.config.remove(&key);

@@ -39,7 +39,8 @@ impl BootOrder {
             match kind {
                 (None, _) => {}
                 (_, 'c') => {
-                    keys.extend(config.get("bootdisk").map(str::to_owned).or_else(|| drives(false).next()))
+                    let chosen = config.get("bootdisk").filter(|key| config.get(key).is_some());
+                    keys.extend(chosen.map(str::to_owned).or_else(|| drives(false).next()))
                 }
                 (_, 'd') => keys.extend(drives(true)),
                 _ => keys.extend(context.nics.iter().map(|card| format!("net{}", card.number))),

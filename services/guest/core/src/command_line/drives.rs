@@ -151,7 +151,8 @@ pub(super) fn add_nodes(drive: &Drive, image: &Image, is_incoming: bool, line: &
     // A migration writes a raw image through its file's node, which must keep the holes. The upper node still filters the
     // guest's discards.
     let (file, common) = (common(discards || is_incoming && image.format == Format::Raw), common(discards));
-    let aio = options.get("aio").filter(|aio| *aio != "native" || is_direct).unwrap_or("threads");
+    let aio = options.get("aio").unwrap_or(image.aio.name());
+    let aio = if aio == "native" && !is_direct { "threads" } else { aio };
     // librbd does its own I/O.
     let aio = Some(aio).filter(|_| !matches!(image.access, Access::Rbd(_)));
     line.add(&key, "-blockdev", file_node(&key, image).maybe("aio", aio).raw(&file));

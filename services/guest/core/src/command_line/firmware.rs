@@ -8,10 +8,16 @@ use quorate_formats::guest::{
     volume::{Access, Format},
 };
 
-use super::{Image, Line, Options, Vm, drives, is_on, machine, options_of};
+use super::{Aio, Image, Line, Options, Vm, drives, is_on, machine, options_of};
 
 /// Where Debian's package `ovmf` has its files.
 const DIRECTORY: &str = "/usr/share/OVMF";
+/// The size of the variable store with `efitype=4m`.
+pub const VARIABLE_BYTES_4M: u64 = 540_672;
+/// The QOM path of the flash chip that holds the variables.
+pub const FLASH_DEVICE: &str = "/machine/system.flash1";
+/// The block node that presents the start of a padded qcow2 image to that chip.
+pub const SLICE_NODE: &str = "ovmf-slice";
 
 /// The build of OVMF that a VM needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,7 +52,7 @@ impl Ovmf {
         Self {
             code: path(code),
             variables: path(variables),
-            variable_bytes: if is_4m { 540_672 } else { 131_072 },
+            variable_bytes: if is_4m { VARIABLE_BYTES_4M } else { 131_072 },
             uses_smm,
         }
     }
@@ -69,9 +75,15 @@ fn add_ovmf(vm: &Vm<'_>, line: &mut Line) {
         Options::new("driver=file,node-name=ovmf-code,read-only=on").set("filename", ovmf.code.display());
     line.add("bios", "-blockdev", code);
     let path = vm.files().efi_variables();
-    let temporary =
-        Image { path, format: Format::Raw, access: Access::File, is_direct: false, uses_locks: true };
-    let (image, node) = match &vm.context.efi_disk {
+    let temporary = Image {
+        path,
+        format: Format::Raw,
+        access: Access::File,
+        is_direct: false,
+        uses_locks: true,
+        aio: Aio::Threads,
+    };
+    let (image, mut node) = match &vm.context.efi_disk {
         Some(image) => (image, "drive-efidisk0"),
         None => (&temporary, "ovmf-variables"),
     };
@@ -83,6 +95,11 @@ fn add_ovmf(vm: &Vm<'_>, line: &mut Line) {
         "-blockdev",
         variables.maybe("size", (image.format == Format::Raw).then_some(ovmf.variable_bytes)),
     );
+    if vm.context.efi_disk_is_padded {
+        let slice = format!("driver=raw,node-name={SLICE_NODE},file={node},size={}", ovmf.variable_bytes);
+        line.add(EFI, "-blockdev", slice);
+        node = SLICE_NODE;
+    }
     line.add("bios", "-machine", format!("pflash0=ovmf-code,pflash1={node}"));
     if ovmf.uses_smm {
         line.add("bios", "-global", "driver=cfi.pflash01,property=secure,value=on");

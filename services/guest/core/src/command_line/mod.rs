@@ -74,6 +74,8 @@ pub struct LaunchContext {
     pub disks: Vec<Disk>,
     /// The image of `efidisk0`.
     pub efi_disk: Option<Image>,
+    /// That image is qcow2, and larger than the variable store.
+    pub efi_disk_is_padded: bool,
     /// The NICs.
     pub nics: Vec<Nic>,
     /// Set if the VM continues from a migration or from saved memory, which needs the hardware that it ran on.
@@ -123,6 +125,29 @@ pub struct Image {
     pub is_direct: bool,
     /// QEMU locks it, which is its default.
     pub uses_locks: bool,
+    /// The I/O engine of a drive without `aio`.
+    pub aio: Aio,
+}
+
+/// How QEMU submits I/O. A guest cannot see it, so it may change in a live migration.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Aio {
+    /// A thread pool, which works everywhere.
+    Threads,
+    /// Linux AIO, which needs direct I/O.
+    Native,
+    /// `io_uring`.
+    IoUring,
+}
+
+impl Aio {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Threads => "threads",
+            Self::Native => "native",
+            Self::IoUring => "io_uring",
+        }
+    }
 }
 
 impl Image {

@@ -16,7 +16,7 @@ use quorate_formats::{
     syntax::property,
 };
 
-use super::{BootOrder, Image, LaunchContext, Line, Machine, Vm, drives, nics, pci};
+use super::{Aio, BootOrder, Image, LaunchContext, Line, Machine, Vm, drives, nics, pci};
 
 /// The kind of a part, which determines the commands that add and remove it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,7 +77,14 @@ pub fn removal(config: &VmConfig, context: &LaunchContext, key: &str) -> Option<
     let mut context = context.clone();
     let disk = context.disks.iter_mut().find(|disk| disk.drive.slot.to_string() == key)?;
     let path = PathBuf::new();
-    let any = Image { path, format: Format::Raw, access: Access::File, is_direct: false, uses_locks: true };
+    let any = Image {
+        path,
+        format: Format::Raw,
+        access: Access::File,
+        is_direct: false,
+        uses_locks: true,
+        aio: Aio::Threads,
+    };
     disk.image = (disk.drive.medium != Medium::Empty).then_some(any);
     Some(addition(config, &context, key).ok()??.parts)
 }

@@ -14,7 +14,14 @@ fn parse(text: &str) -> VmConfig {
 
 /// A node with QEMU 10.0 and KVM, on which every image and device exists.
 fn context(config: &VmConfig) -> LaunchContext {
-    let image = |path, format, access| Image { path, format, access, is_direct: true, uses_locks: true };
+    let image = |path, format, access| Image {
+        path,
+        format,
+        access,
+        is_direct: true,
+        uses_locks: true,
+        aio: Aio::Threads,
+    };
     let of_volume = |volume: &quorate_formats::guest::VolumeId| {
         image(Path::new("/s").join(volume.relative_path()), volume.format(), Access::File)
     };
@@ -40,6 +47,7 @@ fn context(config: &VmConfig) -> LaunchContext {
         },
         disks: drive::drives(config).unwrap().into_iter().map(disk).collect(),
         efi_disk: state_disk::of(config, state_disk::EFI).unwrap().map(|(volume, _)| of_volume(&volume)),
+        efi_disk_is_padded: false,
         nics: network::nics(config).unwrap(),
         resumed: None,
         is_incoming: false,
@@ -442,4 +450,20 @@ fn an_rbd_image_is_opened_without_the_options_of_files() {
     );
     assert!(line.contains("file.driver=rbd,file.conf=/run/a,,b,file.image=disk,file.pool=rbd "), "{line}");
     assert!(!line.contains("aio=") && !line.contains("locking="), "{line}");
+}
+
+#[test]
+fn a_drive_without_aio_gets_that_of_its_image() {
+    for (options, default, expected) in [
+        ("", Aio::IoUring, "io_uring"),
+        ("", Aio::Native, "native"),
+        (",cache=writeback", Aio::Native, "threads"),
+        (",aio=threads", Aio::IoUring, "threads"),
+    ] {
+        let config = parse(&format!("scsi0: local:100/a.raw{options}\n"));
+        let mut context = context(&config);
+        context.disks[0].image.as_mut().unwrap().aio = default;
+        let line = joined(&build(&config, &context).unwrap());
+        assert!(line.contains(&format!(",aio={expected},")), "{line}");
+    }
 }

@@ -31,20 +31,23 @@ pub fn portable(config: &VmConfig) -> VmConfig {
 }
 
 /// Parses the configuration in an archive. An archive is not trusted: settings that give access to the host are left out, each
-/// with a remark.
+/// with a remark, unless `trusted` has the same line. Raw lines depend on each other, as in an ID map, so all or none are kept.
 ///
 /// # Errors
 /// [`ConfigError`].
-pub fn from_archive(bytes: &[u8]) -> Result<(VmConfig, Vec<String>), ConfigError> {
+pub fn from_archive(bytes: &[u8], trusted: &VmConfig) -> Result<(VmConfig, Vec<String>), ConfigError> {
     let archived = portable(&VmConfig::parse(bytes)?);
-    let (mut config, mut remarks) = (VmConfig::default(), Vec::new());
+    let is_trusted =
+        archived.unparsed_lines().all(|line| trusted.unparsed_lines().any(|known| known == line));
+    let (kept, omitted): (Vec<&str>, Vec<&str>) = archived.unparsed_lines().partition(|_| is_trusted);
+    let (mut config, mut remarks) = (VmConfig::parse(kept.join("\n").as_bytes())?, Vec::new());
     let mut omit = |line: &str| {
         let line = line.escape_debug();
         remarks.push(format!(
             "not restored, because it may give access to the host; if you trust it, add: {line}"
         ));
     };
-    archived.unparsed_lines().for_each(&mut omit);
+    omitted.into_iter().for_each(&mut omit);
     for (key, value) in archived.entries() {
         let is_of_host = match key.trim_end_matches(|letter: char| letter.is_ascii_digit()) {
             "hookscript" | "dev" => true,
@@ -52,7 +55,7 @@ pub fn from_archive(bytes: &[u8]) -> Result<(VmConfig, Vec<String>), ConfigError
             "features" => keys::check(&key, &value).is_err() || value.contains("mount"),
             _ => false,
         };
-        if is_of_host {
+        if is_of_host && trusted.get(&key) != Some(value.as_str()) {
             omit(&format!("{key}: {value}"));
         } else {
             config.set(&key, &value);
@@ -99,10 +102,22 @@ mod tests {
     }
 
     #[test]
+    fn a_restore_keeps_only_the_host_access_that_is_trusted_verbatim() {
+        let common = "mp0: /srv,mp=/srv\nlxc.cap.drop: mknod\n";
+        let trusted =
+            VmConfig::parse(format!("{common}dev0: /dev/sda\nmp1: /a,mp=/a,ro=1\n").as_bytes()).unwrap();
+        let archived = format!("{common}mp1: /a,mp=/a\nlxc.cap.drop:\n");
+        let (config, remarks) = from_archive(archived.as_bytes(), &trusted).unwrap();
+        assert_eq!((config.to_string().as_str(), remarks.len()), ("mp0: /srv,mp=/srv\n", 3));
+        let (config, remarks) = from_archive(common.as_bytes(), &trusted).unwrap();
+        assert_eq!((config.to_string().as_str(), remarks.len()), (common, 0));
+    }
+
+    #[test]
     fn a_restore_leaves_out_state_and_access_to_the_host() {
         let text = "#web\ndev0: /dev/sda\nfeatures: nesting=1\nhookscript: local:snippets/a\nlock: backup\nmp0: /,mp=/host\n\
             mp1: thin:vm-1-disk-1,mp=/data\nunused0: local:100/a.raw\nlxc.hook.pre-start: /bin/true\n\n[old]\nmemory: 16\n";
-        let (config, remarks) = from_archive(text.as_bytes()).unwrap();
+        let (config, remarks) = from_archive(text.as_bytes(), &VmConfig::default()).unwrap();
         assert_eq!(config.to_string(), "#web\nfeatures: nesting=1\nmp1: thin:vm-1-disk-1,mp=/data\n");
         let omitted: Vec<&str> = remarks.iter().filter_map(|remark| remark.split(": ").nth(1)).collect();
         assert_eq!(omitted, ["lxc.hook.pre-start", "dev0", "hookscript", "mp0"]);

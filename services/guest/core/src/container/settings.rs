@@ -31,6 +31,8 @@ pub struct Host {
     pub directory: PathBuf,
     /// The node's controllers are those of cgroup 1, whose keys LXC 7 rejects.
     pub has_cgroup1: bool,
+    /// The parent of the container's cgroups, if it is not the root.
+    pub cgroup: Option<String>,
     /// The CPUs for `cores`. If there are none, `cores` limits the CPU time instead.
     pub cpus: Vec<usize>,
     /// The MTU of each NIC's bridge, by the NIC's number.
@@ -67,6 +69,9 @@ pub fn settings(vmid: Vmid, config: &VmConfig, host: &Host) -> Result<String, Ke
     lines.add("arch", config.get("arch").unwrap_or("amd64"));
     terminals(config, &mut lines);
     lines.add("rootfs.path", format!("dir:{}", host.rootfs.display()));
+    if let Some(parent) = &host.cgroup {
+        lines.add("cgroup.dir", parent);
+    }
     limits(config, host, &mut lines);
     let nics = Interface::all(config)?;
     for nic in &nics {

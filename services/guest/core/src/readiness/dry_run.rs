@@ -38,6 +38,7 @@ pub(super) fn check_vm(vmid: Vmid, config: &VmConfig, cpu_models: String) -> Res
         host,
         disks: drives.map(|drive| Disk { drive, image: None }).collect(),
         efi_disk: None,
+        efi_disk_is_padded: false,
         nics,
         resumed: None,
         is_incoming: false,

@@ -10,7 +10,7 @@ use quorate_formats::{
         file::{File, Kind},
     },
     guest::{
-        VmConfig, VolumeId, cloud_init,
+        VmConfig, VolumeId, advice, cloud_init,
         container::{Interface, Mount},
         drive::Slot,
         keys::{self, KeyError},
@@ -341,6 +341,7 @@ fn default_option<'a>(config: &'a VmConfig, key: &str, option: &str) -> Option<&
 fn programs(config: &VmConfig) -> Vec<String> {
     let packages = [
         (config.get("bios") == Some("ovmf"), "package ovmf"),
+        (advice::needs_2m_firmware(config), "the 2 MiB build of OVMF (not in Debian 13)"),
         (config.get(TPM).is_some(), "packages swtpm and swtpm-tools"),
         (cloud_init::lines(config).next().is_some(), "package genisoimage"),
     ];

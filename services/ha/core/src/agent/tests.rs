@@ -1,9 +1,14 @@
 //! A state before, one round, and the exact outputs after it.
 
+mod suspension;
+
 use std::{collections::BTreeMap, time::Duration};
 
 use super::*;
-use crate::{status::ManagerStatus, times::LEASE};
+use crate::{
+    status::{AgentStatus, ManagerStatus},
+    times::{LEASE, RESTART},
+};
 
 const S: Duration = Duration::from_secs(1);
 
@@ -36,7 +41,12 @@ fn renewed(agent: &mut Agent, files: &mut Files, outputs: &[Output]) -> LocalLea
     let (path, text, expected) = edit.unwrap_or_else(|| panic!("a renewal, not {outputs:?}"));
     assert_eq!(expected, files.version(&path));
     write(files, &path, text);
-    let told = agent.handle_write_result(WriteResult::Acknowledged(files.version(&path)));
+    let mut told = agent.handle_write_result(WriteResult::Acknowledged(files.version(&path)));
+    if let [Output::ReadLeases(sids)] = &told[..] {
+        told = agent.handle_leases(Some(
+            sids.iter().copied().filter(|sid| files.lease_holder(*sid) == Some("hp1")).collect(),
+        ));
+    }
     let [Output::PublishLease(lease)] = &told[..] else { panic!("{told:?}") };
     lease.clone()
 }
@@ -56,20 +66,12 @@ fn a_guest_is_started_after_the_lease_was_acknowledged_and_not_before() {
 }
 
 #[test]
-fn a_lease_that_is_about_to_end_starts_nothing_and_one_that_has_ended_ends_what_runs() {
+fn a_lease_that_is_about_to_end_starts_nothing() {
     let (mut agent, mut files) = (Agent::new("hp1", LEASE, LocalLease::default()), files(State::Started));
     let first = agent.round(100 * S, &files, &BTreeMap::new(), 0);
     renewed(&mut agent, &mut files, &first);
     let late = agent.round(108 * S, &files, &BTreeMap::new(), 0);
     assert!(!late.contains(&Output::Start(sid())), "{late:?}");
-    let runs = BTreeMap::from([(sid(), Process { guarded: true })]);
-    assert_eq!(
-        agent.round(111 * S, &files, &runs, 0),
-        [Output::Kill(sid())],
-        "and no new lease before it is dead"
-    );
-    assert_eq!(agent.round(112 * S, &files, &runs, 0), [], "a failed kill is not repeated at once");
-    assert_eq!(agent.round(113 * S, &files, &runs, 0), [Output::Kill(sid())]);
 }
 
 #[test]
@@ -100,7 +102,7 @@ fn a_guest_that_runs_without_a_guard_is_not_vouched_for() {
 
 #[test]
 fn the_lease_of_an_upgrade_is_shortened_only_after_a_renewal_has_succeeded() {
-    let long = LocalLease { until: 700 * S, epoch: 7, guarded: [sid()].into() };
+    let long = LocalLease { until: 700 * S, epoch: 7, guarded: [sid()].into(), ..LocalLease::default() };
     let (mut agent, mut files) = (Agent::new("hp1", LEASE, long.clone()), files(State::Started));
     let runs = BTreeMap::from([(sid(), Process { guarded: true })]);
     for (now, result) in [(101, WriteResult::Unknown), (130, WriteResult::Conflict)] {
@@ -147,7 +149,7 @@ fn a_result_is_published_in_the_round_that_records_it() {
 
 #[test]
 fn the_lease_lasts_while_a_guest_that_is_no_longer_managed_has_a_guard() {
-    let lease = LocalLease { until: 108 * S, epoch: 7, guarded: [sid()].into() };
+    let lease = LocalLease { until: 108 * S, epoch: 7, guarded: [sid()].into(), ..LocalLease::default() };
     let (mut agent, mut files) = (Agent::new("hp1", LEASE, lease), files(State::Ignored));
     for (now, guarded, until) in [(100, true, 110), (102, true, 112), (103, false, 103)] {
         let outputs = agent.round(now * S, &files, &BTreeMap::from([(sid(), Process { guarded })]), 0);
@@ -157,7 +159,7 @@ fn the_lease_lasts_while_a_guest_that_is_no_longer_managed_has_a_guard() {
 
 #[test]
 fn the_lease_lasts_while_a_guard_outlives_the_last_resource() {
-    let lease = LocalLease { until: 108 * S, epoch: 7, guarded: [sid()].into() };
+    let lease = LocalLease { until: 108 * S, epoch: 7, guarded: [sid()].into(), ..LocalLease::default() };
     let (mut agent, mut files) = (Agent::new("hp1", LEASE, lease), Files::default());
     let runs = |guarded| BTreeMap::from([(sid(), Process { guarded })]);
     for now in [100_u32, 102, 104] {
@@ -271,7 +273,7 @@ fn nothing_starts_without_quorum_or_until_the_other_node_has_had_time_to_see_a_m
 }
 
 #[test]
-fn only_a_guest_that_a_discarded_history_gave_to_this_node_is_killed_and_before_any_renewal() {
+fn only_a_guest_that_a_discarded_history_gave_to_this_node_is_revoked_and_before_any_renewal() {
     let path = status::agent_path("hp1");
     // The owners before and after, and by how much the version of the agent's file falls.
     for (owners, fall, is_killed) in [
@@ -294,7 +296,14 @@ fn only_a_guest_that_a_discarded_history_gave_to_this_node_is_killed_and_before_
         agent.set_quorum(102 * S, Quorum::WholePair);
         agent.compare_snapshots(102 * S, &before, &after);
         let outputs = agent.round(102 * S, &after, &BTreeMap::from([(sid(), Process { guarded: true })]), 0);
-        assert_eq!(outputs == [Output::Kill(sid())], is_killed, "{owners:?}, {fall}: {outputs:?}");
-        assert_eq!(outputs.iter().any(|output| matches!(output, Output::Write(_))), !is_killed);
+        assert_eq!(outputs.contains(&Output::Kill(sid())), is_killed, "{owners:?}, {fall}: {outputs:?}");
+        assert_eq!(
+            matches!(&outputs[0], Output::PublishLease(lease) if lease.revoked.contains(&sid())),
+            is_killed
+        );
+        assert!(
+            outputs.iter().any(|output| matches!(output, Output::Write(_))),
+            "the other guests keep their lease"
+        );
     }
 }

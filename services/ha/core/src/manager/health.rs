@@ -1,10 +1,13 @@
 //! A node's health, derived from its agent's status file and that file's age.
 
+use std::time::Duration;
+
 use super::{ClusterView, Manager, Round};
 use crate::{
+    agent::Quorum,
     files::Files,
-    status::{AgentState, Mode},
-    times::{GRACE, IDLE_TIMEOUT, Moment, RESTART, takeover},
+    status::{AgentState, Mode, agent_path},
+    times::{GRACE, IDLE_TIMEOUT, Moment, RENEW, RESTART, takeover},
 };
 
 /// The manager's assessment of a node.
@@ -20,9 +23,9 @@ pub enum Health {
     Unresponsive,
     /// The agent does not renew here, but may do so in its own copy of the config store. Its lease proves nothing.
     Contested,
-    /// The lease has expired but the node is not fenced yet. Its guests are dead, unless a renewal is in flight.
+    /// The lease has expired but the node is not fenced yet. Its guarded guests do not run, unless a renewal is in flight.
     Expired,
-    /// The fence is committed. Its guests are dead and stay so until the node has a new lease.
+    /// The fence is committed. Its guarded guests do not run until the node has a new lease.
     Fenced,
 }
 
@@ -70,7 +73,33 @@ impl Split {
     }
 }
 
+/// The times that tell an outage from the failure of one node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Timing {
+    /// The longest time without quorum that the failure of one node causes.
+    pub recovery: Duration,
+    /// The lifetime of a lease.
+    pub lease: Duration,
+}
+
+/// The grace period after an outage: switch ports and hosts return seconds apart.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Outage {
+    /// Since when the config store has not been writable.
+    since: Option<Moment>,
+    has_been_writable: bool,
+    pub(super) grace_end: Moment,
+}
+
 impl ClusterView {
+    /// Whether a node was never a member, as after an import of another cluster's configuration. A removed member has left a
+    /// status file with a lease's lifetime, which that of Proxmox VE lacks.
+    pub(super) fn is_foreign(&self, files: &Files, node: &str) -> bool {
+        !self.nodes.is_empty()
+            && !self.nodes.contains(node)
+            && !files.text(&agent_path(node)).contains("\"lifetime_ms\"")
+    }
+
     /// Whether a node may be quorate outside this partition.
     fn may_be_quorate(&self, node: &str) -> bool {
         self.absent != Absent::Inquorate && !self.members.contains(node)
@@ -87,15 +116,39 @@ impl Round<'_> {
 }
 
 impl Manager {
+    /// Reports the quorum, which counts as none while the config store is read-only. After an outage or a start, all nodes get a
+    /// full lease to renew, unless an operator has declared the absent ones dead.
+    pub fn set_quorum(&mut self, now: Moment, quorum: Quorum, timing: Timing) {
+        self.is_whole_pair = quorum == Quorum::WholePair;
+        let outage = &mut self.outage;
+        if quorum == Quorum::None {
+            outage.since.get_or_insert(now);
+            return;
+        }
+        let was_long = outage.since.take().is_some_and(|since| now > since + timing.recovery + RENEW);
+        let is_first = !std::mem::replace(&mut outage.has_been_writable, true);
+        if matches!(quorum, Quorum::Overridden { .. }) {
+            outage.grace_end = Moment::ZERO;
+        } else if was_long || is_first {
+            outage.grace_end = now + timing.lease;
+        }
+    }
+
     pub(super) fn health(&self, now: Moment, files: &Files, cluster: &ClusterView, node: &str) -> Health {
         let is_contested = match self.agents.get(node).map(|seen| (seen.split, seen.since)) {
             Some((Split::None | Split::ShutDown, _)) => false,
-            // Until its agent writes again, it may have a lease of any length.
-            Some((Split::Healed, since)) => now.saturating_sub(since) < takeover(RESTART),
+            // Until its agent writes again, it may have a lease of any length, or exempt guests.
+            Some((Split::Healed, since)) => {
+                cluster.members.contains(node) || now.saturating_sub(since) < takeover(RESTART)
+            }
             Some((Split::Open, _)) | None => cluster.may_be_quorate(node),
         };
         match self.lease_health(now, files, cluster, node) {
             Health::Unresponsive | Health::Expired | Health::Fenced if is_contested => Health::Contested,
+            Health::Expired if files.disarm().is_some() || cluster.is_foreign(files, node) => {
+                Health::Unresponsive
+            }
+            Health::Unresponsive | Health::Expired if now < self.outage.grace_end => Health::GracePeriod,
             health => health,
         }
     }
@@ -124,6 +177,10 @@ impl Manager {
         }
         if age >= agent.lifetime() && unresponsive == Health::GracePeriod {
             return unresponsive;
+        }
+        // A member whose agent was stopped has nothing to fence.
+        if is_member && agent.mode == Mode::Restart && agent.guarded.is_empty() {
+            return Health::Frozen;
         }
         if age >= takeover(agent.lifetime()) {
             return Health::Expired;

@@ -19,10 +19,11 @@ use std::{
 };
 
 pub use command::{Command, PATH as COMMANDS};
-use health::Split;
-pub use health::{Absent, Health};
+pub use health::{Absent, Health, Timing};
+use health::{Outage, Split};
 pub(crate) use placement::CANNOT_LEAVE;
 use placement::Need;
+use quorate_formats::ha::Disarm;
 pub use request::{MoveRequest, Rejection};
 pub(crate) use service::MIGRATION_TO;
 
@@ -70,11 +71,13 @@ struct Observation {
     since: Moment,
     /// Whether the file's writer may have had a copy of its own since.
     split: Split,
+    /// No write of the file has been observed, so a merge before this manager's start may have restored it.
+    is_first: bool,
 }
 
 impl Observation {
     const fn new(version: u64, since: Moment) -> Self {
-        Self { version, since, split: Split::None }
+        Self { version, since, split: Split::None, is_first: false }
     }
 }
 
@@ -85,6 +88,9 @@ pub struct Manager {
     agents: BTreeMap<String, Observation>,
     master: Observation,
     writable_since: Option<Moment>,
+    outage: Outage,
+    /// Both nodes of a cluster with `two_node` are members.
+    is_whole_pair: bool,
     /// Guests that are in their [`MIGRATION_BACKOFF`], and until when.
     failed_migrations: BTreeMap<Sid, Moment>,
     /// Consecutive migrations of a container that have failed after its shutdown.
@@ -144,6 +150,8 @@ impl Manager {
             agents: BTreeMap::new(),
             master: Observation::new(0, Duration::ZERO),
             writable_since: None,
+            outage: Outage::default(),
+            is_whole_pair: false,
             failed_migrations: BTreeMap::new(),
             restart_failures: BTreeMap::new(),
             failed_targets: BTreeMap::new(),
@@ -186,7 +194,13 @@ impl Manager {
         let master = [MANAGER_HEARTBEAT, MANAGER_TIMEOUT].map(|age| self.master.since + age);
         let backoffs = self.failed_migrations.values().copied();
         let grace = self.writable_since.map(|since| since + GRACE);
-        agents.chain(master).chain(backoffs).chain(grace).filter(|at| *at > now).min()
+        agents
+            .chain(master)
+            .chain(backoffs)
+            .chain(grace)
+            .chain([self.outage.grace_end])
+            .filter(|at| *at > now)
+            .min()
     }
 
     /// Runs one round and returns its edits, to be applied in one transaction. Empty if nothing changes or this node is not
@@ -251,11 +265,20 @@ impl Manager {
                 edits,
                 config_bytes: 0,
             };
-            round.apply_commands();
-            round.update_nodes();
-            round.update_services(files.resources());
-            round.forget_failed_targets();
-            round.place();
+            match files.disarm() {
+                None => {
+                    round.apply_commands();
+                    round.update_nodes();
+                    round.update_services(files.resources());
+                    round.forget_failed_targets();
+                    round.place();
+                }
+                Some(Disarm::Freeze) => round.update_nodes(),
+                Some(Disarm::Ignore) => {
+                    round.update_nodes();
+                    round.update_services(files.resources());
+                }
+            }
             if round.new != *files.manager() || !round.edits.is_empty() {
                 return Some((round.new, round.edits));
             }
@@ -269,11 +292,19 @@ impl Manager {
         self.agents.retain(|node, _| files.get(&status::agent_path(node)).is_some());
         for node in files.agents() {
             let version = files.version(&status::agent_path(node));
-            let seen = self.agents.entry(node.to_owned()).or_insert(Observation::new(version, now));
+            let seen = self
+                .agents
+                .entry(node.to_owned())
+                .or_insert(Observation { is_first: true, ..Observation::new(version, now) });
             if seen.version != version {
                 *seen = Observation::new(version, now);
             }
-            let split = seen.split.next(files, cluster, node);
+            let split = match seen.split.next(files, cluster, node) {
+                Split::None if seen.is_first && self.is_whole_pair && cluster.members.contains(node) => {
+                    Split::Healed
+                }
+                split => split,
+            };
             if std::mem::replace(&mut seen.split, split) != split && split == Split::Healed {
                 seen.since = now;
             }

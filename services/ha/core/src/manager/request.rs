@@ -26,6 +26,9 @@ pub struct MoveRequest {
 /// Why a move is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
+    /// HA is disarmed.
+    #[error("HA is disarmed; run 'ha-manager crm-command arm-ha' first")]
+    Disarmed,
     /// No manager has seen the resource.
     #[error("the HA manager has not processed it yet")]
     Queued,
@@ -46,7 +49,7 @@ impl Rejection {
     pub fn is_transient(&self) -> bool {
         match self {
             Self::Queued | Self::Busy(_, State::Freeze) => true,
-            Self::Busy(..) | Self::Locked(..) => false,
+            Self::Disarmed | Self::Busy(..) | Self::Locked(..) => false,
             Self::Target(obstacles) => {
                 matches!(obstacles[..], [Obstacle::State(NodeState::NotReady | NodeState::Offline)])
             }
@@ -65,6 +68,9 @@ impl MoveRequest {
         view: &ClusterView,
         health: &BTreeMap<String, Health>,
     ) -> Result<Vec<Sid>, Rejection> {
+        if files.disarm().is_some() {
+            return Err(Rejection::Disarmed);
+        }
         let cluster = model::build(files, view, health, files.manager());
         let mut movers = self.movers(&Planner::new(&cluster), files, view, files.manager())?;
         movers.retain(|sid| *sid != self.sid);

@@ -20,6 +20,11 @@ const DOUBLINGS_MAX: u32 = 8;
 /// Bytes of guest configs that one transaction rewrites: half of the config store's limit, which leaves room for the status.
 const CONFIG_BYTES_MAX: usize = 2 << 20;
 
+/// The command with which an operator confirms that a guest's node is off.
+fn recovery_command(sid: Sid, node: &str) -> String {
+    format!("{} start {} --node-is-off {node}", if sid.is_container() { "pct" } else { "qm" }, sid.vmid())
+}
+
 impl Round<'_> {
     /// Advances a service's state.
     pub(super) fn update_service(&mut self, sid: Sid, resource: &Resource, service: &mut Service) {
@@ -50,6 +55,11 @@ impl Round<'_> {
         let stops = matches!(resource.wanted, RequestedState::Stopped | RequestedState::Disabled);
         match service.state {
             State::Ignored if !stops && health == Health::Online => self.request_start(sid, service),
+            State::Ignored if self.may_run_unguarded(sid, &service.node) => {
+                service.reason =
+                    format!("the guest may run without a guard; waiting for had on '{}'", service.node);
+            }
+            State::Ignored if stops => self.issue_command(service, State::RequestStop, None),
             State::Ignored => self.issue_command(service, State::Started, None),
             State::Stopped if stops && service.reason.starts_with(CANNOT) => service.reason.clear(),
             State::Stopped if stops => {}
@@ -83,6 +93,14 @@ impl Round<'_> {
                 }
             },
         }
+    }
+
+    /// Whether an ignored guest may have started on a member whose agent is down, and whose last renewal still lists it as guarded.
+    fn may_run_unguarded(&self, sid: Sid, node: &str) -> bool {
+        self.cluster.members.contains(node)
+            && self.health(node) != Health::Online
+            && self.files.lease_holder(sid) == Some(node)
+            && self.files.agent(node).is_some_and(|(agent, _)| agent.guarded.contains(&sid))
     }
 
     /// Starts a guest whose node is online. One that already runs stays there for now.
@@ -212,23 +230,25 @@ impl Round<'_> {
     /// Recovers a guest from an unresponsive node, as soon as it provably no longer runs there.
     fn recover(&mut self, sid: Sid, service: &mut Service) {
         let node = service.node.clone();
+        if self.cluster.is_foreign(self.files, &node) {
+            service.state = State::Fence;
+            service.reason = format!(
+                "'{node}' was never a member of this cluster and may still run the guest; if it does not, move the guest's config to a member"
+            );
+            return;
+        }
         // Even a guest without a lease may have been started on the other side of a split.
         if self.health(&node) == Health::Contested {
             (service.state, service.reason) = (State::Fence, self.contested(&node));
             return;
         }
         if self.stopped_preconditions(sid).is_none() {
-            if service.state == State::Freeze {
+            if service.state == State::Freeze && self.health(&node) != Health::Fenced {
                 return;
             }
             service.state = State::Fence;
             service.reason = match self.health(&node) {
-                Health::Fenced => {
-                    format!(
-                        "the guest was not guarded and may still be running on '{node}'; if that node is definitely powered off, move the guest's config and run 'qm start {} --node-is-off {node}'",
-                        sid.vmid()
-                    )
-                }
+                Health::Fenced => self.unfenced(sid, &node),
                 _ => format!(
                     "the guest may still be running on '{node}'; waiting for that node's lease to expire"
                 ),
@@ -237,6 +257,20 @@ impl Round<'_> {
         }
         service.state = State::Recovery;
         self.needs.insert(sid, Need::Recover);
+    }
+
+    /// The reason of a service that the fence of its node does not cover.
+    fn unfenced(&self, sid: Sid, node: &str) -> String {
+        let is_exempt = self.files.agent(node).is_some_and(|(agent, _)| agent.exempt.contains(&sid));
+        let cause = match self.cluster.inputs.inventory.pin(sid.vmid()) {
+            _ if !is_exempt => "was not guarded".to_owned(),
+            Some(pin) => format!("is exempt from fencing, because {pin},"),
+            None => "was exempt from fencing".to_owned(),
+        };
+        format!(
+            "the guest {cause} and may still be running on '{node}'; if that node is definitely powered off, run '{}'",
+            recovery_command(sid, node)
+        )
     }
 
     /// The reason of a service that waits for a [`Health::Contested`] node.

@@ -2,6 +2,7 @@
 
 mod containers;
 mod local_volumes;
+mod outage;
 mod rules;
 mod two_node;
 

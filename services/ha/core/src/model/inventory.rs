@@ -167,6 +167,27 @@ impl Inventory {
         &self.datacenter
     }
 
+    /// What ties a guest to its node, so that no other node could take it over: a local volume or a host device. An ISO
+    /// image does not count, so that ejecting it suffices for a recovery.
+    #[must_use]
+    pub fn pin(&self, vmid: u32) -> Option<String> {
+        let (needs, storages) = (&self.configs.get(&vmid)?.needs, self.storages.as_ref()?);
+        let is_shared =
+            |name: &str| storages.all().iter().any(|storage| storage.name == name && storage.is_shared());
+        let disk = needs.disks.iter().find(|disk| {
+            disk.is_attached && !disk.is_iso && !disk.is_everywhere && !is_shared(&disk.storage)
+        });
+        disk.map(|disk| format!("{} is on the local storage '{}'", disk.key, disk.storage))
+            .or_else(|| needs.host_devices.first().map(|key| format!("{key} belongs to its host")))
+    }
+
+    /// The guests of a node that have a [pin](Self::pin).
+    #[must_use]
+    pub fn pinned(&self, node: &str) -> std::collections::BTreeSet<u32> {
+        let local = self.guests().filter(|guest| guest.node == node);
+        local.map(|guest| guest.vmid).filter(|vmid| self.pin(*vmid).is_some()).collect()
+    }
+
     /// One guest.
     #[must_use]
     pub fn guest(&self, vmid: u32) -> Option<GuestState<'_>> {

@@ -1,6 +1,7 @@
-//! The mover: drains nodes in maintenance, brings their guests back, and rebalances.
+//! The mover: drains nodes in maintenance, brings their guests back, evacuates nodes, and rebalances.
 //!
-//! All of its state is in `ha/maintenance.json`. Each round compares that file with where the guests are, so it continues after
+//! Except for evacuations, its state is in `ha/maintenance.json`.
+//! Each round compares that file with where the guests are, so it continues after
 //! any crash. Every node runs a mover, but only the file's *driver* acts; another node takes over when the driver leaves or
 //! neglects its work. An operation is committed to the file before it is called, which reserves its target. The HA manager
 //! moves the HA guests of a node in maintenance; the mover only reports on them.
@@ -12,7 +13,9 @@
 //! | `nodes.rs` | the next step for each guest of a node |
 //! | `legacy.rs` | keeps the HA manager's set of nodes in maintenance in step |
 //! | `rebalance.rs` | rebalancing, on request and continuous |
+//! | `evacuation.rs` | evacuations |
 
+mod evacuation;
 mod legacy;
 mod nodes;
 mod pass;
@@ -25,6 +28,7 @@ use std::{
     time::Duration,
 };
 
+pub use evacuation::{Evacuation, Failure, Step};
 use quorate_formats::ha::maintenance::{Maintenance, Operation, PATH, Purpose};
 pub use rebalance::{
     apply_rebalancing, cancel_rebalancing, check_rebalancing, migrations_of, propose_rebalancing,

@@ -78,6 +78,37 @@ impl<'a> View<'a> {
         })
     }
 
+    /// Once an operation has ended: whether it had its effect, and its error. What counts is where the guest is: a call may fail
+    /// although its migration continues.
+    pub(super) fn outcome(
+        &self,
+        now: Moment,
+        guest: &Guest<'_>,
+        operation: &Operation,
+        call: &CallState,
+    ) -> Option<(bool, Option<String>)> {
+        let is_done = match operation.purpose {
+            Purpose::Stop => !guest.is_running,
+            Purpose::Start => guest.is_up(),
+            Purpose::Drain | Purpose::Return | Purpose::Rebalance => guest.node != operation.from,
+        };
+        let has_waited = |since: Moment, wait| now.saturating_sub(since) >= wait;
+        let error = match call {
+            _ if is_done && !self.members.contains(&operation.from) => None,
+            CallState::Running | CallState::Ended(None, _) => return None,
+            CallState::Ended(_, result) if is_done => result.clone().err(),
+            CallState::Inherited(_) if is_done => None,
+            _ if guest.is_migrating || guest.ha_target().is_some() => return None,
+            CallState::Ended(Some(at), Err(error)) if has_waited(*at, FAILURE_WAIT) => Some(error.clone()),
+            CallState::Ended(Some(at), Ok(())) if has_waited(*at, EFFECT_WAIT) => {
+                Some("the call succeeded, but had no lasting effect".to_owned())
+            }
+            CallState::Inherited(since) if has_waited(*since, EFFECT_WAIT) => None,
+            CallState::Ended(..) | CallState::Inherited(_) => return None,
+        };
+        Some((is_done, error))
+    }
+
     /// The guests of a node.
     pub(super) fn guests_on(&self, node: &str) -> Vec<(u32, Guest<'a>)> {
         let stored = self.inputs.inventory.guests().filter(|guest| guest.node == node);
@@ -158,36 +189,16 @@ impl<'a> Pass<'a> {
         self.file.operations.insert(vmid, operation);
     }
 
-    /// Removes the operations that have ended, and records their failures. What counts is where the guest is: a call may fail
-    /// although its migration continues.
+    /// Removes the operations that have ended, and records their failures.
     pub(super) fn settle(&mut self, now: Moment, calls: &BTreeMap<u32, CallState>) {
         for (vmid, operation) in self.file.operations.clone() {
             let (Some(guest), Some(call)) = (self.view.guest(vmid), calls.get(&vmid)) else {
                 self.file.operations.remove(&vmid);
                 continue;
             };
-            let is_done = match operation.purpose {
-                Purpose::Stop => !guest.is_running,
-                Purpose::Start => guest.is_up(),
-                Purpose::Drain | Purpose::Return | Purpose::Rebalance => guest.node != operation.from,
-            };
-            let has_waited = |since: Moment, wait| now.saturating_sub(since) >= wait;
-            let error = match call {
-                _ if is_done && !self.view.members.contains(&operation.from) => None,
-                CallState::Running | CallState::Ended(None, _) => continue,
-                CallState::Ended(_, result) if is_done => result.clone().err(),
-                CallState::Inherited(_) if is_done => None,
-                _ if guest.is_migrating || guest.ha_target().is_some() => continue,
-                CallState::Ended(Some(at), Err(error)) if has_waited(*at, FAILURE_WAIT) => {
-                    Some(error.clone())
-                }
-                CallState::Ended(Some(at), Ok(())) if has_waited(*at, EFFECT_WAIT) => {
-                    Some("the call succeeded, but had no lasting effect".to_owned())
-                }
-                CallState::Inherited(since) if has_waited(*since, EFFECT_WAIT) => None,
-                CallState::Ended(..) | CallState::Inherited(_) => continue,
-            };
-            self.end(vmid, &operation, is_done, error);
+            if let Some((is_done, error)) = self.view.outcome(now, &guest, &operation, call) {
+                self.end(vmid, &operation, is_done, error);
+            }
         }
     }
 

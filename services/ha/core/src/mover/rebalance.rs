@@ -84,6 +84,9 @@ impl Trigger {
 impl Pass<'_> {
     /// Why no migration of a rebalancing may start.
     fn pause(&self) -> Option<String> {
+        if self.view.files.disarm().is_some() {
+            return Some("HA is disarmed".to_owned());
+        }
         let offline = self.view.nodes.difference(self.view.members).next();
         let mut busy =
             self.file.nodes.iter().filter(|(_, node)| node.enabled || node.phase == Phase::Returning);

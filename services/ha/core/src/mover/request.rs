@@ -3,7 +3,10 @@
 use std::{cell::OnceCell, collections::BTreeSet};
 
 use placement_core::{Cluster, Explanation, NodeState, Plan};
-use quorate_formats::ha::maintenance::{Maintenance, PATH, State};
+use quorate_formats::ha::{
+    Disarm,
+    maintenance::{Maintenance, PATH, State},
+};
 use quorate_state::Newer;
 
 use super::{
@@ -118,6 +121,13 @@ pub(super) fn begin<'a>(
 /// # Errors
 /// See [`Rejection`].
 pub fn enable(view: &View<'_>, request: &Enable<'_>) -> Result<Enabled, Rejection> {
+    if view.files.disarm() == Some(Disarm::Freeze) {
+        return Err(Rejection::Infeasible(format!(
+            "cannot drain node '{}': {}",
+            request.node,
+            crate::manager::Rejection::Disarmed
+        )));
+    }
     let (name, model) = (request.node, OnceCell::new());
     if !view.nodes.contains(name) {
         return Err(Rejection::UnknownNode(name.to_owned()));

@@ -1,5 +1,7 @@
 //! The movers of a small cluster, with a config store that lags, daemons that crash and migrations that fail.
 
+mod evacuation;
+
 use std::sync::Arc;
 
 use placement_core::{Memory, Node as Host, Usage};

@@ -13,6 +13,7 @@ use std::{collections::BTreeMap, time::Duration};
 use ha_core::{
     Edit, LocalLease, Sid,
     agent::{Output, WriteResult},
+    local_lease::Verdict,
     manager::{COMMANDS, ClusterView},
     status::Mode,
     times,
@@ -163,8 +164,8 @@ impl World {
         Ok(())
     }
 
-    /// `hp1` is upgraded and returns without quorum, with the slowest clock against the fastest. Its guest must run until the long
-    /// lease ends, and only then on another node.
+    /// `hp1` is upgraded and returns without quorum, with the slowest clock against the fastest. Its guest must stay there,
+    /// also after the long lease has ended.
     pub(crate) fn run_isolated_upgrade(mut self) -> Result<(), String> {
         self.rng.is_calm = true;
         for (node, rate) in self.nodes.iter_mut().zip([0.995, 1.005, 1.005]) {
@@ -180,7 +181,7 @@ impl World {
         let during = self.runs(sid(100)).join(" ");
         self.pass(Duration::from_secs(30))?;
         match (during.as_str(), &self.runs(sid(100))[..]) {
-            ("hp1", ["hp2" | "hp3"]) => Ok(()),
+            ("hp1", ["hp1"]) => Ok(()),
             places => Err(format!("during and after the lease, vm:100 is on {places:?}")),
         }
     }
@@ -190,7 +191,7 @@ impl World {
     }
 
     fn runs(&self, sid: Sid) -> Vec<&str> {
-        let runs = |node: &&Node| node.processes.contains_key(&sid);
+        let runs = |node: &&Node| node.processes.get(&sid).is_some_and(|process| !process.is_suspended);
         self.nodes.iter().filter(runs).map(|node| node.name.as_str()).collect()
     }
 
@@ -282,7 +283,7 @@ impl World {
         Ok(())
     }
 
-    /// Guards end what may not run any more: up to two seconds late.
+    /// Guards suspend or kill what may not run any more: up to two seconds late.
     fn guards(&mut self, index: usize) {
         if self.injected_bug == Some(InjectedBug::NoGuards) {
             return;
@@ -294,13 +295,15 @@ impl World {
         for (sid, process) in &mut node.processes {
             let Some(epoch) = process.guarded else { continue };
             let epoch = if no_epochs { node.lease.epoch } else { epoch };
-            if !node.lease.left_in(epoch, clock).is_zero() {
-                process.overdue = None;
+            let verdict = node.lease.verdict(*sid, epoch, clock);
+            if matches!(verdict, Verdict::Run(_) | Verdict::Exempt) {
+                (process.overdue, process.is_suspended) = (None, false);
                 continue;
             }
             let since = *process.overdue.get_or_insert(now);
             if now - since >= Duration::from_secs(2) || self.rng.one_in(10) {
-                ended.push(*sid);
+                process.is_suspended = true;
+                ended.extend((verdict == Verdict::Kill || sid.is_container()).then_some(*sid));
             }
         }
         for sid in ended {
@@ -330,7 +333,12 @@ impl World {
         let resources = node.seen.resources();
         for (sid, process) in &mut node.processes {
             let is_needed = resources.contains_key(sid) || node.lease.guarded.contains(sid);
-            if !is_needed {
+            if process.guarded.is_some_and(|epoch| {
+                matches!(node.lease.verdict(*sid, epoch, clock), Verdict::Suspend | Verdict::Kill)
+            }) {
+                continue;
+            }
+            if !is_needed && !process.is_suspended {
                 process.guarded = None;
             } else if process.guarded.is_none() && node.lease.left(clock) > Duration::from_secs(2) {
                 process.guarded = Some(node.lease.epoch);
@@ -389,6 +397,10 @@ impl World {
                     }
                 }
                 Output::Write(edit) => node.acts.push((at, Act::Renew(now, edit))),
+                Output::ReadLeases(mut sids) => {
+                    sids.retain(|sid| self.store.files().lease_holder(*sid) == Some(&name));
+                    node.acts.push((at, Act::Leases(sids)));
+                }
                 Output::Kill(sid) => drop(node.processes.remove(&sid)),
                 other => node.acts.push((at, Act::Obey(other))),
             }
@@ -441,6 +453,10 @@ impl World {
                             }
                         }
                     }
+                    self.carry_out(index, outputs);
+                }
+                Act::Leases(held) => {
+                    let outputs = self.nodes[index].agent.handle_leases(Some(held));
                     self.carry_out(index, outputs);
                 }
                 Act::Obey(output) => self.obey(index, output, storm),
@@ -506,7 +522,7 @@ impl World {
             && self.is_quorate(to)
             && self.nodes[to].lease.left(clock) > Duration::ZERO;
         let name = self.nodes[index].name.clone();
-        let runs = self.nodes[index].processes.contains_key(&guest);
+        let runs = self.runs(guest) == [&name] && !self.nodes[to].processes.contains_key(&guest);
         if !ready || !runs || self.store.files().owner(guest) != Some(name.as_str()) {
             return no();
         }

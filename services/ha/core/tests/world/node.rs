@@ -1,6 +1,9 @@
 //! One node: its clock, its daemon, its guards and guests, and what is under way.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use ha_core::{
     Agent, Edit, Files, LocalLease, Manager, Sid,
@@ -16,11 +19,12 @@ pub(crate) struct Qemu {
     pub(crate) guarded: Option<u64>,
     /// Since when its guard should have ended it.
     pub(crate) overdue: Option<Duration>,
+    pub(crate) is_suspended: bool,
 }
 
 impl Qemu {
     pub(crate) fn new(guarded: Option<u64>) -> Self {
-        Self { guarded, overdue: None }
+        Self { guarded, overdue: None, is_suspended: false }
     }
 }
 
@@ -32,6 +36,8 @@ pub(crate) enum Act {
     Renew(Duration, Edit),
     /// Its answer.
     Answer(Duration, WriteResult),
+    /// The guests whose lease the node held when the agent read them.
+    Leases(BTreeSet<Sid>),
     /// What the agent wants of guestd or migrationd.
     Obey(Output),
     /// A guest that has its lease, started in this epoch, and needs a while until it runs.
@@ -99,7 +105,13 @@ impl Node {
         self.agent = Agent::new(&self.name, LEASE, self.lease.clone());
         self.manager = Manager::new(&self.name);
         self.agent_sleeps_until = now;
-        self.acts.retain(|(_, act)| !matches!(act, Act::Answer(..)));
+        for (_, act) in &mut self.acts {
+            // The write may still commit, but the new agent gets no response.
+            if let Act::Renew(_, edit) = act {
+                *act = Act::Manage(vec![edit.clone()]);
+            }
+        }
+        self.acts.retain(|(_, act)| !matches!(act, Act::Answer(..) | Act::Leases(_)));
     }
 
     /// The agent says that it will be back.

@@ -1,7 +1,7 @@
 //! The feeder of the node's watchdog, which resets the host if a guarded guest outlives its lease.
 //!
-//! The rule has no state: the watchdog is fed unless a guarded guest is alive after its lease has ended. The guards thus have the
-//! watchdog's timeout to kill their guests, after which feeding resumes. Otherwise the reset comes at most one timeout after the
+//! The rule has no state: the watchdog is fed unless a guarded guest can write after its lease has ended. The guards thus have the
+//! watchdog's timeout to fence their guests, after which feeding resumes. Otherwise the reset comes at most one timeout after the
 //! lease's end, also if the whole host hangs. Killing the feeder can add a second timeout, so had adds two to every lease that it
 //! announces, and takeover comes later.
 //!
@@ -32,7 +32,7 @@ use nix::sys::{
 };
 use quorate_formats::ha::{
     local_lease::Moment,
-    watchdog::{Greeting, RELEASE, SOCKET},
+    watchdog::{Greeting, RELEASE, SOCKET, SOCKET_LINK},
 };
 
 use self::{device::Device, survivors::Survivors};
@@ -72,6 +72,16 @@ fn connection_to_had() -> io::Result<UnixStream> {
     Ok(had)
 }
 
+/// Replaces the socket, which never has a single link meanwhile: guards would take it for that of release 0.2.0.
+fn listen(socket: &Path, link: &Path) -> io::Result<UnixListener> {
+    let _ = fs::remove_file(socket);
+    let _ = fs::remove_file(link);
+    let listener = UnixListener::bind(link)?;
+    listener.set_nonblocking(true)?;
+    fs::hard_link(link, socket)?;
+    Ok(listener)
+}
+
 struct Feeder {
     run_dir: PathBuf,
     device: Device,
@@ -96,8 +106,7 @@ impl Feeder {
         // Only one process can open the device, so an existing socket is stale.
         let device = open()?;
         let socket = run_dir.join(SOCKET);
-        let _ = fs::remove_file(&socket);
-        match UnixListener::bind(&socket).and_then(|new| new.set_nonblocking(true).map(|()| new)) {
+        match listen(&socket, &run_dir.join(SOCKET_LINK)) {
             Ok(listener) => Ok(Self {
                 run_dir: run_dir.to_owned(),
                 device,
@@ -173,6 +182,7 @@ impl Feeder {
     fn stop(self) -> io::Result<()> {
         let disarmed = self.device.disarm();
         let _ = fs::remove_file(self.run_dir.join(SOCKET));
+        let _ = fs::remove_file(self.run_dir.join(SOCKET_LINK));
         disarmed
     }
 }

@@ -1,22 +1,26 @@
-//! Finds guarded guests that are alive although their lease has ended, from guestd's run directories and `/proc` alone.
+//! Finds guarded guests that are not fenced although their lease has ended, from guestd's run directories and `/proc` alone.
 
 use std::{
-    fs,
+    fs, io,
     path::{Path, PathBuf},
 };
 
 use quorate_formats::{
     guest::runtime::RuntimeFiles,
-    ha::local_lease::{LocalLease, Moment},
+    ha::local_lease::{LocalLease, Moment, Verdict},
 };
 
-/// The flag of a thread that is exiting and never returns to user space. Source: `include/linux/sched.h`.
-const PF_EXITING: u64 = 0x4;
+use crate::{
+    container,
+    images::OpenFiles,
+    process::{Activity, has_argument, live_threads, present, read_pid},
+    sid_of,
+};
 
 /// The search, which costs nothing while the lease is valid.
 pub(super) struct Survivors {
     guests: PathBuf,
-    /// No guest of another epoch is alive. None can appear, since its guard would not arm.
+    /// All guarded guests are of this epoch. No other can appear, since its guard would not arm.
     clean_epoch: Option<u64>,
 }
 
@@ -27,44 +31,55 @@ impl Survivors {
 
     /// The VMID of one such guest.
     pub(super) fn find(&mut self, lease: &LocalLease, now: Moment) -> Option<String> {
-        if self.clean_epoch.is_some_and(|epoch| !lease.left_in(epoch, now).is_zero()) {
+        if lease.revoked.is_empty()
+            && self.clean_epoch.is_some_and(|epoch| !lease.left_in(epoch, now).is_zero())
+        {
             return None;
         }
-        let survivor = fs::read_dir(&self.guests).into_iter().flatten().flatten().find(|entry| {
-            let directory = entry.path();
-            let files = RuntimeFiles(&directory);
-            let has_ended = |epoch| lease.left_in(epoch, now).is_zero();
-            number(&files.guard_epoch()).is_some_and(has_ended)
-                && (is_alive(&files) || crate::container::may_write(&directory))
-        });
-        self.clean_epoch = survivor.is_none().then_some(lease.epoch);
-        survivor.map(|entry| entry.file_name().to_string_lossy().into_owned())
+        // A search that fails proves nothing, and is repeated at the next call.
+        self.clean_epoch = None;
+        let entries = present(fs::read_dir(&self.guests).and_then(Iterator::collect::<io::Result<Vec<_>>>));
+        let mut is_clean = entries.is_ok();
+        for directory in entries.into_iter().flatten().flatten().map(|entry| entry.path()) {
+            let Some(sid) = sid_of(&directory) else { continue };
+            let epoch = match present(fs::read_to_string(RuntimeFiles(&directory).guard_epoch())) {
+                Ok(text) => text.and_then(|text| text.trim().parse().ok()),
+                Err(_) => {
+                    is_clean = false;
+                    Some(lease.epoch)
+                }
+            };
+            let Some(epoch) = epoch else { continue };
+            is_clean &= epoch == lease.epoch;
+            // A guest that cannot be inspected counts as running.
+            if matches!(lease.verdict(sid, epoch, now), Verdict::Suspend | Verdict::Kill)
+                && (vm_may_write(&directory).unwrap_or(true)
+                    || container::may_write(&directory).unwrap_or(true))
+            {
+                return Some(sid.vmid().to_string());
+            }
+        }
+        self.clean_epoch = is_clean.then_some(lease.epoch);
+        None
     }
 }
 
-fn number(path: &Path) -> Option<u64> {
-    fs::read_to_string(path).ok()?.trim().parse().ok()
-}
-
-/// Whether any thread of the guest's QEMU has not begun to exit.
-///
-/// A large QEMU takes seconds to free its memory after a kill, and is dead all the same. Conversely, its main thread may be a
-/// zombie while another one is stuck in a write.
-fn is_alive(files: &RuntimeFiles<'_>) -> bool {
-    let Some(pid) = number(&files.pid()) else { return false };
-    let mark = files.mark();
-    fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten().any(|thread| {
-        let read = |name| fs::read(thread.path().join(name)).unwrap_or_default();
-        // The command line rules out a reused PID.
-        is_live_thread(&String::from_utf8_lossy(&read("stat")))
-            && read("cmdline").split(|byte| *byte == 0).any(|word| word == mark.as_bytes())
+/// Whether the guest has a QEMU that is neither exiting nor frozen by its guard.
+fn vm_may_write(directory: &Path) -> io::Result<bool> {
+    let files = RuntimeFiles(directory);
+    let Some(pid) = read_pid(&files.pid())? else { return Ok(false) };
+    let (threads, mut is_qemu) = (live_threads(pid)?, false);
+    for (thread, _) in &threads {
+        is_qemu = is_qemu || has_argument(*thread, &files.mark())?;
+    }
+    if !is_qemu || !files.frozen().exists() {
+        return Ok(is_qemu);
+    }
+    Ok(match Activity::of(&threads) {
+        Activity::Running => true,
+        Activity::Stopping => !OpenFiles::of(pid, directory)?.are_locked_on_servers(pid),
+        Activity::Stopped => false,
     })
-}
-
-/// Interprets a thread's `stat`. The flags are the seventh field after the name, which may contain anything. Source: proc(5).
-fn is_live_thread(stat: &str) -> bool {
-    let flags = stat.rsplit_once(") ").and_then(|(_, fields)| fields.split(' ').nth(6)?.parse::<u64>().ok());
-    flags.is_some_and(|flags| flags & PF_EXITING == 0)
 }
 
 #[cfg(test)]
@@ -72,13 +87,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thread_that_is_exiting_is_dead_in_any_state() {
-        for state in ["R", "D", "S", "T"] {
-            let stat = |flags: u64| format!("7 (CPU 0) (x) {state} 1 6 6 0 -1 {flags} 512 0 0 0\n");
-            assert!(is_live_thread(&stat(0x40_0140)), "{state}");
-            assert!(!is_live_thread(&stat(0x40_054c)), "{state}");
+    fn a_failed_search_is_not_remembered_as_clean() {
+        let run_dir = tempfile::tempdir().unwrap();
+        let (mut survivors, lease) = (Survivors::new(run_dir.path()), LocalLease::parse(""));
+        let unreadable = RuntimeFiles(&survivors.guests.join("100")).guard_epoch();
+        fs::create_dir_all(&unreadable).unwrap();
+        survivors.find(&lease, Moment::ZERO);
+        assert_eq!(survivors.clean_epoch, None);
+
+        fs::remove_dir(unreadable).unwrap();
+        survivors.find(&lease, Moment::ZERO);
+        assert_eq!(survivors.clean_epoch, Some(lease.epoch));
+    }
+
+    #[test]
+    fn a_guest_that_cannot_be_inspected_is_a_survivor() {
+        for pid_file in ["pid", "lxc.pid"] {
+            let run_dir = tempfile::tempdir().unwrap();
+            let mut survivors = Survivors::new(run_dir.path());
+            let directory = survivors.guests.join("100");
+            fs::create_dir_all(directory.join(pid_file)).unwrap();
+            fs::write(RuntimeFiles(&directory).guard_epoch(), "1").unwrap();
+            assert_eq!(survivors.find(&LocalLease::parse(""), Moment::ZERO).as_deref(), Some("100"));
         }
-        assert!(!is_live_thread(""));
-        assert!(is_live_thread(&fs::read_to_string("/proc/thread-self/stat").unwrap()));
     }
 }

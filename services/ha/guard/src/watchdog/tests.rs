@@ -1,4 +1,4 @@
-//! The feeder's decisions, with a regular file as the device and real processes as guests. `integration/kernel` has the real drivers.
+//! The feeder's decisions, with a regular file as the device and real processes as guests. `integration/nodes/kernel` has the real drivers.
 
 use std::{
     io::{BufRead as _, BufReader},
@@ -138,6 +138,38 @@ fn it_is_not_fed_while_a_container_outlives_its_lease() {
     assert!(!host.feeds(&mut feeder, at(20)));
     kill(monitor);
     assert!(host.feeds(&mut feeder, at(21)));
+}
+
+#[test]
+fn a_guest_counts_as_fenced_only_while_it_is_exempt_or_verified_to_be_frozen() {
+    use crate::process::{Activity, Process};
+
+    let host = Host::softdog();
+    let mut feeder = host.start(at(1)).unwrap();
+    let _had = host.connect(&mut feeder);
+    host.lease(1, at(20));
+    let (guest, directory) = (host.guest(100, Some(1)), host.path("guests/100"));
+    let files = RuntimeFiles(&directory);
+    let process = Process::open(&files.pid(), &files.mark()).unwrap().unwrap();
+    while process.stop() != Activity::Stopped {
+        std::thread::yield_now();
+    }
+    assert!(!host.feeds(&mut feeder, at(20)), "no guard has stopped it");
+    fs::write(files.frozen(), "").unwrap();
+    assert!(host.feeds(&mut feeder, at(21)));
+    host.lease(2, at(40));
+    assert!(host.feeds(&mut feeder, at(22)));
+    process.signal(rustix::process::Signal::CONT);
+    assert!(!host.feeds(&mut feeder, at(23)), "it runs again");
+
+    let mut lease = LocalLease { until: at(40), epoch: 1, ..LocalLease::default() };
+    lease.exempt.insert("100".parse().unwrap());
+    fs::write(host.path(LocalLease::FILE), lease.print()).unwrap();
+    assert!(host.feeds(&mut feeder, at(41)));
+    (lease.until, lease.revoked) = (at(60), std::mem::take(&mut lease.exempt));
+    fs::write(host.path(LocalLease::FILE), lease.print()).unwrap();
+    assert!(!host.feeds(&mut feeder, at(42)), "it is revoked within a valid lease");
+    kill(guest);
 }
 
 #[test]

@@ -51,6 +51,8 @@ pub struct Disk {
     pub is_attached: bool,
     /// A snapshot of the guest includes it.
     pub has_snapshots: bool,
+    /// It is an ISO image, which can be ejected.
+    pub is_iso: bool,
 }
 
 /// The CPU that a guest needs.
@@ -114,6 +116,7 @@ impl Needs {
                 is_everywhere: reference.is_shared || reference.is_cloudinit(),
                 is_attached,
                 has_snapshots,
+                is_iso: reference.target == Target::Iso,
             }),
             None if is_attached && !reference.is_shared => self.host_devices.push(reference.key.clone()),
             _ => {}

@@ -41,7 +41,7 @@ impl Host {
     pub(super) fn mark_last_link(&mut self) {
         let usable = self.links.values().filter(|link| link.is_usable()).count();
         for link in self.links.values_mut() {
-            link.is_last = usable == 1 && link.is_usable();
+            link.is_last = usable == usize::from(link.is_usable());
         }
     }
 

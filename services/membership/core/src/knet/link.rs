@@ -7,7 +7,7 @@
 //!
 //! The adjusted timeout is `ping_timeout · backoff + 2 · latency`. The backoff is 10 after a link
 //! went down, and becomes less by 1 per second until it is 1, so that it does not flap. Source:
-//! `docs/protocols/knet.md`.
+//! `docs/internals/knet.md`.
 //!
 //! Differs: the reference has the same patience with a link that is new; its loss would then be noticed
 //! only after that of the token. And it looks at its links every 200 ms; here each deadline is exact.
@@ -190,9 +190,21 @@ impl Link {
         is_silent
     }
 
+    /// The longest round trip of a pong that counts. With fast timers a congested link is given up if there is another, but
+    /// a link that is merely long is not.
+    fn latency_max(&self) -> Duration {
+        let LinkSettings { ping_timeout, last_link_timeout, .. } = self.settings;
+        let most = ping_timeout.max(last_link_timeout);
+        if self.is_last { most } else { most.min(ping_timeout + self.stats.latency.min) }
+    }
+
     /// Takes a pong; `None` if it came too late to count, else whether it brought the link up.
     pub(super) fn take_pong(&mut self, now: Instant, latency: Duration) -> Option<bool> {
-        if latency > self.settings.ping_timeout {
+        if latency > self.latency_max() {
+            if self.stats.up_count == 0 {
+                // The status shows why the link does not come up.
+                self.stats.latency.add(latency, self.settings.ping_precision);
+            }
             return None;
         }
         self.stats.latency.add(latency, self.settings.ping_precision);
@@ -258,7 +270,7 @@ impl Link {
     /// Differs: the reference waits for the timeout with the backoff in it. A reply takes one round
     /// trip however new the link is.
     fn probe_timeout(&self) -> Duration {
-        self.settings.ping_timeout + 2 * self.stats.latency.average
+        self.settings.ping_timeout + 2 * self.stats.latency.average.max(self.stats.latency.last)
     }
 
     /// Begins a discovery that is due, or goes on with one whose probe was not answered; returns the

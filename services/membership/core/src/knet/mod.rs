@@ -38,7 +38,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! Sources: `docs/protocols/knet.md`; corosync.conf(5).
+//! Sources: `docs/internals/knet.md`; corosync.conf(5).
 
 mod config;
 pub mod crypto;

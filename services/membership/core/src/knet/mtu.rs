@@ -2,7 +2,7 @@
 //!
 //! Sizes *on the wire* include IP and UDP headers. The search probes sizes between a floor that
 //! every network carries and 65535: the largest first, since the kernel answers at once with what
-//! the interface carries, then that, then by halves. Source: `docs/protocols/knet.md`.
+//! the interface carries, then that, then by halves. Source: `docs/internals/knet.md`.
 
 use std::net::SocketAddr;
 

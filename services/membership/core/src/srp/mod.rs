@@ -226,6 +226,7 @@ impl Ring {
 
     /// What happened. `now` is the only clock that the ring has; it never goes back.
     pub fn handle_input(&mut self, now: Instant, input: Input) {
+        self.measure_pause(now);
         self.notice_pause(now);
         match input {
             Input::Start { stored_ring_seq } => self.start(stored_ring_seq),
@@ -430,7 +431,10 @@ impl Ring {
                 Timer::Consensus => self.handle_consensus_timeout(),
                 Timer::Probe => self.probe(),
                 Timer::Merge => self.announce_ring(),
-                Timer::Pause => self.set_timer(Timer::Pause, self.pace.token / 5),
+                Timer::Pause => {
+                    self.set_timer(Timer::Pause, self.pace.token / 5);
+                    self.refresh_delay();
+                }
             }
             self.handle_own_copies();
         }

@@ -16,6 +16,9 @@
 //! None is ever longer than the configured one. The fifth try makes up for a token that turns more often:
 //! where one packet in a hundred is lost, four tries in a row fail a hundred times as often.
 //!
+//! On slow links the [measured](super::health) transit time of the token is added: twice to the token timeout, and once to the
+//! consensus timeout and to the wait before the first retransmission.
+//!
 //! While a new ring forms, members without a reservation store its id one after another, and how long a disk takes for that does not
 //! depend on what they have agreed to. So whoever waits for the commit token does so for the configured token timeout.
 //!
@@ -28,6 +31,7 @@
 use std::time::Duration;
 
 use quorate_types::{NodeId, RingId};
+use tracing::info;
 
 use super::{Ring, State, params::Params, timer::Timer};
 
@@ -54,6 +58,10 @@ const FAST_QUIET_ROTATIONS: u32 = 2;
 pub(crate) const FEW_NODES: usize = 8;
 /// Longest that a token lingers: what the loss of a last message, or of a token hold cancel, costs.
 const LINGER_MAX: Duration = Duration::from_millis(5);
+/// Rotations from consensus to the regular configuration.
+const INSTALL_ROTATIONS: u32 = 7;
+/// Rotations from consensus until the config store accepts writes again.
+const FORMATION_ROTATIONS: u32 = 30;
 
 /// The timers that depend on what the members of a ring have agreed to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,6 +87,8 @@ pub struct Pace {
     pub quiet_rotations: u32,
     /// A member that has used the token keeps it for this long, unless another one wants it; `None` = it goes on at once.
     pub linger: Option<Duration>,
+    /// The measured time per rotation that the token spends on slow links; zero on a LAN.
+    pub transit: Duration,
 }
 
 impl Pace {
@@ -96,6 +106,7 @@ impl Pace {
             heartbeat: params.heartbeat,
             quiet_rotations: params.seqno_unchanged_const,
             linger: None,
+            transit: Duration::ZERO,
         }
     }
 
@@ -127,6 +138,21 @@ impl Pace {
             },
             linger: (params.nodes <= FEW_NODES)
                 .then(|| (hold.min(params.hold) / FEW_NODES as u32).min(LINGER_MAX)),
+            transit: Duration::ZERO,
+        }
+    }
+
+    /// These timers with room for the token's `transit` time, up to the configured ones.
+    #[must_use]
+    pub fn stretched(self, params: &Params, transit: Duration) -> Self {
+        let transit = milliseconds(transit).min(params.token);
+        let warning = self.token_warning.zip(params.token_warning);
+        Self {
+            token: (self.token + 2 * transit).min(params.token),
+            token_warning: warning.map(|(warning, most)| (warning + 2 * transit).min(most)),
+            consensus: (self.consensus + transit).min(params.consensus),
+            transit,
+            ..self
         }
     }
 
@@ -134,9 +160,12 @@ impl Pace {
     /// the token is missed, the dead node is waited for until consensus fails, and one token and one join may be
     /// lost while the new ring forms. The join that names the dead node is delayed by up to `send_join`, and so are
     /// those that answer it.
+    ///
+    /// HA leases last for twice this time, so on slow links it is at least half of a whole formation.
     #[must_use]
     pub fn detection_worst_case(&self) -> Duration {
-        self.token + self.consensus + self.token_retransmit + self.join + 2 * self.send_join
+        let timers = self.token + self.consensus + self.token_retransmit + self.join + 2 * self.send_join;
+        (timers + self.transit * INSTALL_ROTATIONS).max(self.transit * FORMATION_ROTATIONS / 2)
     }
 }
 
@@ -175,24 +204,43 @@ impl Ring {
             _ => true,
         };
         let is_on = self.params.fast_detection && !matches!(self.state, State::Stopped);
-        let mut pace = Pace::configured(&self.params);
-        if is_on && self.all_concerned(|node| self.fast_members.contains(&node) && came_along(node)) {
+        let (mut pace, nodes) = (Pace::configured(&self.params), self.concerned());
+        if is_on && nodes.iter().all(|&node| self.fast_members.contains(&node) && came_along(node)) {
             pace = Pace::fast(&self.params);
-        } else if is_on && self.all_concerned(|node| self.takes_probes(node)) {
+        } else if is_on && nodes.iter().all(|&node| self.takes_probes(node)) {
             // A formation takes some 25 rotations, and each token that is lost meanwhile costs this much.
             pace.token_retransmit = Pace::fast(&self.params).token_retransmit;
+        }
+        if is_on {
+            pace = pace.stretched(&self.params, self.transit());
         }
         if std::mem::replace(&mut self.pace, pace) != pace && self.timers.is_set(Timer::Pause) {
             self.set_timer(Timer::Pause, pace.token / 5);
         }
     }
 
-    /// Whether a condition holds for all nodes of the ring that runs or forms.
-    fn all_concerned(&self, condition: impl Fn(NodeId) -> bool) -> bool {
+    /// The measured delay may have changed. Running timeouts grow with it: the token that they wait for is delayed already.
+    pub(super) fn follow_delay(&mut self) {
+        let before = self.pace;
+        self.keep_pace();
+        self.timers.postpone(Timer::Consensus, self.pace.consensus.saturating_sub(before.consensus));
+        if matches!(self.state, State::Operational | State::Recovery(_)) {
+            for timer in [Timer::Token, Timer::TokenWarning] {
+                self.timers.postpone(timer, self.pace.token.saturating_sub(before.token));
+            }
+        }
+        if before.transit.is_zero() != self.pace.transit.is_zero() {
+            let Pace { transit, token, .. } = self.pace;
+            info!(me = %self.me, ?transit, ?token, "adapted the ring's timers to the network delay");
+        }
+    }
+
+    /// The nodes of the ring that runs or forms, ascending.
+    pub(super) fn concerned(&self) -> Vec<NodeId> {
         match &self.state {
-            State::Gather(_) => self.proc_list.iter().copied().all(condition),
-            State::Commit(commit) => commit.members().iter().copied().all(condition),
-            _ => self.ring_members().iter().copied().all(condition),
+            State::Gather(_) => self.proc_list.iter().copied().collect(),
+            State::Commit(commit) => commit.members().to_vec(),
+            _ => self.ring_members().iter().copied().collect(),
         }
     }
 }
@@ -231,6 +279,15 @@ mod tests {
         assert_eq!(Pace::fast(&created(3)).detection_worst_case(), Duration::from_millis(636));
         assert_eq!(in_ms(Pace::fast(&created(32))), [1425, 855, 154, 113, 50]);
         assert_eq!(Pace::fast(&created(32)).detection_worst_case(), Duration::from_millis(2584));
+    }
+
+    #[test]
+    fn delay_stretches_the_fast_timers_up_to_the_configured_ones() {
+        let with = |ms| Pace::fast(&created(3)).stretched(&created(3), Duration::from_millis(ms));
+        assert_eq!(with(0), Pace::fast(&created(3)));
+        assert_eq!(in_ms(with(130)), [597, 332, 64, 41, 33]);
+        assert!(with(130).detection_worst_case() <= Duration::from_secs(2), "the HA lease stays at 10 s");
+        assert_eq!(in_ms(with(60_000)), [1125, 1327, 64, 41, 33]);
     }
 
     #[test]

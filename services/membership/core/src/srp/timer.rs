@@ -59,6 +59,13 @@ impl Timers {
         self.deadlines[timer as usize] = Some(at);
     }
 
+    /// Moves the deadline of a timer that is set.
+    pub(super) fn postpone(&mut self, timer: Timer, by: Duration) {
+        if let Some(at) = &mut self.deadlines[timer as usize] {
+            *at += by;
+        }
+    }
+
     pub(super) fn cancel(&mut self, timer: Timer) {
         self.deadlines[timer as usize] = None;
     }

@@ -481,7 +481,8 @@ impl Ring {
     pub(super) fn restart_token_timers(&mut self) {
         let storing = matches!(self.state, State::Commit(_));
         self.set_timer(Timer::Token, if storing { self.params.token } else { self.pace.token });
-        self.set_timer(Timer::TokenRetransmit, self.pace.token_retransmit);
+        let first = (self.pace.token_retransmit + self.pace.transit).min(self.params.token_retransmit);
+        self.set_timer(Timer::TokenRetransmit, first);
         match self.pace.token_warning {
             Some(after) => self.set_timer(Timer::TokenWarning, after),
             None => self.timers.cancel(Timer::TokenWarning),

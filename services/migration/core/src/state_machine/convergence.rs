@@ -1,7 +1,8 @@
 //! Decides whether precopy converges, and which downtime limit it needs.
 //!
 //! QEMU sends all memory once, then resends dirty pages in passes until the remainder fits into the downtime limit. Each
-//! pass is compared with the previous one.
+//! pass is compared with the last one that made progress. Meanwhile, auto-converge throttles the vCPUs step by step, and a
+//! migration is aborted only after the last step has had its time.
 
 use std::time::{Duration, Instant};
 
@@ -21,10 +22,14 @@ const ABORT_AFTER: (u32, Duration) = (4, Duration::from_secs(10));
 #[derive(Debug)]
 pub(super) struct Convergence {
     pass: u64,
-    /// Bytes remaining at the start of the pass.
+    /// Bytes remaining at the start of the last pass that made progress, or the maximum since.
     left: u64,
     /// Passes without gain, and since when.
     stuck: Option<(u32, Instant)>,
+    /// Bytes sent until the last pass that made progress.
+    sent: u64,
+    /// The vCPU throttle in percent, and the pass and time at which it last rose.
+    throttle: Option<(u64, u64, Instant)>,
     /// The current downtime limit.
     downtime_ms: u64,
     /// `migrate_downtime` of the guest; applied if two passes were not enough.
@@ -44,12 +49,29 @@ pub(super) enum Decision {
 
 impl Convergence {
     pub(super) fn new(allowed_ms: u64) -> Self {
-        Self { pass: 0, left: 0, stuck: None, downtime_ms: allowed_ms.min(INITIAL_DOWNTIME_MS), allowed_ms }
+        Self {
+            pass: 0,
+            left: 0,
+            stuck: None,
+            sent: 0,
+            throttle: None,
+            downtime_ms: allowed_ms.min(INITIAL_DOWNTIME_MS),
+            allowed_ms,
+        }
     }
 
     /// The current downtime limit.
     pub(super) fn downtime_ms(&self) -> u64 {
         self.downtime_ms
+    }
+
+    /// Returns whether QEMU has raised the vCPU throttle since the last call.
+    pub(super) fn note_throttle(&mut self, now: Instant, info: &MigrateInfo) -> bool {
+        let has_risen = info.cpu_throttle_percentage > self.throttle.map_or(0, |(percent, ..)| percent);
+        if has_risen {
+            self.throttle = Some((info.cpu_throttle_percentage, info.ram.dirty_sync_count, now));
+        }
+        has_risen
     }
 
     /// Evaluates a `query-migrate` response. `max` is the highest acceptable downtime in milliseconds.
@@ -65,9 +87,10 @@ impl Convergence {
         }
         // A reduction of 10% counts as progress.
         if self.pass < FIRST_COMPARABLE_PASS || self.left < before - before / 10 {
-            self.stuck = None;
+            (self.stuck, self.sent) = (None, info.ram.transferred);
             return Decision::Wait;
         }
+        self.left = self.left.max(before);
         let (passes, since) = self.stuck.unwrap_or((0, now));
         let passes = passes + 1;
         self.stuck = Some((passes, since));
@@ -78,7 +101,17 @@ impl Convergence {
             self.downtime_ms = needed;
             return Decision::SetDowntime(needed);
         }
-        if is_stuck(ABORT_AFTER) { Decision::Abort } else { Decision::Wait }
+        let is_throttle_final = self.throttle.is_none_or(|(_, pass, since)| {
+            self.pass >= pass + u64::from(ABORT_AFTER.0)
+                && now.saturating_duration_since(since) >= ABORT_AFTER.1
+        });
+        // With auto-converge, QEMU 9.2 and later count a pass every 5 s, however little of it was sent.
+        let has_resent = info.ram.transferred.saturating_sub(self.sent) / 2 >= info.ram.remaining;
+        if is_stuck(ABORT_AFTER) && is_throttle_final && has_resent {
+            Decision::Abort
+        } else {
+            Decision::Wait
+        }
     }
 }
 
@@ -93,7 +126,12 @@ mod tests {
     fn passes(left: impl Fn(u64) -> u64, expected_downtime: u64) -> Vec<Decision> {
         let (begun, mut convergence) = (Instant::now(), Convergence::new(100));
         let observe = |pass: u64| {
-            let ram = Ram { dirty_sync_count: pass, remaining: left(pass), ..Ram::default() };
+            let ram = Ram {
+                dirty_sync_count: pass,
+                remaining: left(pass),
+                transferred: pass * 1000,
+                ..Ram::default()
+            };
             let info = MigrateInfo { ram, expected_downtime, ..MigrateInfo::default() };
             let now = begun + Duration::from_millis(500 * pass);
             // A second sample of the same pass changes nothing.
@@ -126,6 +164,11 @@ mod tests {
     #[test]
     fn a_guest_that_needs_a_longer_stop_is_given_up() {
         assert_eq!(passes(|_| 1000, 3685)[0], Decision::Abort);
+    }
+
+    #[test]
+    fn a_long_pass_that_qemu_counts_many_times_is_not_given_up() {
+        assert_eq!(passes(|pass| 1_000_000 - pass * 500, 60_000), []);
     }
 
     #[test]

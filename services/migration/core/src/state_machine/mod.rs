@@ -21,7 +21,10 @@ use quorate_types::Reason;
 use serde_json::Value;
 
 use self::{
-    backlog::Backlog, committed::Committed, convergence::Convergence, rollback::RollingBack,
+    backlog::{Backlog, WriteThrottle},
+    committed::Committed,
+    convergence::Convergence,
+    rollback::RollingBack,
     switching::Switching,
 };
 use crate::{
@@ -226,6 +229,8 @@ pub enum Output {
     },
     /// Delete the migration record.
     DeleteRecord,
+    /// Publish a line for the user.
+    Notice(String),
     /// Publish progress.
     Progress(Progress),
     /// The final output.
@@ -280,7 +285,8 @@ pub struct Timings {
     pub stall: Duration,
     /// Timeout of the switchover, in addition to the maximum downtime.
     pub switching: Duration,
-    /// Time for which a commit is retried before the migration is aborted.
+    /// Time for which a commit is retried before the migration is aborted. It must end before the target's HA lease, 8 s into
+    /// an outage: the target then kills its QEMU as soon as quorum returns.
     pub commit: Duration,
     /// Delay between retries.
     pub retry: Duration,
@@ -297,7 +303,7 @@ impl Default for Timings {
             poll_switching: Duration::from_millis(10),
             stall: Duration::from_secs(30),
             switching: Duration::from_secs(10),
-            commit: Duration::from_secs(10),
+            commit: Duration::from_secs(5),
             retry: Duration::from_millis(300),
             grace: Duration::from_secs(5),
         }
@@ -324,6 +330,7 @@ enum Phase {
         /// All mirrors are ready, and the next state is being recorded.
         ready: bool,
         backlog: Backlog,
+        throttle: WriteThrottle,
     },
     Precopy(Convergence),
     Switching(Switching),

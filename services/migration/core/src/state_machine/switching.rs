@@ -253,24 +253,26 @@ impl Migration {
             Input::Owner(Ok(super::Owner::Source)) => self.output(Output::Commit),
             Input::Owner(Ok(super::Owner::Other)) => self.ownership_lost(),
             Input::Owner(Err(why)) => self.commit_failed(&why),
-            // The target has the complete state, so QEMU events no longer affect the commit.
+            // Another attempt would give up the only QEMU that is left.
+            Input::QemuLost { side: Side::Target, .. } => self.phase = Phase::Committing { due: self.now },
+            // The target has the complete state, so other QEMU events no longer affect the commit.
             _ => {}
         }
     }
 
     fn commit_failed(&mut self, why: &str) {
         let Phase::Committing { due } = self.phase else { return };
-        if self.now < due {
+        if self.now + self.timings.retry < due {
             return self.set_timer(Timer::Retry, self.timings.retry);
         }
-        let message = format!(
-            "the config store did not accept the commit within {} s: {why}",
-            self.timings.commit.as_secs()
-        );
+        let message = format!("the config store did not accept the commit in time: {why}");
         self.fail(Failure::new(Reason::CommitFailed, message));
     }
 
     pub(super) fn retry_commit(&mut self) {
-        self.output(Output::Commit);
+        match self.phase {
+            Phase::Committing { due } if self.now >= due => self.commit_failed("see 'pvecm status'"),
+            _ => self.output(Output::Commit),
+        }
     }
 }

@@ -7,7 +7,7 @@ use quorate_types::Reason;
 
 use super::{
     Failure, Input, Migration, Output, Phase, Ready, Side, Timer,
-    backlog::Backlog,
+    backlog::{Backlog, WriteThrottle},
     convergence::{Convergence, Decision},
     job_id, nbd_node,
     switching::Switching,
@@ -30,6 +30,9 @@ impl Migration {
             Input::Copied(Ok(())) => self.record_next_state(),
             Input::RecordWritten(state, Ok(())) => self.begin_state(state),
             Input::RecordWritten(_, Err(why)) => self.fail(Failure::not_written(&why)),
+            Input::Reply { command: Command::LimitWrites { disk, .. }, result: Err(why), .. } => {
+                self.output(Output::Notice(format!("cannot throttle the writes to {disk}: {why}")));
+            }
             Input::Reply { side, command, result } => {
                 match self.script_reply(side, &command, &result) {
                     Some(Err(failure)) => self.fail(failure),
@@ -85,7 +88,11 @@ impl Migration {
     }
 
     fn begin_mirroring(&mut self) {
-        self.enter(Phase::Mirroring { ready: false, backlog: Backlog::default() });
+        self.enter(Phase::Mirroring {
+            ready: false,
+            backlog: Backlog::default(),
+            throttle: WriteThrottle::default(),
+        });
         self.migrating = true;
         let mut script =
             vec![(Side::Target, Command::NbdStart { socket: self.sockets.target_disks.clone() })];
@@ -169,7 +176,7 @@ impl Migration {
             );
             return self.fail(Failure::new(Reason::MigrationStalled, message));
         }
-        if let Phase::Mirroring { ready: false, backlog } = &mut self.phase
+        if let Phase::Mirroring { ready: false, backlog, .. } = &mut self.phase
             && backlog.is_diverging(self.disk_done, self.disk_total)
         {
             let (sent, left) = (self.disk_done >> 20, self.disk_total.saturating_sub(self.disk_done) >> 20);
@@ -221,6 +228,22 @@ impl Migration {
         {
             self.output(Output::WriteRecord(State::Precopy));
         }
+        self.throttle_writes();
+    }
+
+    /// Limits the guest's writes if the mirror does not catch up.
+    fn throttle_writes(&mut self) {
+        let Phase::Mirroring { ready: false, backlog, throttle } = &mut self.phase else { return };
+        let Some(limit) = throttle.observe(self.now, self.disk_done, self.disk_total) else { return };
+        *backlog = Backlog::default();
+        let bytes_per_second = limit / self.plan.disks.len().max(1) as u64;
+        for disk in self.plan.disks.clone() {
+            self.qmp(Side::Source, Command::LimitWrites { disk: disk.key, bytes_per_second });
+        }
+        self.output(Output::Notice(format!(
+            "the guest writes faster than its disks are mirrored; throttling its writes to {} KiB/s",
+            limit >> 10
+        )));
     }
 
     fn mirror_failed(&self, index: usize, why: &str) -> Failure {
@@ -255,7 +278,14 @@ impl Migration {
     fn check_convergence(&mut self, info: &MigrateInfo) {
         let max = millis(self.plan.downtime_max);
         let Phase::Precopy(convergence) = &mut self.phase else { return };
-        match convergence.observe(self.now, info, max) {
+        let is_slower = convergence.note_throttle(self.now, info);
+        let (decision, percent) = (convergence.observe(self.now, info, max), info.cpu_throttle_percentage);
+        if is_slower {
+            self.output(Output::Notice(format!(
+                "the guest dirties memory faster than it is sent; throttling its CPUs by {percent}%"
+            )));
+        }
+        match decision {
             Decision::Wait => {}
             Decision::SetDowntime(downtime_ms) => {
                 self.qmp(Side::Source, Command::SetParameters { downtime_ms });
@@ -263,8 +293,8 @@ impl Migration {
             Decision::Abort => {
                 let rate = info.ram.dirty_pages_rate * info.ram.page_size.max(1) / (1 << 20);
                 let message = format!(
-                    "the guest dirties {rate} MiB/s of its memory, faster than it can be sent: the expected downtime is \
-                     {} ms, the limit is {max} ms; raise the bandwidth limit or migrate_downtime",
+                    "the guest dirties {rate} MiB/s of its memory with its CPUs throttled by {percent}%, faster than it can be \
+                     sent: the expected downtime is {} ms, the limit is {max} ms; raise the bandwidth limit or migrate_downtime",
                     info.expected_downtime
                 );
                 self.fail(Failure::new(Reason::NotConverging, message));

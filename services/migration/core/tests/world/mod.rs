@@ -311,7 +311,7 @@ impl World {
             Output::ResumeTarget => self.resume_target(),
             Output::ReleaseSource { with_disks } => self.release_source(with_disks),
             Output::DeleteRecord => self.store.record = None,
-            Output::Progress(_) => {}
+            Output::Progress(_) | Output::Notice(_) => {}
             Output::Ended(outcome) => {
                 self.outcome = Some(outcome);
                 self.migration = None;

@@ -25,7 +25,7 @@ mod io;
 pub mod message;
 mod tlv;
 
-pub use client::{Client, State, Summary};
+pub use client::{Client, State, Summary, Tenure};
 pub use config::{Algorithm, Config, Encryption, TieBreaker};
 pub use frame::{FrameError, Frames};
 pub use io::{Input, NodeState, Output, Vote};

@@ -70,8 +70,29 @@ impl World {
 
     /// Connected, and granted the vote in ring 4 with node 2.
     fn granted() -> Self {
-        let mut world = Self::new(Encryption::Off);
-        world.ring(4, &[1, 2]);
+        Self::granted_with(Algorithm::Ffsplit, &[1, 2])
+    }
+
+    /// Answers the client's requests for some time, and those for the vote with `answer` for the ring `seq`.
+    fn serve(&mut self, seconds: u64, answer: Answer, seq: u64) -> Option<(u64, Option<RingId>)> {
+        let end = self.now + Duration::from_secs(seconds);
+        while let Some(due) = self.client.next_deadline().filter(|due| *due <= end) {
+            for request in sent(&self.after(due - self.now)) {
+                self.says(match request.kind {
+                    Kind::EchoRequest => Message { seq: request.seq, ..Message::new(Kind::EchoReply) },
+                    _ => Message { list: request.list, ..membership_reply(answer, seq) },
+                });
+            }
+        }
+        self.now = end;
+        self.client.tenure().map(|it| (it.number, it.exclusive_in))
+    }
+
+    fn granted_with(algorithm: Algorithm, members: &[u32]) -> Self {
+        let nodes = members.iter().copied().map(id).collect();
+        let client = Client::new(Config { algorithm, nodes, ..config(Encryption::Off) });
+        let mut world = Self { client, now: Instant::now() };
+        world.ring(4, members);
         world.put(Input::Connected);
         world.says(Message { tls: Some(TlsSupport::Unsupported), ..Message::new(Kind::PreinitReply) });
         world.says(Message::new(Kind::InitReply));
@@ -218,4 +239,54 @@ fn a_changed_nodelist_is_told_on_the_same_connection() {
     assert_eq!(messages[0].list, Some(ListKind::ChangedConfig));
     assert_eq!((messages[0].nodes.len(), messages[0].config_version), (3, Some(2)));
     assert!(!outputs.contains(&Output::Close));
+}
+
+#[test]
+fn a_tenure_outlasts_a_ring_but_not_a_refusal_for_any_ring_or_the_connection() {
+    let tenure = |world: &World| world.client.tenure().map(|it| (it.number, it.exclusive_in));
+    let mut world = World::granted();
+    world.ring(8, &[1]);
+    world.says(membership_reply(Answer::WaitForReply, 8));
+    assert_eq!(tenure(&world), Some((1, None)));
+    world.says(vote(Answer::Ack, 8));
+    assert_eq!(tenure(&world), Some((1, Some(ring(8)))));
+
+    // A paused node reads both at once.
+    world.ring(12, &[1]);
+    world.put(Input::Received(
+        [vote(Answer::Nack, 8).to_wire(), vote(Answer::Ack, 12).to_wire()].concat().into(),
+    ));
+    assert_eq!(tenure(&world), Some((2, Some(ring(12)))));
+    world.after(2 * HEARTBEAT);
+    assert_eq!(tenure(&world), None);
+}
+
+/// Node 1 of three under `lms`, which got the vote for ring 8 after waiting for some seconds.
+fn lms_partition(members: &[u32], waited: u64) -> World {
+    let mut world = World::granted_with(Algorithm::Lms, &[1, 2, 3]);
+    world.put(Input::Quorum { quorate: true, nodes: Vec::new() });
+    world.ring(8, members);
+    world.serve(waited, Answer::WaitForReply, 8);
+    world.says(vote(Answer::Ack, 8));
+    world
+}
+
+#[test]
+fn with_lms_a_waiting_node_loses_its_tenure_before_another_partition_is_exclusive() {
+    assert_eq!(lms_partition(&[1], 16).serve(0, Answer::Ack, 8), Some((2, None)));
+    for (members, seconds) in [(&[1][..], 16), (&[1, 2], 2)] {
+        let mut world = lms_partition(members, 15);
+        assert_eq!(world.serve(seconds, Answer::Ack, 8), Some((1, None)));
+        assert_eq!(world.serve(1, Answer::Ack, 8), Some((1, Some(ring(8)))));
+    }
+}
+
+#[test]
+fn with_lms_a_node_notices_that_the_server_prefers_another_partition_meanwhile() {
+    let mut world = lms_partition(&[1], 0);
+    world.serve(10, Answer::Ack, 8);
+    world.serve(1, Answer::WaitForReply, 8);
+    world.says(vote(Answer::Ack, 8));
+    assert_eq!(world.serve(15, Answer::Ack, 8), Some((1, None)));
+    assert_eq!(world.serve(1, Answer::Nack, 8), None);
 }

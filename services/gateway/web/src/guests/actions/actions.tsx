@@ -1,6 +1,7 @@
 // The action bar in a guest's header.
-import { canGuest } from "../../state/permissions.js";
-import type { GuestProps } from "../../state/resources.js";
+import { can, canGuest } from "../../state/permissions.js";
+import { readOnly } from "../../state/quorum.js";
+import { type GuestProps, onlineNodes } from "../../state/resources.js";
 import { tasks } from "../../tasks/store.js";
 import { Button, Menu } from "../../ui/index.js";
 import { moreItems, open, powerActions, powerItem } from "./menu.js";
@@ -14,6 +15,11 @@ export function GuestActions({ guest }: GuestProps) {
   const isMigrating = migrationOf(guest, tasks.value) !== undefined;
   return (
     <div class="row">
+      {main && !onlineNodes.value.includes(guest.node) && can("/", "Sys.Modify") && (
+        <Button kind="primary" disabled={readOnly.value} onClick={() => open.recover(guest)}>
+          Recover
+        </Button>
+      )}
       {main && (
         <Button
           kind={main.warning ? undefined : "primary"}

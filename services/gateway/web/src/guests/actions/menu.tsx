@@ -27,6 +27,7 @@ const opener = (load: () => Promise<ComponentType<GuestDialogProps>>) => async (
 export const open = {
   migrate: opener(async () => (await import("./migrate.js")).MigrateDialog),
   migration: opener(async () => (await import("./migrate.js")).RunningMigration),
+  recover: opener(async () => (await import("./recover.js")).RecoverDialog),
   clone: opener(async () => (await import("./clone.js")).CloneDialog),
   destroy: opener(async () => (await import("./destroy.js")).DestroyDialog),
   snapshot: opener(async () => (await import("../snapshots/dialogs.js")).SnapshotDialog),

@@ -1,5 +1,6 @@
 /** A guest's configuration as plain data, and the classification of its keys. */
 import { type Properties, parseProperties, printProperties } from "../../api/properties.js";
+import { type Row, rowOf } from "./table.js";
 
 /** Values by configuration key. */
 export type Config = ReadonlyMap<string, string>;
@@ -23,7 +24,7 @@ export interface ConfigState {
 /** A key without its number: `net` for `net0`. */
 export const stem = (key: string) => key.replace(/\d+$/, "");
 
-const SLOTS: Record<string, number> = { ide: 4, sata: 6, scsi: 31, virtio: 16, net: 32, serial: 4, mp: 256 };
+const rowOfAnyKind = (key: string): Row | undefined => rowOf(false, key) ?? rowOf(true, key);
 
 /** Whether a key is a disk or a CD drive of a VM. */
 export const isDrive = (key: string) => /^(ide|sata|scsi|virtio)\d+$/.test(key);
@@ -31,28 +32,15 @@ export const isDrive = (key: string) => /^(ide|sata|scsi|virtio)\d+$/.test(key);
 /** Whether a key is a container's root disk or one of its mount points. */
 export const isMount = (key: string) => /^(rootfs|mp\d+)$/.test(key);
 
-/** The property whose name may be left out, by key stem. */
-const UNNAMED = new Map(
-  Object.entries({
-    file: "ide sata scsi virtio efidisk tpmstate unused",
-    volume: "rootfs mp",
-    model: "net watchdog",
-    type: "machine vga",
-    enabled: "agent",
-    cputype: "cpu",
-    current: "memory",
-    legacy: "boot",
-    order: "startup",
-    uuid: "smbios",
-  }).flatMap(([property, stems]) => stems.split(" ").map((one) => [one, property] as const)),
-);
+/** The property whose name may be left out. An unused volume is read like a drive. */
+const unnamed = (key: string): string | undefined => (stem(key) === "unused" ? "file" : rowOfAnyKind(key)?.unnamed);
 
 const NIC_MODEL = /^(virtio|e1000.*|rtl8139|vmxnet3|ne2k_(pci|isa)|i8255.*|pcnet)$/;
 
 /** The properties of a key's value. A NIC's `virtio=MAC` becomes `model` and `macaddr`, and a drive's `volume` `file`. */
 export function propertiesOf(key: string, value = ""): Properties {
   const found: Properties = new Map();
-  for (const [name, text] of parseProperties(value, UNNAMED.get(stem(key)))) {
+  for (const [name, text] of parseProperties(value, unnamed(key))) {
     if (stem(key) === "net" && NIC_MODEL.test(name)) found.set("model", name).set("macaddr", text);
     else found.set(name === "volume" && !isMount(key) ? "file" : name, text);
   }
@@ -63,7 +51,7 @@ export function propertiesOf(key: string, value = ""): Properties {
 export function withChanges(key: string, value: string | undefined, changes: Record<string, string>): string {
   const properties = propertiesOf(key, value);
   for (const [name, text] of Object.entries(changes)) properties.set(name, text);
-  return printProperties(properties, /^(startup|smbios1)$/.test(key) ? undefined : UNNAMED.get(stem(key)));
+  return printProperties(properties, /^(startup|smbios1)$/.test(key) ? undefined : unnamed(key));
 }
 
 /** The volume, host path or `none` in the line of a drive or mount point. */
@@ -95,7 +83,7 @@ export const keysOf = (state: ConfigState, matches: (key: string) => boolean) =>
 
 /** The lowest key with this stem that is neither in effect nor pending. */
 export function freeKey(state: ConfigState, prefix: string): string | undefined {
-  const all = Array.from({ length: SLOTS[prefix] ?? 1 }, (_, index) => `${prefix}${index}`);
+  const all = Array.from({ length: rowOfAnyKind(`${prefix}0`)?.slots ?? 1 }, (_, index) => `${prefix}${index}`);
   return all.find((key) => !state.current.has(key) && !state.next.has(key));
 }
 
@@ -128,7 +116,8 @@ export function bootOrder(config: Config): string[] {
   if (listed) return listed;
   const all = bootCandidates(config);
   const drives = (kind: string) => all.filter((key) => isDrive(key) && driveKind(key, config.get(key)) === kind);
-  const disk = config.get("bootdisk") ?? drives("disk")[0];
+  const chosen = config.get("bootdisk");
+  const disk = chosen && config.has(chosen) ? chosen : drives("disk")[0];
   const devices: Record<string, string[]> = {
     c: disk ? [disk] : [],
     d: drives("cdrom"),
@@ -153,19 +142,8 @@ export const decodeKeys = (value: string) =>
     new TextDecoder().decode(Uint8Array.from(run.slice(1).split("%"), (hex) => Number.parseInt(hex, 16))),
   );
 
-/** The privileges of which one allows changing a key that has this value; see "Settings" in docs/security.md. */
+/** The privileges of which one allows changing a key that has this value; see "Settings" in docs/reference/security.md. */
 export function privilegesFor(container: boolean, key: string, value?: string): string[] {
-  const name = stem(key);
-  const is = (names: string) => names.split(" ").includes(name);
   if (isDrive(key) && driveKind(key, value) !== "disk") return ["VM.Config.CDROM"];
-  if (isDrive(key) || is("rootfs mp efidisk tpmstate unused boot bootdisk")) return ["VM.Config.Disk"];
-  if (is("cores sockets cpu vcpus numa cpulimit cpuunits")) return ["VM.Config.CPU"];
-  if (is("memory balloon shares swap")) return ["VM.Config.Memory"];
-  if (name === "net" || (container && is("hostname nameserver searchdomain"))) return ["VM.Config.Network"];
-  if (is("acpi audio kvm machine scsihw serial smbios tablet vga watchdog")) return ["VM.Config.HWType"];
-  if (name === "features") return ["VM.Allocate"];
-  if (is("ciuser cipassword citype ciupgrade sshkeys ipconfig nameserver searchdomain")) {
-    return ["VM.Config.Cloudinit", "VM.Config.Network"];
-  }
-  return ["VM.Config.Options"];
+  return rowOf(container, key)?.privileges ?? ["VM.Config.Options"];
 }

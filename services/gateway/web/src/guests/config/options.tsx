@@ -13,9 +13,10 @@ import { isOtherDevice } from "./peripherals.js";
 import { ConfigPage, flags, joined, others, reserved, type Setting, SettingList, simple } from "./settings.js";
 import type { Subject } from "./store.js";
 import { CONTAINER_SYSTEM, VM_SYSTEM } from "./system.js";
+import { bound, type Row, rows } from "./table.js";
 
-const flag = (key: string, label: string, hint: string, fallback = "0") =>
-  simple({ key, label, type: "flag", hint, fallback });
+const flag = (key: string, label: string, hint: string, container = false) =>
+  simple({ ...bound(container, key), label, type: "flag", hint });
 const automatic = (key: string, label: string, usual: string) =>
   simple({ key, label, choices: choices({ "": `Automatic (${usual})`, 1: "Yes", 0: "No" }) });
 const readOnly = (setting: Setting): Setting => ({ ...setting, inputs: undefined });
@@ -85,7 +86,7 @@ const vmGroups = (subject: Subject): Record<string, Setting[]> => ({
   General: [
     simple({ key: "name", label: "Name", check: checkName }),
     TAGS,
-    simple({ key: "ostype", label: "Operating system", choices: OS_TYPES, fallback: "other" }),
+    simple({ ...bound(false, "ostype"), label: "Operating system", choices: OS_TYPES }),
     AGENT,
     PROTECTION,
   ],
@@ -94,16 +95,15 @@ const vmGroups = (subject: Subject): Record<string, Setting[]> => ({
     ON_BOOT,
     STARTUP,
     flag("freeze", "Start paused", "The VM waits to be resumed after each start."),
-    flag("reboot", "Allow reboots", "If this is off, a reboot from inside stops the VM.", "1"),
+    flag("reboot", "Allow reboots", "If this is off, a reboot from inside stops the VM."),
   ],
   Virtualization: [
     flag(
       "kvm",
       "Hardware virtualization",
       "Uses KVM on nodes that have it. Without KVM the CPU is emulated, which is slow.",
-      "1",
     ),
-    flag("acpi", "ACPI", "Needed to shut the VM down without a guest agent.", "1"),
+    flag("acpi", "ACPI", "Needed to shut the VM down without a guest agent."),
     automatic("tablet", "Tablet pointer", "on for most displays"),
     automatic("localtime", "Clock in local time", "on for Windows"),
     simple({ key: "keyboard", label: "Keyboard layout", suggestions: KEYBOARDS, placeholder: "Default" }, "Default"),
@@ -155,23 +155,28 @@ const containerGroups = ({ state }: Subject): Record<string, Setting[]> => ({
   Boot: [ON_BOOT, STARTUP],
   System: [
     readOnly(simple({ key: "ostype", label: "Distribution" })),
-    readOnly(simple({ key: "arch", label: "Architecture", fallback: "amd64" })),
-    readOnly(flag("unprivileged", "Unprivileged", "")),
+    readOnly(simple({ ...bound(true, "arch"), label: "Architecture" })),
+    readOnly(flag("unprivileged", "Unprivileged", "", true)),
     features(state.next),
     simple({
-      key: "cmode",
+      ...bound(true, "cmode"),
       label: "Console mode",
-      fallback: "tty",
       choices: choices({ tty: "Login on a terminal", console: "/dev/console", shell: "Root shell without a login" }),
     }),
-    simple({ key: "tty", label: "Terminals", type: "number", min: 0, max: 6, fallback: "2" }),
-    flag("console", "Provide /dev/console", "", "1"),
+    simple({ ...bound(true, "tty"), label: "Terminals", type: "number" }),
+    flag("console", "Provide /dev/console", "", true),
   ],
 });
 
 /** Keys that other tabs show, and the daemons' bookkeeping. */
 const ELSEWHERE =
   /^(description|template|lock|meta|vmgenid|digest|parent|migration(id|restart)|ci(user|password|type|upgrade|custom)|sshkeys|ipconfig\d+|nameserver|searchdomain)$/;
+
+function described(key: string, { input, note, fallback }: Row): Setting {
+  const text: Input = { key, label: key, hint: note, fallback };
+  if (input !== "flag") return simple(text);
+  return simple(fallback ? { ...text, type: "flag" } : { ...text, choices: choices({ "": "Automatic", 1: "Yes", 0: "No" }) });
+}
 
 function Options({ subject }: { subject: Subject }) {
   const container = isContainer(subject.guest);
@@ -181,6 +186,10 @@ function Options({ subject }: { subject: Subject }) {
   );
   const isShown = (key: string) =>
     shown.includes(key) || ELSEWHERE.test(key) || isVolume(key) || isNic(key) || isOtherDevice(key);
+  // A plain setting without a row of its own is edited as the table describes it.
+  const plain = [...rows(container)].filter(([key, row]) => row.input && !isShown(key));
+  if (plain.length > 0) groups.Advanced = plain.map(([key, row]) => described(key, row));
+  shown.push(...plain.map(([key]) => key));
   const rest = [
     ...keysOf(subject.state, (key) => !isShown(key)).map((key) => ({ ...reserved(key), reserved: false })),
     ...subject.state.lxc.map(({ key, value }, index) => ({ label: key, keys: [`${key} ${index}`], show: () => value })),

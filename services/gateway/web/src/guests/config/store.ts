@@ -8,6 +8,7 @@ import { readOnly } from "../../state/quorum.js";
 import { guestFile, isContainer } from "../../state/resources.js";
 import { toast, useQuery } from "../../ui/index.js";
 import { type Change, type ConfigState, driveKind, isDrive, privilegesFor } from "./model.js";
+import { rowOf } from "./table.js";
 
 /** A guest with its configuration. */
 export interface Subject {
@@ -96,7 +97,7 @@ export const save = (subject: Subject, keys: string[], make: (state: ConfigState
 
 /** Whether the user may change a key that has, or would get, this value. */
 export function mayChange(guest: GuestResource, key: string, value?: string): boolean {
-  if (key === "startup" && !can("/", "Sys.Modify")) return false;
+  if (rowOf(isContainer(guest), key)?.sysModify && !can("/", "Sys.Modify")) return false;
   if (isDrive(key) && driveKind(key, value) === "cloudinit" && !canGuest(guest, "VM.Config.Cloudinit")) return false;
   return privilegesFor(isContainer(guest), key, value).some((privilege) => canGuest(guest, privilege));
 }

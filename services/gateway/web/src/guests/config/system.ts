@@ -3,6 +3,7 @@ import { bytes, count } from "../../ui/index.js";
 import { choices, type Input } from "./inputs.js";
 import { type Config, propertiesOf } from "./model.js";
 import { joined, others, type Setting, simple } from "./settings.js";
+import { bound } from "./table.js";
 
 /** Common CPU models; any other model of QEMU can be typed. */
 export const CPU_TYPES = ["x86-64-v2-AES", "x86-64-v3", "x86-64-v4", "host", "max", "kvm64", "qemu64"];
@@ -53,8 +54,8 @@ export const VM_SYSTEM: Setting[] = [
     label: "Processors",
     icon: "cpu",
     ...keysIn([
-      { key: "cores", label: "Cores", type: "number", min: 1, max: 512, fallback: "1" },
-      { key: "sockets", label: "Sockets", type: "number", min: 1, max: 512, fallback: "1", beside: true },
+      { ...bound(false, "cores"), label: "Cores", type: "number" },
+      { ...bound(false, "sockets"), label: "Sockets", type: "number", beside: true },
       {
         key: "cpu",
         property: "cputype",
@@ -86,7 +87,7 @@ export const VM_SYSTEM: Setting[] = [
     label: "Memory",
     icon: "memory",
     ...keysIn([
-      { key: "memory", property: "current", label: "Memory", ...MEMORY, fallback: "512", required: true },
+      { ...MEMORY, ...bound(false, "memory"), property: "current", label: "Memory", required: true },
       {
         key: "balloon",
         label: "Minimum memory",
@@ -113,7 +114,7 @@ export const VM_SYSTEM: Setting[] = [
     },
   },
   {
-    ...simple({ key: "bios", label: "Firmware", choices: FIRMWARES, fallback: "seabios" }),
+    ...simple({ ...bound(false, "bios"), label: "Firmware", choices: FIRMWARES }),
     icon: "settings",
     note: "An installed system usually boots only with the firmware it was installed with. UEFI needs an EFI disk to keep its settings.",
   },
@@ -141,9 +142,8 @@ export const VM_SYSTEM: Setting[] = [
   },
   {
     ...simple({
-      key: "scsihw",
+      ...bound(false, "scsihw"),
       label: "SCSI controller",
-      fallback: "lsi",
       choices: choices({
         "virtio-scsi-single": "VirtIO SCSI, one per disk",
         "virtio-scsi-pci": "VirtIO SCSI",
@@ -194,8 +194,8 @@ export const CONTAINER_SYSTEM: Setting[] = [
     label: "Memory",
     icon: "memory",
     ...keysIn([
-      { key: "memory", label: "Memory", ...MEMORY, fallback: "512", required: true },
-      { key: "swap", label: "Swap", ...MEMORY, min: 0, fallback: "512", beside: true },
+      { ...MEMORY, ...bound(true, "memory"), label: "Memory", required: true },
+      { ...MEMORY, ...bound(true, "swap"), label: "Swap", beside: true },
     ]),
     show: (config) => joined(memoryOf(config), `${mib(config.get("swap") ?? "512")} swap`),
   },

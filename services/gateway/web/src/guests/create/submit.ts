@@ -1,18 +1,19 @@
-/** The calls that create a guest and prepare it for its first start. */
+/** The call that creates a guest and prepares it for its first start. */
+import type { CallOptions } from "@connectrpc/connect";
+
 import { StatusService } from "../../../gen/quorate/config/v1/status_pb.js";
 import { BackupService, CloneMode } from "../../../gen/quorate/guest/v1/backup_pb.js";
 import { GuestService, GuestType } from "../../../gen/quorate/guest/v1/guest_pb.js";
-import { HaService } from "../../../gen/quorate/ha/v1/ha_pb.js";
 import { client } from "../../api/client.js";
-import { type ErrorTexts, errorText, type Failure } from "../../api/errors.js";
+import { type ErrorTexts, errorText, type Failure, reasonOf } from "../../api/errors.js";
 import { can, refreshPermissions } from "../../state/permissions.js";
 import { findGuest, guests } from "../../state/resources.js";
 import { href } from "../../state/router.js";
-import { runTask, startTask } from "../../tasks/start.js";
+import { runTask } from "../../tasks/start.js";
 import { toast } from "../../ui/index.js";
-import { type Config, isDrive, propertiesOf, sizeBytes } from "../config/model.js";
+import { type Config, isDrive } from "../config/model.js";
 import { formatOn } from "../config/sources.js";
-import { entriesOf, loadConfig } from "../config/store.js";
+import { entriesOf } from "../config/store.js";
 import {
   type CONTAINER,
   type Common,
@@ -23,6 +24,7 @@ import {
   type Vm,
   vmConfig,
 } from "./plan.js";
+import { runsSetup, type Setup, setUpFromHere } from "./setup.js";
 
 /** Texts for the failures of a creation. */
 export const CREATE_ERRORS: ErrorTexts = {
@@ -82,108 +84,83 @@ function arrival(vmid: number): Promise<void> {
   }).then(() => unsubscribe());
 }
 
-interface Step {
-  /** Completes "The guest was created, but …". */
-  failure: string;
-  run: () => Promise<unknown>;
+/** A request that creates a guest, without its setup. */
+interface Creation {
+  vmid: number;
+  type: "vm" | "ct";
+  /** The node that serves the call, if it is known. */
+  node: string | undefined;
+  call: (setup: Setup | undefined, options: CallOptions) => Promise<unknown> | AsyncIterable<unknown>;
 }
 
-/** Runs the steps that follow a creation. The guest exists by now, so a failure ends them but does not fail the form. */
-async function complete(vmid: number, label: string, steps: (Step | false)[]): Promise<number> {
+/** Creates a guest and returns its VMID. Once it exists, a failure of its setup does not fail the form. */
+async function create({ vmid, type, node, call }: Creation, values: Common, steps: Partial<Setup>): Promise<number> {
+  const start = values.start && mayOnNew(values, "VM.PowerMgmt");
+  const setup = { entries: [], minDiskMib: {}, ...steps, ha: values.ha && mayUseHa(), start };
+  const isOnNode = node !== undefined && (await runsSetup(node));
+  let problem = "";
+  try {
+    await runTask(`Create ${type === "vm" ? "VM" : "container"} ${vmid}`, (options) =>
+      call(isOnNode ? setup : undefined, options),
+    );
+  } catch (error) {
+    if (reasonOf(error) !== "SETUP_FAILED") throw error;
+    problem = errorText(error);
+  }
   await Promise.all([arrival(vmid), refreshPermissions()]);
-  const link = { label: "Open", href: href.guest(vmid) };
-  for (const step of steps) {
-    try {
-      if (step) await step.run();
-    } catch (error) {
-      toast(`${label} was created, but ${step ? step.failure : ""}. ${errorText(error)}`, "bad", link);
-      return vmid;
-    }
+  const created = `${type === "vm" ? "VM" : "Container"} ${vmid} was created`;
+  try {
+    if (!isOnNode) await setUpFromHere(type, vmid, setup);
+  } catch (error) {
+    problem = `${created} and is stopped, but its setup failed. ${errorText(error)}`;
   }
-  toast(`${label} was created.`, "good", link);
+  toast(problem || `${created}.`, problem ? "bad" : "good", { label: "Open", href: href.guest(vmid) });
   return vmid;
-}
-
-/** The last step: HA takes the guest and starts it, or it is started directly. */
-function launch(values: Common, type: "vm" | "ct", vmid: number): Step | false {
-  const starts = values.start && mayOnNew(values, "VM.PowerMgmt");
-  if (values.ha && mayUseHa()) {
-    const settings = [{ key: "state", value: starts ? "started" : "stopped" }];
-    return {
-      failure: "HA does not manage it, and it was not started",
-      run: () => client(HaService).setResource({ sid: `${type}:${vmid}`, add: true, settings }),
-    };
-  }
-  const title = `Start ${type === "vm" ? "VM" : "container"} ${vmid}`;
-  const run = () => startTask(title, (options) => client(GuestService).start({ vmid }, options), { quiet: true });
-  return starts && { failure: "it did not start", run };
-}
-
-/** Grows an imported disk to the requested size. A larger image keeps its own. */
-async function grow(vmid: number, disk: string, gib: number) {
-  const { current, digest } = await loadConfig(vmid);
-  const mib = Math.ceil(gib * 1024);
-  if (mib * 2 ** 20 <= sizeBytes(propertiesOf(disk, current.get(disk)).get("size"))) return;
-  await client(GuestService).resizeDisk({ vmid, disk, digest, size: `${mib}M` });
 }
 
 /** Creates a VM and returns its VMID. `inherited` is the configuration of a template that uses cloud-init. */
 export async function createVm(values: Vm, inherited?: Config): Promise<number> {
   const { node, pool, source } = values;
   const vmid = Number(values.vmid) || (await nextVmid());
-  const label = `VM ${vmid}`;
-  const steps: (Step | false)[] = [];
-  if (source === "template") {
-    const template = Number(values.template);
-    const home = findGuest(template)?.node;
-    const request = {
-      vmid: template,
-      newVmid: vmid,
-      name: values.name.trim(),
-      pool,
-      storage: values.copy,
-      target: node === home ? "" : node,
-    };
-    await runTask(`Create ${label}`, (options) =>
-      client(BackupService, home).cloneGuest(
-        { ...request, mode: values.copy ? CloneMode.FULL : CloneMode.AUTO },
-        options,
-      ),
-    );
-    const entries = entriesOf({
-      ...optionsOf(values),
-      ...(inherited && cloudInitOf(values, inherited.get("ipconfig0"))),
-    });
-    steps.push(
-      entries.length > 0 && {
-        failure: "it still has the template's settings, and was not started",
-        run: () => client(GuestService).setConfig({ vmid, entries }),
-      },
-    );
-  } else {
+  if (source !== "template") {
     const entries = entriesOf(vmConfig(values, formatOn(values.storage)));
-    await runTask(`Create ${label}`, (options) => client(GuestService, node).create({ vmid, pool, entries }, options));
-    steps.push(
-      source === "cloud" && {
-        failure: "its disk still has the size of the image, and it was not started",
-        run: () => grow(vmid, diskOf(values), Number(values.size)),
-      },
-    );
+    const call: Creation["call"] = (setup, options) =>
+      client(GuestService, node).create({ vmid, pool, entries, setup }, options);
+    const minDiskMib = source === "cloud" ? { [diskOf(values)]: BigInt(Math.ceil(Number(values.size) * 1024)) } : {};
+    return create({ vmid, type: "vm", node, call }, values, { minDiskMib });
   }
-  return complete(vmid, label, [...steps, launch(values, "vm", vmid)]);
+  const template = Number(values.template);
+  const home = findGuest(template)?.node;
+  const request = {
+    vmid: template,
+    newVmid: vmid,
+    name: values.name.trim(),
+    pool,
+    storage: values.copy,
+    target: node === home ? "" : node,
+    mode: values.copy ? CloneMode.FULL : CloneMode.AUTO,
+  };
+  const call: Creation["call"] = (setup, options) =>
+    client(BackupService, home).cloneGuest({ ...request, setup }, options);
+  const entries = entriesOf({
+    ...optionsOf(values),
+    ...(inherited && cloudInitOf(values, inherited.get("ipconfig0"))),
+  });
+  return create({ vmid, type: "vm", node: home, call }, values, { entries });
 }
 
 /** Creates a container and returns its VMID. */
 export async function createContainer(values: typeof CONTAINER): Promise<number> {
+  const { node, pool } = values;
   const vmid = Number(values.vmid) || (await nextVmid());
   const request = {
     vmid,
     type: GuestType.CONTAINER,
-    pool: values.pool,
+    pool,
     template: values.image,
     entries: entriesOf(containerConfig(values)),
     credentials: { password: values.password, sshPublicKeys: values.keys.trim() },
   };
-  await runTask(`Create container ${vmid}`, (options) => client(GuestService, values.node).create(request, options));
-  return complete(vmid, `Container ${vmid}`, [launch(values, "ct", vmid)]);
+  const call: Creation["call"] = (setup, options) => client(GuestService, node).create({ ...request, setup }, options);
+  return create({ vmid, type: "ct", node, call }, values, {});
 }

@@ -82,3 +82,9 @@ impl Distribution {
         config.get("ostype") != Some("unmanaged") && self.ostype != "nixos"
     }
 }
+
+/// Whether systemd's service manager is installed. Other packages create its directories without it.
+#[must_use]
+pub fn has_systemd(root: &dyn RootFs) -> bool {
+    root.exists("/usr/lib/systemd/systemd") || root.exists("/lib/systemd/systemd")
+}

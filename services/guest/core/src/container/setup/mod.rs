@@ -28,7 +28,7 @@ use quorate_formats::{
 use quorate_types::Vmid;
 
 pub use self::{
-    distribution::Distribution,
+    distribution::{Distribution, has_systemd},
     first_boot::{Credentials, at_creation, check_public_keys, reset_machine_id},
 };
 

@@ -238,3 +238,9 @@ proptest! {
         prop_assert!(!all.contains('\r') && !joined(lines).contains(['$', '`', '\'', '"', ';', '\\']), "{}", all);
     }
 }
+
+#[test]
+fn systemd_is_detected_by_its_program_and_not_by_unit_files() {
+    let paths = ["/usr/lib/systemd/systemd", "/lib/systemd/systemd", "/lib/systemd/system/ssh.service"];
+    assert_eq!(paths.map(|path| has_systemd(&Memory::new("ID=debian", &[(path, "")]))), [true, true, false]);
+}

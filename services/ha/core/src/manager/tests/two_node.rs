@@ -74,11 +74,14 @@ fn a_node_whose_renewals_were_lost_in_the_merge_keeps_its_guest() {
 }
 
 #[test]
-fn a_node_that_returns_without_its_agent_loses_its_guest_after_the_longest_lease() {
+fn a_node_that_returns_without_its_agent_keeps_its_guest_until_it_is_confirmed_dead() {
     let mut lab = split(Absent::QuorateUntilReboot, true);
     wait(&mut lab, LEASE);
     heal(&mut lab);
-    wait(&mut lab, takeover(RESTART));
+    wait(&mut lab, 2 * RESTART);
+    assert_eq!(lab.is(), on(State::Fence, "hp2"), "the merge may have discarded an exemption");
+    lab.cluster.members.remove("hp2");
+    wait(&mut lab, S);
     assert_eq!(lab.is(), on(State::Started, "hp1"));
 }
 
@@ -109,4 +112,18 @@ fn a_shutdown_counts_only_until_the_node_has_returned() {
     lab.cluster.absent = Absent::QuorateUntilReboot;
     wait(&mut lab, 2 * RESTART);
     assert_eq!(lab.is(), on(State::Fence, "hp2"));
+}
+
+#[test]
+fn a_manager_that_starts_after_a_merge_takes_nothing_from_a_member_that_has_not_renewed() {
+    let mut lab = split(Absent::QuorateUntilReboot, true);
+    heal(&mut lab);
+    lab.manager = Manager::new("hp1");
+    lab.manager.set_quorum(lab.now, crate::agent::Quorum::WholePair, Timing { recovery: S, lease: LEASE });
+    wait(&mut lab, 2 * RESTART);
+    assert_eq!(lab.is(), on(State::Fence, "hp2"), "the merge may have discarded an exemption");
+
+    lab.agents_renew();
+    wait(&mut lab, LEASE + MARGIN);
+    assert_eq!(lab.is(), on(State::Started, "hp1"));
 }

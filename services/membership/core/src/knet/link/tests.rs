@@ -91,6 +91,24 @@ fn only(start: Instant) -> Link {
     link
 }
 
+#[test]
+fn a_congested_link_counts_its_pongs_only_if_it_is_the_last_one() {
+    let start = Instant::now();
+    let mut link = only(start);
+    assert_eq!([link.take_pong(start, 400 * MS), link.take_pong(start, 563 * MS)], [Some(false), None]);
+    link.is_last = false;
+    assert_eq!(link.take_pong(start, 400 * MS), None);
+}
+
+#[test]
+fn a_long_spare_link_comes_up_under_the_fast_timers() {
+    let start = Instant::now();
+    let mut link = link(start);
+    link.set_settings(start, fast());
+    let taken = [300 * MS; 4].map(|latency| link.take_pong(start, latency));
+    assert_eq!(taken, [None, Some(false), Some(false), Some(true)]);
+}
+
 /// Lets time pass, with a pong for each ping that `is_answered` (its number, when). How many pings there were; `None` if the link went down.
 fn pings(
     link: &mut Link,

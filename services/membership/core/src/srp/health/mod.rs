@@ -1,16 +1,19 @@
 //! Quarantine: a healthy quorum expels a node that is too slow or too lossy for the token, and keeps it out until it recovers.
 //!
 //! Totem keeps every node that answers joins, however badly it passes the token, and believes its accusations. So while a ring
-//! is in trouble, its nodes probe each other beside the token and exchange the results. A quiet ring sends no probes.
+//! is in trouble, its nodes probe each other beside the token and exchange the results. A quiet ring on a LAN sends no probes.
 //!
 //! Expelling a node puts it on the failed list, and ignoring it is packet loss. Both may happen to Totem at any time, so no
-//! safety property depends on a verdict. `docs/protocols/feature-levels.md`, "Quarantine", has the thresholds.
+//! safety property depends on a verdict. `docs/internals/feature-levels.md`, "Quarantine", has the thresholds.
 //!
 //! - `packet.rs`, `prober.rs`, `record.rs`: the probes and their results
+//! - `delay.rs`, `latency.rs`: the measured delay, which extends the probes' deadlines and the ring's timers
 //! - `verdict.rs`: who is sick, and who has recovered
 //!
 //! Differs: corosync has no quarantine. A ring with a node that does not probe has none either.
 
+mod delay;
+mod latency;
 mod packet;
 mod prober;
 mod record;
@@ -52,19 +55,21 @@ pub(super) struct Health {
     asked_until: Option<Instant>,
     /// This process has synchronized with all nodes at once, as `wait_for_all` requires.
     has_seen_all: bool,
+    /// For how long this process was last not scheduled, and until when that affects probes.
+    pause: Option<(Duration, Instant)>,
 }
 
 impl Ring {
     /// The votes, if this node takes part in probing.
     fn probing_votes(&self) -> Option<&Votes> {
         let votes = self.params.votes.as_ref()?;
-        (self.params.fast_detection && (3..=NODES_MAX).contains(&votes.nodes().count())).then_some(votes)
+        (self.params.fast_detection && (2..=NODES_MAX).contains(&votes.nodes().count())).then_some(votes)
     }
 
-    /// The votes, if `nodes` may expel others and keep them out.
+    /// The votes, if `nodes` may expel others and keep them out. A cluster of two only measures its delay.
     fn guarding_votes(&self, nodes: &BTreeSet<NodeId>) -> Option<&Votes> {
         let votes = self.probing_votes().filter(|votes| !votes.wait_for_all || self.health.has_seen_all)?;
-        nodes.iter().all(|&node| self.takes_probes(node)).then_some(votes)
+        (votes.nodes().count() > 2 && nodes.iter().all(|&node| self.takes_probes(node))).then_some(votes)
     }
 
     /// Whether a node, which may be this one, takes part in probing.
@@ -144,7 +149,7 @@ impl Ring {
             let delay = self.chance.up_to(interval);
             self.set_timer(Timer::Probe, delay);
         }
-        Some(self.now() + interval * LINGER_INTERVALS)
+        Some(self.now() + interval * LINGER_INTERVALS + self.longest_delay())
     }
 
     /// Handles the datagram if it is a probe, and returns whether it was.
@@ -158,7 +163,7 @@ impl Ring {
         };
         let now = self.now();
         match body {
-            Body::Pong => self.health.prober.take_pong(now, from, number),
+            Body::Pong(timing) => self.handle_pong(from, number, timing),
             Body::Ping { urgent, report } => {
                 self.add_peer(from);
                 let until = now + self.probe_interval() * LINGER_INTERVALS;
@@ -171,7 +176,7 @@ impl Ring {
                 if !matches!(&self.state, State::Commit(commit) if commit.awaits_disk()) {
                     self.send(
                         Destination::Node(from),
-                        Probe { from: self.me, number, body: Body::Pong }.encode(),
+                        Probe { from: self.me, number, body: Body::Pong(self.own_timing()) }.encode(),
                     );
                 }
             }
@@ -214,19 +219,6 @@ impl Ring {
         for peer in peers {
             self.send(Destination::Node(peer), ping.clone());
         }
-    }
-
-    /// A probe that takes longer is missed. A write takes a few rotations and a formation some 25, so entering the ring is harder
-    /// than staying in it, unless all paths are slow.
-    fn round_trip_limit(&self, node: NodeId) -> Duration {
-        let limit = Pace::fast(&self.params).token_retransmit;
-        let is_settled = matches!(self.state, State::Operational) && !self.waiting_trans_ack;
-        if is_settled && self.members.contains(&node) {
-            return limit;
-        }
-        let others = self.health.prober.peers.iter().filter(|(other, _)| **other != node);
-        let fastest = others.filter_map(|(_, peer)| peer.round_trip).min().unwrap_or_default();
-        (fastest * 2).clamp(limit / 2, limit)
     }
 
     fn is_troubled(&self) -> bool {

@@ -5,8 +5,9 @@
 //! | 0 | 13 | the common header, with type 65; `encapsulated` is 0 in a ping, 1 in an urgent ping and 2 in a pong |
 //! | 13 | 4 | the number of the ping |
 //! | 17 | 8·n | in a ping, for each node that the sender probes: id u32, missed u16, count u8, quarantined u8 |
+//! | 17 | 8 | in a pong, its [`Timing`] as two u32 of microseconds; 0.2.0 omits and ignores it |
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::{BufMut as _, Bytes};
 use quorate_types::NodeId;
@@ -53,14 +54,23 @@ pub(super) enum Body {
         urgent: bool,
         report: Report,
     },
-    Pong,
+    Pong(Timing),
+}
+
+/// The measurements that a node reports in its pongs.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Timing {
+    /// For how long the ping may have waited because the process was not scheduled.
+    pub(super) pause: Duration,
+    /// The round trip to the next node in ring order; zero on a LAN.
+    pub(super) to_successor: Duration,
 }
 
 impl Probe {
     pub(super) fn encode(&self) -> Bytes {
         let (kind, report) = match &self.body {
             Body::Ping { urgent, report } => (if *urgent { URGENT_PING } else { PING }, Some(report)),
-            Body::Pong => (PONG, None),
+            Body::Pong(_) => (PONG, None),
         };
         let mut out = vec![MAGIC[0], MAGIC[1], VERSION, TYPE_PROBE, kind];
         out.put_u32_le(self.from.get());
@@ -71,6 +81,11 @@ impl Probe {
             out.put_u16_le(record.missed);
             out.put_u8(u8::try_from(record.count).expect("a record has at most 16 probes"));
             out.put_u8(u8::from(*quarantined));
+        }
+        if let Body::Pong(Timing { pause, to_successor }) = self.body {
+            for time in [pause, to_successor] {
+                out.put_u32_le(u32::try_from(time.as_micros()).unwrap_or(u32::MAX));
+            }
         }
         out.into()
     }
@@ -85,8 +100,9 @@ impl Probe {
             let record = Record { missed: u16_at(bytes, 4)?, count: u32::from(bytes[6]).min(WINDOW) };
             Some((node(bytes, 0)?, Observation { record, quarantined: bytes[7] != 0 }))
         };
+        let time = |at| Duration::from_micros(read_u32(entries, at).unwrap_or(0).into());
         let body = match datagram[KIND_AT] {
-            PONG => Body::Pong,
+            PONG => Body::Pong(Timing { pause: time(0), to_successor: time(4) }),
             kind @ (PING | URGENT_PING) => {
                 let report = entries.chunks(ENTRY).map(entry).collect::<Option<_>>()?;
                 Body::Ping { urgent: kind == URGENT_PING, report }
@@ -132,14 +148,24 @@ mod tests {
         })
     }
 
+    #[test]
+    fn a_pong_without_timing_is_accepted() {
+        let pong = Probe { from: NodeId::new(2).unwrap(), number: 7, body: Body::Pong(Timing::default()) };
+        let bytes = pong.encode();
+        assert_eq!(bytes.len(), ENTRIES_AT + ENTRY, "0.2.0 accepts only whole entries");
+        assert_eq!(Probe::decode(&bytes[..ENTRIES_AT]), Some(pong));
+    }
+
     proptest! {
         #[test]
         fn a_probe_is_decoded_as_it_was_encoded(
             from in node(),
             (number, urgent) in any::<(u32, bool)>(),
             report in btree_map(node(), observation(), 0..=NODES_MAX),
+            times in any::<[u32; 2]>(),
         ) {
-            for body in [Body::Ping { urgent, report }, Body::Pong] {
+            let [pause, to_successor] = times.map(|micros| Duration::from_micros(micros.into()));
+            for body in [Body::Ping { urgent, report }, Body::Pong(Timing { pause, to_successor })] {
                 let probe = Probe { from, number, body };
                 prop_assert_eq!(Probe::decode(&probe.encode()), Some(probe));
             }

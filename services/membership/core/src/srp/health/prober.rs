@@ -7,7 +7,7 @@ use std::{
 
 use quorate_types::NodeId;
 
-use super::{packet::Report, record::Record, verdict::Matrix};
+use super::{delay::Delay, packet::Report, record::Record, verdict::Matrix};
 
 /// A node that is silent for longer is down rather than sick.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
@@ -20,6 +20,11 @@ pub(super) struct Peer {
     pub(super) round_trip: Option<Duration>,
     /// Its latest report, and until when that counts.
     pub(super) report: Option<(Report, Instant)>,
+    pub(super) delay: Option<Delay>,
+    /// The round trip to its successor, as it last reported.
+    pub(super) to_successor: Duration,
+    /// When the latest ping that it has answered was sent.
+    answered: Option<Instant>,
 }
 
 /// One ping to all peers.
@@ -35,6 +40,8 @@ struct Round {
 pub(super) struct Prober {
     pub(super) peers: BTreeMap<NodeId, Peer>,
     rounds: VecDeque<Round>,
+    /// The recent pings by number, so that a pong is measured after its deadline too.
+    sent: VecDeque<(u32, Instant)>,
     number: u32,
 }
 
@@ -44,15 +51,27 @@ impl Prober {
         self.number = self.number.wrapping_add(1);
         let awaited = deadlines.into_iter().map(|(node, deadline)| (node, Some(deadline))).collect();
         self.rounds.push_back(Round { number: self.number, sent: now, awaited });
+        self.sent.drain(..self.sent.partition_point(|(_, at)| *at + SILENCE_MAX < now));
+        self.sent.push_back((self.number, now));
         self.number
     }
 
-    pub(super) fn take_pong(&mut self, now: Instant, from: NodeId, number: u32) {
-        let Some(round) = self.rounds.iter_mut().find(|round| round.number == number) else { return };
+    /// Returns whether the pong has met its deadline.
+    pub(super) fn take_pong(&mut self, now: Instant, from: NodeId, number: u32) -> bool {
+        let Some(round) = self.rounds.iter_mut().find(|round| round.number == number) else { return false };
         self.peers.entry(from).and_modify(|peer| peer.round_trip = Some(now - round.sent));
-        if let Some(awaited) = round.awaited.get_mut(&from) {
+        round.awaited.get_mut(&from).is_some_and(|awaited| {
             awaited.take_if(|deadline| now <= *deadline);
-        }
+            awaited.is_none()
+        })
+    }
+
+    /// The round trip of a pong; `None` if it is duplicated, reordered or too old.
+    pub(super) fn measure(&mut self, now: Instant, from: NodeId, number: u32) -> Option<Duration> {
+        let &(_, sent) = self.sent.iter().rev().find(|(ping, _)| *ping == number)?;
+        let peer = self.peers.get_mut(&from).filter(|peer| peer.answered < Some(sent))?;
+        peer.answered = Some(sent);
+        Some(now - sent)
     }
 
     /// Records the rounds that are complete or overdue, oldest first.

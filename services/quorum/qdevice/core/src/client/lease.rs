@@ -18,34 +18,55 @@ pub(crate) struct Lease {
     /// Questions that are not answered, with when they were sent; at most those of one lease.
     asked: VecDeque<(u32, Instant)>,
     next: Instant,
-    ends: Instant,
+    /// The time of one additional request.
+    extra: Option<Instant>,
+    heard: Instant,
 }
 
 impl Lease {
     /// A lease of a node whose last message that was answered was sent at `heard`.
     pub(crate) fn new(heartbeat: Duration, heard: Instant, now: Instant) -> Self {
         let asked = VecDeque::new();
-        Self { heartbeat, asked, next: now + heartbeat / 2, ends: heard + heartbeat + heartbeat / 4 }
+        Self { heartbeat, asked, next: now + heartbeat / 2, extra: None, heard }
+    }
+
+    /// When the last answered request was sent.
+    pub(crate) fn heard(&self) -> Instant {
+        self.heard
+    }
+
+    /// Schedules one additional request.
+    pub(crate) fn also_ask_at(&mut self, at: Option<Instant>) {
+        self.extra = at;
+    }
+
+    fn ends(&self) -> Instant {
+        self.heard + self.heartbeat + self.heartbeat / 4
+    }
+
+    fn due(&self) -> Instant {
+        self.extra.map_or(self.next, |extra| extra.min(self.next))
     }
 
     /// When [`Self::is_due`] or [`Self::is_over`] changes.
     pub(crate) fn deadline(&self) -> Instant {
-        self.next.min(self.ends)
+        self.due().min(self.ends())
     }
 
     /// Whether the vote counts no more.
     pub(crate) fn is_over(&self, now: Instant) -> bool {
-        now >= self.ends
+        now >= self.ends()
     }
 
     /// Whether a question is due.
     pub(crate) fn is_due(&self, now: Instant) -> bool {
-        now >= self.next
+        now >= self.due()
     }
 
     /// A question with this number is sent.
     pub(crate) fn asked(&mut self, seq: u32, now: Instant) {
         self.asked.push_back((seq, now));
+        self.extra.take_if(|extra| *extra <= now);
         self.next = now + self.heartbeat / 2;
     }
 
@@ -53,7 +74,7 @@ impl Lease {
     pub(crate) fn answered(&mut self, seq: u32) {
         let Some(place) = self.asked.iter().position(|(asked, _)| *asked == seq) else { return };
         if let Some((_, sent)) = self.asked.drain(..=place).next_back() {
-            self.ends = sent + self.heartbeat + self.heartbeat / 4;
+            self.heard = sent;
         }
     }
 }

@@ -2,6 +2,7 @@
 
 mod lease;
 mod opening;
+mod tenure;
 mod verdict;
 
 use std::{
@@ -13,7 +14,8 @@ use bytes::Bytes;
 use quorate_types::{NodeId, RingId};
 use tracing::{debug, info, warn};
 
-use self::{lease::Lease, opening::Opening, verdict::Verdict};
+pub use self::tenure::Tenure;
+use self::{lease::Lease, opening::Opening, tenure::Held, verdict::Verdict};
 use crate::{
     Config, Frames, Input, NodeState, Output, Vote,
     message::{Kind, ListKind, ListedNode, Message},
@@ -42,6 +44,7 @@ enum Phase {
 struct Joined {
     lease: Lease,
     verdict: Verdict,
+    held: Option<Held>,
 }
 
 /// What this node last saw of its ring.
@@ -49,6 +52,8 @@ struct Joined {
 struct View {
     ring: RingId,
     members: Vec<NodeId>,
+    /// The previous ring had all nodes.
+    follows_whole: bool,
 }
 
 /// The state for an operator.
@@ -87,6 +92,7 @@ pub struct Client {
     /// What was said last, with the ring.
     said: Option<(RingId, Vote)>,
     failures: u32,
+    tenures: u64,
     error: String,
     encrypted: bool,
     outputs: VecDeque<Output>,
@@ -105,6 +111,7 @@ impl Client {
             quorum: None,
             said: None,
             failures: 0,
+            tenures: 0,
             error: String::new(),
             encrypted: false,
             outputs: VecDeque::new(),
@@ -114,7 +121,9 @@ impl Client {
     /// Tells the client what happened. `now` is its only clock.
     pub fn handle_input(&mut self, now: Instant, input: Input) {
         match input {
-            Input::Ring { ring, members } => self.enter(now, View { ring, members }),
+            Input::Ring { ring, members } => {
+                self.enter(now, View { ring, members, follows_whole: self.absent() == 0 });
+            }
             Input::RingLost => self.leave(),
             Input::Quorum { quorate, nodes } => self.tell_quorum(quorate, nodes),
             Input::Connected => self.introduce(now),
@@ -171,6 +180,7 @@ impl Client {
             Phase::Opening(_) => {}
             Phase::Joined(joined) => {
                 joined.verdict.forget_ring();
+                self.follow_tenure(now, None);
                 // First what counts, then what may change it.
                 self.say_vote();
                 self.tell_members();
@@ -247,6 +257,7 @@ impl Client {
     }
 
     fn ask(&mut self, now: Instant) {
+        self.poll_vote(now);
         let seq = self.send(Message::new(Kind::EchoRequest));
         if let Phase::Joined(joined) = &mut self.phase {
             joined.lease.asked(seq, now);
@@ -262,7 +273,10 @@ impl Client {
                 Err(err) => Err(err.to_string()),
             };
             match message {
-                Ok(message) => self.handle_message(now, &message),
+                Ok(message) => {
+                    self.handle_message(now, &message);
+                    self.follow_tenure(now, message.vote);
+                }
                 Err(err) => {
                     return self.fail(now, format!("the peer does not speak the QNetd protocol: {err}"));
                 }
@@ -323,7 +337,7 @@ impl Client {
     }
 
     fn tell_members(&mut self) {
-        let Some(View { ring, members }) = &self.view else { return };
+        let Some(View { ring, members, .. }) = &self.view else { return };
         let nodes = members.iter().map(|node| ListedNode { node: *node, state: None }).collect();
         let (list, ring) = (Some(ListKind::Membership), Some(*ring));
         self.send(Message { list, ring, nodes, ..Message::new(Kind::NodeList) });

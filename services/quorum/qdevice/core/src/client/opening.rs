@@ -144,7 +144,7 @@ impl Client {
         self.failures = 0;
         self.error.clear();
         let lease = Lease::new(self.config.heartbeat, sent, now);
-        self.phase = Phase::Joined(Joined { lease, verdict: Verdict::default() });
+        self.phase = Phase::Joined(Joined { lease, verdict: Verdict::default(), held: None });
         if reply.fields.as_ref().is_some_and(|known| known.contains(&KEEP_ACTIVE_PARTITION)) {
             let keep_active_partition = Some(self.config.keep_active_partition);
             self.send(Message { keep_active_partition, ..Message::new(Kind::SetOption) });

@@ -1,0 +1,85 @@
+//! `pvenode config`: the options in `nodes/NODE/config`.
+
+use std::collections::{BTreeMap, HashMap};
+
+use quorate_formats::{node_options::ONBOOT_DELAY, settings::NODE};
+use quorate_proto::cluster::v1::{
+    GetNodeOptionsRequest, SetNodeOptionsRequest, node_options_service_client::NodeOptionsServiceClient,
+};
+use serde_json::json;
+
+use crate::{
+    client::Client,
+    error::Error,
+    output::{Output, printable, remark},
+};
+
+#[derive(Debug, clap::Subcommand)]
+pub(super) enum Action {
+    /// Show the node's options.
+    Get {
+        /// Show only this option
+        #[arg(long, value_name = "KEY")]
+        property: Option<String>,
+    },
+    /// Change the node's options.
+    #[command(arg_required_else_help = true)]
+    Set(Set),
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Set {
+    /// Description of the node
+    #[arg(long, value_name = "TEXT")]
+    description: Option<String>,
+    /// Time to wait before the onboot guests start, from 0 to 300
+    #[arg(long, value_name = "SECONDS")]
+    startall_onboot_delay: Option<String>,
+    /// Options to remove, separated by commas
+    #[arg(long, value_name = "KEYS", value_delimiter = ',')]
+    delete: Vec<String>,
+    /// Fail if the file no longer has this digest, which 'get -o json' shows
+    #[arg(long)]
+    digest: Option<String>,
+}
+
+impl Set {
+    fn request(self) -> Result<SetNodeOptionsRequest, Error> {
+        let given = [("description", self.description), (ONBOOT_DELAY, self.startall_onboot_delay)];
+        let mut options: HashMap<_, _> =
+            given.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect();
+        for key in self.delete {
+            if options.insert(key.clone(), String::new()).is_some_and(|value| !value.is_empty()) {
+                return Err(Error::Parameters(vec![format!(
+                    "cannot set and delete '{key}' at the same time"
+                )]));
+            }
+        }
+        Ok(SetNodeOptionsRequest { options, digest: self.digest.unwrap_or_default() })
+    }
+}
+
+impl Action {
+    pub(super) async fn run(self, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
+        let mut service = NodeOptionsServiceClient::new(client.channel());
+        let property = match self {
+            Self::Get { property } => property,
+            Self::Set(set) => {
+                service.set_node_options(client.request(set.request()?)).await.map_err(client.failure())?;
+                return Ok(out.answer(&json!({}), String::new)?);
+            }
+        };
+        if let Some(key) = property.as_ref().filter(|key| !NODE.knows(key)) {
+            return Err(Error::Parameters(vec![format!("--property: unknown option '{}'", printable(key))]));
+        }
+        let response = service.get_node_options(client.request(GetNodeOptionsRequest {})).await;
+        let response = response.map_err(client.failure())?.into_inner();
+        response.warnings.iter().for_each(|warning| remark("warning", warning));
+        let mut options: BTreeMap<_, _> = response.options.into_iter().collect();
+        options.retain(|key, _| property.as_ref().is_none_or(|only| only == key));
+        let mut document = json!(options);
+        document["digest"] = response.digest.into();
+        let line = |(key, value): (&String, &String)| format!("{}: {}\n", printable(key), printable(value));
+        Ok(out.answer(&document, || options.iter().map(line).collect())?)
+    }
+}

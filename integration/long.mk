@@ -1,0 +1,85 @@
+# The parts of `make test-long`, included by the top Makefile. Each can run alone, and needs an idle, disposable machine.
+
+LONG_PARTS := $(addprefix long-,docs seeds gray services sweep units chaos interop cluster guests upgrade block-storage \
+    storage-table storage-moves storage-model kernel browser soak package host hosts debian-13 bench)
+# Followed by packages, and then by $(IGNORED) and name filters.
+LONG_TEST = $(PART) $(CARGO) test --locked --tests --no-fail-fast
+IGNORED := -- --ignored --test-threads 1
+LONG_KERNEL = $(PART) integration/nodes/kernel/run-tests --long
+
+.PHONY: test-long $(LONG_PARTS)
+
+test-long: deps-system ## Run every long-* part below; that takes hours
+	@$(REPORT) $(MAKE) -j1 --keep-going -o deps-system $(LONG_PARTS)
+
+long-docs: docs ## The API documentation of all crates
+
+long-seeds: build ## 5,000 seeds of the ring, quorum and the config store
+	$(PART) $(BIN)/simulate --seeds 1..5000
+	$(PART)-outages $(BIN)/simulate --outages --seeds 1..5000
+
+long-gray: build ## 580 seeds with a sick minority
+	$(PART) $(BIN)/simulate --gray --seeds 1..581
+
+long-services: build ## 1,000 seeds with HA and rolling updates, and 2,000 with outages
+	$(PART) $(BIN)/simulate --services --seeds 1..1001
+	$(PART)-outages $(BIN)/simulate --services --outages --seeds 0..2000
+
+long-sweep: build ## Every fault at every step of HA and a rolling update
+	$(PART) $(BIN)/simulate --sweep full
+
+long-units: deps-system build ## The long tests without whole nodes
+	$(LONG_TEST) --workspace $(patsubst %,--exclude %-tests,cluster compat guest interop kernel) $(IGNORED) long_
+
+long-chaos: deps-system build ## 100 rounds of faults per transport, in rings with corosync
+	INTEROP_ROUNDS=100 $(LONG_TEST) -p interop-tests -- --test-threads 2 chaos::
+
+long-interop: deps-system build ## Large rings, packet loss and generated configurations, with corosync
+	$(LONG_TEST) -p interop-tests $(IGNORED) long_
+
+long-cluster: deps-system build ## A fault at every step of each procedure; the floating address
+	$(LONG_TEST) -p cluster-tests $(IGNORED) long_ --skip soak::
+
+long-guests: deps-system build ## Gray failures, HA, maintenance and rolling updates with guests
+	$(LONG_TEST) -p guest-tests $(IGNORED) long_
+
+long-upgrade: deps-system build ## Rolling upgrades from each release, which it builds
+	$(LONG_TEST) -p compat-tests $(IGNORED) long_
+
+long-block-storage: deps-system build ## LVM, LVM-thin and ZFS in the kernel VM
+	$(LONG_KERNEL) block_storage::
+
+long-storage-table: deps-system build ## Every guest operation on every storage type
+	$(LONG_KERNEL) operations::long_the_table
+
+long-storage-moves: deps-system build ## Moves, snapshots and migrations between storage types
+	$(LONG_KERNEL) operations:: --skip long_the_table --skip operations::model::
+
+long-storage-model: deps-system build ## Random operations on LVM-thin, ZFS, NFS and RBD, compared with a model
+	$(LONG_KERNEL) operations::model::
+
+long-kernel: deps-system build ## Watchdog resets, NFS outages and kernel RBD
+	$(LONG_KERNEL) --skip block_storage:: --skip operations::
+
+long-browser: deps-system build ## The web UI with a Linux guest
+	$(PART) integration/clients/web/run-tests --linux
+
+long-soak: release ## 1,000 calls of every routed method
+	QUORATE_BIN_DIR="$(abspath $(RELEASE))" $(LONG_TEST) -p cluster-tests $(IGNORED) soak::
+
+# Without test names, run-cluster-tests runs them all: test_power, test_reboots and test_tutorial.
+long-package: deps-system release ## The release package in systemd containers that reboot and lose power
+	package="$$(scripts/package)" && $(PART) integration/packaging/systemd/run-tests "$$package" && \
+	    $(HOST_DEBIAN) $(PART)-cluster integration/packaging/systemd/run-cluster-tests "$$package"
+
+long-host: deps-system release ## The release package on one emulated Debian 13 host: AppArmor, VFIO, scopes
+	$(PART) integration/packaging/hosts/run-tests "$$(scripts/package)" test_host
+
+long-hosts: deps-system release ## The tutorial on three such hosts, with KVM and NFS
+	$(PART) integration/packaging/hosts/run-tests "$$(scripts/package)" test_cluster
+
+long-debian-13: deps-system ## Build, package and run in a Debian 13 root
+	$(PART) integration/packaging/hosts/build-on-debian-13
+
+long-bench: ## The benchmarks
+	$(PART) $(MAKE) bench

@@ -1,0 +1,270 @@
+//! quorumd: the votequorum engine, attached to membershipd as a service, watched by configd.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    time::Instant,
+};
+
+use config_store_core::{ChangingRule, DeviceView, QuorumView};
+use membership_core::stack::ServiceEvent;
+use quorate_types::NodeId;
+use quorum_core::{DeviceConfig, Input, NodeState, Output, QuorumConfig, Status, TieBreaker, Votequorum};
+
+use super::{ConnectionId, DaemonInput, DiskWrite, Effect, Link, Message, device::DeviceClient};
+use crate::{history::Event, mutation::Mutation, setup::QuorumOptions};
+
+/// quorumd.
+#[derive(Debug)]
+pub struct QuorumDaemon {
+    engine: Votequorum,
+    device: Option<DeviceClient>,
+    configured: BTreeMap<NodeId, u32>,
+    membership: Option<ConnectionId>,
+    watchers: BTreeSet<ConnectionId>,
+    status: Option<Status>,
+    mutation: Option<Mutation>,
+    effects: VecDeque<Effect>,
+}
+
+/// The configuration of votequorum for a node.
+#[must_use]
+fn quorum_config(me: NodeId, votes: &BTreeMap<NodeId, u32>, options: QuorumOptions) -> QuorumConfig {
+    let own = votes.get(&me).copied().unwrap_or(0);
+    let device_votes = options.device_votes(votes.len());
+    QuorumConfig {
+        two_node: options.two_node,
+        wait_for_all: options.wait_for_all || options.two_node,
+        last_man_standing: options.last_man_standing,
+        auto_tie_breaker: options.auto_tie_breaker.then_some(TieBreaker::Lowest),
+        device: options.device.map(|_| DeviceConfig { votes: device_votes }),
+        ..QuorumConfig::majority(own, votes.values().sum::<u32>() + device_votes, votes.len())
+    }
+}
+
+impl QuorumDaemon {
+    /// Starts the daemon; `tracking` is what its disk holds.
+    #[must_use]
+    pub fn start(
+        me: NodeId,
+        votes: &BTreeMap<NodeId, u32>,
+        options: QuorumOptions,
+        tracking: Option<u32>,
+        life: u32,
+        mutation: Option<Mutation>,
+    ) -> Self {
+        Self {
+            engine: Votequorum::new(me, quorum_config(me, votes, options), tracking),
+            device: options
+                .device
+                .map(|algorithm| DeviceClient::new(me, votes.keys().copied().collect(), algorithm, life)),
+            configured: votes.clone(),
+            membership: None,
+            watchers: BTreeSet::new(),
+            status: None,
+            mutation,
+            effects: VecDeque::new(),
+        }
+    }
+
+    /// Takes an input.
+    pub fn handle(&mut self, now: Instant, input: DaemonInput) {
+        let device = self.device_view();
+        match input {
+            DaemonInput::Device(socket, segment) => {
+                if let Some(device) = &mut self.device {
+                    device.receive(now, socket, segment, &mut self.effects);
+                }
+            }
+            DaemonInput::Timer => self.input(now, Input::Timer),
+            DaemonInput::Connected(connection, Link::QuorumToMembership) => {
+                self.membership = Some(connection);
+                self.effects.push_back(Effect::Tell(connection, Message::Attach));
+            }
+            DaemonInput::Message(connection, Message::Watch) => {
+                self.watchers.insert(connection);
+                let view = self.view();
+                self.effects.push_back(Effect::Tell(connection, Message::Quorum(view)));
+            }
+            DaemonInput::Message(connection, Message::Gone) if self.membership == Some(connection) => {
+                self.membership = None;
+                self.input(now, Input::RingLost);
+            }
+            DaemonInput::Message(connection, Message::Gone) => {
+                self.watchers.remove(&connection);
+            }
+            DaemonInput::Message(connection, Message::Service(event))
+                if self.membership == Some(connection) =>
+            {
+                self.input(now, engine_input(event));
+            }
+            DaemonInput::Configure(config) => self.input(now, Input::Reconfigure(*config)),
+            DaemonInput::SetExpected(expected) => {
+                self.input(now, Input::SetExpected { expected, lifetime: 0 })
+            }
+            _ => {}
+        }
+        self.run_device(now);
+        if self.device_view() != device {
+            self.notify_watchers();
+        }
+    }
+
+    fn run_device(&mut self, now: Instant) {
+        if let (Some(device), Some(status @ Status { ring: Some(_), .. })) = (&mut self.device, &self.status)
+        {
+            let members = status.nodes.iter().filter(|node| node.state == NodeState::Member);
+            let nodes = members.map(|node| (node.node, qdevice_core::NodeState::Member)).collect();
+            device.client.handle_input(now, qdevice_core::Input::Quorum { quorate: status.quorate, nodes });
+        }
+        while let Some((ring, vote)) = self.device.as_mut().and_then(|it| it.next_vote(&mut self.effects)) {
+            self.effects.push_back(Effect::Note(format!("QDevice vote in {ring}: {vote:?}")));
+            self.input(now, Input::Device { ring, vote });
+        }
+    }
+
+    pub(crate) fn device_socket(&self) -> Option<u64> {
+        self.device.as_ref()?.socket
+    }
+
+    /// Whether an operator, and not `last_man_standing`, has lowered the expected votes.
+    pub(crate) fn is_overridden(&self) -> bool {
+        self.status.as_ref().is_some_and(|status| {
+            let all = self.configured.values().sum::<u32>() + status.device.map_or(0, |device| device.votes);
+            status.expected_votes < all && status.changing_rule.is_none_or(|rule| rule.is_forced)
+        })
+    }
+
+    fn device_view(&self) -> Option<DeviceView> {
+        let (device, status) = (self.device.as_ref()?, self.status.as_ref()?);
+        let tenure = device.client.tenure();
+        let number = match self.mutation {
+            Some(Mutation::TrustDeviceVote) => return None,
+            Some(Mutation::IgnoreVoteGaps) => tenure.map(|_| 1),
+            _ => tenure.map(|tenure| tenure.number),
+        };
+        Some(DeviceView {
+            configured: self.configured.clone(),
+            votes: status.device?.votes,
+            tenure: number.map(|number| device.base + number),
+            is_exclusive: tenure.is_some_and(|tenure| tenure.exclusive_in == status.ring),
+        })
+    }
+
+    /// What is to be done.
+    pub fn effects(&mut self) -> &mut VecDeque<Effect> {
+        &mut self.effects
+    }
+
+    /// When [`DaemonInput::Timer`] is due.
+    #[must_use]
+    pub fn next_deadline(&self) -> Option<Instant> {
+        let device = self.device.as_ref().and_then(|device| device.client.next_deadline());
+        self.engine.next_deadline().into_iter().chain(device).min()
+    }
+
+    /// The last published status.
+    #[must_use]
+    pub fn status(&self) -> Option<&Status> {
+        self.status.as_ref()
+    }
+
+    fn input(&mut self, now: Instant, input: Input) {
+        if let Some(device) = &mut self.device
+            && let Some(input) = device_input(&input)
+        {
+            device.client.handle_input(now, input);
+        }
+        self.engine.handle_input(now, input);
+        while let Some(output) = self.engine.poll_output() {
+            match output {
+                Output::SyncMessages { ring, messages } => {
+                    self.tell_membership(Message::SyncMessages(ring, messages));
+                }
+                Output::Multicast(message) => self.tell_membership(Message::ServiceMulticast(message)),
+                Output::Changed(status) => self.publish(status),
+                Output::StoreExpectedTracking(votes) => {
+                    self.effects.push_back(Effect::Write(DiskWrite::Tracking(votes)));
+                }
+                Output::ExpectedAccepted { expected } => {
+                    self.effects.push_back(Effect::Note(format!("expected votes {expected} accepted")));
+                }
+                Output::ExpectedRefused(refusal) => {
+                    self.effects.push_back(Effect::Note(format!("expected votes refused: {refusal}")));
+                }
+            }
+        }
+    }
+
+    fn tell_membership(&mut self, message: Message) {
+        if let Some(connection) = self.membership {
+            self.effects.push_back(Effect::Tell(connection, message));
+        }
+    }
+
+    fn publish(&mut self, mut status: Status) {
+        if self.mutation == Some(Mutation::IgnoreQuorum) {
+            status.quorate = true;
+        }
+        let members = status.nodes.iter().filter(|node| node.state == NodeState::Member);
+        let event = Event::Quorum {
+            quorate: status.quorate,
+            ring: status.ring,
+            members: members.map(|node| node.node).collect(),
+            expected_votes: status.expected_votes,
+        };
+        self.status = Some(status);
+        self.effects.push_back(Effect::Observe(event));
+        self.notify_watchers();
+    }
+
+    fn notify_watchers(&mut self) {
+        let view = self.view();
+        for watcher in &self.watchers {
+            self.effects.push_back(Effect::Tell(*watcher, Message::Quorum(view.clone())));
+        }
+    }
+
+    /// What configd is told; `None` without a ring.
+    fn view(&self) -> Option<QuorumView> {
+        let status = self.status.as_ref()?;
+        let members = status.nodes.iter().filter(|node| node.state == NodeState::Member);
+        let votes: BTreeMap<NodeId, u32> = members.map(|node| (node.node, node.votes)).collect();
+        Some(QuorumView {
+            ring: status.ring?,
+            quorate: status.quorate,
+            expected_votes: status.expected_votes,
+            quorum: status.quorum,
+            absent: self.configured.keys().copied().filter(|node| !votes.contains_key(node)).collect(),
+            votes,
+            is_overridden: self.is_overridden() && self.mutation != Some(Mutation::ForgetOverride),
+            device: self.device_view(),
+            changing_rule: status.changing_rule.map(|rule| ChangingRule {
+                configured: self.configured.clone(),
+                tie_breaker: rule.tie_breaker,
+                is_forced: rule.is_forced,
+            }),
+        })
+    }
+}
+
+fn device_input(input: &Input) -> Option<qdevice_core::Input> {
+    match input {
+        Input::SyncStarted { ring, members, .. } => {
+            Some(qdevice_core::Input::Ring { ring: *ring, members: members.clone() })
+        }
+        Input::RingLost => Some(qdevice_core::Input::RingLost),
+        Input::Timer => Some(qdevice_core::Input::Timer),
+        _ => None,
+    }
+}
+
+fn engine_input(event: ServiceEvent) -> Input {
+    match event {
+        ServiceEvent::SyncStarted { ring, members, transitional } => {
+            Input::SyncStarted { ring, members, transitional }
+        }
+        ServiceEvent::Message { from, message } => Input::Message { from, message },
+        ServiceEvent::SyncActivated { ring } => Input::SyncActivated { ring },
+        ServiceEvent::SyncAborted => Input::SyncAborted,
+    }
+}

@@ -1,0 +1,252 @@
+//! A busy or distant link is no failure: its node stays a member, and every node can renew its HA lease in time.
+
+use std::time::Duration;
+
+use ha_core::times;
+use membership_core::srp::Pace;
+use quorate_types::NodeId;
+use simulator::{
+    fault::Fault,
+    history::{Change, Event, Outcome, WriteId},
+    network::Quality,
+    rng::Rng,
+    scenario::Scenario,
+    setup::Setup,
+};
+
+const MILLI: Duration = Duration::from_millis(1);
+const SECOND: Duration = Duration::from_secs(1);
+const STEP: Duration = Duration::from_millis(50);
+
+/// A node's lease, renewed by writes as the HA agent does it.
+struct Lease {
+    node: u32,
+    end: Duration,
+    next_renewal: Duration,
+    /// The write in flight, and the end of the lease if it succeeds.
+    pending: Option<(WriteId, Duration)>,
+}
+
+/// A cluster whose leases are checked while time passes.
+struct Run {
+    scenario: Scenario,
+    nodes: Vec<u32>,
+    leases: Vec<Lease>,
+    /// The length of the history when the cluster had formed.
+    formed: usize,
+}
+
+impl Run {
+    fn new(setup: Setup) -> Self {
+        let nodes: Vec<u32> = setup.nodes().into_iter().map(NodeId::get).collect();
+        let mut scenario = Scenario::formed_from(setup);
+        scenario.pass(SECOND);
+        let now = scenario.cluster().now();
+        let lease = |&node| Lease { node, end: now + times::LEASE, next_renewal: now, pending: None };
+        Self { leases: nodes.iter().map(lease).collect(), formed: scenario.history().len(), nodes, scenario }
+    }
+
+    /// Sets the delays in milliseconds to and from the nodes of a site, and the loss in parts per million.
+    fn delay(&mut self, site: &[u32], inbound: u32, outbound: u32, loss: u32) {
+        let id = |id| NodeId::new(id).expect("node ids start at 1");
+        let quality = |ms| {
+            let delay_max = MILLI * ms + Quality::PERFECT.delay_max;
+            Some(Quality { delay_min: delay_max * 9 / 10, delay_max, loss, ..Quality::PERFECT })
+        };
+        for &far in site {
+            for &near in self.nodes.iter().filter(|node| !site.contains(node)) {
+                self.scenario.fault(Fault::Link(id(near), id(far), quality(inbound)));
+                self.scenario.fault(Fault::Link(id(far), id(near), quality(outbound)));
+            }
+        }
+    }
+
+    fn crash(&mut self, node: u32) {
+        self.scenario.crash(node);
+        self.leases.retain(|lease| lease.node != node);
+    }
+
+    fn pass(&mut self, span: Duration) -> Result<(), String> {
+        for _ in 0..span.as_millis() / STEP.as_millis() {
+            self.scenario.pass(STEP);
+            let now = self.scenario.cluster().now();
+            for lease in &mut self.leases {
+                if now > lease.end {
+                    return Err(format!("the lease of node {} expired at {now:?}", lease.node));
+                }
+                if let Some((write, end)) = lease.pending {
+                    match self.scenario.outcome(write) {
+                        None => continue,
+                        Some(Outcome::Acknowledged { .. }) => lease.end = end,
+                        Some(_) => lease.next_renewal = now + SECOND / 2,
+                    }
+                    lease.pending = None;
+                }
+                if now >= lease.next_renewal {
+                    let pace = self.scenario.now().pace(lease.node).expect("the node runs");
+                    let lifetime = times::lease(pace.detection_worst_case(), Duration::ZERO);
+                    lease.pending = Some((self.scenario.write(lease.node), now + lifetime));
+                    lease.next_renewal = now + times::RENEW;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn check_all_kept(&self) -> Result<(), String> {
+        let smaller = self.scenario.history()[self.formed..].iter().find(|seen| {
+            matches!(&seen.event, Event::Ring(Change::Regular { members, .. }) if members.len() < self.nodes.len())
+        });
+        smaller.map_or(Ok(()), |seen| Err(format!("a member was lost: {seen}")))
+    }
+
+    fn check_whole(&self) -> Result<(), String> {
+        let now = self.scenario.now();
+        let is_whole = now.share_a_ring(&self.nodes) && now.all_writable();
+        is_whole.then_some(()).ok_or_else(|| format!("not all are writable; members {:?}", now.members(1)))
+    }
+}
+
+/// Runs all cases, and reports those that fail.
+fn check<T: std::fmt::Debug + Copy>(
+    cases: impl IntoIterator<Item = T>,
+    run: impl Fn(T) -> Result<(), String>,
+) {
+    let failed: Vec<_> =
+        cases.into_iter().filter_map(|case| Some(format!("{case:?}: {}", run(case).err()?))).collect();
+    assert!(failed.is_empty(), "{}", failed.join("\n"));
+}
+
+#[test]
+fn a_queue_that_fills_and_drains_suddenly_costs_no_member() {
+    check(1..=40, |seed| {
+        let mut rng = Rng::new(seed);
+        let mut run = Run::new(Setup { seed, ..Setup::created(*rng.pick(&[2, 3, 3, 4, 5, 8])) });
+        let node = *rng.pick(&run.nodes);
+        for _ in 0..8 {
+            let (inbound, outbound) =
+                *rng.pick(&[(0, 0), (0, 0), (40, 0), (130, 0), (0, 130), (95, 95), (190, 0)]);
+            run.delay(&[node], inbound, outbound, *rng.pick(&[0, 5000]));
+            run.pass(rng.span(STEP, 4 * SECOND))?;
+        }
+        run.check_all_kept()
+    });
+}
+
+fn growing_queue(setup: Setup) -> Result<(), String> {
+    let mut run = Run::new(setup);
+    for delay in (0..=480).step_by(20) {
+        run.delay(&[2], delay, 0, 0);
+        run.pass(2 * STEP)?;
+    }
+    run.pass(20 * SECOND)?;
+    run.check_all_kept()
+}
+
+#[test]
+fn a_queue_may_grow_to_half_a_second() {
+    check([2, 3, 5], |count| growing_queue(Setup::created(count)));
+}
+
+#[test]
+fn timers_that_do_not_adapt_are_noticed() {
+    let mut without_probes = Setup::created(3);
+    without_probes.params.votes = None;
+    assert!(growing_queue(without_probes).is_err());
+}
+
+#[test]
+fn a_distant_node_is_admitted_and_survives_the_failure_of_another() {
+    let round_trips = [40, 66, 130, 160, 190, 220, 300, 400, 480];
+    check(round_trips.into_iter().flat_map(|ms| [(ms, 1), (ms, 3)]), |(ms, far)| {
+        let mut run = Run::new(Setup::created(3));
+        run.crash(far);
+        run.delay(&[far], ms / 2, ms / 2, 0);
+        run.pass(3 * SECOND + MILLI * (ms * 37 % 2000))?;
+        run.scenario.boot(far);
+        run.pass(35 * SECOND)?;
+        run.check_whole()?;
+        let now = run.scenario.cluster().now();
+        run.leases.push(Lease { node: far, end: now + times::LEASE, next_renewal: now, pending: None });
+        run.pass(5 * SECOND)?;
+        run.crash(2);
+        run.pass(30 * SECOND)
+    });
+}
+
+#[test]
+fn the_token_may_cross_between_two_sites_at_every_hop() {
+    check([(5, 33), (7, 33), (5, 65), (7, 65)], |(count, one_way)| {
+        let mut run = Run::new(Setup::created(count));
+        let site: Vec<u32> = (2..count).step_by(2).collect();
+        run.delay(&site, one_way, one_way, 0);
+        run.pass(10 * SECOND)?;
+        run.check_all_kept()?;
+        run.crash(1);
+        run.pass(25 * SECOND)?;
+        run.scenario.boot(1);
+        run.pass(25 * SECOND)?;
+        run.check_whole()
+    });
+}
+
+#[test]
+fn a_sudden_long_delay_costs_the_other_nodes_no_lease() {
+    check([260, 320, 400, 480, 520, 560, 700, 2000], |ms| {
+        let mut run = Run::new(Setup::created(3));
+        run.leases.retain(|lease| lease.node != 3 || ms < 300);
+        run.delay(&[3], ms, 0, 0);
+        run.pass(40 * SECOND)?;
+        if ms < 500 { run.check_whole() } else { Ok(()) }
+    });
+}
+
+#[test]
+fn a_failure_is_detected_within_the_stated_time() {
+    check([(66, 2), (66, 3), (128, 2), (128, 3)], |(ms, dead)| {
+        let mut run = Run::new(Setup::created(3));
+        run.delay(&[3], ms / 2, ms / 2, 0);
+        run.pass(5 * SECOND)?;
+        let stated = [1, 2, 3].map(|node| run.scenario.now().pace(node).unwrap().detection_worst_case());
+        assert!(stated.iter().all(|time| *time <= 2 * SECOND), "failover takes more than 13 s: {stated:?}");
+        run.crash(dead);
+        run.scenario.expect(stated[0], "a ring of two", |now| now.members(1) == [1, 5 - dead]);
+        Ok(())
+    });
+}
+
+#[test]
+fn the_fast_timers_return_when_the_queue_has_drained() {
+    let fast = Some(Pace::fast(&Setup::created(3).params));
+    let mut run = Run::new(Setup::created(3));
+    run.delay(&[3], 130, 0, 0);
+    run.pass(3 * SECOND).unwrap();
+    assert_ne!(run.scenario.now().pace(1), fast);
+    run.delay(&[3], 0, 0, 0);
+    run.scenario.expect(16 * SECOND, "fast timers", |now| (1..=3).all(|node| now.pace(node) == fast));
+    run.scenario.ends_well();
+}
+
+#[test]
+fn a_node_whose_vote_is_needed_stays_beyond_half_a_second() {
+    let mut run = Run::new(Setup::created(2));
+    for delay in (0..=800).step_by(40) {
+        run.delay(&[2], delay, 0, 0);
+        run.pass(SECOND / 2).unwrap();
+    }
+    run.pass(30 * SECOND).and_then(|()| run.check_all_kept()).unwrap();
+}
+
+#[test]
+fn distant_nodes_that_return_together_cost_the_others_no_lease() {
+    check([(5, 33), (5, 65), (5, 95), (5, 200), (7, 65), (7, 150)], |(count, one_way)| {
+        let mut run = Run::new(Setup::created(count));
+        let site: Vec<u32> = (2..count).step_by(2).collect();
+        site.iter().for_each(|&node| run.crash(node));
+        run.delay(&site, one_way, one_way, 0);
+        run.pass(7 * SECOND)?;
+        site.iter().for_each(|&node| run.scenario.boot(node));
+        run.pass(60 * SECOND)?;
+        run.check_whole()
+    });
+}

@@ -1,0 +1,166 @@
+//! HA, the rolling update and the floating address: runs replay, the sweep covers every step, and the checkers can fail.
+//!
+//! `make simulate` runs the seeds and the sweep themselves.
+
+use simulator::{
+    mutation::Mutation,
+    services::sweep::Story,
+    simulation::{Options, Report, run, run_caught},
+    trace::Lines,
+};
+
+fn options(seed: u64) -> Options {
+    Options { services: true, ..Options::of(seed) }
+}
+
+#[test]
+fn a_seed_replays_with_or_without_its_lines() {
+    let (silent, told) = (run(options(1)), run(Options { lines: Lines::Tail, ..options(1) }));
+    assert_eq!(silent.violation, None);
+    assert_eq!((silent.hash, silent.events), (told.hash, told.events));
+    assert!(silent.services.moves > 0 && silent.services.takeovers > 0, "{:?}", silent.services);
+}
+
+/// Fails unless even the quick sweep has a case for each of the three nodes at each of these steps.
+#[track_caller]
+fn sweeps(story: Story, prefix: &str, expected: &[&str]) {
+    let (report, steps) = story.rehearse(Lines::Off, None);
+    assert_eq!(report.violation, None);
+    let cases = story.cases(&steps, false);
+    for step in expected.iter().map(|step| format!("{prefix}{step}")) {
+        let nodes: Vec<usize> = cases.iter().filter(|case| case.step == step).map(|case| case.node).collect();
+        assert_eq!(nodes, [0, 1, 2], "'{step}' among {steps:#?}");
+    }
+}
+
+#[test]
+fn the_sweep_covers_every_step_of_an_update() {
+    let steps = [
+        "Check",
+        "Drain",
+        "Command",
+        "command started",
+        "command stopped the daemons",
+        "command succeeded",
+        "Reboot",
+        "reboot command started",
+        "powering off",
+        "Wait",
+        "Return",
+        "Done",
+    ];
+    sweeps(Story::Update, "update of hp2: ", &steps);
+}
+
+#[test]
+fn the_sweep_covers_every_step_of_a_recovery() {
+    let steps = [
+        "hp2 is cut off",
+        "vm:100 is Fence on hp2",
+        "vm:100 suspended by its guard on hp2",
+        "vm:100 killed by fencing on hp2",
+        "hp2 fenced",
+        "vm:100 moved from hp2 to hp3",
+        "vm:100 lease acquired on hp3",
+        "vm:100 started on hp3",
+    ];
+    sweeps(Story::Recovery, "", &steps);
+}
+
+#[test]
+fn the_sweep_covers_every_step_of_a_migration() {
+    let steps = [
+        "vm:100 migration requested",
+        "vm:100 is Migrate on hp2",
+        "vm:100 migration from hp2 to hp3: locked",
+        "vm:100 migration from hp2 to hp3: target ready",
+        "vm:100 migration from hp2 to hp3: paused",
+        "vm:100 moved from hp2 to hp3",
+        "vm:100 resumed on hp3",
+        "ct:101 is Relocate on hp2",
+        "ct:101 shut down on hp2",
+        "ct:101 moved from hp2 to hp3",
+        "ct:101 started on hp3",
+    ];
+    sweeps(Story::Migration, "", &steps);
+}
+
+/// Fails unless one of the runs breaks this property.
+#[track_caller]
+fn breaks(property: &str, runs: impl IntoIterator<Item = Report>) {
+    let mut others = Vec::new();
+    for (_, violation) in runs.into_iter().filter_map(|report| report.violation) {
+        if violation.property.starts_with(property) {
+            return;
+        }
+        others.push(violation.to_string());
+    }
+    panic!("{property} was never broken, but: {others:#?}");
+}
+
+fn rehearsal(story: Story, mutation: Mutation) -> [Report; 1] {
+    [story.rehearse(Lines::Off, Some(mutation)).0]
+}
+
+/// The cases of the update at one step.
+fn update_at(step: &str, mutation: Mutation) -> impl Iterator<Item = Report> {
+    let cases = Story::Update.cases(&[step.to_owned()], true);
+    cases.into_iter().map(move |case| case.run(Lines::Off, Some(mutation)))
+}
+
+fn seeds(mutation: Mutation) -> impl Iterator<Item = Report> {
+    (1..=40).map(move |seed| run_caught(Options { mutation: Some(mutation), ..options(seed) }))
+}
+
+#[test]
+fn without_guards_a_guest_runs_twice() {
+    breaks("P13", rehearsal(Story::Recovery, Mutation::NoGuards));
+}
+
+/// Seeds that begin with this outage, under a majority quorum.
+fn outages(number: u64, mutation: Mutation) -> impl Iterator<Item = Report> {
+    let seeds = (0..20).map(move |round| round * 24 + number * 4);
+    seeds.map(move |seed| run_caught(Options { outages: true, mutation: Some(mutation), ..options(seed) }))
+}
+
+#[test]
+fn a_needless_kill_a_stale_resume_and_a_hasty_takeover_are_caught() {
+    breaks("P18.1", outages(0, Mutation::KillOnExpiry));
+    breaks("P18.2", outages(1, Mutation::ResumeBlindly));
+    breaks("P18.3", outages(0, Mutation::NoGrace));
+}
+
+#[test]
+fn guests_that_do_not_wait_for_their_storage_stay_down_after_a_power_cut() {
+    breaks("P19.1", outages(2, Mutation::GiveUpOnStorage));
+}
+
+#[test]
+fn a_planner_that_lacks_the_rules_or_the_memory_is_caught() {
+    breaks("P14.1", seeds(Mutation::IgnoreRules));
+    breaks("P14.2", seeds(Mutation::IgnoreMemory));
+}
+
+#[test]
+fn an_update_that_skips_the_drain_or_the_return_is_caught() {
+    breaks("P15.1", rehearsal(Story::Update, Mutation::SkipReturn));
+    breaks("P15.3", rehearsal(Story::Update, Mutation::AssumeDrained));
+}
+
+#[test]
+fn an_update_that_overlooks_a_dead_node_costs_quorum() {
+    breaks(
+        "P15.2",
+        update_at("update of hp2: Command", Mutation::AssumeHealthy).chain(seeds(Mutation::AssumeHealthy)),
+    );
+}
+
+#[test]
+fn a_forgotten_command_is_repeated_silently() {
+    breaks("P15.4", update_at("update of hp2: command started", Mutation::ForgetJob));
+}
+
+#[test]
+fn an_address_without_a_lifetime_is_held_twice() {
+    breaks("P16", seeds(Mutation::KeepAddress));
+}

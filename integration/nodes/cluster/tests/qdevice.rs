@@ -1,0 +1,180 @@
+//! Two nodes and a real arbiter, set up with `pvecm` alone: the cluster survives the loss of either node, and of the arbiter.
+
+#[path = "../../../../services/quorum/tests/support/arbiter.rs"]
+#[allow(clippy::unwrap_used, dead_code, reason = "helpers of tests: a failure ends the test")]
+pub(crate) mod arbiter;
+
+use std::fs;
+
+use arbiter::Arbiter;
+use cluster_tests::{Lab, cli, wait};
+use playground::{Node, votes::members};
+use quorate_proto::quorum::v1::quorum_device::Vote;
+
+/// Waits until a node is quorate with these members, and the arbiter says this.
+pub(crate) async fn until(node: &Node, ids: &[u32], vote: Vote) {
+    let what = format!("{} with {ids:?} and {vote:?}", node.name());
+    wait::votes_until(node, &what, |status| {
+        let says = status.device.as_ref().is_some_and(|device| device.vote() == vote);
+        status.quorate && members(status) == ids && says
+    })
+    .await;
+}
+
+/// Waits until a node's replica has been in sync since the node got the vote, so that it can continue alone.
+pub(crate) async fn until_witness(node: &Node) {
+    wait::until("the replica is in sync with the vote", async || {
+        let status = wait::votes_until(node, "a ring", |status| status.ring_present).await;
+        let tenure = status.device.map_or(0, |device| device.tenure);
+        let log = fs::read_to_string(node.log("configd")).unwrap_or_default();
+        if tenure != 0 && log.contains(&tenure.to_string()) { Ok(()) } else { Err(tenure) }
+    })
+    .await;
+}
+
+/// Has the request signed as an administrator of the arbiter does, and gives the arbiter its vote. Waits until these members are
+/// sure that their ring works with it: one that was lost before would take the change back.
+pub(crate) async fn set_up(lab: &Lab, members: &[&Node], arbiter: &Arbiter, more: &[&str]) {
+    let dir = tempfile::tempdir().expect("the directory for temporary files can be used");
+    let at = |name: &str| dir.path().join(name).display().to_string();
+    cli::done(lab.node(1), &["qdevice", "request", &at("csr")]).await;
+    let (ca, certificate) = arbiter.sign(&fs::read(at("csr")).expect("the request was written"));
+    fs::write(at("ca"), ca).expect("writable");
+    fs::write(at("crt"), certificate).expect("writable");
+    let port = arbiter.port().to_string();
+    let files = ["--ca", &at("ca"), "--certificate", &at("crt"), "--port", &port];
+    // On the other node: the key is in the tree.
+    cli::done(lab.node(2), &[&["qdevice", "setup", "127.0.0.1"], &files[..], more].concat()).await;
+    for node in members {
+        wait::until("the ring works with it", async || {
+            let log = fs::read_to_string(node.log("configd")).unwrap_or_default();
+            if log.contains("the ring works with the new corosync.conf") { Ok(()) } else { Err(node.name()) }
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_nodes_survive_the_loss_of_either_and_of_the_arbiter() {
+    if !arbiter::is_there() {
+        return;
+    }
+    let mut arbiter = Arbiter::start("req");
+    let lab = Lab::cluster(2).await;
+    set_up(&lab, &lab.all(), &arbiter, &[]).await;
+    for node in lab.all() {
+        until(node, &[1, 2], Vote::Granted).await;
+    }
+    let text = cli::done(lab.node(1), &["status"]).await;
+    assert!(
+        text.contains("A,V,NMW") && text.ends_with("0x00000000          1            Qdevice\n"),
+        "{text}"
+    );
+
+    for (gone, stays, id) in [(2, 1, 1), (1, 2, 2)] {
+        until_witness(lab.node(stays)).await;
+        lab.node(gone).kill(None).await.expect("the node runs");
+        until(lab.node(stays), &[id], Vote::Granted).await;
+        cli::put(lab.node(stays), &format!("without-{gone}"), "written alone\n").await;
+        lab.node(gone).start().await.expect("the node starts");
+        for node in lab.all() {
+            until(node, &[1, 2], Vote::Granted).await;
+        }
+        lab.settled(&lab.all()).await;
+    }
+
+    arbiter.kill();
+    for node in lab.all() {
+        until(node, &[1, 2], Vote::Unreachable).await;
+    }
+    cli::put(lab.node(1), "without-arbiter", "written together\n").await;
+    arbiter.restart();
+    until(lab.node(1), &[1, 2], Vote::Granted).await;
+
+    cli::done(lab.node(1), &["qdevice", "remove"]).await;
+    for node in lab.all() {
+        wait::votes_until(node, "no device", |status| status.device.is_none() && status.expected_votes == 2)
+            .await;
+        assert!(!node.root().qdevice_credentials().exists(), "{} keeps the certificates", node.name());
+    }
+}
+
+/// Kills all nodes but the first of these, which goes on alone with the arbiter's votes, and starts them again.
+async fn first_goes_on_alone(lab: &Lab, nodes: &[&Node], ids: &[u32]) {
+    until_witness(nodes[0]).await;
+    for node in &nodes[1..] {
+        node.kill(None).await.expect("the node runs");
+    }
+    until(nodes[0], &ids[..1], Vote::Granted).await;
+    wait::votes_until(nodes[0], "the vote is confirmed", |status| {
+        status.device.as_ref().is_some_and(|device| device.exclusive)
+    })
+    .await;
+    cli::put(nodes[0], &format!("alone-of-{}", nodes.len()), "written alone\n").await;
+    for node in &nodes[1..] {
+        node.start().await.expect("the node starts");
+    }
+    for node in nodes {
+        until(node, ids, Vote::Granted).await;
+    }
+    lab.settled(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_last_of_three_goes_on_and_nodes_come_and_go_without_taking_the_arbiter_away() {
+    if !arbiter::is_there() {
+        return;
+    }
+    let arbiter = Arbiter::start("req");
+    let lab = Lab::nodes(4).await;
+    let [first, second, third, fourth] = [1, 2, 3, 4].map(|number| lab.node(number));
+    cli::done(first, &["create", "lab"]).await;
+    lab.join(second).await;
+    lab.join(third).await;
+    let three = [first, second, third];
+    lab.settled(&three).await;
+    // An odd number of nodes, so that it is asked for; it gives `lms`.
+    set_up(&lab, &three, &arbiter, &["--force"]).await;
+    for node in three {
+        until(node, &[1, 2, 3], Vote::Granted).await;
+        wait::votes_until(node, "3 votes and 2 of the device", |status| status.expected_votes == 5).await;
+    }
+    first_goes_on_alone(&lab, &three, &[1, 2, 3]).await;
+
+    lab.join(fourth).await;
+    for node in lab.all() {
+        until(node, &[1, 2, 3, 4], Vote::Granted).await;
+        wait::votes_until(node, "4 votes and 3 of the device", |status| status.expected_votes == 7).await;
+    }
+    first_goes_on_alone(&lab, &lab.all(), &[1, 2, 3, 4]).await;
+
+    fourth.kill(None).await.expect("the node runs");
+    lab.settled(&three).await;
+    cli::done(first, &["delnode", "hp4"]).await;
+    for node in three {
+        wait::votes_until(node, "3 votes and 2 of the device", |status| status.expected_votes == 5).await;
+        until(node, &[1, 2, 3], Vote::Granted).await;
+    }
+
+    // The removed node still has the arbiter's address and certificate.
+    fourth.start().await.expect("it starts");
+    wait::until("hp4 does not turn to the arbiter", async || {
+        let log = fs::read_to_string(fourth.log("quorumd")).unwrap_or_default();
+        if log.contains("this node was removed from the cluster") { Ok(()) } else { Err(log.len()) }
+    })
+    .await;
+    first_goes_on_alone(&lab, &three, &[1, 2, 3]).await;
+    wait::votes_until(fourth, "hp4 has no quorum", |status| !status.quorate).await;
+
+    // Nobody is left to tell it again, and the arbiter would give its votes to whoever comes.
+    for node in lab.all() {
+        node.kill(None).await.expect("the node runs");
+    }
+    fourth.start().await.expect("it starts");
+    let status = wait::votes_until(fourth, "hp4 remembers that it was removed", |status| {
+        status.ring_present
+            && status.device.as_ref().is_some_and(|device| device.error.contains("was removed"))
+    })
+    .await;
+    assert_eq!((status.quorate, status.total_votes), (false, 1), "{status:?}");
+}

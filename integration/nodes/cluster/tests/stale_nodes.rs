@@ -1,0 +1,112 @@
+//! Nodes that missed writes return first, or together, and undo nothing.
+
+use cluster_tests::{Lab, cli, wait};
+use playground::Node;
+use quorate_proto::quorum::v1::quorum_device::Vote;
+
+use crate::qdevice::{
+    arbiter::{self, Arbiter},
+    set_up, until, until_witness,
+};
+
+async fn kill(nodes: &[&Node]) {
+    for node in nodes {
+        node.kill(None).await.expect("the node runs");
+    }
+}
+
+/// Starts nodes, and waits until they are in sync with the running ones.
+async fn start(lab: &Lab, nodes: &[&Node], running: &[&Node]) {
+    for node in nodes {
+        node.start().await.expect("the node starts");
+    }
+    let mut all = [running, nodes].concat();
+    all.sort_by_key(|node| node.name());
+    lab.settled(&all).await;
+}
+
+async fn assert_note(lab: &Lab, expected: &str) {
+    for node in lab.all() {
+        assert_eq!(cli::done(node, &["cfg", "get", "note"]).await, expected, "{}", node.name());
+    }
+}
+
+/// Starts hp2 alone. It gets the QDevice's vote, and must reject writes.
+async fn start_stale(node: &Node) {
+    node.start().await.expect("the node starts");
+    until(node, &[2], Vote::Granted).await;
+    for command in [&["cfg", "put", "note"][..], &["status"], &["doctor"]] {
+        wait::until("a message that names hp1 and the override", async || {
+            let said = cli::pipe(node, "", command).await;
+            assert!(command[0] != "cfg" || said.err.starts_with("error["), "{said:?}");
+            let text = said.out + &said.err;
+            let is_helpful = text.contains("may exist only on hp1") && text.contains("'pvecm expected 2'");
+            if is_helpful { Ok(()) } else { Err(text) }
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn with_a_qdevice_a_stale_node_waits_and_the_survivor_continues_after_a_reboot() {
+    if !arbiter::is_there() {
+        return;
+    }
+    let server = Arbiter::start("req");
+    let lab = Lab::cluster(2).await;
+    let (survivor, stale) = (lab.node(1), lab.node(2));
+    set_up(&lab, &lab.all(), &server, &[]).await;
+    until_witness(survivor).await;
+    kill(&[stale]).await;
+    lab.settled(&[survivor]).await;
+    cli::put(survivor, "note", "alone\n").await;
+    kill(&[survivor]).await;
+    start(&lab, &[survivor], &[]).await;
+    cli::put(survivor, "note", "after a reboot\n").await;
+    kill(&[survivor]).await;
+
+    start_stale(stale).await;
+    start(&lab, &[survivor], &[stale]).await;
+    assert_note(&lab, "after a reboot\n").await;
+
+    // The command in the message lets the stale node continue.
+    kill(&[stale, survivor]).await;
+    start_stale(stale).await;
+    cli::done(stale, &["expected", "2"]).await;
+    lab.settled(&[stale]).await;
+    cli::put(stale, "note", "under the override\n").await;
+    start(&lab, &[survivor], &[stale]).await;
+    assert_note(&lab, "under the override\n").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn users_changes_and_then_the_override_decide_against_nodes_that_booted_together() {
+    let lab = Lab::cluster(3).await;
+    let [first, second, third] = [1, 2, 3].map(|number| lab.node(number));
+    for (overriding, stale, expected) in
+        [(Some("a\n"), Some("b\n"), "a\n"), (None, Some("c\n"), "c\n"), (None, None, "c\n")]
+    {
+        kill(&[second, third]).await;
+        wait::votes_until(first, "hp1 alone", |status| status.total_votes == 1).await;
+        cli::done(first, &["expected", "1"]).await;
+        lab.settled(&[first]).await;
+        if let Some(note) = overriding {
+            cli::put(first, "note", note).await;
+        }
+        let audit = cli::done(first, &["cfg", "get", "priv/quorate/overrides.log"]).await;
+        kill(&[first]).await;
+
+        // Their restart gives them the higher ring sequence.
+        start(&lab, &[second, third], &[]).await;
+        if let Some(note) = stale {
+            cli::put(second, "note", note).await;
+            cli::put(third, "more", note).await;
+        }
+        start(&lab, &[first], &[second, third]).await;
+
+        assert_note(&lab, expected).await;
+        // In the last case, this shows that nothing that the daemons write at boot counts as a user's change.
+        let merged = cli::done(third, &["cfg", "get", "priv/quorate/overrides.log"]).await;
+        assert_eq!(merged.starts_with(&audit), stale != Some(expected), "{audit}\n{merged}");
+    }
+}

@@ -1,0 +1,41 @@
+//! Link changes in a cluster in which only one node has clusterd.
+
+use cluster_tests::{Lab, cli};
+use compat_tests::{
+    nodes::{self, json, ok},
+    release::{Release, current_programs},
+};
+use playground::Setup;
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: builds the programs of 709f926"]
+async fn either_cli_changes_links_while_the_other_nodes_run_709f926() {
+    let lab = Lab::stopped(&Setup::default(), &Release::first().programs()).await;
+    nodes::start(&lab).await;
+    lab.form().await;
+    // Both handles address hp1, which runs the current daemons.
+    let (old_cli, new_cli) = (lab.node(1), &lab.node(1).with_bin_dir(&current_programs()));
+    new_cli.stop().await.expect("the daemons stop");
+    new_cli.start().await.expect("the daemons start");
+    lab.settled(&lab.all()).await;
+    let addresses = |network| {
+        let all: Vec<String> =
+            lab.all().iter().map(|node| format!("{}={}", node.name(), node.address_in(network))).collect();
+        all.join(" ")
+    };
+
+    let moved = json(new_cli, &format!("pvecm link set 0 {}", addresses(1))).await;
+    assert_eq!(moved["steps"].as_array().map(Vec::len), Some(3), "{moved}");
+    ok(old_cli, &format!("pvecm link add {}", addresses(2))).await;
+    for line in [
+        "pvecm link list",
+        "pvecm link remove 1 --dry-run",
+        "pvecm qdevice setup 127.0.0.1 --insecure --force --dry-run",
+    ] {
+        assert_eq!(json(new_cli, line).await, json(old_cli, line).await, "{line}");
+    }
+    // hp2 has no clusterd, so hp1 runs the change.
+    ok(new_cli, "pvecm link remove 1 --at hp2").await;
+    let links = cli::done(lab.node(3), &["link", "list"]).await;
+    assert!(links.lines().count() == 2 && links.contains(&lab.node(3).address_in(1).to_string()), "{links}");
+}

@@ -1,0 +1,15 @@
+//! The integration tests of `compat-tests`, linked into one executable.
+
+mod client;
+mod effects;
+mod journal;
+mod long_hardware;
+mod long_joins;
+mod long_levels;
+mod long_links;
+mod long_nodes;
+mod long_placement;
+mod long_upgrade;
+mod restart;
+mod stored;
+mod surface;

@@ -1,0 +1,185 @@
+"""Runs the steps of one seed, and checks the cluster after each."""
+
+import argparse
+import random
+import re
+import sys
+import time
+from collections import Counter
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from .cluster import BLOCK, PROBE, Cluster, Mismatch, data_file, sections, tool, volumes
+from .commands import Archive, Chooser, Command, Effect
+from .model import Invalid, World
+
+ARCHIVES_MAX = 3
+# Of the invalid commands that are drawn, this share is run.
+INVALID_SHARE = 0.2
+
+
+class Run:
+    def __init__(self, options: argparse.Namespace) -> None:
+        self.options, self.rng = options, random.Random(options.seed)
+        self.cluster = Cluster(options.dir, options.storage, options.patience)
+        self.world = World()
+        self.configs: dict[int, str] = {}
+        self.archives: dict[Path, Archive] = {}
+        self.seconds: dict[str, float] = {}
+        self.counts: Counter[str] = Counter()
+
+    def write(self, vmid: int) -> None:
+        """Changes each disk of a guest, through the guest if it runs."""
+        guest, run = self.world.guests.get(vmid), self.cluster.run
+        if not guest or guest.is_template or not (guest.is_vm or guest.is_running):
+            return
+        for key, volume in sorted(guest.disks.items()):
+            index, byte = len(volume.content.marks), self.rng.randint(1, 255)
+            if guest.is_vm:
+                index = self.rng.choice((1, 17, (volume.content.mib << 20) // BLOCK - 1))
+            write = f"write -q -P {byte} {index * BLOCK} {BLOCK}"
+            if not guest.is_vm:
+                self.cluster.shell(guest.node, vmid, f"echo {byte} >>{data_file(key)}")
+            elif guest.is_running:
+                for command in (write, "flush"):
+                    run(guest.node, f"qm monitor {vmid} 'qemu-io -d {key} \"{command}\"'")
+            else:
+                image = self.cluster.image(guest.node, volumes(sections(self.configs[vmid])[""])[key], "-t")
+                run(guest.node, f"qemu-io -c '{write}' {image}")
+            volume.content = volume.content.written(index, byte)
+
+    def results(self, effects: list[Effect]) -> list[World]:
+        worlds = []
+        for effect in effects:
+            with suppress(Invalid):
+                effect(world := self.world.copy())
+                worlds.append(world)
+        return worlds
+
+    def expect(self, worlds: list[World]) -> None:
+        views, self.configs = self.cluster.observe()
+        for world in worlds:
+            if world.view() == views:
+                self.world = world
+                return
+        lines = []
+        for number, world in enumerate(worlds):
+            for vmid in sorted(views | world.view()):
+                found, expected = views.get(vmid, {}), world.view().get(vmid, {})
+                for key in (key for key in found | expected if found.get(key) != expected.get(key)):
+                    lines += [f"result {number}, guest {vmid}, {key}:"]
+                    lines += [f"  expected {expected.get(key)}", f"  found    {found.get(key)}"]
+        raise Mismatch("\n".join(lines))
+
+    def check_reconciled(self, node: str) -> None:
+        """Until guestd has undone or completed an interrupted command, the state can still change."""
+        if receipts := list((self.cluster.directory / node).glob("var/lib/quorate/guestd/receipts/*.json")):
+            raise Mismatch(f"an operation is unfinished: {receipts[0].read_text()}")
+
+    def check_archives(self, node: str, new: Archive | None, is_required: bool) -> None:
+        """Restores a new archive once; afterwards its bytes must not change."""
+        found = self.cluster.archives()
+        for path, archive in self.archives.items():
+            if found.pop(path, None) != archive.digest:
+                raise Mismatch(f"{path} was changed or deleted")
+        if len(found) > bool(new) or (new and is_required and not found):
+            raise Mismatch(f"the new files of backups are {list(found)}")
+        if new and found:
+            path, digest = found.popitem()
+            if path.suffix not in (".vma", ".tar", ".zst"):
+                raise Mismatch(f"{path} is left over")
+            contents = self.cluster.probe(node, new.is_vm, new.restore(path, PROBE))
+            if contents != new.contents:
+                raise Mismatch(f"{path} holds {contents} instead of {new.contents}")
+            self.archives[path] = replace(new, digest=digest)
+        for path in list(self.archives)[:-ARCHIVES_MAX]:
+            del self.archives[path]
+            path.unlink()
+
+    def execute(self, kind: str, chooser: Chooser, command: Command) -> None:
+        cluster, node, vmid = self.cluster, chooser.guest.node, chooser.vmid
+        crashes, moment = self.rng.random() < self.options.crashes, self.rng.random()
+        is_interrupted = crashes and not self.options.repeatable
+        worlds, began = self.results(command.effects), time.monotonic()
+        process = cluster.spawn(node, command.line)
+        if is_interrupted:
+            time.sleep(moment * self.seconds.get(kind, 0.1))
+            cluster.kill_guestd(node)
+        errors = cluster.finish(process)[1].strip()
+        outcome = "done" if process.returncode == 0 else "interrupted" if is_interrupted else "rejected"
+        print(f"      {outcome}{', guestd killed' * crashes}", *re.findall(r"error.*", errors), flush=True)
+        self.counts[outcome] += 1
+        if outcome == "done":
+            self.counts[kind] += 1
+            if not worlds:
+                raise Mismatch("an invalid command was accepted")
+            if not is_interrupted:
+                self.seconds[kind] = time.monotonic() - began
+        elif outcome == "rejected":
+            if "error[" not in errors or (worlds and not any(limit in errors for limit in command.limits)):
+                raise Mismatch(f"the command failed: {errors}")
+            worlds = [self.world]
+        else:
+            worlds += [self.world, *self.results(command.partial)]
+            cluster.eventually(lambda: self.check_reconciled(node))
+            if command.repair and re.search(command.repair[0], cluster.config(node, chooser.guest.is_vm, vmid)):
+                print(f"      {command.repair[1]}", flush=True)
+                cluster.run(node, command.repair[1])
+        if crashes and not is_interrupted:
+            cluster.kill_guestd(node)
+        before = self.configs
+        cluster.probed.pop(vmid, None)
+        cluster.eventually(lambda: self.expect(worlds))
+        if outcome == "rejected" and self.configs != before:
+            raise Mismatch(f"a rejected command changed {before} into {self.configs}")
+        cluster.eventually(lambda: self.check_archives(node, command.archive, outcome == "done"))
+        self.write(vmid)
+
+    def run(self) -> None:
+        (self.cluster.directory / "import.raw").write_bytes((b"\7" * BLOCK).ljust(4 << 20, b"\0"))
+        if self.options.containers:
+            self.cluster.install_template()
+        step = 0
+        while step < self.options.steps:
+            chooser = Chooser(self.rng, self.cluster, self.world, self.archives, self.options.containers)
+            kind, command = chooser.choose()
+            if not command or kind in self.options.skip:
+                continue
+            if self.results(command.effects) or self.rng.random() < INVALID_SHARE:
+                step += 1
+                print(f"{step:5} {chooser.guest.node}: {command.line}", flush=True)
+                self.execute(kind, chooser, command)
+        self.cluster.probed.clear()
+        self.expect([self.world])
+        # The newest first, so that a linked clone goes before its template.
+        for vmid, guest in reversed(self.world.guests.items()):
+            for verb in ["stop"] * guest.is_running + ["destroy"]:
+                self.cluster.run(guest.node, f"{tool(guest.is_vm)} {verb} {vmid}")
+        self.cluster.eventually(lambda: self.expect([World()]))
+        print(dict(sorted(self.counts.items())))
+        if missing := [kind for kind in self.options.require if not self.counts[kind]]:
+            raise Mismatch(f"{', '.join(missing)} never succeeded; choose another seed")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="disk_model")
+    parser.add_argument("--dir", type=Path, required=True, help="a playground with a cluster that has no guests")
+    parser.add_argument("--storage", required=True, help="the storage under test; shared if there are several nodes")
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--steps", type=int, default=300)
+    parser.add_argument("--containers", action="store_true", help="needs root, LXC and a static busybox")
+    parser.add_argument("--crashes", type=float, default=0.1, help="the share of commands that guestd is killed in")
+    parser.add_argument("--repeatable", action="store_true", help="kill guestd after commands instead of during them")
+    parser.add_argument("--skip", nargs="*", default=[], help="operations to leave out, such as migrate")
+    parser.add_argument("--require", nargs="*", default=[], help="operations that must succeed at least once")
+    parser.add_argument("--patience", type=float, default=60, help="seconds for the cleanup after a step")
+    options = parser.parse_args()
+    try:
+        Run(options).run()
+    except Mismatch as mismatch:
+        sys.exit(f"seed {options.seed}: {mismatch}")
+
+
+if __name__ == "__main__":
+    main()

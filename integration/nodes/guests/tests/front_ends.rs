@@ -1,0 +1,359 @@
+//! The CLI, REST and gRPC give a request the same effect, and an operation of several steps does not need its caller.
+
+use std::{fs, process::Stdio};
+
+use cluster_tests::{Lab, cli, wait};
+use guest_tests::{ha, has_qemu, qm, qm_line, refused, run, run_ok, setting, status};
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+use playground::Node;
+use quorate_daemon::{
+    caller::{ACCESS_HEADER, PUBLIC},
+    client::socket_channel,
+};
+use quorate_proto::{
+    guest::v1::{
+        self as api, GuestSetup, backup_service_client::BackupServiceClient,
+        guest_service_client::GuestServiceClient,
+    },
+    task::{ASYNC, ID_HEADER, MODE_HEADER},
+};
+use tokio::process::{Child, Command};
+use tonic::{Request, Response, Status, Streaming};
+
+/// `far` is only on hp2, and `near` only on hp1.
+const STORAGES: &str = "dir: local\n\tpath /var/lib/vz\n\tcontent images\n\n\
+                        dir: near\n\tpath /near\n\tcontent images\n\tnodes hp1\n\n\
+                        dir: far\n\tpath /far\n\tcontent images\n\tnodes hp2\n";
+const SMALL: &str = "--memory 16 --kvm 0 --vga none";
+const DISKS: &str = "--scsi0 local:0.001,format=qcow2 --scsi1 local:0.001 --scsi2 local:0.001";
+
+#[derive(Debug, Clone, Copy)]
+enum FrontEnd {
+    Cli,
+    Rest,
+    Grpc,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Step {
+    Create,
+    Set(&'static str),
+    Resize(&'static str),
+    Unlink {
+        disk: &'static str,
+        force: bool,
+    },
+    Snapshot,
+    Rollback,
+    DeleteSnapshot,
+    Start,
+    Stop,
+    Template,
+    /// To the next VMID.
+    Clone,
+    Destroy,
+}
+
+/// Each step, with a part of the resulting state or of the error.
+const STEPS: &[(Step, Result<&str, &str>)] = &[
+    (Step::Create, Ok("scsi2: local:ID/")),
+    (Step::Create, Err("exists")),
+    (Step::Set("--cores many"), Err("cores")),
+    (Step::Resize("8M"), Ok("size=8M")),
+    (Step::Resize("4M"), Err("at least")),
+    (Step::Unlink { disk: "scsi1", force: false }, Ok("unused0: ")),
+    (Step::Set("--protection 1"), Ok("protection: 1")),
+    (Step::Unlink { disk: "scsi2", force: true }, Err("protect")),
+    (Step::Set("--protection 0"), Ok("protection: 0")),
+    (Step::Unlink { disk: "scsi2", force: true }, Ok("2 volumes")),
+    (Step::Unlink { disk: "unused0", force: false }, Ok("1 volumes")),
+    (Step::Snapshot, Ok("parent: before")),
+    (Step::Start, Ok("status: running")),
+    (Step::Destroy, Err("running")),
+    (Step::Set("--memory 32"), Ok("memory: 32")),
+    (Step::Stop, Ok("status: stopped")),
+    (Step::Rollback, Ok("memory: 16")),
+    (Step::DeleteSnapshot, Ok("memory: 16")),
+    (Step::Rollback, Err("before")),
+    (Step::Template, Ok("template: 1")),
+    (Step::Clone, Ok("base-ID-disk-0.qcow2/NEW/")),
+    (Step::Destroy, Err("base-")),
+];
+
+async fn cluster() -> Lab {
+    let lab = Lab::cluster(2).await;
+    for (number, name) in [(1, "near"), (2, "far")] {
+        fs::create_dir(lab.node(number).root().as_path().join(name)).expect("a directory");
+    }
+    cli::put(lab.node(1), "storage.cfg", STORAGES).await;
+    lab.settled(&lab.all()).await;
+    lab
+}
+
+fn words(line: &str) -> Vec<&str> {
+    line.split_whitespace().collect()
+}
+
+/// The entries for `--KEY VALUE ...`.
+fn entries(options: &str) -> Vec<api::ConfigEntry> {
+    words(options)
+        .chunks(2)
+        .map(|pair| api::ConfigEntry { key: pair[0][2..].into(), value: pair[1].into() })
+        .collect()
+}
+
+/// The arguments of `qm` and of `pvesh` for a step.
+fn command_lines(step: Step, vmid: u32) -> (String, String) {
+    let (path, new) = (format!("/nodes/hp1/qemu/{vmid}"), vmid + 1);
+    match step {
+        Step::Create => (
+            format!("create {vmid} {SMALL} {DISKS}"),
+            format!("create /nodes/hp1/qemu --vmid {vmid} {SMALL} {DISKS}"),
+        ),
+        Step::Set(options) => (format!("set {vmid} {options}"), format!("set {path}/config {options}")),
+        Step::Resize(size) => {
+            (format!("resize {vmid} scsi0 {size}"), format!("set {path}/resize --disk scsi0 --size {size}"))
+        }
+        Step::Unlink { disk, force } => (
+            format!("unlink {vmid} --idlist {disk} {}", if force { "--force" } else { "" }),
+            format!("set {path}/unlink --idlist {disk} --force {}", u8::from(force)),
+        ),
+        Step::Snapshot => {
+            (format!("snapshot {vmid} before"), format!("create {path}/snapshot --snapname before"))
+        }
+        Step::Rollback => {
+            (format!("rollback {vmid} before"), format!("create {path}/snapshot/before/rollback"))
+        }
+        Step::DeleteSnapshot => {
+            (format!("delsnapshot {vmid} before"), format!("delete {path}/snapshot/before"))
+        }
+        Step::Start => (format!("start {vmid}"), format!("create {path}/status/start")),
+        Step::Stop => (format!("stop {vmid}"), format!("create {path}/status/stop")),
+        Step::Template => (format!("template {vmid}"), format!("create {path}/template")),
+        Step::Clone => (format!("clone {vmid} {new}"), format!("create {path}/clone --newid {new}")),
+        Step::Destroy => (format!("destroy {vmid}"), format!("delete {path}")),
+    }
+}
+
+async fn call(node: &Node, step: Step, vmid: u32) -> Result<(), Status> {
+    macro_rules! call {
+        ($method:ident, $request:ident { $($field:ident: $value:expr),* }) => {{
+            let request = api::$request { vmid, $($field: $value,)* ..Default::default() };
+            GuestServiceClient::new(node.gateway()).$method(request).await.map(drop)
+        }};
+    }
+    match step {
+        Step::Create => call!(create, CreateRequest { entries: [entries(SMALL), entries(DISKS)].concat() }),
+        Step::Set(options) => call!(set_config, SetConfigRequest { entries: entries(options) }),
+        Step::Resize(size) => {
+            call!(resize_disk, ResizeDiskRequest { disk: "scsi0".into(), size: size.into() })
+        }
+        Step::Unlink { disk, force } => {
+            let scope = if force { api::VolumeDeletion::All } else { api::VolumeDeletion::Unused };
+            call!(set_config, SetConfigRequest { delete: vec![disk.into()], volume_deletion: scope.into() })
+        }
+        Step::Snapshot => call!(create_snapshot, CreateSnapshotRequest { name: "before".into() }),
+        Step::Rollback => call!(rollback_snapshot, RollbackSnapshotRequest { name: "before".into() }),
+        Step::DeleteSnapshot => call!(delete_snapshot, DeleteSnapshotRequest { name: "before".into() }),
+        Step::Start => call!(start, StartRequest {}),
+        Step::Stop => call!(stop, StopRequest {}),
+        Step::Template => call!(convert_to_template, ConvertToTemplateRequest {}),
+        Step::Destroy => call!(destroy, DestroyRequest {}),
+        Step::Clone => {
+            end_of(BackupServiceClient::new(node.gateway()).clone_guest(clone_of(vmid, vmid + 1)).await).await
+        }
+    }
+}
+
+fn clone_of(vmid: u32, new_vmid: u32) -> api::CloneGuestRequest {
+    api::CloneGuestRequest { vmid, new_vmid, mode: api::CloneMode::Auto.into(), ..Default::default() }
+}
+
+async fn end_of<T>(response: Result<Response<Streaming<T>>, Status>) -> Result<(), Status> {
+    let mut responses = response?.into_inner();
+    while responses.message().await?.is_some() {}
+    Ok(())
+}
+
+async fn send(node: &Node, front_end: FrontEnd, step: Step, vmid: u32) -> Result<(), String> {
+    let (qm_arguments, pvesh_arguments) = command_lines(step, vmid);
+    let output = match front_end {
+        FrontEnd::Cli => qm(node, &words(&qm_arguments)).await,
+        FrontEnd::Rest => run(node, "pvesh", &words(&pvesh_arguments)).await,
+        FrontEnd::Grpc => return call(node, step, vmid).await.map_err(|status| status.message().to_owned()),
+    };
+    if output.ok { Ok(()) } else { Err(output.err) }
+}
+
+fn volume_count(node: &Node, storage_path: &str, vmid: u32) -> usize {
+    fs::read_dir(node.root().as_path().join(format!("{storage_path}/images/{vmid}")))
+        .map_or(0, Iterator::count)
+}
+
+/// The run state, configuration and volumes of a VM and its clone, without VMIDs and generated values.
+async fn state(node: &Node, vmid: u32) -> String {
+    let mut lines = vec![qm_line(node, &format!("status {vmid}")).await];
+    for vmid in [vmid, vmid + 1] {
+        let request = api::GetConfigRequest { vmid, ..Default::default() };
+        let config = GuestServiceClient::new(node.gateway()).get_config(request).await;
+        for api::ConfigEntry { key, value } in config.map(|it| it.into_inner().entries).unwrap_or_default() {
+            let is_generated = matches!(&*key, "smbios1" | "vmgenid" | "meta");
+            lines.push(if is_generated { key } else { format!("{key}: {value}") });
+        }
+        lines.push(format!("{} volumes", volume_count(node, "var/lib/vz", vmid)));
+    }
+    lines.join("\n").replace(&vmid.to_string(), "ID").replace(&(vmid + 1).to_string(), "NEW")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_has_the_same_effect_through_every_front_end() {
+    if !has_qemu() {
+        return;
+    }
+    let lab = Lab::nodes(1).await;
+    let (node, mut before) = (lab.node(1), String::new());
+    for &(step, expected) in STEPS {
+        let mut states = Vec::new();
+        for (front_end, vmid) in [(FrontEnd::Cli, 7710), (FrontEnd::Rest, 7720), (FrontEnd::Grpc, 7730)] {
+            let result = send(node, front_end, step, vmid).await;
+            let after = state(node, vmid).await;
+            let is_expected = match (&result, expected) {
+                (Ok(()), Ok(part)) => after.contains(part),
+                (Err(error), Err(part)) => error.contains(part) && after == before,
+                _ => false,
+            };
+            assert!(is_expected, "{step:?} by {front_end:?}: expected {expected:?}, got {result:?}\n{after}");
+            states.push(after);
+        }
+        assert!(states.iter().all(|state| *state == states[0]), "{step:?}: {states:#?}");
+        before = states.remove(0);
+    }
+}
+
+fn detached<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert(MODE_HEADER, ASYNC.parse().expect("ASCII"));
+    request
+}
+
+async fn succeeds<T>(node: &Node, response: Result<Response<T>, Status>) {
+    let (metadata, ..) = response.expect("the task starts").into_parts();
+    let upid = metadata.get(ID_HEADER).expect("a UPID").to_str().expect("ASCII");
+    run_ok(node, "pvenode", &["task", "log", "--follow", upid]).await;
+}
+
+fn reason<T: std::fmt::Debug>(result: Result<T, Status>) -> String {
+    quorate_daemon::status::reason(&result.expect_err("a failure")).expect("a reason").reason
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_guest_is_set_up_without_its_caller() {
+    if !has_qemu() {
+        return;
+    }
+    let lab = cluster().await;
+    let (node, other) = (lab.node(1), lab.node(2));
+    let mut guests = GuestServiceClient::new(node.gateway());
+    let create = |vmid, setup| api::CreateRequest {
+        vmid,
+        entries: entries(&format!("{SMALL} --scsi0 local:0.001 --scsi1 local:0.125")),
+        setup: Some(setup),
+        ..Default::default()
+    };
+    let setup = |options, mib| GuestSetup {
+        entries: entries(options),
+        min_disk_mib: [("scsi0".into(), mib), ("scsi1".into(), mib)].into(),
+        ha: false,
+        start: true,
+    };
+
+    succeeds(node, guests.create(detached(create(100, setup("--memory 24", 4)))).await).await;
+    let (target, steps) = ("hp2".to_owned(), Some(setup("--memory 32", 8)));
+    let clone = api::CloneGuestRequest { target, migrate: true, setup: steps, ..clone_of(100, 101) };
+    succeeds(node, BackupServiceClient::new(node.gateway()).clone_guest(detached(clone)).await).await;
+    for (vmid, memory, size) in [("100", "24", "size=4M"), ("101", "32", "size=8M")] {
+        assert_eq!([status(node, vmid).await, setting(node, vmid, "memory").await], ["running", memory]);
+        assert!(setting(node, vmid, "scsi0").await.ends_with(size));
+        assert!(setting(node, vmid, "scsi1").await.ends_with("size=128M"));
+        qm_line(node, &format!("stop {vmid}")).await;
+    }
+    assert_eq!([node, other].map(|node| volume_count(node, "var/lib/vz", 101)), [0, 2]);
+
+    // An invalid or forbidden setup creates nothing; one that fails later keeps the guest.
+    let no_disk = GuestSetup { min_disk_mib: [("scsi5".into(), 8)].into(), ..Default::default() };
+    assert_eq!(reason(guests.create(create(102, no_disk)).await), "KEY_INVALID");
+    for (options, expected) in [("--args -S", "OPERATOR_ONLY"), ("--scsi3 local:1", "KEY_INVALID")] {
+        let mut request =
+            Request::new(api::CloneGuestRequest { setup: Some(setup(options, 4)), ..clone_of(100, 102) });
+        request.metadata_mut().insert(ACCESS_HEADER, PUBLIC.parse().expect("ASCII"));
+        let mut as_session = BackupServiceClient::new(socket_channel(node.root().socket("guestd")));
+        assert_eq!(reason(end_of(as_session.clone_guest(request).await).await), expected);
+    }
+    assert_eq!(reason(guests.create(create(102, setup("--args -no-such-option", 4))).await), "SETUP_FAILED");
+    assert_eq!(status(node, "102").await, "stopped");
+
+    guests.create(create(103, GuestSetup { ha: true, ..Default::default() })).await.expect("a guest");
+    assert!(ha(node, &["config"]).await.contains("state stopped"));
+    let start = api::StartRequest { vmid: 103, queue_for_ha: true, ..Default::default() };
+    assert!(guests.start(start).await.expect("a request to HA").get_ref().queued_for_ha);
+    assert!(ha(node, &["config"]).await.contains("state started"));
+}
+
+/// Starts a slow clone of VM 100 to hp2, and returns once `qm` prints its migration.
+async fn migrating_clone(node: &Node, vmid: u32) -> Child {
+    let log = node.root().as_path().join("clone.log");
+    let mut command = Command::from(node.command("qm"));
+    command.args(words(&format!("clone 100 {vmid} --target hp2 --bwlimit 16 -o json")));
+    command.stdout(fs::File::create(&log).expect("a file")).stderr(Stdio::piped()).kill_on_drop(true);
+    let child = command.spawn().expect("qm starts");
+    wait::until("the clone migrates", async || {
+        let printed = fs::read_to_string(&log).expect("the log");
+        if printed.contains("disk_total") { Ok(()) } else { Err(printed) }
+    })
+    .await;
+    child
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_clone_reaches_its_node_or_is_removed() {
+    if !has_qemu() {
+        return;
+    }
+    let lab = cluster().await;
+    let (node, other) = (lab.node(1), lab.node(2));
+    qm_line(node, &format!("create 100 {SMALL} --scsi0 local:0.00390625")).await;
+    fs::write(node.root().as_path().join("var/lib/vz/images/100/vm-100-disk-0.raw"), vec![7; 4 << 20])
+        .expect("written");
+    qm_line(node, "template 100").await;
+
+    let printed = qm_line(other, "clone 100 101 --target hp2 --storage far").await;
+    assert!(printed.contains("migration finished"), "{printed}");
+    assert_eq!([volume_count(node, "var/lib/vz", 101), volume_count(other, "far", 101)], [0, 1]);
+
+    refused(node, &words("clone 100 102 --target hp2 --storage near"), "PREFLIGHT_FAILED").await;
+    refused(node, &words("status 102"), "GUEST_UNKNOWN").await;
+    assert_eq!(volume_count(node, "near", 102), 0);
+
+    let interrupted = migrating_clone(node, 103).await;
+    kill(Pid::from_raw(interrupted.id().expect("it runs").try_into().expect("a PID")), Signal::SIGINT)
+        .expect("sent");
+    let output = interrupted.wait_with_output().await.expect("it ends");
+    assert!(!output.status.success(), "{output:?}");
+    refused(node, &words("status 103"), "GUEST_UNKNOWN").await;
+
+    // The task outlives its command, and still cleans up.
+    migrating_clone(node, 104).await.kill().await.expect("it runs");
+    let tasks =
+        run_ok(node, "pvenode", &words("task list --source active --typefilter qmclone -o json")).await;
+    let tasks: serde_json::Value = serde_json::from_str(&tasks).expect("JSON");
+    run_ok(node, "pvenode", &["task", "stop", tasks[0]["upid"].as_str().expect("a running task")]).await;
+    wait::until("the clone is removed", async || {
+        let output = qm(node, &["status", "104"]).await;
+        let is_gone = output.err.contains("GUEST_UNKNOWN") && volume_count(node, "var/lib/vz", 104) == 0;
+        if is_gone { Ok(()) } else { Err(format!("{output:?}")) }
+    })
+    .await;
+}

@@ -1,0 +1,187 @@
+//! Guests that outlive their node's lease, because nobody would take them over; and guests that HA must leave waiting.
+
+use std::{fs, os::unix::fs::symlink, time::Duration};
+
+use cluster_tests::{Lab, cli, wait};
+use guest_tests::{
+    cluster_with_shared_storage, counted, create, done, ha, has_qemu, pid, qm, qm_line, run, run_ok,
+    run_refused, status, status_is,
+};
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+use playground::Node;
+use quorate_daemon::clock::since_boot;
+use quorate_formats::ha::LocalLease;
+
+const SHARED: &str = "dir: local\n\tpath /var/lib/vz\n\tcontent images\n\tshared 1\n";
+const SMALL: &str = "--memory 16 --vga none --kvm 0 --startup down=1";
+
+async fn shows(node: &Node, texts: &[&str]) {
+    wait::until(&format!("the HA status shows {texts:?}"), async || {
+        let said = run(node, "ha-manager", &["status", "--verbose"]).await;
+        let status = said.out + &said.err;
+        if texts.iter().all(|text| status.contains(text)) { Ok(()) } else { Err(status) }
+    })
+    .await;
+}
+
+fn lease(node: &Node) -> LocalLease {
+    LocalLease::parse(&fs::read_to_string(node.root().run_dir().join(LocalLease::FILE)).expect("a lease"))
+}
+
+fn signal(node: &Node, daemon: &str, signal: Signal) {
+    kill(Pid::from_raw(node.pid(daemon).expect("it runs")), signal).expect("it runs");
+}
+
+/// Ends a daemon, and keeps the supervisor from restarting it until [`restart`].
+async fn stop(node: &Node, daemon: &str) {
+    let stat = format!("/proc/{}/stat", node.pid(daemon).expect("it runs"));
+    signal(node, "quorate-node", Signal::SIGSTOP);
+    signal(node, daemon, Signal::SIGTERM);
+    wait::until("the daemon has exited", async || {
+        fs::read_to_string(&stat).ok().filter(|it| !it.contains(") Z ")).map_or(Ok(()), Err)
+    })
+    .await;
+}
+
+fn restart(node: &Node) {
+    signal(node, "quorate-node", Signal::SIGCONT);
+}
+
+/// Checks that VM 100 still counts after the lease and the margin of a takeover have passed.
+async fn outlives_lease(node: &Node) {
+    wait::until("the lease has expired", async || {
+        (since_boot() > lease(node).until + Duration::from_secs(3)).then_some(()).ok_or("not yet")
+    })
+    .await;
+    counted(node, "100", 3).await;
+}
+
+/// Starts VM 100, which counts, adds it to HA, and returns its PID.
+async fn protect(node: &Node) -> i32 {
+    create(node, "100", &["--startup", "down=1"]).await;
+    done(node, &["start", "100"]).await;
+    ha(node, &["add", "100"]).await;
+    shows(node, &[&format!("vm:100 ({}, started)", node.name())]).await;
+    assert!(
+        cli::done(node, &["cfg", "get", &format!("nodes/{}/lrm_status", node.name())])
+            .await
+            .contains("[\"vm:100\"]")
+    );
+    pid(node, "100").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_guest_with_a_local_disk_runs_without_quorum_while_its_neighbor_is_taken_over() {
+    if !has_qemu() {
+        return;
+    }
+    let lab = Lab::cluster(3).await;
+    let (other, node) = (lab.node(1), lab.node(3));
+    let qemu = protect(node).await;
+    qm_line(node, &format!("create 101 {SMALL}")).await;
+    ha(node, &["add", "101"]).await;
+    status_is(node, "101", "running").await;
+    shows(other, &["vm:100: neither fenced nor recovered automatically", "local storage 'local'"]).await;
+
+    stop(node, "membershipd").await;
+    shows(node, &["vm:100 (hp3, started)", "vm:101 (hp3, suspended)"]).await;
+    shows(other, &["vm:100 (hp3, fence)", "is exempt from fencing", "--node-is-off hp3", ", started)"]).await;
+    outlives_lease(node).await;
+
+    restart(node);
+    shows(other, &["vm:100 (hp3, started)"]).await;
+    wait::until("the log names the fencing", async || {
+        let log = fs::read_to_string(node.log("had")).unwrap_or_default();
+        let lines = [
+            "vm:101 on hp3: fenced; the HA lease expired because the node had no quorum",
+            "vm:101 on hp3: taken over",
+        ];
+        if lines.iter().all(|line| log.contains(line)) { Ok(()) } else { Err(log) }
+    })
+    .await;
+    counted(node, "100", 3).await;
+    assert_eq!(pid(node, "100").await, qemu);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn neither_a_stopped_had_nor_a_loss_of_quorum_while_disarmed_interrupts_a_guest() {
+    if !has_qemu() {
+        return;
+    }
+    let lab = cluster_with_shared_storage(SHARED).await;
+    let (other, node) = (lab.node(1), lab.node(3));
+    let qemu = protect(node).await;
+
+    stop(node, "had").await;
+    shows(other, &["vm:100 (hp3, freeze)", "had is stopped on its node"]).await;
+    qm_line(node, &format!("create 101 {SMALL}")).await;
+    done(node, &["start", "101"]).await;
+    ha(other, &["add", "101"]).await;
+    // Two seconds, in which guestd checks its guards.
+    counted(node, "100", 18).await;
+    // Skips the ten minutes that the lease lasts for older guards.
+    let (path, expired) =
+        (node.root().run_dir().join("expired"), LocalLease { until: since_boot(), ..lease(node) });
+    fs::write(&path, expired.print()).unwrap();
+    fs::rename(&path, path.with_file_name(LocalLease::FILE)).unwrap();
+    outlives_lease(node).await;
+    assert!(status(node, "101").await.contains("running"), "a guest that was added meanwhile");
+    restart(node);
+    shows(other, &["vm:100 (hp3, started)"]).await;
+
+    ha(other, &["crm-command", "disarm-ha", "freeze"]).await;
+    let said =
+        run(node, "pvesh", &["create", "/nodes/hp3/qemu/100/status/shutdown", "--forceStop", "1"]).await;
+    assert!(!said.ok && format!("{said:?}").contains("HA is disarmed"), "{said:?}");
+    stop(node, "membershipd").await;
+    outlives_lease(node).await;
+    shows(other, &["fencing disarmed (freeze)", "vm:100 (hp3, freeze)"]).await;
+    let refusal = run_refused(other, "ha-manager", &["migrate", "100", "hp1"], "HA_MOVE_REJECTED").await;
+    assert!(refusal.contains("HA is disarmed"), "{refusal}");
+    restart(node);
+    lab.settled(&lab.all()).await;
+
+    run_ok(other, "pvesh", &["create", "/cluster/ha/status/disarm-ha", "--resource-mode", "ignore"]).await;
+    shows(node, &["fencing disarmed (ignore)", "vm:100 (hp3, ignored)"]).await;
+    counted(node, "100", 3).await;
+    assert_eq!(pid(node, "100").await, qemu);
+    let said = qm(node, &["stop", "100"]).await;
+    assert!(said.ok && !said.err.contains("managed by HA"), "{said:?}");
+    assert!(status(node, "100").await.contains("stopped"));
+
+    cli::put(other, "datacenter.cfg", "ha: lease=60\n").await;
+    ha(other, &["crm-command", "arm-ha"]).await;
+    status_is(node, "100", "running").await;
+    shows(other, &["vm:100 (hp3, started)", "within 63 s"]).await;
+    let lease = lease(node);
+    assert!(lease.exempt.is_empty() && lease.left(since_boot()) > Duration::from_secs(30), "{lease:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_guest_waits_for_its_storage_and_one_of_a_foreign_node_is_never_recovered() {
+    if !has_qemu() {
+        return;
+    }
+    let lab = Lab::cluster(1).await;
+    let node = lab.node(1);
+    let [link, online, offline] = ["nas", "online", "offline"].map(|name| node.root().as_path().join(name));
+    fs::create_dir(&online).unwrap();
+    symlink(&online, link).unwrap();
+    cli::put(node, "storage.cfg", "dir: nas\n\tpath /nas\n\tshared 1\n\tcontent images\n").await;
+    qm_line(node, &format!("create 100 {SMALL} --virtio0 nas:0.01")).await;
+    fs::rename(&online, &offline).unwrap();
+    for directory in ["nodes/pve2", "nodes/pve2/qemu-server"] {
+        cli::done(node, &["cfg", "mkdir", directory]).await;
+    }
+    cli::put(node, "nodes/pve2/qemu-server/101.conf", "memory: 16\nkvm: 0\nvga: none\n").await;
+    ha(node, &["add", "100", "--max_restart", "0"]).await;
+    ha(node, &["add", "101"]).await;
+    shows(node, &["vm:100 (hp1, started)", "vm:100: waiting: ", "'nas'"]).await;
+
+    fs::rename(&offline, &online).unwrap();
+    status_is(node, "100", "running").await;
+    shows(node, &["vm:101 (pve2, fence)", "'pve2' was never a member"]).await;
+}

@@ -1,0 +1,20 @@
+//! The tests that run in the kernel test VM, linked into one executable.
+
+mod block_storage;
+mod bridge_conntrack;
+mod cgroup;
+mod containers;
+mod device_mapper;
+mod fragments;
+mod krbd;
+mod nfs;
+mod nfs_failover;
+mod nfs_outage;
+mod operations;
+#[path = "../../../../services/lib/storage/tests/support.rs"]
+mod plugin_support;
+mod shares;
+mod tap;
+mod vlan;
+mod vms;
+mod watchdog;

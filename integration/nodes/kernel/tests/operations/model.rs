@@ -1,0 +1,54 @@
+//! Random sequences of operations on each type of storage: see `integration/nodes/guests/disk_model`.
+
+use std::net::Ipv4Addr;
+
+use ceph_fixture::Ceph;
+use kernel_tests::{
+    pools::{thin_pool, zfs_pool},
+    shares::nfs_section,
+};
+
+use super::{Cluster, LOCAL, THIN, ZFS, cluster};
+
+fn run_model(cluster: &Cluster, section: &str) {
+    cluster.put("storage.cfg", &format!("{LOCAL}{section}"));
+    let python = concat!("env -C '", env!("CARGO_MANIFEST_DIR"), "/../guests' python3 -B -m disk_model");
+    let (directory, options) =
+        (cluster.directory.display(), std::env::var("QUORATE_MODEL").unwrap_or_default());
+    println!(
+        "{}",
+        cluster
+            .on(1, &format!("{python} --dir {directory} --storage s --containers --patience 300 {options}"))
+    );
+}
+
+#[test]
+#[ignore = "takes hours; run-tests --long"]
+fn long_no_data_is_lost_on_lvmthin() {
+    let cluster = cluster(1);
+    thin_pool("pve", 1024);
+    run_model(&cluster, &format!("lvmthin: s\n{THIN}"));
+}
+
+#[test]
+#[ignore = "takes hours; run-tests --long"]
+fn long_no_data_is_lost_on_zfs() {
+    let cluster = cluster(1);
+    zfs_pool("tank", 1024);
+    run_model(&cluster, &format!("zfspool: s\n{ZFS}"));
+}
+
+#[test]
+#[ignore = "takes hours; run-tests --long"]
+fn long_no_data_is_lost_on_nfs() {
+    run_model(&cluster(2), &nfs_section("s"));
+}
+
+#[test]
+#[ignore = "takes hours; run-tests --long"]
+fn long_no_data_is_lost_on_ceph() {
+    let cluster = cluster(2);
+    let Some(ceph) = Ceph::start(Ipv4Addr::LOCALHOST) else { return };
+    cluster.put("priv/ceph/s.keyring", &ceph.keyring());
+    run_model(&cluster, &ceph.section("s"));
+}

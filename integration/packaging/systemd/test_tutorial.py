@@ -1,0 +1,67 @@
+"""The tutorial on three containers, under the packaged units with their hardening.
+
+Containers cannot serve or mount NFS without support in the caller's kernel. The host `nas` is therefore left out, and
+the storage is a directory that all three share. The VM is emulated.
+integration/packaging/hosts runs the page with NFS and KVM.
+"""
+
+import re
+from pathlib import Path
+
+from hosts import Container
+from tutorial import Reader, Tutorial
+
+SUBSTITUTIONS = {"nfs nas --server 192.0.2.10 --export /srv/vm": "dir nas --path /mnt/pve/nas --shared 1"}
+FILTERED = ("membershipd", "quorumd", "configd", "clusterd", "gatewayd", "filterd", "migrationd", "had")
+
+
+class Containers(Tutorial):
+    def test_the_tutorial_leads_to_a_vm_that_survives_its_host(self):
+        shared = self.work / "shared"
+        shared.mkdir()
+        binds = (f"--bind={shared}:/mnt/pve/nas", f"--bind={shared}:/srv/vm")
+        self.nodes = [Container(number, self.work, *binds) for number in (1, 2, 3)]
+        self.nas = self.nodes[0]
+        self.boot(*self.nodes)
+        self.reader = Reader(self.nodes, SUBSTITUTIONS)
+        self.form_the_cluster()
+        self.check_the_recommendations(self.nodes[0])
+        self.check_the_sandboxes(self.nodes[0])
+        self.create_the_vm()
+        self.check_the_names_of_the_guest_units(self.nodes[0])
+        self.migrate_the_vm()
+        self.back_up_the_vm()
+        self.fail_over()
+        self.check_the_journals()
+        self.check_that_a_tighter_sandbox_is_noticed(self.nodes[1])
+
+    def check_the_names_of_the_guest_units(self, node):
+        """A glob for the daemons must not match the guest's scope or slice."""
+        units = node.sh("systemctl list-units --plain --no-legend --type scope,slice 'quorate*' 'guest*'")
+        self.assertEqual([line.split()[0] for line in units.splitlines()], ["guest-vm-100.scope", "guests.slice"])
+
+    def check_the_recommendations(self, node):
+        """With a mirror, apt would have installed what these hosts have in advance."""
+        relations = node.sh("dpkg-query --show --showformat '${Depends}, ${Recommends}' quorate")
+        preferred = {relation.split()[0] for relation in relations.split(",")}
+        self.assertEqual(set(Path(__file__).with_name("packages").read_text().split()) - preferred, set())
+
+    def check_the_sandboxes(self, node):
+        """In a container, systemd silently omits the protections that it cannot set up."""
+
+        def status(pid, field):
+            return int(re.search(rf"{field}:\s+(\d+)", node.sh(f"cat /proc/{pid}/status"))[1])
+
+        for daemon in FILTERED:
+            pid = int(node.sh(f"systemctl show -P MainPID quorate-{daemon}"))
+            self.assertEqual(status(pid, "NoNewPrivs"), 1, daemon)
+            self.assertGreater(status(pid, "Seccomp_filters"), status(1, "Seccomp_filters"), daemon)
+            if daemon != "configd":
+                self.assertIn("Read-only", node.attempt(f"touch /proc/{pid}/root/etc/probe").stderr, daemon)
+
+    def check_that_a_tighter_sandbox_is_noticed(self, node):
+        """Without netlink, as in release 0.2.0, migrationd cannot find its address. The error names that cause."""
+        families = "[Service]\nRestrictAddressFamilies=\nRestrictAddressFamilies=AF_UNIX AF_INET AF_INET6\n"
+        node.write("/etc/systemd/system/quorate-migrationd.service.d/families.conf", families)
+        node.sh("systemctl daemon-reload; systemctl restart quorate-migrationd")
+        node.wait_for("qm migrate 101 hp1 2>&1 | tee /dev/stderr | grep 'Address family not supported'")

@@ -1,0 +1,166 @@
+//! Distinguishes users' changes from the writes that the daemons make on their own.
+//!
+//! The distinction only ranks two histories after a fork (`fork.rs`). Anything unknown counts as a user's change.
+
+use quorate_formats::migration;
+
+use crate::{
+    entry::Kind,
+    guest::GuestConfig,
+    log::{Change, ChangeKind},
+    tree::{LOCK_DIRECTORY, Step},
+};
+
+const HA_MANAGER_STATUS: &str = "ha/manager_status";
+const LEASES: &str = "priv/lease";
+/// Files and directories that hold only the daemons' state.
+const AUTOMATIC: [&str; 12] = [
+    LOCK_DIRECTORY,
+    LEASES,
+    HA_MANAGER_STATUS,
+    "ha/crm_commands",
+    "ha/maintenance.json",
+    "migrations",
+    "priv/quorate/conflicts",
+    "priv/quorate/jobs",
+    quorate_formats::paths::OPERATIONS,
+    "priv/quorate/overrides.log",
+    "priv/quorate/sessions",
+    "priv/quorate/update.json",
+];
+/// The same below `nodes/NODE`.
+const AUTOMATIC_PER_NODE: [&str; 3] = ["lrm_status", "gateway", "pve-ssl.pem"];
+
+/// Whether a path holds only state that the daemons write on their own, such as leases and HA status.
+#[must_use]
+pub fn is_automatic(path: &str) -> bool {
+    match path.strip_prefix("nodes/").and_then(|rest| rest.split_once('/')) {
+        Some((_, file)) => AUTOMATIC_PER_NODE.contains(&file),
+        None => AUTOMATIC.iter().any(|base| is_within(path, base)),
+    }
+}
+
+fn is_within(path: &str, base: &str) -> bool {
+    path.strip_prefix(base).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+/// Whether a transaction contains a user's change. `steps` has the contents, one step per change; it is empty for a
+/// transaction that is known only from the log.
+pub(crate) fn is_user_change(changes: &[&Change], steps: &[Step]) -> bool {
+    let writes =
+        |base| changes.iter().any(|it| it.kind != ChangeKind::Deleted && is_within(it.path.as_str(), base));
+    changes.iter().enumerate().any(|(index, change)| {
+        if change.from.iter().chain([&change.path]).all(|path| is_automatic(path.as_str())) {
+            return false;
+        }
+        let step = steps.get(index);
+        let is_guest = || GuestConfig::of(&change.path).is_some();
+        match change.kind {
+            ChangeKind::Touched | ChangeKind::Created(Kind::Directory) => false,
+            // The HA manager moves a config together with its status.
+            ChangeKind::Renamed if is_guest() => {
+                !(writes(HA_MANAGER_STATUS) || migrates_without_volumes(changes, steps))
+            }
+            // A start applies pending changes together with the lease, and a scheduled backup sets a lock.
+            ChangeKind::Written if is_guest() => {
+                !(writes(HA_MANAGER_STATUS) || writes(LEASES) || step.is_some_and(changes_only_the_lock))
+            }
+            _ => true,
+        }
+    })
+}
+
+/// Whether a transaction commits a migration that changes only where the guest runs, as HA and maintenance do unattended.
+fn migrates_without_volumes(changes: &[&Change], steps: &[Step]) -> bool {
+    changes
+        .iter()
+        .zip(steps)
+        .filter(|(change, _)| is_within(change.path.as_str(), "migrations"))
+        .filter_map(|(_, step)| migration::Record::parse(step.after.as_ref()?.content()).ok())
+        .any(|record| record.volumes.is_empty() && record.free_volumes.is_empty())
+}
+
+fn changes_only_the_lock(step: &Step) -> bool {
+    fn settings(content: &[u8]) -> impl Iterator<Item = &[u8]> {
+        content.split(|byte| *byte == b'\n').filter(|line| {
+            !line.is_empty() && !line.starts_with(b"lock:") && !line.starts_with(b"migrationid:")
+        })
+    }
+    let (Some(before), Some(after)) = (&step.before, &step.after) else { return false };
+    settings(before.content()).eq(settings(after.content()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Envelope, Epoch, Expect, Operation, Record, RequestId, Transaction, Tree};
+
+    const VM: &str = "nodes/a/qemu-server/100.conf";
+
+    fn put(path: &str, content: &str) -> Operation {
+        Operation::Put {
+            path: path.parse().unwrap(),
+            expect: Expect::Any,
+            content: content.to_owned().into(),
+        }
+    }
+
+    fn mkdir(path: &str) -> Operation {
+        Operation::Mkdir { path: path.parse().unwrap() }
+    }
+
+    fn rename(from: &str, to: &str) -> Operation {
+        let (from, to) = (from.parse().unwrap(), to.parse().unwrap());
+        Operation::Rename { from, to, expect: Expect::Any, no_replace: false }
+    }
+
+    fn is_by_user(operations: Vec<Operation>) -> bool {
+        let mut tree = Tree::new();
+        let directories = "ha priv priv/lease nodes nodes/a nodes/b nodes/a/qemu-server nodes/b/qemu-server";
+        for operation in directories.split(' ').map(mkdir).chain([put(VM, "memory: 16\n")]) {
+            tree.transact(1, 1, &operation).unwrap();
+        }
+        let operation = Operation::Transaction(Transaction::new(operations).unwrap());
+        let steps = tree.transact(1, 1, &operation).unwrap();
+        let (request, extensions) = (RequestId([1; 16]), Default::default());
+        let envelope = Envelope { request, origin: 1, mtime: 1, trace: None, extensions, operation };
+        let records = Record::of(Epoch::LOCAL, &[0; 32], &envelope, &[], &steps);
+        is_user_change(&Vec::from_iter(records.iter().map(|record| &record.change)), &steps)
+    }
+
+    #[test]
+    fn leases_recoveries_starts_and_backup_locks_are_automatic_and_all_else_is_by_users() {
+        let moved = || rename(VM, "nodes/b/qemu-server/100.conf");
+        for (operations, expected) in [
+            (vec![put("nodes/a/lrm_status", "x")], false),
+            (vec![mkdir("migrations")], false),
+            (vec![put(VM, "memory: 16\n"), moved(), put(HA_MANAGER_STATUS, "x")], false),
+            (vec![put(VM, "memory: 32\n"), put("priv/lease/100", "x")], false),
+            (vec![put(VM, "lock: backup\nmemory: 16\n")], false),
+            (vec![put(VM, "lock: backup\nmemory: 32\n")], true),
+            (vec![moved()], true),
+            (vec![moved(), put("priv/lease/100", "x")], true),
+            (vec![Operation::Delete { path: VM.parse().unwrap(), expect: Expect::Any }], true),
+            (vec![put("ha/resources.cfg", "x"), put(HA_MANAGER_STATUS, "x")], true),
+            (vec![put("priv/leases", "x")], true),
+            (vec![put("nodes/a/config", "x")], true),
+        ] {
+            assert_eq!(is_by_user(operations.clone()), expected, "{operations:?}");
+        }
+    }
+
+    #[test]
+    fn a_migration_is_a_users_change_only_if_it_may_have_moved_volumes() {
+        let locked = || put(VM, "lock: migrate\nmemory: 16\nmigrationid: m\n");
+        assert!(!is_by_user(vec![locked()]));
+        for (freed, expected) in [("[]", false), (r#"["local:a"]"#, true), ("damaged", true)] {
+            let record = format!(
+                r#"{{"id":"m","vmid":100,"source":"a","target":"b","state":"committed","online":true,"started":1,
+                "free_volumes":{freed}}}"#
+            );
+            let (moved, record) =
+                (rename(VM, "nodes/b/qemu-server/100.conf"), put("migrations/100.json", &record));
+            assert_eq!(is_by_user(vec![mkdir("migrations"), locked(), moved, record]), expected, "{freed}");
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! Chooses among histories that have forked, as after an override or a split under `two_node`.
+//!
+//! See `docs/internals/replication.md`, "Two histories".
+
+use std::{cmp::Reverse, collections::BTreeMap};
+
+use quorate_types::NodeId;
+
+use crate::{epoch::Epoch, lineage::Lineage, message::MemberState, tree::EMPTY_VERSION};
+
+/// The newest state of one epoch.
+#[derive(Clone, Copy)]
+struct Head<'a> {
+    node: NodeId,
+    state: &'a MemberState,
+    lineage: &'a Lineage,
+}
+
+impl Head<'_> {
+    fn common(&self, other: &Self) -> u64 {
+        self.state.epochs.common(self.state.version, &other.state.epochs, other.state.version)
+    }
+
+    fn has_own_user_changes(&self, other: &Self) -> bool {
+        self.lineage.last_user_change > self.common(other)
+    }
+
+    fn has_own_override(&self, other: &Self) -> bool {
+        let own = self.lineage.last_override;
+        own != other.lineage.last_override && own.is_some_and(|(_, version)| version >= self.common(other))
+    }
+
+    /// Whether `other` is a later epoch with no evidence of a fork. Standalone writes, and a history whose relation to the
+    /// other is unknown, are no evidence.
+    fn is_superseded_by(&self, other: &Self) -> bool {
+        if self.state.epoch >= other.state.epoch {
+            return false;
+        }
+        let common = self.common(other);
+        let has_forked =
+            self.lineage.committed > common || self.has_own_override(other) || other.has_own_override(self);
+        !has_forked || self.state.epoch == Epoch::LOCAL || common <= EMPTY_VERSION
+    }
+}
+
+/// The epoch of the history that continues; without a fork, the highest. `None` if a participant is below level 3.
+pub(crate) fn prevailing_epoch(states: &BTreeMap<NodeId, MemberState>) -> Option<Epoch> {
+    let mut newest: BTreeMap<Epoch, Head<'_>> = BTreeMap::new();
+    for (node, state) in states {
+        let head = Head { node: *node, state, lineage: &state.report.as_ref()?.lineage };
+        let progress = |head: &Head<'_>| (head.state.version, head.lineage.committed);
+        if newest.get(&state.epoch).is_none_or(|known| progress(known) < progress(&head)) {
+            newest.insert(state.epoch, head);
+        }
+    }
+    let mut heads: Vec<Head<'_>> = newest.into_values().collect();
+    eliminate(&mut heads, Head::is_superseded_by);
+    eliminate(&mut heads, |one, other| !one.has_own_user_changes(other) && other.has_own_user_changes(one));
+    eliminate(&mut heads, |one, other| !one.has_own_override(other) && other.has_own_override(one));
+    let best = heads.iter().max_by_key(|it| (it.lineage.user_changes, it.state.version, Reverse(it.node)))?;
+    Some(best.state.epoch)
+}
+
+/// Removes each head that loses to another one, unless none would remain.
+fn eliminate<'a>(heads: &mut Vec<Head<'a>>, loses: impl Fn(&Head<'a>, &Head<'a>) -> bool) {
+    let rest: Vec<_> =
+        heads.iter().filter(|one| !heads.iter().any(|other| loses(one, other))).copied().collect();
+    if !rest.is_empty() {
+        *heads = rest;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Checksum, Epochs, Report, quorum::tests::node, winner};
+
+    const SHARED: Epoch = Epoch { seq: 4, rep: 1, round: 0 };
+
+    /// A history that left the shared epoch at version 10 and committed ten more versions.
+    fn side(seq: u64, user_changes: u64, is_overridden: bool) -> MemberState {
+        let epoch = Epoch { seq, ..SHARED };
+        let lineage = Lineage {
+            version: 20,
+            committed: 20,
+            user_changes,
+            last_user_change: 10 + user_changes,
+            last_override: is_overridden.then_some((epoch, 10)),
+            ..Lineage::default()
+        };
+        MemberState {
+            epoch,
+            promised: epoch,
+            version: 20,
+            chain: [seq as u8; 32],
+            checksum: Checksum::from_bytes([seq as u8; 32]),
+            log_first: 2,
+            epochs: Epochs::new(vec![(SHARED, 2), (epoch, 11)]),
+            electorates: Default::default(),
+            report: Some(Box::new(Report { lineage, ..Report::default() })),
+        }
+    }
+
+    fn winner_of(states: impl IntoIterator<Item = MemberState>) -> u32 {
+        winner(&(1..).map(node).zip(states).collect()).get()
+    }
+
+    #[test]
+    fn users_changes_decide_then_the_override_and_never_the_ring() {
+        for (sides, expected) in [
+            (&[(0, false), (1, false)][..], 2),
+            (&[(0, true), (1, false)], 2),
+            (&[(5, false), (1, true)], 2),
+            (&[(0, false), (0, true)], 2),
+            (&[(1, true), (2, true)], 2),
+            (&[(1, false), (1, false)], 1),
+            (&[(0, true), (5, false), (1, true)], 3),
+            (&[(0, true), (1, false), (0, true)], 2),
+        ] {
+            for rings in [[8, 12, 16], [8, 16, 12], [12, 8, 16], [12, 16, 8], [16, 8, 12], [16, 12, 8]] {
+                let states = sides.iter().zip(rings).map(|(&(users, forced), seq)| side(seq, users, forced));
+                assert_eq!(winner_of(states), expected, "{sides:?} {rings:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn an_uncommitted_tail_does_not_undo_automatic_writes() {
+        let mut stale = side(8, 3, false);
+        stale.report.as_mut().unwrap().lineage.committed = 10;
+        assert_eq!(winner_of([stale, side(12, 0, false)]), 2);
+    }
+
+    #[test]
+    fn standalone_and_unrelated_histories_and_older_releases_keep_the_order_of_epochs() {
+        let standalone = MemberState { epoch: Epoch::LOCAL, ..side(8, 3, true) };
+        let unrelated = MemberState { epochs: Epochs::default(), ..side(8, 3, true) };
+        let older = MemberState { report: None, ..side(8, 3, true) };
+        for state in [standalone, unrelated, older] {
+            assert_eq!(winner_of([state, side(12, 0, false)]), 2);
+        }
+    }
+}

@@ -1,0 +1,242 @@
+//! The facts about a history that rank it against another one after a fork (`fork.rs`), and their encodings.
+//!
+//! See `docs/internals/replication.md`, "Two histories".
+
+use std::collections::BTreeSet;
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use quorate_types::NodeId;
+
+use crate::{
+    authorship::is_user_change,
+    epoch::Epoch,
+    log::{Change, Log},
+    tree::Step,
+    wire::{Put, Reader, WireError},
+};
+
+/// The first byte of an encoded lineage. Later formats may only append fields.
+const FORMAT: u8 = 1;
+/// Key of the lineage in [`Space::Meta`](crate::Space::Meta). Releases up to 0.2.0 ignore it.
+pub(crate) const LINEAGE_KEY: &[u8] = b"lineage";
+const NODES_MAX: usize = 4096;
+
+/// A summary of one history. A replica that adopts a history adopts its lineage.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Lineage {
+    /// The version up to which changes have been counted.
+    pub version: u64,
+    /// A lower bound of the version that the cluster has committed. Standalone writes never raise it.
+    pub committed: u64,
+    /// The number of transactions with users' changes.
+    pub user_changes: u64,
+    /// The version of the last of them.
+    pub last_user_change: u64,
+    /// The last epoch in which an override gave up nodes, and the version at which it began.
+    pub last_override: Option<(Epoch, u64)>,
+    /// The nodes that the active override has given up and that have not returned.
+    pub given_up: BTreeSet<NodeId>,
+}
+
+impl Lineage {
+    /// Counts the log's new records. `steps` is the transaction that made them, or empty.
+    pub(crate) fn follow(&mut self, log: &Log, steps: &[Step]) {
+        // Versions that the log no longer has may have been users' changes.
+        let compacted = log.first().saturating_sub(1);
+        if compacted > self.version {
+            self.user_changes = self.user_changes.saturating_add(compacted - self.version);
+            self.last_user_change = compacted;
+        }
+        let changes: Vec<&Change> = log.after(self.version).map(|record| &record.change).collect();
+        for transaction in changes.split_inclusive(|change| !change.more) {
+            if is_user_change(transaction, steps) {
+                self.user_changes = self.user_changes.saturating_add(1);
+                self.last_user_change = transaction[transaction.len() - 1].version;
+            }
+        }
+        self.version = log.tip();
+    }
+
+    /// The lineage of an epoch that begins at `version`, given the participants' reports.
+    pub(crate) fn begin<'a>(
+        mut self,
+        epoch: Epoch,
+        version: u64,
+        reports: impl Iterator<Item = &'a Report>,
+    ) -> Self {
+        let overriding = reports.filter(|report| !report.overridden.is_empty());
+        let Some(report) = overriding.max_by_key(|report| report.gives_up) else {
+            self.given_up.clear();
+            return self;
+        };
+        if report.gives_up && !report.overridden.is_subset(&self.given_up) {
+            self.last_override = Some((epoch, version));
+            self.given_up.clone_from(&report.overridden);
+        }
+        self.given_up.retain(|node| report.overridden.contains(node));
+        self
+    }
+
+    /// The stored form, for a replica in `epoch`.
+    pub(crate) fn to_stored(&self, epoch: Epoch) -> Bytes {
+        let mut out = self.encode();
+        out.put_epoch(epoch);
+        out.freeze()
+    }
+
+    /// The lineage of a loaded replica. It is rebuilt from the log unless the stored one matches: an older release may have
+    /// changed the store since.
+    pub(crate) fn load(stored: Option<Bytes>, epoch: Epoch, log: &Log) -> Self {
+        let decode = |bytes| {
+            let mut reader = Reader::new(bytes);
+            let lineage = Self::decode(&mut reader).ok()?;
+            (reader.epoch().ok()? == epoch && lineage.version == log.tip()).then_some(lineage)
+        };
+        let mut lineage = stored.and_then(decode).unwrap_or_default();
+        lineage.follow(log, &[]);
+        lineage
+    }
+
+    fn encode(&self) -> BytesMut {
+        let mut out = BytesMut::with_capacity(96);
+        out.put_u8(FORMAT);
+        for number in [self.version, self.committed, self.user_changes, self.last_user_change] {
+            out.put_u64_le(number);
+        }
+        out.put_u8(self.last_override.is_some().into());
+        if let Some((epoch, version)) = self.last_override {
+            out.put_epoch(epoch);
+            out.put_u64_le(version);
+        }
+        out.put_nodes(&Vec::from_iter(self.given_up.iter().copied()));
+        out
+    }
+
+    fn decode(reader: &mut Reader) -> Result<Self, WireError> {
+        let format = reader.u8()?;
+        if format < FORMAT {
+            return Err(WireError::Unknown { what: "lineage format", value: format.into() });
+        }
+        Ok(Self {
+            version: reader.u64()?,
+            committed: reader.u64()?,
+            user_changes: reader.u64()?,
+            last_user_change: reader.u64()?,
+            last_override: if reader.flag("override")? {
+                Some((reader.epoch()?, reader.u64()?))
+            } else {
+                None
+            },
+            given_up: reader.nodes(NODES_MAX)?.into_iter().collect(),
+        })
+    }
+}
+
+/// The level 3 part of a [`MemberState`](crate::MemberState).
+///
+/// It precedes the `State` message as a `Piece` without recipients, which older releases drop silently. They would reject a
+/// longer `State`, and after a restart the sender does not know their levels yet.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Report {
+    /// The sender's history.
+    pub lineage: Lineage,
+    /// The absent nodes if the expected votes are overridden, else empty.
+    pub overridden: BTreeSet<NodeId>,
+    /// The override was meant for this round: the sender has not merely inherited it from an earlier ring.
+    pub gives_up: bool,
+    /// The sender has held the QDevice's vote without a gap since an epoch in which it took part.
+    pub is_witness: bool,
+}
+
+impl Report {
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut out = self.lineage.encode();
+        out.put_nodes(&Vec::from_iter(self.overridden.iter().copied()));
+        out.put_u8(self.gives_up.into());
+        out.put_u8(self.is_witness.into());
+        out.freeze()
+    }
+
+    pub(crate) fn decode(bytes: Bytes) -> Result<Self, WireError> {
+        let mut reader = Reader::new(bytes);
+        Ok(Self {
+            lineage: Lineage::decode(&mut reader)?,
+            overridden: reader.nodes(NODES_MAX)?.into_iter().collect(),
+            gives_up: reader.flag("gives up")?,
+            is_witness: reader.flag("witness")?,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::quorum::tests::node;
+
+    const FORMAT_1: &[u8] = include_bytes!("../tests/data/lineage-v1");
+
+    fn epoch(seq: u64) -> Epoch {
+        Epoch { seq, rep: 1, round: 0 }
+    }
+
+    fn sample() -> Lineage {
+        Lineage {
+            version: 90,
+            committed: 89,
+            user_changes: 7,
+            last_user_change: 40,
+            last_override: Some((epoch(8), 50)),
+            given_up: [2, 3].map(node).into(),
+        }
+    }
+
+    #[test]
+    fn format_1_is_read_and_written() {
+        assert_eq!(Lineage::load(Some(FORMAT_1.into()), epoch(12), &Log::new(90, [0; 32])), sample());
+        assert_eq!(sample().to_stored(epoch(12)), FORMAT_1);
+    }
+
+    #[test]
+    fn a_record_that_an_older_release_left_behind_is_rebuilt() {
+        for (seq, version) in [(16, 90), (12, 95)] {
+            let lineage = Lineage::load(Some(FORMAT_1.into()), epoch(seq), &Log::new(version, [0; 32]));
+            assert_eq!((lineage.committed, lineage.last_override), (0, None));
+            assert_eq!(lineage.last_user_change, version);
+        }
+    }
+
+    #[test]
+    fn an_override_is_recorded_only_when_it_gives_up_more_nodes() {
+        let mut lineage = Lineage::default();
+        for (seq, absent, gives_up, recorded) in [
+            (1, &[4, 5][..], true, 1),
+            (2, &[3, 4, 5], false, 1),
+            (3, &[5], true, 1),
+            (4, &[4, 5], true, 4),
+            (5, &[], true, 4),
+            (6, &[5], false, 4),
+            (7, &[5], true, 7),
+        ] {
+            let overridden = absent.iter().copied().map(node).collect();
+            let report = Report { overridden, gives_up, ..Report::default() };
+            lineage = lineage.begin(epoch(seq), seq, [&report].into_iter());
+            assert_eq!(lineage.last_override, Some((epoch(recorded), recorded)), "epoch {seq}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn a_report_round_trips_and_is_rejected_when_truncated(
+            (version, gives_up, is_witness) in any::<(u64, bool, bool)>(),
+            overridden in prop::collection::btree_set((1..9_u32).prop_map(node), 0..4),
+            cut: prop::sample::Index,
+        ) {
+            let report = Report { lineage: Lineage { version, ..sample() }, overridden, gives_up, is_witness };
+            let bytes = report.encode();
+            prop_assert!(Report::decode(bytes.slice(..cut.index(bytes.len()))).is_err());
+            prop_assert_eq!(Report::decode(bytes), Ok(report));
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! Sends, receives and stores the level 3 part of a replica's state (`lineage.rs`).
+
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use quorate_types::NodeId;
+
+use super::{Replica, phase::Phase};
+use crate::{
+    epoch::Epoch,
+    level::Feature,
+    lineage::{Lineage, Report},
+    message::{Message, RoundId, StreamKind},
+    quorum::QuorumView,
+};
+
+/// The parts of a quorum view that take effect only through a round.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) struct Reported {
+    pub(super) tenure: Option<u64>,
+    /// The expected votes under an override.
+    overridden: Option<u32>,
+}
+
+impl Replica {
+    pub(super) fn supports_lineage(&self) -> bool {
+        self.settings.level >= Feature::Lineage.level()
+    }
+
+    fn view_of_ring(&self) -> Option<&QuorumView> {
+        self.view.as_ref().filter(|view| self.group.as_ref().is_some_and(|group| group.ring == view.ring))
+    }
+
+    pub(super) fn own_report(&self) -> Option<Box<Report>> {
+        let view = self.view_of_ring();
+        let overridden = view.filter(|view| view.is_overridden);
+        let device = view.and_then(|view| view.device.as_ref());
+        self.supports_lineage().then(|| {
+            Box::new(Report {
+                lineage: self.lineage.clone(),
+                overridden: overridden.iter().flat_map(|view| view.absent.iter().copied()).collect(),
+                gives_up: overridden.is_some_and(|view| self.gives_up(view)),
+                is_witness: self.has_kept_vote() && device.is_some_and(|device| device.is_exclusive),
+            })
+        })
+    }
+
+    /// Whether this round gives up the absent nodes. A node that returns to an overridden ring inherits its expected votes, and
+    /// must not claim the override for its own history while the overriding replica is slow or gone.
+    fn gives_up(&self, view: &QuorumView) -> bool {
+        let device = view.device.as_ref().filter(|device| device.tenure.is_some());
+        let Phase::Exchange(exchange) = &self.phase else { return false };
+        let taking_part =
+            view.votes_of(&exchange.participants).saturating_add(device.map_or(0, |it| it.votes));
+        self.overridden_in == Some(view.ring) || view.expected_votes <= taking_part
+    }
+
+    /// Notes an override that `next` brings to the unchanged ring of the current view.
+    pub(super) fn note_override(&mut self, next: &QuorumView) {
+        let is_lowered = |view: &QuorumView| {
+            (view.ring, &view.votes) == (next.ring, &next.votes) && next.expected_votes < view.expected_votes
+        };
+        if next.is_overridden && self.view.as_ref().is_some_and(is_lowered) {
+            self.overridden_in = Some(next.ring);
+        }
+    }
+
+    fn to_report(&self) -> Reported {
+        let overridden = self.view_of_ring().filter(|view| view.is_overridden && !view.absent.is_empty());
+        Reported { tenure: self.tenure(), overridden: overridden.map(|view| view.expected_votes) }
+    }
+
+    pub(super) fn send_report(&mut self, round: RoundId, report: &Report) {
+        self.reported = self.to_report();
+        let (to, kind, bytes) = (Vec::new(), StreamKind::Delta, report.encode());
+        self.send_control(Message::Piece { round, to, kind, first: true, last: true, bytes });
+    }
+
+    /// Keeps a report for its sender's next message, which is the `State`.
+    pub(super) fn member_report(&mut self, from: NodeId, round: RoundId, bytes: Bytes) {
+        match Report::decode(bytes) {
+            Ok(report) => drop(self.pending_reports.insert(from, (round, Box::new(report)))),
+            Err(error) => self.unreadable(from, &error),
+        }
+    }
+
+    /// Starts one round for each tenure or override that begins during an epoch.
+    pub(super) fn follow_report(&mut self, now: Instant) {
+        if !matches!(self.phase, Phase::Active(_)) || !self.supports_lineage() || !self.may_start() {
+            return;
+        }
+        let (old, new) = (self.reported, self.to_report());
+        self.reported = new;
+        let has_begun = (new.tenure.is_some() && new.tenure != old.tenure)
+            || (new.overridden.is_some() && new.overridden != old.overridden);
+        if has_begun && self.start_at.is_none() {
+            self.arm(now, Duration::ZERO);
+        }
+    }
+
+    /// The lineage for the next batch; `None` while the history is standalone.
+    pub(super) fn stored_lineage(&self) -> Option<Bytes> {
+        if self.epoch == Epoch::LOCAL || !self.supports_lineage() {
+            return None;
+        }
+        // The only participant of an epoch commits by storing this very batch.
+        let is_alone = |nodes: &BTreeSet<NodeId>| nodes.iter().eq([&self.settings.node]);
+        let commits =
+            matches!((&self.phase, &self.begun), (Phase::Active(_), Some((_, nodes))) if is_alone(nodes));
+        let committed = if commits { self.tree.version() } else { self.lineage.committed };
+        Some(Lineage { committed, ..self.lineage.clone() }.to_stored(self.epoch))
+    }
+}

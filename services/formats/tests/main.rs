@@ -1,8 +1,0 @@
-//! The integration tests of `quorate-formats`, linked into one executable.
-
-mod credentials;
-mod files;
-mod ha_status;
-mod schemas;
-mod settings;
-mod syntax;

@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-QWHA5DDY.js";import"./chunk-IVAZR5ZO.js";import"./chunk-UNXQYICV.js";import"./chunk-MH5MQGV4.js";import"./chunk-YV4AGBUJ.js";import"./chunk-EGYI3FZI.js";export{c as NodeActions,b as nodeMenu,a as startMaintenance};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-IBPF74AX.js";import"./chunk-HCNMQARZ.js";import"./chunk-UNXQYICV.js";import"./chunk-MH5MQGV4.js";import"./chunk-YV4AGBUJ.js";import"./chunk-EGYI3FZI.js";export{a as BULK,b as BulkActions};

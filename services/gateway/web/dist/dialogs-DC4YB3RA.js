@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-W7QN6PUZ.js";import"./chunk-ITMXX7MD.js";import"./chunk-FRRAUYXK.js";import"./chunk-UNXQYICV.js";import"./chunk-RHI7RQPL.js";import"./chunk-PBEFOXDX.js";import"./chunk-MH5MQGV4.js";import"./chunk-YV4AGBUJ.js";import"./chunk-EGYI3FZI.js";export{b as RollbackDialog,a as SnapshotDialog};

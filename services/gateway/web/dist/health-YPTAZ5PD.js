@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-NSY763IS.js";import"./chunk-LFWYUNFX.js";import"./chunk-76G53LUQ.js";import"./chunk-UNXQYICV.js";import"./chunk-MH5MQGV4.js";import"./chunk-YV4AGBUJ.js";import"./chunk-EGYI3FZI.js";export{b as Health,a as HealthCard};

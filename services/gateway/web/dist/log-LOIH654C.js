@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-Y6ZQEZ5E.js";import"./chunk-LFWYUNFX.js";import"./chunk-V352K3RU.js";import"./chunk-OPKREDKD.js";import"./chunk-HZZILK6L.js";import"./chunk-RHI7RQPL.js";import"./chunk-PBEFOXDX.js";import"./chunk-MH5MQGV4.js";import"./chunk-YV4AGBUJ.js";import"./chunk-EGYI3FZI.js";export{b as ClusterLog,a as RecentLog};

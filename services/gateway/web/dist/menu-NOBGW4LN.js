@@ -1,1 +1,0 @@
-import{a,b,c,d,e}from"./chunk-NYJFF6AZ.js";import"./chunk-WMPKXUKI.js";import"./chunk-ITMXX7MD.js";import"./chunk-FRRAUYXK.js";import"./chunk-UNXQYICV.js";import"./chunk-RHI7RQPL.js";import"./chunk-PBEFOXDX.js";import"./chunk-MH5MQGV4.js";import"./chunk-YV4AGBUJ.js";import"./chunk-EGYI3FZI.js";export{e as guestMenu,d as moreItems,a as open,b as powerActions,c as powerItem};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-WIQ3D4UB.js";import"./chunk-IBYJFRY3.js";import"./chunk-QWHA5DDY.js";import"./chunk-IVAZR5ZO.js";import"./chunk-ENXXHE6M.js";import"./chunk-76G53LUQ.js";import"./chunk-UNXQYICV.js";import"./chunk-MH5MQGV4.js";import"./chunk-YV4AGBUJ.js";import"./chunk-EGYI3FZI.js";export{a as NodeTable,b as Nodes};

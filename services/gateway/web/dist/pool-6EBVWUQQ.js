@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-MUESZ56A.js";import"./chunk-M3AQQNIZ.js";import"./chunk-GF3KKUWJ.js";import"./chunk-UNXQYICV.js";import"./chunk-MH5MQGV4.js";import"./chunk-YV4AGBUJ.js";import"./chunk-EGYI3FZI.js";export{a as PoolMembers,b as Pools};

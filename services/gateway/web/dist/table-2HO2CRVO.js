@@ -1,1 +1,0 @@
-import{a}from"./chunk-Y4R26OYV.js";import"./chunk-V352K3RU.js";import"./chunk-OPKREDKD.js";import"./chunk-RHI7RQPL.js";import"./chunk-PBEFOXDX.js";import"./chunk-MH5MQGV4.js";import"./chunk-YV4AGBUJ.js";import"./chunk-EGYI3FZI.js";export{a as TaskTable};

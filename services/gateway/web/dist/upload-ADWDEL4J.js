@@ -1,1 +1,0 @@
-import{c as a}from"./chunk-ICP26AND.js";import"./chunk-DS3USEPV.js";import"./chunk-ENXXHE6M.js";import"./chunk-NN6NWWIO.js";import"./chunk-V352K3RU.js";import"./chunk-OPKREDKD.js";import"./chunk-FRRAUYXK.js";import"./chunk-RHI7RQPL.js";import"./chunk-PBEFOXDX.js";import"./chunk-MH5MQGV4.js";import"./chunk-YV4AGBUJ.js";import"./chunk-EGYI3FZI.js";export{a as UploadDialog};

@@ -1,0 +1,170 @@
+//! The handle of a running container, and its persisted run state.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::{Path, PathBuf},
+    sync::atomic::{AtomicBool, Ordering},
+};
+
+use guest_core::container::log;
+use guestd_host::{console::Slots, guard::fencing_failure, process::Process};
+use guestd_volumes::Node;
+use parking_lot::Mutex;
+use quorate_daemon::atomic_file::AtomicWrite;
+use quorate_lxc::Volumes;
+use quorate_state::Format;
+use quorate_types::Vmid;
+use serde::{Deserialize, Serialize};
+use tokio_util::sync::CancellationToken;
+
+use crate::{error::Error, guard, launch, loop_device};
+
+/// The file with `RunState` in a container's run directory.
+pub const RUN_STATE_FILE: &str = "container.json";
+
+/// The state that a restarted guestd needs in order to reattach.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RunState {
+    /// When it was started, in seconds since 1970.
+    pub(crate) started: u64,
+    /// The image with its root.
+    pub(crate) image: PathBuf,
+    /// It was asked to shut down, and has time until then, in seconds since 1970.
+    #[serde(rename = "ends_by")]
+    pub(crate) shutdown_deadline: Option<u64>,
+    /// The images that it has mounted exclusively, by key. Empty if a release without mount points started it.
+    #[serde(default)]
+    pub(crate) volumes: BTreeMap<String, PathBuf>,
+    /// The CPUs that it is bound to.
+    #[serde(default)]
+    pub(crate) cpus: Vec<usize>,
+}
+
+impl RunState {
+    /// Waits until its images are no longer mounted.
+    pub(crate) async fn wait_until_unmounted(&self, vmid: Vmid, directory: &Path) {
+        // HA may have started it elsewhere, and nodes that share a host also share its loop devices.
+        if let Some(volumes) = Volumes::load(directory) {
+            return loop_device::wait_while(vmid, &self.image, || volumes.is_in_use()).await;
+        }
+        for image in std::iter::once(&self.image).chain(self.volumes.values()) {
+            loop_device::wait_until_detached(vmid, image).await;
+        }
+    }
+}
+
+/// A container that runs.
+#[derive(Debug)]
+pub struct Container {
+    /// The guest.
+    pub vmid: Vmid,
+    /// Its monitor.
+    pub process: Process,
+    /// Its directory of small files.
+    pub(crate) directory: PathBuf,
+    /// What LXC knows its node by.
+    pub(crate) lxc_path: PathBuf,
+    /// Cancelled when it is over and all of it is cleared away.
+    pub cleaned_up: CancellationToken,
+    /// Held by the clients of its console.
+    pub consoles: Slots,
+    pub(crate) run_state: Mutex<RunState>,
+    exit_expected: AtomicBool,
+}
+
+impl Container {
+    pub(crate) fn new(node: &Node, vmid: Vmid, process: Process, run_state: RunState) -> Self {
+        Self {
+            vmid,
+            process,
+            directory: node.guest_run_dir(vmid),
+            lxc_path: launch::lxc_path(node),
+            cleaned_up: CancellationToken::new(),
+            consoles: Slots::default(),
+            exit_expected: AtomicBool::new(run_state.shutdown_deadline.is_some()),
+            run_state: Mutex::new(run_state),
+        }
+    }
+
+    /// When it was started, in seconds since 1970.
+    pub fn started(&self) -> u64 {
+        self.run_state.lock().started
+    }
+
+    /// The MAC addresses that it was started with.
+    pub fn mac_addresses(&self) -> std::io::Result<Vec<String>> {
+        let settings = fs::read_to_string(quorate_lxc::ContainerFiles(&self.directory).settings())?;
+        Ok(settings.lines().filter_map(|line| Some(line.split_once(".hwaddr = ")?.1.to_owned())).collect())
+    }
+
+    /// The images that it has mounted exclusively.
+    pub fn images(&self) -> Vec<PathBuf> {
+        let run_state = self.run_state.lock();
+        run_state.volumes.values().chain([&run_state.image]).cloned().collect()
+    }
+
+    /// The key under which it has an image mounted, if it has.
+    pub fn key_of(&self, image: &Path) -> Result<Option<String>, Error> {
+        let run_state = self.run_state.lock();
+        if run_state.volumes.is_empty() && run_state.image == image {
+            let reason = "an earlier release started the container; reboot it first".to_owned();
+            return Err(Error::container(self.vmid, "rootfs")(reason));
+        }
+        Ok(run_state.volumes.iter().find(|(_, path)| *path == image).map(|(key, _)| key.clone()))
+    }
+
+    /// The arguments of nsenter(1) for the namespace in which its file systems are mounted.
+    pub fn nsenter_arguments(&self) -> [String; 2] {
+        [format!("--target={}", self.process.pid()), "--mount".to_owned()]
+    }
+
+    /// Until when it may shut down, in seconds since 1970; `None`: nobody has asked it to.
+    pub fn shutdown_deadline(&self) -> Option<u64> {
+        self.run_state.lock().shutdown_deadline
+    }
+
+    /// Takes note of that, for the next guestd as well.
+    pub(crate) fn set_shutdown_deadline(&self, shutdown_deadline: Option<u64>) {
+        let mut run_state = self.run_state.lock();
+        run_state.shutdown_deadline = shutdown_deadline;
+        self.exit_expected.store(shutdown_deadline.is_some(), Ordering::Relaxed);
+        // Its directory is cleared away with it, and it may be over at this moment.
+        if let Err(error) = save_run_state(&self.directory, &run_state)
+            && self.directory.join(RUN_STATE_FILE).exists()
+        {
+            let error = quorate_daemon::telemetry::chain(&error);
+            tracing::warn!(
+                vmid = self.vmid.get(),
+                error,
+                "cannot save the container's shutdown deadline; a restart of guestd will lose it"
+            );
+        }
+    }
+
+    /// Waits until it has exited and its volumes are released. Returns the cause, unless the exit was requested.
+    pub async fn ended(&self) -> Option<String> {
+        let (vmid, run_state) = (self.vmid, self.run_state.lock().clone());
+        self.process.exited().await;
+        run_state.wait_until_unmounted(vmid, &self.directory).await;
+        guard::retire(&self.directory).await;
+        let was_expected = self.exit_expected.load(Ordering::Relaxed);
+        let output = fs::read(self.directory.join(launch::LOG)).unwrap_or_default();
+        let failure = log::failure(&String::from_utf8_lossy(&output)).filter(|_| !was_expected);
+        let failure = failure.map(|why| format!("the container exited unexpectedly: {why}"));
+        fencing_failure(&self.directory).or(failure)
+    }
+}
+
+/// Writes the run state atomically.
+pub(crate) fn save_run_state(directory: &Path, run_state: &RunState) -> Result<(), Error> {
+    let path = directory.join(RUN_STATE_FILE);
+    let text = serde_json::to_vec(&Format::V1.marked(run_state))
+        .expect("numbers and a path that came from text are JSON");
+    AtomicWrite::new().no_sync().write(&path, text).map_err(Error::file(path))
+}
+
+/// What was written down; `None` if there is no container.
+pub(crate) fn load_run_state(directory: &Path) -> Option<RunState> {
+    serde_json::from_slice(&fs::read(directory.join(RUN_STATE_FILE)).ok()?).ok()
+}

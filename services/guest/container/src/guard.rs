@@ -1,0 +1,188 @@
+//! Containers under HA: arming the guard before the init runs, and fencing.
+//!
+//! The guard needs LXC's monitor, which exists only once the start is under way. So a hook holds the start back until guestd has
+//! armed the guard. If guestd stops or dies before that, the hook fails, and the container never runs unguarded.
+
+use std::{
+    fs,
+    os::unix::fs::FileExt as _,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use guest_core::container::shell_word;
+use guestd_host::{Error as HostError, guard::find_guard};
+use guestd_volumes::{Node, Storages};
+use quorate_lxc::{ContainerFiles, Processes, Volumes};
+use quorate_types::Vmid;
+
+use crate::{Container, container::RunState, error::Error, launch, stage};
+
+/// Waits up to 30 s for [`ARMED`]. Deleting the script fails it at once.
+const HOOK_SCRIPT: &str = r#"tries=0
+until [ -e "${0%/*}/guard.armed" ]; do
+    tries=$((tries + 1))
+    [ "$tries" -le 600 ] && [ -e "$0" ] || exit 1
+    sleep 0.05
+done
+"#;
+/// The file with that script, in the run directory.
+const HOOK: &str = "guard.sh";
+/// Exists once a guard has been armed.
+const ARMED: &str = "guard.armed";
+/// Interval between looks for the monitor.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// A guard that is not stopped notices the end of its container sooner than this.
+const RETIRE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Multiple mount protection watches a volume for longer than this before it rejects a mount.
+pub(crate) const MMP_WAIT: Duration = Duration::from_secs(10);
+
+/// Writes the hook, and returns the line that adds it to LXC's configuration.
+pub(crate) fn install_hook(directory: &Path) -> Result<String, Error> {
+    let path = directory.join(HOOK);
+    fs::write(&path, HOOK_SCRIPT).map_err(Error::file(&path))?;
+    Ok(format!("lxc.hook.pre-start = sh {}\n", shell_word(&path.to_string_lossy())))
+}
+
+/// Completes `starting`, and arms the guard as soon as the monitor exists. Must not run in the container's mount namespace, which
+/// the guard would keep alive.
+pub(crate) async fn start_guarded<T>(
+    node: &Node,
+    vmid: Vmid,
+    run_state: &RunState,
+    epoch: u64,
+    starting: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
+    let directory = node.guest_run_dir(vmid);
+    let has_monitor = async {
+        while launch::find(&directory).is_none() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    let mut starting = std::pin::pin!(starting);
+    tokio::select! {
+        biased;
+        // Only with an error, since the hook has not let it pass.
+        failed = &mut starting => return failed,
+        () = has_monitor => {}
+    }
+    let armed = arm(node, vmid, run_state, epoch).await;
+    if armed.is_err() {
+        let _ = fs::remove_file(directory.join(HOOK));
+    }
+    armed.and(starting.await)
+}
+
+async fn arm(node: &Node, vmid: Vmid, run_state: &RunState, epoch: u64) -> Result<(), Error> {
+    let (directory, stage) = (node.guest_run_dir(vmid), stage::directory(node));
+    let points: Vec<PathBuf> =
+        run_state.volumes.keys().map(|key| stage::volume_directory(&stage, key)).collect();
+    // An earlier release did not list the volumes, and then only the path of the root image is known.
+    if !points.is_empty() {
+        let failed = |error| {
+            Error::from(HostError::GuardFailed {
+                vmid: vmid.get(),
+                reason: format!("cannot list its volumes: {error}"),
+            })
+        };
+        Volumes::record(&directory, &points).map_err(failed)?;
+    }
+    guestd_host::guard::arm(&node.root, vmid, &directory, epoch).await?;
+    let path = directory.join(ARMED);
+    fs::write(&path, "").map_err(Error::file(path))
+}
+
+/// Waits for the guard of a container that has exited. It first kills an init that has outlived its monitor, and it must not
+/// meet the next container in this directory.
+pub(crate) async fn retire(directory: &Path) {
+    if let Some(guard) = find_guard(directory)
+        && tokio::time::timeout(RETIRE_TIMEOUT, guard.exited()).await.is_err()
+    {
+        let _ = guard.kill();
+    }
+}
+
+/// Kills all processes of the container with this run directory.
+pub(crate) fn fence(directory: &Path) {
+    if let Some(mut processes) = Processes::open(directory) {
+        processes.kill();
+        processes.thaw_file_systems();
+    }
+}
+
+impl Container {
+    /// Whether its HA guard is alive and not stopped.
+    pub fn is_guarded(&self) -> bool {
+        guestd_host::guard::is_guarded(&self.directory)
+    }
+
+    /// Starts a guard in this lease epoch, unless the container has exited.
+    pub async fn start_guard(&self, node: &Node, epoch: u64) -> Result<(), Error> {
+        if Processes::open(&self.directory).is_none() {
+            return Ok(());
+        }
+        let run_state = self.run_state.lock().clone();
+        arm(node, self.vmid, &run_state, epoch).await
+    }
+
+    /// Kills all its processes at once, without LXC's help.
+    pub fn fence(&self) {
+        fence(&self.directory);
+    }
+
+    /// The file in which the helper that freezes its file systems is recorded.
+    pub(crate) fn freezer_pid(&self) -> PathBuf {
+        ContainerFiles(&self.directory).freezer_pid()
+    }
+}
+
+/// The key of a volume that multiple mount protection marks as mounted, although this node has released it.
+pub(crate) async fn mounted_elsewhere(storages: &Storages, run_state: &RunState) -> Option<String> {
+    for (key, image) in &run_state.volumes {
+        let path = image.clone();
+        let read = move || Ok(has_mount_mark(&path).unwrap_or(false));
+        if storages.place_of(image).await.io(read).await.unwrap_or(false) {
+            return Some(key.clone());
+        }
+    }
+    None
+}
+
+/// Source: `Documentation/filesystems/ext4/{super,mmp}.rst` of Linux.
+fn has_mount_mark(image: &Path) -> std::io::Result<bool> {
+    const SUPERBLOCK: u64 = 1024;
+    const MMP_MAGIC: u32 = 0x004d_4d50;
+    const MMP_CLEAN: u32 = 0xff4d_4d50;
+
+    let file = fs::File::open(image)?;
+    let word = |offset: u64| {
+        let mut bytes = [0; 4];
+        file.read_exact_at(&mut bytes, offset).map(|()| u32::from_le_bytes(bytes))
+    };
+    let block_size = 1024_u64 << word(SUPERBLOCK + 0x18)?.min(6);
+    let block = u64::from(word(SUPERBLOCK + 0x168)?) * block_size;
+    Ok(word(block)? == MMP_MAGIC && word(block + 4)? != MMP_CLEAN)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    #[test]
+    fn the_hook_passes_only_once_the_guard_is_armed() {
+        for is_armed in [true, false] {
+            let directory = tempfile::tempdir().unwrap();
+            let line = install_hook(directory.path()).unwrap();
+            let command = line.strip_prefix("lxc.hook.pre-start = ").unwrap();
+            let mut hook = Command::new("sh").args(["-c", command]).spawn().unwrap();
+            if is_armed {
+                fs::write(directory.path().join(ARMED), "").unwrap();
+            } else {
+                fs::remove_file(directory.path().join(HOOK)).unwrap();
+            }
+            assert_eq!(hook.wait().unwrap().success(), is_armed);
+        }
+    }
+}

@@ -1,0 +1,39 @@
+//! The LXC containers of guestd.
+//!
+//! A container is tracked through its monitor process, which is not a child of this daemon and exits last. Its file systems are
+//! mounted only in the monitor's mount namespace. It counts as stopped once the devices of its images are released: then no
+//! process is left, and all its writes are in the files.
+//!
+//! This crate reads no guest's configuration and takes no guest lock: its caller does, and passes the configuration in.
+//!
+//! | file | holds |
+//! |---|---|
+//! | `containers.rs`, `container.rs` | [`Containers`], the table of running containers; the handle of one |
+//! | `launch.rs`, `stop.rs` | starting LXC and reattaching to it; shutdown and stop |
+//! | `stage.rs`, `staging.rs`, `loop_device.rs` | the private mount namespace; abandoning it; images as block devices |
+//! | `root_fs.rs` | confined access to a container's files |
+//! | `volumes.rs` | locating, formatting, freezing and copying volumes |
+//! | `network.rs`, `interfaces.rs` | veth devices on bridges; the interfaces inside a container |
+//! | `attach.rs` | commands and consoles |
+//! | `guard.rs` | the HA guard, and fencing |
+
+pub mod attach;
+mod container;
+mod containers;
+mod error;
+mod guard;
+mod interfaces;
+pub mod launch;
+pub mod loop_device;
+mod network;
+pub mod root_fs;
+pub mod stage;
+mod staging;
+mod stop;
+pub mod volumes;
+
+pub use self::{
+    container::{Container, RUN_STATE_FILE},
+    containers::{Containers, InitSystems},
+    error::Error,
+};

@@ -1,0 +1,122 @@
+//! Loop devices: attaching an image, and whether one is still attached in any mount namespace. A volume that is a block device
+//! needs none, and counts as attached while it is mounted.
+
+use std::{
+    fs,
+    os::unix::fs::{FileTypeExt as _, OpenOptionsExt as _},
+    path::{Path, PathBuf},
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use guestd_volumes::{Storages, blocking};
+use nix::sys::statfs::{FsType, statfs};
+use quorate_types::Vmid;
+
+use crate::{error::Error, stage::run};
+
+/// The kernel sends no notification when a loop device is detached.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// After this time, log why an exited container still counts as running.
+const WARN_AFTER: Duration = Duration::from_secs(10);
+/// `CIFS_MAGIC_NUMBER` and `SMB2_MAGIC_NUMBER`. Source: statfs(2).
+const CIFS_MAGICS: [nix::libc::__fsword_t; 2] = [0xff53_4d42, 0xfe53_4d42];
+
+/// A loop device that the kernel detaches once this is dropped and nothing has it mounted.
+pub(crate) struct LoopDevice {
+    path: PathBuf,
+    _open: fs::File,
+}
+
+impl LoopDevice {
+    /// Attaches an image. One that cannot be written, such as a template's, is attached read-only.
+    pub(crate) fn attach(image: &Path, read_only: bool) -> Result<Self, String> {
+        let read_only = read_only || fs::OpenOptions::new().write(true).open(image).is_err();
+        let mut command = Command::new("losetup");
+        command.args(["--find", "--show"]).args(read_only.then_some("--read-only"));
+        // CIFS loses the writes that are still cached when the device is detached, and then fails the next access.
+        command.args(is_on_cifs(image).then_some("--direct-io=on")).arg(image);
+        let path = PathBuf::from(run(&mut command)?);
+        let open = fs::File::open(&path);
+        // While the device is open, this only marks it for detaching.
+        run(Command::new("losetup").arg("--detach").arg(&path))?;
+        let open = open.map_err(|error| format!("cannot open {}: {error}", path.display()))?;
+        Ok(Self { path, _open: open })
+    }
+
+    /// The device node.
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+}
+
+fn is_on_cifs(image: &Path) -> bool {
+    statfs(image).is_ok_and(|found| CIFS_MAGICS.map(FsType).contains(&found.filesystem_type()))
+}
+
+/// Whether a volume's path is a block device.
+pub(crate) fn is_device(image: &Path) -> bool {
+    // Any other path may be on a share that does not respond.
+    image.starts_with("/dev")
+        && fs::metadata(image).is_ok_and(|metadata| metadata.file_type().is_block_device())
+}
+
+/// The device itself if it is mounted, or a loop device that has this image as its backing file. Source: `Documentation/ABI/testing/sysfs-block-loop` of Linux.
+pub async fn device_of(storages: &Storages, image: &Path) -> Result<Option<PathBuf>, Error> {
+    let path = image.to_owned();
+    storages.place_of(image).await.io_as(move || Ok(find_device(&resolve(path)))).await
+}
+
+/// The path by which the kernel knows an image. Blocks if its share does.
+fn resolve(image: PathBuf) -> PathBuf {
+    if is_device(&image) { image } else { fs::canonicalize(&image).unwrap_or(image) }
+}
+
+/// [`device_of`] a resolved path. Does not touch its share.
+fn find_device(image: &Path) -> Option<PathBuf> {
+    if is_device(image) {
+        // Source: open(2), `O_EXCL`.
+        let opened = fs::OpenOptions::new().read(true).custom_flags(nix::libc::O_EXCL).open(image);
+        return opened
+            .is_err_and(|error| error.kind() == std::io::ErrorKind::ResourceBusy)
+            .then(|| image.to_owned());
+    }
+    fs::read_dir("/sys/block").into_iter().flatten().flatten().find_map(|device| {
+        let file = fs::read_to_string(device.path().join("loop/backing_file")).ok()?;
+        (Path::new(file.trim_end_matches('\n')) == image).then(|| Path::new("/dev").join(device.file_name()))
+    })
+}
+
+/// Waits until no loop device uses the image.
+pub(crate) async fn wait_until_detached(vmid: Vmid, image: &Path) {
+    let path = image.to_owned();
+    let resolved = blocking(move || resolve(path)).await;
+    wait_while(vmid, image, || find_device(&resolved).is_some()).await;
+}
+
+/// Waits for as long as an image is in use.
+pub(crate) async fn wait_while(vmid: Vmid, image: &Path, is_in_use: impl Fn() -> bool) {
+    let since = Instant::now();
+    let mut is_logged = false;
+    while is_in_use() {
+        if since.elapsed() > WARN_AFTER && !std::mem::replace(&mut is_logged, true) {
+            let image = image.display();
+            tracing::error!(vmid = vmid.get(), %image, "the container has exited, but its file system is still mounted");
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_that_nobody_mounts_is_free() {
+        let dir = tempfile::tempdir().unwrap();
+        let image = dir.path().join("a.raw");
+        assert_eq!(find_device(&resolve(image.clone())), None);
+        fs::write(&image, "x").unwrap();
+        assert_eq!(find_device(&resolve(image.clone())), None);
+    }
+}

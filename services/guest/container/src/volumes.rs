@@ -1,0 +1,236 @@
+//! A container's volumes: locating, formatting and copying them.
+
+use std::{
+    ffi::OsStr,
+    fs,
+    os::unix::fs::chown,
+    path::{Path, PathBuf},
+    process::Stdio,
+};
+
+use guest_core::container::IdMap;
+use guestd_host::Error as HostError;
+use guestd_volumes::{Error as VolumeError, blocking};
+use quorate_formats::guest::{
+    container::{Mount, ROOTFS, Source},
+    keys::KeyError,
+};
+use quorate_types::Vmid;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    process::{Child, Command},
+};
+
+use crate::{
+    Containers,
+    error::Error,
+    loop_device::is_device,
+    stage::{self, Located},
+};
+
+/// Freezes the file systems in its arguments, and thaws them when its input ends, which also happens if guestd dies. `$0` is
+/// its PID file, by which an HA guard makes it thaw them early.
+const FREEZE_SCRIPT: &str = r#"
+trap 'for directory; do fsfreeze --unfreeze "$directory" 2>/dev/null; done' EXIT
+trap 'exit 1' HUP INT PIPE TERM
+echo $$ >"$0"
+for directory; do fsfreeze --freeze "$directory" || exit; done
+echo
+read -r line
+"#;
+
+/// Stops a container's processes, and lets them continue when its input ends, which also happens if guestd dies.
+const PAUSE_SCRIPT: &str = r#"
+trap 'lxc-unfreeze "$@"' EXIT
+trap exit HUP INT PIPE TERM
+lxc-freeze "$@" || exit
+echo
+read -r line
+"#;
+
+/// An empty file or device that takes the copy of an image.
+pub struct Destination {
+    /// Its path.
+    pub path: PathBuf,
+    /// It reads as zeroes.
+    pub is_zeroed: bool,
+}
+
+impl Containers {
+    /// Finds the sources of these file systems on this node.
+    pub async fn locate_mounts(&self, vmid: Vmid, mounts: Vec<Mount>) -> Result<Vec<Located>, Error> {
+        let mut located = Vec::new();
+        for mount in mounts {
+            let key = mount.key.clone();
+            let failed = Error::container(vmid, &key);
+            let path = match &mount.source {
+                Source::Volume(volume) => {
+                    self.volumes.volume_path(volume).await.map_err(HostError::about_key(&key))?
+                }
+                Source::New { .. } => {
+                    return Err(Error::setting(vmid)(KeyError::new(&key, "its volume was never allocated")));
+                }
+                Source::Directory(path) => {
+                    let path = PathBuf::from(path);
+                    let place = self.storages.place(&path).await;
+                    place
+                        .io(move || Ok(stage::open_host_directory(&path).map(|_| path)))
+                        .await?
+                        .map_err(failed)?
+                }
+                Source::Device(path) if Path::new(path).exists() => path.into(),
+                Source::Device(path) => {
+                    return Err(failed(format!("the device {path} does not exist on this node")));
+                }
+            };
+            located.push(Located { mount, path });
+        }
+        Ok(located)
+    }
+
+    /// A newly allocated raw volume as the target of [`Self::copy_images`].
+    pub async fn destination(&self, new: &Located) -> Result<Destination, Error> {
+        let is_zeroed = match new.mount.volume() {
+            Some(volume) => {
+                self.storages.with_plugin(volume, |plugin, _| Ok(plugin.zeroes_new_volumes())).await?
+            }
+            None => false,
+        };
+        Ok(Destination { path: new.path.clone(), is_zeroed })
+    }
+
+    /// Copies images as of one instant, each to its path. If the container has them mounted, its writes block meanwhile.
+    pub async fn copy_images(&self, vmid: Vmid, copies: &[(Located, Destination)]) -> Result<(), Error> {
+        let sources: Vec<Located> = copies.iter().map(|(from, _)| from.clone()).collect();
+        let freezer = self.freeze(vmid, &sources).await?;
+        for (from, to) in copies {
+            let (source, target) =
+                (self.storages.place_of(&from.path).await, self.storages.place_of(&to.path).await);
+            let copied = source.watch(target.watch(copy_image(&from.path, to))).await??;
+            copied.map_err(|reason| volume_failed(&from.mount, reason))?;
+        }
+        if let Some(freezer) = freezer {
+            thaw(vmid, freezer).await?;
+        }
+        for (_, Destination { path: to, .. }) in copies {
+            clear_mount_mark(to).await;
+            let path = to.clone();
+            blocking(move || fs::File::open(path)?.sync_all()).await.map_err(Error::file(to))?;
+        }
+        Ok(())
+    }
+
+    /// Freezes those images that the container has mounted, until the returned process is waited for or dropped.
+    pub async fn freeze(&self, vmid: Vmid, images: &[Located]) -> Result<Option<Child>, Error> {
+        let (container, mut directories) = (self.get(vmid), Vec::new());
+        for from in images.iter().filter(|from| !from.mount.is_read_only) {
+            match container.as_ref().map(|container| container.key_of(&from.path)).transpose()?.flatten() {
+                Some(key) => {
+                    directories.push(stage::volume_directory(&stage::directory(&self.storages.node), &key))
+                }
+                None => stage::check_unused(&self.storages, vmid, std::slice::from_ref(from)).await?,
+            }
+        }
+        let Some(container) = container.filter(|_| !directories.is_empty()) else { return Ok(None) };
+        let failed =
+            |why: String| Error::container(vmid, ROOTFS)(format!("cannot freeze the file systems: {why}"));
+        // Within the namespace, the helper keeps the mounts reachable even if the container exits.
+        let mut command = Command::new("nsenter");
+        let pid_file = container.freezer_pid();
+        command
+            .args(container.nsenter_arguments())
+            .args(["sh", "-c", FREEZE_SCRIPT])
+            .arg(pid_file)
+            .args(directories);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
+        let mut freezer = command.spawn().map_err(|error| failed(format!("cannot run nsenter: {error}")))?;
+        if freezer.stdout.as_mut().expect("it is piped").read_u8().await.is_ok() {
+            return Ok(Some(freezer));
+        }
+        let stderr = freezer.wait_with_output().await.map(|output| output.stderr).unwrap_or_default();
+        Err(failed(String::from_utf8_lossy(&stderr).trim().to_owned()))
+    }
+
+    /// Stops the processes of a running container, until the returned process is waited for or dropped.
+    pub async fn pause(&self, vmid: Vmid) -> Result<Option<Child>, Error> {
+        let Some(container) = self.get(vmid) else { return Ok(None) };
+        let failed =
+            |why: String| Error::container(vmid, ROOTFS)(format!("cannot pause the container: {why}"));
+        let mut command = Command::new("sh");
+        command
+            .args(["-c", PAUSE_SCRIPT, "sh", "-n"])
+            .arg(vmid.to_string())
+            .arg("-P")
+            .arg(&container.lxc_path);
+        // Unlike LXC's other tools, these two fail without the container's configuration.
+        command.arg("--rcfile").arg(quorate_lxc::ContainerFiles(&container.directory).settings());
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
+        let mut helper = command.spawn().map_err(|error| failed(format!("cannot run sh: {error}")))?;
+        if helper.stdout.as_mut().expect("it is piped").read_u8().await.is_ok() {
+            return Ok(Some(helper));
+        }
+        let stderr = helper.wait_with_output().await.map(|output| output.stderr).unwrap_or_default();
+        Err(failed(String::from_utf8_lossy(&stderr).trim().to_owned()))
+    }
+}
+
+/// Ends a freeze. Fails if it has ended already, because a copy that was made meanwhile is inconsistent.
+pub async fn thaw(vmid: Vmid, mut freezer: Child) -> Result<(), Error> {
+    let asked = freezer.stdin.as_mut().expect("it is piped").write_all(b"\n").await;
+    if freezer.wait().await.is_ok_and(|status| status.success()) && asked.is_ok() {
+        return Ok(());
+    }
+    let reason = "its file systems were thawed during the copy, as happens when an HA lease expires; retry";
+    Err(Error::container(vmid, ROOTFS)(reason.to_owned()))
+}
+
+async fn copy_image(from: &Path, to: &Destination) -> Result<(), String> {
+    if !is_device(from) && !is_device(&to.path) {
+        return run("cp", &["--reflink=auto".as_ref(), from.as_os_str(), to.path.as_os_str()]).await;
+    }
+    let (input, output) = (format!("if={}", from.display()), format!("of={}", to.path.display()));
+    let conversion = if to.is_zeroed { "conv=notrunc,sparse" } else { "conv=notrunc" };
+    let mut arguments = vec![input.as_str(), output.as_str(), "ibs=4M", "obs=64K", conversion, "status=none"];
+    // The page cache of a mounted device does not follow the writes to its files.
+    arguments.extend(is_device(from).then_some("iflag=direct"));
+    let arguments: Vec<&OsStr> = arguments.into_iter().map(OsStr::new).collect();
+    run("dd", &arguments).await
+}
+
+/// The copy or snapshot of a mounted image is marked as in use, which would delay its first mount.
+pub async fn clear_mount_mark(image: &Path) {
+    // An image without multiple mount protection has no mark to clear.
+    let _ = run("tune2fs", &["-f".as_ref(), "-E".as_ref(), "clear_mmp".as_ref(), image.as_os_str()]).await;
+}
+
+/// Creates the file system of a new volume. Multiple mount protection keeps two nodes from mounting it at once.
+pub async fn format(new: &Located, ids: &IdMap) -> Result<(), Error> {
+    if new.is_subvolume() {
+        let (path, uid, gid) = (new.path.clone(), ids.root_uid, ids.root_gid);
+        return blocking(move || chown(path, Some(uid), Some(gid))).await.map_err(Error::file(&new.path));
+    }
+    let owner = format!("root_owner={}:{}", ids.root_uid, ids.root_gid);
+    let options = ["-q", "-F", "-O", "mmp", "-E", owner.as_str()].map(OsStr::new);
+    let arguments = [&options[..], &[new.path.as_os_str()]].concat();
+    run("mkfs.ext4", &arguments).await.map_err(|reason| volume_failed(&new.mount, reason))
+}
+
+/// The error for a program that failed on the volume of a line.
+pub fn volume_failed(mount: &Mount, reason: String) -> Error {
+    let volume = mount.volume().map(ToString::to_string).unwrap_or_default();
+    HostError::about_key(&mount.key)(VolumeError::VolumeFailed { volume, reason }).into()
+}
+
+/// Runs a program whose duration grows with the size of a volume.
+pub async fn run(program: &str, arguments: &[&OsStr]) -> Result<(), String> {
+    let mut command = Command::new(program);
+    let output = command.args(arguments).stdin(Stdio::null()).kill_on_drop(true).output().await;
+    let output = output.map_err(|error| format!("cannot run {program}: {error}"))?;
+    // e2fsck reports with 1 that it has repaired the file system.
+    if output.status.success() || program == "e2fsck" && output.status.code() == Some(1) {
+        return Ok(());
+    }
+    let text = [output.stderr, output.stdout].concat();
+    let lines: Vec<String> = String::from_utf8_lossy(&text).lines().take(4).map(str::to_owned).collect();
+    Err(format!("{program} failed: {}", lines.join("; ")))
+}

@@ -1,0 +1,217 @@
+//! Decides how to empty the record of an operation that has succeeded, failed, been cancelled or crashed.
+//!
+//! The driver works in rounds. It takes the guest lock, reads the record and a [`View`], executes the [next](Reconciler::next)
+//! step, and repeats that until there is none. A round tries each action once. All actions can be repeated after a crash.
+
+use std::{
+    collections::BTreeSet,
+    mem::{Discriminant, discriminant},
+};
+
+use quorate_formats::guest::{VmConfig, VolumeId};
+
+use crate::{
+    PartialFile, Phase, Record, Snapshot,
+    record::{is_incomplete, named_volumes},
+};
+
+/// Attempts at a start, a rollback or the deletion of a snapshot, which are then left to the operator.
+const ATTEMPTS_MAX: usize = 10;
+
+/// The attempts for one record.
+#[derive(Debug, Clone, Default)]
+pub struct Reconciler {
+    tried: Vec<Discriminant<Action>>,
+    attempts: usize,
+}
+
+/// The state of a record's guest, read with quorum.
+#[derive(Debug, Clone, Default)]
+pub struct View {
+    /// The node that reconciles.
+    pub node: String,
+    /// The node that has the guest; `None` if the VMID is free.
+    pub owner: Option<String>,
+    /// The guest's configuration; empty if the VMID is free.
+    pub config: VmConfig,
+    /// This node's [receipt](Record::receipt_before_write); empty if it has none.
+    pub receipt: Record,
+    /// The storages that are not shared.
+    pub local_storages: BTreeSet<String>,
+    /// The guest's process on this node.
+    pub pid: Option<u32>,
+    /// The operation wants the guest to run, and neither a stop nor a boot of the node has overruled that.
+    pub should_run: bool,
+    /// Seconds since the epoch.
+    pub now: u64,
+}
+
+/// An action, and the record to store if it succeeds: in the same transaction if the action edits the configuration.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Step {
+    /// What to do.
+    pub action: Action,
+    /// The record afterwards.
+    pub then: Record,
+}
+
+/// An effect.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Action {
+    /// Only the record changes. If that fails, the round ends.
+    Save,
+    /// Like [`Self::Save`], with a warning about what is left to the operator.
+    GiveUp(String),
+    /// Delete the file, if it exists.
+    DeleteFile(PartialFile),
+    /// End a mirror that still copies. A VM that is paused for the switch stays so.
+    CancelMirror,
+    /// End the mirror, and resume the VM on its configured disk.
+    SettleMirror,
+    /// Repeat the rollback to this snapshot, which writes the record itself.
+    RollBack {
+        /// The snapshot.
+        name: String,
+        /// Start the guest afterwards.
+        start: bool,
+    },
+    /// Start the guest, or resume it if it was started paused.
+    Start,
+    /// Remove the config lock.
+    Unlock,
+    /// Delete the configuration.
+    DeleteGuest,
+    /// Delete the snapshot from its volumes, and then its section.
+    DeleteSnapshot(Snapshot),
+    /// Delete those that no other guest needs. Each that fails stays in the record.
+    DeleteVolumes(Vec<VolumeId>),
+}
+
+impl Reconciler {
+    /// Allows the actions that have failed to be tried again.
+    pub fn begin_round(&mut self) {
+        self.tried.clear();
+    }
+
+    /// Notes that an action is being executed.
+    pub fn attempt(&mut self, action: &Action) {
+        if matches!(action, Action::Start | Action::RollBack { .. } | Action::DeleteSnapshot(_)) {
+            self.attempts += 1;
+        }
+        if !matches!(action, Action::Save | Action::GiveUp(_)) {
+            self.tried.push(discriminant(action));
+        }
+    }
+
+    /// The next step of this round. There is no `view` without quorum.
+    #[must_use]
+    pub fn next(&self, record: &Record, view: Option<&View>) -> Option<Step> {
+        let same = || record.clone();
+        if let Some(file) = record.file.clone()
+            && let Some(step) = self.step(Action::DeleteFile(file), Record { file: None, ..same() })
+        {
+            return Some(step);
+        }
+        let Some(view) = view.filter(|_| !record.is_empty()) else {
+            return self.step(Action::CancelMirror, same()).filter(|_| record.mirror);
+        };
+        if record.phase == Phase::Running {
+            // A commit that has timed out may still arrive. It fails once the record has changed.
+            self.step(Action::Save, Record { phase: Phase::Closed, ..same() })
+        } else if record.mirror {
+            let action = if record.node == view.node { Action::SettleMirror } else { Action::Save };
+            self.step(action, Record { mirror: false, ..same() })
+        } else if record.lock.is_some() {
+            self.release_guest(record, view)
+        } else if let Some(snapshot) = &record.snapshot {
+            self.delete_snapshot(record, snapshot, view)
+        } else {
+            self.delete_volumes(record, view)
+        }
+    }
+
+    fn step(&self, action: Action, then: Record) -> Option<Step> {
+        (!self.tried.contains(&discriminant(&action))).then_some(Step { action, then })
+    }
+
+    fn release_guest(&self, record: &Record, view: &View) -> Option<Step> {
+        let unlocked = record.clone().without_lock();
+        if view.config.lock() != record.lock.as_deref() {
+            return self.step(Action::Save, unlocked);
+        }
+        if let Some(name) = record.rollback.clone() {
+            if !view.is_here() || view.receipt.rollback != record.rollback || self.attempts >= ATTEMPTS_MAX {
+                let warning =
+                    format!("it stays locked, as its rollback to '{name}' is incomplete; repeat that");
+                return self.step(Action::GiveUp(warning), unlocked);
+            }
+            // First the copies of the last attempt, as the next needs their space.
+            let action = Action::RollBack { name, start: view.should_run };
+            return self.delete_volumes(record, view).or_else(|| self.step(action, record.clone()));
+        }
+        if !view.is_here() {
+            // A node of an earlier release sets locks without taking them from their records.
+            let warning =
+                "it has moved with the lock of an interrupted task; unlock it unless a task is running";
+            return self.step(Action::GiveUp(warning.to_owned()), unlocked);
+        }
+        if let Some(restart) = record.restart.filter(|_| view.should_run) {
+            let action = match view.pid == Some(restart.pid) {
+                true if view.now <= restart.deadline => return None,
+                true => Action::Save,
+                false if self.attempts < ATTEMPTS_MAX => Action::Start,
+                false => {
+                    Action::GiveUp("it was not restarted after its interrupted backup; start it".to_owned())
+                }
+            };
+            return self.step(action, Record { restart: None, ..record.clone() });
+        }
+        let is_placeholder = record.is_new && named_volumes(&view.config).is_empty();
+        self.step(if is_placeholder { Action::DeleteGuest } else { Action::Unlock }, unlocked)
+    }
+
+    fn delete_snapshot(&self, record: &Record, snapshot: &Snapshot, view: &View) -> Option<Step> {
+        let action = if !is_incomplete(&view.config, &snapshot.name) {
+            Action::Save
+        } else if !view.is_here() || view.receipt.snapshot != record.snapshot || self.attempts >= ATTEMPTS_MAX
+        {
+            Action::GiveUp(format!("snapshot '{}' is incomplete; delete it", snapshot.name))
+        } else if view.config.lock().is_some() {
+            return None;
+        } else {
+            Action::DeleteSnapshot(snapshot.clone())
+        };
+        self.step(action, Record { snapshot: None, ..record.clone() })
+    }
+
+    fn delete_volumes(&self, record: &Record, view: &View) -> Option<Step> {
+        let leaving = |volumes| Record { volumes, ..record.clone() };
+        let unused = &record.volumes - &named_volumes(&view.config);
+        if unused != record.volumes {
+            return self.step(Action::Save, leaving(unused));
+        }
+        // Migrations and nodes of earlier releases do not know which names are reserved, and may be filling a namesake.
+        let is_exclusive = |volume: &VolumeId| {
+            let is_idle = record.phase == Phase::Closed && view.config.lock().is_none();
+            view.owner.is_none()
+                || view.is_here()
+                || is_idle && view.local_storages.contains(volume.storage())
+        };
+        if let Some(kept) =
+            unused.iter().find(|one| !view.receipt.volumes.contains(one) || !is_exclusive(one))
+        {
+            let warning = format!(
+                "{kept} of an interrupted task is kept; if it is unused, delete it with 'pvesm free'"
+            );
+            return self.step(Action::GiveUp(warning), leaving(&unused - &[kept.clone()].into()));
+        }
+        self.step(Action::DeleteVolumes(unused.into_iter().collect()), leaving(BTreeSet::new()))
+            .filter(|_| !record.volumes.is_empty())
+    }
+}
+
+impl View {
+    fn is_here(&self) -> bool {
+        self.owner.as_ref() == Some(&self.node)
+    }
+}

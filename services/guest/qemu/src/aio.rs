@@ -1,0 +1,75 @@
+//! The I/O engine of a drive without `aio`.
+//!
+//! Requests in an `io_uring` can outlive their process, whereas HA takes QEMU's exit for the end of its writes. It is therefore
+//! used only where no other node can write. An exit waits for Linux AIO, but on a file system its submission can block
+//! QEMU's main loop. Network file systems thus keep the thread pool.
+
+use std::{fs, path::Path};
+
+use guest_core::command_line::{self, Aio};
+use guestd_host::program;
+use guestd_volumes::{Error as VolumeError, Volumes, supports_direct_io};
+use nix::sys::statfs::{BTRFS_SUPER_MAGIC, EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC, statfs};
+use quorate_formats::guest::{VolumeId, volume::Access};
+use quorate_storage::Image;
+use tokio::sync::OnceCell;
+
+/// The free events of `fs.aio-max-nr` below which Linux AIO is avoided. Each I/O thread takes 1024, and QEMU 7.2 does not start
+/// without them.
+const FREE_EVENTS_MIN: u64 = 32 * 1024;
+
+/// Whether the kernel allows `io_uring`, and QEMU was built with it.
+pub(crate) async fn has_io_uring() -> bool {
+    static WORKS: OnceCell<bool> = OnceCell::const_new();
+    let probe = || async {
+        let image = "driver=file,filename=/proc/self/exe,locking=off,aio=io_uring";
+        let opened = program::run("qemu-img", &["info", "--image-opts", image], "qemu-utils").await;
+        opened.inspect_err(|reason| tracing::info!(%reason, "disks do not use io_uring by default")).is_ok()
+    };
+    // The switch exists since Linux 6.6, and can change at any time.
+    sysctl("kernel/io_uring_disabled").unwrap_or(0) == 0 && *WORKS.get_or_init(probe).await
+}
+
+/// The engine for a file. Blocks while its file system hangs.
+pub(crate) fn for_file(path: &Path, has_io_uring: bool) -> Aio {
+    let local = [EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC, BTRFS_SUPER_MAGIC];
+    let is_suitable =
+        has_io_uring && statfs(path).is_ok_and(|found| local.contains(&found.filesystem_type()));
+    if is_suitable { Aio::IoUring } else { Aio::Threads }
+}
+
+/// The engine for a block device.
+pub(crate) fn for_device() -> Aio {
+    let events = sysctl("fs/aio-max-nr").zip(sysctl("fs/aio-nr"));
+    let has_room = events.is_some_and(|(most, used)| most.saturating_sub(used) >= FREE_EVENTS_MIN);
+    if has_room { Aio::Native } else { Aio::Threads }
+}
+
+/// `None` if the kernel lacks the feature.
+fn sysctl(name: &str) -> Option<u64> {
+    fs::read_to_string(Path::new("/proc/sys").join(name)).ok()?.trim().parse().ok()
+}
+
+/// Checks a volume for QEMU.
+pub async fn image(volumes: &Volumes, volume: &VolumeId) -> Result<command_line::Image, VolumeError> {
+    let (storage, Image { path, access, format, .. }) = volumes.open_volume(volume).await?;
+    let file = path.clone();
+    let (is_direct, aio) = if access == Access::File {
+        let has_io_uring = !storage.entry.is_shared() && has_io_uring().await;
+        storage.io(move || Ok((supports_direct_io(&file), for_file(&file, has_io_uring)))).await?
+    } else {
+        (true, for_device())
+    };
+    Ok(command_line::Image { path, format, access, is_direct, uses_locks: storage.locks_images, aio })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_file_systems_and_hosts_without_io_uring_keep_the_thread_pool() {
+        assert_eq!(for_file(Path::new("/proc/uptime"), true), Aio::Threads);
+        assert_eq!(for_file(Path::new("/"), false), Aio::Threads);
+    }
+}

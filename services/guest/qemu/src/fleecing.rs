@@ -1,0 +1,176 @@
+//! Image fleecing: a point-in-time view of a running VM's disks, exported over NBD.
+//!
+//! A `copy-before-write` filter above each disk saves old data into a fleecing image before the guest overwrites it, and a
+//! `snapshot-access` node presents the original state. The VM is paused for a few milliseconds while the filters are
+//! inserted, so the view is consistent across disks.
+//!
+//! A failure breaks the snapshot, never the guest: if a copy fails, as on a full storage, or exceeds
+//! `CBW_TIMEOUT_SECONDS`, the guest's write proceeds. (`blockdev-backup` would fail the write.) Fleecing images are
+//! unlinked once QEMU has opened them, so they vanish with the process.
+//!
+//! After a crash of guestd, its successor finds leftover nodes by name and removes them.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    os::unix::fs::OpenOptionsExt as _,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use guestd_volumes::Volumes;
+use quorate_formats::guest::{references::Disk, state_disk::EFI};
+use serde_json::{Value, json};
+
+use crate::{error::Error, vm::Vm};
+
+/// How long a copy-before-write operation may delay a guest write.
+const CBW_TIMEOUT_SECONDS: u32 = 20;
+/// Prefixes of the block node names. They must not change: a later guestd finds leftovers by them.
+const FLEECING_NODE: &str = "kept-copies-";
+const FILTER_NODE: &str = "kept-filter-";
+const ACCESS_NODE: &str = "kept-view-";
+
+/// The NBD export of one disk.
+#[derive(Debug, Clone)]
+pub struct Export {
+    /// The disk's key, such as `virtio0`, which is also the export name.
+    pub key: String,
+    /// The NBD server's socket.
+    pub socket: PathBuf,
+}
+
+/// Inserts the filters and exports these disks. On failure, the VM is left unchanged.
+///
+/// The directory `scratch` takes the fleecing images of disks that are not files.
+pub async fn start(
+    volumes: &Volumes,
+    vm: &Arc<Vm>,
+    disks: &[Disk],
+    scratch: &Path,
+) -> Result<Vec<Export>, Error> {
+    let started = try_start(volumes, vm, disks, scratch).await;
+    if started.is_err() {
+        teardown(vm).await?;
+    }
+    started
+}
+
+async fn try_start(volumes: &Volumes, vm: &Vm, disks: &[Disk], scratch: &Path) -> Result<Vec<Export>, Error> {
+    for disk in disks {
+        add_fleecing_image(volumes, vm, disk, scratch).await?;
+        let slot = &disk.key;
+        let filter = json!({
+            "driver": "copy-before-write", "node-name": format!("{FILTER_NODE}{slot}"), "file": disk.block_node(),
+            "target": format!("{FLEECING_NODE}{slot}"), "on-cbw-error": "break-snapshot", "cbw-timeout": CBW_TIMEOUT_SECONDS,
+        });
+        vm.execute("blockdev-add", filter).await?;
+    }
+    // Keep QEMU alive if the guest shuts down before its disks are read.
+    vm.execute("set-action", json!({ "shutdown": "pause" })).await?;
+    let is_running = vm.status() == "running";
+    if is_running {
+        // Persisted first, so that after a crash the pause is not mistaken for the operator's.
+        vm.set_paused_by_daemon(true)?;
+        vm.execute("stop", Value::Null).await?;
+    }
+    for disk in disks {
+        set_drive(vm, &disk.key, &format!("{FILTER_NODE}{}", disk.key)).await?;
+    }
+    if is_running {
+        vm.execute("cont", Value::Null).await?;
+        vm.set_paused_by_daemon(false)?;
+    }
+    let socket = vm.directory.join("disks.sock");
+    let address = json!({ "addr": { "type": "unix", "data": { "path": socket } } });
+    vm.execute("nbd-server-start", address).await?;
+    let mut exports = Vec::new();
+    for disk in disks {
+        let (key, access) = (disk.key.clone(), format!("{ACCESS_NODE}{}", disk.key));
+        let node = json!({ "driver": "snapshot-access", "node-name": access, "file": format!("{FILTER_NODE}{key}") });
+        vm.execute("blockdev-add", node).await?;
+        let export =
+            json!({ "type": "nbd", "id": access, "node-name": access, "name": key, "writable": false });
+        vm.execute("block-export-add", export).await?;
+        exports.push(Export { key, socket: socket.clone() });
+    }
+    Ok(exports)
+}
+
+/// Adds a sparse fleecing image next to the disk's file, where speed and free space are the same, or else in `scratch`.
+async fn add_fleecing_image(volumes: &Volumes, vm: &Vm, disk: &Disk, scratch: &Path) -> Result<(), Error> {
+    let image = volumes.check_volume(&disk.volume).await?;
+    // Not a valid name of a volume or an archive, so it is never listed before it is unlinked.
+    let name = format!(".{FLEECING_NODE}{}-{}", vm.vmid, disk.key);
+    let path = if disk.volume.is_file() { image.path.with_file_name(name) } else { scratch.join(name) };
+    let (place, file) = (volumes.storages.place_of(&path).await, path.clone());
+    let create = move || {
+        // Replace an existing file or symbolic link instead of following it.
+        let _ = fs::remove_file(&file);
+        let mut options = fs::OpenOptions::new();
+        let made = options.write(true).create_new(true).mode(0o600).open(&file);
+        made.and_then(|made| made.set_len(image.virtual_bytes)).map_err(Error::file(&file))
+    };
+    let node = json!({
+        "driver": "file", "node-name": format!("{FLEECING_NODE}{}", disk.key), "filename": path, "discard": "unmap",
+        "read-only": false, "auto-read-only": false,
+    });
+    let opened = match place.io_as(create).await {
+        Ok(()) => vm.execute("blockdev-add", node).await.map(drop),
+        failed => failed,
+    };
+    let removed = place.io_as(move || fs::remove_file(&path).map_err(Error::file(&path))).await;
+    opened.and(removed)
+}
+
+/// Points a device's `drive` property at a block node. QEMU aborts if it already points there, which is the case when guestd
+/// crashed before inserting its filter.
+async fn set_drive(vm: &Vm, device: &str, node: &str) -> Result<(), Error> {
+    let path = match device {
+        EFI => guest_core::command_line::firmware::FLASH_DEVICE.to_owned(),
+        _ => format!("/machine/peripheral/{device}"),
+    };
+    let present = vm.execute("qom-get", json!({ "path": path, "property": "drive" })).await?;
+    if present.as_str() == Some(node) {
+        return Ok(());
+    }
+    let change = json!({ "path": path, "property": "drive", "value": node });
+    vm.execute("qom-set", change).await.map(drop)
+}
+
+/// Undoes a complete or partial [`start`], and resumes the VM if this daemon paused it.
+pub async fn teardown(vm: &Vm) -> Result<(), Error> {
+    let nodes = vm.execute("query-named-block-nodes", json!({ "flat": true })).await?;
+    let nodes = nodes.as_array().map(Vec::as_slice).unwrap_or_default();
+    let names: BTreeSet<&str> = nodes.iter().filter_map(|node| node["node-name"].as_str()).collect();
+    let with_prefix =
+        |kind: &'static str| names.iter().filter_map(move |name| Some((*name, name.strip_prefix(kind)?)));
+    if with_prefix(FLEECING_NODE).next().is_none() && !vm.run_state().paused_by_daemon {
+        return Ok(());
+    }
+    if with_prefix(FILTER_NODE).next().is_some() {
+        // Fails if the server was never started.
+        let _ = vm.execute("nbd-server-stop", Value::Null).await;
+    }
+    for (access, _) in with_prefix(ACCESS_NODE) {
+        vm.execute("blockdev-del", json!({ "node-name": access })).await?;
+    }
+    for (filter, key) in with_prefix(FILTER_NODE) {
+        set_drive(vm, key, &format!("drive-{key}")).await?;
+        vm.execute("blockdev-del", json!({ "node-name": filter })).await?;
+    }
+    for (image, _) in with_prefix(FLEECING_NODE) {
+        vm.execute("blockdev-del", json!({ "node-name": image })).await?;
+    }
+    if vm.run_state().paused_by_daemon {
+        vm.execute("cont", Value::Null).await?;
+        vm.set_paused_by_daemon(false)?;
+    }
+    vm.execute("set-action", json!({ "shutdown": "poweroff" })).await?;
+    vm.query_status().await.map_err(Error::qmp(vm.vmid))?;
+    if vm.status() == "shutdown" {
+        // The guest shut down during the backup.
+        vm.terminate().await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,100 @@
+//! The installed QEMU, and what the kernel offers it.
+
+use std::{fs, path::Path, process::Stdio, time::Duration};
+
+use guestd_host::program::Program;
+use quorate_formats::version::{is_earlier_release, too_old};
+use tokio::{io::AsyncWriteExt as _, process::Command};
+
+use crate::launch::QEMU;
+
+/// How long QEMU may take to test a CPU model.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The oldest QEMU that is known to work.
+const OLDEST_QEMU: &str = "7.2";
+
+static QEMU_PROGRAM: Program = Program::new(QEMU, parse_qemu_version);
+
+/// The CPU flag `vmx` or `svm`, if the host has one and `/dev/kvm`. Opening the device proves nothing: it opens where no guest runs.
+pub fn kvm_flag() -> Option<&'static str> {
+    let processors = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let flags = processors.lines().find(|line| line.starts_with("flags")).unwrap_or_default();
+    let found =
+        ["vmx", "svm"].into_iter().find(|wanted| flags.split_whitespace().any(|flag| flag == *wanted));
+    found.filter(|_| Path::new("/dev/kvm").exists())
+}
+
+/// Whether the kernel can move a virtio NIC's packets without QEMU.
+pub(crate) fn has_vhost() -> bool {
+    Path::new("/dev/vhost-net").exists()
+}
+
+/// The version of the installed QEMU.
+pub async fn qemu_version() -> Option<String> {
+    QEMU_PROGRAM.version().await
+}
+
+/// Why QEMU rejects a value of `-cpu` on this node. `None` if it accepts it, or does not finish; the start then decides.
+pub async fn probe_cpu(cpu: &str) -> Option<String> {
+    let mut command = Command::new(QEMU);
+    command.args([
+        "-S",
+        "-nodefaults",
+        "-no-user-config",
+        "-display",
+        "none",
+        "-m",
+        "16",
+        "-monitor",
+        "stdio",
+    ]);
+    command.args(["-accel", if kvm_flag().is_some() { "kvm" } else { "tcg" }, "-cpu", cpu]);
+    command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
+    let mut child = command.spawn().ok()?;
+    let mut monitor = child.stdin.take()?;
+    // Fails if QEMU has exited already.
+    let _ = monitor.write_all(b"quit\n").await;
+    let output = tokio::time::timeout(PROBE_TIMEOUT, child.wait_with_output()).await.ok()?.ok()?;
+    let text = String::from_utf8_lossy(&output.stderr);
+    let lines: Vec<&str> =
+        text.lines().map(|line| line.trim_start_matches(QEMU).trim_start_matches(": ")).collect();
+    (!output.status.success()).then(|| lines.join("; "))
+}
+
+/// Why the QEMU that is installed now is too old, at all or for this machine type; `None`: it is not, or nobody knows.
+pub(crate) async fn check_qemu_version(machine_type: &str) -> Option<String> {
+    let version = qemu_version().await?;
+    let at_all = is_earlier_release(&version, OLDEST_QEMU)
+        .then(|| format!("has QEMU {version}, Quorate needs {OLDEST_QEMU} or later"));
+    let why = at_all.or_else(|| too_old(&version, machine_type))?;
+    Some(format!("QEMU is too old: this node {why}; upgrade qemu-system-x86"))
+}
+
+/// The version in `QEMU emulator version 7.2.22 (Debian ...)`.
+fn parse_qemu_version(output: &str) -> Option<String> {
+    let (_, rest) = output.split_once("version ")?;
+    rest.split_whitespace().next().map(str::to_owned)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn qemu_names_the_features_of_a_cpu_model_that_this_node_lacks() {
+        if !test_support::skip::has_qemu() {
+            return;
+        }
+        assert_eq!(probe_cpu("kvm64").await, None);
+        // Only Xeon Phi had this feature, and no emulator has it.
+        let problem = probe_cpu("kvm64,+avx512er,enforce=on").await.expect("QEMU rejects it");
+        assert!(problem.contains("avx512er"), "{problem}");
+    }
+
+    #[test]
+    fn the_qemu_version_is_parsed_from_its_banner() {
+        let output = "QEMU emulator version 7.2.22 (Debian 1:7.2+dfsg-7)\nCopyright (c) 2003\n";
+        assert_eq!(parse_qemu_version(output), Some("7.2.22".to_owned()));
+        assert_eq!(parse_qemu_version("no such thing"), None);
+    }
+}

@@ -1,0 +1,329 @@
+//! The handle of a running VM: its QEMU process, QMP connections and persisted run state.
+
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+    sync::{
+        OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use guest_core::command_line::Running;
+use guestd_host::{console::Slots, guard::record_cause, process::Process};
+use parking_lot::Mutex;
+use quorate_daemon::atomic_file::AtomicWrite;
+use quorate_formats::guest::runtime::RuntimeFiles;
+use quorate_state::Format;
+use quorate_types::Vmid;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    error::Error,
+    hardware::Hardware,
+    qmp::{self, Qmp, QmpError},
+};
+
+/// Timeout of commands that normally take microseconds.
+const QUICK_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum number of bytes of QEMU's stderr in an error.
+const STDERR_MAX: usize = 4096;
+
+/// The file with [`RunState`] in a VM's run directory.
+pub const RUN_STATE_FILE: &str = "facts.json";
+
+/// The state that a restarted guestd needs in order to reattach.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunState {
+    /// Start time, in Unix seconds.
+    pub started: u64,
+    /// The ID of the incoming migration, until the VM is resumed on this node.
+    pub incoming: Option<String>,
+    /// The start is incomplete and the VM has not run yet. Reattaching kills it.
+    #[serde(default)]
+    pub starting: bool,
+    /// guestd paused the VM briefly, not the operator. Reattaching resumes it.
+    #[serde(default, rename = "stands_still_for_us")]
+    pub paused_by_daemon: bool,
+    /// guestd has frozen the guest's file systems. Reattaching thaws them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub frozen_by_daemon: bool,
+    /// The numbers of the NICs whose link is down because of a rejected option.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub isolated_nics: Vec<u32>,
+    /// Fencing has paused the VM and released its images. It returns to this state when the HA lease continues.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub suspended_from: Option<SuspendedFrom>,
+}
+
+/// The state of a VM before fencing paused it and released its images.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SuspendedFrom {
+    /// It ran.
+    Running,
+    /// It was paused.
+    Paused,
+}
+
+/// A running QEMU.
+#[derive(Debug)]
+pub struct Vm {
+    /// The guest.
+    pub vmid: Vmid,
+    /// Its run directory.
+    pub directory: PathBuf,
+    /// Its process.
+    pub process: Process,
+    /// The connection for ordinary commands.
+    pub qmp: Qmp,
+    /// The connection for out-of-band commands, which work while the other one is blocked.
+    pub oob: Qmp,
+    /// Cancelled after the process has exited and been cleaned up.
+    pub cleaned_up: CancellationToken,
+    /// Held by the clients of its consoles.
+    pub consoles: Slots,
+    /// Held during a call of the guest agent, whose port serves one client.
+    pub agent: tokio::sync::Mutex<()>,
+    hardware: Mutex<Option<Hardware>>,
+    /// The keys of the devices that the guest was asked to release, and had not in time.
+    late_removals: Mutex<BTreeSet<String>>,
+    run_state: Mutex<RunState>,
+    status: Mutex<String>,
+    exit_expected: AtomicBool,
+    /// The hung storage that keeps the killed process from exiting.
+    pub stuck_on: OnceLock<String>,
+}
+
+impl Vm {
+    /// Connects to the QMP sockets of a process.
+    pub async fn attach(
+        vmid: Vmid,
+        directory: PathBuf,
+        process: Process,
+        run_state: RunState,
+    ) -> Result<Self, QmpError> {
+        let files = RuntimeFiles(&directory);
+        let qmp = Qmp::connect(&files.qmp()).await?;
+        let oob = Qmp::connect(&files.oob()).await?;
+        let vm = Self {
+            vmid,
+            process,
+            qmp,
+            oob,
+            cleaned_up: CancellationToken::new(),
+            consoles: Slots::default(),
+            agent: tokio::sync::Mutex::new(()),
+            hardware: Mutex::new(Hardware::load(&directory)),
+            late_removals: Mutex::default(),
+            run_state: Mutex::new(run_state),
+            status: Mutex::default(),
+            exit_expected: AtomicBool::new(false),
+            stuck_on: OnceLock::new(),
+            directory,
+        };
+        vm.query_status().await?;
+        Ok(vm)
+    }
+
+    /// Executes a QMP command in band, with the default timeout.
+    pub async fn execute(&self, name: &str, arguments: Value) -> Result<Value, Error> {
+        let response = self.qmp.execute(name, arguments, false, qmp::COMMAND_TIMEOUT).await;
+        response.map_err(Error::qmp(self.vmid))
+    }
+
+    /// Runs `query-status` and caches the result.
+    pub async fn query_status(&self) -> Result<(), QmpError> {
+        let response = self.qmp.execute("query-status", Value::Null, false, QUICK_TIMEOUT).await?;
+        response["status"].as_str().unwrap_or_default().clone_into(&mut self.status.lock());
+        Ok(())
+    }
+
+    /// The hardware that another QEMU needs in order to continue this VM.
+    pub async fn running(&self) -> Result<Running, Error> {
+        if let Some(hardware) = self.hardware() {
+            return Ok(hardware.running());
+        }
+        let response = self.execute("qom-get", json!({ "path": "/machine", "property": "type" })).await?;
+        let name = response.as_str().unwrap_or_default();
+        Ok(Running {
+            machine: name.strip_suffix("-machine").unwrap_or(name).to_owned(),
+            ..Running::default()
+        })
+    }
+
+    /// The keys of the disks that QEMU has open for writing, each as the block node `drive-KEY`.
+    pub async fn written_disks(&self) -> Result<BTreeSet<String>, Error> {
+        let nodes = self.execute("query-named-block-nodes", json!({ "flat": true })).await?;
+        let written = nodes.as_array().into_iter().flatten().filter(|node| node["ro"] == false);
+        Ok(written
+            .filter_map(|node| Some(node["node-name"].as_str()?.strip_prefix("drive-")?.to_owned()))
+            .collect())
+    }
+
+    /// The keys of the drives whose writes go to a temporary overlay.
+    pub fn transient_drives(&self) -> Vec<String> {
+        self.hardware().map(|hardware| hardware.transient_drives).unwrap_or_default()
+    }
+
+    /// A copy of the record of its hardware; `None` for the hardware of release 0.1.0.
+    pub fn hardware(&self) -> Option<Hardware> {
+        self.hardware.lock().clone()
+    }
+
+    /// Changes and persists that record.
+    pub(crate) fn update_hardware(&self, change: impl FnOnce(&mut Hardware)) -> Result<(), Error> {
+        self.hardware.lock().as_mut().map_or(Ok(()), |hardware| {
+            change(hardware);
+            hardware.save(&self.directory)
+        })
+    }
+
+    pub(crate) fn add_late_removal(&self, key: &str) {
+        self.late_removals.lock().insert(key.to_owned());
+    }
+
+    /// Takes the keys of the devices that the guest had not released in time.
+    pub fn take_late_removals(&self) -> BTreeSet<String> {
+        std::mem::take(&mut self.late_removals.lock())
+    }
+
+    /// Persists that a NIC no longer has a rejected option.
+    pub fn clear_isolation(&self, number: u32) -> Result<(), Error> {
+        let mut run_state = self.run_state.lock();
+        run_state.isolated_nics.retain(|isolated| *isolated != number);
+        save_run_state(&self.directory, &run_state)
+    }
+
+    /// The cached QMP status, such as `running` or `postmigrate`.
+    pub fn status(&self) -> String {
+        self.status.lock().clone()
+    }
+
+    /// A copy of the persisted state.
+    pub fn run_state(&self) -> RunState {
+        self.run_state.lock().clone()
+    }
+
+    /// Persists that the incoming migration is complete.
+    pub fn clear_incoming(&self) -> Result<(), Error> {
+        let mut run_state = self.run_state.lock();
+        run_state.incoming = None;
+        save_run_state(&self.directory, &run_state)
+    }
+
+    /// Persists that the start is complete, before the VM runs. `will_resume`: guestd is about to send `cont`.
+    pub fn mark_started(&self, will_resume: bool) -> Result<(), Error> {
+        let mut run_state = self.run_state.lock();
+        run_state.starting = false;
+        run_state.paused_by_daemon = will_resume;
+        save_run_state(&self.directory, &run_state)
+    }
+
+    /// Persists whether guestd has paused the VM.
+    pub fn set_paused_by_daemon(&self, paused: bool) -> Result<(), Error> {
+        let mut run_state = self.run_state.lock();
+        run_state.paused_by_daemon = paused;
+        save_run_state(&self.directory, &run_state)
+    }
+
+    /// Persists whether guestd has frozen the guest's file systems.
+    pub(crate) fn set_frozen_by_daemon(&self, frozen: bool) -> Result<(), Error> {
+        let mut run_state = self.run_state.lock();
+        run_state.frozen_by_daemon = frozen;
+        save_run_state(&self.directory, &run_state)
+    }
+
+    /// Persists whether fencing has paused the VM.
+    pub fn set_suspended_from(&self, from: Option<SuspendedFrom>) -> Result<(), Error> {
+        let mut run_state = self.run_state.lock();
+        run_state.suspended_from = from;
+        save_run_state(&self.directory, &run_state)
+    }
+
+    /// Whether the exit was requested, and so is not a failure.
+    pub fn is_exit_expected(&self) -> bool {
+        self.exit_expected.load(Ordering::Relaxed)
+    }
+
+    /// Marks the coming exit as requested.
+    pub fn expect_exit(&self) {
+        self.exit_expected.store(true, Ordering::Relaxed);
+    }
+
+    /// Sends `quit`, kills the process if that times out, and waits for the cleanup.
+    pub async fn terminate(&self) -> Result<(), Error> {
+        self.expect_exit();
+        if RuntimeFiles(&self.directory).frozen().exists() {
+            kill_vm(&self.directory, "it was stopped while it was suspended");
+        }
+        let quits = async {
+            let _ = self.qmp.execute("quit", Value::Null, false, QUICK_TIMEOUT).await;
+            self.process.exited().await;
+        };
+        if tokio::time::timeout(QUICK_TIMEOUT, quits).await.is_err() {
+            tracing::warn!(vmid = self.vmid.get(), "QEMU did not quit in time; killing it");
+            self.process.kill().map_err(Error::file(format!("/proc/{}", self.process.pid())))?;
+        }
+        self.cleaned_up.cancelled().await;
+        Ok(())
+    }
+
+    /// The tail of QEMU's stderr.
+    pub fn stderr(&self) -> String {
+        stderr(&self.directory)
+    }
+}
+
+/// The tail of the stderr log in a run directory.
+pub fn stderr(directory: &std::path::Path) -> String {
+    tail(&RuntimeFiles(directory).stderr())
+}
+
+/// The tail of a log file.
+pub fn tail(log: &std::path::Path) -> String {
+    let bytes = std::fs::read(log).unwrap_or_default();
+    let end = &bytes[bytes.len().saturating_sub(STDERR_MAX)..];
+    String::from_utf8_lossy(end).trim().to_owned()
+}
+
+/// Writes the run state atomically.
+pub(crate) fn save_run_state(directory: &std::path::Path, run_state: &RunState) -> Result<(), Error> {
+    let path = directory.join(RUN_STATE_FILE);
+    let text = serde_json::to_vec(&Format::V1.marked(run_state)).expect("strings and numbers are JSON");
+    AtomicWrite::new().no_sync().write(&path, text).map_err(Error::file(path))
+}
+
+/// Reads the run state; the default if it is missing or invalid.
+pub fn load_run_state(directory: &std::path::Path) -> RunState {
+    let bytes = std::fs::read(directory.join(RUN_STATE_FILE)).unwrap_or_default();
+    serde_json::from_slice(&bytes).unwrap_or_default()
+}
+
+/// Kills a VM so that it writes nothing more, and records the cause for the log.
+pub fn kill_vm(directory: &Path, cause: &str) {
+    let files = RuntimeFiles(directory);
+    // swtpm first, because it saves its state when QEMU disconnects.
+    for (pid_file, mark) in [(files.tpm_pid(), files.tpm_mark()), (files.pid(), files.mark())] {
+        if let Some(process) = Process::from_pid_file(&pid_file, &mark) {
+            record_cause(directory, cause);
+            let _ = process.kill();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_run_state_keeps_the_field_names_of_the_first_release() {
+        let text = r#"{"started":7,"incoming":"m-1","starting":false,"stands_still_for_us":true}"#;
+        let state: RunState = serde_json::from_str(text).unwrap();
+        assert!(state.paused_by_daemon && state.isolated_nics.is_empty());
+        assert_eq!(serde_json::to_string(&state).unwrap(), text);
+    }
+}

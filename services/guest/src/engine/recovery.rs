@@ -1,0 +1,119 @@
+//! Reconciles the records that nothing works on: those of an earlier guestd, of a failed round, and of a removed or renamed node.
+
+use std::{sync::Arc, time::Duration};
+
+use engine_core::{Phase, Reconciler, Record};
+use quorate_client::Priority;
+use quorate_daemon::telemetry::chain;
+use quorate_formats::paths::OPERATIONS;
+use tokio::time::{Instant, sleep, timeout_at};
+use tokio_util::sync::CancellationToken;
+
+use super::{GuestLock, Operation, round};
+use crate::{error::Error, ops::disk::live_copy, registry::Guests};
+
+/// Interval between the rounds for a record, and between failed searches.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// The longest interval between searches. It bounds how late the removal of a node is noticed.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Runs until `ended`.
+pub(crate) async fn run(guests: Arc<Guests>, ended: CancellationToken) {
+    for vm in guests.vms.all() {
+        tokio::spawn(live_copy::lift_eventually(guests.clone(), vm));
+    }
+    let (journal, mut changes) = (&guests.volumes.journal, guests.store.watch([OPERATIONS]));
+    let searches = async {
+        loop {
+            let found = adopt_stored(&guests).await;
+            journal.adopt_local().into_iter().for_each(|operation| spawn(&guests, operation));
+            if let Err(error) = &found {
+                tracing::debug!(error = chain(error), "cannot search for interrupted operations; will retry");
+            }
+            // A replica that is catching up gets further records. One search serves a burst of changes.
+            let changed = async {
+                changes.next().await;
+                let until = Instant::now() + RETRY_INTERVAL / 2;
+                while timeout_at(until, changes.next()).await.is_ok() {}
+            };
+            tokio::select! {
+                () = sleep(if found.is_ok() { SEARCH_INTERVAL } else { RETRY_INTERVAL }) => {}
+                () = journal.abandoned.notified() => {}
+                () = changed => {}
+            }
+        }
+    };
+    ended.run_until_cancelled(searches).await;
+}
+
+/// Takes this node's records, and those of former members unless another node has their guest. A member that is only offline
+/// keeps its records: it may still be writing to their volumes.
+async fn adopt_stored(guests: &Arc<Guests>) -> Result<(), Error> {
+    let journal = &guests.volumes.journal;
+    let (own, others): (Vec<_>, Vec<_>) =
+        journal.inactive().await?.into_iter().partition(|entry| entry.record.node == guests.node);
+    own.into_iter().filter_map(|entry| journal.adopt(entry)).for_each(|operation| spawn(guests, operation));
+    if others.is_empty() || !guests.store.is_writable().await {
+        return Ok(());
+    }
+    let members = guests.cluster_nodes().await?;
+    // quorumd lists no nodes until it has read corosync.conf.
+    if members.is_empty() && guests.store.get("corosync.conf").await?.is_some() {
+        return Ok(());
+    }
+    for entry in others.into_iter().filter(|entry| !members.contains_key(&entry.record.node)) {
+        if let Some(vmid) = entry.record.guest()
+            && guests.placement(vmid).await?.is_none_or(|placement| placement.node == guests.node)
+            && let Some(operation) = journal.adopt(entry)
+        {
+            spawn(guests, operation);
+        }
+    }
+    Ok(())
+}
+
+fn spawn(guests: &Arc<Guests>, operation: Operation) {
+    guests.tasks.note_recovery(&operation);
+    tokio::spawn(reconcile(guests.clone(), operation));
+}
+
+/// Runs rounds until the record is empty.
+async fn reconcile(guests: Arc<Guests>, operation: Operation) {
+    let (first, mut reconciler) = (operation.record(), Reconciler::default());
+    tracing::info!(id = operation.id(), record = ?first, "finishing an interrupted operation");
+    let (mut is_undone, mut logged) = (false, (None, 0));
+    loop {
+        if can_progress(&guests, &operation.record()).await {
+            let report = round::run(&guests, &operation, &mut reconciler, GuestLock::Take).await;
+            guests.tasks.note_recovery(&operation);
+            is_undone |= report.is_undoing;
+            let failures = (report.error.as_ref().map(|error| chain(error)), report.kept.len());
+            if failures != logged {
+                logged = failures;
+                report.log(&guests, &operation).await;
+            }
+        }
+        if !operation.record().holds_guest() && std::mem::take(&mut is_undone) {
+            guests
+                .cluster_log(
+                    Priority::Error,
+                    format!("guest {}: an interrupted task was rolled back", first.vmid),
+                )
+                .await;
+        }
+        if operation.is_finished() {
+            return;
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Spares the guest lock while a round would only find that quorum or the storages are missing.
+async fn can_progress(guests: &Guests, record: &Record) -> bool {
+    let only_deletes = record.phase != Phase::Running && record.lock.is_none() && record.snapshot.is_none();
+    record.file.is_some()
+        || record.mirror
+        || guests.store.is_writable().await
+            && (!only_deletes
+                || round::offline(guests, &record.volumes).await.len() < record.volumes.len().max(1))
+}

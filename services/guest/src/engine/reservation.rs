@@ -1,0 +1,85 @@
+//! The VMID of a guest that is being created, restored or cloned.
+
+use quorate_client::Transaction;
+use quorate_formats::{
+    guest::{VmConfig, VolumeId},
+    paths,
+};
+use quorate_types::{GuestKind, Vmid};
+use tonic::Code;
+
+use super::{CREATE_LOCK, Operation, Permissions, writes};
+use crate::{
+    error::Error,
+    registry::{Guests, LoadedConfig, config::check_lock},
+};
+
+/// A VMID with `lock: create`.
+pub(crate) struct Reservation<'a> {
+    pub(crate) guests: &'a Guests,
+    pub(crate) operation: &'a Operation,
+    pub(crate) vmid: Vmid,
+    /// The guest that is replaced.
+    pub(crate) old: Option<VmConfig>,
+    placeholder: LoadedConfig,
+    /// The pool that it joins; empty for none.
+    pool: &'a str,
+}
+
+impl<'a> Reservation<'a> {
+    /// Reserves a free VMID or, with `force`, locks the stopped guest that has it.
+    pub(crate) async fn new(
+        guests: &'a Guests,
+        operation: &'a Operation,
+        kind: GuestKind,
+        force: bool,
+        pool: &'a str,
+    ) -> Result<Self, Error> {
+        let vmid = operation.vmid();
+        let exists = |node| Error::GuestExists { vmid: vmid.get(), node };
+        guests.check_pool(pool).await?;
+        let _guest_lock = guests.lock_guest(vmid).await;
+        let mut placeholder = match guests.placement(vmid).await? {
+            None => {
+                guests.store.ensure_dir(&paths::guest_directory(&guests.node, kind)).await?;
+                LoadedConfig { kind, config: VmConfig::default(), text: bytes::Bytes::new(), version: 0 }
+            }
+            Some(placement) if !force || placement.node != guests.node => return Err(exists(placement.node)),
+            Some(_) => {
+                let loaded = writes::load(guests, vmid, kind).await?;
+                if guests.is_running(vmid) {
+                    return Err(Error::Running(vmid.get()));
+                }
+                check_lock(vmid, &loaded.config, false)?;
+                if loaded.config.flag("protection") {
+                    return Err(Error::Protected(vmid.get()));
+                }
+                loaded
+            }
+        };
+        let old = (placeholder.version != 0).then(|| placeholder.config.clone());
+        // configd rejects a VMID that any node uses, so the first writer wins.
+        match writes::lock(guests, operation, &mut placeholder, CREATE_LOCK, |_| ()).await {
+            Ok(()) => Ok(Self { guests, operation, vmid, old, placeholder, pool }),
+            Err(Error::DigestMismatch(_)) => Err(exists(guests.node.clone())),
+            Err(Error::ConfigStore(status)) if status.code() == Code::AlreadyExists => {
+                let owner = guests.placement(vmid).await.ok().flatten();
+                Err(exists(owner.map_or_else(|| "unknown".to_owned(), |owner| owner.node)))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Commits the finished configuration. The old guest's volumes in `replaced` are then deleted.
+    pub(crate) async fn commit(self, config: &VmConfig, replaced: &[VolumeId]) -> Result<(), Error> {
+        let Self { guests, operation, placeholder, .. } = &self;
+        for volume in &operation.record().volumes {
+            guests.volumes.check_copy(volume).await?;
+        }
+        let _guest_lock = guests.lock_guest(self.vmid).await;
+        let (next, permissions) =
+            (operation.record().committed(config, replaced), Permissions::Join(self.pool));
+        writes::write(guests, operation, next, (placeholder, config), Transaction::default(), permissions)
+            .await
+    }
+}

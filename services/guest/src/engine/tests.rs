@@ -1,0 +1,186 @@
+//! The engine on a fake config store and real files.
+
+use std::{fs, path::PathBuf};
+
+use quorate_daemon::{Daemon, NodeConfig};
+use quorate_formats::{guest::VolumeId, paths::OPERATIONS};
+use quorate_types::{GuestKind, Vmid};
+
+use super::*;
+use crate::testing::{FakeStore, guests};
+
+const HERE: &str = "nodes/hp1/qemu-server/100.conf";
+const THERE: &str = "nodes/hp2/qemu-server/100.conf";
+
+fn vmid() -> Vmid {
+    Vmid::try_from(100).unwrap()
+}
+
+fn restart(guests: &Guests) -> Arc<Guests> {
+    Guests::new(&Daemon::new(crate::NAME, guests.root.clone(), NodeConfig::named("hp1".parse().unwrap())))
+}
+
+/// Restarts guestd, and empties all records.
+async fn recover(guests: &Guests) {
+    let guests = restart(guests);
+    let journal = &guests.volumes.journal;
+    let stored: Vec<_> =
+        journal.inactive().await.unwrap().into_iter().filter_map(|one| journal.adopt(one)).collect();
+    for operation in stored.into_iter().chain(journal.adopt_local()) {
+        let report = settle(&guests, &operation, GuestLock::Take).await;
+        assert!(operation.is_finished(), "{:?}: {:?}", operation.record(), report.error);
+    }
+    assert!(restart(&guests).volumes.journal.adopt_local().is_empty());
+}
+
+fn leave(guests: &Guests, name: &str, text: &str) {
+    let path = guests.root.state_dir(crate::NAME).join(name);
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::write(path, text).unwrap();
+}
+
+async fn allocate(guests: &Guests, operation: &Operation) -> (VolumeId, PathBuf) {
+    let (volume, _) = guests.volumes.allocate_in(operation, "local", 512, None).await.unwrap();
+    let path = guests.volumes.volume_path(&volume).await.unwrap();
+    (volume, path)
+}
+
+#[tokio::test]
+async fn undoing_a_released_task_keeps_the_disks_of_a_guest_that_was_completed_wherever_it_is_now() {
+    let configd = FakeStore::default();
+    let (_root, guests) = guests("hp1", &configd);
+    let volume = guests.volumes.allocate("local", vmid(), 512, None, "").await.unwrap();
+    let survives = async || {
+        leave(
+            &guests,
+            "tasks/100.json",
+            r#"{"make":{"volumes":["local:100/vm-100-disk-0.raw"],"is_new":true}}"#,
+        );
+        recover(&guests).await;
+        fs::exists(&volume.path).unwrap()
+    };
+    configd.put(HERE, format!("scsi0: {}\n", volume.volume_id));
+    assert!(survives().await);
+    configd.rename(HERE, THERE);
+    assert!(survives().await);
+    configd.put(THERE, "memory: 16\n");
+    assert!(!survives().await);
+}
+
+#[tokio::test]
+async fn the_next_guestd_deletes_the_recorded_volumes_that_no_guest_needs() {
+    let configd = FakeStore::default();
+    let (_root, guests) = guests("hp1", &configd);
+    let mut files = Vec::new();
+    for (number, disk) in [(100, 0), (100, 1), (101, 0), (100, 2)] {
+        let volume = format!("local:{number}/vm-{number}-disk-{disk}.raw");
+        leave(
+            &guests,
+            &format!("volumes/{number}{disk}.json"),
+            &format!(r#"{{"format_version":1,"vmid":{number},"volume":"{volume}"}}"#),
+        );
+        if disk < 2 {
+            files.push(
+                guests
+                    .volumes
+                    .allocate("local", Vmid::try_from(number).unwrap(), 512, None, "")
+                    .await
+                    .unwrap()
+                    .path,
+            );
+        }
+    }
+    configd.put(HERE, "scsi0: local:100/vm-100-disk-0.raw\n");
+    configd.put("nodes/hp2/qemu-server/101.conf", "memory: 16\n");
+
+    let next = restart(&guests);
+    assert_eq!(next.volumes.journal.pending_deletions().await.unwrap().len(), 4);
+    configd.set_quorate(false);
+    let new = next.volumes.allocate("local", vmid(), 512, None, "").await.unwrap();
+    assert_eq!(new.volume_id, "local:100/vm-100-disk-3.raw");
+    files.push(new.path);
+    configd.set_quorate(true);
+    recover(&guests).await;
+    assert_eq!(
+        files.iter().map(|file| fs::exists(file).unwrap()).collect::<Vec<_>>(),
+        [true, false, true, true]
+    );
+}
+
+#[tokio::test]
+async fn an_interrupted_create_keeps_its_names_and_spares_the_next_guest_with_its_vmid() {
+    let configd = FakeStore::default();
+    let (_root, guests) = guests("hp1", &configd);
+    let [old, new] = [(); 2].map(|()| guests.volumes.journal.begin(vmid()));
+    Reservation::new(&guests, &old, GuestKind::Vm, false, "").await.unwrap();
+    let (volume, path) = allocate(&guests, &old).await;
+    configd.remove(HERE);
+    fs::remove_file(path).unwrap();
+    guests.volumes.check_not_reserved(&volume).await.unwrap_err();
+
+    Reservation::new(&guests, &new, GuestKind::Vm, false, "").await.unwrap();
+    let (_, path) = allocate(&guests, &new).await;
+    settle(&guests, &old, GuestLock::Take).await;
+    assert!(old.is_finished() && path.exists());
+    assert_eq!(configd.text(HERE).unwrap(), "lock: create\n");
+
+    recover(&guests).await;
+    assert!(configd.text(HERE).is_none() && !path.exists());
+}
+
+#[tokio::test]
+async fn a_record_that_a_merge_revives_deletes_no_committed_volume() {
+    let (configd, other_side) = (FakeStore::default(), FakeStore::default());
+    let (_root, guests) = guests("hp1", &configd);
+    let operation = guests.volumes.journal.begin(vmid());
+    let reservation = Reservation::new(&guests, &operation, GuestKind::Vm, false, "").await.unwrap();
+    let (volume, path) = allocate(&guests, &operation).await;
+    other_side.copy_from(&configd);
+    let config = quorate_formats::guest::VmConfig::parse(format!("scsi0: {volume}\n").as_bytes()).unwrap();
+    reservation.commit(&config, &[]).await.unwrap();
+    assert!(operation.is_finished());
+
+    configd.copy_from(&other_side);
+    recover(&guests).await;
+    assert!(path.exists());
+    assert!(
+        configd
+            .log()
+            .iter()
+            .any(|line| line.message.contains(&format!("{volume} of an interrupted task is kept")))
+    );
+}
+
+#[tokio::test]
+async fn the_record_of_a_former_member_releases_its_lock_and_deletes_nothing() {
+    let configd = FakeStore::default();
+    let (_root, guests) = guests("hp1", &configd);
+    let volume = guests.volumes.allocate("local", vmid(), 512, None, "").await.unwrap();
+    let mut record = engine_core::Record::new("gone", Some(vmid()));
+    (record.lock, record.mirror) = (Some(CREATE_LOCK.to_owned()), true);
+    record.reserve(&[volume.volume_id.parse().unwrap()]);
+    configd.put(&format!("{OPERATIONS}/100-1.json"), record.print().unwrap());
+    configd.put(HERE, "lock: create\nmemory: 16\n");
+
+    recover(&guests).await;
+    assert_eq!(configd.text(HERE).unwrap(), "memory: 16\n");
+    assert!(fs::exists(volume.path).unwrap());
+}
+
+#[tokio::test]
+async fn a_rollback_whose_lock_arrives_after_it_has_failed_is_left_to_the_operator() {
+    let configd = FakeStore::default();
+    let (_root, guests) = guests("hp1", &configd);
+    let operation = guests.volumes.journal.begin(vmid());
+    let (mut record, mut late) = (operation.record(), quorate_client::Transaction::default());
+    (record.lock, record.rollback) = (Some("rollback".to_owned()), Some("s".to_owned()));
+    operation.stage(&record, &mut late).await.unwrap();
+    operation.withdraw_rollback();
+
+    let locked = "lock: rollback\nmemory: 32\n\n[s]\nmemory: 16\n";
+    configd.put(HERE, locked);
+    guests.store.transact(late).await.unwrap();
+    recover(&guests).await;
+    assert_eq!(configd.text(HERE).unwrap(), locked);
+    assert!(configd.log().iter().any(|line| line.message.contains("it stays locked")));
+}

@@ -1,0 +1,186 @@
+//! The transactions that change a guest's configuration together with the records that own parts of it.
+//!
+//! Except for [`lock_to_read`], the caller holds the guest lock.
+
+use engine_core::{PartialFile, Record, SNAPSHOT_STATE, Snapshot};
+use quorate_client::Transaction;
+use quorate_daemon::status::has_reason;
+use quorate_formats::guest::{VmConfig, VolumeId};
+use quorate_types::{GuestKind, Reason, Vmid};
+use tonic::Code;
+
+use super::Operation;
+use crate::{
+    error::Error,
+    ops::cloud_init,
+    registry::{Guests, LoadedConfig, config::check_lock},
+};
+
+/// What a transaction does to the guest's lines in `user.cfg`.
+#[derive(Clone, Copy)]
+pub(crate) enum Permissions<'a> {
+    Keep,
+    /// It joins this pool, unless the name is empty.
+    Join(&'a str),
+    Drop,
+}
+
+/// Sets a config lock, and updates `loaded`. Version 0 stands for a free VMID. `also` adds to the record.
+pub(crate) async fn lock(
+    guests: &Guests,
+    operation: &Operation,
+    loaded: &mut LoadedConfig,
+    name: &str,
+    also: impl FnOnce(&mut Record),
+) -> Result<(), Error> {
+    let mut next = Record { lock: Some(name.to_owned()), is_new: loaded.version == 0, ..operation.record() };
+    also(&mut next);
+    loaded.config.set("lock", name);
+    acquire(guests, operation, loaded, next, Record::without_lock).await
+}
+
+/// Locks a guest whose disks are read, into `file` if there is one. Returns the configuration without the lock.
+pub(crate) async fn lock_to_read(
+    guests: &Guests,
+    operation: &Operation,
+    kind: GuestKind,
+    name: &str,
+    file: Option<PartialFile>,
+) -> Result<VmConfig, Error> {
+    let vmid = operation.vmid();
+    let _guest_lock = guests.lock_guest(vmid).await;
+    let mut loaded = load(guests, vmid, kind).await?;
+    check_lock(vmid, &loaded.config, false)?;
+    let config = loaded.config.clone();
+    lock(guests, operation, &mut loaded, name, |record| record.file = file).await?;
+    Ok(config)
+}
+
+/// Stores a configuration from which the operator has removed the lock, which its operation thereby loses.
+pub(crate) async fn unlock(guests: &Guests, vmid: Vmid, loaded: &LoadedConfig) -> Result<(), Error> {
+    let mut transaction = Transaction::default();
+    for other in guests.volumes.journal.entries(Some(vmid)).await? {
+        other.replace(&other.record.clone().without_lock(), &mut transaction)?;
+    }
+    let operation = guests.volumes.journal.begin(vmid);
+    write(guests, &operation, operation.record(), (loaded, &loaded.config), transaction, Permissions::Keep)
+        .await
+}
+
+/// Lists a snapshot as incomplete, and updates `loaded`. Unless a commit completes the section, the snapshot is then deleted.
+pub(crate) async fn mark_snapshot(
+    guests: &Guests,
+    operation: &Operation,
+    loaded: &mut LoadedConfig,
+    (snapshot, mut section, state): (Snapshot, VmConfig, &str),
+    next: Record,
+) -> Result<(), Error> {
+    section.set(SNAPSHOT_STATE, state);
+    let name = snapshot.name.clone();
+    loaded.config.set_snapshot(&name, &section);
+    let next = Record { snapshot: Some(snapshot), ..next };
+    acquire(guests, operation, loaded, next, |other| other.without_snapshot(&name)).await
+}
+
+/// The commit point: replaces `loaded` by `config`. The volumes in `released` are then deleted.
+pub(crate) async fn commit(
+    guests: &Guests,
+    operation: &Operation,
+    loaded: &LoadedConfig,
+    config: &VmConfig,
+    released: &[VolumeId],
+) -> Result<(), Error> {
+    let next = operation.record().committed(config, released);
+    write(guests, operation, next, (loaded, config), Transaction::default(), Permissions::Keep).await
+}
+
+/// Commits a transaction together with the operation's next record.
+pub(crate) async fn transact(
+    guests: &Guests,
+    operation: &Operation,
+    next: Record,
+    base: Transaction,
+    permissions: Permissions<'_>,
+) -> Result<(), Error> {
+    let vmid = operation.vmid();
+    let attempt = || async {
+        let mut transaction = base.clone();
+        operation.stage(&next, &mut transaction).await?;
+        match permissions {
+            Permissions::Drop => guests.drop_permissions(transaction, vmid).await,
+            Permissions::Join(pool) if !pool.is_empty() => guests.join_pool(transaction, vmid, pool).await,
+            _ if transaction.is_empty() => Ok(()),
+            _ => Ok(guests.store.transact(transaction).await.map(drop)?),
+        }
+    };
+    let only_deletes =
+        operation.is_finished() && !next.is_empty() && next.phase == engine_core::Phase::Committed;
+    match attempt().await {
+        // Beside nodes of release 0.2.0, a full store has no room for records. That must not prevent a deletion.
+        Err(Error::ConfigStore(status)) if only_deletes && status.code() == Code::ResourceExhausted => {
+            operation.keep_local();
+            attempt().await?;
+        }
+        result => result?,
+    }
+    guests.notify_changed(vmid);
+    Ok(operation.confirm(next)?)
+}
+
+/// Reads the latest configuration of a local guest of this kind.
+pub(super) async fn load(guests: &Guests, vmid: Vmid, kind: GuestKind) -> Result<LoadedConfig, Error> {
+    match kind {
+        GuestKind::Vm => guests.load_latest_vm_config(vmid).await,
+        GuestKind::Container => guests.load_container_config(vmid).await,
+    }
+}
+
+/// Like [`transact`], and replaces `loaded` by `config`.
+pub(super) async fn write(
+    guests: &Guests,
+    operation: &Operation,
+    next: Record,
+    (loaded, config): (&LoadedConfig, &VmConfig),
+    mut transaction: Transaction,
+    permissions: Permissions<'_>,
+) -> Result<(), Error> {
+    let (vmid, text) = (operation.vmid(), config.to_string());
+    let detached = cloud_init::detached_volumes(vmid, &loaded.text, text.as_bytes());
+    if text.as_bytes() != loaded.text || !next.is_empty() {
+        transaction.put(guests.config_path(loaded.kind, vmid), text, Some(loaded.version));
+    }
+    transact(guests, operation, next, transaction, permissions).await.map_err(|error| match error {
+        Error::ConfigStore(status) if has_reason(&status, Reason::VersionMismatch) => {
+            Error::DigestMismatch(vmid.get())
+        }
+        error => error,
+    })?;
+    guests.volumes.discard(&detached).await;
+    Ok(())
+}
+
+/// Stores `loaded` with `next`, and takes from the guest's other records what `next` now owns.
+async fn acquire(
+    guests: &Guests,
+    operation: &Operation,
+    loaded: &mut LoadedConfig,
+    next: Record,
+    revoke: impl Fn(Record) -> Record,
+) -> Result<(), Error> {
+    let (vmid, mut transaction) = (operation.vmid(), Transaction::default());
+    for other in
+        guests.volumes.journal.entries(Some(vmid)).await?.iter().filter(|other| other.id != operation.id())
+    {
+        let revoked = revoke(other.record.clone());
+        // No transaction can take over a mirror, or change a record on this node's disk.
+        if other.record.mirror && other.record.node == guests.node
+            || other.version.is_none() && revoked.lock != other.record.lock
+        {
+            return Err(Error::TaskRunning(vmid.get()));
+        }
+        other.replace(&revoked, &mut transaction)?;
+    }
+    write(guests, operation, next, (loaded, &loaded.config), transaction, Permissions::Keep).await?;
+    *loaded = guests.load_config(vmid).await?;
+    Ok(())
+}

@@ -1,0 +1,201 @@
+//! guestd's part in fencing: it begins each suspension, and kills a guest that its guard has failed to fence. Like the guard, this
+//! waits for no other daemon and no storage.
+
+use std::{collections::BTreeMap, fs, os::unix::fs::MetadataExt as _, sync::Arc, time::Duration};
+
+use guestd_host::{
+    guard::{self, lasts, record_cause},
+    process::Process,
+};
+use guestd_qemu::vm::kill_vm;
+use quorate_daemon::clock::since_boot;
+use quorate_formats::{
+    guest::{
+        VmConfig, VolumeId,
+        references::{self, Target},
+        runtime::RuntimeFiles,
+    },
+    ha::{LocalLease, local_lease::Verdict, watchdog},
+};
+use quorate_types::Vmid;
+use tokio_util::sync::CancellationToken;
+
+use super::suspension::{self, PAUSE_AHEAD};
+use crate::{error::Error, registry::Guests};
+
+/// Interval between checks while no lease is about to end, and otherwise.
+const SLOW_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const FAST_INTERVAL: Duration = Duration::from_millis(200);
+/// The time that a guard gets to freeze or kill its VM.
+const GUARD_TIME: Duration = Duration::from_millis(1400);
+/// The time for replacing the guard of a frozen VM. Without one, nothing thaws it or releases its image locks.
+const UNGUARDED_MAX: Duration = Duration::from_secs(15);
+
+const LEASE_ENDED: &str = "this node's HA lease has ended";
+const LEASE_LOST: &str = "this node has lost its HA lease, so another node may have taken the guest over";
+const CONTAINER: &str = "a container's mounted file systems cannot be suspended";
+
+/// Checks the lease of each guarded guest, until shutdown.
+pub(crate) async fn enforce_lease(guests: Arc<Guests>, shutdown: CancellationToken) {
+    // When each fault of a guard was first seen.
+    let mut faults = BTreeMap::new();
+    loop {
+        // In this order, no guest is judged by a lease that is older than its epoch, or than the time.
+        let with_epoch = |vmid| Some((vmid, guard::guard_epoch(&guests.guest_run_dir(vmid))?));
+        let guarded: Vec<_> = guests.vmids_with_process().into_iter().filter_map(with_epoch).collect();
+        let now = since_boot();
+        let lease = if guarded.is_empty() { LocalLease::default() } else { super::local_lease(&guests) };
+        let (mut interval, earlier) = (SLOW_INTERVAL, std::mem::take(&mut faults));
+        for (vmid, epoch) in guarded {
+            let verdict = verdict_since(&lease, vmid, epoch, now);
+            if !lasts(verdict, SLOW_INTERVAL + PAUSE_AHEAD) {
+                interval = FAST_INTERVAL;
+            }
+            if let Some((cause, limit)) = check(&guests, vmid, verdict) {
+                let since = earlier.get(&(vmid, limit)).copied().unwrap_or(now);
+                faults.insert((vmid, limit), since);
+                if now >= since + limit {
+                    kill_for(&guests, vmid, &cause);
+                }
+            }
+        }
+        if shutdown.run_until_cancelled(tokio::time::sleep(interval)).await.is_none() {
+            return;
+        }
+    }
+}
+
+/// The verdict of a lease that was read after `before`. A lease that was granted in between can seem invalidly long then.
+fn verdict_since(lease: &LocalLease, vmid: Vmid, epoch: u64, before: Duration) -> Verdict {
+    match lease.verdict(vmid.into(), epoch, since_boot()) {
+        Verdict::Suspend => lease.verdict(vmid.into(), epoch, before),
+        verdict => verdict,
+    }
+}
+
+/// Begins a suspension that is due. Returns a cause to kill the guest, and for how long it must persist.
+fn check(guests: &Arc<Guests>, vmid: Vmid, verdict: Verdict) -> Option<(String, Duration)> {
+    if verdict == Verdict::Kill {
+        return Some((LEASE_LOST.to_owned(), Duration::ZERO));
+    }
+    if guests.containers.get(vmid).is_some() {
+        return (verdict == Verdict::Suspend)
+            .then(|| (format!("{LEASE_ENDED}, and {CONTAINER}"), Duration::ZERO));
+    }
+    if let Some(vm) = guests.vm(vmid).filter(|_| !lasts(verdict, PAUSE_AHEAD)) {
+        suspension::begin(guests, &vm);
+    }
+    let directory = guests.guest_run_dir(vmid);
+    let files = RuntimeFiles(&directory);
+    let is_frozen = files.frozen().exists();
+    let has_stopped =
+        || Process::from_pid_file(&files.pid(), &files.mark()).is_some_and(|qemu| qemu.has_stopped());
+    if verdict == Verdict::Suspend && !(is_frozen && has_stopped()) {
+        return Some((format!("{LEASE_ENDED}, and no guard has frozen the VM"), GUARD_TIME));
+    }
+    (is_frozen && !guard::is_guarded(&directory))
+        .then(|| ("the suspended VM's guard cannot be replaced".to_owned(), UNGUARDED_MAX))
+}
+
+/// What the lease allows a guest; [`Verdict::Exempt`] if it needs no guard.
+pub(super) fn verdict(guests: &Guests, vmid: Vmid) -> Verdict {
+    let (epoch, now) = (guard::guard_epoch(&guests.guest_run_dir(vmid)), since_boot());
+    epoch.map_or(Verdict::Exempt, |epoch| verdict_since(&super::local_lease(guests), vmid, epoch, now))
+}
+
+/// Whether the guest must neither run nor write.
+pub(crate) fn is_fenced(guests: &Guests, vmid: Vmid) -> bool {
+    !lasts(verdict(guests, vmid), Duration::ZERO)
+}
+
+/// Whether fencing has paused or frozen a VM.
+pub(crate) fn is_suspended(guests: &Guests, vmid: Vmid) -> bool {
+    guests.vm(vmid).is_some_and(|vm| vm.qmp.is_held())
+        || RuntimeFiles(&guests.guest_run_dir(vmid)).frozen().exists()
+}
+
+/// Rejects a request that would have to wait for the end of a suspension.
+pub(crate) fn check_not_suspended(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
+    if is_suspended(guests, vmid) { Err(Error::Suspended(vmid.get())) } else { Ok(()) }
+}
+
+/// Kills a guest that is to stop but must not run any more, and returns whether it did. Call it before taking the guest lock,
+/// whose holder may be waiting for the suspended VM.
+pub(crate) fn kill_fenced(guests: &Guests, vmid: Vmid) -> bool {
+    let cause = match verdict(guests, vmid) {
+        Verdict::Kill => LEASE_LOST,
+        Verdict::Suspend => "it was stopped while this node had no HA lease",
+        Verdict::Run(_) | Verdict::Exempt => return false,
+    };
+    kill_for(guests, vmid, cause);
+    true
+}
+
+fn kill_for(guests: &Guests, vmid: Vmid, cause: &str) {
+    let directory = guests.guest_run_dir(vmid);
+    match guests.containers.get(vmid) {
+        Some(container) => {
+            record_cause(&directory, cause);
+            container.fence();
+        }
+        None => kill_vm(&directory, cause),
+    }
+}
+
+/// Why the end of the lease would kill a guarded guest instead of suspending it, as far as that is known in advance.
+pub(crate) fn fence_kill_reason(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Option<&'static str> {
+    let guard = guard::find_guard(&guests.guest_run_dir(vmid))?;
+    let feeder = fs::metadata(guests.root.run_dir().join(watchdog::SOCKET));
+    if guests.containers.get(vmid).is_some() {
+        Some(CONTAINER)
+    } else if config.values().any(|(key, _)| key.starts_with("hostpci")) {
+        Some("a passed-through PCI device cannot be suspended")
+    } else if !guard::is_current(&guard) {
+        Some("its guard is of an earlier release")
+    } else {
+        // See `watchdog::SOCKET_LINK`.
+        feeder
+            .is_ok_and(|socket| socket.nlink() == 1)
+            .then_some("the watchdog's feeder is of an earlier release")
+            .or_else(|| {
+                irrevocable_lock(guests.vm(vmid)?.qmp.version(), config, super::local_lease(guests).revocable)
+            })
+    }
+}
+
+/// Why a frozen QEMU of this version would keep an image lock that no other node can revoke.
+fn irrevocable_lock(version: &str, config: &VmConfig, peers_revoke: bool) -> Option<&'static str> {
+    if version.split('.').next()?.parse::<u32>().ok()? >= 10 {
+        return None;
+    }
+    references::active(config).iter().filter(|one| one.is_attached() && !one.is_read_only).find_map(|one| {
+        if one.target == Target::HostPath && !one.text.starts_with("/dev/") {
+            return Some("QEMU before 10.0 cannot release the lock of a file that is not a volume");
+        }
+        (!peers_revoke && one.volume().is_some_and(VolumeId::is_file))
+            .then_some("QEMU before 10.0 cannot release its image locks, and a node of an earlier release cannot revoke them")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_kill_is_predicted_for_a_lock_that_can_be_neither_released_nor_revoked() {
+        for (version, disk, peers_revoke, is_killed) in [
+            ("7.2.22", "nas:100/vm-100-disk-0.raw", true, false),
+            ("7.2.22", "nas:100/vm-100-disk-0.raw", false, true),
+            ("7.2.22", "/nas/a.raw,shared=1", true, true),
+            ("7.2.22", "/dev/sdb,shared=1", false, false),
+            ("10.0.2", "/nas/a.raw,shared=1", false, false),
+        ] {
+            let config = VmConfig::parse(format!("scsi0: {disk}\n").as_bytes()).unwrap();
+            assert_eq!(
+                irrevocable_lock(version, &config, peers_revoke).is_some(),
+                is_killed,
+                "{version} {disk}"
+            );
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! Starts the guards of HA guests, and replaces dead, stopped and outdated ones.
+
+use std::{fs, sync::Arc, time::Duration};
+
+use guestd_host::{
+    guard::{self, MIN_LEASE_LEFT, arm, find_guard, guard_epoch, is_current, lasts},
+    process::Process,
+};
+use quorate_daemon::{clock::since_boot, telemetry::chain};
+use quorate_formats::{
+    guest::runtime::RuntimeFiles,
+    ha::{
+        LocalLease, Sid,
+        local_lease::{LEASE_MAX, Verdict},
+        resources,
+    },
+};
+use quorate_types::Vmid;
+use tokio_util::sync::CancellationToken;
+
+use super::managed_resources;
+use crate::{error::Error, registry::Guests};
+
+/// Interval between checks of the guards.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Checks all guards periodically, until shutdown.
+pub(crate) async fn supervise_guards(guests: Arc<Guests>, shutdown: CancellationToken) {
+    // The file as last parsed, and its resources. Parsing thousands of them takes far longer than reading the file.
+    let mut parsed = (None, Some(Vec::new()));
+    let mut was_revocable = false;
+    let mut ticks = tokio::time::interval(CHECK_INTERVAL);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    while shutdown.run_until_cancelled(ticks.tick()).await.is_some() {
+        if guests.vmids_with_process().is_empty() {
+            continue;
+        }
+        let read = async {
+            Ok::<_, Error>((guests.store.get(resources::PATH).await?, super::ignores_all(&guests).await?))
+        };
+        // If the files cannot be read, no guard is removed, and dead ones are still replaced.
+        let managed = match tokio::time::timeout(CHECK_INTERVAL, read).await {
+            Ok(Ok((_, true))) => Some(&[][..]),
+            Ok(Ok((file, false))) => {
+                if file != parsed.0 {
+                    let resources =
+                        file.as_ref().map_or(Some(Vec::new()), |file| managed_resources(&file.content));
+                    parsed = (file, resources);
+                }
+                parsed.1.as_deref()
+            }
+            _ => None,
+        };
+        let mut lease = super::local_lease(&guests);
+        let kill_reasons_changed = std::mem::replace(&mut was_revocable, lease.revocable) != lease.revocable;
+        for vmid in guests.vmids_with_process() {
+            if check_guard(&guests, vmid, &lease, managed).await || kill_reasons_changed {
+                guests.notify_changed(vmid);
+                lease = super::local_lease(&guests);
+            }
+        }
+    }
+}
+
+/// Whether had has recently written a regular lease, unlike the long one that it leaves when it stops.
+pub(super) fn is_being_renewed(guests: &Guests, lease: &LocalLease) -> bool {
+    let written = fs::metadata(guests.root.run_dir().join(LocalLease::FILE)).and_then(|file| file.modified());
+    lease.left(since_boot()) <= LEASE_MAX
+        && written.is_ok_and(|at| at.elapsed().is_ok_and(|age| age < LEASE_MAX))
+}
+
+/// Returns whether it has started or ended a guard.
+async fn check_guard(guests: &Guests, vmid: Vmid, lease: &LocalLease, managed: Option<&[Sid]>) -> bool {
+    let (sid, directory) = (Sid::from(vmid), guests.guest_run_dir(vmid));
+    let files = RuntimeFiles(&directory);
+    let epoch = guard_epoch(&directory);
+    let verdict = lease.verdict(sid, epoch.unwrap_or(lease.epoch), since_boot());
+    let may_run = lasts(verdict, MIN_LEASE_LEFT) && !files.frozen().exists();
+    let is_needed = lease.guarded.contains(&sid) || managed.is_some_and(|managed| managed.contains(&sid));
+    let new_epoch = match epoch {
+        Some(_) if may_run && !is_needed && managed.is_some() => {
+            guard::disarm(&directory);
+            return true;
+        }
+        // A stopped had could not exempt a guest that is added to HA, so a guard would fence it when the lease ends.
+        None if is_needed && !lease.guarded.contains(&sid) && !is_being_renewed(guests, lease) => {
+            return false;
+        }
+        // A guest that has continued moves to the current epoch, the only one that release 0.2.0 accepts after a downgrade.
+        _ if may_run && (is_needed || epoch.is_some()) => lease.epoch,
+        // A frozen guest needs a guard to thaw it.
+        Some(epoch) if verdict != Verdict::Kill => epoch,
+        _ => return false,
+    };
+    // A stopped (SIGSTOP) guard would fence the guest too late.
+    let is_sound = find_guard(&directory).is_some_and(|guard| guard.is_active() && is_current(&guard));
+    if is_sound && epoch == Some(new_epoch) {
+        return false;
+    }
+    let armed = match guests.containers.get(vmid) {
+        Some(container) => container.start_guard(&guests.storages.node, new_epoch).await.map_err(Error::from),
+        None if Process::from_pid_file(&files.pid(), &files.mark()).is_none() => return false,
+        None if guests.vm(vmid).is_none() && guests.hung(vmid).is_none() => return false,
+        None => arm(&guests.root, vmid, &directory, new_epoch).await.map_err(Error::from),
+    };
+    if let Err(error) = armed {
+        tracing::error!(vmid = vmid.get(), error = chain(&error), "cannot start the HA guard");
+    }
+    true
+}

@@ -1,0 +1,196 @@
+//! HA-managed guests: their guards, and the rule that only the HA agent starts and stops them.
+//!
+//! Such a guest may run only while its node holds the HA lease, which had renews. A separate process, `quorate-guard`, is armed
+//! before the guest's first instruction and fences it when the lease ends.
+//!
+//! | file | holds |
+//! |---|---|
+//! | `guards.rs` | starting and replacing guards |
+//! | `fence.rs` | the second line of defense, and the causes of kills |
+//! | `suspension.rs` | pausing a VM before its guard freezes it, and resuming it |
+
+pub(crate) mod fence;
+mod guards;
+pub(crate) mod suspension;
+
+use std::collections::BTreeMap;
+
+use guestd_host::guard;
+use quorate_daemon::{clock::since_boot, status};
+use quorate_formats::ha::{
+    LocalLease, Sid,
+    disarm::{self, Disarm},
+    resources::{self, RequestedState, Resource},
+    status::{self as ha_status, AgentStatus},
+};
+use quorate_types::{Reason, Vmid};
+use tonic::Code;
+
+use crate::{error::Error, registry::Guests};
+
+pub(crate) use self::{fence::enforce_lease, guards::supervise_guards};
+
+/// Attempts of a write that conflicts with the agent's renewals.
+const ATTEMPTS: u32 = 4;
+
+/// The HA state of a guest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct HaState {
+    /// The guest is an HA resource.
+    is_listed: bool,
+    /// It is one, and its requested state is not `ignored`.
+    pub(crate) is_managed: bool,
+    /// Version of `ha/resources.cfg`; 0 if it does not exist.
+    pub(crate) version: u64,
+    /// The epoch of this node's lease at the time of the query.
+    pub(crate) epoch: u64,
+}
+
+impl HaState {
+    /// The epoch in which the guest is started, if it needs a guard.
+    pub(crate) fn guard_epoch(self) -> Option<u64> {
+        self.is_managed.then_some(self.epoch)
+    }
+}
+
+/// This node's HA lease, as published by its agent.
+pub(crate) fn local_lease(guests: &Guests) -> LocalLease {
+    guard::lease(&guests.root)
+}
+
+/// The guest's HA state, according to this node's replica.
+pub(crate) async fn state_of(guests: &Guests, vmid: Vmid) -> Result<HaState, Error> {
+    // Read the lease first, so that the result is never attributed to a later epoch.
+    let lease = local_lease(guests);
+    let epoch = lease.epoch;
+    let Some(file) = guests.store.get(resources::PATH).await? else {
+        return Ok(HaState { is_listed: false, is_managed: false, version: 0, epoch });
+    };
+    let sid = vmid.into();
+    // If the file is invalid, the agent's last valid version applies.
+    let entry = match listed_resources(&file.content) {
+        Some(all) => all.get(&sid).map(is_managed),
+        None => lease.guarded.contains(&sid).then_some(true),
+    };
+    Ok(HaState {
+        is_listed: entry.is_some(),
+        is_managed: entry == Some(true) && !ignores_all(guests).await?,
+        version: file.version,
+        epoch,
+    })
+}
+
+/// Whether HA is disarmed and ignores its resources. Read it after them: arming and disarming change their file's version.
+async fn ignores_all(guests: &Guests) -> Result<bool, Error> {
+    Ok(guests
+        .store
+        .get(disarm::PATH)
+        .await?
+        .is_some_and(|file| Disarm::parse(&file.text()) == Disarm::Ignore))
+}
+
+/// Rejects a request for an HA-managed guest unless it comes from the HA agent.
+pub(crate) async fn check_ha(guests: &Guests, vmid: Vmid, for_ha: bool) -> Result<HaState, Error> {
+    let ha = state_of(guests, vmid).await?;
+    if ha.is_managed && !for_ha { Err(Error::HaManaged(vmid.get())) } else { Ok(ha) }
+}
+
+/// Call this before a guest starts. If it gets no guard, this node's last renewal must not list it as guarded, or a manager
+/// would take it over once it is managed again. An agent that is down cannot withdraw that claim itself.
+pub(crate) async fn withdraw_guard_claim(guests: &Guests, vmid: Vmid, ha: HaState) -> Result<(), Error> {
+    if ha.is_managed {
+        return Ok(());
+    }
+    let (path, mut attempt) = (ha_status::agent_path(&guests.node), 0);
+    loop {
+        attempt += 1;
+        let Some(file) = guests.store.get(&path).await? else { return Ok(()) };
+        let mut agent = ha_status::parse::<AgentStatus>(&file.text()).unwrap_or_default();
+        if !agent.guarded.remove(&vmid.into()) {
+            return Ok(());
+        }
+        // Managers take the write for a renewal, so it must include the exemptions that a merge has discarded.
+        agent.guarded = &agent.guarded - &local_lease(guests).exempt;
+        match guests.store.compare_and_swap(&path, ha_status::print(&agent), file.version).await {
+            Err(error) if error.is_version_mismatch() && attempt < ATTEMPTS => {}
+            written => return Ok(written.map(drop)?),
+        }
+    }
+}
+
+/// Rejects a request that the agent would have to execute while HA is disarmed.
+pub(crate) async fn check_ha_armed(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
+    if guests.store.get(disarm::PATH).await?.is_none() {
+        return Ok(());
+    }
+    let message = format!(
+        "cannot start or stop guest {vmid}: HA is disarmed, and its resources are frozen; run 'ha-manager crm-command \
+         arm-ha', or 'ha-manager crm-command disarm-ha ignore' to operate them by hand"
+    );
+    Err(status::error(Code::FailedPrecondition, Reason::HaManaged, message, [("vmid", vmid.to_string())])
+        .into())
+}
+
+/// Rejects the reboot of a managed guest while the agent starts nothing.
+pub(crate) async fn check_ha_restarts(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
+    check_ha_armed(guests, vmid).await?;
+    let lease = local_lease(guests);
+    if !lease.left(since_boot()).is_zero() && guards::is_being_renewed(guests, &lease) {
+        return Ok(());
+    }
+    let message = format!(
+        "cannot reboot guest {vmid}, because it would not start again: had is not active on this node; see 'ha-manager status'"
+    );
+    Err(status::error(Code::FailedPrecondition, Reason::HaNoLease, message, [("vmid", vmid.to_string())])
+        .into())
+}
+
+/// Rejects a request that would leave an invalid entry in the HA resources, even an ignored one.
+pub(crate) async fn check_not_ha_resource(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
+    if state_of(guests, vmid).await?.is_listed { Err(Error::HaManaged(vmid.get())) } else { Ok(()) }
+}
+
+/// The HA resources; `None` if the file is invalid.
+fn listed_resources(file: &[u8]) -> Option<BTreeMap<Sid, Resource>> {
+    Some(resources::Resources::parse(std::str::from_utf8(file).ok()?).ok()?.all())
+}
+
+fn is_managed(resource: &Resource) -> bool {
+    resource.wanted != RequestedState::Ignored
+}
+
+/// The HA-managed resources; `None` if the file is invalid.
+fn managed_resources(file: &[u8]) -> Option<Vec<Sid>> {
+    Some(listed_resources(file)?.into_iter().filter(|(_, it)| is_managed(it)).map(|(sid, _)| sid).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, time::Duration};
+
+    use super::*;
+    use crate::{
+        ops::power::life_cycle,
+        testing::{FakeStore, guests},
+    };
+
+    #[tokio::test]
+    async fn a_reboot_is_rejected_while_ha_would_not_start_the_guest_again() {
+        let configd = FakeStore::default();
+        configd.put(resources::PATH, "vm: 100\n");
+        let (_root, guests) = guests("hp1", &configd);
+        let vmid = Vmid::try_from(100).unwrap();
+        // The leases of a crashed, a stopped and a running had.
+        for (seconds, is_allowed) in [(0, false), (600, false), (100, true)] {
+            let until = since_boot() + Duration::from_secs(seconds);
+            let lease =
+                LocalLease { until, epoch: 1, guarded: [vmid.into()].into(), ..LocalLease::default() };
+            fs::write(guests.root.run_dir().join(LocalLease::FILE), lease.print()).unwrap();
+            assert_eq!(life_cycle::check_reboot(&guests, vmid).await.is_ok(), is_allowed, "{seconds}");
+        }
+        for (mode, is_managed) in [(Disarm::Freeze, None), (Disarm::Ignore, Some(false))] {
+            configd.put(disarm::PATH, mode.print());
+            assert_eq!(life_cycle::check_reboot(&guests, vmid).await.ok(), is_managed);
+        }
+    }
+}

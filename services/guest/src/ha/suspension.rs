@@ -1,0 +1,194 @@
+//! Pauses a VM and releases its images shortly before the lease ends, and undoes that when the lease continues.
+//!
+//! Safety does not depend on this, since the guard freezes QEMU whatever happens here. It flushes the disks, stops the guest's
+//! clock, and spares the next node the wait for image locks. All other QMP commands are held back meanwhile, so an operation in
+//! progress sees only a slow QEMU, and cannot resume it.
+
+use std::{sync::Arc, time::Duration};
+
+use guestd_host::guard::lasts;
+use guestd_qemu::{
+    agent,
+    qmp::QmpError,
+    vm::{SuspendedFrom, Vm, kill_vm},
+};
+use quorate_client::Priority;
+use quorate_daemon::telemetry::chain;
+use quorate_formats::guest::{references, runtime::RuntimeFiles};
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use super::fence::{self, FAST_INTERVAL};
+use crate::{
+    error::{Error, VmError},
+    registry::Guests,
+};
+
+/// How long before the lease's end a VM is paused.
+pub(super) const PAUSE_AHEAD: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// A VM that cannot reopen its images is killed after this many attempts, so that HA restarts it.
+const RESUME_ATTEMPTS: u32 = 120;
+const CLOCK_ATTEMPTS: u32 = 10;
+
+/// Suspends a VM until its lease continues, unless that is under way. Also completes the suspension of an earlier guestd.
+pub(crate) fn begin(guests: &Arc<Guests>, vm: &Arc<Vm>) {
+    if vm.qmp.set_held(true) {
+        return;
+    }
+    let (guests, vm) = (guests.clone(), vm.clone());
+    tokio::spawn(async move {
+        tokio::select! {
+            biased;
+            () = vm.qmp.closed() => {}
+            () = suspend(&guests, &vm) => {}
+        }
+    });
+}
+
+async fn suspend(guests: &Guests, vm: &Vm) {
+    let (vmid, began) = (vm.vmid, Instant::now());
+    guests.notify_changed(vmid);
+    let (paused, ()) = tokio::join!(pause(guests, vm), log_cause(guests, vm));
+    if let Err(error) = paused {
+        tracing::warn!(vmid = vmid.get(), error = chain(&error), "fencing: cannot release the VM's images");
+    }
+    let suspended_from = vm.run_state().suspended_from;
+    let mut attempts = 0;
+    while let Err(error) = resume(guests, vm).await {
+        tracing::warn!(vmid = vmid.get(), error = chain(&error), "fencing: cannot resume the VM; retrying");
+        attempts += 1;
+        if attempts == RESUME_ATTEMPTS {
+            return kill_vm(
+                &vm.directory,
+                &format!("it cannot resume after its suspension: {}", chain(&error)),
+            );
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+    vm.qmp.set_held(false);
+    let _ = vm.query_status().await;
+    guests.notify_changed(vmid);
+    tracing::info!(vmid = vmid.get(), after = ?began.elapsed(), "fencing: the HA lease continues; resumed the VM");
+    if suspended_from == Some(SuspendedFrom::Running)
+        && let Err(error) = set_clock(vm).await
+    {
+        let message = format!("the clock of guest {vmid} is late after its suspension: {error}");
+        guests.cluster_log(Priority::Warning, message).await;
+    }
+}
+
+async fn log_cause(guests: &Guests, vm: &Vm) {
+    if may_run(guests, vm) {
+        return;
+    }
+    let cause = match tokio::time::timeout(RETRY_INTERVAL, guests.store.is_writable()).await {
+        Ok(true) => "had has not renewed it",
+        _ => "this node has no quorum, or its config store is down",
+    };
+    tracing::warn!(vmid = vm.vmid.get(), cause, "fencing: the HA lease ends; suspending the VM");
+}
+
+fn may_run(guests: &Guests, vm: &Vm) -> bool {
+    lasts(fence::verdict(guests, vm.vmid), PAUSE_AHEAD) && !RuntimeFiles(&vm.directory).frozen().exists()
+}
+
+/// Has no timeout: a flush that hangs completes when the storage is back and QEMU is thawed.
+async fn execute(vm: &Vm, name: &str, arguments: Value) -> Result<Value, Error> {
+    vm.qmp.execute_while_held(name, arguments).await.map_err(Error::qmp(vm.vmid))
+}
+
+async fn pause(guests: &Guests, vm: &Vm) -> Result<(), Error> {
+    if vm.run_state().suspended_from.is_some() || is_busy(guests, vm).await? {
+        return Ok(());
+    }
+    let from = match execute(vm, "query-status", Value::Null).await?["status"].as_str() {
+        _ if may_run(guests, vm) => return Ok(()),
+        Some("running") => SuspendedFrom::Running,
+        Some("paused") => SuspendedFrom::Paused,
+        _ => return Ok(()),
+    };
+    vm.set_suspended_from(Some(from))?;
+    execute(vm, "stop", Value::Null).await?;
+    if may_run(guests, vm) { Ok(()) } else { set_active(vm, false).await }
+}
+
+/// Whether anything but the guest uses its images. QEMU aborts on a write to an inactive one, so such a VM is only frozen.
+async fn is_busy(guests: &Guests, vm: &Vm) -> Result<bool, Error> {
+    if guests.tasks.is_busy(vm.vmid) || vm.run_state().incoming.is_some() {
+        return Ok(true);
+    }
+    for query in ["query-jobs", "query-block-exports"] {
+        if execute(vm, query, Value::Null).await? != json!([]) {
+            return Ok(true);
+        }
+    }
+    let migration = execute(vm, "query-migrate", Value::Null).await?;
+    Ok(!matches!(migration["status"].as_str(), None | Some("none" | "completed" | "failed" | "cancelled")))
+}
+
+/// Takes or releases all images. QEMU before 10.0 cannot, and keeps its locks.
+async fn set_active(vm: &Vm, active: bool) -> Result<(), Error> {
+    match execute(vm, "blockdev-set-active", json!({ "active": active })).await {
+        Err(Error::Vm(VmError::Qmp { source: QmpError::Rejected { source, .. }, .. }))
+            if source.class == "CommandNotFound" =>
+        {
+            Ok(())
+        }
+        result => result.map(drop),
+    }
+}
+
+/// Waits until the lease continues, and undoes [`pause`].
+async fn resume(guests: &Guests, vm: &Vm) -> Result<(), Error> {
+    let suspended_from = vm.run_state().suspended_from;
+    loop {
+        if may_run(guests, vm)
+            && (suspended_from.is_none() || storages_respond(guests, vm).await)
+            && may_run(guests, vm)
+        {
+            break;
+        }
+        sleep(FAST_INTERVAL).await;
+    }
+    let Some(from) = suspended_from else { return Ok(()) };
+    set_active(vm, true).await?;
+    if from == SuspendedFrom::Running && execute(vm, "query-status", Value::Null).await?["status"] == "paused"
+    {
+        execute(vm, "cont", Value::Null).await?;
+    }
+    Ok(vm.set_suspended_from(None)?)
+}
+
+/// A storage may return later than quorum, and QEMU closes a qcow2 image for good if it cannot read it on activation.
+async fn storages_respond(guests: &Guests, vm: &Vm) -> bool {
+    let config = guests.load_config(vm.vmid).await.map(|loaded| loaded.config).unwrap_or_default();
+    for reference in references::active(&config).iter().filter(|it| it.is_attached() && !it.is_cdrom) {
+        if let Some(name) = reference.storage()
+            && guests.storages.takes_images(name).await.unwrap_or(false)
+            && guests.storages.storage(name).await.is_err()
+        {
+            sleep(RETRY_INTERVAL).await;
+            return false;
+        }
+    }
+    true
+}
+
+/// Sets the clock of a guest that has an agent.
+async fn set_clock(vm: &Vm) -> Result<(), VmError> {
+    if !vm.hardware().is_some_and(|hardware| hardware.has_agent) {
+        return Ok(());
+    }
+    let mut attempts = 0;
+    loop {
+        attempts += 1;
+        let time = i64::try_from(jiff::Timestamp::now().as_nanosecond()).unwrap_or(i64::MAX);
+        match agent::call(vm, "guest-set-time", json!({ "time": time })).await {
+            // The agent sets the system clock first, and the emulated RTC has kept the host's time.
+            Err(VmError::Agent { reason, .. }) if reason.contains("hwclock") => return Ok(()),
+            Err(_) if attempts < CLOCK_ATTEMPTS => sleep(RETRY_INTERVAL).await,
+            result => return result.map(drop),
+        }
+    }
+}

@@ -1,0 +1,201 @@
+//! Backup archives on a storage: destination, listing and pruning.
+
+use std::{
+    fs::{self, File, OpenOptions},
+    io::{self, Read as _},
+    os::unix::fs::OpenOptionsExt as _,
+    path::{Path, PathBuf},
+};
+
+use guest_core::archive::{Name, Retention, name::Timestamp};
+use guestd_volumes::Place;
+use quorate_proto::guest::v1 as api;
+use quorate_storage::content::is_protected;
+use quorate_types::Vmid;
+
+use crate::{error::Error, registry::Guests};
+
+/// Maximum size of an archive's notes, in bytes.
+pub(crate) const NOTES_MAX: usize = 64 << 10;
+
+/// The content directory of a storage that holds archives.
+pub(crate) const DUMP: &str = "dump";
+
+/// The destination of a backup.
+pub(crate) struct Destination {
+    /// The directory.
+    pub(crate) directory: PathBuf,
+    /// Every access to the directory goes through it.
+    pub(crate) place: Place,
+    /// The storage; `None` if the request named a directory.
+    pub(crate) storage: Option<String>,
+    /// The retention policy; `None` keeps all archives.
+    pub(crate) keep: Option<Retention>,
+}
+
+/// Resolves the destination of a backup request.
+pub(crate) async fn destination(guests: &Guests, request: &api::BackupRequest) -> Result<Destination, Error> {
+    let keep = |text: &str| {
+        text.parse::<Retention>()
+            .map_err(|why| Error::InvalidField { field: "prune_backups", reason: why.to_string() })
+    };
+    let requested =
+        Some(request.prune_backups.as_str()).filter(|text| !text.is_empty()).map(keep).transpose()?;
+    let (directory, storage, keep) = if request.directory.is_empty() {
+        let storage = Some(request.storage.as_str()).filter(|name| !name.is_empty()).unwrap_or("local");
+        let online = guests.storages.backup_storage(storage).await?;
+        let keep = match requested {
+            None => online.entry.settings.get("prune-backups").map(|text| keep(text)).transpose()?,
+            requested => requested,
+        };
+        (online.prepare(DUMP).await?, Some(storage.to_owned()), keep)
+    } else {
+        let directory = PathBuf::from(&request.directory);
+        let checked = directory.clone();
+        if !guests
+            .storages
+            .place(&directory)
+            .await
+            .io(move || Ok(checked.is_absolute() && checked.is_dir()))
+            .await?
+        {
+            let reason =
+                format!("'{}' is not a directory on this node; expected an absolute path", request.directory);
+            return Err(Error::InvalidField { field: "directory", reason });
+        }
+        (directory, None, requested)
+    };
+    Ok(Destination { place: guests.storages.place(&directory).await, directory, storage, keep })
+}
+
+/// Opens a file of a backup. Others may write to its directory, so a symbolic link is not followed, nor a FIFO waited for.
+pub(crate) fn open(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
+    options.custom_flags(nix::libc::O_NOFOLLOW | nix::libc::O_NONBLOCK).open(path)
+}
+
+/// Deletes the archives of `new`'s guest that the retention policy does not keep, and returns their names.
+///
+/// Archives with a later time than `new`, from a wrong clock or another time zone, are neither counted nor deleted: they
+/// would displace every new backup.
+pub(crate) fn prune(directory: &Path, new: Name, keep: &Retention) -> Result<Vec<String>, Error> {
+    let mut names = names(directory)?;
+    names.retain(|name| {
+        (name.kind, name.vmid) == (new.kind, new.vmid)
+            && name.begun <= new.begun
+            && !is_protected(&directory.join(name.to_string()))
+    });
+    // Of several archives from the same second, the first counts as the newest.
+    names.sort_by_key(|name| *name != new);
+    let moments: Vec<Timestamp> = names.iter().map(|name| name.begun).collect();
+    let mut removed = Vec::new();
+    for index in keep.superfluous(&moments) {
+        let name = names[index];
+        let path = directory.join(name.to_string());
+        fs::remove_file(&path).map_err(Error::file(path))?;
+        for beside in [format!("{name}.notes"), format!("{}.log", name.stem())] {
+            let _ = fs::remove_file(directory.join(beside));
+        }
+        removed.push(name.to_string());
+    }
+    Ok(removed)
+}
+
+/// The archives in a directory.
+pub(crate) fn names(directory: &Path) -> Result<Vec<Name>, Error> {
+    let entries = match fs::read_dir(directory).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        entries => entries.map_err(Error::file(directory))?,
+    };
+    Ok(entries.iter().filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect())
+}
+
+/// The archives on a storage, of one guest or of all, by name.
+pub(crate) async fn list(
+    guests: &Guests,
+    storage: &str,
+    only: Option<Vmid>,
+) -> Result<Vec<api::Archive>, Error> {
+    let online = guests.storages.backup_storage(storage).await?;
+    let directory = online.directory()?.join(DUMP);
+    let read = move || {
+        let examine = |name: Name| {
+            let path = directory.join(name.to_string());
+            // Skip an archive that was deleted concurrently.
+            let bytes = fs::metadata(&path).ok()?.len();
+            let notes = read_notes(&directory.join(format!("{name}.notes"))).unwrap_or_default();
+            Some((is_protected(&path), path, name, bytes, notes))
+        };
+        let wanted = names(&directory)?.into_iter().filter(|name| only.is_none_or(|vmid| vmid == name.vmid));
+        Ok::<_, Error>(wanted.filter_map(examine).collect::<Vec<_>>())
+    };
+    let mut found = Vec::new();
+    for (protected, path, name, bytes, notes) in online.io_as(read).await? {
+        found.push(api::Archive { protected, ..describe(guests, Some(storage), &path, name, bytes, notes) });
+    }
+    found.sort_by(|a, b| a.path.cmp(&b.path));
+    Ok(found)
+}
+
+fn read_notes(path: &Path) -> io::Result<String> {
+    let mut notes = Vec::new();
+    open(OpenOptions::new().read(true), path)?.take(NOTES_MAX as u64).read_to_end(&mut notes)?;
+    Ok(String::from_utf8_lossy(&notes).into_owned())
+}
+
+/// The API representation of an unprotected archive.
+pub(crate) fn describe(
+    guests: &Guests,
+    storage: Option<&str>,
+    path: &Path,
+    name: Name,
+    bytes: u64,
+    notes: String,
+) -> api::Archive {
+    api::Archive {
+        path: path.display().to_string(),
+        volume_id: storage.map(|storage| format!("{storage}:backup/{name}")).unwrap_or_default(),
+        vmid: name.vmid.get(),
+        file_bytes: bytes,
+        node: guests.node.clone(),
+        notes,
+        protected: false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pruning_deletes_notes_and_logs_and_keeps_protected_and_later_archives() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = |name: &str| dir.path().join(name);
+        let name = |vmid: u32, day: u32| format!("vzdump-qemu-{vmid}-2026_12_{day}-18_00_00");
+        for (vmid, day) in [(100, 10), (100, 11), (100, 12), (100, 31), (101, 10)] {
+            fs::write(file(&format!("{}.vma.zst", name(vmid, day))), "").unwrap();
+            fs::write(file(&format!("{}.vma.zst.notes", name(vmid, day))), "").unwrap();
+            fs::write(file(&format!("{}.log", name(vmid, day))), "").unwrap();
+        }
+        fs::write(file(&format!("{}.vma.zst.protected", name(100, 10))), "").unwrap();
+        let new: Name = format!("{}.vma.zst", name(100, 12)).parse().unwrap();
+        let keep: Retention = "keep-last=1".parse().unwrap();
+        let removed = prune(dir.path(), new, &keep).unwrap();
+        assert_eq!(removed, [format!("{}.vma.zst", name(100, 11))]);
+        let mut left: Vec<String> = names(dir.path()).unwrap().iter().map(Name::stem).collect();
+        left.sort();
+        assert_eq!(left, [name(100, 10), name(100, 12), name(100, 31), name(101, 10)]);
+        assert!(!file(&format!("{}.log", name(100, 11))).exists());
+        assert!(prune(&file(&new.to_string()), new, &keep).is_err(), "a directory that cannot be read");
+    }
+
+    #[test]
+    fn a_symbolic_link_beside_an_archive_is_neither_read_nor_written() {
+        let dir = tempfile::tempdir().unwrap();
+        let (other, link) = (dir.path().join("other"), dir.path().join("a.notes"));
+        fs::write(&other, "text").unwrap();
+        std::os::unix::fs::symlink(&other, &link).unwrap();
+        assert!(read_notes(&link).is_err());
+        assert!(open(OpenOptions::new().write(true).create(true).truncate(true), &link).is_err());
+        assert_eq!(read_notes(&other).unwrap(), "text");
+    }
+}

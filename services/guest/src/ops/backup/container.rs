@@ -1,0 +1,188 @@
+//! `vzdump` of a container: a tar archive of its files, in the format of Proxmox VE.
+//!
+//! A running container is archived from temporary snapshots or copies of its volumes, or is shut down for the duration in stop mode.
+
+use std::{
+    collections::BTreeMap, io::Write as _, os::unix::fs::MetadataExt as _, path::Path, sync::Arc,
+    time::Duration,
+};
+
+use guest_core::{
+    archive::name::Compression,
+    container::{IdMap, copy::portable},
+};
+use guestd_container::{
+    stage::{self, Located},
+    volumes::{self, Destination},
+};
+use guestd_volumes::{Held, ScratchFile};
+use quorate_formats::guest::{VmConfig, container::Mount};
+use quorate_proto::guest::v1::{BackupMode, BackupRequest};
+use quorate_types::Vmid;
+
+use super::{
+    compression::Compressor,
+    relay::{self, Chunks, Relay},
+    stop_mode, tar,
+    vm::create_partial,
+    vma_writer::{CopyError, Throttle},
+};
+use crate::{
+    checks::firewall,
+    error::{Error, VolumeError},
+    ops::{
+        power::{container::check_container_start, life_cycle},
+        snapshot,
+    },
+    registry::Guests,
+    task::Task,
+};
+
+/// Where and how an archive is written.
+pub(crate) struct ArchiveFile<'a> {
+    pub(crate) path: &'a Path,
+    pub(crate) compression: Compression,
+    /// The time that a container has to shut down in stop mode.
+    pub(crate) shutdown_timeout: Duration,
+}
+
+/// Writes the archive of a container whose configuration is locked.
+pub(crate) async fn dump_container(
+    guests: &Arc<Guests>,
+    task: &Task,
+    request: &BackupRequest,
+    config: &VmConfig,
+    archive: ArchiveFile<'_>,
+) -> Result<(), Error> {
+    let vmid = Vmid::try_from(request.vmid)?;
+    let (included, omitted): (Vec<Mount>, Vec<Mount>) =
+        Mount::all(config).map_err(Error::setting(vmid))?.into_iter().partition(|mount| mount.is_backed_up);
+    for mount in omitted {
+        task.progress.log(format!("{} (/{}) is not included in the archive", mount.key, mount.target));
+    }
+    let mut located = guests.containers.locate_mounts(vmid, included).await?;
+    let ids = IdMap::of(config).map_err(Error::setting(vmid))?;
+    let text = portable(config).to_string();
+    let rules = guests.store.get(&firewall::path(vmid)).await?.map(|file| file.content).unwrap_or_default();
+    let (path, compression) = (archive.path.to_owned(), archive.compression);
+    let start = move || {
+        let compressor = Compressor::new(create_partial(&path)?, compression);
+        compressor.map(Held::new).map_err(|error| Error::copy(vmid)(CopyError::Archive(error)))
+    };
+    let place = guests.storages.place_of(archive.path).await;
+    let compressor = place.io_as(start).await?;
+    let mut throttle = Throttle::new(task.cancelled.clone(), task.counters.clone(), request.bytes_per_second);
+    let produce = move |mut relay: Relay| async move {
+        let write = move |stage: &stage::Stage| {
+            tar::create(stage, (text.as_bytes(), &rules), &mut relay, &mut throttle)
+                .map_err(Error::copy(vmid))
+        };
+        if !guests.is_running(vmid) {
+            return stage::with_mounted(&guests.storages, vmid, &located, ids, write).await;
+        }
+        if request.mode() != BackupMode::Stop {
+            let copies = switch_to_copies(guests, task, vmid, &mut located, archive.path).await?;
+            let written = stage::with_mounted(&guests.storages, vmid, &located, ids, write).await;
+            for copy in copies {
+                copy.delete().await;
+            }
+            return written;
+        }
+        check_container_start(guests, vmid, config).await?;
+        stop_mode::shut_down(guests, task, vmid, archive.shutdown_timeout).await?;
+        let written = stage::with_mounted(&guests.storages, vmid, &located, ids, write).await;
+        task.progress.log("restarting the guest");
+        let restarted = life_cycle::start(guests, vmid, stop_mode::start_options()).await;
+        stop_mode::record_restart(guests, vmid, restarted).and(written)
+    };
+    let store = move |mut chunks: Chunks| async move {
+        // The chunks come back, so that the producer does not fail before the cause is known.
+        let (stored, _chunks) =
+            place.io(move || Ok((compress(&mut chunks, compressor.into_inner()), chunks))).await?;
+        stored.map_err(|error| Error::copy(vmid)(CopyError::Archive(error)))
+    };
+    relay::run(produce, store).await
+}
+
+/// Replaces each volume with a snapshot, or else with a point-in-time copy beside its file or the `archive`. Returns the copies.
+async fn switch_to_copies(
+    guests: &Arc<Guests>,
+    task: &Task,
+    vmid: Vmid,
+    located: &mut [Located],
+    archive: &Path,
+) -> Result<Vec<ScratchFile>, Error> {
+    let (mut files, mut copies) = (Vec::new(), Vec::new());
+    let mut planned = BTreeMap::new();
+    let began = std::time::Instant::now();
+    let snapshotted = snapshot::container::native::switch_to_temporary(guests, vmid, located).await?;
+    for one in located.iter_mut().filter(|one| !snapshotted.contains(&one.mount.key)) {
+        let file = file_for_copy(guests, one, archive, &mut planned).await?;
+        let copy = file.path().to_owned();
+        copies.push((one.clone(), Destination { path: copy.clone(), is_zeroed: true }));
+        files.push(file);
+        one.path = copy;
+        one.mount.is_read_only = false;
+    }
+    let copied = task.cancelled.run_until_cancelled(guests.containers.copy_images(vmid, &copies)).await;
+    copied.ok_or(Error::Cancelled(vmid.get()))??;
+    task.progress
+        .log(format!("point-in-time copy of the volumes taken in {} ms", began.elapsed().as_millis()));
+    Ok(files)
+}
+
+/// The file for a volume's copy: beside the volume or else the archive, unless the copy would fill that file system and so
+/// fail the writes of its guests. `planned` has the bytes that earlier copies will take on each device.
+async fn file_for_copy(
+    guests: &Arc<Guests>,
+    source: &Located,
+    archive: &Path,
+    planned: &mut BTreeMap<u64, u64>,
+) -> Result<ScratchFile, Error> {
+    // The size of a block device says little about that of its sparse copy.
+    let Some(volume) = source.mount.volume().filter(|volume| volume.is_file()) else {
+        return Ok(ScratchFile::beside(&guests.contents, archive).await?);
+    };
+    let storage = guests.storages.storage(volume.storage()).await?;
+    let bytes = guests.volumes.volume(volume).await?.allocated_bytes;
+    for neighbour in [source.path.as_path(), archive] {
+        let path = neighbour.to_owned();
+        let measure = move || device_and_free_bytes(&path).map_err(Error::file(path));
+        let (device, free) = guests.storages.place_of(neighbour).await.io_as(measure).await?;
+        let taken = planned.entry(device).or_default();
+        // A tenth stays free for the guests.
+        if *taken + bytes <= free - free / 10 {
+            *taken += bytes;
+            return Ok(ScratchFile::beside(&guests.contents, neighbour).await?);
+        }
+        if neighbour == source.path {
+            // A reflink takes no space.
+            let file = ScratchFile::beside(&guests.contents, neighbour).await?;
+            let reflink = ["--reflink=always".as_ref(), source.path.as_os_str(), file.path().as_os_str()];
+            if storage.watch(volumes::run("cp", &reflink)).await?.is_ok() {
+                return Ok(file);
+            }
+            file.delete().await;
+        }
+    }
+    let reason = format!(
+        "the temporary copy of {volume} ({} MiB) fits neither there nor beside the archive; free space, or use --mode stop",
+        bytes.div_ceil(1 << 20)
+    );
+    Err(VolumeError::StorageFull { name: volume.storage().to_owned(), reason }.into())
+}
+
+fn device_and_free_bytes(path: &Path) -> std::io::Result<(u64, u64)> {
+    let status = nix::sys::statvfs::statvfs(path)?;
+    Ok((path.metadata()?.dev(), status.blocks_available().saturating_mul(status.fragment_size())))
+}
+
+/// Writes all chunks, and completes the archive.
+fn compress(chunks: &mut Chunks, mut compressor: Compressor) -> std::io::Result<()> {
+    while let Some(chunk) = chunks.blocking_recv() {
+        if let Err(error) = compressor.write_all(&chunk) {
+            return Err(compressor.explain(error));
+        }
+    }
+    compressor.finish()
+}

@@ -1,0 +1,156 @@
+//! GNU tar on a mounted container. It runs as the container's root user, so archives hold the IDs that the container sees.
+
+use std::{
+    fs::{self, File},
+    io::{self, Read, Write},
+    os::unix::fs::chown,
+    process::{Child, Command, Stdio},
+};
+
+use guest_core::container::copy::{CONFIG, DIRECTORY, FIREWALL};
+use guestd_container::stage::Stage;
+
+use super::vma_writer::{CopyError, Throttle};
+
+const COMMON: [&str; 9] = [
+    "tar",
+    "--file=-",
+    "--numeric-owner",
+    "--sparse",
+    "--acls",
+    "--xattrs",
+    "--xattrs-include=user.*",
+    "--xattrs-include=security.capability",
+    "--anchored",
+];
+/// LXC creates the device nodes, which an unprivileged tar could not.
+const NOT_EXTRACTED: [&str; 4] = ["./dev/*", "dev/*", "lost+found", DIRECTORY];
+/// Temporary files. Source: vzdump(1).
+const NOT_ARCHIVED: [&str; 3] = ["./tmp/?*", "./var/tmp/?*", "./var/run/?*.pid"];
+const CHUNK_BYTES: usize = 1 << 20;
+/// Two blocks of zeros end an archive. Source: tar(5).
+const END_MARKER_BYTES: usize = 1024;
+/// The file in the stage that receives tar's messages.
+const LOG: &str = "tar.log";
+
+/// An uncompressed archive that fails at its end unless it has the end-of-archive marker. tar accepts an archive that is cut off
+/// between two members.
+pub(crate) struct Terminated<R> {
+    archive: R,
+    trailing_zeros: usize,
+}
+
+impl<R> Terminated<R> {
+    pub(crate) fn new(archive: R) -> Self {
+        Self { archive, trailing_zeros: 0 }
+    }
+}
+
+impl<R: Read> Read for Terminated<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let read = self.archive.read(buffer)?;
+        if read == 0 && !buffer.is_empty() && self.trailing_zeros < END_MARKER_BYTES {
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "it is truncated or damaged"));
+        }
+        self.trailing_zeros = match buffer[..read].iter().rposition(|byte| *byte != 0) {
+            Some(last) => read - last - 1,
+            None => self.trailing_zeros.saturating_add(read),
+        };
+        Ok(read)
+    }
+}
+
+/// Extracts an archive into the container. `packed` is tar's option for its compression.
+pub(crate) fn extract(
+    stage: &Stage,
+    archive: &mut dyn Read,
+    packed: Option<&str>,
+    throttle: &mut Throttle,
+) -> Result<(), CopyError> {
+    let mut command = tar(stage).map_err(CopyError::Archive)?;
+    command.args(["--extract", "--preserve-permissions"]).args(packed);
+    exclude(&mut command, stage, &NOT_EXTRACTED);
+    let mut child = spawn(command.current_dir(stage.root()).stdin(Stdio::piped()))?;
+    let copied = match pump(archive, &mut child.stdin.take().expect("it is piped"), throttle) {
+        // tar has exited, and its status tells why.
+        Err(CopyError::Archive(error)) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+        copied => copied,
+    };
+    finish(stage, child, copied)
+}
+
+/// Archives the container, after its configuration and its firewall file.
+pub(crate) fn create(
+    stage: &Stage,
+    (config, firewall): (&[u8], &[u8]),
+    archive: &mut dyn Write,
+    throttle: &mut Throttle,
+) -> Result<(), CopyError> {
+    let prepared = fs::create_dir_all(stage.directory.join(DIRECTORY)).and_then(|()| {
+        for (name, content) in [(CONFIG, config), (FIREWALL, firewall)] {
+            let path = stage.directory.join(name);
+            fs::write(&path, content)?;
+            chown(&path, Some(stage.ids.root_uid), Some(stage.ids.root_gid))?;
+        }
+        tar(stage)
+    });
+    let mut command = prepared.map_err(CopyError::Archive)?;
+    command.args(["--create", "--warning=no-file-ignored"]);
+    exclude(&mut command, stage, &NOT_ARCHIVED);
+    command.args([CONFIG, FIREWALL, "--directory=root", "."]);
+    let mut child = spawn(command.current_dir(&stage.directory).stdout(Stdio::piped()))?;
+    let copied = pump(&mut child.stdout.take().expect("it is piped"), archive, throttle);
+    finish(stage, child, copied)
+}
+
+fn tar(stage: &Stage) -> io::Result<Command> {
+    let mut words: Vec<&str> = Vec::new();
+    if !stage.ids.ranges.is_empty() {
+        words.push("lxc-usernsexec");
+        words.extend(stage.ids.ranges.iter().flat_map(|range| ["-m", range.as_str()]));
+        words.push("--");
+    }
+    words.extend(COMMON);
+    let mut command = Command::new(words[0]);
+    command.args(&words[1..]).stdin(Stdio::null()).stdout(Stdio::null());
+    command.stderr(File::create(stage.directory.join(LOG))?);
+    Ok(command)
+}
+
+/// Excludes these patterns, and each volume's `lost+found`, which belongs to the host's root.
+fn exclude(command: &mut Command, stage: &Stage, patterns: &[&str]) {
+    command.args(patterns.iter().map(|pattern| format!("--exclude={pattern}"))).arg("--no-wildcards");
+    let paths = stage.mounts.iter().map(|mount| format!("./{}/lost+found", mount.target).replace("//", "/"));
+    command.args(paths.map(|path| format!("--exclude={path}")));
+}
+
+fn spawn(command: &mut Command) -> Result<Child, CopyError> {
+    let program = command.get_program().to_string_lossy().into_owned();
+    command
+        .spawn()
+        .map_err(|error| CopyError::Archive(io::Error::other(format!("cannot run {program}: {error}"))))
+}
+
+fn pump(from: &mut dyn Read, to: &mut dyn Write, throttle: &mut Throttle) -> Result<(), CopyError> {
+    let mut buffer = vec![0; CHUNK_BYTES];
+    loop {
+        let read = from.read(&mut buffer).map_err(CopyError::Archive)?;
+        if read == 0 {
+            return Ok(());
+        }
+        to.write_all(&buffer[..read]).map_err(CopyError::Archive)?;
+        throttle.advance(read as u64, read as u64)?;
+    }
+}
+
+/// Waits for tar, whose pipe is closed.
+fn finish(stage: &Stage, mut child: Child, copied: Result<(), CopyError>) -> Result<(), CopyError> {
+    let status = child.wait().map_err(CopyError::Archive)?;
+    copied?;
+    if status.success() {
+        return Ok(());
+    }
+    let log = fs::read(stage.directory.join(LOG)).unwrap_or_default();
+    let lines: Vec<String> = String::from_utf8_lossy(&log).lines().take(3).map(str::to_owned).collect();
+    Err(CopyError::Archive(io::Error::other(lines.join("; "))))
+}

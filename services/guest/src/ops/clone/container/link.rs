@@ -1,0 +1,94 @@
+//! Linked clones of a container template. A raw file has no overlay that the kernel could mount, so they need LVM-thin, ZFS or RBD.
+
+use guest_core::container::{IdMap, copy::portable};
+use guestd_container::stage;
+use guestd_volumes::has_linked_clones;
+use quorate_formats::guest::{
+    VolumeId,
+    container::{Mount, keys},
+    references,
+};
+use quorate_proto::guest::v1::{CloneContainerRequest, CloneMode};
+use quorate_types::Vmid;
+
+use crate::{
+    checks::access::Access,
+    error::Error,
+    registry::{Guests, config::check_lock},
+};
+
+/// Whether the clone is to be a linked one. If so, the template's volumes are base images afterwards.
+pub(crate) async fn prepare_linked_clone(
+    guests: &Guests,
+    request: &CloneContainerRequest,
+    access: Access,
+) -> Result<bool, Error> {
+    if matches!(request.mode(), CloneMode::Full | CloneMode::Unspecified) {
+        return Ok(false);
+    }
+    let vmid = Vmid::try_from(request.vmid)?;
+    let _guest_lock = guests.lock_guest(vmid).await;
+    let mut loaded = guests.load_container_config(vmid).await?;
+    let mounts = Mount::all(&loaded.config).map_err(Error::setting(vmid))?;
+    let volumes = || mounts.iter().filter_map(Mount::volume);
+    let ordinary: Vec<VolumeId> = volumes().filter(|volume| !volume.is_base()).cloned().collect();
+    let storages = guests.storages.storage_config().await?;
+    let obstacle = if !loaded.config.flag("template") {
+        Some(format!("container {vmid} is not a template; run 'pct template {vmid}'"))
+    } else if !request.storage.is_empty() || !request.snapshot.is_empty() {
+        Some("a storage or a snapshot is given; omit it".to_owned())
+    } else if !ordinary.is_empty() && loaded.config.snapshots().next().is_some() {
+        Some("the template has snapshots; delete them".to_owned())
+    } else if let Some(mount) = mounts.iter().find(|mount| mount.is_of_host()) {
+        Some(format!("{} is a directory or device of the host; remove it", mount.key))
+    } else if let Some(foreign) = ordinary.iter().find(|volume| volume.owner() != Some(vmid)) {
+        Some(format!("{foreign} belongs to another guest; detach it"))
+    } else {
+        let unlinkable = volumes().find(|volume| volume.is_file() || !has_linked_clones(&storages, volume));
+        unlinkable.map(|volume| format!("{volume} is not on LVM-thin, ZFS or RBD; move it there"))
+    };
+    match obstacle {
+        Some(reason) if request.mode() == CloneMode::Linked => {
+            let reason = format!("cannot create a linked clone: {reason}, or create a full clone");
+            return Err(Error::InvalidField { field: "mode", reason });
+        }
+        Some(_) => return Ok(false),
+        None if ordinary.is_empty() => return Ok(true),
+        None => {}
+    }
+    // The conversion is irreversible, so a clone that would be rejected must not cause it.
+    check_lock(vmid, &loaded.config, false)?;
+    access.check_container_clone(vmid, &portable(&loaded.config))?;
+    for (key, value) in [("hostname", &request.hostname), ("description", &request.description)] {
+        if !value.is_empty() {
+            keys::check(key, value)?;
+        }
+    }
+    let new_vmid = Vmid::try_from(request.new_vmid)?;
+    if let Some(placement) = guests.placement(new_vmid).await? {
+        return Err(Error::GuestExists { vmid: new_vmid.get(), node: placement.node });
+    }
+    // This creates the directories of the mount points, which a backup needs in the read-only root. It finds no volume
+    // after an interrupted conversion, which has done the same.
+    match guests.containers.locate_mounts(vmid, mounts.clone()).await {
+        Ok(located) if mounts.len() > 1 && ordinary.len() == mounts.len() => {
+            let ids = IdMap::of(&loaded.config).map_err(Error::setting(vmid))?;
+            stage::with_mounted(&guests.storages, vmid, &located, ids, |_| Ok::<_, Error>(())).await?;
+        }
+        _ => {}
+    }
+    // A new name takes a volume away from others just as its deletion would.
+    guests.volumes.check_removable(vmid, &ordinary).await?;
+    // After an interruption, the next call finds each volume under either name.
+    let mut renamed = Ok(true);
+    for volume in &ordinary {
+        match guests.storages.with_plugin(volume, |plugin, volume| plugin.make_base(volume)).await {
+            Ok(base) => references::rename(&mut loaded.config, |old| {
+                (old.without_base() == volume.without_base()).then(|| base.clone())
+            }),
+            Err(error) => renamed = Err(error.into()),
+        }
+    }
+    guests.save_config(vmid, &loaded, loaded.config.to_string()).await?;
+    renamed
+}

@@ -1,0 +1,329 @@
+//! Checking and storing the changes of a configuration.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use quorate_formats::{
+    guest::{
+        VmConfig,
+        container::{self, Mount},
+        keys, references, settings,
+    },
+    syntax::property,
+};
+use quorate_proto::guest::v1::ConfigEntry;
+use quorate_types::{GuestKind, Vmid};
+
+use super::{
+    boot_disk,
+    container::resolve_container_value,
+    live_change,
+    vm::{check_tpm_version, resolve_value},
+};
+use crate::{
+    checks,
+    engine::{self, Operation},
+    error::Error,
+    ops::{
+        cloud_init::{self, hot_plug_cloud_init},
+        disk::templates::check_template_change,
+        migrate,
+        power::container::defer_dns_changes,
+    },
+    registry::{Guests, LoadedConfig, config::check_lock},
+};
+
+pub(crate) use guestd_volumes::digest;
+
+/// GiB in thousandths.
+pub(crate) const THOUSANDTH_GIB: u64 = (1 << 30) / 1000;
+/// Sizes of new disks are multiples of this.
+pub(crate) const SIZE_ALIGNMENT: u64 = 1 << 20;
+
+/// What a change did.
+#[derive(Debug, Default)]
+pub(crate) struct ConfigUpdate {
+    /// Keys that wait for the next start.
+    pub(crate) pending: Vec<String>,
+    /// Digest of the new file.
+    pub(crate) digest: String,
+    /// One for each setting that was stored and is ignored.
+    pub(crate) warnings: Vec<String>,
+}
+
+/// Refuses keys and values that cannot be.
+pub(crate) fn check(entries: &[ConfigEntry]) -> Result<(), Error> {
+    for ConfigEntry { key, value } in entries {
+        keys::check(key, value)?;
+    }
+    Ok(())
+}
+
+/// Validates the keys and values of a change.
+pub(crate) fn check_changes(
+    loaded: &LoadedConfig,
+    entries: &[ConfigEntry],
+    delete: &[String],
+    revert: &[String],
+) -> Result<(), Error> {
+    match loaded.kind {
+        GuestKind::Vm => {
+            check(entries)?;
+            entries.iter().try_for_each(|entry| check_tpm_version(&loaded.config, entry))?;
+            delete.iter().try_for_each(|key| keys::check_delete(key))?;
+        }
+        GuestKind::Container => {
+            entries.iter().try_for_each(|entry| container::keys::check_change(&entry.key, &entry.value))?;
+            delete.iter().try_for_each(|key| container::keys::check_delete(key))?;
+        }
+    }
+    let changed: BTreeSet<&String> = entries.iter().map(|entry| &entry.key).chain(delete).collect();
+    for key in revert {
+        keys::check_delete(key)?;
+        if changed.contains(key) {
+            return Err(keys::KeyError::new(key, "the key cannot be changed and reverted at once").into());
+        }
+    }
+    Ok(())
+}
+
+/// Sets and removes keys.
+pub(crate) async fn set_config(
+    guests: &Arc<Guests>,
+    vmid: Vmid,
+    entries: &[ConfigEntry],
+    delete: &[String],
+    expected_digest: &str,
+    skip_lock: bool,
+) -> Result<ConfigUpdate, Error> {
+    let operation = guests.volumes.journal.begin(vmid);
+    let changed = change_config(guests, &operation, entries, delete, &[], expected_digest, skip_lock);
+    engine::run(guests, &operation, changed).await
+}
+
+/// Removes the entries that repeat a container's volume lines, as clients do that send a whole configuration. Such a line
+/// would be rejected as a change.
+pub(crate) async fn drop_repeated_mounts(
+    guests: &Guests,
+    vmid: Vmid,
+    entries: &mut Vec<ConfigEntry>,
+) -> Result<(), Error> {
+    if !entries.iter().any(|entry| Mount::is_key(&entry.key)) {
+        return Ok(());
+    }
+    let LoadedConfig { kind, config, .. } = guests.load_latest_config(vmid).await?;
+    let options = |line: &str| {
+        let parsed = property::Properties::parse(line.trim(), Some("volume")).ok()?;
+        Some(parsed.iter().map(|(key, value)| format!("{key}={value}")).collect::<BTreeSet<_>>())
+    };
+    let pending = config.pending_keys();
+    entries.retain(|ConfigEntry { key, value }| {
+        let is_settled = kind == GuestKind::Container && Mount::is_key(key) && !pending.contains(key);
+        let (Some(old), Some(new)) =
+            (config.get(key).filter(|_| is_settled).and_then(options), options(value))
+        else {
+            return true;
+        };
+        // The size only describes the volume.
+        !(new.is_subset(&old) && old.difference(&new).all(|option| option.starts_with("size=")))
+    });
+    Ok(())
+}
+
+/// Like [`set_config`], and discards the pending changes of the keys in `revert`.
+pub(crate) async fn change_config(
+    guests: &Guests,
+    operation: &Operation,
+    entries: &[ConfigEntry],
+    delete: &[String],
+    revert: &[String],
+    expected_digest: &str,
+    skip_lock: bool,
+) -> Result<ConfigUpdate, Error> {
+    let vmid = operation.vmid();
+    let _guest_lock = guests.lock_guest(vmid).await;
+    let mut loaded = guests.load_latest_config(vmid).await?;
+    check_changes(&loaded, entries, delete, revert)?;
+    if !expected_digest.is_empty() && expected_digest != digest(&loaded.text) {
+        return Err(Error::DigestMismatch(vmid.get()));
+    }
+    check_lock(vmid, &loaded.config, skip_lock)?;
+    let is_running = guests.is_running(vmid);
+    let template = entries.iter().rfind(|entry| entry.key == "template");
+    let deletes_template = delete.iter().any(|key| key == "template").then_some(false);
+    if let Some(is_template) =
+        template.and_then(|entry| property::boolean(entry.value.trim())).or(deletes_template)
+    {
+        check_template_change(guests, vmid, &loaded.config, is_template).await?;
+    }
+    let imported = operation.record().volumes;
+    let mut resolved = Vec::new();
+    for ConfigEntry { key, value } in entries {
+        let value = match loaded.kind {
+            GuestKind::Vm => resolve_value(guests, vmid, key, value, operation).await,
+            GuestKind::Container => {
+                resolve_container_value(guests, vmid, &loaded.config, (key, value), operation).await
+            }
+        };
+        resolved.push((key.as_str(), value?));
+    }
+    let allocated = Vec::from_iter(&operation.record().volumes - &imported);
+    let before = loaded.config.clone();
+    revert_pending(&mut loaded.config, revert);
+    apply_changes(&mut loaded.config, &resolved, delete, is_running);
+    if is_running && loaded.kind == GuestKind::Container {
+        defer_dns_changes(&before, &mut loaded.config);
+    }
+    cloud_init::complete(vmid, &mut loaded.config, entries)?;
+    let mut warnings = checks::settings::warnings_of(loaded.kind, entries);
+    warnings.extend(boot_disk::preserve(&before, &mut loaded.config, &allocated));
+    quorate_formats::guest::cloud_init::pending::record(&before, &mut loaded.config);
+    let pending = loaded.config.pending_keys();
+    let digest = digest(loaded.config.to_string().as_bytes());
+    let keys: BTreeSet<&str> =
+        resolved.iter().map(|(key, _)| *key).chain(delete.iter().map(String::as_str)).collect();
+    engine::commit(guests, operation, &loaded, &loaded.config, &[]).await?;
+    let mut update = ConfigUpdate { pending, digest, warnings };
+    live_change::apply(guests, vmid, &keys, &mut update).await?;
+    hot_plug_cloud_init(guests, vmid, &loaded.config, &mut update).await;
+    Ok(update)
+}
+
+/// Removes the lock; says which one there was.
+pub(crate) async fn unlock(guests: &Guests, vmid: Vmid) -> Result<String, Error> {
+    let _guest_lock = guests.lock_guest(vmid).await;
+    let mut loaded = guests.load_latest_config(vmid).await?;
+    let lock = loaded.config.remove("lock").unwrap_or_default();
+    loaded.config.remove(migrate::ID);
+    engine::unlock(guests, vmid, &loaded).await?;
+    Ok(lock)
+}
+
+/// Removes and sets keys. A volume that loses its line stays the guest's as `unusedN`, unless that entry is removed.
+pub(crate) fn apply_changes(
+    config: &mut VmConfig,
+    entries: &[(&str, String)],
+    delete: &[String],
+    is_running: bool,
+) {
+    let deleted: BTreeSet<&str> = delete.iter().map(String::as_str).collect();
+    let mut former = references::active(config);
+    former.retain(|reference| !(reference.is_unused() && deleted.contains(reference.key.as_str())));
+    let is_deferred = |key: &str| is_running && !keys::takes_effect_at_once(key);
+    for key in delete {
+        if is_deferred(key) { config.remove_pending(key) } else { drop(config.remove(key)) }
+    }
+    for (key, value) in entries {
+        if is_deferred(key) { config.set_pending(key, value) } else { config.set(key, value) }
+    }
+    references::drop_stale_unused(config);
+    references::keep_as_unused(config, &former);
+}
+
+/// Discards pending changes. A pending disk becomes an unused one.
+pub(crate) fn revert_pending(config: &mut VmConfig, keys: &[String]) {
+    keeping_volumes(config, |config| {
+        for key in keys {
+            // A change to the current state replaces the pending one.
+            match config.get(key).map(str::to_owned) {
+                Some(value) => config.set_pending(key, &value),
+                None => config.remove_pending(key),
+            }
+        }
+        true
+    });
+}
+
+/// Puts pending changes into effect; says whether there were any.
+pub(crate) fn apply_pending(config: &mut VmConfig) -> bool {
+    keeping_volumes(config, VmConfig::apply_pending)
+}
+
+/// The same for the start of a VM: rejected changes stay pending.
+pub(crate) fn apply_supported_pending(config: &mut VmConfig) -> bool {
+    keeping_volumes(config, |config| settings::apply_supported_pending(GuestKind::Vm, config))
+}
+
+/// Keeps the volumes that `apply` detaches as unused ones.
+pub(crate) fn keeping_volumes(config: &mut VmConfig, apply: impl FnOnce(&mut VmConfig) -> bool) -> bool {
+    let former = references::active(config);
+    let any = apply(config);
+    references::drop_stale_unused(config);
+    references::keep_as_unused(config, &former);
+    any
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn config(text: &str) -> VmConfig {
+        VmConfig::parse(text.as_bytes()).unwrap()
+    }
+
+    fn set(config: &mut VmConfig, key: &str, value: &str, is_running: bool) {
+        apply_changes(config, &[(key, value.to_owned())], &[], is_running);
+    }
+
+    fn remove(config: &mut VmConfig, key: &str, is_running: bool) {
+        apply_changes(config, &[], &[key.to_owned()], is_running);
+    }
+
+    #[test]
+    fn no_kind_of_volume_is_forgotten_unless_its_unused_entry_is_removed() {
+        let mut config = config("efidisk0: local:100/e.raw,efitype=4m\n[PENDING]\nscsi0: local:100/p.raw\n");
+        remove(&mut config, "efidisk0", false);
+        remove(&mut config, "scsi0", true);
+        assert_eq!(config.to_string(), "unused0: local:100/e.raw\nunused1: local:100/p.raw\n");
+        remove(&mut config, "unused0", false);
+        assert_eq!(config.to_string(), "unused1: local:100/p.raw\n");
+    }
+
+    #[test]
+    fn the_volume_of_a_disk_that_is_taken_away_stays_the_guests() {
+        let mut config = config("virtio0: local:100/a.raw,size=1G\n");
+        remove(&mut config, "virtio0", false);
+        assert_eq!(config.to_string(), "unused0: local:100/a.raw\n");
+    }
+
+    #[test]
+    fn a_disk_whose_options_alone_are_changed_is_not_unused() {
+        let mut config = config("virtio0: local:100/a.raw,size=1G\n");
+        set(&mut config, "virtio0", "local:100/a.raw,shared=1", false);
+        assert_eq!(config.to_string(), "virtio0: local:100/a.raw,shared=1\n");
+        set(&mut config, "virtio0", "local:100/b.raw", false);
+        assert_eq!(config.to_string(), "unused0: local:100/a.raw\nvirtio0: local:100/b.raw\n");
+    }
+
+    #[test]
+    fn a_disk_that_was_taken_from_a_running_guest_is_unused_from_its_next_start_on() {
+        let mut config = config("virtio0: local:100/a.raw\nvirtio1: local:100/b.raw\n");
+        remove(&mut config, "virtio1", true);
+        set(&mut config, "virtio0", "local:100/c.raw", true);
+        assert!(apply_pending(&mut config));
+        assert_eq!(
+            config.to_string(),
+            "unused0: local:100/a.raw\nunused1: local:100/b.raw\nvirtio0: local:100/c.raw\n"
+        );
+        assert!(!apply_pending(&mut config));
+    }
+
+    #[test]
+    fn a_running_guest_is_changed_at_its_next_start_but_for_what_qemu_is_not_told() {
+        let mut config = config("memory: 16\nname: a\n");
+        set(&mut config, "memory", "32", true);
+        set(&mut config, "name", "b", true);
+        assert_eq!(config.to_string(), "memory: 16\nname: b\n\n[PENDING]\nmemory: 32\n");
+    }
+
+    #[test]
+    fn a_reverted_disk_becomes_unused_and_other_pending_changes_stay() {
+        let mut config = config("cores: 2\n[PENDING]\ndelete: cores\nmemory: 32\nscsi0: local:100/p.raw\n");
+        revert_pending(&mut config, &["cores", "scsi0", "name"].map(str::to_owned));
+        assert_eq!(config.to_string(), "cores: 2\nunused0: local:100/p.raw\n\n[PENDING]\nmemory: 32\n");
+    }
+
+    #[test]
+    fn a_digest_is_sha1_in_hex() {
+        assert_eq!(digest(b"abc"), "a9993e364706816aba3e25717850c26c9cd0d89d");
+    }
+}

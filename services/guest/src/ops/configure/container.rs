@@ -1,0 +1,104 @@
+//! What create and set generate for a container: volumes and MAC addresses.
+
+use guest_core::container::{IdMap, copy::renew_addresses};
+use guestd_container::{
+    stage::{self, Located},
+    volumes::format,
+};
+use quorate_formats::guest::{
+    VmConfig,
+    container::{Interface, Mount, Source},
+    keys::KeyError,
+    network,
+    volume::Format,
+};
+use quorate_types::{GuestKind, Vmid};
+
+use super::{
+    change::{SIZE_ALIGNMENT, THOUSANDTH_GIB},
+    vm::mac_prefix,
+};
+use crate::{engine::Operation, error::Error, registry::Guests};
+
+/// The size in bytes of a volume of so many thousandths of a GiB.
+pub(crate) fn bytes_of(size: u64) -> u64 {
+    (size * THOUSANDTH_GIB).next_multiple_of(SIZE_ALIGNMENT)
+}
+
+/// Allocates an empty volume for a line, which is returned with that volume. It is a subvolume if the storage has those, unless
+/// the line names an image, which it is to take a copy of.
+pub(crate) async fn allocate_for(
+    guests: &Guests,
+    operation: &Operation,
+    mount: &Mount,
+    storage: &str,
+    bytes: u64,
+) -> Result<Located, Error> {
+    let allocated = async {
+        guests.storages.check_content(storage, GuestKind::Container).await?;
+        let is_image = mount.volume().is_some() && !stage::is_subvolume(mount);
+        let has_subvolumes = guests.storages.storage_entry(storage).await?.capabilities().has_subvolumes;
+        let format = if has_subvolumes && !is_image { Format::Subvol } else { Format::Raw };
+        let (volume, bytes) = guests.volumes.allocate_in(operation, storage, bytes, Some(format)).await?;
+        let path = guests.volumes.volume_path(&volume).await?;
+        Ok::<_, Error>(Located { mount: mount.on(volume, bytes), path })
+    };
+    allocated.await.map_err(Error::about_key(&mount.key))
+}
+
+/// Completes a value that is set: a NIC gets its MAC address, and a mount point its new volume, which `operation` owns.
+pub(crate) async fn resolve_container_value(
+    guests: &Guests,
+    vmid: Vmid,
+    config: &VmConfig,
+    (key, value): (&str, &str),
+    operation: &Operation,
+) -> Result<String, Error> {
+    if !Mount::is_key(key) {
+        return with_mac_address(guests, key, value).await;
+    }
+    let mount = Mount::parse(key, value)?;
+    let mut next = config.clone();
+    next.apply_pending();
+    let others = next.values().filter(|(other, _)| *other != key && Mount::is_key(other));
+    let mut others = others.filter_map(|(other, value)| Mount::parse(other, value).ok());
+    if let Some(other) = others.find(|other| other.target == mount.target) {
+        return Err(
+            KeyError::new(key, format!("{} is already mounted at /{}", other.key, other.target)).into()
+        );
+    }
+    match &mount.source {
+        Source::New { storage, size } => {
+            let ids = IdMap::of(config).map_err(Error::setting(vmid))?;
+            let new = allocate_for(guests, operation, &mount, storage, bytes_of(*size)).await?;
+            format(&new, &ids).await?;
+            Ok(new.mount.to_string())
+        }
+        Source::Volume(volume) => {
+            let checked = guests.volumes.check_volume(volume).await.map_err(Error::about_key(key))?;
+            Ok(mount.on(volume.clone(), checked.virtual_bytes).to_string())
+        }
+        Source::Directory(_) | Source::Device(_) => Ok(mount.to_string()),
+    }
+}
+
+/// A value, with a new MAC address if it is a NIC without one.
+pub(crate) async fn with_mac_address(guests: &Guests, key: &str, value: &str) -> Result<String, Error> {
+    let Some(number) = network::number_of(key) else { return Ok(value.trim().to_owned()) };
+    let nic = Interface::parse(number, value).map_err(|reason| KeyError::new(key, reason))?;
+    let address = match nic.address() {
+        Some(address) => address.to_owned(),
+        None => network::address_with_prefix(mac_prefix(guests).await?.as_deref(), rand::random()),
+    };
+    Ok(nic.with_address(&address).to_string())
+}
+
+/// Gives each NIC a new MAC address.
+pub(crate) async fn renew_mac_addresses(
+    guests: &Guests,
+    vmid: Vmid,
+    config: &mut VmConfig,
+) -> Result<(), Error> {
+    let prefix = mac_prefix(guests).await?;
+    renew_addresses(config, prefix.as_deref(), rand::random).map_err(Error::setting(vmid))
+}

@@ -1,0 +1,105 @@
+//! Changing a guest: its settings, the size of its disks, and its conversion to a template.
+
+pub(crate) mod boot_disk;
+pub(crate) mod change;
+pub(crate) mod container;
+pub(crate) mod live_change;
+pub(crate) mod password;
+pub(crate) mod resolver;
+pub(crate) mod view;
+pub(crate) mod vm;
+
+use std::sync::Arc;
+
+use quorate_formats::guest::VolumeId;
+use quorate_proto::guest::v1 as api;
+use quorate_types::Vmid;
+use tokio_util::sync::CancellationToken;
+
+use self::change::{ConfigUpdate, change_config};
+use crate::{
+    engine,
+    error::Error,
+    ops::disk::{
+        import::{begin_imports, import_entries},
+        resize::{self, container::resize_container},
+        templates::make_template,
+        unlink,
+    },
+    registry::Guests,
+};
+
+/// Changes a configuration, with the imports and the deletions of volumes that the request asks for.
+pub(crate) async fn set_config(
+    guests: &Arc<Guests>,
+    vmid: Vmid,
+    request: api::SetConfigRequest,
+    abandoned: &CancellationToken,
+) -> Result<api::SetConfigResponse, Error> {
+    let deletion = request.volume_deletion();
+    let api::SetConfigRequest { mut entries, mut delete, revert, digest, skip_lock, delete_volumes, .. } =
+        request;
+    let names = |volumes: Vec<VolumeId>| -> Vec<String> { volumes.iter().map(ToString::to_string).collect() };
+    if delete_volumes {
+        if !entries.is_empty() || !revert.is_empty() {
+            let reason = "expected none with delete_volumes".to_owned();
+            return Err(Error::InvalidField {
+                field: if entries.is_empty() { "revert" } else { "entries" },
+                reason,
+            });
+        }
+        let (digest, volumes) = unlink::delete_unused(guests, vmid, &delete, &digest, skip_lock).await?;
+        return Ok(api::SetConfigResponse { digest, deleted_volumes: names(volumes), ..Default::default() });
+    }
+    let doomed = unlink::volumes_to_delete(guests, vmid, &mut delete, deletion).await?;
+    let imports = begin_imports(guests, vmid, &mut entries, &digest, skip_lock, abandoned).await?;
+    let plain = guests.volumes.journal.begin(vmid);
+    let operation = imports.as_ref().map_or(&plain, |task| &task.operation);
+    let changed = async {
+        if let Some(task) = &imports {
+            import_entries(guests, task, &mut entries).await?;
+        }
+        change_config(guests, operation, &entries, &delete, &revert, &digest, skip_lock).await
+    };
+    let ConfigUpdate { pending, digest, mut warnings } = engine::run(guests, operation, changed).await?;
+    drop(imports);
+    let (digest, volumes) =
+        unlink::delete_detached(guests, vmid, &doomed, skip_lock).await?.unwrap_or((digest, Vec::new()));
+    for kept in doomed.iter().filter(|volume| !volumes.contains(volume)) {
+        warnings.push(format!(
+            "{kept} was not deleted: it is in use until the next start, and then kept as unused"
+        ));
+    }
+    Ok(api::SetConfigResponse { pending, digest, warnings, deleted_volumes: names(volumes) })
+}
+
+/// Grows a VM's disk or a container's volume.
+pub(crate) async fn resize_disk(
+    guests: &Arc<Guests>,
+    vmid: Vmid,
+    request: api::ResizeDiskRequest,
+) -> Result<api::ResizeDiskResponse, Error> {
+    if request.r#type() == api::GuestType::Container {
+        return Ok(api::ResizeDiskResponse {
+            virtual_bytes: resize_container(guests, vmid, &request).await?,
+        });
+    }
+    let api::ResizeDiskRequest { disk, size, digest, skip_lock, .. } = request;
+    let virtual_bytes = resize::vm::resize(guests, vmid, &disk, &size, &digest, skip_lock).await?;
+    Ok(api::ResizeDiskResponse { virtual_bytes })
+}
+
+/// Turns a guest into a template.
+pub(crate) async fn convert_to_template(
+    guests: &Arc<Guests>,
+    vmid: Vmid,
+    request: api::ConvertToTemplateRequest,
+) -> Result<api::ConvertToTemplateResponse, Error> {
+    if request.r#type() == api::GuestType::Container {
+        let entry = api::ConfigEntry { key: "template".to_owned(), value: "1".to_owned() };
+        change::set_config(guests, vmid, &[entry], &[], "", false).await?;
+    } else {
+        make_template(guests, vmid).await?;
+    }
+    Ok(api::ConvertToTemplateResponse {})
+}

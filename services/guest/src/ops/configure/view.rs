@@ -1,0 +1,106 @@
+//! `GetConfig`: a guest's configuration as callers see it.
+
+use bytes::Bytes;
+use quorate_formats::{
+    guest::{
+        VmConfig,
+        cloud_init::{MASK, PASSWORD},
+    },
+    syntax::text,
+};
+use quorate_proto::guest::v1::{ConfigEntry, GetConfigRequest, GetConfigResponse};
+use quorate_types::Vmid;
+
+use super::change::{apply_pending, digest};
+use crate::{
+    checks::access::Access,
+    error::Error,
+    ops::{cloud_init::mask_password, snapshot::vm::find_snapshot},
+    registry::{Guests, LoadedConfig},
+};
+
+/// The current configuration, that of the next start, or that of a snapshot.
+pub(crate) async fn view_config(
+    guests: &Guests,
+    vmid: Vmid,
+    request: &GetConfigRequest,
+    access: Access,
+) -> Result<GetConfigResponse, Error> {
+    view(vmid, guests.node.clone(), guests.load_config(vmid).await?, request, access)
+}
+
+/// [`view_config`] for a configuration that `node` owns.
+pub(crate) fn view(
+    vmid: Vmid,
+    node: String,
+    loaded: LoadedConfig,
+    request: &GetConfigRequest,
+    access: Access,
+) -> Result<GetConfigResponse, Error> {
+    let mut config = match request.snapshot.as_str() {
+        "" => loaded.config,
+        name => find_snapshot(vmid, &loaded.config, name)?,
+    };
+    let (pending, mut pending_deletions) = (config.pending(), config.pending_keys());
+    pending_deletions.retain(|key| pending.get(key).is_none());
+    if !request.current {
+        apply_pending(&mut config);
+    }
+    let lxc =
+        config.lxc_lines().map(|(key, value)| ConfigEntry { key: key.to_owned(), value: value.to_owned() });
+    Ok(GetConfigResponse {
+        lxc: lxc.collect(),
+        entries: entries(config),
+        pending: entries(pending),
+        pending_deletions,
+        digest: digest(&loaded.text),
+        text: if access == Access::Full { loaded.text } else { masked(loaded.text) },
+        node,
+    })
+}
+
+fn entries(mut config: VmConfig) -> Vec<ConfigEntry> {
+    mask_password(&mut config);
+    config.entries().into_iter().map(|(key, value)| ConfigEntry { key, value }).collect()
+}
+
+/// A file with the password masked in every section.
+fn masked(file: Bytes) -> Bytes {
+    let content = String::from_utf8_lossy(&file);
+    if !content.contains(PASSWORD) {
+        return file.clone();
+    }
+    let mask = |line: &str| match line.split_once(':') {
+        Some((key, _)) if key.contains(PASSWORD) && !key.starts_with('#') => format!("{key}: {MASK}\n"),
+        _ => format!("{line}\n"),
+    };
+    text::lines(&content).map(mask).collect::<String>().into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{FakeStore, guests};
+
+    #[tokio::test]
+    async fn a_user_sees_pending_changes_and_snapshots_but_no_password() {
+        let configd = FakeStore::default();
+        let file = "cipassword: secret1\ncores: 2\nmemory: 16\n[PENDING]\ndelete: cores\nmemory: 32\n\
+                    [old]\ncipassword: secret2\r\nmemory: 64\n";
+        configd.put("nodes/hp1/qemu-server/100.conf", file);
+        let (_root, guests) = guests("hp1", &configd);
+        let vmid = Vmid::try_from(100).unwrap();
+        let memory =
+            |entries: &[ConfigEntry]| entries.iter().find(|one| one.key == "memory").unwrap().value.clone();
+
+        let request = GetConfigRequest { current: true, ..Default::default() };
+        let now = view_config(&guests, vmid, &request, Access::Session).await.unwrap();
+        assert_eq!([memory(&now.entries), memory(&now.pending)], ["16", "32"]);
+        assert_eq!(now.pending_deletions, ["cores"]);
+        let request = GetConfigRequest { snapshot: "old".to_owned(), ..Default::default() };
+        let old = view_config(&guests, vmid, &request, Access::Session).await.unwrap();
+        assert_eq!(memory(&old.entries), "64");
+        assert!(!format!("{now:?}{old:?}").contains("secret"));
+        assert_eq!(view_config(&guests, vmid, &request, Access::Full).await.unwrap().text, file);
+    }
+}

@@ -1,0 +1,220 @@
+//! `pct create`: new volumes, filled from a template and set up for their first boot.
+
+use std::{
+    fs::{self, File},
+    io::Read,
+    path::PathBuf,
+    process::Command,
+    sync::Arc,
+};
+
+use guest_core::container::{
+    self, IdMap, Template, TemplateError,
+    setup::{self, Credentials, Distribution, NodeDefaults},
+};
+use guestd_container::{
+    stage::{self, Stage},
+    volumes,
+};
+use quorate_client::Priority;
+use quorate_daemon::telemetry::chain;
+use quorate_formats::guest::{
+    VmConfig,
+    container::{Mount, ROOTFS, Source, keys},
+};
+use quorate_proto::guest::v1::{self as api, ConfigEntry};
+use quorate_types::{GuestKind, Vmid};
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    engine::Reservation,
+    error::Error,
+    ops::{
+        backup::{
+            tar::{self, Terminated},
+            vma_writer::{CopyError, Throttle},
+        },
+        configure::{
+            container::{bytes_of, with_mac_address},
+            password,
+            resolver::host_resolver,
+        },
+    },
+    registry::Guests,
+    task::{ProgressSink, Task},
+};
+
+/// The default of `rootfs`. Source: pct(1).
+const DEFAULT_ROOTFS: &str = "local:4";
+/// The shortest password. Source: pct(1).
+const PASSWORD_MIN: usize = 5;
+
+/// What goes into a new container.
+struct Content {
+    archive: PathBuf,
+    packed: Option<&'static str>,
+    credentials: Credentials,
+    node: NodeDefaults,
+}
+
+/// Creates a container. `abandoned` cancels that.
+pub(crate) async fn create_container(
+    guests: &Arc<Guests>,
+    vmid: Vmid,
+    request: &api::CreateRequest,
+    abandoned: &CancellationToken,
+) -> Result<(), Error> {
+    let mut config = VmConfig::default();
+    config.set(ROOTFS, DEFAULT_ROOTFS);
+    apply_container_entries(guests, &mut config, &request.entries).await?;
+    container::check(vmid, &config)?;
+    let invalid = |why: TemplateError| Error::InvalidField { field: "template", reason: why.to_string() };
+    let template: Template = request.template.parse().map_err(invalid)?;
+    let content = Content {
+        archive: guests.storages.template_path(&template).await?,
+        packed: template.packed,
+        credentials: credentials(&request.credentials.clone().unwrap_or_default())?,
+        node: node_defaults(guests),
+    };
+    let message = format!("guest {vmid} was created from {}", content.archive.display());
+    let task = Task::begin(guests, vmid, ProgressSink::new(|_| {}))?;
+    task.cancel_with(abandoned);
+    let created = async {
+        let reservation =
+            Reservation::new(guests, &task.operation, GuestKind::Container, false, &request.pool).await?;
+        let config = fill_container(guests, &task, &reservation, config, content).await;
+        reservation.commit(&task.check_cancelled().and(config)?, &[]).await
+    };
+    task.run(created).await?;
+    guests.cluster_log(Priority::Info, message).await;
+    Ok(())
+}
+
+/// Validates and sets the keys of a new container.
+pub(crate) async fn apply_container_entries(
+    guests: &Guests,
+    config: &mut VmConfig,
+    entries: &[ConfigEntry],
+) -> Result<(), Error> {
+    for ConfigEntry { key, value } in entries {
+        keys::check(key, value)?;
+        config.set(key, &with_mac_address(guests, key, value).await?);
+    }
+    Ok(())
+}
+
+/// The node's DNS settings and time zone.
+pub(crate) fn node_defaults(guests: &Guests) -> NodeDefaults {
+    let link = fs::read_link("/etc/localtime").unwrap_or_default();
+    let time_zone = link.to_str().and_then(|path| Some(path.split_once("zoneinfo/")?.1.to_owned()));
+    NodeDefaults { resolver: host_resolver(guests), time_zone }
+}
+
+async fn fill_container(
+    guests: &Guests,
+    task: &Task,
+    reservation: &Reservation<'_>,
+    mut config: VmConfig,
+    content: Content,
+) -> Result<VmConfig, Error> {
+    let (vmid, ids, mut located) = (reservation.vmid, IdMap::of(&config)?, Vec::new());
+    for mount in Mount::all(&config)? {
+        task.check_cancelled()?;
+        if let Source::New { storage, size } = &mount.source {
+            let new = reservation.allocate(&mut config, &mount, storage, bytes_of(*size)).await?;
+            volumes::format(&new, &ids).await?;
+            located.push(new);
+        } else {
+            // It is not filled, but it must exist.
+            guests.containers.locate_mounts(vmid, vec![mount]).await?;
+        }
+    }
+    let throttle = Throttle::new(task.cancelled.clone(), task.counters.clone(), 0);
+    let place = guests.storages.place_of(&content.archive).await;
+    let init_systems = guests.containers.init_systems.clone();
+    let work = move |stage: &Stage| {
+        let config = fill(stage, config, &content, throttle)?;
+        init_systems.detect(vmid, &stage.files()?);
+        Ok(config)
+    };
+    place.watch(stage::with_mounted(&guests.storages, vmid, &located, ids, work)).await?
+}
+
+fn fill(
+    stage: &Stage,
+    mut config: VmConfig,
+    content: &Content,
+    mut throttle: Throttle,
+) -> Result<VmConfig, Error> {
+    let file = File::open(&content.archive).map_err(Error::file(&content.archive))?;
+    // A decompressor detects truncation itself.
+    let mut archive: Box<dyn Read> =
+        if content.packed.is_some() { Box::new(file) } else { Box::new(Terminated::new(file)) };
+    tar::extract(stage, &mut archive, content.packed, &mut throttle).map_err(|error| match error {
+        CopyError::Cancelled => Error::Cancelled(stage.vmid.get()),
+        error => {
+            let reason = format!("cannot unpack {}: {}", content.archive.display(), chain(&error));
+            volumes::volume_failed(&stage.mounts[0], reason).into()
+        }
+    })?;
+    let mut files = stage.files()?;
+    let detected = Distribution::detect(&files).ostype;
+    if !detected.is_empty() && config.get("ostype") != Some("unmanaged") {
+        config.set("ostype", detected);
+    }
+    let comment = format!("root@{}", setup::hostname(stage.vmid, &config));
+    setup::at_creation(&mut files, &config, &content.credentials, |kind| host_key(stage, kind, &comment))
+        .map_err(Error::container(stage.vmid, "template"))?;
+    // Each start repeats this and reports its problems, but it cannot write to a read-only root.
+    setup::at_start(&mut files, stage.vmid, &config, &content.node);
+    Ok(config)
+}
+
+/// Generates an SSH host key in the stage's tmpfs, and returns its private and its public part.
+fn host_key(stage: &Stage, kind: &str, comment: &str) -> Result<(String, String), String> {
+    let path = stage.directory.join(kind);
+    let mut command = Command::new("ssh-keygen");
+    stage::run(command.args(["-q", "-t", kind, "-N", "", "-C", comment, "-f"]).arg(&path)).map_err(
+        |why| format!("cannot generate SSH host keys: {why}; is the package openssh-client installed?"),
+    )?;
+    let read =
+        |path| fs::read_to_string(path).map_err(|error| format!("cannot read a new SSH host key: {error}"));
+    Ok((read(path.clone())?, read(path.with_extension("pub"))?))
+}
+
+fn credentials(given: &api::ContainerCredentials) -> Result<Credentials, Error> {
+    let password = Some(given.password.as_str()).filter(|password| !password.is_empty());
+    if password.is_some_and(|password| {
+        password.chars().count() < PASSWORD_MIN || password.contains(char::is_control)
+    }) {
+        let reason = format!("expected at least {PASSWORD_MIN} characters, and no control characters");
+        return Err(Error::InvalidField { field: "password", reason });
+    }
+    let public_keys = setup::check_public_keys(&given.ssh_public_keys)
+        .map_err(|reason| Error::InvalidField { field: "ssh_public_keys", reason })?;
+    let hashed = password.map(password::hash).transpose();
+    let password_hash = hashed.map_err(|reason| Error::InvalidField { field: "password", reason })?;
+    Ok(Credentials { password_hash, public_keys })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{FakeStore, guests};
+
+    #[tokio::test]
+    async fn a_create_whose_caller_has_gone_leaves_nothing() {
+        let configd = FakeStore::default();
+        let (root, guests) = guests("hp1", &configd);
+        let templates = root.path().join("var/lib/vz/template/cache");
+        fs::create_dir_all(&templates).unwrap();
+        fs::write(templates.join("a.tar"), [0; 1024]).unwrap();
+        let request = api::CreateRequest { template: "local:vztmpl/a.tar".to_owned(), ..Default::default() };
+        let (vmid, abandoned) = (Vmid::try_from(100).unwrap(), CancellationToken::new());
+        abandoned.cancel();
+        let created = create_container(&guests, vmid, &request, &abandoned).await;
+        assert!(matches!(created, Err(Error::Cancelled(100))), "{created:?}");
+        assert!(configd.text("nodes/hp1/lxc/100.conf").is_none());
+        assert!(guests.volumes.volumes("local", Some(vmid)).await.unwrap().is_empty());
+    }
+}

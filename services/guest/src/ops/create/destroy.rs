@@ -1,0 +1,106 @@
+//! Destroying a guest, with its volumes and the entries that name it.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use quorate_client::{Priority, Transaction};
+use quorate_daemon::telemetry::chain;
+use quorate_formats::guest::{
+    VmConfig, VolumeId, purge,
+    references::{self, Target},
+};
+use quorate_types::Vmid;
+
+use crate::{
+    checks::firewall,
+    engine::{self, GuestLock, Permissions, Report},
+    error::Error,
+    ha::check_not_ha_resource,
+    ops::power::{life_cycle, through_ha::stop_through_ha},
+    registry::{Guests, config::check_lock},
+};
+
+/// Removes a guest and its disks; gives the volumes that were deleted.
+pub(crate) async fn destroy(
+    guests: &Arc<Guests>,
+    vmid: Vmid,
+    unreferenced: bool,
+    skip_lock: bool,
+    purge: bool,
+) -> Result<Vec<String>, Error> {
+    if !purge {
+        check_not_ha_resource(guests, vmid).await?;
+    }
+    let guest_lock = guests.lock_guest(vmid).await;
+    let loaded = guests.load_latest_config(vmid).await?;
+    if guests.is_running(vmid) {
+        return Err(Error::Running(vmid.get()));
+    }
+    check_lock(vmid, &loaded.config, skip_lock)?;
+    if loaded.config.flag("protection") {
+        return Err(Error::Protected(vmid.get()));
+    }
+    let mut volumes = BTreeSet::new();
+    for reference in references::all(&loaded.config).into_iter().filter(|one| one.owner() == Some(vmid)) {
+        let Target::Volume(volume) = &reference.target else {
+            let remedy = "delete that volume yourself, and remove its line from the configuration";
+            return Err(guests.storages.unsupported(&reference, remedy).await.into());
+        };
+        volumes.insert(volume.without_base());
+    }
+    if unreferenced {
+        volumes.extend(guests.volumes.unreferenced(vmid).await?);
+    }
+    let volumes: Vec<VolumeId> = volumes.into_iter().collect();
+    guests.volumes.check_removable(vmid, &volumes).await?;
+    // First the configuration: a guest without disks could not be told from one whose disks are lost.
+    let mut transaction = Transaction::default();
+    transaction.delete(guests.config_path(loaded.kind, vmid), Some(loaded.version));
+    firewall::delete_rules(guests, vmid, &mut transaction).await?;
+    if purge {
+        self::purge(guests, vmid, &mut transaction).await?;
+    }
+    let operation = guests.volumes.journal.begin(vmid);
+    let next = operation.record().committed(&VmConfig::default(), &volumes);
+    engine::transact(guests, &operation, next, transaction, Permissions::Drop).await?;
+    let Report { deleted, kept, error, .. } =
+        engine::settle(guests, &operation, GuestLock::Held(guest_lock)).await;
+    let reasons = kept.iter().map(|(volume, error)| format!("{volume}: {}", chain(error)));
+    let reasons: Vec<String> = reasons.chain(error.map(|error| chain(&error))).collect();
+    let freed = deleted.iter().map(ToString::to_string).collect();
+    guests.cluster_log(Priority::Info, format!("guest {vmid} was removed")).await;
+    if reasons.is_empty() { Ok(freed) } else { Err(Error::VolumesLeft { vmid: vmid.get(), reasons }) }
+}
+
+/// Stops a guest that is about to be destroyed, unless its protection would prevent that.
+pub(crate) async fn stop_for_destroy(
+    guests: &Guests,
+    vmid: Vmid,
+    skip_lock: bool,
+    purge: bool,
+) -> Result<(), Error> {
+    if guests.load_latest_config(vmid).await?.config.flag("protection") {
+        return Err(Error::Protected(vmid.get()));
+    }
+    if !purge {
+        check_not_ha_resource(guests, vmid).await?;
+    }
+    match life_cycle::stop(guests, vmid, skip_lock, false).await {
+        Err(Error::HaManaged(_)) if purge => {
+            stop_through_ha(guests, vmid, Duration::ZERO, true, skip_lock).await
+        }
+        stopped => stopped,
+    }
+    .map(drop)
+}
+
+/// Adds the writes that remove a guest from HA and from jobs.
+async fn purge(guests: &Guests, vmid: Vmid, transaction: &mut Transaction) -> Result<(), Error> {
+    for path in purge::FILES {
+        let Some(file) = guests.store.get_linearizable(path).await? else { continue };
+        let invalid = |why| Error::InvalidField { field: "purge", reason: format!("{path}: {why}") };
+        if let Some(text) = purge::without_guest(path, &file.text(), vmid).map_err(invalid)? {
+            transaction.put(path, text, Some(file.version));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,69 @@
+//! Filling volumes as part of a task.
+
+use std::{ops::ControlFlow, sync::atomic::Ordering};
+
+use guest_core::command_line::firmware::Ovmf;
+use quorate_formats::guest::{
+    VmConfig, VolumeId,
+    references::Disk,
+    state_disk::{EFI, TPM},
+    volume::Format,
+};
+use quorate_storage::Source;
+
+use crate::{error::Error, registry::Guests, task::Task};
+
+/// Parses the `format` field of a request.
+pub(crate) fn requested_format(text: &str) -> Result<Option<Format>, Error> {
+    let invalid = |_| Error::InvalidField {
+        field: "format",
+        reason: format!("invalid format '{}': expected raw or qcow2", text.escape_debug()),
+    };
+    Some(text).filter(|text| !text.is_empty()).map(str::parse::<Format>).transpose().map_err(invalid)
+}
+
+/// The format of a disk's copy. swtpm reads only raw files, and release 0.2.0 cannot start a VM whose UEFI store is
+/// qcow2 and larger than its variables.
+pub(crate) fn format_of_copy(config: &VmConfig, disk: &Disk, bytes: u64, wanted: Option<Format>) -> Format {
+    let is_padded = disk.key == EFI && bytes != Ovmf::of(config).variable_bytes;
+    let is_fixed = disk.key == TPM || is_padded && disk.volume.format() == Format::Raw;
+    wanted.filter(|_| !is_fixed).unwrap_or(disk.volume.format())
+}
+
+/// Copies a volume that no guest writes to into a newly allocated one.
+pub(crate) async fn copy_volume(
+    guests: &Guests,
+    task: &Task,
+    from: &VolumeId,
+    to: &VolumeId,
+    bytes_per_second: u64,
+) -> Result<(), Error> {
+    let source = Source::of_volume(guests.volumes.check_volume(from).await?);
+    guests
+        .storages
+        .watch_storages([from.storage().to_owned()].into(), fill(guests, task, source, to, bytes_per_second))
+        .await?
+}
+
+/// Copies an image into a newly allocated volume, with the task's progress and cancellation.
+pub(crate) async fn fill(
+    guests: &Guests,
+    task: &Task,
+    source: Source,
+    to: &VolumeId,
+    bytes_per_second: u64,
+) -> Result<(), Error> {
+    let (cancelled, counters, bytes) =
+        (task.cancelled.child_token(), task.counters.clone(), source.virtual_bytes);
+    // The copy must not outlive a call that has given up on the storage.
+    let _abandoned = cancelled.clone().drop_guard();
+    let before = counters.total.fetch_add(bytes, Ordering::Relaxed);
+    let observe = move |fraction: f64| {
+        counters.set_done(before + (fraction * bytes as f64) as u64);
+        if cancelled.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    };
+    let copied = guests.volumes.import(source, to, bytes_per_second, observe).await;
+    task.check_cancelled()?;
+    copied?;
+    Ok(guests.volumes.check_copy(to).await?)
+}

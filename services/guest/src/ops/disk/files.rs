@@ -1,0 +1,42 @@
+//! Copies a subvolume file by file, as a tar stream with the host's IDs. The target is a subvolume or a raw volume.
+
+use std::io::{self, PipeReader};
+
+use guest_core::container::IdMap;
+use guestd_container::{
+    stage::{self, Located},
+    volumes,
+};
+use guestd_volumes::subvolume::{extract, pack};
+use quorate_formats::guest::{
+    VolumeId,
+    container::{Mount, ROOTFS},
+};
+
+use crate::{
+    error::{Error, VolumeError},
+    registry::Guests,
+};
+
+/// Fills a newly allocated volume from the output of [`pack`].
+pub(crate) async fn unpack(guests: &Guests, volume: &VolumeId, archive: PipeReader) -> Result<(), Error> {
+    let vmid = volume.owner().ok_or_else(|| VolumeError::VolumeUnknown(volume.to_string()))?;
+    let mount = Mount::parse(ROOTFS, &volume.to_string())?;
+    let located = Located { mount, path: guests.volumes.volume_path(volume).await? };
+    // The archive sets the owner of the root directory.
+    volumes::format(&located, &IdMap::default()).await?;
+    let volume = volume.clone();
+    stage::with_mounted(&guests.storages, vmid, &[located], IdMap::default(), move |stage| {
+        Ok(extract(&volume, archive, &stage.root())?)
+    })
+    .await
+}
+
+/// Copies a subvolume into a newly allocated volume.
+pub(crate) async fn copy_files(guests: &Guests, from: &Located, to: &Located) -> Result<(), Error> {
+    let Some((source, target)) = from.mount.volume().zip(to.mount.volume()) else { return Ok(()) };
+    let (reader, writer) = io::pipe().map_err(Error::file(&to.path))?;
+    let (packed, unpacked) = tokio::join!(pack(source, &from.path, writer), unpack(guests, target, reader));
+    // A failure of the reader breaks the pipe, and is then the cause of both.
+    unpacked.and(packed.map_err(Error::from)).map_err(Error::about_key(&to.mount.key))
+}

@@ -1,0 +1,65 @@
+//! `pvesm free`: deleting a file or a guest's volume that no guest needs.
+
+use quorate_formats::{
+    content::FileId,
+    guest::{VmConfig, VolumeId},
+};
+
+use crate::{
+    checks::access::Access,
+    error::{Error, VolumeError},
+    registry::{Guests, config::check_lock},
+};
+
+/// Deletes a file or a volume. With `force`, a reference to a file, or that of a volume's stopped owner, does not prevent it.
+pub(crate) async fn delete_content(
+    guests: &Guests,
+    volume_id: &str,
+    force: bool,
+    access: Access,
+) -> Result<(), Error> {
+    if FileId::is_meant(volume_id) {
+        let id: FileId = volume_id.parse().map_err(VolumeError::from)?;
+        access.check_file(id.kind()).map_err(Error::OperatorOnly)?;
+        return Ok(guests.contents.delete_file(id, force).await?);
+    }
+    let volume: VolumeId = volume_id.parse()?;
+    check_owner_is_idle(guests, &volume).await?;
+    if !force {
+        guests.volumes.volume_users().await?.check(&volume, None)?;
+    }
+    check_owner_is_here(guests, &volume).await?;
+    if guests.volumes.free_requested(&volume).await? {
+        Ok(())
+    } else {
+        Err(VolumeError::VolumeUnknown(volume.to_string()).into())
+    }
+}
+
+/// A restore, clone or migration creates volumes before a configuration refers to them.
+async fn check_owner_is_idle(guests: &Guests, volume: &VolumeId) -> Result<(), Error> {
+    let Some(vmid) = volume.owner() else { return Ok(()) };
+    // `qm set` and a container's snapshot fill their volumes under this lock alone.
+    drop(guests.lock_guest(vmid).await);
+    if guests.tasks.is_busy(vmid) {
+        return Err(Error::TaskRunning(vmid.get()));
+    }
+    let Some(placement) = guests.placement(vmid).await? else { return Ok(()) };
+    let file = guests.store.get_linearizable(&placement.config_path(vmid)).await?;
+    let config = file.and_then(|file| VmConfig::parse(&file.content).ok());
+    config.map_or(Ok(()), |config| check_lock(vmid, &config, false))
+}
+
+/// Only a guest's own node knows its tasks and its process. On LVM, that node would go on writing to the extents of a deleted
+/// volume, which another guest can get.
+async fn check_owner_is_here(guests: &Guests, volume: &VolumeId) -> Result<(), Error> {
+    let Some(vmid) = volume.owner() else { return Ok(()) };
+    if !guests.storages.storage_entry(volume.storage()).await?.is_shared() {
+        return Ok(());
+    }
+    // A linearizable read, since the replica may lack a guest that is being created.
+    match guests.load_latest_config(vmid).await {
+        Ok(_) | Err(Error::GuestUnknown(_) | Error::ConfigSyntax { .. }) => Ok(()),
+        Err(error) => Err(error),
+    }
+}

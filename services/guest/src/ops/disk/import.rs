@@ -1,0 +1,203 @@
+//! `import-from` and `qm disk import`.
+//!
+//! An image is copied before the configuration changes, and without the guest lock: a long copy delays no other command.
+
+use std::{ops::ControlFlow, sync::Arc};
+
+use guestd_volumes::Place;
+use quorate_formats::{
+    guest::{
+        VolumeId,
+        drive::Slot,
+        import::{self, OPTION},
+        keys::{self, KeyError},
+        references,
+        volume::Format,
+    },
+    syntax::property::{self, Properties},
+};
+use quorate_proto::guest::v1::{ConfigEntry, ImportDiskRequest};
+use quorate_storage::Source;
+use quorate_types::{GuestKind, Vmid};
+use tokio_util::sync::CancellationToken;
+
+use super::copy::{self, requested_format};
+use crate::{
+    engine::{self, Operation},
+    error::Error,
+    ops::configure::change::{change_config, digest},
+    registry::{Guests, config::check_lock},
+    task::{ProgressSink, Task},
+};
+
+fn is_import(entry: &ConfigEntry) -> bool {
+    references::is_disk_key(&entry.key) && property::find(&entry.value, OPTION).is_some()
+}
+
+/// Replaces `STORAGE:vm-100-disk-0`, as a block storage would name a volume, by the ID of the file with that name.
+pub(crate) async fn expand_volume_names(guests: &Guests, entries: &mut [ConfigEntry]) {
+    for entry in entries.iter_mut().filter(|entry| references::is_disk_key(&entry.key)) {
+        let file =
+            property::parts(&entry.value).find(|part| matches!(part.key, None | Some("file" | "volume")));
+        let Some(short) = file.map(|part| part.value.to_owned()) else { continue };
+        if let Some(volume) = find_by_short_name(guests, &short).await {
+            entry.value =
+                property::replace_values(&entry.value, |part| (part.value == short).then(|| volume.clone()));
+        }
+    }
+}
+
+/// `None` leaves the error to the validation of the line.
+async fn find_by_short_name(guests: &Guests, short: &str) -> Option<String> {
+    let (storage, name) = short.split_once(':')?;
+    let owner = name.strip_prefix("vm-")?.split('-').next()?.parse().ok()?;
+    let volumes = guests.volumes.volumes(storage, Some(owner)).await.ok()?;
+    let has_name = |id: &String| {
+        let file = id.rsplit('/').next().unwrap_or_default();
+        file == name || file.rsplit_once('.').is_some_and(|(stem, _)| stem == name)
+    };
+    let mut found = volumes.into_iter().map(|volume| volume.volume_id).filter(has_name);
+    found.next().filter(|_| found.next().is_none())
+}
+
+/// The task for the imports among the entries of a `SetConfig` request, if there are any. `abandoned` cancels it.
+pub(crate) async fn begin_imports(
+    guests: &Arc<Guests>,
+    vmid: Vmid,
+    entries: &mut [ConfigEntry],
+    expected_digest: &str,
+    skip_lock: bool,
+    abandoned: &CancellationToken,
+) -> Result<Option<Task>, Error> {
+    expand_volume_names(guests, entries).await;
+    if !entries.iter().any(is_import) {
+        return Ok(None);
+    }
+    // `set_config` repeats these checks, but only after the copy.
+    let loaded = guests.load_latest_vm_config(vmid).await?;
+    if !expected_digest.is_empty() && expected_digest != digest(&loaded.text) {
+        return Err(Error::DigestMismatch(vmid.get()));
+    }
+    check_lock(vmid, &loaded.config, skip_lock)?;
+    entries.iter().try_for_each(|entry| keys::check(&entry.key, &entry.value))?;
+    let task = Task::begin(guests, vmid, ProgressSink::new(|_| ()))?;
+    task.cancel_with(abandoned);
+    Ok(Some(task))
+}
+
+/// Performs the imports among validated entries, and replaces them by their volumes.
+pub(crate) async fn import_entries(
+    guests: &Guests,
+    task: &Task,
+    entries: &mut [ConfigEntry],
+) -> Result<(), Error> {
+    for index in 0..entries.len() {
+        if !is_import(&entries[index]) {
+            continue;
+        }
+        let key = entries[index].key.clone();
+        if entries.iter().filter(|entry| entry.key == key).count() > 1 {
+            return Err(KeyError::new(&key, "the key is given twice").into());
+        }
+        let mut options =
+            Properties::parse(&entries[index].value, Some("file")).map_err(|why| KeyError::new(&key, why))?;
+        let file = options.take("file").or_else(|| options.take("volume")).unwrap_or_default();
+        let storage = import::target(&file, false).map_err(|why| KeyError::new(&key, why))?;
+        let format = requested_format(&options.take("format").unwrap_or_default())?;
+        let source = options.take(OPTION).unwrap_or_default();
+        let imported = import_image(guests, task, &source, storage, format).await;
+        let (volume, bytes) = imported.map_err(Error::about_key(&key))?;
+        options.set("size", &property::print_size(bytes));
+        entries[index].value = options.print_after(volume);
+    }
+    Ok(())
+}
+
+/// `qm disk import`. Returns the key and the volume.
+pub(crate) async fn import_disk(
+    guests: &Arc<Guests>,
+    task: &Task,
+    request: &ImportDiskRequest,
+) -> Result<(String, VolumeId), Error> {
+    let (vmid, format) = (Vmid::try_from(request.vmid)?, requested_format(&request.format)?);
+    let (config, key) = (guests.load_latest_vm_config(vmid).await?.config, &request.target_disk);
+    check_lock(vmid, &config, false)?;
+    let is_free = Slot::of(key).is_some() && config.get(key).is_none() && config.pending().get(key).is_none();
+    if !key.is_empty() && !is_free {
+        let reason = format!("'{}' is not a free disk key, such as scsi1", key.escape_debug());
+        return Err(Error::InvalidField { field: "target_disk", reason });
+    }
+    let imported = async {
+        let (volume, bytes) = import_image(guests, task, &request.source, &request.storage, format).await?;
+        if key.is_empty() {
+            return Ok((add_unused(guests, &task.operation, &volume).await?, volume));
+        }
+        let value = format!("{volume},size={}", property::print_size(bytes));
+        let entries = [ConfigEntry { key: key.clone(), value }];
+        if change_config(guests, &task.operation, &entries, &[], &[], "", false).await?.pending.contains(key)
+        {
+            task.progress.log(format!("{key} is pending until the next start"));
+        }
+        Ok::<_, Error>((key.clone(), volume))
+    };
+    task.run(imported).await
+}
+
+async fn add_unused(guests: &Guests, operation: &Operation, volume: &VolumeId) -> Result<String, Error> {
+    let vmid = operation.vmid();
+    let _guest_lock = guests.lock_guest(vmid).await;
+    let mut loaded = guests.load_latest_vm_config(vmid).await?;
+    check_lock(vmid, &loaded.config, false)?;
+    let mut keys = (0..=u8::MAX).map(|number| format!("unused{number}"));
+    let key = keys.find(|key| loaded.config.get(key).is_none());
+    let key = key.ok_or_else(|| KeyError::new("unused255", "the VM has too many unused disks"))?;
+    loaded.config.set(&key, &volume.to_string());
+    engine::commit(guests, operation, &loaded, &loaded.config, &[]).await?;
+    Ok(key)
+}
+
+/// Copies an image into a new volume, and returns that with its size.
+async fn import_image(
+    guests: &Guests,
+    task: &Task,
+
+    source: &str,
+    storage: &str,
+    format: Option<Format>,
+) -> Result<(VolumeId, u64), Error> {
+    guests.storages.check_content(storage, GuestKind::Vm).await?;
+    let (image, place) = import_source(guests, task, source).await?;
+    let bytes = image.virtual_bytes;
+    let (volume, _) = guests.volumes.allocate_in(&task.operation, storage, bytes, format).await?;
+    task.progress.log(format!("importing {bytes} bytes to {volume}"));
+    place.watch(copy::fill(guests, task, image, &volume, 0)).await??;
+    let bytes = guests.volumes.volume(&volume).await?.virtual_bytes;
+    Ok((volume, bytes))
+}
+
+async fn import_source(guests: &Guests, task: &Task, text: &str) -> Result<(Source, Place), Error> {
+    let parsed = text.parse::<import::Source>();
+    let path = match parsed.map_err(|why| Error::InvalidField { field: OPTION, reason: why.to_string() })? {
+        import::Source::Path(path) => path,
+        import::Source::Content { storage, file } => {
+            let storage = guests.storages.storage(&storage).await?;
+            let path = storage.directory()?.join(file);
+            storage.check_file(&path).await?;
+            path
+        }
+        import::Source::Volume(volume) => {
+            // Unlike a clone, an import takes no point-in-time view.
+            guests.volumes.check_not_running(&volume, true).await?;
+            let (storage, image) = guests.volumes.open_volume(&volume).await?;
+            return Ok((Source::of_volume(image), storage.place()));
+        }
+    };
+    let cancelled = task.cancelled.clone();
+    let mut observe = move |_| {
+        if cancelled.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    };
+    let place = guests.storages.place_of(&path).await;
+    let inspected = place.io(move || Ok(Source::inspect(&path, &mut observe)?)).await;
+    task.check_cancelled()?;
+    Ok((inspected?, place))
+}

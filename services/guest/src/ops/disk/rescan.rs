@@ -1,0 +1,276 @@
+//! `qm rescan` and `pct rescan`: finds the volumes that no configuration names. Doctor uses the dry run.
+//!
+//! An operation creates its volumes before a configuration names them. A volume is therefore judged only if its guest is idle
+//! after the storage was listed, and if it still exists and has no reference after that.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    os::unix::fs::MetadataExt as _,
+    path::PathBuf,
+};
+
+use guestd_volumes::VolumeUsers;
+use quorate_client::Priority;
+use quorate_daemon::telemetry::chain;
+use quorate_formats::{
+    guest::{VmConfig, VolumeId, container::Mount, drive::Slot, references},
+    migration::Record,
+    settings::STORAGE,
+    syntax::property,
+};
+use quorate_proto::guest::v1::{
+    GuestType, RescanChange, RescanVolumesRequest, RescanVolumesResponse, StrayVolume,
+};
+use quorate_storage::Plugin;
+use quorate_types::{GuestKind, Vmid};
+
+use crate::{
+    error::{Error, VolumeError},
+    registry::Guests,
+};
+
+/// The same for all IDs of one volume: storages can overlap, also through links and mounts.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Identity {
+    Inode(u64, u64),
+    Place(Option<PathBuf>),
+}
+
+/// A volume on a storage.
+struct Listed {
+    id: VolumeId,
+    identity: Identity,
+    bytes: u64,
+    is_shared: bool,
+}
+
+/// Examines this node's storages, and updates the configurations of its guests unless it is a dry run.
+pub(crate) async fn rescan(
+    guests: &Guests,
+    request: &RescanVolumesRequest,
+) -> Result<RescanVolumesResponse, Error> {
+    let only = (request.vmid != 0).then(|| Vmid::try_from(request.vmid)).transpose()?;
+    if let Some(vmid) = only {
+        guests.load_config(vmid).await?;
+    }
+    let (users, mut response) = (guests.volumes.volume_users().await?, RescanVolumesResponse::default());
+    let mut by_owner: BTreeMap<Vmid, Vec<Listed>> = BTreeMap::new();
+    for entry in guests.storages.storage_config().await?.all() {
+        let holds_guests = entry.content().iter().any(|content| matches!(*content, "images" | "rootdir"));
+        if !holds_guests || !STORAGE.implements(&entry.kind) || !guests.storages.is_meant_to_use(entry) {
+            continue;
+        }
+        match list(guests, &users, &entry.name, only).await {
+            Ok(found) => {
+                found.into_iter().for_each(|(owner, one)| by_owner.entry(owner).or_default().push(one))
+            }
+            Err(error) => response.problems.push(chain(&error)),
+        }
+    }
+    let pending = guests.volumes.journal.pending_deletions().await?;
+    for (vmid, volume) in pending.clone() {
+        if only.is_none_or(|only| only.get() == vmid) && users.check(&volume, None).is_ok() {
+            let shared =
+                guests.storages.storage_entry(volume.storage()).await.is_ok_and(|entry| entry.is_shared());
+            response.strays.push(StrayVolume {
+                volume_id: volume.to_string(),
+                vmid,
+                shared,
+                deletion_pending: true,
+            });
+        }
+    }
+    let placements: BTreeMap<_, _> = guests.placements().await?.into_iter().collect();
+    for (vmid, mut volumes) in by_owner {
+        let has_strays = !strays(&pending, &users, &VmConfig::default(), &volumes).is_empty();
+        if placements.get(&vmid).is_some_and(|placement| placement.node != guests.node) {
+            // Only the guest's own node knows what it does on a shared storage.
+            if !has_strays || volumes.iter().all(|one| one.is_shared) {
+                continue;
+            }
+            volumes.sort_by_key(|one| !one.is_shared);
+        }
+        match examine(guests, request, vmid, (&volumes, has_strays), &mut response).await {
+            Ok(()) => {}
+            Err(Error::TaskRunning(vmid)) => response.busy_vmids.push(vmid),
+            Err(error) => response.problems.push(format!("guest {vmid}: {}", chain(&error))),
+        }
+    }
+    Ok(response)
+}
+
+async fn list(
+    guests: &Guests,
+    users: &VolumeUsers,
+    name: &str,
+    only: Option<Vmid>,
+) -> Result<Vec<(Vmid, Listed)>, Error> {
+    let storage = guests.storages.storage(name).await?;
+    let read = move |plugin: &dyn Plugin| {
+        let found = plugin.inventory(only)?.into_iter();
+        Ok(found
+            .map(|(id, usage)| (id, usage.virtual_bytes, fs::metadata(usage.path).ok()))
+            .collect::<Vec<_>>())
+    };
+    let found = storage.call(read).await?.into_iter().filter_map(|(id, bytes, file)| {
+        let identity = file
+            .map_or_else(|| Identity::Place(users.file(&id)), |file| Identity::Inode(file.dev(), file.ino()));
+        Some((id.owner()?, Listed { id, identity, bytes, is_shared: storage.entry.is_shared() }))
+    });
+    Ok(found.collect())
+}
+
+/// Those of a guest's volumes that nothing needs, each under one ID.
+fn strays<'a>(
+    pending: &[(u32, VolumeId)],
+    users: &VolumeUsers,
+    config: &VmConfig,
+    volumes: &'a [Listed],
+) -> Vec<&'a Listed> {
+    // An interrupted `template` has renamed volumes that the configuration names as before.
+    let name =
+        |id: &VolumeId| id.without_base().to_string().replace("basevol-", "subvol-").replace("base-", "vm-");
+    // The guest may be on another node. If its configuration was moved there by hand, its disks are still here.
+    let mut named: BTreeSet<String> =
+        references::all(config).iter().filter_map(|one| one.volume().map(name)).collect();
+    named.extend(pending.iter().map(|(_, id)| name(id)));
+    let is_needed = |id: &VolumeId| {
+        named.contains(&name(id)) || users.check(id, None).is_err() || users.has_host_path(id)
+    };
+    let mut seen: BTreeSet<&Identity> =
+        volumes.iter().filter(|one| is_needed(&one.id)).map(|one| &one.identity).collect();
+    volumes.iter().filter(|one| seen.insert(&one.identity)).collect()
+}
+
+/// Adds one guest's results to `response`; [`Error::TaskRunning`] if an operation works on it.
+async fn examine(
+    guests: &Guests,
+    request: &RescanVolumesRequest,
+    vmid: Vmid,
+    (volumes, has_strays): (&[Listed], bool),
+    response: &mut RescanVolumesResponse,
+) -> Result<(), Error> {
+    let busy = || Error::TaskRunning(vmid.get());
+    // It is not held across calls of a storage, which could hang and hold up a stop.
+    let lock = || guests.try_lock_guest(vmid).filter(|_| !guests.tasks.is_busy(vmid)).ok_or_else(busy);
+    drop(lock()?);
+    let placement = guests.placement(vmid).await?;
+    let is_local = placement.as_ref().is_some_and(|placement| placement.node == guests.node);
+    let read = async || match &placement {
+        Some(placement) => {
+            guests.store.get(&placement.config_path(vmid)).await.map(|file| file.map(|file| file.content))
+        }
+        None => Ok(None),
+    };
+    let text = read().await?.unwrap_or_default();
+    let mut config =
+        VmConfig::parse(&text).map_err(|source| Error::ConfigSyntax { vmid: vmid.get(), source })?;
+    if config.lock().is_some() || guests.store.get(&Record::path(vmid.get())).await?.is_some() {
+        return Err(busy());
+    }
+    let mut found = Vec::new();
+    if has_strays {
+        // The replica may lack a guest that another node is creating.
+        guests.store.get_linearizable(&Record::path(vmid.get())).await?;
+        let pending = guests.volumes.journal.pending_deletions().await?;
+        for one in strays(&pending, &guests.volumes.volume_users().await?, &config, volumes) {
+            if one.is_shared && placement.is_some() && !is_local {
+                continue;
+            }
+            match guests.volumes.volume(&one.id).await {
+                Ok(_) => found.push(one),
+                Err(VolumeError::VolumeUnknown(_)) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+    let is_selected = is_local
+        && !matches!(
+            (request.r#type(), placement.as_ref().map(|placement| GuestKind::of_index(&placement.kind))),
+            (GuestType::VirtualMachine, Some(GuestKind::Container))
+                | (GuestType::Container, Some(GuestKind::Vm))
+        );
+    let mut changes = Vec::new();
+    if is_selected {
+        changes = correct_sizes(guests, &mut config, volumes).await?;
+        changes.extend(found.iter().filter_map(|one| adopt(&mut config, one)));
+    }
+    if changes.is_empty() && found.is_empty() {
+        return Ok(());
+    }
+    let _guest_lock = lock()?;
+    if guests.placement(vmid).await? != placement || read().await?.unwrap_or_default() != text {
+        return Err(busy());
+    }
+    if !request.dry_run && !changes.is_empty() {
+        let loaded = guests.load_latest_config(vmid).await?;
+        if loaded.text != text {
+            return Err(busy());
+        }
+        guests.save_config(vmid, &loaded, config.to_string()).await?;
+        let keys: Vec<&str> = changes.iter().map(|change| change.key.as_str()).collect();
+        guests
+            .cluster_log(Priority::Info, format!("guest {vmid}: a rescan updated {}", keys.join(", ")))
+            .await;
+    }
+    response.changes.extend(changes.into_iter().map(|change| RescanChange { vmid: vmid.get(), ..change }));
+    response.strays.extend(found.iter().map(|one| StrayVolume {
+        volume_id: one.id.to_string(),
+        vmid: vmid.get(),
+        shared: one.is_shared,
+        deletion_pending: false,
+    }));
+    Ok(())
+}
+
+/// Adds a disk as `unusedN`. Cloud-init drives and saved memory are no disks.
+fn adopt(config: &mut VmConfig, volume: &Listed) -> Option<RescanChange> {
+    if volume.id.is_cloudinit() || matches!(volume.id.file_name().split('-').nth(2), Some("state" | "memory"))
+    {
+        return None;
+    }
+    let key = (0..256).map(|number| format!("unused{number}")).find(|key| config.get(key).is_none())?;
+    config.set(&key, &volume.id.to_string());
+    Some(RescanChange { vmid: 0, key, volume_id: volume.id.to_string(), virtual_bytes: volume.bytes })
+}
+
+/// Sets `size=` on the lines of attached disks and mount points.
+async fn correct_sizes(
+    guests: &Guests,
+    config: &mut VmConfig,
+    volumes: &[Listed],
+) -> Result<Vec<RescanChange>, Error> {
+    let mut changes = Vec::new();
+    for reference in references::active(config).iter().filter(|one| one.is_attached() && !one.is_cdrom) {
+        let key = &reference.key;
+        let Some(id) = reference.volume().filter(|_| Slot::of(key).is_some() || Mount::is_key(key)) else {
+            continue;
+        };
+        let line = config.get(key).unwrap_or_default().to_owned();
+        let stated = property::find(&line, "size");
+        let differs = |bytes: u64| bytes > 0 && stated.and_then(property::size) != Some(bytes);
+        if !volumes.iter().any(|one| one.id.without_base() == id.without_base() && differs(one.bytes)) {
+            continue;
+        }
+        // It may have been resized since the listing.
+        let virtual_bytes = guests.volumes.volume(id).await?.virtual_bytes;
+        if differs(virtual_bytes) {
+            let size = property::print_size(virtual_bytes);
+            let corrected = match stated {
+                Some(_) => {
+                    property::replace_values(&line, |part| (part.key == Some("size")).then(|| size.clone()))
+                }
+                None => format!("{line},size={size}"),
+            };
+            config.update(key, &corrected);
+            changes.push(RescanChange {
+                vmid: 0,
+                key: key.clone(),
+                volume_id: id.to_string(),
+                virtual_bytes,
+            });
+        }
+    }
+    Ok(changes)
+}

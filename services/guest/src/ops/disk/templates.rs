@@ -1,0 +1,147 @@
+//! A template's images never change: each write to one would corrupt the linked clones that have it as their base.
+
+use guestd_volumes::has_linked_clones;
+use quorate_client::Priority;
+use quorate_formats::guest::{
+    VmConfig, VolumeId,
+    references::{self, Reference},
+};
+use quorate_types::Vmid;
+
+use crate::{
+    error::{Error, VolumeError},
+    ha::check_not_ha_resource,
+    ops::configure,
+    registry::{Guests, config::check_lock},
+};
+
+/// Rejects a template.
+pub(crate) fn check_not_template(vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
+    if config.flag("template") { Err(Error::Template(vmid.get())) } else { Ok(()) }
+}
+
+/// Whether a reference is one of the disks that become base images. CDs and cloud-init drives do not.
+fn is_own_disk(vmid: Vmid, reference: &Reference) -> bool {
+    reference.is_attached() && !reference.is_cdrom && reference.owner() == Some(vmid)
+}
+
+/// Whether a VM has a disk of its own that is not a base image.
+pub(crate) fn needs_base_images(vmid: Vmid, config: &VmConfig) -> bool {
+    let is_ordinary = |one: &Reference| one.volume().is_some_and(|volume| !volume.is_base());
+    references::active(config).iter().any(|one| is_own_disk(vmid, one) && is_ordinary(one))
+}
+
+/// `qm template`.
+pub(crate) async fn make_template(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
+    check_not_ha_resource(guests, vmid).await?;
+    let _guest_lock = guests.lock_guest(vmid).await;
+    make_template_holding_lock(guests, vmid).await?;
+    guests.cluster_log(Priority::Info, format!("guest {vmid} is now a template")).await;
+    Ok(())
+}
+
+/// Like [`make_template`], for a caller that holds the guest lock. Returns the new configuration.
+///
+/// `template: 1` is written first and the new names last. After an interruption the VM cannot start, and the next call
+/// finds the volumes under either name.
+pub(crate) async fn make_template_holding_lock(guests: &Guests, vmid: Vmid) -> Result<VmConfig, Error> {
+    let mut loaded = guests.load_latest_vm_config(vmid).await?;
+    check_lock(vmid, &loaded.config, false)?;
+    if guests.is_running(vmid) {
+        return Err(Error::Running(vmid.get()));
+    }
+    if let Some((name, _)) = loaded.config.snapshots().next() {
+        let reason = format!("VM {vmid} has snapshots, such as '{name}'; delete them, or clone the VM first");
+        return Err(Error::InvalidField { field: "vmid", reason });
+    }
+    // A template never starts, so they would wait forever.
+    configure::change::apply_pending(&mut loaded.config);
+    let mut disks = match references::disks(&loaded.config, |one| is_own_disk(vmid, one)) {
+        Ok(disks) => disks,
+        Err(reference) => {
+            return Err(guests.storages.unsupported(&reference, "move or detach it first").await.into());
+        }
+    };
+    // On thick LVM the disks keep their names, and only `template: 1` protects them.
+    let storages = guests.storages.storage_config().await?;
+    disks.retain(|disk| !disk.volume.is_base() && has_linked_clones(&storages, &disk.volume));
+    let volumes: Vec<VolumeId> = disks.iter().map(|disk| disk.volume.clone()).collect();
+    // A new name takes a volume away from others just as its deletion would.
+    guests.volumes.check_removable(vmid, &volumes).await?;
+    if !loaded.config.flag("template") {
+        for disk in &disks {
+            guests.volumes.check_volume(&disk.volume).await.map_err(Error::about_key(&disk.key))?;
+        }
+    }
+    loaded.config.set("template", "1");
+    guests.save_config(vmid, &loaded, loaded.config.to_string()).await?;
+    let mut loaded = guests.load_latest_vm_config(vmid).await?;
+    let mut renamed = Ok(());
+    for disk in &disks {
+        match guests.storages.with_plugin(&disk.volume, |plugin, volume| plugin.make_base(volume)).await {
+            Ok(base) => references::rename(&mut loaded.config, |old| {
+                (old.without_base() == disk.volume.without_base()).then(|| base.clone())
+            }),
+            Err(error) => renamed = Err(Error::about_key(&disk.key)(error)),
+        }
+    }
+    guests.save_config(vmid, &loaded, loaded.config.to_string()).await?;
+    renamed.map(|()| loaded.config)
+}
+
+/// Rejects the start of a template, and of a guest that would write to a template's image.
+pub(crate) async fn check_startable(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
+    let mut next = config.clone();
+    next.apply_pending();
+    check_not_template(vmid, &next)?;
+    for reference in references::active(&next).iter().filter(|one| one.is_attached() && !one.is_read_only) {
+        if let Some(volume) = reference.volume() {
+            check_writable(guests, vmid, volume).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Rejects a volume that is named like a base image, or that belongs to another guest that is a template.
+pub(crate) async fn check_writable(guests: &Guests, vmid: Vmid, volume: &VolumeId) -> Result<(), Error> {
+    let is_base = match volume.owner() {
+        _ if volume.is_base() => true,
+        Some(owner) if owner != vmid => is_template(guests, owner).await?,
+        _ => false,
+    };
+    if is_base { Err(VolumeError::VolumeReadOnly(volume.to_string()).into()) } else { Ok(()) }
+}
+
+async fn is_template(guests: &Guests, vmid: Vmid) -> Result<bool, Error> {
+    let Some(placement) = guests.placement(vmid).await? else { return Ok(false) };
+    let file = guests.store.get(&placement.config_path(vmid)).await?;
+    Ok(file.is_some_and(|file| VmConfig::parse(&file.content).is_ok_and(|config| config.flag("template"))))
+}
+
+/// A guest becomes a template only while it is stopped, and stays one while it has linked clones.
+pub(crate) async fn check_template_change(
+    guests: &Guests,
+    vmid: Vmid,
+    config: &VmConfig,
+    is_template: bool,
+) -> Result<(), Error> {
+    match (config.flag("template"), is_template) {
+        (false, true) if guests.is_running(vmid) => Err(Error::Running(vmid.get())),
+        (true, false) => check_no_linked_clones(guests, vmid, config).await,
+        _ => Ok(()),
+    }
+}
+
+/// Rejects a guest that owns the base image of a linked clone.
+pub(crate) async fn check_no_linked_clones(
+    guests: &Guests,
+    vmid: Vmid,
+    config: &VmConfig,
+) -> Result<(), Error> {
+    let all = references::all(config);
+    let owned = all.iter().filter(|one| one.owner() == Some(vmid));
+    let volumes: Vec<VolumeId> = owned.filter_map(|one| one.volume().cloned()).collect();
+    let users = guests.volumes.volume_users().await?;
+    volumes.iter().try_for_each(|volume| users.check_no_clones(volume))?;
+    Ok(guests.volumes.check_no_overlays(&volumes).await?)
+}

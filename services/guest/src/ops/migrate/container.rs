@@ -1,0 +1,196 @@
+//! Moving a container: it cannot move while it runs, so it is shut down, moved as a machine that is off, and started again.
+//!
+//! That it ran stands in its configuration (`migrationrestart`), which says also who owns it. Wherever it lies when the migration
+//! is over, there the container is started: on the target after the commit, else on the source. Only a start removes the mark, in
+//! the same step in which it takes the lease; so neither a daemon that was killed nor a node that lost its power forgets it, and
+//! nobody starts it twice.
+
+use std::sync::Arc;
+
+use guest_core::container;
+use guestd_host::clock::now;
+use guestd_volumes::{is_shared, lacks_plugin};
+use quorate_client::Priority;
+use quorate_formats::guest::{
+    VmConfig,
+    container::Mount,
+    keys::KeyError,
+    references::{self, Section, Target},
+    settings,
+};
+use quorate_proto::guest::v1::{BeginMigrationResponse, GuestVolume};
+use quorate_types::{GuestKind, Vmid};
+
+use super::ID;
+use crate::{
+    error::{Error, VolumeError},
+    ha,
+    ops::power::life_cycle::{self, StartOptions},
+    registry::{Guests, LoadedConfig, config::check_lock},
+};
+
+/// The key that says that the container is to be started when its migration is over.
+pub(crate) const RESTART: &str = "migrationrestart";
+
+/// Locks a container for a migration, with the guest lock held. `restart`: it may be shut down for that.
+pub(crate) async fn begin_container_migration(
+    guests: &Guests,
+    vmid: Vmid,
+    id: &str,
+    restart: bool,
+    check_only: bool,
+    mut loaded: LoadedConfig,
+) -> Result<BeginMigrationResponse, Error> {
+    let (volumes, left_behind) = container_volumes(guests, vmid, &loaded.config).await?;
+    let is_running = guests.containers.get(vmid).is_some();
+    if check_only {
+        check_lock(vmid, &loaded.config, false)?;
+    } else if loaded.config.get(ID) != Some(id) {
+        check_lock(vmid, &loaded.config, false)?;
+        loaded.config.set("lock", "migrate");
+        loaded.config.set(ID, id);
+        // One that was left by a start that failed means nothing any more.
+        loaded.config.remove(RESTART);
+        if is_running && restart {
+            loaded.config.set(RESTART, "1");
+        }
+        let text = loaded.config.to_string();
+        guests.save_config(vmid, &loaded, text).await?;
+    }
+    let stays = (is_running && !restart).then(|| {
+        format!(
+            "container {vmid} is running and cannot be live-migrated; --restart shuts it down and starts it on the target"
+        )
+    });
+    let stuck = if is_running && restart { restart_obstacle(vmid, &loaded.config) } else { None };
+    Ok(BeginMigrationResponse {
+        status: Some(guests.status(vmid).await?),
+        config: loaded.config.to_string().into_bytes().into(),
+        volumes,
+        machine: String::new(),
+        obstacles: stays.into_iter().chain(stuck).chain(left_behind).collect(),
+    })
+}
+
+/// The volumes of a container, including those that are unused, pending or of a snapshot, and an obstacle for everything that
+/// would stay behind.
+async fn container_volumes(
+    guests: &Guests,
+    vmid: Vmid,
+    config: &VmConfig,
+) -> Result<(Vec<GuestVolume>, Vec<String>), Error> {
+    Mount::all(config).map_err(Error::setting(vmid))?;
+    let storages = guests.storages.storage_config().await?;
+    let (mut volumes, mut obstacles) = (Vec::<GuestVolume>::new(), Vec::new());
+    for reference in references::all(config) {
+        let is_shared = is_shared(&storages, &reference);
+        let Some(volume) = reference.volume().filter(|volume| !lacks_plugin(&storages, volume)) else {
+            match reference.target {
+                _ if is_shared => {}
+                // A snapshot holds no data of a host's path, and its lines cannot be changed.
+                Target::HostPath if matches!(reference.section, Section::Named(_)) => {}
+                Target::HostPath => obstacles.push(format!(
+                    "{reference} is a path of this node; remove it, or set shared=1 if the target has the same files"
+                )),
+                _ => obstacles.push(format!("{reference} cannot be migrated; remove it, or use a shared storage")),
+            }
+            continue;
+        };
+        let info = match guests.volumes.volume(volume).await {
+            Err(VolumeError::VolumeUnknown(_)) if !reference.is_attached() => continue,
+            Err(_) if is_shared && !reference.is_attached() => continue,
+            info => info.map_err(Error::about_key(&reference.label()))?,
+        };
+        if info.virtual_bytes == 0 && !is_shared {
+            obstacles.push(format!("{reference} has no size; set one with 'pct resize'"));
+        }
+        if volumes.iter().all(|known| known.volume_id != info.volume_id) {
+            // Not `read_only`: an image that the container only reads has to move all the same.
+            volumes.push(GuestVolume {
+                key: reference.label(),
+                volume_id: info.volume_id,
+                virtual_bytes: info.virtual_bytes,
+                file_bytes: info.file_bytes,
+                allocated_bytes: info.allocated_bytes,
+                format: info.format,
+                shared: is_shared,
+                ..GuestVolume::default()
+            });
+        }
+    }
+    Ok((volumes, obstacles))
+}
+
+/// Ends the part of a migration in a container that this node owns, and starts it if it ran before. Needs the guest lock.
+pub(crate) async fn finish_container_migration(
+    guests: &Arc<Guests>,
+    vmid: Vmid,
+    id: &str,
+    mut loaded: LoadedConfig,
+) -> Result<(), Error> {
+    if let Some(found) = loaded.config.get(ID)
+        && found != id
+    {
+        let reason = format!("its configuration is locked by migration '{found}'");
+        return Err(Error::MigrationMismatch { vmid: vmid.get(), reason });
+    }
+    if let Some(container) = guests.containers.get(vmid).filter(|_| loaded.config.flag(RESTART))
+        && let Some(shutdown_deadline) = container.shutdown_deadline()
+    {
+        // The migration was taken back while the container shut down: that cannot be.
+        if !has_passed(shutdown_deadline) {
+            return Err(Error::ShuttingDown(vmid.get()));
+        }
+        container.terminate().await?;
+    }
+    if loaded.config.remove(ID).is_some() {
+        loaded.config.remove("lock");
+    }
+    // Only the HA agent starts its guests.
+    if guests.containers.get(vmid).is_some() || ha::state_of(guests, vmid).await?.is_managed {
+        loaded.config.remove(RESTART);
+    }
+    let text = loaded.config.to_string();
+    guests.save_config(vmid, &loaded, text).await?;
+    if !loaded.config.flag(RESTART) {
+        return Ok(());
+    }
+    match life_cycle::start_holding_lock(
+        guests,
+        vmid,
+        StartOptions { was_running: true, ..StartOptions::default() },
+    )
+    .await
+    {
+        // Tried again by who asks.
+        Err(error) if error.is_retryable() => Err(error),
+        Err(error) => {
+            let error = quorate_daemon::telemetry::chain(&error);
+            guests.set_failure(vmid, Some(format!("failed to start after its migration: {error}")));
+            guests
+                .cluster_log(
+                    Priority::Error,
+                    format!("guest {vmid} failed to start after its migration: {error}"),
+                )
+                .await;
+            let mut loaded = guests.load_latest_config(vmid).await?;
+            loaded.config.remove(RESTART);
+            let text = loaded.config.to_string();
+            guests.save_config(vmid, &loaded, text).await
+        }
+        Ok(()) => Ok(()),
+    }
+}
+
+/// The setting that would keep a running container from starting again.
+fn restart_obstacle(vmid: Vmid, config: &VmConfig) -> Option<String> {
+    let mut next = config.clone();
+    settings::apply_supported_pending(GuestKind::Container, &mut next);
+    let KeyError { key, reason } = container::check(vmid, &next).err()?;
+    Some(format!("container {vmid} would not start again: {key}: {reason}"))
+}
+
+/// Whether the time of a container that was asked to shut down is over.
+fn has_passed(shutdown_deadline: u64) -> bool {
+    now() >= shutdown_deadline
+}

@@ -1,0 +1,92 @@
+//! The operations that migrationd needs on each node (`docs/internals/migration.md`). Ownership of a guest follows from the
+//! replicated configuration alone, never from the state of a process.
+//!
+//! A live migration calls `begin_migration` on the source, `start_incoming` on the target, `commit` on the source, `resume` on
+//! the target and `release_source`. An abort calls `stop_incoming` and `end_migration`.
+//!
+//! | file | holds |
+//! |---|---|
+//! | `source.rs`, `target.rs` | the two sides |
+//! | `container.rs` | the restart of a container |
+//! | `mobility.rs` | what ties a guest to its node |
+//! | `volumes.rs` | the volumes that move, and obstacles among them |
+//! | `mirror_targets.rs` | the block nodes through which disks arrive on LVM, ZFS and RBD |
+//! | `owner.rs` | the lookup of a guest's owner |
+//! | `fd_passing.rs` | the connection to the other node that migrationd passes to QEMU |
+
+pub(crate) mod container;
+pub(crate) mod fd_passing;
+mod mirror_targets;
+pub(crate) mod mobility;
+pub(crate) mod owner;
+pub(crate) mod source;
+pub(crate) mod target;
+mod volumes;
+
+use quorate_formats::guest::VmConfig;
+use quorate_types::Vmid;
+
+use crate::{
+    error::Error,
+    registry::{Guests, LoadedConfig},
+};
+
+/// The configuration key with the ID of the migration that holds the lock.
+pub(crate) const ID: &str = "migrationid";
+/// Maximum length of a migration ID.
+const ID_MAX: usize = 64;
+
+/// Validates a migration ID.
+pub(crate) fn check_id(id: &str) -> Result<(), Error> {
+    let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+    if (1..=ID_MAX).contains(&id.len()) && id.bytes().all(plain) {
+        return Ok(());
+    }
+    let reason = format!("expected 1 to {ID_MAX} characters of a-z, 0-9 and '-'");
+    Err(Error::InvalidField { field: "migration_id", reason })
+}
+
+fn mismatch(vmid: Vmid, reason: impl Into<String>) -> Error {
+    Error::MigrationMismatch { vmid: vmid.get(), reason: reason.into() }
+}
+
+fn conflict_error(vmid: Vmid, error: quorate_client::Error) -> Error {
+    if error.is_version_mismatch() {
+        mismatch(vmid, "its configuration was modified concurrently")
+    } else {
+        error.into()
+    }
+}
+
+fn check_config(vmid: Vmid, config: &VmConfig, id: &str) -> Result<(), Error> {
+    match config.get(ID) {
+        Some(found) if found == id => Ok(()),
+        Some(found) => Err(mismatch(vmid, format!("its configuration is locked by migration '{found}'"))),
+        None => Err(mismatch(vmid, "its configuration is not locked by a migration")),
+    }
+}
+
+async fn remove_lock(guests: &Guests, vmid: Vmid, loaded: &mut LoadedConfig) -> Result<(), Error> {
+    loaded.config.remove("lock");
+    loaded.config.remove(ID);
+    let text = loaded.config.to_string();
+    guests.save_config(vmid, loaded, text).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_migration_is_known_by_its_id() {
+        let vmid = Vmid::try_from(100).unwrap();
+        let config = VmConfig::parse(b"lock: migrate\nmigrationid: m-1\n").unwrap();
+        assert!(check_config(vmid, &config, "m-1").is_ok());
+        for (config, id) in [(&config, "m-2"), (&VmConfig::default(), "m-1")] {
+            assert!(matches!(check_config(vmid, config, id), Err(Error::MigrationMismatch { .. })));
+        }
+        for bad in ["", "M", "a b", &"a".repeat(65)] {
+            assert!(check_id(bad).is_err(), "{bad}");
+        }
+    }
+}

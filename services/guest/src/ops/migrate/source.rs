@@ -1,0 +1,329 @@
+//! Source side of a migration: lock the guest, commit the move of its configuration, then release the old process and volumes.
+
+use std::{collections::HashMap, sync::Arc};
+
+use guestd_host::clock::now;
+use guestd_qemu::{isolation, vm::Vm};
+use quorate_client::Transaction;
+use quorate_formats::{
+    guest::{
+        Lease, VmConfig, VolumeId, cloud_init, drive, keys, lease,
+        references::{self, Target},
+        state_disk::{EFI, TPM},
+    },
+    migration::{Record, State},
+    paths,
+};
+use quorate_proto::guest::v1::{BeginMigrationResponse, GuestVolume};
+use quorate_types::{GuestKind, Vmid};
+
+use super::{
+    ID, check_config, check_id, conflict_error,
+    container::{begin_container_migration, finish_container_migration},
+    mismatch, owner,
+    volumes::{self, foreign_volume_obstacles, guest_volumes, map_volumes, unsupported_volume_obstacles},
+};
+use crate::{
+    error::Error,
+    ha::check_ha,
+    ops::cloud_init::ensure_cloud_init_volume,
+    registry::{self, Guests, config::check_lock},
+};
+
+/// Locks a guest for a migration, and reports its volumes and obstacles. Idempotent.
+pub(crate) async fn begin_migration(
+    guests: &Guests,
+    vmid: Vmid,
+    id: &str,
+    for_ha: bool,
+    restart: bool,
+    check_only: bool,
+) -> Result<BeginMigrationResponse, Error> {
+    check_id(id)?;
+    check_ha(guests, vmid, for_ha).await?;
+    let _guest_lock = guests.lock_guest(vmid).await;
+    let mut loaded = guests.load_latest_config(vmid).await?;
+    // The commit would reject this only after the guest has been paused.
+    if guests.is_running(vmid)
+        && let Some(node) = registry::lease::holder(guests, vmid).await?.0.filter(|node| *node != guests.node)
+    {
+        return Err(Error::LeaseHeld { vmid: vmid.get(), node });
+    }
+    if loaded.kind == GuestKind::Container {
+        let mut begun = begin_container_migration(guests, vmid, id, restart, check_only, loaded).await?;
+        let of_others = foreign_volume_obstacles(guests, vmid, &begun.volumes).await?;
+        begun.obstacles.extend(of_others);
+        return Ok(begun);
+    }
+    ensure_cloud_init_volume(guests, vmid, &loaded.config).await?;
+    // Before the lock is set, so that missing disks leave the guest unlocked.
+    let mut volumes = guest_volumes(guests, &loaded.config).await?;
+    let unsupported = unsupported_volume_obstacles(guests, &loaded.config).await?;
+    // A retry finds its own ID and gets the same response.
+    if check_only {
+        check_lock(vmid, &loaded.config, false)?;
+    } else if loaded.config.get(ID) != Some(id) {
+        check_lock(vmid, &loaded.config, false)?;
+        loaded.config.set("lock", "migrate");
+        loaded.config.set(ID, id);
+        let text = loaded.config.to_string();
+        guests.save_config(vmid, &loaded, text).await?;
+    }
+    let mut obstacles = local_device_obstacles(&loaded.config);
+    let mut machine = String::new();
+    if let Some(vm) = guests.vm(vmid) {
+        let running = vm.running().await?;
+        // Only in the copy for the target.
+        running.write(&mut loaded.config);
+        machine = running.machine;
+        mark_state_disks(&vm, &mut volumes).await?;
+        obstacles.extend(unflushed_disk_obstacles(vmid, &loaded.config, &volumes)?);
+        obstacles.extend(vm.transient_drives().iter().map(|key| {
+            format!("disk {key} has snapshot=1, and its temporary writes cannot be migrated; migrate the VM offline")
+        }));
+    }
+    obstacles.extend(unsupported);
+    obstacles.extend(foreign_volume_obstacles(guests, vmid, &volumes).await?);
+    let status = guests.status(vmid).await?;
+    let has_snapshots = loaded.config.snapshots().next().is_some();
+    obstacles.extend(volumes::backing_file_obstacles(guests, &volumes, has_snapshots).await?);
+    // A drive mirror copies only the current state, not internal snapshots.
+    if guests.vm(vmid).is_some()
+        && has_snapshots
+        && volumes.iter().any(|v| !v.shared && !v.read_only && !cloud_init::is_volume(&v.volume_id))
+        // On a storage without files, they have an obstacle of their own.
+        && volumes.iter().any(|v| !v.shared && v.volume_id.parse().is_ok_and(|id: VolumeId| id.is_file()))
+    {
+        let lost = "it has snapshots on local disks, which a live migration would lose; migrate it offline to keep them";
+        obstacles.push(lost.to_owned());
+    }
+    if let Some(vm) = guests.vm(vmid) {
+        isolation::mark_link_down(&mut loaded.config, &vm.run_state().isolated_nics);
+    }
+    Ok(BeginMigrationResponse {
+        status: Some(status),
+        config: loaded.config.to_string().into_bytes().into(),
+        volumes,
+        machine,
+        obstacles,
+    })
+}
+
+/// Removes the migration lock. Does nothing if the guest has none.
+pub(crate) async fn end_migration(guests: &Arc<Guests>, vmid: Vmid, id: &str) -> Result<(), Error> {
+    let _guest_lock = guests.lock_guest(vmid).await;
+    let mut loaded = guests.load_latest_config(vmid).await?;
+    if loaded.kind == GuestKind::Container {
+        return finish_container_migration(guests, vmid, id, loaded).await;
+    }
+    if loaded.config.get(ID).is_none() && loaded.config.lock() != Some("migrate") {
+        return Ok(());
+    }
+    check_config(vmid, &loaded.config, id)?;
+    super::remove_lock(guests, vmid, &mut loaded).await
+}
+
+/// The commit point: one transaction moves the configuration and the lease to the target.
+pub(crate) async fn commit(
+    guests: &Guests,
+    vmid: Vmid,
+    id: &str,
+    target: &str,
+    volumes: &HashMap<String, String>,
+) -> Result<u64, Error> {
+    let _guest_lock = guests.lock_guest(vmid).await;
+    let mut loaded = guests.load_latest_config(vmid).await?;
+    check_config(vmid, &loaded.config, id)?;
+    map_volumes(&mut loaded.config, volumes)?;
+    guests.store.ensure_dir(&paths::guest_directory(target, loaded.kind)).await?;
+    let (from, to) = (guests.config_path(loaded.kind, vmid), paths::guest_config(target, loaded.kind, vmid));
+    let mut transaction = Transaction::default();
+    transaction.put(&from, loaded.config.to_string(), Some(loaded.version));
+    transaction.rename(from, to);
+    let path = lease::path(vmid);
+    if let Some(file) = guests.store.get(&path).await? {
+        match Lease::parse(&file.content) {
+            Ok(held) if held.node == guests.node => {
+                let theirs = Lease { node: target.to_owned(), since: now() };
+                transaction.put(
+                    path,
+                    theirs.print_started(lease::started(&file.content)),
+                    Some(file.version),
+                );
+            }
+            // The guest may run on another node, so that lease must keep the target from starting it.
+            _ if !guests.is_running(vmid) => {}
+            // Not a mismatch, after which migrationd would repeat the commit instead of aborting.
+            Ok(held) => return Err(Error::LeaseHeld { vmid: vmid.get(), node: held.node }),
+            Err(_) => return Err(Error::LeaseInvalid(vmid.get())),
+        }
+    }
+    mark_record_committed(guests, vmid, id, &mut transaction).await?;
+    let response = guests.store.transact(transaction).await.map_err(|error| conflict_error(vmid, error))?;
+    guests.notify_changed(vmid);
+    Ok(response.version)
+}
+
+/// Adds a write that marks the migration record as committed. It distinguishes a commit from a configuration moved by
+/// hand, in which case the source's disks are the only copy.
+async fn mark_record_committed(
+    guests: &Guests,
+    vmid: Vmid,
+    id: &str,
+    transaction: &mut Transaction,
+) -> Result<(), Error> {
+    let path = Record::path(vmid.get());
+    let Some(file) = guests.store.get(&path).await? else { return Ok(()) };
+    let newer = |error: quorate_state::Newer| mismatch(vmid, error.to_string());
+    let record = Record::of_guest(vmid.get(), &file.content).map_err(newer)?.filter(|record| record.id == id);
+    if let Some(record) = record {
+        transaction.put(path, Record { state: State::Committed, ..record }.encode(), Some(file.version));
+    }
+    Ok(())
+}
+
+/// Stops the source process of a migrated guest and deletes `volumes`. Returns whether there was a process, and the
+/// volumes that could not be deleted.
+pub(crate) async fn release_source(
+    guests: &Guests,
+    vmid: Vmid,
+    id: &str,
+    nocheck: bool,
+    volumes: &[String],
+) -> Result<(bool, Vec<String>), Error> {
+    check_id(id)?;
+    if let Some(hung) = guests.hung(vmid).filter(|hung| hung.run_state.incoming.is_none())
+        && (nocheck || !owner::is_owned_here(guests, vmid).await?)
+    {
+        hung.terminate().await?;
+    }
+    let _guest_lock = guests.lock_guest(vmid).await;
+    let vm = guests.vm(vmid);
+    let is_ours = !nocheck && owner::is_owned_here(guests, vmid).await?;
+    if is_ours && !is_postmigrate(vm.as_deref()).await {
+        return Err(mismatch(vmid, "this node still owns it"));
+    }
+    if let Some(vm) = &vm {
+        if vm.run_state().incoming.is_some() {
+            return Err(mismatch(vmid, "its QEMU on this node is the target of an incoming migration"));
+        }
+        vm.terminate().await?;
+    }
+    let (mut moved, mut left) = (Vec::new(), Vec::new());
+    // A guest that has returned to this node still needs them.
+    for volume in volumes.iter().filter(|_| !is_ours) {
+        match volume.parse::<VolumeId>() {
+            Ok(parsed) if !parsed.is_iso() => moved.push(parsed),
+            _ => left.push(format!("{volume}: not a guest's volume")),
+        }
+    }
+    left.extend(guests.volumes.free_and_report(&moved).await.1);
+    Ok((vm.is_some(), left))
+}
+
+/// Whether QEMU has sent its VM away, which makes its state stale.
+async fn is_postmigrate(vm: Option<&Vm>) -> bool {
+    let Some(vm) = vm else { return false };
+    vm.query_status().await.is_ok() && vm.status() == "postmigrate"
+}
+
+/// Marks how the UEFI variables and the TPM's state of a running VM travel: as a mirrored disk, and with its memory.
+async fn mark_state_disks(vm: &Vm, volumes: &mut [GuestVolume]) -> Result<(), Error> {
+    for volume in volumes {
+        if volume.key == EFI && vm.written_disks().await?.contains(EFI) {
+            volume.block_node = format!("drive-{EFI}");
+        }
+        volume.in_vm_state = volume.key == TPM && vm.hardware().is_some_and(|hardware| hardware.has_tpm);
+    }
+    Ok(())
+}
+
+/// An obstacle for each device or path of this node that the VM uses.
+fn local_device_obstacles(config: &VmConfig) -> Vec<String> {
+    let is_local = |key: &str, value: &str| {
+        keys::needs_host_device(key, value) || key.starts_with("parallel") || key == "ivshmem"
+    };
+    let devices = config.values().filter(|(key, value)| is_local(key, value));
+    let devices = devices.map(|(key, value)| {
+        format!("{key} ({value}) is a local device of this node; remove it, and restart the VM if it runs")
+    });
+    let paths =
+        references::active(config).into_iter().filter(|one| one.target == Target::HostPath && !one.is_shared);
+    let paths = paths
+        .map(|one| format!("{one} is a path of this node; remove it, or add shared=1 if all nodes have it"));
+    devices.chain(paths).collect()
+}
+
+/// An obstacle for each shared block volume whose last writes would stay in this node's cache: QEMU does not flush it at
+/// the switchover. Files and host paths only get a warning, as release 0.1.0 migrates them.
+fn unflushed_disk_obstacles(
+    vmid: Vmid,
+    config: &VmConfig,
+    volumes: &[GuestVolume],
+) -> Result<Vec<String>, Error> {
+    let mut obstacles = Vec::new();
+    for drive in drive::drives(config)? {
+        let key = drive.slot.to_string();
+        let volume = volumes.iter().find(|volume| volume.key == key);
+        let is_shared = drive.is_shared || volume.is_some_and(|volume| volume.shared);
+        if !is_shared || drive.is_read_only || drive.options.get("cache") != Some("unsafe") {
+            continue;
+        }
+        let risk =
+            format!("disk {key} is shared and has cache=unsafe, so the target could read outdated blocks");
+        if volume.is_some_and(|volume| volume.volume_id.parse().is_ok_and(|id: VolumeId| !id.is_file())) {
+            obstacles
+                .push(format!("{risk}; choose another cache mode and restart the VM, or migrate it offline"));
+        } else {
+            tracing::warn!(%vmid, "{risk}");
+        }
+    }
+    Ok(obstacles)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{FakeStore, guests};
+
+    #[tokio::test]
+    async fn a_commit_updates_the_record_configuration_and_lease_together() {
+        let configd = FakeStore::default();
+        configd.put("nodes/hp1/qemu-server/100.conf", "memory: 16\nlock: migrate\nmigrationid: m-1\n");
+        configd.put("priv/lease/100", "node: hp1\nsince: 1\n");
+        let record = r#"{"id":"m-1","vmid":100,"source":"hp1","target":"hp2","state":"switching","online":true,"started":1}"#;
+        configd.put("migrations/100.json", record);
+        let (_root, guests) = guests("hp1", &configd);
+
+        commit(&guests, Vmid::try_from(100).unwrap(), "m-1", "hp2", &HashMap::new()).await.unwrap();
+
+        let record = Record::parse(configd.text("migrations/100.json").unwrap().as_bytes()).unwrap();
+        assert_eq!(record.state, State::Committed);
+        assert!(configd.text("nodes/hp2/qemu-server/100.conf").is_some());
+        assert!(configd.text("priv/lease/100").unwrap().starts_with("node: hp2\n"));
+    }
+
+    #[test]
+    fn only_a_shared_writable_block_volume_must_be_flushed() {
+        let text = "scsi0: san:vm-100-disk-0,cache=unsafe\nscsi1: san:vm-100-disk-1,cache=writeback\n\
+            scsi2: san:vm-100-disk-2,cache=unsafe,ro=1\nscsi3: thin:vm-100-disk-0,cache=unsafe\n\
+            scsi4: /dev/sdb,cache=unsafe,shared=1\nscsi5: nfs:100/vm-100-disk-0.raw,cache=unsafe\n";
+        let volumes = [
+            ("scsi0", "san:vm-100-disk-0", true),
+            ("scsi1", "san:vm-100-disk-1", true),
+            ("scsi2", "san:vm-100-disk-2", true),
+            ("scsi3", "thin:vm-100-disk-0", false),
+            ("scsi5", "nfs:100/vm-100-disk-0.raw", true),
+        ]
+        .map(|(key, id, shared)| GuestVolume {
+            key: key.to_owned(),
+            volume_id: id.to_owned(),
+            shared,
+            ..GuestVolume::default()
+        });
+        let config = VmConfig::parse(text.as_bytes()).unwrap();
+        let found = unflushed_disk_obstacles("100".parse().unwrap(), &config, &volumes).unwrap();
+        let keys: Vec<&str> = found.iter().filter_map(|obstacle| obstacle.split(' ').nth(1)).collect();
+        assert_eq!(keys, ["scsi0"]);
+    }
+}

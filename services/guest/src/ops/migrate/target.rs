@@ -1,0 +1,209 @@
+//! Target side of a migration. The incoming QEMU resumes only after the config store shows that this node owns the VM.
+
+use std::sync::Arc;
+
+use guest_core::command_line::Running;
+use guestd_qemu::vm::{self, Vm};
+use quorate_formats::{
+    guest::{VmConfig, drive, settings, volume::Format},
+    paths,
+};
+use quorate_proto::guest::v1::{StartIncomingRequest, StartIncomingResponse};
+use quorate_types::{GuestKind, Vmid};
+use serde_json::Value;
+
+use super::{
+    ID, check_config, check_id, conflict_error, container::finish_container_migration, mirror_targets,
+    mismatch, volumes::map_volumes,
+};
+use crate::{
+    checks,
+    error::Error,
+    ha,
+    ops::power::{
+        hookscript::{self, Phase},
+        vm::{LaunchOptions, launch},
+    },
+    registry::{Guests, lease},
+};
+
+/// Starts a QEMU that waits for an incoming migration.
+pub(crate) async fn start_incoming(
+    guests: &Arc<Guests>,
+    request: StartIncomingRequest,
+) -> Result<StartIncomingResponse, Error> {
+    let vmid = Vmid::try_from(request.vmid)?;
+    check_id(&request.migration_id)?;
+    let _guest_lock = guests.lock_guest(vmid).await;
+    if guests.vm(vmid).is_some() {
+        return Err(Error::Running(vmid.get()));
+    }
+    let config = VmConfig::parse(&request.config);
+    let mut config = config.map_err(|source| Error::ConfigSyntax { vmid: vmid.get(), source })?;
+    check_config(vmid, &config, &request.migration_id)?;
+    let had_qcow2_variables = mirror_targets::has_qcow2_variables(&config);
+    map_volumes(&mut config, &request.volumes)?;
+    // A source of release 0.1.0 sends only the machine type, which then selects that release's hardware.
+    let machine = Some(request.machine).filter(|name| !name.is_empty());
+    let resumed = machine.map(|machine| Running { machine, ..Running::read(&config).unwrap_or_default() });
+    let ha = ha::state_of(guests, vmid).await?;
+    ha::withdraw_guard_claim(guests, vmid, ha).await?;
+    let guard_epoch = ha.guard_epoch();
+    let has_hooks = !resumed.as_ref().is_some_and(Running::is_legacy);
+    if has_hooks {
+        hookscript::run_hook(guests, vmid, &config, Phase::PreStart).await?;
+    }
+    let what = LaunchOptions {
+        vmid,
+        config: &config,
+        resumed,
+        incoming: Some(request.migration_id),
+        guard_epoch,
+        timeout: std::time::Duration::ZERO,
+    };
+    let vm = launch(guests, what).await?;
+    if has_hooks {
+        hookscript::run_hook(guests, vmid, &config, Phase::PostStart).await?;
+    }
+    let raw = drive::drives(&config)?
+        .into_iter()
+        .filter(|drive| drive.volume().is_some_and(|one| one.format() == Format::Raw));
+    let raw: Vec<String> = raw.map(|drive| drive.slot.to_string()).collect();
+    // The node of a raw image's file keeps holes, even if the guest may not discard.
+    let node = |key: String| {
+        let name = format!("{}-{key}", if raw.contains(&key) { "file" } else { "drive" });
+        (key, name)
+    };
+    let mut block_nodes = vm.written_disks().await?.into_iter().map(node).collect();
+    // After a failure, migrationd stops this QEMU.
+    mirror_targets::add(guests, &vm, &config, &request.disk_bytes, &mut block_nodes).await?;
+    if had_qcow2_variables && !mirror_targets::has_qcow2_variables(&config) {
+        mirror_targets::add_for_variables(&vm, &config, &request.disk_bytes, &mut block_nodes).await?;
+    }
+    let running = settings::of_next_start(GuestKind::Vm, &config.without_sections());
+    checks::settings::log_findings(guests, vmid, &running).await;
+    Ok(StartIncomingResponse {
+        pid: vm.process.pid(),
+        block_nodes,
+        socket_directory: vm.directory.display().to_string(),
+    })
+}
+
+/// Stops an incoming QEMU. Returns whether there was one, and its stderr.
+pub(crate) async fn stop_incoming(guests: &Guests, vmid: Vmid, id: &str) -> Result<(bool, String), Error> {
+    if let Some(hung) = guests.hung(vmid).filter(|hung| hung.run_state.incoming.as_deref() == Some(id)) {
+        hung.terminate().await?;
+    }
+    let _guest_lock = guests.lock_guest(vmid).await;
+    let Some(vm) = guests.vm(vmid) else {
+        // The log stays until the next start.
+        return Ok((false, vm::stderr(&guests.guest_run_dir(vmid))));
+    };
+    if vm.run_state().incoming.as_deref() != Some(id) {
+        return Err(mismatch(vmid, "its QEMU on this node does not belong to this migration"));
+    }
+    vm.terminate().await?;
+    Ok((true, vm.stderr()))
+}
+
+/// Resumes a migrated guest after the commit. If the configuration was moved here by hand instead, the incoming QEMU has
+/// incomplete state and is stopped.
+pub(crate) async fn resume(
+    guests: &Arc<Guests>,
+    vmid: Vmid,
+    id: &str,
+    stay_paused: bool,
+    keep_lock: bool,
+) -> Result<(), Error> {
+    let _guest_lock = guests.lock_guest(vmid).await;
+    let mut loaded = guests.load_latest_config(vmid).await?;
+    if loaded.kind == GuestKind::Container {
+        return finish_container_migration(guests, vmid, id, loaded).await;
+    }
+    let vm = guests.vm(vmid);
+    let incoming = vm.as_ref().and_then(|vm| vm.run_state().incoming);
+    let is_unlocked = loaded.config.get(ID).is_none();
+    if is_unlocked && incoming.is_none() {
+        // A retry of a completed request.
+        return Ok(());
+    }
+    if !is_unlocked {
+        check_config(vmid, &loaded.config, id)?;
+    }
+    if incoming.as_ref().is_some_and(|incoming| incoming != id) {
+        return Err(mismatch(vmid, "its QEMU on this node does not belong to this migration"));
+    }
+    match vm {
+        Some(vm) if incoming.is_some() && !may_resume(guests, &vm, is_unlocked).await? => {
+            tracing::warn!(
+                vmid = vmid.get(),
+                "the incoming migration is incomplete or uncommitted; stopping its QEMU"
+            );
+            vm.terminate().await?;
+        }
+        Some(vm) => {
+            ensure_lease(guests, vmid).await?;
+            if !stay_paused {
+                vm.execute("cont", Value::Null).await?;
+            }
+            vm.clear_incoming()?;
+            vm.query_status().await.map_err(Error::qmp(vmid))?;
+            guests.notify_changed(vmid);
+            if let Err(error) = mirror_targets::remove(&vm).await {
+                tracing::warn!(vmid = vmid.get(), %error, "cannot delete the block nodes of a migration");
+            }
+        }
+        // The lease came with the commit, but the process has since exited.
+        None => lease::release(guests, vmid).await,
+    }
+    if keep_lock || is_unlocked { Ok(()) } else { super::remove_lock(guests, vmid, &mut loaded).await }
+}
+
+/// Whether the incoming QEMU has the complete state and no other node holds the lease. If the lock and the migration ID
+/// were removed by hand, only the lease proves the commit.
+async fn may_resume(guests: &Guests, vm: &Vm, is_unlocked: bool) -> Result<bool, Error> {
+    if !has_received_state(vm).await? {
+        return Ok(false);
+    }
+    Ok(lease::holder(guests, vm.vmid).await?.0.map_or(!is_unlocked, |node| node == guests.node))
+}
+
+async fn ensure_lease(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
+    match lease::holder(guests, vmid).await?.0 {
+        Some(node) if node == guests.node => Ok(()),
+        Some(node) => Err(Error::LeaseHeld { vmid: vmid.get(), node }),
+        None => lease::restore(guests, vmid).await,
+    }
+}
+
+/// Aborts a migration whose source is not in the ring by unlocking its configuration. Without quorum the source cannot
+/// commit, and it sees the abort when it returns.
+pub(crate) async fn abort_for_offline_source(
+    guests: &Guests,
+    vmid: Vmid,
+    id: &str,
+    owner: &str,
+) -> Result<(), Error> {
+    check_id(id)?;
+    if lease::is_online(guests, owner).await? {
+        return Err(Error::OwnerOnline { vmid: vmid.get(), node: owner.to_owned() });
+    }
+    let kind =
+        guests.placement(vmid).await?.map_or(GuestKind::Vm, |placement| GuestKind::of_index(&placement.kind));
+    let path = paths::guest_config(owner, kind, vmid);
+    let file = guests.store.get_linearizable(&path).await?;
+    let file = file.ok_or_else(|| mismatch(vmid, format!("node '{owner}' no longer owns it")))?;
+    let config = VmConfig::parse(&file.content);
+    let mut config = config.map_err(|source| Error::ConfigSyntax { vmid: vmid.get(), source })?;
+    check_config(vmid, &config, id)?;
+    config.remove("lock");
+    config.remove(ID);
+    let written = guests.store.compare_and_swap(&path, config.to_string(), file.version).await;
+    written.map(drop).map_err(|error| conflict_error(vmid, error))
+}
+
+/// Whether an incoming QEMU has left `inmigrate`. Before that, QEMU would remember a `cont` and could run an incomplete VM.
+async fn has_received_state(vm: &Vm) -> Result<bool, Error> {
+    vm.query_status().await.map_err(Error::qmp(vm.vmid))?;
+    Ok(vm.status() != "inmigrate")
+}

@@ -1,0 +1,28 @@
+//! The operations on guests. Each takes a whole request and chooses between VM and container, so front ends only translate.
+//!
+//! | path | holds |
+//! |---|---|
+//! | `create/`, `setup.rs` | create and destroy; the steps that follow a creation or a clone |
+//! | `configure/`, `cloud_init/` | reading and changing settings, also of a running VM; the cloud-init drive |
+//! | `power/` | start, shutdown, stop, suspend and reset: directly, through HA, or of all guests; hookscripts |
+//! | `clone/`, `snapshot/`, `backup/`, `restore/` | copies of a guest |
+//! | `disk/` | import, move, resize, unlink, rescan and templates |
+//! | `migrate/`, `recover.rs` | both sides of a migration; taking over from an offline node |
+//! | `console/` | displays, serial ports and sessions in containers |
+//!
+//! In each folder, `vm` and `container` hold what differs between the two. A VM start goes through `power/mod.rs`,
+//! `power/life_cycle.rs` and `power/vm.rs`.
+
+pub(crate) mod backup;
+pub(crate) mod clone;
+pub(crate) mod cloud_init;
+pub(crate) mod configure;
+pub(crate) mod console;
+pub(crate) mod create;
+pub(crate) mod disk;
+pub(crate) mod migrate;
+pub(crate) mod power;
+pub(crate) mod recover;
+pub(crate) mod restore;
+mod setup;
+pub(crate) mod snapshot;

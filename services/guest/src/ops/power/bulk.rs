@@ -1,0 +1,139 @@
+//! `StartAll` and `StopAll`: the guests of this node, in the order of their `startup` settings.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use quorate_daemon::{status, telemetry::chain};
+use quorate_formats::guest::{
+    VmConfig,
+    startup::{self, Startup},
+};
+use quorate_proto::guest::v1::{StartAllRequest, StopAllRequest};
+use quorate_types::{Reason, Vmid};
+use tokio_util::sync::CancellationToken;
+use tonic::Code;
+
+use super::life_cycle::{self, StartOptions};
+use crate::{error::Error, ha, registry::Guests, task::ProgressSink};
+
+/// One run over many guests.
+pub(crate) struct Bulk {
+    guests: Arc<Guests>,
+    progress: ProgressSink,
+    cancelled: CancellationToken,
+    failed: Vec<Vmid>,
+}
+
+impl Bulk {
+    /// A run that takes no further step after `cancelled`.
+    pub(crate) fn new(guests: Arc<Guests>, progress: ProgressSink, cancelled: CancellationToken) -> Self {
+        Self { guests, progress, cancelled, failed: Vec::new() }
+    }
+
+    /// Starts the guests one after another.
+    pub(crate) async fn start(mut self, request: &StartAllRequest) -> Result<(), Error> {
+        let is_wanted =
+            |config: &VmConfig| !config.flag("template") && (request.force || config.flag("onboot"));
+        let mut delay = Duration::ZERO;
+        for step in startup::plan(self.select(&request.vmids, false, is_wanted).await?) {
+            self.cancelled.run_until_cancelled(tokio::time::sleep(delay)).await;
+            self.check_cancelled()?;
+            self.progress.log(format!("starting guest {}", step.vmid));
+            delay = Duration::ZERO;
+            match life_cycle::start(&self.guests, step.vmid, StartOptions::default()).await {
+                Ok(()) => delay = step.then_wait,
+                Err(Error::Running(_)) => {}
+                Err(error) => self.fail(step.vmid, &error),
+            }
+        }
+        self.finish("started")
+    }
+
+    /// Shuts the guests down, those of one `order` in parallel.
+    pub(crate) async fn stop(mut self, request: &StopAllRequest) -> Result<(), Error> {
+        self.guests
+            .onboot
+            .queue
+            .retain(|vmid| !request.vmids.is_empty() && !request.vmids.contains(&vmid.get()));
+        let mut left = self.select(&request.vmids, true, |_| true).await?;
+        for (_, startup) in left.iter_mut().filter(|_| request.timeout_ms != 0) {
+            startup.down.get_or_insert(Duration::from_millis(request.timeout_ms));
+        }
+        while !left.is_empty() {
+            self.check_cancelled()?;
+            let first = startup::first_down(&left);
+            left.retain(|(vmid, _)| first.iter().all(|(taken, _)| taken != vmid));
+            let (guests, progress) = (&self.guests, &self.progress);
+            let shut_down = |(vmid, timeout): (Vmid, Duration)| async move {
+                progress.log(format!("shutting down guest {vmid}"));
+                (vmid, life_cycle::shut_down(guests, vmid, timeout, request.force_stop, false, false).await)
+            };
+            let all = join_all(first.into_iter().map(shut_down).collect::<Vec<_>>());
+            let outcomes = self.cancelled.run_until_cancelled(all).await;
+            self.check_cancelled()?;
+            for (vmid, outcome) in outcomes.into_iter().flatten() {
+                match outcome {
+                    Ok(true) => self.progress.log(format!("guest {vmid} timed out and was stopped forcibly")),
+                    Ok(false) => {}
+                    Err(error) => self.fail(vmid, &error),
+                }
+            }
+        }
+        self.finish("stopped")
+    }
+
+    /// The running or the stopped guests among `only`, or among all if that is empty.
+    async fn select(
+        &mut self,
+        only: &[u32],
+        running: bool,
+        is_wanted: impl Fn(&VmConfig) -> bool,
+    ) -> Result<Vec<(Vmid, Startup)>, Error> {
+        let (only, mut selected) = (only.iter().collect::<std::collections::BTreeSet<_>>(), Vec::new());
+        for vmid in self.guests.own_vmids().await? {
+            if !only.is_empty() && !only.contains(&vmid.get()) || self.guests.is_running(vmid) != running {
+                continue;
+            }
+            match self.guests.load_config(vmid).await {
+                Ok(loaded) if !is_wanted(&loaded.config) => {}
+                Ok(_) if ha::state_of(&self.guests, vmid).await?.is_managed => {
+                    self.progress.log(format!("skipping guest {vmid}, which is managed by HA"));
+                }
+                Ok(loaded) => {
+                    let startup = Startup::parse(loaded.config.get("startup").unwrap_or_default());
+                    selected.push((vmid, startup.unwrap_or_default()));
+                }
+                Err(error) => self.fail(vmid, &error),
+            }
+        }
+        Ok(selected)
+    }
+
+    fn fail(&mut self, vmid: Vmid, error: &Error) {
+        self.progress.log(format!("guest {vmid} failed: {}", chain(error)));
+        self.failed.push(vmid);
+    }
+
+    fn check_cancelled(&self) -> Result<(), Error> {
+        if !self.cancelled.is_cancelled() {
+            return Ok(());
+        }
+        let message = "the task was cancelled; no further guest is started or shut down";
+        Err(status::error(
+            Code::Aborted,
+            Reason::TaskCancelled,
+            message,
+            [("node", self.guests.node.clone())],
+        )
+        .into())
+    }
+
+    fn finish(self, verb: &str) -> Result<(), Error> {
+        if self.failed.is_empty() {
+            return Ok(());
+        }
+        let vmids = self.failed.iter().map(Vmid::to_string).collect::<Vec<_>>().join(", ");
+        let message = format!("these guests could not be {verb}: {vmids}; the task log has the causes");
+        Err(status::error(Code::FailedPrecondition, Reason::GuestsFailed, message, [("vmids", vmids)]).into())
+    }
+}

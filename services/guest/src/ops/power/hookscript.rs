@@ -1,0 +1,143 @@
+//! `hookscript`: an executable snippet that is called with the VMID and the phase around a guest's start and stop.
+
+use std::{
+    fs::{self, File},
+    io,
+    os::unix::fs::PermissionsExt as _,
+    path::PathBuf,
+    process::Stdio,
+    time::Duration,
+};
+
+use guestd_volumes::OnlineStorage;
+use quorate_client::Priority;
+use quorate_daemon::telemetry::chain;
+use quorate_formats::guest::{VmConfig, keys::KeyError};
+use quorate_types::Vmid;
+use rustix::process::{Pid, Signal, kill_process_group};
+use tokio::{process::Command, sync::OwnedMutexGuard};
+
+use crate::{
+    error::{Error, VmError},
+    registry::Guests,
+};
+
+/// The key.
+pub(crate) const KEY: &str = "hookscript";
+/// A script that runs longer is killed, with its children.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// When the script is called.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Phase {
+    /// Before anything of the guest is set up. A failure aborts the start.
+    PreStart,
+    /// After its process has started.
+    PostStart,
+    /// Before a requested shutdown or stop.
+    PreStop,
+    /// After its process has exited, unless it was migrated.
+    PostStop,
+}
+
+impl Phase {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::PreStart => "pre-start",
+            Self::PostStart => "post-start",
+            Self::PreStop => "pre-stop",
+            Self::PostStop => "post-stop",
+        }
+    }
+}
+
+/// Runs a guest's script, if it has one. Only [`Phase::PreStart`] can fail; other failures go to the cluster log.
+pub(crate) async fn run_hook(
+    guests: &Guests,
+    vmid: Vmid,
+    config: &VmConfig,
+    phase: Phase,
+) -> Result<(), Error> {
+    if config.get(KEY).is_none() {
+        return Ok(());
+    }
+    run_hook_in_turn(guests, vmid, config, phase, guests.lock_hooks(vmid).await).await
+}
+
+/// Like [`run_hook`], for a caller that has taken the script's turn earlier.
+pub(crate) async fn run_hook_in_turn(
+    guests: &Guests,
+    vmid: Vmid,
+    config: &VmConfig,
+    phase: Phase,
+    _turn: OwnedMutexGuard<()>,
+) -> Result<(), Error> {
+    let Some(script) = config.get(KEY) else { return Ok(()) };
+    let Err(reason) = run_script(guests, vmid, script, phase).await else { return Ok(()) };
+    let reason = format!("{} failed: {reason}", phase.name());
+    if phase == Phase::PreStart {
+        return Err(VmError::host_lacks(vmid, KEY)(reason).into());
+    }
+    tracing::warn!(vmid = vmid.get(), "{KEY}: {reason}");
+    guests.cluster_log(Priority::Warning, format!("guest {vmid}: {KEY}: {reason}")).await;
+    Ok(())
+}
+
+/// The configuration of a running VM, if it has a script. One that release 0.1.0 started has none until its next start.
+pub(crate) async fn config_with_hook(guests: &Guests, vmid: Vmid) -> Option<VmConfig> {
+    guests.vm(vmid)?.hardware()?;
+    let loaded = guests.load_config(vmid).await.inspect_err(|error| {
+        if matches!(error, Error::ConfigStore(_)) {
+            tracing::warn!(vmid = vmid.get(), %error, "cannot read the VM's config; any hookscript is skipped");
+        }
+    });
+    Some(loaded.ok()?.config).filter(|config| config.get(KEY).is_some())
+}
+
+/// Runs [`Phase::PreStop`] for a running VM.
+pub(crate) async fn announce_stop(guests: &Guests, vmid: Vmid) {
+    if let Some(config) = config_with_hook(guests, vmid).await {
+        let _ = run_hook(guests, vmid, &config, Phase::PreStop).await;
+    }
+}
+
+/// The storage and the path of an executable snippet.
+pub(crate) async fn script_path(guests: &Guests, script: &str) -> Result<(OnlineStorage, PathBuf), KeyError> {
+    let failed = |error: Error| KeyError::new(KEY, chain(&error));
+    let (storage, path) = guests.storages.snippet(script).await.map_err(|cause| KeyError::new(KEY, cause))?;
+    let file = path.clone();
+    let metadata = storage.io_as(move || fs::metadata(&file).map_err(Error::file(file))).await;
+    if metadata.map_err(failed)?.permissions().mode() & 0o111 != 0 {
+        return Ok((storage, path));
+    }
+    Err(KeyError::new(KEY, format!("'{script}' is not executable; run chmod +x {}", path.display())))
+}
+
+async fn run_script(guests: &Guests, vmid: Vmid, script: &str, phase: Phase) -> Result<(), String> {
+    let (storage, path) = script_path(guests, script).await.map_err(|error| error.reason)?;
+    // A file, since a daemon that the script starts would keep a pipe open. A start empties the guest's own directory.
+    let log = guests.run_dir().join(format!("{vmid}-{}.log", phase.name()));
+    let cannot_run = |error: io::Error| format!("cannot run {}: {error}", path.display());
+    let output =
+        fs::create_dir_all(guests.run_dir()).and_then(|()| File::create(&log)).map_err(cannot_run)?;
+    let mut command = Command::new(&path);
+    command.arg(vmid.to_string()).arg(phase.name()).current_dir("/").process_group(0).kill_on_drop(true);
+    command.stdin(Stdio::null()).stdout(output.try_clone().map_err(cannot_run)?).stderr(output);
+    // Spawning waits until the kernel has read the script.
+    let spawned = storage.io(move || Ok(command.spawn())).await.map_err(|error| chain(&error))?;
+    let mut child = spawned.map_err(cannot_run)?;
+    let outcome = match tokio::time::timeout(TIMEOUT, child.wait()).await {
+        Ok(Ok(status)) if status.success() => return Ok(()),
+        Ok(Ok(status)) => status.to_string(),
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => {
+            if let Some(group) = child.id().and_then(|pid| Pid::from_raw(pid.try_into().ok()?)) {
+                let _ = kill_process_group(group, Signal::KILL);
+            }
+            format!("killed after {} s", TIMEOUT.as_secs())
+        }
+    };
+    let output = guestd_qemu::vm::tail(&log);
+    let last: String = output.lines().last().unwrap_or("no output").chars().take(300).collect();
+    Err(format!("{outcome}: {last} ({})", log.display()))
+}

@@ -1,0 +1,122 @@
+//! Starting, stopping and rebooting a guest, directly or through HA.
+
+pub(crate) mod bulk;
+pub(crate) mod container;
+pub(crate) mod hookscript;
+pub(crate) mod life_cycle;
+pub(crate) mod through_ha;
+pub(crate) mod vm;
+
+use std::{sync::Arc, time::Duration};
+
+use quorate_formats::ha::resources::RequestedState;
+use quorate_proto::guest::v1 as api;
+use quorate_types::Vmid;
+
+use self::{
+    container::reboot_container,
+    life_cycle::StartOptions,
+    through_ha::{queue_for_ha, start_through_ha, stop_through_ha},
+};
+use crate::{checks::settings, error::Error, ha, ops::recover, registry::Guests};
+
+/// Timeout of a shutdown whose request has none.
+const DEFAULT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Starts a guest, after taking it over from a node that the request declares powered off.
+pub(crate) async fn start(
+    guests: &Arc<Guests>,
+    vmid: Vmid,
+    request: api::StartRequest,
+) -> Result<api::StartResponse, Error> {
+    let api::StartRequest { skip_lock, paused, node_is_off, for_ha, hand_to_ha, timeout_ms, .. } = request;
+    let was_stray = recover::is_stray(guests, vmid);
+    let taken = recover::take_over(guests, vmid, &node_is_off, skip_lock).await?;
+    let (is_restart, mut warnings) = (taken.is_some(), taken.unwrap_or_default());
+    let timeout = Duration::from_millis(timeout_ms);
+    let options = StartOptions { skip_lock, paused, for_ha, timeout, is_restart, ..StartOptions::default() };
+    match life_cycle::start(guests, vmid, options).await {
+        Err(Error::HaManaged(_)) if request.queue_for_ha && !is_restart => {
+            queue_for_ha(guests, vmid, RequestedState::Started).await?;
+            return Ok(api::StartResponse { queued_for_ha: true, ..Default::default() });
+        }
+        Err(Error::HaManaged(_)) if hand_to_ha || is_restart => {
+            start_through_ha(guests, vmid, skip_lock).await?;
+            // HA may have chosen another node.
+            return Ok(api::StartResponse {
+                status: guests.status(vmid).await.ok(),
+                warnings,
+                queued_for_ha: false,
+            });
+        }
+        // A stray instance continues, and HA may have been faster.
+        Err(Error::Running(_))
+            if is_restart && (was_stray || ha::state_of(guests, vmid).await?.is_managed) => {}
+        started => started?,
+    }
+    warnings.extend(settings::warnings(guests, vmid).await?);
+    Ok(api::StartResponse { status: Some(guests.status(vmid).await?), warnings, queued_for_ha: false })
+}
+
+/// Shuts a guest down. The future may be dropped at any point.
+pub(crate) async fn shut_down(
+    guests: &Arc<Guests>,
+    vmid: Vmid,
+    request: api::ShutdownRequest,
+) -> Result<api::ShutdownResponse, Error> {
+    let timeout = shutdown_timeout(request.timeout_ms);
+    let api::ShutdownRequest { force_stop, skip_lock, for_ha, hand_to_ha, .. } = request;
+    if skip_lock {
+        guests.tasks.forget_restart(vmid);
+    }
+    let forced = match life_cycle::shut_down(guests, vmid, timeout, force_stop, skip_lock, for_ha).await {
+        Err(Error::HaManaged(_)) if request.queue_for_ha => {
+            queue_for_ha(guests, vmid, RequestedState::Stopped).await?;
+            return Ok(api::ShutdownResponse { queued_for_ha: true, ..Default::default() });
+        }
+        Err(Error::HaManaged(_)) if hand_to_ha => {
+            stop_through_ha(guests, vmid, timeout, force_stop, skip_lock).await?
+        }
+        forced => forced?,
+    };
+    Ok(api::ShutdownResponse { forced, queued_for_ha: false })
+}
+
+/// Stops a guest immediately.
+pub(crate) async fn stop(
+    guests: &Arc<Guests>,
+    vmid: Vmid,
+    request: api::StopRequest,
+) -> Result<api::StopResponse, Error> {
+    let was_running = match life_cycle::stop(guests, vmid, request.skip_lock, request.for_ha).await {
+        Err(Error::HaManaged(_)) if request.queue_for_ha => {
+            queue_for_ha(guests, vmid, RequestedState::Stopped).await?;
+            return Ok(api::StopResponse { queued_for_ha: true, ..Default::default() });
+        }
+        Err(Error::HaManaged(_)) if request.hand_to_ha => {
+            let was_running = guests.is_running(vmid);
+            stop_through_ha(guests, vmid, Duration::ZERO, true, request.skip_lock).await?;
+            was_running
+        }
+        was_running => was_running?,
+    };
+    Ok(api::StopResponse { was_running, queued_for_ha: false })
+}
+
+/// Shuts a guest down and starts it again.
+pub(crate) async fn reboot(
+    guests: &Arc<Guests>,
+    vmid: Vmid,
+    request: api::RebootRequest,
+) -> Result<api::RebootResponse, Error> {
+    let timeout = shutdown_timeout(request.timeout_ms);
+    match request.r#type() {
+        api::GuestType::Container => reboot_container(guests, vmid, timeout).await?,
+        _ => life_cycle::reboot(guests, vmid, timeout).await?,
+    }
+    Ok(api::RebootResponse { warnings: settings::warnings(guests, vmid).await? })
+}
+
+fn shutdown_timeout(milliseconds: u64) -> Duration {
+    if milliseconds == 0 { DEFAULT_SHUTDOWN_TIMEOUT } else { Duration::from_millis(milliseconds) }
+}

@@ -1,0 +1,147 @@
+//! A start or stop of an HA-managed guest changes its requested state. `hand_to_ha` then waits for HA; `queue_for_ha` does not.
+
+use std::time::Duration;
+
+use quorate_daemon::client::{DEADLINE, daemon_channel, deadline};
+use quorate_formats::ha::{
+    Sid,
+    resources::RequestedState,
+    status::{self, ManagerStatus, State},
+};
+use quorate_proto::ha::v1::{SetResourceRequest, Setting, ha_service_client::HaServiceClient};
+use quorate_types::Vmid;
+use tokio::time::Instant;
+use tonic::{Code, Status};
+
+use super::life_cycle;
+use crate::{
+    error::{Error, HostError, VmError},
+    ha::{self, check_ha_armed},
+    registry::{Guests, config::check_lock},
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a start may take, including the election of a manager and this node's first lease.
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long a stop waits for the manager to accept it.
+const MANAGER_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Returns once the guest runs here, or HA has started it on another node.
+pub(crate) async fn start_through_ha(guests: &Guests, vmid: Vmid, skip_lock: bool) -> Result<(), Error> {
+    request_state(guests, vmid, RequestedState::Started, skip_lock).await?;
+    let limit = Instant::now() + START_TIMEOUT;
+    loop {
+        // A start holds the lock until the guest runs.
+        drop(guests.lock_guest(vmid).await);
+        let service = ha_service(guests, vmid).await?.unwrap_or_default();
+        // After a takeover, the manager's status names the previous node for a moment.
+        let is_elsewhere = service.state == State::Started
+            && service.node != guests.node
+            && guests.placement(vmid).await?.is_some_and(|placement| placement.node == service.node);
+        if guests.is_running(vmid) || is_elsewhere {
+            return Ok(());
+        }
+        if service.state == State::Error || !pause_until(vmid, limit).await? {
+            let state = service.state.word();
+            let reason = format!("HA has not started it and reports '{state}'; see 'ha-manager status'");
+            return Err(VmError::Qemu { vmid: vmid.get(), reason }.into());
+        }
+    }
+}
+
+/// Gives HA's graceful shutdown `timeout`, and then kills the guest if `force` is set. Returns whether it did.
+pub(crate) async fn stop_through_ha(
+    guests: &Guests,
+    vmid: Vmid,
+    timeout: Duration,
+    force: bool,
+    skip_lock: bool,
+) -> Result<bool, Error> {
+    request_state(guests, vmid, RequestedState::Stopped, skip_lock).await?;
+    // Until the manager has seen the request, the agent would restart a killed guest.
+    let limit = Instant::now() + MANAGER_TIMEOUT;
+    while ha_service(guests, vmid).await?.is_some_and(|service| service.state == State::Started)
+        && pause_until(vmid, limit).await?
+    {}
+    // Longer than any shutdown, and safe to add to an instant.
+    let limit = Instant::now() + timeout.min(Duration::from_secs(u32::MAX.into()));
+    while guests.is_running(vmid) && pause_until(vmid, limit).await? {}
+    match (guests.is_running(vmid), force) {
+        (false, _) => Ok(false),
+        (true, true) => life_cycle::stop(guests, vmid, skip_lock, true).await,
+        (true, false) => Err(HostError::ShutdownTimeout { vmid: vmid.get(), timeout }.into()),
+    }
+}
+
+/// Returns whether a rollback starts the guest on behalf of HA. Rejects a guest that HA does not want to run on this node.
+pub(crate) async fn check_start_after_rollback(guests: &Guests, vmid: Vmid) -> Result<bool, Error> {
+    if !ha::state_of(guests, vmid).await?.is_managed {
+        return Ok(false);
+    }
+    let service = ha_service(guests, vmid).await?;
+    if !service.is_some_and(|service| service.state == State::Started && service.node == guests.node) {
+        return Err(Error::HaNotStarted(vmid.get()));
+    }
+    life_cycle::check_ha_covers(guests, vmid).await
+}
+
+async fn request_state(
+    guests: &Guests,
+    vmid: Vmid,
+    state: RequestedState,
+    skip_lock: bool,
+) -> Result<(), Error> {
+    check_lock(vmid, &guests.load_config(vmid).await?.config, skip_lock)?;
+    check_ha_armed(guests, vmid).await?;
+    Ok(write_state(guests, vmid, state, MANAGER_TIMEOUT).await?)
+}
+
+/// The manager's record of the guest.
+async fn ha_service(guests: &Guests, vmid: Vmid) -> Result<Option<status::Service>, Error> {
+    let file = guests.store.get(status::MANAGER).await?;
+    let manager = file.and_then(|file| status::parse::<ManagerStatus>(&file.text()));
+    Ok(manager.and_then(|mut manager| manager.service_status.remove(&Sid::from(vmid))))
+}
+
+/// Changes the requested state, even of a locked guest. If this node's had does not respond, the error is `HA_MANAGED`, so that
+/// the caller can turn to that of another node.
+pub(crate) async fn queue_for_ha(guests: &Guests, vmid: Vmid, state: RequestedState) -> Result<(), Error> {
+    write_state(guests, vmid, state, DEADLINE).await.map_err(|status| match status.code() {
+        Code::Unavailable | Code::DeadlineExceeded => Error::HaManaged(vmid.get()),
+        _ => status.into(),
+    })
+}
+
+async fn write_state(
+    guests: &Guests,
+    vmid: Vmid,
+    state: RequestedState,
+    timeout: Duration,
+) -> Result<(), Status> {
+    let settings = vec![Setting { key: "state".to_owned(), value: state.to_string() }];
+    let request = SetResourceRequest { sid: vmid.to_string(), settings, ..Default::default() };
+    let mut ha = HaServiceClient::new(daemon_channel(&guests.root, "had"));
+    ha.set_resource(quorate_task::on_behalf(deadline(request, timeout))).await?;
+    quorate_task::log(format!("guest {vmid} is managed by HA; requested the state '{state}'"));
+    quorate_task::accept();
+    Ok(())
+}
+
+/// Waits for the next poll; `false` if the time is up. A cancelled task only stops waiting.
+async fn pause_until(vmid: Vmid, limit: Instant) -> Result<bool, Error> {
+    if quorate_task::cancellation().is_cancelled() {
+        let message = format!("stopped waiting for guest {vmid}; its requested HA state stays in effect");
+        return Err(quorate_daemon::status::error(
+            Code::Aborted,
+            quorate_types::Reason::TaskCancelled,
+            message,
+            [("vmid", vmid.to_string())],
+        )
+        .into());
+    }
+    if Instant::now() >= limit {
+        return Ok(false);
+    }
+    tokio::time::sleep(POLL_INTERVAL).await;
+    Ok(true)
+}

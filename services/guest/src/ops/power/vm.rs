@@ -1,0 +1,177 @@
+//! The checks before a VM starts, and the launch of its QEMU.
+
+use std::{sync::Arc, time::Duration};
+
+use guest_core::command_line::{Disk, Running};
+use guestd_qemu::{
+    plan::{Plan, image},
+    vm::Vm,
+};
+use quorate_formats::guest::{VmConfig, cloud_init, drive, network, settings};
+use quorate_types::{GuestKind, Vmid};
+
+use crate::{
+    checks::{self, firewall},
+    error::Error,
+    ops::{
+        cloud_init::{cloud_init_data, future_cloud_init_image, generate_cloud_init},
+        configure::change::apply_supported_pending,
+        disk::templates,
+    },
+    registry::{Guests, supervisor},
+};
+
+/// The parameters of a QEMU start.
+pub(crate) struct LaunchOptions<'a> {
+    /// The guest.
+    pub(crate) vmid: Vmid,
+    /// Its configuration.
+    pub(crate) config: &'a VmConfig,
+    /// The hardware of the memory that it is about to load, if any.
+    pub(crate) resumed: Option<Running>,
+    /// The ID of the incoming migration, if QEMU is to wait for one.
+    pub(crate) incoming: Option<String>,
+    /// For an HA-managed VM: the lease epoch that its guard is bound to.
+    pub(crate) guard_epoch: Option<u64>,
+    /// The time that QEMU gets to start, if more than the default for `config`.
+    pub(crate) timeout: Duration,
+}
+
+/// Starts QEMU, paused. The caller completes the start with [`Vm::mark_started`]. On failure, no process is left.
+pub(crate) async fn launch(guests: &Arc<Guests>, options: LaunchOptions<'_>) -> Result<Arc<Vm>, Error> {
+    let LaunchOptions { vmid, config, resumed, incoming, guard_epoch, timeout } = options;
+    let plan = plan(guests, vmid, config, resumed, incoming.is_some()).await?;
+    firewall::check(guests, GuestKind::Vm, vmid, config).await?;
+    if incoming.is_none() {
+        generate_cloud_init(guests, vmid, config).await?;
+    }
+    let node = &guests.storages.node;
+    let launched =
+        guestd_qemu::launch::launch(node, &guests.vms, plan, config, incoming, guard_epoch, timeout);
+    let vm = Arc::new(launched.await?);
+    supervisor::vm::supervise(guests, vm.clone());
+    Ok(vm)
+}
+
+/// Plans a start, with the cloud-init image that it is about to generate.
+async fn plan(
+    guests: &Guests,
+    vmid: Vmid,
+    config: &VmConfig,
+    resumed: Option<Running>,
+    is_incoming: bool,
+) -> Result<Plan, Error> {
+    let nics = network::nics(config)?;
+    let mut disks = Vec::new();
+    let generated = cloud_init::drive(config, vmid).filter(|_| !is_incoming);
+    if generated.is_some() {
+        cloud_init_data(guests, vmid, config).await?;
+    }
+    for drive in drive::drives(config)? {
+        if let Some((_, volume)) = generated.as_ref().filter(|(slot, _)| *slot == drive.slot) {
+            let image = future_cloud_init_image(guests, vmid, config, volume).await;
+            let image = Some(image.map_err(Error::about_key(&drive.slot.to_string()))?);
+            disks.push(Disk { image, drive });
+            continue;
+        }
+        disks.push(Disk { image: image(&guests.volumes, vmid, &drive).await?, drive });
+    }
+    Ok(Plan::new(&guests.volumes, vmid, config, disks, nics, resumed, is_incoming).await?)
+}
+
+/// The command line of a VM's next cold start.
+pub(crate) async fn next_command_line(guests: &Guests, vmid: Vmid) -> Result<Vec<String>, Error> {
+    let mut config = guests.load_vm_config(vmid).await?.config;
+    checks::settings::check(vmid, GuestKind::Vm, &config)?;
+    apply_supported_pending(&mut config);
+    Ok(plan(guests, vmid, &config, None, false).await?.words())
+}
+
+/// Fails if the values, the disks, the devices or the firewall of a running VM would keep it from starting again.
+pub(crate) async fn check_restart(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
+    check_start(guests, vmid, config, None).await?;
+    firewall::check(guests, GuestKind::Vm, vmid, config).await
+}
+
+async fn check_start(
+    guests: &Guests,
+    vmid: Vmid,
+    config: &VmConfig,
+    resumed: Option<Running>,
+) -> Result<(), Error> {
+    templates::check_startable(guests, vmid, config).await?;
+    let mut next = config.clone();
+    settings::apply_supported_pending(GuestKind::Vm, &mut next);
+    settings::check_runnable(&next).map_err(Error::setting(vmid))?;
+    plan(guests, vmid, &next, resumed, false).await.map(drop)
+}
+
+/// Fails if a VM whose configuration is `now` could not start after a rollback to `next`.
+pub(crate) async fn check_rollback(
+    guests: &Guests,
+    vmid: Vmid,
+    now: &VmConfig,
+    next: &VmConfig,
+    resumed: Option<Running>,
+) -> Result<(), Error> {
+    checks::settings::check(vmid, GuestKind::Vm, next)?;
+    check_start(guests, vmid, next, resumed).await?;
+    // filterd has rules only for the NICs of the current configuration.
+    let mut known = next.clone();
+    for key in network::nics(next)?.iter().map(|nic| format!("net{}", nic.number)) {
+        if now.get(&key) != next.get(&key) {
+            known.remove(&key);
+        }
+    }
+    firewall::check(guests, GuestKind::Vm, vmid, &known).await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use guestd_qemu::isolation::{describe, nics_to_isolate};
+    use serde_json::Value;
+
+    use super::*;
+    use crate::{
+        ops::{
+            migrate,
+            power::life_cycle::{self, StartOptions},
+        },
+        testing::{FakeStore, guests},
+    };
+
+    #[tokio::test]
+    async fn a_restart_sets_the_link_down_in_qemu_logs_why_and_tells_a_migration_target() {
+        if !test_support::skip::has_qemu() {
+            return;
+        }
+        let configd = FakeStore::default();
+        let (root, guests) = guests("hp1", &configd);
+        let (vmid, trace) = (Vmid::try_from(100).unwrap(), root.path().join("trace"));
+        let args = format!("-D {} -trace handle_qmp_command", trace.display());
+        let text = format!("args: {args}\nmemory: 16\nnet0: virtio\nnet1: virtio,tga=20\n");
+        configd.put("nodes/hp1/qemu-server/100.conf", text);
+        let restart = StartOptions { was_running: true, paused: true, ..StartOptions::default() };
+
+        life_cycle::start(&guests, vmid, restart).await.unwrap();
+        let begun = migrate::source::begin_migration(&guests, vmid, "m-1", false, false, false).await;
+        life_cycle::stop(&guests, vmid, true, false).await.unwrap();
+
+        let trace = fs::read_to_string(trace).unwrap();
+        let commands =
+            trace.lines().filter_map(|line| serde_json::from_str::<Value>(line.split_once("req: ")?.1).ok());
+        let links: Vec<Value> =
+            commands.filter(|one| one["execute"] == "set_link").map(|one| one["arguments"].clone()).collect();
+        assert_eq!(links, [serde_json::json!({ "name": "net1", "up": false })], "{trace}");
+        assert_eq!(nics_to_isolate(&VmConfig::parse(&begun.unwrap().config).unwrap(), true), [1]);
+        assert!(!configd.text("nodes/hp1/qemu-server/100.conf").unwrap().contains("link_down"));
+        let logged = async {
+            while !configd.log().iter().any(|entry| entry.message == describe(vmid, 1)) {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::time::timeout(std::time::Duration::from_secs(10), logged).await.expect("a cluster log entry");
+    }
+}

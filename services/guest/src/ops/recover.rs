@@ -1,0 +1,332 @@
+//! The guests of an offline node: editing them, and taking them over once the operator has confirmed that the node is off.
+
+use quorate_client::{Priority, Transaction};
+use quorate_daemon::{
+    client::{DEADLINE, daemon_channel, deadline},
+    status,
+};
+use quorate_formats::{
+    guest::{
+        VmConfig, keys, lease as lease_file,
+        references::{self, Target},
+        settings::apply_supported_pending,
+    },
+    ha::status::{self as ha_status, AgentState, AgentStatus},
+    paths,
+};
+use quorate_proto::{
+    guest::v1::{ConfigEntry, SetConfigRequest, SetConfigResponse, VolumeDeletion},
+    ha::v1::{
+        ExplainGuestRequest, explain_guest_request::Scenario,
+        placement_service_client::PlacementServiceClient,
+    },
+};
+use quorate_types::{GuestKind, Reason, Vmid};
+use tonic::Code;
+
+use crate::{
+    checks::{access::Access, settings},
+    error::Error,
+    ha,
+    ops::{
+        cloud_init,
+        configure::{
+            change::{apply_changes, check_changes, digest, keeping_volumes, revert_pending},
+            container::resolve_container_value,
+            vm::resolve_value,
+        },
+        disk::templates,
+        migrate,
+    },
+    registry::{Guests, LoadedConfig, config::check_lock, lease, parse_config, stray::Identity},
+};
+
+/// The command for a kind of guest.
+pub(crate) fn tool(kind: GuestKind) -> &'static str {
+    if kind == GuestKind::Container { "pct" } else { "qm" }
+}
+
+/// A guest whose owner is not in the ring.
+pub(crate) struct OfflineGuest {
+    vmid: Vmid,
+    /// The owner.
+    pub(crate) node: String,
+    pub(crate) loaded: LoadedConfig,
+}
+
+impl OfflineGuest {
+    fn path(&self) -> String {
+        paths::guest_config(&self.node, self.loaded.kind, self.vmid)
+    }
+
+    fn remedy(&self) -> String {
+        let (tool, vmid, node) = (tool(self.loaded.kind), self.vmid, &self.node);
+        format!(
+            "if that node is definitely powered off, recover the guest with '{tool} start {vmid} --node-is-off {node}'"
+        )
+    }
+
+    /// The error for an `action` that needs the owner.
+    pub(crate) fn unreachable(&self, action: &str) -> Error {
+        let message = format!(
+            "cannot {action} guest {}: its node '{}' is offline; {}",
+            self.vmid,
+            self.node,
+            self.remedy()
+        );
+        status::error(Code::Unavailable, Reason::NodeUnreachable, message, [("node", self.node.clone())])
+            .into()
+    }
+}
+
+/// Whether setting a key allocates, converts or inspects a volume, which only the owner can do. A CD drive is exempt.
+fn needs_owner(ConfigEntry { key, value }: &ConfigEntry) -> bool {
+    let mut alone = VmConfig::default();
+    alone.set(key, value);
+    let is_iso = references::active(&alone).first().is_some_and(|one| one.target == Target::Iso);
+    let is_empty = matches!(value.trim().split(',').next(), Some("none" | "file=none"));
+    key == "template" || (references::is_volume_key(key) && !is_iso && !is_empty)
+}
+
+/// The guest, if another node owns it and is not in the ring. Requires quorum.
+pub(crate) async fn offline_guest(guests: &Guests, vmid: Vmid) -> Result<Option<OfflineGuest>, Error> {
+    // A read barrier.
+    guests.store.get_linearizable(&lease_file::path(vmid)).await?;
+    let Some(placement) = guests.placement(vmid).await? else { return Ok(None) };
+    if placement.node == guests.node || lease::is_online(guests, &placement.node).await? {
+        return Ok(None);
+    }
+    let Some(file) = guests.store.get(&placement.config_path(vmid)).await? else { return Ok(None) };
+    let loaded = parse_config(vmid, GuestKind::of_index(&placement.kind), file)?;
+    Ok(Some(OfflineGuest { vmid, node: placement.node, loaded }))
+}
+
+/// Changes the configuration. If the guest may still run, the changes are pending until it starts or is recovered.
+pub(crate) async fn set_offline_config(
+    guests: &Guests,
+    guest: &OfflineGuest,
+    request: &SetConfigRequest,
+    access: Access,
+) -> Result<SetConfigResponse, Error> {
+    let (vmid, loaded) = (guest.vmid, &guest.loaded);
+    let SetConfigRequest { entries, delete, revert, .. } = request;
+    access.check_set_on(guests, request, loaded).await?;
+    check_changes(loaded, entries, delete, revert)?;
+    let deletes_volumes = request.delete_volumes || request.volume_deletion() != VolumeDeletion::Unspecified;
+    let removed =
+        delete.iter().filter(|key| *key == "template" || (deletes_volumes && references::is_volume_key(key)));
+    if let Some(key) = entries.iter().filter(|it| needs_owner(it)).map(|it| &it.key).chain(removed).next() {
+        return Err(guest.unreachable(&format!("change {key} of")));
+    }
+    if !request.digest.is_empty() && request.digest != digest(&loaded.text) {
+        return Err(Error::DigestMismatch(vmid.get()));
+    }
+    check_lock(vmid, &loaded.config, request.skip_lock)?;
+    let mut resolved = Vec::new();
+    for ConfigEntry { key, value } in entries {
+        let value = match loaded.kind {
+            GuestKind::Vm => {
+                resolve_value(guests, vmid, key, value, &guests.volumes.journal.begin(vmid)).await?
+            }
+            GuestKind::Container => {
+                resolve_container_value(
+                    guests,
+                    vmid,
+                    &loaded.config,
+                    (key, value),
+                    &guests.volumes.journal.begin(vmid),
+                )
+                .await?
+            }
+        };
+        resolved.push((key.as_str(), value));
+    }
+    let mut transaction = Transaction::default();
+    let changes_hardware =
+        entries.iter().map(|it| &it.key).chain(delete).any(|key| !keys::takes_effect_at_once(key));
+    let may_run = changes_hardware && may_still_run(guests, vmid, &mut transaction).await?;
+    let mut config = loaded.config.clone();
+    revert_pending(&mut config, revert);
+    apply_changes(&mut config, &resolved, delete, may_run);
+    cloud_init::complete(vmid, &mut config, entries)?;
+    quorate_formats::guest::cloud_init::pending::record(&loaded.config, &mut config);
+    let text = config.to_string();
+    let (digest, pending) = (digest(text.as_bytes()), config.pending_keys());
+    transaction.put(guest.path(), text, Some(loaded.version));
+    commit_offline(guests, vmid, transaction).await?;
+    let mut warnings = settings::warnings_of(loaded.kind, entries);
+    if may_run && !pending.is_empty() {
+        warnings.push(format!(
+            "guest {vmid} may still run on the offline node '{}'; {}",
+            guest.node,
+            guest.remedy()
+        ));
+    }
+    Ok(SetConfigResponse { pending, digest, warnings, ..Default::default() })
+}
+
+/// False if the guest has no lease, or HA has fenced it. `transaction` then fails unless that still holds.
+async fn may_still_run(guests: &Guests, vmid: Vmid, transaction: &mut Transaction) -> Result<bool, Error> {
+    let (holder, version) = lease::holder(guests, vmid).await?;
+    transaction.check(lease_file::path(vmid), version);
+    let Some(holder) = holder else { return Ok(false) };
+    let path = ha_status::agent_path(&holder);
+    let Some(file) = guests.store.get(&path).await? else { return Ok(true) };
+    let is_fenced = ha_status::parse::<AgentStatus>(&file.text())
+        .is_some_and(|agent| agent.state == AgentState::Fenced && agent.guarded.contains(&vmid.into()));
+    if is_fenced {
+        // As in a takeover: a suspended instance must not continue with other hardware than its configuration has.
+        transaction.check(path, file.version);
+        transaction.delete(lease_file::path(vmid), Some(version));
+    }
+    Ok(!is_fenced)
+}
+
+/// Takes a guest's configuration and lease from a node that the operator declares powered off, in one transaction.
+/// Returns warnings, or `None` if that node has neither.
+pub(crate) async fn take_over(
+    guests: &Guests,
+    vmid: Vmid,
+    node: &str,
+    skip_lock: bool,
+) -> Result<Option<Vec<String>>, Error> {
+    if node.is_empty() || node == guests.node {
+        return Ok(None);
+    }
+    let _guest_lock = guests.lock_guest(vmid).await;
+    let guest = offline_guest(guests, vmid).await?;
+    let (holder, lease_version) = lease::holder(guests, vmid).await?;
+    let (mut transaction, mut warnings) = (Transaction::default(), Vec::new());
+    match holder {
+        Some(holder) if holder == node && lease::is_online(guests, node).await? => {
+            return Err(Error::LeaseHolderOnline { vmid: vmid.get(), node: holder });
+        }
+        Some(holder) if holder == node => transaction.delete(lease_file::path(vmid), Some(lease_version)),
+        _ if guest.is_none() => return Ok(None),
+        Some(holder) if holder != guests.node => {
+            return Err(Error::LeaseHeld { vmid: vmid.get(), node: holder });
+        }
+        _ => transaction.check(lease_file::path(vmid), lease_version),
+    }
+    match guest {
+        Some(guest) if guest.node != node => return Err(guest.unreachable("start")),
+        Some(guest) => {
+            let (kind, mut config) = (guest.loaded.kind, guest.loaded.config.clone());
+            // A stray instance continues with the hardware that it has.
+            if !is_stray(guests, vmid) {
+                warnings = prepare_takeover(guests, &guest, &mut config, skip_lock).await?;
+            } else if let Some(identity) = Identity::of(guests, vmid).await
+                && identity.differs_from(guests, &config).await?
+            {
+                return Err(Error::Running(vmid.get()));
+            }
+            guests.store.ensure_dir(&paths::guest_directory(&guests.node, kind)).await?;
+            transaction.put(guest.path(), config.to_string(), Some(guest.loaded.version));
+            transaction.rename(guest.path(), guests.config_path(kind, vmid));
+        }
+        // The configuration was moved here by hand.
+        None => {
+            let loaded = guests.load_config(vmid).await?;
+            check_lock(vmid, &loaded.config, skip_lock)?;
+            transaction.check(guests.config_path(loaded.kind, vmid), loaded.version);
+        }
+    }
+    commit_offline(guests, vmid, transaction).await?;
+    guests.notify_changed(vmid);
+    let message =
+        format!("guest {vmid} was taken over from node '{node}', which was confirmed to be powered off");
+    guests.cluster_log(Priority::Notice, message).await;
+    for warning in &warnings {
+        guests.cluster_log(Priority::Warning, format!("guest {vmid}: {warning}")).await;
+    }
+    Ok(Some(warnings))
+}
+
+/// Whether the guest has a process here that was reported as stray.
+pub(crate) fn is_stray(guests: &Guests, vmid: Vmid) -> bool {
+    guests.is_running(vmid) && !guests.conflicts.get(vmid).is_empty()
+}
+
+async fn commit_offline(guests: &Guests, vmid: Vmid, transaction: Transaction) -> Result<(), Error> {
+    match guests.store.transact(transaction).await {
+        Err(error) if error.is_version_mismatch() => Err(Error::DigestMismatch(vmid.get())),
+        result => Ok(result.map(drop)?),
+    }
+}
+
+/// Turns `config` into the one with which the guest starts here, and returns warnings. Rejects a guest that needs its node:
+/// this node may have another disk or device under the same name.
+async fn prepare_takeover(
+    guests: &Guests,
+    guest: &OfflineGuest,
+    config: &mut VmConfig,
+    skip_lock: bool,
+) -> Result<Vec<String>, Error> {
+    let (vmid, kind, node) = (guest.vmid, guest.loaded.kind, &guest.node);
+    // These operations have ended with the node, and leave the disks intact.
+    if matches!(config.lock(), Some("backup" | "migrate")) {
+        config.remove("lock");
+        config.remove(migrate::ID);
+    }
+    check_lock(vmid, config, skip_lock)?;
+    keeping_volumes(config, |config| apply_supported_pending(kind, config));
+    let storages = guests.storages.storage_config().await?;
+    let (mut warnings, mut obstacles) = (Vec::new(), Vec::new());
+    for one in references::active(config).iter().filter(|one| one.is_attached()) {
+        let storage = one.storage().and_then(|name| storages.get(name));
+        // A start generates the cloud-init drive.
+        let is_shared = one.is_shared || one.is_cloudinit() || storage.is_some_and(|it| it.is_shared());
+        if is_shared && (one.storage().is_none() || storage.is_some_and(|it| it.is_for(&guests.node))) {
+            continue;
+        }
+        if one.target == Target::Iso && one.is_cdrom {
+            config.set(&one.key, "none,media=cdrom");
+            warnings.push(format!(
+                "{} was ejected from {}: its storage is not shared with this node",
+                one.text, one.key
+            ));
+        } else {
+            obstacles.push(format!("{} ({}) is not shared with this node", one.key, one.text));
+        }
+    }
+    let is_device = |(key, value): &(&str, &str)| {
+        keys::needs_host_device(key, value)
+            || key.strip_prefix("dev").is_some_and(|it| it.parse::<u32>().is_ok())
+    };
+    obstacles
+        .extend(config.values().filter(is_device).map(|(key, _)| format!("{key} is a device of '{node}'")));
+    obstacles.extend(ha_obstacles(guests, vmid).await?);
+    if !obstacles.is_empty() {
+        let message = format!(
+            "cannot recover guest {vmid} on node '{}': {}; nothing was changed; detach what it can do without ('{} set \
+             {vmid} --delete KEY'), choose another node, or restore a backup",
+            guests.node,
+            obstacles.join("; "),
+            tool(kind)
+        );
+        let metadata = [("vmid", vmid.to_string())];
+        return Err(
+            status::error(Code::FailedPrecondition, Reason::GuestNotRecoverable, message, metadata).into()
+        );
+    }
+    templates::check_startable(guests, vmid, config).await?;
+    Ok(warnings)
+}
+
+/// What keeps HA from running a guest on this node.
+async fn ha_obstacles(guests: &Guests, vmid: Vmid) -> Result<Vec<String>, Error> {
+    if !ha::state_of(guests, vmid).await?.is_managed {
+        return Ok(Vec::new());
+    }
+    if guests.store.get(quorate_formats::ha::disarm::PATH).await?.is_some() {
+        return Ok(vec![
+            "HA is disarmed, and starts nothing before 'ha-manager crm-command arm-ha'".to_owned(),
+        ]);
+    }
+    let request =
+        ExplainGuestRequest { vmid: vmid.get(), scenario: Scenario::Failure.into(), as_it_is: true };
+    let mut had = PlacementServiceClient::new(daemon_channel(&guests.root, "had"));
+    let nodes = had.explain_guest(deadline(request, DEADLINE)).await?.into_inner().nodes;
+    let objections = nodes.into_iter().filter(|it| it.node == guests.node).flat_map(|it| it.objections);
+    Ok(objections.filter(|it| it.code == "node-affinity").map(|it| it.message).collect())
+}

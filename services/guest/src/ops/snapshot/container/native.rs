@@ -1,0 +1,139 @@
+//! Snapshots of a container's volumes that the storage takes: those of the user, and a temporary one from which a running
+//! container is backed up or cloned.
+
+use guestd_container::{
+    stage::{self, Located},
+    volumes,
+};
+use guestd_volumes::has_native_snapshots;
+use quorate_daemon::telemetry::chain;
+use quorate_formats::guest::{VmConfig, VolumeId, container::Mount, references, volume::Format};
+use quorate_storage::SnapshotAction;
+use quorate_types::Vmid;
+
+use crate::{
+    error::Error,
+    ops::snapshot::vm::{self, native::has_native_snapshot},
+    registry::Guests,
+};
+
+/// The name of the temporary snapshot, which no snapshot of a user can have.
+const TEMPORARY: &str = "__vzdump__";
+
+/// Those of these file systems whose storage takes snapshots.
+pub(crate) async fn with_native_snapshots(
+    guests: &Guests,
+    mut mounts: Vec<Mount>,
+) -> Result<Vec<Mount>, Error> {
+    let storages = guests.storages.storage_config().await?;
+    mounts.retain(|mount| mount.volume().is_some_and(|volume| has_native_snapshots(&storages, volume)));
+    Ok(mounts)
+}
+
+/// Snapshots these volumes at one instant. After a failure, some may have the snapshot.
+pub(crate) async fn snapshot_mounts(
+    guests: &Guests,
+    vmid: Vmid,
+    mounts: &[Mount],
+    name: &str,
+) -> Result<(), Error> {
+    // LVM and ZFS bring a mounted file system into a consistent state themselves. Ceph does not know of it.
+    let storages = guests.storages.storage_config().await?;
+    let is_rbd = |volume: &VolumeId| storages.get(volume.storage()).is_some_and(|entry| entry.kind == "rbd");
+    let on_rbd = mounts.iter().filter(|mount| guests.is_running(vmid) && mount.volume().is_some_and(is_rbd));
+    let on_rbd: Vec<Mount> = on_rbd.cloned().collect();
+    let on_rbd = guests.containers.locate_mounts(vmid, on_rbd).await?;
+    let paused = if mounts.len() > 1 { guests.containers.pause(vmid).await? } else { None };
+    let frozen = guests.containers.freeze(vmid, &on_rbd).await?;
+    for mount in mounts {
+        let Some(volume) = mount.volume() else { continue };
+        vm::native::snapshot_volume(guests, volume, SnapshotAction::Create, name)
+            .await
+            .map_err(Error::about_key(&mount.key))?;
+    }
+    if let Some(freezer) = frozen {
+        volumes::thaw(vmid, freezer).await?;
+    }
+    if let Some(mut helper) = paused {
+        // This closes its input.
+        let _ = helper.wait().await;
+    }
+    Ok(())
+}
+
+/// Reverts a volume that is not mounted.
+pub(crate) async fn revert_volume(guests: &Guests, volume: &VolumeId, name: &str) -> Result<(), Error> {
+    vm::native::snapshot_volume(guests, volume, SnapshotAction::RollBack, name).await?;
+    if volume.format() == Format::Raw {
+        volumes::clear_mount_mark(&guests.volumes.volume_path(volume).await?).await;
+    }
+    Ok(())
+}
+
+/// Replaces each volume that has this native snapshot by the snapshot, read-only.
+pub(crate) async fn switch_to_snapshot(
+    guests: &Guests,
+    vmid: Vmid,
+    located: &mut [Located],
+    name: &str,
+) -> Result<(), Error> {
+    for one in located {
+        let Some(volume) = one.mount.volume() else { continue };
+        if !has_native_snapshot(guests, volume, name).await? {
+            continue;
+        }
+        let image =
+            guests.volumes.map_volume(volume, Some(name)).await.map_err(Error::about_key(&one.mount.key))?;
+        if image.format == Format::Subvol {
+            // ZFS mounts a snapshot at its first access, which must not come from a private namespace.
+            let path = image.path.clone();
+            let open = move || Ok(stage::open_host_directory(&path).map(drop));
+            let opened = guests.storages.storage(volume.storage()).await?.io(open).await?;
+            opened.map_err(Error::container(vmid, &one.mount.key))?;
+        }
+        (one.path, one.mount.is_read_only) = (image.path, true);
+    }
+    Ok(())
+}
+
+/// Replaces the volumes of a running container by a temporary snapshot, where the storage takes one, and returns their keys.
+/// The engine deletes it with the lock.
+pub(crate) async fn switch_to_temporary(
+    guests: &Guests,
+    vmid: Vmid,
+    located: &mut [Located],
+) -> Result<Vec<String>, Error> {
+    let mounts: Vec<Mount> = located.iter().map(|one| one.mount.clone()).collect();
+    let native = with_native_snapshots(guests, mounts).await?;
+    // Those that are mounted read-only do not change, and may be a template's.
+    let written: Vec<Mount> = native.iter().filter(|mount| !mount.is_read_only).cloned().collect();
+    for mount in &written {
+        let Some(volume) = mount.volume() else { continue };
+        delete_temporary_snapshot(guests, volume).await?;
+    }
+    snapshot_mounts(guests, vmid, &written, TEMPORARY).await?;
+    switch_to_snapshot(guests, vmid, located, TEMPORARY).await?;
+    Ok(native
+        .into_iter()
+        .filter(|mount| !mount.is_read_only || stage::is_subvolume(mount))
+        .map(|mount| mount.key)
+        .collect())
+}
+
+/// Deletes what [`switch_to_temporary`] has left. After a failure, the next backup or clone does.
+pub(crate) async fn delete_temporary_snapshots(guests: &Guests, config: &VmConfig) {
+    for reference in references::active(config).iter().filter(|one| one.is_attached() && !one.is_read_only) {
+        let Some(volume) = reference.volume() else { continue };
+        if let Err(error) = delete_temporary_snapshot(guests, volume).await {
+            tracing::warn!(%volume, error = chain(&error), "cannot delete a temporary snapshot");
+        }
+    }
+}
+
+async fn delete_temporary_snapshot(guests: &Guests, volume: &VolumeId) -> Result<(), Error> {
+    if has_native_snapshot(guests, volume, TEMPORARY).await? {
+        guests.storages.with_plugin(volume, |plugin, volume| plugin.close(volume, Some(TEMPORARY))).await?;
+        vm::native::snapshot_volume(guests, volume, SnapshotAction::Delete, TEMPORARY).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,352 @@
+//! Detects stray guests: processes on this node whose configuration or lease is elsewhere, as after a merge of two histories of
+//! the config store, or after a configuration was moved by hand.
+//!
+//! The lease decides which instance survives. Its holder never yields, so two nodes cannot both kill theirs. Any other node kills
+//! its instance only once the rival has confirmed that it runs the guest, and pauses it while that is unknown.
+
+mod identity;
+mod instance;
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use quorate_client::{Event, Priority};
+use quorate_daemon::{
+    client::{daemon_channel, deadline},
+    status::has_reason,
+};
+use quorate_formats::paths::{self, GuestPath};
+use quorate_proto::guest::v1::{GetStatusRequest, GuestState, guest_service_client::GuestServiceClient};
+use quorate_types::{GuestKind, NodeName, Reason, Vmid};
+use tokio::time::{Instant, MissedTickBehavior};
+use tokio_util::sync::CancellationToken;
+
+use self::instance::Instance;
+use super::{Guests, lease, parse_config};
+use crate::{error::Error, ops::recover};
+
+pub(crate) use self::identity::Identity;
+
+/// Interval between checks of the guests that are new, changed or stray.
+const INTERVAL: Duration = Duration::from_millis(500);
+/// Deadline of the query to the rival.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// A conflict is reported, and a guest paused, only after this long. A restore or a rename takes several transactions.
+const GRACE: Duration = Duration::from_secs(1);
+
+/// The reported conflict of each stray guest.
+#[derive(Debug, Default)]
+pub(crate) struct Conflicts(Mutex<BTreeMap<Vmid, String>>);
+
+impl Conflicts {
+    /// The guest's conflict, or an empty string.
+    pub(crate) fn get(&self, vmid: Vmid) -> String {
+        self.lock().get(&vmid).cloned().unwrap_or_default()
+    }
+
+    fn lock(&self) -> parking_lot::MutexGuard<'_, BTreeMap<Vmid, String>> {
+        self.0.lock()
+    }
+}
+
+/// The state of a guest's lease.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Holder {
+    ThisNode,
+    Other(String),
+    Nobody,
+    Invalid,
+}
+
+/// The guest's state on the node with the better claim: the lease holder, or else the owner.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Rival {
+    Running,
+    Absent,
+    /// The node does not respond, or its process is paused and may never run.
+    Unknown,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Action {
+    Run,
+    TakeLease,
+    Pause,
+    Kill,
+}
+
+fn decide(holder: &Holder, rival: Rival) -> Action {
+    match (holder, rival) {
+        (Holder::ThisNode, _) => Action::Run,
+        (_, Rival::Running) => Action::Kill,
+        (Holder::Nobody, _) => Action::TakeLease,
+        (Holder::Other(_), Rival::Unknown) => Action::Pause,
+        _ => Action::Run,
+    }
+}
+
+/// The monitor's state for one process.
+#[derive(Debug, Default)]
+struct Tracked {
+    /// This node had both its configuration and its lease, and neither has changed since.
+    is_verified: bool,
+    /// The start of the current conflict.
+    since: Option<Instant>,
+    has_taken_lease: bool,
+    is_killed: bool,
+    identity: Option<Identity>,
+}
+
+/// Checks each guest after its start, and after any change of its configuration or lease, until shutdown.
+pub(crate) async fn monitor(guests: Arc<Guests>, shutdown: CancellationToken) {
+    let mut watch = guests.store.watch(["nodes", paths::LEASES]);
+    let mut tracked: BTreeMap<(Vmid, u32), Tracked> = BTreeMap::new();
+    let mut ticks = tokio::time::interval(INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let work = async {
+        loop {
+            tokio::select! {
+                _ = ticks.tick() => {
+                    check_all(&guests, &mut tracked).await;
+                    // Leaves time for the watch after a slow check.
+                    ticks.reset();
+                }
+                event = watch.next() => if let Event::Message(batch) = event {
+                    // A merge can restore the lease of a guest that has stopped.
+                    if batch.resync {
+                        guests.lease_sweep_needed.notify_one();
+                    }
+                    let paths = batch.changes.iter().flat_map(|change| {
+                        change.entry.iter().map(|entry| &entry.path).chain([&change.old_path])
+                    });
+                    for ((vmid, _), state) in &mut tracked {
+                        state.is_verified &= !batch.resync && !paths.clone().any(|path| affects(path, &guests, *vmid));
+                    }
+                },
+            }
+        }
+    };
+    shutdown.run_until_cancelled(work).await;
+}
+
+/// Whether a path is the guest's configuration or lease, or a directory that contains either.
+fn affects(path: &str, guests: &Guests, vmid: Vmid) -> bool {
+    match *path.split('/').collect::<Vec<_>>() {
+        ["nodes"] | ["priv"] | ["priv", "lease"] => true,
+        ["nodes", node] | ["nodes", node, "qemu-server" | "lxc"] => node == guests.node,
+        ["priv", "lease", name] => name.parse::<Vmid>().is_ok_and(|named| named == vmid),
+        _ => GuestPath::parse(path).is_some_and(|guest| guest.vmid == vmid),
+    }
+}
+
+async fn check_all(guests: &Guests, tracked: &mut BTreeMap<(Vmid, u32), Tracked>) {
+    let instances = Instance::all(guests);
+    tracked.retain(|key, state| {
+        let exists = instances.contains_key(key);
+        if !exists {
+            guests.conflicts.lock().remove(&key.0);
+            // The process may have exited just before its lease was written.
+            if state.has_taken_lease {
+                guests.lease_sweep_needed.notify_one();
+            }
+        }
+        exists
+    });
+    for key in instances.keys() {
+        tracked.entry(*key).or_default();
+    }
+    let due = tracked.iter_mut().filter(|(_, state)| !state.is_verified).map(async |(key, state)| {
+        if let Err(error) = check(guests, &instances[key], state).await {
+            tracing::debug!(vmid = key.0.get(), %error, "cannot check the guest's ownership; will retry");
+        }
+    });
+    join_all(due.collect::<Vec<_>>()).await;
+}
+
+/// The lease holder and the owner, according to this node's replica.
+async fn claims(guests: &Guests, instance: &Instance) -> Result<(Holder, Option<String>), Error> {
+    let vmid = instance.vmid;
+    let holder = match lease::holder(guests, vmid).await {
+        Ok((Some(node), _)) if node == guests.node => Holder::ThisNode,
+        Ok((node, _)) => node.map_or(Holder::Nobody, Holder::Other),
+        Err(Error::LeaseInvalid(_)) => Holder::Invalid,
+        Err(error) => return Err(error),
+    };
+    if guests.store.get(&guests.config_path(instance.kind(), vmid)).await?.is_some() {
+        return Ok((holder, Some(guests.node.clone())));
+    }
+    Ok((holder, guests.placement(vmid).await?.map(|placement| placement.node)))
+}
+
+async fn check(guests: &Guests, instance: &Instance, state: &mut Tracked) -> Result<(), Error> {
+    let vmid = instance.vmid;
+    if state.is_killed {
+        instance.kill();
+        return Ok(());
+    }
+    if !instance.is_live(guests) {
+        return Ok(());
+    }
+    let seen = claims(guests, instance).await?;
+    let (holder, owner) = &seen;
+    if *holder == Holder::ThisNode && owner.as_ref() == Some(&guests.node) {
+        instance.resume().await?;
+        (state.is_verified, state.since, state.identity) = (true, None, None);
+        if guests.conflicts.lock().remove(&vmid).is_some() {
+            guests.notify_changed(vmid);
+            guests.cluster_log(Priority::Notice, format!("guest {vmid} belongs to this node again")).await;
+        }
+        return Ok(());
+    }
+    let since = *state.since.get_or_insert_with(Instant::now);
+    let is_another = *holder != Holder::ThisNode
+        && match is_another_guest(guests, vmid, state).await {
+            Err(error) if error.is_retryable() => return Err(error),
+            // An invalid file must not spare a second instance.
+            result => result.unwrap_or(false),
+        };
+    if is_another {
+        let here = &guests.node;
+        let message = format!(
+            "guest {vmid} has a process on '{here}', but its VMID now belongs to another guest; shut it down from inside, and \
+             create it under a free VMID; 'pvecm cfg conflicts' on '{here}' has its configuration"
+        );
+        report(guests, vmid, message).await;
+        return instance.resume().await;
+    }
+    let rival_node = match holder {
+        Holder::ThisNode => None,
+        Holder::Other(node) => Some(node),
+        Holder::Nobody | Holder::Invalid => owner.as_ref().filter(|owner| **owner != guests.node),
+    };
+    let rival = match rival_node {
+        Some(node) => query(guests, vmid, node).await?,
+        None => Rival::Absent,
+    };
+    // The barrier needs quorum. What the replica showed may have been outdated, or a migration may have committed meanwhile.
+    guests.store.get_linearizable(&quorate_formats::guest::lease::path(vmid)).await?;
+    instance.refresh().await;
+    if claims(guests, instance).await? != seen || !instance.is_live(guests) {
+        return Ok(());
+    }
+    let action = decide(holder, rival);
+    match action {
+        Action::Kill => {
+            instance.kill();
+            state.is_killed = true;
+        }
+        Action::TakeLease => {
+            state.has_taken_lease = true;
+            lease::restore(guests, vmid).await?;
+            let message = format!("guest {vmid} was running without a lease; this node has taken it again");
+            guests.cluster_log(Priority::Warning, message).await;
+            return Ok(());
+        }
+        _ if since.elapsed() < GRACE => return Ok(()),
+        Action::Pause | Action::Run => {}
+    }
+    let applied = match action {
+        Action::Pause => instance.pause().await,
+        Action::Run => instance.resume().await,
+        Action::Kill | Action::TakeLease => Ok(()),
+    };
+    let mut message = describe(guests, instance, &seen, rival_node.map_or("", String::as_str), action);
+    if let Err(error) = applied {
+        message = format!("{message}; its run state could not be changed: {error}");
+    }
+    report(guests, vmid, message).await;
+    Ok(())
+}
+
+async fn report(guests: &Guests, vmid: Vmid, message: String) {
+    if guests.conflicts.lock().insert(vmid, message.clone()).as_ref() != Some(&message) {
+        tracing::error!(vmid = vmid.get(), "{message}");
+        guests.notify_changed(vmid);
+        guests.cluster_log(Priority::Error, message).await;
+    }
+}
+
+/// Whether the configuration with this VMID describes another guest than the one that runs here.
+async fn is_another_guest(guests: &Guests, vmid: Vmid, state: &mut Tracked) -> Result<bool, Error> {
+    if state.identity.is_none() {
+        state.identity = Identity::of(guests, vmid).await;
+    }
+    let Some(identity) = &state.identity else { return Ok(false) };
+    let Some(placement) = guests.placement(vmid).await? else { return Ok(false) };
+    let Some(file) = guests.store.get(&placement.config_path(vmid)).await? else { return Ok(false) };
+    let loaded = parse_config(vmid, GuestKind::of_index(&placement.kind), file)?;
+    identity.differs_from(guests, &loaded.config).await
+}
+
+async fn query(guests: &Guests, vmid: Vmid, node: &str) -> Result<Rival, Error> {
+    let name = match (guests.cluster_nodes().await?.get(node), node.parse::<NodeName>()) {
+        (Some(true), Ok(name)) => name,
+        (Some(false), _) => return Ok(Rival::Unknown),
+        // A removed node, or a former name of this one.
+        _ => return Ok(Rival::Absent),
+    };
+    let mut client = GuestServiceClient::new(daemon_channel(&guests.root, "gatewayd").at(&name));
+    let request = deadline(GetStatusRequest { vmid: vmid.get(), ..Default::default() }, QUERY_TIMEOUT);
+    Ok(match client.get_status(request).await.map(|it| it.into_inner().status.unwrap_or_default().state()) {
+        Ok(GuestState::Running) => Rival::Running,
+        Ok(GuestState::Stopped | GuestState::Postmigrate) => Rival::Absent,
+        Err(status)
+            if has_reason(&status, Reason::GuestElsewhere) || has_reason(&status, Reason::GuestUnknown) =>
+        {
+            Rival::Absent
+        }
+        _ => Rival::Unknown,
+    })
+}
+
+fn describe(
+    guests: &Guests,
+    instance: &Instance,
+    (holder, owner): &(Holder, Option<String>),
+    rival: &str,
+    action: Action,
+) -> String {
+    let (vmid, kind, here) = (instance.vmid, instance.kind(), &guests.node);
+    let (tool, path) = (recover::tool(kind), guests.config_path(kind, vmid));
+    let stop = format!("or run '{tool} stop {vmid} --skiplock --at {here}'");
+    let conflict = match (action, holder, owner) {
+        (Action::Kill, ..) => {
+            return format!(
+                "guest {vmid} was running on both '{here}' and '{rival}'; the instance on '{here}' was killed; if they \
+                 shared disks, check the guest's file systems"
+            );
+        }
+        (Action::Pause, ..) => format!(
+            "'{rival}' holds its lease and may run it too, so it is paused; if that node is definitely powered off, run \
+             '{tool} start {vmid} --node-is-off {rival}' on '{here}'"
+        ),
+        (_, Holder::Other(_), _) => {
+            format!("'{rival}' holds its lease; if it does not run there, delete /etc/pve/priv/lease/{vmid}")
+        }
+        (_, Holder::Invalid, _) => format!("its lease file is invalid; delete /etc/pve/priv/lease/{vmid}"),
+        (_, _, Some(owner)) => {
+            format!("its configuration is on '{owner}'; move that back to /etc/pve/{path}, {stop}")
+        }
+        (_, _, None) => format!("it has no configuration; restore /etc/pve/{path}, {stop}"),
+    };
+    format!("guest {vmid} has a process on '{here}', but {conflict}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Action::*, *};
+
+    #[test]
+    fn only_a_confirmed_second_instance_is_killed_and_never_by_the_lease_holder() {
+        for (holder, expected) in [
+            (Holder::ThisNode, [Run, Run, Run]),
+            (Holder::Other("hp2".to_owned()), [Kill, Run, Pause]),
+            (Holder::Nobody, [Kill, TakeLease, TakeLease]),
+            (Holder::Invalid, [Kill, Run, Run]),
+        ] {
+            let actions = [Rival::Running, Rival::Absent, Rival::Unknown].map(|rival| decide(&holder, rival));
+            assert_eq!(actions, expected, "{holder:?}");
+        }
+    }
+}

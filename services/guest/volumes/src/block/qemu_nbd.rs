@@ -1,0 +1,134 @@
+//! Opens an image that is not in use through `qemu-nbd`, which handles its format. Blocking.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    process::{Child, Command, Stdio},
+    time::{Duration, Instant},
+};
+
+use quorate_formats::guest::volume::Format;
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::nbd::{Nbd, NbdError};
+
+/// The program that opens images.
+const QEMU_NBD: &str = "qemu-nbd";
+/// Name of the one export.
+const EXPORT: &str = "disk";
+/// How long `qemu-nbd` may take to listen.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long it may take to close its image.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval between connection attempts, and between looks for its exit.
+const RETRY_INTERVAL: Duration = Duration::from_millis(5);
+
+/// A `qemu-nbd` process that serves one connection. It is ended on drop.
+#[derive(Debug)]
+pub struct QemuNbd {
+    child: Child,
+    socket: PathBuf,
+}
+
+impl QemuNbd {
+    /// Exports an image on a unique socket path and connects to it. An error contains the stderr of `qemu-nbd`.
+    pub fn open(
+        path: &Path,
+        format: Format,
+        socket: PathBuf,
+        writable: bool,
+    ) -> Result<(Self, Nbd<std::os::unix::net::UnixStream>), NbdError> {
+        let _ = fs::remove_file(&socket);
+        let mut command = Command::new(QEMU_NBD);
+        command.args(["-f", format.name(), "-x", EXPORT, "--discard=unmap", "-k"]).arg(&socket);
+        if !writable {
+            command.arg("--read-only");
+        }
+        command.arg(path).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
+        let child = command.spawn().map_err(|error| {
+            let message = format!("cannot run {QEMU_NBD}: {error}; is the package qemu-utils installed?");
+            io::Error::new(error.kind(), message)
+        })?;
+        let mut image = Self { child, socket };
+        let disk = image.connect()?;
+        Ok((image, disk))
+    }
+
+    #[expect(clippy::disallowed_methods, reason = "qemu-nbd does not signal readiness; the wait is bounded")]
+    fn connect(&mut self) -> Result<Nbd<std::os::unix::net::UnixStream>, NbdError> {
+        let begun = Instant::now();
+        loop {
+            match Nbd::connect(&self.socket, EXPORT) {
+                Err(NbdError::Io(error)) if is_not_listening(&error) && begun.elapsed() < START_TIMEOUT => {}
+                result => return result,
+            }
+            if self.child.try_wait()?.is_some() {
+                let stderr = self.child.stderr.take().map(io::read_to_string).transpose()?;
+                return Err(NbdError::Rejected(stderr.unwrap_or_default().trim().to_owned()));
+            }
+            std::thread::sleep(RETRY_INTERVAL);
+        }
+    }
+}
+
+/// Whether the server is not listening yet.
+fn is_not_listening(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused)
+}
+
+impl Drop for QemuNbd {
+    fn drop(&mut self) {
+        // If it were killed, Ceph would keep the image watched and locked for another 30 s.
+        if matches!(self.child.try_wait(), Ok(None)) {
+            let _ = kill_process(Pid::from_child(&self.child), Signal::TERM);
+        }
+        let begun = Instant::now();
+        while matches!(self.child.try_wait(), Ok(None)) && begun.elapsed() < STOP_TIMEOUT {
+            #[expect(clippy::disallowed_methods, reason = "a child cannot be awaited with a deadline")]
+            std::thread::sleep(RETRY_INTERVAL);
+        }
+        // Flushed data is durable, so killing it is safe.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+        let _ = fs::remove_file(&self.socket);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_image_reads_back_its_data_and_zeros_elsewhere() {
+        if !test_support::skip::has_qemu() {
+            return;
+        }
+        let dir = tempfile::tempdir().unwrap();
+        for format in [Format::Raw, Format::Qcow2] {
+            let path = dir.path().join(format.name());
+            let made = Command::new("qemu-img")
+                .args(["create", "-q", "-f", format.name()])
+                .arg(&path)
+                .arg("8M")
+                .status();
+            assert!(made.unwrap().success());
+            let socket = dir.path().join("socket");
+            let (image, mut disk) = QemuNbd::open(&path, format, socket.clone(), true).unwrap();
+            assert_eq!(disk.bytes(), 8 << 20);
+            disk.write(3 << 20, &[7; 65536]).unwrap();
+            disk.flush().unwrap();
+            disk.disconnect();
+            drop(image);
+
+            let (_image, mut disk) = QemuNbd::open(&path, format, socket, false).unwrap();
+            let zeros: u64 =
+                disk.status(0, 3 << 20).unwrap().iter().filter(|s| s.is_zero).map(|s| s.bytes).sum();
+            // qemu-img writes the first block of a raw image.
+            assert!(zeros >= (3 << 20) - 4096, "{zeros}");
+            let mut read = vec![1; 1 << 17];
+            disk.read((3 << 20) - 65536, &mut read).unwrap();
+            assert!(read[..65536].iter().all(|b| *b == 0) && read[65536..].iter().all(|b| *b == 7));
+            assert!(matches!(disk.write(0, &[1]), Err(NbdError::Failed(_))), "it is open for reading");
+        }
+    }
+}

@@ -1,0 +1,177 @@
+//! Fills a newly allocated volume, each part at most once. Blocking.
+//!
+//! A device has no holes to report, so its zeroes arrive as data; they are not written to a volume that reads as zeroes anyway.
+//! A volume that does not, as on thick LVM, gets zeroes wherever it gets no data.
+
+use std::{
+    fs::{File, OpenOptions},
+    io,
+    ops::Range,
+    os::unix::{fs::FileExt as _, net::UnixStream},
+    path::PathBuf,
+};
+
+use nix::fcntl::{FallocateFlags, fallocate};
+use quorate_formats::guest::volume::Access;
+use quorate_storage::Image;
+
+use super::{
+    nbd::{Nbd, NbdError},
+    qemu_nbd::QemuNbd,
+};
+
+/// The unit in which zeroes are skipped: the smallest chunk of a thin pool.
+pub(super) const BLOCK: usize = 64 << 10;
+pub(super) static ZEROES: [u8; BLOCK] = [0; BLOCK];
+
+/// A new volume.
+pub struct Target {
+    /// The open volume.
+    pub image: Image,
+    /// It reads as zeroes. Only a device may not.
+    pub is_zeroed: bool,
+    /// A unique socket path for `qemu-nbd`.
+    pub socket: PathBuf,
+}
+
+/// A [`Target`] that is being filled.
+pub struct DiskWriter {
+    output: Output,
+    /// The part that may still hold a former volume's data.
+    stale: Range<u64>,
+}
+
+enum Output {
+    Device(File),
+    Export { disk: Nbd<UnixStream>, _server: QemuNbd },
+}
+
+impl DiskWriter {
+    /// Opens the volume for writing.
+    pub fn open(Target { image, is_zeroed, socket }: Target) -> Result<Self, NbdError> {
+        let output = if image.access == Access::Device {
+            Output::Device(OpenOptions::new().write(true).open(&image.path).map_err(failed)?)
+        } else {
+            let (server, disk) = QemuNbd::open(&image.path, image.format, socket, true)?;
+            Output::Export { disk, _server: server }
+        };
+        Ok(Self { output, stale: 0..if is_zeroed { 0 } else { image.virtual_bytes } })
+    }
+
+    /// Writes at any offset. Ascending offsets are the fastest.
+    pub fn write(&mut self, offset: u64, data: &[u8]) -> Result<(), NbdError> {
+        for (offset, run) in data_runs(offset, data) {
+            self.zero_until(offset)?;
+            self.stale.start = self.stale.start.max(offset + run.len() as u64);
+            match &mut self.output {
+                Output::Device(device) => device.write_all_at(run, offset).map_err(failed)?,
+                Output::Export { disk, .. } => disk.write(offset, run)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Completes the volume, durably.
+    pub fn finish(&mut self) -> Result<(), NbdError> {
+        self.zero_until(u64::MAX)?;
+        match &mut self.output {
+            Output::Device(device) => device.sync_all().map_err(failed),
+            Output::Export { disk, .. } => disk.flush(),
+        }
+    }
+
+    fn zero_until(&mut self, offset: u64) -> Result<(), NbdError> {
+        let gap = self.stale.start..offset.min(self.stale.end);
+        if let (Output::Device(device), false) = (&self.output, gap.is_empty()) {
+            self.stale.start = gap.end;
+            write_zeroes(device, gap).map_err(failed)?;
+        }
+        Ok(())
+    }
+}
+
+/// An error of a device, as an export would report it.
+fn failed(error: io::Error) -> NbdError {
+    NbdError::Failed(error.raw_os_error().unwrap_or(nix::libc::EIO))
+}
+
+fn write_zeroes(device: &File, range: Range<u64>) -> io::Result<()> {
+    // A SAN can do this without a transfer. It fails for a range that is not aligned to sectors.
+    let (offset, length) = (range.start.cast_signed(), (range.end - range.start).cast_signed());
+    if fallocate(device, FallocateFlags::FALLOC_FL_ZERO_RANGE, offset, length).is_ok() {
+        return Ok(());
+    }
+    blocks(range)
+        .try_for_each(|block| device.write_all_at(&ZEROES[..(block.end - block.start) as usize], block.start))
+}
+
+/// Splits a range at the multiples of [`BLOCK`].
+pub(super) fn blocks(range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+    let from = move |start: u64| {
+        (start < range.end).then(|| start..(start + 1).next_multiple_of(BLOCK as u64).min(range.end))
+    };
+    std::iter::successors(from(range.start), move |block| from(block.end))
+}
+
+/// The parts of `data`, which belongs at `offset`, that remain without its blocks of zeroes; each with its offset.
+pub fn data_runs(offset: u64, data: &[u8]) -> Vec<(u64, &[u8])> {
+    let mut runs: Vec<Range<usize>> = Vec::new();
+    for block in blocks(offset..offset + data.len() as u64) {
+        let block = (block.start - offset) as usize..(block.end - offset) as usize;
+        match runs.last_mut() {
+            _ if data[block.clone()] == ZEROES[..block.len()] => {}
+            Some(run) if run.end == block.start => run.end = block.end,
+            _ => runs.push(block),
+        }
+    }
+    runs.into_iter().map(|run| (offset + run.start as u64, &data[run])).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, os::unix::fs::MetadataExt as _};
+
+    use proptest::prelude::*;
+    use quorate_formats::guest::volume::Format;
+
+    use super::*;
+
+    const BYTES: usize = 16 * BLOCK;
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 32, ..ProptestConfig::default() })]
+
+        #[test]
+        fn a_thin_device_stays_thin_and_a_thick_one_keeps_no_old_data(
+            is_zeroed in any::<bool>(),
+            marks in prop::collection::vec(0..BYTES, 0..4),
+            starts in Just((0..BYTES).step_by(100_000).collect::<Vec<_>>()).prop_shuffle(),
+        ) {
+            let device = tempfile::NamedTempFile::new().unwrap();
+            device.as_file().set_len(BYTES as u64).unwrap();
+            if !is_zeroed {
+                fs::write(&device, vec![9; BYTES]).unwrap();
+            }
+            let mut content = vec![0; BYTES];
+            marks.iter().for_each(|mark| content[*mark] = 1);
+            let image = Image {
+                path: device.path().to_owned(),
+                access: Access::Device,
+                format: Format::Raw,
+                virtual_bytes: BYTES as u64,
+                has_backing_file: false,
+                internal_snapshot: None,
+            };
+
+            let mut writer = DiskWriter::open(Target { image, is_zeroed, socket: PathBuf::new() }).unwrap();
+            for start in starts {
+                writer.write(start as u64, &content[start..(start + 100_000).min(BYTES)]).unwrap();
+            }
+            writer.finish().unwrap();
+
+            prop_assert!(fs::read(&device).unwrap() == content);
+            let allocated = fs::metadata(&device).unwrap().blocks() as usize * 512;
+            prop_assert!(!is_zeroed || allocated <= marks.len() * BLOCK, "{} bytes", allocated);
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! Images that another process or host holds.
+//!
+//! QEMU locks its images, and an NFS 4 server keeps the locks of a dead client until that client's lease ends. A start then either
+//! fails in QEMU, or blocks: the server delays an open while it recalls a delegation, and during its grace period after a restart.
+//! Both are reported as [`Error::ImageLocked`], which HA waits for. A suspended copy of the VM may hold the locks too, so a start
+//! first has its guard kill it.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File, OpenOptions},
+    io::Write as _,
+    os::unix::fs::OpenOptionsExt as _,
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
+
+use nix::libc::O_NOFOLLOW;
+use parking_lot::Mutex;
+use quorate_formats::guest::{VmConfig, VolumeId, references, runtime::suspension_note};
+use quorate_types::Vmid;
+use tokio_util::sync::CancellationToken;
+
+use crate::{Error, Volumes};
+
+/// How often, and at which interval, a start checks whether a suspended copy has exited. Its node may be dead.
+const REVOKE_ATTEMPTS: u32 = 20;
+const REVOKE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The opens that have not returned yet. A blocked open cannot be cancelled, so later starts wait for the same one.
+#[derive(Debug, Default)]
+pub(super) struct Probes(Mutex<BTreeMap<VolumeId, CancellationToken>>);
+
+impl Probes {
+    /// Runs `probe` unless one is still running for this volume. The token is cancelled when it has finished.
+    fn join(&self, volume: &VolumeId, probe: impl Future<Output = ()> + Send + 'static) -> CancellationToken {
+        let mut running = self.0.lock();
+        running.retain(|_, finished| !finished.is_cancelled());
+        let start = || {
+            let finished = CancellationToken::new();
+            let guard = finished.clone().drop_guard();
+            tokio::spawn(async move {
+                probe.await;
+                drop(guard);
+            });
+            finished
+        };
+        running.entry(volume.clone()).or_insert_with(start).clone()
+    }
+}
+
+impl Volumes {
+    /// Waits until opening a VM's images no longer blocks. The caller holds the guest's lease.
+    ///
+    /// # Errors
+    /// [`Error::ImageLocked`] after `limit`. Any other fault of an image is left to the checks of the start.
+    pub async fn wait_for_images(
+        self: &Arc<Self>,
+        vmid: Vmid,
+        config: &VmConfig,
+        limit: Duration,
+    ) -> Result<(), Error> {
+        let mut probes = Vec::new();
+        for reference in references::active(config).into_iter().filter(references::Reference::is_attached) {
+            // ISO images are opened, too.
+            let Some(volume) = &reference.text.parse().ok().filter(VolumeId::is_file) else { continue };
+            let writes = !reference.is_read_only && !volume.is_iso();
+            probes.push((
+                volume.clone(),
+                self.probes.join(volume, probe(self.clone(), vmid, volume.clone(), writes)),
+            ));
+        }
+        let deadline = tokio::time::Instant::now() + limit;
+        for (volume, finished) in probes {
+            if tokio::time::timeout_at(deadline, finished.cancelled()).await.is_err() {
+                let reason =
+                    format!("opening '{volume}' blocks, so its server is down or holds it for another host");
+                return Err(Error::ImageLocked { vmid: vmid.get(), reason });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether a file can be opened with `O_DIRECT`.
+pub fn supports_direct_io(path: &Path) -> bool {
+    OpenOptions::new().read(true).custom_flags(nix::libc::O_DIRECT).open(path).is_ok()
+}
+
+/// Revokes the suspension note of an image, if it has one, and waits until the guard has removed it after the exit of its QEMU.
+async fn revoke_suspension(volumes: &Volumes, vmid: Vmid, volume: &VolumeId) {
+    for attempt in 1..=REVOKE_ATTEMPTS {
+        let revoked = volumes.storages.with_plugin(volume, move |plugin, volume| {
+            // The guard sees the path with its links resolved.
+            let Ok(image) = plugin.locate(volume)?.canonicalize() else { return Ok(false) };
+            let note = suspension_note(&image, vmid.get());
+            if attempt == REVOKE_ATTEMPTS {
+                return Ok(fs::remove_file(note).is_ok());
+            }
+            // Opening the directory makes NFS forget that the note was missing.
+            drop(note.parent().map(File::open));
+            let file = OpenOptions::new().read(true).write(true).custom_flags(O_NOFOLLOW).open(note);
+            // A hole is content too, and needs no free space.
+            Ok(file.and_then(|mut file| file.set_len(1).and_then(|()| file.write_all(b"revoked\n"))).is_ok())
+        });
+        if !revoked.await.unwrap_or(false) {
+            return;
+        }
+        tokio::time::sleep(REVOKE_INTERVAL).await;
+    }
+}
+
+/// Opens an image as QEMU will, and closes it.
+async fn probe(volumes: Arc<Volumes>, vmid: Vmid, volume: VolumeId, writes: bool) {
+    if writes {
+        revoke_suspension(&volumes, vmid, &volume).await;
+    }
+    let opened = volumes.storages.with_plugin(&volume, move |plugin, volume| {
+        drop(OpenOptions::new().read(true).write(writes).open(plugin.locate(volume)?));
+        Ok(())
+    });
+    // The checks of the start report the fault.
+    let _ = opened.await;
+}
+
+/// The error for a QEMU that has exited with this output, if the cause is a lock.
+pub fn lock_conflict(vmid: Vmid, output: &str) -> Option<Error> {
+    // Any text after the byte's number is an error of the file system, such as missing lock support.
+    let is_conflict = |line: &&str| {
+        line.contains("Is another process using the image")
+            || line.split_once("Failed to lock byte ").is_some_and(|(_, byte)| byte.parse::<u32>().is_ok())
+    };
+    let line = output.lines().find(is_conflict)?;
+    let reason = format!("QEMU reports '{}'", line.trim());
+    Some(Error::ImageLocked { vmid: vmid.get(), reason })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU32, Ordering};
+
+    use super::*;
+
+    #[test]
+    fn only_a_conflict_counts_as_a_locked_image() {
+        let is_locked = |output| lock_conflict(100.try_into().unwrap(), output).is_some();
+        assert!(is_locked(
+            "qemu: Failed to get \"write\" lock\nIs another process using the image [/a.raw]?"
+        ));
+        assert!(is_locked("qemu: -blockdev driver=file: Failed to lock byte 100"));
+        assert!(!is_locked("qemu: -blockdev driver=file: Failed to lock byte 100: No locks available"));
+    }
+
+    #[tokio::test]
+    async fn a_blocked_probe_is_joined_and_a_finished_one_is_repeated() {
+        let (probes, started, server) =
+            (Probes::default(), Arc::new(AtomicU32::new(0)), CancellationToken::new());
+        let join = |volume: &str| {
+            let (started, server) = (started.clone(), server.clone());
+            probes.join(&volume.parse().unwrap(), async move {
+                started.fetch_add(1, Ordering::Relaxed);
+                server.cancelled().await;
+            })
+        };
+        let waiting = ["nas:100/a.raw", "nas:100/a.raw", "nas:100/b.raw", "nas:100/a.raw"].map(join);
+        server.cancel();
+        for finished in waiting {
+            finished.cancelled().await;
+        }
+        assert_eq!(started.load(Ordering::Relaxed), 2);
+
+        join("nas:100/a.raw").cancelled().await;
+        assert_eq!(started.load(Ordering::Relaxed), 3);
+    }
+}

@@ -1,0 +1,355 @@
+//! Deleting volumes. A volume is deleted only if no running guest may have it open, no configuration in the cluster
+//! refers to it, and no image has it as its backing file.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+};
+
+use quorate_daemon::telemetry::chain;
+use quorate_formats::{
+    guest::{
+        VmConfig, VolumeId,
+        references::{self, Reference},
+    },
+    storage::StorageConfig,
+};
+use quorate_storage::Location;
+use quorate_types::{GuestKind, Vmid};
+
+use crate::{Error, Volumes, is_shared};
+
+/// A guest whose configuration needs a volume.
+#[derive(Debug)]
+struct User {
+    vmid: Vmid,
+    is_on_this_node: bool,
+    /// The line, such as `scsi0` or `SNAPSHOT.scsi0`.
+    label: String,
+    /// The line names a linked clone of the volume, not the volume itself.
+    is_linked_clone: bool,
+}
+
+/// The guests that need each volume of this node.
+pub struct VolumeUsers {
+    storages: StorageConfig,
+    by_file: BTreeMap<PathBuf, Vec<User>>,
+    /// The VMIDs in the names of all volumes that guests refer to, on any node.
+    owners: BTreeSet<Vmid>,
+    /// The paths of the host that guests use as disks or mount points.
+    host_paths: Vec<PathBuf>,
+}
+
+impl VolumeUsers {
+    /// Identifies a volume by its place, as two storages may have the same directory, volume group or pool.
+    pub fn file(&self, volume: &VolumeId) -> Option<PathBuf> {
+        let entry = self.storages.get(volume.storage())?;
+        let setting = |key: &str, default| entry.settings.get(key).map_or(default, String::as_str);
+        let place = match entry.kind.as_str() {
+            "lvm" | "lvmthin" => format!("lvm:{}", setting("vgname", "")),
+            "zfspool" => format!("zfs:{}", setting("pool", "")),
+            // The monitors are left out: one cluster can be named in several ways.
+            "rbd" => format!("rbd:{}/{}", setting("pool", "rbd"), setting("namespace", "")),
+            _ => return Some(Location::of(entry).ok()?.path.join(volume.relative_path())),
+        };
+        Some(PathBuf::from(place).join(volume.file_name()))
+    }
+
+    fn add(&mut self, vmid: Vmid, is_on_this_node: bool, reference: &Reference) {
+        self.owners.extend(reference.owner());
+        if reference.target == references::Target::HostPath {
+            self.host_paths.push(PathBuf::from(&reference.text));
+        }
+        let Some(volume) = reference.volume() else { return };
+        // On a storage that is not shared, the same name is another file on each node.
+        if !is_on_this_node && !is_shared(&self.storages, reference) {
+            return;
+        }
+        for (needed, is_linked_clone) in [(Some(volume.clone()), false), (volume.base(), true)] {
+            if let Some(file) = needed.and_then(|needed| self.file(&needed)) {
+                let user = User { vmid, is_on_this_node, label: reference.label(), is_linked_clone };
+                self.by_file.entry(file).or_default().push(user);
+            }
+        }
+    }
+
+    /// Rejects a volume that a guest needs. The lines of `except` do not count if that guest is on this node.
+    pub fn check(&self, volume: &VolumeId, except: Option<Vmid>) -> Result<(), Error> {
+        self.check_those(volume, |user| !(user.is_on_this_node && Some(user.vmid) == except))
+    }
+
+    /// Whether a guest may use a volume by its path instead of its ID.
+    pub fn has_host_path(&self, volume: &VolumeId) -> bool {
+        self.host_paths.iter().flatten().any(|part| part == volume.file_name())
+    }
+
+    /// Whether a guest on any node refers to a volume that is named for this VMID.
+    pub fn has_owner(&self, vmid: Vmid) -> bool {
+        self.owners.contains(&vmid)
+    }
+
+    /// Rejects a volume that its owner has given up and another guest refers to.
+    pub fn check_not_taken_over(&self, volume: &VolumeId) -> Result<(), Error> {
+        let is_kept = self.check_those(volume, |user| Some(user.vmid) == volume.owner()).is_err();
+        if is_kept { Ok(()) } else { self.check(volume, None) }
+    }
+
+    /// Whether a volume's ID names a base image that no line of its owner names.
+    pub fn names_new_base(&self, volume: &VolumeId) -> bool {
+        let is_owner = |user: &User| user.is_linked_clone && Some(user.vmid) == volume.owner();
+        volume.base().is_some_and(|base| self.check_those(&base, is_owner).is_ok())
+    }
+
+    /// Rejects a volume that is the base image of a guest's linked clone.
+    pub fn check_no_clones(&self, volume: &VolumeId) -> Result<(), Error> {
+        self.check_those(volume, |user| user.is_linked_clone)
+    }
+
+    /// Rejects a volume that a guest other than `vmid` has in a snapshot of this name.
+    pub fn check_snapshot(&self, volume: &VolumeId, vmid: Vmid, name: &str) -> Result<(), Error> {
+        let section = format!("{name}.");
+        self.check_those(volume, |user| user.vmid != vmid && user.label.starts_with(&section))
+    }
+
+    fn check_those(&self, volume: &VolumeId, counts: impl Fn(&User) -> bool) -> Result<(), Error> {
+        let mut users = self.file(volume).and_then(|file| self.by_file.get(&file)).into_iter().flatten();
+        let Some(user) = users.find(|user| counts(user)) else {
+            return Ok(());
+        };
+        let User { vmid, label, .. } = user;
+        let reason = if user.is_linked_clone {
+            format!("is the base image of guest {vmid} ({label}); destroy that linked clone first")
+        } else {
+            format!("is also used by guest {vmid} ({label}); remove it from that guest first")
+        };
+        Err(Error::VolumeReferenced { volume: volume.to_string(), reason })
+    }
+}
+
+impl Volumes {
+    /// Reads the configuration of every guest in the cluster from this node's replica.
+    pub async fn volume_users(&self) -> Result<VolumeUsers, Error> {
+        let mut users = VolumeUsers {
+            storages: self.storages.storage_config().await?,
+            by_file: BTreeMap::new(),
+            owners: BTreeSet::new(),
+            host_paths: Vec::new(),
+        };
+        for (vmid, listed) in self.node.placements().await? {
+            let mut placement = Some(listed);
+            while let Some(here) = placement {
+                let path = here.config_path(vmid);
+                if let Some(file) = self.node.store.get(&path).await? {
+                    for reference in references::in_file(&file.content) {
+                        users.add(vmid, here.node == self.node.name, &reference);
+                    }
+                    break;
+                }
+                // It has migrated or was destroyed since the list was made.
+                placement = self.node.placement(vmid).await?.filter(|now| *now != here);
+            }
+        }
+        Ok(users)
+    }
+
+    /// Verifies, before anything is changed, that these volumes can be deleted once guest `vmid` has given them up.
+    pub async fn check_removable(&self, vmid: Vmid, volumes: &[VolumeId]) -> Result<(), Error> {
+        if volumes.is_empty() {
+            return Ok(());
+        }
+        let users = self.volume_users().await?;
+        volumes.iter().try_for_each(|volume| users.check(volume, Some(vmid)))?;
+        for volume in volumes {
+            let storage =
+                self.storages.storage(volume.storage()).await.map_err(|error| with_remedy(error, volume))?;
+            let volume = volume.clone();
+            storage.call(move |plugin| plugin.check_free(&volume)).await?;
+        }
+        self.check_no_overlays(volumes).await
+    }
+
+    /// Rejects volumes that are the backing file of another image on their storage. This finds linked clones whose
+    /// names do not mention their base, and those that no configuration refers to.
+    pub async fn check_no_overlays(&self, volumes: &[VolumeId]) -> Result<(), Error> {
+        let storages: BTreeSet<&str> = volumes.iter().map(VolumeId::storage).collect();
+        for name in storages {
+            let storage = self.storages.storage(name).await?;
+            let on_it = volumes.iter().filter(|volume| volume.storage() == name);
+            let on_it: BTreeSet<VolumeId> = on_it.cloned().collect();
+            if let Some((base, clone)) = storage.call(move |plugin| plugin.find_linked_clone(&on_it)).await? {
+                let reason = format!("is the base image of {clone}; destroy that linked clone first");
+                return Err(Error::VolumeReferenced { volume: base.to_string(), reason });
+            }
+        }
+        Ok(())
+    }
+
+    /// Rejects a volume that a guest with a process on this node may have open. With `for_import`, a VM that waits
+    /// for its migration does not count: its volumes are still being filled.
+    pub async fn check_not_running(&self, volume: &VolumeId, for_import: bool) -> Result<(), Error> {
+        let file = volume.without_base();
+        let is_it = |reference: &Reference| reference.volume().is_some_and(|one| one.without_base() == file);
+        let owners = self.owners()?;
+        for vmid in owners.running_vmids() {
+            if for_import && owners.is_incoming(vmid) {
+                continue;
+            }
+            // The owner's configuration may have been edited since it started, so only an import trusts it.
+            let uses = (volume.owner() == Some(vmid) && !for_import)
+                || self.active_references(vmid).await?.iter().any(|one| one.is_attached() && is_it(one));
+            if uses {
+                return Err(Error::VolumeInUse(volume.to_string()));
+            }
+        }
+        Ok(())
+    }
+
+    /// The references of a local guest. An incoming VM has no configuration here yet, and an invalid one must not block all
+    /// other guests: both have none.
+    async fn active_references(&self, vmid: Vmid) -> Result<Vec<Reference>, Error> {
+        for kind in GuestKind::ALL {
+            if let Some(file) = self.node.store.get(&self.node.config_path(kind, vmid)).await? {
+                return Ok(VmConfig::parse(&file.content)
+                    .map(|config| references::active(&config))
+                    .unwrap_or_default());
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    /// Deletes a volume that was named explicitly; `false` if there was none. Its owner may still refer to it.
+    pub async fn free_requested(&self, volume: &VolumeId) -> Result<bool, Error> {
+        if volume.is_iso() {
+            let reason = "an ISO image belongs to no guest".to_owned();
+            return Err(Error::InvalidField { field: "volume_id", reason });
+        }
+        self.check_not_running(volume, false).await?;
+        self.volume_users().await?.check(volume, volume.owner())?;
+        self.check_no_overlays(std::slice::from_ref(volume)).await?;
+        self.remove(volume).await
+    }
+
+    /// Deletes volumes that a guest has given up. Returns each with whether it existed, or why it was kept.
+    pub async fn free(&self, volumes: &[VolumeId]) -> Result<Vec<(VolumeId, Result<bool, Error>)>, Error> {
+        self.free_volumes(volumes, false).await
+    }
+
+    /// Like [`Self::free`]. With `are_closed`, the caller knows that no running guest has those open that are unreferenced.
+    pub async fn free_volumes(
+        &self,
+        volumes: &[VolumeId],
+        are_closed: bool,
+    ) -> Result<Vec<(VolumeId, Result<bool, Error>)>, Error> {
+        if volumes.is_empty() {
+            return Ok(Vec::new());
+        }
+        let users = self.volume_users().await?;
+        // One scan of each storage suffices unless it finds something.
+        let has_no_overlays = self.check_no_overlays(volumes).await.is_ok();
+        let mut outcomes = Vec::new();
+        for volume in volumes {
+            let outcome = async {
+                users.check(volume, None)?;
+                if !are_closed {
+                    self.check_not_running(volume, false).await?;
+                }
+                if !has_no_overlays {
+                    self.check_no_overlays(std::slice::from_ref(volume)).await?;
+                }
+                self.remove(volume).await
+            };
+            outcomes.push((volume.clone(), outcome.await));
+        }
+        Ok(outcomes)
+    }
+
+    /// The same as text: the volumes that were deleted, and a reason for each that was not.
+    pub async fn free_and_report(&self, volumes: &[VolumeId]) -> (Vec<String>, Vec<String>) {
+        let reason = |volume: &VolumeId, error: &Error| format!("{volume}: {}", chain(error));
+        let outcomes = match self.free(volumes).await {
+            Ok(outcomes) => outcomes,
+            Err(error) => return (Vec::new(), volumes.iter().map(|volume| reason(volume, &error)).collect()),
+        };
+        let (mut freed, mut left) = (Vec::new(), Vec::new());
+        for (volume, outcome) in outcomes {
+            match outcome {
+                Ok(true) => freed.push(volume.to_string()),
+                Ok(false) => {}
+                Err(error) => left.push(reason(&volume, &error)),
+            }
+        }
+        (freed, left)
+    }
+
+    /// Deletes generated volumes that a configuration has just dropped, unless a guest refers to them. A failure is logged.
+    pub async fn discard(&self, volumes: &[VolumeId]) {
+        for volume in volumes {
+            let removed = async {
+                let is_unused = self.volume_users().await?.check(volume, None).is_ok();
+                if is_unused { self.remove(volume).await } else { Ok(false) }
+            };
+            if let Err(error) = removed.await {
+                tracing::warn!(%volume, %error, "cannot delete an unused volume");
+            }
+        }
+    }
+
+    /// A guest's volumes on this node's storages that no configuration refers to.
+    pub async fn unreferenced(&self, vmid: Vmid) -> Result<Vec<VolumeId>, Error> {
+        let users = self.volume_users().await?;
+        let mut found = Vec::new();
+        for entry in users.storages.all() {
+            let holds_guests = entry.content().iter().any(|content| matches!(*content, "images" | "rootdir"));
+            match self.storages.storage(&entry.name).await {
+                Ok(storage) => found.extend(storage.call(move |plugin| plugin.list(Some(vmid))).await?),
+                Err(error) if holds_guests && self.storages.is_meant_to_use(entry) => return Err(error),
+                Err(_) => {}
+            }
+        }
+        found.retain(|volume| users.check(volume, None).is_ok());
+        Ok(found)
+    }
+
+    async fn remove(&self, volume: &VolumeId) -> Result<bool, Error> {
+        let existed = self.storages.with_plugin(volume, |plugin, volume| plugin.free(volume)).await?;
+        if existed {
+            tracing::info!(%volume, "volume deleted");
+        }
+        Ok(existed)
+    }
+}
+
+/// Adds to a storage's error how to delete a guest whose storage is gone for good.
+fn with_remedy(error: Error, volume: &VolumeId) -> Error {
+    let (name, cause) = match error {
+        Error::StorageUnknown(name) => (name, "it is not in storage.cfg".to_owned()),
+        Error::StorageUnusable { name, reason } => (name, reason),
+        other => return other,
+    };
+    let remedy =
+        format!("if it is gone for good, remove the lines with {volume} from the guest's configuration");
+    Error::StorageUnusable { name, reason: format!("{cause}; {remedy}") }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::testing::{FakeStore, Running, volumes};
+
+    #[tokio::test]
+    async fn a_volume_is_not_freed_while_a_guest_may_have_it_open() {
+        let (configd, owners) = (FakeStore::default(), Arc::new(Running("100".parse().unwrap())));
+        configd.put("nodes/hp1/qemu-server/100.conf", "scsi0: local:101/borrowed.raw\n");
+        let (_root, volumes) = volumes("hp1", &configd, Arc::downgrade(&owners));
+        let free = async |id: &str| volumes.free_requested(&id.parse().unwrap()).await;
+        for id in ["local:100/own.raw", "local:101/borrowed.raw"] {
+            assert!(matches!(free(id).await, Err(Error::VolumeInUse(_))), "{id}");
+        }
+        assert!(!free("local:101/missing.raw").await.unwrap());
+
+        drop(owners);
+        assert_eq!(free("local:100/own.raw").await.unwrap_err().to_string(), "guestd is stopping; retry");
+    }
+}

@@ -1,0 +1,261 @@
+//! The agent's lease: renewals, exemptions, and the decision which guests continue after an expiry.
+//!
+//! A renewal is a compare-and-swap of `nodes/NODE/lrm_status`. Once acknowledged, it grants a lease for its lifetime,
+//! counted from *before* it was sent. An unacknowledged renewal may still have been applied. So the local lease never lasts
+//! longer, and never exempts more guests, than any renewal that a manager may have seen: a restriction takes effect before
+//! the write, and an extension after the acknowledgement. A conflict means that a manager wrote the file first.
+//!
+//! A long lease or an exemption ends in two steps, so that a failed renewal costs the guests nothing. Renewals repeat it until
+//! one is acknowledged. Only then is it withdrawn.
+//!
+//! A renewal that is sent after the expiry begins a new epoch. A takeover deletes the guest's lease, and none can follow the
+//! renewal within its lifetime. So the guests whose lease this node holds *after* the acknowledgement continue, and no others.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use super::{Agent, Fencing, Output, Quorum, WriteResult};
+use crate::{
+    files::{Edit, Files},
+    sid::Sid,
+    status::{self, AgentState, AgentStatus, Mode},
+    times::{IDLE, Moment, RENEW, RESTART, RESUME_DELAY, START},
+};
+
+/// How long renewals stay small after the config store had no room for one.
+const SHRINK_TIME: Duration = Duration::from_secs(30);
+
+/// The guests of a renewal.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Guests {
+    /// They have a guard, or get one when they start.
+    pub(super) covered: BTreeSet<Sid>,
+    /// The node needs a lease for them.
+    pub(super) dependent: BTreeSet<Sid>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Renewal {
+    pub(super) sent: Moment,
+    epoch: u64,
+    /// The lifetime of the local lease. The status may publish a longer one.
+    lifetime: Duration,
+    pub(super) covered: BTreeSet<Sid>,
+    pub(super) status: AgentStatus,
+}
+
+impl Agent {
+    /// Ends the local lease if a manager has fenced this node while it still appears valid.
+    pub(super) fn notice_fence(&mut self, now: Moment, files: &Files, outputs: &mut Vec<Output>) {
+        // After a merge, the fence may have the same version as a discarded renewal.
+        let is_fenced = files.agent(&self.name).is_some_and(|(agent, version)| {
+            agent.state == AgentState::Fenced && version >= self.acknowledged
+        });
+        if is_fenced && !self.lease.left(now).is_zero() {
+            self.lease.until = Duration::ZERO;
+            self.last = None;
+            outputs.push(Output::PublishLease(self.lease.clone()));
+        }
+    }
+
+    /// Revokes the guests that a merge has given to another node, and kills all revoked ones.
+    pub(super) fn kill_revoked(&mut self, now: Moment, files: &Files, outputs: &mut Vec<Output>) {
+        let before = self.lease.revoked.clone();
+        self.lease.revoked.retain(|sid| self.processes.contains_key(sid));
+        let lost: Vec<Sid> =
+            self.guards().filter(|sid| self.merge.has_lost(&self.name, *sid, files)).collect();
+        self.revoke(lost, Fencing::TakenOver);
+        self.merge.expire(now);
+        if self.lease.revoked != before {
+            outputs.push(Output::PublishLease(self.lease.clone()));
+        }
+        // Each result starts a round, so unpaced kills would multiply while guestd is down.
+        if !self.lease.revoked.is_empty() && self.last_kill.is_none_or(|last| now >= last + RENEW) {
+            self.last_kill = Some(now);
+            outputs.extend(self.lease.revoked.iter().copied().map(Output::Kill));
+        }
+    }
+
+    fn revoke(&mut self, sids: Vec<Sid>, cause: Fencing) {
+        for sid in sids {
+            if self.lease.revoked.insert(sid) {
+                self.expiry.revoke(sid, cause);
+            }
+        }
+    }
+
+    /// The guests whose process has a guard.
+    pub(super) fn guards(&self) -> impl Iterator<Item = Sid> {
+        self.processes.iter().filter(|(_, process)| process.guarded).map(|(sid, _)| *sid)
+    }
+
+    /// The guests that are to outlive the lease.
+    fn exempt(&self, now: Moment, files: &Files, guests: &Guests) -> BTreeSet<Sid> {
+        let exempts_all = self.mode == Mode::Restart || files.disarm().is_some();
+        let may_withdraw = self.last.is_some() && self.lease.left(now) > START;
+        let is_exempt = |sid: &Sid| {
+            exempts_all
+                || self.pinned.contains(&sid.vmid())
+                || (!may_withdraw && self.lease.exempt.contains(sid))
+        };
+        guests.dependent.iter().copied().filter(is_exempt).collect()
+    }
+
+    /// Sends a renewal if one is due or the status has changed.
+    pub(super) fn renew(
+        &mut self,
+        now: Moment,
+        files: &Files,
+        guests: Guests,
+        clock: u64,
+        outputs: &mut Vec<Output>,
+    ) {
+        let (state, lifetime, interval) = match self.mode {
+            _ if guests.dependent.is_empty() && self.lease.guarded.is_empty() => {
+                (AgentState::WaitForAgentLock, Duration::ZERO, IDLE)
+            }
+            // Guards of release 0.2.0 know no exemption.
+            Mode::Restart => (AgentState::Active, RESTART, RENEW),
+            _ => (AgentState::Active, self.lifetime, RENEW),
+        };
+        let published = match state {
+            AgentState::Active => lifetime.max(self.lease.left(now)) + self.fence_delay,
+            _ => lifetime,
+        };
+        let exempt = self.exempt(now, files, &guests);
+        let mut status = AgentStatus {
+            state,
+            mode: self.mode,
+            leaving: self.leaving,
+            timestamp: clock,
+            lifetime_ms: published.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u64::MAX),
+            guarded: &guests.covered - &exempt,
+            disarmed: files.disarm().is_some() && exempt.is_subset(&self.lease.exempt),
+            exempt,
+            unsuspendable: self.unsuspendable.clone(),
+            killed: self.expiry.killed.clone(),
+            results: self.results.clone(),
+            waiting: self.waiting.clone(),
+            containers: files.resources().keys().any(|sid| sid.is_container()),
+            other: files.agent(&self.name).map(|(old, _)| old.other.clone()).unwrap_or_default(),
+        };
+        self.shrink(now, files, &mut status);
+        let mut covered = guests.covered;
+        covered.retain(|sid| status.guarded.contains(sid) || status.exempt.contains(sid));
+        let is_due = self.last.as_ref().is_none_or(|last| {
+            let same =
+                AgentStatus { timestamp: clock, ..last.status.clone() } == status && last.covered == covered;
+            !same || now.saturating_sub(last.sent) >= interval
+        });
+        if !is_due {
+            return;
+        }
+        let before = self.lease.clone();
+        self.lease.until = before.until.min(now + published.saturating_sub(self.fence_delay));
+        self.lease.guarded.extend(&covered);
+        self.lease.exempt.retain(|sid| !status.guarded.contains(sid));
+        if self.lease != before {
+            outputs.push(Output::PublishLease(self.lease.clone()));
+        }
+        let path = status::agent_path(&self.name);
+        let expected = files.version(&path).max(self.version);
+        outputs.push(Output::Write(Edit::Put { path, text: status::print(&status), expected }));
+        let epoch = self.lease.epoch + u64::from(self.lease.left(now).is_zero());
+        self.pending_renewal = Some(Renewal { sent: now, epoch, lifetime, covered, status });
+    }
+
+    /// After a renewal that found no room, omits all messages; after a second one, also all new guests and results.
+    fn shrink(&mut self, now: Moment, files: &Files, status: &mut AgentStatus) {
+        self.no_room.take_if(|(_, at)| now >= *at + SHRINK_TIME);
+        let Some((count, _)) = self.no_room else { return };
+        status.waiting.clear();
+        status.unsuspendable.clear();
+        status.killed.clear();
+        status.results.values_mut().for_each(|result| result.message.clear());
+        if let Some((stored, _)) = files.agent(&self.name).filter(|_| count > 1) {
+            let is_stored = |sid: &Sid| stored.guarded.contains(sid) || stored.exempt.contains(sid);
+            status.guarded.retain(is_stored);
+            status.exempt.retain(is_stored);
+            status.results.retain(|uid, _| stored.results.contains_key(uid));
+        }
+    }
+
+    /// Processes the result of the pending renewal.
+    #[must_use]
+    pub fn handle_write_result(&mut self, written: WriteResult) -> Vec<Output> {
+        let Some(renewal) = self.pending_renewal.take() else { return Vec::new() };
+        if written == WriteResult::NoRoom {
+            self.no_room = Some((self.no_room.map_or(1, |(count, _)| count.saturating_add(1)), renewal.sent));
+        }
+        let WriteResult::Acknowledged(version) = written else {
+            // Retry with the version of the next snapshot.
+            self.version = 0;
+            self.last = None;
+            return Vec::new();
+        };
+        (self.version, self.acknowledged) = (version, version);
+        // No guard is armed in epoch 0, or on an idle node.
+        if renewal.epoch == self.lease.epoch
+            || self.lease.epoch == 0
+            || renewal.status.state != AgentState::Active
+        {
+            return self.grant(renewal, &BTreeSet::new());
+        }
+        self.pending_renewal = Some(renewal);
+        vec![Output::ReadLeases(self.processes.keys().chain(&self.lease.guarded).copied().collect())]
+    }
+
+    /// Processes the result of [`Output::ReadLeases`]: the guests whose lease this node holds, or `None` if a read failed.
+    #[must_use]
+    pub fn handle_leases(&mut self, held: Option<BTreeSet<Sid>>) -> Vec<Output> {
+        let (Some(renewal), Some(mut held)) = (self.pending_renewal.take(), held) else {
+            self.last = None;
+            return Vec::new();
+        };
+        self.revoke(self.guards().filter(|sid| !held.contains(sid)).collect(), Fencing::TakenOver);
+        // The absent nodes may have run a guest before they failed. Its old memory would then corrupt its disks.
+        if self.merge.quorum() == (Quorum::Overridden { may_be_stale: true }) && !self.lease.overridden {
+            held.retain(|sid| self.lease.exempt.contains(sid));
+            self.revoke(self.guards().filter(|sid| !held.contains(sid)).collect(), Fencing::Unproven);
+        }
+        let resumes = self.guards().any(|sid| held.contains(&sid) && !self.lease.exempt.contains(&sid));
+        let waits = match self.merge.quorum() {
+            _ if !resumes => false,
+            // It is not known yet whether an override has made the write possible.
+            Quorum::None => true,
+            // An absent node may be about to return with a history that wins. A stopping agent cannot wait for that.
+            Quorum::Partial => {
+                self.mode == Mode::Active
+                    && renewal.sent < *self.resume_at.get_or_insert(renewal.sent + RESUME_DELAY)
+            }
+            Quorum::Overridden { .. } | Quorum::WholePair | Quorum::Other => false,
+        };
+        if !waits {
+            return self.grant(renewal, &held);
+        }
+        self.record_override();
+        self.last = Some(renewal);
+        vec![Output::PublishLease(self.lease.clone())]
+    }
+
+    /// Records whether a renewal was acknowledged under an override. That is unknown if quorum was lost right afterwards.
+    fn record_override(&mut self) {
+        if self.merge.quorum() != Quorum::None {
+            self.lease.overridden = matches!(self.merge.quorum(), Quorum::Overridden { .. });
+        }
+    }
+
+    /// Publishes the lease of an acknowledged renewal. In a new epoch, only the guests in `held` continue.
+    fn grant(&mut self, renewal: Renewal, held: &BTreeSet<Sid>) -> Vec<Output> {
+        if renewal.epoch != self.lease.epoch {
+            self.lease.continued = held.iter().map(|sid| (*sid, self.lease.oldest_epoch(*sid))).collect();
+            self.lease.epoch = renewal.epoch;
+        }
+        self.record_override();
+        self.lease.until = renewal.sent + renewal.lifetime;
+        self.lease.guarded.clone_from(&renewal.covered);
+        self.lease.exempt.clone_from(&renewal.status.exempt);
+        self.lease.revocable = self.is_revocable;
+        (self.last, self.resume_at) = (Some(renewal), None);
+        vec![Output::PublishLease(self.lease.clone())]
+    }
+}

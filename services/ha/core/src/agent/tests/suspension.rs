@@ -1,0 +1,160 @@
+//! The verdict for a running guest through expiries, exemptions and restarts of the agent.
+
+use quorate_formats::ha::disarm::{self, Disarm};
+
+use super::*;
+use crate::local_lease::Verdict;
+
+/// hp1, on which guest 100 has run since epoch 7. Its lease ends at 108 s.
+struct Host {
+    agent: Agent,
+    files: Files,
+}
+
+impl Host {
+    fn new() -> Self {
+        let lease = LocalLease { until: 108 * S, epoch: 7, guarded: [sid()].into(), ..LocalLease::default() };
+        let mut files = files(State::Started);
+        files.write("priv/lease/100", "node: hp1\nsince: 1\n");
+        Self { agent: Agent::new("hp1", LEASE, lease), files }
+    }
+
+    fn round(&mut self, now: u32) -> Vec<Output> {
+        self.agent.round(now * S, &self.files, &BTreeMap::from([(sid(), Process { guarded: true })]), 0)
+    }
+
+    fn renew(&mut self, now: u32) -> Verdict {
+        let outputs = self.round(now);
+        renewed(&mut self.agent, &mut self.files, &outputs).verdict(sid(), 7, now * S)
+    }
+
+    fn fail(&mut self, now: u32, result: WriteResult) -> Verdict {
+        self.round(now);
+        assert_eq!(self.agent.handle_write_result(result), []);
+        self.agent.lease().verdict(sid(), 7, now * S)
+    }
+
+    fn restart(&mut self) {
+        self.agent = Agent::new("hp1", LEASE, LocalLease::parse(&self.agent.lease().print()));
+    }
+
+    fn status(&self) -> &AgentStatus {
+        self.files.agent("hp1").unwrap().0
+    }
+}
+
+#[test]
+fn a_guest_continues_after_each_expiry_also_across_restarts_of_the_agent() {
+    let mut host = Host::new();
+    for now in [120, 4000, 8000] {
+        assert_eq!(host.fail(now - 1, WriteResult::Unknown), Verdict::Suspend);
+        host.restart();
+        assert_eq!([now, now + 2].map(|now| host.renew(now)), [Verdict::Run(LEASE); 2]);
+        assert_eq!(
+            Vec::from_iter(host.agent.take_events().into_keys()),
+            [Fencing::Fenced, Fencing::Continued]
+        );
+    }
+}
+
+#[test]
+fn a_guest_that_was_taken_over_is_killed_even_if_its_lease_returns() {
+    let mut host = Host::new();
+    host.files.set("priv/lease/100", None);
+    assert_eq!(host.renew(120), Verdict::Kill);
+    let kills = [120, 121, 122].map(|now| host.round(now).contains(&Output::Kill(sid())));
+    assert_eq!(kills, [true, false, true], "a failed kill is not repeated at once");
+
+    host.restart();
+    host.files.write("priv/lease/100", "node: hp1\nsince: 2\n");
+    assert_eq!(host.renew(200), Verdict::Kill);
+}
+
+#[test]
+fn a_guest_stays_suspended_while_its_lease_is_unreadable_or_nodes_may_still_return() {
+    let mut host = Host::new();
+    host.round(118);
+    assert_eq!(
+        host.agent.handle_write_result(WriteResult::Acknowledged(0)),
+        [Output::ReadLeases([sid()].into())]
+    );
+    assert_eq!(host.agent.handle_leases(None), []);
+    host.agent.set_quorum(120 * S, Quorum::Partial);
+    assert_eq!(
+        [120, 128, 130].map(|now| host.renew(now)),
+        [Verdict::Suspend, Verdict::Suspend, Verdict::Run(LEASE)]
+    );
+}
+
+#[test]
+fn under_an_override_a_guest_continues_only_if_the_absent_nodes_cannot_have_run_it() {
+    for (since, may_be_stale, verdict) in
+        [(200, true, Verdict::Kill), (200, false, Verdict::Run(LEASE)), (100, true, Verdict::Run(LEASE))]
+    {
+        let mut host = Host::new();
+        host.agent.set_quorum(since * S, Quorum::Overridden { may_be_stale });
+        assert_eq!([since, 300].map(|now| host.renew(now)), [verdict; 2]);
+    }
+}
+
+#[test]
+fn an_exemption_begins_after_its_write_and_ends_before_the_write_that_withdraws_it() {
+    let causes: [fn(&mut Host); 3] = [
+        |host| host.agent.set_pinned([100].into()),
+        |host| host.agent.set_mode(Mode::Restart),
+        |host| host.files.write(disarm::PATH, &Disarm::Freeze.print()),
+    ];
+    for exempt in causes {
+        let mut host = Host::new();
+        exempt(&mut host);
+        assert_eq!(host.fail(100, WriteResult::Unknown), Verdict::Run(8 * S));
+        assert_eq!(host.renew(101), Verdict::Exempt);
+        assert!(host.status().guarded.is_empty(), "a manager of any release would take it over");
+
+        host.restart();
+        host.files.set(disarm::PATH, None);
+        assert_eq!(host.fail(5000, WriteResult::Unknown), Verdict::Exempt);
+        assert_eq!(host.renew(5001), Verdict::Exempt);
+        assert_eq!(host.fail(5001, WriteResult::Unknown), Verdict::Run(LEASE));
+    }
+}
+
+#[test]
+fn a_status_that_finds_no_room_shrinks_to_what_is_stored() {
+    let mut host = Host::new();
+    host.renew(100);
+    let stored = host.status().clone();
+    host.agent.record_result(sid(), "1", Err("ü".repeat(1 << 20)));
+    assert_eq!(host.agent.results["1"].message.chars().count(), MESSAGE_MAX + 3);
+    host.fail(101, WriteResult::NoRoom);
+    host.fail(102, WriteResult::NoRoom);
+    assert_eq!((host.renew(103), host.status()), (Verdict::Run(LEASE), &stored));
+    host.renew(140);
+    assert_eq!(host.status().results["1"].exit_code, 1);
+}
+
+#[test]
+fn a_repeated_override_continues_a_guest_unless_other_nodes_had_returned() {
+    let overridden = Quorum::Overridden { may_be_stale: true };
+    for (at, quorum, verdict) in
+        [(102, Quorum::None, Verdict::Run(LEASE)), (200, Quorum::Partial, Verdict::Kill)]
+    {
+        let mut host = Host::new();
+        let verdicts = [(100, overridden), (at, quorum), (300, overridden)].map(|(now, quorum)| {
+            host.agent.set_quorum(now * S, quorum);
+            host.renew(now)
+        });
+        assert_eq!(verdicts[2], verdict, "{quorum:?}");
+    }
+}
+
+#[test]
+fn a_fence_from_another_history_is_noticed_at_the_version_of_the_last_renewal() {
+    let (mut host, path) = (Host::new(), status::agent_path("hp1"));
+    host.renew(100);
+    let text = status::print(&AgentStatus { state: AgentState::Fenced, ..host.status().clone() });
+    let version = host.files.version(&path);
+    host.files.set(&path, Some(crate::File { text: text.into(), version }));
+    host.files.set("priv/lease/100", None);
+    assert_eq!(host.renew(102), Verdict::Kill);
+}

@@ -1,0 +1,178 @@
+//! The guard's view of a VM: freezing its QEMU and swtpm, and the cases in which it must be killed instead.
+
+use std::{
+    fs, io,
+    os::fd::OwnedFd,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use quorate_formats::{guest::runtime::RuntimeFiles, ha::local_lease::Moment};
+use rustix::process::{Pid, Signal};
+use tokio::io::unix::AsyncFd;
+
+use crate::{
+    images::OpenFiles,
+    log,
+    notes::Notes,
+    process::{Activity, Process, proc_dir},
+    register,
+};
+
+/// The time that QEMU gets to stop. A kill after it still precedes the takeover and the shortest watchdog timeout.
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What decides, besides the VM itself, whether it can stay suspended.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Conditions {
+    /// The node has a watchdog, which resets it for a write that is stuck in the kernel.
+    pub(crate) has_watchdog: bool,
+    /// Every node that could take the VM over revokes its suspension notes.
+    pub(crate) peers_revoke: bool,
+}
+
+/// A guarded VM.
+pub(crate) struct Vm {
+    vmid: u32,
+    directory: PathBuf,
+    qemu: Process,
+    swtpm: Option<Process>,
+    exit: AsyncFd<OwnedFd>,
+    /// This guard or its predecessor has frozen it.
+    is_frozen: bool,
+    /// Since when it should be frozen, and is not verified to be.
+    unverified_since: Option<Moment>,
+    /// Exists once QEMU can open and lock no more files.
+    suspension: Option<(OpenFiles, Notes)>,
+}
+
+impl Vm {
+    pub(crate) fn open(directory: &Path, vmid: u32) -> io::Result<Self> {
+        let files = RuntimeFiles(directory);
+        let missing = || io::Error::new(io::ErrorKind::NotFound, "the guest's QEMU is not running");
+        let qemu = Process::open(&files.pid(), &files.mark())?.ok_or_else(missing)?;
+        Ok(Self {
+            vmid,
+            directory: directory.to_owned(),
+            exit: register(qemu.descriptor.try_clone()?)?,
+            qemu,
+            swtpm: Process::open(&files.tpm_pid(), &files.tpm_mark())?,
+            is_frozen: files.frozen().exists(),
+            unverified_since: None,
+            suspension: None,
+        })
+    }
+
+    /// Freezes the VM, or checks that it still is frozen. The error is the cause for which it must be killed.
+    pub(crate) fn freeze(&mut self, now: Moment, conditions: Conditions) -> Result<(), String> {
+        let activity = self.qemu.stop();
+        self.signal_swtpm(Signal::STOP);
+        if !self.is_frozen {
+            self.is_frozen = true;
+            let recorded = fs::write(RuntimeFiles(&self.directory).frozen(), "");
+            recorded.map_err(|error| format!("its suspension cannot be recorded: {error}"))?;
+            log(&format!(
+                "at {} ms the lease of this node has ended; fencing: freezing the VM",
+                now.as_millis()
+            ));
+        }
+        if self.qemu.has_pending_sigterm() {
+            return Err("its QEMU has received SIGTERM, and would write while it quits".to_owned());
+        }
+        if self.suspension.is_none() && activity != Activity::Running {
+            self.freeze_scope(true);
+            let started = OpenFiles::of(self.qemu.pid, &self.directory)
+                .and_then(|files| Notes::start(&files.images, self.vmid).map(|notes| (files, notes)));
+            self.suspension = Some(started.map_err(|error| format!("its disks cannot be watched: {error}"))?);
+        }
+        self.verify(now, activity, conditions)?;
+        self.kill_cause(conditions).map_or(Ok(()), Err)
+    }
+
+    fn verify(&mut self, now: Moment, activity: Activity, conditions: Conditions) -> Result<(), String> {
+        let is_protected =
+            || self.suspension.as_ref().is_some_and(|(files, _)| files.are_locked_on_servers(self.qemu.pid));
+        let problem = match activity {
+            Activity::Running => "its QEMU did not stop in time",
+            Activity::Stopping if conditions.has_watchdog && !is_protected() => {
+                "its QEMU waits for a storage, for which the watchdog would reset the node"
+            }
+            Activity::Stopping | Activity::Stopped => {
+                self.unverified_since = None;
+                return Ok(());
+            }
+        };
+        let is_overdue = now >= *self.unverified_since.get_or_insert(now) + STOP_TIMEOUT;
+        if is_overdue { Err(problem.to_owned()) } else { Ok(()) }
+    }
+
+    fn kill_cause(&self, conditions: Conditions) -> Option<String> {
+        let (files, notes) = self.suspension.as_ref()?;
+        if files.has_passthrough {
+            return Some("a passed-through PCI device cannot be suspended".to_owned());
+        }
+        let mut locked = files.images.iter().filter(|image| image.blocks_takeover());
+        match locked.find(|image| !conditions.peers_revoke || !image.is_volume()) {
+            Some(image) => Some(format!(
+                "its lock on {} would block a takeover, and not every node can revoke it",
+                image.path.display()
+            )),
+            None => notes.kill_cause(),
+        }
+    }
+
+    /// Lets a frozen VM's processes continue.
+    pub(crate) fn thaw(&mut self, now: Moment) {
+        if !std::mem::take(&mut self.is_frozen) {
+            return;
+        }
+        (self.suspension, self.unverified_since) = (None, None);
+        self.freeze_scope(false);
+        self.signal_swtpm(Signal::CONT);
+        self.qemu.signal(Signal::CONT);
+        let _ = fs::remove_file(RuntimeFiles(&self.directory).frozen());
+        log(&format!("at {} ms the lease of this node continues; thawing the VM", now.as_millis()));
+    }
+
+    /// Kills swtpm first, because it saves its state when QEMU disconnects.
+    pub(crate) fn kill(&self) {
+        self.signal_swtpm(Signal::KILL);
+        self.qemu.signal(Signal::KILL);
+    }
+
+    /// Waits for the exit of QEMU, and cleans up after a suspension.
+    pub(crate) async fn exited(&mut self) {
+        let _ = self.exit.readable().await;
+        if self.is_frozen {
+            self.signal_swtpm(Signal::KILL);
+        }
+        if let Some((_, notes)) = self.suspension.take() {
+            notes.remove();
+        }
+    }
+
+    fn signal_swtpm(&self, signal: Signal) {
+        if let Some(swtpm) = &self.swtpm {
+            swtpm.signal(signal);
+        }
+    }
+
+    /// systemd stops a scope with SIGTERM and SIGCONT, which a frozen cgroup holds back.
+    fn freeze_scope(&self, is_frozen: bool) {
+        if let Some(freezer) = scope_freezer(self.qemu.pid, self.vmid)
+            && let Err(error) = fs::write(&freezer, if is_frozen { "1" } else { "0" })
+        {
+            log(&format!("cannot write {}: {error}", freezer.display()));
+        }
+    }
+}
+
+/// The freezer of cgroup 2, if the VM has its own systemd scope.
+fn scope_freezer(qemu: Pid, vmid: u32) -> Option<PathBuf> {
+    let cgroups = fs::read_to_string(proc_dir(qemu).join("cgroup")).ok()?;
+    let cgroup = cgroups.lines().find_map(|line| line.strip_prefix("0::/"))?;
+    let (_, suffix) = cgroup.split_once(&format!("guests.slice/guest-vm-{vmid}"))?;
+    let files = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"]
+        .map(|root| Path::new(root).join(cgroup).join("cgroup.freeze"));
+    files.into_iter().find(|file| suffix.starts_with(['.', '-']) && file.exists())
+}

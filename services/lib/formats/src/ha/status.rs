@@ -1,0 +1,370 @@
+//! `ha/manager_status` and `nodes/NODE/lrm_status`: JSON with the keys of Proxmox VE and some of Quorate's own. Unknown keys
+//! survive a rewrite.
+//!
+//! Release 0.1.0 knows no format versions, and reads a file with `ct:100` in a known key as empty. So the manager's file has its
+//! containers under a key of their own, which that release preserves. An agent's file has them as bare VMIDs in the usual keys,
+//! which that release replaces: after a downgrade, no stale claim that a container is guarded may remain.
+
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use serde::{Deserialize, Serialize, Serializer, de::DeserializeOwned};
+use serde_json::{Map, Value};
+
+use super::Sid;
+use crate::paths;
+
+/// The path of the manager's status.
+pub const MANAGER: &str = paths::HA_MANAGER_STATUS;
+
+/// The path of an agent's status.
+#[must_use]
+pub fn agent_path(node: &str) -> String {
+    format!("nodes/{node}/lrm_status")
+}
+
+/// The state of a resource, as decided by the manager.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum State {
+    /// Stopped.
+    #[default]
+    Stopped,
+    /// Being stopped.
+    RequestStop,
+    /// Running or being started on its node.
+    Started,
+    /// Being migrated to `target`: live, unless it is [offline](Service::is_offline).
+    Migrate,
+    /// Being stopped, to start on `target`.
+    Relocate,
+    /// Its node is unresponsive, and it may still run there.
+    Fence,
+    /// Known to be stopped, and waiting for a new node.
+    Recovery,
+    /// Left unchanged while its node's agent restarts.
+    Freeze,
+    /// Not managed.
+    Ignored,
+    /// It failed to start on every node that was tried. Requesting `disabled` clears this.
+    Error,
+}
+
+impl State {
+    /// All states.
+    pub const ALL: [Self; 10] = [
+        Self::Stopped,
+        Self::RequestStop,
+        Self::Started,
+        Self::Migrate,
+        Self::Relocate,
+        Self::Fence,
+        Self::Recovery,
+        Self::Freeze,
+        Self::Ignored,
+        Self::Error,
+    ];
+
+    /// The value in the file.
+    #[must_use]
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Stopped => "stopped",
+            Self::RequestStop => "request_stop",
+            Self::Started => "started",
+            Self::Migrate => "migrate",
+            Self::Relocate => "relocate",
+            Self::Fence => "fence",
+            Self::Recovery => "recovery",
+            Self::Freeze => "freeze",
+            Self::Ignored => "ignored",
+            Self::Error => "error",
+        }
+    }
+}
+
+/// The manager's record of a resource.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Service {
+    /// The node that owns it.
+    pub node: String,
+    /// The state.
+    pub state: State,
+    /// The ID of the last command to the node's agent, which the result refers to.
+    pub uid: String,
+    /// The target of a migration or relocation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target: Option<String>,
+    /// The ID of a command that is an offline migration. Older managers would reject the whole file for an unknown [`State`],
+    /// and would keep a flag for their next command.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub offline_uid: Option<String>,
+    /// The node that it left for maintenance or a shutdown, and returns to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub maintenance_node: Option<String>,
+    /// Nodes to which a container is not moved again, because it stopped for the move and then failed to start.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub avoided_nodes: Vec<String>,
+    /// Nodes on which it could not be started.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failed_nodes: Vec<String>,
+    /// It has run under HA and was not stopped on request since, so a start is a restart and tolerates rejected settings.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_run: bool,
+    /// Why the requested state has not been reached; otherwise empty.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub reason: String,
+    /// Unknown keys.
+    #[serde(flatten)]
+    pub other: Map<String, Value>,
+}
+
+impl Service {
+    /// Whether it is being migrated offline, to copy its local volumes: it is stopped, or is stopped for that.
+    #[must_use]
+    pub fn is_offline(&self) -> bool {
+        self.state == State::Migrate && self.offline_uid.as_ref() == Some(&self.uid)
+    }
+}
+
+/// The state of a node, as seen by the manager.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum NodeState {
+    /// Its agent is alive.
+    Online,
+    /// Its resources are moved away, and it receives none.
+    Maintenance,
+    /// Its agent is unresponsive, but its lease may still be valid.
+    Unknown,
+    /// It is fenced: its lease has expired and its resources are recovered.
+    Fence,
+}
+
+/// The manager's file.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ManagerStatus {
+    /// The node of the active manager.
+    #[serde(default)]
+    pub master_node: String,
+    /// The last heartbeat, in Unix seconds by its clock. Informational.
+    #[serde(default)]
+    pub timestamp: u64,
+    /// The ID of the last command.
+    #[serde(default)]
+    pub last_uid: u64,
+    /// All nodes.
+    #[serde(default)]
+    pub node_status: BTreeMap<String, NodeState>,
+    /// Nodes that an operator has put into maintenance.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub maintenance: BTreeSet<String>,
+    /// All resources.
+    #[serde(default)]
+    pub service_status: BTreeMap<Sid, Service>,
+    /// Unknown keys.
+    #[serde(flatten)]
+    pub other: Map<String, Value>,
+}
+
+/// The state of an agent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AgentState {
+    /// Idle, without resources or a lease.
+    #[default]
+    WaitForAgentLock,
+    /// It has a lease.
+    Active,
+    /// The manager has revoked its lease, and its guarded guests are suspended or dead.
+    Fenced,
+}
+
+/// The operating mode of an agent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Mode {
+    /// Normal operation.
+    #[default]
+    Active,
+    /// The agent is restarting, as in an upgrade. Its guests keep running.
+    Restart,
+    /// The host is shutting down. Its guests are recovered elsewhere.
+    Shutdown,
+    /// The host is rebooting. Its guests wait for it.
+    Reboot,
+}
+
+/// The result of a command.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Outcome {
+    /// The guest.
+    #[serde(serialize_with = "serialize_sid")]
+    pub sid: Sid,
+    /// 0 on success.
+    pub exit_code: u8,
+    /// The error message.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub message: String,
+}
+
+/// An agent's status. Only the agent writes it, except that the manager sets [`AgentState::Fenced`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AgentStatus {
+    /// The state.
+    #[serde(default)]
+    pub state: AgentState,
+    /// The operating mode.
+    #[serde(default)]
+    pub mode: Mode,
+    /// The host is shutting down under `shutdown_policy=migrate`, which the manager treats as maintenance. This is not a
+    /// [`Mode`], because older managers reject the whole file for an unknown one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub leaving: bool,
+    /// When it was written, in Unix seconds by the node's clock. Informational.
+    #[serde(default)]
+    pub timestamp: u64,
+    /// How long the node may run its guests from when this was written, in milliseconds.
+    #[serde(default)]
+    pub lifetime_ms: u64,
+    /// Guests that are suspended or killed when the lease expires, or are not running.
+    #[serde(default, serialize_with = "serialize_sids")]
+    pub guarded: BTreeSet<Sid>,
+    /// Guests that outlive the lease. Informational: no manager takes them over because they are not `guarded`.
+    #[serde(default, serialize_with = "serialize_sids", skip_serializing_if = "BTreeSet::is_empty")]
+    pub exempt: BTreeSet<Sid>,
+    /// HA is disarmed, and the node's guards know it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub disarmed: bool,
+    /// The VMIDs of guests that an expiry would kill instead of suspending them, by cause. Informational.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub unsuspendable: BTreeMap<String, BTreeSet<u32>>,
+    /// Guests that the last expiry has killed although no node took them over. Informational.
+    #[serde(default, serialize_with = "serialize_sids", skip_serializing_if = "BTreeSet::is_empty")]
+    pub killed: BTreeSet<Sid>,
+    /// The results of commands, by their IDs.
+    #[serde(default)]
+    pub results: BTreeMap<String, Outcome>,
+    /// Why commands are being retried, by their IDs. Informational.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub waiting: BTreeMap<String, String>,
+    /// The agent manages containers. Written only while a container is an HA resource.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub containers: bool,
+    /// Unknown keys.
+    #[serde(flatten)]
+    pub other: Map<String, Value>,
+}
+
+impl AgentStatus {
+    /// How long the node may run its guests from when this was written.
+    #[must_use]
+    pub fn lifetime(&self) -> Duration {
+        Duration::from_millis(self.lifetime_ms)
+    }
+}
+
+/// The key of the manager's file that holds the containers of [`ManagerStatus::service_status`].
+const CONTAINER_STATUS: &str = "container_status";
+
+/// One of the two status files.
+pub trait StatusFile: Clone + Serialize + DeserializeOwned {
+    /// The form in which it is stored.
+    fn to_stored(&self) -> Cow<'_, Self> {
+        Cow::Borrowed(self)
+    }
+
+    /// Reverses [`Self::to_stored`]; `None` if the file is invalid.
+    fn from_stored(stored: Self) -> Option<Self> {
+        Some(stored)
+    }
+}
+
+impl ManagerStatus {
+    /// Whether it has the record of a container.
+    #[must_use]
+    pub fn has_containers(&self) -> bool {
+        self.service_status.keys().any(|sid| sid.is_container())
+    }
+}
+
+impl StatusFile for ManagerStatus {
+    fn to_stored(&self) -> Cow<'_, Self> {
+        if !self.has_containers() {
+            return Cow::Borrowed(self);
+        }
+        let mut stored = self.clone();
+        let (containers, vms): (BTreeMap<_, _>, _) =
+            std::mem::take(&mut stored.service_status).into_iter().partition(|(sid, _)| sid.is_container());
+        stored.service_status = vms;
+        stored.other.insert(CONTAINER_STATUS.to_owned(), serde_json::json!(containers));
+        Cow::Owned(stored)
+    }
+
+    fn from_stored(mut stored: Self) -> Option<Self> {
+        let Some(containers) = stored.other.remove(CONTAINER_STATUS) else { return Some(stored) };
+        for (sid, service) in serde_json::from_value::<BTreeMap<Sid, Service>>(containers).ok()? {
+            stored.service_status.entry(sid).or_insert(service);
+        }
+        Some(stored)
+    }
+}
+
+impl StatusFile for AgentStatus {}
+
+/// An ID as an agent's file has it: that of a container is its bare VMID.
+fn in_agent_file(sid: Sid) -> String {
+    if sid.is_container() { sid.vmid().to_string() } else { sid.to_string() }
+}
+
+#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+fn serialize_sid<S: Serializer>(sid: &Sid, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(&in_agent_file(*sid))
+}
+
+fn serialize_sids<S: Serializer>(sids: &BTreeSet<Sid>, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_seq(sids.iter().copied().map(in_agent_file))
+}
+
+/// The JSON of a file.
+///
+/// # Panics
+/// Never: strings and numbers are JSON.
+pub fn print(status: &impl StatusFile) -> String {
+    serde_json::to_string(&*status.to_stored()).expect("strings and numbers are JSON")
+}
+
+/// Reads a file; `None` if it is invalid.
+#[must_use]
+pub fn parse<T: StatusFile>(text: &str) -> Option<T> {
+    T::from_stored(serde_json::from_str(text).ok()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn a_file_of_proxmox_ve_is_read_and_its_other_keys_stay() {
+        let text = r#"{"master_node":"hp1","node_status":{"hp1":"online","hp2":"maintenance"},"timestamp":7,
+            "service_status":{"vm:100":{"node":"hp1","state":"request_stop","uid":"a","running":1}},"new":[1]}"#;
+        let status: ManagerStatus = parse(text).unwrap();
+        assert_eq!(status.service_status[&"vm:100".parse().unwrap()].state, State::RequestStop);
+        let printed = print(&status);
+        assert!(printed.contains(r#""running":1"#) && printed.contains(r#""new":[1]"#), "{printed}");
+        assert_eq!(parse::<ManagerStatus>(&printed), Some(status));
+    }
+
+    proptest! {
+        #[test]
+        fn no_text_makes_the_parsers_panic(text in "[\\[\\]{}\":,a-z0-9_ ]{0,80}") {
+            let _ = parse::<ManagerStatus>(&text);
+            let _ = parse::<AgentStatus>(&text);
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! The file formats that Quorate's services share. No I/O.
+//!
+//! Each syntax has one reader and one writer in [`syntax`]; the schemas build on them. Readers accept what Proxmox VE accepts, and
+//! also CRLF or CR line ends, a byte order mark and stray blanks. A rewrite keeps comments and unknown keys. Time is linear in the
+//! input.
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`syntax`] | section config, property string, key-value file, colon records |
+//! | [`paths`] | paths in `/etc/pve` |
+//! | [`guest`] | `qemu-server/VMID.conf`, `lxc/VMID.conf`, guest leases |
+//! | [`storage`] | `storage.cfg` |
+//! | [`content`] | the names of ISO images, templates, snippets and archives on a storage |
+//! | [`jobs`] | `jobs.cfg`, calendar events, the state of backup jobs |
+//! | [`datacenter`] | `datacenter.cfg` |
+//! | [`node_options`] | `nodes/NODE/config` |
+//! | [`users`], [`access`] | `user.cfg`; privileges, roles and their evaluation |
+//! | [`credentials`] | `priv/shadow.cfg`, `priv/tfa.cfg`, `priv/token.cfg`, `domains.cfg` |
+//! | [`ssh_keys`] | `priv/authorized_keys`, `priv/known_hosts` |
+//! | [`resolv_conf`] | the host's `/etc/resolv.conf` |
+//! | [`cpu`] | the host's `/proc/cpuinfo` |
+//! | [`limits`] | `limits.cfg` |
+//! | [`firewall`] | `firewall/*.fw`, `nodes/NODE/host.fw` |
+//! | [`ha`] | `ha/*`, `lrm_status`, the node's HA lease |
+//! | [`floating_address`] | `floating-address.json` |
+//! | [`migration`] | `migrations/VMID.json` |
+//! | [`settings`] | which keys of these files are implemented, ignored or rejected |
+//! | [`cidr`], [`version`] | networks; versions of Quorate, QEMU and machine types |
+
+pub mod access;
+pub mod cidr;
+pub mod content;
+pub mod cpu;
+pub mod credentials;
+pub mod datacenter;
+pub mod firewall;
+pub mod floating_address;
+pub mod guest;
+pub mod ha;
+pub mod jobs;
+pub mod limits;
+pub mod migration;
+pub mod node_options;
+pub mod paths;
+pub mod resolv_conf;
+pub mod settings;
+pub mod ssh_keys;
+pub mod storage;
+pub mod syntax;
+pub mod users;
+pub mod version;

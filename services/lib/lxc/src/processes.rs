@@ -1,0 +1,247 @@
+//! Killing a container.
+//!
+//! The kernel ends all processes of a PID namespace with its init, which is a child of LXC's monitor. Killing only the monitor
+//! is not enough, since an init can clear its parent-death signal. Killing only the init is not enough, since the monitor starts
+//! a new one when the container reboots.
+
+use std::{
+    collections::BTreeSet,
+    fs, io,
+    os::fd::{AsRawFd as _, OwnedFd},
+    path::{Path, PathBuf},
+};
+
+use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+
+use crate::ContainerFiles;
+
+/// The freezer of cgroup 1, whose frozen processes ignore SIGKILL until they are thawed. Those of cgroup 2 do not.
+const FREEZER: &str = "/sys/fs/cgroup/freezer";
+
+/// A process, held by a pidfd, so that a signal never reaches another one with its PID.
+#[derive(Debug)]
+struct Process {
+    pid: u32,
+    descriptor: OwnedFd,
+}
+
+impl Process {
+    fn open(pid: &str) -> Option<Self> {
+        let pid: u32 = pid.trim().parse().ok()?;
+        let descriptor = pidfd_open(Pid::from_raw(pid.try_into().ok()?)?, PidfdFlags::empty()).ok()?;
+        Some(Self { pid, descriptor })
+    }
+
+    /// The process that a PID file names, if it has one of these arguments.
+    fn from_pid_file(path: &Path, marks: &[String]) -> Option<Self> {
+        let process = Self::open(&fs::read_to_string(path).ok()?)?;
+        let is_it = process.read("cmdline").split('\0').any(|word| marks.iter().any(|mark| mark == word));
+        is_it.then_some(process)
+    }
+
+    /// One of its files in `/proc`; empty once it has been reaped.
+    fn read(&self, name: &str) -> String {
+        let content = fs::read(format!("/proc/{}/{name}", self.pid)).unwrap_or_default();
+        let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", self.descriptor.as_raw_fd()));
+        let is_reaped = info.is_ok_and(|info| info.lines().any(|line| line == "Pid:\t-1"));
+        if is_reaped { String::new() } else { String::from_utf8_lossy(&content).into_owned() }
+    }
+
+    /// A field of its `stat`, numbered as in proc(5).
+    fn stat(&self, number: usize) -> Option<String> {
+        Some(self.read("stat").rsplit_once(") ")?.1.split(' ').nth(number - 3)?.to_owned())
+    }
+
+    /// Whether any of its threads has not exited. An init exits after all other processes of its namespace.
+    fn is_alive(&self) -> bool {
+        self.stat(3).is_some_and(|state| state != "Z" && state != "X")
+            || self.stat(20).is_some_and(|threads| threads != "0" && threads != "1")
+    }
+
+    fn signal(&self, signal: Signal) {
+        // It may have exited.
+        let _ = pidfd_send_signal(&self.descriptor, signal);
+    }
+}
+
+/// The processes of a container.
+#[derive(Debug)]
+pub struct Processes {
+    directory: PathBuf,
+    monitor: Process,
+    /// The init, and any hooks of LXC.
+    children: Vec<Process>,
+}
+
+impl Processes {
+    /// Finds the container that has this run directory; `None` if its monitor is not running.
+    #[must_use]
+    pub fn open(directory: &Path) -> Option<Self> {
+        let files = ContainerFiles(directory);
+        let monitor = Process::from_pid_file(&files.pid(), &files.monitor_marks())?;
+        let mut processes = Self { directory: directory.to_owned(), monitor, children: Vec::new() };
+        processes.refresh();
+        Some(processes)
+    }
+
+    /// The monitor's `mountinfo`.
+    pub(crate) fn mounts(&self) -> String {
+        self.monitor.read("mountinfo")
+    }
+
+    /// Looks for a new init. One that is known is still found after the death of the monitor.
+    pub fn refresh(&mut self) {
+        self.children.retain(Process::is_alive);
+        let parent = self.monitor.pid.to_string();
+        for child in
+            self.monitor.read(&format!("task/{parent}/children")).split_whitespace().filter_map(Process::open)
+        {
+            let is_new = self.children.iter().all(|known| known.pid != child.pid);
+            if is_new && child.stat(4).as_ref() == Some(&parent) && child.is_alive() {
+                self.children.push(child);
+            }
+        }
+    }
+
+    /// Whether the monitor is alive.
+    #[must_use]
+    pub fn has_monitor(&self) -> bool {
+        self.monitor.is_alive()
+    }
+
+    /// Whether any process of the container is alive.
+    #[must_use]
+    pub fn is_alive(&self) -> bool {
+        self.has_monitor() || self.children.iter().any(Process::is_alive)
+    }
+
+    /// Kills all processes of the container, including frozen ones, and does not wait for them.
+    pub fn kill(&mut self) {
+        self.refresh();
+        let cgroups: BTreeSet<PathBuf> =
+            self.children.iter().filter_map(|child| freezer_cgroup(&child.read("cgroup"))).collect();
+        for process in self.children.iter().chain([&self.monitor]) {
+            process.signal(Signal::KILL);
+        }
+        for cgroup in cgroups {
+            thaw(cgroup);
+        }
+    }
+
+    /// Freezes or thaws all processes of the container.
+    ///
+    /// # Errors
+    /// If its cgroup cannot be found or written.
+    pub fn set_frozen(&self, frozen: bool) -> io::Result<()> {
+        let control = self.children.iter().find_map(|child| freezer_control(&child.read("cgroup"), frozen));
+        let (path, value) = control.ok_or_else(|| io::Error::other("it has no cgroup named lxc.payload"))?;
+        fs::write(path, value)
+    }
+
+    /// Thaws file systems that are frozen for a copy. Until then, no process that writes to them can die, and they stay mounted.
+    pub fn thaw_file_systems(&self) {
+        let path = ContainerFiles(&self.directory).freezer_pid();
+        if let Some(helper) = Process::from_pid_file(&path, &[path.to_string_lossy().into_owned()]) {
+            helper.signal(Signal::TERM);
+        }
+    }
+}
+
+/// The container's topmost cgroup in the freezer, given the `cgroup` file of one of its processes.
+fn freezer_cgroup(cgroups: &str) -> Option<PathBuf> {
+    let (_, path) = cgroups.lines().find_map(|line| line.split_once(":freezer:/"))?;
+    payload_cgroup(FREEZER, path)
+}
+
+fn payload_cgroup(root: &str, path: &str) -> Option<PathBuf> {
+    let depth = path.split('/').position(|name| name.starts_with("lxc.payload"))?;
+    Some(std::iter::once(root).chain(path.split('/').take(depth + 1)).collect())
+}
+
+/// The file and the value that freeze or thaw the container, with either version of cgroups.
+fn freezer_control(cgroups: &str, frozen: bool) -> Option<(PathBuf, &'static str)> {
+    if let Some(cgroup) = freezer_cgroup(cgroups) {
+        return Some((cgroup.join("freezer.state"), if frozen { "FROZEN" } else { "THAWED" }));
+    }
+    let cgroup =
+        payload_cgroup("/sys/fs/cgroup", cgroups.lines().find_map(|line| line.strip_prefix("0::/"))?)?;
+    Some((cgroup.join("cgroup.freeze"), if frozen { "1" } else { "0" }))
+}
+
+/// Thaws a cgroup and those below it, which the container may have frozen itself.
+fn thaw(cgroup: PathBuf) {
+    let mut pending = vec![cgroup];
+    while let Some(cgroup) = pending.pop() {
+        let _ = fs::write(cgroup.join("freezer.state"), "THAWED");
+        let entries = fs::read_dir(&cgroup).into_iter().flatten().flatten();
+        let below = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+        pending.extend(below.map(|entry| entry.path()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        io::Read as _,
+        process::{Child, Command, Stdio},
+    };
+
+    use super::*;
+
+    /// A process that passes for a monitor, with a child that would survive it. Both hold its standard output open.
+    fn monitor(directory: &Path) -> Child {
+        let files = ContainerFiles(directory);
+        let mut command = Command::new("sh");
+        command.args(["-c", "sleep 600 & echo; wait"]).arg(files.settings()).stdout(Stdio::piped());
+        let mut monitor = command.spawn().unwrap();
+        monitor.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        fs::write(files.pid(), monitor.id().to_string()).unwrap();
+        monitor
+    }
+
+    #[test]
+    fn only_the_cgroup_of_a_container_is_frozen() {
+        let file = PathBuf::from("/sys/fs/cgroup/a.scope/lxc.payload.101/cgroup.freeze");
+        assert_eq!(freezer_control("0::/a.scope/lxc.payload.101/init.scope\n", true), Some((file, "1")));
+        assert_eq!(freezer_control("6:freezer:/\n0::/lxc.monitor.101\n", true), None);
+    }
+
+    #[test]
+    fn an_init_is_killed_with_its_monitor_or_after_it() {
+        for is_orphan in [false, true] {
+            let directory = tempfile::tempdir().unwrap();
+            let mut monitor = monitor(directory.path());
+            let mut processes = Processes::open(directory.path()).unwrap();
+            if is_orphan {
+                monitor.kill().unwrap();
+                monitor.wait().unwrap();
+            }
+            assert_eq!((processes.has_monitor(), processes.is_alive()), (!is_orphan, true));
+            processes.kill();
+            // Returns once both have closed the pipe.
+            assert!(monitor.wait_with_output().unwrap().stdout.is_empty());
+            while processes.is_alive() {
+                std::thread::yield_now();
+            }
+            assert!(Processes::open(directory.path()).is_none());
+        }
+    }
+
+    #[test]
+    fn a_reused_pid_is_not_mistaken_for_the_monitor() {
+        let directory = tempfile::tempdir().unwrap();
+        for pid in [std::process::id().to_string().as_str(), "0", "-1", ""] {
+            fs::write(ContainerFiles(directory.path()).pid(), pid).unwrap();
+            assert!(Processes::open(directory.path()).is_none(), "{pid}");
+        }
+    }
+
+    #[test]
+    fn only_the_cgroup_of_the_container_is_thawed() {
+        let found = freezer_cgroup("7:pids:/x\n6:freezer:/a/lxc.payload.100-1/init.scope\n0::/\n");
+        assert_eq!(found.unwrap(), Path::new("/sys/fs/cgroup/freezer/a/lxc.payload.100-1"));
+        for other in ["6:freezer:/\n", "6:freezer:/lxc.monitor.100\n", "0::/lxc.payload.100\n"] {
+            assert_eq!(freezer_cgroup(other), None, "{other}");
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! Storages and their volumes, behind one [`Plugin`] interface.
+//!
+//! A plugin knows how one type of storage names, creates, copies and deletes volumes. It knows nothing of guests or of the
+//! cluster: the caller decides whether a volume may be changed. Every function here blocks, possibly for as long as a file
+//! server takes to respond, so call it off the async runtime.
+//!
+//! | file | holds |
+//! |---|---|
+//! | `plugin.rs` | the interface |
+//! | `host.rs` | what a plugin needs from its node |
+//! | `tool.rs` | running a tool with a deadline |
+//! | `names.rs` | the names of volumes and snapshots on LVM, ZFS and RBD |
+//! | `dir/` | the plugin for directories, NFS and CIFS |
+//! | `lvm/`, `zfs/` | the plugins for LVM, LVM-thin and ZFS |
+//! | `rbd/` | the plugin for Ceph |
+//! | `content/` | ISO images, templates, snippets and other files of a storage |
+//! | `source.rs` | the source of a copy, and the checks of an untrusted image |
+//! | `write_cache.rs` | writing to NFS without making new processes wait for it |
+//! | `qcow2.rs` | the files that a qcow2 header refers to |
+//! | `qemu_img.rs` | running `qemu-img` |
+//!
+//! To add a type of storage, implement [`Plugin`], return it from [`activate`], and teach
+//! [`VolumeId`](quorate_formats::guest::VolumeId) its volume names.
+
+pub mod content;
+mod dir;
+mod error;
+mod host;
+mod lvm;
+mod names;
+mod plugin;
+mod qcow2;
+mod qemu_img;
+mod rbd;
+mod source;
+mod tool;
+pub mod write_cache;
+mod zfs;
+
+use std::sync::Arc;
+
+use quorate_formats::storage::Storage;
+
+pub use crate::{
+    dir::{check_file, location::Location},
+    error::Error,
+    host::{ClusterLock, Host, LOCK_VALIDITY},
+    plugin::{Image, Name, Observer, Plugin, SnapshotAction, Space, Transfer, Usage},
+    rbd::client::cache_small_writes,
+    source::Source,
+};
+
+/// Verifies that a storage of `storage.cfg` is online, and returns its plugin.
+///
+/// # Errors
+/// [`Error::Unusable`] if it is offline, misconfigured or of an unsupported type.
+pub fn activate(entry: &Storage, host: &Host) -> Result<Arc<dyn Plugin>, Error> {
+    Ok(match entry.kind.as_str() {
+        "lvm" => Arc::new(lvm::Thick::activate(entry, host)?),
+        "lvmthin" => Arc::new(lvm::Thin::activate(entry, host)?),
+        "zfspool" => Arc::new(zfs::Zfs::activate(entry, host)?),
+        "rbd" => Arc::new(rbd::Rbd::activate(entry, host)?),
+        _ => Arc::new(dir::Directory::activate(entry, host)?),
+    })
+}
+
+/// The files of the config store that [`activate`] looks for in [`Host::secrets`]. They need not exist.
+#[must_use]
+pub fn secret_paths(entry: &Storage) -> Vec<String> {
+    match entry.kind.as_str() {
+        "cifs" => vec![dir::share::password_path(entry)],
+        "rbd" => rbd::client::secret_paths(entry).into(),
+        _ => Vec::new(),
+    }
+}

@@ -1,5 +1,0 @@
-//! The plugins that need no particular kernel, linked into one executable. The others are tested in `integration/kernel`.
-
-mod dir;
-mod rbd;
-mod support;
