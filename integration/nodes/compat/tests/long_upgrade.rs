@@ -166,3 +166,31 @@ async fn restore_and_evacuation_work_when_only_one_node_is_upgraded() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: builds the programs of each release"]
+async fn qm_runs_the_steps_whose_request_fields_an_old_node_ignores() {
+    if !has_qemu() {
+        return;
+    }
+    for release in Release::all() {
+        let lab = Lab::stopped(&Setup::default(), &release.programs()).await;
+        nodes::start(&lab).await;
+        lab.form().await;
+        nodes::share_storage(&lab).await;
+        let (upgraded, old_node) = (&lab.node(1).with_bin_dir(&current_programs()), lab.node(2));
+        upgraded.stop().await.expect("the daemons stop");
+        upgraded.start().await.expect("the daemons start");
+        lab.settled(&lab.all()).await;
+        create(old_node, "100", &[]).await;
+        lab.settled(&lab.all()).await;
+
+        ok(upgraded, "qm clone 100 101 --target hp3").await;
+        ok(old_node, "pvecm cfg get nodes/hp3/qemu-server/101.conf --linearizable").await;
+
+        ok(old_node, "ha-manager add vm:100 --state stopped").await;
+        until_prints(upgraded, "ha-manager config", "state stopped").await;
+        ok(upgraded, "qm start 100").await;
+        until_prints(upgraded, "ha-manager config", "state started").await;
+    }
+}
