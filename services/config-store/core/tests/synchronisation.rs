@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use config_store_core::{
-    ChangingRule, Compacted, ConfigPath, ConflictItem, Epoch, Expect, Input, LOG_WINDOW, Level, Message,
-    Operation, QuorumView, RequestError, Signed, Space, State,
+    ChangingRule, Compacted, ConfigPath, ConflictItem, DeviceView, Epoch, Expect, Input, LOG_WINDOW, Level,
+    Message, Operation, QuorumView, RequestError, Signed, Space, State,
 };
 use world::{World, machine_events, node};
 
@@ -380,6 +380,46 @@ fn merged_after_override(level: Level) -> World {
     world.run_until("in sync", 5, |world| world.replica(node(2)).state() == State::Synced);
     together_again(&mut world);
     world
+}
+
+/// Gives the first ring of three nodes the two votes of an `lms` QDevice, under an override.
+fn override_with_device(world: &mut World, expected_votes: u32, tenure: u64) {
+    let (ring, members) = (world.components[0].ring, world.components[0].machines.clone());
+    let configured = world.ids().into_iter().map(|id| (id, 1)).collect();
+    let view = QuorumView {
+        ring,
+        quorate: true,
+        expected_votes,
+        quorum: expected_votes / 2 + 1,
+        votes: members.iter().map(|id| (*id, 1)).collect(),
+        absent: world.ids().into_iter().filter(|id| !members.contains(id)).collect(),
+        changing_rule: None,
+        is_overridden: true,
+        device: Some(DeviceView { configured, votes: 2, tenure: Some(tenure), is_exclusive: true }),
+    };
+    for id in &members {
+        world.machines.get_mut(id).unwrap().view = Some(view.clone());
+    }
+}
+
+#[test]
+fn with_a_qdevice_an_override_does_not_give_up_a_node_that_leaves_later() {
+    // given: nodes 1 and 2 continue without node 3
+    let is_synced = |world: &World| world.replica(node(2)).state() == State::Synced;
+    let mut world = synced(3);
+    apart(&mut world, &[&[1, 2], &[3]]);
+    override_with_device(&mut world, 4, 1);
+    world.run_until("the override is active", 5, is_synced);
+
+    // when: node 2 is alone and gets the vote after a gap, in which node 1 may have written
+    apart(&mut world, &[&[2], &[1], &[3]]);
+    override_with_device(&mut world, 4, 2);
+
+    // then: it waits until the operator gives up node 1 too
+    world.run_until("node 2 waits", 5, |world| world.replica(node(2)).shortfall().unheard == [node(1)]);
+    assert_eq!(world.replica(node(2)).state(), State::NotQuorate);
+    override_with_device(&mut world, 3, 2);
+    world.run_until("the second override is active", 5, is_synced);
 }
 
 #[test]

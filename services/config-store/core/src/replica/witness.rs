@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_types::NodeId;
 
 use super::Replica;
-use crate::{electorate::Electorate, epoch::Epoch, message::MemberState};
+use crate::{electorate::Electorate, epoch::Epoch, lineage::Report, message::MemberState};
 
 impl Replica {
     /// This node's current tenure of the device's vote.
@@ -44,8 +44,10 @@ impl Replica {
         let all_votes = with_device(device.configured.values().copied().map(u64::from).sum());
         let could_be_quorate =
             with_device(absent.clone().map(|(_, votes)| u64::from(*votes)).sum()) > all_votes / 2;
-        let mut reports = states.values().filter_map(|state| state.report.as_ref());
-        if !could_be_quorate || reports.any(|report| report.is_witness || !report.overridden.is_empty()) {
+        let mut reports = states.values().filter_map(|state| state.report.as_deref());
+        // An override from an earlier ring gave up other nodes than those that have left since.
+        let overrides = |report: &Report| report.gives_up && !report.overridden.is_empty();
+        if !could_be_quorate || reports.any(|report| report.is_witness || overrides(report)) {
             return Vec::new();
         }
         let voters = last_voters(states);
