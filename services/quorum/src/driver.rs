@@ -205,7 +205,7 @@ impl Driver {
                 },
                 event = device_event(&mut self.device) => self.handle_device(event),
                 () = until(deadline) => self.tick().await,
-                () = until(expiry) => self.end_override().await,
+                () = until(expiry) => self.end_override("has expired").await,
                 () = shutdown.cancelled() => break,
             }
             self.publish(&health).await;
@@ -327,6 +327,10 @@ impl Driver {
         if self.ring != Ring::Synchronised || self.overridden.is_none() {
             return;
         }
+        if self.overridden.as_ref().is_some_and(Overridden::is_obsolete) {
+            self.end_override("has ended: all nodes have returned").await;
+            return self.publish(health).await;
+        }
         let status = self.published.current();
         let Some(due) = self.overridden.take_if(|it| !it.awaits_members(&status) && it.take_due()) else {
             return;
@@ -341,14 +345,14 @@ impl Driver {
         self.publish(health).await;
     }
 
-    /// The override has expired: what corosync.conf says counts again, on all members.
-    async fn end_override(&mut self) {
+    /// Restores the expected votes of corosync.conf on all members.
+    async fn end_override(&mut self, outcome: &str) {
         self.overridden = None;
         if let Role::Node(cluster) = &self.role {
             let config = cluster.quorum_config();
             tracing::warn!(
                 expected_votes = config.expected_votes,
-                "the override of the expected votes has expired"
+                "the override of the expected votes {outcome}"
             );
             self.feed(Input::Reconfigure(config)).await;
         }
@@ -515,10 +519,10 @@ impl Driver {
     async fn publish(&mut self, health: &Health) {
         let count = self.engine.as_ref().map(Votequorum::status);
         let mut status = self.board.status(&self.role, &self.ring, count.as_ref(), SystemTime::now());
+        status.device = device_status(&self.role, self.device.as_ref(), count.as_ref());
         status.expected_override =
             Overridden::follow(&mut self.overridden, &status, self.role.expected_votes());
         self.override_file.store(&self.role, self.overridden.as_ref());
-        status.device = device_status(&self.role, self.device.as_ref(), count.as_ref());
         let before = self.published.current();
         self.metrics.copy(&before, &status);
         if before.quorate && !status.quorate {

@@ -23,6 +23,8 @@ pub(crate) struct Overridden {
     is_due: bool,
     /// It was in force in a ring that is being rebuilt.
     is_suspended: bool,
+    /// All nodes have returned, and only the QDevice's votes are missing.
+    is_obsolete: bool,
     /// The members when it last counted.
     members: BTreeSet<u32>,
 }
@@ -43,6 +45,7 @@ impl Overridden {
             in_force: false,
             is_due: false,
             is_suspended: false,
+            is_obsolete: false,
             members: BTreeSet::new(),
         }
     }
@@ -102,6 +105,11 @@ impl Overridden {
         self.in_force
     }
 
+    /// Whether it must be ended. Otherwise it would later let a node write alone with the QDevice's vote, whatever it has missed.
+    pub(crate) fn is_obsolete(&self) -> bool {
+        self.is_obsolete
+    }
+
     /// Whether it must be sent again; true only once.
     pub(crate) fn take_due(&mut self) -> bool {
         std::mem::take(&mut self.is_due)
@@ -136,7 +144,11 @@ impl Overridden {
         overridden.is_suspended &= !counts;
         overridden.in_force = counts;
         if counts {
-            overridden.members = members(status);
+            let before = std::mem::replace(&mut overridden.members, members(status));
+            let have_all_returned = overridden.members.len() == status.nodes.len()
+                && (1..status.nodes.len()).contains(&before.len());
+            overridden.is_obsolete |=
+                have_all_returned && status.device.is_some() && status.total_votes > configured / 2;
         }
         let counts = counts || overridden.is_suspended;
         counts.then(|| ExpectedOverride {
@@ -149,7 +161,7 @@ impl Overridden {
 
 #[cfg(test)]
 mod tests {
-    use quorate_proto::quorum::v1::QuorumNode;
+    use quorate_proto::quorum::v1::{QuorumDevice, QuorumNode};
 
     use super::*;
 
@@ -174,6 +186,25 @@ mod tests {
         let mut follow =
             |votes| Overridden::follow(&mut kept, &present(votes), 4).map(|it| it.expected_votes);
         assert_eq!([1, 2, 3, 4].map(&mut follow), [Some(1), Some(2), Some(3), None]);
+    }
+
+    #[test]
+    fn an_override_is_obsolete_when_all_nodes_return_without_the_qdevice() {
+        let is_obsolete_after = |rings: &[u32]| {
+            let mut kept = Some(Overridden::new(rings[0], None));
+            for &present in rings {
+                let state = |node_id: u32| if node_id <= present { State::Member } else { State::Dead };
+                let node =
+                    |node_id| QuorumNode { node_id, state: state(node_id).into(), ..QuorumNode::default() };
+                let (nodes, device) = ((1..=4).map(node).collect(), Some(QuorumDevice::default()));
+                let status = QuorumStatus { nodes, device, total_votes: present, ..expecting(present) };
+                Overridden::follow(&mut kept, &status, 5);
+            }
+            kept.unwrap().is_obsolete()
+        };
+        assert!(is_obsolete_after(&[1, 4, 4]));
+        assert!(!is_obsolete_after(&[1, 3]));
+        assert!(!is_obsolete_after(&[4, 4]), "it was set with all nodes online");
     }
 
     #[test]
