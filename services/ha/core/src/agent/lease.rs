@@ -37,6 +37,8 @@ pub(super) struct Guests {
 pub(super) struct Renewal {
     pub(super) sent: Moment,
     epoch: u64,
+    /// The quorum when it was sent.
+    quorum: Quorum,
     /// The lifetime of the local lease. The status may publish a longer one.
     lifetime: Duration,
     pub(super) covered: BTreeSet<Sid>,
@@ -160,7 +162,8 @@ impl Agent {
         let expected = files.version(&path).max(self.version);
         outputs.push(Output::Write(Edit::Put { path, text: status::print(&status), expected }));
         let epoch = self.lease.epoch + u64::from(self.lease.left(now).is_zero());
-        self.pending_renewal = Some(Renewal { sent: now, epoch, lifetime, covered, status });
+        let quorum = self.merge.quorum();
+        self.pending_renewal = Some(Renewal { sent: now, epoch, quorum, lifetime, covered, status });
     }
 
     /// After a renewal that found no room, omits all messages; after a second one, also all new guests and results.
@@ -218,6 +221,9 @@ impl Agent {
             self.revoke(self.guards().filter(|sid| !held.contains(sid)).collect(), Fencing::Unproven);
         }
         let resumes = self.guards().any(|sid| held.contains(&sid) && !self.lease.exempt.contains(&sid));
+        // The last nodes have returned since the renewal was sent, so the leases may be those of a history that is about to lose.
+        let is_outdated = matches!(self.merge.quorum(), Quorum::WholePair | Quorum::Other)
+            && renewal.quorum != self.merge.quorum();
         let waits = match self.merge.quorum() {
             _ if !resumes => false,
             // It is not known yet whether an override has made the write possible.
@@ -227,13 +233,15 @@ impl Agent {
                 self.mode == Mode::Active
                     && renewal.sent < *self.resume_at.get_or_insert(renewal.sent + RESUME_DELAY)
             }
-            Quorum::Overridden { .. } | Quorum::WholePair | Quorum::Other => false,
+            Quorum::WholePair | Quorum::Other => is_outdated,
+            Quorum::Overridden { .. } => false,
         };
         if !waits {
             return self.grant(renewal, &held);
         }
         self.record_override();
-        self.last = Some(renewal);
+        // An outdated renewal is repeated at once.
+        self.last = (!is_outdated).then_some(renewal);
         vec![Output::PublishLease(self.lease.clone())]
     }
 

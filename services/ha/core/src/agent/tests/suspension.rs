@@ -87,6 +87,26 @@ fn a_guest_stays_suspended_while_its_lease_is_unreadable_or_nodes_may_still_retu
 }
 
 #[test]
+fn leases_that_were_read_before_the_last_node_returned_resume_no_guest() {
+    for quorum in [Quorum::Partial, Quorum::None] {
+        for (is_taken_over, verdict) in [(true, Verdict::Kill), (false, Verdict::Run(LEASE))] {
+            let mut host = Host::new();
+            host.agent.set_quorum(120 * S, quorum);
+            let outputs = host.round(120);
+            host.agent.set_quorum(120 * S, Quorum::Other);
+            let lease = renewed(&mut host.agent, &mut host.files, &outputs);
+            assert_eq!(lease.verdict(sid(), 7, 120 * S), Verdict::Suspend, "{quorum:?}");
+
+            // The merge completes before the next renewal commits.
+            if is_taken_over {
+                host.files.write("priv/lease/100", "node: hp3\nsince: 2\n");
+            }
+            assert_eq!(host.renew(120), verdict, "{quorum:?}");
+        }
+    }
+}
+
+#[test]
 fn under_an_override_a_guest_continues_only_if_the_absent_nodes_cannot_have_run_it() {
     for (since, may_be_stale, verdict) in
         [(200, true, Verdict::Kill), (200, false, Verdict::Run(LEASE)), (100, true, Verdict::Run(LEASE))]
