@@ -1,4 +1,4 @@
-//! RocksDB: where a replica's batches are kept.
+//! The RocksDB store of a replica.
 //!
 //! One column family per key space of the core. A batch is one atomic write, synced before it is
 //! reported; batches arrive one after the other, each already holding everything that one burst of the
@@ -29,9 +29,9 @@ use rocksdb::{
 
 /// Memory for writes that are not yet in a table file, per column family: the tree is small.
 const WRITE_BUFFER_BYTES: usize = 4 << 20;
-/// Write-ahead log, at most: bounds the time that opening takes after a crash.
+/// Maximum size of the write-ahead log, which bounds the recovery time after a crash.
 const WAL_BYTES_MAX: u64 = 32 << 20;
-/// Bytes of a conflict copy that are read at once: a file more fits into memory at any time.
+/// Page size for reading a conflict copy. A page may exceed it by one file.
 const CONFLICT_READ_BYTES: usize = 1 << 20;
 /// Bytes that a scrub reads between two pauses.
 const SCRUB_BYTES: usize = 1 << 20;
@@ -48,7 +48,7 @@ pub enum StoreError {
     Open {
         /// Its directory.
         path: PathBuf,
-        /// What RocksDB says.
+        /// The RocksDB error.
         #[source]
         source: rocksdb::Error,
     },
@@ -57,22 +57,22 @@ pub enum StoreError {
     Read {
         /// Its directory.
         path: PathBuf,
-        /// What RocksDB says.
+        /// The RocksDB error.
         #[source]
         source: rocksdb::Error,
     },
-    /// What is stored makes no replica.
+    /// The stored data is inconsistent.
     #[error(
         "the store in {path} is corrupt; restore a backup, or move it away to resynchronize from the cluster"
     )]
     Damaged {
         /// Its directory.
         path: PathBuf,
-        /// What does not fit.
+        /// The inconsistency.
         #[source]
         source: LoadError,
     },
-    /// Writes that were synced are not there any more.
+    /// Synced writes are missing.
     #[error(
         "the write-ahead log (*.log) of the store in {path} is corrupt: it ends at write {found} of {synced}; restore a backup, or remove the file {SYNCED} there to continue without the lost writes"
     )]
@@ -91,7 +91,7 @@ pub enum StoreError {
     Newer {
         /// Its directory.
         path: PathBuf,
-        /// What shows it.
+        /// The evidence of the newer format.
         what: String,
     },
     /// Its files use a compression or format that the linked RocksDB lacks.
@@ -110,7 +110,7 @@ pub enum StoreError {
     Write {
         /// Its directory.
         path: PathBuf,
-        /// What RocksDB says.
+        /// The RocksDB error.
         #[source]
         source: rocksdb::Error,
     },
@@ -125,7 +125,7 @@ impl StoreError {
         }
     }
 
-    /// Whether what is stored is broken, rather than out of reach for the moment.
+    /// Whether the data is damaged, as opposed to temporarily unreadable.
     #[must_use]
     pub fn is_damage(&self) -> bool {
         match self {
@@ -169,13 +169,13 @@ pub struct Store {
 }
 
 impl Store {
-    /// Opens the store, making it if there is none.
+    /// Opens the store, and creates it if it is missing.
     ///
     /// # Errors
     /// [`StoreError::Open`], also when another process has it open; [`StoreError::Read`], [`StoreError::Lost`],
     /// [`StoreError::Newer`], [`StoreError::Unsupported`].
     pub fn open(path: &Path) -> Result<Self, StoreError> {
-        // Opening for writing makes tables of the log and removes it: what is refused must stay as it is.
+        // A writable open flushes and removes the log, so validate first: a rejected store must stay unchanged.
         if !matches!(path.join("CURRENT").try_exists(), Ok(false)) {
             match Self::open_read_only(path).and_then(|store| store.check_readable()) {
                 // A crash during the store's creation leaves column families missing, which only a writer adds.
@@ -198,7 +198,7 @@ impl Store {
         Self { db, path: path.to_owned(), synced }.checked(last_synced(path))
     }
 
-    /// Opens a store that there is, for reading only: nothing is written to its disk.
+    /// Opens an existing store read-only.
     ///
     /// # Errors
     /// [`StoreError::Open`], also when there is no store; the others as [`Store::open`].
@@ -338,7 +338,7 @@ impl Store {
         }
     }
 
-    /// Writes a batch, all of it or nothing, and syncs it.
+    /// Writes a batch atomically, and syncs it.
     ///
     /// # Errors
     /// [`StoreError::Write`]; nothing of the batch is there then.
@@ -364,7 +364,7 @@ impl Store {
         Ok(())
     }
 
-    /// A content that the history knows of; `None` if it is not there, or not what was written.
+    /// Reads a content of the file history; `None` if it is missing or corrupt.
     ///
     /// # Errors
     /// [`StoreError::Read`].
@@ -399,7 +399,7 @@ impl Store {
         Ok(conflicts)
     }
 
-    /// Items of a conflict copy from an index on, so many as are well below the size of a message.
+    /// One page of a conflict copy's items from an index on, well below the maximum message size.
     ///
     /// # Errors
     /// [`StoreError::Read`].
@@ -418,7 +418,7 @@ impl Store {
         Ok(items)
     }
 
-    /// Removes a conflict copy; says how many entries it had, or that there is none.
+    /// Removes a conflict copy, and returns its number of entries if it existed.
     ///
     /// # Errors
     /// [`StoreError::Read`], [`StoreError::Write`].
@@ -485,7 +485,7 @@ impl Store {
     }
 }
 
-/// What [`SYNCED`] says; `None` if it is missing or torn.
+/// The sequence number in [`SYNCED`]; `None` if the file is missing or torn.
 fn last_synced(store: &Path) -> Option<u64> {
     let bytes = fs::read(store.join(SYNCED)).ok()?;
     let (number, check) =

@@ -255,7 +255,7 @@ impl Driver {
             }
             RingEvent::Message { from, message } => {
                 if Some(from) != self.role.node_id()
-                    && let Some(told) = Overridden::told(&message)
+                    && let Some(told) = Overridden::from_message(&message)
                 {
                     tracing::info!(%from, ?told, "the expected votes were overridden on another member");
                     self.overridden = Some(told);

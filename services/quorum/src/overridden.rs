@@ -11,21 +11,21 @@ use std::{
 use quorate_proto::quorum::v1::{ExpectedOverride, QuorumStatus, quorum_node::State};
 use quorum_core::message::{LIFETIME_MAX, Message, Parameter, Reconfigure};
 
-/// An override. Every member keeps it, so that it ends also if the one at which it was asked for is gone by then.
+/// An override. Every member keeps a copy, so that it expires even if the node that set it is gone.
 #[derive(Debug)]
 pub(crate) struct Overridden {
     votes: u32,
     since: SystemTime,
     ends: Option<(Instant, SystemTime)>,
-    /// It came back in the order of the ring, and counts.
+    /// The ring has delivered it, and it is active.
     in_force: bool,
     /// It must be sent again: the ring was rebuilt, or has new members.
     is_due: bool,
-    /// It was in force in a ring that is being rebuilt.
+    /// It was active in a ring that is being rebuilt.
     is_suspended: bool,
     /// All nodes have returned, and only the QDevice's votes are missing.
     is_obsolete: bool,
-    /// The members when it last counted.
+    /// The members when it was last active.
     members: BTreeSet<u32>,
 }
 
@@ -50,8 +50,8 @@ impl Overridden {
         }
     }
 
-    /// What another member says to all in this message, if that is an override.
-    pub(crate) fn told(message: &[u8]) -> Option<Self> {
+    /// Parses another member's message; `None` if it is not an override.
+    pub(crate) fn from_message(message: &[u8]) -> Option<Self> {
         match Message::from_wire(message) {
             Ok(Message::Reconfigure(Reconfigure {
                 parameter: Parameter::ExpectedVotes,
@@ -71,7 +71,7 @@ impl Overridden {
         self.votes
     }
 
-    /// For how long it still counts, for the others. [`LIFETIME_MAX`] stands for no end, since 0 would not mark it as an override.
+    /// The remaining lifetime on the wire. [`LIFETIME_MAX`] means no expiry, since 0 would not mark an override.
     pub(crate) fn seconds_left(&self) -> u32 {
         let left = self.ends.map(|(ends, _)| ends.saturating_duration_since(Instant::now()));
         let seconds = |left: Duration| u32::try_from(left.as_secs()).unwrap_or(u32::MAX);
@@ -100,7 +100,7 @@ impl Overridden {
         !self.has_consent_in(status) && members(status).is_subset(&self.members)
     }
 
-    /// Whether it counts now.
+    /// Whether it is active.
     pub(crate) fn is_in_force(&self) -> bool {
         self.in_force
     }
@@ -120,8 +120,8 @@ impl Overridden {
         self.ends.map(|(ends, _)| ends)
     }
 
-    /// Lets go of an override that does not count any more; gives what is to be told of one that does. `configured` are the
-    /// expected votes of corosync.conf.
+    /// Updates the override for a new status, drops it if it has ended, and returns the value to publish. `configured` is
+    /// the expected votes of corosync.conf.
     pub(crate) fn follow(
         kept: &mut Option<Self>,
         status: &QuorumStatus,
@@ -247,14 +247,14 @@ mod tests {
         let ours = Overridden::new(2, Some(Duration::from_secs(90)));
         let change =
             |lifetime| Reconfigure { node: 1, value: 2, parameter: Parameter::ExpectedVotes, lifetime };
-        let told = Overridden::told(&change(ours.seconds_left()).to_wire()).unwrap();
+        let told = Overridden::from_message(&change(ours.seconds_left()).to_wire()).unwrap();
         let (told_end, end) = (told.ends().unwrap(), ours.ends().unwrap());
         let apart = end.saturating_duration_since(told_end) + told_end.saturating_duration_since(end);
         assert!(told.votes() == 2 && apart < Duration::from_secs(5), "{told:?}");
         let endless = change(Overridden::new(2, None).seconds_left());
-        assert_eq!(Overridden::told(&endless.to_wire()).unwrap().ends(), None);
+        assert_eq!(Overridden::from_message(&endless.to_wire()).unwrap().ends(), None);
         // From corosync, or of a changed configuration.
-        assert!(Overridden::told(&change(0).to_wire()).is_none());
+        assert!(Overridden::from_message(&change(0).to_wire()).is_none());
     }
 
     #[test]

@@ -25,12 +25,12 @@ use crate::{
     wire::{Put, Reader, WireError},
 };
 
-/// Which history was left, and where it parted from the one that won.
+/// Identifies the abandoned history, and the version at which it diverged from the winner's.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConflictHeader {
     /// Number of the copy on this node, from 0.
     pub number: u64,
-    /// The epoch of the history that was left.
+    /// The epoch of the abandoned history.
     pub epoch: Epoch,
     /// Its last version.
     pub version: u64,
@@ -47,14 +47,14 @@ pub struct ConflictHeader {
 pub enum ConflictItem {
     /// Index 0.
     Header(ConflictHeader),
-    /// An entry that the replica had changed, where it was, with its content.
+    /// An entry that the abandoned history modified, with its content.
     Entry {
-        /// Where it was.
+        /// Its path in that history.
         path: ConfigPath,
         /// The entry.
         entry: Entry,
     },
-    /// Something that the replica had done.
+    /// A log record of the abandoned history.
     Record(Record),
     /// The last item of a copy that needs no review: no acknowledged change of a user was undone. Releases up to 0.2.0 skip it.
     Harmless,
@@ -90,7 +90,7 @@ impl ConflictItem {
     /// Reads a stored item.
     ///
     /// # Errors
-    /// [`WireError`] when the bytes are no item of a conflict copy.
+    /// [`WireError`] if the bytes are not a valid item.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(bytes);
         let item = match reader.u8()? {
@@ -121,7 +121,7 @@ pub fn conflict_key(number: u64, index: u32) -> Bytes {
     key.freeze()
 }
 
-/// Writes that remove a conflict copy, given its keys: what the driver stores when the operator says so.
+/// The writes that delete a conflict copy with these keys.
 pub fn removal(keys: impl IntoIterator<Item = Bytes>) -> Vec<Write> {
     let write = |key| Write { space: Space::Conflict, key, value: None };
     keys.into_iter().map(write).collect()

@@ -1,4 +1,4 @@
-//! What quorumd tells, and what a write needs: enough votes, held by members that run a replica.
+//! The quorum view from quorumd, and the condition for writing: enough votes, held by members that run a replica.
 
 use std::collections::BTreeMap;
 
@@ -7,9 +7,9 @@ use quorate_types::{NodeId, RingId};
 /// The votes in one ring, as quorumd counts them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QuorumView {
-    /// The ring this is about. A view of another ring than the group's says nothing.
+    /// The ring that was counted. A view of another ring than the group's is ignored.
     pub ring: RingId,
-    /// Whether the ring may act.
+    /// Whether the ring has quorum.
     pub quorate: bool,
     /// Votes of the whole cluster.
     pub expected_votes: u32,
@@ -40,14 +40,14 @@ pub struct DeviceView {
     pub is_exclusive: bool,
 }
 
-/// What an [`Electorate`](crate::Electorate) is made from.
+/// The inputs of an [`Electorate`](crate::Electorate).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChangingRule {
     /// Votes of all nodes of corosync.conf.
     pub configured: BTreeMap<NodeId, u32>,
     /// The member that would decide a tie.
     pub tie_breaker: Option<NodeId>,
-    /// An operator has said in this ring that its members are all that is to be expected.
+    /// An operator has lowered the expected votes to those of this ring.
     pub is_forced: bool,
 }
 
@@ -71,7 +71,7 @@ impl QuorumView {
     /// # Errors
     /// [`Shortfall`] when the ring is not quorate, or too few of its members run a replica.
     pub fn check(&self, replicas: &[NodeId]) -> Result<(), Shortfall> {
-        // Asked several times for each input; as a rule every member runs a replica.
+        // Fast path: this runs several times per input, and usually every member runs a replica.
         if self.quorate && self.votes.keys().eq(replicas) && self.votes.values().any(|votes| *votes > 0) {
             return Ok(());
         }
@@ -93,13 +93,13 @@ impl QuorumView {
     }
 }
 
-/// Why nothing can be written: the arithmetic, and who is missing.
+/// The reason why the store is read-only: the vote counts and the missing nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Default, thiserror::Error)]
 #[error("not quorate: replicas with {votes_present} of {expected_votes} votes, {votes_needed} needed")]
 pub struct Shortfall {
     /// Votes of the members that run a replica.
     pub votes_present: u32,
-    /// Votes that are needed; 0 when nothing is known of the votes.
+    /// Votes that are needed; 0 if unknown.
     pub votes_needed: u32,
     /// Votes of the whole cluster; 0 when unknown.
     pub expected_votes: u32,
@@ -107,7 +107,7 @@ pub struct Shortfall {
     pub absent: Vec<NodeId>,
     /// Nodes of the ring that run no replica.
     pub without_replica: Vec<NodeId>,
-    /// Nodes whose disk is new: what they once acknowledged, only those that are away may have.
+    /// Nodes with a wiped store, whose acknowledged writes may exist only on absent nodes.
     pub forgot: Vec<NodeId>,
     /// Nodes of the last electorates that take no part: they may have acknowledged writes that no participant has.
     pub unheard: Vec<NodeId>,

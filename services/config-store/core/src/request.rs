@@ -88,14 +88,14 @@ pub enum RequestError {
 /// The one reply to a request.
 pub type Reply = Result<Applied, RequestError>;
 
-/// What a pending request wants.
+/// The payload of a pending request.
 #[derive(Debug, Clone)]
-pub(crate) enum Wish {
+pub(crate) enum RequestKind {
     Operation(Envelope),
     Barrier(RequestId),
 }
 
-impl Wish {
+impl RequestKind {
     pub(crate) fn id(&self) -> RequestId {
         match self {
             Self::Operation(envelope) => envelope.request,
@@ -122,7 +122,7 @@ enum Stage {
 #[derive(Debug)]
 struct Pending {
     handle: Handle,
-    wish: Wish,
+    kind: RequestKind,
     deadline: Instant,
     was_sent: bool,
     /// It may be in the lost end of an earlier epoch.
@@ -147,17 +147,17 @@ impl Requests {
     pub(crate) fn admit(
         &mut self,
         handle: Handle,
-        wish: Wish,
+        kind: RequestKind,
         deadline: Instant,
     ) -> Result<(), RequestError> {
-        if self.queued.len() >= QUEUE_MAX || self.queued_bytes + wish.bytes() > QUEUE_BYTES_MAX {
+        if self.queued.len() >= QUEUE_MAX || self.queued_bytes + kind.bytes() > QUEUE_BYTES_MAX {
             return Err(RequestError::Overloaded);
         }
         let number = self.next;
         self.next += 1;
         self.deadlines.insert((deadline, number));
         let pending =
-            Pending { handle, wish, deadline, was_sent: false, may_show: false, stage: Stage::Queued };
+            Pending { handle, kind, deadline, was_sent: false, may_show: false, stage: Stage::Queued };
         self.pending.insert(number, pending);
         self.enqueue(number);
         Ok(())
@@ -166,26 +166,26 @@ impl Requests {
     fn enqueue(&mut self, number: u64) {
         let pending = self.pending.get_mut(&number).expect("only pending requests are queued");
         pending.stage = Stage::Queued;
-        self.queued_bytes += pending.wish.bytes();
+        self.queued_bytes += pending.kind.bytes();
         self.queued.insert(number);
     }
 
     fn unqueue(&mut self, number: u64) {
         if self.queued.remove(&number) {
-            self.queued_bytes -= self.pending[&number].wish.bytes();
+            self.queued_bytes -= self.pending[&number].kind.bytes();
         }
     }
 
     /// The next request to send; it counts as sent.
-    pub(crate) fn send_next(&mut self) -> Option<Wish> {
+    pub(crate) fn send_next(&mut self) -> Option<RequestKind> {
         let number = *self.queued.first()?;
         self.unqueue(number);
         let pending = self.pending.get_mut(&number)?;
         pending.stage = Stage::Sent;
         pending.was_sent = true;
-        let wish = pending.wish.clone();
-        self.sent.entry(wish.id()).or_default().insert(number);
-        Some(wish)
+        let kind = pending.kind.clone();
+        self.sent.entry(kind.id()).or_default().insert(number);
+        Some(kind)
     }
 
     /// A sent request came back in the group's order, with its result, at a position of the epoch.
@@ -245,12 +245,12 @@ impl Requests {
             }
         }
         for number in open {
-            match &self.pending[&number].wish {
-                Wish::Operation(envelope) => match find(&envelope.request) {
+            match &self.pending[&number].kind {
+                RequestKind::Operation(envelope) => match find(&envelope.request) {
                     Some(applied) => self.set_answer(number, 0, Ok(applied)),
                     None => self.enqueue(number),
                 },
-                Wish::Barrier(_) => self.enqueue(number),
+                RequestKind::Barrier(_) => self.enqueue(number),
             }
         }
     }
@@ -302,7 +302,7 @@ impl Requests {
         if let Stage::Answered { position, .. } = &pending.stage {
             self.answered.remove(&(*position, number));
         }
-        if let Some(numbers) = self.sent.get_mut(&pending.wish.id()) {
+        if let Some(numbers) = self.sent.get_mut(&pending.kind.id()) {
             // The place in the group's order stays taken: another request of this id must not get it.
             if pending.stage != Stage::Sent {
                 numbers.remove(&number);
@@ -318,11 +318,11 @@ mod tests {
 
     use super::*;
 
-    fn wish(id: u8) -> Wish {
+    fn operation_request(id: u8) -> RequestKind {
         let operation = Operation::Mkdir { path: "a".parse().unwrap() };
         let request = RequestId([id; 16]);
         let extensions = Extensions::default();
-        Wish::Operation(Envelope { request, origin: 1, mtime: 0, trace: None, extensions, operation })
+        RequestKind::Operation(Envelope { request, origin: 1, mtime: 0, trace: None, extensions, operation })
     }
 
     fn applied(version: u64) -> Applied {
@@ -337,7 +337,7 @@ mod tests {
     fn a_reply_waits_until_its_position_is_certain() {
         let now = Instant::now();
         let mut requests = Requests::default();
-        requests.admit(10, wish(1), soon(now)).unwrap();
+        requests.admit(10, operation_request(1), soon(now)).unwrap();
         requests.send_next().unwrap();
         requests.answer(RequestId([1; 16]), 3, Ok(applied(7)));
         assert_eq!(requests.commit(2), []);
@@ -349,9 +349,9 @@ mod tests {
     fn the_deadline_tells_what_is_known() {
         let now = Instant::now();
         let mut requests = Requests::default();
-        requests.admit(10, wish(1), soon(now)).unwrap();
+        requests.admit(10, operation_request(1), soon(now)).unwrap();
         requests.send_next().unwrap();
-        requests.admit(11, wish(2), soon(now)).unwrap();
+        requests.admit(11, operation_request(2), soon(now)).unwrap();
         let replies = requests.expire(soon(now));
         assert_eq!(
             replies,
@@ -364,8 +364,8 @@ mod tests {
     fn an_open_request_is_answered_by_history_or_sent_again() {
         let now = Instant::now();
         let mut requests = Requests::default();
-        requests.admit(10, wish(1), soon(now)).unwrap();
-        requests.admit(11, wish(2), soon(now)).unwrap();
+        requests.admit(10, operation_request(1), soon(now)).unwrap();
+        requests.admit(11, operation_request(2), soon(now)).unwrap();
         requests.send_next().unwrap();
         requests.send_next().unwrap();
         requests.reopen();
@@ -380,7 +380,7 @@ mod tests {
         first: Option<Result<Applied, OperationError>>,
     ) -> Vec<(Handle, Reply)> {
         let (id, mut requests) = (RequestId([1; 16]), Requests::default());
-        requests.admit(10, wish(1), soon(Instant::now())).unwrap();
+        requests.admit(10, operation_request(1), soon(Instant::now())).unwrap();
         requests.send_next().unwrap();
         if let Some(result) = first {
             requests.answer(id, 1, result);
@@ -406,8 +406,8 @@ mod tests {
     fn two_callers_of_one_request_id_get_one_reply_each() {
         let now = Instant::now();
         let mut requests = Requests::default();
-        requests.admit(10, wish(1), soon(now)).unwrap();
-        requests.admit(11, wish(1), soon(now)).unwrap();
+        requests.admit(10, operation_request(1), soon(now)).unwrap();
+        requests.admit(11, operation_request(1), soon(now)).unwrap();
         requests.send_next().unwrap();
         requests.send_next().unwrap();
         requests.answer(RequestId([1; 16]), 1, Ok(applied(5)));
@@ -420,10 +420,10 @@ mod tests {
         let now = Instant::now();
         let mut requests = Requests::default();
         for handle in 0..QUEUE_MAX as u64 {
-            requests.admit(handle, wish(1), soon(now)).unwrap();
+            requests.admit(handle, operation_request(1), soon(now)).unwrap();
         }
-        assert_eq!(requests.admit(9999, wish(1), soon(now)), Err(RequestError::Overloaded));
+        assert_eq!(requests.admit(9999, operation_request(1), soon(now)), Err(RequestError::Overloaded));
         requests.send_next().unwrap();
-        assert_eq!(requests.admit(9999, wish(1), soon(now)), Ok(()));
+        assert_eq!(requests.admit(9999, operation_request(1), soon(now)), Ok(()));
     }
 }

@@ -1,6 +1,6 @@
-//! Who wins a round of synchronisation, under which epoch it goes on, and what each loser needs.
+//! Selects the winner of a round, the next epoch, and each loser's catch-up method.
 //!
-//! Pure functions of the states that all participants have seen: everybody comes to the same result.
+//! These are pure functions of the exchanged states, so all participants compute the same result.
 
 use std::collections::BTreeMap;
 
@@ -8,12 +8,12 @@ use quorate_types::{NodeId, RingId};
 
 use crate::{checksum::Checksum, epoch::Epoch, fork, message::MemberState, tree::EMPTY_VERSION};
 
-/// What a replica needs to have the winner's state.
+/// The transfer that brings a replica to the winner's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CatchUp {
     /// Nothing.
     Nothing,
-    /// What changed after its own version: it is a prefix of the winner's history, in reach of its log.
+    /// The changes after its version: it is a prefix of the winner's history, and the winner's log covers the rest.
     Delta,
     /// A comparison by index: it diverged, or is too far behind.
     Index {
@@ -40,14 +40,14 @@ pub fn winner(states: &BTreeMap<NodeId, MemberState>) -> NodeId {
     largest.expect("somebody has the best state").1
 }
 
-/// The epoch in which the participants go on: above every promise that any of them made.
+/// The next epoch, which is higher than every participant's promise.
 #[must_use]
 pub fn next_epoch(ring: RingId, states: &BTreeMap<NodeId, MemberState>) -> Epoch {
     let promised = states.values().map(|state| state.promised.max(state.epoch)).max();
     Epoch::after(promised.unwrap_or_default(), ring)
 }
 
-/// What `loser` needs to have the state of `winner`.
+/// The transfer that brings `loser` to the state of `winner`.
 #[must_use]
 pub fn catch_up(winner: &MemberState, loser: &MemberState) -> CatchUp {
     if (winner.version, winner.chain) == (loser.version, loser.chain) {

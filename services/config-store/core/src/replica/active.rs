@@ -1,7 +1,7 @@
-//! The work of a synchronised replica: operations in, results and certainty out.
+//! A synchronized replica: applies operations, commits them, and responds to callers.
 //!
-//! Every replica performs what the group delivers, in its order; whether a replica itself sees the ring
-//! quorate matters only where a request is admitted and where an answer is given.
+//! Every replica applies the group's messages in delivery order. Its own quorum view matters only for admitting a
+//! request and for responding to it.
 
 use std::time::Instant;
 
@@ -19,13 +19,13 @@ use crate::{
     log::Record,
     message::{Message, PIECE_MAX},
     operation::Envelope,
-    request::{Applied, Wish},
+    request::{Applied, RequestKind},
     reserve,
     tree::{COROSYNC_CONF, OperationError},
 };
 
 impl Replica {
-    /// A message that is meant for one epoch: dropped in any other.
+    /// Handles a message of the current epoch, and drops those of any other.
     pub(super) fn epoch_message(&mut self, now: Instant, from: NodeId, incarnation: u64, message: Message) {
         let current = match &mut self.phase {
             Phase::Active(active) => active.epoch,
@@ -83,7 +83,7 @@ impl Replica {
         self.count_early_hints();
     }
 
-    /// Performs an operation as the next version of the history, unless its request was performed before.
+    /// Applies an operation as the next version, unless its request ID is already in the log.
     fn perform(
         &mut self,
         now: Instant,
@@ -149,7 +149,7 @@ impl Replica {
         Ok(applied)
     }
 
-    /// Asks for a round, once per epoch.
+    /// Requests a round, once per epoch.
     pub(super) fn diverged(&mut self, from: NodeId, version: u64) {
         let first = !std::mem::replace(&mut self.active().sync_requested, true);
         if first {
@@ -160,8 +160,8 @@ impl Replica {
         }
     }
 
-    /// Others may be able to read it, so their history goes on where this one cannot follow: the
-    /// replica leaves the epoch and comes back with their state.
+    /// Leaves the epoch after an undecodable operation. The other replicas may have applied it, so this one must
+    /// resynchronize.
     fn cannot_read(&mut self, now: Instant, from: NodeId, reason: &str) {
         tracing::error!(node = %self.settings.node, %from, reason, "cannot decode an operation");
         self.stats.messages_malformed += 1;
@@ -169,16 +169,16 @@ impl Replica {
         self.start_at = Some(now);
     }
 
-    /// Sends what waits, as long as the replica is in sync and the window is open.
+    /// Sends queued requests while the replica is in sync and the send window is open.
     pub(super) fn send_requests(&mut self, now: Instant) {
         match &self.phase {
             Phase::Local(_) => self.perform_local(now),
             Phase::Active(active) if self.state == State::Synced => {
                 let epoch = active.epoch;
                 while self.outbox.has_room()
-                    && let Some(wish) = self.requests.send_next()
+                    && let Some(kind) = self.requests.send_next()
                 {
-                    self.send_wish(epoch, wish);
+                    self.send_request(epoch, kind);
                 }
                 self.ask_for_barriers();
             }
@@ -194,10 +194,10 @@ impl Replica {
         Envelope { origin, ..envelope }
     }
 
-    fn send_wish(&mut self, epoch: Epoch, wish: Wish) {
-        let envelope = match wish {
-            Wish::Barrier(request) => return self.barriers.add(request),
-            Wish::Operation(envelope) => self.outgoing(self.settings.node.get(), envelope),
+    fn send_request(&mut self, epoch: Epoch, kind: RequestKind) {
+        let envelope = match kind {
+            RequestKind::Barrier(request) => return self.barriers.add(request),
+            RequestKind::Operation(envelope) => self.outgoing(self.settings.node.get(), envelope),
         };
         let (head, content) = (envelope.encode_head(), envelope.operation.content());
         if content.len() <= PIECE_MAX {
@@ -214,15 +214,17 @@ impl Replica {
     }
 
     fn perform_local(&mut self, now: Instant) {
-        while let Some(wish) = self.requests.send_next() {
-            let id = wish.id();
-            let result = match wish {
-                Wish::Operation(envelope) => {
+        while let Some(kind) = self.requests.send_next() {
+            let id = kind.id();
+            let result = match kind {
+                RequestKind::Operation(envelope) => {
                     let envelope = self.outgoing(0, envelope);
                     let head = envelope.encode_head();
                     self.perform(now, Epoch::LOCAL, envelope, &head)
                 }
-                Wish::Barrier(_) => Ok(Applied { version: self.tree.version(), epoch: self.epoch, inode: 0 }),
+                RequestKind::Barrier(_) => {
+                    Ok(Applied { version: self.tree.version(), epoch: self.epoch, inode: 0 })
+                }
             };
             let (version, checksum) = (self.tree.version(), self.tree.checksum());
             if let Phase::Local(ledger) = &mut self.phase {
@@ -233,18 +235,17 @@ impl Replica {
         self.flush();
     }
 
-    /// Gives the answers that have become certain, and shows the watchers what has.
+    /// Responds to committed requests, and notifies watchers.
     ///
-    /// A replica that lost its quorum within the ring gives no answers, but what its members stored is certain by the
-    /// votes that counted when they were asked to, and is shown. It may be the very configuration that makes the ring
-    /// quorate again: the first votes of a new node, by which those who have it already count.
+    /// A replica that has lost quorum within the ring sends no responses, but still commits and publishes by its last quorate
+    /// view. The change may be the corosync.conf that restores quorum, such as a new node's first votes.
     pub(super) fn commit(&mut self) {
         self.commit_with((!self.disk_hangs()).then_some(self.settings.node));
     }
 
-    /// The group changes, and there may be no next epoch for this node: what is certain is shown without waiting for its own
-    /// disk. It may be the configuration that removes it.
-    pub(super) fn commit_at_last(&mut self) {
+    /// Publishes committed changes without waiting for the local disk. This node may have no next epoch: the change may be
+    /// the corosync.conf that removes it.
+    pub(super) fn commit_before_group_change(&mut self) {
         self.commit_with(None);
     }
 
@@ -278,7 +279,7 @@ impl Replica {
             return;
         }
         let from = std::mem::replace(&mut self.committed, version);
-        self.hand_out_certain();
+        self.publish_committed();
         match self.log.changes(from, version) {
             Ok(changes) => self.outputs.push_back(Output::Changed(changes)),
             Err(_) => self.outputs.push_back(Output::WatchReset { version }),

@@ -1,5 +1,5 @@
-//! Taking over the winner's state: as a delta or by index, checked before it replaces anything, in one
-//! batch with the copy of what it replaces.
+//! Adopts the winner's state from a delta or an index. It is verified first, and stored in one batch with the
+//! conflict copy of what it replaces.
 
 use std::mem;
 
@@ -20,7 +20,7 @@ use crate::{
     tree::{ReplaceError, Replacement, Touched, Tree},
 };
 
-/// Why the winner's state could not be taken over as it came.
+/// The reason why a transfer was rejected.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum AdoptError {
     #[error("the transfer is incomplete")]
@@ -37,7 +37,7 @@ pub(super) struct Goal {
     pub(super) chain: ChainHash,
     /// The last version that both histories have.
     pub(super) common: u64,
-    /// The tree here is not what its history says: all that is replaced goes into the conflict copy.
+    /// The local tree does not match its history, so every replaced entry goes into the conflict copy.
     pub(super) diverged: bool,
 }
 
@@ -58,7 +58,7 @@ impl Replica {
         }
     }
 
-    /// The goal of the round under way.
+    /// The goal of the current round.
     fn goal(&mut self) -> Result<Goal, AdoptError> {
         let version = self.tree.version();
         let Update { target, catch_up, diverged, .. } = self.update()?;
@@ -66,7 +66,7 @@ impl Replica {
         Ok(Goal { checksum: target.checksum, chain: target.chain, common, diverged: *diverged })
     }
 
-    pub(super) fn ask_for_index(&mut self, all: bool) {
+    pub(super) fn request_index(&mut self, all: bool) {
         let sums = if all { Vec::new() } else { bucket_sums(&self.tree) };
         let Phase::Update(update) = &mut self.phase else { return };
         update.asked_for_all = all;
@@ -74,7 +74,7 @@ impl Replica {
         self.send_control(Message::IndexRequest { round, sums });
     }
 
-    /// The index is complete: asks for what is missing, or is done if nothing is.
+    /// Requests the entries that the complete index shows to be missing, or adopts the state if there are none.
     pub(super) fn compare_index(&mut self) -> Result<(), AdoptError> {
         let Phase::Update(update) = &mut self.phase else { return Err(AdoptError::Incomplete) };
         let (wanted, surplus) = update.received.compare(&self.tree);
@@ -121,7 +121,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Replaces what an index showed to be different, and keeps aside what this replica wrote beyond the common history.
+    /// Replaces the entries that differ, and saves this replica's writes after the common version as a conflict copy.
     pub(super) fn replace_by_index(
         &mut self,
         received: Received,
@@ -201,7 +201,7 @@ impl Replica {
         let touched = changed.iter().chain(&removed).copied().collect();
         let adopted = Adopted { old: &self.tree, new: &tree, touched, common };
         self.history.adopted(&mut self.builder, &adopted, log.after(common).cloned());
-        // After the history, which deletes contents of what was left: they may have had the places of new ones.
+        // After the history, which deletes the abandoned contents: new contents may reuse their keys.
         for entry in changed.iter().filter_map(|inode| tree.entry(*inode)) {
             let is_stored = stored.contains(&entry.inode()) && !self.builder.deletes_content(entry);
             self.builder.put_entry(entry, if is_stored { Touched::Head } else { Touched::Content });
@@ -217,7 +217,7 @@ impl Replica {
         self.tree = tree;
         self.uncertain.replaced(&self.tree, changed.iter().chain(&removed).copied());
         self.lock_ages.forget_all();
-        self.hand_out_certain();
+        self.publish_committed();
         self.log = log;
         self.epochs = history.epochs;
         self.epoch = history.epoch;

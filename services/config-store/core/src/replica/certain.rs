@@ -50,7 +50,7 @@ impl Uncertain {
 
 impl Replica {
     /// Hands out what has become certain.
-    pub(super) fn hand_out_certain(&mut self) {
+    pub(super) fn publish_committed(&mut self) {
         let steps = self.uncertain.up_to(self.committed);
         if !steps.is_empty() {
             self.outputs.push_back(Output::Certain(steps));

@@ -37,7 +37,7 @@ impl Replica {
             && awaited
             && exchange.waits_for.is_none()
         {
-            self.say_state(exchange.round);
+            self.send_own_state(exchange.round);
         }
     }
 

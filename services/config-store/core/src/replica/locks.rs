@@ -18,7 +18,7 @@ use crate::{
     log::Change,
     operation::{Envelope, Expect, Extensions, Operation, RequestId},
     path::ConfigPath,
-    request::{Handle, Wish},
+    request::{Handle, RequestKind},
     sha256::sha256_of,
     tree::LOCK_DIRECTORY,
 };
@@ -91,7 +91,7 @@ impl Replica {
             operation,
         };
         // One that finds no room is asked for again by whoever waits for the lock.
-        let _ = self.requests.admit(NOBODY, Wish::Operation(envelope), now + BREAK_DEADLINE);
+        let _ = self.requests.admit(NOBODY, RequestKind::Operation(envelope), now + BREAK_DEADLINE);
     }
 }
 

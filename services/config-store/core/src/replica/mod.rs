@@ -10,12 +10,11 @@
 //!      +----GroupLost------+------------ Members, Transitional, SyncStart ------------------------+
 //! ```
 //!
-//! Rounds are in `round.rs`, catching up in `update.rs`, the work of a synchronised replica in
-//! `active.rs`, linearizable reads in `barriers.rs`, storing in `storing.rs`, who has stored what in `reports.rs`,
-//! phases in `phase.rs`, whose votes count in `succession.rs` and `witness.rs`, the lineage in `reporting.rs`,
-//! the end of a membership in `separated.rs`, protocol
-//! levels in `levels.rs`. Slow members are left out in `stragglers.rs` and come back in `observer.rs` and `learner/`, which
-//! fetches from `snapshots.rs` into `staging.rs`.
+//! - Rounds: `round.rs`, `update.rs`, `phase.rs`; protocol levels: `levels.rs`.
+//! - Operations: `active.rs`; linearizable reads: `barriers.rs`; durability: `storing.rs`, `reports.rs`.
+//! - Electorates and the QDevice: `succession.rs`, `witness.rs`; the lineage: `reporting.rs`.
+//! - Slow members: `stragglers.rs`, `observer.rs`, `learner/`, `snapshots.rs`, `staging.rs`.
+//! - Leaving a cluster: `separated.rs`.
 
 mod active;
 mod adopt;
@@ -76,36 +75,34 @@ use crate::{
     outbox::Outbox,
     path::ConfigPath,
     quorum::{DeviceView, QuorumView, Shortfall},
-    request::{Handle, OperationRequest, RequestError, Requests, Wish},
+    request::{Handle, OperationRequest, RequestError, RequestKind, Requests},
     stats::Stats,
     tree::Tree,
     wire::WireError,
 };
 
-/// Who a replica is and how patient it is.
+/// A replica's identity, timeouts and limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Settings {
     /// This node.
     pub node: NodeId,
-    /// Different for every start of the process: time or chance.
+    /// Unique for each start of the process, such as a timestamp or a random number.
     pub incarnation: u64,
-    /// How much longer each further member, by node id, waits before it does what the ones before it
-    /// should have done. Default 500 ms.
+    /// The delay per rank, by node ID, before a member starts a round in place of those before it. Default 500 ms.
     pub step: Duration,
-    /// How long the members of a round may be silent before it starts anew, without those that did not
-    /// say what they have. Must be well above the group's delivery time. Default 2 s.
+    /// Idle timeout of the exchange, after which the round restarts without the members that sent no state. Must be well
+    /// above the group's delivery time. Default 2 s.
     pub exchange_timeout: Duration,
-    /// How long nothing may happen while members catch up, storing included; twice as long after each round that
-    /// was given up at that step, up to 16 times as long. Default 4 s.
+    /// Idle timeout of the catch-up, including the disk write. It doubles with each expiry, up to 16 times its value.
+    /// Default 4 s.
     pub update_timeout: Duration,
     /// How long a round waits for the last members once the others suffice, if all support learners. Default 150 ms.
     pub straggler_wait: Duration,
-    /// How long a member that was left out waits before it asks to be taken in again. Default 5 s.
+    /// The delay before an excluded member requests a new round. Default 5 s.
     pub rejoin_delay: Duration,
-    /// How much of the past is kept.
+    /// Retention of the file history.
     pub history: HistoryLimits,
-    /// Whether this node was in the cluster before and lost what its disk had: an empty tree here is then never the
-    /// beginning of a new history. Default no.
+    /// Whether this member has lost its store. Its empty tree then never begins a new history. Default `false`.
     pub disk_forgot: bool,
     /// The highest protocol level to support. Default [`Level::OURS`]; [`Level::BASE`] announces nothing, like the first release.
     pub level: Level,
@@ -138,9 +135,9 @@ pub struct Replica {
     log: Log,
     epochs: Epochs,
     epoch: Epoch,
-    /// The last epoch that this process began, and with whom.
+    /// The last epoch that this process began, and its participants.
     begun: Option<(Epoch, BTreeSet<NodeId>)>,
-    /// Who may have been in that epoch: its participants, and members that entered it late.
+    /// The possible members of that epoch: its participants and late entrants.
     epoch_members: BTreeSet<NodeId>,
     promised: Epoch,
     electorates: Electorates,
@@ -168,7 +165,7 @@ pub struct Replica {
     /// The last view in which this replica could write.
     quorate_view: Option<QuorumView>,
     rounds: u64,
-    /// How often the time for catching up was doubled since all members last began an epoch.
+    /// Doublings of `update_timeout` since all members last began an epoch.
     update_doublings: u32,
     start_at: Option<Instant>,
     /// A round since the last group change had this replica as a participant.
@@ -183,9 +180,9 @@ pub struct Replica {
     /// Counts this learner's snapshot transfers.
     transfers: u64,
     address_file: Option<ConfigPath>,
-    /// Replicas with a new disk for whose sake the last round did not go on.
+    /// Blank replicas that blocked the last round (rule 7).
     forgot: BTreeSet<NodeId>,
-    /// Nodes of the last electorates for want of whom the last round did not go on.
+    /// Absent nodes that blocked the last round (rules 8 and 10).
     unheard: Vec<NodeId>,
     /// Members whose messages have a format that this replica does not know.
     incompatible: BTreeMap<NodeId, u64>,
@@ -194,7 +191,7 @@ pub struct Replica {
     outbox: Outbox,
     builder: BatchBuilder,
     in_flight: Option<InFlight>,
-    /// The next batch waits until the last one is certain.
+    /// The next batch waits until the last one is committed.
     batch_waits: bool,
     last_batch: BatchId,
     outputs: VecDeque<Output>,
@@ -204,7 +201,7 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// A replica with the state that storage has. It is not in the group until it is told so.
+    /// Creates a replica from its stored state. It is detached until [`Input::Members`] arrives.
     #[must_use]
     pub fn load(settings: Settings, image: Image) -> Self {
         let mut history = image.history;
@@ -266,12 +263,12 @@ impl Replica {
         }
     }
 
-    /// Takes one input.
+    /// Processes one input.
     pub fn handle_input(&mut self, now: Instant, input: Input) {
-        // What comes in one burst is stored together, at its end.
+        // A burst of messages is stored in one batch, at its end.
         let in_burst = matches!(input, Input::Message { .. } | Input::Hint { .. });
         if matches!(input, Input::Members { .. } | Input::Transitional) {
-            self.commit_at_last();
+            self.commit_before_group_change();
         }
         match input {
             Input::Members { ring, members } => self.group_changed(now, ring, members),
@@ -284,7 +281,7 @@ impl Replica {
             Input::Quorum(view) => self.quorum(now, Some(view)),
             Input::QuorumLost => self.quorum(now, None),
             Input::Request { handle, request, deadline } => self.request(handle, request, deadline),
-            Input::Barrier { handle, id, deadline } => self.admit(handle, Wish::Barrier(id), deadline),
+            Input::Barrier { handle, id, deadline } => self.admit(handle, RequestKind::Barrier(id), deadline),
             Input::Stored { batch } => self.stored(batch),
             Input::StoreFailed { batch } => self.store_failed(batch),
             Input::Fetched { transfer, response } => self.fetched_directly(now, transfer, response),
@@ -296,7 +293,7 @@ impl Replica {
         self.settle(now);
         if !in_burst {
             self.flush_waiting();
-            // Not within a burst: its rest may be what they are waiting for.
+            // Not within a burst, which may still contain the awaited messages.
             self.watch_stragglers(now);
             self.learn(now);
         }
@@ -304,12 +301,12 @@ impl Replica {
         self.time_disk(now);
     }
 
-    /// The next thing to do, until there is none.
+    /// Returns the next output, if any.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
 
-    /// When [`Input::Timer`] must be handed in at the latest.
+    /// The deadline for the next [`Input::Timer`].
     #[must_use]
     pub fn next_deadline(&self) -> Option<Instant> {
         let start = self.start_at.filter(|_| self.may_act_on_timer());
@@ -323,13 +320,13 @@ impl Replica {
             .min()
     }
 
-    /// The tree as far as it was applied here: a prefix of the history, not all of it certain.
+    /// The tree with all applied operations, including uncommitted ones.
     #[must_use]
     pub fn tree(&self) -> &Tree {
         &self.tree
     }
 
-    /// What the replica can do at the moment.
+    /// The current state.
     #[must_use]
     pub fn state(&self) -> State {
         self.state
@@ -341,25 +338,25 @@ impl Replica {
         self.epoch
     }
 
-    /// The version up to which everything is known to be certain; watchers have seen it.
+    /// The committed version. Watchers have been notified up to it.
     #[must_use]
     pub fn committed(&self) -> u64 {
         self.committed
     }
 
-    /// The log: for retries and for where a change came from.
+    /// The log, which deduplicates retries and records the origin of each change.
     #[must_use]
     pub fn log(&self) -> &Log {
         &self.log
     }
 
-    /// What each path held before, as far as this replica keeps it: versions up to [`Replica::committed`] are certain.
+    /// The retained versions of each path. Those up to [`Replica::committed`] are committed.
     #[must_use]
     pub fn file_history(&self) -> &History {
         &self.history
     }
 
-    /// The certain changes after a version, for a watch that resumes. A version in the future has none.
+    /// The committed changes after a version, for resuming a watch; empty for a future version.
     ///
     /// # Errors
     /// [`Compacted`] when some of them are no longer kept.
@@ -367,10 +364,10 @@ impl Replica {
         self.log.changes(version, self.committed)
     }
 
-    /// What is missing for writing, if votes are.
+    /// Checks that the group has the votes to write.
     ///
     /// # Errors
-    /// [`Shortfall`] with the arithmetic.
+    /// [`Shortfall`] with the vote counts.
     pub fn check_quorum(&self) -> Result<(), Shortfall> {
         match (&self.group, &self.view) {
             (Some(group), Some(view)) if view.ring == group.ring => view.check(&group.members),
@@ -379,7 +376,7 @@ impl Replica {
         }
     }
 
-    /// Why nothing can be written for want of votes, of the memory of members whose disk is new, or of the last electorate.
+    /// The reason why the store is read-only: missing votes, blank replicas, or absent members of the last electorate.
     #[must_use]
     pub fn shortfall(&self) -> Shortfall {
         let shortfall = self.check_quorum().err().unwrap_or_else(|| {
@@ -393,14 +390,13 @@ impl Replica {
         }
     }
 
-    /// Nodes that run a replica, in the group as it was last told.
+    /// The group's current members.
     #[must_use]
     pub fn members(&self) -> &[NodeId] {
         self.group.as_ref().map_or(&[], |group| &group.members)
     }
 
-    /// Members of the group whose messages have a format that this replica does not know, with that format: programs of a version
-    /// that does not go together with this one.
+    /// Members that run an incompatible release, each with its message format.
     #[must_use]
     pub fn incompatible(&self) -> &BTreeMap<NodeId, u64> {
         &self.incompatible
@@ -474,15 +470,15 @@ impl Replica {
     fn request(&mut self, handle: Handle, request: OperationRequest, deadline: Instant) {
         let OperationRequest { id, mtime, trace, extensions, operation } = request;
         let envelope = Envelope { request: id, origin: 0, mtime, trace, extensions, operation };
-        self.admit(handle, Wish::Operation(envelope), deadline);
+        self.admit(handle, RequestKind::Operation(envelope), deadline);
     }
 
-    fn admit(&mut self, handle: Handle, wish: Wish, deadline: Instant) {
+    fn admit(&mut self, handle: Handle, kind: RequestKind, deadline: Instant) {
         let admitted = match self.phase_state() {
             State::Failed => Err(RequestError::StoreFailed),
             State::Alone | State::NotQuorate => Err(self.not_quorate()),
             State::Local | State::Synchronising | State::Synced => {
-                self.requests.admit(handle, wish, deadline)
+                self.requests.admit(handle, kind, deadline)
             }
         };
         if let Err(error) = admitted {
@@ -532,7 +528,7 @@ impl Replica {
         }
     }
 
-    /// After every input: what has become possible or impossible.
+    /// Runs timers, commits and sends after every input.
     fn settle(&mut self, now: Instant) {
         self.act_on_timer(now);
         self.commit();

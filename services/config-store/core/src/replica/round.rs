@@ -182,7 +182,7 @@ impl Replica {
         let exchange = Exchange { round, participants, proposal, states, waits_for, again, timer };
         self.enter(Phase::Exchange(exchange), Reason::RoundStarted);
         if waits_for.is_none() {
-            self.say_state(round);
+            self.send_own_state(round);
         }
         self.arm(now, self.settings.exchange_timeout);
     }
@@ -195,7 +195,7 @@ impl Replica {
         }
     }
 
-    pub(super) fn say_state(&mut self, round: RoundId) {
+    pub(super) fn send_own_state(&mut self, round: RoundId) {
         if self.awaits_view() {
             return;
         }

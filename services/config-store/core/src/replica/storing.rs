@@ -134,7 +134,7 @@ impl Replica {
             && exchange.waits_for.take_if(|waits_for| *waits_for == batch).is_some()
         {
             let round = exchange.round;
-            self.say_state(round);
+            self.send_own_state(round);
         }
         if let Some(mark) = in_flight.mark
             && !self.builder.is_clean()

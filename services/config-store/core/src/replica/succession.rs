@@ -13,12 +13,12 @@ use super::{Replica, phase::Phase};
 use crate::{electorate::Proposal, epoch::Epoch, message::MemberState};
 
 impl Replica {
-    /// What this replica would say of the votes if it started a round of these nodes.
+    /// The electorate that this replica would propose for a round of these nodes.
     pub(super) fn proposal(&self, participants: &[NodeId]) -> Option<Proposal> {
         Proposal::new(self.view.as_ref()?, self.electorates.newest(), participants)
     }
 
-    /// Whether a round may go on with these states; if not, callers are told who is waited for.
+    /// Whether a round may proceed with these states. If not, `unheard` lists the nodes that it waits for.
     pub(super) fn may_succeed(
         &mut self,
         proposal: Option<&Proposal>,
@@ -54,8 +54,8 @@ impl Replica {
         unheard(&proposal, &states).is_empty()
     }
 
-    /// Asks for a new epoch if the votes have changed since the present one got its electorate. One participant alone does
-    /// so: two that are told different votes would never agree.
+    /// Starts a round if the votes have changed since the epoch got its electorate. Only one participant does, because two
+    /// with different quorum views would restart each other's rounds forever.
     pub(super) fn follow_votes(&mut self, now: Instant) {
         let (Phase::Active(active), Some((_, participants))) = (&self.phase, &self.begun) else { return };
         if participants.first() != Some(&self.settings.node) || self.start_at.is_some() || !self.may_start() {

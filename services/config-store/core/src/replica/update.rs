@@ -1,9 +1,10 @@
-//! From the exchange of states to the new epoch: the losers catch up, everybody stores its promise, and
-//! when all say that they are ready, the epoch begins at that place in the order.
+//! The second half of a round: the losers catch up, all participants store their promise, and the epoch begins where
+//! the last `Ready` is delivered.
 //!
-//! 1. All states are in: everybody knows the winner, the new epoch, and what each loser needs.
-//! 2. Everybody stores the promise of the new epoch, a loser with the winner's state in the same batch.
-//! 3. `Ready` from all: the epoch begins. It is stored, and only then is anything durable in it. So no
+//! 1. With all states, each participant computes the winner, the new epoch, and each loser's catch-up method.
+//! 2. Each participant stores its promise of the new epoch; a loser stores the winner's state in the same batch.
+//! 3. After all `Ready` messages the epoch begins. Its writes count as durable only once the epoch itself is stored, so
+//!    an earlier epoch's unacknowledged writes are committed only as part of the new one.
 //!    write of an epoch is acknowledged but by a majority that has that epoch on disk, and what an
 //!    earlier epoch left unacknowledged becomes certain only as part of the new one.
 
@@ -116,7 +117,7 @@ impl Replica {
                 if let Phase::Update(update) = &mut self.phase {
                     update.diverged = diverged;
                 }
-                self.ask_for_index(false);
+                self.request_index(false);
             }
         }
     }
@@ -152,7 +153,7 @@ impl Replica {
         self.builder.touch_meta();
     }
 
-    /// A message of the round under way, after the exchange.
+    /// Handles a message of the current round, after the exchange.
     pub(super) fn round_message(&mut self, now: Instant, from: NodeId, message: Message) {
         let round = match &message {
             Message::IndexRequest { round, .. }
@@ -205,7 +206,7 @@ impl Replica {
         }
     }
 
-    /// Sends pieces of what this replica, the winner, owes, as long as the window is open.
+    /// Sends the winner's pending transfers while the send window is open.
     pub(super) fn send_pieces(&mut self) {
         while self.outbox.has_room() {
             let Phase::Update(update) = &mut self.phase else { return };
@@ -249,12 +250,12 @@ impl Replica {
             _ => Ok(()),
         };
         if let Err(problem) = outcome {
-            self.ask_again(now, &problem);
+            self.retry_transfer(now, &problem);
         }
     }
 
     /// What came does not fit: compares by index, then everything by index, then gives up.
-    fn ask_again(&mut self, now: Instant, problem: &AdoptError) {
+    fn retry_transfer(&mut self, now: Instant, problem: &AdoptError) {
         tracing::error!(node = %self.settings.node, %problem, "the winner's state does not apply to this replica");
         self.stats.divergences += 1;
         let version = self.tree.version();
@@ -268,7 +269,7 @@ impl Replica {
             update.catch_up = CatchUp::Index { common: version };
         }
         self.outputs.push_back(Output::DivergenceDetected { node: winner, version });
-        self.ask_for_index(all);
+        self.request_index(all);
     }
 
     pub(super) fn cannot_catch_up(&mut self, now: Instant, problem: &str) {
@@ -298,11 +299,11 @@ impl Replica {
         self.become_witness();
         self.levels.agree(&participants);
         let has_learners = self.support_learners(&participants);
-        // Who was left out for its slow disk, and must come back by a round, needs the time.
+        // Keep the longer timeout while a slow member must still rejoin through a round.
         if participants.len() == self.members().len() || self.support_learners(self.members()) {
             self.update_doublings = 0;
         }
-        // The winner then has the longest end of the last epoch: none is left with a replica that is away.
+        // The winner then has the longest tail of the last epoch, since none of its members is absent.
         let is_whole = self.begun.as_ref().is_some_and(|(last, _)| *last == target.epoch)
             && self.epoch_members.is_subset(&participants);
         self.activate(EpochStart { lineage, epoch, electorate, participants }, 0, false, has_learners);

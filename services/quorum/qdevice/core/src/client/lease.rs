@@ -1,21 +1,20 @@
-//! How long the arbiter's vote may be believed without a word from it.
+//! The validity of the QNetd server's vote, which echo requests renew.
 //!
-//! The arbiter takes a node for dead one and a half heartbeats after it last heard from it, and may then give its
-//! vote to another part. A node that is cut off from it must give the vote up before that, though it knows only
-//! when its own question was sent that was answered last: the arbiter heard it then or later. So the vote counts
-//! for one and a quarter heartbeats from there. Differs: `corosync-qdevice` asks once in a heartbeat and waits for
-//! the answer until it would ask again, which is half a heartbeat longer than the arbiter waits.
+//! The server drops a client 1.5 heartbeats after its last message, and may then vote for another partition. The client
+//! must release the vote before that, so the vote expires 1.25 heartbeats after the last answered request was sent.
+//! Differs: `corosync-qdevice` sends one request per heartbeat and waits for the reply until the next one is due, which
+//! is half a heartbeat longer than the server waits.
 
 use std::{
     collections::VecDeque,
     time::{Duration, Instant},
 };
 
-/// The vote's time.
+/// The expiry of the vote, and the schedule of echo requests.
 #[derive(Debug, Clone)]
 pub(crate) struct Lease {
     heartbeat: Duration,
-    /// Questions that are not answered, with when they were sent; at most those of one lease.
+    /// Unanswered requests and their send times; at most those of one lease.
     asked: VecDeque<(u32, Instant)>,
     next: Instant,
     /// The time of one additional request.
@@ -24,7 +23,7 @@ pub(crate) struct Lease {
 }
 
 impl Lease {
-    /// A lease of a node whose last message that was answered was sent at `heard`.
+    /// Starts a lease. `heard` is the send time of the last answered request.
     pub(crate) fn new(heartbeat: Duration, heard: Instant, now: Instant) -> Self {
         let asked = VecDeque::new();
         Self { heartbeat, asked, next: now + heartbeat / 2, extra: None, heard }
@@ -36,7 +35,7 @@ impl Lease {
     }
 
     /// Schedules one additional request.
-    pub(crate) fn also_ask_at(&mut self, at: Option<Instant>) {
+    pub(crate) fn schedule_extra_request(&mut self, at: Option<Instant>) {
         self.extra = at;
     }
 
@@ -53,24 +52,24 @@ impl Lease {
         self.due().min(self.ends())
     }
 
-    /// Whether the vote counts no more.
+    /// Whether the vote has expired.
     pub(crate) fn is_over(&self, now: Instant) -> bool {
         now >= self.ends()
     }
 
-    /// Whether a question is due.
+    /// Whether an echo request is due.
     pub(crate) fn is_due(&self, now: Instant) -> bool {
         now >= self.due()
     }
 
-    /// A question with this number is sent.
+    /// Records an echo request.
     pub(crate) fn asked(&mut self, seq: u32, now: Instant) {
         self.asked.push_back((seq, now));
         self.extra.take_if(|extra| *extra <= now);
         self.next = now + self.heartbeat / 2;
     }
 
-    /// A question is answered; answers come in the order of the questions.
+    /// Records a reply. Replies arrive in the order of the requests.
     pub(crate) fn answered(&mut self, seq: u32) {
         let Some(place) = self.asked.iter().position(|(asked, _)| *asked == seq) else { return };
         if let Some((_, sent)) = self.asked.drain(..=place).next_back() {
@@ -94,7 +93,7 @@ mod tests {
         lease.answered(1);
         lease.asked(2, second(8));
 
-        // The arbiter heard question 1 at second 4 at the earliest: it waits until second 16 or longer.
+        // The server received request 1 at second 4 or later, so it waits until second 16 or longer.
         assert!(!lease.is_over(second(13)));
         assert!(lease.is_over(second(14)));
     }

@@ -90,7 +90,9 @@ impl Client {
         let Some(until) = polling.and_then(|held| held.unconfirmed_until(joined.lease.heard())) else {
             return;
         };
-        joined.lease.also_ask_at((now < until).then(|| until.min(now + self.config.heartbeat / 8)));
+        joined
+            .lease
+            .schedule_extra_request((now < until).then(|| until.min(now + self.config.heartbeat / 8)));
         self.send_quorum();
     }
 
@@ -120,7 +122,7 @@ impl Client {
         });
         if held.granted.is_none() {
             let after = confirmation_time.map(|time| now + time);
-            joined.lease.also_ask_at(if must_poll { Some(now) } else { after });
+            joined.lease.schedule_extra_request(if must_poll { Some(now) } else { after });
             *held =
                 Held { granted: Some((view.ring, after)), polls: must_poll, undecided_since: None, ..*held };
         }
