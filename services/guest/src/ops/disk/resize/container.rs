@@ -72,15 +72,7 @@ pub(crate) async fn resize_container(
         run("e2fsck", &arguments).await.map_err(|reason| volume_failed(&mount, reason))?;
     }
     let bytes = guests.volumes.grow_volume(&volume, bytes).await?;
-    // A pending change of the line must survive.
-    let (pending, is_pending) =
-        (loaded.config.pending(), loaded.config.pending_keys().contains(&request.disk));
     disk::set_resized(&mut loaded.config, key, &mount.on(volume, bytes).to_string());
-    match pending.get(key) {
-        Some(next) => loaded.config.set_pending(key, next),
-        None if is_pending => loaded.config.remove_pending(key),
-        None => {}
-    }
     let text = loaded.config.to_string();
     guests.save_config(vmid, &loaded, text).await?;
     if !is_image {
@@ -109,4 +101,33 @@ async fn grow_file_system(
     let arguments: Vec<&OsStr> =
         enter.iter().map(OsStr::new).chain(["resize2fs".as_ref(), device.as_os_str()]).collect();
     run("nsenter", &arguments).await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+    use crate::testing::{FakeStore, guests};
+
+    #[tokio::test]
+    async fn a_pending_change_survives_a_resize_and_gets_the_new_size() {
+        let (configd, path) = (FakeStore::default(), "nodes/hp1/lxc/100.conf");
+        let (_root, guests) = guests("hp1", &configd);
+        let vmid = Vmid::try_from(100).unwrap();
+        let volume = guests.volumes.allocate("local", vmid, 4 << 20, None, "").await.unwrap();
+        let Ok(formatted) = Command::new("mkfs.ext4").arg("-q").arg(&volume.path).output() else {
+            return test_support::skip::not_tested("mkfs.ext4 is not on the PATH");
+        };
+        assert!(formatted.status.success(), "{formatted:?}");
+        let config = |size: &str| {
+            let id = &volume.volume_id;
+            format!("mp0: {id},mp=/data,size={size}\n\n[PENDING]\nmp0: {id},mp=/srv,size={size}\n")
+        };
+        configd.put(path, config("4M"));
+
+        let request = ResizeDiskRequest { disk: "mp0".into(), size: "8M".into(), ..Default::default() };
+        assert_eq!(resize_container(&guests, vmid, &request).await.unwrap(), 8 << 20);
+        assert_eq!(configd.text(path).unwrap(), config("8M"));
+    }
 }
