@@ -129,6 +129,24 @@ async fn an_interrupted_create_keeps_its_names_and_spares_the_next_guest_with_it
 }
 
 #[tokio::test]
+async fn a_lost_vmid_is_reported_even_if_the_winners_record_is_gone() {
+    let configd = FakeStore::default();
+    let (_root, guests) = guests("hp1", &configd);
+    let operation = guests.volumes.journal.begin(vmid());
+    let config = quorate_formats::guest::VmConfig::parse(b"lock: create\n").unwrap();
+    let free =
+        crate::registry::LoadedConfig { kind: GuestKind::Vm, config, text: bytes::Bytes::new(), version: 0 };
+    let mut revocation = quorate_client::Transaction::default();
+    revocation.delete(format!("{OPERATIONS}/100-1.json"), Some(1));
+
+    configd.put(HERE, "memory: 16\n");
+    let change = (&free, &free.config);
+    let lost =
+        writes::write(&guests, &operation, operation.record(), change, revocation, Permissions::Keep).await;
+    assert!(matches!(lost, Err(crate::error::Error::DigestMismatch(100))), "{lost:?}");
+}
+
+#[tokio::test]
 async fn a_record_that_a_merge_revives_deletes_no_committed_volume() {
     let (configd, other_side) = (FakeStore::default(), FakeStore::default());
     let (_root, guests) = guests("hp1", &configd);

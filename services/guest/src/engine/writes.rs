@@ -136,19 +136,24 @@ pub(super) async fn load(guests: &Guests, vmid: Vmid, kind: GuestKind) -> Result
 }
 
 /// Like [`transact`], and replaces `loaded` by `config`.
+///
+/// The configuration comes before the writes in `others`, because configd reports only the first conflict. A request that loses
+/// its VMID to another node must learn that, and not that the winner's record has changed.
 pub(super) async fn write(
     guests: &Guests,
     operation: &Operation,
     next: Record,
     (loaded, config): (&LoadedConfig, &VmConfig),
-    mut transaction: Transaction,
+    others: Transaction,
     permissions: Permissions<'_>,
 ) -> Result<(), Error> {
     let (vmid, text) = (operation.vmid(), config.to_string());
     let detached = cloud_init::detached_volumes(vmid, &loaded.text, text.as_bytes());
+    let mut transaction = Transaction::default();
     if text.as_bytes() != loaded.text || !next.is_empty() {
         transaction.put(guests.config_path(loaded.kind, vmid), text, Some(loaded.version));
     }
+    transaction.append(others);
     transact(guests, operation, next, transaction, permissions).await.map_err(|error| match error {
         Error::ConfigStore(status) if has_reason(&status, Reason::VersionMismatch) => {
             Error::DigestMismatch(vmid.get())
