@@ -3,6 +3,7 @@
 mod client;
 mod effects;
 mod journal;
+mod long_fencing;
 mod long_hardware;
 mod long_joins;
 mod long_levels;

@@ -14,6 +14,7 @@ pub mod agent;
 pub mod containers;
 pub mod linux;
 pub mod moves;
+pub mod process;
 pub mod wire;
 
 use std::{fs, os::unix::fs::symlink, process::Stdio};

@@ -6,7 +6,7 @@ use std::{
 };
 
 use cluster_tests::{Lab, cli, networks, pair, wait};
-use guest_tests::{done, ha, has_qemu, pid};
+use guest_tests::{done, ha, has_qemu, pid, process::can_run};
 use playground::{Groups, Node};
 use quorate_daemon::clock::since_boot;
 use quorate_proto::config::v1::{PutRequest, config_service_client::ConfigServiceClient};
@@ -94,7 +94,7 @@ async fn survives_a_pulled_cable(lost: usize) {
         least = least.min(lease_left(survivor));
         assert!(has_guard(survivor, "100"), "the survivor's guest was killed after {:?}", pulled.elapsed());
         let is_recovered = has_guard(survivor, "101");
-        assert!(!(is_recovered && crate::ha_suspension::can_run(lost, "101")), "the guest runs twice");
+        assert!(!(is_recovered && can_run(lost, "101")), "the guest runs twice");
         is_recovered.then_some(()).ok_or("it does not run on the survivor")
     })
     .await;

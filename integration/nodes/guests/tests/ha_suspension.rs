@@ -14,7 +14,9 @@ use guest_tests::{
     agent::Agent,
     cluster_with_shared_storage, counted, create, done, ha,
     linux::{self, Image},
-    pid, printed, qm_line, qmp, refused, run, status, status_is,
+    pid, printed,
+    process::{can_run, pid_in, run_file, thread_states},
+    qm_line, qmp, refused, run, status, status_is,
 };
 use nix::{
     sys::signal::{Signal, kill},
@@ -26,32 +28,6 @@ use tokio::io::AsyncReadExt as _;
 
 const STORAGE: &str = "dir: local\n\tpath /var/lib/vz\n\tcontent images,backup\n\tshared 1\n";
 const TPM: [&str; 2] = ["--tpmstate0", "local:1,version=v2.0"];
-
-fn run_file(node: &Node, vmid: &str, name: &str) -> PathBuf {
-    node.root().run_dir().join("guests").join(vmid).join(name)
-}
-
-fn pid_in(node: &Node, vmid: &str, name: &str) -> Option<i32> {
-    fs::read_to_string(run_file(node, vmid, name)).ok()?.trim().parse().ok()
-}
-
-/// The states of a process's threads, without those that are exiting or have been killed. Source: proc(5).
-fn thread_states(pid: i32) -> String {
-    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
-    let stats = threads.filter_map(|thread| fs::read_to_string(thread.path().join("stat")).ok());
-    let states: String = stats.filter_map(|stat| stat.rsplit_once(") ")?.1.chars().next()).collect();
-    // SIGKILL wakes stopped threads, and stays in this mask until the process is gone.
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let pending =
-        status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("ShdPnd:\t")?, 16).ok());
-    let is_dead = pending.is_none_or(|mask| mask & (1 << 8) != 0) || status.contains("Threads:\t0");
-    if is_dead { String::new() } else { states.replace(['Z', 'X'], "") }
-}
-
-/// Whether a VM has a QEMU on this node with a thread that is not stopped.
-pub(crate) fn can_run(node: &Node, vmid: &str) -> bool {
-    pid_in(node, vmid, "pid").is_some_and(|pid| thread_states(pid).contains(|state| state != 'T'))
-}
 
 /// An HA VM.
 struct Guest<'a> {
