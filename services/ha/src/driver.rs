@@ -280,7 +280,7 @@ impl Driver {
         if self.lease_is_unpublished {
             self.publish(&self.agent.lease().clone());
         }
-        // A renewal vouches for the content of the lease file.
+        // The guards must see a renewal's restrictions before a manager can.
         let may_write = !self.lease_is_unpublished;
         let (store, completion_sender) = (self.store.clone(), self.completion_sender.clone());
         let path = agent_path(&self.inputs.name);

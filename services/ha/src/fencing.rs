@@ -50,7 +50,7 @@ pub(crate) fn log_line(node: &str, event: Fencing, sids: &BTreeSet<Sid>, cause: 
     format!("{} on {node}: {what}", names.join(", "))
 }
 
-/// What the responding node knows of one of its own guests, even without quorum.
+/// The state of one of the responding node's own guests, which is available without quorum.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Local<'a> {
     /// `None` if it has no process.

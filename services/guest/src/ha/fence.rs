@@ -40,7 +40,7 @@ pub(crate) async fn enforce_lease(guests: Arc<Guests>, shutdown: CancellationTok
     // When each fault of a guard was first seen.
     let mut faults = BTreeMap::new();
     loop {
-        // In this order, no guest is judged by a lease that is older than its epoch, or than the time.
+        // In this order, no guest is checked against a lease that is older than its epoch, or than the time.
         let with_epoch = |vmid| Some((vmid, guard::guard_epoch(&guests.guest_run_dir(vmid))?));
         let guarded: Vec<_> = guests.vmids_with_process().into_iter().filter_map(with_epoch).collect();
         let now = since_boot();
@@ -97,7 +97,7 @@ fn check(guests: &Arc<Guests>, vmid: Vmid, verdict: Verdict) -> Option<(String, 
         .then(|| ("the suspended VM's guard cannot be replaced".to_owned(), UNGUARDED_MAX))
 }
 
-/// What the lease allows a guest; [`Verdict::Exempt`] if it needs no guard.
+/// The lease's verdict for a guest; [`Verdict::Exempt`] if it needs no guard.
 pub(super) fn verdict(guests: &Guests, vmid: Vmid) -> Verdict {
     let (epoch, now) = (guard::guard_epoch(&guests.guest_run_dir(vmid)), since_boot());
     epoch.map_or(Verdict::Exempt, |epoch| verdict_since(&super::local_lease(guests), vmid, epoch, now))

@@ -163,7 +163,7 @@ impl Agent {
         (self.unsuspendable, self.is_revocable) = (unsuspendable, is_revocable);
     }
 
-    /// What fencing has done to guests since the last call.
+    /// The fencing events since the last call.
     pub fn take_events(&mut self) -> BTreeMap<Fencing, BTreeSet<Sid>> {
         std::mem::take(&mut self.expiry.events)
     }

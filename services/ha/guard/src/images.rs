@@ -59,7 +59,7 @@ impl Image {
     }
 }
 
-/// What a QEMU can write to.
+/// The writable files and devices of a QEMU.
 #[derive(Debug, Default)]
 pub(crate) struct OpenFiles {
     pub(crate) images: Vec<Image>,

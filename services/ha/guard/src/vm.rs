@@ -22,7 +22,7 @@ use crate::{
 /// The time that QEMU gets to stop. A kill after it still precedes the takeover and the shortest watchdog timeout.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What decides, besides the VM itself, whether it can stay suspended.
+/// The node and cluster conditions that decide whether a VM can stay suspended.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Conditions {
     /// The node has a watchdog, which resets it for a write that is stuck in the kernel.

@@ -1,4 +1,4 @@
-//! Tells a second instance of a guest from another guest with the same VMID, which both sides of a split may have created.
+//! Distinguishes a second instance of a guest from another guest with the same VMID, which both sides of a split may have created.
 
 use std::time::Duration;
 

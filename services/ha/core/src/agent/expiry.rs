@@ -10,13 +10,13 @@ use crate::{local_lease::LocalLease, sid::Sid, times::Moment};
 pub enum Fencing {
     /// The lease has expired under it.
     Fenced,
-    /// The node has a lease again, and nobody has taken the guest over.
+    /// The node has a lease again, and no other node has taken the guest over.
     Continued,
     /// It belongs to another node now.
     TakenOver,
     /// It is killed because a takeover cannot be ruled out after an override.
     Unproven,
-    /// Nobody has taken it over, but its process has not survived.
+    /// No other node has taken it over, but its process has not survived.
     Killed,
 }
 

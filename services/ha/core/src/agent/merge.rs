@@ -92,7 +92,7 @@ impl Merge {
     }
 }
 
-/// What two different guests never have in common: a VM's UUID or a container's MAC addresses, and the writable disks. `None` if
+/// The identifiers that two different guests never share: a VM's UUID or a container's MAC addresses, and the writable disks. `None` if
 /// the config has no such ID.
 fn identity(files: &Files, sid: Sid) -> Option<BTreeSet<String>> {
     let config = VmConfig::parse(files.text(&config_path(files.owner(sid)?, sid)).as_bytes()).ok()?;

@@ -32,7 +32,7 @@ fn files(state: State) -> Files {
     files
 }
 
-/// Lets the agent write its file; gives what it told the guards.
+/// Commits the agent's renewal, and returns the lease that it publishes.
 fn renewed(agent: &mut Agent, files: &mut Files, outputs: &[Output]) -> LocalLease {
     let edit = outputs.iter().find_map(|output| match output {
         Output::Write(Edit::Put { path, text, expected }) => Some((path.clone(), text.clone(), *expected)),
@@ -41,13 +41,13 @@ fn renewed(agent: &mut Agent, files: &mut Files, outputs: &[Output]) -> LocalLea
     let (path, text, expected) = edit.unwrap_or_else(|| panic!("a renewal, not {outputs:?}"));
     assert_eq!(expected, files.version(&path));
     write(files, &path, text);
-    let mut told = agent.handle_write_result(WriteResult::Acknowledged(files.version(&path)));
-    if let [Output::ReadLeases(sids)] = &told[..] {
-        told = agent.handle_leases(Some(
+    let mut emitted = agent.handle_write_result(WriteResult::Acknowledged(files.version(&path)));
+    if let [Output::ReadLeases(sids)] = &emitted[..] {
+        emitted = agent.handle_leases(Some(
             sids.iter().copied().filter(|sid| files.lease_holder(*sid) == Some("hp1")).collect(),
         ));
     }
-    let [Output::PublishLease(lease)] = &told[..] else { panic!("{told:?}") };
+    let [Output::PublishLease(lease)] = &emitted[..] else { panic!("{emitted:?}") };
     lease.clone()
 }
 
@@ -56,8 +56,11 @@ fn a_guest_is_started_after_the_lease_was_acknowledged_and_not_before() {
     let (mut agent, mut files) = (Agent::new("hp1", LEASE, LocalLease::default()), files(State::Started));
     let none = BTreeMap::new();
     let first = agent.round(100 * S, &files, &none, 0);
-    let [Output::PublishLease(told), Output::Write(_)] = &first[..] else { panic!("{first:?}") };
-    assert!(told.guarded.contains(&sid()) && told.until.is_zero(), "guards know what is vouched for first");
+    let [Output::PublishLease(emitted), Output::Write(_)] = &first[..] else { panic!("{first:?}") };
+    assert!(
+        emitted.guarded.contains(&sid()) && emitted.until.is_zero(),
+        "the guards learn of a guest before the manager"
+    );
     assert_eq!(agent.round(101 * S, &files, &none, 0), [], "the answer is waited for");
     let lease = renewed(&mut agent, &mut files, &first);
     assert_eq!((lease.until, lease.epoch), (110 * S, 1), "from before the write was sent");
@@ -90,7 +93,7 @@ fn a_kill_does_not_end_the_command_in_flight() {
 }
 
 #[test]
-fn a_guest_that_runs_without_a_guard_is_not_vouched_for() {
+fn a_guest_that_runs_without_a_guard_is_not_listed_as_guarded() {
     let (mut agent, mut files) = (Agent::new("hp1", LEASE, LocalLease::default()), files(State::Started));
     write(&mut files, "priv/lease/100", "node: hp1\nsince: 1\n".to_owned());
     let runs = |guarded| BTreeMap::from([(sid(), Process { guarded })]);
@@ -178,8 +181,8 @@ fn a_start_that_fails_is_tried_again_and_then_told() {
         assert_eq!(agent.round(101 * S, &files, &BTreeMap::new(), 0), [Output::Start(sid())]);
         agent.handle_command_result(sid(), &Output::Start(sid()), Err("no disk".to_owned()), 1);
     }
-    let told = agent.round(101 * S, &files, &BTreeMap::new(), 0);
-    renewed(&mut agent, &mut files, &told);
+    let emitted = agent.round(101 * S, &files, &BTreeMap::new(), 0);
+    renewed(&mut agent, &mut files, &emitted);
     let (status, _) = files.agent("hp1").unwrap();
     assert_eq!((status.results["1"].exit_code, status.results["1"].message.as_str()), (1, "no disk"));
 }
@@ -215,8 +218,8 @@ fn guests_are_switched_off_before_the_machine_is() {
     renewed(&mut agent, &mut files, &leaving);
     assert!(!agent.is_drained());
     for _ in 0..2 {
-        let told = agent.round(102 * S, &files, &BTreeMap::new(), 0);
-        renewed(&mut agent, &mut files, &told);
+        let emitted = agent.round(102 * S, &files, &BTreeMap::new(), 0);
+        renewed(&mut agent, &mut files, &emitted);
     }
     assert!(agent.is_drained(), "{:?}", files.agent("hp1"));
 }

@@ -73,7 +73,7 @@ impl Split {
     }
 }
 
-/// The times that tell an outage from the failure of one node.
+/// The times that distinguish an outage from the failure of one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
     /// The longest time without quorum that the failure of one node causes.
