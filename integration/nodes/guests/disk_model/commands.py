@@ -5,7 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from .cluster import TEMPLATE, Cluster, sections, tool, unused
+from .cluster import TEMPLATE, Cluster, sections, tool, unused, volumes
 from .model import Content, Guest, Volume, World, require
 
 VMIDS = (100, 101, 102, 103)
@@ -154,8 +154,12 @@ class Chooser:
             "unlink",
             f"--idlist {key} --force",
             lambda guest: require(guest.unused.pop(index) not in guest.in_snapshots()),
-            *(f"used by {name}.unused" for name in self.guest.snapshots),
+            *self.unused_in_snapshots(),
         )
+
+    def unused_in_snapshots(self) -> list[str]:
+        """A snapshot also keeps a volume that was unused when it was taken."""
+        return [f"used by {name}.unused" for name in self.guest.snapshots]
 
     def resize(self) -> Command | None:
         # Growing a mounted file system needs CAP_SYS_RESOURCE, which test hosts often lack.
@@ -173,14 +177,18 @@ class Chooser:
         deletes = self.often()
         self.storage = self.rng.choice((self.cluster.storage, "local"))
         verb, option = ("move-disk", f"--format {self.format()}") if self.guest.is_vm else ("move-volume", "")
+        # A subvolume is copied into a new file system. An image keeps its own, also on ZFS.
+        config = self.cluster.config(self.guest.node, False, self.vmid) if not self.guest.is_vm else ""
+        is_subvolume = "subvol-" in volumes(sections(config)[""]).get(self.disk, "")
 
         def change(guest: Guest) -> None:
             require(guest.is_vm or not guest.is_running)
             guest.move(self.disk, self.storage, deletes)
-            if self.cluster.kind == "zfspool":
+            if is_subvolume:
                 guest.disks[self.disk].file_system = object()
 
-        return self.simple(verb, f"{self.disk} {self.storage} {option} {'--delete' * deletes}", change, "already on")
+        limits = ["already on", *self.unused_in_snapshots() * deletes]
+        return self.simple(verb, f"{self.disk} {self.storage} {option} {'--delete' * deletes}", change, *limits)
 
     def snapshot(self) -> Command:
         name, memory = self.rng.choice(SNAPSHOTS), self.guest.is_vm and not self.often()
@@ -208,7 +216,7 @@ class Chooser:
     def clone(self) -> Command:
         new = self.rng.choice([vmid for vmid in VMIDS if vmid not in self.world.guests] or VMIDS)
         snapshot = self.rng.choice([None, *sorted(self.guest.snapshots)])
-        is_linked = self.guest.is_template and self.often()
+        is_linked = self.guest.is_template and self.often() and not snapshot
         options = "" if is_linked else f"--full 1 --storage {self.storage}"
         disks = {
             key: Volume(self.guest.disks[key].storage if is_linked else self.storage, content)
@@ -219,8 +227,10 @@ class Chooser:
 
     def template(self) -> Command:
         def change(guest: Guest) -> None:
-            require(not guest.is_running and not guest.snapshots)
-            guest.apply_pending()
+            require(not guest.is_running)
+            if guest.is_vm:
+                require(not guest.snapshots)
+                guest.apply_pending()
             guest.is_template = True
 
         command = self.simple("template", "", change)
@@ -241,6 +251,12 @@ class Chooser:
         if not self.archives:
             return None
         path, archive = self.rng.choice(list(self.archives.items()))
+        # The model knows neither the volume of saved memory nor a storage's snapshots that outlive their sections.
+        replaced = [volume for key, volume in self.guest.disks.items() if key in archive.contents]
+        has_memory = bool(self.guest.with_memory & self.guest.snapshots.keys())
+        native = [volume for volume in self.guest.in_snapshots() if volume.storage in self.cluster.native]
+        if any(has_memory or volume not in replaced for volume in native):
+            return None
         disks = {key: Volume(self.storage, content) for key, content in archive.contents.items()}
         guest = Guest(archive.is_vm, self.guest.node, disks, is_template=archive.is_template)
         line = f"{archive.restore(path, self.vmid)} --force --storage {self.storage}"

@@ -130,7 +130,7 @@ class Guest:
             else:
                 self.disks[key] = replace(volume)
                 old = present.get(key)
-                if old and old.file_system is volume.file_system and old not in self.in_snapshots():
+                if old and old.file_system is volume.file_system:
                     former.remove(old)
         self.keep(former)
         self.is_running = name in self.with_memory
