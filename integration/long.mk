@@ -56,7 +56,7 @@ long-storage-moves: deps-system build ## Moves, snapshots and migrations between
 	$(LONG_KERNEL) operations:: --skip long_the_table --skip operations::model::
 
 long-storage-model: deps-system build ## Random operations on LVM-thin, ZFS, NFS and RBD, compared with a model
-	$(LONG_KERNEL) operations::model::
+	QUORATE_VM_TIMEOUT=$${QUORATE_VM_TIMEOUT:-43200} $(LONG_KERNEL) operations::model::
 
 long-kernel: deps-system build ## Watchdog resets, NFS outages and kernel RBD
 	$(LONG_KERNEL) --skip block_storage:: --skip operations::
