@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures_util::future::join_all;
 use ha_core::{Files, Sid, agent::Output, files::config_path};
 use parking_lot::Mutex;
 use quorate_client::ConfigStore;
@@ -16,15 +17,16 @@ use quorate_daemon::{
 use quorate_formats::guest::{VmConfig, start_timeout, startup::Startup};
 use quorate_proto::{
     guest::v1::{
-        GetStorageStatusRequest, NodeStorages, ShutdownRequest, StartRequest, StopRequest,
+        GetStorageStatusRequest, GetVolumeRequest, NodeStorages, ShutdownRequest, StartRequest, StopRequest,
         guest_service_client::GuestServiceClient, storage_config_service_client::StorageConfigServiceClient,
+        storage_service_client::StorageServiceClient,
     },
     migration::v1::{
         MigrateRequest, migrate_response::Event, migration_service_client::MigrationServiceClient,
     },
 };
 use quorate_task::on_behalf;
-use quorate_types::Reason;
+use quorate_types::{NodeName, Reason};
 use tonic::{Code, Status};
 
 /// Deadline of a small guest's start.
@@ -137,10 +139,26 @@ impl Outages {
     }
 }
 
-/// Whether a shared storage is online on another node than `node`.
-fn is_online_elsewhere(nodes: &[NodeStorages], node: &str, storage: &str) -> bool {
-    let mut theirs = nodes.iter().filter(|other| other.node != node).flat_map(|other| &other.storages);
-    theirs.any(|one| one.name == storage && one.shared && one.active)
+/// The nodes other than `node` on which a shared storage is online.
+fn online_elsewhere<'a>(nodes: &'a [NodeStorages], node: &str, storage: &str) -> Vec<&'a str> {
+    let is_online = |other: &NodeStorages| {
+        other.storages.iter().any(|one| one.name == storage && one.shared && one.active)
+    };
+    nodes
+        .iter()
+        .filter(|other| other.node != node && is_online(other))
+        .map(|other| other.node.as_str())
+        .collect()
+}
+
+/// Whether a volume exists on a node; `false` also if the node does not respond.
+async fn has_volume(gateway: DaemonChannel, node: &str, volume: &str) -> bool {
+    let Ok(node) = node.parse::<NodeName>() else { return false };
+    let mut client = StorageServiceClient::new(gateway.at(&node));
+    client
+        .get_volume(deadline(GetVolumeRequest { volume_id: volume.to_owned() }, STATUS_TIMEOUT))
+        .await
+        .is_ok()
 }
 
 /// Clients of the daemons that operate on guests.
@@ -151,6 +169,7 @@ pub(crate) struct Executor {
     guests: GuestServiceClient<DaemonChannel>,
     migrations: MigrationServiceClient<DaemonChannel>,
     storages: StorageConfigServiceClient<DaemonChannel>,
+    gateway: DaemonChannel,
     backoff: Backoff,
     outages: Outages,
 }
@@ -163,6 +182,7 @@ impl Executor {
             guests: GuestServiceClient::new(daemon_channel(root, "guestd")),
             migrations: MigrationServiceClient::new(daemon_channel(root, "migrationd")),
             storages: StorageConfigServiceClient::new(daemon_channel(root, "guestd")),
+            gateway: daemon_channel(root, "gatewayd"),
             backoff: Backoff::default(),
             outages: Outages::default(),
         }
@@ -192,7 +212,7 @@ impl Executor {
         if let Output::Start(sid) = output
             && let Some(storage) = self.outages.overdue(*sid, &result, Instant::now())
             && let Err(status) = &result
-            && let Ok(is_online_elsewhere) = self.is_only_offline_here(&storage).await
+            && let Ok(is_online_elsewhere) = self.is_only_offline_here(&storage, status).await
             && self.outages.gives_up(*sid, is_online_elsewhere)
         {
             return Outcome::Failed(status.message().to_owned());
@@ -208,10 +228,19 @@ impl Executor {
         shutdown_timeout(files.text(&config_path(&self.node, sid)))
     }
 
-    async fn is_only_offline_here(&mut self, storage: &str) -> Result<bool, Status> {
+    /// If `failure` names a volume, the storage is an empty directory here, and counts only on nodes that have the volume.
+    async fn is_only_offline_here(&mut self, storage: &str, failure: &Status) -> Result<bool, Status> {
         let request = deadline(GetStorageStatusRequest { all_nodes: true }, STATUS_TIMEOUT);
-        let response = self.storages.get_storage_status(request).await;
-        response.map(|response| is_online_elsewhere(&response.get_ref().nodes, &self.node, storage))
+        let nodes = self.storages.get_storage_status(request).await?.into_inner().nodes;
+        let others = online_elsewhere(&nodes, &self.node, storage);
+        let volume =
+            quorate_daemon::status::reason(failure).and_then(|mut info| info.metadata.remove("volume"));
+        let Some(volume) = volume else { return Ok(!others.is_empty()) };
+        let mut queries = Vec::new();
+        for node in others {
+            queries.push(has_volume(self.gateway.clone(), node, &volume));
+        }
+        Ok(join_all(queries).await.contains(&true))
     }
 
     async fn start(&mut self, sid: Sid, files: &Files) -> Result<(), Status> {
@@ -362,7 +391,7 @@ mod tests {
             NodeStorages { node: node.to_owned(), storages: vec![nas], ..NodeStorages::default() }
         };
         let nodes = [node("hp1", true, true), node("hp2", true, false), node("hp3", false, true)];
-        assert!(!is_online_elsewhere(&nodes, "hp1", "nas"));
-        assert!(is_online_elsewhere(&nodes, "hp2", "nas"));
+        assert!(online_elsewhere(&nodes, "hp1", "nas").is_empty());
+        assert_eq!(online_elsewhere(&nodes, "hp2", "nas"), ["hp1"]);
     }
 }

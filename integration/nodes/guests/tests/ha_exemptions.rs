@@ -170,18 +170,30 @@ async fn a_guest_waits_for_its_storage_and_one_of_a_foreign_node_is_never_recove
     let [link, online, offline] = ["nas", "online", "offline"].map(|name| node.root().as_path().join(name));
     fs::create_dir(&online).unwrap();
     symlink(&online, link).unwrap();
-    cli::put(node, "storage.cfg", "dir: nas\n\tpath /nas\n\tshared 1\n\tcontent images\n").await;
+    let [point, export] = ["san", "export"].map(|name| node.root().as_path().join(name));
+    fs::create_dir(&point).unwrap();
+    let storages =
+        ["nas", "san"].map(|name| format!("dir: {name}\n\tpath /{name}\n\tshared 1\n\tcontent images\n"));
+    cli::put(node, "storage.cfg", &storages.join("\n")).await;
     qm_line(node, &format!("create 100 {SMALL} --virtio0 nas:0.01")).await;
     fs::rename(&online, &offline).unwrap();
+    // A mount point without its file system is online, but empty.
+    qm_line(node, &format!("create 102 {SMALL} --virtio0 san:0.01")).await;
+    fs::rename(point.join("images/102"), &export).unwrap();
+    run_refused(node, "qm", &["start", "102"], "VOLUME_UNKNOWN").await;
     for directory in ["nodes/pve2", "nodes/pve2/qemu-server"] {
         cli::done(node, &["cfg", "mkdir", directory]).await;
     }
     cli::put(node, "nodes/pve2/qemu-server/101.conf", "memory: 16\nkvm: 0\nvga: none\n").await;
     ha(node, &["add", "100", "--max_restart", "0"]).await;
     ha(node, &["add", "101"]).await;
+    ha(node, &["add", "102"]).await;
     shows(node, &["vm:100 (hp1, started)", "vm:100: waiting: ", "'nas'"]).await;
+    shows(node, &["vm:102 (hp1, started)", "vm:102: waiting: ", "storage 'san' is empty"]).await;
 
+    fs::rename(&export, point.join("images/102")).unwrap();
     fs::rename(&offline, &online).unwrap();
     status_is(node, "100", "running").await;
+    status_is(node, "102", "running").await;
     shows(node, &["vm:101 (pve2, fence)", "'pve2' was never a member"]).await;
 }

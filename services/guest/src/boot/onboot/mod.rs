@@ -28,6 +28,7 @@ use quorate_types::Vmid;
 use tokio::{sync::watch, time::sleep};
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::storages::blame_storage;
 use self::{queue::Queue, storages::Offline};
 use super::hold::Resume;
 use crate::{
@@ -318,7 +319,7 @@ impl Run<'_> {
         }
         let Some(cause) = cause else { return Ok(Turn::Skipped) };
         if self.reported.insert(vmid) {
-            let message = format!("guest {vmid} starts when its storage is available: {cause}");
+            let message = format!("guest {vmid} starts when its storage is available: {}", cause.message());
             tracing::warn!("{message}");
             guests.cluster_log(Priority::Warning, message).await;
         }

@@ -11,6 +11,7 @@ use quorate_types::{GuestKind, Vmid};
 
 use super::life_cycle::{self, StartOptions};
 use crate::{
+    boot::onboot::blame_storage,
     checks::{capacity::check_failover_capacity, firewall, settings},
     error::Error,
     ha::HaState,
@@ -45,6 +46,8 @@ pub(crate) async fn start_container(
     match launch(guests, vmid, &loaded.config, ha.guard_epoch()).await {
         Ok(container) => Ok(container.process.pid()),
         Err(error) => {
+            let error =
+                if options.for_ha { blame_storage(guests, &loaded.config, error).await } else { error };
             lease::release(guests, vmid).await;
             Err(error)
         }

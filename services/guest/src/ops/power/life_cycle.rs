@@ -20,6 +20,7 @@ use super::{
     vm::{LaunchOptions, check_restart, launch},
 };
 use crate::{
+    boot::onboot::blame_storage,
     checks::{
         advice::log_advice,
         capacity::check_failover_capacity,
@@ -150,6 +151,7 @@ pub(crate) async fn start_holding_lock(
     let vm = match launched.await {
         Ok(vm) => vm,
         Err(error) => {
+            let error = if options.for_ha { blame_storage(guests, config, error).await } else { error };
             lease::release(guests, vmid).await;
             return Err(error);
         }
