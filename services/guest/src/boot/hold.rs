@@ -176,6 +176,7 @@ pub(crate) async fn hold_guests(guests: &Guests, refresh: bool) -> Result<(), Er
     };
     let _ = tokio::time::timeout(STARTS_TIMEOUT, starts).await;
     active.extend(guests.running_vmids());
+    guests.onboot.queue.readmit(&active);
     guests.hold.edit(|vmids| vmids.extend(active)).await.map(drop)
 }
 

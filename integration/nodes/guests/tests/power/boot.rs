@@ -68,6 +68,27 @@ async fn onboot_guests_wait_for_the_delay_and_their_storage() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn guests_that_are_stopped_while_their_node_waits_for_another_stay_stopped() {
+    if !has_qemu() {
+        return;
+    }
+    let lab = Lab::cluster(3).await;
+    let (node, absent) = (lab.node(1), lab.node(3));
+    for vmid in 100..=102 {
+        sh(node, &format!("qm create {vmid} --memory 16 --vga none --kvm 0 --onboot 1")).await;
+    }
+    cut_power(&[node, absent]).await;
+    node.start().await.expect("the node boots");
+    lab.settled(&[node, lab.node(2)]).await;
+    sh(node, "pvenode stopall --vms 100 --timeout 1").await;
+    sh(node, "qm stop 101").await;
+
+    absent.start().await.expect("the node boots");
+    status_is(node, "102", "running").await;
+    assert_eq!([status(node, "100").await, status(node, "101").await], ["stopped"; 2]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes over a minute"]
 async fn long_an_ordered_guest_delays_the_others_for_a_minute() {
     if !has_qemu() {

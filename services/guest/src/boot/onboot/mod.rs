@@ -170,7 +170,7 @@ async fn start_all(guests: &Arc<Guests>, health: &Health) {
         return;
     }
     guests.onboot.queue.fill(steps.iter().map(|step| step.vmid));
-    if steps.is_empty() {
+    if guests.onboot.queue.all().is_empty() {
         return run.record_progress().await;
     }
     tracing::info!(guests = steps.len(), "starting onboot guests");
@@ -305,8 +305,8 @@ impl Run<'_> {
         if cause.is_none() {
             quorate_task::log(format!("starting guest {vmid}"));
             let error = match start(guests, vmid).await {
-                Ok(()) => return Ok(Turn::Started),
-                Err(Error::Running(_)) => return Ok(Turn::Skipped),
+                Ok(true) => return Ok(Turn::Started),
+                Ok(false) | Err(Error::Running(_)) => return Ok(Turn::Skipped),
                 Err(error) => chain(&error),
             };
             cause = offline.check(guests, &config).await;
@@ -342,16 +342,21 @@ impl Run<'_> {
 }
 
 /// Starts a guest. If a power failure interrupted its migration or backup, waits until that is rolled back and the lock
-/// removed.
-async fn start(guests: &Arc<Guests>, vmid: Vmid) -> Result<(), Error> {
+/// removed. Returns `false` if the guest has left the queue meanwhile.
+async fn start(guests: &Arc<Guests>, vmid: Vmid) -> Result<bool, Error> {
     let (mut until, mut retries) = (Instant::now() + RECOVERY_TIMEOUT, 0);
     loop {
         // Checked before the start: the rollback may finish right after the start is rejected.
         let records = guests.volumes.journal.entries(Some(vmid)).await.ok();
         let is_being_undone = records.is_none_or(|all| all.iter().any(|entry| entry.record.holds_guest()));
-        match life_cycle::start(guests, vmid, StartOptions { is_restart: true, ..StartOptions::default() })
-            .await
-        {
+        let guest_lock = guests.lock_guest(vmid).await;
+        if !guests.onboot.queue.contains(vmid) {
+            return Ok(false);
+        }
+        let options = StartOptions { is_restart: true, ..StartOptions::default() };
+        let started = life_cycle::start_holding_lock(guests, vmid, options).await;
+        drop(guest_lock);
+        match started {
             Err(Error::Locked { lock, .. })
                 if (is_being_undone || lock == "migrate") && Instant::now() < until =>
             {
@@ -368,7 +373,7 @@ async fn start(guests: &Arc<Guests>, vmid: Vmid) -> Result<(), Error> {
                     sleep(RETRY_INTERVAL).await;
                 }
             }
-            started => return started,
+            started => return started.map(|()| true),
         }
     }
 }

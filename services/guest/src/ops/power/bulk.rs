@@ -51,10 +51,13 @@ impl Bulk {
 
     /// Shuts the guests down, those of one `order` in parallel.
     pub(crate) async fn stop(mut self, request: &StopAllRequest) -> Result<(), Error> {
-        self.guests
-            .onboot
-            .queue
-            .retain(|vmid| !request.vmids.is_empty() && !request.vmids.contains(&vmid.get()));
+        let mut queued = self.guests.own_vmids().await?;
+        queued.retain(|vmid| request.vmids.is_empty() || request.vmids.contains(&vmid.get()));
+        queued.retain(|vmid| self.guests.onboot.queue.cancel(*vmid));
+        // An automatic start that is under way holds the lock until its guest runs.
+        for vmid in queued {
+            drop(self.cancelled.run_until_cancelled(self.guests.lock_guest(vmid)).await);
+        }
         let mut left = self.select(&request.vmids, true, |_| true).await?;
         for (_, startup) in left.iter_mut().filter(|_| request.timeout_ms != 0) {
             startup.down.get_or_insert(Duration::from_millis(request.timeout_ms));

@@ -209,6 +209,7 @@ pub(crate) async fn shut_down(
     }
     let guest_lock = guests.lock_guest(vmid).await;
     check_lock(vmid, &guests.load_config(vmid).await?.config, skip_lock)?;
+    guests.onboot.queue.cancel(vmid);
     power_down(guests, vmid, guest_lock, timeout, force).await
 }
 
@@ -329,7 +330,7 @@ pub(crate) async fn stop(guests: &Guests, vmid: Vmid, skip_lock: bool, for_ha: b
     }
     let _guest_lock = guests.lock_guest(vmid).await;
     check_stop(guests, vmid, skip_lock, for_ha).await?;
-    guests.onboot.queue.remove(vmid);
+    guests.onboot.queue.cancel(vmid);
     guests.tasks.forget_restart(vmid);
     if let Some(container) = guests.containers.get(vmid) {
         await_exit(guests, vmid, container.terminate()).await?;
