@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    os::unix::fs::symlink,
+    os::unix::fs::{PermissionsExt as _, symlink},
     time::{Duration, Instant},
 };
 
@@ -65,6 +65,24 @@ async fn onboot_guests_wait_for_the_delay_and_their_storage() {
     assert_eq!(states().await, ["stopped", "stopped", "running"]);
     sh(node, "pvenode startall --force 1").await;
     assert_eq!(states().await, ["running"; 3]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_onboot_guest_starts_if_its_own_hook_mounts_its_storage() {
+    if !has_qemu() {
+        return;
+    }
+    let lab = Lab::cluster(1).await;
+    let node = lab.node(1);
+    cli::put(node, "storage.cfg", "dir: local\n\tpath /var/lib/vz\n\tcontent images,snippets\n").await;
+    let (hook, away, export) =
+        (file(node, "var/lib/vz/snippets/mount"), file(node, "away"), file(node, "export"));
+    let (away, export) = (away.display(), export.display());
+    fs::create_dir_all(hook.parent().expect("a directory")).expect("created");
+    fs::write(&hook, format!("#!/bin/sh\n[ ! -d {away} ] || mv {away} {export}\n")).expect("written");
+    fs::set_permissions(&hook, fs::Permissions::from_mode(0o755)).expect("changed");
+    boot_without_nas(node, &["--virtio0 nas:0.01 --hookscript local:snippets/mount"]).await;
+    status_is(node, "100", "running").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -298,7 +298,9 @@ impl Run<'_> {
     async fn take_turn(&mut self, vmid: Vmid, offline: &mut Offline) -> Result<Turn, Error> {
         let guests = self.guests;
         let Some(config) = self.config_if_wanted(vmid).await? else { return Ok(Turn::Skipped) };
-        let mut cause = offline.check(guests, &config).await;
+        // A `pre-start` hook may mount the storage, so its guest gets one attempt before it waits.
+        let tries_hook = config.get("hookscript").is_some() && !self.reported.contains(&vmid);
+        let mut cause = if tries_hook { None } else { offline.check(guests, &config).await };
         if !guests.onboot.queue.contains(vmid) {
             return Ok(Turn::Skipped);
         }
