@@ -51,9 +51,7 @@ pub fn recovery_hash(secret: &str, key: &str) -> String {
 /// A random UUID.
 #[must_use]
 pub fn uuid() -> String {
-    let mut bytes = rand::random::<[u8; 16]>();
-    (bytes[6], bytes[8]) = (bytes[6] & 0x0f | 0x40, bytes[8] & 0x3f | 0x80);
-    [0..4, 4..6, 6..8, 8..10, 10..16].map(|range| HEXLOWER.encode(&bytes[range])).join("-")
+    quorate_formats::guest::values::uuid(rand::random())
 }
 
 #[cfg(test)]

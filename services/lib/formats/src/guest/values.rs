@@ -2,8 +2,6 @@
 
 use std::ops::RangeInclusive;
 
-use data_encoding::HEXLOWER;
-
 use crate::{syntax::text::percent_decode, version::major_minor};
 
 /// The CPU flags that a VM may set itself. A custom model, which only root can define, may set any.
@@ -158,11 +156,8 @@ pub fn is_uuid(text: &str) -> bool {
 
 /// A random UUID. Source: RFC 9562, section 5.4.
 #[must_use]
-pub fn uuid(mut random: [u8; 16]) -> String {
-    random[6] = random[6] & 0x0f | 0x40;
-    random[8] = random[8] & 0x3f | 0x80;
-    let hex = HEXLOWER.encode(&random);
-    format!("{}-{}-{}-{}-{}", &hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..])
+pub fn uuid(random: [u8; 16]) -> String {
+    uuid::Builder::from_random_bytes(random).into_uuid().to_string()
 }
 
 /// Whether this is a disk's world wide name.
