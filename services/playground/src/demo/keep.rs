@@ -42,12 +42,7 @@ pub(super) async fn prepare(playground: &Playground, has_qemu: bool) -> Result<S
 
 /// A path as one word of a shell command.
 fn quoted(path: &Path) -> String {
-    let text = path.to_string_lossy();
-    if text.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c)) {
-        text.into_owned()
-    } else {
-        format!("'{}'", text.replace('\'', r"'\''"))
-    }
+    shlex::try_quote(&path.to_string_lossy()).expect("an existing path has no NUL").into_owned()
 }
 
 #[cfg(test)]
