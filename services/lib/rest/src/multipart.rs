@@ -1,10 +1,11 @@
 //! Streams a `multipart/form-data` body (RFC 7578): text fields, then one file.
 
-use std::{io, time::Duration};
+use std::{convert::Infallible, io, pin::pin, sync::mpsc, task::Poll, time::Duration};
 
-use bytes::{Buf as _, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
+use futures_util::{FutureExt as _, stream};
 use http_body_util::BodyExt as _;
-use memchr::memmem;
+use multer::{Field, Multipart};
 use tokio::io::AsyncReadExt as _;
 use tonic::body::Body;
 
@@ -24,7 +25,7 @@ pub struct Upload {
 }
 
 enum Source {
-    Multipart(Parts),
+    Multipart(Box<FilePart>),
     File(tokio::fs::File),
 }
 
@@ -38,7 +39,7 @@ impl Upload {
     /// The next bytes; `None` only after the complete file.
     pub(crate) async fn chunk(&mut self) -> Result<Option<Bytes>> {
         match &mut self.source {
-            Source::Multipart(parts) => parts.content().await,
+            Source::Multipart(part) => part.chunk().await,
             Source::File(file) => {
                 let mut chunk = BytesMut::with_capacity(FILE_CHUNK);
                 let failed = |error: io::Error| Error::failed(format!("cannot read the file: {error}"));
@@ -49,16 +50,67 @@ impl Upload {
     }
 }
 
-struct Parts {
-    body: Body,
-    buffer: BytesMut,
-    /// CRLF, two dashes and the boundary.
-    delimiter: Vec<u8>,
-    /// Bytes consumed before the content of the file.
-    head: usize,
+struct FilePart {
+    feed: Feed,
+    parts: Multipart<'static>,
+    /// `None` after its last bytes.
+    field: Option<Field<'static>>,
 }
 
-impl Drop for Parts {
+impl FilePart {
+    async fn chunk(&mut self) -> Result<Option<Bytes>> {
+        self.feed.room = HEAD_MAX;
+        if let Some(field) = &mut self.field
+            && let Some(chunk) = self.feed.parse(field.chunk()).await?
+        {
+            return Ok(Some(chunk));
+        }
+        self.field = None;
+        match self.feed.parse(self.parts.next_field()).await {
+            Ok(None) => Ok(None),
+            Err(stalled) if stalled.status() == 408 => Err(stalled),
+            _ => Err(malformed("the file must be the last part")),
+        }
+    }
+}
+
+/// Passes the body to the parser on demand. Given the body itself, multer buffers all data that is ready, without a limit.
+struct Feed {
+    body: Body,
+    parser: mpsc::Sender<Bytes>,
+    /// The rest of the last frame.
+    unsent: Bytes,
+    /// How many more bytes the parser may take before it returns content of the file.
+    room: usize,
+}
+
+impl Feed {
+    /// Runs one step of the parser, and feeds it whenever it waits.
+    async fn parse<T>(&mut self, step: impl Future<Output = multer::Result<T>>) -> Result<T> {
+        let mut step = pin!(step);
+        loop {
+            if let Some(result) = step.as_mut().now_or_never() {
+                return result.map_err(|error| malformed(&error.to_string()));
+            }
+            if self.room == 0 {
+                return Err(Error::new(413, format!("the parts before the file exceed {HEAD_MAX} bytes")));
+            }
+            if self.unsent.is_empty() {
+                let stalled = |_| Error::new(408, format!("no data arrived for {} seconds", STALL.as_secs()));
+                let frame = tokio::time::timeout(STALL, self.body.frame()).await.map_err(stalled)?;
+                let frame = frame
+                    .and_then(Result::ok)
+                    .ok_or_else(|| malformed("it ends before its last boundary"))?;
+                self.unsent = frame.into_data().unwrap_or_default();
+            }
+            let length = self.unsent.len().min(self.room);
+            self.room -= length;
+            self.parser.send(self.unsent.split_to(length)).expect("the parser outlives its step");
+        }
+    }
+}
+
+impl Drop for Feed {
     /// Discards the rest of a rejected upload for a while: many clients read the response only after sending all of it. The
     /// caller is authenticated, and the response does not wait.
     fn drop(&mut self) {
@@ -74,106 +126,34 @@ fn malformed(cause: &str) -> Error {
     Error::new(400, format!("invalid multipart body: {cause}"))
 }
 
-/// The value of a parameter in a header such as `form-data; name="a"`.
-fn parameter(header: &str, name: &str) -> Option<String> {
-    let mut rest = header.split_once(';')?.1;
-    loop {
-        let (key, text) = rest.split_once('=')?;
-        let (value, after) = match text.trim_start().strip_prefix('"') {
-            Some(quoted) => quoted.split_once('"')?,
-            None => text.split_once(';').map_or((text.trim(), ""), |(value, after)| (value.trim(), after)),
-        };
-        if key.trim_matches([' ', '\t', ';']).eq_ignore_ascii_case(name) {
-            return Some(value.to_owned());
-        }
-        rest = after;
-    }
-}
-
 /// Reads the text fields, up to the beginning of the file.
 pub(crate) async fn open(content_type: &str, body: Body) -> Result<(Raw, Option<Upload>)> {
-    let boundary = parameter(content_type, "boundary").filter(|boundary| (1..=70).contains(&boundary.len()));
-    let boundary = boundary.ok_or_else(|| malformed("Content-Type has no valid boundary"))?;
-    let delimiter = format!("\r\n--{boundary}").into_bytes();
-    // The first delimiter need not follow a line break.
-    let mut parts = Parts { body, buffer: BytesMut::from("\r\n"), delimiter: delimiter.clone(), head: 0 };
+    // `multer::parse_boundary` rejects an unquoted boundary that contains `=` or `/`.
+    let mut parameters = content_type.split(';').filter_map(|parameter| parameter.split_once('='));
+    let boundary = parameters.find(|(name, _)| name.trim().eq_ignore_ascii_case("boundary"));
+    let boundary = boundary.map_or("", |(_, value)| value.trim().trim_matches('"')).to_owned();
+    if !(1..=70).contains(&boundary.len()) {
+        return Err(malformed("Content-Type has no valid boundary"));
+    }
+    let (parser, fed) = mpsc::channel::<Bytes>();
+    let next =
+        move || fed.try_recv().map_or(Poll::Pending, |data| Poll::Ready(Some(Ok::<_, Infallible>(data))));
+    let mut parts = Multipart::new(stream::poll_fn(move |_| next()), boundary);
+    let mut feed = Feed { body, parser, unsent: Bytes::new(), room: HEAD_MAX };
     let mut raw = Raw::default();
-    parts.until(&delimiter).await?;
-    while !parts.is_closed().await? {
-        let headers = parts.until(b"\r\n\r\n").await?;
-        let headers = String::from_utf8_lossy(&headers);
-        let mut fields = headers.lines().filter_map(|line| line.split_once(':'));
-        let disposition = fields.find(|(name, _)| name.eq_ignore_ascii_case("content-disposition"));
-        let disposition = disposition.map_or("", |(_, value)| value);
-        let name = parameter(disposition, "name").ok_or_else(|| malformed("a part has no name"))?;
-        if let Some(filename) = parameter(disposition, "filename") {
+    while let Some(field) = feed.parse(parts.next_field()).await? {
+        let name = field.name().ok_or_else(|| malformed("a part has no name"))?.to_owned();
+        if let Some(filename) = field.file_name().map(str::to_owned) {
             if name != "filename" {
                 return Err(Error::param(name, "the part with the file must be named 'filename'"));
             }
-            return Ok((raw, Some(Upload { filename, source: Source::Multipart(parts) })));
+            let source = Source::Multipart(Box::new(FilePart { feed, parts, field: Some(field) }));
+            return Ok((raw, Some(Upload { filename, source })));
         }
-        let value = String::from_utf8(parts.until(&delimiter).await?.to_vec());
+        let value = String::from_utf8(feed.parse(field.bytes()).await?.to_vec());
         raw.push(name, value.map_err(|_| "value is not valid UTF-8"))?;
     }
     Ok((raw, None))
-}
-
-impl Parts {
-    /// Appends the next data of the body to the buffer.
-    async fn fill(&mut self) -> Result<()> {
-        let stalled = |_| Error::new(408, format!("no data arrived for {} seconds", STALL.as_secs()));
-        let frame = tokio::time::timeout(STALL, self.body.frame()).await.map_err(stalled)?;
-        let frame =
-            frame.and_then(Result::ok).ok_or_else(|| malformed("it ends before its last boundary"))?;
-        if let Some(data) = frame.data_ref() {
-            self.buffer.extend_from_slice(data);
-        }
-        Ok(())
-    }
-
-    /// Consumes the bytes up to and including `end`, and returns those before it.
-    async fn until(&mut self, end: &[u8]) -> Result<Bytes> {
-        let mut searched = 0;
-        loop {
-            let found = memmem::find(&self.buffer[searched..], end).map(|index| searched + index);
-            if self.head + found.unwrap_or(self.buffer.len()) > HEAD_MAX {
-                return Err(Error::new(413, format!("the parts before the file exceed {HEAD_MAX} bytes")));
-            }
-            if let Some(index) = found {
-                let before = self.buffer.split_to(index).freeze();
-                self.buffer.advance(end.len());
-                self.head += index + end.len();
-                return Ok(before);
-            }
-            searched = self.buffer.len().saturating_sub(end.len());
-            self.fill().await?;
-        }
-    }
-
-    /// Whether the delimiter that was just consumed is the last one.
-    async fn is_closed(&mut self) -> Result<bool> {
-        while self.buffer.len() < 2 {
-            self.fill().await?;
-        }
-        Ok(self.buffer.starts_with(b"--"))
-    }
-
-    async fn content(&mut self) -> Result<Option<Bytes>> {
-        let length = self.delimiter.len();
-        loop {
-            let found = memmem::find(&self.buffer, &self.delimiter);
-            // The end of the buffer may be the beginning of the delimiter.
-            let ready = found.unwrap_or(self.buffer.len().saturating_sub(length));
-            if ready > 0 {
-                return Ok(Some(self.buffer.split_to(ready).freeze()));
-            }
-            match self.buffer.get(length..length + 2).filter(|_| found.is_some()) {
-                Some(b"--") => return Ok(None),
-                Some(_) => return Err(malformed("the file must be the last part")),
-                None => self.fill().await?,
-            }
-        }
-    }
 }
 
 #[cfg(test)]
@@ -210,6 +190,15 @@ mod tests {
             read(&format!("{HEAD}x\r\n--b\r\nContent-Disposition: form-data; name=a"), 9).unwrap_err();
         assert!(error.message().ends_with("the file must be the last part"), "{error}");
         assert_eq!(read(&"x".repeat(2 * HEAD_MAX), 1024).unwrap_err().status(), 413);
+    }
+
+    #[test]
+    fn the_limit_applies_to_the_head_and_not_to_the_file_in_the_same_frame() {
+        let long = "x".repeat(3 * HEAD_MAX);
+        let body = format!("{HEAD}{long}\r\n--b--");
+        assert_eq!(read(&body, body.len()).unwrap().2, long.as_bytes());
+        let body = format!("{}\r\n--b--", HEAD.replacen("iso", &long, 1));
+        assert_eq!(read(&body, body.len()).unwrap_err().status(), 413);
     }
 
     proptest! {
