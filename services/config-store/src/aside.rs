@@ -9,6 +9,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use quorate_daemon::clock;
+
 use crate::error::Error;
 
 /// Stores of each kind that are kept. For those from before a join, the number is Proxmox VE's.
@@ -37,7 +39,7 @@ impl Why {
 /// # Errors
 /// [`Error::SetAside`].
 pub(crate) fn set_aside(store: &Path, why: Why) -> Result<PathBuf, Error> {
-    let name = format!("tree.{}.{}", why.name(), now_seconds());
+    let name = format!("tree.{}.{}", why.name(), clock::now());
     let names = std::iter::once(name.clone()).chain((2..).map(|number| format!("{name}.{number}")));
     let backup = names.map(|name| store.with_file_name(name)).find(|path| !path.exists());
     let backup = backup.expect("an endless list of names has one that is free");
@@ -110,11 +112,6 @@ fn note(store: &Path) -> PathBuf {
     store.with_file_name("tree.forgot")
 }
 
-/// Seconds since 1970; 0 if the clock is before that.
-fn now_seconds() -> u64 {
-    std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default().as_secs()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -146,7 +143,7 @@ mod tests {
 
     #[test]
     fn ten_stores_of_before_a_join_stay_even_if_the_clock_was_set_back() {
-        for first in [5, now_seconds() + 1000] {
+        for first in [5, clock::now() + 1000] {
             let dir = tempfile::tempdir().expect("temporary directory");
             let make = |name: &str| {
                 std::fs::create_dir_all(dir.path().join(name).join("content")).expect("made");

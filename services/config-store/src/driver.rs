@@ -7,7 +7,7 @@ use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
     sync::Arc,
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -16,7 +16,7 @@ use config_store_core::{
     OperationRequest, Output, Replica, Reply, RequestId, State, Tree,
 };
 use corosync_conf::{DEVICE_CREDENTIALS_PATH, RING_KEY_PATH};
-use quorate_daemon::Health;
+use quorate_daemon::{Health, clock};
 use quorate_proto::{config::v1 as proto, quorum::v1::QuorumStatus};
 use quorate_types::RingId;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -271,7 +271,7 @@ impl Driver {
         let handle = self.next_handle(waiting);
         let request = OperationRequest {
             id: write.id,
-            mtime: now_seconds(),
+            mtime: clock::now() as u32,
             trace: write.trace,
             extensions,
             operation: write.operation,
@@ -709,11 +709,6 @@ fn note_repair(status: &Status, damaged: Option<&Path>) {
     if let Some(path) = damaged {
         status.note(&Notable::StoreDamaged { path: path.to_owned() });
     }
-}
-
-/// Whole UTC seconds by this node's clock.
-fn now_seconds() -> u32 {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |time| time.as_secs() as u32)
 }
 
 /// Whether [`Driver::open`] failed for a store that is damaged, too new or unsupported: to start again would not help.

@@ -16,7 +16,11 @@ use ha_core::{
     status::{Mode, agent_path},
     times,
 };
-use quorate_daemon::{Root, clock::since_boot, telemetry::chain};
+use quorate_daemon::{
+    Root,
+    clock::{self, since_boot},
+    telemetry::chain,
+};
 use tokio::{
     runtime::{self, Handle},
     sync::{mpsc, watch},
@@ -34,7 +38,6 @@ use crate::{
     mirror::Snapshot,
     processes::Processes,
     shutdown::{ANNOUNCE_TIMEOUT, Intent, Shutdown},
-    status::unix_time,
     store::Store,
     voters::LeaseVoters,
 };
@@ -240,7 +243,7 @@ impl Driver {
             self.agent
                 .set_suspension(fencing::unsuspendable(&processes), self.inputs.clusters.borrow().can_revoke);
             let processes = processes.iter().map(|(sid, guest)| (*sid, guest.process)).collect();
-            let outputs = self.agent.round(now, &files, &processes, unix_time());
+            let outputs = self.agent.round(now, &files, &processes, clock::now());
             self.execute(outputs);
             self.log_fencing();
         }

@@ -11,7 +11,10 @@ use ha_core::model::{Facts, GuestFacts, Inputs, NodeFacts};
 use placement_core::{HostCpu, Memory, Node, Usage};
 use prost::Message as _;
 use quorate_client::Event;
-use quorate_daemon::client::{DEADLINE, deadline};
+use quorate_daemon::{
+    client::{DEADLINE, deadline},
+    clock,
+};
 use quorate_proto::{
     config::v1::FetchRequest,
     usage::v1::{GuestResource, Report, storage_resource},
@@ -28,7 +31,6 @@ use crate::{
     cluster::Cluster,
     error::Result,
     mirror::{self, Snapshot},
-    status::unix_time,
     store::Store,
 };
 
@@ -185,7 +187,7 @@ impl Models {
         for page in 1..=report.guest_pages.min(PAGES_MAX) {
             report.guests.extend(self.page(node, page).await.unwrap_or_default().guests);
         }
-        (time.saturating_add(REPORT_LIFETIME) >= unix_time()).then_some(report)
+        (time.saturating_add(REPORT_LIFETIME) >= clock::now()).then_some(report)
     }
 
     async fn page(&self, node: &str, page: u32) -> Option<Report> {

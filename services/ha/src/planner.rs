@@ -10,7 +10,7 @@ use ha_core::{
     status::MANAGER,
 };
 use quorate_client::Transaction;
-use quorate_daemon::clock::since_boot;
+use quorate_daemon::clock::{self, since_boot};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -18,7 +18,7 @@ use crate::{
     cluster::Cluster,
     metrics::HaMetrics,
     mirror::Snapshot,
-    status::{self, StatusView, unix_time},
+    status::{self, StatusView},
     store::Store,
     unsupported::RuleErrors,
 };
@@ -71,7 +71,7 @@ impl Planner {
                 nodes: cluster.nodes.clone(),
                 absent: cluster.absent,
                 inputs,
-                clock: unix_time(),
+                clock: clock::now(),
             };
             let quorum = if cluster.writable { cluster.quorum() } else { Quorum::None };
             manager.set_quorum(now, quorum, cluster.timing(snapshot.inventory.datacenter()));

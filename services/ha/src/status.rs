@@ -29,12 +29,6 @@ pub(crate) struct StatusView {
     pub(crate) rule_errors: Arc<Vec<String>>,
 }
 
-/// The time for the timestamps of status files.
-pub(crate) fn unix_time() -> u64 {
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    now.map_or(0, |since| since.as_secs())
-}
-
 fn time(seconds: u64) -> Option<Timestamp> {
     (seconds > 0).then(|| Timestamp { seconds: seconds.try_into().unwrap_or(i64::MAX), nanos: 0 })
 }

@@ -3,12 +3,12 @@
 //! A request may be served on one node and executed on another. Its task is announced in the cluster log before it is written
 //! to the config store, so the executing node finds the user there.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use ha_core::{Sid, agent::Output};
 use prost::{Message as _, bytes::Bytes};
 use quorate_client::ConfigStore;
-use quorate_daemon::client::deadline;
+use quorate_daemon::{client::deadline, clock};
 use quorate_proto::{
     config::v1::ReadLogRequest,
     ha::v1::{CommandRequest, RemoveResourceRequest, SetResourceRequest, command_request::Command},
@@ -94,7 +94,7 @@ pub(crate) async fn requester(store: &ConfigStore, node: &str, output: &Output) 
     let request = deadline(ReadLogRequest { max: ENTRIES_MAX, ..ReadLogRequest::default() }, READ_TIMEOUT);
     let log =
         store.status_client().read_log(request).await.map(|log| log.into_inner().entries).unwrap_or_default();
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let now = clock::now();
     let messages = log.iter().map(|entry| entry.message.as_str());
     find(messages, [&sid.vmid().to_string(), node], requests, action, now).unwrap_or_else(|| ROOT.to_owned())
 }

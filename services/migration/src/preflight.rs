@@ -2,13 +2,13 @@
 
 use std::{
     collections::{BTreeSet, HashMap},
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::Duration,
 };
 
 use data_encoding::HEXLOWER;
 use migration_core::{Disk, MigrationId, Plan, formats, host::Cpu};
 use quorate_client::quorum;
-use quorate_daemon::{client::deadline, trace_context};
+use quorate_daemon::{client::deadline, clock, trace_context};
 use quorate_formats::{
     cidr::Cidr,
     datacenter::{self, DatacenterConfig},
@@ -118,12 +118,8 @@ fn storage_name(volume_id: &str) -> &str {
 
 /// A unique ID, from the VMID, the time and a random suffix.
 pub(crate) fn new_id(vmid: u32) -> MigrationId {
-    let text = format!("m{vmid}-{:x}-{}", unix_time(), HEXLOWER.encode(&rand::random::<[u8; 4]>()));
+    let text = format!("m{vmid}-{:x}-{}", clock::now(), HEXLOWER.encode(&rand::random::<[u8; 4]>()));
     text.parse().expect("digits and small letters")
-}
-
-fn unix_time() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map(|since| since.as_secs()).unwrap_or_default()
 }
 
 /// Creates the record, locks the guest and runs the checks. Record and lock are rolled back on failure. A
@@ -152,7 +148,7 @@ pub(crate) async fn run(
         disks: Vec::new(),
         volumes: Default::default(),
         free_volumes: Vec::new(),
-        started: unix_time(),
+        started: clock::now(),
         traceparent: trace_context::current().unwrap_or_default(),
     };
     if dry_run {

@@ -2,11 +2,11 @@
 
 use std::{
     path::{Path, PathBuf},
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::Duration,
 };
 
 use quorate_config_backup::{Snapshot, archive};
-use quorate_daemon::client::deadline;
+use quorate_daemon::{client::deadline, clock};
 use quorate_proto::config::v1::{BackupRequest, backup_response::Header};
 
 use crate::{client::Client, error::Error, exit::Exit, output::Output};
@@ -50,7 +50,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
 
 /// The path of the automatic backup before a change, in the state directory, which only root can read.
 pub(in crate::pvecm) fn before(client: &Client, change: &str) -> PathBuf {
-    let seconds = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let seconds = clock::now();
     client.root().state_dir(&format!("before-{change}-{seconds}.tar"))
 }
 

@@ -1,12 +1,9 @@
 //! Resuming an evacuation from its journal, against fakes of configd, migrationd and had.
 
-use std::{
-    sync::{Arc, Mutex},
-    time::{SystemTime, UNIX_EPOCH},
-};
+use std::sync::{Arc, Mutex};
 
 use quorate_client::{ConfigStore, fake::FakeStore};
-use quorate_daemon::{Daemon, NodeConfig, Root, Server, caller, status};
+use quorate_daemon::{Daemon, NodeConfig, Root, Server, caller, clock::now, status};
 use quorate_proto::{
     cluster::v1::{
         EvacuationEvent, EvacuationResult,
@@ -69,10 +66,6 @@ impl MoverService for FakeMover {
         }
         Ok(Response::new(tokio_stream::iter(responses)))
     }
-}
-
-fn now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs()
 }
 
 /// Only shows that it is up.

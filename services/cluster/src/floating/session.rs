@@ -4,13 +4,16 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
     io,
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use bytes::Bytes;
 use floating_core::{Fitness, Input, Lease, Message, Offer, Output, Quorum, Ring};
 use quorate_client::Priority;
-use quorate_daemon::{backoff::Backoff, clock::since_boot};
+use quorate_daemon::{
+    backoff::Backoff,
+    clock::{self, since_boot},
+};
 use quorate_formats::floating_address::FloatingAddress;
 use quorate_proto::{
     membership::v1::{
@@ -275,7 +278,7 @@ impl Session<'_> {
         if holds == self.held_since.is_some() {
             return false;
         }
-        self.held_since = holds.then(|| SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs());
+        self.held_since = holds.then(clock::now);
         self.floating.held.set(holds.into());
         if holds {
             let addresses: Vec<String> = self.installed.iter().map(|it| it.ip.to_string()).collect();

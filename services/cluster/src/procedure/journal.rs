@@ -4,11 +4,14 @@ use std::{
     collections::VecDeque,
     fs, io,
     path::{Path, PathBuf},
-    time::{SystemTime, UNIX_EPOCH},
+    time::UNIX_EPOCH,
 };
 
 use prost_types::{Any, Timestamp};
-use quorate_daemon::atomic_file::{self, AtomicWrite};
+use quorate_daemon::{
+    atomic_file::{self, AtomicWrite},
+    clock,
+};
 use quorate_proto::cluster::v1::{self as api, procedure::State, procedure_event::Level};
 use quorate_state::{Format, Newer};
 use quorate_types::Reason;
@@ -149,8 +152,7 @@ impl Event {
 }
 
 pub(super) fn now() -> u64 {
-    let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX)
+    u64::try_from(clock::since_epoch().as_micros()).unwrap_or(u64::MAX)
 }
 
 fn timestamp(micros: u64) -> Timestamp {

@@ -1,9 +1,10 @@
 //! `UpdateService`: plans, and the operator's requests.
 
-use std::{collections::BTreeSet, time::UNIX_EPOCH};
+use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
 use quorate_client::ErrorKind;
+use quorate_daemon::clock;
 use quorate_proto::{
     cluster::v1::{
         self as api, NodeUpdatePlan, node_update_plan::Move, update_service_server::UpdateService,
@@ -134,7 +135,7 @@ impl Updates {
         }
         let nodes: Vec<String> = plan.nodes.into_iter().map(|node| node.node).collect();
         let mut record = Record::new(&format!("{:016x}", rand::random::<u64>()), user, &nodes, options);
-        record.started = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        record.started = clock::now();
         record.track_guests(&self.running_guests().await.context(CANNOT_START)?);
         let task = self.begin(&record.id, user).await;
         if self

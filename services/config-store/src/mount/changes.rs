@@ -7,6 +7,7 @@ use std::{ffi::OsStr, sync::Arc};
 use config_store_core::{Expect, GuestConfig, Operation, OperationError};
 use fuser::{FopenFlags, OpenFlags, RenameFlags};
 use nix::fcntl::OFlag;
+use quorate_daemon::clock;
 use tracing::Instrument as _;
 
 use super::{
@@ -16,7 +17,7 @@ use super::{
     inodes::Key,
     notices::Job,
     reading::{Opened, has},
-    shared::{Place, Shared, Told, now_seconds, span},
+    shared::{Place, Shared, Told, span},
 };
 use crate::error::Error;
 
@@ -108,7 +109,7 @@ impl Shared {
             None if is_asked => return Ok(Created::Asked(place)),
             None => {
                 let ino = table.inodes.make();
-                table.files.make(ino, place.key.clone(), clash, now_seconds());
+                table.files.make(ino, place.key.clone(), clash, clock::now() as u32);
                 ino
             }
         };

@@ -7,12 +7,13 @@
 use std::{
     ffi::OsStr,
     sync::{Arc, LazyLock, OnceLock, atomic::AtomicBool},
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, Instant},
 };
 
 use config_store_core::{Applied, ConfigPath, LOCK_DIRECTORY, Operation, ROOT, RequestId, Transaction, Tree};
 use fuser::{Errno, FileType, INodeNo, Notifier};
 use parking_lot::{Mutex, MutexGuard};
+use quorate_daemon::clock;
 use quorate_types::NodeName;
 use tokio::{runtime::Handle as Runtime, time::timeout_at};
 use tracing::Span;
@@ -246,7 +247,7 @@ impl Shared {
             }
             Fixed::Generated(file) => (fixed::permissions(file), self.generated.content(file).len()),
         };
-        let mtime = if fixed.kind() == FileType::Symlink { 0 } else { now_seconds() };
+        let mtime = if fixed.kind() == FileType::Symlink { 0 } else { clock::now() as u32 };
         Facts { ino, kind: fixed.kind(), perm, size, mtime, linked: true }
     }
 
@@ -348,9 +349,4 @@ impl Table {
 /// The span of a request that changes something; its context travels with the operation.
 pub(super) fn span(operation: &str, path: impl std::fmt::Display) -> Span {
     tracing::info_span!("fuse", otel.name = format!("fuse.{operation}"), operation, %path)
-}
-
-/// Whole UTC seconds by this node's clock.
-pub(super) fn now_seconds() -> u32 {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |time| time.as_secs() as u32)
 }

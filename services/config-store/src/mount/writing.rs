@@ -8,6 +8,7 @@ use std::{
 use config_store_core::{ConfigPath, Operation};
 use fuser::{FileType, OpenFlags, TimeOrNow};
 use nix::fcntl::OFlag;
+use quorate_daemon::clock;
 use tracing::Instrument as _;
 
 use super::{
@@ -17,7 +18,7 @@ use super::{
     fixed::Fixed,
     notices::Job,
     reading::has,
-    shared::{Shared, Told, now_seconds, path_of, span},
+    shared::{Shared, Told, path_of, span},
 };
 use crate::generated::GeneratedFile;
 
@@ -209,7 +210,7 @@ impl Shared {
 /// Whole UTC seconds; what lies before 1970 or after 2106 is the first or last of them.
 fn seconds(time: TimeOrNow) -> u32 {
     match time {
-        TimeOrNow::Now => now_seconds(),
+        TimeOrNow::Now => clock::now() as u32,
         TimeOrNow::SpecificTime(time) => since_epoch(time),
     }
 }

@@ -20,12 +20,13 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
-    time::{Instant, SystemTime},
+    time::Instant,
 };
 
 use bytes::Bytes;
 use config_store_core::status::{LogDraft, LogEntry, StatusStore};
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use quorate_daemon::clock;
 use quorate_types::NodeId;
 use tokio::sync::Notify;
 
@@ -69,7 +70,7 @@ impl Status {
             quorum_changes: AtomicU64::new(0),
             debug: AtomicBool::new(false),
             outgoing: Notify::new(),
-            start: now_seconds(),
+            start: clock::now() as u32,
         }));
         status.note(&Notable::Started);
         status
@@ -101,7 +102,7 @@ impl Status {
 
     /// Adds an entry to the cluster log.
     pub(crate) fn log(&self, draft: LogDraft) -> Result<(), QueryError> {
-        self.change().append(now_seconds(), draft)?;
+        self.change().append(clock::now() as u32, draft)?;
         self.0.outgoing.notify_one();
         Ok(())
     }
@@ -151,9 +152,4 @@ impl Status {
         index.catch_up(&self.0.view, self.0.identities.root());
         index
     }
-}
-
-/// Whole UTC seconds by this node's clock.
-fn now_seconds() -> u32 {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |time| time.as_secs() as u32)
 }

@@ -42,8 +42,4 @@ pub mod throttle;
 pub mod ticket;
 
 pub use caller::{Caller, Role};
-
-/// The time in Unix seconds.
-pub(crate) fn now() -> u64 {
-    quorate_pki::token::unix_seconds(std::time::SystemTime::now())
-}
+pub(crate) use quorate_daemon::clock::now;

@@ -14,7 +14,6 @@ use std::{
 
 use guest_core::container::{self, Host, IdMap, log, setup};
 use guestd_host::{
-    clock::now,
     guard::check_lease,
     process::{self, Process},
     program::Program,
@@ -26,6 +25,7 @@ use nix::{
     sched::{CpuSet, sched_getaffinity},
     unistd::Pid,
 };
+use quorate_daemon::clock::now;
 use quorate_formats::guest::{VmConfig, container::Mount};
 use quorate_lxc::ContainerFiles;
 use quorate_types::{GuestKind, Vmid};

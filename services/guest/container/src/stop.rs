@@ -2,7 +2,8 @@
 
 use std::{process::Stdio, time::Duration};
 
-use guestd_host::{Error as HostError, clock::now};
+use guestd_host::Error as HostError;
+use quorate_daemon::clock::now;
 use quorate_types::Vmid;
 use tokio::process::Command;
 

@@ -7,10 +7,9 @@
 //! | [`guard`] | its HA guard |
 //! | [`bridges`] | its ports on bridges |
 //! | [`console`] | the limits on its consoles |
-//! | [`program`], [`clock`] | the host's programs; time |
+//! | [`program`] | the host's programs |
 
 pub mod bridges;
-pub mod clock;
 pub mod console;
 mod error;
 pub mod guard;

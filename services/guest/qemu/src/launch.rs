@@ -4,15 +4,13 @@ use std::{fs::OpenOptions, os::unix::fs::OpenOptionsExt as _, path::Path, proces
 
 use guest_core::command_line;
 use guestd_host::{
-    Error as HostError,
-    clock::now,
-    guard,
+    Error as HostError, guard,
     process::Process,
     run_dir,
     scope::{CpuShare, NewScope},
 };
 use guestd_volumes::Node;
-use quorate_daemon::telemetry::chain;
+use quorate_daemon::{clock::now, telemetry::chain};
 use quorate_formats::guest::{VmConfig, runtime::RuntimeFiles, start_timeout, state_disk::TPM};
 use quorate_types::GuestKind;
 

@@ -4,10 +4,9 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use engine_core::{Action, Phase, Reconciler, Record, Step, View};
 use futures_util::future::BoxFuture;
-use guestd_host::clock::now;
 use guestd_qemu::mirror;
 use quorate_client::{Priority, Transaction};
-use quorate_daemon::telemetry::chain;
+use quorate_daemon::{clock::now, telemetry::chain};
 use quorate_formats::guest::VolumeId;
 use quorate_types::{GuestKind, Vmid};
 use tokio::sync::OwnedMutexGuard;

@@ -2,8 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use guestd_host::clock::now;
 use quorate_client::Transaction;
+use quorate_daemon::clock::now;
 use quorate_formats::{
     guest::{Lease, lease},
     paths,

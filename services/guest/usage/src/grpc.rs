@@ -3,9 +3,11 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, future::join_all, stream::BoxStream};
-use guestd_host::clock::now;
 use guestd_volumes::Error as VolumeError;
-use quorate_daemon::client::{DaemonChannel, daemon_channel, deadline};
+use quorate_daemon::{
+    client::{DaemonChannel, daemon_channel, deadline},
+    clock::now,
+};
 use quorate_proto::usage::v1::{
     self as api, Consolidation, Point, Timeframe, usage_service_client::UsageServiceClient,
     usage_service_server::UsageService,

@@ -3,10 +3,12 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use futures_util::future::try_join_all;
-use guestd_host::clock::now;
 use prost::Message as _;
 use prost_types::Timestamp;
-use quorate_daemon::client::{DEADLINE, deadline};
+use quorate_daemon::{
+    client::{DEADLINE, deadline},
+    clock::now,
+};
 use quorate_proto::{
     config::v1::{FetchRequest, PublishRequest},
     usage::v1::{GuestResource, GuestUsage, NodeResource, Report, guest_resource::State, node_resource},

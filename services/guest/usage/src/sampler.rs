@@ -11,9 +11,8 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use guestd_host::clock::now;
 use guestd_qemu::vm::Vm;
-use quorate_daemon::telemetry::chain;
+use quorate_daemon::{clock::now, telemetry::chain};
 use quorate_pki::{fingerprint::Fingerprint, identity};
 use quorate_proto::usage::v1::{GuestUsage, storage_resource};
 use quorate_types::Vmid;

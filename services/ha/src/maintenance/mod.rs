@@ -25,6 +25,7 @@ use ha_core::{
     mover::{self, Enable, Rejection, Unplaced},
 };
 pub(crate) use preflight::Preflight;
+use quorate_daemon::clock;
 use quorate_formats::ha::maintenance::PATH;
 use quorate_proto::ha::v1::UnplacedGuest;
 use quorate_types::Reason;
@@ -36,7 +37,6 @@ use crate::{
     error::{Error, Result},
     model::{Models, View},
     placement::convert,
-    status::unix_time,
     store::Store,
 };
 
@@ -47,7 +47,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 fn core_view(view: &View) -> mover::View<'_> {
     let (nodes, members) = (&view.cluster.nodes, &view.cluster.members);
-    mover::View { files: &view.snapshot.files, inputs: &view.inputs, nodes, members, clock: unix_time() }
+    mover::View { files: &view.snapshot.files, inputs: &view.inputs, nodes, members, clock: clock::now() }
 }
 
 /// Runs a decision on another thread, since it may plan for thousands of guests.

@@ -1,6 +1,6 @@
-//! This machine's own clock.
+//! This machine's clocks.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use nix::time::ClockId;
 
@@ -12,4 +12,16 @@ use nix::time::ClockId;
 #[must_use]
 pub fn since_boot() -> Duration {
     ClockId::CLOCK_BOOTTIME.now().expect("Linux has had this clock since 2.6.39").into()
+}
+
+/// Unix time; zero if the clock is set before 1970.
+#[must_use]
+pub fn since_epoch() -> Duration {
+    UNIX_EPOCH.elapsed().unwrap_or_default()
+}
+
+/// Unix time in seconds.
+#[must_use]
+pub fn now() -> u64 {
+    since_epoch().as_secs()
 }

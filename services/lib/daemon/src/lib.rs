@@ -34,7 +34,7 @@
 //! | `transport.rs`, `local_stream.rs` | HTTP/2 settings and the Unix stream of servers and clients |
 //! | `coalesce.rs` | [`coalesce::Coalesced`]: one write for the frames of a small call |
 //! | `atomic_file.rs` | [`AtomicWrite`]: atomic replacement of local files |
-//! | `clock.rs` | [`clock::since_boot`]: a clock shared by all processes of a host |
+//! | `clock.rs` | [`clock::since_boot`]: a clock shared by all processes of a host; Unix time |
 //! | `multicast.rs` | [`multicast`]: multicast groups on one interface |
 //! | `caller.rs` | [`caller::of`]: the caller's identity, for the config store's history |
 //! | `liveness.rs` | [`liveness::LivenessProbe`]: detects a hung daemon |

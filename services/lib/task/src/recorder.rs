@@ -5,14 +5,14 @@ use std::{fmt, io, sync::Arc, time::Duration};
 
 use parking_lot::{Mutex, MutexGuard};
 use quorate_client::{ConfigStore, Priority};
-use quorate_daemon::{Root, status};
+use quorate_daemon::{Root, clock, status};
 use quorate_proto::task::ID_HEADER;
 use quorate_types::Reason;
 use tokio::{sync::Notify, time::timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status, metadata::MetadataMap};
 
-use crate::{Record, Store, Upid, as_user, cluster_log, record::Failure, text, upid};
+use crate::{Record, Store, Upid, as_user, cluster_log, record::Failure, text};
 
 /// Prefix of the cluster log entry of an [announced](Spec::announce) task; its UPID follows.
 pub const STARTING: &str = "starting task ";
@@ -354,7 +354,7 @@ impl Task {
         let mut state = self.state();
         if state.record.end_time.is_none() {
             let record = &mut state.record;
-            record.end_time = Some(upid::now().max(record.upid.start));
+            record.end_time = Some(clock::now().max(record.upid.start));
             record.cancel_requested |= self.0.cancellation.is_cancelled();
             record.error = result.err().map(|error| Failure {
                 code: error.code().into(),

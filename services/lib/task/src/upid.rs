@@ -1,12 +1,9 @@
 //! The ID of a task, in the syntax of Proxmox VE: `UPID:NODE:PID:PSTART:STARTTIME:TYPE:ID:USER:`.
 
-use std::{
-    fmt,
-    str::FromStr,
-    time::{SystemTime, UNIX_EPOCH},
-};
+use std::{fmt, str::FromStr};
 
 use parking_lot::Mutex;
+use quorate_daemon::clock;
 use serde::{Deserialize, Serialize};
 
 /// Longest text field, in characters.
@@ -45,17 +42,6 @@ impl fmt::Display for InvalidUpid {
 
 impl std::error::Error for InvalidUpid {}
 
-/// Microseconds since the Unix epoch.
-fn now_micros() -> u64 {
-    let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    elapsed.as_secs() * MICROS + u64::from(elapsed.subsec_micros())
-}
-
-/// Seconds since the Unix epoch.
-pub(crate) fn now() -> u64 {
-    now_micros() / MICROS
-}
-
 fn is_allowed(c: char) -> bool {
     c.is_ascii_graphic() && c != ':' && c != '/'
 }
@@ -66,7 +52,7 @@ impl Upid {
     pub fn new(node: &str, kind: &str, id: &str, user: &str) -> Self {
         static LAST: Mutex<u64> = Mutex::new(0);
         let mut last = LAST.lock();
-        let now = now_micros();
+        let now = clock::since_epoch().as_micros() as u64;
         // Unique within the process, but it follows a clock that was set back.
         *last = if (now..now + MICROS).contains(&*last) { *last + 1 } else { now };
         let [node, kind, id, user] = [node, kind, id, user].map(|text| {

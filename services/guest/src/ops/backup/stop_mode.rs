@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use engine_core::{Record, Restart};
-use guestd_host::clock::now;
+use quorate_daemon::clock::now;
 use quorate_types::Vmid;
 
 use crate::{

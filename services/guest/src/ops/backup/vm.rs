@@ -21,12 +21,11 @@ use guest_core::archive::{
     config::{self, FIREWALL},
     name::{Compression, Timestamp},
 };
-use guestd_host::clock::now;
 use guestd_qemu::{agent, fleecing, isolation, vm::Vm};
 use guestd_volumes::{Held, state_file};
 use parking_lot::Mutex;
 use quorate_client::Priority;
-use quorate_daemon::atomic_file;
+use quorate_daemon::{atomic_file, clock::now};
 use quorate_formats::guest::{
     VmConfig,
     references::{self, Disk},

@@ -1,9 +1,9 @@
 //! What create and set generate for a VM: volumes, MAC addresses and UUIDs.
 
 use guest_core::command_line::{firmware::Ovmf, machine};
-use guestd_host::clock::now;
 use guestd_qemu::{efi, host};
 use guestd_volumes::state_file;
+use quorate_daemon::clock::now;
 use quorate_formats::{
     datacenter::DatacenterConfig,
     guest::{

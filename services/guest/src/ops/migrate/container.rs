@@ -8,9 +8,9 @@
 use std::sync::Arc;
 
 use guest_core::container;
-use guestd_host::clock::now;
 use guestd_volumes::{is_shared, lacks_plugin};
 use quorate_client::Priority;
+use quorate_daemon::clock::now;
 use quorate_formats::guest::{
     VmConfig,
     container::Mount,

@@ -2,9 +2,9 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use guestd_host::clock::now;
 use guestd_qemu::{isolation, vm::Vm};
 use quorate_client::Transaction;
+use quorate_daemon::clock::now;
 use quorate_formats::{
     guest::{
         Lease, VmConfig, VolumeId, cloud_init, drive, keys, lease,

@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use guest_core::container::copy::portable;
 use guestd_container::{loop_device, stage};
-use guestd_host::clock::now;
 use quorate_client::Priority;
+use quorate_daemon::clock::now;
 use quorate_formats::guest::{
     VmConfig, VolumeId,
     container::Mount,

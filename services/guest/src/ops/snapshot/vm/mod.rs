@@ -12,11 +12,10 @@ pub(crate) mod native;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use guest_core::{archive::config::renew_generation, command_line::Running};
-use guestd_host::clock::now;
 use guestd_qemu::{agent, vm::Vm};
 use guestd_volumes::{has_native_snapshots, state_file};
 use quorate_client::Priority;
-use quorate_daemon::telemetry::chain;
+use quorate_daemon::{clock::now, telemetry::chain};
 use quorate_formats::guest::{
     VmConfig, VolumeId, cloud_init,
     config::ROLLBACK_LOCK,
