@@ -33,11 +33,15 @@ use crate::{
 pub(crate) async fn set_config(
     guests: &Arc<Guests>,
     vmid: Vmid,
-    request: api::SetConfigRequest,
+    mut request: api::SetConfigRequest,
     abandoned: &CancellationToken,
 ) -> Result<api::SetConfigResponse, Error> {
-    let deletion = request.volume_deletion();
-    let api::SetConfigRequest { mut entries, mut delete, revert, digest, skip_lock, delete_volumes, .. } =
+    let doomed = if request.delete_volumes {
+        unlink::Doomed::default()
+    } else {
+        unlink::volumes_to_delete(guests, vmid, &mut request).await?
+    };
+    let api::SetConfigRequest { mut entries, delete, revert, digest, skip_lock, delete_volumes, .. } =
         request;
     let names = |volumes: Vec<VolumeId>| -> Vec<String> { volumes.iter().map(ToString::to_string).collect() };
     if delete_volumes {
@@ -51,7 +55,6 @@ pub(crate) async fn set_config(
         let (digest, volumes) = unlink::delete_unused(guests, vmid, &delete, &digest, skip_lock).await?;
         return Ok(api::SetConfigResponse { digest, deleted_volumes: names(volumes), ..Default::default() });
     }
-    let doomed = unlink::volumes_to_delete(guests, vmid, &mut delete, deletion).await?;
     let imports = begin_imports(guests, vmid, &mut entries, &digest, skip_lock, abandoned).await?;
     let plain = guests.volumes.journal.begin(vmid);
     let operation = imports.as_ref().map_or(&plain, |task| &task.operation);
@@ -63,9 +66,10 @@ pub(crate) async fn set_config(
     };
     let ConfigUpdate { pending, digest, mut warnings } = engine::run(guests, operation, changed).await?;
     drop(imports);
-    let (digest, volumes) =
-        unlink::delete_detached(guests, vmid, &doomed, skip_lock).await?.unwrap_or((digest, Vec::new()));
-    for kept in doomed.iter().filter(|volume| !volumes.contains(volume)) {
+    let (digest, volumes) = unlink::delete_detached(guests, vmid, &doomed.released, skip_lock)
+        .await?
+        .unwrap_or((digest, Vec::new()));
+    for kept in doomed.requested.iter().filter(|volume| !volumes.contains(volume)) {
         warnings.push(format!(
             "{kept} was not deleted: it is in use until the next start, and then kept as unused"
         ));

@@ -385,6 +385,30 @@ async fn only_an_unused_disk_that_nothing_needs_is_unlinked_with_its_volume() {
 }
 
 #[tokio::test]
+async fn a_rejected_forced_unlink_detaches_nothing() {
+    let node = Node::new();
+    let files = ["100/a.raw", "100/b.raw", "100/c.raw"].map(|name| node.raw(name));
+    let text = "scsi0: local:100/a.raw\nscsi1: local:100/b.raw\nscsi2: local:100/c.raw\n\n\
+                [old]\nscsi0: local:100/a.raw\n";
+    node.configure("hp1", 100, text);
+    node.configure("hp1", 101, "scsi0: local:100/b.raw\n");
+    let abandoned = tokio_util::sync::CancellationToken::new();
+    let unlink = async |keys: &str| {
+        let request = api::SetConfigRequest {
+            delete: keys.split(',').map(str::to_owned).collect(),
+            volume_deletion: api::VolumeDeletion::All.into(),
+            ..Default::default()
+        };
+        configure::set_config(&node.guests, vmid(100), request, &abandoned).await
+    };
+    assert_fails(unlink("scsi2,scsi0").await, "VOLUME_REFERENCED", "old.scsi0");
+    assert_fails(unlink("scsi1").await, "VOLUME_REFERENCED", "guest 101");
+    assert_eq!(node.configd.text("nodes/hp1/qemu-server/100.conf").unwrap(), text);
+    assert_eq!(unlink("scsi2").await.unwrap().deleted_volumes, ["local:100/c.raw"]);
+    assert_eq!(files.map(|file| file.exists()), [true, true, false]);
+}
+
+#[tokio::test]
 async fn a_session_cannot_name_a_foreign_disk_as_a_base_image() {
     let node = Node::new();
     let linked = "local:900/base-900-disk-0.raw/101/vm-101-disk-0.qcow2";

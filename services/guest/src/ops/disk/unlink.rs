@@ -3,42 +3,114 @@
 use std::sync::Arc;
 
 use quorate_formats::guest::{
-    VolumeId,
+    VmConfig, VolumeId,
     keys::KeyError,
     references::{self, Reference},
 };
-use quorate_proto::guest::v1::VolumeDeletion;
+use quorate_proto::guest::v1::{SetConfigRequest, VolumeDeletion};
 use quorate_types::Vmid;
 
 use crate::{
     engine::{self, GuestLock},
     error::{Error, VolumeError},
-    ops::configure::change::digest,
-    registry::{Guests, config::check_lock},
+    ops::configure::change::{apply_changes, digest, revert_pending},
+    registry::{Guests, LoadedConfig, config::check_lock},
 };
 
-/// The volumes that go with the keys in `delete`. The `unusedN` keys among them are taken out of `delete`, as they must
-/// stay until [`delete_detached`].
+/// The volumes that go with the keys that a request deletes.
+#[derive(Debug, Default)]
+pub(crate) struct Doomed {
+    /// All of them.
+    pub(crate) requested: Vec<VolumeId>,
+    /// Those that no other key keeps attached.
+    pub(crate) released: Vec<VolumeId>,
+}
+
+/// Finds the volumes that a request deletes, and verifies that they can be deleted before anything is detached. Their `unusedN`
+/// keys are taken out of `request.delete`, as they must stay until [`delete_detached`].
 pub(crate) async fn volumes_to_delete(
     guests: &Guests,
     vmid: Vmid,
-    delete: &mut Vec<String>,
-    deletion: VolumeDeletion,
-) -> Result<Vec<VolumeId>, Error> {
-    if deletion == VolumeDeletion::Unspecified || delete.is_empty() {
-        return Ok(Vec::new());
+    request: &mut SetConfigRequest,
+) -> Result<Doomed, Error> {
+    let deletion = request.volume_deletion();
+    if deletion == VolumeDeletion::Unspecified || request.delete.is_empty() {
+        return Ok(Doomed::default());
     }
-    let config = guests.load_latest_config(vmid).await?.config;
-    let mut doomed = references::active(&config);
+    let _guest_lock = guests.lock_guest(vmid).await;
+    let loaded = guests.load_latest_config(vmid).await?;
+    let mut doomed = references::active(&loaded.config);
     doomed.retain(|one| {
         let is_own = one.volume().is_some() && one.owner() == Some(vmid) && !one.is_cdrom;
-        is_own && delete.contains(&one.key) && (one.is_unused() || deletion == VolumeDeletion::All)
+        is_own && request.delete.contains(&one.key) && (one.is_unused() || deletion == VolumeDeletion::All)
     });
-    if !doomed.is_empty() && config.flag("protection") {
+    if doomed.is_empty() {
+        return Ok(Doomed::default());
+    }
+    if loaded.config.flag("protection") {
         return Err(Error::Protected(vmid.get()));
     }
-    delete.retain(|key| !doomed.iter().any(|one| one.key == *key && one.is_unused()));
-    Ok(doomed.iter().filter_map(Reference::volume).map(VolumeId::without_base).collect())
+    check_unchanged(vmid, &loaded, &request.digest, request.skip_lock)?;
+    request.delete.retain(|key| !doomed.iter().any(|one| one.key == *key && one.is_unused()));
+    let requested: Vec<VolumeId> =
+        doomed.iter().filter_map(Reference::volume).map(VolumeId::without_base).collect();
+    // Whether a running guest releases a disk is known only afterwards, so assume that it does.
+    let mut config = loaded.config;
+    let entries: Vec<(&str, String)> =
+        request.entries.iter().map(|entry| (entry.key.as_str(), entry.value.clone())).collect();
+    revert_pending(&mut config, &request.revert);
+    apply_changes(&mut config, &entries, &request.delete, false);
+    let keys = unused_keys(&config, &requested);
+    let released = remove_unused(guests, vmid, &mut config, &keys).await?;
+    Ok(Doomed { requested, released })
+}
+
+fn check_unchanged(
+    vmid: Vmid,
+    loaded: &LoadedConfig,
+    expected_digest: &str,
+    skip_lock: bool,
+) -> Result<(), Error> {
+    if !expected_digest.is_empty() && expected_digest != digest(&loaded.text) {
+        return Err(Error::DigestMismatch(vmid.get()));
+    }
+    check_lock(vmid, &loaded.config, skip_lock)
+}
+
+/// The `unusedN` keys that name one of the volumes.
+fn unused_keys(config: &VmConfig, volumes: &[VolumeId]) -> Vec<String> {
+    let is_doomed =
+        |one: &Reference| one.volume().is_some_and(|volume| volumes.contains(&volume.without_base()));
+    let unused = references::active(config).into_iter().filter(|one| one.is_unused() && is_doomed(one));
+    unused.map(|one| one.key).collect()
+}
+
+/// Removes `unusedN` keys from `config` and returns their volumes. Fails if anything else needs one of them.
+async fn remove_unused(
+    guests: &Guests,
+    vmid: Vmid,
+    config: &mut VmConfig,
+    keys: &[String],
+) -> Result<Vec<VolumeId>, Error> {
+    let (present, mut volumes) = (references::active(config), Vec::new());
+    for key in keys {
+        let unused = present.iter().find(|one| one.key == *key && one.is_unused());
+        let Some(volume) = unused.and_then(Reference::volume).filter(|one| one.owner() == Some(vmid)) else {
+            let reason =
+                "expected an unused disk that the guest owns; 'qm set --delete' removes only the key";
+            return Err(KeyError::new(key, reason).into());
+        };
+        volumes.push(volume.without_base());
+        config.remove(key);
+    }
+    for reference in references::all(config) {
+        if let Some(volume) = reference.volume().filter(|one| volumes.contains(&one.without_base())) {
+            let reason = format!("is still used by {}; delete that snapshot or key first", reference.label());
+            return Err(VolumeError::VolumeReferenced { volume: volume.to_string(), reason }.into());
+        }
+    }
+    guests.volumes.check_removable(vmid, &volumes).await?;
+    Ok(volumes)
 }
 
 /// Deletes those of the volumes that are unused disks now; `None` if there is none.
@@ -52,11 +124,7 @@ pub(crate) async fn delete_detached(
         return Ok(None);
     }
     let loaded = guests.load_latest_config(vmid).await?;
-    let is_doomed =
-        |one: &Reference| one.volume().is_some_and(|volume| volumes.contains(&volume.without_base()));
-    let unused =
-        references::active(&loaded.config).into_iter().filter(|one| one.is_unused() && is_doomed(one));
-    let keys: Vec<String> = unused.map(|one| one.key).collect();
+    let keys = unused_keys(&loaded.config, volumes);
     if keys.is_empty() {
         return Ok(None);
     }
@@ -73,31 +141,11 @@ pub(crate) async fn delete_unused(
 ) -> Result<(String, Vec<VolumeId>), Error> {
     let guest_lock = guests.lock_guest(vmid).await;
     let mut loaded = guests.load_latest_config(vmid).await?;
-    if !expected_digest.is_empty() && expected_digest != digest(&loaded.text) {
-        return Err(Error::DigestMismatch(vmid.get()));
-    }
-    check_lock(vmid, &loaded.config, skip_lock)?;
+    check_unchanged(vmid, &loaded, expected_digest, skip_lock)?;
     if loaded.config.flag("protection") {
         return Err(Error::Protected(vmid.get()));
     }
-    let (present, mut volumes) = (references::active(&loaded.config), Vec::new());
-    for key in keys {
-        let unused = present.iter().find(|one| one.key == *key && one.is_unused());
-        let Some(volume) = unused.and_then(Reference::volume).filter(|one| one.owner() == Some(vmid)) else {
-            let reason =
-                "expected an unused disk that the guest owns; 'qm set --delete' removes only the key";
-            return Err(KeyError::new(key, reason).into());
-        };
-        volumes.push(volume.without_base());
-        loaded.config.remove(key);
-    }
-    for reference in references::all(&loaded.config) {
-        if let Some(volume) = reference.volume().filter(|one| volumes.contains(&one.without_base())) {
-            let reason = format!("is still used by {}; delete that snapshot or key first", reference.label());
-            return Err(VolumeError::VolumeReferenced { volume: volume.to_string(), reason }.into());
-        }
-    }
-    guests.volumes.check_removable(vmid, &volumes).await?;
+    let volumes = remove_unused(guests, vmid, &mut loaded.config, keys).await?;
     let operation = guests.volumes.journal.begin(vmid);
     // A disk becomes unused only once QEMU has closed it.
     engine::commit(guests, &operation, &loaded, &loaded.config, &volumes).await?;
