@@ -9,7 +9,7 @@ use std::{ffi::OsString, process::ExitCode};
 use clap::CommandFactory as _;
 
 pub(crate) use follow::{follow, follow_with};
-pub(crate) use restore::archive;
+pub(crate) use restore::{archive, check_trust_supported};
 
 use crate::{
     client::Client,

@@ -1,8 +1,10 @@
 //! `qmrestore`: archives become machines.
 
+use quorate_daemon::status;
 use quorate_proto::guest::v1 as api;
+use quorate_types::Reason;
 use serde_json::json;
-use tonic::Request;
+use tonic::{Code, Request};
 
 use super::follow;
 use crate::{client::Client, error::Error, exit::Exit, global::Global, output::Output};
@@ -40,6 +42,9 @@ pub(super) struct Cli {
     /// Overwrite an existing stopped VM on this node
     #[arg(long)]
     force: bool,
+    /// Also restore the settings that give access to the host, such as args and hookscript; only for root on a node
+    #[arg(long)]
+    trust_archive: bool,
     /// Start the VM after the restore
     #[arg(long)]
     start: bool,
@@ -63,13 +68,31 @@ pub(super) async fn restore(cli: Cli, client: &Client, out: &mut Output<'_>) -> 
         bytes_per_second: cli.bwlimit.saturating_mul(1024),
         pool: cli.pool,
         entries: Vec::new(),
+        trust_archive: cli.trust_archive,
     };
+    if request.trust_archive {
+        check_trust_supported(client).await?;
+    }
     let answers =
         client.archives().restore(Request::new(request)).await.map_err(client.failure())?.into_inner();
     let read = |answer: api::RestoreResponse| (answer.event, Some(answer.vmid).filter(|vmid| *vmid != 0));
     follow(client, vmid, answers, read, out).await?;
     out.line(&json!({ "event": "restored", "vmid": vmid }), || format!("INFO: restored VM {vmid}"))?;
     Ok(Exit::Success)
+}
+
+/// Fails if the node would ignore `--trust-archive`.
+pub(crate) async fn check_trust_supported(client: &Client) -> Result<(), Error> {
+    match client.guests().get_features(client.request(api::GetFeaturesRequest { vmid: 0 })).await {
+        Ok(features) if features.get_ref().trust_archive => Ok(()),
+        Err(status) if status.code() != Code::Unimplemented => Err(client.failure()(status)),
+        _ => {
+            let message = "the node runs an older release, which would ignore --trust-archive; upgrade it, or omit the \
+                           option; nothing was changed";
+            let none: [(&str, &str); 0] = [];
+            Err(status::error(Code::FailedPrecondition, Reason::NodeOutdated, message, none).into())
+        }
+    }
 }
 
 /// A file by its whole path: the daemon works somewhere else.

@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::commands::CONTAINER;
 use crate::{
-    archive::{archive, follow},
+    archive::{archive, check_trust_supported, follow},
     client::Client,
     error::Error,
     exit::Exit,
@@ -49,13 +49,14 @@ pub(crate) struct CreateArgs {
 
 /// Restore a container from a vzdump archive, including one made by Proxmox VE. Ctrl-C cancels the restore.
 ///
-/// Settings of the archive that give access to the host are reported and left out.
+/// Settings of the archive that give access to the host are reported and left out, unless --trust-archive is given.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Options besides the configuration keys:
   --storage STORAGE   Storage for all volumes (default: each volume's original storage, or local)
   --unique            Generate new MAC addresses
   --force             Overwrite an existing stopped container on this node
+  --trust-archive     Also restore bind mounts, devices, hookscript and lxc.* lines; only for root on a node
   --pool POOL         Add the container to this resource pool
   --start             Start the container after the restore
 
@@ -198,17 +199,22 @@ pub(super) async fn create(args: CreateArgs, client: &Client, out: &mut Output<'
 }
 
 pub(super) async fn restore(args: RestoreArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    let (vmid, mut options) = (args.vmid, Options::read(&args.options, &[("force", "1"), ("unique", "1")])?);
+    let flags = [("force", "1"), ("trust-archive", "1"), ("unique", "1")];
+    let (vmid, mut options) = (args.vmid, Options::read(&args.options, &flags)?);
     let request = api::RestoreContainerRequest {
         vmid,
         archive: archive(&args.archive)?,
         unique: options.take_flag("unique")?,
         force: options.take_flag("force")?,
+        trust_archive: options.take_flag("trust-archive")?,
         pool: options.take("pool").unwrap_or_default(),
         storage: options.storage.unwrap_or_default(),
         start: options.start,
         entries: options.entries,
     };
+    if request.trust_archive {
+        check_trust_supported(client).await?;
+    }
     let responses =
         client.containers().restore_container(request).await.map_err(client.failure())?.into_inner();
     let read = |response: api::RestoreContainerResponse| (response.event, (response.vmid != 0).then_some(()));

@@ -7,11 +7,20 @@ use std::{
 };
 
 use cluster_tests::{Lab, cli, scenarios};
-use guest_tests::{counted, create, create_qcow2, done, has_qemu, refused, run, run_ok, run_refused};
+use guest_tests::{
+    counted, create, create_qcow2, done, has_qemu, qm_line, refused, run, run_ok, run_refused, setting,
+};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use playground::Node;
-use quorate_daemon::{client::daemon_channel, status};
-use quorate_proto::guest::v1::{WriteVolumeRequest, storage_service_client::StorageServiceClient};
+use quorate_daemon::{
+    caller::{ACCESS_HEADER, PUBLIC},
+    client::daemon_channel,
+    status,
+};
+use quorate_proto::guest::v1::{
+    RestoreRequest, WriteVolumeRequest, backup_service_client::BackupServiceClient,
+    storage_service_client::StorageServiceClient,
+};
 
 /// A path below `images` of the storage `local`, whose directory exists.
 fn image(node: &Node, name: &str) -> PathBuf {
@@ -67,6 +76,7 @@ async fn scenarios_without_faults() {
         [
             backup_restore_clone_migration_and_destroy_handle_every_volume,
             a_template_never_changes_and_outlives_its_linked_clones,
+            a_trusted_archive_restores_host_access_but_takes_no_foreign_volume,
         ]
     );
 }
@@ -245,4 +255,44 @@ async fn a_storage_is_used_only_while_it_is_mounted() {
     // A lost storage does not prevent a restore to another one, and its disk is remembered.
     run_ok(node, "qmrestore", &[&archive, "100", "--force", "--storage", "local"]).await;
     assert!(done(node, &["config", "100"]).await.contains("unused0: usb:100/vm-100-disk-0.raw\n"));
+}
+
+async fn a_trusted_archive_restores_host_access_but_takes_no_foreign_volume(lab: &Lab) {
+    let node = lab.node(1);
+    let directory = node.root().as_path().join("trusted");
+    fs::create_dir(&directory).expect("it can be created");
+    let disks = "--scsi0 local:0.001 --scsi1 local:0.001,backup=0 --scsi2 local:0.001,backup=0";
+    qm_line(node, &format!("create 110 --memory 16 --kvm 0 --vga none --args=-no-user-config {disks}")).await;
+    run_ok(node, "vzdump", &["110", "--dumpdir", &directory.display().to_string()]).await;
+    let (archive, kept) = (archive(&directory), setting(node, "110", "scsi1").await);
+    // The next restore gives the name of this volume to `scsi0`, which the one after it replaces.
+    qm_line(node, "unlink 110 --idlist scsi2 --force").await;
+    qm_line(node, "set 110 --delete args").await;
+
+    let told = run_ok(node, "qmrestore", &[&archive, "110", "--force"]).await;
+    assert!(told.contains("restore with --trust-archive"), "{told}");
+    assert_eq!([setting(node, "110", "args").await, setting(node, "110", "scsi1").await], ["", ""]);
+    for (vmid, scsi1) in [("110", kept.as_str()), ("111", "")] {
+        run_ok(node, "qmrestore", &[&archive, vmid, "--force", "--trust-archive", "1"]).await;
+        for (key, value) in [("args", "-no-user-config"), ("scsi1", scsi1), ("scsi2", ""), ("unused0", "")] {
+            assert_eq!(setting(node, vmid, key).await, value, "{key} of VM {vmid}");
+        }
+    }
+
+    let archive = "local:backup/vzdump-qemu-110-2026_12_17-18_00_00.vma".to_owned();
+    let mut request =
+        tonic::Request::new(RestoreRequest { vmid: 112, archive, trust_archive: true, ..Default::default() });
+    request.metadata_mut().insert(ACCESS_HEADER, PUBLIC.parse().expect("ASCII"));
+    let as_session = async {
+        let mut backups = BackupServiceClient::new(daemon_channel(node.root(), "guestd"));
+        let mut responses = backups.restore(request).await?.into_inner();
+        while responses.message().await?.is_some() {}
+        Ok::<(), tonic::Status>(())
+    };
+    let error = as_session.await.expect_err("only root trusts an archive");
+    assert_eq!(status::reason(&error).expect("a reason").reason, "OPERATOR_ONLY");
+    assert!(error.message().contains("trust_archive"), "{error:?}");
+    for vmid in ["110", "111"] {
+        done(node, &["destroy", vmid]).await;
+    }
 }

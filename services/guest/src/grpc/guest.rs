@@ -98,7 +98,11 @@ impl GuestService for Service {
         &self,
         _: Request<api::GetFeaturesRequest>,
     ) -> Result<Response<api::GetFeaturesResponse>, Status> {
-        Ok(Response::new(api::GetFeaturesResponse { setup: true, clone_migration: true }))
+        Ok(Response::new(api::GetFeaturesResponse {
+            setup: true,
+            clone_migration: true,
+            trust_archive: true,
+        }))
     }
 
     async fn get_config(

@@ -74,4 +74,9 @@ async fn a_container_on_a_half_full_storage_is_backed_up_and_restored_with_its_b
     assert_eq!(sh(node, "100", "md5sum /file; echo new >/media/upload").await, sum);
     assert_eq!(fs::read_to_string(media.join("upload")).unwrap(), "new\n");
     ok(node, "pct stop 100").await;
+
+    let backup = archive(node, "other").await;
+    ok(node, &format!("pct restore 101 {backup} --trust-archive --storage local")).await;
+    let config = ok(node, "pct config 101").await;
+    assert!(config.contains(&format!("mp0: {},mp=/media", media.display())), "{config}");
 }

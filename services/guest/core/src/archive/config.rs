@@ -3,7 +3,8 @@
 //! In an archive it is the file `qemu-server.conf`: what is in effect, without snapshots, and for each disk a line
 //! `#qmdump#map:virtio0:drive-virtio0:local:raw:` with its key, its name among the archive's disks, its storage and format.
 //!
-//! Coming out of it, a configuration is a stranger's: it gets disks of its own, and what reaches into the host is left out.
+//! Coming out of it, a configuration is a stranger's: it gets disks of its own, and what reaches into the host is left out unless
+//! it is [trusted](Trust).
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
@@ -14,7 +15,7 @@ use quorate_formats::{
         drive::{Drive, Medium, Slot},
         keys::{self, KeyError},
         network,
-        references::{self, Disk},
+        references::{self, Disk, Reference, Target},
         values::uuid,
         volume::{Format, VolumeId},
     },
@@ -24,6 +25,8 @@ use quorate_formats::{
         text::lines,
     },
 };
+
+use super::Trust;
 
 /// Name of the configuration in an archive.
 pub const FILE: &str = "qemu-server.conf";
@@ -84,6 +87,9 @@ pub struct ArchivedConfig {
     config: VmConfig,
     /// Its disks.
     pub disks: Vec<ArchivedDisk>,
+    /// The attached volumes that a wholly trusted archive names but does not hold. [`Self::with_volumes`] leaves out those that
+    /// the caller does not pass.
+    pub outside: Vec<Disk>,
     /// What is left out, and why: one sentence each.
     pub remarks: Vec<String>,
 }
@@ -94,14 +100,14 @@ impl ArchivedConfig {
     /// # Errors
     /// [`ConfigError`].
     pub fn parse(bytes: &[u8]) -> Result<Self, ConfigError> {
-        Self::parse_trusting(bytes, &VmConfig::default())
+        Self::parse_trusting(bytes, &Trust::Nothing)
     }
 
-    /// Like [`Self::parse`], but keeps a line that gives access to the host if `trusted` has the same one.
+    /// Like [`Self::parse`], but keeps the lines that `trust` covers.
     ///
     /// # Errors
     /// [`ConfigError`].
-    pub fn parse_trusting(bytes: &[u8], trusted: &VmConfig) -> Result<Self, ConfigError> {
+    pub fn parse_trusting(bytes: &[u8], trust: &Trust) -> Result<Self, ConfigError> {
         let text = std::str::from_utf8(bytes).map_err(|_| ConfigError::NoText)?;
         let mut disks: Vec<ArchivedDisk> = Vec::new();
         for disk in lines(text).filter_map(|line| disk(line.strip_prefix(MAP)?)) {
@@ -113,29 +119,31 @@ impl ArchivedConfig {
         let own: String = lines(text)
             .filter(|line| !line.starts_with(REMARK))
             .fold(String::new(), |text, line| text + line + "\n");
-        let mut archived =
-            Self { config: VmConfig::parse(own.as_bytes())?.without_sections(), disks, remarks: Vec::new() };
+        let config = VmConfig::parse(own.as_bytes())?.without_sections();
+        let mut archived = Self { config, disks, outside: Vec::new(), remarks: Vec::new() };
         for key in RUNTIME_KEYS {
             archived.config.remove(key);
         }
         for key in host_access_keys(&archived.config) {
-            if archived.config.get(&key) != trusted.get(&key)
+            if archived.config.get(&key).is_some_and(|value| !trust.covers(&key, value))
                 && let Some(value) = archived.config.remove(&key)
             {
                 archived.remarks.push(format!(
-                    "{key} was not restored, because it gives access to the host; if you trust the archive: qm set VMID --{key} '{}'",
+                    "{key} was not restored, because it gives access to the host; if you trust the archive{}: qm set VMID --{key} '{}'",
+                    trust.remedy(", restore with --trust-archive, or run"),
                     value.replace('\'', r"'\''")
                 ));
             }
         }
-        for key in QEMU_KEYS {
+        for key in QEMU_KEYS.into_iter().filter(|_| *trust != Trust::Everything) {
             let refused = archived.config.get(key).and_then(|value| keys::check_value(key, value).err());
             if let Some(refused) = refused {
                 archived.config.remove(key);
-                archived.remarks.push(format!("{key} was not restored: {}", refused.reason));
+                let remedy = trust.remedy("; --trust-archive restores it");
+                archived.remarks.push(format!("{key} was not restored: {}{remedy}", refused.reason));
             }
         }
-        archived.keep_known_drives(trusted);
+        archived.keep_known_drives(trust);
         Ok(archived)
     }
 
@@ -154,25 +162,52 @@ impl ArchivedConfig {
     }
 
     /// Drives that are not in the archive would be other guests' disks, or nobody's. ISO images and empty CD drives stay,
-    /// and so does the line of a cloud-init drive, whose volume the caller must replace, and a `trusted` path of the host.
-    fn keep_known_drives(&mut self, trusted: &VmConfig) {
-        let mut of_host = references::active(trusted);
-        of_host.retain(|one| one.is_attached() && one.target == references::Target::HostPath);
+    /// and so does the line of a cloud-init drive, whose volume the caller must replace, and a trusted path of the host.
+    fn keep_known_drives(&mut self, trust: &Trust) {
+        let named = references::active(&self.config);
         let lines: Vec<(String, String)> =
             self.config.values().map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
         for (key, value) in lines {
-            let stays = !references::is_volume_key(&key)
+            if !references::is_volume_key(&key)
                 || self.disks.iter().any(|disk| disk.key == key)
                 || is_plain_cdrom(&key, &value)
-                || (of_host.iter().any(|one| one.key == key) && trusted.get(&key) == Some(value.as_str()))
-                || (Slot::of(&key).is_some() && cloud_init::storage_of(&value).is_some());
-            if !stays {
-                self.config.remove(&key);
-                if !key.starts_with("unused") {
-                    self.remarks.push(format!(
-                        "{key} was not restored: its volume is not in the archive, or is not supported"
-                    ));
+                || (Slot::of(&key).is_some() && cloud_init::storage_of(&value).is_some())
+            {
+                continue;
+            }
+            let of_line: Vec<&Reference> = named.iter().filter(|one| one.key == key).collect();
+            let target = match of_line.as_slice() {
+                [only] if references::is_disk_key(&key) => Some(&only.target),
+                _ => None,
+            };
+            let is_valid = Slot::of(&key).is_none_or(|slot| Drive::parse(slot, &value).is_ok());
+            let remedy = match target {
+                Some(Target::HostPath | Target::Iso) if trust.covers(&key, &value) => continue,
+                Some(Target::HostPath | Target::Iso) => trust.remedy("; --trust-archive restores it"),
+                Some(Target::Volume(volume)) if is_valid && *trust == Trust::Everything => {
+                    self.outside.push(Disk { key, volume: volume.clone(), is_backed_up: false });
+                    continue;
                 }
+                Some(Target::Volume(_)) if is_valid => {
+                    trust.remedy("; --trust-archive attaches it if it belongs to this VM")
+                }
+                _ => "",
+            };
+            self.config.remove(&key);
+            if !key.starts_with("unused") {
+                self.remarks.push(format!(
+                    "{key} was not restored: its volume is not in the archive, or is not supported{remedy}"
+                ));
+            }
+        }
+    }
+
+    /// Leaves out the disks whose data the archive lacks, with their lines, which still name the original volumes.
+    pub fn retain_disks(&mut self, has_data: impl Fn(&ArchivedDisk) -> bool) {
+        for ArchivedDisk { key, .. } in self.disks.extract_if(.., |disk| !has_data(disk)) {
+            if self.config.get(&key).is_some_and(|value| !is_plain_cdrom(&key, value)) {
+                self.config.remove(&key);
+                self.remarks.push(format!("{key} was not restored: the archive has no data for it"));
             }
         }
     }
@@ -190,28 +225,30 @@ impl ArchivedConfig {
     /// [`KeyError`] if a line cannot be used.
     pub fn with_volumes(&self, volumes: &BTreeMap<String, (VolumeId, u64)>) -> Result<VmConfig, KeyError> {
         let mut config = self.config.clone();
-        for disk in &self.disks {
-            let value = self.config.get(&disk.key).unwrap_or_default();
-            let Some((volume, bytes)) = volumes.get(&disk.key) else {
-                if !is_plain_cdrom(&disk.key, value) {
-                    config.remove(&disk.key);
+        let archived = self.disks.iter().map(|disk| (&disk.key, disk.storage.as_str()));
+        let outside = self.outside.iter().map(|disk| (&disk.key, disk.volume.storage()));
+        for (key, storage) in archived.chain(outside) {
+            let value = self.config.get(key).unwrap_or_default();
+            let Some((volume, bytes)) = volumes.get(key) else {
+                if !is_plain_cdrom(key, value) {
+                    config.remove(key);
                 }
                 continue;
             };
-            let error = |reason: String| KeyError { key: disk.key.clone(), reason };
+            let error = |reason: String| KeyError { key: key.clone(), reason };
             let mut options = Properties::parse(value, Some("file")).map_err(|why| error(why.to_string()))?;
             for old in ["file", "volume", "size", "format"] {
                 options.take(old);
             }
-            if volume.storage() != disk.storage {
+            if volume.storage() != storage {
                 // It described the old storage.
                 options.take("shared");
             }
             let mut line = format!("{},size={}", options.print_after(volume), print_size(*bytes));
-            if let Some(slot) = Slot::of(&disk.key) {
+            if let Some(slot) = Slot::of(key) {
                 line = Drive::parse(slot, &line).map_err(|why| error(why.to_string()))?.to_string();
             }
-            config.set(&disk.key, &line);
+            config.set(key, &line);
         }
         Ok(config)
     }
@@ -342,6 +379,50 @@ mod tests {
             (own.with_volumes(&BTreeMap::new()).unwrap().to_string().as_str(), own.remarks.len()),
             (devices, 0)
         );
+    }
+
+    const OF_HOST: &str = "args: -S\nhookscript: local:snippets/a\nhostpci0: 01:00\nide2: /x/a.iso,media=cdrom\n\
+        machine: type=kernel=/a\nscsi0: /dev/sdb,backup=0\n";
+
+    #[test]
+    fn a_wholly_trusted_archive_keeps_every_line_but_state_and_unconfirmed_volumes() {
+        let text = format!(
+            "{OF_HOST}lock: backup\nscsi1: local:100/a.raw,backup=0,size=1G\nscsi2: local:101/b.raw,backup=0\n\
+             scsi3: old:101/c.vmdk\nscsi4: /dev/sdc,file=local:101/b.raw\nunused0: local:101/d.raw\n"
+        );
+        let archived = ArchivedConfig::parse_trusting(text.as_bytes(), &Trust::Everything).unwrap();
+        assert_eq!(
+            archived.outside.iter().map(|disk| disk.key.as_str()).collect::<Vec<_>>(),
+            ["scsi1", "scsi2"]
+        );
+        assert_eq!(
+            archived.remarks.iter().map(|remark| &remark[..5]).collect::<Vec<_>>(),
+            ["scsi3", "scsi4"]
+        );
+        let volumes = [("scsi1".to_owned(), (archived.outside[0].volume.clone(), 2 << 30))].into();
+        assert_eq!(
+            archived.with_volumes(&volumes).unwrap().to_string(),
+            format!("{OF_HOST}scsi1: local:100/a.raw,backup=0,size=2G\n")
+        );
+    }
+
+    #[test]
+    fn only_root_is_told_of_the_option_that_restores_a_line() {
+        let known = Trust::Known(Box::new(VmConfig::parse(b"args: -S\nscsi0: /dev/sdb,backup=0\n").unwrap()));
+        for (trust, dropped, told) in [(Trust::Nothing, 6, 0), (known, 4, 4)] {
+            let remarks = ArchivedConfig::parse_trusting(OF_HOST.as_bytes(), &trust).unwrap().remarks;
+            let with_option = remarks.iter().filter(|remark| remark.contains("--trust-archive")).count();
+            assert_eq!((remarks.len(), with_option), (dropped, told), "{remarks:?}");
+        }
+    }
+
+    #[test]
+    fn a_mapped_disk_without_data_loses_its_line() {
+        let text = b"scsi0: local:101/a.raw\n#qmdump#map:scsi0:drive-scsi0:local:raw:\n";
+        let mut archived = ArchivedConfig::parse(text).unwrap();
+        archived.retain_disks(|_| false);
+        assert_eq!(archived.with_volumes(&BTreeMap::new()).unwrap().to_string(), "");
+        assert_eq!(archived.remarks, ["scsi0 was not restored: the archive has no data for it"]);
     }
 
     #[test]

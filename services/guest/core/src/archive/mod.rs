@@ -6,6 +6,7 @@
 //! | `extent.rs` | [`Extent`]: up to 59 clusters of the disks, without the zeros |
 //! | `tracker.rs` | [`ClusterTracker`]: checks that each cluster occurs once |
 //! | `config.rs` | the guest's configuration on its way into an archive and out of it |
+//! | `trust.rs` | [`Trust`]: which of its lines a restore keeps |
 //! | `name.rs` | [`Name`]: `vzdump-qemu-100-2026_12_17-18_00_00.vma.zst` |
 //! | `retention.rs` | [`Retention`]: which archives a prune keeps |
 //!
@@ -20,12 +21,14 @@ pub mod header;
 pub mod name;
 pub mod retention;
 pub mod tracker;
+pub mod trust;
 
 pub use extent::Extent;
 pub use header::Header;
 pub use name::Name;
 pub use retention::Retention;
 pub use tracker::ClusterTracker;
+pub use trust::Trust;
 
 /// Bytes of a block: what is left out if it is zero.
 pub const BLOCK: usize = 4096;

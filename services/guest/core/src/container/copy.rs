@@ -8,6 +8,8 @@ use quorate_formats::guest::{
     network,
 };
 
+use crate::archive::Trust;
+
 /// The directory of an archive that holds [`CONFIG`] and [`FIREWALL`].
 pub const DIRECTORY: &str = "./etc/vzdump";
 /// The configuration, the first member of an archive.
@@ -30,21 +32,20 @@ pub fn portable(config: &VmConfig) -> VmConfig {
     copy
 }
 
-/// Parses the configuration in an archive. An archive is not trusted: settings that give access to the host are left out, each
-/// with a remark, unless `trusted` has the same line. Raw lines depend on each other, as in an ID map, so all or none are kept.
+/// Parses the configuration in an archive. Settings that give access to the host are left out, each
+/// with a remark, unless `trust` covers them. Raw lines depend on each other, as in an ID map, so all or none are kept.
 ///
 /// # Errors
 /// [`ConfigError`].
-pub fn from_archive(bytes: &[u8], trusted: &VmConfig) -> Result<(VmConfig, Vec<String>), ConfigError> {
+pub fn from_archive(bytes: &[u8], trust: &Trust) -> Result<(VmConfig, Vec<String>), ConfigError> {
     let archived = portable(&VmConfig::parse(bytes)?);
-    let is_trusted =
-        archived.unparsed_lines().all(|line| trusted.unparsed_lines().any(|known| known == line));
+    let is_trusted = archived.unparsed_lines().all(|line| trust.covers_raw(line));
     let (kept, omitted): (Vec<&str>, Vec<&str>) = archived.unparsed_lines().partition(|_| is_trusted);
     let (mut config, mut remarks) = (VmConfig::parse(kept.join("\n").as_bytes())?, Vec::new());
     let mut omit = |line: &str| {
-        let line = line.escape_debug();
+        let (line, remedy) = (line.escape_debug(), trust.remedy("restore with --trust-archive, or "));
         remarks.push(format!(
-            "not restored, because it may give access to the host; if you trust it, add: {line}"
+            "not restored, because it may give access to the host; if you trust it, {remedy}add: {line}"
         ));
     };
     omitted.into_iter().for_each(&mut omit);
@@ -55,7 +56,7 @@ pub fn from_archive(bytes: &[u8], trusted: &VmConfig) -> Result<(VmConfig, Vec<S
             "features" => keys::check(&key, &value).is_err() || value.contains("mount"),
             _ => false,
         };
-        if is_of_host && trusted.get(&key) != Some(value.as_str()) {
+        if is_of_host && !trust.covers(&key, &value) {
             omit(&format!("{key}: {value}"));
         } else {
             config.set(&key, &value);
@@ -106,9 +107,11 @@ mod tests {
         let common = "mp0: /srv,mp=/srv\nlxc.cap.drop: mknod\n";
         let trusted =
             VmConfig::parse(format!("{common}dev0: /dev/sda\nmp1: /a,mp=/a,ro=1\n").as_bytes()).unwrap();
+        let trusted = Trust::Known(Box::new(trusted));
         let archived = format!("{common}mp1: /a,mp=/a\nlxc.cap.drop:\n");
         let (config, remarks) = from_archive(archived.as_bytes(), &trusted).unwrap();
         assert_eq!((config.to_string().as_str(), remarks.len()), ("mp0: /srv,mp=/srv\n", 3));
+        assert!(remarks.iter().all(|remark| remark.contains("--trust-archive")), "{remarks:?}");
         let (config, remarks) = from_archive(common.as_bytes(), &trusted).unwrap();
         assert_eq!((config.to_string().as_str(), remarks.len()), (common, 0));
     }
@@ -117,9 +120,18 @@ mod tests {
     fn a_restore_leaves_out_state_and_access_to_the_host() {
         let text = "#web\ndev0: /dev/sda\nfeatures: nesting=1\nhookscript: local:snippets/a\nlock: backup\nmp0: /,mp=/host\n\
             mp1: thin:vm-1-disk-1,mp=/data\nunused0: local:100/a.raw\nlxc.hook.pre-start: /bin/true\n\n[old]\nmemory: 16\n";
-        let (config, remarks) = from_archive(text.as_bytes(), &VmConfig::default()).unwrap();
+        let (config, remarks) = from_archive(text.as_bytes(), &Trust::Nothing).unwrap();
         assert_eq!(config.to_string(), "#web\nfeatures: nesting=1\nmp1: thin:vm-1-disk-1,mp=/data\n");
         let omitted: Vec<&str> = remarks.iter().filter_map(|remark| remark.split(": ").nth(1)).collect();
         assert_eq!(omitted, ["lxc.hook.pre-start", "dev0", "hookscript", "mp0"]);
+        assert!(!remarks.concat().contains("--trust-archive"), "{remarks:?}");
+    }
+
+    #[test]
+    fn a_wholly_trusted_archive_loses_only_its_state() {
+        let kept = "dev0: /dev/sda\nfeatures: mount=nfs\nhookscript: local:snippets/a\nmp0: /srv,mp=/srv\nlxc.cap.drop: mknod\n";
+        let text = format!("lock: backup\nunused0: local:100/a.raw\n{kept}");
+        let (config, remarks) = from_archive(text.as_bytes(), &Trust::Everything).unwrap();
+        assert_eq!((config.to_string().as_str(), remarks.len()), (kept, 0));
     }
 }

@@ -28,7 +28,7 @@ use quorate_formats::{
 use quorate_proto::guest::v1::RestoreContainerRequest;
 use quorate_types::{GuestKind, Vmid};
 
-use super::vm::{find, trusted_settings};
+use super::vm::{archive_trust, find};
 use crate::{
     checks::{access::Access, bridges, firewall},
     engine::Reservation,
@@ -61,14 +61,14 @@ pub(crate) async fn restore_container(
 ) -> Result<(), Error> {
     let vmid = Vmid::try_from(request.vmid)?;
     access.check_restore(GuestKind::Container, vmid, &request.archive, &request.entries)?;
+    let trust = archive_trust(guests, vmid, request.force, request.trust_archive, access).await?;
     access.check_vmid(guests, vmid).await?;
     let path = find(guests, &request.archive).await?;
     let (place, file) = (guests.storages.place_of(&path).await, path.clone());
     let head = place.io(move || Ok(read_head(File::open(&file).map_err(VolumeError::file(file))?))).await?;
     let (text, rules) =
         head.map_err(|error| Error::Archive { path: path.clone(), source: CopyError::Archive(error) })?;
-    let trusted = trusted_settings(guests, vmid, request.force, access).await;
-    let (mut config, remarks) = copy::from_archive(&text, &trusted)
+    let (mut config, remarks) = copy::from_archive(&text, &trust)
         .map_err(|source| Error::ConfigSyntax { vmid: vmid.get(), source })?;
     bridges::check_archived(guests, access, &config, &request.entries).await?;
     remarks.into_iter().for_each(|remark| task.progress.log(remark));

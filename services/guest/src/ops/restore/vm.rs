@@ -12,15 +12,16 @@ use std::{
 };
 
 use guest_core::archive::{
-    Header, Name,
+    Header, Name, Trust,
     config::{self, ArchivedConfig, FIREWALL},
 };
 use guestd_volumes::{Held, Place};
 use quorate_client::Priority;
+use quorate_daemon::telemetry::chain;
 use quorate_formats::guest::{
     VmConfig, VolumeId,
     keys::{self, KeyError},
-    references::{self, Reference},
+    references::{self, Disk, Reference},
 };
 use quorate_proto::guest::v1 as api;
 use quorate_types::{GuestKind, Vmid};
@@ -59,6 +60,7 @@ pub(crate) async fn restore(
 ) -> Result<(), Error> {
     let vmid = Vmid::try_from(request.vmid)?;
     access.check_restore(GuestKind::Vm, vmid, &request.archive, &request.entries)?;
+    let trust = archive_trust(guests, vmid, request.force, request.trust_archive, access).await?;
     for api::ConfigEntry { key, value } in &request.entries {
         if references::is_volume_key(key) {
             return Err(
@@ -74,8 +76,7 @@ pub(crate) async fn restore(
     let opened = place
         .io(move || Ok(VmaReader::open(File::open(&file).map_err(VolumeError::file(file))?).map(Held::new)));
     let reader = opened.await?.map_err(unusable)?;
-    let trusted = trusted_settings(guests, vmid, request.force, access).await;
-    let archived = read_config(&reader.header, vmid, &trusted).map_err(|why| match why {
+    let archived = read_config(&reader.header, vmid, &trust).map_err(|why| match why {
         Some(error) => error,
         None => Error::InvalidField {
             field: "archive",
@@ -99,7 +100,8 @@ pub(crate) async fn restore(
         let reservation =
             Reservation::new(guests, &task.operation, GuestKind::Vm, request.force, &request.pool).await?;
         let replaced = replaced_volumes(guests, vmid, reservation.old.as_ref(), &archived).await?;
-        let volumes = restore_disks(guests, task, request, (&place, reader), &archived).await?;
+        let mut volumes = restore_disks(guests, task, request, (&place, reader), &archived).await?;
+        volumes.extend(outside_volumes(guests, task, &reservation, &archived.outside, &replaced).await?);
         // While the guest is still locked, so that it can never start without its rules.
         if let Some(rules) = header.file(FIREWALL) {
             firewall::install_rules(guests, vmid, rules).await?;
@@ -118,13 +120,24 @@ pub(crate) async fn restore(
     Ok(())
 }
 
-/// The settings that an archive may have even if they give access to the host: those of the guest that root overwrites.
-pub(crate) async fn trusted_settings(guests: &Guests, vmid: Vmid, force: bool, access: Access) -> VmConfig {
-    if !force || access != Access::Full {
-        return VmConfig::default();
+/// How far an archive is trusted: wholly if root asks for that, and otherwise as far as the guest that root overwrites.
+pub(crate) async fn archive_trust(
+    guests: &Guests,
+    vmid: Vmid,
+    force: bool,
+    trust_archive: bool,
+    access: Access,
+) -> Result<Trust, Error> {
+    if trust_archive {
+        access.require_root("trust_archive", "a trusted archive can give a guest access to the host")?;
+        return Ok(Trust::Everything);
+    }
+    if access != Access::Full {
+        return Ok(Trust::Nothing);
     }
     // The reservation of the VMID reports a configuration that cannot be read.
-    guests.load_config(vmid).await.map(|loaded| loaded.config).unwrap_or_default()
+    let present = if force { guests.load_config(vmid).await.ok() } else { None };
+    Ok(Trust::Known(Box::new(present.map(|loaded| loaded.config).unwrap_or_default())))
 }
 
 /// The configuration that a restore will write, with a placeholder for each new volume.
@@ -140,11 +153,11 @@ fn preview(vmid: Vmid, archived: &ArchivedConfig) -> Result<VmConfig, Error> {
 }
 
 /// Parses the configuration in an archive; `Err(None)` if it has none.
-fn read_config(header: &Header, vmid: Vmid, trusted: &VmConfig) -> Result<ArchivedConfig, Option<Error>> {
+fn read_config(header: &Header, vmid: Vmid, trust: &Trust) -> Result<ArchivedConfig, Option<Error>> {
     let bytes = header.file(config::FILE).ok_or(None)?;
-    let mut archived = ArchivedConfig::parse_trusting(bytes, trusted)
+    let mut archived = ArchivedConfig::parse_trusting(bytes, trust)
         .map_err(|source| Some(Error::ConfigSyntax { vmid: vmid.get(), source }))?;
-    archived.disks.retain(|disk| header.devices.iter().any(|device| device.name == disk.device));
+    archived.retain_disks(|disk| header.devices.iter().any(|device| device.name == disk.device));
     Ok(archived)
 }
 
@@ -196,6 +209,56 @@ async fn replaced_volumes(
         }
     }
     guests.volumes.check_removable(vmid, &volumes).await?;
+    Ok(volumes)
+}
+
+/// The disks outside the archive that the VM gets back: its own volumes, if they exist, stay, and no other guest uses them.
+async fn outside_volumes(
+    guests: &Guests,
+    task: &Task,
+    reservation: &Reservation<'_>,
+    outside: &[Disk],
+    replaced: &[VolumeId],
+) -> Result<Volumes, Error> {
+    let (vmid, mut volumes) = (reservation.vmid, Volumes::new());
+    if outside.is_empty() {
+        return Ok(volumes);
+    }
+    let users = guests.volumes.volume_users().await?;
+    // A restored disk may have taken the name of a missing one, and an earlier operation may be about to delete one.
+    let mut claimed = task.operation.record().volumes;
+    for entry in guests.volumes.journal.entries(Some(vmid)).await? {
+        claimed.extend(entry.record.volumes);
+    }
+    let is_same = |volume: &VolumeId, other: &VolumeId| {
+        users.file(volume).is_some_and(|file| users.file(other) == Some(file))
+    };
+    let present = reservation.old.as_ref().map(references::all).unwrap_or_default();
+    for Disk { key, volume, .. } in outside {
+        // The present line knows whether the volume still has a base image.
+        let known = present.iter().filter_map(Reference::volume).find(|one| is_same(volume, one));
+        let volume = known.unwrap_or(volume);
+        let why = if volume.owner() != Some(vmid) {
+            format!("{volume} is not in the archive, and does not belong to VM {vmid}")
+        } else if replaced.iter().any(|one| is_same(volume, one)) {
+            format!("{volume} is replaced by a disk of the archive")
+        } else if claimed.iter().any(|one| is_same(volume, one)) {
+            format!("{volume} was deleted")
+        } else if let Err(error) = users.check(volume, Some(vmid)) {
+            chain(&error)
+        } else {
+            match guests.volumes.check_volume(volume).await {
+                Ok(image) => {
+                    task.progress.log(format!("{key}: {volume} is attached with its present data"));
+                    volumes.insert(key.clone(), (volume.clone(), image.virtual_bytes));
+                    continue;
+                }
+                // The loss of a volume or storage is a reason to restore, and must not prevent it.
+                Err(error) => chain(&error),
+            }
+        };
+        task.progress.log(format!("{key} was not restored: {why}"));
+    }
     Ok(volumes)
 }
 

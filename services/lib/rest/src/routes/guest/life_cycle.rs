@@ -79,6 +79,7 @@ async fn create_vm(c: Context) -> Result<Value> {
         bytes_per_second: bytes_per_second(&c).unwrap_or(0),
         pool,
         entries,
+        trust_archive: false,
     };
     task(&c, "BackupService/Restore", request).await
 }
@@ -100,6 +101,7 @@ async fn create_container(c: Context) -> Result<Value> {
             start,
             entries,
             pool,
+            trust_archive: false,
         };
         return task(&c, "ContainerService/RestoreContainer", request).await;
     }
