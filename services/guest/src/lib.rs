@@ -151,6 +151,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
         .bind(&daemon.socket())?;
     // No task of guestd is resumable.
     drop(recorder.recover());
+    supervisor::tool::reattach_all(&guests).await;
     // Before serving, so that a running guest is never reported as stopped.
     reattach_all(&guests).await;
     supervisor::container::reattach_all(&guests).await;

@@ -76,7 +76,7 @@ class Run:
         """Until guestd has undone or completed an interrupted command, the state can still change."""
         if receipts := list((self.cluster.directory / node).glob("var/lib/quorate/guestd/receipts/*.json")):
             raise Mismatch(f"an operation is unfinished: {receipts[0].read_text()}")
-        # These outlive guestd, and hold a container's image for 11 s, during which it cannot be mounted.
+        # These outlive guestd. Commands wait for them, but the model reads the image directly.
         for file in Path("/proc").glob("[0-9]*/cmdline"):
             with suppress(OSError):
                 if file.read_bytes().startswith((b"e2fsck\0", b"resize2fs\0")):

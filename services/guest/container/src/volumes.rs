@@ -221,13 +221,12 @@ pub fn volume_failed(mount: &Mount, reason: String) -> Error {
     HostError::about_key(&mount.key)(VolumeError::VolumeFailed { volume, reason }).into()
 }
 
-/// Runs a program whose duration grows with the size of a volume.
+/// Runs a program whose duration grows with the size of a volume. Dropping the future kills it.
 pub async fn run(program: &str, arguments: &[&OsStr]) -> Result<(), String> {
     let mut command = Command::new(program);
     let output = command.args(arguments).stdin(Stdio::null()).kill_on_drop(true).output().await;
     let output = output.map_err(|error| format!("cannot run {program}: {error}"))?;
-    // e2fsck reports with 1 that it has repaired the file system.
-    if output.status.success() || program == "e2fsck" && output.status.code() == Some(1) {
+    if output.status.success() {
         return Ok(());
     }
     let text = [output.stderr, output.stdout].concat();

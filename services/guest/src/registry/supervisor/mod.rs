@@ -2,4 +2,5 @@
 
 pub(crate) mod container;
 pub(crate) mod reattach;
+pub(crate) mod tool;
 pub(crate) mod vm;

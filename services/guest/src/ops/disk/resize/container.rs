@@ -23,7 +23,7 @@ use crate::{
         configure::change::digest,
         disk::{self, check_not_template, grown_size, templates},
     },
-    registry::{Guests, config::check_lock},
+    registry::{Guests, config::check_lock, supervisor::tool},
 };
 
 /// Grows a volume, and returns its new size in bytes. If the file system cannot grow, repeating the call with `+0` retries that.
@@ -69,7 +69,9 @@ pub(crate) async fn resize_container(
         )
         .await?;
         let arguments = ["-f".as_ref(), "-p".as_ref(), image.path.as_os_str()];
-        run("e2fsck", &arguments).await.map_err(|reason| volume_failed(&mount, reason))?;
+        tool::run(guests, vmid, "e2fsck", &arguments)
+            .await
+            .map_err(|reason| volume_failed(&mount, reason))?;
     }
     let bytes = guests.volumes.grow_volume(&volume, bytes).await?;
     disk::set_resized(&mut loaded.config, key, &mount.on(volume, bytes).to_string());
@@ -79,20 +81,19 @@ pub(crate) async fn resize_container(
         return Ok(bytes);
     }
     let device = loop_device::device_of(&guests.storages, &image.path).await?;
-    grow_file_system(&image.path, device, container.as_deref()).await.map_err(|why| {
+    let grown = match container.as_deref() {
+        Some(container) => grow_mounted(&image.path, device, container).await,
+        None => tool::run(guests, vmid, "resize2fs", &[image.path.as_os_str()]).await,
+    };
+    grown.map_err(|why| {
         let remedy = format!("to retry, stop the container and run 'pct resize {vmid} {key} +0'");
         volume_failed(&mount, format!("the volume has grown, but not its file system: {why}; {remedy}"))
     })?;
     Ok(bytes)
 }
 
-/// `container` has the image mounted, from `device`.
-async fn grow_file_system(
-    image: &Path,
-    device: Option<PathBuf>,
-    container: Option<&Container>,
-) -> Result<(), String> {
-    let Some(container) = container else { return run("resize2fs", &[image.as_os_str()]).await };
+/// `container` has the image mounted, from `device`. The kernel journals the change, so it may be interrupted.
+async fn grow_mounted(image: &Path, device: Option<PathBuf>, container: &Container) -> Result<(), String> {
     let device = device.ok_or("it is no longer mounted")?;
     if device != image {
         run("losetup", &["--set-capacity".as_ref(), device.as_os_str()]).await?;

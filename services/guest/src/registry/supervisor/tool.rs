@@ -1,0 +1,117 @@
+//! Tools that rewrite a stopped guest's volume in place, and damage it if they are killed: `e2fsck` and `resize2fs`.
+//!
+//! Such a tool outlives guestd. Its output goes to `run/quorate/guest-tools/VMID`, and it holds a `flock` on that file until it
+//! exits. The next guestd keeps the guest lock for as long.
+
+use std::{
+    ffi::OsStr,
+    fs::{self, File, TryLockError},
+    io,
+    path::{Path, PathBuf},
+    process::{ExitStatus, Stdio},
+    time::Duration,
+};
+
+use quorate_types::Vmid;
+use tokio::{process::Command, time::sleep};
+
+use crate::registry::Guests;
+
+/// Interval between checks of an earlier guestd's tool. A blocking wait would delay the exit of this one.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The most lines of output in a message.
+const MESSAGE_LINES: usize = 4;
+
+fn directory(guests: &Guests) -> PathBuf {
+    guests.root.run_dir().join("guest-tools")
+}
+
+/// Runs a tool to its end, even if the future is dropped. The caller holds the guest lock.
+pub(crate) async fn run(
+    guests: &Guests,
+    vmid: Vmid,
+    program: &str,
+    arguments: &[&OsStr],
+) -> Result<(), String> {
+    let path = directory(guests).join(vmid.to_string());
+    let status = execute(&path, program, arguments).await;
+    let output = fs::read(&path).unwrap_or_default();
+    let _ = fs::remove_file(&path);
+    let status = status.map_err(|error| format!("cannot run {program}: {error}"))?;
+    // e2fsck reports with 1 that it has repaired the file system.
+    if status.success() || program == "e2fsck" && status.code() == Some(1) {
+        return Ok(());
+    }
+    let output = String::from_utf8_lossy(&output);
+    let lines: Vec<&str> = output.lines().filter(|line| !line.is_empty()).collect();
+    Err(format!("{program} failed: {}", lines[lines.len().saturating_sub(MESSAGE_LINES)..].join("; ")))
+}
+
+async fn execute(path: &Path, program: &str, arguments: &[&OsStr]) -> io::Result<ExitStatus> {
+    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+    // With a pipe, the tool's first message after guestd's exit would kill it.
+    let output = File::create(path)?;
+    output.try_lock()?;
+    let mut command = Command::new(program);
+    command.args(arguments).stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output).process_group(0);
+    command.status().await
+}
+
+/// Takes the lock of each guest on which a tool of an earlier guestd still works, until that exits. Call it before serving.
+pub(crate) async fn reattach_all(guests: &Guests) {
+    for entry in fs::read_dir(directory(guests)).into_iter().flatten().flatten() {
+        let vmid = entry.file_name().to_str().and_then(|name| name.parse::<Vmid>().ok());
+        let (Some(vmid), Ok(file)) = (vmid, File::open(entry.path())) else { continue };
+        let (guest_lock, path) = (guests.lock_guest(vmid).await, entry.path());
+        tracing::info!(vmid = vmid.get(), "waiting for the file system tool of an interrupted resize");
+        tokio::spawn(async move {
+            while matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
+                sleep(POLL_INTERVAL).await;
+            }
+            let output = fs::read_to_string(&path).unwrap_or_default();
+            tracing::info!(vmid = vmid.get(), output = output.trim(), "the file system tool has exited");
+            let _ = fs::remove_file(path);
+            drop(guest_lock);
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::testing::{FakeStore, guests};
+
+    const DEADLINE: Duration = Duration::from_secs(120);
+
+    #[tokio::test]
+    async fn an_abandoned_tool_completes_and_keeps_its_guest_locked_until_then() {
+        let configd = FakeStore::default();
+        let (root, guests) = guests("hp1", &configd);
+        let vmid = Vmid::try_from(100).unwrap();
+        let [gate, done] = ["gate", "done"].map(|name| root.path().join(name));
+        let script = r#": >"$0"; while [ -e "$0" ]; do sleep 0.05; done; echo message && : >"$1""#;
+        let arguments = [OsStr::new("-c"), OsStr::new(script), gate.as_os_str(), done.as_os_str()];
+        let started = async {
+            while !gate.exists() {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            ended = run(&guests, vmid, "sh", &arguments) => panic!("it has ended early: {ended:?}"),
+            waited = timeout(DEADLINE, started) => waited.unwrap(),
+        }
+
+        reattach_all(&guests).await;
+        assert!(timeout(POLL_INTERVAL * 3, guests.lock_guest(vmid)).await.is_err());
+        assert!(guests.try_lock_guest(Vmid::try_from(101).unwrap()).is_some());
+        fs::remove_file(&gate).unwrap();
+        let _guest_lock = timeout(DEADLINE, guests.lock_guest(vmid)).await.unwrap();
+        assert!(done.exists());
+
+        let arguments = ["-c", "echo one; echo two >&2; exit 1"].map(OsStr::new);
+        assert_eq!(run(&guests, vmid, "sh", &arguments).await.unwrap_err(), "sh failed: one; two");
+        assert_eq!(fs::read_dir(directory(&guests)).unwrap().count(), 0);
+    }
+}
