@@ -9,6 +9,10 @@ use std::{
     process::{Command, Stdio},
 };
 
+use nix::{
+    fcntl::{FcntlArg, fcntl},
+    libc,
+};
 use quorate_formats::guest::{VolumeId, volume::Format};
 use quorate_types::Vmid;
 
@@ -20,6 +24,8 @@ use crate::{Error, Name, Plugin as _, write_cache};
 
 /// The most disks of one guest on one storage.
 const DISKS_MAX: u32 = 1000;
+/// The byte that QEMU and its tools lock while they may write to an image. Source: QEMU, `block/file-posix.c`.
+const WRITE_LOCK_BYTE: libc::off_t = 101;
 
 impl Directory {
     /// Claims a name by creating its empty file, and has `initialize` fill it.
@@ -172,4 +178,16 @@ pub(super) fn names(directory: &Path) -> Result<Vec<String>, Error> {
         }
     };
     Ok(entries.into_iter().filter_map(|entry| entry.file_name().into_string().ok()).collect())
+}
+
+/// Whether QEMU or one of its tools has an image open for writing; `false` on a file system without locks.
+pub(super) fn has_writer(image: &File) -> bool {
+    let mut lock = libc::flock {
+        l_type: libc::F_WRLCK as libc::c_short,
+        l_whence: libc::SEEK_SET as libc::c_short,
+        l_start: WRITE_LOCK_BYTE,
+        l_len: 1,
+        l_pid: 0,
+    };
+    fcntl(image, FcntlArg::F_OFD_GETLK(&mut lock)).is_ok() && libc::c_int::from(lock.l_type) != libc::F_UNLCK
 }

@@ -269,7 +269,15 @@ impl Plugin for Directory {
     fn export(&self, volume: &VolumeId, standalone: bool) -> Result<File, Error> {
         let path = self.locate(volume)?;
         if !standalone || !self.open(volume)?.has_backing_file {
-            return File::open(&path).map_err(Error::file(path));
+            let file = File::open(&path).map_err(Error::file(path))?;
+            // Such as the `qemu-img snapshot` of a guestd that has crashed. The copy's tables would be inconsistent.
+            if volume.format() == Format::Qcow2 && files::has_writer(&file) {
+                return Err(Error::failed(
+                    volume,
+                    "another process is writing to it; retry when that has exited",
+                ));
+            }
+            return Ok(file);
         }
         let copy = files::unnamed_beside(&path)?;
         let mut command = qemu_img::long_command(&["convert", "-f", "qcow2", "-O", "qcow2"]);
