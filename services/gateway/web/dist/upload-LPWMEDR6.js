@@ -1,1 +1,0 @@
-import{c as a}from"./chunk-O2JRKODG.js";import"./chunk-DS3USEPV.js";import"./chunk-D4T47LUU.js";import"./chunk-KVQSGAQZ.js";import"./chunk-JPKZB5LB.js";import"./chunk-MUVAMBW3.js";import"./chunk-ZJ64SUPF.js";import"./chunk-7YB4CK52.js";import"./chunk-OBMRF7UQ.js";import"./chunk-V75FT3IB.js";import"./chunk-MRQIHCNB.js";import"./chunk-EGYI3FZI.js";export{a as UploadDialog};
