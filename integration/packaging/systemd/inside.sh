@@ -18,7 +18,7 @@ ip address add 192.0.2.11/32 dev lo
 
 step "the package installs, and starts nothing before this node is configured"
 dpkg --install /quorate.deb || fail "dpkg --install"
-UNITS="$(dpkg --listfiles quorate | sed -n 's|^/lib/systemd/system/\(.*\)\.service$|\1|p')"
+UNITS="$(dpkg --listfiles quorate | sed -n 's|^.*/lib/systemd/system/\(.*\)\.service$|\1|p')"
 [ "$(echo "$UNITS" | wc -l)" -ge 4 ] || fail "services are missing: $UNITS"
 systemctl start quorate.target
 for unit in $UNITS; do is $unit ActiveState inactive; is $unit UnitFileState enabled; done
