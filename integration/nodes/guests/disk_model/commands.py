@@ -204,9 +204,13 @@ class Chooser:
             guest.roll_back(self.name, self.cluster.native)
             guest.is_running = False
 
+        def undone(guest: Guest) -> None:
+            require(guest.is_running and not guest.is_vm)
+            guest.start()
+
         limits = ["newest snapshot"] * (self.cluster.kind == "zfspool")
         command = self.simple("rollback", self.name, lambda one: one.roll_back(self.name, self.cluster.native), *limits)
-        command.partial = [self.on_guest(without_start), self.on_guest(lambda one: setattr(one, "is_running", False))]
+        command.partial = [self.on_guest(without_start), self.on_guest(undone)]
         return command if self.guest.snapshots else None
 
     def delete_snapshot(self) -> Command | None:

@@ -110,7 +110,10 @@ async fn reconcile(guests: Arc<Guests>, operation: Operation) {
 
 /// Spares the guest lock while a round would only find that quorum or the storages are missing.
 async fn can_progress(guests: &Guests, record: &Record) -> bool {
-    let only_deletes = record.phase != Phase::Running && record.lock.is_none() && record.snapshot.is_none();
+    let only_deletes = record.phase != Phase::Running
+        && record.lock.is_none()
+        && record.restart.is_none()
+        && record.snapshot.is_none();
     record.file.is_some()
         || record.mirror
         || guests.store.is_writable().await

@@ -94,6 +94,27 @@ pub(crate) async fn commit(
     write(guests, operation, next, (loaded, config), Transaction::default(), Permissions::Keep).await
 }
 
+/// Like [`commit`], for an operation that has stopped its guest. With `starts`, the engine starts it unless the caller
+/// [records](crate::ops::backup::stop_mode::record_restart) the result of its own start.
+pub(crate) async fn commit_before_start(
+    guests: &Guests,
+    operation: &Operation,
+    loaded: &LoadedConfig,
+    config: &VmConfig,
+    released: &[VolumeId],
+    starts: bool,
+) -> Result<(), Error> {
+    if starts {
+        guests.tasks.request_restart(operation.vmid())?;
+    }
+    let next = operation.record().committed_before_start(config, released, starts);
+    write(guests, operation, next, (loaded, config), Transaction::default(), Permissions::Keep).await?;
+    if !starts {
+        guests.tasks.forget_restart(operation.vmid());
+    }
+    Ok(())
+}
+
 /// Commits a transaction together with the operation's next record.
 pub(crate) async fn transact(
     guests: &Guests,

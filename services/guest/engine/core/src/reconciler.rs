@@ -11,7 +11,7 @@ use std::{
 use quorate_formats::guest::{VmConfig, VolumeId};
 
 use crate::{
-    PartialFile, Phase, Record, Snapshot,
+    PartialFile, Phase, Record, Restart, Snapshot,
     record::{is_incomplete, named_volumes},
 };
 
@@ -123,6 +123,17 @@ impl Reconciler {
             self.step(action, Record { mirror: false, ..same() })
         } else if record.lock.is_some() {
             self.release_guest(record, view)
+        } else if let Some(restart) = record.restart {
+            // Without a lock of its own, any other use of the guest overrules it.
+            let is_due = view.should_run
+                && view.is_here()
+                && view.config.lock().is_none()
+                && view.pid.is_none_or(|pid| pid == restart.pid);
+            let step = match is_due {
+                true => self.restart(record, restart, view),
+                false => self.step(Action::Save, Record { restart: None, ..same() }),
+            };
+            step.or_else(|| self.delete_volumes(record, view))
         } else if let Some(snapshot) = &record.snapshot {
             self.delete_snapshot(record, snapshot, view)
         } else {
@@ -156,18 +167,20 @@ impl Reconciler {
             return self.step(Action::GiveUp(warning.to_owned()), unlocked);
         }
         if let Some(restart) = record.restart.filter(|_| view.should_run) {
-            let action = match view.pid == Some(restart.pid) {
-                true if view.now <= restart.deadline => return None,
-                true => Action::Save,
-                false if self.attempts < ATTEMPTS_MAX => Action::Start,
-                false => {
-                    Action::GiveUp("it was not restarted after its interrupted backup; start it".to_owned())
-                }
-            };
-            return self.step(action, Record { restart: None, ..record.clone() });
+            return self.restart(record, restart, view);
         }
         let is_placeholder = record.is_new && named_volumes(&view.config).is_empty();
         self.step(if is_placeholder { Action::DeleteGuest } else { Action::Unlock }, unlocked)
+    }
+
+    fn restart(&self, record: &Record, restart: Restart, view: &View) -> Option<Step> {
+        let action = match view.pid == Some(restart.pid) {
+            true if view.now <= restart.deadline => return None,
+            true => Action::Save,
+            false if self.attempts < ATTEMPTS_MAX => Action::Start,
+            false => Action::GiveUp("it was not restarted after its interrupted task; start it".to_owned()),
+        };
+        self.step(action, Record { restart: None, ..record.clone() })
     }
 
     fn delete_snapshot(&self, record: &Record, snapshot: &Snapshot, view: &View) -> Option<Step> {

@@ -25,7 +25,7 @@ pub struct Record {
     pub is_new: bool,
     /// The running VM may be mirroring a disk, or be paused to switch to the copy.
     pub mirror: bool,
-    /// The guest is being shut down, and must run again before it is unlocked.
+    /// The guest is being stopped, or is about to be started, and must run again. A lock is kept until then.
     pub restart: Option<Restart>,
     /// The snapshot to which disks are being reverted. That cannot be undone, only completed.
     pub rollback: Option<String>,
@@ -51,8 +51,8 @@ pub enum Phase {
     Committed,
 }
 
-/// A requested shutdown.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+/// A start that is due once a process has exited. The default waits for none.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restart {
     /// The process that is to exit.
     pub pid: u32,
@@ -111,6 +111,7 @@ impl Record {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         !self.holds_guest()
+            && self.restart.is_none()
             && self.rollback.is_none()
             && self.snapshot.is_none()
             && self.volumes.is_empty()
@@ -138,6 +139,12 @@ impl Record {
         self.volumes.extend(released.iter().map(VolumeId::without_base));
         self.snapshot.take_if(|snapshot| !is_incomplete(config, &snapshot.name));
         if config.lock() == self.lock.as_deref() { self } else { self.without_lock() }
+    }
+
+    /// Like [`Self::committed`], for an operation that starts its guest next if `starts`, and otherwise leaves it stopped.
+    #[must_use]
+    pub fn committed_before_start(self, config: &VmConfig, released: &[VolumeId], starts: bool) -> Self {
+        Self { restart: starts.then(Restart::default), ..self.committed(config, released) }
     }
 
     /// The record without its lock and what depends on that. Whoever sets or removes a guest's lock writes this for all other

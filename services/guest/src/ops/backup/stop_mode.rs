@@ -44,7 +44,7 @@ pub(crate) async fn shut_down(
         .inspect_err(|_| guests.tasks.forget_restart(vmid))
 }
 
-/// Records the result of the backup's own restart, which stays due only if a later attempt may succeed.
+/// Records the result of an operation's own start, which stays due only if a later attempt may succeed.
 pub(crate) fn record_restart<T>(guests: &Guests, vmid: Vmid, result: Result<T, Error>) -> Result<T, Error> {
     if !result.as_ref().is_err_and(Error::is_retryable) {
         guests.tasks.forget_restart(vmid);
@@ -52,7 +52,7 @@ pub(crate) fn record_restart<T>(guests: &Guests, vmid: Vmid, result: Result<T, E
     result
 }
 
-/// Starts the guest of an interrupted backup, or resumes it if that has started it paused. The caller holds the guest lock.
+/// Starts the guest of an interrupted operation, or resumes it if a backup has started it paused. The caller holds the guest lock.
 pub(crate) async fn restart(guests: &Arc<Guests>, vmid: Vmid) -> Result<(), Error> {
     if let Some(vm) = guests.vm(vmid) {
         vm.execute("cont", serde_json::Value::Null).await?;

@@ -210,6 +210,10 @@ pub(crate) async fn shut_down(
     let guest_lock = guests.lock_guest(vmid).await;
     check_lock(vmid, &guests.load_config(vmid).await?.config, skip_lock)?;
     guests.onboot.queue.cancel(vmid);
+    // The shutdown of a stop-mode backup skips its own lock.
+    if !skip_lock {
+        guests.tasks.forget_restart(vmid);
+    }
     power_down(guests, vmid, guest_lock, timeout, force).await
 }
 

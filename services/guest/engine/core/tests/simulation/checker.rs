@@ -103,7 +103,9 @@ fn apply(mut contents: Contents, command: Command) -> Option<Contents> {
         Command::Unlink => contents.get_mut(&key(""))?.truncate(1),
         Command::Snapshot(name) => drop(contents.insert(key(name), contents.get(&key(""))?.clone())),
         Command::DeleteSnapshot(name) => drop(contents.remove(&key(name))),
-        Command::RollBack(name) => drop(contents.insert(key(""), contents.get(&key(name))?.clone())),
+        Command::RollBack(name) | Command::RollBackByCopy(name) => {
+            drop(contents.insert(key(""), contents.get(&key(name))?.clone()))
+        }
         Command::Move | Command::Backup | Command::StopModeBackup => {}
     }
     Some(contents)

@@ -66,7 +66,9 @@ impl Run {
     fn prepare(command: Command) -> Self {
         let mut run = Self { world: World::default(), checker: Checker::new() };
         run.command("a", Command::Restore(GUEST));
-        if let Command::DeleteSnapshot(name) | Command::RollBack(name) = command {
+        if let Command::DeleteSnapshot(name) | Command::RollBack(name) | Command::RollBackByCopy(name) =
+            command
+        {
             run.command("a", Command::Snapshot(name));
             run.command("a", Command::SetDisk);
         }
@@ -118,8 +120,7 @@ impl Run {
         check_leftovers(&mut self.world);
         let world = &mut self.world;
         world.require(may_warn || world.warnings.is_empty(), "leak: work was left to the operator");
-        // The start after a rollback is a command of its own once the lock is gone.
-        if sequel == Sequel::Nothing && !matches!(command, Command::RollBack(_)) {
+        if sequel == Sequel::Nothing {
             world.require(world.vms.contains_key(&GUEST) == was_running, "power: the state was not restored");
         }
     }
@@ -191,6 +192,12 @@ fn every_operation_survives_lost_quorum_or_a_late_write_at_every_step() {
 }
 
 #[test]
+fn a_rollback_without_a_lock_restores_the_power_state() {
+    let faults = [Fault::Crash, Fault::Cancel, Fault::FullDisk, Fault::LostStorage, Fault::LostQuorum];
+    explore(&[Command::RollBackByCopy("a")], &faults, None).unwrap();
+}
+
+#[test]
 fn a_record_that_a_merge_revives_destroys_nothing() {
     explore(&COMMANDS, &[Fault::Merge], None).unwrap();
 }
@@ -203,6 +210,8 @@ fn the_checker_finds_each_missing_rule() {
         (Mutation::NoClosing, Command::SetDisk, &LATE_WRITES, "loss"),
         (Mutation::NoReceipt, Command::Move, &[Fault::Merge], "loss"),
         (Mutation::NoReservation, Command::Clone, crash, "theft"),
+        (Mutation::NoRestart, Command::RollBack("a"), crash, "power"),
+        (Mutation::NoRestart, Command::RollBackByCopy("a"), crash, "power"),
         (Mutation::NoRestart, Command::StopModeBackup, crash, "power"),
         (Mutation::NoRevocation, Command::Clone, crash, "theft"),
         (Mutation::NoRollback, Command::RollBack("a"), crash, "loss"),

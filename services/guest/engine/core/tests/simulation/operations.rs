@@ -34,6 +34,8 @@ pub(crate) enum Command {
     Snapshot(&'static str),
     DeleteSnapshot(&'static str),
     RollBack(&'static str),
+    /// Takes no lock, and switches to new volumes, as a container's rollback on a directory does.
+    RollBackByCopy(&'static str),
 }
 
 impl World {
@@ -52,6 +54,7 @@ impl World {
             Command::Snapshot(name) => world.snapshot(operation, name),
             Command::DeleteSnapshot(name) => world.delete_snapshot(operation, name),
             Command::RollBack(name) => world.roll_back(operation, name, world.vms.contains_key(&vmid)),
+            Command::RollBackByCopy(name) => world.roll_back_by_copy(operation, name),
         })
     }
 
@@ -142,14 +145,28 @@ impl World {
 
     /// Gives up the volumes that `config` no longer names. One that a snapshot needs stays as an unused disk.
     fn commit(&mut self, operation: &mut Operation, config: Option<VmConfig>) -> Outcome {
+        self.commit_before_start(operation, config, false)
+    }
+
+    fn commit_before_start(
+        &mut self,
+        operation: &mut Operation,
+        config: Option<VmConfig>,
+        starts: bool,
+    ) -> Outcome {
         let (old, mut new) = (self.config(operation.record.vmid)?, config.clone().unwrap_or_default());
         let (mut released, kept, mut former) = (all_disks(&old), all_disks(&new), references::active(&old));
         released.retain(|volume| !kept.contains(volume));
         former.retain(|one| one.volume().is_some_and(|volume| kept.contains(volume)));
         references::keep_as_unused(&mut new, &former);
-        let next = operation.record.clone().committed(&new, &released);
+        let next = operation.record.clone().committed_before_start(&new, &released, starts);
         let with = self.edit(&next, config.and(Some(new)));
-        self.write(operation, next, with)
+        self.write(operation, next, with)?;
+        if starts {
+            self.start(GUEST)?;
+            self.should_run.remove(&GUEST);
+        }
+        Some(())
     }
 
     fn restore(&mut self, operation: &mut Operation, contents: &[u32]) -> Outcome {
@@ -266,7 +283,25 @@ impl World {
         }
         let mut next = config.back_to(&section);
         next.remove("lock");
-        self.commit(operation, Some(next))?;
-        if start { self.start(GUEST) } else { Some(()) }
+        self.commit_before_start(operation, Some(next), start)
+    }
+
+    fn roll_back_by_copy(&mut self, operation: &mut Operation, name: &str) -> Outcome {
+        let config = self.config(GUEST)?;
+        let section = config.snapshot(name).filter(|section| section.get(SNAPSHOT_STATE).is_none())?;
+        let mut next = config.back_to(&section);
+        for (key, volume) in DISKS.iter().zip(disks(&section)) {
+            let data = self.volumes.get(&volume)?.snapshots.iter().find(|(other, _)| other == name)?.1;
+            next.set(key, &self.allocate(operation, data)?.to_string());
+        }
+        let pid = self.vms.get(&GUEST).map(|vm| vm.pid);
+        if let Some(pid) = pid {
+            let restart = Some(Restart { pid, deadline: u64::from(self.time) + 8 });
+            self.should_run.insert(GUEST);
+            self.write(operation, Record { restart, ..operation.record.clone() }, Transaction::default())?;
+            self.effect(Effect::Local)?;
+            self.vms.remove(&GUEST);
+        }
+        self.commit_before_start(operation, Some(next), pid.is_some())
     }
 }

@@ -9,6 +9,7 @@ pub(crate) mod native;
 
 use std::sync::Arc;
 
+use engine_core::{Record, Restart};
 use guest_core::container::copy::portable;
 use guestd_container::{loop_device, stage};
 use quorate_client::Priority;
@@ -30,7 +31,9 @@ use super::vm::{
 use crate::{
     engine::{self, Operation},
     error::{Error, VolumeError},
+    ha,
     ops::{
+        backup::stop_mode::record_restart,
         configure::container::allocate_for,
         disk::check_not_template,
         power::{
@@ -41,6 +44,9 @@ use crate::{
     },
     registry::{Guests, config::check_lock},
 };
+
+/// How long an interrupted rollback waits for a container that it may have killed, in seconds.
+const KILL_TIMEOUT_SECONDS: u64 = 60;
 
 /// The file systems that a snapshot covers. Each must be a volume of the container.
 fn covered(vmid: Vmid, config: &VmConfig) -> Result<Vec<Mount>, Error> {
@@ -182,19 +188,28 @@ pub(crate) async fn roll_back_container(
         vm::native::lock_for_rollback(guests, operation, &mut loaded, name, start).await?;
     }
     if let Some(container) = guests.containers.get(vmid) {
+        // Without the lock, an interrupted rollback is undone. HA restarts its guests itself.
+        if reverted.is_empty() && !ha::state_of(guests, vmid).await?.is_managed {
+            let restart = Restart { pid: container.process.pid(), deadline: now() + KILL_TIMEOUT_SECONDS };
+            guests.tasks.request_restart(vmid)?;
+            operation.save(Record { restart: Some(restart), ..operation.record() }).await?;
+        }
         container.terminate().await?;
     }
     for volume in &reverted {
         native::revert_volume(guests, volume, name).await?;
     }
-    engine::commit(guests, operation, &loaded, &next, &replaced).await?;
+    engine::commit_before_start(guests, operation, &loaded, &next, &replaced, start && !for_ha).await?;
     for Reference { key, text, .. } in references::active(&next).into_iter().filter(Reference::is_unused) {
         if present.iter().any(|one| !one.is_unused() && one.text == text) {
             let message = format!("guest {vmid}: {text} is not in snapshot '{name}' and is kept as {key}");
             guests.cluster_log(Priority::Notice, message).await;
         }
     }
-    if start { life_cycle::start_holding_lock(guests, vmid, options).await } else { Ok(()) }
+    if !start {
+        return Ok(());
+    }
+    record_restart(guests, vmid, life_cycle::start_holding_lock(guests, vmid, options).await)
 }
 
 /// The UUID of a volume's ext4 file system, which its copies share, whatever their names are. `None` if it cannot be read.

@@ -35,6 +35,7 @@ use crate::{
     engine::{self, Operation},
     error::{Error, VmError, VolumeError},
     ops::{
+        backup::stop_mode::record_restart,
         disk::{check_not_template, templates},
         power::{
             life_cycle::{self, StartOptions},
@@ -455,10 +456,13 @@ pub(crate) async fn roll_back(
             None => native::snapshot_volume(guests, &disk.volume, SnapshotAction::RollBack, name).await?,
         }
     }
+    // HA starts its guests itself if the operation does not.
     if has_memory {
         next.set("lock", ROLLBACK_LOCK);
+        engine::commit(guests, operation, &loaded, &next, &[]).await?;
+    } else {
+        engine::commit_before_start(guests, operation, &loaded, &next, &[], start && !for_ha).await?;
     }
-    engine::commit(guests, operation, &loaded, &next, &[]).await?;
     if memory::is_foreign(&snapshot) {
         let lost = "only its disks were rolled back, as Proxmox VE has saved its memory";
         guests.cluster_log(Priority::Warning, format!("guest {vmid}: snapshot '{name}': {lost}")).await;
@@ -468,7 +472,7 @@ pub(crate) async fn roll_back(
     }
     let options = StartOptions { for_ha, is_restart, resumed, ..StartOptions::default() };
     if !has_memory {
-        return life_cycle::start_holding_lock(guests, vmid, options).await;
+        return record_restart(guests, vmid, life_cycle::start_holding_lock(guests, vmid, options).await);
     }
     // Until the memory is loaded, a restarted guestd kills QEMU and repeats the rollback.
     let options = StartOptions { paused: true, stays_starting: true, skip_lock: true, ..options };
@@ -478,13 +482,14 @@ pub(crate) async fn roll_back(
             Err(error) => Err(error),
         };
         // The disks are reverted, so the VM may boot from them if its memory cannot be loaded.
-        let vm = unlock_after_rollback(guests, operation).await.and(restored)?;
+        let vm = unlock_after_rollback(guests, operation, !for_ha).await.and(restored)?;
         vm.mark_started(true)?;
         vm.execute("cont", Value::Null).await?;
         vm.set_paused_by_daemon(false)?;
         vm.query_status().await.map_err(Error::qmp(vmid))
     };
     let result = resume.await;
+    guests.tasks.forget_restart(vmid);
     if let Some(vm) = guests.vm(vmid).filter(|_| result.is_err()) {
         vm.terminate().await?;
     }
@@ -510,10 +515,10 @@ async fn load_memory(
     Ok(vm)
 }
 
-async fn unlock_after_rollback(guests: &Guests, operation: &Operation) -> Result<(), Error> {
+async fn unlock_after_rollback(guests: &Guests, operation: &Operation, starts: bool) -> Result<(), Error> {
     let mut loaded = guests.load_latest_vm_config(operation.vmid()).await?;
     loaded.config.remove("lock");
-    engine::commit(guests, operation, &loaded, &loaded.config, &[]).await
+    engine::commit_before_start(guests, operation, &loaded, &loaded.config, &[], starts).await
 }
 
 /// The number of a volume's snapshots with this name, which qcow2 does not keep unique. QEMU may have it open.
