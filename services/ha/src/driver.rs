@@ -73,7 +73,10 @@ pub(crate) async fn run(
     };
     let thread = task::spawn_blocking(move || {
         let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
-        runtime.block_on(drained.run_until_cancelled(async { Driver::new(inputs, main).run(stop).await }));
+        let previous = LeaseFile::new(&inputs.root).read()?;
+        runtime.block_on(
+            drained.run_until_cancelled(async { Driver::new(inputs, main, previous).run(stop).await }),
+        );
         drained.cancel();
         Ok(())
     });
@@ -122,9 +125,9 @@ struct Driver {
 }
 
 impl Driver {
-    fn new(inputs: Inputs, main: MainThread) -> Self {
+    fn new(inputs: Inputs, main: MainThread, previous: ha_core::LocalLease) -> Self {
         let lease = LeaseFile::new(&inputs.root);
-        let mut agent = Agent::new(&inputs.name, times::LEASE, lease.read());
+        let mut agent = Agent::new(&inputs.name, times::LEASE, previous);
         agent.set_fence_delay(inputs.fence_delay);
         let (completion_sender, completions) = mpsc::channel(COMPLETIONS_MAX);
         Self {

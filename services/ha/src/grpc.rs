@@ -156,7 +156,7 @@ impl HaService for Service {
         &self,
         _: Request<api::GetStatusRequest>,
     ) -> Result<Response<api::GetStatusResponse>, Status> {
-        let lease_has_expired = self.lease.read().left(since_boot()).is_zero();
+        let lease_has_expired = self.lease.read().unwrap_or_default().left(since_boot()).is_zero();
         Ok(Response::new(self.views.borrow().to_response(&self.processes.borrow(), lease_has_expired)))
     }
 

@@ -32,12 +32,6 @@ const ARM_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum remaining lease time for a guest's first guard, which would otherwise fence it immediately.
 pub const MIN_LEASE_LEFT: Duration = Duration::from_secs(2);
 
-/// This node's HA lease, as published by its agent.
-pub fn lease(root: &Root) -> LocalLease {
-    let path = root.run_dir().join(LocalLease::FILE);
-    LocalLease::parse(&fs::read_to_string(path).unwrap_or_default())
-}
-
 /// The guard's path: next to this executable, else in `PATH`.
 fn program() -> PathBuf {
     let own = std::env::current_exe().ok();
@@ -56,7 +50,8 @@ pub fn lasts(verdict: Verdict, time: Duration) -> bool {
 
 /// Rejects a start unless the lease of this epoch lasts long enough to arm a guard.
 pub fn check_lease(root: &Root, vmid: Vmid, epoch: u64) -> Result<(), Error> {
-    let verdict = lease(root).verdict(vmid.into(), epoch, since_boot());
+    let text = fs::read_to_string(root.run_dir().join(LocalLease::FILE)).unwrap_or_default();
+    let verdict = LocalLease::parse(&text).verdict(vmid.into(), epoch, since_boot());
     if lasts(verdict, MIN_LEASE_LEFT) { Ok(()) } else { Err(Error::HaNoLease(vmid.get())) }
 }
 

@@ -44,14 +44,16 @@ pub(crate) async fn enforce_lease(guests: Arc<Guests>, shutdown: CancellationTok
         let with_epoch = |vmid| Some((vmid, guard::guard_epoch(&guests.guest_run_dir(vmid))?));
         let guarded: Vec<_> = guests.vmids_with_process().into_iter().filter_map(with_epoch).collect();
         let now = since_boot();
-        let lease = if guarded.is_empty() { LocalLease::default() } else { super::local_lease(&guests) };
+        let (lease, is_stale) = if guarded.is_empty() { (None, false) } else { super::read_lease(&guests) };
         let (mut interval, earlier) = (SLOW_INTERVAL, std::mem::take(&mut faults));
         for (vmid, epoch) in guarded {
-            let verdict = verdict_since(&lease, vmid, epoch, now);
+            let verdict = verdict_since(lease.as_ref(), vmid, epoch, now);
             if !lasts(verdict, SLOW_INTERVAL + PAUSE_AHEAD) {
                 interval = FAST_INTERVAL;
             }
             if let Some((cause, limit)) = check(&guests, vmid, verdict) {
+                // The next read may show a renewal.
+                let limit = if is_stale { limit.max(GUARD_TIME) } else { limit };
                 let since = earlier.get(&(vmid, limit)).copied().unwrap_or(now);
                 faults.insert((vmid, limit), since);
                 if now >= since + limit {
@@ -66,7 +68,9 @@ pub(crate) async fn enforce_lease(guests: Arc<Guests>, shutdown: CancellationTok
 }
 
 /// The verdict of a lease that was read after `before`. A lease that was granted in between can seem invalidly long then.
-fn verdict_since(lease: &LocalLease, vmid: Vmid, epoch: u64, before: Duration) -> Verdict {
+/// An unknown lease counts as expired, not as revoked.
+fn verdict_since(lease: Option<&LocalLease>, vmid: Vmid, epoch: u64, before: Duration) -> Verdict {
+    let Some(lease) = lease else { return Verdict::Suspend };
     match lease.verdict(vmid.into(), epoch, since_boot()) {
         Verdict::Suspend => lease.verdict(vmid.into(), epoch, before),
         verdict => verdict,
@@ -100,7 +104,9 @@ fn check(guests: &Arc<Guests>, vmid: Vmid, verdict: Verdict) -> Option<(String, 
 /// The lease's verdict for a guest; [`Verdict::Exempt`] if it needs no guard.
 pub(super) fn verdict(guests: &Guests, vmid: Vmid) -> Verdict {
     let (epoch, now) = (guard::guard_epoch(&guests.guest_run_dir(vmid)), since_boot());
-    epoch.map_or(Verdict::Exempt, |epoch| verdict_since(&super::local_lease(guests), vmid, epoch, now))
+    epoch.map_or(Verdict::Exempt, |epoch| {
+        verdict_since(super::read_lease(guests).0.as_ref(), vmid, epoch, now)
+    })
 }
 
 /// Whether the guest must neither run nor write.
@@ -180,6 +186,32 @@ fn irrevocable_lock(version: &str, config: &VmConfig, peers_revoke: bool) -> Opt
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::{FakeStore, guests};
+
+    #[tokio::test]
+    async fn a_failed_read_of_the_lease_is_no_revocation() {
+        let configd = FakeStore::default();
+        let (_root, guests) = guests("hp1", &configd);
+        let vmid = Vmid::try_from(100).unwrap();
+        let (directory, path) = (guests.guest_run_dir(vmid), guests.root.run_dir().join(LocalLease::FILE));
+        fs::create_dir_all(&directory).unwrap();
+        fs::write(RuntimeFiles(&directory).guard_epoch(), "1").unwrap();
+        // Reading a directory fails.
+        fs::create_dir(&path).unwrap();
+        assert_eq!(verdict(&guests, vmid), Verdict::Suspend, "it has never been read");
+
+        fs::remove_dir(&path).unwrap();
+        let lease =
+            LocalLease { until: since_boot() + Duration::from_secs(100), epoch: 1, ..LocalLease::default() };
+        fs::write(&path, lease.print()).unwrap();
+        assert!(!is_fenced(&guests, vmid));
+        fs::remove_file(&path).unwrap();
+        fs::create_dir(&path).unwrap();
+        assert!(!is_fenced(&guests, vmid));
+
+        fs::remove_dir(&path).unwrap();
+        assert_eq!(verdict(&guests, vmid), Verdict::Kill, "a missing file is a revocation");
+    }
 
     #[test]
     fn a_kill_is_predicted_for_a_lock_that_can_be_neither_released_nor_revoked() {

@@ -13,9 +13,8 @@ pub(crate) mod fence;
 mod guards;
 pub(crate) mod suspension;
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, fs};
 
-use guestd_host::guard;
 use quorate_daemon::{clock::since_boot, status};
 use quorate_formats::ha::{
     LocalLease, Sid,
@@ -55,7 +54,15 @@ impl HaState {
 
 /// This node's HA lease, as published by its agent.
 pub(crate) fn local_lease(guests: &Guests) -> LocalLease {
-    guard::lease(&guests.root)
+    read_lease(guests).0.unwrap_or_default()
+}
+
+/// The lease, unless it has never been readable, and whether this read has failed.
+fn read_lease(guests: &Guests) -> (Option<LocalLease>, bool) {
+    // Locked during the read, so that an older copy never replaces a newer one.
+    let mut cache = guests.ha_lease.lock();
+    let lease = cache.update(since_boot(), fs::read(guests.root.run_dir().join(LocalLease::FILE)));
+    (lease, cache.is_stale())
 }
 
 /// The guest's HA state, according to this node's replica.
@@ -166,7 +173,7 @@ fn managed_resources(file: &[u8]) -> Option<Vec<Sid>> {
 
 #[cfg(test)]
 mod tests {
-    use std::{fs, time::Duration};
+    use std::time::Duration;
 
     use super::*;
     use crate::{

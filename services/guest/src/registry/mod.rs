@@ -30,7 +30,7 @@ use guestd_volumes::{Contents, Node, Owners, Placement, Storages, Volumes};
 use parking_lot::Mutex;
 use quorate_client::{ConfigStore, File, Priority};
 use quorate_daemon::{Daemon, Root};
-use quorate_formats::guest::VmConfig;
+use quorate_formats::{guest::VmConfig, ha::local_lease::LeaseCache};
 use quorate_types::{GuestKind, Vmid};
 use tokio::sync::{Notify, OwnedMutexGuard, broadcast};
 
@@ -89,6 +89,8 @@ pub(crate) struct Guests {
     pub(crate) onboot: Onboot,
     /// The state of a cluster shutdown.
     pub(crate) hold: Hold,
+    /// The last copy of the HA lease file.
+    pub(crate) ha_lease: Mutex<LeaseCache>,
     failures: Mutex<BTreeMap<Vmid, String>>,
     guest_locks: Mutex<BTreeMap<Vmid, Arc<tokio::sync::Mutex<()>>>>,
     hook_locks: Mutex<BTreeMap<Vmid, Arc<tokio::sync::Mutex<()>>>>,
@@ -124,6 +126,7 @@ impl Guests {
             onboot: Onboot::default(),
             hold: Hold::new(daemon),
             vms: Arc::default(),
+            ha_lease: Mutex::default(),
             failures: Mutex::default(),
             guest_locks: Mutex::default(),
             hook_locks: Mutex::default(),

@@ -14,7 +14,7 @@ use std::time::Duration;
 pub use quorate_formats::ha::local_lease::{LEASE_MAX, Moment, RESTART};
 
 /// Minimum lease lifetime. None of a node's guarded guests runs after its lease has expired.
-pub const LEASE: Duration = Duration::from_secs(10);
+pub const LEASE: Duration = quorate_formats::ha::local_lease::LEASE_MIN;
 /// Interval between lease renewals.
 pub const RENEW: Duration = Duration::from_secs(2);
 /// Minimum remaining lease for starting a guest.

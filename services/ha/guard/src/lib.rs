@@ -2,9 +2,9 @@
 //! kills a container.
 //!
 //! Fencing depends on no daemon, network or storage. Once a second, and at the known expiry, the guard reads the lease file that
-//! had writes ([`LocalLease`]). A missing or invalid file counts as a lost lease. guestd starts the guard before the guest runs,
-//! and replaces one that has exited or was stopped. A watchdog, if present, covers the remaining cases: had runs
-//! `quorate-guard --root ROOT --watchdog DEVICE` to feed it (`watchdog/`).
+//! had writes ([`LocalLease`]). A missing or invalid file counts as a lost lease; after a failed read, the last copy applies
+//! ([`LeaseCache`]). guestd starts the guard before the guest runs, and replaces one that has exited or was stopped.
+//! A watchdog, if present, covers the remaining cases: had runs `quorate-guard --root ROOT --watchdog DEVICE` to feed it (`watchdog/`).
 //!
 //! Its clock counts suspended time, so the guard fires immediately after a resume. It blocks all signals, and locks its
 //! memory and uses real-time priority where permitted.
@@ -46,7 +46,7 @@ use quorate_formats::{
     guest::runtime::RuntimeFiles,
     ha::{
         Sid,
-        local_lease::{LocalLease, Moment, Verdict},
+        local_lease::{LeaseCache, LocalLease, Moment, POLL_INTERVAL, Verdict},
         watchdog::SOCKET,
     },
 };
@@ -62,9 +62,7 @@ use crate::{
     vm::{Conditions, Vm},
 };
 
-/// Interval between reads of the lease file.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The same while the guest is fenced.
+/// Interval between reads of the lease file while the guest is fenced.
 const FENCED_INTERVAL: Duration = Duration::from_millis(200);
 /// Exit code without a lease.
 const NO_LEASE: u8 = 3;
@@ -121,9 +119,12 @@ fn log(message: &str) {
     let _ = io::stderr().write_all(format!("quorate-guard: {message}\n").as_bytes());
 }
 
-/// The lease in the node's `run/quorate`; expired if the file is missing or invalid.
-fn read_lease(run_dir: &Path) -> LocalLease {
-    LocalLease::parse(&fs::read_to_string(run_dir.join(LocalLease::FILE)).unwrap_or_default())
+/// The lease in the node's `run/quorate`; expired if the file is missing or invalid. Fails only while `cache` is empty.
+fn read_lease(cache: &mut LeaseCache, run_dir: &Path, now: Moment) -> io::Result<LocalLease> {
+    let path = run_dir.join(LocalLease::FILE);
+    let read = fs::read(&path);
+    let kind = read.as_ref().err().map_or(io::ErrorKind::Other, io::Error::kind);
+    cache.update(now, read).ok_or_else(|| io::Error::other(format!("cannot read {}: {kind}", path.display())))
 }
 
 /// Time since boot, including suspend.
@@ -242,7 +243,8 @@ async fn guard(root: &Path, directory: &Path, epoch: u64, mode: Mode) -> io::Res
         Guard { guest: Guest::open(directory, sid)?, sid, epoch, mode, run_dir: root.join("run/quorate") };
     let flags = TimerFlags::TFD_NONBLOCK | TimerFlags::TFD_CLOEXEC;
     let timer = register(Timer(TimerFd::new(ClockId::CLOCK_BOOTTIME, flags)?))?;
-    let verdict = read_lease(&guard.run_dir).verdict(sid, epoch, now()?);
+    let mut cache = LeaseCache::default();
+    let verdict = read_lease(&mut cache, &guard.run_dir, now()?)?.verdict(sid, epoch, now()?);
     if mode != Mode::Guarded && matches!(verdict, Verdict::Suspend | Verdict::Kill) {
         log("this node has no lease");
         return Ok(ExitCode::from(NO_LEASE));
@@ -253,10 +255,10 @@ async fn guard(root: &Path, directory: &Path, epoch: u64, mode: Mode) -> io::Res
     // A kill is final, whatever becomes of the lease.
     let mut is_killed = false;
     loop {
-        let (mut lease, now) = (read_lease(&guard.run_dir), now()?);
+        let (mut lease, now) = (read_lease(&mut cache, &guard.run_dir, now()?)?, now()?);
         // The guard may have been delayed after the read, and an outdated copy must not kill a guest.
         if lease.left(now).is_zero() {
-            lease = read_lease(&guard.run_dir);
+            lease = read_lease(&mut cache, &guard.run_dir, now)?;
         }
         let mut interval = POLL_INTERVAL;
         if is_killed {

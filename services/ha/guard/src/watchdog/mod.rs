@@ -31,7 +31,7 @@ use nix::sys::{
     timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags},
 };
 use quorate_formats::ha::{
-    local_lease::Moment,
+    local_lease::{LeaseCache, Moment},
     watchdog::{Greeting, RELEASE, SOCKET, SOCKET_LINK},
 };
 
@@ -84,6 +84,7 @@ fn listen(socket: &Path, link: &Path) -> io::Result<UnixListener> {
 
 struct Feeder {
     run_dir: PathBuf,
+    lease: LeaseCache,
     device: Device,
     survivors: Survivors,
     listener: UnixListener,
@@ -96,9 +97,9 @@ struct Feeder {
 
 impl Feeder {
     fn start(run_dir: &Path, now: Moment, open: impl FnOnce() -> io::Result<Device>) -> io::Result<Self> {
-        let mut survivors = Survivors::new(run_dir);
+        let (mut survivors, mut lease) = (Survivors::new(run_dir), LeaseCache::default());
         // Opening the device would postpone the reset that a previous feeder left pending.
-        if let Some(guest) = survivors.find(&read_lease(run_dir), now) {
+        if let Some(guest) = survivors.find(&read_lease(&mut lease, run_dir, now)?, now) {
             return Err(io::Error::other(format!(
                 "guest {guest} is still running although its lease has ended; kill it or reboot"
             )));
@@ -109,6 +110,7 @@ impl Feeder {
         match listen(&socket, &run_dir.join(SOCKET_LINK)) {
             Ok(listener) => Ok(Self {
                 run_dir: run_dir.to_owned(),
+                lease,
                 device,
                 survivors,
                 listener,
@@ -125,7 +127,7 @@ impl Feeder {
 
     /// Feeds the watchdog if that is safe, and serves had. Returns whether to continue.
     fn step(&mut self, now: Moment, is_terminated: bool) -> bool {
-        let lease = read_lease(&self.run_dir);
+        let lease = read_lease(&mut self.lease, &self.run_dir, now).unwrap_or_default();
         let survivor = self.survivors.find(&lease, now);
         let problem = match &survivor {
             Some(guest) => Some(format!("guest {guest} is running although its lease has ended")),

@@ -173,6 +173,19 @@ fn a_guest_counts_as_fenced_only_while_it_is_exempt_or_verified_to_be_frozen() {
 }
 
 #[test]
+fn an_unreadable_lease_counts_until_its_last_known_end() {
+    let host = Host::softdog();
+    host.lease(1, at(10));
+    let guest = host.guest(100, Some(1));
+    let mut feeder = host.start(at(1)).unwrap();
+    fs::remove_file(host.path(LocalLease::FILE)).unwrap();
+    fs::create_dir(host.path(LocalLease::FILE)).unwrap();
+    assert!(host.feeds(&mut feeder, at(9)));
+    assert!(!host.feeds(&mut feeder, at(10)));
+    kill(guest);
+}
+
+#[test]
 fn a_reused_pid_is_not_a_guest() {
     let host = Host::softdog();
     kill(host.guest(100, Some(1)));

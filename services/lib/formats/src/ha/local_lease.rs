@@ -1,12 +1,13 @@
 //! The node's HA lease, which the agent publishes to the guards and to guestd: until when guests may run, and which are guarded.
 //!
 //! It is a small file under `/run` that is replaced atomically. Guards read it once a second, so they fence their guests even if
-//! no daemon is alive. An unreadable file counts as a revoked lease.
+//! no daemon is alive. A missing or invalid file counts as a revoked lease; [`LeaseCache`] bridges failed reads.
 //!
 //! Guards up to release 0.2.0 read only `until_ms`, `epoch` and `guarded`. They kill a guest that a newer guard would suspend or exempt.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    io,
     time::Duration,
 };
 
@@ -16,10 +17,14 @@ use crate::syntax::key_value;
 /// A point on the node's own clock: the time since boot, including suspend. It is never sent to another node.
 pub type Moment = Duration;
 
+/// The shortest lease of a node with guests.
+pub const LEASE_MIN: Duration = Duration::from_secs(10);
 /// The longest regular lease. HA is not usable with a ring that needs longer to recover.
 pub const LEASE_MAX: Duration = Duration::from_secs(120);
 /// The lease during a planned restart of the agent, such as an upgrade.
 pub const RESTART: Duration = Duration::from_secs(600);
+/// The longest interval between a guard's reads of the file.
+pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The lease, on the node's own clock.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -141,6 +146,44 @@ impl LocalLease {
     }
 }
 
+/// A reader's last copy of the lease file, so that a failed read (`EMFILE`, `ENOMEM`) does not count as a revocation.
+///
+/// The agent may shorten the lease or withdraw an exemption at any time after a read. It does that before it sends a renewal,
+/// which rules out a takeover for at least [`LEASE_MIN`]. The copy therefore allows nothing for longer than that.
+#[derive(Debug, Default)]
+pub struct LeaseCache {
+    /// The file's text, and when its read began.
+    last: Option<(String, Moment)>,
+    is_stale: bool,
+}
+
+impl LeaseCache {
+    /// Takes the result of a read that began at `now`, and returns the lease; `None` if no read has succeeded yet.
+    pub fn update(&mut self, now: Moment, read: io::Result<Vec<u8>>) -> Option<LocalLease> {
+        self.is_stale = read.as_ref().is_err_and(|error| error.kind() != io::ErrorKind::NotFound);
+        if !self.is_stale {
+            self.last = Some((String::from_utf8(read.unwrap_or_default()).unwrap_or_default(), now));
+        }
+        let (text, read_at) = self.last.as_ref()?;
+        let mut lease = LocalLease::parse(text);
+        if self.is_stale {
+            let end = *read_at + LEASE_MIN;
+            lease.until = lease.until.min(now + lease.left(now)).min(end);
+            // An exemption sets no timer, so it must end at the last poll before that time.
+            if now + POLL_INTERVAL >= end {
+                lease.exempt.clear();
+            }
+        }
+        Some(lease)
+    }
+
+    /// Whether the last read has failed.
+    #[must_use]
+    pub fn is_stale(&self) -> bool {
+        self.is_stale
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -188,6 +231,37 @@ mod tests {
             let lease = LocalLease::parse(&format!("until_ms: 10000\nepoch: 5\nguarded: vm:100\n{more}"));
             assert_eq!(lease.verdict(sid, epoch, now * second), verdict, "{more}, epoch {epoch}");
         }
+    }
+
+    #[test]
+    fn a_failed_read_keeps_the_last_lease_for_as_long_as_no_takeover_is_possible() {
+        let (sid, at) = ("vm:100".parse().unwrap(), Duration::from_secs);
+        for (until, exempt, now, verdict) in [
+            (108, "", 101, Verdict::Run(at(7))),
+            (108, "", 108, Verdict::Suspend),
+            (160, "", 101, Verdict::Run(at(9))),
+            (160, "", 110, Verdict::Suspend),
+            (50, "vm:100", 108, Verdict::Exempt),
+            (50, "vm:100", 109, Verdict::Suspend),
+            // From before a boot.
+            (9000, "", 101, Verdict::Suspend),
+        ] {
+            let mut cache = LeaseCache::default();
+            let text = format!("until_ms: {until}000\nepoch: 5\nexempt: {exempt}\nguarded: vm:100\n");
+            assert_eq!(cache.update(at(100), Ok(text.clone().into_bytes())), Some(LocalLease::parse(&text)));
+            let lease = cache.update(at(now), Err(io::ErrorKind::OutOfMemory.into())).unwrap();
+            assert_eq!(lease.verdict(sid, 5, at(now)), verdict, "{until} {exempt} {now}");
+            assert!(cache.is_stale());
+        }
+    }
+
+    #[test]
+    fn a_missing_file_is_a_revoked_lease_and_an_unread_one_is_unknown() {
+        let mut cache = LeaseCache::default();
+        assert_eq!(cache.update(Moment::ZERO, Err(io::ErrorKind::OutOfMemory.into())), None);
+        cache.update(Moment::ZERO, Ok(b"until_ms: 10000\nepoch: 5\nguarded: vm:100\n".to_vec()));
+        let missing = cache.update(Moment::ZERO, Err(io::ErrorKind::NotFound.into()));
+        assert_eq!((missing, cache.is_stale()), (Some(LocalLease::default()), false));
     }
 
     #[test]
