@@ -72,6 +72,16 @@ impl<'a> Reservation<'a> {
 
     /// Commits the finished configuration. The old guest's volumes in `replaced` are then deleted.
     pub(crate) async fn commit(self, config: &VmConfig, replaced: &[VolumeId]) -> Result<(), Error> {
+        self.commit_with(config, replaced, Transaction::default()).await
+    }
+
+    /// Like [`Self::commit`], in one transaction with `others`.
+    pub(crate) async fn commit_with(
+        self,
+        config: &VmConfig,
+        replaced: &[VolumeId],
+        others: Transaction,
+    ) -> Result<(), Error> {
         let Self { guests, operation, placeholder, .. } = &self;
         for volume in &operation.record().volumes {
             guests.volumes.check_copy(volume).await?;
@@ -79,7 +89,6 @@ impl<'a> Reservation<'a> {
         let _guest_lock = guests.lock_guest(self.vmid).await;
         let (next, permissions) =
             (operation.record().committed(config, replaced), Permissions::Join(self.pool));
-        writes::write(guests, operation, next, (placeholder, config), Transaction::default(), permissions)
-            .await
+        writes::write(guests, operation, next, (placeholder, config), others, permissions).await
     }
 }

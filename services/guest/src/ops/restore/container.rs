@@ -42,6 +42,7 @@ use crate::{
         configure::container::{bytes_of, renew_mac_addresses},
         create::container::apply_container_entries,
         power::life_cycle::{self, StartOptions},
+        snapshot::vm::discarded,
     },
     registry::Guests,
     task::Task,
@@ -95,7 +96,7 @@ pub(crate) async fn restore_container(
         if !rules.is_empty() {
             firewall::install_rules(guests, vmid, &rules).await?;
         }
-        reservation.commit(&config, &replaced).await
+        discarded::commit_restore(guests, reservation, config, &replaced).await
     };
     task.run(restored).await?;
     let name = path.file_name().unwrap_or_default().to_string_lossy();
