@@ -3,7 +3,10 @@
 use std::{fs, path::PathBuf};
 
 use quorate_daemon::{Daemon, NodeConfig};
-use quorate_formats::{guest::VolumeId, paths::OPERATIONS};
+use quorate_formats::{
+    guest::{VmConfig, VolumeId},
+    paths::OPERATIONS,
+};
 use quorate_types::{GuestKind, Vmid};
 
 use super::*;
@@ -43,6 +46,14 @@ async fn allocate(guests: &Guests, operation: &Operation) -> (VolumeId, PathBuf)
     let (volume, _) = guests.volumes.allocate_in(operation, "local", 512, None).await.unwrap();
     let path = guests.volumes.volume_path(&volume).await.unwrap();
     (volume, path)
+}
+
+/// Runs `hook` whenever guests are listed, which is the last step before each deletion of a volume.
+fn on_each_listing(configd: &FakeStore, hook: Box<dyn Fn(&FakeStore) + Send>) {
+    configd.after_next_list_guests(move |configd| {
+        hook(configd);
+        on_each_listing(configd, hook);
+    });
 }
 
 #[tokio::test]
@@ -133,7 +144,7 @@ async fn a_lost_vmid_is_reported_even_if_the_winners_record_is_gone() {
     let configd = FakeStore::default();
     let (_root, guests) = guests("hp1", &configd);
     let operation = guests.volumes.journal.begin(vmid());
-    let config = quorate_formats::guest::VmConfig::parse(b"lock: create\n").unwrap();
+    let config = VmConfig::parse(b"lock: create\n").unwrap();
     let free =
         crate::registry::LoadedConfig { kind: GuestKind::Vm, config, text: bytes::Bytes::new(), version: 0 };
     let mut revocation = quorate_client::Transaction::default();
@@ -154,7 +165,7 @@ async fn a_record_that_a_merge_revives_deletes_no_committed_volume() {
     let reservation = Reservation::new(&guests, &operation, GuestKind::Vm, false, "").await.unwrap();
     let (volume, path) = allocate(&guests, &operation).await;
     other_side.copy_from(&configd);
-    let config = quorate_formats::guest::VmConfig::parse(format!("scsi0: {volume}\n").as_bytes()).unwrap();
+    let config = VmConfig::parse(format!("scsi0: {volume}\n").as_bytes()).unwrap();
     reservation.commit(&config, &[]).await.unwrap();
     assert!(operation.is_finished());
 
@@ -201,4 +212,53 @@ async fn a_rollback_whose_lock_arrives_after_it_has_failed_is_left_to_the_operat
     recover(&guests).await;
     assert_eq!(configd.text(HERE).unwrap(), locked);
     assert!(configd.log().iter().any(|line| line.message.contains("it stays locked")));
+}
+
+#[tokio::test]
+async fn a_volume_that_is_to_be_deleted_cannot_be_attached() {
+    let configd = FakeStore::default();
+    let (_root, guests) = guests("hp1", &configd);
+    let [unlink, set] = [(); 2].map(|()| guests.volumes.journal.begin(vmid()));
+    let (volume, _) = allocate(&guests, &unlink).await;
+    configd.put(HERE, "memory: 16\n");
+    let loaded = guests.load_latest_config(vmid()).await.unwrap();
+    commit(&guests, &unlink, &loaded, &loaded.config, std::slice::from_ref(&volume)).await.unwrap();
+
+    let loaded = guests.load_latest_config(vmid()).await.unwrap();
+    for key in ["scsi0", "unused0", "[PENDING]\nscsi0"] {
+        let config = VmConfig::parse(format!("{key}: {volume}\n").as_bytes()).unwrap();
+        let error = commit(&guests, &set, &loaded, &config, &[]).await.unwrap_err().to_string();
+        assert!(
+            error.contains(&format!("{} on node hp1 is creating or deleting it", unlink.id())),
+            "{error}"
+        );
+    }
+    assert_eq!(configd.text(HERE).unwrap(), "memory: 16\n");
+
+    // On a storage that is not shared, another node's record lists another file.
+    let mut record = engine_core::Record::new("hp2", Some(vmid()));
+    record.reserve(std::slice::from_ref(&volume));
+    configd.put(&format!("{OPERATIONS}/{}.json", unlink.id()), record.print().unwrap());
+    guests.volumes.check_attachable(&volume).await.unwrap();
+    configd.put("storage.cfg", "dir: local\n\tpath /var/lib/vz\n\tshared 1\n");
+    guests.volumes.check_attachable(&volume).await.unwrap_err();
+}
+
+#[tokio::test]
+async fn a_volume_that_gets_a_reference_during_the_deletion_of_another_is_kept() {
+    let configd = FakeStore::default();
+    let (_root, guests) = guests("hp1", &configd);
+    configd.put(HERE, "memory: 16\n");
+    let operation = guests.volumes.journal.begin(vmid());
+    let (first, first_path) = allocate(&guests, &operation).await;
+    let (second, second_path) = allocate(&guests, &operation).await;
+    let edit_by_hand = move |configd: &FakeStore| {
+        if !first_path.exists() {
+            configd.put(HERE, format!("scsi0: {second}\n"));
+        }
+    };
+    on_each_listing(&configd, Box::new(edit_by_hand));
+
+    assert_eq!(settle(&guests, &operation, GuestLock::Take).await.deleted, [first]);
+    assert!(operation.is_finished() && second_path.exists());
 }

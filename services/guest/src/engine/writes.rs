@@ -2,10 +2,12 @@
 //!
 //! Except for [`lock_to_read`], the caller holds the guest lock.
 
+use std::collections::BTreeSet;
+
 use engine_core::{PartialFile, Record, SNAPSHOT_STATE, Snapshot};
 use quorate_client::Transaction;
 use quorate_daemon::status::has_reason;
-use quorate_formats::guest::{VmConfig, VolumeId};
+use quorate_formats::guest::{VmConfig, VolumeId, references};
 use quorate_types::{GuestKind, Reason, Vmid};
 use tonic::Code;
 
@@ -169,6 +171,12 @@ pub(super) async fn write(
     permissions: Permissions<'_>,
 ) -> Result<(), Error> {
     let (vmid, text) = (operation.vmid(), config.to_string());
+    let mut attached = &disks_in(text.as_bytes()) - &disks_in(&loaded.text);
+    let own = operation.record().volumes;
+    attached.retain(|volume| !own.contains(volume) && !next.volumes.contains(volume));
+    for volume in &attached {
+        guests.volumes.check_attachable(volume).await?;
+    }
     let detached = cloud_init::detached_volumes(vmid, &loaded.text, text.as_bytes());
     let mut transaction = Transaction::default();
     if text.as_bytes() != loaded.text || !next.is_empty() {
@@ -183,6 +191,13 @@ pub(super) async fn write(
     })?;
     guests.volumes.discard(&detached).await;
     Ok(())
+}
+
+/// The guests' volumes that a configuration file names, without their bases. Cloud-init drives are left out: a start recreates them.
+fn disks_in(file: &[u8]) -> BTreeSet<VolumeId> {
+    let references = references::in_file(file);
+    let volumes = references.iter().filter_map(|one| one.volume());
+    volumes.filter(|one| one.owner().is_some() && !one.is_cloudinit()).map(VolumeId::without_base).collect()
 }
 
 /// Stores `loaded` with `next`, and takes from the guest's other records what `next` now owns.

@@ -82,18 +82,33 @@ impl Volumes {
 
     /// Rejects the name of a missing volume that an operation is about to create or delete.
     pub async fn check_not_reserved(&self, volume: &VolumeId) -> Result<(), Error> {
-        let is_shared = self.storages.storage_entry(volume.storage()).await?.is_shared();
-        for crate::Entry { id, record, .. } in self.journal.entries(volume.owner()).await? {
-            if record.volumes.contains(volume)
-                && (is_shared || record.node == self.node.name)
-                && self.volume(volume).await.is_err()
-            {
-                let reason =
-                    format!("operation {id} on node {} has reserved its name; choose another", record.node);
-                return Err(Error::VolumeFailed { volume: volume.to_string(), reason });
-            }
+        if let Some(operation) = self.reserving_operation(volume).await?
+            && self.volume(volume).await.is_err()
+        {
+            let reason = format!("{operation} has reserved its name; choose another");
+            return Err(Error::VolumeFailed { volume: volume.to_string(), reason });
         }
         Ok(())
+    }
+
+    /// Rejects a new reference to a volume that an operation is filling or has yet to delete.
+    pub async fn check_attachable(&self, volume: &VolumeId) -> Result<(), Error> {
+        let Some(operation) = self.reserving_operation(volume).await? else { return Ok(()) };
+        let reason = format!("{operation} is creating or deleting it; use another volume");
+        Err(Error::VolumeFailed { volume: volume.to_string(), reason })
+    }
+
+    /// Describes the operation whose record lists a volume of this node.
+    async fn reserving_operation(&self, volume: &VolumeId) -> Result<Option<String>, Error> {
+        for crate::Entry { id, record, .. } in self.journal.entries(volume.owner()).await? {
+            if record.volumes.contains(volume)
+                && (record.node == self.node.name
+                    || self.storages.storage_entry(volume.storage()).await?.is_shared())
+            {
+                return Ok(Some(format!("operation {id} on node {}", record.node)));
+            }
+        }
+        Ok(None)
     }
 
     async fn create(

@@ -243,12 +243,16 @@ impl Volumes {
         if volumes.is_empty() {
             return Ok(Vec::new());
         }
-        let users = self.volume_users().await?;
+        let mut users = self.volume_users().await?;
         // One scan of each storage suffices unless it finds something.
         let has_no_overlays = self.check_no_overlays(volumes).await.is_ok();
         let mut outcomes = Vec::new();
-        for volume in volumes {
+        for (index, volume) in volumes.iter().enumerate() {
             let outcome = async {
+                // The previous deletion can have taken hours.
+                if index > 0 {
+                    users = self.volume_users().await?;
+                }
                 users.check(volume, None)?;
                 if !are_closed {
                     self.check_not_running(volume, false).await?;
