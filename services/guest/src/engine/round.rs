@@ -30,10 +30,9 @@ use crate::{
 pub(crate) enum GuestLock {
     /// From its caller, which has just used the storages.
     Held(OwnedMutexGuard<()>),
-    /// It takes it, but not while it finds out whether a storage hangs.
+    /// It takes it, but not while it finds out whether a storage hangs, or deletes a disk: a wipe can take hours, for which a
+    /// stop must not wait.
     Take,
-    /// Nor while it deletes volumes: a wipe can take hours, for which a stop must not wait.
-    TakeExceptToDelete,
 }
 
 /// The outcome of a round.
@@ -54,6 +53,9 @@ struct Round<'a> {
     operation: &'a Operation,
     /// The configuration on which the next step is based.
     loaded: Option<LoadedConfig>,
+    guest_lock: Option<OwnedMutexGuard<()>>,
+    /// The volumes that are deleted without the guest lock.
+    deleted_unlocked: BTreeSet<VolumeId>,
     report: Report,
 }
 
@@ -63,7 +65,14 @@ pub(super) fn run<'a>(
     reconciler: &'a mut Reconciler,
     mode: GuestLock,
 ) -> BoxFuture<'a, Report> {
-    Box::pin(Round { guests, operation, loaded: None, report: Report::default() }.run(reconciler, mode))
+    let guest_lock = if let GuestLock::Held(guard) = mode { Some(guard) } else { None };
+    let (deleted_unlocked, report) = (BTreeSet::new(), Report::default());
+    Box::pin(Round { guests, operation, loaded: None, guest_lock, deleted_unlocked, report }.run(reconciler))
+}
+
+/// Whether a new volume gets this name even while it is reserved: a cloud-init drive, or a snapshot's memory.
+fn has_fixed_name(volume: &VolumeId) -> bool {
+    volume.is_cloudinit() || volume.file_name().split('-').nth(2) == Some("memory")
 }
 
 /// Those of the volumes whose storage is configured but offline.
@@ -79,17 +88,15 @@ pub(super) async fn offline(guests: &Guests, volumes: &BTreeSet<VolumeId>) -> Ve
 }
 
 impl Round<'_> {
-    async fn run(mut self, reconciler: &mut Reconciler, mode: GuestLock) -> Report {
+    async fn run(mut self, reconciler: &mut Reconciler) -> Report {
         let Self { guests, operation, .. } = self;
-        let deletes_unlocked = matches!(mode, GuestLock::TakeExceptToDelete);
-        let mut guest_lock = if let GuestLock::Held(guard) = mode { Some(guard) } else { None };
-        let mut is_probed = guest_lock.is_some();
+        let mut is_probed = self.guest_lock.is_some();
         reconciler.begin_round();
         while !operation.is_finished() {
             let mut view = None;
             if let Some(vmid) = operation.record().guest() {
-                if guest_lock.is_none() {
-                    guest_lock = Some(guests.lock_guest(vmid).await);
+                if self.guest_lock.is_none() {
+                    self.guest_lock = Some(guests.lock_guest(vmid).await);
                 }
                 view = self.observe(vmid).await.map_err(|error| self.fail(error)).ok();
             }
@@ -98,13 +105,12 @@ impl Round<'_> {
                 record.holds_guest() && record.phase != Phase::Committed && record.rollback.is_none();
             let Some(step) = reconciler.next(&record, view.as_ref()) else { break };
             match step.action {
-                Action::DeleteVolumes(_) if deletes_unlocked => guest_lock = None,
                 Action::DeleteVolumes(_) if !is_probed => {
-                    (guest_lock, is_probed) = (None, true);
-                    self.report.kept = offline(guests, &record.volumes).await;
+                    (self.guest_lock, is_probed) = (None, true);
+                    self.probe(&record.volumes).await;
                     continue;
                 }
-                Action::DeleteFile(_) => guest_lock = None,
+                Action::DeleteFile(_) => self.guest_lock = None,
                 _ => {}
             }
             tracing::debug!(id = operation.id(), action = ?step.action, "reconciling an operation");
@@ -115,6 +121,22 @@ impl Round<'_> {
             }
         }
         self.report
+    }
+
+    /// Finds the volumes that are offline, and those whose deletion needs no guest lock, as no new volume can get their names.
+    async fn probe(&mut self, volumes: &BTreeSet<VolumeId>) {
+        let guests = self.guests;
+        self.report.kept = offline(guests, volumes).await;
+        for volume in volumes {
+            let is_offline = self.report.kept.iter().any(|(offline, _)| offline == volume);
+            // Once the guest can migrate, a node of release 0.2.0 may reuse the name of a missing volume.
+            if !is_offline
+                && !has_fixed_name(volume)
+                && !matches!(guests.volumes.volume(volume).await, Err(VolumeError::VolumeUnknown(_)))
+            {
+                self.deleted_unlocked.insert(volume.clone());
+            }
+        }
     }
 
     fn fail(&mut self, error: Error) {
@@ -221,7 +243,14 @@ impl Round<'_> {
         let Report { deleted, kept, .. } = &mut self.report;
         let (mut pending, online): (Vec<_>, Vec<_>) =
             volumes.into_iter().partition(|volume| kept.iter().any(|(offline, _)| offline == volume));
-        for (volume, outcome) in self.guests.volumes.free_volumes(&online, true).await? {
+        let (unlocked, locked): (Vec<_>, Vec<_>) =
+            online.into_iter().partition(|volume| self.deleted_unlocked.contains(volume));
+        let mut outcomes = self.guests.volumes.free_volumes(&locked, true).await?;
+        if !unlocked.is_empty() {
+            self.guest_lock = None;
+            outcomes.extend(self.guests.volumes.free_volumes(&unlocked, true).await?);
+        }
+        for (volume, outcome) in outcomes {
             match outcome {
                 Ok(existed) => deleted.extend(existed.then_some(volume)),
                 Err(error) => {

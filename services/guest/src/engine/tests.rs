@@ -262,3 +262,29 @@ async fn a_volume_that_gets_a_reference_during_the_deletion_of_another_is_kept()
     assert_eq!(settle(&guests, &operation, GuestLock::Take).await.deleted, [first]);
     assert!(operation.is_finished() && second_path.exists());
 }
+
+#[tokio::test]
+async fn a_disk_is_deleted_without_the_guest_lock_and_a_cloud_init_drive_with_it() {
+    let configd = FakeStore::default();
+    let (_root, guests) = guests("hp1", &configd);
+    configd.put(HERE, "memory: 16\n");
+    let operation = guests.volumes.journal.begin(vmid());
+    let (_, disk) = allocate(&guests, &operation).await;
+    let drive =
+        guests.volumes.allocate("local", vmid(), 512, None, "100/vm-100-cloudinit.raw").await.unwrap();
+    operation.reserve(&[drive.volume_id.parse().unwrap()]).await.unwrap();
+    // For each file: whether the guest was locked when the file was last seen.
+    let was_locked = Arc::new(parking_lot::Mutex::new([None, None]));
+    let (files, samples, observed) = ([disk, PathBuf::from(drive.path)], was_locked.clone(), guests.clone());
+    let sample = move |_: &FakeStore| {
+        for (file, was_locked) in files.iter().zip(samples.lock().iter_mut()) {
+            if file.exists() {
+                *was_locked = Some(observed.try_lock_guest(vmid()).is_none());
+            }
+        }
+    };
+    on_each_listing(&configd, Box::new(sample));
+
+    assert_eq!(settle(&guests, &operation, GuestLock::Take).await.deleted.len(), 2);
+    assert_eq!(*was_locked.lock(), [Some(false), Some(true)]);
+}

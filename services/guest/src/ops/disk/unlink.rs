@@ -150,7 +150,7 @@ pub(crate) async fn delete_unused(
     // A disk becomes unused only once QEMU has closed it.
     engine::commit(guests, &operation, &loaded, &loaded.config, &volumes).await?;
     drop(guest_lock);
-    let report = engine::settle(guests, &operation, GuestLock::TakeExceptToDelete).await;
+    let report = engine::settle(guests, &operation, GuestLock::Take).await;
     let failure = report.kept.into_iter().map(|(_, error)| error.into()).chain(report.error).next();
     failure.map_or_else(|| Ok((digest(loaded.config.to_string().as_bytes()), volumes)), Err)
 }
