@@ -14,8 +14,34 @@ use crate::{error::Error, ops::disk::live_copy, registry::Guests};
 
 /// Interval between the rounds for a record, and between failed searches.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// The longest interval between attempts at a deletion that fails on an online storage.
+const BACKOFF_MAX: Duration = Duration::from_secs(300);
 /// The longest interval between searches. It bounds how late the removal of a node is noticed.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Spaces the attempts at a deletion by a quarter of the time for which it has been failing.
+#[derive(Default)]
+struct Backoff {
+    /// The first and the latest of the consecutive failures.
+    failures: Option<(Instant, Instant)>,
+    /// The number of volumes whose storage was offline at the last check.
+    offline: usize,
+}
+
+impl Backoff {
+    fn note_round(&mut self, has_failed: bool, now: Instant) {
+        let first = self.failures.map_or(now, |(first, _)| first);
+        self.failures = has_failed.then_some((first, now));
+    }
+
+    /// A storage that goes offline or returns ends the wait.
+    fn is_due(&mut self, offline: usize, now: Instant) -> bool {
+        if std::mem::replace(&mut self.offline, offline) != offline {
+            self.failures = None;
+        }
+        self.failures.is_none_or(|(first, latest)| now >= latest + ((latest - first) / 4).min(BACKOFF_MAX))
+    }
+}
 
 /// Runs until `ended`.
 pub(crate) async fn run(guests: Arc<Guests>, ended: CancellationToken) {
@@ -81,11 +107,12 @@ fn spawn(guests: &Arc<Guests>, operation: Operation) {
 async fn reconcile(guests: Arc<Guests>, operation: Operation) {
     let (first, mut reconciler) = (operation.record(), Reconciler::default());
     tracing::info!(id = operation.id(), record = ?first, "finishing an interrupted operation");
-    let (mut is_undone, mut logged) = (false, (None, 0));
+    let (mut is_undone, mut logged, mut backoff) = (false, (None, 0), Backoff::default());
     loop {
-        if can_progress(&guests, &operation.record()).await {
+        if can_progress(&guests, &operation.record(), &mut backoff).await {
             let report = round::run(&guests, &operation, &mut reconciler, GuestLock::Take).await;
             guests.tasks.note_recovery(&operation);
+            backoff.note_round(report.error.is_none() && !report.kept.is_empty(), Instant::now());
             is_undone |= report.is_undoing;
             let failures = (report.error.as_ref().map(|error| chain(error)), report.kept.len());
             if failures != logged {
@@ -108,15 +135,44 @@ async fn reconcile(guests: Arc<Guests>, operation: Operation) {
     }
 }
 
-/// Spares the guest lock while a round would only find that quorum or the storages are missing.
-async fn can_progress(guests: &Guests, record: &Record) -> bool {
-    let only_deletes = record.phase != Phase::Running
-        && record.lock.is_none()
-        && record.restart.is_none()
-        && record.snapshot.is_none();
-    record.file.is_some()
-        || record.mirror
-        || guests.store.is_writable().await
-            && (!only_deletes
-                || round::offline(guests, &record.volumes).await.len() < record.volumes.len().max(1))
+/// Spares the guest lock while a round would only find that quorum or the storages are missing, or repeat a failed deletion.
+async fn can_progress(guests: &Guests, record: &Record, backoff: &mut Backoff) -> bool {
+    if record.file.is_some() || record.mirror {
+        return true;
+    }
+    if !guests.store.is_writable().await {
+        return false;
+    }
+    if record.phase == Phase::Running
+        || record.lock.is_some()
+        || record.restart.is_some()
+        || record.snapshot.is_some()
+    {
+        return true;
+    }
+    let offline = round::offline(guests, &record.volumes).await.len();
+    backoff.is_due(offline, Instant::now()) && offline < record.volumes.len().max(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failing_deletion_backs_off_until_a_storage_returns() {
+        let (start, mut backoff, mut attempts) = (Instant::now(), Backoff::default(), Vec::new());
+        let at = |seconds: u64| start + Duration::from_secs(seconds);
+        for second in (0..7200).step_by(2) {
+            if backoff.is_due(1, at(second)) {
+                backoff.note_round(true, at(second));
+                attempts.push(second);
+            }
+        }
+        assert_eq!(attempts[..9], [0, 2, 4, 6, 8, 10, 14, 18, 24]);
+        assert_eq!(attempts.windows(2).map(|pair| pair[1] - pair[0]).max(), Some(300));
+
+        let next = at(attempts.last().unwrap() + 2);
+        assert!(!backoff.is_due(1, next));
+        assert!(backoff.is_due(0, next));
+    }
 }
