@@ -60,18 +60,21 @@ pub(crate) async fn check(
     })
 }
 
-/// Gives a clone the firewall file of its original.
-pub(crate) async fn copy_rules(guests: &Guests, from: Vmid, to: Vmid) -> Result<(), Error> {
-    match guests.store.get(&path(from)).await? {
-        Some(file) => install_rules(guests, to, &file.content).await,
-        None => Ok(()),
-    }
+/// The content of a guest's firewall file.
+pub(crate) async fn rules(guests: &Guests, vmid: Vmid) -> Result<Option<Vec<u8>>, Error> {
+    Ok(guests.store.get(&path(vmid)).await?.map(|file| file.content.to_vec()))
 }
 
-/// Gives a guest a firewall file, unless it has one.
-pub(crate) async fn install_rules(guests: &Guests, vmid: Vmid, content: &[u8]) -> Result<(), Error> {
-    if guests.store.get(&path(vmid)).await?.is_none() {
-        guests.store.create(&path(vmid), firewall::decode(content)).await?;
+/// Adds the write of a guest's firewall file, unless it has one.
+pub(crate) async fn install_rules(
+    guests: &Guests,
+    vmid: Vmid,
+    content: &[u8],
+    transaction: &mut Transaction,
+) -> Result<(), Error> {
+    if guests.store.get_linearizable(&path(vmid)).await?.is_none() {
+        guests.store.ensure_dir("firewall").await?;
+        transaction.put(path(vmid), firewall::decode(content), Some(0));
     }
     Ok(())
 }

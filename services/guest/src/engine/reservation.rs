@@ -10,6 +10,7 @@ use tonic::Code;
 
 use super::{CREATE_LOCK, Operation, Permissions, writes};
 use crate::{
+    checks::firewall,
     error::Error,
     registry::{Guests, LoadedConfig, config::check_lock},
 };
@@ -24,6 +25,8 @@ pub(crate) struct Reservation<'a> {
     placeholder: LoadedConfig,
     /// The pool that it joins; empty for none.
     pool: &'a str,
+    /// Its firewall file.
+    rules: Option<Vec<u8>>,
 }
 
 impl<'a> Reservation<'a> {
@@ -60,7 +63,7 @@ impl<'a> Reservation<'a> {
         let old = (placeholder.version != 0).then(|| placeholder.config.clone());
         // configd rejects a VMID that any node uses, so the first writer wins.
         match writes::lock(guests, operation, &mut placeholder, CREATE_LOCK, |_| ()).await {
-            Ok(()) => Ok(Self { guests, operation, vmid, old, placeholder, pool }),
+            Ok(()) => Ok(Self { guests, operation, vmid, old, placeholder, pool, rules: None }),
             Err(Error::DigestMismatch(_)) => Err(exists(guests.node.clone())),
             Err(Error::ConfigStore(status)) if status.code() == Code::AlreadyExists => {
                 let owner = guests.placement(vmid).await.ok().flatten();
@@ -68,6 +71,12 @@ impl<'a> Reservation<'a> {
             }
             Err(error) => Err(error),
         }
+    }
+
+    /// Has the commit write a firewall file, unless the guest has one. The guest can then never start without its rules, and a
+    /// failure leaves none to the next guest with this VMID.
+    pub(crate) fn with_rules(self, rules: Option<Vec<u8>>) -> Self {
+        Self { rules, ..self }
     }
 
     /// Commits the finished configuration. The old guest's volumes in `replaced` are then deleted.
@@ -80,13 +89,16 @@ impl<'a> Reservation<'a> {
         self,
         config: &VmConfig,
         replaced: &[VolumeId],
-        others: Transaction,
+        mut others: Transaction,
     ) -> Result<(), Error> {
         let Self { guests, operation, placeholder, .. } = &self;
         for volume in &operation.record().volumes {
             guests.volumes.check_copy(volume).await?;
         }
         let _guest_lock = guests.lock_guest(self.vmid).await;
+        if let Some(rules) = &self.rules {
+            firewall::install_rules(guests, self.vmid, rules, &mut others).await?;
+        }
         let (next, permissions) =
             (operation.record().committed(config, replaced), Permissions::Join(self.pool));
         writes::write(guests, operation, next, (placeholder, config), others, permissions).await

@@ -288,3 +288,23 @@ async fn a_disk_is_deleted_without_the_guest_lock_and_a_cloud_init_drive_with_it
     assert_eq!(settle(&guests, &operation, GuestLock::Take).await.deleted.len(), 2);
     assert_eq!(*was_locked.lock(), [Some(false), Some(true)]);
 }
+
+#[tokio::test]
+async fn a_firewall_file_is_written_only_with_the_commit_and_replaces_none() {
+    let configd = FakeStore::default();
+    let (_root, guests) = guests("hp1", &configd);
+    let config = VmConfig::parse(b"memory: 16\n").unwrap();
+    for (rules, is_unlocked, expected) in
+        [("# a\n", true, None), ("# b\n", false, Some("# b\n")), ("# c\n", false, Some("# b\n"))]
+    {
+        let operation = guests.volumes.journal.begin(vmid());
+        let reservation = Reservation::new(&guests, &operation, GuestKind::Vm, true, "").await.unwrap();
+        if is_unlocked {
+            configd.put(HERE, "memory: 32\n");
+        }
+        let committed = reservation.with_rules(Some(rules.as_bytes().to_vec())).commit(&config, &[]).await;
+        assert_eq!(committed.is_err(), is_unlocked, "{committed:?}");
+        assert_eq!(configd.text("firewall/100.fw").as_deref(), expected);
+        settle(&guests, &operation, GuestLock::Take).await;
+    }
+}

@@ -237,9 +237,8 @@ impl Cloner<'_> {
                 Reservation::new(guests, &clone_task.operation, GuestKind::Vm, false, &self.request.pool)
                     .await?;
             let config = self.configure(&clone_task, new_vmid).await?;
-            // First, so that the copy cannot be started unfiltered.
-            firewall::copy_rules(guests, Vmid::try_from(self.request.vmid)?, new_vmid).await?;
-            reservation.commit(&config, &[]).await
+            let rules = firewall::rules(guests, Vmid::try_from(self.request.vmid)?).await?;
+            reservation.with_rules(rules).commit(&config, &[]).await
         };
         clone_task.run(committed).await
     }

@@ -30,7 +30,7 @@ use quorate_types::{GuestKind, Vmid};
 
 use super::vm::{archive_trust, find};
 use crate::{
-    checks::{access::Access, bridges, firewall},
+    checks::{access::Access, bridges},
     engine::Reservation,
     error::{Error, VolumeError},
     ops::{
@@ -92,10 +92,7 @@ pub(crate) async fn restore_container(
             None => Vec::new(),
         };
         place.watch(extract_backup(guests, task, vmid, &path, &config, &located)).await??;
-        // While the container is still locked, so that it can never start without its rules.
-        if !rules.is_empty() {
-            firewall::install_rules(guests, vmid, &rules).await?;
-        }
+        let reservation = reservation.with_rules((!rules.is_empty()).then_some(rules));
         discarded::commit_restore(guests, reservation, config, &replaced).await
     };
     task.run(restored).await?;

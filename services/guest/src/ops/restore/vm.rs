@@ -28,7 +28,7 @@ use quorate_types::{GuestKind, Vmid};
 
 use super::vma_reader::VmaReader;
 use crate::{
-    checks::{access::Access, bridges, firewall},
+    checks::{access::Access, bridges},
     engine::Reservation,
     error::{Error, HostError, VolumeError},
     ops::{
@@ -103,10 +103,7 @@ pub(crate) async fn restore(
         let replaced = replaced_volumes(guests, vmid, reservation.old.as_ref(), &archived).await?;
         let mut volumes = restore_disks(guests, task, request, (&place, reader), &archived).await?;
         volumes.extend(outside_volumes(guests, task, &reservation, &archived.outside, &replaced).await?);
-        // While the guest is still locked, so that it can never start without its rules.
-        if let Some(rules) = header.file(FIREWALL) {
-            firewall::install_rules(guests, vmid, rules).await?;
-        }
+        let reservation = reservation.with_rules(header.file(FIREWALL).map(<[u8]>::to_vec));
         finish(guests, task, request, &archived, reservation, &volumes, &replaced).await
     };
     task.run(restored).await.map_err(|error| match error {

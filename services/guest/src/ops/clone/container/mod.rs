@@ -74,7 +74,8 @@ pub(crate) async fn clone_container(
             Reservation::new(guests, &clone_task.operation, GuestKind::Container, false, &request.pool)
                 .await?;
         let config = copy_container(guests, task, &reservation, request, config, is_linked).await?;
-        reservation.commit(&config, &[]).await
+        let rules = firewall::rules(guests, vmid).await?;
+        reservation.with_rules(rules).commit(&config, &[]).await
     };
     task.run(clone_task.run(cloned)).await?;
     guests.cluster_log(Priority::Info, format!("guest {new_vmid} was cloned from guest {vmid}")).await;
@@ -141,8 +142,5 @@ async fn copy_container(
         setup::reset_machine_id(&mut stage.files()?, &config).map_err(Error::container(new_vmid, ROOTFS))?;
         Ok::<_, Error>(config)
     });
-    let config = config.await?;
-    // Before the commit, so that the clone cannot start unfiltered.
-    firewall::copy_rules(guests, vmid, new_vmid).await?;
-    Ok(config)
+    config.await
 }
