@@ -11,7 +11,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use rustix::{
+    io::Errno,
+    process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal},
+};
 
 use crate::ContainerFiles;
 
@@ -41,26 +44,44 @@ impl Process {
 
     /// One of its files in `/proc`; empty once it has been reaped.
     fn read(&self, name: &str) -> String {
-        let content = fs::read(format!("/proc/{}/{name}", self.pid)).unwrap_or_default();
+        self.try_read(name).unwrap_or_default()
+    }
+
+    fn try_read(&self, name: &str) -> io::Result<String> {
+        let content = fs::read(format!("/proc/{}/{name}", self.pid));
         let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", self.descriptor.as_raw_fd()));
         let is_reaped = info.is_ok_and(|info| info.lines().any(|line| line == "Pid:\t-1"));
-        if is_reaped { String::new() } else { String::from_utf8_lossy(&content).into_owned() }
+        if is_reaped { Ok(String::new()) } else { Ok(String::from_utf8_lossy(&content?).into_owned()) }
     }
 
     /// A field of its `stat`, numbered as in proc(5).
     fn stat(&self, number: usize) -> Option<String> {
-        Some(self.read("stat").rsplit_once(") ")?.1.split(' ').nth(number - 3)?.to_owned())
+        stat_field(&self.read("stat"), number).map(str::to_owned)
     }
 
     /// Whether any of its threads has not exited. An init exits after all other processes of its namespace.
     fn is_alive(&self) -> bool {
-        self.stat(3).is_some_and(|state| state != "Z" && state != "X")
-            || self.stat(20).is_some_and(|threads| threads != "0" && threads != "1")
+        may_be_alive(self.try_read("stat"))
     }
 
     fn signal(&self, signal: Signal) {
         // It may have exited.
         let _ = pidfd_send_signal(&self.descriptor, signal);
+    }
+}
+
+fn stat_field(stat: &str, number: usize) -> Option<&str> {
+    stat.rsplit_once(") ")?.1.split(' ').nth(number - 3)
+}
+
+/// Interprets a read of a process's `stat`. An error such as `ENOMEM` does not show that it has exited.
+fn may_be_alive(stat: io::Result<String>) -> bool {
+    match stat {
+        Ok(stat) => {
+            stat_field(&stat, 3).is_some_and(|state| state != "Z" && state != "X")
+                || stat_field(&stat, 20).is_some_and(|threads| threads != "0" && threads != "1")
+        }
+        Err(error) => !matches!(Errno::from_io_error(&error), Some(Errno::NOENT | Errno::SRCH)),
     }
 }
 
@@ -197,6 +218,12 @@ mod tests {
         monitor.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
         fs::write(files.pid(), monitor.id().to_string()).unwrap();
         monitor
+    }
+
+    #[test]
+    fn a_process_that_cannot_be_inspected_has_not_exited() {
+        let errors = [Errno::NOMEM, Errno::MFILE, Errno::NOENT, Errno::SRCH];
+        assert_eq!(errors.map(|errno| may_be_alive(Err(errno.into()))), [true, true, false, false]);
     }
 
     #[test]
