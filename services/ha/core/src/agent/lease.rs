@@ -42,6 +42,7 @@ pub(super) struct Renewal {
     /// The lifetime of the local lease. The status may publish a longer one.
     lifetime: Duration,
     pub(super) covered: BTreeSet<Sid>,
+    dependent: BTreeSet<Sid>,
     pub(super) status: AgentStatus,
 }
 
@@ -163,7 +164,9 @@ impl Agent {
         outputs.push(Output::Write(Edit::Put { path, text: status::print(&status), expected }));
         let epoch = self.lease.epoch + u64::from(self.lease.left(now).is_zero());
         let quorum = self.merge.quorum();
-        self.pending_renewal = Some(Renewal { sent: now, epoch, quorum, lifetime, covered, status });
+        let dependent = guests.dependent;
+        self.pending_renewal =
+            Some(Renewal { sent: now, epoch, quorum, lifetime, covered, dependent, status });
     }
 
     /// After a renewal that found no room, omits all messages; after a second one, also all new guests and results.
@@ -220,7 +223,12 @@ impl Agent {
             held.retain(|sid| self.lease.exempt.contains(sid));
             self.revoke(self.guards().filter(|sid| !held.contains(sid)).collect(), Fencing::Unproven);
         }
-        let resumes = self.guards().any(|sid| held.contains(&sid) && !self.lease.exempt.contains(&sid));
+        // A suspended VM is reported without a guard while that is being replaced.
+        let resumes = self.processes.iter().any(|(sid, process)| {
+            let is_fenced =
+                process.guarded || self.lease.guarded.contains(sid) || renewal.dependent.contains(sid);
+            is_fenced && held.contains(sid) && !self.lease.exempt.contains(sid)
+        });
         // The last nodes have returned since the renewal was sent, so the leases may be those of a history that is about to lose.
         let is_outdated = matches!(self.merge.quorum(), Quorum::WholePair | Quorum::Other)
             && renewal.quorum != self.merge.quorum();

@@ -87,6 +87,18 @@ fn a_guest_stays_suspended_while_its_lease_is_unreadable_or_nodes_may_still_retu
 }
 
 #[test]
+fn a_guest_whose_guard_is_being_replaced_also_waits_for_absent_nodes() {
+    let mut host = Host::new();
+    let unguarded = BTreeMap::from([(sid(), Process { guarded: false })]);
+    host.agent.set_quorum(120 * S, Quorum::Partial);
+    let verdicts = [120_u32, 128, 130].map(|now| {
+        let outputs = host.agent.round(now * S, &host.files, &unguarded, 0);
+        renewed(&mut host.agent, &mut host.files, &outputs).verdict(sid(), 7, now * S)
+    });
+    assert_eq!(verdicts, [Verdict::Suspend, Verdict::Suspend, Verdict::Run(LEASE)]);
+}
+
+#[test]
 fn leases_that_were_read_before_the_last_node_returned_resume_no_guest() {
     for quorum in [Quorum::Partial, Quorum::None] {
         for (is_taken_over, verdict) in [(true, Verdict::Kill), (false, Verdict::Run(LEASE))] {
