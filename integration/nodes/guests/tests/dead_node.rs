@@ -139,3 +139,27 @@ async fn only_an_explicit_lifetime_ends_an_override_under_ha_guests() {
     status_is(node, "100", "running").await;
     assert_eq!(pid(node, "100").await, qemu);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_default_expiry_of_an_override_is_removed_without_the_node_that_set_it() {
+    if !has_qemu() {
+        return;
+    }
+    let lab = Lab::cluster(4).await;
+    let [first, second, third, fourth] = [1, 2, 3, 4].map(|number| lab.node(number));
+    qm_line(second, &format!("create 100 {DISKLESS}")).await;
+    fourth.kill(None).await.expect("the node runs");
+    lab.settled(&[first, second, third]).await;
+    assert!(json(first, "expected 3").await["expires"].is_string());
+    prints(second, "cfg get priv/quorate/overrides.log", "unless HA guests depend on it").await;
+    first.kill(None).await.expect("the node runs");
+    lab.settled(&[second, third]).await;
+
+    ha(second, &["add", "100"]).await;
+    for node in [second, third] {
+        wait::votes_until(node, "the override has no expiry", |votes| {
+            votes.expected_override.as_ref().is_some_and(|it| it.expires.is_none())
+        })
+        .await;
+    }
+}

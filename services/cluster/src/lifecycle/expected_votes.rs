@@ -62,7 +62,7 @@ pub async fn set(
         );
     }
     let missing = missing(&before);
-    let note = note(node, caller, votes, &missing, &after);
+    let note = note(node, caller, request, &missing, &after);
     node.log(caller, &note).await;
     if after.quorate && !audit(node, &note).await {
         tracing::warn!(path = AUDIT_FILE, "cannot write the override to the audit file");
@@ -127,8 +127,16 @@ fn missing(status: &QuorumStatus) -> Vec<String> {
     missing.map(|node| node.name.clone()).collect()
 }
 
-fn note(node: &LocalNode, caller: &str, votes: u32, missing: &[String], after: &QuorumStatus) -> String {
+fn note(
+    node: &LocalNode,
+    caller: &str,
+    request: &OverrideVotesRequest,
+    missing: &[String],
+    after: &QuorumStatus,
+) -> String {
+    let votes = request.expected_votes;
     let until = match expires(after) {
+        Some(end) if request.lifetime.is_none() => override_expiry::describe_default(end.seconds),
         Some(end) => format!("until {} (Unix seconds)", end.seconds),
         None => "until the next restart".to_owned(),
     };
