@@ -203,7 +203,11 @@ impl Driver {
                     Some(command) => self.handle_command(command).await,
                     None => return,
                 },
-                event = device_event(&mut self.device) => self.handle_device(event),
+                event = device_event(&mut self.device) => {
+                    self.handle_device(event);
+                    // A new tenure must not be published before its vote, which may end the override.
+                    self.talk_to_device(&health).await;
+                }
                 () = until(deadline) => self.tick().await,
                 () = until(expiry) => self.end_override("has expired").await,
                 () = shutdown.cancelled() => break,
@@ -328,7 +332,7 @@ impl Driver {
             return;
         }
         if self.overridden.as_ref().is_some_and(Overridden::is_obsolete) {
-            self.end_override("has ended: all nodes have returned").await;
+            self.end_override("has ended: the members are quorate without it").await;
             return self.publish(health).await;
         }
         let status = self.published.current();

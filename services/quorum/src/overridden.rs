@@ -1,5 +1,5 @@
 //! The operator's override of the expected votes. It survives changes of corosync.conf, and ends when it expires, when the
-//! missing nodes return or are removed, or when other votes are expected.
+//! missing nodes return or are removed, when other votes are expected, or when the QDevice votes for a ring that has lost a member.
 
 pub(crate) mod file;
 
@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use quorate_proto::quorum::v1::{ExpectedOverride, QuorumStatus, quorum_node::State};
+use quorate_proto::quorum::v1::{ExpectedOverride, QuorumStatus, quorum_device::Vote, quorum_node::State};
 use quorum_core::message::{LIFETIME_MAX, Message, Parameter, Reconfigure};
 
 /// An override. Every member keeps a copy, so that it expires even if the node that set it is gone.
@@ -23,10 +23,12 @@ pub(crate) struct Overridden {
     is_due: bool,
     /// It was active in a ring that is being rebuilt.
     is_suspended: bool,
-    /// All nodes have returned, and only the QDevice's votes are missing.
+    /// All nodes have returned without the QDevice's votes, or those votes replace one of the `participants`.
     is_obsolete: bool,
     /// The members when it was last active.
     members: BTreeSet<u32>,
+    /// All nodes that have been members while it was active. The operator has not given these up.
+    participants: BTreeSet<u32>,
 }
 
 fn members(status: &QuorumStatus) -> BTreeSet<u32> {
@@ -47,6 +49,7 @@ impl Overridden {
             is_suspended: false,
             is_obsolete: false,
             members: BTreeSet::new(),
+            participants: BTreeSet::new(),
         }
     }
 
@@ -144,13 +147,23 @@ impl Overridden {
         overridden.is_suspended &= !counts;
         overridden.in_force = counts;
         if counts {
+            overridden.participants.extend(members(status));
             let before = std::mem::replace(&mut overridden.members, members(status));
             let have_all_returned = overridden.members.len() == status.nodes.len()
                 && (1..status.nodes.len()).contains(&before.len());
             overridden.is_obsolete |=
                 have_all_returned && status.device.is_some() && status.total_votes > configured / 2;
         }
-        let counts = counts || overridden.is_suspended;
+        // With the device's votes the ring is quorate anyway, and configd would take the override as consent to write
+        // without the lost member, which may have had those votes meanwhile.
+        let has_lost_member = status
+            .nodes
+            .iter()
+            .any(|node| node.state() != State::Member && overridden.participants.contains(&node.node_id));
+        let has_vote =
+            status.ring_present && status.device.as_ref().is_some_and(|it| it.vote() == Vote::Granted);
+        overridden.is_obsolete |= has_lost_member && has_vote;
+        let counts = (counts || overridden.is_suspended) && !overridden.is_obsolete;
         counts.then(|| ExpectedOverride {
             expected_votes: overridden.votes,
             since: Some(overridden.since.into()),
@@ -205,6 +218,25 @@ mod tests {
         assert!(is_obsolete_after(&[1, 4, 4]));
         assert!(!is_obsolete_after(&[1, 3]));
         assert!(!is_obsolete_after(&[4, 4]), "it was set with all nodes online");
+    }
+
+    #[test]
+    fn an_override_is_obsolete_when_the_qdevice_votes_for_a_ring_that_has_lost_a_member() {
+        let ring = |ids: &[u32], vote: Vote| {
+            let state = |node_id: u32| if ids.contains(&node_id) { State::Member } else { State::Dead };
+            let node =
+                |node_id| QuorumNode { node_id, state: state(node_id).into(), ..QuorumNode::default() };
+            let device = Some(QuorumDevice { vote: vote.into(), ..QuorumDevice::default() });
+            QuorumStatus { nodes: (1..=3).map(node).collect(), device, ring_present: true, ..expecting(4) }
+        };
+        let mut kept = Some(Overridden::new(4, None));
+        let mut is_published = |status: QuorumStatus| Overridden::follow(&mut kept, &status, 5).is_some();
+        assert!(is_published(ring(&[1, 2], Vote::Granted)));
+        assert!(is_published(ring(&[2], Vote::Unreachable)), "it survives an outage of the network");
+        assert!(is_published(ring(&[1, 2], Vote::Granted)));
+        assert!(is_published(ring(&[2, 3], Vote::Undecided)));
+        assert!(!is_published(ring(&[2, 3], Vote::Granted)));
+        assert!(kept.unwrap().is_obsolete());
     }
 
     #[test]

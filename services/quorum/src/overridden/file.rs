@@ -26,6 +26,8 @@ struct Record {
     since: SystemTime,
     ends: Option<SystemTime>,
     members: BTreeSet<u32>,
+    #[serde(default)]
+    participants: BTreeSet<u32>,
 }
 
 /// `run/quorate/quorum-override.json`.
@@ -47,15 +49,21 @@ impl OverrideFile {
     pub(crate) fn restore(&self, cluster: Option<&str>, configured: u32) -> Option<Overridden> {
         let applies =
             |it: &&Record| it.boot == self.boot && Some(&*it.cluster) == cluster && it.votes < configured;
-        let Record { votes, since, ends, members, .. } = self.stored.as_ref().filter(applies)?;
+        let Record { votes, since, ends, members, participants, .. } =
+            self.stored.as_ref().filter(applies)?;
         let ends = match *ends {
             Some(end) => {
                 Some((Instant::now().checked_add(end.duration_since(SystemTime::now()).ok()?)?, end))
             }
             None => None,
         };
-        let mut restored =
-            Overridden { since: *since, ends, members: members.clone(), ..Overridden::new(*votes, None) };
+        let mut restored = Overridden {
+            since: *since,
+            ends,
+            members: members.clone(),
+            participants: participants.clone(),
+            ..Overridden::new(*votes, None)
+        };
         restored.suspend();
         Some(restored)
     }
@@ -69,6 +77,7 @@ impl OverrideFile {
             since: current.since,
             ends: current.ends.map(|(_, end)| end),
             members: current.members.clone(),
+            participants: current.participants.clone(),
         });
         if record == self.stored {
             return;
