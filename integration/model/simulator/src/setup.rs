@@ -35,6 +35,8 @@ pub struct QuorumOptions {
     pub last_man_standing: bool,
     /// A QDevice with `ffsplit` or `lms`.
     pub device: Option<Algorithm>,
+    /// Whether quorumd ends an override that the QDevice makes obsolete. Only [`crate::outages::OverrideScenario`] sets it.
+    pub ends_overrides: bool,
 }
 
 impl QuorumOptions {

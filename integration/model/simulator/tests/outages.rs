@@ -1,8 +1,10 @@
 //! Whole-cluster outages with a QDevice, overrides and `two_node`, and the mutations that their checkers must catch.
 
+use qdevice_core::Algorithm;
 use simulator::{
     checker::Violation,
     mutation::Mutation,
+    outages::OverrideScenario,
     simulation::{Options, run_caught},
 };
 
@@ -43,4 +45,79 @@ fn ranking_histories_by_ring_sequence_undoes_users_changes() {
 #[test]
 fn an_override_that_is_not_recorded_loses_to_the_nodes_that_it_gave_up() {
     is_caught(Mutation::ForgetOverride, 1, "P21 the side under an override wins");
+}
+
+/// Node 1 of two continues under an override while the server is down.
+const PAIR: OverrideScenario = OverrideScenario {
+    algorithm: Algorithm::Ffsplit,
+    nodes: 2,
+    survivors: 1,
+    has_server: false,
+    all_return: false,
+    ends_overrides: true,
+};
+/// Nodes 1 and 2 of three continue under an override, with the server's vote.
+const TRIO: OverrideScenario =
+    OverrideScenario { algorithm: Algorithm::Lms, nodes: 3, survivors: 2, has_server: true, ..PAIR };
+
+/// All permutations of `0..count`.
+fn boot_orders(count: usize) -> Vec<Vec<usize>> {
+    let Some(last) = count.checked_sub(1) else { return vec![Vec::new()] };
+    let insertions =
+        |order: Vec<usize>| (0..count).map(move |at| [&order[..at], &[last], &order[at..]].concat());
+    boot_orders(last).into_iter().flat_map(insertions).collect()
+}
+
+/// The boot orders in which a scenario fails.
+fn failures(scenario: OverrideScenario) -> Vec<(Vec<usize>, Violation)> {
+    let failure = |order: Vec<usize>| scenario.run(&order).violation.map(|(_, violation)| (order, violation));
+    boot_orders(scenario.nodes as usize).into_iter().filter_map(failure).collect()
+}
+
+#[track_caller]
+fn holds_in_every_boot_order(scenario: OverrideScenario) {
+    let failures = failures(scenario);
+    assert!(failures.is_empty(), "{scenario:?}: {failures:#?}");
+}
+
+#[test]
+fn every_boot_order_is_enumerated() {
+    assert_eq!(boot_orders(3), [[2, 1, 0], [1, 2, 0], [1, 0, 2], [2, 0, 1], [0, 2, 1], [0, 1, 2]]);
+}
+
+#[test]
+fn with_a_qdevice_writes_under_an_override_survive_every_boot_order() {
+    for algorithm in [Algorithm::Ffsplit, Algorithm::Lms] {
+        holds_in_every_boot_order(OverrideScenario { algorithm, ..PAIR });
+    }
+}
+
+#[test]
+fn an_override_does_not_outlive_the_return_of_all_nodes_without_the_qdevice() {
+    for algorithm in [Algorithm::Ffsplit, Algorithm::Lms] {
+        holds_in_every_boot_order(OverrideScenario { algorithm, all_return: true, ..PAIR });
+    }
+}
+
+#[test]
+fn with_lms_an_override_does_not_give_up_a_node_that_fails_later() {
+    for has_server in [true, false] {
+        holds_in_every_boot_order(OverrideScenario { has_server, ..TRIO });
+    }
+}
+
+#[test]
+fn with_ffsplit_an_override_does_not_give_up_nodes_that_fail_later() {
+    holds_in_every_boot_order(OverrideScenario { nodes: 4, survivors: 3, ..PAIR });
+}
+
+#[test]
+fn an_obsolete_override_that_is_kept_loses_writes() {
+    for scenario in [OverrideScenario { all_return: true, ..PAIR }, TRIO] {
+        let failures = failures(OverrideScenario { ends_overrides: false, ..scenario });
+        assert!(
+            failures.iter().any(|(_, violation)| violation.checker == "store"),
+            "{scenario:?}: {failures:#?}"
+        );
+    }
 }

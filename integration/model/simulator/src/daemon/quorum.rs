@@ -8,7 +8,10 @@ use std::{
 use config_store_core::{ChangingRule, DeviceView, QuorumView};
 use membership_core::stack::ServiceEvent;
 use quorate_types::NodeId;
-use quorum_core::{DeviceConfig, Input, NodeState, Output, QuorumConfig, Status, TieBreaker, Votequorum};
+use quorum_core::{
+    DeviceConfig, DeviceVote, Input, NodeState, Output, QuorumConfig, Status, TieBreaker, Votequorum,
+    message::{Message as VoteMessage, Reconfigure},
+};
 
 use super::{ConnectionId, DaemonInput, DiskWrite, Effect, Link, Message, device::DeviceClient};
 use crate::{history::Event, mutation::Mutation, setup::QuorumOptions};
@@ -16,6 +19,12 @@ use crate::{history::Event, mutation::Mutation, setup::QuorumOptions};
 /// quorumd.
 #[derive(Debug)]
 pub struct QuorumDaemon {
+    me: NodeId,
+    options: QuorumOptions,
+    /// With [`QuorumOptions::ends_overrides`]: all nodes that have been members under the override that this node has received.
+    participants: Option<BTreeSet<NodeId>>,
+    /// The override has ended, and the configured votes must be restored.
+    is_obsolete: bool,
     engine: Votequorum,
     device: Option<DeviceClient>,
     configured: BTreeMap<NodeId, u32>,
@@ -53,6 +62,10 @@ impl QuorumDaemon {
         mutation: Option<Mutation>,
     ) -> Self {
         Self {
+            me,
+            options,
+            participants: None,
+            is_obsolete: false,
             engine: Votequorum::new(me, quorum_config(me, votes, options), tracking),
             device: options
                 .device
@@ -99,7 +112,9 @@ impl QuorumDaemon {
             }
             DaemonInput::Configure(config) => self.input(now, Input::Reconfigure(*config)),
             DaemonInput::SetExpected(expected) => {
-                self.input(now, Input::SetExpected { expected, lifetime: 0 })
+                // A lifetime marks the message as an override.
+                let lifetime = u32::from(self.options.ends_overrides);
+                self.input(now, Input::SetExpected { expected, lifetime })
             }
             _ => {}
         }
@@ -128,6 +143,9 @@ impl QuorumDaemon {
 
     /// Whether an operator, and not `last_man_standing`, has lowered the expected votes.
     pub(crate) fn is_overridden(&self) -> bool {
+        if self.options.ends_overrides && self.participants.is_none() {
+            return false;
+        }
         self.status.as_ref().is_some_and(|status| {
             let all = self.configured.values().sum::<u32>() + status.device.map_or(0, |device| device.votes);
             status.expected_votes < all && status.changing_rule.is_none_or(|rule| rule.is_forced)
@@ -174,6 +192,14 @@ impl QuorumDaemon {
         {
             device.client.handle_input(now, input);
         }
+        if let Input::Message { message, .. } = &input
+            && matches!(
+                VoteMessage::from_wire(message),
+                Ok(VoteMessage::Reconfigure(Reconfigure { lifetime: 1.., .. }))
+            )
+        {
+            self.participants = Some(BTreeSet::new());
+        }
         self.engine.handle_input(now, input);
         while let Some(output) = self.engine.poll_output() {
             match output {
@@ -193,6 +219,24 @@ impl QuorumDaemon {
                 }
             }
         }
+        if std::mem::take(&mut self.is_obsolete) {
+            self.input(now, Input::Reconfigure(quorum_config(self.me, &self.configured, self.options)));
+        }
+    }
+
+    /// Ends the override when all nodes have returned, or the device votes for a ring that has lost a member. Source:
+    /// `services/quorum/src/overridden.rs`.
+    fn follow_override(&mut self, status: &Status) {
+        let Some(participants) = &mut self.participants else { return };
+        let members = status.nodes.iter().filter(|node| node.state == NodeState::Member);
+        let members: BTreeSet<NodeId> = members.map(|node| node.node).collect();
+        let have_all_returned = members.len() == self.configured.len() && !participants.is_empty();
+        let has_vote = status.device.is_some_and(|device| device.vote == DeviceVote::Granted);
+        if have_all_returned || (has_vote && !participants.is_subset(&members)) {
+            (self.participants, self.is_obsolete) = (None, true);
+        } else {
+            participants.extend(members);
+        }
     }
 
     fn tell_membership(&mut self, message: Message) {
@@ -205,6 +249,7 @@ impl QuorumDaemon {
         if self.mutation == Some(Mutation::IgnoreQuorum) {
             status.quorate = true;
         }
+        self.follow_override(&status);
         let members = status.nodes.iter().filter(|node| node.state == NodeState::Member);
         let event = Event::Quorum {
             quorate: status.quorate,

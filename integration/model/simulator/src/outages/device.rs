@@ -42,7 +42,7 @@ pub(super) fn run(options: Options, mut rng: Rng) -> Story {
 
 impl Story {
     /// A user tries to write and read at each node.
-    fn write_everywhere(&mut self) {
+    pub(super) fn write_everywhere(&mut self) {
         for node in self.nodes.clone() {
             self.requests += 1;
             let change = Change::Own { size: 10 };
@@ -117,7 +117,7 @@ impl Story {
         Daemon::ALL.into_iter().for_each(|daemon| self.cluster.fault(Fault::Pause(node, daemon)));
     }
 
-    fn repair(&mut self, node: NodeId) {
+    pub(super) fn repair(&mut self, node: NodeId) {
         Daemon::ALL.into_iter().for_each(|daemon| self.cluster.fault(Fault::Resume(node, daemon)));
         self.cluster.fault(Fault::DeviceLink(node, true));
         self.cluster.fault(Fault::Boot(node));

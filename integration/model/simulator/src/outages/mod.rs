@@ -1,14 +1,17 @@
 //! Whole-cluster outages with a QDevice (`device.rs`), and with overrides and `two_node` (`fork.rs`).
 //!
-//! Even seeds have a QDevice, and odd seeds a fork. The boot order is a permutation drawn from the seed.
+//! Even seeds have a QDevice, and odd seeds a fork. The boot order is a permutation drawn from the seed. An override
+//! together with a QDevice is scripted without a seed (`overrides.rs`).
 
 mod device;
 mod fork;
+mod overrides;
 
 use std::time::Duration;
 
 use quorate_types::NodeId;
 
+pub use self::overrides::OverrideScenario;
 use crate::{
     checker::Violation,
     cluster::Cluster,
