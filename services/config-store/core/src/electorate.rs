@@ -1,10 +1,10 @@
-//! Whose votes count in an epoch, where `last_man_standing` or `auto_tie_breaker` change that as nodes come and go.
+//! The voting set of an epoch, which `last_man_standing` and `auto_tie_breaker` change with the membership.
 //!
-//! Two quorums of those options need have no node in common; two quorums of one [`Electorate`] have. So each epoch has
-//! one, which is stored with its promise, and only a quorum of it can end that epoch and begin another.
+//! Under those options, successive quorums need not intersect; two quorums of one [`Electorate`] do. Each epoch therefore has
+//! an electorate, which is stored with its promise, and only a quorum of it can begin the next epoch.
 //!
 //! Sources: Jajodia and Mutchler, "Dynamic voting algorithms for maintaining the consistency of a replicated database",
-//! 1990; for promises whose fate is unknown, Yeger Lotem, Keidar and Dolev, "Dynamic voting for consistent primary
+//! 1990; for promises with an unknown outcome, Yeger Lotem, Keidar and Dolev, "Dynamic voting for consistent primary
 //! components", 1997. `docs/internals/replication.md`, "When the rule for quorum changes".
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,24 +18,26 @@ use crate::{
     wire::{Put, Reader, WireError},
 };
 
-/// Most nodes of an electorate, and most electorates of a replica, that are read.
+/// Decoding limit for the nodes of an electorate, and for the electorates of a replica.
 const LENGTH_MAX: usize = 4096;
 
 /// Nodes with their votes. A quorum has more than half of the votes, or half of them and the tie breaker.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Electorate {
-    /// Who counts, and how much.
+    /// The votes of each voter.
     pub votes: BTreeMap<NodeId, u32>,
-    /// The node that decides between two halves.
+    /// The node whose half wins a tie.
     pub tie_breaker: Option<NodeId>,
 }
 
 impl Electorate {
     /// Whether the nodes that are `present` are a quorum.
     pub(crate) fn is_quorum(&self, present: impl Fn(NodeId) -> bool) -> bool {
-        let here = sum(self.votes.iter().filter(|(node, _)| present(**node)));
-        let away = sum(&self.votes) - here;
-        away == 0 || here > away || (here == away && self.tie_breaker.is_some_and(present))
+        let present_votes = sum(self.votes.iter().filter(|(node, _)| present(**node)));
+        let absent_votes = sum(&self.votes) - present_votes;
+        absent_votes == 0
+            || present_votes > absent_votes
+            || (present_votes == absent_votes && self.tie_breaker.is_some_and(present))
     }
 
     fn encode(&self, out: &mut BytesMut) {
@@ -70,12 +72,12 @@ fn sum<'a>(votes: impl IntoIterator<Item = (&'a NodeId, &'a u32)>) -> u64 {
 pub struct Electorates(pub Vec<(Epoch, Electorate)>);
 
 impl Electorates {
-    /// The one that was promised last.
+    /// The electorate of the highest promised epoch.
     pub(crate) fn newest(&self) -> Option<&Electorate> {
         self.0.iter().max_by_key(|(epoch, _)| *epoch).map(|(_, electorate)| electorate)
     }
 
-    /// Takes over what the participants of a round know from the `winner`'s epoch on, and the `promise` of that round.
+    /// Merges the participants' electorates from the `winner`'s epoch on, and records this round's `promise`.
     pub(crate) fn promise<'a>(
         &mut self,
         known: impl Iterator<Item = &'a Self>,
@@ -85,7 +87,7 @@ impl Electorates {
         // An epoch that never began may have been promised twice, with two electorates.
         let mut all: BTreeSet<(Epoch, Electorate)> = self.0.drain(..).collect();
         all.extend(known.flat_map(|known| known.since(winner)).cloned());
-        // Rounds that fail again and again leave one promise.
+        // Repeatedly failing rounds must not accumulate promises.
         all.retain(|(epoch, electorate)| *epoch <= winner || *electorate != promise.1);
         self.0 = all.into_iter().chain([promise]).collect();
     }
@@ -94,7 +96,7 @@ impl Electorates {
         self.0.iter().filter(move |(epoch, _)| *epoch >= first)
     }
 
-    /// Appends them as the last field of a value; nothing if there are none.
+    /// Encodes them as the last field of a value; an empty list takes no bytes.
     pub(crate) fn encode(&self, out: &mut BytesMut) {
         for (epoch, electorate) in &self.0 {
             out.put_epoch(*epoch);
@@ -111,47 +113,47 @@ impl Electorates {
     }
 }
 
-/// What the starter of a round says about votes, so that all participants judge alike.
+/// The voting rules that the starter of a round distributes, so that all participants reach the same decision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Proposal {
     /// All nodes of corosync.conf: the electorate of an epoch that has none of its own.
     pub configured: Electorate,
-    /// The electorate of the epoch to come. Any is safe of which the participants are a quorum.
+    /// The electorate of the next epoch. Any electorate of which the participants are a quorum is safe.
     pub next: Electorate,
-    /// An operator has given up the nodes that are away, with all that only they have.
+    /// An operator has overridden quorum, and accepts the loss of writes that only absent nodes have.
     pub is_forced: bool,
 }
 
 impl Proposal {
-    /// For a round of these `participants`; `None` without the two options. The electorate follows the votes that quorumd
-    /// expects, so that what it will call quorate can write, and has the nodes of the `last` one as long as they fit.
+    /// The proposal for a round of these `participants`; `None` without the two options. The electorate follows quorumd's expected
+    /// votes, so that a quorate ring can write, and retains the voters of the `last` one while they fit into those votes.
     pub(crate) fn new(view: &QuorumView, last: Option<&Electorate>, participants: &[NodeId]) -> Option<Self> {
         let rule = view.changing_rule.as_ref()?;
         let configured = Electorate { votes: rule.configured.clone(), tie_breaker: None };
-        let those = |counts: &dyn Fn(&NodeId) -> bool| {
+        let electorate_of = |counts: &dyn Fn(&NodeId) -> bool| {
             let mut votes = rule.configured.clone();
             votes.retain(|node, _| counts(node));
             Electorate { tie_breaker: rule.tie_breaker.filter(|node| votes.contains_key(node)), votes }
         };
         let is_member = |node: &NodeId| view.votes.contains_key(node);
         let was_voter = |node: &NodeId| last.is_some_and(|last| last.votes.contains_key(node));
-        // Of an odd number, one vote less than a majority may win a tie: that is half of those who were there.
+        // With odd expected votes, one vote less than a majority can win the tie, as half of the previous members.
         let minority_may_win = rule.tie_breaker.is_some() && !view.expected_votes.is_multiple_of(2);
-        let wide = [those(&|_| true), those(&|node| is_member(node) || was_voter(node))];
+        let wide = [electorate_of(&|_| true), electorate_of(&|node| is_member(node) || was_voter(node))];
         let fits = |wide: &Electorate| !minority_may_win && sum(&wide.votes) <= view.expected_votes.into();
-        let mut candidates = wide.into_iter().filter(fits).chain([those(&is_member)]);
+        let mut candidates = wide.into_iter().filter(fits).chain([electorate_of(&is_member)]);
         let next = candidates.find(|next| next.is_quorum(|node| participants.contains(&node)));
-        let next = next.unwrap_or_else(|| those(&|node| participants.contains(node)));
+        let next = next.unwrap_or_else(|| electorate_of(&|node| participants.contains(node)));
         Some(Self { configured, next, is_forced: rule.is_forced })
     }
 
-    /// Who is waited for, unless the participants that `remember` are a quorum of each electorate from the `winner`'s epoch on.
-    /// Nobody, if no node of corosync.conf is away: what was on a disk that is gone, or on a removed node, will not come back.
-    pub(crate) fn unheard(
+    /// The absent nodes that a round must wait for. Empty if the participants with `has_history` are a quorum of each electorate from
+    /// the `winner`'s epoch on. Also empty if no configured node is absent: the data of a wiped disk or a removed node cannot return.
+    pub(crate) fn awaited_nodes(
         &self,
         known: &BTreeMap<NodeId, &Electorates>,
         winner: Epoch,
-        remembers: impl Fn(NodeId) -> bool,
+        has_history: impl Fn(NodeId) -> bool,
     ) -> BTreeSet<NodeId> {
         if self.is_forced {
             return BTreeSet::new();
@@ -159,18 +161,18 @@ impl Proposal {
         let open: Vec<_> = known.values().flat_map(|known| known.since(winner)).collect();
         let by_default = open.iter().all(|(epoch, _)| *epoch != winner).then_some(&self.configured);
         let open = open.into_iter().map(|(_, electorate)| electorate).chain(by_default);
-        let lacking: Vec<_> = open.filter(|open| !open.is_quorum(&remembers)).collect();
+        let lacking: Vec<_> = open.filter(|open| !open.is_quorum(&has_history)).collect();
         if lacking.is_empty() {
             return BTreeSet::new();
         }
-        let away =
+        let absent =
             self.configured.votes.iter().filter(|(node, votes)| **votes > 0 && !known.contains_key(node));
         let is_voter = |node: &NodeId| lacking.iter().any(|open| open.votes.contains_key(node));
-        let (voters, others): (BTreeSet<_>, _) = away.map(|(node, _)| *node).partition(is_voter);
+        let (voters, others): (BTreeSet<_>, _) = absent.map(|(node, _)| *node).partition(is_voter);
         if voters.is_empty() { others } else { voters }
     }
 
-    /// Appends it as the last field of a message.
+    /// Encodes it as the last field of a message.
     pub(crate) fn encode(&self, out: &mut BytesMut) {
         self.configured.encode(out);
         self.next.encode(out);
@@ -222,15 +224,20 @@ pub(crate) mod tests {
         Proposal::new(&view, Some(&of(last, None)), &participants).unwrap().next
     }
 
-    /// Whom `present` waits for in a cluster of these nodes, if the first of them has the winning epoch 4 and knows these.
-    fn unheard(configured: &[u32], known: &[(u64, &[u32])], present: &[u32], blank: &[u32]) -> Vec<u32> {
+    /// The nodes that `present` waits for. Its first node has the winning epoch 4 and the `known` electorates; `blank` ones are wiped.
+    fn awaited_nodes(
+        configured: &[u32],
+        known: &[(u64, &[u32])],
+        present: &[u32],
+        blank: &[u32],
+    ) -> Vec<u32> {
         let first = Electorates(known.iter().map(|(seq, ids)| (epoch(*seq), of(ids, None))).collect());
         let nothing = Electorates::default();
         let known = present.iter().map(|id| (node(*id), if *id == present[0] { &first } else { &nothing }));
         let proposal =
             Proposal { configured: of(configured, None), next: of(present, None), is_forced: false };
-        let remembers = |node: NodeId| present.contains(&node.get()) && !blank.contains(&node.get());
-        proposal.unheard(&known.collect(), epoch(4), remembers).into_iter().map(NodeId::get).collect()
+        let has_history = |node: NodeId| present.contains(&node.get()) && !blank.contains(&node.get());
+        proposal.awaited_nodes(&known.collect(), epoch(4), has_history).into_iter().map(NodeId::get).collect()
     }
 
     const ALL: &[u32] = &[1, 2, 3, 4, 5];
@@ -254,48 +261,48 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn with_a_tie_breaker_and_an_odd_number_those_count_who_are_there() {
+    fn with_a_tie_breaker_and_odd_votes_the_electorate_is_the_members() {
         assert_eq!(next(5, &[2, 3, 4, 5], Some(2), ALL), of(&[2, 3, 4, 5], Some(2)));
         assert_eq!(next(4, &[2, 3], Some(2), &[2, 3, 4, 5]), of(&[2, 3, 4, 5], Some(2)));
     }
 
     #[test]
-    fn nodes_that_come_back_do_not_count_for_those_who_went_on_without_them() {
-        assert_eq!(unheard(ALL, &[(4, &[1, 2, 3])], &[3, 4, 5], &[]), [1, 2]);
-        assert_eq!(unheard(ALL, &[(4, &[1, 2, 3])], &[3, 2], &[]), [0; 0]);
-        assert_eq!(unheard(ALL, &[(2, &[1, 2, 3]), (4, ALL)], &[3, 4, 5], &[]), [0; 0]);
+    fn returning_nodes_do_not_count_in_an_electorate_that_excluded_them() {
+        assert_eq!(awaited_nodes(ALL, &[(4, &[1, 2, 3])], &[3, 4, 5], &[]), [1, 2]);
+        assert_eq!(awaited_nodes(ALL, &[(4, &[1, 2, 3])], &[3, 2], &[]), [0; 0]);
+        assert_eq!(awaited_nodes(ALL, &[(2, &[1, 2, 3]), (4, ALL)], &[3, 4, 5], &[]), [0; 0]);
     }
 
     #[test]
     fn an_epoch_that_was_promised_may_have_begun_elsewhere() {
-        assert_eq!(unheard(ALL, &[(4, ALL), (8, &[1, 2, 3])], &[3, 4, 5], &[]), [1, 2]);
+        assert_eq!(awaited_nodes(ALL, &[(4, ALL), (8, &[1, 2, 3])], &[3, 4, 5], &[]), [1, 2]);
     }
 
     #[test]
     fn an_epoch_without_an_electorate_has_all_nodes() {
-        assert_eq!(unheard(ALL, &[], &[4, 5], &[]), [1, 2, 3]);
-        assert_eq!(unheard(ALL, &[], &[3, 4, 5], &[]), [0; 0]);
+        assert_eq!(awaited_nodes(ALL, &[], &[4, 5], &[]), [1, 2, 3]);
+        assert_eq!(awaited_nodes(ALL, &[], &[3, 4, 5], &[]), [0; 0]);
     }
 
     #[test]
-    fn nobody_waits_for_a_node_that_was_removed() {
-        assert_eq!(unheard(&[1], &[(4, &[1, 2])], &[1], &[]), [0; 0]);
+    fn a_removed_node_is_not_awaited() {
+        assert_eq!(awaited_nodes(&[1], &[(4, &[1, 2])], &[1], &[]), [0; 0]);
     }
 
     #[test]
-    fn nodes_that_the_starter_has_not_heard_of_count() {
-        assert_eq!(unheard(&[1, 2, 3], &[(4, ALL)], &[2, 1], &[]), [3]);
+    fn voters_that_are_unknown_to_the_starter_count() {
+        assert_eq!(awaited_nodes(&[1, 2, 3], &[(4, ALL)], &[2, 1], &[]), [3]);
     }
 
     #[test]
-    fn a_new_disk_counts_only_if_nobody_is_away() {
-        assert_eq!(unheard(ALL, &[(4, &[1, 2, 3])], &[1, 2], &[2]), [3]);
-        assert_eq!(unheard(ALL, &[(4, &[1, 2])], &[1, 2, 4], &[2]), [3, 5]);
-        assert_eq!(unheard(ALL, &[(4, &[1, 2])], ALL, &[2]), [0; 0]);
+    fn a_wiped_replica_suffices_only_if_no_node_is_absent() {
+        assert_eq!(awaited_nodes(ALL, &[(4, &[1, 2, 3])], &[1, 2], &[2]), [3]);
+        assert_eq!(awaited_nodes(ALL, &[(4, &[1, 2])], &[1, 2, 4], &[2]), [3, 5]);
+        assert_eq!(awaited_nodes(ALL, &[(4, &[1, 2])], ALL, &[2]), [0; 0]);
     }
 
     #[test]
-    fn a_promise_keeps_the_own_and_the_winners_electorate_and_replaces_its_like() {
+    fn a_promise_keeps_the_own_and_the_winners_electorate_and_replaces_equal_promises() {
         let (few, all) = (of(&[1, 2, 3], None), of(ALL, None));
         let mut own = Electorates(vec![(epoch(2), all.clone())]);
         let theirs = [(1, &few), (4, &all), (6, &few), (8, &all)].map(|(seq, it)| (epoch(seq), it.clone()));

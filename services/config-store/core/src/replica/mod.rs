@@ -438,7 +438,7 @@ impl Replica {
         };
         if self.incompatible.insert(from, value) != Some(value) {
             tracing::error!(%from, format = value, "a member runs an incompatible version: cannot decode its messages");
-            self.make_format_known();
+            self.announce_format();
         }
     }
 

@@ -1,11 +1,9 @@
-//! Rounds of synchronisation: who starts them, and the exchange of states.
+//! Synchronization rounds: starting one, and the state exchange.
 //!
-//! A round is started by whoever sees the ring quorate, the lowest node first and the others when it
-//! stays silent; the last start delivered counts, and its place in the order is the same for all. So one
-//! node's missing quorum service holds nobody up. A participant that does not answer in time (a stopped
-//! process in a healthy ring, or a disk that hangs) is left out of the next start, as long as the rest has the votes
-//! (sooner where all support learners: `stragglers.rs`). If it cannot enter their epoch on its own, it asks for a new round. In a partition that is not quorate nothing starts, and every replica
-//! stays as it is.
+//! Any replica whose ring is quorate may start a round. Timers are staggered by node ID, and the last `SyncStart` in ring order
+//! wins, so one node without quorumd blocks no round. A participant that does not respond in time (a stopped process, or a hung
+//! disk) is excluded from the next round if the rest are quorate; with learners, sooner (`stragglers.rs`). An excluded replica
+//! that cannot follow the new epoch requests another round. Without quorum no round starts, and no replica changes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,7 +26,7 @@ use crate::{
     message::{MemberState, Message, RoundId},
 };
 
-/// How often the time for catching up is doubled at most.
+/// Limit of the exponential backoff of the update timeout.
 const UPDATE_DOUBLINGS_MAX: u32 = 4;
 
 impl Replica {
@@ -65,7 +63,7 @@ impl Replica {
         self.enter(Phase::Waiting, Reason::RingChanging);
     }
 
-    /// Whether this replica may start a round: it sees its ring quorate, with enough replicas.
+    /// Whether this replica may start a round: its ring is stable and quorate, and enough replicas are in the group.
     pub(super) fn may_start(&self) -> bool {
         let settled = self.group.as_ref().is_some_and(|group| group.settled);
         let right_ring =
@@ -77,18 +75,18 @@ impl Replica {
         matches!(self.phase, Phase::Excluded(_)) || self.may_start()
     }
 
-    /// Sets the timer: after `wait`, and a step more for every member before this one.
+    /// Arms the start timer: `wait`, plus one step for each member with a lower node ID.
     pub(super) fn arm(&mut self, now: Instant, wait: Duration) {
         let members = self.group.as_ref().map(|group| group.members.as_slice()).unwrap_or_default();
         let rank = members.iter().position(|member| *member == self.settings.node).unwrap_or_default();
         let rank = u32::try_from(rank).expect("a group has far fewer than 2^32 members");
-        // Writes wait for this start, and the members before this one may be slow.
+        // Writes are blocked until the round starts, and lower members may be slow.
         let is_urgent = wait.is_zero() && self.begun.is_some() && self.support_learners([]);
         let step = if is_urgent { self.settings.step.min(QUICK_STEP) } else { self.settings.step };
         self.start_at = Some(now + wait + step * rank);
     }
 
-    /// How long nothing may happen while members catch up.
+    /// The longest time without progress while members catch up.
     pub(super) fn update_timeout(&self) -> Duration {
         self.settings.update_timeout * 2_u32.pow(self.update_doublings)
     }
@@ -98,7 +96,7 @@ impl Replica {
             return;
         }
         if matches!(self.phase, Phase::Excluded(_)) {
-            // With a disk that does not answer it would only hold the others up.
+            // While its disk write is pending, this replica would only stall the round.
             if self.in_flight.is_some() {
                 return self.arm(now, self.settings.rejoin_delay);
             }
@@ -111,7 +109,7 @@ impl Replica {
     }
 
     fn start_round(&mut self) {
-        let participants = self.answering_members().unwrap_or_else(|| self.members().to_vec());
+        let participants = self.responding_members().unwrap_or_else(|| self.members().to_vec());
         self.start_round_of(participants);
     }
 
@@ -126,13 +124,13 @@ impl Replica {
         self.send_control(Message::SyncStart { round, ring, participants, proposal });
     }
 
-    /// In an exchange that has waited too long: those that answered, if they have the votes, of the last electorates too.
-    fn answering_members(&mut self) -> Option<Vec<NodeId>> {
+    /// After an exchange has timed out: the participants that responded, if they are a quorum, also of the last electorates.
+    fn responding_members(&mut self) -> Option<Vec<NodeId>> {
         let Phase::Exchange(exchange) = &self.phase else { return None };
         let states = exchange.states.clone();
-        let answering: Vec<NodeId> = states.keys().copied().collect();
-        let enough = self.view.as_ref()?.check(&answering).is_ok();
-        (enough && !answering.is_empty() && self.may_succeed(None, &states)).then_some(answering)
+        let responding: Vec<NodeId> = states.keys().copied().collect();
+        let enough = self.view.as_ref()?.check(&responding).is_ok();
+        (enough && !responding.is_empty() && self.may_succeed(None, &states)).then_some(responding)
     }
 
     pub(super) fn sync_start(
@@ -150,20 +148,20 @@ impl Replica {
             return;
         }
         self.stats.rounds_started += 1;
-        // Here and not at the timer, which runs out at one member only: all must become more patient.
+        // The timer fires on one member only, so the backoff is applied here, where all members see it.
         if matches!(&self.phase, Phase::Update(update) if participants.len() >= update.participants.len()) {
             self.update_doublings = (self.update_doublings + 1).min(UPDATE_DOUBLINGS_MAX);
         }
         let is_narrow = participants.len() < group.members.len();
-        // Once per epoch, or slow disks on all members would restart the round for ever.
+        // Widen a round at most once per epoch; otherwise slow disks on all members would restart it forever.
         self.may_widen &= is_narrow || !self.was_narrow;
         self.was_narrow = is_narrow;
-        let again = is_narrow && self.another_round_wanted();
+        let again = is_narrow && self.is_round_requested();
         let participants: BTreeSet<NodeId> = participants.into_iter().collect();
         if !participants.contains(&self.settings.node) {
             tracing::info!(node = %self.settings.node, "the others continue without this replica, which is slow or far behind");
             self.stats.times_left_out += 1;
-            // A start that was sent before its starter knew of this replica does not count its level: it asks for a round.
+            // A round that was started before its starter knew this replica ignores its feature level, so it must request another.
             let is_stale = matches!(&self.phase, Phase::Exchange(exchange) if !exchange.states.contains_key(&round.starter));
             let observes = self.was_invited && !is_stale && self.support_learners([]);
             if observes && !self.has_announced {
@@ -175,7 +173,7 @@ impl Replica {
         }
         let states = BTreeMap::new();
         self.was_invited = true;
-        // With learners, a slow disk is left out at the next step.
+        // With learners, do not wait for the disk: a slow replica is excluded at the next step.
         let waits_for =
             self.in_flight.as_ref().map(InFlight::id).filter(|_| !self.support_learners(&participants));
         let timer = StepTimer::new(now);
@@ -187,7 +185,7 @@ impl Replica {
         self.arm(now, self.settings.exchange_timeout);
     }
 
-    fn another_round_wanted(&self) -> bool {
+    fn is_round_requested(&self) -> bool {
         match &self.phase {
             Phase::Exchange(exchange) => exchange.again,
             Phase::Update(update) => update.again,
@@ -203,8 +201,8 @@ impl Replica {
         self.send_state(round, &exchange.participants.clone());
     }
 
-    /// Lets a member with another message format find that out, even if the others' round ends before this replica starts one.
-    pub(super) fn make_format_known(&mut self) {
+    /// Sends a state so that a member with an incompatible message format detects it, even if this replica joins no round.
+    pub(super) fn announce_format(&mut self) {
         if matches!(self.phase, Phase::Waiting) && !self.has_announced {
             let Settings { node: starter, incarnation, .. } = self.settings;
             let members = self.members().iter().copied().collect();
@@ -244,7 +242,7 @@ impl Replica {
         state: MemberState,
         announcement: Announcement,
     ) {
-        // Also from a member that is too late for its round.
+        // Record the feature level even if the state is too late for its round.
         self.levels.announced.insert(from, announcement);
         self.levels.confirmed.insert(from);
         let exchange = match &mut self.phase {
@@ -265,7 +263,7 @@ impl Replica {
         }
     }
 
-    /// A member wants to be in the epoch: now, or after the round that is under way.
+    /// Handles an excluded member's request for a round, which starts now or after the current one.
     pub(super) fn sync_request(&mut self, now: Instant) {
         match &mut self.phase {
             Phase::Active(_) => self.arm(now, Duration::ZERO),

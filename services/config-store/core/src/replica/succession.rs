@@ -73,5 +73,5 @@ fn unheard(proposal: &Proposal, states: &BTreeMap<NodeId, MemberState>) -> Vec<N
     let known = states.iter().map(|(node, state)| (*node, &state.electorates)).collect();
     // Before the first epoch there is nothing to remember.
     let remembers = |node| states.get(&node).is_some_and(|state| winner == Epoch::LOCAL || !state.is_blank());
-    proposal.unheard(&known, winner, remembers).into_iter().collect()
+    proposal.awaited_nodes(&known, winner, remembers).into_iter().collect()
 }
