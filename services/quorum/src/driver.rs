@@ -1,4 +1,4 @@
-//! The one task that owns the core: it feeds it, carries out what it wants, and publishes its state.
+//! The task that owns the votequorum core: it feeds it inputs, executes its outputs, and publishes its status.
 
 use std::{
     sync::Arc,
@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     board::{Board, Ring},
     config::{self, ConfigError, Role},
-    device::{Device, Event, Said, device_status},
+    device::{Device, Event, RingVote, device_status},
     error::Error,
     membership::{Attachment, LinkEvent, RingEvent},
     metrics::QuorumMetrics,
@@ -25,23 +25,23 @@ use crate::{
     tracking::{TrackingError, TrackingFile},
 };
 
-/// Commands that may wait for the driver. An operator types them one at a time.
+/// Capacity of the command channel.
 const COMMANDS_MAX: usize = 16;
 
 /// How long the ring may take to deliver an override of the expected votes: several times the longest
 /// formation of a ring with the default timers.
 const OVERRIDE_DEADLINE: Duration = Duration::from_secs(10);
 
-/// What is asked of the driver.
+/// A request to the driver.
 enum Command {
-    SetExpected { votes: u32, lifetime: Option<Duration>, answer: oneshot::Sender<Result<(), Error>> },
-    Reload { role: Role, answer: oneshot::Sender<()> },
+    SetExpected { votes: u32, lifetime: Option<Duration>, reply: oneshot::Sender<Result<(), Error>> },
+    Reload { role: Role, reply: oneshot::Sender<()> },
 }
 
 /// The receiving end of the handle's commands.
 pub(crate) struct Commands(mpsc::Receiver<Command>);
 
-/// Asks the driver; what the gRPC service holds.
+/// The gRPC service's handle to the driver.
 #[derive(Clone)]
 pub(crate) struct QuorumHandle {
     daemon: Daemon,
@@ -50,30 +50,29 @@ pub(crate) struct QuorumHandle {
 }
 
 impl QuorumHandle {
-    /// The present state.
+    /// The current status.
     pub(crate) fn status(&self) -> QuorumStatus {
         self.published.current()
     }
 
-    /// The present state, then each change.
+    /// The current status, then each change.
     pub(crate) fn watch(&self) -> impl Stream<Item = QuorumStatus> + Send + use<> {
         self.published.watch()
     }
 
-    /// Overrides the expected votes on all members, for a time if one is given; returns the state in which that is in
-    /// force.
+    /// Overrides the expected votes on all members, with an optional lifetime. Returns the first status in which it is active.
     pub(crate) async fn set_expected(
         &self,
         votes: u32,
         lifetime: Option<Duration>,
     ) -> Result<QuorumStatus, Error> {
         let mut states = std::pin::pin!(self.watch());
-        // As many votes may be expected already.
+        // The expected votes may already have this value, so wait for a different override.
         let earlier = self.status().expected_override;
-        let (answer, accepted) = oneshot::channel();
-        self.send(Command::SetExpected { votes, lifetime, answer }).await?;
+        let (reply, accepted) = oneshot::channel();
+        self.send(Command::SetExpected { votes, lifetime, reply }).await?;
         accepted.await.map_err(|_| Error::Stopping)??;
-        let in_force = async {
+        let active = async {
             while let Some(status) = states.next().await {
                 let is_new = status.expected_override.is_some() && status.expected_override != earlier;
                 if status.ring_present && status.expected_votes == votes && is_new {
@@ -82,17 +81,16 @@ impl QuorumHandle {
             }
             None
         };
-        let in_force = tokio::time::timeout(OVERRIDE_DEADLINE, in_force).await;
-        in_force.ok().flatten().ok_or(Error::OutcomeUnknown { given: votes })
+        let active = tokio::time::timeout(OVERRIDE_DEADLINE, active).await;
+        active.ok().flatten().ok_or(Error::OutcomeUnknown { given: votes })
     }
 
-    /// Reads corosync.conf again; returns the `config_version` in force, 0 if in no cluster. Mistakes leave
-    /// the old configuration in force.
+    /// Reloads corosync.conf, and returns the active `config_version`, or 0 outside a cluster. An invalid file changes nothing.
     pub(crate) async fn reload(&self) -> Result<u64, Error> {
-        let role = read_again(&self.daemon).await?;
+        let role = reload_role(&self.daemon).await?;
         let version = role.config_version();
-        let (answer, applied) = oneshot::channel();
-        self.send(Command::Reload { role, answer }).await?;
+        let (reply, applied) = oneshot::channel();
+        self.send(Command::Reload { role, reply }).await?;
         applied.await.map_err(|_| Error::Stopping)?;
         Ok(version)
     }
@@ -102,13 +100,13 @@ impl QuorumHandle {
     }
 }
 
-/// Why a driver cannot start. Starting again will not help.
+/// A startup error that a restart does not fix.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StartError {
-    /// corosync.conf cannot be used.
+    /// corosync.conf is unreadable or invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// `ev_tracking` cannot be used.
+    /// `ev_tracking` is unreadable or invalid.
     #[error(transparent)]
     Tracking(#[from] TrackingError),
 }
@@ -117,22 +115,22 @@ pub(crate) enum StartError {
 pub(crate) struct Driver {
     daemon: Daemon,
     role: Role,
-    /// There is one exactly if this is a node of a cluster.
+    /// `None` unless this node is in a cluster.
     engine: Option<Votequorum>,
     attachment: Option<Attachment>,
-    /// There is one if corosync.conf names a device that is supported.
+    /// `None` unless corosync.conf has a supported QDevice.
     device: Option<Device>,
     ring: Ring,
     board: Board,
     tracking_file: TrackingFile,
-    /// What the file holds.
+    /// The expected votes in `tracking_file`.
     tracked: Option<u32>,
-    /// Whoever waits for the core's word on expected votes.
-    asked: Option<oneshot::Sender<Result<(), Error>>>,
-    /// The operator's override that was asked for here.
+    /// The caller that waits for the core to accept or reject its override.
+    pending_reply: Option<oneshot::Sender<Result<(), Error>>>,
+    /// The current override, set on this node or received from another member.
     overridden: Option<Overridden>,
     override_file: OverrideFile,
-    /// The core has just taken an override.
+    /// The core has accepted an override since this was last cleared.
     accepted: bool,
     published: Arc<Published>,
     metrics: QuorumMetrics,
@@ -166,7 +164,7 @@ impl Driver {
             board,
             tracking_file,
             tracked,
-            asked: None,
+            pending_reply: None,
             overridden,
             override_file,
             accepted: false,
@@ -176,7 +174,7 @@ impl Driver {
         })
     }
 
-    /// The handle that asks this driver.
+    /// Creates a handle, and the receiver for [`Driver::run`].
     pub(crate) fn handle(&self) -> (QuorumHandle, Commands) {
         let (commands, receiver) = mpsc::channel(COMMANDS_MAX);
         let published = self.published.clone();
@@ -206,7 +204,7 @@ impl Driver {
                 event = device_event(&mut self.device) => {
                     self.handle_device(event);
                     // A new tenure must not be published before its vote, which may end the override.
-                    self.talk_to_device(&health).await;
+                    self.drive_device(&health).await;
                 }
                 () = until(deadline) => self.tick().await,
                 () = until(expiry) => self.end_override("has expired").await,
@@ -214,7 +212,7 @@ impl Driver {
             }
             self.publish(&health).await;
             self.renew_override(&health).await;
-            self.talk_to_device(&health).await;
+            self.drive_device(&health).await;
         }
         self.feed(Input::Leave).await;
     }
@@ -249,20 +247,20 @@ impl Driver {
                 self.follow_new_node_id().await;
             }
             RingEvent::SyncStarted { ring, members, transitional } => {
-                // Until the members have exchanged their votes, the state of the ring before counts.
+                // The previous ring's status applies until the members have exchanged their votes.
                 if self.ring != Ring::Synchronised {
                     self.ring = Ring::Synchronising;
                 }
                 let device = qdevice_core::Input::Ring { ring, members: members.clone() };
                 self.feed(Input::SyncStarted { ring, members, transitional }).await;
-                self.tell_device(device);
+                self.notify_device(device);
             }
             RingEvent::Message { from, message } => {
                 if Some(from) != self.role.node_id()
-                    && let Some(told) = Overridden::from_message(&message)
+                    && let Some(received) = Overridden::from_message(&message)
                 {
-                    tracing::info!(%from, ?told, "the expected votes were overridden on another member");
-                    self.overridden = Some(told);
+                    tracing::info!(%from, ?received, "the expected votes were overridden on another member");
+                    self.overridden = Some(received);
                 }
                 self.feed(Input::Message { from, message }).await;
             }
@@ -276,9 +274,9 @@ impl Driver {
                 self.ring = Ring::Absent(format!("this node has left the ring{why}"));
                 self.overridden.iter_mut().for_each(Overridden::suspend);
                 self.feed(Input::RingLost).await;
-                self.tell_device(qdevice_core::Input::RingLost);
+                self.notify_device(qdevice_core::Input::RingLost);
             }
-            RingEvent::ConfigurationReloaded => match read_again(&self.daemon).await {
+            RingEvent::ConfigurationReloaded => match reload_role(&self.daemon).await {
                 Ok(role @ Role::Node(_)) => self.reload(role).await,
                 Ok(Role::NoCluster | Role::NotListed) => {
                     tracing::warn!("there is no corosync.conf to reload")
@@ -291,7 +289,7 @@ impl Driver {
     /// membershipd has reloaded a corosync.conf with another ID for this node. If the file has changed again since, the next
     /// attachment retries.
     async fn follow_new_node_id(&mut self) {
-        match read_again(&self.daemon).await {
+        match reload_role(&self.daemon).await {
             Ok(role) if role.node_id() != self.role.node_id() => self.reload(role).await,
             _ => self.lose_ring("membershipd uses another node ID than corosync.conf".to_owned()).await,
         }
@@ -299,26 +297,26 @@ impl Driver {
 
     async fn handle_command(&mut self, command: Command) {
         match command {
-            Command::SetExpected { votes, lifetime, answer } => {
+            Command::SetExpected { votes, lifetime, reply } => {
                 tracing::info!(votes, ?lifetime, "an operator overrode the expected votes");
-                self.asked = Some(answer);
+                self.pending_reply = Some(reply);
                 self.override_expected(Overridden::new(votes, lifetime)).await;
-                if let Some(answer) = self.asked.take() {
+                if let Some(reply) = self.pending_reply.take() {
                     let reason = self.published.current().reason;
-                    let _ = answer.send(Err(Error::NoRing { reason }));
+                    let _ = reply.send(Err(Error::NoRing { reason }));
                 }
             }
-            Command::Reload { role, answer } => {
+            Command::Reload { role, reply } => {
                 self.reload(role).await;
-                let _ = answer.send(());
+                let _ = reply.send(());
             }
         }
     }
 
-    /// Has the whole ring expect other votes; what is refused changes nothing.
-    async fn override_expected(&mut self, wanted: Overridden) {
-        let (expected, lifetime) = (wanted.votes(), wanted.seconds_left());
-        let before = self.overridden.replace(wanted);
+    /// Multicasts an override. If the core rejects it, the previous one stays.
+    async fn override_expected(&mut self, requested: Overridden) {
+        let (expected, lifetime) = (requested.votes(), requested.seconds_left());
+        let before = self.overridden.replace(requested);
         self.feed(Input::SetExpected { expected, lifetime }).await;
         if !std::mem::take(&mut self.accepted) {
             self.overridden = before;
@@ -362,16 +360,16 @@ impl Driver {
         }
     }
 
-    /// Puts another configuration in force. A node that came into a cluster, or left it, needs a new link:
-    /// membershipd tells a new engine all about the present ring.
+    /// Applies a configuration. After joining or leaving a cluster, the node reattaches to membershipd, which replays the current
+    /// ring to the new engine.
     async fn reload(&mut self, role: Role) {
         tracing::info!(config_version = role.config_version(), "configuration");
         let same_cluster = role.cluster().is_some() && role.cluster() == self.role.cluster();
         let same_node = same_cluster && role.node_id() == self.role.node_id();
         if !same_cluster {
-            self.forget_tracked();
+            self.clear_tracked();
         }
-        // An override is how a broken cluster gets to change its configuration, so it lasts while it is below that.
+        // A cluster without quorum needs the override to change its configuration, so it stays while it is below the configured votes.
         let configured = role.expected_votes().min(self.role.expected_votes());
         self.overridden.take_if(|overridden| !same_node || overridden.votes() >= configured);
         self.role = role;
@@ -394,7 +392,7 @@ impl Driver {
                 };
                 self.feed(input).await;
                 if is_new {
-                    self.show_ring_to_device();
+                    self.send_ring_to_device();
                 }
             }
             _ => {
@@ -410,10 +408,10 @@ impl Driver {
         self.ring = Ring::Absent(reason);
         self.overridden.iter_mut().for_each(Overridden::suspend);
         self.feed(Input::RingLost).await;
-        self.tell_device(qdevice_core::Input::RingLost);
+        self.notify_device(qdevice_core::Input::RingLost);
     }
 
-    /// When the engine or the device wants to be woken.
+    /// The next timer of the engine or the QDevice client.
     fn next_deadline(&self) -> Option<Instant> {
         let engine = self.engine.as_ref().and_then(Votequorum::next_deadline);
         let device = self.device.as_ref().and_then(Device::next_deadline);
@@ -422,7 +420,7 @@ impl Driver {
 
     async fn tick(&mut self) {
         self.feed(Input::Timer).await;
-        self.tell_device(qdevice_core::Input::Timer);
+        self.notify_device(qdevice_core::Input::Timer);
     }
 
     fn handle_device(&mut self, event: Event) {
@@ -431,48 +429,47 @@ impl Driver {
         }
     }
 
-    fn tell_device(&mut self, input: qdevice_core::Input) {
+    fn notify_device(&mut self, input: qdevice_core::Input) {
         if let Some(device) = &mut self.device {
             device.handle(input);
         }
     }
 
-    /// Tells the device that was just configured in which ring this node is.
-    fn show_ring_to_device(&mut self) {
+    /// Sends the current ring to a newly configured QDevice client.
+    fn send_ring_to_device(&mut self) {
         let Some(Status { ring: Some(ring), nodes, .. }) = self.engine.as_ref().map(Votequorum::status)
         else {
             return;
         };
         let is_member = |node: &&NodeVotes| node.state != NodeState::Dead;
         let members = nodes.iter().filter(is_member).map(|node| node.node).collect();
-        self.tell_device(qdevice_core::Input::Ring { ring, members });
+        self.notify_device(qdevice_core::Input::Ring { ring, members });
     }
 
-    /// Carries out what the device's client wants. What the arbiter says is in force, and published, before the
-    /// arbiter hears that this node knows it.
-    async fn talk_to_device(&mut self, health: &Health) {
+    /// Executes the QDevice client's outputs. A vote is applied and published before it is acknowledged to the QNetd server.
+    async fn drive_device(&mut self, health: &Health) {
         if let Some(status) = self.engine.as_ref().map(Votequorum::status)
             && self.ring == Ring::Synchronised
         {
             let nodes = status.nodes.iter().map(|node| (node.node, state_for_device(node.state))).collect();
-            self.tell_device(qdevice_core::Input::Quorum { quorate: status.quorate, nodes });
+            self.notify_device(qdevice_core::Input::Quorum { quorate: status.quorate, nodes });
         }
-        while let Some(Said { ring, vote }) = self.device.as_mut().and_then(Device::carry_out) {
+        while let Some(RingVote { ring, vote }) = self.device.as_mut().and_then(Device::poll_vote) {
             self.feed(Input::Device { ring, vote }).await;
             self.publish(health).await;
         }
     }
 
-    /// One input, then all outputs.
+    /// Feeds one input to the engine, and executes all its outputs.
     async fn feed(&mut self, input: Input) {
         let Some(engine) = &mut self.engine else { return };
         engine.handle_input(Instant::now(), input);
         while let Some(output) = self.engine.as_mut().and_then(Votequorum::poll_output) {
-            self.carry_out(output).await;
+            self.execute(output).await;
         }
     }
 
-    async fn carry_out(&mut self, output: Output) {
+    async fn execute(&mut self, output: Output) {
         let sent = match output {
             Output::SyncMessages { ring, messages } => {
                 self.attachment.as_ref().map(|link| link.sync_messages(ring, messages))
@@ -481,10 +478,10 @@ impl Driver {
             Output::StoreExpectedTracking(votes) => return self.store_tracked(votes).await,
             Output::ExpectedAccepted { .. } => {
                 self.accepted = true;
-                return self.answer(Ok(()));
+                return self.reply(Ok(()));
             }
-            Output::ExpectedRefused(refusal) => return self.answer(Err(Error::Refused(refusal))),
-            // The state is published once all outputs are carried out.
+            Output::ExpectedRefused(refusal) => return self.reply(Err(Error::Refused(refusal))),
+            // The status is published after all outputs are executed.
             Output::Changed(_) => return,
         };
         if let Some(Err(err)) = sent {
@@ -493,13 +490,13 @@ impl Driver {
         }
     }
 
-    fn answer(&mut self, answer: Result<(), Error>) {
-        if let Some(asked) = self.asked.take() {
-            let _ = asked.send(answer);
+    fn reply(&mut self, reply: Result<(), Error>) {
+        if let Some(pending_reply) = self.pending_reply.take() {
+            let _ = pending_reply.send(reply);
         }
     }
 
-    /// A number that cannot be stored is missed only after a restart: that is no reason to stop voting.
+    /// Persists the tracked expected votes. A failure matters only after a restart, so it is only logged.
     async fn store_tracked(&mut self, votes: u32) {
         self.tracked = Some(votes);
         let file = self.tracking_file.clone();
@@ -509,8 +506,8 @@ impl Driver {
         }
     }
 
-    /// How many votes another cluster had means nothing in this one.
-    fn forget_tracked(&mut self) {
+    /// Removes the tracked expected votes, which belong to the previous cluster.
+    fn clear_tracked(&mut self) {
         self.tracked = None;
         if let Err(err) = self.tracking_file.forget() {
             tracing::warn!(
@@ -543,7 +540,7 @@ impl Driver {
     }
 }
 
-/// What happens on the connection to the arbiter; never, without a device.
+/// The next event of the connection to the QNetd server. Pending forever without a QDevice.
 async fn device_event(device: &mut Option<Device>) -> Event {
     match device {
         Some(device) => device.next_event().await,
@@ -551,8 +548,8 @@ async fn device_event(device: &mut Option<Device>) -> Event {
     }
 }
 
-/// What corosync.conf says now.
-async fn read_again(daemon: &Daemon) -> Result<Role, Error> {
+/// Reads corosync.conf on a blocking thread.
+async fn reload_role(daemon: &Daemon) -> Result<Role, Error> {
     let daemon = daemon.clone();
     let read = tokio::task::spawn_blocking(move || config::reload(&daemon));
     Ok(read.await.map_err(|_| Error::Stopping)??)
@@ -575,7 +572,7 @@ fn engine_of(role: &Role, tracked: Option<u32>) -> Option<Votequorum> {
 
 async fn until(deadline: Option<Instant>) {
     match deadline {
-        // The runtime's clock has a grain of a millisecond and would round what is due up to the next one.
+        // tokio's timer has a resolution of 1 ms, and would delay a deadline that is already due.
         Some(deadline) if deadline <= Instant::now() => {}
         Some(deadline) => tokio::time::sleep_until(deadline.into()).await,
         None => future::pending().await,

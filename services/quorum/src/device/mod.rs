@@ -31,9 +31,9 @@ pub(crate) struct Device {
     tenure_base: u64,
 }
 
-/// What the driver must do.
+/// The QNetd server's vote for a ring.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Said {
+pub(crate) struct RingVote {
     pub(crate) ring: RingId,
     pub(crate) vote: DeviceVote,
 }
@@ -84,11 +84,13 @@ impl Device {
         self.handle(input);
     }
 
-    /// Carries out what the client wants, up to what it says about the vote: that must be in force before the rest.
-    pub(crate) fn carry_out(&mut self) -> Option<Said> {
+    /// Executes the client's outputs up to the next vote, which the driver must apply before the rest.
+    pub(crate) fn poll_vote(&mut self) -> Option<RingVote> {
         while let Some(output) = self.client.poll_output() {
             match output {
-                qdevice_core::Output::Vote { ring, vote } => return Some(Said { ring, vote: vote_of(vote) }),
+                qdevice_core::Output::Vote { ring, vote } => {
+                    return Some(RingVote { ring, vote: vote_of(vote) });
+                }
                 qdevice_core::Output::Connect { host, port } => {
                     self.connection = Some(Connection::open(host, port, self.root.clone()));
                 }
