@@ -79,7 +79,7 @@ impl Ring {
             let last = self.backoff.nodes.get(&node);
             let step = last.map_or(0, |last| (last.step + 1).min(DELAYS.len() - 1));
             let standing =
-                if may_quarantine && self.takes_probes(node) { Standing::Sick } else { Standing::Waiting };
+                if may_quarantine && self.supports_probes(node) { Standing::Sick } else { Standing::Waiting };
             self.backoff.nodes.insert(node, Failure { step, until: now + DELAYS[step], standing });
             if step > 0 {
                 warn!(me = %self.me, %node, delay = ?DELAYS[step], "node keeps failing: delaying its readmission");
@@ -89,7 +89,7 @@ impl Ring {
 
     pub(super) fn is_quarantined(&self, node: NodeId) -> bool {
         self.backoff.nodes.get(&node).is_some_and(|failure| failure.standing != Standing::Waiting)
-            && self.takes_probes(node)
+            && self.supports_probes(node)
             && self.may_quarantine()
     }
 
@@ -117,7 +117,7 @@ impl Ring {
     fn end_quarantine(&mut self, node: NodeId) {
         let now = self.now();
         self.backoff.nodes.entry(node).and_modify(|it| (it.until, it.standing) = (now, Standing::Waiting));
-        self.forget_misses(node);
+        self.clear_misses(node);
         info!(me = %self.me, %node, "node answers probes in time again: ending its quarantine");
     }
 
@@ -139,7 +139,7 @@ impl Ring {
     /// Whether this node's attempt to join must be ignored. If it is quarantined, the attempt has it probed.
     pub(super) fn turns_away(&mut self, node: NodeId) -> bool {
         if self.is_quarantined(node) {
-            self.note_trouble();
+            self.note_degradation();
             return true;
         }
         matches!(self.state, State::Operational)

@@ -31,7 +31,7 @@ impl Ring {
             self.give_up_recovery(*recovery);
         }
         self.keep_pace();
-        self.note_trouble();
+        self.note_degradation();
         self.rotation.forget_token();
         self.cancel_timers(&[
             Timer::Token,
@@ -110,7 +110,9 @@ impl Ring {
         if join.is_leave() || join.ring_seq == FIRST_RING_SEQ {
             self.backoff.forget(join.system_from);
         }
-        if self.turns_away(join.system_from) || !self.concerns_this_state(join) || self.accuses_falsely(join)
+        if self.turns_away(join.system_from)
+            || !self.concerns_this_state(join)
+            || self.suspects_healthier_node(join)
         {
             return self.drop_packet(Drop::StaleJoin);
         }

@@ -207,7 +207,7 @@ impl Ring {
         let (mut pace, nodes) = (Pace::configured(&self.params), self.concerned());
         if is_on && nodes.iter().all(|&node| self.fast_members.contains(&node) && came_along(node)) {
             pace = Pace::fast(&self.params);
-        } else if is_on && nodes.iter().all(|&node| self.takes_probes(node)) {
+        } else if is_on && nodes.iter().all(|&node| self.supports_probes(node)) {
             // A formation takes some 25 rotations, and each token that is lost meanwhile costs this much.
             pace.token_retransmit = Pace::fast(&self.params).token_retransmit;
         }

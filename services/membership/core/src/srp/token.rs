@@ -433,7 +433,7 @@ impl Ring {
             (State::Recovery(_) | State::Operational, Whereabouts::Kept(..)) => self.resume_visit(),
             _ => return,
         }
-        self.note_trouble();
+        self.note_degradation();
         self.set_timer(Timer::TokenRetransmit, self.pace.token_retransmit);
     }
 

@@ -65,7 +65,7 @@ impl Ring {
         }
         let is_due = |&node: &NodeId| self.estimate(node).is_some_and(|it| it.needs_sample(self.now()));
         if self.members.iter().any(is_due) {
-            self.note_trouble();
+            self.note_degradation();
         }
         self.follow_delay();
     }

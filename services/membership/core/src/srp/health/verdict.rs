@@ -1,7 +1,7 @@
-//! Who is sick and who has recovered, from the probes of all nodes.
+//! Classifies nodes as sick or recovered, from the probe results of all nodes.
 //!
-//! A node is judged only against a quorate group whose paths among each other are clean. A network that is bad everywhere, or a
-//! host that runs all nodes and stalls, therefore costs no member.
+//! A node is compared only with a quorate group whose internal paths are clean. Uniform packet loss, or a stall of a host that runs
+//! all nodes, therefore expels no member.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,9 +10,9 @@ use quorate_types::NodeId;
 use super::record::{Record, WINDOW};
 use crate::srp::Votes;
 
-/// The most misses of a clean path.
+/// Maximum misses per window on a clean path.
 const CLEAN_MISSES_MAX: u32 = 3;
-/// The fewest probes that say something about a path.
+/// Minimum sample size for evaluating a path.
 pub(super) const PROBES_MIN: u32 = 4;
 
 /// The records by observer and observed node.
@@ -24,7 +24,7 @@ impl Matrix {
         self.0.get(&(observer, node)).copied().filter(|record| record.count >= PROBES_MIN)
     }
 
-    /// The misses of a path, as its more pessimistic end sees it. A path that nobody reports counts as dead.
+    /// The misses of a path: the higher count of its two ends. An unreported path counts as dead.
     fn misses(&self, a: NodeId, b: NodeId) -> u32 {
         [self.record(a, b), self.record(b, a)]
             .into_iter()
@@ -68,7 +68,7 @@ impl Matrix {
     /// Whether all `members` reach `node` about as well as each other in their latest `probes`: with at most one more miss per
     /// window on average.
     pub(super) fn has_recovered(&self, node: NodeId, members: &BTreeSet<NodeId>, probes: u32) -> bool {
-        // A sick member that stays for its votes has no say.
+        // Ignore a sick member that is retained only for its votes.
         let clean = self.clean_group(members);
         let members = if clean.len() >= 2 { &clean } else { members };
         let latest = |&member: &NodeId| Some(self.record(member, node)?.latest(probes));
@@ -105,14 +105,14 @@ mod tests {
         (1..=count).map(node).collect()
     }
 
-    /// Full records of all paths, which both ends see alike.
+    /// Full, symmetric records of all paths.
     fn matrix(count: u32, missed: impl Fn(u32, u32) -> u16) -> Matrix {
         let pairs = (1..=count).flat_map(|a| (1..=count).map(move |b| (a, b))).filter(|(a, b)| a != b);
         let record = |a: u32, b: u32| Record { missed: missed(a.min(b), a.max(b)), count: WINDOW };
         Matrix(pairs.map(|(a, b)| ((node(a), node(b)), record(a, b))).collect())
     }
 
-    /// Whom each node expels.
+    /// The nodes that each node expels.
     fn verdicts(votes: &[u32], missed: impl Fn(u32, u32) -> u16) -> Vec<Vec<u32>> {
         let count = u32::try_from(votes.len()).unwrap();
         let expected = votes.iter().sum();
@@ -124,12 +124,12 @@ mod tests {
     }
 
     #[test]
-    fn the_majority_expels_a_lossy_node_which_expels_nobody() {
+    fn the_majority_expels_a_lossy_node_which_expels_no_node() {
         assert_eq!(verdicts(&[1; 3], |a, _| if a == 1 { LOSSY } else { 0 }), [vec![], vec![1], vec![1]]);
     }
 
     #[test]
-    fn all_agree_on_which_end_of_a_dead_path_goes() {
+    fn all_nodes_expel_the_same_end_of_a_dead_path() {
         assert_eq!(
             verdicts(&[1; 3], |a, b| if (a, b) == (1, 2) { DEAD } else { 0 }),
             [vec![2], vec![], vec![2]]
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_that_is_bad_everywhere_costs_no_member() {
+    fn uniform_packet_loss_expels_no_member() {
         assert!(verdicts(&[1; 5], |_, _| LOSSY).iter().all(Vec::is_empty));
     }
 
