@@ -154,15 +154,16 @@ impl Overridden {
             overridden.is_obsolete |=
                 have_all_returned && status.device.is_some() && status.total_votes > configured / 2;
         }
-        // With the device's votes the ring is quorate anyway, and configd would take the override as consent to write
-        // without the lost member, which may have had those votes meanwhile.
+        // configd would take the override as consent to write without the lost member, which may have had the device's votes meanwhile.
         let has_lost_member = status
             .nodes
             .iter()
             .any(|node| node.state() != State::Member && overridden.participants.contains(&node.node_id));
         let has_vote =
             status.ring_present && status.device.as_ref().is_some_and(|it| it.vote() == Vote::Granted);
-        overridden.is_obsolete |= has_lost_member && has_vote;
+        // A device with few votes may not make the ring quorate. Fewer votes than expected give configd no such consent.
+        let is_needed = status.total_votes <= configured / 2 && status.total_votes < expected;
+        overridden.is_obsolete |= has_lost_member && has_vote && !is_needed;
         let counts = (counts || overridden.is_suspended) && !overridden.is_obsolete;
         counts.then(|| ExpectedOverride {
             expected_votes: overridden.votes,
@@ -227,7 +228,9 @@ mod tests {
             let node =
                 |node_id| QuorumNode { node_id, state: state(node_id).into(), ..QuorumNode::default() };
             let device = Some(QuorumDevice { vote: vote.into(), ..QuorumDevice::default() });
-            QuorumStatus { nodes: (1..=3).map(node).collect(), device, ring_present: true, ..expecting(4) }
+            let total_votes = u32::try_from(ids.len()).unwrap() + if vote == Vote::Granted { 2 } else { 0 };
+            let nodes = (1..=3).map(node).collect();
+            QuorumStatus { nodes, device, total_votes, ring_present: true, ..expecting(4) }
         };
         let mut kept = Some(Overridden::new(4, None));
         let mut is_published = |status: QuorumStatus| Overridden::follow(&mut kept, &status, 5).is_some();
@@ -237,6 +240,23 @@ mod tests {
         assert!(is_published(ring(&[2, 3], Vote::Undecided)));
         assert!(!is_published(ring(&[2, 3], Vote::Granted)));
         assert!(kept.unwrap().is_obsolete());
+    }
+
+    #[test]
+    fn an_override_stays_while_the_votes_of_the_qdevice_give_no_quorum_without_it() {
+        // Three nodes, and a device with one vote.
+        let mut kept = Some(Overridden::new(3, None));
+        for present in [2_u32, 1] {
+            let state = |node_id: u32| if node_id <= present { State::Member } else { State::Dead };
+            let node =
+                |node_id| QuorumNode { node_id, state: state(node_id).into(), ..QuorumNode::default() };
+            let nodes = (1..=3).map(node).collect();
+            let device = Some(QuorumDevice { vote: Vote::Granted.into(), ..QuorumDevice::default() });
+            let status =
+                QuorumStatus { nodes, device, total_votes: present + 1, ring_present: true, ..expecting(3) };
+            assert!(Overridden::follow(&mut kept, &status, 4).is_some(), "{present}");
+        }
+        assert!(!kept.unwrap().is_obsolete());
     }
 
     #[test]
