@@ -81,21 +81,12 @@ impl<'a> Reservation<'a> {
 
     /// Commits the finished configuration. The old guest's volumes in `replaced` are then deleted.
     pub(crate) async fn commit(self, config: &VmConfig, replaced: &[VolumeId]) -> Result<(), Error> {
-        self.commit_with(config, replaced, Transaction::default()).await
-    }
-
-    /// Like [`Self::commit`], in one transaction with `others`.
-    pub(crate) async fn commit_with(
-        self,
-        config: &VmConfig,
-        replaced: &[VolumeId],
-        mut others: Transaction,
-    ) -> Result<(), Error> {
         let Self { guests, operation, placeholder, .. } = &self;
         for volume in &operation.record().volumes {
             guests.volumes.check_copy(volume).await?;
         }
         let _guest_lock = guests.lock_guest(self.vmid).await;
+        let mut others = Transaction::default();
         if let Some(rules) = &self.rules {
             firewall::install_rules(guests, self.vmid, rules, &mut others).await?;
         }

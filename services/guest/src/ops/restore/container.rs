@@ -42,7 +42,6 @@ use crate::{
         configure::container::{bytes_of, renew_mac_addresses},
         create::container::apply_container_entries,
         power::life_cycle::{self, StartOptions},
-        snapshot::vm::discarded,
     },
     registry::Guests,
     task::Task,
@@ -92,8 +91,7 @@ pub(crate) async fn restore_container(
             None => Vec::new(),
         };
         place.watch(extract_backup(guests, task, vmid, &path, &config, &located)).await??;
-        let reservation = reservation.with_rules((!rules.is_empty()).then_some(rules));
-        discarded::commit_restore(guests, reservation, config, &replaced).await
+        reservation.with_rules((!rules.is_empty()).then_some(rules)).commit(&config, &replaced).await
     };
     task.run(restored).await?;
     let name = path.file_name().unwrap_or_default().to_string_lossy();

@@ -40,7 +40,6 @@ use crate::{
         configure::vm::{mac_prefix, resolve_value},
         disk::templates,
         power::life_cycle::{self, StartOptions},
-        snapshot::vm::discarded,
     },
     registry::Guests,
     task::Task,
@@ -304,7 +303,7 @@ pub(crate) async fn storage_for(guests: &Guests, requested: &str, former: &str) 
 
 /// Commits the configuration, which gives up the replaced volumes.
 async fn finish(
-    guests: &Arc<Guests>,
+    guests: &Guests,
     task: &Task,
     request: &api::RestoreRequest,
     archived: &ArchivedConfig,
@@ -325,10 +324,10 @@ async fn finish(
     if !request.entries.is_empty() {
         cloud_init::complete(vmid, &mut config, &request.entries)?;
     }
-    let mut former = reservation.old.as_ref().map(discarded::without_saved_memory).unwrap_or_default();
+    let mut former = reservation.old.as_ref().map(references::all).unwrap_or_default();
     former.retain(|one| one.volume().is_none_or(|volume| !replaced.contains(&volume.without_base())));
     let kept = references::keep_as_unused(&mut config, &former);
-    discarded::commit_restore(guests, reservation, config, replaced).await?;
+    reservation.commit(&config, replaced).await?;
     for (key, volume) in kept {
         task.progress.log(format!("{volume} was not replaced and is kept as {key}"));
     }

@@ -6,7 +6,6 @@
 //!
 //! The operations run in [`crate::engine::run_locked`].
 
-pub(crate) mod discarded;
 mod memory;
 pub(crate) mod native;
 
