@@ -242,7 +242,7 @@ impl Round<'_> {
             (service.state, service.reason) = (State::Fence, self.contested(&node));
             return;
         }
-        if self.stopped_preconditions(sid).is_none() {
+        if self.stopped_preconditions(sid).is_none() || self.may_run_without_guest_lease(&node) {
             if service.state == State::Freeze && self.health(&node) != Health::Fenced {
                 return;
             }
@@ -257,6 +257,13 @@ impl Round<'_> {
         }
         service.state = State::Recovery;
         self.needs.insert(sid, Need::Recover);
+    }
+
+    /// With `two_node`, a merge may have discarded the lease of a running guest, so the node's own lease and the margin must pass.
+    fn may_run_without_guest_lease(&self, node: &str) -> bool {
+        self.manager.is_whole_pair
+            && self.health(node) == Health::Unresponsive
+            && self.files.agent(node).is_some_and(|(agent, _)| agent.state == AgentState::Active)
     }
 
     /// The reason of a service that the fence of its node does not cover.

@@ -127,3 +127,21 @@ fn a_manager_that_starts_after_a_merge_takes_nothing_from_a_member_that_has_not_
     wait(&mut lab, LEASE + MARGIN);
     assert_eq!(lab.is(), on(State::Started, "hp1"));
 }
+
+#[test]
+fn a_guest_whose_lease_was_lost_in_the_merge_is_recovered_only_after_the_margin() {
+    let mut lab = split(Absent::QuorateUntilReboot, false);
+    wait(&mut lab, LEASE);
+    heal(&mut lab);
+    lab.manager.set_quorum(lab.now, crate::agent::Quorum::WholePair, Timing { recovery: S, lease: LEASE });
+    wait(&mut lab, 2 * LEASE);
+    // The last renewal of hp2.
+    lab.agents_renew();
+    wait(&mut lab, S);
+    assert_eq!(lab.is(), on(State::Started, "hp2"));
+
+    wait(&mut lab, LEASE + S);
+    assert_eq!(lab.is(), on(State::Fence, "hp2"), "its guard may not have acted yet");
+    wait(&mut lab, S);
+    assert_eq!(lab.is(), on(State::Started, "hp1"));
+}
