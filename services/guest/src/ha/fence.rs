@@ -48,6 +48,7 @@ pub(crate) async fn enforce_lease(guests: Arc<Guests>, shutdown: CancellationTok
         let (mut interval, earlier) = (SLOW_INTERVAL, std::mem::take(&mut faults));
         for (vmid, epoch) in guarded {
             let verdict = verdict_since(lease.as_ref(), vmid, epoch, now);
+            let verdict = if is_stale { defer_to_guard(&guests, vmid, verdict) } else { verdict };
             if !lasts(verdict, SLOW_INTERVAL + PAUSE_AHEAD) {
                 interval = FAST_INTERVAL;
             }
@@ -77,6 +78,15 @@ fn verdict_since(lease: Option<&LocalLease>, vmid: Vmid, epoch: u64, before: Dur
     }
 }
 
+/// The verdict after a failed read. The lease may have been renewed, and a live guard enforces it from its own reads.
+fn defer_to_guard(guests: &Guests, vmid: Vmid, verdict: Verdict) -> Verdict {
+    let directory = guests.guest_run_dir(vmid);
+    let defers = verdict != Verdict::Kill
+        && !RuntimeFiles(&directory).frozen().exists()
+        && guard::is_guarded(&directory);
+    if defers { Verdict::Exempt } else { verdict }
+}
+
 /// Begins a suspension that is due. Returns a cause to kill the guest, and for how long it must persist.
 fn check(guests: &Arc<Guests>, vmid: Vmid, verdict: Verdict) -> Option<(String, Duration)> {
     if verdict == Verdict::Kill {
@@ -101,11 +111,13 @@ fn check(guests: &Arc<Guests>, vmid: Vmid, verdict: Verdict) -> Option<(String, 
         .then(|| ("the suspended VM's guard cannot be replaced".to_owned(), UNGUARDED_MAX))
 }
 
-/// The lease's verdict for a guest; [`Verdict::Exempt`] if it needs no guard.
+/// The lease's verdict for a guest; [`Verdict::Exempt`] if it needs no guard, or is left to its guard.
 pub(super) fn verdict(guests: &Guests, vmid: Vmid) -> Verdict {
     let (epoch, now) = (guard::guard_epoch(&guests.guest_run_dir(vmid)), since_boot());
     epoch.map_or(Verdict::Exempt, |epoch| {
-        verdict_since(super::read_lease(guests).0.as_ref(), vmid, epoch, now)
+        let (lease, is_stale) = super::read_lease(guests);
+        let verdict = verdict_since(lease.as_ref(), vmid, epoch, now);
+        if is_stale { defer_to_guard(guests, vmid, verdict) } else { verdict }
     })
 }
 
@@ -211,6 +223,41 @@ mod tests {
 
         fs::remove_dir(&path).unwrap();
         assert_eq!(verdict(&guests, vmid), Verdict::Kill, "a missing file is a revocation");
+    }
+
+    #[tokio::test]
+    async fn only_an_unreadable_lease_is_left_to_a_live_guard() {
+        let configd = FakeStore::default();
+        let (_root, guests) = guests("hp1", &configd);
+        let vmid = Vmid::try_from(100).unwrap();
+        let (directory, path) = (guests.guest_run_dir(vmid), guests.root.run_dir().join(LocalLease::FILE));
+        let files = RuntimeFiles(&directory);
+        fs::create_dir_all(&directory).unwrap();
+        fs::write(files.guard_epoch(), "1").unwrap();
+        // A guard is identified by the directory on its command line.
+        let mut command = std::process::Command::new("sh");
+        command.args(["-c", "read line"]).arg(&directory).stdin(std::process::Stdio::piped());
+        let mut child = command.spawn().unwrap();
+        fs::write(directory.join("guard.pid"), child.id().to_string()).unwrap();
+        let deadline = since_boot() + Duration::from_secs(30);
+        while !guard::is_guarded(&directory) {
+            assert!(since_boot() < deadline, "the guard is found");
+            tokio::task::yield_now().await;
+        }
+        fs::write(&path, LocalLease { epoch: 1, ..LocalLease::default() }.print()).unwrap();
+        assert_eq!(verdict(&guests, vmid), Verdict::Suspend, "the lease is known to have ended");
+
+        fs::remove_file(&path).unwrap();
+        fs::create_dir(&path).unwrap();
+        assert_eq!(verdict(&guests, vmid), Verdict::Exempt);
+        assert_eq!(defer_to_guard(&guests, vmid, Verdict::Kill), Verdict::Kill);
+        fs::write(files.frozen(), "").unwrap();
+        assert_eq!(verdict(&guests, vmid), Verdict::Suspend, "the guard has frozen the VM");
+
+        fs::remove_file(files.frozen()).unwrap();
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert_eq!(verdict(&guests, vmid), Verdict::Suspend, "the guard is dead");
     }
 
     #[test]
