@@ -4,6 +4,7 @@ use std::fs;
 
 use cluster_tests::{Lab, cli, networks, wait};
 use playground::{Node, shell};
+use quorate_daemon::gateway_listen;
 
 use super::{Fault, agreed, follow_guide, interrupt, reaches, refused, repeat, stays_out};
 
@@ -35,6 +36,8 @@ async fn one_of_two_nodes_has_moved_and_rebooted_and_then_both_move() {
     let Some(lab) = cluster(&["hp1", "hp2"]).await else { return };
     let (first, second) = (lab.node(1), lab.node(2));
     second.kill(None).await.unwrap();
+    // Like an upgraded node, it does not serve a new address by itself, so hp1 cannot reach it after both have moved.
+    fs::remove_file(gateway_listen::marker(second.root())).unwrap();
     move_host(second, &format!("{SUBNET}.12")).await;
     second.start().await.unwrap();
     loses_quorum(first).await;
