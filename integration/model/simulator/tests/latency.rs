@@ -237,6 +237,20 @@ fn a_node_whose_vote_is_needed_stays_beyond_half_a_second() {
     run.pass(30 * SECOND).and_then(|()| run.check_all_kept()).unwrap();
 }
 
+/// The stall is the bound of `simulate --gray` for one slow node, and `had` retries a failed renewal after half a second.
+#[test]
+fn the_lease_outlasts_the_longest_stall_at_any_transit_time() {
+    for count in [2, 3, 5, 8, 32] {
+        let params = Setup::created(count).params;
+        let fast = Pace::fast(&params);
+        for transit in (0..=1000).map(Duration::from_millis) {
+            let stall = fast.detection_worst_case() + transit * 35 + SECOND / 2;
+            let lease = times::lease(fast.stretched(&params, transit).detection_worst_case(), Duration::ZERO);
+            assert!(lease >= times::RENEW + stall + SECOND / 2, "{count} nodes, {transit:?}: {lease:?}");
+        }
+    }
+}
+
 #[test]
 fn distant_nodes_that_return_together_cost_the_others_no_lease() {
     check([(5, 33), (5, 65), (5, 95), (5, 200), (7, 65), (7, 150)], |(count, one_way)| {

@@ -62,6 +62,10 @@ const LINGER_MAX: Duration = Duration::from_millis(5);
 const INSTALL_ROTATIONS: u32 = 7;
 /// Rotations from consensus until the config store accepts writes again.
 const FORMATION_ROTATIONS: u32 = 30;
+/// The most rotations for which a failure delays a write, including those of the write itself.
+const STALL_ROTATIONS: u32 = 35;
+/// What an HA lease has left for a stall beyond twice the detection time: 6 s, less 2 s between renewals and 1 s for retries.
+const LEASE_SLACK: Duration = Duration::from_secs(3);
 
 /// The timers that depend on what the members of a ring have agreed to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -161,11 +165,14 @@ impl Pace {
     /// lost while the new ring forms. The join that names the dead node is delayed by up to `send_join`, and so are
     /// those that answer it.
     ///
-    /// HA leases last for twice this time, so on slow links it is at least half of a whole formation.
+    /// HA leases last for twice this time, so on slow links it is at least half of a whole formation, and long enough for a
+    /// lease to outlast the longest stall.
     #[must_use]
     pub fn detection_worst_case(&self) -> Duration {
         let timers = self.token + self.consensus + self.token_retransmit + self.join + 2 * self.send_join;
-        (timers + self.transit * INSTALL_ROTATIONS).max(self.transit * FORMATION_ROTATIONS / 2)
+        let stall = timers + self.transit * STALL_ROTATIONS;
+        let covered = (self.transit * FORMATION_ROTATIONS).max(stall.saturating_sub(LEASE_SLACK));
+        (timers + self.transit * INSTALL_ROTATIONS).max(covered / 2)
     }
 }
 
@@ -288,6 +295,13 @@ mod tests {
         assert_eq!(in_ms(with(130)), [597, 332, 64, 41, 33]);
         assert!(with(130).detection_worst_case() <= Duration::from_secs(2), "the HA lease stays at 10 s");
         assert_eq!(in_ms(with(60_000)), [1125, 1327, 64, 41, 33]);
+    }
+
+    #[test]
+    fn the_detection_time_grows_with_the_delay() {
+        let with = |ms| Pace::fast(&created(3)).stretched(&created(3), Duration::from_millis(ms));
+        let times = [0, 130, 250, 500, 1000].map(|ms| with(ms).detection_worst_case().as_millis());
+        assert_eq!(times, [636, 1950, 3750, 8212, 17_212]);
     }
 
     #[test]

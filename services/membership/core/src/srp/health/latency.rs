@@ -12,7 +12,8 @@ use super::{
 };
 use crate::srp::{Pace, Ring, State};
 
-/// The longest tolerated round trip. With it, a write takes over a second on every node, and a formation 15 s.
+/// The longest tolerated round trip. With it, a write takes over a second on every node, and a formation 15 s. Two such
+/// nodes add up to the transit time at which the config store's rounds can time out: see `docs/internals/feature-levels.md`.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
 /// A timer may be this late on an idle host.
 const TIMER_SLACK: Duration = Duration::from_millis(2);
