@@ -9,6 +9,7 @@
 
 use std::{
     fs, io,
+    os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
     sync::Arc,
     thread::{self, JoinHandle},
@@ -63,9 +64,30 @@ impl RingIdFile {
     /// Makes the sequence durable: the file holds the old or the new one, never a part.
     ///
     /// # Errors
-    /// Whatever writing, syncing or renaming fails with; the old sequence is then still there.
+    /// Whatever writing, syncing or renaming fails with; the file then still covers the old sequence.
     pub fn store(&self, sequence: u64) -> io::Result<()> {
-        atomic_file::write(&self.path, sequence.to_le_bytes())
+        match atomic_file::write(&self.path, sequence.to_le_bytes()) {
+            // A full disk must not cost the node its vote at the next membership change.
+            Err(error)
+                if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) =>
+            {
+                self.overwrite(sequence).or(Err(error))
+            }
+            result => result,
+        }
+    }
+
+    /// Writes in place, which needs no free block unless the file system is copy-on-write. The 8 bytes are within one
+    /// sector, so the write is atomic.
+    fn overwrite(&self, sequence: u64) -> io::Result<()> {
+        let file = fs::OpenOptions::new().write(true).open(&self.path)?;
+        if file.metadata()?.len() != 8 {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        file.write_all_at(&sequence.to_le_bytes(), 0)?;
+        file.sync_all()?;
+        // The failed replacement may have renamed the file without syncing the directory.
+        atomic_file::sync_parent(&self.path)
     }
 }
 
@@ -138,6 +160,18 @@ mod tests {
         file.store(0x1_0000_0005).expect("writable");
         file.store(0x1_0000_0009).expect("writable");
         assert_eq!(file.load().expect("readable"), 0x1_0000_0009);
+    }
+
+    #[test]
+    fn only_an_intact_file_is_overwritten_in_place() {
+        let (_dir, file) = file();
+        assert_eq!(file.overwrite(5).expect_err("missing").kind(), io::ErrorKind::NotFound);
+        fs::write(file.path(), [1; 9]).expect("writable");
+        assert_eq!(file.overwrite(5).expect_err("damaged").kind(), io::ErrorKind::InvalidData);
+
+        file.store(0x4ff).expect("writable");
+        file.overwrite(0x503).expect("writable");
+        assert_eq!(file.load().expect("readable"), 0x503);
     }
 
     #[tokio::test]

@@ -410,6 +410,8 @@ async fn a_full_disk_refuses_writes_goes_on_reading_and_heals_when_there_is_room
     disk.fill();
     let start = try_to_start(node);
     until_refused(node, &["cfg", "put", "x"], &["STORE_FAILED", "No space left"]).await;
+    // A new ring needs no free space, so the node keeps its vote.
+    wait::quorate_with(&[node], &[1, 2, 3]).await;
     cli::done(node, &["cfg", "get", "corosync.conf"]).await;
     disk.make_room();
     start.await.expect("no panic").expect("the node starts");
