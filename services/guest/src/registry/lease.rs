@@ -19,26 +19,27 @@ use crate::{
 
 /// Interval between attempts to release stale leases.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// Attempts of a transaction that conflicts on the lease file.
-const ATTEMPTS: usize = 4;
+/// Attempts of a transaction that conflicts on the lease file or on the HA resources.
+const ATTEMPTS: usize = 16;
 
 /// Acquires a guest's lease. The same transaction checks the configuration's version, or writes `changed`.
 ///
 /// # Errors
-/// [`Error::LeaseHeld`]; [`Error::LeaseInvalid`]; [`Error::ConfigStore`] without quorum, or if `ha` is outdated.
+/// [`Error::LeaseHeld`]; [`Error::LeaseInvalid`]; [`Error::HaManaged`] if HA has begun to manage the guest since `ha` was read;
+/// [`Error::ConfigStore`] without quorum, or if `ha` is outdated for a managed guest, whose start the agent retries.
 pub(crate) async fn acquire(
     guests: &Guests,
     vmid: Vmid,
     loaded: &LoadedConfig,
     changed: Option<String>,
-    ha: HaState,
+    mut ha: HaState,
 ) -> Result<(), Error> {
-    ha::withdraw_guard_claim(guests, vmid, ha).await?;
     guests.store.ensure_dir(lease::DIRECTORY).await?;
     let path = lease::path(vmid);
     let mut attempt = 0;
     loop {
         attempt += 1;
+        ha::withdraw_guard_claim(guests, vmid, ha).await?;
         let (held, version) = holder(guests, vmid).await?;
         if let Some(node) = held.filter(|node| *node != guests.node) {
             return Err(Error::LeaseHeld { vmid: vmid.get(), node });
@@ -55,7 +56,13 @@ pub(crate) async fn acquire(
         transaction.check(paths::HA_RESOURCES, ha.version);
         match guests.store.transact(transaction).await {
             Ok(_) => return Ok(()),
-            Err(error) if attempt < ATTEMPTS && is_lease_conflict(&error) => {}
+            Err(error) if attempt < ATTEMPTS && is_conflict_on(&error, &path) => {}
+            // The change may concern only other guests.
+            Err(error)
+                if attempt < ATTEMPTS && !ha.is_managed && is_conflict_on(&error, paths::HA_RESOURCES) =>
+            {
+                ha = ha::check_ha(guests, vmid, false).await?;
+            }
             Err(error) => return Err(error.into()),
         }
     }
@@ -78,12 +85,11 @@ pub(crate) async fn restore(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
     Ok(guests.store.compare_and_swap(&lease::path(vmid), ours.print(), 0).await.map(drop)?)
 }
 
-/// Whether the conflict is on the lease, not on the configuration.
-fn is_lease_conflict(error: &quorate_client::Error) -> bool {
+/// Whether a transaction was rejected because this file was created, changed or deleted since it was read.
+fn is_conflict_on(error: &quorate_client::Error, path: &str) -> bool {
     let info = quorate_daemon::status::reason(error.status());
-    // The lease is the second operation of the transaction.
-    error.is_version_mismatch()
-        && info.is_some_and(|info| info.metadata.get("index").is_some_and(|index| index == "1"))
+    error.is_conflict()
+        && info.is_some_and(|info| info.metadata.get("path").is_some_and(|found| found == path))
 }
 
 /// Whether a node is a member of the ring.
@@ -192,6 +198,42 @@ mod tests {
         assert_eq!(configd.text("priv/lease/100").unwrap(), "node: hp2\n");
         configd.remove("priv/lease/100");
         acquire(&guests, vmid, &loaded, None, ha).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_concurrent_change_of_the_ha_resources_stops_only_the_start_of_the_added_guest() {
+        let configd = FakeStore::default();
+        configd.put("nodes/hp1/qemu-server/100.conf", "memory: 16\n");
+        let (_root, guests) = guests("hp1", &configd);
+        let vmid = Vmid::try_from(100).unwrap();
+        let loaded = guests.load_config(vmid).await.unwrap();
+        let ha = check_ha(&guests, vmid, false).await.unwrap();
+
+        configd.put(paths::HA_RESOURCES, "vm: 100\n");
+        assert!(matches!(acquire(&guests, vmid, &loaded, None, ha).await, Err(Error::HaManaged(100))));
+        assert_eq!(configd.text("priv/lease/100"), None);
+
+        configd.put(paths::HA_RESOURCES, "vm: 101\n");
+        acquire(&guests, vmid, &loaded, None, ha).await.unwrap();
+        assert_eq!(holder(&guests, vmid).await.unwrap().0.as_deref(), Some("hp1"));
+    }
+
+    #[test]
+    fn a_file_that_was_created_or_deleted_is_a_conflict_too() {
+        use quorate_types::Reason;
+        use tonic::Code;
+
+        for (code, reason, expected) in [
+            (Code::Aborted, Reason::VersionMismatch, true),
+            (Code::AlreadyExists, Reason::AlreadyExists, true),
+            (Code::NotFound, Reason::NotFound, true),
+            (Code::ResourceExhausted, Reason::TreeFull, false),
+        ] {
+            let status = quorate_daemon::status::error(code, reason, "rejected", [("path", "a")]);
+            let error = quorate_client::Error::from(status);
+            assert_eq!(is_conflict_on(&error, "a"), expected, "{code:?}");
+            assert!(!is_conflict_on(&error, "b"), "{code:?}");
+        }
     }
 
     #[tokio::test]
