@@ -258,7 +258,7 @@ impl Sessions {
                     let _ = self.refresh().await;
                     return Ok(updated);
                 }
-                Err(error) if error.is_version_mismatch() && attempts < ATTEMPTS => {}
+                Err(error) if error.is_conflict() && attempts < ATTEMPTS => {}
                 Err(error) => return Err(error.into()),
             }
         }

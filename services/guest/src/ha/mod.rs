@@ -119,7 +119,7 @@ pub(crate) async fn withdraw_guard_claim(guests: &Guests, vmid: Vmid, ha: HaStat
         // Managers take the write for a renewal, so it must include the exemptions that a merge has discarded.
         agent.guarded = &agent.guarded - &local_lease(guests).exempt;
         match guests.store.compare_and_swap(&path, ha_status::print(&agent), file.version).await {
-            Err(error) if error.is_version_mismatch() && attempt < ATTEMPTS => {}
+            Err(error) if error.is_conflict() && attempt < ATTEMPTS => {}
             written => return Ok(written.map(drop)?),
         }
     }

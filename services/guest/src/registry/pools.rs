@@ -69,7 +69,7 @@ impl Guests {
                 transaction.put(USER_CFG, users.print(), Some(version));
             }
             let Err(error) = self.store.transact(transaction).await else { return Ok(()) };
-            if !error.is_version_mismatch() {
+            if !error.is_conflict() {
                 return Err(error.into());
             }
             let tried = version;
