@@ -49,6 +49,7 @@ pub async fn cluster_with_shared_storage(storage: &str) -> Lab {
         symlink(disks(3), disks(number)).expect("no disks yet");
     }
     cli::put(lab.node(3), "storage.cfg", storage).await;
+    lab.settled(&lab.all()).await;
     lab
 }
 

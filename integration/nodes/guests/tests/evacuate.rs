@@ -87,6 +87,7 @@ async fn a_node_is_emptied_and_removed_with_two_commands() {
     let path = "nodes/hp3/qemu-server/102.conf";
     let conf = cli::done(third, &["cfg", "get", path]).await;
     cli::put(third, path, &format!("lock: backup\n{conf}")).await;
+    cluster_tests::replicas::same(&[first, third]).await;
 
     let dry = cli::pvecm(first, &["evacuate", "hp3", "--dry-run"]).await;
     assert!(

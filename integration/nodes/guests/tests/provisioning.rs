@@ -235,6 +235,7 @@ async fn linked_and_full_clones_of_a_template_run_on_any_node() {
     qm_line(node, "clone 900 901 --full --storage nas --format qcow2").await;
     qm_line(node, "set 901 --template 1").await;
     qm_line(other, "clone 901 121 --target hp2").await;
+    cluster_tests::replicas::same(&[node, other]).await;
     assert!(setting(other, "121", "virtio0").await.starts_with("nas:901/base-901-disk-0.qcow2/121/"));
     refused_line(node, "destroy 901", "VOLUME_REFERENCED").await;
     assert!(!qm(node, &["clone", "900", "122", "--target", "nowhere"]).await.ok);
