@@ -8,6 +8,8 @@ use playground::{Node, shell};
 use test_support::host::Reservation;
 
 const MIB: usize = 1 << 20;
+/// The data of the guest whose migrations are measured. Each takes longer than the window of the reported rate.
+const DATA_MIB: usize = 48;
 
 /// A guest, off, whose only disk has so many MiB that are no holes.
 async fn guest_with_data(node: &Node, vmid: &str, mib: usize) {
@@ -24,15 +26,23 @@ fn numbers(out: &str, name: &str) -> Vec<f64> {
     values.filter_map(|rest| rest.split([',', '}']).next()?.parse().ok()).collect()
 }
 
-/// Moves a guest, and checks that so many KiB were sent in a second: within 5 %.
-async fn limited(from: &Node, to: &Node, kib: f64, more: &[&str]) {
-    let arguments: Vec<&str> =
-        ["migrate", "-o", "json", "100", to.name()].into_iter().chain(more.iter().copied()).collect();
-    let out = done(from, &arguments).await;
-    // The first look is one at the beginning.
-    let rates = numbers(&out, "bytes_per_second");
-    let rate = rates.last().copied().unwrap_or_default() / 1024.0;
-    assert!((0.95..=1.05).contains(&(rate / kib)), "{rate} KiB/s instead of {kib}: {out}");
+/// Migrates the guest between two nodes, of which the first has it before and after the call. No migration may be more than
+/// 5% faster than `kib` per second, and one must report that rate within 5%: a stalled host only makes a migration slower.
+async fn limited(nodes: &mut [&Node; 2], kib: f64, more: &[&str]) {
+    let (data, limit, mut outputs) = ((DATA_MIB * MIB) as f64, kib * 1024.0, String::new());
+    for _ in 0..5 {
+        let out = done(nodes[0], &[&["migrate", "-o", "json", "100", nodes[1].name()], more].concat()).await;
+        nodes.reverse();
+        let seconds = numbers(&out, "duration_ms")[0] / 1000.0;
+        assert!(data / seconds <= 1.05 * limit, "faster than {kib} KiB/s: {out}");
+        // The first rates include what fills the buffers.
+        let mut reports = numbers(&out, "disk_done").into_iter().zip(numbers(&out, "bytes_per_second"));
+        if reports.any(|(sent, rate)| sent >= data / 2.0 && (0.95..=1.05).contains(&(rate / limit))) {
+            return;
+        }
+        outputs.push_str(&out);
+    }
+    panic!("no migration ran at {kib} KiB/s: {outputs}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -42,23 +52,25 @@ async fn a_limit_holds_for_all_that_is_sent_wherever_it_is_set() {
     }
     let _alone = Reservation::exclusive();
     let lab = Lab::cluster(2).await;
-    let (first, second) = (lab.node(1), lab.node(2));
-    // Each takes some seconds more than the rate is measured over.
-    guest_with_data(first, "100", 48).await;
-    limited(first, second, 8192.0, &["--bwlimit", "8192"]).await;
+    let first = lab.node(1);
+    let mut nodes = [first, lab.node(2)];
+    guest_with_data(first, "100", DATA_MIB).await;
+    limited(&mut nodes, 8192.0, &["--bwlimit", "8192"]).await;
 
     let put = ["cfg", "put", "datacenter.cfg"];
     let said = shell::run(first, &put, "bwlimit: default=1,migration=9216\n").await;
     assert_eq!(said.code, Some(0), "{}", said.err);
-    limited(second, first, 9216.0, &[]).await;
+    lab.settled(&lab.all()).await;
+    limited(&mut nodes, 9216.0, &[]).await;
 
     let storages = "dir: local\n\tpath /var/lib/vz\n\tcontent images\n\tbwlimit migration=6144\n";
     let said = shell::run(first, &["cfg", "put", "storage.cfg"], storages).await;
     assert_eq!(said.code, Some(0), "{}", said.err);
-    done(first, &["start", "100"]).await;
-    counted(first, "100", 5).await;
-    limited(first, second, 6144.0, &["--online", "--with-local-disks"]).await;
-    counted(second, "100", 5).await;
+    lab.settled(&lab.all()).await;
+    done(nodes[0], &["start", "100"]).await;
+    counted(nodes[0], "100", 5).await;
+    limited(&mut nodes, 6144.0, &["--online", "--with-local-disks"]).await;
+    counted(nodes[0], "100", 5).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -71,7 +83,8 @@ async fn a_migration_is_followed_from_any_node_also_after_its_daemon_was_out_of_
     refused(third, &["migrate-watch", "100"], "MIGRATION_UNKNOWN").await;
     guest_with_data(first, "100", 24).await;
 
-    let arguments = ["migrate", "100", "hp2", "--bwlimit", "6144"];
+    // The copy takes 16 s, in which the watch must begin.
+    let arguments = ["migrate", "100", "hp2", "--bwlimit", "1536"];
     let strike = async {
         wait::until("the disk is on its way", async || {
             let listed = done(third, &["migrations"]).await;

@@ -160,6 +160,26 @@ fn a_slow_copy_that_gains_goes_on_although_what_is_left_grew_at_first() {
 }
 
 #[test]
+fn the_final_flush_of_the_target_does_not_lower_the_rate() {
+    let now = Instant::now();
+    let mut migration = Migration::new(now, Plan { online: false, ..plan(1) }, Timings::default());
+    for (second, input) in [
+        (0, Input::Prepared(Ok(Ready::default()))),
+        (1, Input::Copying { done: 1000, total: 2000, storing: false }),
+        (2, Input::Copying { done: 2000, total: 2000, storing: true }),
+        (4, Input::Copied(Ok(()))),
+        (5, Input::RecordWritten(State::Switching, Ok(()))),
+    ] {
+        migration.handle_input(now + Duration::from_secs(second), input);
+    }
+    let last = outputs(&mut migration).into_iter().rev().find_map(|output| match output {
+        Output::Progress(progress) => Some((progress.state, progress.per_second)),
+        _ => None,
+    });
+    assert_eq!(last, Some((State::Switching, 1000)));
+}
+
+#[test]
 fn qemu_is_not_asked_how_far_it_is_before_it_has_begun() {
     let now = Instant::now();
     let mut migration = under_way(now, 0);

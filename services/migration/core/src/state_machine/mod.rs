@@ -540,7 +540,10 @@ impl Migration {
     }
 
     fn report_progress(&mut self) {
-        self.meter.sample(self.now, self.ram.transferred + self.disk_done);
+        // The target's final flush, the commit and the rollback are not transfer time.
+        if matches!(self.state(), State::Preparing | State::Mirroring | State::Precopy) {
+            self.meter.sample(self.now, self.ram.transferred + self.disk_done);
+        }
         let left = self.ram.remaining + self.disk_total.saturating_sub(self.disk_done);
         let progress = Progress {
             state: self.state(),
