@@ -17,7 +17,11 @@ pub mod moves;
 pub mod process;
 pub mod wire;
 
-use std::{fs, os::unix::fs::symlink, process::Stdio};
+use std::{
+    fs,
+    os::unix::fs::{FileExt as _, symlink},
+    process::Stdio,
+};
 
 use cluster_tests::{Lab, cli, wait};
 pub use playground::counter::{counts_in, printed};
@@ -113,6 +117,14 @@ pub async fn create(node: &Node, vmid: &str, more: &[&str]) {
         ["create", vmid].into_iter().chain(MACHINE).chain(more.iter().copied()).collect();
     done(node, &arguments).await;
     counter::install(node, vmid).expect("the disk was made, and can be written");
+}
+
+/// Makes a stopped guest that counts fill 8 MiB of its memory when it boots, which a bandwidth limit then applies to.
+pub fn fill_memory(node: &Node, vmid: &str) {
+    let path = node.root().as_path().join(format!("var/lib/vz/images/{vmid}/vm-{vmid}-disk-0.raw"));
+    let disk = fs::OpenOptions::new().write(true).open(path).expect("the guest has a disk");
+    // `p_pages` in data/guest.S.
+    disk.write_all_at(&2048_u32.to_le_bytes(), 8).expect("the disk is writable");
 }
 
 /// Runs `qm` with a command line whose words are separated by white space. It must succeed; returns its standard output.

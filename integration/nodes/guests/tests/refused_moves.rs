@@ -7,9 +7,10 @@ use std::{
 };
 
 use cluster_tests::{Lab, cli, wait};
-use guest_tests::{counted, create, done, has_qemu, pid, qm, refused};
+use guest_tests::{counted, create, done, fill_memory, has_qemu, pid, qm, qmp, refused};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use playground::Node;
+use serde_json::json;
 
 const MIB: usize = 1 << 20;
 
@@ -34,6 +35,7 @@ async fn what_stands_in_the_way_of_a_migration_is_named_and_the_guest_runs_on() 
     let lab = Lab::cluster(3).await;
     let (first, third) = (lab.node(1), lab.node(3));
     create(first, "100", &[]).await;
+    fill_memory(first, "100");
     done(first, &["start", "100"]).await;
     counted(first, "100", 2).await;
     let process = pid(first, "100").await;
@@ -68,7 +70,7 @@ async fn what_stands_in_the_way_of_a_migration_is_named_and_the_guest_runs_on() 
     assert!(why.contains("remains on the source node"), "{why}");
 
     third.kill(None).await.expect("it runs");
-    wait::quorate_with(&[first], &[1, 2]).await;
+    lab.settled(&[first, lab.node(2)]).await;
     let why = refused(first, &online("hp3", &[]), "PREFLIGHT_FAILED").await;
     assert!(why.contains("node 'hp3' is unreachable for migration: it is offline"), "{why}");
     is_unharmed(first, process).await;
@@ -235,7 +237,7 @@ async fn a_target_whose_disk_is_full_midway_gives_back_all_of_it_and_the_guest_s
             counted(first, "100", 2).await;
         }
         let process = pid(first, "100").await;
-        let arguments = ["migrate", "100", "hp2", "--bwlimit", "2000", "--online", "--with-local-disks"];
+        let arguments = ["migrate", "100", "hp2", "--bwlimit", "1000", "--online", "--with-local-disks"];
         let strike = async {
             wait::until("the disk is on its way", async || {
                 let there = fs::read_dir(storage.join("images/100")).into_iter().flatten().flatten();
@@ -276,11 +278,19 @@ async fn a_guest_that_changes_its_memory_faster_than_it_can_be_sent_is_given_up_
     create(first, "100", &[]).await;
     done(first, &["set", "100", "--memory", "32"]).await;
     let guest = OpenOptions::new().write(true).open(disk(first)).expect("a disk");
-    // It fills 16 MiB and writes to all of it without a pause: see the parameters in data/guest.S.
-    guest.write_all_at(&[4096_u32, u32::MAX].map(u32::to_le_bytes).concat(), 8).expect("written");
+    // It fills 12 MiB and writes to all of it without a pause: see the parameters in data/guest.S.
+    guest.write_all_at(&[3072_u32, u32::MAX].map(u32::to_le_bytes).concat(), 8).expect("written");
     done(first, &["start", "100"]).await;
     counted(first, "100", 2).await;
     let process = pid(first, "100").await;
+    // Each pass takes 3 s, and a downtime of 2 s is the most. With 1% of a busy host's CPU the guest would converge, so
+    // auto-converge ends at its first step.
+    qmp(first, "100", "migrate-set-parameters", json!({ "max-cpu-throttle": 30 })).await;
+    // QEMU would take the burst after a stall for the link's rate. This parameter exists since QEMU 8.2.
+    let rate = "avail-switchover-bandwidth";
+    if qmp(first, "100", "query-migrate-parameters", json!({})).await.get(rate).is_some() {
+        qmp(first, "100", "migrate-set-parameters", json!({ rate: 4_096_000 })).await;
+    }
 
     let arguments = ["migrate", "100", "hp2", "--online", "--with-local-disks", "--bwlimit", "4000"];
     let why = refused(first, &arguments, "NOT_CONVERGING").await;
