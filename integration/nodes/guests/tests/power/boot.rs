@@ -90,17 +90,19 @@ async fn guests_that_are_stopped_while_their_node_waits_for_another_stay_stopped
     if !has_qemu() {
         return;
     }
-    let lab = Lab::cluster(3).await;
-    let (node, absent) = (lab.node(1), lab.node(3));
+    // Without the other node's vote, the wait has no timeout.
+    let lab = Lab::cluster(2).await;
+    let (node, absent) = (lab.node(1), lab.node(2));
     for vmid in 100..=102 {
         sh(node, &format!("qm create {vmid} --memory 16 --vga none --kvm 0 --onboot 1")).await;
     }
     cut_power(&[node, absent]).await;
     node.start().await.expect("the node boots");
-    lab.settled(&[node, lab.node(2)]).await;
+    status_is(node, "102", "stopped").await;
     sh(node, "pvenode stopall --vms 100 --timeout 1").await;
     sh(node, "qm stop 101").await;
 
+    assert_eq!(status(node, "102").await, "stopped", "the node still waits");
     absent.start().await.expect("the node boots");
     status_is(node, "102", "running").await;
     assert_eq!([status(node, "100").await, status(node, "101").await], ["stopped"; 2]);
