@@ -111,6 +111,7 @@ async fn only_an_explicit_lifetime_ends_an_override_under_ha_guests() {
     wait::votes_until(node, "hp1 is alone", |votes| votes.total_votes == 1).await;
 
     assert!(json(node, "expected 1").await["expires"].is_string());
+    lab.settled(&[node]).await;
     ha(node, &["set", "100", "--state", "started"]).await;
     wait::votes_until(node, "the override has no expiry", |votes| {
         votes.expected_override.as_ref().is_some_and(|it| it.expires.is_none())

@@ -39,8 +39,10 @@ async fn a_node_is_emptied_and_removed_with_two_commands() {
     let lab = Lab::cluster(3).await;
     let [first, second, third] = [1, 2, 3].map(|number| lab.node(number));
     create(third, "100", &[]).await;
+    guest_tests::fill_memory(third, "100");
     done(third, &["start", "100"]).await;
     counted(third, "100", 3).await;
+    lab.settled(&lab.all()).await;
 
     // A cancelled migration is not retried with the next node.
     let slow = ["evacuate", "hp3", "--bwlimit", "50"];
@@ -87,6 +89,7 @@ async fn a_node_is_emptied_and_removed_with_two_commands() {
     let path = "nodes/hp3/qemu-server/102.conf";
     let conf = cli::done(third, &["cfg", "get", path]).await;
     cli::put(third, path, &format!("lock: backup\n{conf}")).await;
+    lab.settled(&lab.all()).await;
     cluster_tests::replicas::same(&[first, third]).await;
 
     let dry = cli::pvecm(first, &["evacuate", "hp3", "--dry-run"]).await;
@@ -106,6 +109,7 @@ async fn a_node_is_emptied_and_removed_with_two_commands() {
 
     done(third, &["unlock", "102"]).await;
     create(third, "103", &[]).await;
+    lab.settled(&lab.all()).await;
     // The caller is killed during the first migration; the second one still takes place.
     let serial = ["evacuate", "hp3", "--max-parallel", "1"];
     started(first, &serial).await.kill().await.unwrap();
@@ -122,6 +126,6 @@ async fn a_node_is_emptied_and_removed_with_two_commands() {
     counted(runs, "100", 3).await;
 
     third.stop().await.expect("it runs");
-    wait::quorate_with(&[first, second], &[1, 2]).await;
+    lab.settled(&[first, second]).await;
     cli::done(first, &["delnode", "hp3"]).await;
 }

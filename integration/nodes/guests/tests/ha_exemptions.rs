@@ -65,11 +65,7 @@ async fn protect(node: &Node) -> i32 {
     done(node, &["start", "100"]).await;
     ha(node, &["add", "100"]).await;
     shows(node, &[&format!("vm:100 ({}, started)", node.name())]).await;
-    assert!(
-        cli::done(node, &["cfg", "get", &format!("nodes/{}/lrm_status", node.name())])
-            .await
-            .contains("[\"vm:100\"]")
-    );
+    crate::strays::prints(node, &format!("cfg get nodes/{}/lrm_status", node.name()), "[\"vm:100\"]").await;
     pid(node, "100").await
 }
 
@@ -119,6 +115,7 @@ async fn neither_a_stopped_had_nor_a_loss_of_quorum_while_disarmed_interrupts_a_
     shows(other, &["vm:100 (hp3, freeze)", "had is stopped on its node"]).await;
     qm_line(node, &format!("create 101 {SMALL}")).await;
     done(node, &["start", "101"]).await;
+    lab.settled(&lab.all()).await;
     ha(other, &["add", "101"]).await;
     // Two seconds, in which guestd checks its guards.
     counted(node, "100", 18).await;
@@ -133,6 +130,7 @@ async fn neither_a_stopped_had_nor_a_loss_of_quorum_while_disarmed_interrupts_a_
     shows(other, &["vm:100 (hp3, started)"]).await;
 
     ha(other, &["crm-command", "disarm-ha", "freeze"]).await;
+    lab.settled(&lab.all()).await;
     let said =
         run(node, "pvesh", &["create", "/nodes/hp3/qemu/100/status/shutdown", "--forceStop", "1"]).await;
     assert!(!said.ok && format!("{said:?}").contains("HA is disarmed"), "{said:?}");

@@ -26,6 +26,7 @@ async fn run_on(lab: &Lab, nodes: [usize; 2]) {
     for (vmid, node) in ["100", "101"].into_iter().zip(nodes) {
         status_is(lab.node(node), vmid, "running").await;
     }
+    lab.settled(&lab.all()).await;
 }
 
 /// The reply of the REST API about a guest's possible migrations.

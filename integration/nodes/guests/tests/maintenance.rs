@@ -46,6 +46,7 @@ async fn a_node_is_drained_across_crashes_and_gets_its_guests_back() {
     for vmid in ["100", "101"] {
         create(first, vmid, &[]).await;
     }
+    guest_tests::fill_memory(first, "100");
     qm_line(
         first,
         "create 102 --memory 16 --vga none --kvm 0 --virtio0 own:0.01 --onboot 1 --startup down=1",
@@ -55,6 +56,7 @@ async fn a_node_is_drained_across_crashes_and_gets_its_guests_back() {
         done(first, &["start", vmid]).await;
     }
     counted(first, "100", 3).await;
+    lab.settled(&lab.all()).await;
 
     let error = run_refused(second, "pvecm", &["maintenance", "enable", "hp1"], "PLAN_INFEASIBLE").await;
     assert!(error.contains("guest 102 fits nowhere") && error.contains("storage 'own'"), "{error}");
@@ -69,8 +71,8 @@ async fn a_node_is_drained_across_crashes_and_gets_its_guests_back() {
     assert!(error.contains("guest 102 fits nowhere"), "{error}");
     assert_eq!(pvecm(second, "maintenance status").await, "no node is in maintenance\n");
 
-    // The daemon that drives the drain dies during the migration.
-    cli::put(first, "datacenter.cfg", "bwlimit: migration=4000\n").await;
+    // The daemon that drives the drain dies during the migration, which takes over 10 s.
+    cli::put(first, "datacenter.cfg", "bwlimit: migration=800\n").await;
     pvecm(third, "maintenance enable hp1 --unplaced shutdown --no-wait").await;
     wait::until("the guest is being copied", async || {
         let listed = done(first, &["migrations"]).await;
@@ -97,7 +99,11 @@ async fn a_node_is_drained_across_crashes_and_gets_its_guests_back() {
     })
     .await;
     assert_eq!(status(first, "102").await, "stopped");
-    assert!(ha(second, &["status"]).await.contains("lrm hp1 (maintenance mode"));
+    wait::until("the agent of hp1 reports its mode", async || {
+        let status = ha(second, &["status"]).await;
+        if status.contains("lrm hp1 (maintenance mode") { Ok(()) } else { Err(status) }
+    })
+    .await;
     assert!(cli::pvecm(second, &["doctor", "-o", "json"]).await.out.contains("MAINTENANCE_ENABLED"));
     run_refused(second, "pvecm", &["rebalance", "--apply"], "REBALANCE_UNAVAILABLE").await;
 

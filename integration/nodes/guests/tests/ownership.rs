@@ -24,10 +24,13 @@ async fn power_failure(lab: &Lab) {
     }
 }
 
-async fn move_config(node: &Node, from: &str, to: &str) {
+/// Moves the configuration on the first of `nodes`, and waits until all of them see that.
+async fn move_config(nodes: &[&Node], from: &str, to: &str) {
+    let node = nodes[0];
     cli::done(node, &["cfg", "mkdir", "-p", &format!("nodes/{to}/qemu-server")]).await;
     let path = |node: &str| format!("nodes/{node}/qemu-server/100.conf");
     cli::done(node, &["cfg", "mv", &path(from), &path(to)]).await;
+    cluster_tests::replicas::same(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -106,30 +109,31 @@ async fn a_guest_whose_configuration_was_moved_starts_only_where_it_cannot_run_t
     let lab = Lab::cluster(3).await;
     let (here, there) = (lab.node(1), lab.node(3));
     create(there, "100", &[]).await;
+    lab.settled(&lab.all()).await;
     // Typed at any node, it starts where it belongs.
     done(here, &["start", "100"]).await;
     assert!(done(there, &["list"]).await.contains("running") && done(here, &["list"]).await.is_empty());
-    move_config(here, "hp3", "hp1").await;
+    move_config(&lab.all(), "hp3", "hp1").await;
     refused(here, &["start", "100"], "LEASE_HELD").await;
     refused(here, &["start", "100", "--node-is-off", "hp3"], "NODE_PRESENT").await;
-    move_config(here, "hp1", "hp3").await;
+    move_config(&lab.all(), "hp1", "hp3").await;
     done(there, &["stop", "100"]).await;
 
     // Given back with its end: now it may start elsewhere at once, if its disk is there.
-    move_config(here, "hp3", "hp1").await;
+    move_config(&lab.all(), "hp3", "hp1").await;
     let missing = qm(here, &["start", "100"]).await;
     assert!(missing.err.starts_with("error[VOLUME_UNKNOWN]"), "{missing:?}");
-    move_config(here, "hp1", "hp3").await;
+    move_config(&lab.all(), "hp1", "hp3").await;
     done(there, &["start", "100"]).await;
 
     // The power of the owner fails: its lease stays until an operator says that it is off.
     let from = there.root().as_path().join("var/lib/vz/images/100");
     let to = here.root().as_path().join("var/lib/vz/images/100");
     there.kill(None).await.expect("the node runs");
-    wait::quorate_with(&[here], &[1, 2]).await;
+    lab.settled(&[here, lab.node(2)]).await;
     std::fs::create_dir_all(&to).expect("a directory");
     std::fs::copy(from.join("vm-100-disk-0.raw"), to.join("vm-100-disk-0.raw")).expect("a copy");
-    move_config(here, "hp3", "hp1").await;
+    move_config(&[here], "hp3", "hp1").await;
     let held = refused(here, &["start", "100"], "LEASE_HELD").await;
     assert!(held.contains("--node-is-off hp3"), "{held}");
     done(here, &["start", "100", "--node-is-off", "hp3"]).await;

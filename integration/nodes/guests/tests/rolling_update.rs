@@ -187,6 +187,7 @@ async fn update_under_load(kill_coordinator: bool) {
     })
     .await;
     done(viewer, &["unlock", "190"]).await;
+    lab.settled(&lab.all()).await;
 
     let (calling, began) = (client.keep_calling(), Instant::now());
     let mut rebooted = Vec::new();
