@@ -6,14 +6,14 @@
 //!
 //! RocksDB reads its write-ahead log up to the first bad record. That is right for a batch that a power failure tore, and
 //! loses acknowledged ones if the record went bad later; none of its modes of recovery tells the two apart. So after each
-//! sync the file `SYNCED` notes how far the store has come. It is never synced itself: it may lag, but is never ahead, and
-//! a store that has less than it says is damaged.
+//! sync the file `SYNCED` notes how far the store has come. It is synced in the background: it may lag, but is never
+//! ahead, and a store that has less than it says is damaged.
 
 mod format;
+mod marker;
 
 use std::{
-    fs::{self, File},
-    os::unix::fs::FileExt as _,
+    fs,
     path::{Path, PathBuf},
 };
 
@@ -26,6 +26,8 @@ use rocksdb::{
     ColumnFamily, ColumnFamilyDescriptor, DB, DBRecoveryMode, Direction, ErrorKind, IteratorMode, Options,
     ReadOptions, WriteBatch, WriteOptions,
 };
+
+use self::marker::Marker;
 
 /// Memory for writes that are not yet in a table file, per column family: the tree is small.
 const WRITE_BUFFER_BYTES: usize = 4 << 20;
@@ -165,7 +167,7 @@ pub struct Store {
     db: DB,
     path: PathBuf,
     /// The file [`SYNCED`], if it can be written.
-    synced: Option<File>,
+    synced: Option<Marker>,
 }
 
 impl Store {
@@ -192,7 +194,7 @@ impl Store {
         options.set_max_background_jobs(2);
         let db = DB::open_cf_descriptors(&options, path, families())
             .map_err(|source| StoreError::open(path, source))?;
-        let synced = File::options().write(true).create(true).truncate(false).open(path.join(SYNCED));
+        let synced = Marker::open(path);
         let synced =
             synced.inspect_err(|error| tracing::warn!(%error, "cannot open the SYNCED marker file")).ok();
         Self { db, path: path.to_owned(), synced }.checked(last_synced(path))
@@ -356,10 +358,8 @@ impl Store {
         self.db
             .write_opt(writes, &options)
             .map_err(|source| StoreError::Write { path: self.path.clone(), source })?;
-        if let Some(file) = &self.synced {
-            let number = self.db.latest_sequence_number();
-            // The batch is durable all the same, and the note may lag.
-            let _ = file.write_all_at([number, !number].map(u64::to_le_bytes).as_flattened(), 0);
+        if let Some(marker) = &self.synced {
+            marker.write(self.db.latest_sequence_number());
         }
         Ok(())
     }
@@ -521,7 +521,11 @@ mod tests {
         Settings,
     };
     use quorate_types::NodeId;
-    use std::time::{Duration, Instant};
+    use std::{
+        fs::File,
+        os::unix::fs::FileExt as _,
+        time::{Duration, Instant},
+    };
 
     use super::*;
 
