@@ -13,7 +13,7 @@ use quorate_proto::{
 };
 use quorate_types::Reason;
 
-use super::Floating;
+use super::{Floating, session};
 use crate::{
     LocalNode,
     error::{Context as _, Result},
@@ -63,6 +63,8 @@ pub(super) async fn status(floating: &Floating) -> Result<GetFloatingAddressResp
             "this node has no quorum; a quorate partition may hold the address"
         } else if response.nodes.iter().any(|node| node.reason == BLOCKED) {
             BLOCKED
+        } else if session::awaits_store(node, &votes).await {
+            "the config store is read-only, and the QDevice may also vote for another partition; see 'pvecm doctor'"
         } else if response.nodes.iter().all(|node| node.state() == State::Ineligible) {
             "no node can take the address"
         } else {
@@ -118,8 +120,12 @@ async fn failover_time(node: &LocalNode, votes: &QuorumStatus) -> Option<Duratio
         detection + WAIT
     } else if left + arbiter >= votes.quorum.into() {
         // The QNetd server drops a silent node after 1.2 times the timeout.
-        let timeout = node.cluster_conf().await?.quorum.device?.timeout;
-        detection + Duration::from_millis(timeout.into()) * 6 / 5 + WAIT
+        let timeout = Duration::from_millis(node.cluster_conf().await?.quorum.device?.timeout.into());
+        // The store confirms the vote of `lms` for a quarter heartbeat, or for two if a node was absent already.
+        let is_whole = votes.nodes.iter().all(|it| it.state() == quorum_node::State::Member);
+        let confirmation = timeout * if is_whole { 1 } else { 8 } / 5 + RENEWAL;
+        let wait = if session::can_vote_twice(votes) { WAIT.max(confirmation) } else { WAIT };
+        detection + timeout * 6 / 5 + wait
     } else {
         return None;
     };

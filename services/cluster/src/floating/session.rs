@@ -16,6 +16,7 @@ use quorate_daemon::{
 };
 use quorate_formats::floating_address::FloatingAddress;
 use quorate_proto::{
+    config::v1::get_status_response::State as StoreState,
     membership::v1::{
         Delivery, GroupEvent, GroupRequest,
         group_event::Event,
@@ -49,6 +50,8 @@ const ANNOUNCEMENTS: [u64; 5] = [300, 700, 2000, 5000, 30_000];
 const PENALTY: Duration = Duration::from_secs(10);
 /// How long a stopping node waits until the others have its release and handover.
 const FAREWELL: Duration = Duration::from_secs(1);
+/// How long a hung configd may delay a renewal.
+const STORE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Runs one session for each choice of addresses and interface, until the shutdown.
 pub(super) async fn run_all(floating: &Floating, mut settings: watch::Receiver<Setting>) {
@@ -130,7 +133,7 @@ struct Session<'a> {
     is_overridden: bool,
     group: Option<mpsc::Sender<GroupRequest>>,
     last_sent: Option<Message>,
-    queries: JoinSet<(u64, Option<QuorumStatus>)>,
+    queries: JoinSet<(u64, Option<QuorumStatus>, Quorum)>,
     /// The addresses that the kernel may have.
     installed: Vec<Placement>,
     held_since: Option<u64>,
@@ -155,13 +158,13 @@ impl Session<'_> {
                     }
                     FromGroup::Input(input) => input,
                 },
-                Some(Ok((attempt, status))) = self.queries.join_next() => {
+                Some(Ok((attempt, status, quorum))) = self.queries.join_next() => {
                     // The node has joined another cluster.
                     if status.as_ref().is_some_and(|status| ![0, self.id].contains(&status.node_id)) {
                         break;
                     }
                     self.is_overridden = status.as_ref().is_some_and(|it| it.expected_override.is_some());
-                    Input::Quorum { attempt, quorum: status.as_ref().map(quorum).unwrap_or_default() }
+                    Input::Quorum { attempt, quorum }
                 }
                 _ = self.assessments.changed() => Input::Tick,
                 () = sleep(self.lease.next_tick(now).saturating_sub(now)) => Input::Tick,
@@ -225,8 +228,14 @@ impl Session<'_> {
         while let Some(output) = self.lease.poll_output() {
             match output {
                 Output::QueryQuorum { attempt } => {
-                    let daemons = self.floating.node.daemons.clone();
-                    self.queries.spawn(async move { (attempt, daemons.quorum_status().await.ok()) });
+                    let node = self.floating.node.clone();
+                    self.queries.spawn(async move {
+                        let Ok(status) = node.daemons.quorum_status().await else {
+                            return (attempt, None, Quorum::default());
+                        };
+                        let quorum = quorum(&status, awaits_store(&node, &status).await);
+                        (attempt, Some(status), quorum)
+                    });
                 }
                 Output::Multicast(message) => {
                     let payloads = vec![Bytes::from(serde_json::to_vec(&message)?)];
@@ -366,7 +375,21 @@ fn ring(id: Option<RingId>) -> Ring {
     id.map_or((0, 0), |id| (id.rep, id.seq))
 }
 
-fn quorum(status: &QuorumStatus) -> Quorum {
+/// Whether the QDevice can vote for two partitions at once, as `lms` does with three or more nodes.
+pub(super) fn can_vote_twice(status: &QuorumStatus) -> bool {
+    status.nodes.len() > 2 && status.device.as_ref().is_some_and(|device| device.algorithm == "lms")
+}
+
+/// Whether only the config store can rule out another quorate partition, and is not writable in this ring.
+pub(super) async fn awaits_store(node: &LocalNode, status: &QuorumStatus) -> bool {
+    if !can_vote_twice(status) || status.nodes.iter().all(|it| it.state() == State::Member) {
+        return false;
+    }
+    let store = timeout(STORE_TIMEOUT, node.daemons.store_status()).await;
+    !matches!(store, Ok(Ok(store)) if store.state() == StoreState::Synchronised && store.ring == status.ring)
+}
+
+fn quorum(status: &QuorumStatus, awaits_store: bool) -> Quorum {
     let members = status.nodes.iter().filter(|node| node.state() == State::Member);
     Quorum {
         quorate: status.quorate,
@@ -377,5 +400,6 @@ fn quorum(status: &QuorumStatus) -> Quorum {
         votes: members.map(|node| (node.node_id, node.votes)).collect(),
         total: super::report::total_votes(status),
         is_contested: quorate_client::quorum::is_contested(status),
+        awaits_store,
     }
 }

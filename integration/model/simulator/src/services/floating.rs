@@ -102,6 +102,7 @@ fn execute(world: &mut World, node: usize, output: Output) -> Option<Input> {
                     votes: members.map(|member| (member.node.get(), member.votes)).collect(),
                     total: world.hosts.len() as u32,
                     is_contested: false,
+                    awaits_store: false,
                 }
             });
             return Some(Input::Quorum { attempt, quorum: quorum.unwrap_or_default() });

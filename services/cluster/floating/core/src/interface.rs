@@ -25,6 +25,8 @@ pub struct Quorum {
     pub total: u32,
     /// Whether the absent node may be quorate too, as with `two_node`.
     pub is_contested: bool,
+    /// Whether another partition may have the QDevice's vote too, and the config store is not writable in this ring.
+    pub awaits_store: bool,
 }
 
 impl Quorum {

@@ -142,7 +142,7 @@ impl Lease {
     fn readiness(&self, now: Duration) -> Readiness {
         if self.is_blocked() {
             Readiness::Blocked
-        } else if self.quorum.quorate && self.uncertain_until <= now {
+        } else if self.quorum.quorate && !self.quorum.awaits_store && self.uncertain_until <= now {
             Readiness::Ready
         } else {
             Readiness::Waiting
@@ -207,7 +207,9 @@ impl Lease {
         if quorum.quorate && is_new && !quorum.is_majority(quorum.votes.keys()) {
             self.uncertain_until = now + WAIT;
         }
-        self.quorum = quorum;
+        // A ring that was writable excludes the others for as long as it stays quorate, also while configd restarts.
+        let awaits_store = quorum.awaits_store && (is_new || self.quorum.awaits_store);
+        self.quorum = Quorum { awaits_store, ..quorum };
         if self.quorum.quorate && self.wants(now) && self.may_hold(attempt.began) {
             self.claimed = true;
             self.attempt = Some(Attempt { ring: Some(self.quorum.ring), ..attempt });
@@ -218,7 +220,8 @@ impl Lease {
 
     /// While this node's lease is valid, every other claim has failed at its sender.
     fn may_hold(&self, began: Duration) -> bool {
-        self.valid_until.is_some() || (self.free_at() <= began && !self.is_blocked())
+        !self.quorum.awaits_store
+            && (self.valid_until.is_some() || (self.free_at() <= began && !self.is_blocked()))
     }
 
     fn is_blocked(&self) -> bool {

@@ -14,6 +14,9 @@
 //! With `two_node`, both sides of a split ring are quorate, and waiting proves nothing. In such a contested ring only the
 //! *incumbent* may claim: the node that was granted the last `Hold`, or the heir in a later [`Message::Handover`].
 //!
+//! An `lms` QDevice can vote for two partitions, of which the config store lets only one write. There, a node claims or renews
+//! only once its store has been writable in the ring.
+//!
 //! | module | holds |
 //! |---|---|
 //! | `message` | the messages between the nodes |

@@ -72,6 +72,8 @@ struct World {
     is_two_node: bool,
     /// Every ring is quorate and uncontested, as after `pvecm expected 1`, so there can be two holders.
     is_overridden: bool,
+    /// With an `lms` QDevice that votes for every ring: the hosts whose config store is writable.
+    writers: Option<Vec<usize>>,
 }
 
 fn ids(hosts: &[usize]) -> BTreeSet<u32> {
@@ -100,6 +102,7 @@ impl World {
             slowness: 2,
             is_two_node: false,
             is_overridden: false,
+            writers: None,
         };
         (0..count).for_each(|host| world.start(host));
         world
@@ -183,12 +186,13 @@ impl World {
         let present = votes.len() + usize::from(self.device.is_some_and(|(granted, _)| granted == ring));
         let epoch = self.device.map_or(0, |(_, moves)| moves);
         Quorum {
-            quorate: self.is_two_node || self.is_overridden || present * 2 > total,
+            quorate: self.is_two_node || self.is_overridden || self.writers.is_some() || present * 2 > total,
             ring: (0, ring as u64),
             epoch,
             votes,
             total: total as u32,
             is_contested: self.is_two_node && !self.is_overridden && present < total,
+            awaits_store: self.writers.as_ref().is_some_and(|writers| !writers.contains(&at)),
         }
     }
 
@@ -458,6 +462,25 @@ fn with_two_node_a_stopping_holder_names_its_heir_even_if_that_is_not_ready() {
         world.partition(|host| host, 1);
         assert_eq!(world.holders(), [0; 0], "seed {seed}");
         world.next_holder(Some(holder), 6000);
+    }
+}
+
+#[test]
+fn of_two_partitions_with_the_vote_of_lms_only_the_writable_one_has_the_address() {
+    for seed in 0..10 {
+        // The device's vote makes a majority of the nodes no majority of the votes.
+        let mut world = World::new(seed, 3, true);
+        let first = world.next_holder(None, 6000);
+        let writer = (first + 1) % 3;
+        world.writers = Some(Vec::new());
+        world.partition(|host| usize::from(host == writer), 400);
+        world.run(Duration::from_secs(10));
+        assert_eq!(world.holders(), [0; 0], "seed {seed}");
+        world.writers = Some(vec![writer]);
+        assert_eq!(world.next_holder(None, 2000), writer, "seed {seed}");
+        // Its configd stops.
+        world.writers = Some(Vec::new());
+        world.stays_with(writer);
     }
 }
 
