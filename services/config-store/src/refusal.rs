@@ -219,6 +219,21 @@ mod tests {
     }
 
     #[test]
+    fn an_overridden_ring_that_lost_another_node_names_it_and_the_next_override() {
+        let nodes = vec![QuorumNode { node_id: 3, name: "hp3".to_owned(), ..QuorumNode::default() }];
+        let votes = QuorumStatus {
+            quorate: true,
+            total_votes: 2,
+            expected_votes: 3,
+            nodes,
+            ..QuorumStatus::default()
+        };
+        let shortfall = Shortfall { unheard: vec![NodeId::new(3).expect("not 0")], ..Shortfall::default() };
+        let text = not_quorate(&shortfall, Some(&votes));
+        assert!(text.contains("only on hp3;") && text.contains("'pvecm expected 2'"), "{text}");
+    }
+
+    #[test]
     fn a_failed_store_says_what_the_disk_said() {
         let error = explain(RequestError::StoreFailed, None, Some("No space left on device"));
         assert!(error.to_string().contains("No space left on device"), "{error}");

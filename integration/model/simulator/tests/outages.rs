@@ -112,6 +112,11 @@ fn with_ffsplit_an_override_does_not_give_up_nodes_that_fail_later() {
 }
 
 #[test]
+fn without_the_server_a_further_loss_waits_until_the_override_is_repeated() {
+    assert_eq!(OverrideScenario::run_repeated().violation.map(|(_, it)| it), None);
+}
+
+#[test]
 fn an_obsolete_override_that_is_kept_loses_writes() {
     for scenario in [OverrideScenario { all_return: true, ..PAIR }, TRIO] {
         let failures = failures(OverrideScenario { ends_overrides: false, ..scenario });

@@ -37,6 +37,34 @@ pub struct OverrideScenario {
 }
 
 impl OverrideScenario {
+    /// Four nodes without their server lose two nodes in turn. Each loss needs its own override.
+    #[must_use]
+    pub fn run_repeated() -> Report {
+        let mut setup = Setup { overridden: Some(Override::Survivors), ..Setup::created(4) };
+        setup.quorum.device = Some(Algorithm::Ffsplit);
+        setup.quorum.ends_overrides = true;
+        let mut story = Story::formed(setup, Options::of(0), Rng::new(0));
+        let nodes = story.nodes.clone();
+        story.cluster.run_for(Duration::from_secs(3));
+        story.cluster.fault(Fault::DeviceServer(false));
+        for present in [3_u32, 2] {
+            let (survivors, dead) = nodes.split_at(present as usize);
+            story.each(&dead[..1], Fault::Crash);
+            story.cluster.run_for(DECISION);
+            if present == 2 {
+                let is_quorate = story.cluster.quorum(nodes[0]).is_some_and(|status| status.quorate);
+                let writes = story.cluster.states().any(|it| survivors.contains(&it.node) && it.writable);
+                let what = format!("quorate: {is_quorate}, writable: {writes}");
+                story.require(is_quorate && !writes, "an override gives up no node that fails later", what);
+            }
+            story.cluster.set_expected(nodes[0], present);
+            story.cluster.run_for(Duration::from_secs(1));
+            story.expect_writable(survivors, "a quorate side is writable");
+            story.write_everywhere();
+        }
+        Report::of(0, &story.cluster, None)
+    }
+
     /// Runs the scenario. `boot_order` is a permutation of the nodes' indices, from 0.
     #[must_use]
     pub fn run(self, boot_order: &[usize]) -> Report {
