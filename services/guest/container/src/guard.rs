@@ -11,8 +11,13 @@ use std::{
 };
 
 use guest_core::container::shell_word;
-use guestd_host::{Error as HostError, guard::find_guard};
+use guestd_host::{
+    Error as HostError,
+    guard::{check_lease, find_guard},
+};
 use guestd_volumes::{Node, Storages};
+use quorate_daemon::Root;
+use quorate_formats::guest::container::Mount;
 use quorate_lxc::{ContainerFiles, Processes, Volumes};
 use quorate_types::Vmid;
 
@@ -42,6 +47,19 @@ pub(crate) fn install_hook(directory: &Path) -> Result<String, Error> {
     let path = directory.join(HOOK);
     fs::write(&path, HOOK_SCRIPT).map_err(Error::file(&path))?;
     Ok(format!("lxc.hook.pre-start = sh {}\n", shell_word(&path.to_string_lossy())))
+}
+
+/// The step before each mount of a start, which has an `epoch` under HA. A mount replays the journal, no guard exists yet, and
+/// the previous mount may have outlasted the lease.
+pub(crate) fn before_mount(
+    root: Root,
+    vmid: Vmid,
+    epoch: Option<u64>,
+) -> impl Fn(&Mount, &Path) -> Result<(), Error> + Send + 'static {
+    move |_: &Mount, _: &Path| {
+        let Some(epoch) = epoch else { return Ok(()) };
+        check_lease(&root, vmid, epoch).map_err(Error::from)
+    }
 }
 
 /// Completes `starting`, and arms the guard as soon as the monitor exists. Must not run in the container's mount namespace, which
@@ -168,7 +186,37 @@ fn has_mount_mark(image: &Path) -> std::io::Result<bool> {
 mod tests {
     use std::process::Command;
 
+    use quorate_daemon::clock::since_boot;
+    use quorate_formats::ha::LocalLease;
+
     use super::*;
+
+    const LINE: &str = "nas:100/vm-100-disk-0.raw";
+
+    fn vmid() -> Vmid {
+        Vmid::try_from(100).unwrap()
+    }
+
+    /// Writes a lease of epoch 1 that ends after `seconds`.
+    fn write_lease(root: &Root, seconds: u64) {
+        let until = since_boot() + Duration::from_secs(seconds);
+        let lease = LocalLease { until, epoch: 1, guarded: [vmid().into()].into(), ..LocalLease::default() };
+        fs::create_dir_all(root.run_dir()).unwrap();
+        fs::write(root.run_dir().join(LocalLease::FILE), lease.print()).unwrap();
+    }
+
+    #[test]
+    fn no_further_volume_is_mounted_once_the_lease_has_ended() {
+        let directory = tempfile::tempdir().unwrap();
+        let (root, mount) = (Root::new(directory.path()), Mount::parse("rootfs", LINE).unwrap());
+        let [guarded, unguarded] = [Some(1), None].map(|epoch| before_mount(root.clone(), vmid(), epoch));
+        write_lease(&root, 100);
+        guarded(&mount, directory.path()).unwrap();
+
+        write_lease(&root, 0);
+        assert!(matches!(guarded(&mount, directory.path()), Err(Error::Host(HostError::HaNoLease(100)))));
+        unguarded(&mount, directory.path()).unwrap();
+    }
 
     #[test]
     fn the_hook_passes_only_once_the_guard_is_armed() {

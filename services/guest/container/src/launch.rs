@@ -143,7 +143,8 @@ pub async fn launch(
             guard_epoch.map_or(Ok(()), |epoch| check_lease(&root, vmid, epoch))?;
             boot(stage, &config, &defaults, host, &lxc_path, guard_epoch.is_some())
         };
-        let entered = stage::enter(storages, vmid, &located, ids, work);
+        let before_mount = guard::before_mount(node.root.clone(), vmid, guard_epoch);
+        let entered = stage::enter(storages, vmid, &located, ids, before_mount, work);
         match guard_epoch {
             Some(epoch) => guard::start_guarded(node, vmid, &run_state, epoch, entered).await,
             None => entered.await,

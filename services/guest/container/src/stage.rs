@@ -113,7 +113,7 @@ pub async fn with_mounted<T: Send + 'static, E: From<Error> + Send + 'static>(
 ) -> Result<T, E> {
     check_unused(storages, vmid, located).await?;
     let mounted = async {
-        let result = enter(storages, vmid, located, ids, work).await;
+        let result = enter(storages, vmid, located, ids, |_, _| Ok(()), work).await;
         for one in located {
             if one.is_exclusive() {
                 loop_device::wait_until_detached(vmid, &one.path).await;
@@ -162,12 +162,15 @@ pub(crate) async fn check_writable(
 /// Runs `work` with these file systems mounted. They stay mounted for as long as a process that it has started runs.
 /// Dropping the future before all are mounted releases those that respond, and `work` does not run.
 ///
-/// `work` must not use tokio's blocking pool: a new thread of the pool would inherit the namespace.
+/// `before_mount` gets each line with its device or directory immediately before that is mounted, and can reject it.
+///
+/// Neither may use tokio's blocking pool: a new thread of the pool would inherit the namespace.
 pub(crate) async fn enter<T: Send + 'static, E: From<Error> + Send + 'static>(
     storages: &Storages,
     vmid: Vmid,
     located: &[Located],
     ids: IdMap,
+    before_mount: impl Fn(&Mount, &Path) -> Result<(), Error> + Send + 'static,
     work: impl FnOnce(&Stage) -> Result<T, E> + Send + 'static,
 ) -> Result<T, E> {
     let mounts = located.iter().map(|one| one.mount.clone()).collect();
@@ -178,7 +181,7 @@ pub(crate) async fn enter<T: Send + 'static, E: From<Error> + Send + 'static>(
     let (done, result) = tokio::sync::oneshot::channel();
     let thread = std::thread::Builder::new().name(format!("mounts-{vmid}")).spawn(move || {
         let _entered = (runtime.enter(), span.enter());
-        let mounted = stage.mount_all(&located, &staging).and(staging.finish());
+        let mounted = stage.mount_all(&located, &staging, before_mount).and(staging.finish());
         let _ = done.send(mounted.map_err(E::from).and_then(|()| work(&stage)));
     });
     let failed = Error::container(vmid, ROOTFS);
@@ -203,7 +206,12 @@ impl Stage {
         Directory::open(&path, &self.ids).map_err(Error::container(self.vmid, ROOTFS))
     }
 
-    fn mount_all(&self, located: &[Located], staging: &Staging) -> Result<(), Error> {
+    fn mount_all(
+        &self,
+        located: &[Located],
+        staging: &Staging,
+        before_mount: impl Fn(&Mount, &Path) -> Result<(), Error>,
+    ) -> Result<(), Error> {
         // Before the namespace exists: the kernel then keeps reporting each image under its path on the host.
         for one in located {
             if !one.mount.is_of_host() && !one.is_subvolume() && !loop_device::is_device(&one.path) {
@@ -217,8 +225,9 @@ impl Stage {
         for Located { mount, path } in located {
             let alone = volume_directory(&self.directory, &mount.key);
             let device = staging.update(|held| held.devices.remove(&mount.key))?;
-            mount_alone(mount, device.as_ref().map_or(path.as_path(), LoopDevice::path), &alone)
-                .map_err(Error::container(self.vmid, &mount.key))?;
+            let source = device.as_ref().map_or(path.as_path(), LoopDevice::path);
+            before_mount(mount, source)?;
+            mount_alone(mount, source, &alone).map_err(Error::container(self.vmid, &mount.key))?;
             drop(device);
             staging.update(|held| held.mount_points.push(alone.clone()))?;
             self.add_to_tree(mount, &alone).map_err(Error::container(self.vmid, &mount.key))?;

@@ -169,8 +169,14 @@ mod tests {
         ]
         .map(|(key, line, path)| Located { mount: Mount::parse(key, line).unwrap(), path });
 
-        let mut entering =
-            Box::pin(stage::enter(&storages, vmid, &located, IdMap::default(), |_| Ok::<_, Error>(())));
+        let mut entering = Box::pin(stage::enter(
+            &storages,
+            vmid,
+            &located,
+            IdMap::default(),
+            |_, _| Ok(()),
+            |_| Ok::<_, Error>(()),
+        ));
         let (report, blocked) = tokio::sync::oneshot::channel();
         std::thread::spawn(move || report.send(serve_until_first_request(fuse)));
         let fuse = tokio::select! {
