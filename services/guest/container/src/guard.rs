@@ -5,8 +5,9 @@
 
 use std::{
     fs,
-    os::unix::fs::FileExt as _,
+    os::unix::{fs::FileExt as _, process::CommandExt as _},
     path::{Path, PathBuf},
+    process::Command,
     time::Duration,
 };
 
@@ -17,11 +18,17 @@ use guestd_host::{
 };
 use guestd_volumes::{Node, Storages};
 use quorate_daemon::Root;
-use quorate_formats::guest::container::Mount;
+use quorate_formats::{guest::container::Mount, storage::StorageConfig};
 use quorate_lxc::{ContainerFiles, Processes, Volumes};
 use quorate_types::Vmid;
 
-use crate::{Container, container::RunState, error::Error, launch, stage};
+use crate::{
+    Container,
+    container::RunState,
+    error::Error,
+    launch,
+    stage::{self, Located},
+};
 
 /// Waits up to 30 s for [`ARMED`]. Deleting the script fails it at once.
 const HOOK_SCRIPT: &str = r#"tries=0
@@ -41,6 +48,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const RETIRE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Multiple mount protection watches a volume for longer than this before it rejects a mount.
 pub(crate) const MMP_WAIT: Duration = Duration::from_secs(10);
+/// The offset of ext4's superblock.
+const SUPERBLOCK: u64 = 1024;
 
 /// Writes the hook, and returns the line that adds it to LXC's configuration.
 pub(crate) fn install_hook(directory: &Path) -> Result<String, Error> {
@@ -50,16 +59,64 @@ pub(crate) fn install_hook(directory: &Path) -> Result<String, Error> {
 }
 
 /// The step before each mount of a start, which has an `epoch` under HA. A mount replays the journal, no guard exists yet, and
-/// the previous mount may have outlasted the lease.
+/// the previous mount may have outlasted the lease. The volumes with the keys in `shared` also get multiple mount protection.
 pub(crate) fn before_mount(
     root: Root,
     vmid: Vmid,
     epoch: Option<u64>,
+    shared: Vec<String>,
 ) -> impl Fn(&Mount, &Path) -> Result<(), Error> + Send + 'static {
-    move |_: &Mount, _: &Path| {
+    move |mount: &Mount, device: &Path| {
         let Some(epoch) = epoch else { return Ok(()) };
+        if shared.contains(&mount.key) {
+            check_lease(&root, vmid, epoch)?;
+            if let Err(reason) = enable_mmp(device) {
+                tracing::warn!(
+                    vmid = vmid.get(),
+                    key = %mount.key,
+                    %reason,
+                    "cannot enable multiple mount protection; a failover can damage the volume"
+                );
+            }
+        }
         check_lease(&root, vmid, epoch).map_err(Error::from)
     }
+}
+
+/// The keys of the writable ext4 volumes that another node could mount.
+pub(crate) fn shared_volumes(storages: &StorageConfig, located: &[Located]) -> Vec<String> {
+    let is_shared = |mount: &Mount| {
+        let Some(volume) = mount.volume().filter(|volume| !volume.is_base()) else { return false };
+        mount.is_shared || storages.get(volume.storage()).is_some_and(|entry| entry.is_shared())
+    };
+    let writable = located.iter().filter(|one| !one.mount.is_read_only && !one.is_subvolume());
+    writable.filter(|one| is_shared(&one.mount)).map(|one| one.mount.key.clone()).collect()
+}
+
+/// Enables multiple mount protection on a file system that lacks it. Source: `Documentation/filesystems/ext4/super.rst` of Linux.
+fn enable_mmp(device: &Path) -> Result<(), String> {
+    /// `s_magic`, and an `s_state` of "cleanly unmounted" without errors.
+    const CLEAN_EXT4: u32 = 0x0001_ef53;
+    const INCOMPAT_RECOVER: u32 = 0x4;
+    const INCOMPAT_MMP: u32 = 0x100;
+
+    let read = |offset: u64| fs::File::open(device).and_then(|file| read_word(&file, SUPERBLOCK + offset));
+    let state = read(0x38).map_err(|error| error.to_string())?;
+    let features = read(0x60).map_err(|error| error.to_string())?;
+    if features & INCOMPAT_MMP != 0 {
+        return Ok(());
+    }
+    // Another node may still have it mounted, or its bitmaps may show a used block as free.
+    if state != CLEAN_EXT4 || features & INCOMPAT_RECOVER != 0 {
+        return Err("it has errors or was not unmounted cleanly; the next start retries".to_owned());
+    }
+    // tune2fs writes a bitmap and its checksum separately, so it must outlive a start that is abandoned.
+    stage::run(Command::new("tune2fs").args(["-O", "mmp"]).arg(device).process_group(0)).map(drop)
+}
+
+fn read_word(file: &fs::File, offset: u64) -> std::io::Result<u32> {
+    let mut bytes = [0; 4];
+    file.read_exact_at(&mut bytes, offset).map(|()| u32::from_le_bytes(bytes))
 }
 
 /// Completes `starting`, and arms the guard as soon as the monitor exists. Must not run in the container's mount namespace, which
@@ -168,15 +225,11 @@ pub(crate) async fn mounted_elsewhere(storages: &Storages, run_state: &RunState)
 
 /// Source: `Documentation/filesystems/ext4/{super,mmp}.rst` of Linux.
 fn has_mount_mark(image: &Path) -> std::io::Result<bool> {
-    const SUPERBLOCK: u64 = 1024;
     const MMP_MAGIC: u32 = 0x004d_4d50;
     const MMP_CLEAN: u32 = 0xff4d_4d50;
 
     let file = fs::File::open(image)?;
-    let word = |offset: u64| {
-        let mut bytes = [0; 4];
-        file.read_exact_at(&mut bytes, offset).map(|()| u32::from_le_bytes(bytes))
-    };
+    let word = |offset: u64| read_word(&file, offset);
     let block_size = 1024_u64 << word(SUPERBLOCK + 0x18)?.min(6);
     let block = u64::from(word(SUPERBLOCK + 0x168)?) * block_size;
     Ok(word(block)? == MMP_MAGIC && word(block + 4)? != MMP_CLEAN)
@@ -184,8 +237,6 @@ fn has_mount_mark(image: &Path) -> std::io::Result<bool> {
 
 #[cfg(test)]
 mod tests {
-    use std::process::Command;
-
     use quorate_daemon::clock::since_boot;
     use quorate_formats::ha::LocalLease;
 
@@ -209,13 +260,54 @@ mod tests {
     fn no_further_volume_is_mounted_once_the_lease_has_ended() {
         let directory = tempfile::tempdir().unwrap();
         let (root, mount) = (Root::new(directory.path()), Mount::parse("rootfs", LINE).unwrap());
-        let [guarded, unguarded] = [Some(1), None].map(|epoch| before_mount(root.clone(), vmid(), epoch));
+        let [guarded, unguarded] =
+            [Some(1), None].map(|epoch| before_mount(root.clone(), vmid(), epoch, Vec::new()));
         write_lease(&root, 100);
         guarded(&mount, directory.path()).unwrap();
 
         write_lease(&root, 0);
         assert!(matches!(guarded(&mount, directory.path()), Err(Error::Host(HostError::HaNoLease(100)))));
         unguarded(&mount, directory.path()).unwrap();
+    }
+
+    #[test]
+    fn only_writable_volumes_on_shared_storages_need_protection() {
+        let storages = b"dir: nas\n\tpath /nas\n\tshared 1\n\ndir: own\n\tpath /own\n";
+        let located = [
+            ("rootfs", LINE),
+            ("mp0", "own:100/vm-100-disk-1.raw,mp=/a"),
+            ("mp1", "nas:100/vm-100-disk-2.raw,mp=/b,ro=1"),
+            ("mp2", "nas:900/base-900-disk-0.raw,mp=/c"),
+            ("mp3", "/dev/sdb,mp=/d,shared=1"),
+            ("mp4", "own:100/vm-100-disk-3.raw,mp=/e,shared=1"),
+        ]
+        .map(|(key, line)| Located { mount: Mount::parse(key, line).unwrap(), path: PathBuf::new() });
+        assert_eq!(shared_volumes(&StorageConfig::parse(storages).unwrap(), &located), ["rootfs", "mp4"]);
+    }
+
+    #[test]
+    fn only_a_clean_volume_gets_protection_and_any_is_mounted() {
+        let directory = tempfile::tempdir().unwrap();
+        let (root, mount) = (Root::new(directory.path()), Mount::parse("rootfs", LINE).unwrap());
+        let step = before_mount(root.clone(), vmid(), Some(1), vec!["rootfs".to_owned()]);
+        let image = directory.path().join("disk.raw");
+        for (change, is_protected) in
+            [("feature needs_recovery", false), ("ssv state 3", false), ("stats", true)]
+        {
+            let mut format = Command::new("mkfs.ext4");
+            if stage::run(format.args(["-q", "-F"]).arg(&image).arg("4M")).is_err() {
+                return test_support::skip::not_tested("mkfs.ext4 is not on the PATH");
+            }
+            stage::run(Command::new("debugfs").args(["-w", "-R", change]).arg(&image)).unwrap();
+            let before = fs::read(&image).unwrap();
+            write_lease(&root, 100);
+            step(&mount, &image).unwrap();
+            let summary = stage::run(Command::new("dumpe2fs").arg("-h").arg(&image)).unwrap();
+            assert_eq!(summary.contains("MMP block number"), is_protected, "{change}");
+            assert_eq!(fs::read(&image).unwrap() != before, is_protected, "{change}");
+        }
+        assert!(!has_mount_mark(&image).unwrap(), "its first mount would be delayed");
+        stage::run(Command::new("e2fsck").arg("-fn").arg(&image)).unwrap();
     }
 
     #[test]

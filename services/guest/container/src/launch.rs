@@ -112,6 +112,10 @@ pub async fn launch(
     stage::check_unused(storages, vmid, &located).await?;
     stage::check_writable(storages, vmid, &located).await?;
     let ids = IdMap::of(config).map_err(Error::setting(vmid))?;
+    let shared = match guard_epoch {
+        Some(_) => guard::shared_volumes(&storages.storage_config().await?, &located),
+        None => Vec::new(),
+    };
     let exclusive = located.iter().filter(|one| one.is_exclusive());
     let run_state = RunState {
         started: now(),
@@ -143,7 +147,7 @@ pub async fn launch(
             guard_epoch.map_or(Ok(()), |epoch| check_lease(&root, vmid, epoch))?;
             boot(stage, &config, &defaults, host, &lxc_path, guard_epoch.is_some())
         };
-        let before_mount = guard::before_mount(node.root.clone(), vmid, guard_epoch);
+        let before_mount = guard::before_mount(node.root.clone(), vmid, guard_epoch, shared);
         let entered = stage::enter(storages, vmid, &located, ids, before_mount, work);
         match guard_epoch {
             Some(epoch) => guard::start_guarded(node, vmid, &run_state, epoch, entered).await,
