@@ -245,6 +245,42 @@ async fn a_volume_that_is_to_be_deleted_cannot_be_attached() {
 }
 
 #[tokio::test]
+async fn a_volume_that_its_owner_deletes_while_it_is_being_attached_is_rejected() {
+    const OWNER: &str = "nodes/hp1/qemu-server/101.conf";
+    let configd = FakeStore::default();
+    let (_root, guests) = guests("hp1", &configd);
+    let mut volumes = Vec::new();
+    for owner in [101, 102].map(|number| Vmid::try_from(number).unwrap()) {
+        let volume = guests.volumes.allocate("local", owner, 512, None, "").await.unwrap();
+        configd.put(&guests.vm_config_path(owner), format!("unused0: {}\n", volume.volume_id));
+        volumes.push(volume);
+    }
+    configd.put(HERE, "memory: 16\n");
+    let (set, loaded) = (guests.volumes.journal.begin(vmid()), guests.load_config(vmid()).await.unwrap());
+    let attach = async |text: &str| {
+        let config = VmConfig::parse(text.as_bytes()).unwrap();
+        commit(&guests, &set, &loaded, &config, &[]).await
+    };
+    let second = format!("scsi1: {}\n", volumes[1].volume_id);
+    let both = format!("scsi0: {}\n{second}", volumes[0].volume_id);
+
+    // The second listing looks for the second owner, after the first volume has passed its checks.
+    configd.after_next_list_guests(|configd| {
+        configd.after_next_list_guests(|configd| configd.put(OWNER, "memory: 16\n"));
+    });
+    let during = attach(&both).await;
+    assert!(matches!(during, Err(Error::DigestMismatch(100))), "{during:?}");
+
+    fs::remove_file(&volumes[0].path).unwrap();
+    let after = attach(&both).await;
+    assert!(matches!(after, Err(Error::Volume(crate::error::VolumeError::VolumeUnknown(_)))), "{after:?}");
+    assert_eq!(configd.text(HERE).unwrap(), "memory: 16\n");
+
+    attach(&second).await.unwrap();
+    assert_eq!(configd.text(HERE).unwrap(), second);
+}
+
+#[tokio::test]
 async fn a_volume_that_gets_a_reference_during_the_deletion_of_another_is_kept() {
     let configd = FakeStore::default();
     let (_root, guests) = guests("hp1", &configd);

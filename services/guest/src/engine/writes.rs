@@ -13,7 +13,7 @@ use tonic::Code;
 
 use super::Operation;
 use crate::{
-    error::Error,
+    error::{Error, VolumeError},
     ops::cloud_init,
     registry::{Guests, LoadedConfig, config::check_lock},
 };
@@ -174,15 +174,14 @@ pub(super) async fn write(
     let mut attached = &disks_in(text.as_bytes()) - &disks_in(&loaded.text);
     let own = operation.record().volumes;
     attached.retain(|volume| !own.contains(volume) && !next.volumes.contains(volume));
-    for volume in &attached {
-        guests.volumes.check_attachable(volume).await?;
-    }
+    let preconditions = check_new_references(guests, vmid, config, &attached).await?;
     let detached = cloud_init::detached_volumes(vmid, &loaded.text, text.as_bytes());
     let mut transaction = Transaction::default();
     if text.as_bytes() != loaded.text || !next.is_empty() {
         transaction.put(guests.config_path(loaded.kind, vmid), text, Some(loaded.version));
     }
     transaction.append(others);
+    transaction.append(preconditions);
     transact(guests, operation, next, transaction, permissions).await.map_err(|error| match error {
         Error::ConfigStore(status) if has_reason(&status, Reason::VersionMismatch) => {
             Error::DigestMismatch(vmid.get())
@@ -191,6 +190,37 @@ pub(super) async fn write(
     })?;
     guests.volumes.discard(&detached).await;
     Ok(())
+}
+
+/// Rejects the new `volumes` of a configuration if one is being deleted, or is a disk that has been deleted since it was validated.
+///
+/// A deletion begins with a write of the owner's configuration, and only then looks for other users. The returned checks
+/// therefore fail the transaction if the configuration of another owner has changed.
+async fn check_new_references(
+    guests: &Guests,
+    vmid: Vmid,
+    config: &VmConfig,
+    volumes: &BTreeSet<VolumeId>,
+) -> Result<Transaction, Error> {
+    let mut preconditions = Transaction::default();
+    for volume in volumes {
+        if let Some(owner) = volume.owner().filter(|owner| *owner != vmid)
+            && let Some(placement) = guests.placement(owner).await?
+        {
+            let path = placement.config_path(owner);
+            let file = guests.store.get(&path).await?.ok_or(Error::DigestMismatch(vmid.get()))?;
+            preconditions.check(path, file.version);
+        }
+        guests.volumes.check_attachable(volume).await?;
+        // An unused disk may name a missing volume.
+        let is_disk = references::all(config)
+            .iter()
+            .any(|one| !one.is_unused() && one.volume().is_some_and(|named| named.without_base() == *volume));
+        if is_disk && let Err(error @ VolumeError::VolumeUnknown(_)) = guests.volumes.volume(volume).await {
+            return Err(error.into());
+        }
+    }
+    Ok(preconditions)
 }
 
 /// The guests' volumes that a configuration file names, without their bases. Cloud-init drives are left out: a start recreates them.
