@@ -25,7 +25,10 @@ use super::copy::{self, requested_format};
 use crate::{
     engine::{self, Operation},
     error::Error,
-    ops::configure::change::{change_config, digest},
+    ops::{
+        configure::change::{change_config, digest},
+        migrate,
+    },
     registry::{Guests, config::check_lock},
     task::{ProgressSink, Task},
 };
@@ -169,10 +172,18 @@ async fn import_image(
     let (image, place) = import_source(guests, task, source).await?;
     let bytes = image.virtual_bytes;
     let (volume, _) = guests.volumes.allocate_in(&task.operation, storage, bytes, format).await?;
+    check_not_migrating(guests, task.operation.vmid()).await?;
     task.progress.log(format!("importing {bytes} bytes to {volume}"));
     place.watch(copy::fill(guests, task, image, &volume, 0)).await??;
     let bytes = guests.volumes.volume(&volume).await?.virtual_bytes;
     Ok((volume, bytes))
+}
+
+/// Rejects a guest whose migration began before the volume was reserved. A later one finds the reservation.
+async fn check_not_migrating(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
+    let _guest_lock = guests.lock_guest(vmid).await;
+    let config = guests.load_latest_vm_config(vmid).await?.config;
+    check_lock(vmid, &config, config.get(migrate::ID).is_none())
 }
 
 async fn import_source(guests: &Guests, task: &Task, text: &str) -> Result<(Source, Place), Error> {

@@ -2,6 +2,7 @@
 
 use std::{collections::HashMap, sync::Arc};
 
+use engine_core::Phase;
 use guestd_qemu::{isolation, vm::Vm};
 use quorate_client::Transaction;
 use quorate_daemon::clock::now;
@@ -55,6 +56,9 @@ pub(crate) async fn begin_migration(
         begun.obstacles.extend(of_others);
         return Ok(begun);
     }
+    if loaded.config.lock().is_none() {
+        check_not_importing(guests, vmid).await?;
+    }
     ensure_cloud_init_volume(guests, vmid, &loaded.config).await?;
     // Before the lock is set, so that missing disks leave the guest unlocked.
     let mut volumes = guest_volumes(guests, &loaded.config).await?;
@@ -107,6 +111,15 @@ pub(crate) async fn begin_migration(
         machine,
         obstacles,
     })
+}
+
+/// An import fills its volume without a config lock. Once the guest has moved, it can neither commit nor delete that volume.
+async fn check_not_importing(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
+    let is_importing = guests.volumes.journal.entries(Some(vmid)).await?.iter().any(|entry| {
+        let record = &entry.record;
+        record.node == guests.node && record.phase == Phase::Running && !record.volumes.is_empty()
+    });
+    if is_importing { Err(Error::TaskRunning(vmid.get())) } else { Ok(()) }
 }
 
 /// Removes the migration lock. Does nothing if the guest has none.
@@ -301,6 +314,24 @@ mod tests {
         assert_eq!(record.state, State::Committed);
         assert!(configd.text("nodes/hp2/qemu-server/100.conf").is_some());
         assert!(configd.text("priv/lease/100").unwrap().starts_with("node: hp2\n"));
+    }
+
+    #[tokio::test]
+    async fn a_guest_does_not_migrate_while_a_volume_is_filled_for_it() {
+        let configd = FakeStore::default();
+        configd.put("nodes/hp1/qemu-server/100.conf", "memory: 16\n");
+        let (_root, guests) = guests("hp1", &configd);
+        let vmid = Vmid::try_from(100).unwrap();
+        let import = guests.volumes.journal.begin(vmid);
+        import.reserve(&["local:100/vm-100-disk-0.raw".parse().unwrap()]).await.unwrap();
+
+        let begun = begin_migration(&guests, vmid, "m-1", false, false, false).await;
+        assert!(matches!(begun, Err(Error::TaskRunning(100))), "{begun:?}");
+        assert_eq!(configd.text("nodes/hp1/qemu-server/100.conf").unwrap(), "memory: 16\n");
+
+        // A pending deletion blocks nothing.
+        import.save(engine_core::Record { phase: Phase::Closed, ..import.record() }).await.unwrap();
+        check_not_importing(&guests, vmid).await.unwrap();
     }
 
     #[test]
