@@ -10,6 +10,7 @@ mod storages;
 use std::{
     collections::BTreeSet,
     fs,
+    path::Path,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -53,12 +54,15 @@ const RETRIES: u32 = 10;
 
 /// The marker's name in the run directory.
 const MARKER_FILE: &str = "started";
+/// The directory beside the marker that lists the guests whose automatic start is cancelled.
+const CANCELLED_DIRECTORY: &str = "stopped";
 /// The name under which the health service reports completion, for the rolling update. It is unknown until then: a name that
 /// is not serving would make the whole daemon unhealthy.
 const HEALTH_NAME: &str = "onboot";
 
 /// Removes the marker at host shutdown: `systemctl soft-reboot` does not empty `run/`.
 pub(crate) fn remove_marker(guests: &Guests) {
+    guests.onboot.queue.end_boot();
     let marker = guests.run_dir().join(MARKER_FILE);
     if let Err(error) = fs::remove_file(&marker)
         && error.kind() != std::io::ErrorKind::NotFound
@@ -91,6 +95,11 @@ pub(crate) struct Onboot {
 }
 
 impl Onboot {
+    /// Reads the cancellations of this boot from the guests' run directory.
+    pub(crate) fn new(run_dir: &Path) -> Self {
+        Self { queue: Queue::new(run_dir.join(CANCELLED_DIRECTORY)), ..Self::default() }
+    }
+
     /// Delays a start by HA during [`wait_for_nodes`].
     pub(crate) async fn settled(&self, vmid: Vmid) {
         let mut delayed = self.delayed.subscribe();

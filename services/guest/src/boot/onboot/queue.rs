@@ -1,6 +1,6 @@
 //! The guests that are still to be started automatically.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, fs, path::PathBuf};
 
 use parking_lot::Mutex;
 use quorate_types::Vmid;
@@ -14,9 +14,27 @@ struct State {
     waiting: BTreeSet<Vmid>,
     /// The guests that were stopped on request, possibly before the queue was filled.
     cancelled: BTreeSet<Vmid>,
+    /// Has an empty file for each cancelled guest, for the next guestd of this boot.
+    directory: Option<PathBuf>,
 }
 
 impl Queue {
+    /// An empty queue with the cancellations that `directory` lists.
+    pub(super) fn new(directory: PathBuf) -> Self {
+        let entries = fs::read_dir(&directory).into_iter().flatten().flatten();
+        let cancelled =
+            entries.filter_map(|entry| entry.file_name().to_str()?.parse::<Vmid>().ok()).collect();
+        Self(Mutex::new(State { waiting: BTreeSet::new(), cancelled, directory: Some(directory) }))
+    }
+
+    /// Deletes the stored cancellations and stores no further ones, as they must not apply to the next boot.
+    pub(super) fn end_boot(&self) {
+        if let Some(directory) = self.0.lock().directory.take() {
+            // Fails if there was no cancellation.
+            let _ = fs::remove_dir_all(directory);
+        }
+    }
+
     pub(super) fn fill(&self, vmids: impl Iterator<Item = Vmid>) {
         let mut state = self.0.lock();
         let waiting = vmids.filter(|vmid| !state.cancelled.contains(vmid)).collect();
@@ -38,13 +56,26 @@ impl Queue {
     /// Removes a guest, and keeps it from being queued later. Returns whether it was queued.
     pub(crate) fn cancel(&self, vmid: Vmid) -> bool {
         let mut state = self.0.lock();
-        state.cancelled.insert(vmid);
+        if state.cancelled.insert(vmid)
+            && let Some(directory) = &state.directory
+            && let Err(error) =
+                fs::create_dir_all(directory).and_then(|()| fs::write(directory.join(vmid.to_string()), ""))
+        {
+            tracing::warn!(vmid = vmid.get(), %error, "cannot record the stop; a restart of guestd may start the guest");
+        }
         state.waiting.remove(&vmid)
     }
 
     /// Reverts [`Self::cancel`] for guests that have been started since.
     pub(crate) fn readmit(&self, vmids: &BTreeSet<Vmid>) {
-        self.0.lock().cancelled.retain(|vmid| !vmids.contains(vmid));
+        let mut state = self.0.lock();
+        for vmid in vmids {
+            if state.cancelled.remove(vmid)
+                && let Some(directory) = &state.directory
+            {
+                let _ = fs::remove_file(directory.join(vmid.to_string()));
+            }
+        }
     }
 
     pub(crate) fn clear(&self) {
@@ -69,5 +100,25 @@ mod tests {
         queue.readmit(&BTreeSet::from([vmids[0]]));
         queue.fill(vmids.into_iter());
         assert_eq!(queue.all(), BTreeSet::from([vmids[0]]));
+    }
+
+    #[test]
+    fn a_cancellation_outlives_guestd_but_not_the_boot() {
+        let vmids = [100, 101].map(|vmid| Vmid::try_from(vmid).unwrap());
+        let root = tempfile::tempdir().unwrap();
+        let restart = || {
+            let queue = Queue::new(root.path().join("stopped"));
+            queue.fill(vmids.into_iter());
+            queue
+        };
+        let queue = restart();
+        assert!(queue.cancel(vmids[0]) && queue.cancel(vmids[1]));
+        queue.readmit(&BTreeSet::from([vmids[1]]));
+
+        let queue = restart();
+        assert_eq!(queue.all(), BTreeSet::from([vmids[1]]));
+        queue.end_boot();
+        assert!(queue.cancel(vmids[1]));
+        assert_eq!(restart().all(), BTreeSet::from(vmids));
     }
 }

@@ -53,7 +53,11 @@ impl Bulk {
     pub(crate) async fn stop(mut self, request: &StopAllRequest) -> Result<(), Error> {
         let mut queued = self.guests.own_vmids().await?;
         queued.retain(|vmid| request.vmids.is_empty() || request.vmids.contains(&vmid.get()));
-        queued.retain(|vmid| self.guests.onboot.queue.cancel(*vmid));
+        queued.retain(|vmid| {
+            let is_restarting = self.guests.tasks.should_run(*vmid);
+            self.guests.tasks.forget_restart(*vmid);
+            self.guests.onboot.queue.cancel(*vmid) || is_restarting
+        });
         // An automatic start that is under way holds the lock until its guest runs.
         for vmid in queued {
             drop(self.cancelled.run_until_cancelled(self.guests.lock_guest(vmid)).await);
@@ -138,5 +142,25 @@ impl Bulk {
         let vmids = self.failed.iter().map(Vmid::to_string).collect::<Vec<_>>().join(", ");
         let message = format!("these guests could not be {verb}: {vmids}; the task log has the causes");
         Err(status::error(Code::FailedPrecondition, Reason::GuestsFailed, message, [("vmids", vmids)]).into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{FakeStore, guests};
+
+    #[tokio::test]
+    async fn stopall_cancels_the_restart_of_the_guests_that_it_selects() {
+        let configd = FakeStore::default();
+        let (_root, guests) = guests("hp1", &configd);
+        let vmids = [100, 101].map(|vmid| Vmid::try_from(vmid).unwrap());
+        for vmid in vmids {
+            configd.put(&guests.vm_config_path(vmid), "lock: backup\n");
+            guests.tasks.request_restart(vmid).unwrap();
+        }
+        let bulk = Bulk::new(guests.clone(), ProgressSink::new(|_| ()), CancellationToken::new());
+        bulk.stop(&StopAllRequest { vmids: vec![100], ..StopAllRequest::default() }).await.unwrap();
+        assert_eq!(vmids.map(|vmid| guests.tasks.should_run(vmid)), [false, true]);
     }
 }
