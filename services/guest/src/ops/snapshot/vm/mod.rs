@@ -285,7 +285,7 @@ pub(crate) async fn erase_snapshot(
     delete_from_images(guests, vmid, &loaded.config, (name, &snapshot), false)
         .await
         .or_else(unless_forced)?;
-    delete_native_snapshots(guests, name, &snapshot, false).await.or_else(unless_forced)?;
+    delete_native_snapshots(guests, vmid, name, &snapshot, false).await.or_else(unless_forced)?;
     if let Some(vm) = guests.vm(vmid).filter(|_| memory::volume_of(&snapshot).is_some()) {
         memory::detach(&vm).await?;
     }

@@ -10,6 +10,7 @@ use engine_core::{SNAPSHOT_STATE, Snapshot};
 use guestd_qemu::{agent, vm::Vm};
 use guestd_volumes::has_native_snapshots;
 use quorate_client::Priority;
+use quorate_daemon::telemetry::chain;
 use quorate_formats::guest::{
     VmConfig, VolumeId,
     config::ROLLBACK_LOCK,
@@ -132,7 +133,7 @@ pub(crate) async fn commit_deletion(
     force: bool,
 ) -> Result<(), Error> {
     if !force {
-        delete_native_snapshots(guests, name, &snapshot, true).await?;
+        delete_native_snapshots(guests, operation.vmid(), name, &snapshot, true).await?;
     }
     let mut rest = loaded.config.clone();
     rest.remove_snapshot(name);
@@ -148,8 +149,11 @@ pub(crate) async fn commit_deletion(
 }
 
 /// Deletes a snapshot from its volumes that have a native one, attached or not. A dry run only reaches their storages.
+///
+/// It stays, with a warning, in a volume that another guest has in a snapshot of the same name.
 pub(crate) async fn delete_native_snapshots(
     guests: &Guests,
+    vmid: Vmid,
     name: &str,
     snapshot: &VmConfig,
     is_dry_run: bool,
@@ -157,6 +161,15 @@ pub(crate) async fn delete_native_snapshots(
     for reference in references::active(snapshot).iter().filter(|one| one.is_attached() && !one.is_read_only)
     {
         let Some(volume) = reference.volume() else { continue };
+        if has_native_snapshots(&guests.storages.storage_config().await?, volume)
+            && let Err(error) = guests.volumes.volume_users().await?.check_snapshot(volume, vmid, name)
+        {
+            if !is_dry_run {
+                let message = format!("guest {vmid}: snapshot '{name}' stays in {volume}: {}", chain(&error));
+                guests.cluster_log(Priority::Warning, message).await;
+            }
+            continue;
+        }
         let deleted = match has_native_snapshot(guests, volume, name).await {
             Ok(true) if !is_dry_run => snapshot_volume(guests, volume, SnapshotAction::Delete, name).await,
             Ok(_) | Err(Error::Volume(VolumeError::VolumeUnknown(_))) => Ok(()),
@@ -239,4 +252,29 @@ async fn while_paused(vm: &Vm, work: impl Future<Output = Result<(), Error>>) ->
     vm.set_paused_by_daemon(false)?;
     vm.query_status().await.map_err(Error::qmp(vm.vmid))?;
     done
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{FakeStore, guests};
+
+    #[tokio::test]
+    async fn a_native_snapshot_that_another_guest_lists_is_not_deleted() {
+        const DISK: &str = "scsi0: thin:vm-100-disk-0\n";
+        let configd = FakeStore::default();
+        // Each access to the disabled storage fails.
+        configd.put("storage.cfg", "lvmthin: thin\n\tvgname vg\n\tthinpool data\n\tdisable\n");
+        configd.put("nodes/hp1/qemu-server/100.conf", format!("{DISK}\n[s]\n{DISK}"));
+        let (_root, guests) = guests("hp1", &configd);
+        let (vmid, snapshot) = (Vmid::try_from(100).unwrap(), VmConfig::parse(DISK.as_bytes()).unwrap());
+
+        for (other, is_kept) in [("t", false), ("s", true)] {
+            configd.put("nodes/hp1/qemu-server/101.conf", format!("{DISK}\n[{other}]\n{DISK}"));
+            let deleted = delete_native_snapshots(&guests, vmid, "s", &snapshot, false).await;
+            assert_eq!(deleted.is_ok(), is_kept, "{deleted:?}");
+            let is_logged = configd.log().iter().any(|line| line.message.contains("'s' stays in thin:"));
+            assert_eq!(is_logged, is_kept);
+        }
+    }
 }
