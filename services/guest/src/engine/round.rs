@@ -20,7 +20,7 @@ use crate::{
         snapshot::{
             self,
             container::roll_back_container,
-            vm::{erase_snapshot, roll_back},
+            vm::{cold_start_warning, erase_snapshot, roll_back},
         },
     },
     registry::{Guests, LoadedConfig, parse_config},
@@ -185,7 +185,12 @@ impl Round<'_> {
                     live_copy::settle(guests, &vm).await?;
                 }
             }
-            Action::Start => stop_mode::restart(guests, operation.vmid()).await?,
+            Action::Start => {
+                stop_mode::restart(guests, operation.vmid()).await?;
+                if let Some(warning) = cold_start_warning(then.phase, &self.take_config().config) {
+                    guests.cluster_log(Priority::Warning, format!("guest {}: {warning}", then.vmid)).await;
+                }
+            }
             Action::DeleteVolumes(volumes) => then.volumes = self.delete_volumes(volumes).await?,
             Action::RollBack { name, start } => {
                 match self.take_config().kind {

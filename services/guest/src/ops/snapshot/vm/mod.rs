@@ -11,6 +11,7 @@ pub(crate) mod native;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use engine_core::Phase;
 use guest_core::{archive::config::renew_generation, command_line::Running};
 use guestd_qemu::{agent, vm::Vm};
 use guestd_volumes::{has_native_snapshots, state_file};
@@ -496,6 +497,15 @@ pub(crate) async fn roll_back(
     result
 }
 
+/// The warning for a guest that the engine starts, if that start completes a rollback whose memory was lost in a crash.
+pub(crate) fn cold_start_warning(phase: Phase, config: &VmConfig) -> Option<String> {
+    // The other operations that restart a guest do so without a commit.
+    let name = config.get("parent").filter(|_| phase == Phase::Committed)?;
+    config.snapshot(name)?.get("vmstate").is_some().then(|| {
+        format!("it has booted without the memory of snapshot '{name}', as the rollback was interrupted; repeat it to load the memory")
+    })
+}
+
 /// Loads a snapshot's memory into the paused VM.
 async fn load_memory(
     guests: &Guests,
@@ -626,5 +636,17 @@ mod tests {
             assert!(check_name(bad).is_err(), "{bad}");
         }
         assert!(check_name("before-upgrade_2").is_ok());
+    }
+
+    #[test]
+    fn only_the_start_after_a_committed_rollback_with_memory_warns() {
+        let warning = |phase, parent: &str| {
+            let text = format!(
+                "parent: {parent}\n\n[cold]\nsnaptime: 1\n\n[warm]\nvmstate: local:100/vm-100-disk-0.qcow2\n"
+            );
+            cold_start_warning(phase, &VmConfig::parse(text.as_bytes()).unwrap())
+        };
+        assert!(warning(Phase::Committed, "warm").unwrap().contains("without the memory of snapshot 'warm'"));
+        assert_eq!([warning(Phase::Committed, "cold"), warning(Phase::Closed, "warm")], [None, None]);
     }
 }
