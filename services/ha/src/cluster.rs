@@ -121,6 +121,11 @@ impl Cluster {
         }
     }
 
+    /// With `two_node`, the node other than `own`.
+    pub(crate) fn peer(&self, own: &str) -> Option<String> {
+        self.nodes.iter().find(|node| self.is_two_node && *node != own).cloned()
+    }
+
     /// A warning if even the longest lease ends before quorum returns.
     pub(crate) fn timeout_warning(&self) -> Option<String> {
         let (lease, outage) = (self.lease()?, self.ring_worst_case() + self.device_delay());
@@ -346,6 +351,15 @@ mod tests {
             cluster.set_quorum(&QuorumStatus { flags, nodes, ..QuorumStatus::default() });
             assert_eq!((cluster.two_node_warning().is_some(), cluster.absent), (warns, absent));
         }
+    }
+
+    #[test]
+    fn a_node_has_a_peer_only_with_two_node() {
+        let mut cluster = Cluster { nodes: ["hp1", "hp2"].map(str::to_owned).into(), ..Cluster::default() };
+        assert_eq!(cluster.peer("hp1"), None);
+        cluster.is_two_node = true;
+        assert_eq!(cluster.peer("hp1").as_deref(), Some("hp2"));
+        assert_eq!(cluster.peer("hp2").as_deref(), Some("hp1"));
     }
 
     #[test]

@@ -216,6 +216,7 @@ impl Driver {
         let snapshot = self.inputs.snapshots.borrow_and_update().clone();
         let (lifetime, quorum) = {
             let cluster = self.inputs.clusters.borrow_and_update();
+            self.agent.set_peer(cluster.peer(&self.inputs.name));
             let has_lease = !self.agent.lease().left(since_boot()).is_zero();
             (
                 cluster.configured_lease(snapshot.inventory.datacenter()),

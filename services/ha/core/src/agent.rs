@@ -6,6 +6,7 @@
 mod expiry;
 mod lease;
 mod merge;
+mod peer;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,6 +17,7 @@ use self::{
     expiry::Expiry,
     lease::{Guests, Renewal},
     merge::Merge,
+    peer::Peer,
 };
 pub use self::{expiry::Fencing, merge::Quorum};
 use crate::{
@@ -98,6 +100,7 @@ pub struct Agent {
     /// When guests were last killed.
     last_kill: Option<Moment>,
     merge: Merge,
+    peer: Peer,
     expiry: Expiry,
     /// The processes of the last round.
     processes: BTreeMap<Sid, Process>,
@@ -132,6 +135,7 @@ impl Agent {
             failures: BTreeMap::new(),
             last_kill: None,
             merge: Merge::default(),
+            peer: Peer::default(),
             expiry: Expiry::default(),
             processes: BTreeMap::new(),
             pinned: BTreeSet::new(),
@@ -147,8 +151,16 @@ impl Agent {
         self.lifetime = lifetime;
     }
 
-    /// Sets the quorum. Call it after [`Agent::set_lifetime`].
+    /// Sets the name of the other node, if the cluster has `two_node`.
+    pub fn set_peer(&mut self, name: Option<String>) {
+        self.peer.set_name(name);
+    }
+
+    /// Sets the quorum. Call it after [`Agent::set_lifetime`] and [`Agent::set_peer`].
     pub fn set_quorum(&mut self, now: Moment, quorum: Quorum) {
+        if self.merge.quorum() != quorum {
+            self.peer.handle_quorum(quorum);
+        }
         self.merge.set_quorum(now + takeover(self.lifetime), quorum);
         self.resume_at.take_if(|_| quorum == Quorum::None);
     }
@@ -235,6 +247,7 @@ impl Agent {
             .collect();
         let mut outputs = Vec::new();
         self.processes.clone_from(processes);
+        self.peer.observe(files);
         self.notice_fence(now, files, &mut outputs);
         self.kill_revoked(now, files, &mut outputs);
         self.expiry.observe(now, &self.lease, processes, |sid| files.owner(sid) == Some(&self.name));
@@ -259,7 +272,14 @@ impl Agent {
             let may_launch = self.merge.may_launch(now);
             for (sid, service) in services.iter().filter(|(_, service)| service.node == name) {
                 let command = self.reconcile(*sid, service, files, processes);
-                if let Some(command) = command.filter(|it| may_launch || matches!(it, Output::Stop(_))) {
+                let Some(command) = command.filter(|it| may_launch || matches!(it, Output::Stop(_))) else {
+                    continue;
+                };
+                if matches!(command, Output::Start(_))
+                    && let Some(cause) = self.peer.objection(*sid)
+                {
+                    self.set_waiting(&service.uid, cause);
+                } else {
                     self.in_flight.insert(*sid, service.uid.clone());
                     commands.push(command);
                 }
@@ -381,10 +401,14 @@ impl Agent {
 
     /// Publishes why a command is being retried. Call it before [`Agent::handle_command_result`].
     pub fn report_waiting(&mut self, sid: Sid, cause: String) {
-        if let Some(uid) = self.in_flight.get(&sid)
-            && (self.waiting.len() < WAITING_MAX || self.waiting.contains_key(uid))
-        {
-            self.waiting.insert(uid.clone(), truncated(cause));
+        if let Some(uid) = self.in_flight.get(&sid).cloned() {
+            self.set_waiting(&uid, cause);
+        }
+    }
+
+    fn set_waiting(&mut self, uid: &str, cause: String) {
+        if self.waiting.len() < WAITING_MAX || self.waiting.contains_key(uid) {
+            self.waiting.insert(uid.to_owned(), truncated(cause));
         }
     }
 

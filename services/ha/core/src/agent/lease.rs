@@ -13,7 +13,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::{Agent, Fencing, Output, Quorum, WriteResult};
+use super::{Agent, Fencing, Output, Quorum, WriteResult, peer};
 use crate::{
     files::{Edit, Files},
     sid::Sid,
@@ -141,6 +141,7 @@ impl Agent {
             containers: files.resources().keys().any(|sid| sid.is_container()),
             other: files.agent(&self.name).map(|(old, _)| old.other.clone()).unwrap_or_default(),
         };
+        self.peer.publish(&mut status, self.processes.keys().chain(self.in_flight.keys()).copied());
         self.shrink(now, files, &mut status);
         let mut covered = guests.covered;
         covered.retain(|sid| status.guarded.contains(sid) || status.exempt.contains(sid));
@@ -182,6 +183,7 @@ impl Agent {
             status.guarded.retain(is_stored);
             status.exempt.retain(is_stored);
             status.results.retain(|uid, _| stored.results.contains_key(uid));
+            peer::omit_list(status);
         }
     }
 

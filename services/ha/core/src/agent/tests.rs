@@ -1,6 +1,7 @@
 //! A state before, one round, and the exact outputs after it.
 
 mod suspension;
+mod two_node;
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -1,0 +1,114 @@
+//! Starts after a merge that has discarded what the other node did alone.
+
+use super::*;
+
+const RUNS: &[u32] = &[100];
+
+/// Both nodes, which have met at 100 s. The history of hp1 has won, in which it is to start guest 100.
+struct Pair {
+    agents: [Agent; 2],
+    files: Files,
+    second: u32,
+}
+
+impl Pair {
+    fn new() -> Self {
+        let agents = [("hp1", "hp2"), ("hp2", "hp1")].map(|(name, peer)| {
+            let mut agent = Agent::new(name, LEASE, LocalLease::default());
+            agent.set_peer(Some(peer.to_owned()));
+            agent.set_quorum(100 * S, Quorum::WholePair);
+            agent
+        });
+        let mut pair = Self { agents, files: files(State::Started), second: 100 };
+        pair.files.write("nodes/hp2/lrm_status", r#"{"state":"active","timestamp":7,"running":[]}"#);
+        assert!(!pair.starts(), "the takeover time has passed, but hp2 has not renewed");
+        pair
+    }
+
+    /// Whether hp1 starts the guest within 20 s.
+    fn starts(&mut self) -> bool {
+        (0..10).any(|_| {
+            self.second += 2;
+            let outputs = self.agents[0].round(self.second * S, &self.files, &BTreeMap::new(), 0);
+            renewed(&mut self.agents[0], &mut self.files, &outputs);
+            outputs.contains(&Output::Start(sid()))
+        })
+    }
+
+    /// One renewal of hp2, on which these guests run without a guard.
+    fn peer_renews(&mut self, vmids: &[u32]) {
+        let process = |vmid: &u32| (vmid.to_string().parse().unwrap(), Process { guarded: false });
+        let processes: BTreeMap<Sid, Process> = vmids.iter().map(process).collect();
+        let outputs = self.agents[1].round(self.second * S, &self.files, &processes, self.second.into());
+        renewed(&mut self.agents[1], &mut self.files, &outputs);
+    }
+
+    /// A write by guestd or a manager.
+    fn edit_peer(&mut self, change: impl FnOnce(&mut AgentStatus)) {
+        let path = status::agent_path("hp2");
+        let mut agent = status::parse::<AgentStatus>(self.files.text(&path)).unwrap();
+        change(&mut agent);
+        self.files.write(&path, &status::print(&agent));
+    }
+
+    fn cause(&self) -> &str {
+        &self.files.agent("hp1").unwrap().0.waiting["1"]
+    }
+}
+
+#[test]
+fn a_start_waits_until_the_other_node_has_reported_that_it_does_not_run_the_guest() {
+    let mut pair = Pair::new();
+    assert!(pair.cause().contains("'hp2' has not reported"), "{}", pair.cause());
+    pair.edit_peer(|agent| agent.guarded.clear());
+    assert!(!pair.starts(), "only its agent knows its guests");
+
+    pair.peer_renews(RUNS);
+    assert!(!pair.starts(), "a restarted agent has not seen the merge, and kills nothing");
+    assert!(pair.cause().contains("'hp2' last reported an instance"), "{}", pair.cause());
+
+    pair.peer_renews(&[101]);
+    assert!(pair.starts());
+}
+
+#[test]
+fn only_an_override_ends_the_wait_for_a_node_that_has_left_again() {
+    for has_reported in [false, true] {
+        let mut pair = Pair::new();
+        if has_reported {
+            pair.peer_renews(RUNS);
+        }
+        pair.agents[0].set_quorum(pair.second * S, Quorum::Partial);
+        assert!(!pair.starts());
+        pair.agents[0].set_quorum(pair.second * S, Quorum::Overridden { may_be_stale: true });
+        assert!(pair.starts());
+    }
+}
+
+#[test]
+fn a_guest_that_has_its_lease_or_is_fenced_is_recovered_as_usual() {
+    let mut pair = Pair::new();
+    pair.peer_renews(RUNS);
+    pair.files.write("priv/lease/100", "node: hp2\nsince: 1\n");
+    pair.agents[0].peer.observe(&pair.files);
+    pair.files.set("priv/lease/100", None);
+    assert!(pair.starts());
+
+    let mut pair = Pair::new();
+    pair.peer_renews(RUNS);
+    pair.edit_peer(|agent| agent.state = AgentState::Fenced);
+    assert!(!pair.starts(), "the fence covers only guarded guests");
+    pair.edit_peer(|agent| agent.guarded = [sid()].into());
+    assert!(pair.starts());
+}
+
+#[test]
+fn a_list_that_did_not_fit_permits_no_start_but_a_renewal_of_an_older_release_does() {
+    let mut pair = Pair::new();
+    pair.peer_renews(&[]);
+    pair.edit_peer(peer::omit_list);
+    assert!(!pair.starts());
+
+    pair.files.write("nodes/hp2/lrm_status", r#"{"state":"active","timestamp":9}"#);
+    assert!(pair.starts());
+}
