@@ -324,7 +324,82 @@ pub(crate) fn shutdown_timeout(config: &str) -> Duration {
 
 #[cfg(test)]
 mod tests {
+    use quorate_daemon::{Daemon, NodeConfig, Server, rpc::client::NODE_HEADER};
+    use quorate_proto::guest::v1::{
+        self as api,
+        storage_service_server::{StorageService, StorageServiceServer},
+    };
+    use tonic::{Request, Response, Streaming};
+
     use super::*;
+
+    const VOLUME: &str = "nas:100/vm-100-disk-0.raw";
+
+    /// A gateway behind which only hp2 has [`VOLUME`].
+    struct Gateway;
+
+    type Reply<T> = Result<Response<T>, Status>;
+
+    #[tonic::async_trait]
+    impl StorageService for Gateway {
+        type ReadVolumeStream = futures_util::stream::Empty<Result<api::ReadVolumeResponse, Status>>;
+
+        async fn get_volume(&self, request: Request<GetVolumeRequest>) -> Reply<api::GetVolumeResponse> {
+            let node = request.metadata().get(NODE_HEADER).and_then(|node| node.to_str().ok());
+            if node == Some("hp2") && request.get_ref().volume_id == VOLUME {
+                Ok(Response::new(api::GetVolumeResponse::default()))
+            } else {
+                Err(Status::not_found("no such volume"))
+            }
+        }
+
+        async fn list_storages(
+            &self,
+            _: Request<api::ListStoragesRequest>,
+        ) -> Reply<api::ListStoragesResponse> {
+            Err(Status::permission_denied("unexpected call"))
+        }
+
+        async fn list_volumes(&self, _: Request<api::ListVolumesRequest>) -> Reply<api::ListVolumesResponse> {
+            Err(Status::permission_denied("unexpected call"))
+        }
+
+        async fn allocate_volume(
+            &self,
+            _: Request<api::AllocateVolumeRequest>,
+        ) -> Reply<api::AllocateVolumeResponse> {
+            Err(Status::permission_denied("unexpected call"))
+        }
+
+        async fn free_volume(&self, _: Request<api::FreeVolumeRequest>) -> Reply<api::FreeVolumeResponse> {
+            Err(Status::permission_denied("unexpected call"))
+        }
+
+        async fn read_volume(&self, _: Request<api::ReadVolumeRequest>) -> Reply<Self::ReadVolumeStream> {
+            Err(Status::permission_denied("unexpected call"))
+        }
+
+        async fn write_volume(
+            &self,
+            _: Request<Streaming<api::WriteVolumeRequest>>,
+        ) -> Reply<api::WriteVolumeResponse> {
+            Err(Status::permission_denied("unexpected call"))
+        }
+    }
+
+    #[tokio::test]
+    async fn a_volume_is_looked_up_on_the_named_node() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = Root::new(directory.path());
+        let daemon = Daemon::new("gatewayd", root.clone(), NodeConfig::named("hp1".parse().unwrap()));
+        let server = Server::new(&daemon).service(StorageServiceServer::new(Gateway));
+        tokio::spawn(server.bind(&daemon.socket()).unwrap().serve(daemon.shutdown.clone()));
+        let gateway = Executor::new(&root, "hp1").gateway;
+
+        assert!(has_volume(gateway.clone(), "hp2", VOLUME).await);
+        assert!(!has_volume(gateway.clone(), "hp3", VOLUME).await);
+        assert!(!has_volume(gateway, "hp2", "nas:101/vm-101-disk-0.raw").await);
+    }
 
     #[test]
     fn a_lock_is_waited_for_and_counts_as_no_failed_start() {
