@@ -8,10 +8,12 @@
 //! | `guards.rs` | starting and replacing guards |
 //! | `fence.rs` | the second line of defense, and the causes of kills |
 //! | `suspension.rs` | pausing a VM before its guard freezes it, and resuming it |
+//! | `takeover.rs` | blocklisting the Ceph clients of a VM's previous instance |
 
 pub(crate) mod fence;
 mod guards;
 pub(crate) mod suspension;
+pub(crate) mod takeover;
 
 use std::{collections::BTreeMap, fs};
 

@@ -57,6 +57,12 @@ pub trait Plugin: Debug + Send + Sync {
         Ok(())
     }
 
+    /// Makes the storage reject the writes of the client that has a volume locked, and returns the addresses of such clients.
+    /// Only for a takeover: the client cannot recover. One that may also serve other volumes is spared.
+    fn fence_writer(&self, _volume: &VolumeId) -> Result<Vec<String>, Error> {
+        Ok(Vec::new())
+    }
+
     /// Creates a volume of at least `bytes`, a multiple of 512. LVM, ZFS and RBD round the size up.
     fn allocate(&self, name: &Name, bytes: u64) -> Result<VolumeId, Error>;
 

@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeSet,
     fs,
+    io::{BufRead as _, BufReader, Write as _},
     net::Ipv4Addr,
     ops::ControlFlow,
     process::{Command, Stdio},
@@ -122,6 +123,33 @@ fn an_image_is_copied_snapshotted_cloned_and_freed_under_the_names_of_proxmox_ve
     {
         assert_fails(activate(&node, &ceph, settings).free(&disk), cause);
     }
+}
+
+#[test]
+fn fencing_blocklists_the_writer_of_an_image() {
+    let Some(ceph) = Ceph::start(Ipv4Addr::LOCALHOST) else { return };
+    let node = Node::new();
+    let plugin = activate(&node, &ceph, "");
+    let disk = plugin.allocate(&next(100, None), MIB).unwrap();
+    let image = plugin.open(&disk).unwrap();
+    assert!(plugin.fence_writer(&disk).unwrap().is_empty());
+
+    let mut writer = Command::new("qemu-io");
+    writer.args(["-f", "raw"]).arg(&image.path).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut writer = writer.spawn().unwrap();
+    writer.stdin.as_mut().unwrap().write_all(b"write -P 7 0 4k\n").unwrap();
+    let mut line = String::new();
+    BufReader::new(writer.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
+    let fenced = plugin.fence_writer(&disk);
+    writer.kill().unwrap();
+    writer.wait().unwrap();
+
+    assert!(line.contains("wrote 4096/4096"), "{line}");
+    let (fenced, blocklist) = (fenced.unwrap(), ceph.ceph(&["osd", "blocklist", "ls"]));
+    assert_eq!(fenced.len(), 1);
+    assert!(fenced[0].starts_with("127.0.0.1:") && blocklist.contains(&fenced[0]), "{fenced:?}: {blocklist}");
+    assert!(plugin.fence_writer(&disk).unwrap().is_empty());
+    qemu_io(&image, "write -P 8 0 4k");
 }
 
 #[test]

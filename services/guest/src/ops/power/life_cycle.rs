@@ -53,6 +53,8 @@ pub(crate) struct StartOptions {
     pub(crate) was_running: bool,
     /// It ran before a reboot, of the guest or of the node, or before a rollback, so it takes no further capacity.
     pub(crate) is_restart: bool,
+    /// The request has taken it from a node that the operator declared powered off.
+    pub(crate) is_takeover: bool,
     /// Leave the pending changes of a VM for a later start.
     pub(crate) keeps_pending: bool,
     /// The caller completes the start of the paused VM with [`Vm::mark_started`].
@@ -141,6 +143,7 @@ pub(crate) async fn start_holding_lock(
     // The wait holds the guest's lease, so that the HA manager does not take the guest for stopped meanwhile.
     let limit = if options.for_ha { HA_OPEN_TIMEOUT } else { START_TIMEOUT };
     let launched = async {
+        ha::takeover::fence_previous(guests, vmid, config, &options).await;
         check_failover_capacity(guests, vmid, &options).await?;
         if has_hooks {
             hookscript::run_hook(guests, vmid, config, Phase::PreStart).await?;

@@ -80,6 +80,33 @@ impl Volumes {
         }
         Ok(())
     }
+
+    /// Has Ceph reject the writes of a VM's previous instance, after a takeover. The caller holds the guest's lease.
+    /// A disk that another guest refers to is skipped, as the client may be that guest's.
+    pub async fn fence_writers(&self, vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
+        let (storages, active) = (self.storages.storage_config().await?, references::active(config));
+        let disks: Vec<VolumeId> = active
+            .iter()
+            .filter(|one| one.is_attached() && !one.is_read_only)
+            .filter_map(|one| one.volume().cloned())
+            .filter(|disk| !disk.is_base() && storages.get(disk.storage()).is_some_and(|it| it.kind == "rbd"))
+            .collect();
+        if disks.is_empty() {
+            return Ok(());
+        }
+        let users = self.volume_users().await?;
+        for volume in disks {
+            if users.check(&volume, Some(vmid)).is_err() {
+                continue;
+            }
+            let fenced =
+                self.storages.with_plugin(&volume, |plugin, volume| plugin.fence_writer(volume)).await?;
+            for address in fenced {
+                tracing::info!(vmid = vmid.get(), %volume, %address, "blocklisted the previous Ceph client");
+            }
+        }
+        Ok(())
+    }
 }
 
 /// Whether a file can be opened with `O_DIRECT`.
