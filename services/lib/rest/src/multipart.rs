@@ -126,15 +126,27 @@ fn malformed(cause: &str) -> Error {
     Error::new(400, format!("invalid multipart body: {cause}"))
 }
 
+/// The value of a parameter in a header such as `form-data; name="a"`. multer's own parsers are too strict: they reject an unquoted
+/// boundary with `=` or `/`, keys in upper case, `filename*` before `filename`, and a file name that is not UTF-8.
+fn parameter(header: &str, name: &str) -> Option<String> {
+    let mut rest = header.split_once(';')?.1;
+    loop {
+        let (key, text) = rest.split_once('=')?;
+        let (value, after) = match text.trim_start().strip_prefix('"') {
+            Some(quoted) => quoted.split_once('"')?,
+            None => text.split_once(';').map_or((text.trim(), ""), |(value, after)| (value.trim(), after)),
+        };
+        if key.trim_matches([' ', '\t', ';']).eq_ignore_ascii_case(name) {
+            return Some(value.to_owned());
+        }
+        rest = after;
+    }
+}
+
 /// Reads the text fields, up to the beginning of the file.
 pub(crate) async fn open(content_type: &str, body: Body) -> Result<(Raw, Option<Upload>)> {
-    // `multer::parse_boundary` rejects an unquoted boundary that contains `=` or `/`.
-    let mut parameters = content_type.split(';').filter_map(|parameter| parameter.split_once('='));
-    let boundary = parameters.find(|(name, _)| name.trim().eq_ignore_ascii_case("boundary"));
-    let boundary = boundary.map_or("", |(_, value)| value.trim().trim_matches('"')).to_owned();
-    if !(1..=70).contains(&boundary.len()) {
-        return Err(malformed("Content-Type has no valid boundary"));
-    }
+    let boundary = parameter(content_type, "boundary").filter(|boundary| (1..=70).contains(&boundary.len()));
+    let boundary = boundary.ok_or_else(|| malformed("Content-Type has no valid boundary"))?;
     let (parser, fed) = mpsc::channel::<Bytes>();
     let next =
         move || fed.try_recv().map_or(Poll::Pending, |data| Poll::Ready(Some(Ok::<_, Infallible>(data))));
@@ -142,8 +154,10 @@ pub(crate) async fn open(content_type: &str, body: Body) -> Result<(Raw, Option<
     let mut feed = Feed { body, parser, unsent: Bytes::new(), room: HEAD_MAX };
     let mut raw = Raw::default();
     while let Some(field) = feed.parse(parts.next_field()).await? {
-        let name = field.name().ok_or_else(|| malformed("a part has no name"))?.to_owned();
-        if let Some(filename) = field.file_name().map(str::to_owned) {
+        let disposition = field.headers().get("content-disposition").map(http::HeaderValue::as_bytes);
+        let disposition = String::from_utf8_lossy(disposition.unwrap_or_default()).into_owned();
+        let name = parameter(&disposition, "name").ok_or_else(|| malformed("a part has no name"))?;
+        if let Some(filename) = parameter(&disposition, "filename") {
             if name != "filename" {
                 return Err(Error::param(name, "the part with the file must be named 'filename'"));
             }
@@ -170,11 +184,15 @@ mod tests {
 
     /// The field `content`, the file name and the file, of a body that arrives `step` bytes at a time.
     fn read(body: &str, step: usize) -> Result<(String, String, Vec<u8>)> {
+        read_as("multipart/form-data; boundary=\"b\"", body.as_bytes(), step)
+    }
+
+    fn read_as(content_type: &str, body: &[u8], step: usize) -> Result<(String, String, Vec<u8>)> {
         let frame = |chunk| Ok::<_, tonic::Status>(Frame::data(Bytes::copy_from_slice(chunk)));
-        let frames: Vec<_> = body.as_bytes().chunks(step).map(frame).collect();
+        let frames: Vec<_> = body.chunks(step).map(frame).collect();
         let body = Body::new(StreamBody::new(tokio_stream::iter(frames)));
         tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(async {
-            let (raw, upload) = open("multipart/form-data; boundary=\"b\"", body).await?;
+            let (raw, upload) = open(content_type, body).await?;
             let (mut upload, mut file) = (upload.unwrap(), Vec::new());
             while let Some(chunk) = upload.chunk().await? {
                 file.extend_from_slice(&chunk);
@@ -182,6 +200,44 @@ mod tests {
             let fields = raw.validate(&[Param::string("content")], Vec::new())?;
             Ok((fields["content"].text.clone(), upload.filename, file))
         })
+    }
+
+    #[test]
+    fn names_are_read_in_any_case_order_and_encoding() {
+        let cases: [(&[u8], &str); 7] = [
+            (b"Name=\"filename\"; Filename=\"a.iso\"", "a.iso"),
+            (b"name=filename; filename*=UTF-8''b.iso; filename=\"a.iso\"", "a.iso"),
+            (b"name=filename; filename=\"a.iso\"; filename*=UTF-8''b.iso", "a.iso"),
+            (b"name=filename; filename=\"B\xfcro.iso\"", "B\u{fffd}ro.iso"),
+            (b"filename=\"a name=b.iso\"; name=filename", "a name=b.iso"),
+            (b"name=filename; filename=a b.iso", "a b.iso"),
+            (b"name=filename; filename=\"a\\\"", "a\\"),
+        ];
+        for (parameters, filename) in cases {
+            let head: &[u8] = b"--b\r\nContent-Disposition: form-data; NAME=content\r\n\r\niso\r\n\
+                --b\r\nContent-Disposition: form-data; ";
+            let body = [head, parameters, b"\r\n\r\nx\r\n--b--"].concat();
+            let parsed = read_as("multipart/form-data; boundary=b", &body, 7).unwrap();
+            assert_eq!(parsed, ("iso".into(), filename.into(), b"x".to_vec()));
+        }
+    }
+
+    #[test]
+    fn a_boundary_may_contain_separators() {
+        for (parameters, boundary) in [("Boundary=a=/b; charset=utf-8", "a=/b"), ("boundary=\"a;b\"", "a;b")]
+        {
+            let body = format!("{HEAD}x\r\n--b--").replace("--b", &format!("--{boundary}"));
+            let parsed = read_as(&format!("multipart/form-data; {parameters}"), body.as_bytes(), 7).unwrap();
+            assert_eq!(parsed.2, b"x");
+        }
+    }
+
+    #[test]
+    fn a_preamble_padding_an_epilogue_and_an_empty_file_are_accepted() {
+        let body = format!("preamble\r\n{}\r\n--b--\r\nepilogue", HEAD.replace("--b\r\n", "--b \t\r\n"));
+        for step in [1, body.len()] {
+            assert_eq!(read(&body, step).unwrap(), ("iso".into(), "a;b.iso".into(), Vec::new()));
+        }
     }
 
     #[test]
