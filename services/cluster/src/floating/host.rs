@@ -150,9 +150,10 @@ pub(super) fn remove(placement: &Placement) -> io::Result<()> {
 }
 
 /// Whether an interface of this host has this MAC address.
-pub(super) fn is_own_mac(mac: &[u8]) -> bool {
-    let mut own = getifaddrs().into_iter().flatten().filter_map(|it| it.address?.as_link_addr()?.addr());
-    own.any(|own| own == mac)
+pub(super) fn is_own_mac(mac: &[u8]) -> io::Result<bool> {
+    let failed = |errno| io::Error::other(format!("cannot list the network interfaces: {errno}"));
+    let mut own = getifaddrs().map_err(failed)?.filter_map(|it| it.address?.as_link_addr()?.addr());
+    Ok(own.any(|own| own == mac))
 }
 
 /// Resets the TCP connections to the address. Once it is gone, their clients would hear nothing until they time out.

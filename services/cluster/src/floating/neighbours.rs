@@ -61,9 +61,14 @@ pub(super) fn probe(placement: &Placement, count: u32) -> io::Result<Option<Stri
                 }
                 read => read?,
             };
+            let Some(owner) = owner(&packet[..length], placement.ip).filter(|owner| *owner != mac) else {
+                continue;
+            };
             // Linux answers ARP for an address on all its interfaces, so a holder may hear its own second NIC.
-            let is_foreign = |owner: &&[u8]| *owner != mac && !host::is_own_mac(owner);
-            if let Some(owner) = owner(&packet[..length], placement.ip).filter(is_foreign) {
+            let is_own = host::is_own_mac(owner).inspect_err(
+                |error| tracing::warn!(%error, "cannot identify the sender of a probe response"),
+            )?;
+            if !is_own {
                 let owner: Vec<String> = owner.iter().map(|byte| format!("{byte:02x}")).collect();
                 let owner = if owner.is_empty() { String::new() } else { format!(" ({})", owner.join(":")) };
                 return Ok(Some(format!(

@@ -72,7 +72,7 @@ async fn check(floating: &Floating, setting: FloatingAddress) -> Result<String> 
             match neighbours::probe(placement, PROBES) {
                 Ok(None) => {}
                 Ok(Some(answer)) => return Err(in_use(&format!("{answer} of node '{}'", node.name))),
-                Err(error) => return Ok(format!("it cannot send on {}: {error}", placement.interface)),
+                Err(error) => return Ok(format!("it cannot probe on {}: {error}", placement.interface)),
             }
         }
         Ok(String::new())

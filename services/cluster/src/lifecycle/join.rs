@@ -112,11 +112,12 @@ async fn join_with_token(
         }
     };
     probe::check(node, &mut plan, &found, force, &mut checks).await;
-    let outside = network::warnings(
-        &address::ips(&plan.addresses),
-        &found.nodes,
-        &interfaces::configured().unwrap_or_default(),
-    );
+    let outside = match interfaces::configured() {
+        Ok(own) => network::warnings(&address::ips(&plan.addresses), &found.nodes, &own),
+        Err(error) => {
+            vec![format!("the addresses were not compared with the cluster's ring network: {error}")]
+        }
+    };
     checks.finish(&what).map_err(|error| outside.iter().fold(error, Error::outcome))?;
     plan.warnings.extend(outside);
     if let Some(kept) = found.replaced_votes {
