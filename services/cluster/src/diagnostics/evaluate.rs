@@ -155,7 +155,7 @@ fn of_node(
         add(
             Reason::NotQuorate,
             "it has no quorum and is read-only".to_owned(),
-            "bring the missing nodes back; 'pvecm status' lists them",
+            "bring the missing nodes back; 'pvecm status -o json' lists them under 'missing'",
         );
     }
     if let Some(clock) = answer.clock.filter(|clock| clock.ahead.abs() - clock.error > SKEW_MAX) {
