@@ -14,7 +14,7 @@ pub const PATH_MAX: usize = 4095;
 pub enum PathError {
     /// A name is empty: a leading, trailing or doubled slash.
     #[error(
-        "'{path}' has an empty component; expected a path without leading, trailing or doubled slashes, such as nodes/hp1"
+        "'{path}' has an empty component; expected a path relative to /etc/pve without leading, trailing or doubled slashes, such as nodes/hp1"
     )]
     EmptyName {
         /// What was given.
@@ -156,6 +156,12 @@ mod tests {
         assert!(root.is_root());
         assert_eq!((root.name(), root.parent()), (None, None));
         assert_eq!("user.cfg".parse::<ConfigPath>().unwrap().parent(), Some(root));
+    }
+
+    #[test]
+    fn the_error_for_an_absolute_path_names_the_base() {
+        let message = "/etc/pve/x".parse::<ConfigPath>().unwrap_err().to_string();
+        assert!(message.contains("relative to /etc/pve"), "{message}");
     }
 
     #[test]
