@@ -113,6 +113,16 @@ impl Lab {
             self.join(node).await;
         }
         self.settled(&nodes).await;
+        // The last join has waited only for the first node to apply its corosync.conf.
+        for node in &nodes[1..] {
+            wait::until(&format!("the cluster's corosync.conf on {}", node.name()), async || {
+                let stored = cli::pvecm(nodes[0], &["cfg", "get", "corosync.conf"]).await.out;
+                let local =
+                    fs::read_to_string(node.root().corosync_conf()).map_err(|error| error.to_string())?;
+                if local == stored { Ok(()) } else { Err(local) }
+            })
+            .await;
+        }
     }
 
     /// Makes a node a member, which must succeed.

@@ -192,6 +192,7 @@ async fn a_local_edit_without_a_higher_version_changes_nothing_and_is_named() {
     let lab = Lab::nodes(3).await;
     cli::done(lab.node(1), &["create", "lab"]).await;
     lab.join(lab.node(2)).await;
+    local_version(lab.node(2), 3).await;
     let conf = cli::done(lab.node(1), &["cfg", "get", "corosync.conf"]).await;
     let local = lab.node(2).root().corosync_conf();
     fs::write(&local, format!("{conf}\n# by hand\n")).expect("writable");
