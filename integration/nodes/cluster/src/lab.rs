@@ -4,6 +4,7 @@ use std::{
     collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
+    process::Command,
     thread,
     time::Duration,
 };
@@ -122,6 +123,18 @@ impl Lab {
                 if local == stored { Ok(()) } else { Err(local) }
             })
             .await;
+        }
+    }
+
+    /// Gives each running membershipd real-time priority, as the ring has on a real host. Without it, other tests can delay the
+    /// token beyond its fast timeout, so a test that allows no new ring needs this. It has no effect without root.
+    pub fn prioritize_ring(&self) {
+        for pid in self.all().into_iter().filter_map(|node| node.pid("membershipd")) {
+            let output =
+                Command::new("chrt").args(["--all-tasks", "--rr", "--pid", "1", &pid.to_string()]).output();
+            if !output.is_ok_and(|output| output.status.success()) {
+                eprintln!("membershipd (process {pid}) keeps its normal priority");
+            }
         }
     }
 
