@@ -27,17 +27,28 @@ async fn findings(node: &Node) -> Vec<(String, String)> {
     found.filter(|(id, _)| !OF_THE_MACHINE.contains(&id.as_str())).collect()
 }
 
+/// Waits for exactly these findings. A node that stalls is unreachable for one run.
+async fn finds(node: &Node, expected: &[(&str, &str)]) {
+    wait::until(&format!("the findings {expected:?}"), async || {
+        let found = findings(node).await;
+        let is_equal =
+            found.iter().map(|(id, name)| (id.as_str(), name.as_str())).eq(expected.iter().copied());
+        if is_equal { Ok(()) } else { Err(format!("{found:?}")) }
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn faults_of_other_nodes_are_found_from_any_node_and_nothing_where_nothing_is_wrong() {
     let lab = Lab::cluster(3).await;
     let [first, second, third] = [1, 2, 3].map(|number| lab.node(number));
-    assert_eq!(findings(first).await, []);
+    finds(first, &[]).await;
 
     let conf = second.root().corosync_conf();
     let text = fs::read_to_string(&conf).expect("a member has one");
     fs::write(&conf, text.replace("quorum_votes: 1", "quorum_votes: 2")).expect("a file of the test");
     let differs = [("CONF_DIFFERS", "hp2"), ("CONF_DIFFERS_BETWEEN_NODES", "")];
-    assert_eq!(findings(third).await, differs.map(|(id, node)| (id.to_owned(), node.to_owned())));
+    finds(third, &differs).await;
     fs::write(&conf, &text).expect("a file of the test");
 
     // A file that is only proposed: hp2 alone can know that it lacks this address.
@@ -51,15 +62,7 @@ async fn faults_of_other_nodes_are_found_from_any_node_and_nothing_where_nothing
     third.kill(None).await.expect("the node runs");
     lab.settled(&[first, second]).await;
     // The two others may see their links fail at different times.
-    wait::until("one finding for the lost node", async || {
-        let found = findings(first).await;
-        if found == [("NODE_UNREACHABLE".to_owned(), "hp3".to_owned())] {
-            Ok(())
-        } else {
-            Err(format!("{found:?}"))
-        }
-    })
-    .await;
+    finds(first, &[("NODE_UNREACHABLE", "hp3")]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -72,6 +72,15 @@ async fn firewall(node: &Node, arguments: &[&str]) -> Said {
     shell::run_program(node, "pve-firewall", arguments, "").await
 }
 
+/// Waits until a node's status contains `text`: its replica may not have another node's write yet.
+async fn status_with(node: &Node, text: &str) -> Said {
+    wait::until(&format!("{text:?} in the status of {}", node.name()), async || {
+        let status = firewall(node, &["status"]).await;
+        if status.out.contains(text) { Ok(status) } else { Err(format!("{status:?}")) }
+    })
+    .await
+}
+
 /// Waits until a node has rules in which this stands.
 async fn in_force(node: &Node, what: &str) {
     wait::until(&format!("{what} in the rules of {}", node.name()), async || {
@@ -122,22 +131,15 @@ async fn a_rule_of_the_cluster_holds_on_all_nodes_and_nothing_takes_it_away_but_
 
     // A mistake changes nothing, and is told with its line.
     cli::put(nodes[0], "firewall/cluster.fw", "[OPTIONS]\nenable: 1\n[RULES]\nIN HTPS(ACCEPT)\n").await;
-    let told = firewall(nodes[1], &["status"]).await;
-    assert!(
-        told.out.contains("firewall/cluster.fw:4: unknown macro 'HTPS'; did you mean HTTPS?"),
-        "{told:?}"
-    );
+    let told =
+        status_with(nodes[1], "firewall/cluster.fw:4: unknown macro 'HTPS'; did you mean HTTPS?").await;
     assert_eq!(told.code, Some(2));
     assert!(!reaches(nodes[0], nodes[1], 8081) && reaches(nodes[0], nodes[1], 8080));
 
     // Nor does the end of the daemon, nor a restart with the mistake still there, nor somebody who flushes all rules.
     nodes[1].kill(Some("filterd")).await.expect("it dies");
     assert!(!reaches(nodes[0], nodes[1], 8081));
-    wait::until("an answer of filterd", async || {
-        let status = firewall(nodes[1], &["status"]).await;
-        if status.out.contains("enabled/running") { Ok(()) } else { Err(format!("{status:?}")) }
-    })
-    .await;
+    status_with(nodes[1], "enabled/running").await;
     assert!(!reaches(nodes[0], nodes[1], 8081) && reaches(nodes[0], nodes[1], 8080));
     at(nodes[2], "nft flush ruleset");
     in_force(nodes[2], "firewall/cluster.fw:8").await;
@@ -149,7 +151,7 @@ async fn a_rule_of_the_cluster_holds_on_all_nodes_and_nothing_takes_it_away_but_
     assert!(!reaches(nodes[0], nodes[2], 8081));
     cli::put(nodes[0], "firewall/cluster.fw", "[OPTIONS]\nenable: 0\n").await;
     for node in &nodes {
-        let status = firewall(node, &["status"]).await;
+        let status = status_with(node, "disabled/running").await;
         assert_eq!(status.out, "Status: disabled/running\n");
     }
     assert_eq!(at(nodes[0], "nft list tables"), "table ip somebody\n");

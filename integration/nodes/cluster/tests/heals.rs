@@ -15,6 +15,8 @@ use playground::{Node, votes::members};
 use quorate_node::DAEMONS;
 use quorate_proto::config::v1::get_status_response::State;
 
+use crate::conf_change::cluster_log_says;
+
 /// How soon quorumd must say that membershipd is gone: far less than the second that a token may be late.
 const AT_ONCE: Duration = Duration::from_millis(500);
 
@@ -168,6 +170,7 @@ async fn a_store_that_is_damaged_is_filled_again_by_the_other_nodes() {
     // when
     victim.kill(None).await.expect("the node runs");
     damage_store(victim);
+    lab.settled(&[lab.node(1), lab.node(3)]).await;
     cli::put(lab.node(1), "meanwhile", "on two\n").await;
     victim.start().await.expect("the node starts");
     // then
@@ -175,8 +178,7 @@ async fn a_store_that_is_damaged_is_filled_again_by_the_other_nodes() {
     for path in ["before", "meanwhile"] {
         cli::done(victim, &["cfg", "get", path]).await;
     }
-    let log = cli::done(lab.node(1), &["log"]).await;
-    assert!(log.contains("the corrupt store was archived as"), "{log}");
+    cluster_log_says(lab.node(1), &["the corrupt store was archived as"]).await;
     cli::put(victim, "after", "written by who was damaged\n").await;
 }
 

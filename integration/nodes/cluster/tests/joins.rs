@@ -85,6 +85,8 @@ async fn survives(lab: &Lab, ambush: &Ambush<'_>) {
     let (member, joining) = (lab.node(1), lab.node(3));
     println!("'{}': {} of {} is killed", ambush.step, ambush.daemon, ambush.victim.name());
     let said = add(member, joining, ambush).await;
+    // The join can end before the supervisor has restarted the daemon, which the next command may need.
+    ambush.victim.start().await.expect("the daemon is restarted");
     let ended = ended(member, joining).await;
     println!("    exit status {:?}, {ended:?}; {}", said.code, said.err.trim_end());
     match said.code {

@@ -17,6 +17,8 @@ use nix::errno::Errno;
 use playground::{Error, Groups};
 use quorate_proto::config::v1::get_status_response::State;
 
+use crate::conf_change::cluster_log_says;
+
 async fn three() -> Option<(Lab, Vec<PathBuf>)> {
     if !mount::possible() {
         return None;
@@ -105,8 +107,7 @@ async fn after_an_override_what_one_side_wrote_is_replaced_kept_and_reported() {
         let show = ["cfg", "conflicts", "show", newest.expect("its number"), "f"];
         assert_eq!(cli::done(lab.node(loser), &show).await, lost);
     }
-    let log = cli::done(lab.node(1), &["log"]).await;
-    assert!(log.contains("saved as a conflict copy"), "{log}");
+    cluster_log_says(lab.node(1), &["saved as a conflict copy"]).await;
 }
 
 /// A node that dies again and again while it catches up ends in sync all the same.
@@ -127,6 +128,7 @@ async fn a_node_that_is_killed_while_it_catches_up_converges() {
     // Each time it dies a little later: when configd answers, when it is in the group, when its tree has grown.
     let mut reached = 0;
     for moment in [0, 1, 1, 2, 2] {
+        lab.settled(&[lab.node(1), lab.node(2)]).await;
         write_more();
         lab.node(3).start().await.expect("it starts");
         let seen = wait::until("the moment to die", async || {
@@ -139,6 +141,7 @@ async fn a_node_that_is_killed_while_it_catches_up_converges() {
         reached = reached.max(seen);
         lab.node(3).kill(None).await.expect("it runs");
     }
+    lab.settled(&[lab.node(1), lab.node(2)]).await;
     let files = write_more();
     lab.node(3).start().await.expect("it starts");
     lab.settled(&lab.all()).await;

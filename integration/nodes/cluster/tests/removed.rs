@@ -114,7 +114,11 @@ async fn a_removed_node_that_starts_again_changes_nothing() {
     let archive = format!("priv/removed/hp4-{}", before.config_version + 1);
     let guest = format!("{archive}/node/lxc/104.conf");
     cli::done(rest[2], &["cfg", "mv", &guest, "nodes/hp1/lxc/104.conf"]).await;
-    assert!(cli::done(rest[0], &["guests"]).await.contains("104"));
+    wait::until("the guest on hp1", async || {
+        let guests = cli::done(rest[0], &["guests"]).await;
+        if guests.contains("104") { Ok(()) } else { Err(guests) }
+    })
+    .await;
 
     let present = ring(rest[0]).await;
     gone.start().await.expect("it starts");

@@ -74,6 +74,7 @@ async fn a_node_that_starts_alone_only_reads_and_pvecm_expected_makes_it_write()
     power_failure(&lab).await;
 
     start(&[survivor]).await;
+    wait::votes_until(survivor, "a ring", |votes| votes.ring_present).await;
     replicas::is(survivor, State::ReadOnly).await;
     assert_eq!(cli::pvecm(survivor, &["status"]).await.code, Some(2));
     assert_eq!(cli::done(survivor, &["cfg", "get", "datacenter.cfg"]).await, "keyboard: de\n");

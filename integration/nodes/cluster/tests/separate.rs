@@ -109,8 +109,11 @@ async fn a_separated_node_goes_on_alone_and_joins_another_cluster_with_nothing_o
     cli::done(gone, &["cfg", "rm", "nodes/hp3/qemu-server/103.conf"]).await;
     cli::done(gone, &["add", &address, "--token", &token]).await;
     wait::quorate_with(&[other, gone], &[1, 2]).await;
-    let (theirs, own) = (paths(other).await, paths(gone).await);
-    assert_eq!(own, theirs);
+    let own = wait::until("the same files on both members", async || {
+        let (theirs, own) = (paths(other).await, paths(gone).await);
+        if own == theirs { Ok(own) } else { Err(format!("{own:?} instead of {theirs:?}")) }
+    })
+    .await;
     assert!(!own.iter().any(|path| path == "storage.cfg" || path.starts_with("nodes/hp1")), "{own:?}");
     assert_eq!(authority(gone), authority(other));
     assert_ne!(authority(gone), authority(hp1));
