@@ -23,6 +23,8 @@ impl Timers {
     pub const LOSSY: Self = Self { token: 2000, retransmits: 20, pings: Some(20) };
     /// Long enough that a busy machine loses no token.
     pub const PATIENT: Self = Self { token: 3000, retransmits: 4, pings: None };
+    /// Longer than any stall of a loaded host. Over knet, links then take seconds to come up.
+    pub const SLOW: Self = Self { token: 10_000, retransmits: 4, pings: None };
 }
 
 /// How the nodes' packets travel.

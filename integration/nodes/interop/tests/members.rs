@@ -10,8 +10,6 @@ use interop_tests::{
 };
 
 const MIX: [Kind; 4] = [Corosync, Quorate, Quorate, Corosync];
-/// Token timeout that no leave may wait for, long against everything else that happens.
-const SLOW: Timers = Timers { token: 10_000, ..Timers::SHORT };
 
 /// All nodes but one.
 fn others(of: u32) -> Vec<u32> {
@@ -30,14 +28,14 @@ async fn exchange(ring: &Ring, group: &str) -> anyhow::Result<()> {
 }
 
 async fn good_byes(wire: Wire) -> anyhow::Result<()> {
-    let Some(mut ring) = Ring::formed(&MIX, SLOW.over(wire)).await? else { return Ok(()) };
+    let Some(mut ring) = Ring::formed(&MIX, Timers::SLOW.over(wire)).await? else { return Ok(()) };
 
     for id in [2, 4, 1, 3] {
         let begun = Instant::now();
         ring[id].stop().await?;
         ring.agree(&others(id)).await?;
         let took = begun.elapsed();
-        assert!(took < Duration::from_millis(SLOW.token.into()), "node {id}: {took:?}");
+        assert!(took < Duration::from_millis(Timers::SLOW.token.into()), "node {id}: {took:?}");
 
         ring[id].start().await?;
         ring.agree(&[1, 2, 3, 4]).await?;

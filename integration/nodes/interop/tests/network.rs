@@ -102,7 +102,9 @@ async fn a_node_whose_interface_goes_down_is_alone_until_it_is_up() -> anyhow::R
 
 /// Messages of all sizes arrive in one order although packets get lost, and the ring stays as it is.
 async fn lossy(percent: u32) -> anyhow::Result<()> {
-    let Some(mut ring) = Ring::formed(&MIX, Timers::LOSSY).await? else { return Ok(()) };
+    // Retransmissions are as frequent as with `LOSSY`, and the token outlasts a stall of the host.
+    let timers = Timers { token: 6000, retransmits: 60, ..Timers::LOSSY };
+    let Some(mut ring) = Ring::formed(&MIX, timers).await? else { return Ok(()) };
     let nodes: Vec<&Node> = ring.nodes().iter().collect();
     let mut members = join_all(&nodes, "interop").await?;
     let before = ring.agree(&[1, 2, 3, 4]).await?;

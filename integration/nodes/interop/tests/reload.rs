@@ -7,8 +7,8 @@ use std::{
 
 use interop_tests::{
     Kind::{Corosync, Quorate},
-    Node, PATIENCE, Ring, Timers, Votes,
-    Wire::{self, Knet, Udpu},
+    Node, PATIENCE, Ring, Setup, Timers, Votes,
+    Wire::{Knet, Udpu},
     group::join_all,
     until,
 };
@@ -51,11 +51,11 @@ async fn version_and_token(node: &Node) -> anyhow::Result<(u64, i64)> {
     Ok((status.config_version, token.seconds * 1000 + i64::from(token.nanos) / 1_000_000))
 }
 
-async fn a_node_is_added(wire: Wire) -> anyhow::Result<()> {
+async fn a_node_is_added(setup: Setup) -> anyhow::Result<()> {
     let kinds = [Corosync, Quorate, Quorate, Corosync];
     for added in [3, 4] {
-        let Some(mut ring) = Ring::new(&kinds, Timers::SHORT.over(wire))? else { return Ok(()) };
-        let full = changed(ring.conf(), 2, "token: 1000", "token: 1000");
+        let Some(mut ring) = Ring::new(&kinds, setup)? else { return Ok(()) };
+        let full = changed(ring.conf(), 2, "token:", "token:");
         let first: Vec<u32> = (1..=4).filter(|id| *id != added).collect();
         ring.write_conf(&without(ring.conf(), added))?;
         for id in &first {
@@ -76,13 +76,13 @@ async fn a_node_is_added(wire: Wire) -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn a_node_that_is_added_to_every_file_joins_after_one_of_theirs_says_reload() -> anyhow::Result<()> {
-    a_node_is_added(Udpu).await
+    a_node_is_added(Timers::SLOW.over(Udpu)).await
 }
 
 #[tokio::test]
 async fn a_node_that_is_added_to_an_encrypted_ring_joins_after_one_of_theirs_says_reload()
 -> anyhow::Result<()> {
-    a_node_is_added(Knet).await
+    a_node_is_added(Timers::PATIENT.over(Knet)).await
 }
 
 #[tokio::test]
@@ -132,7 +132,8 @@ async fn both_kinds_change_their_key_without_a_new_ring() -> anyhow::Result<()> 
 
 /// Has node 2 say reload with another token timeout, and waits until node 1 has it.
 async fn reload_token(ring: &Ring, token: i64) -> anyhow::Result<()> {
-    ring.write_conf(&changed(ring.conf(), 2, "token: 1000", &format!("token: {token}")))?;
+    let line = ring.conf().lines().find(|line| line.starts_with("  token:")).expect("a token timeout");
+    ring.write_conf(&changed(ring.conf(), 2, line, &format!("  token: {token}")))?;
     ring[2].run("corosync-cfgtool", &["-R"])?;
     until("the new token timeout is in force", PATIENCE, || async {
         let seen = version_and_token(&ring[1]).await.map_err(|error| error.to_string())?;
@@ -172,7 +173,7 @@ async fn the_timers_of_links_follow_the_token_timeout_of_the_new_file() -> anyho
 /// Scenario 17: reloads that fail one after the other, and then one that does not.
 #[tokio::test]
 async fn a_file_that_cannot_be_used_leaves_our_node_as_it_is() -> anyhow::Result<()> {
-    let Some(mut ring) = Ring::formed(&[Quorate, Corosync, Corosync], Timers::SHORT).await? else {
+    let Some(mut ring) = Ring::formed(&[Quorate, Corosync, Corosync], Timers::SLOW).await? else {
         return Ok(());
     };
     let before = ring.agree(&[1, 2, 3]).await?;

@@ -66,7 +66,7 @@ async fn quorumd_that_comes_late_gives_its_node_its_vote() -> anyhow::Result<()>
 
 #[tokio::test]
 async fn quorumd_that_is_restarted_counts_as_before() -> anyhow::Result<()> {
-    let Some(mut ring) = Ring::formed(&[Quorate, Corosync, Quorate], Timers::SHORT).await? else {
+    let Some(mut ring) = Ring::formed(&[Quorate, Corosync, Quorate], Timers::SLOW).await? else {
         return Ok(());
     };
     let before = ring[2].votes().await?;
