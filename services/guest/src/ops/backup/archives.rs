@@ -76,12 +76,20 @@ pub(crate) fn open(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
 /// Deletes the archives of `new`'s guest that the retention policy does not keep, and returns their names.
 ///
 /// Archives with a later time than `new`, from a wrong clock or another time zone, are neither counted nor deleted: they
-/// would displace every new backup.
-pub(crate) fn prune(directory: &Path, new: Name, keep: &Retention) -> Result<Vec<String>, Error> {
+/// would displace every new backup. Nor are those from before the guest was `created`: they are of an earlier guest.
+pub(crate) fn prune(
+    directory: &Path,
+    new: Name,
+    created: Option<Timestamp>,
+    keep: &Retention,
+) -> Result<Vec<String>, Error> {
+    // A creation after the backup comes from a wrong clock, and would end all pruning.
+    let created = created.filter(|created| *created <= new.begun);
     let mut names = names(directory)?;
     names.retain(|name| {
         (name.kind, name.vmid) == (new.kind, new.vmid)
             && name.begun <= new.begun
+            && created.is_none_or(|created| created <= name.begun)
             && !is_protected(&directory.join(name.to_string()))
     });
     // Of several archives from the same second, the first counts as the newest.
@@ -179,13 +187,27 @@ mod tests {
         fs::write(file(&format!("{}.vma.zst.protected", name(100, 10))), "").unwrap();
         let new: Name = format!("{}.vma.zst", name(100, 12)).parse().unwrap();
         let keep: Retention = "keep-last=1".parse().unwrap();
-        let removed = prune(dir.path(), new, &keep).unwrap();
+        let removed = prune(dir.path(), new, None, &keep).unwrap();
         assert_eq!(removed, [format!("{}.vma.zst", name(100, 11))]);
         let mut left: Vec<String> = names(dir.path()).unwrap().iter().map(Name::stem).collect();
         left.sort();
         assert_eq!(left, [name(100, 10), name(100, 12), name(100, 31), name(101, 10)]);
         assert!(!file(&format!("{}.log", name(100, 11))).exists());
-        assert!(prune(&file(&new.to_string()), new, &keep).is_err(), "a directory that cannot be read");
+        assert!(prune(&file(&new.to_string()), new, None, &keep).is_err(), "a directory that cannot be read");
+    }
+
+    #[test]
+    fn pruning_keeps_the_archives_from_before_the_guests_creation() {
+        let dir = tempfile::tempdir().unwrap();
+        let text = |day: u32| format!("vzdump-qemu-100-2026_12_{day}-18_00_00.vma");
+        let name = |day| text(day).parse::<Name>().unwrap();
+        for day in [10, 11, 12] {
+            fs::write(dir.path().join(text(day)), "").unwrap();
+        }
+        let keep: Retention = "keep-last=1".parse().unwrap();
+        let pruned = |created| prune(dir.path(), name(12), Some(name(created).begun), &keep).unwrap();
+        assert_eq!(pruned(11), [text(11)]);
+        assert_eq!(pruned(13), [text(10)], "a creation in the future is ignored");
     }
 
     #[test]

@@ -23,15 +23,19 @@ use guest_core::archive::{
 };
 use guestd_qemu::{agent, fleecing, isolation, vm::Vm};
 use guestd_volumes::{Held, state_file};
+use jiff::tz::TimeZone;
 use parking_lot::Mutex;
 use quorate_client::Priority;
 use quorate_daemon::{atomic_file, clock::now};
-use quorate_formats::guest::{
-    VmConfig,
-    references::{self, Disk},
-    settings,
-    state_disk::{EFI, TPM},
-    volume::Format,
+use quorate_formats::{
+    guest::{
+        VmConfig,
+        references::{self, Disk},
+        settings,
+        state_disk::{EFI, TPM},
+        volume::Format,
+    },
+    syntax::property,
 };
 use quorate_proto::guest::v1::{self as api, BackupMode, task_event::Event};
 use quorate_types::{GuestKind, Vmid};
@@ -75,7 +79,12 @@ pub(crate) async fn backup(
         });
     }
     let kind = guests.load_config(vmid).await?.kind;
-    let named = || Name { kind, vmid, begun: wall_clock(), compression: compression(request.compression()) };
+    let named = || Name {
+        kind,
+        vmid,
+        begun: wall_clock(&jiff::ZonedDateTime::now()),
+        compression: compression(request.compression()),
+    };
     let name = unused_name(&destination.place, &destination.directory, named).await?;
     let path = destination.directory.join(name.to_string());
     let part = destination.directory.join(format!("{name}.part"));
@@ -124,8 +133,10 @@ pub(crate) async fn backup(
     let took = started.elapsed().as_secs_f32();
     task.progress.log(format!("archive file size: {:.2} MB, in {took:.1} s", bytes as f64 / 1e6));
     let (directory, keep) = (destination.directory, destination.keep);
-    let pruned =
-        place.io_as(move || keep.map_or(Ok(Vec::new()), |keep| prune(&directory, name, &keep))).await;
+    let created = creation_time(&config, TimeZone::system());
+    let pruned = place
+        .io_as(move || keep.map_or(Ok(Vec::new()), |keep| prune(&directory, name, created, &keep)))
+        .await;
     for removed in pruned.iter().flatten() {
         task.progress.log(format!("pruned old archive '{removed}'"));
     }
@@ -388,8 +399,13 @@ async fn notes(template: &str, guests: &Guests, vmid: Vmid, config: &VmConfig) -
         .replace("{{vmid}}", &vmid.to_string())
 }
 
-fn wall_clock() -> Timestamp {
-    let now = jiff::ZonedDateTime::now();
+/// The time in a VM's `meta`, which a restore keeps. A container has none.
+fn creation_time(config: &VmConfig, zone: TimeZone) -> Option<Timestamp> {
+    let seconds = property::find(config.get("meta")?, "ctime")?.parse::<i64>().ok()?;
+    Some(wall_clock(&jiff::Timestamp::from_second(seconds).ok()?.to_zoned_datetime(zone)))
+}
+
+fn wall_clock(now: &jiff::ZonedDateTime) -> Timestamp {
     let small = |number: i8| number.unsigned_abs();
     Timestamp {
         year: now.year().unsigned_abs(),
@@ -413,5 +429,13 @@ mod tests {
         fs::write(root.path().join("0"), "").unwrap();
         let (place, mut seconds) = (guests.storages.place(root.path()).await, 0..9_u8);
         assert_eq!(unused_name(&place, root.path(), || seconds.next().unwrap()).await.unwrap(), 1);
+    }
+
+    #[test]
+    fn the_creation_time_comes_from_meta() {
+        let created = |text: &str| creation_time(&VmConfig::parse(text.as_bytes()).unwrap(), TimeZone::UTC);
+        let expected = Timestamp { year: 2023, month: 11, day: 14, hour: 22, minute: 13, second: 20 };
+        assert_eq!(created("meta: creation-qemu=8.1.5,ctime=1700000000\n"), Some(expected));
+        assert_eq!([created("memory: 16\n"), created("meta: ctime=x\n")], [None, None]);
     }
 }

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use guest_core::archive::config::{self, ArchivedConfig};
 use guestd_volumes::{block::writer::Target, has_linked_clones, has_native_snapshots};
 use quorate_client::Priority;
+use quorate_daemon::clock::now;
 use quorate_formats::{
     guest::{
         VmConfig, VolumeId,
@@ -268,6 +269,7 @@ impl Cloner<'_> {
         let mut config = with_volumes(vmid, &archived, &volumes)?;
         restore_cloud_init_drive(guests, new_vmid, &mut config, &request.storage).await?;
         config.remove("template");
+        renew_creation_time(&mut config, now());
         config::make_unique(&mut config, mac_prefix(guests).await?.as_deref(), rand::random)?;
         let name = if request.name.is_empty() { default_name(vmid, original) } else { request.name.clone() };
         config.set("name", &name);
@@ -362,6 +364,14 @@ impl Cloner<'_> {
     }
 }
 
+/// Backups prune no archive from before the `ctime` in `meta`. The QEMU version there stays, as it selects the hardware.
+fn renew_creation_time(config: &mut VmConfig, seconds: u64) {
+    let Some(meta) = config.get("meta") else { return };
+    let meta =
+        property::replace_values(meta, |part| (part.key == Some("ctime")).then(|| seconds.to_string()));
+    config.set("meta", &meta);
+}
+
 fn copy_disks(
     mut targets: BTreeMap<String, (u64, Target)>,
     sources: Vec<(String, Source)>,
@@ -380,4 +390,16 @@ fn copy_disks(
         })?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_clone_has_its_own_creation_time_and_the_qemu_version_of_its_source() {
+        let mut config = VmConfig::parse(b"meta: creation-qemu=8.1.5,ctime=1\n").unwrap();
+        renew_creation_time(&mut config, 2);
+        assert_eq!(config.get("meta"), Some("creation-qemu=8.1.5,ctime=2"));
+    }
 }
