@@ -48,6 +48,8 @@ const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(1);
 /// Real-time priority (SCHED_RR, 1 to 99) of the ring's thread: before everything ordinary, behind the kernel's own threads
 /// at 50, which bring the packets.
 const RING_PRIORITY: u8 = 10;
+/// Nice value 0 on the scale of `thread_priority`, whose minimum is nice value 19.
+const NORMAL_PRIORITY: u8 = 47;
 /// Configurations that a watcher may lag behind.
 const CONFIGURATIONS_KEPT: usize = 256;
 
@@ -133,18 +135,21 @@ async fn run_with(driver: Driver, server: BoundServer) {
 /// `ulimit -r`; without it the ring works as well, only less predictably. As corosync does, which takes the highest
 /// priority there is.
 fn schedule(real_time: bool) {
-    let (policy, priority) = if real_time {
-        let priority =
-            ThreadPriorityValue::try_from(RING_PRIORITY).expect("real-time priorities go up to 99");
-        let policy = ThreadSchedulePolicy::Realtime(RealtimeThreadSchedulePolicy::RoundRobin);
-        (policy, ThreadPriority::Crossplatform(priority))
-    } else {
-        (ThreadSchedulePolicy::Normal(NormalThreadSchedulePolicy::Other), ThreadPriority::Min)
-    };
+    let (policy, priority) = scheduling(real_time);
     match set_thread_priority_and_policy(thread_native_id(), priority, policy) {
         Ok(()) => tracing::info!(real_time, "set the ring thread's scheduling policy"),
         Err(error) => tracing::info!(%error, "the ring thread runs at normal priority"),
     }
+}
+
+fn scheduling(real_time: bool) -> (ThreadSchedulePolicy, ThreadPriority) {
+    let (policy, priority) = if real_time {
+        (ThreadSchedulePolicy::Realtime(RealtimeThreadSchedulePolicy::RoundRobin), RING_PRIORITY)
+    } else {
+        (ThreadSchedulePolicy::Normal(NormalThreadSchedulePolicy::Other), NORMAL_PRIORITY)
+    };
+    let priority = ThreadPriorityValue::try_from(priority).expect("priorities go up to 99");
+    (policy, ThreadPriority::Crossplatform(priority))
 }
 
 /// Memory that is never paged out keeps the token going under memory pressure; where that is permitted.
@@ -546,5 +551,14 @@ async fn until(deadline: Option<Instant>) {
         Some(deadline) if deadline <= Instant::now() => {}
         Some(deadline) => tokio::time::sleep_until(deadline.into()).await,
         None => std::future::pending().await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_ring_that_leaves_real_time_has_nice_value_zero() {
+        let (policy, priority) = super::scheduling(false);
+        assert_eq!(priority.to_posix(policy), Ok(0));
     }
 }
