@@ -11,7 +11,7 @@ use crate::{
     authorship::is_user_change,
     epoch::Epoch,
     log::{Change, Log},
-    tree::Step,
+    tree::{COROSYNC_CONF, Step},
     wire::{Put, Reader, WireError},
 };
 
@@ -20,6 +20,8 @@ const FORMAT: u8 = 1;
 /// Key of the lineage in [`Space::Meta`](crate::Space::Meta). Releases up to 0.2.0 ignore it.
 pub(crate) const LINEAGE_KEY: &[u8] = b"lineage";
 const NODES_MAX: usize = 4096;
+/// The caller that stores a local corosync.conf that overrides the quorum. clusterd also recognizes an override by it.
+pub const OVERRIDING_CALLER: &str = "configd:override";
 
 /// A summary of one history. A replica that adopts a history adopts its lineage.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -32,7 +34,7 @@ pub struct Lineage {
     pub user_changes: u64,
     /// The version of the last of them.
     pub last_user_change: u64,
-    /// The last epoch in which an override gave up nodes, and the version at which it began.
+    /// The last epoch in which an override gave up nodes, and the last version before that override.
     pub last_override: Option<(Epoch, u64)>,
     /// The nodes that the active override has given up and that have not returned.
     pub given_up: BTreeSet<NodeId>,
@@ -49,7 +51,14 @@ impl Lineage {
         }
         let changes: Vec<&Change> = log.after(self.version).map(|record| &record.change).collect();
         for transaction in changes.split_inclusive(|change| !change.more) {
-            if is_user_change(transaction, steps) {
+            if let [change] = transaction
+                && change.path.as_str() == COROSYNC_CONF
+                && change.caller.as_deref() == Some(OVERRIDING_CALLER)
+            {
+                // Not also a user's change, or this side would outrank the majority's users without any write of its own.
+                let before = change.version.saturating_sub(1);
+                self.last_override = log.get(change.version).map(|record| (record.epoch, before));
+            } else if is_user_change(transaction, steps) {
                 self.user_changes = self.user_changes.saturating_add(1);
                 self.last_user_change = transaction[transaction.len() - 1].version;
             }

@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use config_store_core::{
-    ChangingRule, Compacted, ConfigPath, ConflictItem, DeviceView, Epoch, Expect, Input, LOG_WINDOW, Level,
-    Message, Operation, QuorumView, RequestError, Signed, Space, State,
+    ChangingRule, Compacted, ConfigPath, ConflictItem, DeviceView, Epoch, Expect, Extensions, Input,
+    LOG_WINDOW, Level, Message, OVERRIDING_CALLER, Operation, OperationRequest, QuorumView, RequestError,
+    RequestId, Signed, Space, State,
 };
 use world::{World, machine_events, node};
 
@@ -436,6 +437,65 @@ fn an_operators_override_voids_the_promise_and_tells_the_watchers() {
     assert_eq!(world.content(node(1), "forced"), None);
     assert!(world.conflict_keys(node(1)) > 0);
     assert_eq!(world.checks.resets, 1);
+}
+
+/// Nodes 1 and 2 of five get quorum from a local corosync.conf and store it. Each of `writers` commits one write, and all
+/// nodes restart and meet. The second of `rings` has the higher epoch.
+fn merged_after_local_conf(rings: [&[u32]; 2], writers: &[u32]) -> World {
+    let mut world = synced(5);
+    write(&mut world, 3, 3, 10);
+    world.checks.lawless = true;
+    apart(&mut world, &rings);
+    for id in [1, 2] {
+        let view = world.machines.get_mut(&node(id)).unwrap().view.as_mut().unwrap();
+        (view.quorate, view.expected_votes, view.quorum) = (true, 2, 2);
+        view.absent.clear();
+    }
+    world.run_until("both sides in sync", 5, World::all_synced);
+    assert!(world.replica(node(rings[0][0])).epoch() < world.replica(node(rings[1][0])).epoch());
+
+    let mut extensions = Extensions::default();
+    extensions.push_caller(OVERRIDING_CALLER).unwrap();
+    let (path, content) = ("corosync.conf".parse().unwrap(), Bytes::from_static(b"local"));
+    let operation = Operation::Put { path, expect: Expect::Any, content };
+    let request =
+        OperationRequest { id: RequestId([0xcc; 16]), mtime: 1, trace: None, extensions, operation };
+    let deadline = world.now + Duration::from_secs(20);
+    world.input(node(1), Input::Request { handle: 1000, request, deadline });
+    for id in writers {
+        world.put(node(*id), &format!("by{id}"), b"x");
+    }
+    world.run_until("all writes are committed", 5, |world| {
+        let mut replicas = world.ids().into_iter().map(|id| world.replica(id));
+        replicas.all(|it| it.pending_requests() == 0 && it.committed() == it.tree().version())
+    });
+
+    for id in world.ids() {
+        world.power_off(id);
+    }
+    for id in world.ids() {
+        world.start_process(id);
+    }
+    together_again(&mut world);
+    world
+}
+
+#[test]
+fn a_local_corosync_conf_ranks_as_an_override_after_a_restart_in_either_order_of_epochs() {
+    let (minority, majority): (&[u32], &[u32]) = (&[1, 2], &[3, 4, 5]);
+    let cases: [(&[u32], [bool; 3]); 4] = [
+        (&[], [true, false, false]),
+        (&[1], [true, true, false]),
+        (&[3], [false, false, true]),
+        (&[1, 3], [true, true, false]),
+    ];
+    for rings in [[minority, majority], [majority, minority]] {
+        for (writers, expected) in cases {
+            let world = merged_after_local_conf(rings, writers);
+            let kept = ["corosync.conf", "by1", "by3"].map(|path| world.content(node(5), path).is_some());
+            assert_eq!(kept, expected, "rings {rings:?}, writers {writers:?}");
+        }
+    }
 }
 
 /// The members of this ring hear from quorumd, with `last_man_standing`, that so many votes are expected.

@@ -3,7 +3,10 @@
 
 use std::time::Instant;
 
-use config_store_core::conf_change::{ConfInput, LocalCopy, Objection, Winner, winner};
+use config_store_core::{
+    OVERRIDING_CALLER,
+    conf_change::{ConfInput, LocalCopy, Objection, Winner, winner},
+};
 use quorate_daemon::telemetry::chain;
 
 use super::{BOUND, RETRY, Task, WRITE};
@@ -14,10 +17,8 @@ use crate::{
     status::Notable,
 };
 
-/// The writer of a local file, in the history of the store's copy.
+/// The writer of a local file, in the history of the store's copy, unless the file overrides the quorum.
 const CALLER: &str = "configd:local-file";
-/// The same if the file overrides the quorum. clusterd recognizes an override by it.
-const OVERRIDING_CALLER: &str = "configd:override";
 
 impl Task {
     /// Reads the local file, which an operator may have edited. Returns whether it is unchanged since the previous call: a
