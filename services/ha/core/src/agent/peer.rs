@@ -46,6 +46,10 @@ impl Peer {
     /// Reads the other node's last renewal.
     pub(super) fn observe(&mut self, files: &Files) {
         let Some(name) = &self.name else { return };
+        // No agent renews while HA is not in use, and the other node may be off by the time it is.
+        if files.resources().is_empty() && files.manager().service_status.is_empty() {
+            self.is_unknown = false;
+        }
         if self.is_unknown {
             let timestamp = files.timestamp(&agent_path(name));
             if *self.timestamp.get_or_insert(timestamp) == timestamp {

@@ -112,3 +112,25 @@ fn a_list_that_did_not_fit_permits_no_start_but_a_renewal_of_an_older_release_do
     pair.files.write("nodes/hp2/lrm_status", r#"{"state":"active","timestamp":9}"#);
     assert!(pair.starts());
 }
+
+#[test]
+fn a_meeting_before_the_first_use_of_ha_delays_no_start() {
+    let mut pair = Pair::new();
+    (pair.agents[0], pair.files) = (Agent::new("hp1", LEASE, LocalLease::default()), files(State::Started));
+    pair.agents[0].set_peer(Some("hp2".to_owned()));
+    pair.agents[0].set_quorum(100 * S, Quorum::WholePair);
+    assert_eq!(pair.agents[0].round(100 * S, &Files::default(), &BTreeMap::new(), 0), []);
+
+    pair.agents[0].set_quorum(pair.second * S, Quorum::Partial);
+    assert!(pair.starts());
+}
+
+#[test]
+fn the_last_renewal_before_a_shutdown_does_not_list_a_guest_that_has_exited() {
+    let mut pair = Pair::new();
+    pair.agents[1].set_mode(Mode::Shutdown);
+    pair.agents[1].in_flight.insert(sid(), String::new());
+    pair.peer_renews(&[]);
+    pair.agents[0].set_quorum(pair.second * S, Quorum::Partial);
+    assert!(pair.starts());
+}
