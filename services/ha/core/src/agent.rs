@@ -156,6 +156,11 @@ impl Agent {
         self.peer.set_name(name);
     }
 
+    /// Sets whether the cluster has `two_node` and `wait_for_all`. It is read only while the other node is absent.
+    pub fn set_waits_for_all(&mut self, waits_for_all: bool) {
+        self.peer.set_waits_for_all(waits_for_all);
+    }
+
     /// Sets the quorum. Call it after [`Agent::set_lifetime`] and [`Agent::set_peer`].
     pub fn set_quorum(&mut self, now: Moment, quorum: Quorum) {
         if self.merge.quorum() != quorum {
@@ -247,6 +252,7 @@ impl Agent {
             .collect();
         let mut outputs = Vec::new();
         self.processes.clone_from(processes);
+        self.peer.resume(&self.name, files, self.lease.epoch > 0, self.merge.quorum());
         self.peer.observe(files);
         self.notice_fence(now, files, &mut outputs);
         self.kill_revoked(now, files, &mut outputs);

@@ -186,6 +186,7 @@ impl Agent {
             status.exempt.retain(is_stored);
             status.results.retain(|uid, _| stored.results.contains_key(uid));
             peer::omit_list(status);
+            peer::shrink_wait(status, stored);
         }
     }
 

@@ -2,6 +2,9 @@
 //!
 //! A merge also discards that guest's lease, and only the other node's daemons can kill the guest or take the lease again. They
 //! may be down. So each renewal lists the node's guests, and after the nodes have met, a start waits for such a list.
+//!
+//! The agent may have missed the meeting. Under `wait_for_all`, quorum alone proves that one has happened since the boot. A
+//! renewal also records the wait, so that a restarted agent continues it.
 
 use std::collections::BTreeSet;
 
@@ -15,11 +18,19 @@ use crate::{
 /// The key in `lrm_status` for the VMIDs of the guests that have a process, or a command in flight. A value that is not an array
 /// means that the list did not fit. Release 0.2.0 writes none, which counts as an empty list.
 const RUNNING: &str = "running";
+/// The key in `lrm_status` for the VMIDs of the guests that must not start yet. A value that is not an array means all guests.
+const AWAITED: &str = "awaited";
 
 /// The other node of a cluster with `two_node`.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Peer {
     name: Option<String>,
+    /// A node that has booted has no quorum until it has met the other.
+    waits_for_all: bool,
+    /// The status that the previous agent left has been read.
+    has_resumed: bool,
+    /// That status is from an earlier boot, and this agent has not seen quorum yet.
+    is_after_boot: bool,
     /// Its agent has not renewed since the nodes met, so it may run any guest.
     is_unknown: bool,
     /// The timestamp of its file when the nodes met. The version would not do: a manager and guestd write the file too.
@@ -30,16 +41,37 @@ pub(super) struct Peer {
 
 impl Peer {
     pub(super) fn set_name(&mut self, name: Option<String>) {
-        if self.name != name {
-            *self = Self { name, ..Self::default() };
-        }
+        self.name = name;
+    }
+
+    pub(super) fn set_waits_for_all(&mut self, waits_for_all: bool) {
+        self.waits_for_all = waits_for_all;
     }
 
     /// Takes a change of quorum. Another split ends no wait, unless an operator declares the other node off.
     pub(super) fn handle_quorum(&mut self, quorum: Quorum) {
         if !matches!(quorum, Quorum::None | Quorum::Partial) {
-            *self =
-                Self { name: self.name.take(), is_unknown: quorum == Quorum::WholePair, ..Self::default() };
+            (self.is_unknown, self.timestamp) = (quorum == Quorum::WholePair, None);
+            (self.has_resumed, self.is_after_boot) = (true, false);
+            self.strays.clear();
+        }
+    }
+
+    /// Begins the wait for a meeting that preceded this agent. `has_renewed` covers all agents since the boot.
+    pub(super) fn resume(&mut self, node: &str, files: &Files, has_renewed: bool, quorum: Quorum) {
+        // A node without a status has never run an HA guest that the other could have recovered.
+        if !std::mem::replace(&mut self.has_resumed, true)
+            && let Some((own, _)) = files.agent(node)
+        {
+            self.is_after_boot = !has_renewed;
+            if has_renewed {
+                self.is_unknown = own.other.get(AWAITED).is_some_and(|list| !list.is_array());
+                self.strays =
+                    files.resources().keys().copied().filter(|sid| lists(own, AWAITED, *sid)).collect();
+            }
+        }
+        if quorum == Quorum::Partial && std::mem::take(&mut self.is_after_boot) {
+            self.is_unknown = self.waits_for_all;
         }
     }
 
@@ -64,7 +96,7 @@ impl Peer {
             let is_fenced = agent.state == AgentState::Fenced && agent.guarded.contains(sid);
             // From then on, the guest lease excludes a second start.
             let has_lease = files.lease_holder(*sid) == Some(name.as_str());
-            !is_fenced && !has_lease && may_run(agent, *sid)
+            !is_fenced && !has_lease && lists(agent, RUNNING, *sid)
         });
     }
 
@@ -81,12 +113,18 @@ impl Peer {
         Some(format!("with two_node, '{name}' {cause}, or power it off and run 'pvecm expected 1'"))
     }
 
-    /// Adds this node's list to a renewal.
+    /// Adds this node's list and its wait to a renewal.
     pub(super) fn publish(&self, status: &mut AgentStatus, guests: impl Iterator<Item = Sid>) {
         status.other.remove(RUNNING);
+        status.other.remove(AWAITED);
         if self.name.is_some() {
             let vmids: BTreeSet<u32> = guests.map(Sid::vmid).collect();
             status.other.insert(RUNNING.to_owned(), vmids.into_iter().collect());
+            if self.is_unknown {
+                status.other.insert(AWAITED.to_owned(), 0_u32.into());
+            } else if !self.strays.is_empty() {
+                status.other.insert(AWAITED.to_owned(), self.strays.iter().copied().map(Sid::vmid).collect());
+            }
         }
     }
 }
@@ -98,8 +136,15 @@ pub(super) fn omit_list(status: &mut AgentStatus) {
     }
 }
 
-fn may_run(agent: &AgentStatus, sid: Sid) -> bool {
-    let Some(list) = agent.other.get(RUNNING) else { return false };
+/// Shortens the record of a wait in a renewal that must not grow, or omits it if `stored` has none.
+pub(super) fn shrink_wait(status: &mut AgentStatus, stored: &AgentStatus) {
+    if status.other.remove(AWAITED).is_some() && stored.other.contains_key(AWAITED) {
+        status.other.insert(AWAITED.to_owned(), 0_u32.into());
+    }
+}
+
+fn lists(agent: &AgentStatus, key: &str, sid: Sid) -> bool {
+    let Some(list) = agent.other.get(key) else { return false };
     let vmid = Some(u64::from(sid.vmid()));
     list.as_array().is_none_or(|vmids| vmids.iter().any(|listed| listed.as_u64() == vmid))
 }

@@ -43,6 +43,23 @@ impl Pair {
         renewed(&mut self.agents[1], &mut self.files, &outputs);
     }
 
+    /// Replaces the agent of hp1 with one that finds this local lease, and has its first round without the status of quorumd.
+    fn restart(&mut self, lease: LocalLease, waits_for_all: bool, quorum: Quorum) {
+        let mut agent = Agent::new("hp1", LEASE, lease);
+        agent.set_quorum(self.second * S, Quorum::None);
+        agent.round(self.second * S, &self.files, &BTreeMap::new(), 0);
+        assert_eq!(agent.handle_write_result(WriteResult::Unknown), []);
+        agent.set_peer(Some("hp2".to_owned()));
+        agent.set_waits_for_all(waits_for_all);
+        agent.set_quorum(self.second * S, quorum);
+        self.agents[0] = agent;
+    }
+
+    /// A restart of had while hp2 is absent.
+    fn restart_alone(&mut self) {
+        self.restart(self.agents[0].lease().clone(), true, Quorum::Partial);
+    }
+
     /// A write by guestd or a manager.
     fn edit_peer(&mut self, change: impl FnOnce(&mut AgentStatus)) {
         let path = status::agent_path("hp2");
@@ -133,4 +150,56 @@ fn the_last_renewal_before_a_shutdown_does_not_list_a_guest_that_has_exited() {
     pair.peer_renews(&[]);
     pair.agents[0].set_quorum(pair.second * S, Quorum::Partial);
     assert!(pair.starts());
+}
+
+#[test]
+fn a_node_that_has_booted_and_is_alone_waits_although_its_agent_has_missed_the_meeting() {
+    for is_overridden in [false, true] {
+        let mut pair = Pair::new();
+        pair.peer_renews(&[]);
+        assert!(pair.starts());
+        pair.restart(LocalLease::default(), true, Quorum::Partial);
+        assert!(!pair.starts());
+        assert!(pair.cause().contains("pvecm expected 1"), "{}", pair.cause());
+        pair.restart_alone();
+        assert!(!pair.starts(), "its own renewals prove nothing about hp2");
+
+        if is_overridden {
+            pair.agents[0].set_quorum(pair.second * S, Quorum::Overridden { may_be_stale: true });
+        } else {
+            pair.agents[0].set_quorum(pair.second * S, Quorum::WholePair);
+            assert!(!pair.starts());
+            pair.peer_renews(&[101]);
+        }
+        assert!(pair.starts());
+        pair.restart_alone();
+        assert!(pair.starts(), "a restart on a lone survivor begins no wait");
+    }
+}
+
+#[test]
+fn a_boot_begins_no_wait_after_an_override_without_wait_for_all_or_at_the_first_use_of_ha() {
+    let mut pair = Pair::new();
+    pair.restart(LocalLease::default(), true, Quorum::Overridden { may_be_stale: true });
+    pair.agents[0].set_quorum(pair.second * S, Quorum::Partial);
+    assert!(pair.starts(), "the override has expired");
+
+    let mut pair = Pair::new();
+    pair.restart(LocalLease::default(), false, Quorum::Partial);
+    assert!(pair.starts());
+
+    pair.files = files(State::Started);
+    pair.restart(LocalLease::default(), true, Quorum::Partial);
+    assert!(pair.starts());
+}
+
+#[test]
+fn a_restarted_agent_waits_for_the_same_guests() {
+    let mut pair = Pair::new();
+    pair.files.write("ha/resources.cfg", "vm: 100\n\nvm: 101\n");
+    pair.peer_renews(RUNS);
+    assert!(!pair.starts());
+    pair.restart_alone();
+    assert!(!pair.starts());
+    assert_eq!(pair.agents[0].peer.objection("vm:101".parse().unwrap()), None);
 }
