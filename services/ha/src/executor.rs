@@ -38,7 +38,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Delay after a retryable failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Retries of a migration while the source of the guest's previous one is still cleaning up.
+/// Retries of a migration while the source of the guest's previous one is still cleaning up, or a disk is being imported.
 const CLEANUP_RETRIES: u32 = 15;
 /// The delay doubles up to this while an image is locked or offline, since each attempt writes to the config store.
 const LOCKED_DELAY_MAX: Duration = Duration::from_secs(5);
@@ -284,10 +284,7 @@ impl Executor {
         let mut retries = 0..CLEANUP_RETRIES;
         let mut events = loop {
             match self.migrations.migrate(on_behalf(tonic::Request::new(request.clone()))).await {
-                Err(status)
-                    if quorate_daemon::status::has_reason(&status, Reason::MigrationRunning)
-                        && retries.next().is_some() =>
-                {
+                Err(status) if is_busy(&status) && retries.next().is_some() => {
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
                 response => break response.map_err(text)?.into_inner(),
@@ -300,6 +297,11 @@ impl Executor {
         }
         Err("migrationd closed the stream without a result".to_owned())
     }
+}
+
+/// Whether a migration was rejected because of another task that holds no config lock.
+fn is_busy(status: &Status) -> bool {
+    matches!(quorate_daemon::status::reason_of(status), Some(Reason::MigrationRunning | Reason::TaskRunning))
 }
 
 fn is_of_storage(status: &Status) -> bool {
@@ -412,6 +414,13 @@ mod tests {
         assert_eq!(outcome(Reason::ImageLocked), Outcome::Retryable("no".to_owned()));
         assert_eq!(outcome(Reason::StorageUnusable), Outcome::Retryable("no".to_owned()));
         assert_eq!(outcome(Reason::QemuFailed), Outcome::Failed("no".to_owned()));
+    }
+
+    #[test]
+    fn a_migration_is_retried_during_another_migration_or_an_import() {
+        let found = [Reason::MigrationRunning, Reason::TaskRunning, Reason::QemuFailed]
+            .map(|reason| is_busy(&quorate_daemon::status::plain(Code::FailedPrecondition, reason, "no")));
+        assert_eq!(found, [true, true, false]);
     }
 
     #[test]
