@@ -7,7 +7,7 @@ use std::{
     path::PathBuf,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -34,6 +34,8 @@ pub(crate) struct Tasks {
     state: PathBuf,
     /// Has a file for each guest that an operation is to start again. Unlike a record, it can be changed without quorum.
     restarts: PathBuf,
+    /// The host is shutting down.
+    are_restarts_ended: AtomicBool,
     running: Mutex<BTreeMap<Vmid, CancellationToken>>,
     /// The interrupted operations that still hold their guests, by ID.
     recovering: Mutex<BTreeMap<String, Vmid>>,
@@ -74,7 +76,13 @@ pub(crate) struct ByteCounters {
 impl Tasks {
     pub(crate) fn new(daemon: &Daemon) -> Self {
         let (state, restarts) = (daemon.state_dir(), daemon.root.run_dir().join("guest-restarts"));
-        Self { state, restarts, running: Mutex::default(), recovering: Mutex::default() }
+        Self {
+            state,
+            restarts,
+            are_restarts_ended: AtomicBool::new(false),
+            running: Mutex::default(),
+            recovering: Mutex::default(),
+        }
     }
 
     /// The number of running tasks.
@@ -115,10 +123,10 @@ impl Tasks {
 
     /// Whether a [request](Self::request_restart) stands.
     pub(crate) fn should_run(&self, vmid: Vmid) -> bool {
-        self.restarts.join(vmid.to_string()).exists()
+        !self.are_restarts_ended.load(Ordering::SeqCst) && self.restarts.join(vmid.to_string()).exists()
     }
 
-    /// Keeps an interrupted operation from starting the guest.
+    /// Keeps a stop-mode backup or an interrupted operation from starting the guest.
     pub(crate) fn forget_restart(&self, vmid: Vmid) {
         // Fails if there was no request.
         let _ = fs::remove_file(self.restarts.join(vmid.to_string()));
@@ -127,6 +135,12 @@ impl Tasks {
     /// [`Self::forget_restart`] for all guests.
     pub(crate) fn forget_restarts(&self) {
         let _ = fs::remove_dir_all(&self.restarts);
+    }
+
+    /// Like [`Self::forget_restarts`], and ignores all later requests.
+    pub(crate) fn end_restarts(&self) {
+        self.are_restarts_ended.store(true, Ordering::SeqCst);
+        self.forget_restarts();
     }
 
     /// Rejects task files of a newer release.

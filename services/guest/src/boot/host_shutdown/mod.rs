@@ -36,7 +36,7 @@ pub(crate) async fn run(guests: &Arc<Guests>, manager: &ServiceManager) {
         "the host is shutting down: shutting down its guests"
     );
     onboot::remove_marker(guests);
-    guests.tasks.forget_restarts();
+    guests.tasks.end_restarts();
     // A VM that was frozen when this daemon started is not among the running ones.
     for vmid in guests.vms.hung_vmids() {
         kill_fenced(guests, vmid);

@@ -30,10 +30,7 @@ use super::{
 use crate::{
     checks::firewall,
     error::{Error, VolumeError},
-    ops::{
-        power::{container::check_container_start, life_cycle},
-        snapshot,
-    },
+    ops::{power::container::check_container_start, snapshot},
     registry::Guests,
     task::Task,
 };
@@ -91,8 +88,7 @@ pub(crate) async fn dump_container(
         check_container_start(guests, vmid, config).await?;
         stop_mode::shut_down(guests, task, vmid, archive.shutdown_timeout).await?;
         let written = stage::with_mounted(&guests.storages, vmid, &located, ids, write).await;
-        task.progress.log("restarting the guest");
-        let restarted = life_cycle::start(guests, vmid, stop_mode::start_options()).await;
+        let restarted = stop_mode::start_again(guests, task, vmid, stop_mode::start_options()).await;
         stop_mode::record_restart(guests, vmid, restarted).and(written)
     };
     let store = move |mut chunks: Chunks| async move {

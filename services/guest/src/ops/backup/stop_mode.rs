@@ -44,6 +44,25 @@ pub(crate) async fn shut_down(
         .inspect_err(|_| guests.tasks.forget_restart(vmid))
 }
 
+/// Starts the guest after [`shut_down`], unless a stop has cancelled that since. Returns whether it was started.
+pub(crate) async fn start_again(
+    guests: &Arc<Guests>,
+    task: &Task,
+    vmid: Vmid,
+    options: StartOptions,
+) -> Result<bool, Error> {
+    let _guest_lock = guests.lock_guest(vmid).await;
+    // A guest that was started meanwhile fails the backup, which takes its disks for unchanged.
+    if !guests.tasks.should_run(vmid) && !guests.is_running(vmid) {
+        task.progress.log("the guest stays stopped, as a stop was requested during the backup");
+        return Ok(false);
+    }
+    if !options.paused {
+        task.progress.log("restarting the guest");
+    }
+    life_cycle::start_holding_lock(guests, vmid, options).await.map(|()| true)
+}
+
 /// Records the result of an operation's own start, which stays due only if a later attempt may succeed.
 pub(crate) fn record_restart<T>(guests: &Guests, vmid: Vmid, result: Result<T, Error>) -> Result<T, Error> {
     if !result.as_ref().is_err_and(Error::is_retryable) {
@@ -61,4 +80,33 @@ pub(crate) async fn restart(guests: &Arc<Guests>, vmid: Vmid) -> Result<(), Erro
         life_cycle::start_holding_lock(guests, vmid, start_options()).await?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        task::ProgressSink,
+        testing::{FakeStore, guests},
+    };
+
+    #[tokio::test]
+    async fn a_backup_does_not_start_its_guest_after_a_stop_or_during_a_host_shutdown() {
+        let configd = FakeStore::default();
+        let (_root, guests) = guests("hp1", &configd);
+        let vmid = Vmid::try_from(100).unwrap();
+        let task = Task::begin(&guests, vmid, ProgressSink::new(|_| ())).unwrap();
+
+        // The guest has no configuration, so each attempt to start it fails.
+        guests.tasks.request_restart(vmid).unwrap();
+        let started = start_again(&guests, &task, vmid, start_options()).await;
+        assert!(matches!(started, Err(Error::GuestUnknown(_))), "{started:?}");
+
+        guests.tasks.forget_restart(vmid);
+        assert!(!start_again(&guests, &task, vmid, start_options()).await.unwrap());
+
+        guests.tasks.end_restarts();
+        guests.tasks.request_restart(vmid).unwrap();
+        assert!(!start_again(&guests, &task, vmid, start_options()).await.unwrap());
+    }
 }

@@ -50,10 +50,7 @@ use crate::{
     checks::firewall,
     engine,
     error::Error,
-    ops::power::{
-        life_cycle::{self, StartOptions},
-        vm::check_restart,
-    },
+    ops::power::{life_cycle::StartOptions, vm::check_restart},
     registry::Guests,
     task::{ProgressSink, Task},
 };
@@ -192,7 +189,7 @@ async fn dump_vm(
             }
             stop_mode::shut_down(guests, task, vm.vmid, shutdown_timeout(request)).await?;
             let restarted = restart_paused(guests, task, vmid, keeps_pending).await;
-            Some(stop_mode::record_restart(guests, vmid, restarted)?)
+            stop_mode::record_restart(guests, vmid, restarted)?
         }
         other => other,
     };
@@ -308,21 +305,23 @@ pub(crate) async fn read_disks(
     Ok(torn_down?)
 }
 
-/// Stop mode: starts the VM again, paused.
+/// Stop mode: starts the VM again, paused; `None` if it is to stay stopped.
 async fn restart_paused(
     guests: &Arc<Guests>,
     task: &Task,
     vmid: Vmid,
     keeps_pending: bool,
-) -> Result<Arc<Vm>, Error> {
+) -> Result<Option<Arc<Vm>>, Error> {
     let options = StartOptions { paused: true, keeps_pending, ..stop_mode::start_options() };
-    life_cycle::start(guests, vmid, options).await?;
+    if !stop_mode::start_again(guests, task, vmid, options).await? {
+        return Ok(None);
+    }
     let vm = guests.running_vm(vmid)?;
     vm.set_paused_by_daemon(true)?;
     for number in vm.run_state().isolated_nics {
         task.progress.log(isolation::describe(vmid, number));
     }
-    Ok(vm)
+    Ok(Some(vm))
 }
 
 fn shutdown_timeout(request: &api::BackupRequest) -> Duration {
