@@ -244,5 +244,6 @@ class Cluster:
 
     def archives(self) -> dict[Path, str]:
         """The digest of each file of a backup, partial ones included."""
-        files = (file for file in self.directory.glob("hp?/var/lib/vz/dump/*") if file.suffix != ".log")
+        found = self.directory.glob("hp?/var/lib/vz/dump/*")
+        files = (file for file in found if file.suffix not in {".log", ".inherited"})
         return {file: hashlib.sha256(file.read_bytes()).hexdigest() for file in files}

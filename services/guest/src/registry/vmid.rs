@@ -17,14 +17,16 @@ const ATTEMPTS_MAX: usize = 1000;
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 const EDIT_THE_JOB: &str = "edit the job if it should back this guest up";
 const PROTECT_BACKUPS: &str = "protect those that you need";
+const DELETE_BACKUPS: &str = "delete those that you do not need";
 
 /// Whether a warning is one of [`inherited`].
 pub(crate) fn is_advice(warning: &str) -> bool {
-    warning.ends_with(EDIT_THE_JOB) || warning.ends_with(PROTECT_BACKUPS)
+    [EDIT_THE_JOB, PROTECT_BACKUPS, DELETE_BACKUPS].into_iter().any(|remedy| warning.ends_with(remedy))
 }
 
 /// The VMIDs whose next guest would inherit an exclusion from backups or another guest's archives, each with a warning.
-async fn inheritances(guests: &Guests) -> BTreeSet<(u32, String)> {
+/// The archives with the VMID of a `new` guest are marked, so that it does not prune them.
+async fn inheritances(guests: &Guests, new: Option<Vmid>) -> BTreeSet<(u32, String)> {
     // A failure of the config store also fails the creation, which reports it.
     let jobs =
         guests.store.get(paths::JOBS_CFG).await.ok().flatten().map(|file| file.text()).unwrap_or_default();
@@ -40,12 +42,23 @@ async fn inheritances(guests: &Guests) -> BTreeSet<(u32, String)> {
         let list = async {
             let storage = guests.storages.backup_storage(&entry.name).await?;
             let directory = storage.directory()?.join(archives::DUMP);
-            storage.io_as(move || archives::names(&directory)).await
+            let examine = move || {
+                let mut names = Vec::new();
+                for name in archives::names(&directory)? {
+                    let is_marked =
+                        Some(name.vmid) == new && archives::mark_inherited(&directory, name).is_ok();
+                    names.push((name.vmid.get(), is_marked));
+                }
+                Ok::<_, Error>(names)
+            };
+            storage.io_as(examine).await
         };
         let Ok(Ok(names)) = tokio::time::timeout(LIST_TIMEOUT, list).await else { continue };
-        for vmid in names.iter().map(|name| name.vmid.get()) {
+        for (vmid, is_marked) in names {
+            let (verb, remedy) =
+                if is_marked { ("do not", DELETE_BACKUPS) } else { ("can", PROTECT_BACKUPS) };
             let warning = format!(
-                "storage '{}' has backups of an earlier guest {vmid}, which new backups can prune; {PROTECT_BACKUPS}",
+                "storage '{}' has backups of an earlier guest {vmid}, which new backups {verb} prune; {remedy}",
                 entry.name
             );
             found.insert((vmid, warning));
@@ -54,9 +67,9 @@ async fn inheritances(guests: &Guests) -> BTreeSet<(u32, String)> {
     found
 }
 
-/// The warnings for a new guest with this VMID.
+/// Marks the archives that a new guest with this VMID has inherited, and returns its warnings.
 pub(crate) async fn inherited(guests: &Guests, vmid: Vmid) -> Vec<String> {
-    inheritances(guests)
+    inheritances(guests, Some(vmid))
         .await
         .into_iter()
         .filter(|(of, _)| *of == vmid.get())
@@ -77,7 +90,7 @@ pub(crate) async fn with_vmid<T, F: Future<Output = Result<T, Error>>>(
     }
     let file = guests.store.get(paths::DATACENTER_CFG).await?;
     let range = DatacenterConfig::parse(&file.map(|file| file.text()).unwrap_or_default()).next_ids();
-    let avoided: BTreeSet<u32> = inheritances(guests)
+    let avoided: BTreeSet<u32> = inheritances(guests, None)
         .await
         .into_iter()
         .map(|(vmid, _)| vmid)
@@ -100,4 +113,47 @@ pub(crate) async fn with_vmid<T, F: Future<Output = Result<T, Error>>>(
         "found no free VMID from {lower} up to {upper}; specify one, or widen 'next-id' in datacenter.cfg"
     );
     Err(Error::InvalidField { field: "vmid", reason })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use guest_core::archive::{Name, Retention};
+
+    use super::*;
+    use crate::testing::{FakeStore, guests};
+
+    #[tokio::test]
+    async fn a_new_guest_does_not_prune_the_archives_that_it_has_inherited() {
+        let configd = FakeStore::default();
+        let (_root, guests) = guests("hp1", &configd);
+        let storage = guests.storages.backup_storage("local").await.unwrap();
+        let directory = storage.prepare(archives::DUMP).await.unwrap();
+        let back_up = |vmid: u32, day: u32| {
+            let name = format!("vzdump-lxc-{vmid}-2026_12_{day}-18_00_00.tar");
+            fs::write(directory.join(&name), "").unwrap();
+            name.parse::<Name>().unwrap()
+        };
+        let (_inherited, of_other) = (back_up(100, 10), back_up(101, 10));
+
+        // On a loaded host, the listing can time out.
+        let mut warnings = Vec::new();
+        for _ in 0..30 {
+            warnings = inherited(&guests, Vmid::try_from(100).unwrap()).await;
+            if !warnings.is_empty() {
+                break;
+            }
+        }
+        assert!(
+            matches!(&warnings[..], [one] if one.contains("do not prune") && is_advice(one)),
+            "{warnings:?}"
+        );
+
+        let (own, keep) = (back_up(100, 11), "keep-last=1".parse::<Retention>().unwrap());
+        for (vmid, pruned) in [(100, own), (101, of_other)] {
+            let removed = archives::prune(&directory, back_up(vmid, 12), None, &keep).unwrap();
+            assert_eq!(removed, [pruned.to_string()]);
+        }
+    }
 }

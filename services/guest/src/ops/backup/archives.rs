@@ -76,7 +76,8 @@ pub(crate) fn open(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
 /// Deletes the archives of `new`'s guest that the retention policy does not keep, and returns their names.
 ///
 /// Archives with a later time than `new`, from a wrong clock or another time zone, are neither counted nor deleted: they
-/// would displace every new backup. Nor are those from before the guest was `created`: they are of an earlier guest.
+/// would displace every new backup. Nor are those from before the guest was `created`, or those that are
+/// [marked](mark_inherited): they are of an earlier guest.
 pub(crate) fn prune(
     directory: &Path,
     new: Name,
@@ -91,6 +92,8 @@ pub(crate) fn prune(
             && name.begun <= new.begun
             && created.is_none_or(|created| created <= name.begun)
             && !is_protected(&directory.join(name.to_string()))
+            && fs::symlink_metadata(inherited_marker(directory, *name))
+                .is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
     });
     // Of several archives from the same second, the first counts as the newest.
     names.sort_by_key(|name| *name != new);
@@ -106,6 +109,15 @@ pub(crate) fn prune(
         removed.push(name.to_string());
     }
     Ok(removed)
+}
+
+/// Keeps the backups of a new guest from pruning an archive that an earlier guest with its VMID has left.
+pub(crate) fn mark_inherited(directory: &Path, name: Name) -> io::Result<()> {
+    open(OpenOptions::new().append(true).create(true), &inherited_marker(directory, name)).map(drop)
+}
+
+fn inherited_marker(directory: &Path, name: Name) -> PathBuf {
+    directory.join(format!("{name}.inherited"))
 }
 
 /// The archives in a directory.

@@ -38,11 +38,13 @@ pub(crate) async fn create(
     let with = |vmid: Vmid| api::CreateRequest { vmid: vmid.get(), ..request.clone() };
     let (vmid, ()) =
         with_vmid(guests, request.vmid, |vmid| create_as(guests, access, with(vmid), &abandoned)).await?;
+    // Before the start, whose failure keeps the guest.
+    let inherited = vmid::inherited(guests, vmid).await;
     if request.start {
         life_cycle::start(guests, vmid, StartOptions::default()).await?;
     }
     let mut warnings = settings::warnings(guests, vmid).await?;
-    warnings.extend(vmid::inherited(guests, vmid).await);
+    warnings.extend(inherited);
     let mut status = guests.status(vmid).await?;
     if let Some(steps) = steps {
         let mut more = setup::run(guests, &guests.node, kind, vmid, steps).await?;

@@ -14,7 +14,15 @@ impl Contents {
         }
         let directory = storage.directory()?.to_owned();
         let volume = id.to_string();
-        storage.call(move |_| content::remove(&directory, &id)).await?;
+        storage
+            .call(move |_| {
+                content::remove(&directory, &id)?;
+                if id.kind() == FileType::Backup {
+                    content::remove_if_present(&directory.join(format!("dump/{}.inherited", id.name())))?;
+                }
+                Ok(())
+            })
+            .await?;
         tracing::info!(volume, "file deleted");
         Ok(())
     }
