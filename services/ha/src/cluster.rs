@@ -156,7 +156,8 @@ impl Cluster {
     fn set_quorum(&mut self, status: &QuorumStatus) {
         let name = |node: &QuorumNode| node.name.clone();
         self.quorate = status.quorate;
-        self.is_overridden = status.expected_override.is_some();
+        // With `two_node`, `pvecm expected 2` gives no node up.
+        self.is_overridden = status.expected_override.is_some() && !quorum::is_contested(status);
         self.is_two_node = quorum::is_two_node(status);
         self.voters = Voters::of(status);
         self.absent = match (quorum::is_contested(status), quorum::waits_for_all(status)) {
@@ -270,6 +271,8 @@ pub(crate) async fn run(
 
 #[cfg(test)]
 mod tests {
+    use quorate_proto::quorum::v1::ExpectedOverride;
+
     use super::*;
 
     fn with_device(settings: &str) -> Cluster {
@@ -297,6 +300,30 @@ mod tests {
             ..ring
         });
         cluster.lease().unwrap().as_secs()
+    }
+
+    #[test]
+    fn with_two_node_only_an_override_that_gives_the_peer_up_counts() {
+        let quorum = |expected_votes| {
+            let node = |node_id, state: State| QuorumNode {
+                node_id,
+                name: format!("hp{node_id}"),
+                state: state.into(),
+                ..QuorumNode::default()
+            };
+            let mut cluster = Cluster::default();
+            cluster.set_quorum(&QuorumStatus {
+                quorate: true,
+                total_votes: 1,
+                flags: vec!["2Node".to_owned()],
+                nodes: vec![node(1, State::Member), node(2, State::Dead)],
+                expected_override: Some(ExpectedOverride { expected_votes, ..ExpectedOverride::default() }),
+                ..QuorumStatus::default()
+            });
+            cluster.quorum()
+        };
+        assert!(matches!(quorum(1), Quorum::Overridden { .. }));
+        assert_eq!(quorum(2), Quorum::Partial);
     }
 
     #[tokio::test]
