@@ -143,7 +143,7 @@ impl Agent {
         };
         // A stop for the host's shutdown has no command ID. It starts nothing, and may outlast the last renewal.
         let commands = self.in_flight.iter().filter(|(_, uid)| !uid.is_empty()).map(|(sid, _)| sid);
-        self.peer.publish(&mut status, self.processes.keys().chain(commands).copied());
+        self.peer.publish(&mut status, self.merge.quorum(), self.processes.keys().chain(commands).copied());
         self.shrink(now, files, &mut status);
         let mut covered = guests.covered;
         covered.retain(|sid| status.guarded.contains(sid) || status.exempt.contains(sid));

@@ -114,13 +114,19 @@ impl Peer {
     }
 
     /// Adds this node's list and its wait to a renewal.
-    pub(super) fn publish(&self, status: &mut AgentStatus, guests: impl Iterator<Item = Sid>) {
-        status.other.remove(RUNNING);
+    pub(super) fn publish(
+        &self,
+        status: &mut AgentStatus,
+        quorum: Quorum,
+        guests: impl Iterator<Item = Sid>,
+    ) {
+        let had_peer = status.other.remove(RUNNING).is_some();
         status.other.remove(AWAITED);
-        if self.name.is_some() {
+        // A renewal can commit before quorumd's first status has named the other node.
+        if self.name.is_some() || (had_peer && quorum == Quorum::None) {
             let vmids: BTreeSet<u32> = guests.map(Sid::vmid).collect();
             status.other.insert(RUNNING.to_owned(), vmids.into_iter().collect());
-            if self.is_unknown {
+            if self.is_unknown || self.is_after_boot {
                 status.other.insert(AWAITED.to_owned(), 0_u32.into());
             } else if !self.strays.is_empty() {
                 status.other.insert(AWAITED.to_owned(), self.strays.iter().copied().map(Sid::vmid).collect());

@@ -203,3 +203,23 @@ fn a_restarted_agent_waits_for_the_same_guests() {
     assert!(!pair.starts());
     assert_eq!(pair.agents[0].peer.objection("vm:101".parse().unwrap()), None);
 }
+
+#[test]
+fn a_renewal_before_the_first_status_of_quorumd_keeps_the_list_and_the_wait() {
+    for has_booted in [false, true] {
+        let mut pair = Pair::new();
+        if has_booted {
+            pair.peer_renews(&[]);
+            assert!(pair.starts());
+        }
+        let lease = if has_booted { LocalLease::default() } else { pair.agents[0].lease().clone() };
+        pair.agents[0] = Agent::new("hp1", LEASE, lease);
+        pair.agents[0].set_quorum(pair.second * S, Quorum::None);
+        let outputs = pair.agents[0].round(pair.second * S, &pair.files, &BTreeMap::new(), 0);
+        renewed(&mut pair.agents[0], &mut pair.files, &outputs);
+        assert!(pair.files.agent("hp1").unwrap().0.other.contains_key("running"));
+
+        pair.restart_alone();
+        assert!(!pair.starts(), "has_booted: {has_booted}");
+    }
+}
