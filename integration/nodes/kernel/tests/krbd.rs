@@ -57,6 +57,8 @@ fn long_a_blocklisted_ceph_mapping_is_replaced_and_breaks_no_other() {
     let clients = || [0, 1].map(|number| sh(&format!("cat /sys/bus/rbd/devices/{number}/client_addr")));
     let before = clients();
     assert!(sh("cat /sys/bus/rbd/devices/0/config_info").contains("rxbounce"));
+    let marks = ceph.rbd(&["image-meta", "list", evicted.file_name()]);
+    assert!(marks.contains(&sh("cat /sys/bus/rbd/devices/0/client_id")), "{marks}");
 
     ceph.ceph(&["osd", "blocklist", "add", &before[0]]);
     assert!((0..30).any(|_| ceph.rbd(&["status", evicted.file_name()]).contains("Watchers: none")));

@@ -1,4 +1,4 @@
-//! Fences the previous instance of a VM at the storage, before the start that follows a takeover.
+//! Fences the previous instance of a guest at the storage, before the start that follows a takeover.
 
 use quorate_daemon::telemetry::chain;
 use quorate_formats::{
@@ -12,7 +12,7 @@ use quorate_types::Vmid;
 
 use crate::{error::Error, ops::power::life_cycle::StartOptions, registry::Guests};
 
-/// Call this with the guest's lease held. A failure does not prevent the start: the lease's expiry has fenced the VM already.
+/// Call this with the guest's lease held. A failure does not prevent the start: the lease's expiry has fenced the guest already.
 pub(crate) async fn fence_previous(guests: &Guests, vmid: Vmid, config: &VmConfig, options: &StartOptions) {
     let has_only_files =
         references::active(config).iter().all(|one| one.volume().is_none_or(|it| it.is_file()));

@@ -57,8 +57,8 @@ pub trait Plugin: Debug + Send + Sync {
         Ok(())
     }
 
-    /// Makes the storage reject the writes of the client that has a volume locked, and returns the addresses of such clients.
-    /// Only for a takeover: the client cannot recover. One that may also serve other volumes is spared.
+    /// Makes the storage reject the writes of the clients that have a volume open, and returns their addresses. Only for a
+    /// takeover: they cannot recover. One that may also serve other volumes is spared, and reported as an error.
     fn fence_writer(&self, _volume: &VolumeId) -> Result<Vec<String>, Error> {
         Ok(Vec::new())
     }

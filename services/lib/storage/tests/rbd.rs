@@ -134,21 +134,27 @@ fn fencing_blocklists_the_writer_of_an_image() {
     let image = plugin.open(&disk).unwrap();
     assert!(plugin.fence_writer(&disk).unwrap().is_empty());
 
-    let mut writer = Command::new("qemu-io");
-    writer.args(["-f", "raw"]).arg(&image.path).stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut writer = writer.spawn().unwrap();
-    writer.stdin.as_mut().unwrap().write_all(b"write -P 7 0 4k\n").unwrap();
-    let mut line = String::new();
-    BufReader::new(writer.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
-    let fenced = plugin.fence_writer(&disk);
-    writer.kill().unwrap();
-    writer.wait().unwrap();
+    // A client that has only read holds no lock.
+    for (command, response) in [("write -P 7 0 4k\n", "wrote 4096/4096"), ("read 0 4k\n", "read 4096/4096")] {
+        let mut writer = Command::new("qemu-io");
+        writer.args(["-f", "raw"]).arg(&image.path).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut writer = writer.spawn().unwrap();
+        writer.stdin.as_mut().unwrap().write_all(command.as_bytes()).unwrap();
+        let mut line = String::new();
+        BufReader::new(writer.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
+        let fenced = plugin.fence_writer(&disk);
+        writer.kill().unwrap();
+        writer.wait().unwrap();
 
-    assert!(line.contains("wrote 4096/4096"), "{line}");
-    let (fenced, blocklist) = (fenced.unwrap(), ceph.ceph(&["osd", "blocklist", "ls"]));
-    assert_eq!(fenced.len(), 1);
-    assert!(fenced[0].starts_with("127.0.0.1:") && blocklist.contains(&fenced[0]), "{fenced:?}: {blocklist}");
-    assert!(plugin.fence_writer(&disk).unwrap().is_empty());
+        assert!(line.contains(response), "{line}");
+        let (fenced, blocklist) = (fenced.unwrap(), ceph.ceph(&["osd", "blocklist", "ls"]));
+        assert_eq!(fenced.len(), 1);
+        assert!(
+            fenced[0].starts_with("127.0.0.1:") && blocklist.contains(&fenced[0]),
+            "{fenced:?}: {blocklist}"
+        );
+        assert!(plugin.fence_writer(&disk).unwrap().is_empty());
+    }
     qemu_io(&image, "write -P 8 0 4k");
 }
 

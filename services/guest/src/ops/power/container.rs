@@ -14,7 +14,7 @@ use crate::{
     boot::onboot::blame_storage,
     checks::{capacity::check_failover_capacity, firewall, settings},
     error::Error,
-    ha::HaState,
+    ha::{HaState, takeover},
     ops::{configure::change::keeping_volumes, create::container::node_defaults, disk::templates, migrate},
     registry::{Guests, LoadedConfig, config::check_lock, lease, supervisor::container::supervise},
 };
@@ -39,6 +39,7 @@ pub(crate) async fn start_container(
         apply_pending(&mut loaded.config) | loaded.config.remove(migrate::container::RESTART).is_some();
     let changed = is_changed.then(|| loaded.config.to_string());
     lease::acquire(guests, vmid, &loaded, changed, ha).await?;
+    takeover::fence_previous(guests, vmid, &loaded.config, options).await;
     if let Err(error) = check_failover_capacity(guests, vmid, options).await {
         lease::release(guests, vmid).await;
         return Err(error);

@@ -81,8 +81,8 @@ impl Volumes {
         Ok(())
     }
 
-    /// Has Ceph reject the writes of a VM's previous instance, after a takeover. The caller holds the guest's lease.
-    /// A disk that another guest refers to is skipped, as the client may be that guest's.
+    /// Has Ceph reject the writes of a guest's previous instance, after a takeover. The caller holds the guest's lease.
+    /// A disk that another guest refers to is skipped, as the client may be that guest's. A failure skips no other disk.
     pub async fn fence_writers(&self, vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
         let (storages, active) = (self.storages.storage_config().await?, references::active(config));
         let disks: Vec<VolumeId> = active
@@ -95,17 +95,25 @@ impl Volumes {
             return Ok(());
         }
         let users = self.volume_users().await?;
+        let mut result: Result<(), Error> = Ok(());
         for volume in disks {
             if users.check(&volume, Some(vmid)).is_err() {
                 continue;
             }
-            let fenced =
-                self.storages.with_plugin(&volume, |plugin, volume| plugin.fence_writer(volume)).await?;
-            for address in fenced {
-                tracing::info!(vmid = vmid.get(), %volume, %address, "blocklisted the previous Ceph client");
+            match self.storages.with_plugin(&volume, |plugin, volume| plugin.fence_writer(volume)).await {
+                Ok(fenced) => {
+                    for address in fenced {
+                        tracing::info!(vmid = vmid.get(), %volume, %address, "blocklisted the previous Ceph client");
+                    }
+                }
+                // The caller reports the first one.
+                Err(error) if result.is_ok() => result = Err(error),
+                Err(error) => {
+                    tracing::warn!(vmid = vmid.get(), %volume, %error, "cannot blocklist the previous Ceph client");
+                }
             }
         }
-        Ok(())
+        result
     }
 }
 

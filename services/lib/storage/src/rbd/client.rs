@@ -155,6 +155,12 @@ impl Client {
         self.parse(&output.stdout)
     }
 
+    /// Has Ceph reject the client with this address.
+    pub(super) fn blocklist(&self, subject: impl Display, address: &str) -> Result<(), Error> {
+        let output = self.tool("ceph").args(&["osd", "blocklist", "add"]).value(address).output()?;
+        if output.status.success() { Ok(()) } else { Err(Error::failed(subject, output.message())) }
+    }
+
     pub(super) fn parse(&self, json: &str) -> Result<Value, Error> {
         let invalid =
             |error| Error::unusable(&self.storage, format!("invalid output of Ceph's tools: {error}"));

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use quorate_formats::guest::VolumeId;
 use serde_json::Value;
 
-use super::{Rbd, pool::items};
+use super::{Rbd, fence::MARK_PREFIX, pool::items};
 use crate::Error;
 
 /// A directory per mapped image, named by the device's number.
@@ -34,6 +34,8 @@ struct Mapping {
     image_id: String,
     /// Its Ceph client, such as `client4123`.
     client_id: String,
+    /// That client's address, such as `192.0.2.1:0/123`.
+    client_address: String,
 }
 
 /// Which mappings of an image are meant.
@@ -75,7 +77,29 @@ impl Rbd {
             let reason = format!("the kernel cannot map it (it needs the module rbd): {}", output.message());
             return Err(Error::failed(volume, reason));
         }
-        Ok(output.stdout.trim().into())
+        let device = PathBuf::from(output.stdout.trim());
+        if snapshot.is_none() && !volume.is_base() {
+            // The device works without the mark, and a takeover warns about its absence.
+            let _ = self.mark(volume, &device);
+        }
+        Ok(device)
+    }
+
+    /// Records in the image that the client of a new mapping serves nothing else. Each host has a key of its own, so the target
+    /// of a failed migration leaves the source's mark in place.
+    fn mark(&self, volume: &VolumeId, device: &Path) -> Result<(), Error> {
+        let mappings = self.mappings(volume.file_name(), Scope::Only(None));
+        let Some(mapping) = mappings.iter().find(|mapping| mapping.device == device) else { return Ok(()) };
+        let host = mapping.client_address.split('/').next().unwrap_or_default();
+        let tool = self.on_image(&["image-meta", "set"], volume, None)?;
+        self.client
+            .run(volume, tool.value(format!("{MARK_PREFIX}{host}")).value(&mapping.client_id))
+            .map(drop)
+    }
+
+    /// The Ceph clients of this host's mappings of an image.
+    pub(super) fn local_clients(&self, volume: &VolumeId) -> Vec<String> {
+        self.mappings(volume.file_name(), Scope::All).into_iter().map(|mapping| mapping.client_id).collect()
     }
 
     /// Whether a mapping has lost its watch on the image, as a blocklisted client does. The blocklist itself would not show
@@ -127,6 +151,7 @@ impl Rbd {
                 snapshot: Some(read("current_snap")).filter(|name| name != "-"),
                 image_id: read("image_id"),
                 client_id: read("client_id"),
+                client_address: read("client_addr"),
             })
         };
         let in_scope = |mapping: &Mapping| match scope {

@@ -7,9 +7,11 @@
 //! | `client.rs` | the client's configuration and keyring; running `rbd` and `ceph` |
 //! | `pool.rs` | capacity, fullness and listings |
 //! | `kernel.rs` | mapping images as block devices |
+//! | `fence.rs` | blocklisting an image's previous writers |
 //! | `removal.rs` | deleting images |
 
 pub(crate) mod client;
+mod fence;
 mod kernel;
 mod pool;
 mod removal;
@@ -49,8 +51,6 @@ const MIB: u64 = 1 << 20;
 const LONG_DEADLINE: Duration = Duration::from_secs(24 * 3600);
 /// A copy that makes no progress checks this often whether the pool is full.
 const STALL_INTERVAL: Duration = Duration::from_secs(5);
-/// The kernel's watch cookies begin here (`CEPH_LINGER_ID_START` in Linux). Those of librbd are lower.
-const KERNEL_COOKIES: u64 = 0xffff_0000_0000_0000;
 
 /// A Ceph pool, or a namespace in it.
 #[derive(Debug)]
@@ -188,19 +188,7 @@ impl Plugin for Rbd {
     }
 
     fn fence_writer(&self, volume: &VolumeId) -> Result<Vec<String>, Error> {
-        let locks = self.client.query(volume, self.on_image(&["lock", "ls"], volume, None)?)?;
-        let mut fenced = Vec::new();
-        for lock in items(&locks) {
-            let [id, locker, address] =
-                ["id", "locker", "address"].map(|key| lock[key].as_str().unwrap_or_default());
-            if is_librbd_lock(id) {
-                // This blocklists the holder first, which `profile rbd` allows.
-                self.client
-                    .run(volume, self.on_image(&["lock", "rm"], volume, None)?.value(id).value(locker))?;
-                fenced.push(address.to_owned());
-            }
-        }
-        Ok(fenced)
+        self.blocklist_writers(volume)
     }
 
     fn allocate(&self, name: &Name, bytes: u64) -> Result<VolumeId, Error> {
@@ -355,14 +343,6 @@ impl Plugin for Rbd {
     }
 }
 
-/// Whether a lock's ID is that of librbd's exclusive lock, `auto COOKIE`. QEMU has one such client per image. A kernel client
-/// that was mapped without `noshare` serves all images of its host, and no other host can tell.
-fn is_librbd_lock(id: &str) -> bool {
-    id.strip_prefix("auto ")
-        .and_then(|cookie| cookie.parse::<u64>().ok())
-        .is_some_and(|cookie| cookie < KERNEL_COOKIES)
-}
-
 /// A volume or its snapshot, for messages.
 fn subject(volume: &VolumeId, snapshot: Option<&str>) -> String {
     snapshot.map_or_else(|| volume.to_string(), |name| format!("{volume}@{name}"))
@@ -374,15 +354,4 @@ fn size(volume: &VolumeId, info: &Value) -> Result<u64, Error> {
 
 fn mebibytes(bytes: u64) -> String {
     format!("{}M", bytes.div_ceil(MIB))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_locks_of_the_kernel_and_of_administrators_are_spared() {
-        let ids = ["auto 139643345791728", "auto 18446462598732840961", "backup", "auto x"];
-        assert_eq!(ids.map(is_librbd_lock), [true, false, false, false]);
-    }
 }
