@@ -11,6 +11,7 @@ import shutil
 import socket
 import subprocess
 import sys
+import time
 from pathlib import Path
 from typing import Any
 
@@ -20,12 +21,18 @@ from wait import until
 # With SVM, the host loads kvm_amd. The other flags are those of the guests' model x86-64-v2-AES.
 CPU = "qemu64,+svm,+npt,+ssse3,+sse4.1,+sse4.2,+popcnt,+aes,+pclmulqdq,+rdrand"
 KERNEL_OPTIONS = (
-    "console=ttyS0 quiet net.ifnames=0 intel_iommu=on iommu=pt mitigations=off cryptomgr.notests no_timer_check"
-    " tsc=reliable init_on_alloc=0 systemd.default_device_timeout_sec=900 systemd.mask=modprobe@drm.service"
+    "console=ttyS0 quiet panic=-1 net.ifnames=0 intel_iommu=on iommu=pt mitigations=off cryptomgr.notests"
+    " no_timer_check tsc=reliable init_on_alloc=0 systemd.default_device_timeout_sec=900"
+    " systemd.mask=modprobe@drm.service"
 )
 # For passthrough: 00:10.0 has an IOMMU group of its own, and 00:11.0 shares one with 00:11.1.
 SPARE_DEVICES = ("edu,addr=10.0", "virtio-rng-pci,addr=11.0,multifunction=on", "virtio-rng-pci,addr=11.1")
 PATIENCE_SECONDS = 900
+# The agent logs each call.
+JOURNAL = "journalctl --no-pager --output=short-precise --exclude-identifier=qemu-ga"
+FOLLOW_JOURNAL = f"systemd-run -p StandardOutput=file:/dev/virtio-ports/journal {JOURNAL} --boot --follow --no-tail"
+# How much of each script and of its output is logged.
+LOGGED_CHARACTERS = 2000
 
 
 def call(directory: Path, command: str, arguments: dict[str, object], seconds: float = PATIENCE_SECONDS) -> Any:
@@ -75,6 +82,12 @@ class Emulated(Host):
         self.image = Path(os.environ["QUORATE_HOST_IMAGE"])
         self.qemu: subprocess.Popen[bytes] | None = None
         self.configured = False
+        # These logs are written at once, so they survive a power failure, a hang and an aborted test.
+        self.logs = Path(os.environ["QUORATE_HOST_LOGS"], "live", self.name)
+        self.logs.mkdir(parents=True, exist_ok=True)
+        for name in ("console.log", "journal.log", "commands.log"):
+            (self.logs / name).write_bytes(b"")
+            (self.directory / name).symlink_to(self.logs / name)
         base, disk = self.image / "disk.raw", self.directory / "disk.qcow2"
         run("qemu-img", "create", "-q", "-f", "qcow2", "-F", "raw", "-b", base, disk)
         self.package_bytes = Path(os.environ["QUORATE_PACKAGE"]).stat().st_size
@@ -84,16 +97,18 @@ class Emulated(Host):
     def power_on(self) -> None:
         identity = f"systemd.hostname={self.name} systemd.machine_id={self.number + 1:032x}"
         command = ["qemu-system-x86_64", "-nodefaults", "-display", "none", "-serial", "stdio", "-machine", "q35"]
-        command += ["-accel", "tcg", "-cpu", CPU, "-m", str(self.mebibytes)]
+        command += ["-no-reboot", "-accel", "tcg", "-cpu", CPU, "-m", str(self.mebibytes)]
         command += ["-kernel", f"{self.image}/vmlinuz", "-initrd", f"{self.image}/initrd"]
         command += ["-append", f"{KERNEL_OPTIONS} {identity} {self.kernel_options}"]
         command += ["-drive", "if=none,id=root,file=disk.qcow2,cache=unsafe"]
         command += ["-drive", "if=none,id=package,file=../quorate.deb,format=raw,readonly=on"]
         command += ["-chardev", "socket,id=agent,path=agent.sock,server=on,wait=off"]
+        command += ["-chardev", "file,id=journal,path=journal.log,append=on"]
         if self.icount:
             command += ["-icount", "shift=0"]
         devices = ["intel-iommu,intremap=on", "virtio-blk-pci,drive=root", "virtio-blk-pci,drive=package"]
         devices += ["virtio-serial-pci", "virtserialport,chardev=agent,name=org.qemu.guest_agent.0", *SPARE_DEVICES]
+        devices.append("virtserialport,chardev=journal,name=journal")
         for index, port in enumerate(self.ports):
             command += ["-netdev", f"tap,id={port},ifname={port},script=no,downscript=no"]
             devices.append(f"virtio-net-pci,netdev={port},mac=52:54:00:00:0{index}:0{self.number},romfile=")
@@ -104,13 +119,16 @@ class Emulated(Host):
         self._plug_in()
 
     def wait_for_boot(self) -> None:
-        until(
-            f"the agent of {self.name}",
-            lambda: call(self.directory, "guest-ping", {}, 10) == {},
-            self.patience,
-            retry=OSError,
-            seen=(self.directory / "console.log").read_text,
-        )
+        def console() -> str:
+            return (self.logs / "console.log").read_text(errors="replace")
+
+        def responds() -> bool:
+            if self.is_off():
+                raise AssertionError(f"the QEMU of {self.name} has exited: {console()}")
+            return bool(call(self.directory, "guest-ping", {}, 10) == {})
+
+        until(f"the agent of {self.name}", responds, self.patience, retry=OSError, seen=console)
+        self.attempt(FOLLOW_JOURNAL)
         super().wait_for_boot()
         if not self.configured:
             self._configure()
@@ -126,13 +144,20 @@ class Emulated(Host):
             self.qemu.wait()
 
     def attempt(self, script: str) -> subprocess.CompletedProcess[str]:
+        self._log(f"$ {script}")
         try:
-            return execute(self.directory, script)
+            result = execute(self.directory, script)
         except OSError as error:
-            return subprocess.CompletedProcess(script, 255, "", f"{self.name} is down: {error}")
+            result = subprocess.CompletedProcess(script, 255, "", f"{self.name} is down: {error}")
+        self._log(f"exit status {result.returncode}\n{result.stderr}{result.stdout}")
+        return result
+
+    def _log(self, text: str) -> None:
+        with (self.logs / "commands.log").open("a") as log:
+            print(time.strftime("%H:%M:%S", time.gmtime()), text[:LOGGED_CHARACTERS].rstrip(), file=log)
 
     def journal(self) -> str:
-        return self.sh("journalctl --no-pager --output=short-precise --exclude-identifier=qemu-ga")
+        return (self.logs / "journal.log").read_text(errors="replace") if self.is_off() else self.sh(JOURNAL)
 
 
 if __name__ == "__main__":
