@@ -1,28 +1,67 @@
-"""The tutorial on three emulated hosts and an NFS server, with a KVM guest."""
+"""The tutorial on three emulated hosts and an NFS server, with a KVM guest.
+
+With QUORATE_QDEVICE=1, a QDevice on the caller replaces the third host.
+"""
+
+import os
+import subprocess
+import time
 
 from emulated import Emulated
+from hosts import SUBNET
 from tutorial import Reader, Tutorial
 
 # Loading its AppArmor profiles is the slowest step of the boot.
 WITHOUT_LXC = "systemd.mask=lxc.service"
-# Four emulated hosts on two cores pause for longer than the default token timeout.
-CREATE = """pvecm create lab --timeout 2m
-sed -i 's/token: 1000$/token: 10000/; s/config_version: 1$/config_version: 2/' /etc/pve/corosync.conf
-until grep -q 'token: 10000' /etc/corosync/corosync.conf; do sleep 1; done"""
+# Loading these modules takes seconds, which would count towards the deadline of the first mount.
+NODE_OPTIONS = f"{WITHOUT_LXC} modules_load=nfsv4"
+# Four emulated hosts on two cores pause for longer than the default timers and the quarantine's probes allow.
+CREATE = r"""pvecm create lab --timeout 2m
+pvecm cfg get corosync.conf >/root/corosync.conf
+sed -i 's/token: 1000$/token: 5000\n  quorate_fast_detection: no/' /root/corosync.conf
+sed -i 's/config_version: 1$/config_version: 2/' /root/corosync.conf
+pvecm cfg put corosync.conf /root/corosync.conf
+grep 'token: 5000' /etc/corosync/corosync.conf"""
+UNIT_TIMERS = "[Service]\nWatchdogSec=60s\nTimeoutStartSec=5min\n"
+SUBSTITUTIONS = {
+    "pvecm create lab": CREATE,
+    # A listing does not wait for the first probe of a slow storage.
+    "pvesm status": "timeout 120 sh -c 'until pvesm status | grep \"^nas .* active\"; do sleep 2; done'",
+}
 
 
 class Cluster(Tutorial):
     def test_a_kvm_guest_migrates_and_is_recovered_from_nfs_after_a_power_failure(self):
-        self.nodes = [Emulated(number, self.work, 2048, WITHOUT_LXC) for number in (1, 2, 3)]
+        has_qdevice = os.environ.get("QUORATE_QDEVICE") == "1"
+        numbers = (1, 2) if has_qdevice else (1, 2, 3)
+        self.nodes = [Emulated(number, self.work, 2048, NODE_OPTIONS) for number in numbers]
         self.nas = Emulated(0, self.work, 512, WITHOUT_LXC)
+        began = time.monotonic()
         self.boot(self.nas, *self.nodes)
-        self.reader = Reader([self.nas, *self.nodes], {"pvecm create lab": CREATE})
+        print(f"the hosts have booted in {time.monotonic() - began:.0f} s")
+        for node in self.nodes:
+            node.write("/etc/systemd/system/quorate-.service.d/emulated.conf", UNIT_TIMERS)
+        self.reader = Reader([self.nas, *self.nodes], SUBSTITUTIONS)
         self.form_the_cluster()
+        if has_qdevice:
+            self.add_a_qdevice()
         self.create_the_vm()
         self.migrate_the_vm()
         self.back_up_the_vm()
         self.fail_over()
         self.check_the_journals()
+
+    def add_a_qdevice(self):
+        address = f"{SUBNET}.1"
+        files = f"lock_file={self.work}/qnetd.pid,local_socket_file={self.work}/qnetd.sock"
+        with (self.nas.logs.parent / "qnetd.log").open("wb") as log:
+            command = ["corosync-qnetd", "-f", "-d", "-4", "-l", address, "-s", "off", "-S", files]
+            server = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        self.addCleanup(server.wait)
+        self.addCleanup(server.kill)
+        self.nodes[0].sh(f"pvecm qdevice setup {address} --insecure --timeout 2m")
+        for node in self.nodes:
+            node.wait_for("pvecm status | tee /dev/stderr | grep -E 'Total votes: +3'")
 
     def check_the_vm(self, node):
         files = node.sh("ls -l /proc/$(cat /run/quorate/guests/100/pid)/fd")

@@ -77,7 +77,7 @@ class Tutorial(Lab):
         self.reader.follow("Configure the network")
         self.reader.follow("Form the cluster")
         for node in self.nodes:
-            self.assertRegex(node.sh("pvecm status"), r"(?s)Nodes: +3\n.*Quorate: +Yes")
+            self.assertRegex(node.sh("pvecm status"), rf"(?s)Nodes: +{len(self.nodes)}\n.*Quorate: +Yes")
             node.wait_for("grep network=10.1.2.0/24 /etc/pve/datacenter.cfg")
             node.wait_for("nft list ruleset | grep -F 192.0.2.0/24")
             self.check_the_gateway(node)
@@ -114,7 +114,7 @@ class Tutorial(Lab):
         self.reader.follow("Create a VM")
 
     def migrate_the_vm(self) -> None:
-        source, target, _ = self.nodes
+        source, target = self.nodes[:2]
         # A guest that was restarted instead would report a lower count.
         until("the VM to count", lambda: counter.count(source, 100) > 10, source.patience)
         before = self.check_the_vm(source)
@@ -125,7 +125,7 @@ class Tutorial(Lab):
         self.assertGreater(int(target.sh("cat /sys/class/net/eth2/statistics/rx_bytes")), counter.PAGES * 4096)
 
     def back_up_the_vm(self) -> None:
-        _, owner, other = self.nodes
+        other, owner = self.nodes[:2]
         before = counter.count(owner, 100)
         self.reader.follow("Back it up")
         self.assertGreaterEqual(counter.recorded(owner, "/var/lib/vz/images/101/vm-101-disk-0.raw"), before)
@@ -134,7 +134,7 @@ class Tutorial(Lab):
 
     def fail_over(self) -> Host:
         """Returns the VM's new node."""
-        first, victim, _ = self.nodes
+        first, victim = self.nodes[:2]
         self.reader.follow("Protect it with HA")
         first.wait_for("ha-manager status | grep -F 'vm:100 (hp2, started)'")
         first.wait_for("grep '\"guarded\":.*100' /etc/pve/nodes/hp2/lrm_status")
