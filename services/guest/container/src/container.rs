@@ -71,6 +71,8 @@ pub struct Container {
     pub consoles: Slots,
     pub(crate) run_state: Mutex<RunState>,
     exit_expected: AtomicBool,
+    /// The keys of its volumes without multiple mount protection; `None` until their check has begun.
+    pub(crate) unprotected: Mutex<Option<Vec<String>>>,
 }
 
 impl Container {
@@ -84,6 +86,7 @@ impl Container {
             consoles: Slots::default(),
             exit_expected: AtomicBool::new(run_state.shutdown_deadline.is_some()),
             run_state: Mutex::new(run_state),
+            unprotected: Mutex::new(None),
         }
     }
 

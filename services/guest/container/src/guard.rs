@@ -18,7 +18,10 @@ use guestd_host::{
 };
 use guestd_volumes::{Node, Storages};
 use quorate_daemon::Root;
-use quorate_formats::{guest::container::Mount, storage::StorageConfig};
+use quorate_formats::{
+    guest::container::{Mount, ROOTFS},
+    storage::StorageConfig,
+};
 use quorate_lxc::{ContainerFiles, Processes, Volumes};
 use quorate_types::Vmid;
 
@@ -50,6 +53,8 @@ const RETIRE_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) const MMP_WAIT: Duration = Duration::from_secs(10);
 /// The offset of ext4's superblock.
 const SUPERBLOCK: u64 = 1024;
+/// The bit of multiple mount protection in its `s_feature_incompat`.
+const INCOMPAT_MMP: u32 = 0x100;
 
 /// Writes the hook, and returns the line that adds it to LXC's configuration.
 pub(crate) fn install_hook(directory: &Path) -> Result<String, Error> {
@@ -98,7 +103,6 @@ fn enable_mmp(device: &Path) -> Result<(), String> {
     /// `s_magic`, and an `s_state` of "cleanly unmounted" without errors.
     const CLEAN_EXT4: u32 = 0x0001_ef53;
     const INCOMPAT_RECOVER: u32 = 0x4;
-    const INCOMPAT_MMP: u32 = 0x100;
 
     let read = |offset: u64| fs::File::open(device).and_then(|file| read_word(&file, SUPERBLOCK + offset));
     let state = read(0x38).map_err(|error| error.to_string())?;
@@ -112,6 +116,13 @@ fn enable_mmp(device: &Path) -> Result<(), String> {
     }
     // tune2fs writes a bitmap and its checksum separately, so it must outlive a start that is abandoned.
     stage::run(Command::new("tune2fs").args(["-O", "mmp"]).arg(device).process_group(0)).map(drop)
+}
+
+/// Whether an image has an ext4 file system without multiple mount protection.
+fn is_unprotected(image: &Path) -> std::io::Result<bool> {
+    let file = fs::File::open(image)?;
+    let is_ext4 = (read_word(&file, SUPERBLOCK + 0x38)? & 0xffff) == 0xef53;
+    Ok(is_ext4 && read_word(&file, SUPERBLOCK + 0x60)? & INCOMPAT_MMP == 0)
 }
 
 fn read_word(file: &fs::File, offset: u64) -> std::io::Result<u32> {
@@ -198,6 +209,36 @@ impl Container {
         }
         let run_state = self.run_state.lock().clone();
         arm(node, self.vmid, &run_state, epoch).await
+    }
+
+    /// Whether [`Self::check_mmp`] is still due. Only the first call returns `true`.
+    pub fn claim_mmp_check(&self) -> bool {
+        let mut unprotected = self.unprotected.lock();
+        let is_first = unprotected.is_none();
+        unprotected.get_or_insert_default();
+        is_first
+    }
+
+    /// Looks for volumes without multiple mount protection, which a mounted one cannot get. Returns whether there are any.
+    pub async fn check_mmp(&self, storages: &Storages) -> bool {
+        let RunState { image, mut volumes, .. } = self.run_state.lock().clone();
+        volumes.entry(ROOTFS.to_owned()).or_insert(image);
+        let mut keys = Vec::new();
+        for (key, image) in volumes {
+            let path = image.clone();
+            let read = move || Ok(is_unprotected(&path).unwrap_or(false));
+            if storages.place_of(&image).await.io(read).await.unwrap_or(false) {
+                keys.push(key);
+            }
+        }
+        let has_any = !keys.is_empty();
+        *self.unprotected.lock() = Some(keys);
+        has_any
+    }
+
+    /// Whether [`Self::check_mmp`] has found the volume with this key.
+    pub fn lacks_mmp(&self, key: &str) -> bool {
+        self.unprotected.lock().iter().flatten().any(|found| found == key)
     }
 
     /// Kills all its processes at once, without LXC's help.
@@ -304,6 +345,7 @@ mod tests {
             step(&mount, &image).unwrap();
             let summary = stage::run(Command::new("dumpe2fs").arg("-h").arg(&image)).unwrap();
             assert_eq!(summary.contains("MMP block number"), is_protected, "{change}");
+            assert_eq!(is_unprotected(&image).unwrap(), !is_protected, "{change}");
             assert_eq!(fs::read(&image).unwrap() != before, is_protected, "{change}");
         }
         assert!(!has_mount_mark(&image).unwrap(), "its first mount would be delayed");

@@ -58,8 +58,22 @@ pub(crate) async fn supervise_guards(guests: Arc<Guests>, shutdown: Cancellation
                 guests.notify_changed(vmid);
                 lease = super::local_lease(&guests);
             }
+            if lease.guarded.contains(&Sid::from(vmid)) {
+                check_mmp(&guests, vmid);
+            }
         }
     }
+}
+
+/// Checks a container's volumes once, for its status. It runs in the background, because a storage may hang.
+fn check_mmp(guests: &Arc<Guests>, vmid: Vmid) {
+    let Some(container) = guests.containers.get(vmid).filter(|it| it.claim_mmp_check()) else { return };
+    let guests = guests.clone();
+    tokio::spawn(async move {
+        if container.check_mmp(&guests.storages).await {
+            guests.notify_changed(vmid);
+        }
+    });
 }
 
 /// Whether had has recently written a regular lease, unlike the long one that it leaves when it stops.
