@@ -90,8 +90,8 @@ pub struct Settings {
     pub incarnation: u64,
     /// The delay per rank, by node ID, before a member starts a round in place of those before it. Default 500 ms.
     pub step: Duration,
-    /// Idle timeout of the exchange, after which the round restarts without the members that sent no state. Must be well
-    /// above the group's delivery time. Default 2 s.
+    /// Idle timeout of the exchange, after which the round restarts without the members that sent no state. It grows
+    /// with the measured delivery time of a slow ring. Default 2 s.
     pub exchange_timeout: Duration,
     /// Idle timeout of the catch-up, including the disk write. It doubles with each expiry, up to 16 times its value.
     /// Default 4 s.
@@ -167,6 +167,7 @@ pub struct Replica {
     rounds: u64,
     /// Doublings of `update_timeout` since all members last began an epoch.
     update_doublings: u32,
+    delivery: round::DeliveryTime,
     start_at: Option<Instant>,
     /// A round since the last group change had this replica as a participant.
     was_invited: bool,
@@ -238,6 +239,7 @@ impl Replica {
             quorate_view: None,
             rounds: 0,
             update_doublings: 0,
+            delivery: round::DeliveryTime::default(),
             start_at: None,
             was_invited: false,
             has_announced: false,

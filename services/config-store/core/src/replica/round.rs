@@ -28,6 +28,35 @@ use crate::{
 
 /// Limit of the exponential backoff of the update timeout.
 const UPDATE_DOUBLINGS_MAX: u32 = 4;
+/// A step of a round may take this many times as long as the delivery of one message.
+const DELIVERIES_PER_STEP: u32 = 3;
+/// The most that the delivery time raises a timeout to.
+const STEP_TIMEOUT_MAX: Duration = Duration::from_secs(30);
+
+/// How long this replica's own `SyncStart` and `State` messages have taken, since the last epoch or group change.
+#[derive(Debug, Default)]
+pub(super) struct DeliveryTime {
+    /// When the oldest one that is still awaited was sent.
+    sent: Option<Instant>,
+    longest: Duration,
+}
+
+impl DeliveryTime {
+    fn note_sent(&mut self, now: Instant) {
+        self.sent.get_or_insert(now);
+    }
+
+    fn note_delivered(&mut self, now: Instant) {
+        if let Some(sent) = self.sent.take() {
+            self.longest = self.longest.max(now.saturating_duration_since(sent));
+        }
+    }
+
+    /// Raises a timeout so that a slow ring does not restart every round.
+    fn extend(&self, timeout: Duration) -> Duration {
+        timeout.max((self.longest * DELIVERIES_PER_STEP).min(STEP_TIMEOUT_MAX))
+    }
+}
 
 impl Replica {
     pub(super) fn group_changed(&mut self, now: Instant, ring: RingId, mut members: Vec<NodeId>) {
@@ -40,6 +69,7 @@ impl Replica {
         members.sort_unstable();
         members.dedup();
         self.outbox.reset();
+        self.delivery = DeliveryTime::default();
         self.group = Some(Group { ring, members, settled: true });
         self.levels.confirmed.clear();
         self.forgot.clear();
@@ -86,9 +116,14 @@ impl Replica {
         self.start_at = Some(now + wait + step * rank);
     }
 
+    /// The longest time without progress while members exchange their states.
+    pub(super) fn exchange_timeout(&self) -> Duration {
+        self.delivery.extend(self.settings.exchange_timeout)
+    }
+
     /// The longest time without progress while members catch up.
     pub(super) fn update_timeout(&self) -> Duration {
-        self.settings.update_timeout * 2_u32.pow(self.update_doublings)
+        self.delivery.extend(self.settings.update_timeout) * 2_u32.pow(self.update_doublings)
     }
 
     pub(super) fn act_on_timer(&mut self, now: Instant) {
@@ -104,8 +139,9 @@ impl Replica {
             self.phase = Phase::Waiting;
         } else {
             self.start_round();
+            self.delivery.note_sent(now);
         }
-        self.arm(now, self.settings.exchange_timeout);
+        self.arm(now, self.exchange_timeout());
     }
 
     fn start_round(&mut self) {
@@ -141,6 +177,9 @@ impl Replica {
         participants: Vec<NodeId>,
         proposal: Option<Proposal>,
     ) {
+        if round.starter == self.settings.node {
+            self.delivery.note_delivered(now);
+        }
         let Some(group) = &self.group else { return };
         let known = participants.iter().all(|node| group.members.contains(node));
         if ring != group.ring || !known || participants.is_empty() || matches!(self.phase, Phase::Failed) {
@@ -181,8 +220,9 @@ impl Replica {
         self.enter(Phase::Exchange(exchange), Reason::RoundStarted);
         if waits_for.is_none() {
             self.send_own_state(round);
+            self.delivery.note_sent(now);
         }
-        self.arm(now, self.settings.exchange_timeout);
+        self.arm(now, self.exchange_timeout());
     }
 
     fn is_round_requested(&self) -> bool {
@@ -242,6 +282,9 @@ impl Replica {
         state: MemberState,
         announcement: Announcement,
     ) {
+        if from == self.settings.node {
+            self.delivery.note_delivered(now);
+        }
         // Record the feature level even if the state is too late for its round.
         self.levels.announced.insert(from, announcement);
         self.levels.confirmed.insert(from);
@@ -257,7 +300,7 @@ impl Replica {
         };
         exchange.states.insert(from, state);
         let complete = exchange.states.len() == exchange.participants.len();
-        self.arm(now, self.settings.exchange_timeout);
+        self.arm(now, self.exchange_timeout());
         if complete {
             self.begin_update(now);
         }

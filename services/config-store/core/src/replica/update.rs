@@ -20,6 +20,7 @@ use super::{
     adopt::AdoptError,
     phase::{Active, EpochStart, Phase, Update},
     reports::Reports,
+    round::DeliveryTime,
     stragglers::StepTimer,
 };
 use crate::{
@@ -43,7 +44,7 @@ impl Replica {
         };
         let (ring, states) = (group.ring, exchange.states);
         if !self.remembers_enough(&states) || !self.may_succeed(exchange.proposal.as_ref(), &states) {
-            return self.arm(now, self.settings.exchange_timeout);
+            return self.arm(now, self.exchange_timeout());
         }
         let winner = sync::winner(&states);
         let epoch = sync::next_epoch(ring, &states);
@@ -346,6 +347,7 @@ impl Replica {
             snapshots: BTreeMap::new(),
         });
         self.start_at = None;
+        self.delivery = DeliveryTime::default();
         (self.may_widen, self.was_narrow) = (true, false);
         self.epoch_members =
             if has_learners { self.members().iter().copied().collect() } else { participants.clone() };
