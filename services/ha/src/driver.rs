@@ -241,6 +241,7 @@ impl Driver {
             && self.inputs.root.corosync_conf().exists()
         {
             self.agent.set_lifetime(lifetime.max(lease_min));
+            self.store = self.store.for_lease(lifetime);
             self.agent.set_quorum(now, quorum);
             if snapshot.is_current && self.inventory != snapshot.inventory {
                 self.inventory = snapshot.inventory.clone();

@@ -74,13 +74,16 @@ impl Planner {
                 clock: clock::now(),
             };
             let quorum = if cluster.writable { cluster.quorum() } else { Quorum::None };
-            manager.set_quorum(now, quorum, cluster.timing(snapshot.inventory.datacenter()));
+            let timing = cluster.timing(snapshot.inventory.datacenter());
+            let lease = timing.lease;
+            manager.set_quorum(now, quorum, timing);
             if !(snapshot.is_current && cluster.writable && cluster.quorate && cluster.in_cluster) {
                 manager.store_not_writable();
             } else if commit.is_none() {
                 let edits = manager.round(now, files, &view);
                 if !edits.is_empty() {
-                    commit = Some(Box::pin(self.commit(files.clone(), edits, manager.take_decisions())));
+                    let decisions = manager.take_decisions();
+                    commit = Some(Box::pin(self.commit(files.clone(), edits, decisions, lease)));
                 }
             }
             let health = manager.node_health(now, files, &view);
@@ -107,9 +110,10 @@ impl Planner {
         files: Files,
         edits: Vec<Edit>,
         decisions: Vec<String>,
+        lease: Duration,
     ) -> impl Future<Output = ()> + Send + use<> {
         let (store, metrics, mut snapshots) =
-            (self.store.clone(), self.metrics.clone(), self.snapshots.clone());
+            (self.store.for_lease(lease), self.metrics.clone(), self.snapshots.clone());
         async move {
             match store.transact(&edits).await {
                 Ok(_) => {

@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use ha_core::{Edit, File, Sid};
+use ha_core::{Edit, File, Sid, times};
 use quorate_client::{ConfigStore, ErrorKind, Priority, Timeouts, Transaction};
 use quorate_daemon::Root;
 use quorate_formats::guest::{Lease, lease};
@@ -29,6 +29,12 @@ pub(crate) struct Store {
 impl Store {
     pub(crate) fn new(root: &Root) -> Self {
         Self { client: ConfigStore::local(root).with_timeouts(TIMEOUTS) }
+    }
+
+    /// The same connection, with the write deadline for a lease of this length.
+    pub(crate) fn for_lease(&self, lease: Duration) -> Self {
+        let timeouts = Timeouts { write: times::write_timeout(lease), ..TIMEOUTS };
+        Self { client: self.client.clone().with_timeouts(timeouts) }
     }
 
     /// `None` if there is no file at this path.

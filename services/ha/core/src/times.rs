@@ -41,6 +41,13 @@ pub fn lease(ring_worst_case: Duration, device_delay: Duration) -> Duration {
     ((ring_worst_case * 2 + RENEW * 3).max(LEASE) + device_delay).min(LEASE_MAX)
 }
 
+/// The deadline of a renewal or a manager's commit. It leaves time for another renewal, and grows with the lease, as the
+/// time that a write takes on a slow ring does.
+#[must_use]
+pub fn write_timeout(lease: Duration) -> Duration {
+    (lease / 5).clamp(LEASE / 2, LEASE_MAX / 5)
+}
+
 /// The longest time that a quorum device with this `timeout` delays quorum after a node has gone silent.
 ///
 /// A QNetd server votes for the survivors only after it has dropped the silent client, which takes 1.5 heartbeats of 0.8

@@ -98,6 +98,10 @@ fn timing(world: &World, node: usize) -> Option<Timing> {
     Some(Timing { recovery: ring + device, lease: times::lease(ring, device) })
 }
 
+fn write_timeout(node: &Node) -> Duration {
+    times::write_timeout(node.with(|world| timing(world, node.index)).map_or(times::LEASE, |it| it.lease))
+}
+
 /// A summary of the quorum, which is cheap enough for every tick.
 fn votes(world: &World, node: usize) -> impl PartialEq + use<> {
     let id = world.hosts[node].id;
@@ -207,7 +211,7 @@ async fn run_agent(node: Node) {
 
 async fn execute(node: Node, output: Output) -> Completion {
     if let Output::Write(edit) = output {
-        let Ok(version) = node.transact(vec![edit]).await else {
+        let Ok(version) = node.transact_within(write_timeout(&node), vec![edit]).await else {
             node.sleep(RETRY_DELAY).await;
             return Completion::Renewal(WriteResult::Unknown);
         };
@@ -298,7 +302,9 @@ async fn run_manager(node: Node) {
             deadline = manager.next_deadline(now, &mirror.files);
             if !edits.is_empty() {
                 let commit = node.clone();
-                let commit = node.spawn(Program::Had, async move { commit.transact(edits).await });
+                let commit = node.spawn(Program::Had, async move {
+                    commit.transact_within(write_timeout(&commit), edits).await
+                });
                 // A loss of quorum during the commit restarts the grace period too.
                 let result = node.until(|world| {
                     report_quorum(&mut manager, world, node.index);

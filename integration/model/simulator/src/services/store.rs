@@ -148,19 +148,28 @@ impl Node {
 
     /// Submits operations as one transaction, or a read barrier if there are none. `None` if configd does not reply.
     pub(super) async fn submit(&self, operations: Vec<Operation>) -> Option<Reply> {
+        self.submit_within(TIMEOUT, operations).await
+    }
+
+    async fn submit_within(&self, timeout: Duration, operations: Vec<Operation>) -> Option<Reply> {
         let operation = (!operations.is_empty())
             .then(|| Operation::Transaction(Transaction::new(operations).expect("within the limits")));
         let ticket = self.with(|world| {
             let (node, id) = (world.hosts[self.index].id, world.next_id());
-            world.cluster.submit(node, id, operation, TIMEOUT)
+            world.cluster.submit(node, id, operation, timeout)
         });
         self.tick().await;
-        self.within(TIMEOUT, |world| world.cluster.take_reply(ticket)).await
+        self.within(timeout, |world| world.cluster.take_reply(ticket)).await
     }
 
     /// Commits edits, and returns the new version of the tree. After an error they may have been committed nevertheless.
     pub(super) async fn transact(&self, edits: Vec<Edit>) -> Result<u64> {
-        let reply = self.submit(edits.into_iter().map(operation).collect()).await;
+        self.transact_within(TIMEOUT, edits).await
+    }
+
+    /// The same with another deadline.
+    pub(super) async fn transact_within(&self, timeout: Duration, edits: Vec<Edit>) -> Result<u64> {
+        let reply = self.submit_within(timeout, edits.into_iter().map(operation).collect()).await;
         Ok(reply.ok_or("configd does not respond")?.map_err(|error| error.to_string())?.version)
     }
 
