@@ -26,8 +26,8 @@ const BEGIN: SimTime = SimTime::from_secs(8);
 const END: SimTime = SimTime::from_secs(38);
 /// The allowance beyond failure detection.
 const ALLOWANCE: Duration = Duration::from_millis(500);
-/// The one-way delays to which the ring adapts its timers.
-const KEPT_DELAY_MS: std::ops::RangeInclusive<u64> = 16..=250;
+/// The shortest one-way delay to which the ring adapts its timers.
+const ADAPTED_DELAY_MS: u64 = 16;
 /// Rotations from a failure until writes succeed again.
 const FORMATION_ROTATIONS: u32 = 35;
 
@@ -95,7 +95,7 @@ impl Ailment {
         Self::WipedStore,
         Self::Join,
         Self::Upgrade,
-        Self::SlowLink(400),
+        Self::SlowLink(550),
     ];
 
     /// The ailment of a seed.
@@ -106,10 +106,13 @@ impl Ailment {
 
     /// The longest stall that `sick` nodes may cause. They may fail one after the other, so each adds its own detection.
     ///
-    /// A node behind a slow link stays a member up to [`KEPT_DELAY_MS`]. Writes then wait for rings that form at its pace.
+    /// A node behind a slow link stays a member up to a round trip of half the token timeout. Writes then wait for rings that
+    /// form at its pace.
     fn bound(self, params: &Params, sick: u32) -> Duration {
         let transit = match self {
-            Self::SlowLink(delay) if KEPT_DELAY_MS.contains(&delay) => {
+            Self::SlowLink(delay)
+                if delay >= ADAPTED_DELAY_MS && Duration::from_millis(2 * delay) <= params.token / 2 =>
+            {
                 Duration::from_millis(2 * delay) * sick
             }
             _ => Duration::ZERO,

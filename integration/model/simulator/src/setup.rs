@@ -176,9 +176,18 @@ impl Setup {
     /// If `count` is 0.
     #[must_use]
     pub fn created(count: u32) -> Self {
+        Self::with_token(count, 1000)
+    }
+
+    /// The same with another `totem.token`, in milliseconds. Proxmox VE has 3000.
+    ///
+    /// # Panics
+    /// If `count` is 0, or the token timeout is invalid.
+    #[must_use]
+    pub fn with_token(count: u32, token: u32) -> Self {
         let setup = Self::healthy(count);
         let settings =
-            TotemSettings { token: Some(1000), token_coefficient: Some(125), ..TotemSettings::default() };
+            TotemSettings { token: Some(token), token_coefficient: Some(125), ..TotemSettings::default() };
         let params = Params::derive(&settings, setup.votes.len());
         let Params { alone_first, socket_buffer, votes, .. } = setup.params.clone();
         Self {

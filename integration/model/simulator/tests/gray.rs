@@ -65,7 +65,7 @@ fn a_hung_disk_does_not_delay_the_formation_of_rings() {
 
 #[test]
 fn a_ring_that_keeps_a_sick_member_is_noticed() {
-    for ailment in [Ailment::LossyLink(40), Ailment::SlowLink(400), Ailment::StarvedNode(1000)] {
+    for ailment in [Ailment::LossyLink(40), Ailment::SlowLink(550), Ailment::StarvedNode(1000)] {
         assert_eq!(run_with(ailment, None).violation, None, "{ailment:?}");
 
         let (_, violation) =
@@ -78,12 +78,12 @@ fn node(id: u32) -> NodeId {
     NodeId::new(id).expect("node ids start at 1")
 }
 
-/// Three nodes, of which the third is 260 ms away from the others: more than a ring with quarantine tolerates.
+/// Three nodes, of which the third is 290 ms away from the others: more than a ring with quarantine tolerates.
 fn with_a_distant_node(setup: Setup) -> Scenario {
     let mut scenario = Scenario::formed_from(setup);
     set_links(
         &mut scenario,
-        Some(Quality { delay_min: 260 * MILLI, delay_max: 260 * MILLI, ..Quality::PERFECT }),
+        Some(Quality { delay_min: 290 * MILLI, delay_max: 290 * MILLI, ..Quality::PERFECT }),
     );
     scenario.pass(10 * SECOND);
     scenario
@@ -119,8 +119,8 @@ fn a_quarantined_node_is_taken_back_when_quorum_needs_it() {
     scenario.expect(8 * SECOND, "a ring with the third", |now| {
         now.members(1) == [1, 3] && now.members(3) == [1, 3]
     });
-    // Synchronizing takes up to 15 more rotations of 520 ms.
-    scenario.expect(8 * SECOND, "writes", |now| now.share_a_ring(&[1, 3]) && now.is_writable(1));
+    // Synchronizing takes up to 15 more rotations of 580 ms.
+    scenario.expect(9 * SECOND, "writes", |now| now.share_a_ring(&[1, 3]) && now.is_writable(1));
     scenario.ends_well();
 }
 
@@ -144,7 +144,7 @@ fn a_sick_member_whose_vote_was_needed_keeps_no_healthy_node_out() {
     scenario.crash(4);
     scenario.crash(5);
     scenario.expect(5 * SECOND, "three remain", |now| now.share_a_ring(&[1, 2, 3]));
-    let slow = Some(Quality { delay_min: 260 * MILLI, delay_max: 260 * MILLI, ..Quality::PERFECT });
+    let slow = Some(Quality { delay_min: 350 * MILLI, delay_max: 350 * MILLI, ..Quality::PERFECT });
     for other in [1, 2, 4, 5] {
         scenario.fault(Fault::Link(node(3), node(other), slow));
         scenario.fault(Fault::Link(node(other), node(3), slow));

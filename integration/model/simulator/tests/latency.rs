@@ -61,6 +61,14 @@ impl Run {
         }
     }
 
+    /// Raises the round trip to a site to this many milliseconds, by 100 ms per second.
+    fn recede(&mut self, site: &[u32], round_trip: u32) -> Result<(), String> {
+        (0..=round_trip / 2).step_by(10).try_for_each(|one_way| {
+            self.delay(site, one_way, one_way, 0);
+            self.pass(4 * STEP)
+        })
+    }
+
     fn crash(&mut self, node: u32) {
         self.scenario.crash(node);
         self.leases.retain(|lease| lease.node != node);
@@ -192,12 +200,12 @@ fn the_token_may_cross_between_two_sites_at_every_hop() {
 
 #[test]
 fn a_sudden_long_delay_costs_the_other_nodes_no_lease() {
-    check([260, 320, 400, 480, 520, 560, 700, 2000], |ms| {
+    check([260, 320, 400, 480, 520, 560, 600, 700, 2000], |ms| {
         let mut run = Run::new(Setup::created(3));
         run.leases.retain(|lease| lease.node != 3 || ms < 300);
         run.delay(&[3], ms, 0, 0);
         run.pass(40 * SECOND)?;
-        if ms < 500 { run.check_whole() } else { Ok(()) }
+        if ms < 562 { run.check_whole() } else { Ok(()) }
     });
 }
 
@@ -228,7 +236,7 @@ fn the_fast_timers_return_when_the_queue_has_drained() {
 }
 
 #[test]
-fn a_node_whose_vote_is_needed_stays_beyond_half_a_second() {
+fn a_node_whose_vote_is_needed_stays_beyond_half_of_the_token() {
     let mut run = Run::new(Setup::created(2));
     for delay in (0..=800).step_by(40) {
         run.delay(&[2], delay, 0, 0);
@@ -240,13 +248,20 @@ fn a_node_whose_vote_is_needed_stays_beyond_half_a_second() {
 /// The stall is the bound of `simulate --gray` for one slow node, and `had` retries a failed renewal after half a second.
 #[test]
 fn the_lease_outlasts_the_longest_stall_at_any_transit_time() {
-    for count in [2, 3, 5, 8, 32] {
-        let params = Setup::created(count).params;
+    for (count, token) in
+        [2, 3, 5, 8, 32].into_iter().flat_map(|count| [1000, 3000, 30_000].map(|ms| (count, ms)))
+    {
+        let params = Setup::with_token(count, token).params;
         let fast = Pace::fast(&params);
-        for transit in (0..=1000).map(Duration::from_millis) {
+        for transit in (0..).map(Duration::from_millis).take_while(|it| *it <= Pace::transit_max(&params)) {
             let stall = fast.detection_worst_case() + transit * 35 + SECOND / 2;
             let lease = times::lease(fast.stretched(&params, transit).detection_worst_case(), Duration::ZERO);
-            assert!(lease >= times::RENEW + stall + SECOND / 2, "{count} nodes, {transit:?}: {lease:?}");
+            let write = transit * 4;
+            assert!(
+                lease >= times::RENEW.max(write) + stall + SECOND / 2,
+                "{count} nodes, {transit:?}: {lease:?}"
+            );
+            assert!(times::write_timeout(lease) > write + SECOND, "{count} nodes, {transit:?}: {lease:?}");
         }
     }
 }
@@ -261,6 +276,66 @@ fn distant_nodes_that_return_together_cost_the_others_no_lease() {
         run.pass(7 * SECOND)?;
         site.iter().for_each(|&node| run.scenario.boot(node));
         run.pass(60 * SECOND)?;
+        run.check_whole()
+    });
+}
+
+#[test]
+fn several_distant_nodes_stay_while_their_delays_fit() {
+    check([(3000, 7, 480), (6000, 5, 1150)], |(token, count, round_trip)| {
+        let mut run = Run::new(Setup::with_token(count, token));
+        run.recede(&Vec::from_iter((2..count).step_by(2)), round_trip)?;
+        run.pass(10 * SECOND)?;
+        run.check_all_kept()?;
+        run.crash(1);
+        run.pass(125 * SECOND)
+    });
+}
+
+/// At 2.4 s, a step of the config store's round outlasts the default exchange timeout.
+#[test]
+fn a_node_stays_up_to_half_of_the_configured_token() {
+    let limits = [(1000, 540), (3000, 1000), (3000, 1500), (6000, 2400)];
+    check(limits.into_iter().flat_map(|limit| [(limit, 1), (limit, 3)]), |((token, round_trip), far)| {
+        let mut run = Run::new(Setup::with_token(3, token));
+        run.recede(&[far], round_trip)?;
+        run.pass(20 * SECOND)?;
+        run.check_all_kept()?;
+        run.crash(2);
+        run.pass(MILLI * round_trip * 45)?;
+        run.scenario.boot(2);
+        run.pass(MILLI * round_trip * 55)?;
+        run.check_whole()
+    });
+}
+
+#[test]
+fn nodes_are_excluded_while_their_delays_exceed_the_token_or_the_longest_lease() {
+    let cases = [
+        (1000, 3, 600, 2),
+        (3000, 3, 1700, 2),
+        (9000, 3, 2800, 2),
+        (1000, 5, 640, 4),
+        (3000, 5, 1600, 4),
+        (9000, 5, 2000, 4),
+        (1000, 7, 500, 6),
+    ];
+    check(cases, |(token, count, round_trip, kept)| {
+        let mut run = Run::new(Setup::with_token(count, token));
+        let site = Vec::from_iter((2..count).step_by(2));
+        run.leases.retain(|lease| !site.contains(&lease.node));
+        run.recede(&site, round_trip)?;
+        run.pass(MILLI * round_trip * 60)?;
+        let settled = run.scenario.history().len();
+        run.pass(30 * SECOND)?;
+        let is_change = |event: &Event| matches!(event, Event::Ring(Change::Regular { members, .. }) if members.len() > count as usize / 2);
+        let changes = run.scenario.history()[settled..].iter().filter(|seen| is_change(&seen.event)).count();
+        let members = run.scenario.now().members(1);
+        if changes > 0 || members.len() != kept || !run.scenario.now().is_writable(1) {
+            return Err(format!("members {members:?} after {changes} more changes"));
+        }
+        run.delay(&site, 0, 0, 0);
+        run.pass(30 * SECOND)?;
         run.check_whole()
     });
 }

@@ -4,7 +4,7 @@
 
 use simulator::{
     mutation::Mutation,
-    services::sweep::Story,
+    services::{distant, sweep::Story},
     simulation::{Options, Report, run, run_caught},
     trace::Lines,
 };
@@ -19,6 +19,15 @@ fn a_seed_replays_with_or_without_its_lines() {
     assert_eq!(silent.violation, None);
     assert_eq!((silent.hash, silent.events), (told.hash, told.events));
     assert!(silent.services.moves > 0 && silent.services.takeovers > 0, "{:?}", silent.services);
+}
+
+#[test]
+fn a_distant_node_keeps_its_guest_and_helps_to_recover_that_of_the_master() {
+    for (token, round_trip) in [(3000, 1500), (6000, 2400)] {
+        let report = distant::run(token, round_trip, Lines::Off);
+        assert_eq!(report.violation, None, "{round_trip} ms");
+        assert_eq!((report.services.fences, report.services.moves), (1, 1), "{round_trip} ms");
+    }
 }
 
 /// Fails unless even the quick sweep has a case for each of the three nodes at each of these steps.

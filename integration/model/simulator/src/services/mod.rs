@@ -13,10 +13,12 @@
 //! | `guestd.rs` | the model of guests, guards and migrations |
 //! | `layout.rs`, `story.rs` | a seed's guests and rules; what the operator does |
 //! | `outage.rs` | outages of the whole cluster, with `two_node`, a QDevice and overrides |
+//! | `distant.rs` | a node failure beside a slow link |
 //! | `checker.rs` | the properties |
 //! | `sweep.rs` | a fault at every step |
 
 mod checker;
+pub mod distant;
 mod floating;
 mod guestd;
 mod had;

@@ -58,14 +58,22 @@ const FAST_QUIET_ROTATIONS: u32 = 2;
 pub(crate) const FEW_NODES: usize = 8;
 /// Longest that a token lingers: what the loss of a last message, or of a token hold cancel, costs.
 const LINGER_MAX: Duration = Duration::from_millis(5);
+/// The longest transit time in percent of the configured token timeout. The rest is for the hold time and for jitter.
+const TRANSIT_PERCENT: u32 = 75;
 /// Rotations from consensus to the regular configuration.
 const INSTALL_ROTATIONS: u32 = 7;
 /// Rotations from consensus until the config store accepts writes again.
 const FORMATION_ROTATIONS: u32 = 30;
 /// The most rotations for which a failure delays a write, including those of the write itself.
 const STALL_ROTATIONS: u32 = 35;
-/// What an HA lease has left for a stall beyond twice the detection time: 6 s, less 2 s between renewals and 1 s for retries.
-const LEASE_SLACK: Duration = Duration::from_secs(3);
+/// Rotations that a write takes.
+const WRITE_ROTATIONS: u32 = 4;
+/// The interval between renewals of an HA lease, unless a write takes longer.
+const RENEWAL: Duration = Duration::from_secs(2);
+/// What an HA lease has left for that interval and a stall beyond twice the detection time: 6 s, less 1 s for retries.
+const LEASE_SLACK: Duration = Duration::from_secs(5);
+/// What the longest HA lease has left for them: 120 s, less that 1 s and the 12 s of a QDevice.
+const LEASE_ROOM: Duration = Duration::from_secs(107);
 
 /// The timers that depend on what the members of a ring have agreed to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -170,9 +178,17 @@ impl Pace {
     #[must_use]
     pub fn detection_worst_case(&self) -> Duration {
         let timers = self.token + self.consensus + self.token_retransmit + self.join + 2 * self.send_join;
-        let stall = timers + self.transit * STALL_ROTATIONS;
-        let covered = (self.transit * FORMATION_ROTATIONS).max(stall.saturating_sub(LEASE_SLACK));
+        let gap = RENEWAL.max(self.transit * WRITE_ROTATIONS) + timers + self.transit * STALL_ROTATIONS;
+        let covered = (self.transit * FORMATION_ROTATIONS).max(gap.saturating_sub(LEASE_SLACK));
         (timers + self.transit * INSTALL_ROTATIONS).max(covered / 2)
+    }
+
+    /// The longest transit time that the configured token timeout and the longest HA lease have room for.
+    #[must_use]
+    pub fn transit_max(params: &Params) -> Duration {
+        let room = LEASE_ROOM.saturating_sub(Self::fast(params).detection_worst_case());
+        // The token timeout grows by two rotations, and the consensus timeout by one.
+        percent(params.token, TRANSIT_PERCENT).min(room / (WRITE_ROTATIONS + STALL_ROTATIONS + 3))
     }
 }
 
@@ -301,7 +317,7 @@ mod tests {
     fn the_detection_time_grows_with_the_delay() {
         let with = |ms| Pace::fast(&created(3)).stretched(&created(3), Duration::from_millis(ms));
         let times = [0, 130, 250, 500, 1000].map(|ms| with(ms).detection_worst_case().as_millis());
-        assert_eq!(times, [636, 1950, 3750, 8212, 17_212]);
+        assert_eq!(times, [636, 1950, 3750, 8212, 18_212]);
     }
 
     #[test]

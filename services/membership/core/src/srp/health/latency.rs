@@ -12,9 +12,6 @@ use super::{
 };
 use crate::srp::{Pace, Ring, State};
 
-/// The longest tolerated round trip. With it, a write takes over a second on every node, and a formation 15 s. Two such
-/// nodes add up to the transit time at which the config store's rounds can time out: see `docs/internals/feature-levels.md`.
-const ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
 /// A timer may be this late on an idle host.
 const TIMER_SLACK: Duration = Duration::from_millis(2);
 
@@ -31,9 +28,18 @@ impl Ring {
         self.health.pause.filter(|(_, until)| now < *until).map_or(Duration::ZERO, |(length, _)| length)
     }
 
+    /// The nodes that the token visits, or may visit in the forming ring.
+    fn route(&self) -> Vec<NodeId> {
+        let mut nodes = self.concerned();
+        if matches!(self.state, State::Gather(_)) {
+            nodes.retain(|&node| !self.is_quarantined(node));
+        }
+        nodes
+    }
+
     /// The contents of this node's pongs.
     pub(super) fn own_timing(&self) -> Timing {
-        let nodes = self.concerned();
+        let nodes = self.route();
         let next = nodes.iter().find(|node| **node > self.me).or(nodes.first());
         let to_successor = next.map_or(Duration::ZERO, |&next| self.delay_to(next));
         Timing { pause: self.recent_pause(self.now()), to_successor }
@@ -71,9 +77,9 @@ impl Ring {
         self.follow_delay();
     }
 
-    /// knet, too, gives a link up at half of the token timeout.
+    /// The longest tolerated round trip. knet, too, gives a link up at half of the token timeout.
     fn round_trip_max(&self) -> Duration {
-        ROUND_TRIP_MAX.min(self.params.token / 2)
+        Pace::transit_max(&self.params).min(self.params.token / 2)
     }
 
     fn estimate(&self, node: NodeId) -> Option<&Delay> {
@@ -100,27 +106,47 @@ impl Ring {
             .map_or(Duration::ZERO, |(_, node)| self.delay_to(node).min(self.round_trip_max()))
     }
 
-    /// The tolerated delays of the nodes on slow links that wait to enter this quorate ring.
-    fn waiting_delays(&self) -> impl Iterator<Item = Duration> {
+    /// The nodes on slow links that wait to enter this quorate ring and fit into it, with their delays. Lower ids come first.
+    fn waiting(&self) -> Vec<(NodeId, Duration)> {
         let outside = self.fresh_delays().filter(|(_, node)| !self.members.contains(node));
-        let delays = outside.map(|(_, node)| self.delay_to(node));
-        delays.filter(|delay| !delay.is_zero() && *delay <= self.round_trip_max() && self.may_quarantine())
+        let mut waiting: Vec<_> = outside.map(|(_, node)| (node, self.delay_to(node))).collect();
+        waiting.retain(|(_, delay)| !delay.is_zero() && *delay <= self.round_trip_max());
+        if waiting.is_empty() || !self.may_quarantine() {
+            return Vec::new();
+        }
+        // If most members are far from this node, that part of a delay is due to its own link, and adds nothing.
+        let mut to_members: Vec<_> = self.members.iter().map(|&member| self.delay_to(member)).collect();
+        to_members.sort_unstable();
+        let own = to_members.get(to_members.len() / 2).copied().unwrap_or_default();
+        let nodes = self.route();
+        let mut room = Pace::transit_max(&self.params).saturating_sub(self.transit_among(&nodes));
+        waiting.retain(|(node, delay)| {
+            let added = if nodes.contains(node) { Duration::ZERO } else { delay.saturating_sub(own) };
+            let left = room.checked_sub(added);
+            room = left.unwrap_or(room);
+            left.is_some()
+        });
+        waiting
     }
 
     /// The longest round trip with which a node enters at once. Nodes that enter together share [`ENTRY_MAX`].
     fn entry_max(&self, node: NodeId) -> Duration {
-        let sharing = if self.members.contains(&node) { 1 } else { self.waiting_delays().count().max(1) };
+        let sharing = if self.members.contains(&node) { 1 } else { self.waiting().len().max(1) };
         ENTRY_MAX / u32::try_from(sharing).unwrap_or(u32::MAX)
     }
 
     /// The time per rotation that the token spends on slow links: half of each node's round trip to its successor, and at least
-    /// the longest round trip. Nodes that wait to enter with more than [`ENTRY_MAX`] in total count already.
-    pub(in crate::srp) fn transit(&self) -> Duration {
-        let nodes = self.concerned();
+    /// the longest round trip.
+    fn transit_among(&self, nodes: &[NodeId]) -> Duration {
         let peers = nodes.iter().filter_map(|node| self.health.prober.peers.get(node));
         let hops = peers.map(|peer| peer.to_successor).sum::<Duration>() + self.own_timing().to_successor;
-        let transit = nodes.iter().map(|&node| self.delay_to(node)).fold(hops / 2, Duration::max);
-        let waiting: Duration = self.waiting_delays().sum();
+        nodes.iter().map(|&node| self.delay_to(node)).fold(hops / 2, Duration::max)
+    }
+
+    /// The transit time of the nodes concerned. Nodes that wait to enter with more than [`ENTRY_MAX`] in total count already.
+    pub(in crate::srp) fn transit(&self) -> Duration {
+        let transit = self.transit_among(&self.route());
+        let waiting: Duration = self.waiting().into_iter().map(|(_, delay)| delay).sum();
         match self.state {
             _ if waiting <= ENTRY_MAX => transit,
             State::Operational => transit + waiting,
@@ -129,10 +155,29 @@ impl Ring {
         }
     }
 
+    /// The longest round trip to this node that the ring has room for. If the delays add up to too much, the longest ones
+    /// exceed it.
+    fn round_trip_room(&self, node: NodeId) -> Duration {
+        if self.delay_to(node).is_zero() {
+            return self.round_trip_max();
+        }
+        let nodes = self.route();
+        if !nodes.contains(&node) && self.may_quarantine() && self.waiting().iter().all(|(it, _)| *it != node)
+        {
+            return Duration::ZERO;
+        }
+        let (transit, most) = (self.transit_among(&nodes), Pace::transit_max(&self.params));
+        if transit <= most {
+            return self.round_trip_max();
+        }
+        let longest = nodes.iter().map(|&it| self.delay_to(it)).max().unwrap_or_default();
+        longest.mul_f64(most.div_duration_f64(transit)).min(self.round_trip_max())
+    }
+
     /// A probe that takes longer is missed. A write takes a few rotations and a formation some 30, so entering the ring is harder
     /// than staying in it.
     pub(super) fn round_trip_limit(&self, node: NodeId) -> Duration {
-        let (mut base, mut most) = (Pace::fast(&self.params).token_retransmit, self.round_trip_max());
+        let (mut base, mut most) = (Pace::fast(&self.params).token_retransmit, self.round_trip_room(node));
         let is_settled = matches!(self.state, State::Operational) && !self.waiting_trans_ack;
         if !is_settled || !self.members.contains(&node) {
             let others = self.health.prober.peers.iter().filter(|(other, _)| **other != node);
