@@ -164,7 +164,8 @@ impl Agent {
         }
         let path = status::agent_path(&self.name);
         let expected = files.version(&path).max(self.version);
-        outputs.push(Output::Write(Edit::Put { path, text: status::print(&status), expected }));
+        let text = status::print(&peer::stamped(status.clone()));
+        outputs.push(Output::Write(Edit::Put { path, text, expected }));
         let epoch = self.lease.epoch + u64::from(self.lease.left(now).is_zero());
         let quorum = self.merge.quorum();
         let dependent = guests.dependent;
@@ -185,8 +186,7 @@ impl Agent {
             status.guarded.retain(is_stored);
             status.exempt.retain(is_stored);
             status.results.retain(|uid, _| stored.results.contains_key(uid));
-            peer::omit_list(status);
-            peer::shrink_wait(status, stored);
+            peer::shrink(status, stored);
         }
     }
 

@@ -20,6 +20,10 @@ use crate::{
 const RUNNING: &str = "running";
 /// The key in `lrm_status` for the VMIDs of the guests that must not start yet. A value that is not an array means all guests.
 const AWAITED: &str = "awaited";
+/// The key in `lrm_status` for the timestamp, in whole minutes, of the renewal that wrote both lists. Older releases copy
+/// unknown keys into their renewals, so the lists count only while it matches the file's timestamp. A manager and guestd
+/// preserve both. Seconds would turn every heartbeat into a change that all nodes must parse.
+const LISTED_MINUTE: &str = "listed_minute";
 
 /// The other node of a cluster with `two_node`.
 #[derive(Debug, Clone, Default)]
@@ -64,7 +68,7 @@ impl Peer {
             && let Some((own, _)) = files.agent(node)
         {
             self.is_after_boot = !has_renewed;
-            if has_renewed {
+            if has_renewed && has_current_lists(files, node) {
                 self.is_unknown = own.other.get(AWAITED).is_some_and(|list| !list.is_array());
                 self.strays =
                     files.resources().keys().copied().filter(|sid| lists(own, AWAITED, *sid)).collect();
@@ -92,11 +96,12 @@ impl Peer {
         if std::mem::take(&mut self.is_unknown) {
             self.strays = files.resources().keys().copied().collect();
         }
+        let is_current = has_current_lists(files, name);
         self.strays.retain(|sid| {
             let is_fenced = agent.state == AgentState::Fenced && agent.guarded.contains(sid);
             // From then on, the guest lease excludes a second start.
             let has_lease = files.lease_holder(*sid) == Some(name.as_str());
-            !is_fenced && !has_lease && lists(agent, RUNNING, *sid)
+            !is_fenced && !has_lease && is_current && lists(agent, RUNNING, *sid)
         });
     }
 
@@ -122,6 +127,7 @@ impl Peer {
     ) {
         let had_peer = status.other.remove(RUNNING).is_some();
         status.other.remove(AWAITED);
+        status.other.remove(LISTED_MINUTE);
         // A renewal can commit before quorumd's first status has named the other node.
         if self.name.is_some() || (had_peer && quorum == Quorum::None) {
             let vmids: BTreeSet<u32> = guests.map(Sid::vmid).collect();
@@ -135,17 +141,26 @@ impl Peer {
     }
 }
 
-/// Replaces the list in a renewal that must not grow.
-pub(super) fn omit_list(status: &mut AgentStatus) {
-    if let Some(list) = status.other.get_mut(RUNNING) {
-        *list = 0_u32.into();
+/// A renewal as it is stored, with its lists bound to its timestamp.
+pub(super) fn stamped(mut status: AgentStatus) -> AgentStatus {
+    if status.other.contains_key(RUNNING) {
+        status.other.insert(LISTED_MINUTE.to_owned(), (status.timestamp / 60).into());
     }
+    status
 }
 
-/// Shortens the record of a wait in a renewal that must not grow, or omits it if `stored` has none.
-pub(super) fn shrink_wait(status: &mut AgentStatus, stored: &AgentStatus) {
-    if status.other.remove(AWAITED).is_some() && stored.other.contains_key(AWAITED) {
-        status.other.insert(AWAITED.to_owned(), 0_u32.into());
+/// Whether a node's lists were written in the same minute as its last renewal.
+fn has_current_lists(files: &Files, node: &str) -> bool {
+    let minute = files.agent(node).and_then(|(agent, _)| agent.other.get(LISTED_MINUTE)?.as_u64());
+    minute == Some(files.timestamp(&agent_path(node)) / 60)
+}
+
+/// Shortens the lists in a renewal that must not grow, and omits those that `stored` does not have.
+pub(super) fn shrink(status: &mut AgentStatus, stored: &AgentStatus) {
+    for key in [RUNNING, AWAITED] {
+        if status.other.remove(key).is_some() && stored.other.contains_key(key) {
+            status.other.insert(key.to_owned(), 0_u32.into());
+        }
     }
 }
 

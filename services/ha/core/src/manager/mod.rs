@@ -364,6 +364,7 @@ impl Round<'_> {
     fn fence(&mut self, node: &str) {
         let Some((agent, expected)) = self.files.agent(node) else { return };
         let path = status::agent_path(node);
+        // With `two_node`, another timestamp would invalidate the list of running guests.
         let timestamp = self.files.timestamp(&path);
         let agent = AgentStatus { state: AgentState::Fenced, timestamp, ..agent.clone() };
         self.edits.push(Edit::Put { path, text: status::print(&agent), expected });

@@ -73,6 +73,12 @@ impl Pair {
     }
 }
 
+/// Shortens the lists as in a full config store.
+fn omit_list(agent: &mut AgentStatus) {
+    let stored = agent.clone();
+    peer::shrink(agent, &stored);
+}
+
 #[test]
 fn a_start_waits_until_the_other_node_has_reported_that_it_does_not_run_the_guest() {
     let mut pair = Pair::new();
@@ -123,7 +129,7 @@ fn a_guest_that_has_its_lease_or_is_fenced_is_recovered_as_usual() {
 fn a_list_that_did_not_fit_permits_no_start_but_a_renewal_of_an_older_release_does() {
     let mut pair = Pair::new();
     pair.peer_renews(&[]);
-    pair.edit_peer(peer::omit_list);
+    pair.edit_peer(omit_list);
     assert!(!pair.starts());
 
     pair.files.write("nodes/hp2/lrm_status", r#"{"state":"active","timestamp":9}"#);
@@ -222,4 +228,56 @@ fn a_renewal_before_the_first_status_of_quorumd_keeps_the_list_and_the_wait() {
         pair.restart_alone();
         assert!(!pair.starts(), "has_booted: {has_booted}");
     }
+}
+
+#[test]
+fn a_list_that_an_older_release_has_copied_expires_with_its_minute() {
+    for did_fit in [true, false] {
+        let mut pair = Pair::new();
+        pair.peer_renews(RUNS);
+        if !did_fit {
+            pair.edit_peer(omit_list);
+        }
+        // Release 0.2.0 renews with a new timestamp and the stored unknown keys.
+        pair.edit_peer(|agent| agent.timestamp = 179);
+        assert!(!pair.starts(), "the list is from second 120");
+        pair.edit_peer(|agent| agent.timestamp = 180);
+        assert!(pair.starts(), "did_fit: {did_fit}");
+    }
+}
+
+#[test]
+fn a_wait_that_an_older_release_has_copied_is_not_continued() {
+    for (timestamp, starts) in [(0, false), (60, true)] {
+        let mut pair = Pair::new();
+        let own = AgentStatus { timestamp, ..pair.files.agent("hp1").unwrap().0.clone() };
+        pair.files.write(&status::agent_path("hp1"), &status::print(&own));
+        pair.restart_alone();
+        assert_eq!(pair.starts(), starts, "timestamp: {timestamp}");
+    }
+}
+
+#[test]
+fn a_renewal_with_a_list_is_still_a_heartbeat_and_does_not_grow_in_a_full_store() {
+    let (mut pair, path) = (Pair::new(), status::agent_path("hp2"));
+    pair.peer_renews(&[]);
+    let earlier = pair.files.clone();
+    pair.second += 10;
+    pair.peer_renews(&[]);
+    assert!(pair.files.is_unchanged_since(&earlier));
+
+    pair.second += 60;
+    pair.agents[1].no_room = Some((2, pair.second * S));
+    pair.peer_renews(RUNS);
+    assert!(pair.files.text(&path).len() <= earlier.text(&path).len());
+    assert!(!pair.starts(), "the list that did not fit is current");
+}
+
+#[test]
+fn the_first_renewal_after_an_upgrade_adds_no_key_in_a_full_store() {
+    let mut pair = Pair::new();
+    pair.edit_peer(|agent| agent.other.clear());
+    pair.agents[1].no_room = Some((2, pair.second * S));
+    pair.peer_renews(RUNS);
+    assert!(pair.files.agent("hp2").unwrap().0.other.is_empty());
 }
