@@ -16,6 +16,8 @@ use nix::{
 use quorate_daemon::Root;
 use tokio::time::sleep;
 
+use crate::mount::stuck;
+
 /// How long a pmxcfs may take to end that was told to: longer than its calls may take.
 const ENDING: Duration = Duration::from_secs(15);
 /// Between two looks: there is no event for the end of a lock.
@@ -73,7 +75,7 @@ impl Who {
 }
 
 impl Lock {
-    /// Takes the lock. configd waits for a pmxcfs that ends: `killall pmxcfs` does not.
+    /// Takes the lock. configd waits for a pmxcfs that ends: `killall pmxcfs` does not. Both wait for a holder that is exiting.
     pub(crate) async fn take(root: &Root, who: Who) -> Result<Self, LockError> {
         let path = root.run_dir().join("configd.lock");
         let failed = |source| LockError::File { path: path.clone(), source };
@@ -81,6 +83,7 @@ impl Lock {
         let opened = OpenOptions::new().create(true).truncate(false).write(true).mode(FILE_MODE).open(&path);
         let mut file = opened.map_err(failed)?;
         let end = Instant::now() + ENDING;
+        let mut is_released = false;
         loop {
             file = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
                 Ok(file) => {
@@ -92,6 +95,14 @@ impl Lock {
                 Err((_, errno)) => return Err(failed(errno.into())),
             };
             let holder = fs::read_to_string(&path).map_err(failed)?;
+            let pid = holder.split_whitespace().last().and_then(|pid| pid.parse().ok());
+            if let Some(pid) = pid.filter(|pid| stuck::is_exiting(*pid) && Instant::now() < end) {
+                if !std::mem::replace(&mut is_released, true) {
+                    stuck::release(root, pid);
+                }
+                sleep(PAUSE).await;
+                continue;
+            }
             match holder.trim_end().split_once(' ') {
                 Some(("pmxcfs", _)) if who == Who::Configd && Instant::now() < end => sleep(PAUSE).await,
                 Some(("pmxcfs", process)) => return Err(LockError::Pmxcfs(process.to_owned())),

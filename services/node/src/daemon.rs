@@ -25,6 +25,9 @@ const GRACE_OF_GUESTS: Duration = Duration::from_secs(1800);
 /// The same for had, which gives its guests 15 minutes to migrate and three more to stop. Source: `TimeoutStopSec` of quorate-had.service.
 const GRACE_OF_HA: Duration = Duration::from_secs(1080);
 
+/// How long a killed daemon may take to exit.
+const KILL_WAIT: Duration = Duration::from_secs(3);
+
 /// How often corosync.conf is read while a daemon waits for its restart.
 const CONF_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -115,8 +118,7 @@ impl Daemon {
             status = run.child.wait() => Some(status.ok()),
             silent = self.hangs() => {
                 tracing::error!(daemon = self.name, ?silent, "failed its liveness probes; killing it");
-                let _ = run.child.kill().await;
-                Some(run.child.wait().await.ok())
+                Some(self.kill(&mut run.child).await)
             }
             () = stop.cancelled() => {
                 self.stop(&mut run.child).await;
@@ -167,9 +169,19 @@ impl Daemon {
             Ok(_) => tracing::info!(daemon = self.name, "stopped"),
             Err(_) => {
                 tracing::warn!(daemon = self.name, after = ?grace, "did not stop in time; killing it");
-                let _ = child.kill().await;
+                self.kill(child).await;
             }
         }
+    }
+
+    /// Sends SIGKILL. The wait is bounded, because a configd that is stuck on its mount exits only when its successor starts.
+    async fn kill(&self, child: &mut Child) -> Option<ExitStatus> {
+        let _ = child.start_kill();
+        let Ok(status) = tokio::time::timeout(KILL_WAIT, child.wait()).await else {
+            tracing::warn!(daemon = self.name, after = ?KILL_WAIT, "has not exited after SIGKILL");
+            return None;
+        };
+        status.ok()
     }
 
     /// Logs how a run ended, and when the next one starts.

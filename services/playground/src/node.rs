@@ -203,7 +203,7 @@ impl Node {
 
     /// Takes away the mount of a configd that is dead, as a power failure would. It may have been none.
     fn unmount(&self) {
-        let _ = umount2(&self.root.mount_point(), MntFlags::MNT_DETACH);
+        let _ = umount2(&self.root.mount_point(), MntFlags::MNT_FORCE | MntFlags::MNT_DETACH);
     }
 
     /// Kills what runs, and says how much that was.

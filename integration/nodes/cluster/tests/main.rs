@@ -21,6 +21,7 @@ mod metrics;
 mod mount_alone;
 mod mount_cluster;
 mod mount_faults;
+mod mount_stuck;
 mod networks;
 mod nodes;
 mod oversized;

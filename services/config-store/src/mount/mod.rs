@@ -14,6 +14,7 @@
 //! | `changes.rs`, `writing.rs`, `flush.rs` | those that change something |
 //! | `retries.rs` | files that are replaced while they are being opened |
 //! | `holders.rs` | whether a close is the last of its file |
+//! | `stuck.rs` | releasing a killed configd that cannot exit |
 //! | `notices.rs` | what the kernel is told of changes that it did not ask for |
 //! | `inodes.rs`, `files.rs`, `pending.rs` | what the kernel knows, has open, and has written |
 //! | `attributes.rs`, `fixed.rs`, `errno.rs` | modes, made-up entries, errors |
@@ -37,6 +38,7 @@ mod point;
 mod reading;
 mod retries;
 mod shared;
+pub(crate) mod stuck;
 #[cfg(test)]
 mod tests;
 mod writing;
@@ -54,7 +56,7 @@ use nix::unistd::{Group, geteuid};
 use quorate_daemon::{Daemon, telemetry::chain};
 use quorate_types::NodeName;
 use tokio::{
-    sync::{oneshot, watch},
+    sync::{mpsc, oneshot, watch},
     task::JoinError,
     time::timeout,
 };
@@ -140,6 +142,8 @@ struct Running {
     shared: Arc<Shared>,
     /// Comes when the session has ended.
     ended: oneshot::Receiver<io::Result<()>>,
+    /// Closes when the threads that send notices have exited.
+    notifying: mpsc::Receiver<()>,
 }
 
 impl Settings {
@@ -167,7 +171,7 @@ pub(crate) async fn keep_mounted(settings: Settings, shutdown: CancellationToken
     };
     mounted.set(running.at.display().to_string());
     tracing::info!(at = %running.at.display(), "mounted the config store");
-    let Running { at, shared, mut ended } = running;
+    let Running { at, shared, mut ended, mut notifying } = running;
     tokio::select! {
         ended = &mut ended => {
             shared.end_notices();
@@ -186,7 +190,9 @@ pub(crate) async fn keep_mounted(settings: Settings, shutdown: CancellationToken
     }
     drop(writing);
     shared.end_notices();
-    if let Err(error) = point::detach(&at) {
+    // The process cannot exit while a notice waits for a request that gets no reply (`stuck.rs`).
+    let is_stuck = timeout(END, notifying.recv()).await.is_err();
+    if let Err(error) = if is_stuck { point::abort(&at) } else { point::detach(&at) } {
         tracing::warn!(at = %at.display(), %error, "cannot unmount the config store");
     }
     // Programs that have files open keep the session until they close them, or this process ends.
@@ -207,10 +213,11 @@ async fn mount(settings: Settings) -> Result<Running, MountError> {
     let notices = view.subscribe();
     let shared = Shared::new(view, committer, generated, node, group());
     let own = Arc::clone(&shared);
-    let started = tokio::task::spawn_blocking(move || start(at, own)).await;
+    let (notifies, notifying) = mpsc::channel(1);
+    let started = tokio::task::spawn_blocking(move || start(at, own, notifies)).await;
     let (at, ended) = started??;
     tokio::spawn(notices::follow(Arc::clone(&shared), notices));
-    Ok(Running { at, shared, ended })
+    Ok(Running { at, shared, ended, notifying })
 }
 
 /// The group's number.
@@ -228,6 +235,7 @@ fn group() -> u32 {
 fn start(
     at: PathBuf,
     shared: Arc<Shared>,
+    notifies: mpsc::Sender<()>,
 ) -> Result<(PathBuf, oneshot::Receiver<io::Result<()>>), MountError> {
     let at = point::prepare(&at)?;
     let mut config = Config::default();
@@ -249,8 +257,17 @@ fn start(
     let spawn = |name: &str, work: Box<dyn FnOnce() + Send>| {
         thread::Builder::new().name(name.to_owned()).spawn(work).map(drop).map_err(MountError::Session)
     };
-    spawn("mount-notices", Box::new(move || notices::run(&shared, &shared.jobs, &notifier)))?;
-    spawn("mount-locks", Box::new(move || notices::run(&own, &own.lock_jobs, &lock_notifier)))?;
+    let notifies_locks = notifies.clone();
+    let notify = move || {
+        notices::run(&shared, &shared.jobs, &notifier);
+        drop(notifies);
+    };
+    let notify_locks = move || {
+        notices::run(&own, &own.lock_jobs, &lock_notifier);
+        drop(notifies_locks);
+    };
+    spawn("mount-notices", Box::new(notify))?;
+    spawn("mount-locks", Box::new(notify_locks))?;
     spawn("mount-session", Box::new(move || drop(end.send(session.run()))))?;
     Ok((at, ended))
 }

@@ -66,6 +66,16 @@ pub(super) fn detach(path: &Path) -> nix::Result<()> {
     umount2(path, MntFlags::MNT_DETACH)
 }
 
+/// Detaches our mount, and fails all its requests.
+pub(super) fn abort(path: &Path) -> nix::Result<()> {
+    umount2(path, MntFlags::MNT_FORCE | MntFlags::MNT_DETACH)
+}
+
+/// The device of our mount at this path, as seen by a process or thread below `/proc`.
+pub(super) fn own_device(process: &str, path: &Path) -> Option<String> {
+    device(process, |mount| mount.at == path && mount.source == SOURCE)
+}
+
 /// The device, as `major:minor`, of what is mounted here.
 pub(super) fn device_at(path: &Path) -> Option<String> {
     device("self", |mount| mount.at == path)
