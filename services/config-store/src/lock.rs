@@ -95,7 +95,7 @@ impl Lock {
                 Err((_, errno)) => return Err(failed(errno.into())),
             };
             let holder = fs::read_to_string(&path).map_err(failed)?;
-            let pid = holder.split_whitespace().last().and_then(|pid| pid.parse().ok());
+            let pid = holder.split_whitespace().next_back().and_then(|pid| pid.parse().ok());
             if let Some(pid) = pid.filter(|pid| stuck::is_exiting(*pid) && Instant::now() < end) {
                 if !std::mem::replace(&mut is_released, true) {
                     stuck::release(root, pid);

@@ -28,6 +28,9 @@ const GRACE_OF_HA: Duration = Duration::from_secs(1080);
 /// How long a killed daemon may take to exit.
 const KILL_WAIT: Duration = Duration::from_secs(3);
 
+/// How often the state of configd's main thread is read.
+const EXIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
+
 /// How often corosync.conf is read while a daemon waits for its restart.
 const CONF_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -114,8 +117,10 @@ impl Daemon {
                 return Some(None);
             }
         };
+        let pid = run.child.id();
         tokio::select! {
             status = run.child.wait() => Some(status.ok()),
+            () = self.main_thread_exits(pid) => Some(self.kill(&mut run.child).await),
             silent = self.hangs() => {
                 tracing::error!(daemon = self.name, ?silent, "failed its liveness probes; killing it");
                 Some(self.kill(&mut run.child).await)
@@ -123,6 +128,18 @@ impl Daemon {
             () = stop.cancelled() => {
                 self.stop(&mut run.child).await;
                 None
+            }
+        }
+    }
+
+    /// Ends when configd's main thread has exited. `wait` does not report that while another thread is stuck on the mount.
+    async fn main_thread_exits(&self, pid: Option<u32>) {
+        let Some(pid) = pid.filter(|_| self.name == "configd") else { return std::future::pending().await };
+        loop {
+            tokio::time::sleep(EXIT_POLL_INTERVAL).await;
+            let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+            if stat.rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with('Z')) {
+                return;
             }
         }
     }
