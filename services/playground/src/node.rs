@@ -3,16 +3,18 @@
 use std::{
     env,
     ffi::OsString,
-    fs::{self, OpenOptions},
+    fs::{self, File, OpenOptions},
     future::ready,
     os::unix::process::CommandExt as _,
     path::{Path, PathBuf},
     process::{Command, Stdio},
+    thread,
     time::Duration,
 };
 
 use nix::{
     mount::{MntFlags, umount2},
+    sched::{CloneFlags, setns, unshare},
     sys::signal::Signal,
 };
 use quorate_daemon::{
@@ -203,7 +205,28 @@ impl Node {
 
     /// Takes away the mount of a configd that is dead, as a power failure would. It may have been none.
     fn unmount(&self) {
-        let _ = umount2(&self.root.mount_point(), MntFlags::MNT_FORCE | MntFlags::MNT_DETACH);
+        let point = self.root.mount_point();
+        let abort = || umount2(&point, MntFlags::MNT_FORCE | MntFlags::MNT_DETACH);
+        let _ = abort();
+        // A configd that is stuck on its mount keeps its mount namespace, and its clients wait until the mount is aborted.
+        let Some(namespace) = self.configd_namespace() else { return };
+        let abort_inside = || {
+            unshare(CloneFlags::CLONE_FS)?;
+            setns(&namespace, CloneFlags::CLONE_NEWNS)?;
+            abort()
+        };
+        // Only this temporary thread changes its namespace.
+        thread::scope(|scope| {
+            let _ = scope.spawn(abort_inside).join();
+        });
+    }
+
+    /// The mount namespace of the last process that locked the config store, if one of its threads has not exited.
+    fn configd_namespace(&self) -> Option<File> {
+        let holder = fs::read_to_string(self.root.run_dir().join("configd.lock")).ok()?;
+        let pid: u32 = holder.split_whitespace().next_back()?.parse().ok()?;
+        let tasks = fs::read_dir(format!("/proc/{pid}/task")).ok()?;
+        tasks.flatten().find_map(|task| File::open(task.path().join("ns/mnt")).ok())
     }
 
     /// Kills what runs, and says how much that was.
