@@ -100,18 +100,18 @@ async fn long_no_throttle_outlasts_a_failed_migration() {
 #[ignore = "takes a minute"]
 async fn long_a_vm_that_dirties_memory_and_disk_faster_than_the_link_migrates() {
     // Without pause, it dirties 1 MiB and writes a record. The write limit thus slows both down.
-    migrate_counter([4096, u32::MAX, 128, 1024, 1, 7, 0], "throttling its writes").await;
+    migrate_counter([4096, u32::MAX, 128, 1024, 1, 7, 0], 1500, "throttling its writes").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes a minute"]
 async fn long_a_vm_that_dirties_only_memory_migrates_with_throttled_cpus() {
     // 18 MiB/s.
-    migrate_counter([4096, 256, 0, 0, 1, 7, 1], "throttling its CPUs by 30%").await;
+    migrate_counter([4096, 256, 0, 0, 1, 7, 1], 4000, "throttling its CPUs by 30%").await;
 }
 
-/// Migrates a guest with the `parameters` of data/guest.S, from `p_pages` on, at 4 MB/s.
-async fn migrate_counter(parameters: [u32; 7], notice: &str) {
+/// Migrates a guest with the `parameters` of data/guest.S, from `p_pages` on, at `limit` KiB/s.
+async fn migrate_counter(parameters: [u32; 7], limit: u32, notice: &str) {
     if !has_qemu() {
         return;
     }
@@ -124,7 +124,7 @@ async fn migrate_counter(parameters: [u32; 7], notice: &str) {
     ok(source, "qm start 100").await;
     counted(source, "100", 16).await;
 
-    let log = ok(source, &format!("{MIGRATE} --bwlimit 4000")).await;
+    let log = ok(source, &format!("{MIGRATE} --bwlimit {limit}")).await;
     assert!(log.contains(notice), "{log}");
     // A sweep of its memory takes 64 lines.
     counted(target, "100", 64).await;
