@@ -58,28 +58,20 @@ async fn a_daemon_that_is_killed_on_an_idle_cluster_comes_back() {
 async fn quorumd_is_not_quorate_at_once_when_its_membershipd_dies_and_recovers() {
     let lab = Lab::cluster(3).await;
     let victim = lab.node(2);
-    // A stall of the host spoils one attempt; a quorumd that waits for a timeout misses all.
-    for _ in 0..5 {
-        let mut votes = wait::votes(victim).await;
-        votes.until("quorate", PATIENCE, |status| status.quorate).await.expect("the cluster is quorate");
+    let mut votes = wait::votes(victim).await;
+    votes.until("quorate", PATIENCE, |status| status.quorate).await.expect("the cluster is quorate");
 
-        victim.kill(Some("membershipd")).await.expect("membershipd runs");
-        let Ok(status) = votes.until("not quorate", AT_ONCE, |status| !status.quorate).await else {
-            victim.start().await.expect("membershipd is restarted");
-            lab.settled(&lab.all()).await;
-            continue;
-        };
+    victim.kill(Some("membershipd")).await.expect("membershipd runs");
+    let status = votes.until("not quorate", AT_ONCE, |status| !status.quorate).await;
 
-        assert!(!status.ring_present, "{status:?}");
-        assert!(!status.reason.is_empty(), "{status:?}");
-        let recovered = votes.until("quorate with all", PATIENCE, |status| {
-            status.quorate && members(status) == [1, 2, 3] && status.ring_present
-        });
-        recovered.await.expect("the same stream tells the recovery");
-        lab.settled(&lab.all()).await;
-        return;
-    }
-    panic!("quorumd never noticed the end of its link within {AT_ONCE:?}");
+    let status = status.expect("quorumd notices the end of its link");
+    assert!(!status.ring_present, "{status:?}");
+    assert!(!status.reason.is_empty(), "{status:?}");
+    let recovered = votes.until("quorate with all", PATIENCE, |status| {
+        status.quorate && members(status) == [1, 2, 3] && status.ring_present
+    });
+    recovered.await.expect("the same stream tells the recovery");
+    lab.settled(&lab.all()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

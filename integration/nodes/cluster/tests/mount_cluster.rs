@@ -208,33 +208,17 @@ async fn an_exclusive_temporary_file_is_checked_with_its_rename(lab: &Lab) {
 }
 
 async fn two_nodes_that_append_in_turn_lose_nothing(lab: &Lab) {
-    /// How long the mount buffers a write to an open file.
-    const BUFFERED: Duration = Duration::from_secs(1);
     let at = mounts(lab).await;
-    for attempt in 0..10 {
-        let (name, begun) = (format!("log{attempt}"), Instant::now());
-        let open = |number: usize| {
-            fs::OpenOptions::new().append(true).create(true).open(at[number].join(&name)).expect("writable")
-        };
-        let (mut one, mut two) = (open(0), open(1));
-        one.write_all(b"one ").expect("writable");
-        two.write_all(b"two ").expect("writable");
-        let closed = errno(mount::close(one));
-        let path = at[2].join(&name);
-        let seen = wait::until("the first append", async || {
-            fs::read_to_string(&path).ok().filter(|text| !text.is_empty()).ok_or("nothing")
-        })
-        .await;
-        // After a stall, the second append was sent before its turn.
-        if seen != "one " && begun.elapsed() >= BUFFERED {
-            continue;
-        }
-        assert_eq!((closed, seen.as_str()), (None, "one "));
-        mount::close(two).expect("durable");
-        mount::has(&path, "one two ").await;
-        return;
-    }
-    panic!("the first append never arrived within {BUFFERED:?}");
+    let open = |number: usize| {
+        fs::OpenOptions::new().append(true).create(true).open(at[number].join("log")).expect("writable")
+    };
+    let (mut one, mut two) = (open(0), open(1));
+    one.write_all(b"one ").expect("writable");
+    two.write_all(b"two ").expect("writable");
+    mount::close(one).expect("durable");
+    mount::has(&at[2].join("log"), "one ").await;
+    mount::close(two).expect("durable");
+    mount::has(&at[2].join("log"), "one two ").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -26,23 +26,15 @@ fn numbers(out: &str, name: &str) -> Vec<f64> {
     values.filter_map(|rest| rest.split([',', '}']).next()?.parse().ok()).collect()
 }
 
-/// Migrates the guest between two nodes, of which the first has it before and after the call. No migration may be more than
-/// 5% faster than `kib` per second, and one must report that rate within 5%: a stalled host only makes a migration slower.
+/// Migrates the guest from the first node to the second, and swaps them. The last reported rate must be within 5% of `kib`
+/// per second, and the whole migration must not be faster than that.
 async fn limited(nodes: &mut [&Node; 2], kib: f64, more: &[&str]) {
-    let (data, limit, mut outputs) = ((DATA_MIB * MIB) as f64, kib * 1024.0, String::new());
-    for _ in 0..5 {
-        let out = done(nodes[0], &[&["migrate", "-o", "json", "100", nodes[1].name()], more].concat()).await;
-        nodes.reverse();
-        let seconds = numbers(&out, "duration_ms")[0] / 1000.0;
-        assert!(data / seconds <= 1.05 * limit, "faster than {kib} KiB/s: {out}");
-        // The first rates include what fills the buffers.
-        let mut reports = numbers(&out, "disk_done").into_iter().zip(numbers(&out, "bytes_per_second"));
-        if reports.any(|(sent, rate)| sent >= data / 2.0 && (0.95..=1.05).contains(&(rate / limit))) {
-            return;
-        }
-        outputs.push_str(&out);
-    }
-    panic!("no migration ran at {kib} KiB/s: {outputs}");
+    let out = done(nodes[0], &[&["migrate", "-o", "json", "100", nodes[1].name()], more].concat()).await;
+    nodes.reverse();
+    let rate = numbers(&out, "bytes_per_second").last().copied().unwrap_or_default() / 1024.0;
+    assert!((0.95..=1.05).contains(&(rate / kib)), "{rate} KiB/s instead of {kib}: {out}");
+    let seconds = numbers(&out, "duration_ms")[0] / 1000.0;
+    assert!((DATA_MIB * 1024) as f64 / seconds <= 1.05 * kib, "faster than {kib} KiB/s: {out}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
