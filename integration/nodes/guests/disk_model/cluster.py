@@ -23,6 +23,7 @@ BLOCK = 64 << 10
 # The VMID into which archives, and snapshots on block storages, are copied for reading.
 PROBE = 999
 DISK_KEY = re.compile(r"scsi\d|rootfs|mp\d")
+QCOW2_BACKING_OFFSET = slice(8, 16)
 TEMPLATE = "local:vztmpl/model.tar"
 INIT = "#!/bin/busybox sh\ntrap exit PWR\n/bin/busybox sleep 100000 &\nwait\n"
 
@@ -73,6 +74,8 @@ class Cluster:
         self.paths: dict[tuple[str, str], str] = {}
         # The results of probes by VMID and snapshot. They are too slow to repeat for guests that a step leaves alone.
         self.probed: dict[int, dict[str, dict[str, Content]]] = {}
+        # The bytes of each qcow2 file when it was last converted, and its content then, by snapshot.
+        self.converted: dict[Path, tuple[bytes, dict[str, Content]]] = {}
 
     def spawn(self, node: str, line: str) -> "subprocess.Popen[str]":
         program, *arguments = shlex.split(line)
@@ -148,6 +151,19 @@ class Cluster:
 
     def read(self, node: str, is_vm: bool, volume: str, snapshot: str = "") -> Content:
         """Every byte of a VM's disk, or the data file of a container's volume that is not mounted."""
+        if not volume.endswith(".qcow2"):
+            return self.extract(node, is_vm, volume, snapshot)
+        path = Path(self.path(node, volume))
+        data = path.read_bytes()
+        # Without a backing file, the same bytes hold the same content.
+        if any(data[QCOW2_BACKING_OFFSET]) or path not in self.converted or self.converted[path][0] != data:
+            self.converted[path] = data, {}
+        contents = self.converted[path][1]
+        if snapshot not in contents:
+            contents[snapshot] = self.extract(node, is_vm, volume, snapshot)
+        return contents[snapshot]
+
+    def extract(self, node: str, is_vm: bool, volume: str, snapshot: str) -> Content:
         path = Path(self.path(node, volume))
         if "subvol-" in volume:
             return of_lines("".join(file.read_text() for file in path.glob("marks")))
