@@ -191,11 +191,19 @@ impl Link {
     }
 
     /// The longest round trip of a pong that counts. With fast timers a congested link is given up if there is another, but
-    /// a link that is merely long is not.
+    /// a link that is merely long is not. The last link then stays up to twice its timeout, by default the whole token timeout:
+    /// the ring measures the delay, and decides whether the host stays.
     fn latency_max(&self) -> Duration {
         let LinkSettings { ping_timeout, last_link_timeout, .. } = self.settings;
         let most = ping_timeout.max(last_link_timeout);
-        if self.is_last { most } else { most.min(ping_timeout + self.stats.latency.min) }
+        let has_fast_timers = ping_timeout < last_link_timeout;
+        if !self.is_last {
+            most.min(ping_timeout + self.stats.latency.min)
+        } else if self.up && has_fast_timers {
+            2 * most
+        } else {
+            most
+        }
     }
 
     /// Takes a pong; `None` if it came too late to count, else whether it brought the link up.

@@ -95,9 +95,29 @@ fn only(start: Instant) -> Link {
 fn a_congested_link_counts_its_pongs_only_if_it_is_the_last_one() {
     let start = Instant::now();
     let mut link = only(start);
-    assert_eq!([link.take_pong(start, 400 * MS), link.take_pong(start, 563 * MS)], [Some(false), None]);
+    assert_eq!([link.take_pong(start, 400 * MS), link.take_pong(start, 1125 * MS)], [Some(false), None]);
     link.is_last = false;
     assert_eq!(link.take_pong(start, 400 * MS), None);
+}
+
+#[test]
+fn the_last_link_stays_up_beyond_the_round_trip_at_which_it_comes_up() {
+    let start = Instant::now();
+    let mut link = only(start);
+    assert_eq!(link.take_pong(start + 500 * MS, 1124 * MS), Some(false));
+    assert!(!link.take_silence(start + 1000 * MS));
+    let later = start + 9000 * MS;
+    assert!(link.take_silence(later));
+    assert_eq!([563, 562].map(|ms| link.take_pong(later, ms * MS)), [None, Some(false)]);
+}
+
+#[test]
+fn without_fast_timers_the_last_link_counts_no_pong_beyond_its_timeout() {
+    let start = Instant::now();
+    let mut link = up(start);
+    link.is_last = true;
+    link.set_settings(start, LinkSettings { last_link_timeout: 1500 * MS, ..LinkSettings::default() });
+    assert_eq!([1500, 1501].map(|ms| link.take_pong(start, ms * MS)), [Some(false), None]);
 }
 
 #[test]
