@@ -106,7 +106,7 @@ impl Ailment {
 
     /// The longest stall that `sick` nodes may cause. They may fail one after the other, so each adds its own detection.
     ///
-    /// A node behind a slow link stays a member up to a round trip of half the token timeout. Writes then wait for rings that
+    /// A node behind a slow link is readmitted up to a round trip of half the token timeout. Writes then wait for rings that
     /// form at its pace.
     fn bound(self, params: &Params, sick: u32) -> Duration {
         let transit = match self {

@@ -310,10 +310,34 @@ fn a_node_stays_up_to_half_of_the_configured_token() {
 }
 
 #[test]
+fn a_member_of_a_complete_ring_stays_up_to_three_quarters_of_the_configured_token() {
+    check([(1000, 800, 1), (1000, 800, 3), (3000, 2200, 3)], |(token, round_trip, far)| {
+        let mut run = Run::new(Setup::with_token(3, token));
+        run.recede(&[far], round_trip)?;
+        run.pass(20 * SECOND)?;
+        run.check_all_kept()?;
+        run.crash(2);
+        run.pass(MILLI * round_trip * 45)?;
+        run.nodes.retain(|node| *node != 2);
+        let is_formed = run.scenario.now().share_a_ring(&run.nodes) && run.scenario.now().is_writable(1);
+        is_formed.then_some(()).ok_or_else(|| "the survivors are not writable".to_owned())
+    });
+}
+
+#[test]
+fn an_excluded_node_stays_out_beyond_half_of_the_configured_token() {
+    let mut run = Run::new(Setup::created(3));
+    run.leases.retain(|lease| lease.node != 3);
+    run.delay(&[3], 400, 400, 0);
+    run.pass(30 * SECOND).unwrap();
+    assert_eq!(run.scenario.now().members(1), [1, 2]);
+}
+
+#[test]
 fn nodes_are_excluded_while_their_delays_exceed_the_token_or_the_longest_lease() {
     let cases = [
-        (1000, 3, 600, 2),
-        (3000, 3, 1700, 2),
+        (1000, 3, 1000, 2),
+        (3000, 3, 2700, 2),
         (9000, 3, 2800, 2),
         (1000, 5, 640, 4),
         (3000, 5, 1600, 4),
