@@ -18,6 +18,8 @@ use super::policies;
 const SKEW_MAX: f64 = 1.0;
 /// Tolerated round-trip time on a link.
 const LATENCY_MAX: Duration = Duration::from_millis(2);
+/// Up to this round-trip time, a node keeps its guests with the default token timeout and HA lease, also if the delay is sudden.
+const LATENCY_SLOW: Duration = Duration::from_millis(130);
 /// Tolerated fsync latency.
 const SYNC_MAX: Duration = Duration::from_millis(100);
 /// Recommended free space in bytes: four times what a join needs.
@@ -273,7 +275,13 @@ fn of_links(facts: &NodeFacts, lost: &[u32], add: &mut impl FnMut(Reason, String
         if let Some(latency) = latency.filter(|latency| *latency >= LATENCY_MAX) {
             let reason =
                 format!("{to} has a round trip of {:.1} ms, limit 2 ms", latency.as_secs_f64() * 1e3);
-            add(Reason::LatencyHigh, reason, "use a dedicated cluster network; 'pvecm netcheck' measures it");
+            let remedy = if latency > LATENCY_SLOW {
+                "a sudden or further rise can exclude a node and fence its HA guests; use a faster link, or raise 'totem.token' in \
+                 corosync.conf and 'ha: lease=' in datacenter.cfg"
+            } else {
+                "use a dedicated cluster network; 'pvecm netcheck' measures it"
+            };
+            add(Reason::LatencyHigh, reason, remedy);
         }
         if link.mtu > 0 {
             mtus.entry(link.link).or_default().push(link.mtu);
@@ -422,6 +430,19 @@ mod tests {
         assert_eq!(after(|node| node.facts.daemons = vec![down]), ["DAEMON_NOT_SERVING"]);
         let conf = after(|node| node.facts.local_conf = "bb".into());
         assert_eq!(conf, ["CONF_DIFFERS", "CONF_DIFFERS_BETWEEN_NODES"]);
+    }
+
+    #[test]
+    fn the_remedy_for_a_slow_link_names_the_token_and_the_lease() {
+        let names_settings = |milliseconds| {
+            let latency = Duration::from_millis(milliseconds).try_into().ok();
+            let link = LinkFacts { node_id: 2, connected: true, latency, ..LinkFacts::default() };
+            let mut nodes = [healthy("n1")];
+            nodes[0].answer.as_mut().unwrap().facts.links = vec![link];
+            let found = evaluate(&nodes, now());
+            found[0].way_out.contains("'totem.token'") && found[0].way_out.contains("'ha: lease='")
+        };
+        assert_eq!([130, 131].map(names_settings), [false, true]);
     }
 
     #[test]

@@ -31,7 +31,7 @@
 use std::time::Duration;
 
 use quorate_types::{NodeId, RingId};
-use tracing::info;
+use tracing::{info, warn};
 
 use super::{Ring, State, params::Params, timer::Timer};
 
@@ -255,6 +255,10 @@ impl Ring {
         if before.transit.is_zero() != self.pace.transit.is_zero() {
             let Pace { transit, token, .. } = self.pace;
             info!(me = %self.me, ?transit, ?token, "adapted the ring's timers to the network delay");
+        }
+        let (transit, limit) = (self.pace.transit, Pace::transit_max(&self.params));
+        if before.transit <= limit / 2 && transit > limit / 2 {
+            warn!(me = %self.me, ?transit, ?limit, "network delay exceeds half of the ring's limit: use a faster link, or raise totem.token");
         }
     }
 
