@@ -61,7 +61,12 @@ fn check_subvolumes(plugin: &dyn Plugin) -> Result<(), Error> {
     fs::write(plugin.open(&clone)?.path.join("file"), "mine").expect("a clone is writable");
     assert_fails(plugin.free(&base), "dependent clones");
     assert_eq!(plugin.snapshots(&base)?, ["first"]);
+    // Like another container's namespace on a host whose mounts do not propagate.
+    let other = sh(r#"mkfifo "$TMPDIR/unshared"
+        unshare --mount --propagation private sh -c 'echo >"$0"; exec sleep 3600' "$TMPDIR/unshared" >/dev/null 2>&1 &
+        read -r line <"$TMPDIR/unshared"; echo $!"#);
     assert!(plugin.free(&clone)? && plugin.free(&base)?);
+    sh(&format!("kill {other}"));
     assert_eq!(sh("ls /rpool/data"), "");
     Ok(())
 }

@@ -284,12 +284,13 @@ impl Plugin for Zfs {
         if dataset.is_mounted {
             self.pool.change(volume, || self.pool.zfs(&["unmount"]).value(&dataset.name))?;
         }
-        // With `-r` but without `-R`, it deletes nothing while a snapshot has clones.
-        self.pool.change(volume, || self.pool.zfs(&["destroy", "-r"]).value(&dataset.name))?;
+        // Unless the host's mounts propagate, each running container's namespace has kept a copy of the mount. Removing the
+        // directory detaches those. It fails if the directory is missing, or is the administrator's and has files in it.
         if let Some(directory) = &dataset.mount_point {
-            // Fails if ZFS has removed it, or if it is a directory of the administrator with files in it.
             let _ = std::fs::remove_dir(directory);
         }
+        // With `-r` but without `-R`, it deletes nothing while a snapshot has clones.
+        self.pool.change(volume, || self.pool.zfs(&["destroy", "-r"]).value(&dataset.name))?;
         Ok(true)
     }
 
