@@ -171,7 +171,12 @@ class Chooser:
             volume = guest.disks[self.disk]
             volume.content = replace(volume.content, mib=volume.content.mib + 4 * guest.is_vm)
 
-        return self.simple("resize", f"{self.disk} +4M", grow)
+        command = self.simple("resize", f"{self.disk} +4M", grow)
+        volume = self.guest.disks.get(self.disk)
+        # The storage grows a device before QEMU reads its new size.
+        if self.guest.is_running and volume and volume.storage in self.cluster.native:
+            command.repair = (f"{self.disk}: ", f"qm resize {self.vmid} {self.disk} +0")
+        return command
 
     def move(self) -> Command:
         deletes = self.often()
@@ -208,7 +213,8 @@ class Chooser:
             require(guest.is_running and not guest.is_vm)
             guest.start()
 
-        limits = ["newest snapshot"] * (self.cluster.kind == "zfspool")
+        is_blocked = self.cluster.kind == "zfspool" and self.guest.has_newer_snapshot(self.name, self.cluster.native)
+        limits = ["newest snapshot"] * is_blocked
         command = self.simple("rollback", self.name, lambda one: one.roll_back(self.name, self.cluster.native), *limits)
         command.partial = [self.on_guest(without_start), self.on_guest(undone)]
         return command if self.guest.snapshots else None
@@ -227,7 +233,14 @@ class Chooser:
             for key, content in self.guest.contents(snapshot).items()
         }
         line = f"{self.tool} clone {self.vmid} {new} {options} {f'--snapname {snapshot}' if snapshot else ''}"
-        return Command(line, [lambda world: world.add(new, Guest(self.guest.is_vm, self.guest.node, disks))])
+        command = Command(line, [lambda world: world.add(new, Guest(self.guest.is_vm, self.guest.node, disks))])
+        # The first linked clone renames the template's volumes before it writes their new names.
+        is_native = all(volume.storage in self.cluster.native for volume in disks.values())
+        if is_linked and self.guest.is_vm:
+            command.repair = ("template: 1", f"qm template {self.vmid}")
+        elif is_linked and is_native and not self.guest.snapshots and new not in self.world.guests:
+            command.repair = (r"(?m)^rootfs: \S*[:/](vm|subvol)-", line)
+        return command
 
     def template(self) -> Command:
         def change(guest: Guest) -> None:
@@ -268,7 +281,10 @@ class Chooser:
 
     def migrate(self) -> Command | None:
         others = [node for node in self.cluster.nodes if node != self.guest.node]
-        if not others:
+        # The nodes share the kernel's RBD devices, so the source would unmap one that the target is about to mount.
+        storages = {volume.storage for volume in self.guest.active() + self.guest.in_snapshots()}
+        is_mapped = self.cluster.kind == "rbd" and not self.guest.is_vm and self.cluster.storage in storages
+        if not others or is_mapped:
             return None
         target = self.rng.choice(others)
 

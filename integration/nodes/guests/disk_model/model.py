@@ -83,6 +83,16 @@ class Guest:
     def in_snapshots(self) -> list[Volume]:
         return [volume for disks in self.snapshots.values() for volume, _ in disks.values()]
 
+    def has_newer_snapshot(self, name: str, native: set[str]) -> bool:
+        """Whether a later snapshot has one of this one's volumes on these storages."""
+        own: list[Volume] = []
+        for other, disks in self.snapshots.items():
+            if any(volume in own for volume, _ in disks.values()):
+                return True
+            if other == name:
+                own = [volume for volume, _ in disks.values() if volume.storage in native]
+        return False
+
     def keep(self, former: list[Volume]) -> None:
         """No volume is forgotten: one that has lost its key becomes unused."""
         self.unused = [volume for volume in self.unused if volume not in self.disks.values()]
