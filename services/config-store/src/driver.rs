@@ -33,6 +33,7 @@ use crate::{
     handle::{Command, Write},
     identity::{Identity, IdentitySource},
     local_conf::OfferedConf,
+    local_override,
     metrics::StoreMetrics,
     opening::{self, Place},
     refusal,
@@ -101,6 +102,8 @@ pub(crate) struct Driver {
     outgoing: Option<mpsc::UnboundedSender<Outgoing>>,
     multicasts: Vec<Bytes>,
     votes: Option<QuorumStatus>,
+    /// Whether the last [`Input::LocalOverride`] named a ring.
+    has_local_override: bool,
     waiting: BTreeMap<Handle, Waiting>,
     last_handle: Handle,
     watchers: Watchers,
@@ -146,6 +149,7 @@ impl Driver {
             outgoing: None,
             multicasts: Vec::new(),
             votes: None,
+            has_local_override: false,
             waiting: BTreeMap::new(),
             last_handle: 0,
             watchers: Watchers::default(),
@@ -313,8 +317,17 @@ impl Driver {
         // The last known votes say who is missing even when quorumd itself is gone.
         if status.is_some() {
             self.votes = status;
+            self.check_local_override();
         }
         self.feed(input);
+    }
+
+    fn check_local_override(&mut self) {
+        let (root, tree) = (self.parts.identities.root(), self.replica.tree());
+        let ring = self.votes.as_ref().and_then(|status| local_override::ring(root, tree, status));
+        if std::mem::replace(&mut self.has_local_override, ring.is_some()) || ring.is_some() {
+            self.feed(Input::LocalOverride(ring));
+        }
     }
 
     fn report(&mut self, report: Report) {
@@ -420,6 +433,7 @@ impl Driver {
         self.store_failure = None;
         self.watchers.reset(self.replica.tree().version(), self.replica.log());
         if let Some(view) = self.votes.as_ref().and_then(votes::view) {
+            self.check_local_override();
             self.feed(Input::Quorum(view));
         }
         self.forget_cluster();
@@ -513,6 +527,7 @@ impl Driver {
                         "synchronized the config store from the cluster"
                     );
                     self.parts.status.note(&Notable::TreeTakenOver { from, version });
+                    self.check_local_override();
                     self.follow_conf();
                 }
                 Output::StateChanged { to, .. } => {

@@ -15,7 +15,7 @@
 //! | `rocks/format.rs` | the pinned file format, and how an unsupported one is recognized |
 //! | `scrub.rs` | damage of a store that is in use |
 //! | `group.rs`, `group_events.rs` | the process groups of all replicas and of all status stores |
-//! | `quorum.rs`, `votes.rs` | the votes |
+//! | `quorum.rs`, `votes.rs`, `local_override.rs` | the votes; a quorum that only the local corosync.conf gives |
 //! | `identity.rs` | which node of which cluster this is |
 //! | `lock.rs`, `local_mode.rs` | one process at a time; the tree alone, as `pmxcfs -l` |
 //! | `conf_guard.rs`, `conf_change.rs`, `local_conf.rs`, `lost_conf.rs` | what may become the cluster's corosync.conf; how all members take it together; the local copy; its replacement at startup |
@@ -51,6 +51,7 @@ mod history_grpc;
 mod identity;
 mod local_conf;
 mod local_mode;
+mod local_override;
 mod lock;
 mod lost_conf;
 mod metrics;

@@ -105,12 +105,21 @@ async fn a_local_file_drops_offline_nodes_only_where_delnode_has_no_quorum() {
     write_local(first, &without(&["hp3"]));
     cluster_log_says(second, &["local corosync.conf of hp1 was rolled back", "omits node 'hp3'"]).await;
     assert_eq!(local(first), whole);
+    let has_recorded_override = || {
+        let log = fs::read_to_string(first.log("configd")).expect("it has a log");
+        log.contains("the local corosync.conf gives a minority quorum")
+    };
+    assert!(!has_recorded_override());
 
     second.kill(None).await.expect("it runs");
     wait::votes_until(first, "it is alone", |votes| votes.ring_present && !votes.quorate).await;
     write_local(first, &without(&["hp2", "hp3"]));
     cluster_log_says(first, &["(config_version 20) has replaced the cluster's; it omits hp2, hp3"]).await;
     cli::put(first, "after", "writable again").await;
+    wait::until("the replica to record the override", async || {
+        if has_recorded_override() { Ok(()) } else { Err("not in the log of configd") }
+    })
+    .await;
     let overridden = "(config_version 20) has overridden the quorum without a majority; missing: hp2, hp3";
     cluster_log_says(first, &[overridden]).await;
     wait::until("the audit entry", async || {

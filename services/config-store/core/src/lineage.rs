@@ -20,6 +20,8 @@ const FORMAT: u8 = 1;
 /// Key of the lineage in [`Space::Meta`](crate::Space::Meta). Releases up to 0.2.0 ignore it.
 pub(crate) const LINEAGE_KEY: &[u8] = b"lineage";
 const NODES_MAX: usize = 4096;
+/// Set beside a report's witness flag if the fields about corosync.conf follow.
+const HAS_CONF: u8 = 2;
 /// The caller that stores a local corosync.conf that overrides the quorum. clusterd also recognizes an override by it.
 pub const OVERRIDING_CALLER: &str = "configd:override";
 
@@ -83,6 +85,22 @@ impl Lineage {
             self.given_up.clone_from(&report.overridden);
         }
         self.given_up.retain(|node| report.overridden.contains(node));
+        self
+    }
+
+    /// Records an override in the epoch that begins at `version` if a participant's local corosync.conf overrides the winner's
+    /// stored one. A participant that has compared it with an outdated copy does not count.
+    pub(crate) fn with_local_override<'a>(
+        mut self,
+        epoch: Epoch,
+        version: u64,
+        winner: Option<&Report>,
+        mut reports: impl Iterator<Item = &'a Report>,
+    ) -> Self {
+        let stored = winner.map(|report| report.conf_version);
+        if reports.any(|report| report.overrides_conf && Some(report.conf_version) == stored) {
+            self.last_override = Some((epoch, version));
+        }
         self
     }
 
@@ -155,6 +173,10 @@ pub struct Report {
     pub gives_up: bool,
     /// The sender has held the QDevice's vote without a gap since an epoch in which it took part.
     pub is_witness: bool,
+    /// The version of the entry corosync.conf in the sender's tree; 0 if there is none.
+    pub conf_version: u64,
+    /// The ring is quorate only because the sender's local file overrides that entry.
+    pub overrides_conf: bool,
 }
 
 impl Report {
@@ -162,18 +184,25 @@ impl Report {
         let mut out = self.lineage.encode();
         out.put_nodes(&Vec::from_iter(self.overridden.iter().copied()));
         out.put_u8(self.gives_up.into());
-        out.put_u8(self.is_witness.into());
+        let has_conf = self.conf_version != 0 || self.overrides_conf;
+        out.put_u8(u8::from(self.is_witness) | if has_conf { HAS_CONF } else { 0 });
+        if has_conf {
+            out.put_u64_le(self.conf_version);
+            out.put_u8(self.overrides_conf.into());
+        }
         out.freeze()
     }
 
     pub(crate) fn decode(bytes: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(bytes);
-        Ok(Self {
-            lineage: Lineage::decode(&mut reader)?,
-            overridden: reader.nodes(NODES_MAX)?.into_iter().collect(),
-            gives_up: reader.flag("gives up")?,
-            is_witness: reader.flag("witness")?,
-        })
+        let lineage = Lineage::decode(&mut reader)?;
+        let overridden = reader.nodes(NODES_MAX)?.into_iter().collect();
+        let (gives_up, flags) = (reader.flag("gives up")?, reader.u8()?);
+        let (conf_version, overrides_conf) = match flags & HAS_CONF {
+            0 => (0, false),
+            _ => (reader.u64()?, reader.flag("overrides corosync.conf")?),
+        };
+        Ok(Self { lineage, overridden, gives_up, is_witness: flags & 1 != 0, conf_version, overrides_conf })
     }
 }
 
@@ -235,14 +264,29 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_local_file_is_an_override_only_of_the_winners_corosync_conf() {
+        let winner = Report { conf_version: 7, ..Report::default() };
+        for (conf_version, overrides_conf, expected) in
+            [(7, true, Some((epoch(4), 20))), (7, false, None), (5, true, None)]
+        {
+            let other = Report { conf_version, overrides_conf, ..Report::default() };
+            let reports = [&winner, &other].into_iter();
+            let lineage = Lineage::default().with_local_override(epoch(4), 20, Some(&winner), reports);
+            assert_eq!(lineage.last_override, expected, "{other:?}");
+        }
+    }
+
     proptest! {
         #[test]
         fn a_report_round_trips_and_is_rejected_when_truncated(
             (version, gives_up, is_witness) in any::<(u64, bool, bool)>(),
+            (conf_version, overrides_conf) in (0..3_u64, any::<bool>()),
             overridden in prop::collection::btree_set((1..9_u32).prop_map(node), 0..4),
             cut: prop::sample::Index,
         ) {
-            let report = Report { lineage: Lineage { version, ..sample() }, overridden, gives_up, is_witness };
+            let lineage = Lineage { version, ..sample() };
+            let report = Report { lineage, overridden, gives_up, is_witness, conf_version, overrides_conf };
             let bytes = report.encode();
             prop_assert!(Report::decode(bytes.slice(..cut.index(bytes.len()))).is_err());
             prop_assert_eq!(Report::decode(bytes), Ok(report));

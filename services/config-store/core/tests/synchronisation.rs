@@ -439,13 +439,28 @@ fn an_operators_override_voids_the_promise_and_tells_the_watchers() {
     assert_eq!(world.checks.resets, 1);
 }
 
-/// Nodes 1 and 2 of five get quorum from a local corosync.conf and store it. Each of `writers` commits one write, and all
+/// How the replicas learn that a local corosync.conf has given them quorum.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Evidence {
+    /// Node 1 stores the file.
+    Stored,
+    /// Node 2 reports it in the first round.
+    BeforeRound,
+    /// Node 1 learns of it only within the epoch.
+    AfterRound,
+}
+
+/// Nodes 1 and 2 of five get quorum from a local corosync.conf. Each of `writers` commits one write, and all
 /// nodes restart and meet. The second of `rings` has the higher epoch.
-fn merged_after_local_conf(rings: [&[u32]; 2], writers: &[u32]) -> World {
+fn merged_after_local_conf(rings: [&[u32]; 2], writers: &[u32], evidence: Evidence) -> World {
     let mut world = synced(5);
     write(&mut world, 3, 3, 10);
     world.checks.lawless = true;
     apart(&mut world, &rings);
+    let ring = world.machines[&node(1)].view.as_ref().unwrap().ring;
+    if evidence == Evidence::BeforeRound {
+        world.input(node(2), Input::LocalOverride(Some(ring)));
+    }
     for id in [1, 2] {
         let view = world.machines.get_mut(&node(id)).unwrap().view.as_mut().unwrap();
         (view.quorate, view.expected_votes, view.quorum) = (true, 2, 2);
@@ -461,7 +476,11 @@ fn merged_after_local_conf(rings: [&[u32]; 2], writers: &[u32]) -> World {
     let request =
         OperationRequest { id: RequestId([0xcc; 16]), mtime: 1, trace: None, extensions, operation };
     let deadline = world.now + Duration::from_secs(20);
-    world.input(node(1), Input::Request { handle: 1000, request, deadline });
+    match evidence {
+        Evidence::Stored => world.input(node(1), Input::Request { handle: 1000, request, deadline }),
+        Evidence::BeforeRound => {}
+        Evidence::AfterRound => world.input(node(1), Input::LocalOverride(Some(ring))),
+    }
     for id in writers {
         world.put(node(*id), &format!("by{id}"), b"x");
     }
@@ -491,9 +510,28 @@ fn a_local_corosync_conf_ranks_as_an_override_after_a_restart_in_either_order_of
     ];
     for rings in [[minority, majority], [majority, minority]] {
         for (writers, expected) in cases {
-            let world = merged_after_local_conf(rings, writers);
+            let world = merged_after_local_conf(rings, writers, Evidence::Stored);
             let kept = ["corosync.conf", "by1", "by3"].map(|path| world.content(node(5), path).is_some());
             assert_eq!(kept, expected, "rings {rings:?}, writers {writers:?}");
+        }
+    }
+}
+
+#[test]
+fn a_local_corosync_conf_ranks_as_an_override_before_it_is_stored() {
+    let (minority, majority): (&[u32], &[u32]) = (&[1, 2], &[3, 4, 5]);
+    let cases: [(Evidence, &[u32], [bool; 2]); 5] = [
+        (Evidence::BeforeRound, &[1], [true, false]),
+        (Evidence::BeforeRound, &[3], [false, true]),
+        (Evidence::BeforeRound, &[1, 3], [true, false]),
+        (Evidence::AfterRound, &[1], [true, false]),
+        (Evidence::AfterRound, &[1, 3], [true, false]),
+    ];
+    for rings in [[minority, majority], [majority, minority]] {
+        for (evidence, writers, expected) in cases {
+            let world = merged_after_local_conf(rings, writers, evidence);
+            let kept = ["by1", "by3"].map(|path| world.content(node(5), path).is_some());
+            assert_eq!(kept, expected, "rings {rings:?}, writers {writers:?}, {evidence:?}");
         }
     }
 }

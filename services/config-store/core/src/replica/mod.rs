@@ -147,6 +147,8 @@ pub struct Replica {
     reported: Reported,
     /// The last ring in which this replica saw an operator lower the expected votes.
     overridden_in: Option<RingId>,
+    /// The ring in which the local corosync.conf overrides the tree's, and the version of that entry.
+    local_override: Option<(RingId, u64)>,
     /// The QDevice of the last view. Its rule still applies while quorumd is unreachable.
     device: Option<DeviceView>,
     /// The tenure of the device's vote that this replica had in its last completed round.
@@ -224,6 +226,7 @@ impl Replica {
             pending_reports: BTreeMap::new(),
             reported: Reported::default(),
             overridden_in: None,
+            local_override: None,
             device: None,
             synced_tenure: None,
             levels: Levels::default(),
@@ -290,6 +293,7 @@ impl Replica {
             Input::Timer => {}
             Input::LocalMode(local) => self.local_mode(local),
             Input::Separated => self.separated(),
+            Input::LocalOverride(ring) => self.set_local_override(now, ring),
         }
         self.time_disk(now);
         self.settle(now);

@@ -6,15 +6,17 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_types::NodeId;
+use quorate_types::{NodeId, RingId};
 
 use super::{Replica, phase::Phase};
 use crate::{
+    entry::ROOT,
     epoch::Epoch,
     level::Feature,
     lineage::{Lineage, Report},
     message::{Message, RoundId, StreamKind},
     quorum::QuorumView,
+    tree::COROSYNC_CONF,
 };
 
 /// The parts of a quorum view that take effect only through a round.
@@ -23,6 +25,8 @@ pub(super) struct Reported {
     pub(super) tenure: Option<u64>,
     /// The expected votes under an override.
     overridden: Option<u32>,
+    /// The version of the tree's corosync.conf, if the local file overrides it.
+    overridden_conf: Option<u64>,
 }
 
 impl Replica {
@@ -44,6 +48,8 @@ impl Replica {
                 overridden: overridden.iter().flat_map(|view| view.absent.iter().copied()).collect(),
                 gives_up: overridden.is_some_and(|view| self.gives_up(view)),
                 is_witness: self.has_kept_vote() && device.is_some_and(|device| device.is_exclusive),
+                conf_version: self.conf_version(),
+                overrides_conf: self.overridden_conf().is_some(),
             })
         })
     }
@@ -68,9 +74,30 @@ impl Replica {
         }
     }
 
+    fn conf_version(&self) -> u64 {
+        self.tree.child(ROOT, COROSYNC_CONF).map_or(0, |entry| entry.head().version)
+    }
+
+    fn overridden_conf(&self) -> Option<u64> {
+        let (ring, version) = self.local_override?;
+        (self.group.as_ref()?.ring == ring && version == self.conf_version()).then_some(version)
+    }
+
+    pub(super) fn set_local_override(&mut self, now: Instant, ring: Option<RingId>) {
+        let next = ring.map(|ring| (ring, self.conf_version()));
+        if std::mem::replace(&mut self.local_override, next) != next && next.is_some() {
+            tracing::warn!(node = %self.settings.node, "the local corosync.conf gives a minority quorum: recording an override");
+            self.follow_report(now);
+        }
+    }
+
     fn to_report(&self) -> Reported {
         let overridden = self.view_of_ring().filter(|view| view.is_overridden && !view.absent.is_empty());
-        Reported { tenure: self.tenure(), overridden: overridden.map(|view| view.expected_votes) }
+        Reported {
+            tenure: self.tenure(),
+            overridden: overridden.map(|view| view.expected_votes),
+            overridden_conf: self.overridden_conf(),
+        }
     }
 
     pub(super) fn send_report(&mut self, round: RoundId, report: &Report) {
@@ -96,7 +123,10 @@ impl Replica {
         self.reported = new;
         let has_begun = (new.tenure.is_some() && new.tenure != old.tenure)
             || (new.overridden.is_some() && new.overridden != old.overridden);
-        if has_begun && self.start_at.is_none() {
+        if new.overridden_conf.is_some() && new.overridden_conf != old.overridden_conf {
+            // Without the delay per rank, so that the round precedes this node's next write.
+            self.start_at = Some(now);
+        } else if has_begun && self.start_at.is_none() {
             self.arm(now, Duration::ZERO);
         }
     }

@@ -1,0 +1,117 @@
+//! Detects a ring that is quorate only because of an edit of the local corosync.conf.
+//!
+//! The replica records that as an override before its first write: the file is stored only seconds later, or never. See
+//! `docs/internals/replication.md`, "Two histories".
+
+use std::collections::BTreeSet;
+
+use config_store_core::Tree;
+use quorate_daemon::Root;
+use quorate_proto::quorum::v1::QuorumStatus;
+use quorate_types::{NodeId, RingId};
+
+use crate::{
+    conf_change::journal::Journal,
+    local_conf::{ConfFile, StoredConf},
+    votes,
+};
+
+/// The ring of `status`, if the local file overrides the corosync.conf of `tree` for it. `pvecm expected` has its own record.
+pub(crate) fn ring(root: &Root, tree: &Tree, status: &QuorumStatus) -> Option<RingId> {
+    let view = votes::view(status).filter(|view| view.quorate && !view.is_overridden)?;
+    let stored = StoredConf::read(tree)?.file;
+    let online = view.votes.keys().copied().collect();
+    let has_device_vote = view.device.is_some_and(|device| device.tenure.is_some());
+    is_overridden(root, &stored, &online, has_device_vote).then_some(view.ring)
+}
+
+/// Whether the local file explains the quorum of the nodes `online`. No file is read if they have the votes under `stored`.
+fn is_overridden(root: &Root, stored: &ConfFile, online: &BTreeSet<NodeId>, has_device_vote: bool) -> bool {
+    let rule = &stored.conf.quorum;
+    let members = stored.conf.nodes.iter().filter(|node| online.contains(&node.id));
+    let device = stored.conf.device_votes().filter(|_| has_device_vote);
+    let votes: u64 = members.map(|node| node.votes).chain(device).map(u64::from).sum();
+    if rule.two_node || 2 * votes > u64::from(stored.conf.expected_votes()) {
+        return false;
+    }
+    let Some(local) = ConfFile::local(root) else { return false };
+    // An edit without a higher version is loaded only at a restart, and these rules can explain the quorum without it.
+    let needs_higher_version = rule.last_man_standing || rule.auto_tie_breaker.is_some();
+    let versions = (stored.id.version, local.id.version);
+    (versions.0 < versions.1 || versions.0 == versions.1 && !needs_higher_version)
+        && local.conf.totem.cluster_name == stored.conf.totem.cluster_name
+        && local.to_copy().overrides(&stored.to_copy(), online, local.conf.quorum != *rule)
+        && Journal::read(root).rollback.is_none_or(|it| (it.config_version, it.restored) != versions)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::conf_change::journal::Rollback;
+
+    /// A file with one node for each of `votes`, and `rule` in its quorum section.
+    fn conf(version: u64, votes: &[u32], rule: &str) -> ConfFile {
+        let node = |(id, votes): (u32, &u32)| {
+            format!(
+                " node {{\n name: hp{id}\n nodeid: {id}\n quorum_votes: {votes}\n ring0_addr: 127.0.0.{id}\n }}\n"
+            )
+        };
+        let nodes: String = (1..).zip(votes).map(node).collect();
+        let text = format!(
+            "totem {{\n version: 2\n cluster_name: lab\n config_version: {version}\n}}\n\
+             nodelist {{\n{nodes}}}\nquorum {{\n provider: corosync_votequorum\n{rule}}}\n"
+        );
+        ConfFile::parse(text.as_bytes()).expect("a valid file")
+    }
+
+    /// The result while nodes 1 and 2 are online.
+    fn check(root: &Root, stored: &ConfFile, local: &ConfFile, has_device_vote: bool) -> bool {
+        local.store(root, None).expect("stored");
+        ConfFile::put_in_force(root).expect("activated");
+        let online = [1, 2].into_iter().map(|id| NodeId::new(id).expect("not 0")).collect();
+        is_overridden(root, stored, &online, has_device_vote)
+    }
+
+    #[test]
+    fn only_an_edit_that_a_minority_needs_for_its_quorum_is_an_override() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let root = Root::new(dir.path());
+        let tie_breaker = " auto_tie_breaker: 1\n";
+        let four = || conf(5, &[1; 4], "");
+        for (case, stored, local, expected) in [
+            ("equal", four(), four(), false),
+            ("older", four(), conf(4, &[1; 3], ""), false),
+            ("only newer", four(), conf(6, &[1; 4], ""), false),
+            ("a majority", conf(5, &[1; 3], ""), conf(6, &[1; 2], ""), false),
+            ("a tie breaker", conf(5, &[1; 4], tie_breaker), conf(5, &[1; 2], ""), false),
+            ("fewer nodes", four(), conf(6, &[1; 2], ""), true),
+            ("more votes", four(), conf(6, &[2, 1, 1, 1], ""), true),
+            ("another rule", four(), conf(6, &[1; 4], tie_breaker), true),
+            ("the same version", four(), conf(5, &[1; 2], ""), true),
+        ] {
+            assert_eq!(check(&root, &stored, &local, false), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn a_rollback_is_no_override_but_a_later_edit_is() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let root = Root::new(dir.path());
+        std::fs::create_dir_all(root.state_dir("configd")).expect("writable");
+        let rollback = Rollback { config_version: 5, restored: 6, description: String::new() };
+        Journal { trial: None, rollback: Some(rollback) }.write(&root);
+        let stored = conf(5, &[1; 4], "");
+        let results = [6, 7].map(|version| check(&root, &stored, &conf(version, &[1; 2], ""), false));
+        assert_eq!(results, [false, true]);
+    }
+
+    #[test]
+    fn a_quorum_from_the_stored_qdevice_is_no_override() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let root = Root::new(dir.path());
+        let device =
+            " device {\n model: net\n votes: 1\n net {\n host: 127.0.0.9\n algorithm: ffsplit\n }\n }\n";
+        let (stored, local) = (conf(5, &[1; 4], device), conf(6, &[1; 2], ""));
+        assert_eq!([true, false].map(|has_vote| check(&root, &stored, &local, has_vote)), [false, true]);
+    }
+}
