@@ -12,7 +12,7 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
-use quorate_daemon::{EXIT_CONFIGURATION, HostPower, Root, host_power, shutdown::SUPERVISED};
+use quorate_daemon::{EXIT_CONFIGURATION, HostPower, Root, host_power, process, shutdown::SUPERVISED};
 use tokio::process::{Child, ChildStdin, Command};
 use tokio_util::sync::CancellationToken;
 
@@ -120,7 +120,7 @@ impl Daemon {
         let pid = run.child.id();
         tokio::select! {
             status = run.child.wait() => Some(status.ok()),
-            () = self.main_thread_exits(pid) => Some(self.kill(&mut run.child).await),
+            () = self.main_thread_exits(pid) => Some(self.reap(&mut run.child).await),
             silent = self.hangs() => {
                 tracing::error!(daemon = self.name, ?silent, "failed its liveness probes; killing it");
                 Some(self.kill(&mut run.child).await)
@@ -132,13 +132,12 @@ impl Daemon {
         }
     }
 
-    /// Ends when configd's main thread has exited. `wait` does not report that while another thread is stuck on the mount.
+    /// Ends when configd's main thread is exiting. `wait` does not report that while another thread is stuck on the mount.
     async fn main_thread_exits(&self, pid: Option<u32>) {
         let Some(pid) = pid.filter(|_| self.name == "configd") else { return std::future::pending().await };
         loop {
             tokio::time::sleep(EXIT_POLL_INTERVAL).await;
-            let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-            if stat.rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with('Z')) {
+            if process::is_exiting(pid) {
                 return;
             }
         }
@@ -191,11 +190,15 @@ impl Daemon {
         }
     }
 
-    /// Sends SIGKILL. The wait is bounded, because a configd that is stuck on its mount exits only when its successor starts.
     async fn kill(&self, child: &mut Child) -> Option<ExitStatus> {
         let _ = child.start_kill();
+        self.reap(child).await
+    }
+
+    /// The wait is bounded, because a configd that is stuck on its mount exits only when its successor starts.
+    async fn reap(&self, child: &mut Child) -> Option<ExitStatus> {
         let Ok(status) = tokio::time::timeout(KILL_WAIT, child.wait()).await else {
-            tracing::warn!(daemon = self.name, after = ?KILL_WAIT, "has not exited after SIGKILL");
+            tracing::warn!(daemon = self.name, after = ?KILL_WAIT, "was killed, but has not exited");
             return None;
         };
         status.ok()

@@ -38,6 +38,7 @@
 //! | `multicast.rs` | [`multicast`]: multicast groups on one interface |
 //! | `caller.rs` | [`caller::of`]: the caller's identity, for the config store's history |
 //! | `liveness.rs` | [`liveness::LivenessProbe`]: detects a hung daemon |
+//! | `process.rs` | [`process::is_exiting`]: detects a killed daemon that cannot exit |
 //! | `service_manager.rs` | [`ServiceManager`]: readiness, status and watchdog notifications to systemd |
 //! | `interfaces.rs` | the host's IP addresses |
 //! | `host_memory.rs` | [`host_memory::HostMemory`]: total and available memory, with the ZFS cache |
@@ -84,6 +85,7 @@ pub mod node_update;
 pub mod ownership;
 pub mod page;
 pub mod paths;
+pub mod process;
 pub mod reflection;
 pub mod restart;
 pub mod rpc;
