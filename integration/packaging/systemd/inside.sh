@@ -94,6 +94,27 @@ until_true pvecm create mine
 until_true grep -q 'cluster_name: mine' /etc/pve/corosync.conf
 until_true pvecm status
 
+step "configd's cgroup is killed during writes: its watcher ends with it, and it restarts without a timeout"
+before="$(systemctl show --property MainPID --value quorate-configd)"
+until_true systemctl is-active "configd-watcher-$before"
+until_true mkdir -p /etc/pve/busy
+for name in a b c d; do
+    until [ -e /tmp/killed ]; do
+        { true >/etc/pve/busy/$name && mv /etc/pve/busy/$name /etc/pve/busy/$name.moved; } || sleep 0.2
+    done 2>/dev/null &
+done
+until_true test -e /etc/pve/busy/d.moved
+# Requests now stay unanswered, so an invalidation that waits for one is stuck.
+systemctl kill --signal STOP quorate-configd
+systemctl kill --signal KILL quorate-configd
+touch /tmp/killed
+until_true sh -c "! systemctl is-active configd-watcher-$before"
+until_true sh -c 'systemctl is-active "configd-watcher-$(systemctl show --property MainPID --value quorate-configd)"'
+! journalctl --no-pager -b -u quorate-configd | grep 'Watchdog timeout' || fail "only the watchdog noticed the kill"
+wait
+until_true test -d /etc/pve/busy
+until_true pvecm status
+
 step "a daemon that is killed is started again"
 systemctl kill --signal KILL quorate-quorumd
 until_true sh -c '[ "$(systemctl show --property NRestarts --value quorate-quorumd)" = 1 ]'

@@ -121,7 +121,7 @@ pub struct Flags {
 
 /// Entry point of the `configd` program.
 pub fn main() -> std::process::ExitCode {
-    quorate_daemon::daemon_main_with("configd", run)
+    mount::stuck::main().unwrap_or_else(|| quorate_daemon::daemon_main_with("configd", run))
 }
 
 /// Runs the daemon until it is told to stop.

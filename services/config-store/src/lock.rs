@@ -13,7 +13,7 @@ use nix::{
     errno::Errno,
     fcntl::{Flock, FlockArg},
 };
-use quorate_daemon::Root;
+use quorate_daemon::{Root, process::is_exiting};
 use tokio::time::sleep;
 
 use crate::mount::stuck;
@@ -25,6 +25,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// Mode of the sockets' directory, in which the lock lies.
 const DIR_MODE: u32 = 0o750;
 const FILE_MODE: u32 = 0o640;
+const FILE_NAME: &str = "configd.lock";
 
 /// Who opens the tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,7 +78,7 @@ impl Who {
 impl Lock {
     /// Takes the lock. configd waits for a pmxcfs that ends: `killall pmxcfs` does not. Both wait for a holder that is exiting.
     pub(crate) async fn take(root: &Root, who: Who) -> Result<Self, LockError> {
-        let path = root.run_dir().join("configd.lock");
+        let path = root.run_dir().join(FILE_NAME);
         let failed = |source| LockError::File { path: path.clone(), source };
         DirBuilder::new().recursive(true).mode(DIR_MODE).create(root.run_dir()).map_err(failed)?;
         let opened = OpenOptions::new().create(true).truncate(false).write(true).mode(FILE_MODE).open(&path);
@@ -95,10 +96,13 @@ impl Lock {
                 Err((_, errno)) => return Err(failed(errno.into())),
             };
             let holder = fs::read_to_string(&path).map_err(failed)?;
-            let pid = holder.split_whitespace().next_back().and_then(|pid| pid.parse().ok());
-            if let Some(pid) = pid.filter(|pid| stuck::is_exiting(*pid) && Instant::now() < end) {
+            if let Some(pid) = pid_of(&holder).filter(|pid| is_exiting(*pid) && Instant::now() < end) {
                 if !std::mem::replace(&mut is_released, true) {
-                    stuck::release(root, pid);
+                    match stuck::release(root, pid) {
+                        Ok(false) => {}
+                        Ok(true) => tracing::warn!(pid, "aborted the mount of an earlier configd"),
+                        Err(error) => tracing::warn!(pid, %error, "cannot abort an earlier configd's mount"),
+                    }
                 }
                 sleep(PAUSE).await;
                 continue;
@@ -114,6 +118,15 @@ impl Lock {
     }
 }
 
+/// The process that took the lock last. It may have ended.
+pub(crate) fn last_holder(root: &Root) -> Option<u32> {
+    pid_of(&fs::read_to_string(root.run_dir().join(FILE_NAME)).ok()?)
+}
+
+fn pid_of(holder: &str) -> Option<u32> {
+    holder.split_whitespace().next_back()?.parse().ok()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -123,6 +136,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("temporary directory");
         let root = Root::new(dir.path());
         let configd = Lock::take(&root, Who::Configd).await.expect("nobody else");
+        assert_eq!(last_holder(&root), Some(std::process::id()));
         let refused = Lock::take(&root, Who::Pmxcfs).await.expect_err("configd has it").to_string();
         let process = format!("(process {})", std::process::id());
         assert!(refused.contains(&process) && refused.contains("systemctl stop pve-cluster"), "{refused}");

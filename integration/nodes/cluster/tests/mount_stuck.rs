@@ -46,6 +46,14 @@ async fn block(node: &Node) -> Vec<Child> {
     writers
 }
 
+async fn all_fail(mut writers: Vec<Child>) {
+    wait::until("the writers to fail", async || {
+        writers.retain_mut(|writer| writer.try_wait().expect("a child").is_none());
+        if writers.is_empty() { Ok(()) } else { Err(format!("{} still wait", writers.len())) }
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_configd_that_cannot_exit_is_released_and_replaced() {
     if !mount::possible() {
@@ -57,18 +65,29 @@ async fn a_killed_configd_that_cannot_exit_is_released_and_replaced() {
     mount::overwrite(&kept, b"content").expect("writable");
 
     for victim in [Some("configd"), None] {
-        let mut writers = block(node).await;
+        let writers = block(node).await;
         node.kill(victim).await.expect("it runs");
         if victim.is_none() {
             node.start().await.expect("the node starts");
         }
 
-        wait::until("the writers to fail", async || {
-            writers.retain_mut(|writer| writer.try_wait().expect("a child").is_none());
-            if writers.is_empty() { Ok(()) } else { Err(format!("{} still wait", writers.len())) }
-        })
-        .await;
+        all_fail(writers).await;
         mount::of(node).await;
         mount::has(&kept, "content").await;
     }
+
+    // As under systemd, no successor starts: the watcher alone releases configd.
+    let pid = node.pid("configd").expect("it runs").to_string();
+    let supervisor = Pid::from_raw(node.pid(quorate_node::NAME).expect("it runs"));
+    let mut command = node.command("configd");
+    let mut watcher =
+        command.args(["--watch", &pid]).arg(node.root().as_path()).spawn().expect("it is built");
+    let writers = block(node).await;
+    kill(supervisor, Signal::SIGSTOP).expect("it runs");
+    node.kill(Some("configd")).await.expect("it runs");
+    all_fail(writers).await;
+    assert!(watcher.wait().expect("a child").success());
+    kill(supervisor, Signal::SIGCONT).expect("it runs");
+    mount::of(node).await;
+    mount::has(&kept, "content").await;
 }
