@@ -51,11 +51,14 @@ const OUTAGE_GAP: Duration = Duration::from_secs(90);
 /// Deadline of the query for the other nodes' storages.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Transient failures, which do not count towards `max_restart`.
-const RETRYABLE_REASONS: [Reason; 11] = [
+const RETRYABLE_REASONS: [Reason; 13] = [
     Reason::NotQuorate,
     Reason::Synchronising,
     Reason::OutcomeUnknown,
+    // A compare-and-swap has lost against a change, a creation or a deletion.
     Reason::VersionMismatch,
+    Reason::AlreadyExists,
+    Reason::NotFound,
     Reason::HaNoLease,
     Reason::LeaseHeld,
     Reason::GuestRunning,
@@ -413,6 +416,9 @@ mod tests {
         assert_eq!(outcome(Reason::GuestLocked), Outcome::Retryable("no".to_owned()));
         assert_eq!(outcome(Reason::ImageLocked), Outcome::Retryable("no".to_owned()));
         assert_eq!(outcome(Reason::StorageUnusable), Outcome::Retryable("no".to_owned()));
+        for lost in [Reason::VersionMismatch, Reason::AlreadyExists, Reason::NotFound] {
+            assert_eq!(outcome(lost), Outcome::Retryable("no".to_owned()));
+        }
         assert_eq!(outcome(Reason::QemuFailed), Outcome::Failed("no".to_owned()));
     }
 

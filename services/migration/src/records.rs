@@ -6,7 +6,6 @@ use quorate_proto::config::v1::{
     EntryKind,
     transact_operation::{Operation, Rename},
 };
-use tonic::Code;
 
 use crate::error::{Error, Result};
 
@@ -32,9 +31,7 @@ impl StoredRecord {
     pub(crate) async fn create(store: &ConfigStore, record: Record) -> Result<Self> {
         match store.create(&Record::path(record.vmid), record.encode()).await {
             Ok(version) => Ok(Self { record, version: Some(version) }),
-            Err(error) if matches!(error.status().code(), Code::Aborted | Code::AlreadyExists) => {
-                Err(Error::AlreadyRunning(record.vmid))
-            }
+            Err(error) if error.is_conflict() => Err(Error::AlreadyRunning(record.vmid)),
             Err(error) => Err(error.into()),
         }
     }
@@ -48,8 +45,8 @@ impl StoredRecord {
                     self.version = Some(version);
                     return Ok(());
                 }
-                // An earlier write was applied, but its response was lost.
-                Err(error) if error.is_version_mismatch() => {}
+                // An earlier write was applied, but its response was lost, or the record was deleted.
+                Err(error) if error.is_conflict() => {}
                 Err(error) => return Err(error.into()),
             }
         }
@@ -175,6 +172,7 @@ mod tests {
         assert!(matches!(StoredRecord::create(&store, next.clone()).await, Err(Error::AlreadyRunning(100))));
 
         first.archive(&store).await.unwrap();
+        assert!(matches!(first.clone().write(&store).await, Err(Error::RecordDeleted)));
         StoredRecord::create(&store, next.clone()).await.unwrap();
 
         assert!(is_committed(&store, 100, "m1").await.unwrap());

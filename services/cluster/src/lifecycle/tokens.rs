@@ -199,7 +199,7 @@ fn check_revoker(caller: &Caller, id: TokenId) -> Result<()> {
 pub async fn consume(store: &ConfigStore, what: &str, presented: &PresentedToken) -> Result<()> {
     match store.delete(&presented.id.path(), Some(presented.version)).await {
         Ok(true) => Ok(()),
-        Err(error) if !error.is_version_mismatch() => Err(error).context(what),
+        Err(error) if !error.is_conflict() => Err(error).context(what),
         Ok(false) | Err(_) => Err(already_used(presented.id).context(what)),
     }
 }

@@ -165,7 +165,7 @@ impl Host {
                 return Ok(());
             }
             match self.store.put(path, merged, version).await {
-                Err(error) if matches!(error.code(), Code::Aborted | Code::AlreadyExists) => {}
+                Err(error) if error.is_conflict() => {}
                 result => return result,
             }
         }

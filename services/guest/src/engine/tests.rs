@@ -158,6 +158,21 @@ async fn a_lost_vmid_is_reported_even_if_the_winners_record_is_gone() {
 }
 
 #[tokio::test]
+async fn a_configuration_that_has_moved_since_it_was_read_is_a_concurrent_change() {
+    let configd = FakeStore::default();
+    let (_root, guests) = guests("hp1", &configd);
+    configd.put(HERE, "memory: 16\n");
+    let (set, loaded) = (guests.volumes.journal.begin(vmid()), guests.load_config(vmid()).await.unwrap());
+    let config = VmConfig::parse(b"memory: 32\n").unwrap();
+    configd.rename(HERE, THERE);
+
+    let committed = commit(&guests, &set, &loaded, &config, &[]).await;
+    assert!(matches!(committed, Err(Error::DigestMismatch(100))), "{committed:?}");
+    let saved = guests.save_config(vmid(), &loaded, config.to_string()).await;
+    assert!(matches!(saved, Err(Error::DigestMismatch(100))), "{saved:?}");
+}
+
+#[tokio::test]
 async fn a_record_that_a_merge_revives_deletes_no_committed_volume() {
     let (configd, other_side) = (FakeStore::default(), FakeStore::default());
     let (_root, guests) = guests("hp1", &configd);

@@ -6,9 +6,8 @@ use std::collections::BTreeSet;
 
 use engine_core::{PartialFile, Record, SNAPSHOT_STATE, Snapshot};
 use quorate_client::Transaction;
-use quorate_daemon::status::has_reason;
 use quorate_formats::guest::{VmConfig, VolumeId, references};
-use quorate_types::{GuestKind, Reason, Vmid};
+use quorate_types::{GuestKind, Vmid};
 use tonic::Code;
 
 use super::Operation;
@@ -151,7 +150,7 @@ pub(crate) async fn transact(
 }
 
 /// Reads the latest configuration of a local guest of this kind.
-pub(super) async fn load(guests: &Guests, vmid: Vmid, kind: GuestKind) -> Result<LoadedConfig, Error> {
+pub(crate) async fn load(guests: &Guests, vmid: Vmid, kind: GuestKind) -> Result<LoadedConfig, Error> {
     match kind {
         GuestKind::Vm => guests.load_latest_vm_config(vmid).await,
         GuestKind::Container => guests.load_container_config(vmid).await,
@@ -183,7 +182,7 @@ pub(super) async fn write(
     transaction.append(others);
     transaction.append(preconditions);
     transact(guests, operation, next, transaction, permissions).await.map_err(|error| match error {
-        Error::ConfigStore(status) if has_reason(&status, Reason::VersionMismatch) => {
+        Error::ConfigStore(status) if quorate_client::Error::from((*status).clone()).is_conflict() => {
             Error::DigestMismatch(vmid.get())
         }
         error => error,

@@ -249,7 +249,7 @@ pub(crate) fn is_stray(guests: &Guests, vmid: Vmid) -> bool {
 
 async fn commit_offline(guests: &Guests, vmid: Vmid, transaction: Transaction) -> Result<(), Error> {
     match guests.store.transact(transaction).await {
-        Err(error) if error.is_version_mismatch() => Err(Error::DigestMismatch(vmid.get())),
+        Err(error) if error.is_conflict() => Err(Error::DigestMismatch(vmid.get())),
         result => Ok(result.map(drop)?),
     }
 }

@@ -64,7 +64,7 @@ impl Guests {
         let detached = cloud_init::detached_volumes(vmid, &loaded.text, text.as_bytes());
         let path = self.config_path(loaded.kind, vmid);
         self.store.compare_and_swap(&path, text, loaded.version).await.map_err(|error| {
-            if error.is_version_mismatch() { Error::DigestMismatch(vmid.get()) } else { error.into() }
+            if error.is_conflict() { Error::DigestMismatch(vmid.get()) } else { error.into() }
         })?;
         self.notify_changed(vmid);
         self.volumes.discard(&detached).await;

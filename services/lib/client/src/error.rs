@@ -47,13 +47,9 @@ impl Error {
         self.kind
     }
 
-    /// Whether a compare-and-swap lost against a concurrent write.
-    #[must_use]
-    pub fn is_version_mismatch(&self) -> bool {
-        self.kind == ErrorKind::VersionMismatch
-    }
-
     /// Whether a write was rejected because the store differs from what the caller had read. Read again and retry.
+    ///
+    /// A compare-and-swap that loses against a creation or a deletion does not get [`ErrorKind::VersionMismatch`].
     #[must_use]
     pub fn is_conflict(&self) -> bool {
         use ErrorKind::{AlreadyExists, IsADirectory, NotEmpty, NotFound, VersionMismatch};

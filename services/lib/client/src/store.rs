@@ -173,7 +173,7 @@ impl ConfigStore {
         Ok(version_of(self.required(response)?.entry))
     }
 
-    /// Creates a file and returns its version. Fails with [`ErrorKind::VersionMismatch`] if it exists.
+    /// Creates a file and returns its version. Fails with [`ErrorKind::AlreadyExists`] if it exists.
     pub async fn create(&self, path: &str, content: impl Into<Bytes>) -> Result<u64, Error> {
         self.put(path, content, Some(0)).await
     }

@@ -70,16 +70,36 @@ async fn listings_read_every_page() {
 async fn conditional_writes_need_the_current_version() {
     let (_dir, _fake, store) = setup();
     let first = store.create("d/f", "one").await.unwrap();
-    assert!(store.create("d/f", "again").await.unwrap_err().is_version_mismatch());
+    assert_eq!(store.create("d/f", "again").await.unwrap_err().kind(), ErrorKind::AlreadyExists);
     let second = store.compare_and_swap("d/f", "two", first).await.unwrap();
-    assert!(store.compare_and_swap("d/f", "stale", first).await.unwrap_err().is_version_mismatch());
-    assert!(store.delete("d/f", Some(first)).await.unwrap_err().is_version_mismatch());
+    let stale = store.compare_and_swap("d/f", "stale", first).await.unwrap_err();
+    assert_eq!(stale.kind(), ErrorKind::VersionMismatch);
+    assert_eq!(store.delete("d/f", Some(first)).await.unwrap_err().kind(), ErrorKind::VersionMismatch);
 
     let file = store.get_linearizable("d/f").await.unwrap().unwrap();
     assert_eq!((file.text().as_str(), file.version), ("two", second));
     assert!(store.delete("d/f", Some(second)).await.unwrap());
     assert!(!store.delete("d/f", None).await.unwrap());
     assert_eq!(store.get("d/f").await.unwrap(), None);
+    assert_eq!(store.compare_and_swap("d/f", "late", second).await.unwrap_err().kind(), ErrorKind::NotFound);
+}
+
+#[tokio::test]
+async fn a_check_reports_a_creation_a_change_and_a_deletion_as_conflicts() {
+    let (_dir, fake, store) = setup();
+    fake.put("other", "");
+    fake.put("f", "");
+    let old = fake.version() - 1;
+    for (path, version, expected) in [
+        ("f", 0, ErrorKind::AlreadyExists),
+        ("f", old, ErrorKind::VersionMismatch),
+        ("missing", old, ErrorKind::NotFound),
+    ] {
+        let mut transaction = Transaction::default();
+        transaction.check(path, version);
+        let error = store.transact(transaction).await.unwrap_err();
+        assert_eq!((error.kind(), error.is_conflict()), (expected, true));
+    }
 }
 
 #[tokio::test]

@@ -161,7 +161,7 @@ async fn a_write_during_the_interruption_is_kept_and_the_limits_are_rolled_back(
     fixture.commit_batch(true).await;
     fixture.fake.put("d/240", "newer");
     let error = fixture.resume(false).wait::<RestoreResult>(ID).await.unwrap_err();
-    assert!(error.is(Reason::VersionMismatch), "{error:?}");
+    assert!(error.is(Reason::AlreadyExists), "{error:?}");
     assert_eq!((fixture.restored(), fixture.fake.text("d/240").unwrap()), (199, "newer".to_owned()));
     assert_eq!(fixture.fake.text(LIMITS_CFG).unwrap(), OLD_LIMITS);
 }

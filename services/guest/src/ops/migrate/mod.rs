@@ -51,7 +51,8 @@ fn mismatch(vmid: Vmid, reason: impl Into<String>) -> Error {
 }
 
 fn conflict_error(vmid: Vmid, error: quorate_client::Error) -> Error {
-    if error.is_version_mismatch() {
+    // migrationd repeats a commit after a mismatch, which would never get past an entry in the target's place.
+    if error.is_conflict() && error.kind() != quorate_client::ErrorKind::AlreadyExists {
         mismatch(vmid, "its configuration was modified concurrently")
     } else {
         error.into()

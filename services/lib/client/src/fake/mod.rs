@@ -1,8 +1,8 @@
 //! An in-memory configd behind a real socket, for tests.
 //!
 //! It has directories, versions, transactions, paging and watches, and rejects operations with configd's reasons. It has
-//! no history, locks, limits, symbolic links or access control. The module is not behind a cargo feature, which would
-//! compile every dependent crate twice; the linker drops it from the programs.
+//! no history, locks, limits, symbolic links, access control or uniqueness of VMIDs. The module is not behind a cargo
+//! feature, which would compile every dependent crate twice; the linker drops it from the programs.
 
 mod service;
 mod state;

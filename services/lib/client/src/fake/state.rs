@@ -86,8 +86,8 @@ impl State {
         let change = match operation {
             Operation::Put(put) => {
                 self.require_directory(parent(&put.path))?;
-                self.reject_directory(&put.path)?;
                 self.require_version(&put.path, put.expected_version)?;
+                self.reject_directory(&put.path)?;
                 self.insert(&put.path, Some(put.content))
             }
             Operation::Mkdir(mkdir) => {
@@ -124,11 +124,14 @@ impl State {
     }
 
     fn require_version(&self, path: &str, expected: Option<u64>) -> Result<(), Status> {
-        let actual = self.inodes.get(path).map_or(0, |inode| inode.version);
-        if expected.is_some_and(|expected| expected != actual) {
-            return Err(rejected(Code::Aborted, Reason::VersionMismatch, path, "was modified concurrently"));
+        match expected {
+            None => Ok(()),
+            Some(0) => self.require_absent(path),
+            Some(version) if self.inode(path)?.version == version => Ok(()),
+            Some(_) => {
+                Err(rejected(Code::Aborted, Reason::VersionMismatch, path, "was modified concurrently"))
+            }
         }
-        Ok(())
     }
 
     fn require_absent(&self, path: &str) -> Result<(), Status> {

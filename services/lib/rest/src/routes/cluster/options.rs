@@ -100,8 +100,11 @@ async fn set(c: Context) -> Result<Value> {
             ..Default::default()
         };
         match ConfigServiceClient::new(c.local()).put(request).await.map_err(Error::from) {
-            Err(error) if matches!(error.reason(), Some(Reason::VersionMismatch | Reason::AlreadyExists)) => {
-            }
+            Err(error)
+                if matches!(
+                    error.reason(),
+                    Some(Reason::VersionMismatch | Reason::AlreadyExists | Reason::NotFound)
+                ) => {}
             written => return written.map(|_| Value::Null),
         }
     }
