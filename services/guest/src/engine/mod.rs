@@ -30,7 +30,10 @@ pub(crate) use guestd_volumes::Operation;
 pub(crate) use self::{
     reservation::Reservation,
     round::{GuestLock, Report},
-    writes::{Permissions, commit, commit_before_start, lock, lock_to_read, mark_snapshot, transact, unlock},
+    writes::{
+        Permissions, commit, commit_before_start, commit_found, load, lock, lock_to_read, mark_snapshot,
+        transact, unlock,
+    },
 };
 
 /// The config lock of a guest that gets new volumes.

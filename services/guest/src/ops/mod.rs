@@ -26,3 +26,11 @@ pub(crate) mod recover;
 pub(crate) mod restore;
 mod setup;
 pub(crate) mod snapshot;
+
+use quorate_proto::guest::v1::GuestType;
+use quorate_types::GuestKind;
+
+/// The kind of guest that a request means. One without a type means a VM.
+pub(crate) fn kind_of(wanted: GuestType) -> GuestKind {
+    if wanted == GuestType::Container { GuestKind::Container } else { GuestKind::Vm }
+}

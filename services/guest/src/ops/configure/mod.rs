@@ -22,7 +22,7 @@ use crate::{
     error::Error,
     ops::disk::{
         import::{begin_imports, import_entries},
-        resize::{self, container::resize_container},
+        resize::resize,
         templates::make_template,
         unlink,
     },
@@ -83,14 +83,7 @@ pub(crate) async fn resize_disk(
     vmid: Vmid,
     request: api::ResizeDiskRequest,
 ) -> Result<api::ResizeDiskResponse, Error> {
-    if request.r#type() == api::GuestType::Container {
-        return Ok(api::ResizeDiskResponse {
-            virtual_bytes: resize_container(guests, vmid, &request).await?,
-        });
-    }
-    let api::ResizeDiskRequest { disk, size, digest, skip_lock, .. } = request;
-    let virtual_bytes = resize::vm::resize(guests, vmid, &disk, &size, &digest, skip_lock).await?;
-    Ok(api::ResizeDiskResponse { virtual_bytes })
+    Ok(api::ResizeDiskResponse { virtual_bytes: resize(guests, vmid, &request).await? })
 }
 
 /// Turns a guest into a template.

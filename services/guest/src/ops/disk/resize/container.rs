@@ -1,8 +1,9 @@
-//! `pct resize`: grows a volume and the ext4 file system in it.
+//! Growing the ext4 file system in a container's image. A subvolume only gets a higher quota.
 
 use std::{
     ffi::OsStr,
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 use guestd_container::{
@@ -10,86 +11,68 @@ use guestd_container::{
     stage::{self, Located},
     volumes::{run, volume_failed},
 };
-use quorate_formats::{
-    guest::container::{Mount, ROOTFS},
-    syntax::property::print_size,
+use quorate_formats::guest::{
+    VmConfig,
+    container::{Mount, ROOTFS},
 };
-use quorate_proto::guest::v1::ResizeDiskRequest;
 use quorate_types::Vmid;
 
+use super::invalid_disk;
 use crate::{
     error::Error,
-    ops::{
-        configure::change::digest,
-        disk::{self, check_not_template, grown_size, templates},
-    },
-    registry::{Guests, config::check_lock, supervisor::tool},
+    registry::{Guests, supervisor::tool},
 };
 
-/// Grows a volume, and returns its new size in bytes. If the file system cannot grow, repeating the call with `+0` retries that.
-pub(crate) async fn resize_container(
+/// The file system with this key.
+pub(super) fn find(vmid: Vmid, config: &VmConfig, key: &str) -> Result<Mount, Error> {
+    let line = config.get(key).filter(|_| Mount::is_key(key));
+    let missing =
+        || invalid_disk(format!("the container has no '{key}'; expected {ROOTFS} or a key such as mp0"));
+    Mount::parse(key, line.ok_or_else(missing)?).map_err(Error::setting(vmid))
+}
+
+/// Returns the container if it has the image mounted. Otherwise, checks that the image is unused and consistent.
+pub(super) async fn check_file_system(
     guests: &Guests,
     vmid: Vmid,
-    request: &ResizeDiskRequest,
-) -> Result<u64, Error> {
-    let _guest_lock = guests.lock_guest(vmid).await;
-    let mut loaded = guests.load_container_config(vmid).await?;
-    if !request.digest.is_empty() && request.digest != digest(&loaded.text) {
-        return Err(Error::DigestMismatch(vmid.get()));
+    mount: &Mount,
+    image: &Path,
+) -> Result<Option<Arc<Container>>, Error> {
+    if stage::is_subvolume(mount) {
+        return Ok(None);
     }
-    check_lock(vmid, &loaded.config, request.skip_lock)?;
-    check_not_template(vmid, &loaded.config)?;
-    let (key, invalid) = (request.disk.as_str(), |field, reason| Error::InvalidField { field, reason });
-    let line = loaded.config.get(key).filter(|_| Mount::is_key(key));
-    let missing =
-        || invalid("disk", format!("the container has no '{key}'; expected {ROOTFS} or a key such as mp0"));
-    let mount = Mount::parse(key, line.ok_or_else(missing)?).map_err(Error::setting(vmid))?;
-    let volume = mount.volume().filter(|_| !mount.is_read_only).cloned();
-    let volume = volume.ok_or_else(|| invalid("disk", format!("{key} is read-only or has no volume")))?;
-    templates::check_writable(guests, vmid, &volume).await?;
-    let image = guests.volumes.map_volume(&volume, None).await?;
-    let bytes = grown_size(image.virtual_bytes, &request.size).ok_or_else(|| {
-        let (size, present) = (&request.size, print_size(image.virtual_bytes));
-        invalid(
-            "size",
-            format!("invalid size '{size}': expected at least the current {present}, or an increment (+8G)"),
-        )
-    })?;
-    let mut container = guests.containers.get(vmid);
-    // A subvolume only gets a higher quota.
-    let is_image = !stage::is_subvolume(&mount);
-    if is_image
-        && container.as_ref().map(|running| running.key_of(&image.path)).transpose()?.flatten().is_none()
-    {
-        container = None;
-        stage::check_unused(
-            &guests.storages,
-            vmid,
-            &[Located { mount: mount.clone(), path: image.path.clone() }],
-        )
-        .await?;
-        let arguments = ["-f".as_ref(), "-p".as_ref(), image.path.as_os_str()];
-        tool::run(guests, vmid, "e2fsck", &arguments)
-            .await
-            .map_err(|reason| volume_failed(&mount, reason))?;
+    let container = guests.containers.get(vmid);
+    if container.as_ref().map(|running| running.key_of(image)).transpose()?.flatten().is_some() {
+        return Ok(container);
     }
-    let bytes = guests.volumes.grow_volume(&volume, bytes).await?;
-    disk::set_resized(&mut loaded.config, key, &mount.on(volume, bytes).to_string());
-    let text = loaded.config.to_string();
-    guests.save_config(vmid, &loaded, text).await?;
-    if !is_image {
-        return Ok(bytes);
+    let located = [Located { mount: mount.clone(), path: image.to_owned() }];
+    stage::check_unused(&guests.storages, vmid, &located).await?;
+    let arguments = ["-f".as_ref(), "-p".as_ref(), image.as_os_str()];
+    tool::run(guests, vmid, "e2fsck", &arguments).await.map_err(|reason| volume_failed(mount, reason))?;
+    Ok(None)
+}
+
+/// Grows the file system to the size of its image. `mounted_by` is the result of [`check_file_system`].
+pub(super) async fn grow_file_system(
+    guests: &Guests,
+    vmid: Vmid,
+    mount: &Mount,
+    image: &Path,
+    mounted_by: Option<&Container>,
+) -> Result<(), Error> {
+    if stage::is_subvolume(mount) {
+        return Ok(());
     }
-    let device = loop_device::device_of(&guests.storages, &image.path).await?;
-    let grown = match container.as_deref() {
-        Some(container) => grow_mounted(&image.path, device, container).await,
-        None => tool::run(guests, vmid, "resize2fs", &[image.path.as_os_str()]).await,
+    let device = loop_device::device_of(&guests.storages, image).await?;
+    let grown = match mounted_by {
+        Some(container) => grow_mounted(image, device, container).await,
+        None => tool::run(guests, vmid, "resize2fs", &[image.as_os_str()]).await,
     };
     grown.map_err(|why| {
-        let remedy = format!("to retry, stop the container and run 'pct resize {vmid} {key} +0'");
-        volume_failed(&mount, format!("the volume has grown, but not its file system: {why}; {remedy}"))
+        let remedy = format!("to retry, stop the container and run 'pct resize {vmid} {} +0'", mount.key);
+        volume_failed(mount, format!("the volume has grown, but not its file system: {why}; {remedy}"))
     })?;
-    Ok(bytes)
+    Ok(())
 }
 
 /// `container` has the image mounted, from `device`. The kernel journals the change, so it may be interrupted.
@@ -108,8 +91,13 @@ async fn grow_mounted(image: &Path, device: Option<PathBuf>, container: &Contain
 mod tests {
     use std::process::Command;
 
+    use quorate_proto::guest::v1::{GuestType, ResizeDiskRequest};
+
     use super::*;
-    use crate::testing::{FakeStore, guests};
+    use crate::{
+        ops::disk::resize::resize,
+        testing::{FakeStore, guests},
+    };
 
     #[tokio::test]
     async fn a_pending_change_survives_a_resize_and_gets_the_new_size() {
@@ -127,8 +115,13 @@ mod tests {
         };
         configd.put(path, config("4M"));
 
-        let request = ResizeDiskRequest { disk: "mp0".into(), size: "8M".into(), ..Default::default() };
-        assert_eq!(resize_container(&guests, vmid, &request).await.unwrap(), 8 << 20);
+        let request = ResizeDiskRequest {
+            disk: "mp0".into(),
+            size: "8M".into(),
+            r#type: GuestType::Container.into(),
+            ..Default::default()
+        };
+        assert_eq!(resize(&guests, vmid, &request).await.unwrap(), 8 << 20);
         assert_eq!(configd.text(path).unwrap(), config("8M"));
     }
 }
