@@ -19,8 +19,7 @@ use crate::{
         disk::live_copy,
         snapshot::{
             self,
-            container::roll_back_container,
-            vm::{cold_start_warning, erase_snapshot, roll_back},
+            vm::{cold_start_warning, erase_snapshot},
         },
     },
     registry::{Guests, LoadedConfig, parse_config},
@@ -193,10 +192,8 @@ impl Round<'_> {
             }
             Action::DeleteVolumes(volumes) => then.volumes = self.delete_volumes(volumes).await?,
             Action::RollBack { name, start } => {
-                match self.take_config().kind {
-                    GuestKind::Vm => roll_back(guests, operation, &name, start).await?,
-                    GuestKind::Container => roll_back_container(guests, operation, &name, start).await?,
-                }
+                let kind = self.take_config().kind;
+                snapshot::roll_back_holding_lock(guests, operation, kind, &name, start).await?;
                 let message =
                     format!("guest {}: the interrupted rollback to '{name}' was completed", then.vmid);
                 guests.cluster_log(Priority::Notice, message).await;

@@ -273,7 +273,7 @@ impl GuestService for Service {
             given => given,
         };
         let (snapshots, current_parent) =
-            snapshot::vm::snapshots(&self.guests, self.guest(request.vmid, wanted).await?).await?;
+            snapshot::sections::snapshots(&self.guests, self.guest(request.vmid, wanted).await?).await?;
         Ok(Response::new(api::ListSnapshotsResponse { snapshots, current_parent }))
     }
 

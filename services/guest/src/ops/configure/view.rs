@@ -15,7 +15,7 @@ use super::change::{apply_pending, digest};
 use crate::{
     checks::access::Access,
     error::Error,
-    ops::{cloud_init::mask_password, snapshot::vm::find_snapshot},
+    ops::{cloud_init::mask_password, snapshot::sections::find_snapshot},
     registry::{Guests, LoadedConfig},
 };
 

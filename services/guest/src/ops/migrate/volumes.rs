@@ -12,7 +12,7 @@ use quorate_types::Vmid;
 
 use crate::{
     error::{Error, VolumeError},
-    ops::snapshot::vm::native::native_snapshots,
+    ops::snapshot::native::native_snapshots,
     registry::Guests,
 };
 

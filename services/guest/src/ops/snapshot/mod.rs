@@ -1,18 +1,58 @@
-//! The snapshots of a guest.
+//! Taking, deleting and rolling back to the snapshots of a guest. Each runs in [`engine::run_locked`].
+//!
+//! | path | holds |
+//! |---|---|
+//! | `sections.rs` | snapshots in the configuration |
+//! | `native.rs` | the snapshots that a storage takes |
+//! | `vm/`, `container/` | how disks, memory and file systems are saved and reverted |
 
 pub(crate) mod container;
+pub(crate) mod native;
+pub(crate) mod sections;
 pub(crate) mod vm;
 
 use std::sync::Arc;
 
-use quorate_proto::guest::v1 as api;
-use quorate_types::Vmid;
-
-use self::{
-    container::{delete_container_snapshot, roll_back_container, snapshot_container},
-    vm::delete_snapshot,
+use engine_core::Snapshot;
+use quorate_daemon::clock::now;
+use quorate_formats::guest::{
+    VmConfig, VolumeId,
+    config::ROLLBACK_LOCK,
+    references::{self, Disk},
 };
-use crate::{engine, error::Error, registry::Guests};
+use quorate_proto::guest::v1 as api;
+use quorate_types::{GuestKind, Vmid};
+
+use self::sections::{check_name, find_snapshot};
+use crate::{
+    engine::{self, Operation},
+    error::Error,
+    ops::{
+        backup::stop_mode::record_restart,
+        disk::check_not_template,
+        kind_of,
+        power::{
+            life_cycle::{self, StartOptions},
+            through_ha,
+        },
+    },
+    registry::{Guests, LoadedConfig, config::check_lock},
+};
+
+/// A validated rollback that has not changed the guest yet.
+struct Rollback {
+    /// The configuration that it leads to.
+    next: VmConfig,
+    reverted: Reverted,
+    /// The volumes for which `next` has new ones, and which the commit releases.
+    replaced: Vec<VolumeId>,
+}
+
+/// What a rollback changes in place.
+enum Reverted {
+    Vm(Vec<Disk>),
+    Container(Vec<VolumeId>),
+}
 
 /// Takes a snapshot.
 pub(crate) async fn create(
@@ -20,21 +60,45 @@ pub(crate) async fn create(
     vmid: Vmid,
     request: api::CreateSnapshotRequest,
 ) -> Result<api::CreateSnapshotResponse, Error> {
-    let (operation, name) = (&guests.volumes.journal.begin(vmid), &request.name);
-    let work = async {
-        match request.r#type() {
-            api::GuestType::Container if request.with_memory => {
-                let reason = "the memory of a container cannot be saved".to_owned();
-                Err(Error::InvalidField { field: "with_memory", reason })
-            }
-            api::GuestType::Container => {
-                snapshot_container(guests, operation, name, &request.description).await
-            }
-            _ => vm::snapshot(guests, operation, name, &request.description, request.with_memory).await,
-        }
-    };
-    engine::run_locked(guests, operation, work).await?;
+    let operation = &guests.volumes.journal.begin(vmid);
+    engine::run_locked(guests, operation, create_holding_lock(guests, operation, &request)).await?;
     Ok(api::CreateSnapshotResponse {})
+}
+
+async fn create_holding_lock(
+    guests: &Guests,
+    operation: &Operation,
+    request: &api::CreateSnapshotRequest,
+) -> Result<(), Error> {
+    let (vmid, kind, name) = (operation.vmid(), kind_of(request.r#type()), request.name.as_str());
+    if kind == GuestKind::Container && request.with_memory {
+        let reason = "the memory of a container cannot be saved".to_owned();
+        return Err(Error::InvalidField { field: "with_memory", reason });
+    }
+    check_name(name)?;
+    let mut loaded = engine::load(guests, vmid, kind).await?;
+    check_lock(vmid, &loaded.config, false)?;
+    if loaded.config.snapshot(name).is_some() {
+        return Err(Error::SnapshotExists { vmid: vmid.get(), name: name.to_owned() });
+    }
+    check_not_template(vmid, &loaded.config)?;
+    let mut snapshot = match kind {
+        GuestKind::Vm => loaded.config.without_sections(),
+        GuestKind::Container => container::section(&loaded.config),
+    };
+    snapshot.set("description", &request.description);
+    snapshot.set("snaptime", &now().to_string());
+    match kind {
+        GuestKind::Vm => {
+            vm::take(guests, operation, &mut loaded, (name, &mut snapshot), request.with_memory).await?;
+        }
+        GuestKind::Container => {
+            container::take(guests, operation, &mut loaded, (name, &mut snapshot)).await?
+        }
+    }
+    loaded.config.set_snapshot(name, &snapshot);
+    loaded.config.set("parent", name);
+    engine::commit(guests, operation, &loaded, &loaded.config, &[]).await
 }
 
 /// Deletes a snapshot.
@@ -43,17 +107,38 @@ pub(crate) async fn delete(
     vmid: Vmid,
     request: api::DeleteSnapshotRequest,
 ) -> Result<api::DeleteSnapshotResponse, Error> {
-    let (operation, name) = (&guests.volumes.journal.begin(vmid), &request.name);
-    let work = async {
-        match request.r#type() {
-            api::GuestType::Container => {
-                delete_container_snapshot(guests, operation, name, request.force).await
-            }
-            _ => delete_snapshot(guests, operation, name, request.force).await,
-        }
-    };
-    let ((), report) = engine::run_locked(guests, operation, work).await?;
+    let operation = &guests.volumes.journal.begin(vmid);
+    let ((), report) =
+        engine::run_locked(guests, operation, commit_deletion(guests, operation, &request)).await?;
     report.error.map_or(Ok(api::DeleteSnapshotResponse {}), Err)
+}
+
+/// Commits the deletion of a snapshot and of the volumes that only it needs, which the engine then performs.
+async fn commit_deletion(
+    guests: &Guests,
+    operation: &Operation,
+    request: &api::DeleteSnapshotRequest,
+) -> Result<(), Error> {
+    let (vmid, name, force) = (operation.vmid(), request.name.as_str(), request.force);
+    let mut loaded = engine::load(guests, vmid, kind_of(request.r#type())).await?;
+    check_lock(vmid, &loaded.config, false)?;
+    let mut snapshot = find_snapshot(vmid, &loaded.config, name)?;
+    let mut copies = match loaded.kind {
+        GuestKind::Vm => vm::plan_deletion(guests, vmid, &loaded.config, (name, &snapshot), force).await?,
+        GuestKind::Container => container::plan_deletion(guests, vmid, &snapshot, force).await?,
+    };
+    if !force {
+        native::delete_native_snapshots(guests, vmid, name, &snapshot, true).await?;
+    }
+    let mut rest = loaded.config.clone();
+    rest.remove_snapshot(name);
+    let needed = references::all(&rest);
+    copies.retain(|copy| copy.owner() == Some(vmid) && needed.iter().all(|one| one.volume() != Some(copy)));
+    // Makes room for the mark, so that a full config store does not prevent the deletion.
+    snapshot.remove("snaptime");
+    let (owned, next) =
+        (Snapshot { name: name.to_owned(), force }, operation.record().committed(&rest, &copies));
+    engine::mark_snapshot(guests, operation, &mut loaded, (owned, snapshot, "delete"), next).await
 }
 
 /// Rolls a guest back to a snapshot.
@@ -62,13 +147,103 @@ pub(crate) async fn roll_back(
     vmid: Vmid,
     request: api::RollbackSnapshotRequest,
 ) -> Result<api::RollbackSnapshotResponse, Error> {
-    let (operation, name) = (&guests.volumes.journal.begin(vmid), &request.name);
-    let work = async {
-        match request.r#type() {
-            api::GuestType::Container => roll_back_container(guests, operation, name, request.start).await,
-            _ => vm::roll_back(guests, operation, name, request.start).await,
-        }
-    };
+    let (operation, kind) = (&guests.volumes.journal.begin(vmid), kind_of(request.r#type()));
+    let work = roll_back_holding_lock(guests, operation, kind, &request.name, request.start);
     engine::run_locked(guests, operation, work).await?;
     Ok(api::RollbackSnapshotResponse { status: Some(guests.status(vmid).await?) })
+}
+
+/// Like [`roll_back`], for a caller that holds the guest lock. It also completes an interrupted rollback.
+pub(crate) async fn roll_back_holding_lock(
+    guests: &Arc<Guests>,
+    operation: &Operation,
+    kind: GuestKind,
+    name: &str,
+    start: bool,
+) -> Result<(), Error> {
+    let vmid = operation.vmid();
+    let mut loaded = engine::load(guests, vmid, kind).await?;
+    check_lock(vmid, &loaded.config, loaded.config.lock() == Some(ROLLBACK_LOCK))?;
+    let snapshot = find_snapshot(vmid, &loaded.config, name)?;
+    check_not_template(vmid, &loaded.config)?;
+    native::check_complete(name, &snapshot)?;
+    let has_memory = kind == GuestKind::Vm && vm::has_memory(&snapshot);
+    let (named, starts) = ((name, &snapshot), start || has_memory);
+    let for_ha = starts && through_ha::check_start_after_rollback(guests, vmid).await?;
+    let options = StartOptions { for_ha, is_restart: guests.is_running(vmid), ..StartOptions::default() };
+    let Rollback { mut next, reverted, replaced } = match kind {
+        GuestKind::Vm => vm::plan_rollback(guests, vmid, &loaded.config, named, starts).await?,
+        GuestKind::Container => {
+            container::plan_rollback(guests, operation, &loaded.config, named, starts).await?
+        }
+    };
+    // A container that only switches to new volumes can still be left as it was.
+    if !matches!(&reverted, Reverted::Container(volumes) if volumes.is_empty()) {
+        lock_for_rollback(guests, operation, &mut loaded, name, start).await?;
+    }
+    match &reverted {
+        Reverted::Vm(disks) => vm::revert(guests, vmid, named, disks).await?,
+        Reverted::Container(volumes) => container::revert(guests, operation, name, volumes).await?,
+    }
+    if has_memory {
+        next.set("lock", ROLLBACK_LOCK);
+        engine::commit(guests, operation, &loaded, &next, &replaced).await?;
+    } else {
+        // HA starts its guests itself if the operation does not.
+        engine::commit_before_start(guests, operation, &loaded, &next, &replaced, start && !for_ha).await?;
+    }
+    match kind {
+        GuestKind::Vm => vm::log_lost_memory(guests, vmid, named).await,
+        GuestKind::Container => container::log_detached(guests, vmid, name, &loaded.config, &next).await,
+    }
+    match reverted {
+        Reverted::Vm(disks) if has_memory => vm::resume(guests, operation, named, disks, options).await,
+        _ if start => {
+            record_restart(guests, vmid, life_cycle::start_holding_lock(guests, vmid, options).await)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Keeps a guest from starting until the configuration of a snapshot replaces its own. From here on, the rollback is completed.
+async fn lock_for_rollback(
+    guests: &Guests,
+    operation: &Operation,
+    loaded: &mut LoadedConfig,
+    name: &str,
+    start: bool,
+) -> Result<(), Error> {
+    match start {
+        true => guests.tasks.request_restart(operation.vmid())?,
+        false => guests.tasks.forget_restart(operation.vmid()),
+    }
+    engine::lock(guests, operation, loaded, ROLLBACK_LOCK, |record| record.rollback = Some(name.to_owned()))
+        .await
+        .inspect_err(|_| operation.withdraw_rollback())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{FakeStore, guests};
+
+    #[tokio::test]
+    async fn a_container_is_not_rolled_back_for_a_start_that_its_settings_prevent() {
+        let (configd, path) = (FakeStore::default(), "nodes/hp1/lxc/100.conf");
+        let (_root, guests) = guests("hp1", &configd);
+        let text = "rootfs: local:100/vm-100-disk-0.raw\n\n[s]\nentrypoint: /bin/sh\nrootfs: local:100/vm-100-disk-1.raw\n";
+        configd.put(path, text);
+        let request = api::RollbackSnapshotRequest {
+            name: "s".into(),
+            start: true,
+            r#type: api::GuestType::Container.into(),
+            ..Default::default()
+        };
+
+        let error = roll_back(&guests, Vmid::try_from(100).unwrap(), request).await.unwrap_err();
+
+        let status = tonic::Status::from(error);
+        assert!(status.message().contains("remove or change each such setting"), "{}", status.message());
+        assert_eq!(configd.text(path).unwrap(), text);
+    }
 }

@@ -7,8 +7,6 @@
 
 pub(crate) mod native;
 
-use std::sync::Arc;
-
 use engine_core::{Record, Restart};
 use guest_core::container::copy::portable;
 use guestd_container::{loop_device, stage};
@@ -20,29 +18,21 @@ use quorate_formats::guest::{
     references::{self, Reference},
     volume::Format,
 };
-use quorate_types::Vmid;
+use quorate_types::{GuestKind, Vmid};
 
 use self::native::with_native_snapshots;
-use super::vm::{
-    self, check_name, find_snapshot,
-    native::{check_complete, check_native_rollback, check_rollback_lock},
-    rolled_back,
+use super::{
+    Reverted, Rollback,
+    native::{check_native_rollback, prepare_snapshot},
+    sections::rolled_back,
 };
 use crate::{
-    engine::{self, Operation},
+    checks::settings,
+    engine::Operation,
     error::{Error, VolumeError},
     ha,
-    ops::{
-        backup::stop_mode::record_restart,
-        configure::container::allocate_for,
-        disk::check_not_template,
-        power::{
-            container::check_container_start,
-            life_cycle::{self, StartOptions},
-            through_ha,
-        },
-    },
-    registry::{Guests, config::check_lock},
+    ops::{configure::container::allocate_for, power::container::check_container_start},
+    registry::{Guests, LoadedConfig},
 };
 
 /// How long an interrupted rollback waits for a container that it may have killed, in seconds.
@@ -67,52 +57,41 @@ pub(crate) fn unsupported(mount: &Mount, reason: &str) -> Error {
     VolumeError::VolumeUnsupported { key: mount.key.clone(), volume, reason: reason.to_owned() }.into()
 }
 
-/// Takes a snapshot.
-pub(crate) async fn snapshot_container(
-    guests: &Guests,
-    operation: &Operation,
-    name: &str,
-    description: &str,
-) -> Result<(), Error> {
-    check_name(name)?;
-    let vmid = operation.vmid();
-    let mut loaded = guests.load_container_config(vmid).await?;
-    check_lock(vmid, &loaded.config, false)?;
-    if loaded.config.snapshot(name).is_some() {
-        return Err(Error::SnapshotExists { vmid: vmid.get(), name: name.to_owned() });
-    }
-    check_not_template(vmid, &loaded.config)?;
-    let mut snapshot = portable(&loaded.config);
-    snapshot.set("description", description);
-    snapshot.set("snaptime", &now().to_string());
-    if let Some(parent) = loaded.config.get("parent") {
+/// The settings that a new snapshot's section gets.
+pub(super) fn section(config: &VmConfig) -> VmConfig {
+    let mut snapshot = portable(config);
+    if let Some(parent) = config.get("parent") {
         snapshot.set("parent", parent);
     }
-    let native = with_native_snapshots(guests, covered(vmid, &snapshot)?).await?;
-    let volumes: Vec<VolumeId> = native.iter().filter_map(Mount::volume).cloned().collect();
-    if !volumes.is_empty() {
-        vm::native::prepare_snapshot(guests, operation, &mut loaded, (name, &snapshot), &volumes).await?;
-    }
-    native::snapshot_mounts(guests, vmid, &native, name).await?;
-    duplicate_volumes(guests, operation, &mut snapshot, &volumes).await?;
-    loaded.config.set_snapshot(name, &snapshot);
-    loaded.config.set("parent", name);
-    engine::commit(guests, operation, &loaded, &loaded.config, &[]).await
+    snapshot
 }
 
-/// Deletes a snapshot and its volumes.
-pub(crate) async fn delete_container_snapshot(
+/// Snapshots or copies the volumes, and names the copies in the section `snapshot`.
+pub(super) async fn take(
     guests: &Guests,
     operation: &Operation,
-    name: &str,
-    force: bool,
+    loaded: &mut LoadedConfig,
+    (name, snapshot): (&str, &mut VmConfig),
 ) -> Result<(), Error> {
     let vmid = operation.vmid();
-    let loaded = guests.load_container_config(vmid).await?;
-    check_lock(vmid, &loaded.config, false)?;
-    let snapshot = find_snapshot(vmid, &loaded.config, name)?;
+    let native = with_native_snapshots(guests, covered(vmid, snapshot)?).await?;
+    let volumes: Vec<VolumeId> = native.iter().filter_map(Mount::volume).cloned().collect();
+    if !volumes.is_empty() {
+        prepare_snapshot(guests, operation, loaded, (name, &*snapshot), &volumes).await?;
+    }
+    native::snapshot_mounts(guests, vmid, &native, name).await?;
+    duplicate_volumes(guests, operation, snapshot, &volumes).await
+}
+
+/// The volumes that may be deleted with a snapshot: the container's own that are not mounted.
+pub(super) async fn plan_deletion(
+    guests: &Guests,
+    vmid: Vmid,
+    snapshot: &VmConfig,
+    force: bool,
+) -> Result<Vec<VolumeId>, Error> {
     let mut copies = Vec::new();
-    for reference in references::active(&snapshot).iter().filter(|one| one.is_attached() && !one.is_read_only)
+    for reference in references::active(snapshot).iter().filter(|one| one.is_attached() && !one.is_read_only)
     {
         let Some(volume) = reference.volume().filter(|volume| volume.owner() == Some(vmid)) else {
             continue;
@@ -128,25 +107,23 @@ pub(crate) async fn delete_container_snapshot(
             Err(error) => return Err(Error::about_key(&reference.key)(error)),
         }
     }
-    vm::native::commit_deletion(guests, operation, loaded, (name, snapshot), copies, force).await
+    Ok(copies)
 }
 
-/// Rolls a container back, stopping it if it runs. A volume is deleted if the snapshot has a copy of its file system
-/// under the same key and path; the others become unused.
-pub(crate) async fn roll_back_container(
-    guests: &Arc<Guests>,
+/// Validates a rollback, and the start that follows if it `starts`, and copies the snapshot's copies. A volume is replaced
+/// if the snapshot has a copy of its file system under the same key and path; the others become unused.
+pub(super) async fn plan_rollback(
+    guests: &Guests,
     operation: &Operation,
-    name: &str,
-    start: bool,
-) -> Result<(), Error> {
-    let vmid = operation.vmid();
-    let mut loaded = guests.load_container_config(vmid).await?;
-    check_rollback_lock(vmid, &loaded.config)?;
-    check_not_template(vmid, &loaded.config)?;
-    let mut snapshot = find_snapshot(vmid, &loaded.config, name)?;
-    let (mut kept, mut replaced, present) =
-        (loaded.config.clone(), Vec::new(), references::active(&loaded.config));
-    check_complete(name, &snapshot)?;
+    config: &VmConfig,
+    (name, snapshot): (&str, &VmConfig),
+    starts: bool,
+) -> Result<Rollback, Error> {
+    let (vmid, mut snapshot) = (operation.vmid(), snapshot.clone());
+    if starts {
+        settings::check(vmid, GuestKind::Container, &rolled_back(config, name, &snapshot))?;
+    }
+    let (mut kept, mut replaced, present) = (config.clone(), Vec::new(), references::active(config));
     let mut reverted = Vec::new();
     for mount in covered(vmid, &snapshot)? {
         if let Some(volume) = mount.volume()
@@ -175,18 +152,24 @@ pub(crate) async fn roll_back_container(
             kept.remove(&mount.key);
         }
     }
-    let for_ha = start && through_ha::check_start_after_rollback(guests, vmid).await?;
-    let options = StartOptions { for_ha, is_restart: guests.is_running(vmid), ..StartOptions::default() };
     duplicate_volumes(guests, operation, &mut snapshot, &reverted).await?;
     let mut next = rolled_back(&kept, name, &snapshot);
     // Removing a key has also dropped its pending change.
-    references::keep_as_unused(&mut next, &references::active(&loaded.config.pending()));
-    if start {
+    references::keep_as_unused(&mut next, &references::active(&config.pending()));
+    if starts {
         check_container_start(guests, vmid, &next).await?;
     }
-    if !reverted.is_empty() {
-        vm::native::lock_for_rollback(guests, operation, &mut loaded, name, start).await?;
-    }
+    Ok(Rollback { next, reverted: Reverted::Container(reverted), replaced })
+}
+
+/// Kills the container if it runs, and reverts the volumes that have a native snapshot.
+pub(super) async fn revert(
+    guests: &Guests,
+    operation: &Operation,
+    name: &str,
+    reverted: &[VolumeId],
+) -> Result<(), Error> {
+    let vmid = operation.vmid();
     if let Some(container) = guests.containers.get(vmid) {
         // Without the lock, an interrupted rollback is undone. HA restarts its guests itself.
         if reverted.is_empty() && !ha::state_of(guests, vmid).await?.is_managed {
@@ -196,20 +179,27 @@ pub(crate) async fn roll_back_container(
         }
         container.terminate().await?;
     }
-    for volume in &reverted {
+    for volume in reverted {
         native::revert_volume(guests, volume, name).await?;
     }
-    engine::commit_before_start(guests, operation, &loaded, &next, &replaced, start && !for_ha).await?;
-    for Reference { key, text, .. } in references::active(&next).into_iter().filter(Reference::is_unused) {
+    Ok(())
+}
+
+/// Logs the volumes that a rollback has detached.
+pub(super) async fn log_detached(
+    guests: &Guests,
+    vmid: Vmid,
+    name: &str,
+    former: &VmConfig,
+    next: &VmConfig,
+) {
+    let present = references::active(former);
+    for Reference { key, text, .. } in references::active(next).into_iter().filter(Reference::is_unused) {
         if present.iter().any(|one| !one.is_unused() && one.text == text) {
             let message = format!("guest {vmid}: {text} is not in snapshot '{name}' and is kept as {key}");
             guests.cluster_log(Priority::Notice, message).await;
         }
     }
-    if !start {
-        return Ok(());
-    }
-    record_restart(guests, vmid, life_cycle::start_holding_lock(guests, vmid, options).await)
 }
 
 /// The UUID of a volume's ext4 file system, which its copies share, whatever their names are. `None` if it cannot be read.

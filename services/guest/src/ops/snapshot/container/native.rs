@@ -13,7 +13,7 @@ use quorate_types::Vmid;
 
 use crate::{
     error::Error,
-    ops::snapshot::vm::{self, native::has_native_snapshot},
+    ops::snapshot::native::{has_native_snapshot, snapshot_volume},
     registry::Guests,
 };
 
@@ -47,7 +47,7 @@ pub(crate) async fn snapshot_mounts(
     let frozen = guests.containers.freeze(vmid, &on_rbd).await?;
     for mount in mounts {
         let Some(volume) = mount.volume() else { continue };
-        vm::native::snapshot_volume(guests, volume, SnapshotAction::Create, name)
+        snapshot_volume(guests, volume, SnapshotAction::Create, name)
             .await
             .map_err(Error::about_key(&mount.key))?;
     }
@@ -63,7 +63,7 @@ pub(crate) async fn snapshot_mounts(
 
 /// Reverts a volume that is not mounted.
 pub(crate) async fn revert_volume(guests: &Guests, volume: &VolumeId, name: &str) -> Result<(), Error> {
-    vm::native::snapshot_volume(guests, volume, SnapshotAction::RollBack, name).await?;
+    snapshot_volume(guests, volume, SnapshotAction::RollBack, name).await?;
     if volume.format() == Format::Raw {
         volumes::clear_mount_mark(&guests.volumes.volume_path(volume).await?).await;
     }
@@ -133,7 +133,7 @@ pub(crate) async fn delete_temporary_snapshots(guests: &Guests, config: &VmConfi
 async fn delete_temporary_snapshot(guests: &Guests, volume: &VolumeId) -> Result<(), Error> {
     if has_native_snapshot(guests, volume, TEMPORARY).await? {
         guests.storages.with_plugin(volume, |plugin, volume| plugin.close(volume, Some(TEMPORARY))).await?;
-        vm::native::snapshot_volume(guests, volume, SnapshotAction::Delete, TEMPORARY).await?;
+        snapshot_volume(guests, volume, SnapshotAction::Delete, TEMPORARY).await?;
     }
     Ok(())
 }

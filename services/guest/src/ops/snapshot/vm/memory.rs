@@ -38,7 +38,7 @@ pub(super) async fn name_volume(
 }
 
 /// A snapshot's `vmstate`, if that is such a volume.
-pub(super) fn volume_of(snapshot: &VmConfig) -> Option<VolumeId> {
+pub(crate) fn volume_of(snapshot: &VmConfig) -> Option<VolumeId> {
     let volume: VolumeId = snapshot.get("vmstate")?.parse().ok()?;
     volume.name().starts_with(&format!("vm-{}-memory-", volume.owner()?)).then_some(volume)
 }

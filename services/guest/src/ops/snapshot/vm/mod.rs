@@ -1,82 +1,55 @@
-//! Snapshots: the state of a guest's disks, and of its memory if that is wanted, inside of its qcow2 files.
+//! Snapshots of VMs: the state of their disks, and of their memory if that is wanted, inside their qcow2 files.
 //!
-//! In the configuration a snapshot is a section with what was in effect; `vmstate` names the volume that has the memory as well.
+//! In a snapshot's section, `vmstate` names the volume that has the memory as well.
 //! The state of a TPM is a raw file, so a snapshot keeps a copy of it in the volume `tpmsnapshot`.
 //! On LVM-thin, ZFS and RBD, the storage takes the snapshots ([`native`]), and the [`memory`] gets a volume of its own.
-//!
-//! The operations run in [`crate::engine::run_locked`].
 
-mod memory;
-pub(crate) mod native;
+pub(super) mod memory;
+mod together;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use engine_core::Phase;
-use guest_core::{archive::config::renew_generation, command_line::Running};
+use guest_core::command_line::Running;
 use guestd_qemu::{agent, vm::Vm};
 use guestd_volumes::{has_native_snapshots, state_file};
 use quorate_client::Priority;
-use quorate_daemon::{clock::now, telemetry::chain};
+use quorate_daemon::telemetry::chain;
 use quorate_formats::guest::{
-    VmConfig, VolumeId, cloud_init,
-    config::ROLLBACK_LOCK,
+    VmConfig, VolumeId,
     drive::Slot,
     keys::KeyError,
     references::{self, Disk, Reference},
     state_disk::{TPM, TPM_COPY},
     volume::Format,
 };
-use quorate_proto::guest::v1::Snapshot;
 use quorate_storage::SnapshotAction;
 use quorate_types::Vmid;
 use serde_json::{Value, json};
 
-use self::native::{check_native_rollback, delete_native_snapshots};
+use super::{
+    Reverted, Rollback,
+    native::{check_native_rollback, delete_native_snapshots},
+    sections::{remove_section, rolled_back},
+};
+pub(crate) use super::{native, sections::find_snapshot};
 use crate::{
     engine::{self, Operation},
     error::{Error, VmError, VolumeError},
     ops::{
-        backup::stop_mode::record_restart,
         disk::{check_not_template, templates},
         power::{
             life_cycle::{self, StartOptions},
-            through_ha,
             vm::check_rollback,
         },
     },
-    registry::{Guests, LoadedConfig, config::check_lock},
+    registry::{Guests, LoadedConfig},
 };
 
-/// The longest name. Source: qm.conf.
-const NAME_MAX: usize = 40;
 /// Pause between two looks at a job of QEMU's.
 const JOB_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Keys that a snapshot has beside those of its guest.
-const SNAPSHOT_KEYS: [&str; 4] = ["snaptime", "vmstate", "snapstate", TPM_COPY];
 /// How long QEMU may take to save or load memory. It responds to nothing meanwhile.
 const JOB_TIMEOUT: Duration = Duration::from_secs(3600);
-
-pub(crate) fn check_name(name: &str) -> Result<(), Error> {
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
-    let fits = name.len() <= NAME_MAX
-        && name.starts_with(|c: char| c.is_ascii_alphabetic())
-        && name.bytes().all(plain);
-    if fits && !matches!(name.to_ascii_lowercase().as_str(), "pending" | "current") {
-        return Ok(());
-    }
-    let reason = format!(
-        "invalid snapshot name '{name}': expected a letter, then letters, digits, '-' and '_', at most {NAME_MAX} characters"
-    );
-    Err(Error::InvalidField { field: "name", reason })
-}
-
-pub(crate) fn find_snapshot(vmid: Vmid, config: &VmConfig, name: &str) -> Result<VmConfig, Error> {
-    // Sections such as `special:cloudinit` are not snapshots.
-    config
-        .snapshot(name)
-        .filter(|_| !name.contains(':'))
-        .ok_or_else(|| Error::SnapshotUnknown { vmid: vmid.get(), name: name.to_owned() })
-}
 
 /// Rejects disks that cannot keep a snapshot.
 fn check_formats<'a>(vmid: Vmid, disks: impl IntoIterator<Item = &'a Disk>) -> Result<(), Error> {
@@ -113,43 +86,15 @@ fn is_always_covered(disk: &Disk) -> bool {
     disk.is_backed_up && Slot::of(&disk.key).is_some()
 }
 
-/// The configuration that a rollback leads to. Volumes that the snapshot does not use stay, as `unusedN`.
-pub(crate) fn rolled_back(now: &VmConfig, name: &str, snapshot: &VmConfig) -> VmConfig {
-    let mut config = now.back_to(snapshot);
-    SNAPSHOT_KEYS.iter().chain(&Running::KEYS).for_each(|key| drop(config.remove(key)));
-    renew_generation(&mut config, rand::random());
-    cloud_init::pending::record(now, &mut config);
-    // The description of a snapshot is not that of its guest.
-    config.set("description", now.get("description").unwrap_or_default());
-    config.set("parent", name);
-    config.remove("lock");
-    // What was unused then may have been deleted since.
-    for reference in references::active(snapshot).iter().filter(|one| one.is_unused()) {
-        config.remove(&reference.key);
-    }
-    let former = references::active(now);
-    former.iter().filter(|one| one.is_unused()).for_each(|one| config.set(&one.key, &one.text));
-    references::drop_stale_unused(&mut config);
-    references::keep_as_unused(&mut config, &former);
-    config
-}
-
-/// Makes a snapshot.
-pub(crate) async fn snapshot(
+/// Snapshots the disks, and the `memory` of a running VM, and adds what holds them to the section `snapshot`.
+pub(super) async fn take(
     guests: &Guests,
     operation: &Operation,
-    name: &str,
-    description: &str,
+    loaded: &mut LoadedConfig,
+    (name, snapshot): (&str, &mut VmConfig),
     memory: bool,
 ) -> Result<(), Error> {
-    check_name(name)?;
     let vmid = operation.vmid();
-    let mut loaded = guests.load_latest_vm_config(vmid).await?;
-    check_lock(vmid, &loaded.config, false)?;
-    if loaded.config.snapshot(name).is_some() {
-        return Err(Error::SnapshotExists { vmid: vmid.get(), name: name.to_owned() });
-    }
-    check_not_template(vmid, &loaded.config)?;
     let disks = guests.storages.disks(&loaded.config, is_covered, "detach it to take a snapshot").await?;
     let storages = guests.storages.storage_config().await?;
     let is_native = |disk: &Disk| has_native_snapshots(&storages, &disk.volume);
@@ -160,9 +105,6 @@ pub(crate) async fn snapshot(
     }
     let (native, disks): (Vec<Disk>, Vec<Disk>) = disks.into_iter().partition(is_native);
     let native: Vec<VolumeId> = native.into_iter().map(|disk| disk.volume).collect();
-    let mut snapshot = loaded.config.without_sections();
-    snapshot.set("description", description);
-    snapshot.set("snaptime", &now().to_string());
     let vm = guests.vm(vmid);
     if let Some(key) = vm.as_ref().and_then(|vm| vm.transient_drives().pop()) {
         let reason = "a running VM with snapshot=1 cannot be snapshotted; stop it first";
@@ -180,7 +122,7 @@ pub(crate) async fn snapshot(
     }
     // An older release may have left these keys of an earlier snapshot in the configuration.
     snapshot.remove(TPM_COPY);
-    Running::default().write(&mut snapshot);
+    Running::default().write(snapshot);
     if let Some(vm) = vm.as_ref().filter(|_| memory) {
         let state = match (live.first(), native.first()) {
             (Some(first), _) => first.volume.clone(),
@@ -190,9 +132,9 @@ pub(crate) async fn snapshot(
             }
         };
         snapshot.set("vmstate", &state.to_string());
-        vm.running().await?.write(&mut snapshot);
+        vm.running().await?.write(snapshot);
     }
-    native::prepare_snapshot(guests, operation, &mut loaded, (name, &snapshot), &native).await?;
+    native::prepare_snapshot(guests, operation, loaded, (name, &*snapshot), &native).await?;
     for disk in &unlisted {
         if delete_from_image(guests, vmid, &loaded.config, (&disk.volume, name), false).await? {
             let message = format!("guest {vmid}: deleted an unlisted snapshot '{name}' from {}", disk.volume);
@@ -216,15 +158,12 @@ pub(crate) async fn snapshot(
     }
     match &vm {
         _ if !native.is_empty() => {
-            native::snapshot_together(guests, vm.as_deref(), (name, &snapshot), &native, &live).await
+            together::snapshot_together(guests, vm.as_deref(), (name, &*snapshot), &native, &live).await
         }
         Some(vm) if memory => run_job(vm, "snapshot-save", name, &block_nodes(&live)).await,
         Some(vm) => snapshot_live_disks(guests, vm, name, &live).await,
         None => Ok(()),
-    }?;
-    loaded.config.set_snapshot(name, &snapshot);
-    loaded.config.set("parent", name);
-    engine::commit(guests, operation, &loaded, &loaded.config, &[]).await
+    }
 }
 
 /// Snapshots the disks of a running VM at one instant, with its file systems frozen if it has a guest agent.
@@ -238,39 +177,18 @@ async fn snapshot_live_disks(guests: &Guests, vm: &Vm, name: &str, disks: &[Disk
     taken
 }
 
-/// The snapshots of a guest from the oldest to the newest, and the one from which its present state comes.
-pub(crate) async fn snapshots(guests: &Guests, vmid: Vmid) -> Result<(Vec<Snapshot>, String), Error> {
-    let config = guests.load_config(vmid).await?.config;
-    let mut found: Vec<Snapshot> = config
-        .snapshots()
-        .map(|(name, snapshot)| Snapshot {
-            name: name.to_owned(),
-            parent: snapshot.get("parent").unwrap_or_default().to_owned(),
-            time: snapshot.number("snaptime", 0),
-            description: snapshot.get("description").unwrap_or_default().to_owned(),
-            with_memory: snapshot.get("vmstate").is_some(),
-        })
-        .collect();
-    found.sort_by_key(|snapshot| snapshot.time);
-    Ok((found, config.get("parent").unwrap_or_default().to_owned()))
-}
-
-/// Removes a snapshot.
-pub(crate) async fn delete_snapshot(
+/// Checks that a snapshot can be deleted from its images, and returns the volumes that it has for itself.
+pub(super) async fn plan_deletion(
     guests: &Guests,
-    operation: &Operation,
-    name: &str,
+    vmid: Vmid,
+    now: &VmConfig,
+    (name, snapshot): (&str, &VmConfig),
     force: bool,
-) -> Result<(), Error> {
-    let vmid = operation.vmid();
-    let loaded = guests.load_latest_vm_config(vmid).await?;
-    check_lock(vmid, &loaded.config, false)?;
-    let snapshot = find_snapshot(vmid, &loaded.config, name)?;
+) -> Result<Vec<VolumeId>, Error> {
     if !force {
-        delete_from_images(guests, vmid, &loaded.config, (name, &snapshot), true).await?;
+        delete_from_images(guests, vmid, now, (name, snapshot), true).await?;
     }
-    let copies = memory::volume_of(&snapshot).into_iter().chain(tpm_copy(&snapshot)).collect();
-    native::commit_deletion(guests, operation, loaded, (name, snapshot), copies, force).await
+    Ok(memory::volume_of(snapshot).into_iter().chain(tpm_copy(snapshot)).collect())
 }
 
 /// Deletes an incomplete snapshot of a VM or a container from its volumes, and its section from `loaded`.
@@ -381,7 +299,6 @@ async fn disks_to_revert(
     name: &str,
     snapshot: &VmConfig,
 ) -> Result<Vec<Disk>, Error> {
-    native::check_complete(name, snapshot)?;
     let covered =
         guests.storages.disks(snapshot, is_covered, "this snapshot cannot be rolled back here").await?;
     let storages = guests.storages.storage_config().await?;
@@ -417,33 +334,40 @@ async fn disks_to_revert(
     Ok(disks)
 }
 
-/// Takes a guest back to a snapshot.
-pub(crate) async fn roll_back(
-    guests: &Arc<Guests>,
-    operation: &Operation,
-    name: &str,
-    start: bool,
-) -> Result<(), Error> {
-    let vmid = operation.vmid();
-    let mut loaded = guests.load_latest_vm_config(vmid).await?;
-    native::check_rollback_lock(vmid, &loaded.config)?;
-    let snapshot = find_snapshot(vmid, &loaded.config, name)?;
-    check_not_template(vmid, &loaded.config)?;
-    let disks = disks_to_revert(guests, vmid, name, &snapshot).await?;
-    let mut next = rolled_back(&loaded.config, name, &snapshot);
-    let has_memory = snapshot.get("vmstate").is_some() && !memory::is_foreign(&snapshot);
-    let resumed = Running::read(&snapshot).filter(|_| has_memory);
-    if start || has_memory {
-        check_rollback(guests, vmid, &loaded.config, &next, resumed.clone()).await?;
+/// Whether a rollback to this snapshot loads its memory.
+pub(super) fn has_memory(snapshot: &VmConfig) -> bool {
+    snapshot.get("vmstate").is_some() && !memory::is_foreign(snapshot)
+}
+
+/// Validates a rollback, and the start that follows if it `starts`.
+pub(super) async fn plan_rollback(
+    guests: &Guests,
+    vmid: Vmid,
+    now: &VmConfig,
+    (name, snapshot): (&str, &VmConfig),
+    starts: bool,
+) -> Result<Rollback, Error> {
+    let disks = disks_to_revert(guests, vmid, name, snapshot).await?;
+    let next = rolled_back(now, name, snapshot);
+    if starts {
+        let resumed = Running::read(snapshot).filter(|_| has_memory(snapshot));
+        check_rollback(guests, vmid, now, &next, resumed).await?;
     }
-    let for_ha = (start || has_memory) && through_ha::check_start_after_rollback(guests, vmid).await?;
-    let is_restart = guests.is_running(vmid);
-    native::lock_for_rollback(guests, operation, &mut loaded, name, start).await?;
+    Ok(Rollback { next, reverted: Reverted::Vm(disks), replaced: Vec::new() })
+}
+
+/// Kills the VM if it runs, and reverts its disks.
+pub(super) async fn revert(
+    guests: &Guests,
+    vmid: Vmid,
+    (name, snapshot): (&str, &VmConfig),
+    disks: &[Disk],
+) -> Result<(), Error> {
     if let Some(vm) = guests.vm(vmid) {
         vm.terminate().await?;
     }
-    for disk in &disks {
-        match tpm_copy(&snapshot).filter(|_| is_copied(disk)) {
+    for disk in disks {
+        match tpm_copy(snapshot).filter(|_| is_copied(disk)) {
             Some(copy) => {
                 guests
                     .volumes
@@ -457,33 +381,35 @@ pub(crate) async fn roll_back(
             None => native::snapshot_volume(guests, &disk.volume, SnapshotAction::RollBack, name).await?,
         }
     }
-    // HA starts its guests itself if the operation does not.
-    if has_memory {
-        next.set("lock", ROLLBACK_LOCK);
-        engine::commit(guests, operation, &loaded, &next, &[]).await?;
-    } else {
-        engine::commit_before_start(guests, operation, &loaded, &next, &[], start && !for_ha).await?;
-    }
-    if memory::is_foreign(&snapshot) {
+    Ok(())
+}
+
+/// Warns if a rollback could not load the snapshot's memory.
+pub(super) async fn log_lost_memory(guests: &Guests, vmid: Vmid, (name, snapshot): (&str, &VmConfig)) {
+    if memory::is_foreign(snapshot) {
         let lost = "only its disks were rolled back, as Proxmox VE has saved its memory";
         guests.cluster_log(Priority::Warning, format!("guest {vmid}: snapshot '{name}': {lost}")).await;
     }
-    if !start && !has_memory {
-        return Ok(());
-    }
-    let options = StartOptions { for_ha, is_restart, resumed, ..StartOptions::default() };
-    if !has_memory {
-        return record_restart(guests, vmid, life_cycle::start_holding_lock(guests, vmid, options).await);
-    }
+}
+
+/// Starts a VM from a snapshot's memory, and removes the lock of its rollback.
+pub(super) async fn resume(
+    guests: &Arc<Guests>,
+    operation: &Operation,
+    (name, snapshot): (&str, &VmConfig),
+    disks: Vec<Disk>,
+    options: StartOptions,
+) -> Result<(), Error> {
+    let (vmid, resumed, starts) = (operation.vmid(), Running::read(snapshot), !options.for_ha);
     // Until the memory is loaded, a restarted guestd kills QEMU and repeats the rollback.
-    let options = StartOptions { paused: true, stays_starting: true, skip_lock: true, ..options };
+    let options = StartOptions { paused: true, stays_starting: true, skip_lock: true, resumed, ..options };
     let resume = async {
         let restored = match life_cycle::start_holding_lock(guests, vmid, options).await {
-            Ok(()) => load_memory(guests, vmid, (name, &snapshot), disks).await,
+            Ok(()) => load_memory(guests, vmid, (name, snapshot), disks).await,
             Err(error) => Err(error),
         };
         // The disks are reverted, so the VM may boot from them if its memory cannot be loaded.
-        let vm = unlock_after_rollback(guests, operation, !for_ha).await.and(restored)?;
+        let vm = unlock_after_rollback(guests, operation, starts).await.and(restored)?;
         vm.mark_started(true)?;
         vm.execute("cont", Value::Null).await?;
         vm.set_paused_by_daemon(false)?;
@@ -537,28 +463,6 @@ async fn count_snapshots(guests: &Guests, volume: &VolumeId, name: &str) -> Resu
     Ok(names.iter().filter(|one| *one == name).count())
 }
 
-/// Removes the section; what came after it has its parent then.
-fn remove_section(loaded: &mut LoadedConfig, name: &str, snapshot: &VmConfig) {
-    let parent = snapshot.get("parent").map(str::to_owned);
-    let reparent = |config: &mut VmConfig| match &parent {
-        _ if config.get("parent") != Some(name) => false,
-        Some(parent) => {
-            config.set("parent", parent);
-            true
-        }
-        None => config.remove("parent").is_some(),
-    };
-    loaded.config.remove_snapshot(name);
-    reparent(&mut loaded.config);
-    let children: Vec<(String, VmConfig)> =
-        loaded.config.snapshots().map(|(name, config)| (name.to_owned(), config)).collect();
-    for (child, mut config) in children {
-        if reparent(&mut config) {
-            loaded.config.set_snapshot(&child, &config);
-        }
-    }
-}
-
 fn block_nodes(disks: &[Disk]) -> Vec<String> {
     disks.iter().map(Disk::block_node).collect()
 }
@@ -606,37 +510,6 @@ async fn await_job(vm: &Vm, command: &str, mut arguments: Value) -> Result<(), E
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_snapshots_children_get_its_parent_when_it_goes() {
-        let text = "memory: 16\nparent: c\n\n[a]\nsnaptime: 1\n\n[b]\nparent: a\nsnaptime: 2\n\n[c]\nparent: b\nsnaptime: 3\n";
-        let mut loaded = LoadedConfig {
-            kind: quorate_types::GuestKind::Vm,
-            config: VmConfig::parse(text.as_bytes()).unwrap(),
-            text: text.into(),
-            version: 1,
-        };
-        let parents = |loaded: &LoadedConfig| -> Vec<String> {
-            let of = |config: &VmConfig| config.get("parent").unwrap_or("-").to_owned();
-            std::iter::once(of(&loaded.config))
-                .chain(loaded.config.snapshots().map(|(_, snapshot)| of(&snapshot)))
-                .collect()
-        };
-        let snapshot = loaded.config.snapshot("b").unwrap();
-        remove_section(&mut loaded, "b", &snapshot);
-        assert_eq!(parents(&loaded), ["c", "-", "a"]);
-        let snapshot = loaded.config.snapshot("c").unwrap();
-        remove_section(&mut loaded, "c", &snapshot);
-        assert_eq!(parents(&loaded), ["a", "-"]);
-    }
-
-    #[test]
-    fn names_are_short_and_plain() {
-        for bad in ["", "1a", "a b", "current", "PENDING", "a]", &"a".repeat(41)] {
-            assert!(check_name(bad).is_err(), "{bad}");
-        }
-        assert!(check_name("before-upgrade_2").is_ok());
-    }
 
     #[test]
     fn only_the_start_after_a_committed_rollback_with_memory_warns() {

@@ -1,0 +1,86 @@
+//! Snapshots of a VM that has volumes with [native](super::native) snapshots.
+
+use std::fs::File;
+
+use guestd_qemu::{agent, vm::Vm};
+use quorate_client::Priority;
+use quorate_formats::guest::{VmConfig, VolumeId, references::Disk, volume::Access};
+use quorate_storage::SnapshotAction;
+use serde_json::Value;
+
+use super::{block_nodes, memory, run_job, snapshot_qcow2_disks};
+use crate::{error::Error, ops::snapshot::native::snapshot_volume, registry::Guests};
+
+/// Snapshots these volumes, and the qcow2 disks `live` of a running VM, at one instant. The VM is paused meanwhile, which
+/// also flushes QEMU's caches. Its memory is saved if `snapshot` has a `vmstate`.
+pub(super) async fn snapshot_together(
+    guests: &Guests,
+    vm: Option<&Vm>,
+    (name, snapshot): (&str, &VmConfig),
+    volumes: &[VolumeId],
+    live: &[Disk],
+) -> Result<(), Error> {
+    let mut devices = Vec::new();
+    for volume in volumes.iter().filter(|_| vm.is_some()) {
+        let (storage, image) = guests.volumes.open_volume(volume).await?;
+        if image.access == Access::Device {
+            devices.push((storage, image.path));
+        }
+    }
+    let create = async {
+        // With `cache=unsafe`, the pause leaves writes in the page cache, which ZFS and Ceph do not see.
+        for (storage, path) in devices {
+            let sync =
+                move || File::open(&path).and_then(|device| device.sync_data()).map_err(Error::file(&path));
+            storage.io_as(sync).await?;
+        }
+        for volume in volumes {
+            snapshot_volume(guests, volume, SnapshotAction::Create, name).await?;
+        }
+        Ok::<_, Error>(())
+    };
+    let Some(vm) = vm else { return create.await };
+    if snapshot.get("vmstate").is_some() {
+        let saved = async {
+            let mut nodes = block_nodes(live);
+            if let Some(volume) = memory::volume_of(snapshot) {
+                nodes.insert(0, memory::create(guests, vm, &volume, snapshot).await?);
+            }
+            while_paused(vm, async {
+                create.await?;
+                run_job(vm, "snapshot-save", name, &nodes).await
+            })
+            .await
+        };
+        let saved = saved.await;
+        return saved.and(memory::detach(vm).await);
+    }
+    let message = agent::freeze(vm).await;
+    let taken = while_paused(vm, async {
+        create.await?;
+        snapshot_qcow2_disks(vm, name, live).await
+    });
+    let taken = taken.await;
+    agent::thaw(vm).await;
+    if let Some(message) = message {
+        guests.cluster_log(Priority::Info, format!("guest {}: snapshot '{name}': {message}", vm.vmid)).await;
+    }
+    taken
+}
+
+async fn while_paused(vm: &Vm, work: impl Future<Output = Result<(), Error>>) -> Result<(), Error> {
+    vm.query_status().await.map_err(Error::qmp(vm.vmid))?;
+    if vm.status() != "running" {
+        return work.await;
+    }
+    // Persisted first, so that a restarted guestd resumes the VM.
+    vm.set_paused_by_daemon(true)?;
+    let done = match vm.execute("stop", Value::Null).await {
+        Ok(_) => work.await,
+        Err(error) => Err(error.into()),
+    };
+    vm.execute("cont", Value::Null).await?;
+    vm.set_paused_by_daemon(false)?;
+    vm.query_status().await.map_err(Error::qmp(vm.vmid))?;
+    done
+}
