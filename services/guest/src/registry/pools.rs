@@ -84,9 +84,12 @@ impl Guests {
 
 #[cfg(test)]
 mod tests {
+    use quorate_proto::guest::v1::CreateRequest;
+
     use super::*;
     use crate::{
-        ops::create::{self, destroy},
+        checks::access::Access,
+        ops::create::{create_as, destroy},
         testing::{FakeStore, guests},
     };
 
@@ -99,13 +102,18 @@ mod tests {
         let (vmid, running) = (Vmid::try_from(100).unwrap(), tokio_util::sync::CancellationToken::new());
         let users = || configd.text(USER_CFG).unwrap();
 
-        let error = create::vm::create(&guests, vmid, &[], "typo", &running).await.unwrap_err();
+        let create = |vmid: u32, pool: &str| {
+            let request = CreateRequest { vmid, pool: pool.to_owned(), ..Default::default() };
+            create_as(&guests, Access::Full, request, &running)
+        };
+
+        let error = create(100, "typo").await.unwrap_err();
         assert!(status::has_reason(&error.into(), Reason::PoolUnknown));
         assert!(configd.text("nodes/hp1/qemu-server/100.conf").is_none());
 
         configd.put("nodes/hp2/qemu-server/101.conf", "memory: 16\n");
-        create::vm::create(&guests, Vmid::try_from(101).unwrap(), &[], "dev", &running).await.unwrap_err();
-        create::vm::create(&guests, vmid, &[], "dev", &running).await.unwrap();
+        create(101, "dev").await.unwrap_err();
+        create(100, "dev").await.unwrap();
         assert!(users().starts_with("pool:dev::100::\n"), "{}", users());
 
         destroy::destroy(&guests, vmid, false, false, false).await.unwrap();

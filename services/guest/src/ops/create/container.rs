@@ -5,7 +5,6 @@ use std::{
     io::Read,
     path::PathBuf,
     process::Command,
-    sync::Arc,
 };
 
 use guest_core::container::{
@@ -16,15 +15,13 @@ use guestd_container::{
     stage::{self, Stage},
     volumes,
 };
-use quorate_client::Priority;
 use quorate_daemon::telemetry::chain;
 use quorate_formats::guest::{
     VmConfig,
     container::{Mount, ROOTFS, Source, keys},
 };
 use quorate_proto::guest::v1::{self as api, ConfigEntry};
-use quorate_types::{GuestKind, Vmid};
-use tokio_util::sync::CancellationToken;
+use quorate_types::Vmid;
 
 use crate::{
     engine::Reservation,
@@ -41,7 +38,7 @@ use crate::{
         },
     },
     registry::Guests,
-    task::{ProgressSink, Task},
+    task::Task,
 };
 
 /// The default of `rootfs`. Source: pct(1).
@@ -49,45 +46,31 @@ const DEFAULT_ROOTFS: &str = "local:4";
 /// The shortest password. Source: pct(1).
 const PASSWORD_MIN: usize = 5;
 
-/// What goes into a new container.
-struct Content {
-    archive: PathBuf,
+/// A validated request for a container.
+pub(super) struct Plan {
+    /// The template's file.
+    pub(super) archive: PathBuf,
     packed: Option<&'static str>,
+    config: VmConfig,
     credentials: Credentials,
     node: NodeDefaults,
 }
 
-/// Creates a container. `abandoned` cancels that.
-pub(crate) async fn create_container(
-    guests: &Arc<Guests>,
-    vmid: Vmid,
-    request: &api::CreateRequest,
-    abandoned: &CancellationToken,
-) -> Result<(), Error> {
+/// Validates a request, and finds its template.
+pub(super) async fn plan(guests: &Guests, vmid: Vmid, request: &api::CreateRequest) -> Result<Plan, Error> {
     let mut config = VmConfig::default();
     config.set(ROOTFS, DEFAULT_ROOTFS);
     apply_container_entries(guests, &mut config, &request.entries).await?;
     container::check(vmid, &config)?;
     let invalid = |why: TemplateError| Error::InvalidField { field: "template", reason: why.to_string() };
     let template: Template = request.template.parse().map_err(invalid)?;
-    let content = Content {
+    Ok(Plan {
         archive: guests.storages.template_path(&template).await?,
         packed: template.packed,
+        config,
         credentials: credentials(&request.credentials.clone().unwrap_or_default())?,
         node: node_defaults(guests),
-    };
-    let message = format!("guest {vmid} was created from {}", content.archive.display());
-    let task = Task::begin(guests, vmid, ProgressSink::new(|_| {}))?;
-    task.cancel_with(abandoned);
-    let created = async {
-        let reservation =
-            Reservation::new(guests, &task.operation, GuestKind::Container, false, &request.pool).await?;
-        let config = fill_container(guests, &task, &reservation, config, content).await;
-        reservation.commit(&task.check_cancelled().and(config)?, &[]).await
-    };
-    task.run(created).await?;
-    guests.cluster_log(Priority::Info, message).await;
-    Ok(())
+    })
 }
 
 /// Validates and sets the keys of a new container.
@@ -110,13 +93,14 @@ pub(crate) fn node_defaults(guests: &Guests) -> NodeDefaults {
     NodeDefaults { resolver: host_resolver(guests), time_zone }
 }
 
-async fn fill_container(
+/// Allocates and fills the volumes, and returns the configuration.
+pub(super) async fn build(
     guests: &Guests,
     task: &Task,
     reservation: &Reservation<'_>,
-    mut config: VmConfig,
-    content: Content,
+    plan: Plan,
 ) -> Result<VmConfig, Error> {
+    let mut config = plan.config.clone();
     let (vmid, ids, mut located) = (reservation.vmid, IdMap::of(&config)?, Vec::new());
     for mount in Mount::all(&config)? {
         task.check_cancelled()?;
@@ -130,30 +114,25 @@ async fn fill_container(
         }
     }
     let throttle = Throttle::new(task.cancelled.clone(), task.counters.clone(), 0);
-    let place = guests.storages.place_of(&content.archive).await;
+    let place = guests.storages.place_of(&plan.archive).await;
     let init_systems = guests.containers.init_systems.clone();
     let work = move |stage: &Stage| {
-        let config = fill(stage, config, &content, throttle)?;
+        let config = fill(stage, config, &plan, throttle)?;
         init_systems.detect(vmid, &stage.files()?);
         Ok(config)
     };
     place.watch(stage::with_mounted(&guests.storages, vmid, &located, ids, work)).await?
 }
 
-fn fill(
-    stage: &Stage,
-    mut config: VmConfig,
-    content: &Content,
-    mut throttle: Throttle,
-) -> Result<VmConfig, Error> {
-    let file = File::open(&content.archive).map_err(Error::file(&content.archive))?;
+fn fill(stage: &Stage, mut config: VmConfig, plan: &Plan, mut throttle: Throttle) -> Result<VmConfig, Error> {
+    let file = File::open(&plan.archive).map_err(Error::file(&plan.archive))?;
     // A decompressor detects truncation itself.
     let mut archive: Box<dyn Read> =
-        if content.packed.is_some() { Box::new(file) } else { Box::new(Terminated::new(file)) };
-    tar::extract(stage, &mut archive, content.packed, &mut throttle).map_err(|error| match error {
+        if plan.packed.is_some() { Box::new(file) } else { Box::new(Terminated::new(file)) };
+    tar::extract(stage, &mut archive, plan.packed, &mut throttle).map_err(|error| match error {
         CopyError::Cancelled => Error::Cancelled(stage.vmid.get()),
         error => {
-            let reason = format!("cannot unpack {}: {}", content.archive.display(), chain(&error));
+            let reason = format!("cannot unpack {}: {}", plan.archive.display(), chain(&error));
             volumes::volume_failed(&stage.mounts[0], reason).into()
         }
     })?;
@@ -163,10 +142,10 @@ fn fill(
         config.set("ostype", detected);
     }
     let comment = format!("root@{}", setup::hostname(stage.vmid, &config));
-    setup::at_creation(&mut files, &config, &content.credentials, |kind| host_key(stage, kind, &comment))
+    setup::at_creation(&mut files, &config, &plan.credentials, |kind| host_key(stage, kind, &comment))
         .map_err(Error::container(stage.vmid, "template"))?;
     // Each start repeats this and reports its problems, but it cannot write to a read-only root.
-    setup::at_start(&mut files, stage.vmid, &config, &content.node);
+    setup::at_start(&mut files, stage.vmid, &config, &plan.node);
     Ok(config)
 }
 
@@ -195,26 +174,4 @@ fn credentials(given: &api::ContainerCredentials) -> Result<Credentials, Error> 
     let hashed = password.map(password::hash).transpose();
     let password_hash = hashed.map_err(|reason| Error::InvalidField { field: "password", reason })?;
     Ok(Credentials { password_hash, public_keys })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::testing::{FakeStore, guests};
-
-    #[tokio::test]
-    async fn a_create_whose_caller_has_gone_leaves_nothing() {
-        let configd = FakeStore::default();
-        let (root, guests) = guests("hp1", &configd);
-        let templates = root.path().join("var/lib/vz/template/cache");
-        fs::create_dir_all(&templates).unwrap();
-        fs::write(templates.join("a.tar"), [0; 1024]).unwrap();
-        let request = api::CreateRequest { template: "local:vztmpl/a.tar".to_owned(), ..Default::default() };
-        let (vmid, abandoned) = (Vmid::try_from(100).unwrap(), CancellationToken::new());
-        abandoned.cancel();
-        let created = create_container(&guests, vmid, &request, &abandoned).await;
-        assert!(matches!(created, Err(Error::Cancelled(100))), "{created:?}");
-        assert!(configd.text("nodes/hp1/lxc/100.conf").is_none());
-        assert!(guests.volumes.volumes("local", Some(vmid)).await.unwrap().is_empty());
-    }
 }

@@ -3,17 +3,19 @@
 pub(crate) mod container;
 pub(crate) mod destroy;
 mod mounts;
-pub(crate) mod vm;
+mod vm;
 
 use std::sync::Arc;
 
+use quorate_client::Priority;
 use quorate_proto::guest::v1 as api;
 use quorate_types::{GuestKind, Vmid};
 use tokio_util::sync::CancellationToken;
 
-use self::{container::create_container, destroy::stop_for_destroy};
+use self::destroy::stop_for_destroy;
 use crate::{
     checks::{access::Access, settings},
+    engine::Reservation,
     error::Error,
     ops::{
         power::life_cycle::{self, StartOptions},
@@ -23,7 +25,14 @@ use crate::{
         Guests,
         vmid::{self, with_vmid},
     },
+    task::{ProgressSink, Task},
 };
+
+/// A validated request.
+enum Plan {
+    Vm(Vec<api::ConfigEntry>),
+    Container(Box<container::Plan>),
+}
 
 /// Creates a guest, and then starts it or runs its setup.
 pub(crate) async fn create(
@@ -31,8 +40,7 @@ pub(crate) async fn create(
     access: Access,
     mut request: api::CreateRequest,
 ) -> Result<api::CreateResponse, Error> {
-    let kind =
-        if request.r#type() == api::GuestType::Container { GuestKind::Container } else { GuestKind::Vm };
+    let kind = kind_of(&request);
     let steps = take_setup(&mut request, kind)?;
     let abandoned = quorate_task::cancellation();
     let with = |vmid: Vmid| api::CreateRequest { vmid: vmid.get(), ..request.clone() };
@@ -56,6 +64,10 @@ pub(crate) async fn create(
     Ok(api::CreateResponse { status: Some(status), warnings })
 }
 
+fn kind_of(request: &api::CreateRequest) -> GuestKind {
+    if request.r#type() == api::GuestType::Container { GuestKind::Container } else { GuestKind::Vm }
+}
+
 /// Checks the setup of a request and takes it out. Its settings stay, as part of the initial configuration.
 fn take_setup(request: &mut api::CreateRequest, kind: GuestKind) -> Result<Option<api::GuestSetup>, Error> {
     let Some(mut steps) = request.setup.take() else { return Ok(None) };
@@ -74,8 +86,8 @@ fn take_setup(request: &mut api::CreateRequest, kind: GuestKind) -> Result<Optio
     Ok(Some(steps))
 }
 
-/// Creates a guest with the request's VMID, which is not 0.
-async fn create_as(
+/// Creates a guest with the request's VMID, which is not 0. `abandoned` cancels the copying.
+pub(crate) async fn create_as(
     guests: &Arc<Guests>,
     access: Access,
     request: api::CreateRequest,
@@ -85,10 +97,40 @@ async fn create_as(
     let vmid = Vmid::try_from(request.vmid)?;
     access.check_vmid(guests, vmid).await?;
     access.check_volumes(guests, &request.entries).await?;
-    if request.r#type() == api::GuestType::Container {
-        create_container(guests, vmid, &request, abandoned).await
-    } else {
-        vm::create(guests, vmid, &request.entries, &request.pool, abandoned).await
+    let kind = kind_of(&request);
+    let (plan, origin) = match kind {
+        GuestKind::Vm => (Plan::Vm(vm::plan(guests, &request.entries).await?), String::new()),
+        GuestKind::Container => {
+            let plan = container::plan(guests, vmid, &request).await?;
+            let origin = format!(" from {}", plan.archive.display());
+            (Plan::Container(Box::new(plan)), origin)
+        }
+    };
+    check_vmid_free(guests, vmid).await?;
+    let task = Task::begin(guests, vmid, ProgressSink::new(|_| ()))
+        .map_err(|_| Error::GuestExists { vmid: vmid.get(), node: guests.node.clone() })?;
+    task.cancel_with(abandoned);
+    let created = async {
+        let reservation = Reservation::new(guests, &task.operation, kind, false, &request.pool).await?;
+        let config = match plan {
+            Plan::Vm(entries) => vm::build(guests, &task, vmid, entries).await?,
+            Plan::Container(plan) => {
+                let built = container::build(guests, &task, &reservation, *plan).await;
+                task.check_cancelled().and(built)?
+            }
+        };
+        reservation.commit(&config, &[]).await
+    };
+    task.run(created).await?;
+    guests.cluster_log(Priority::Info, format!("guest {vmid} was created{origin}")).await;
+    Ok(())
+}
+
+/// Rejects the VMID of an existing guest, without taking that guest's lock or its task.
+pub(crate) async fn check_vmid_free(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
+    match guests.placement(vmid).await? {
+        Some(placement) => Err(Error::GuestExists { vmid: vmid.get(), node: placement.node }),
+        None => Ok(()),
     }
 }
 
@@ -104,4 +146,50 @@ pub(crate) async fn destroy(
     let freed =
         destroy::destroy(guests, vmid, request.unreferenced_disks, request.skip_lock, request.purge).await?;
     Ok(api::DestroyResponse { freed })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, path::Path};
+
+    use super::*;
+    use crate::testing::{FakeStore, guests};
+
+    /// A request for container 100, whose template is stored below `root`.
+    fn container_request(root: &Path) -> api::CreateRequest {
+        let templates = root.join("var/lib/vz/template/cache");
+        fs::create_dir_all(&templates).unwrap();
+        fs::write(templates.join("a.tar"), [0; 1024]).unwrap();
+        api::CreateRequest {
+            vmid: 100,
+            r#type: api::GuestType::Container.into(),
+            template: "local:vztmpl/a.tar".to_owned(),
+            ..Default::default()
+        }
+    }
+
+    #[tokio::test]
+    async fn a_create_whose_caller_has_gone_leaves_nothing() {
+        let configd = FakeStore::default();
+        let (root, guests) = guests("hp1", &configd);
+        let (vmid, abandoned) = (Vmid::try_from(100).unwrap(), CancellationToken::new());
+        abandoned.cancel();
+        let created = create_as(&guests, Access::Full, container_request(root.path()), &abandoned).await;
+        assert!(matches!(created, Err(Error::Cancelled(100))), "{created:?}");
+        assert!(configd.text("nodes/hp1/lxc/100.conf").is_none());
+        assert!(guests.volumes.volumes("local", Some(vmid)).await.unwrap().is_empty());
+    }
+
+    #[tokio::test]
+    async fn the_vmid_of_a_busy_guest_is_reported_as_taken_for_both_kinds() {
+        let configd = FakeStore::default();
+        configd.put("nodes/hp1/qemu-server/100.conf", "memory: 16\n");
+        let (root, guests) = guests("hp1", &configd);
+        let _busy = Task::begin(&guests, Vmid::try_from(100).unwrap(), ProgressSink::new(|_| ())).unwrap();
+        let for_vm = api::CreateRequest { vmid: 100, ..Default::default() };
+        for request in [for_vm, container_request(root.path())] {
+            let created = create_as(&guests, Access::Full, request, &CancellationToken::new()).await;
+            assert!(matches!(created, Err(Error::GuestExists { vmid: 100, .. })), "{created:?}");
+        }
+    }
 }

@@ -1,15 +1,10 @@
-//! `qm create`.
+//! The disks and the configuration of a new VM.
 
-use std::sync::Arc;
-
-use quorate_client::Priority;
 use quorate_formats::guest::VmConfig;
 use quorate_proto::guest::v1::ConfigEntry;
-use quorate_types::{GuestKind, Vmid};
-use tokio_util::sync::CancellationToken;
+use quorate_types::Vmid;
 
 use crate::{
-    engine::Reservation,
     error::Error,
     ops::{
         cloud_init,
@@ -20,41 +15,31 @@ use crate::{
         disk::import::{self, import_entries},
     },
     registry::Guests,
-    task::{ProgressSink, Task},
+    task::Task,
 };
 
-/// Creates a VM and its disks, in a pool unless `pool` is empty. `abandoned` cancels its imports.
-pub(crate) async fn create(
-    guests: &Arc<Guests>,
-    vmid: Vmid,
-    entries: &[ConfigEntry],
-    pool: &str,
-    abandoned: &CancellationToken,
-) -> Result<(), Error> {
+/// Validates the settings of a new VM.
+pub(super) async fn plan(guests: &Guests, entries: &[ConfigEntry]) -> Result<Vec<ConfigEntry>, Error> {
     let mut entries = entries.to_vec();
     import::expand_volume_names(guests, &mut entries).await;
     check(&entries)?;
-    let placement = guests.placement(vmid).await?;
-    let exists = |node| Error::GuestExists { vmid: vmid.get(), node };
-    if let Some(placement) = placement {
-        return Err(exists(placement.node));
+    Ok(entries)
+}
+
+/// Imports and allocates the disks, and returns the configuration.
+pub(super) async fn build(
+    guests: &Guests,
+    task: &Task,
+    vmid: Vmid,
+    mut entries: Vec<ConfigEntry>,
+) -> Result<VmConfig, Error> {
+    import_entries(guests, task, &mut entries).await?;
+    let mut config = VmConfig::default();
+    for ConfigEntry { key, value } in &entries {
+        config.set(key, &resolve_value(guests, vmid, key, value, &task.operation).await?);
     }
-    let task =
-        Task::begin(guests, vmid, ProgressSink::new(|_| ())).map_err(|_| exists(guests.node.clone()))?;
-    task.cancel_with(abandoned);
-    let created = async {
-        let reservation = Reservation::new(guests, &task.operation, GuestKind::Vm, false, pool).await?;
-        import_entries(guests, &task, &mut entries).await?;
-        let mut config = VmConfig::default();
-        for ConfigEntry { key, value } in &entries {
-            config.set(key, &resolve_value(guests, vmid, key, value, &task.operation).await?);
-        }
-        add_defaults(&mut config).await;
-        cloud_init::complete(vmid, &mut config, &entries)?;
-        config.remove("lock");
-        reservation.commit(&config, &[]).await
-    };
-    task.run(created).await?;
-    guests.cluster_log(Priority::Info, format!("guest {vmid} was created")).await;
-    Ok(())
+    add_defaults(&mut config).await;
+    cloud_init::complete(vmid, &mut config, &entries)?;
+    config.remove("lock");
+    Ok(config)
 }
