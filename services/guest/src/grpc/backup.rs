@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_proto::guest::v1::{self as api, TaskEvent, backup_service_server::BackupService};
-use quorate_types::Vmid;
+use quorate_types::{GuestKind, Vmid};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
@@ -16,10 +16,7 @@ use crate::{
     ops::{
         backup::{self, archives},
         clone,
-        disk::{
-            import::import_disk,
-            move_disk::{container::move_container_volume, vm::move_disk},
-        },
+        disk::{import::import_disk, move_disk::move_disk},
         restore,
     },
     registry::Guests,
@@ -106,7 +103,7 @@ impl BackupService for Service {
         Ok(stream_task(event, move |progress| {
             Box::pin(async move {
                 let task = Task::begin(&guests, vmid, progress)?;
-                restore::vm::restore(&guests, &task, &request, access).await?;
+                restore::restore(&guests, &task, GuestKind::Vm, &request, access).await?;
                 Ok(api::RestoreResponse { event: None, vmid: vmid.get() })
             })
         }))
@@ -155,10 +152,7 @@ impl BackupService for Service {
         Ok(stream_task(event, move |progress| {
             Box::pin(async move {
                 let task = Task::begin(&guests, vmid, progress)?;
-                let volume = match request.r#type() {
-                    api::GuestType::Container => move_container_volume(&guests, &task, &request).await?,
-                    _ => move_disk(&guests, &task, &request).await?,
-                };
+                let volume = move_disk(&guests, &task, &request).await?;
                 Ok(api::MoveDiskResponse { event: None, volume_id: volume.to_string() })
             })
         }))

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_proto::guest::v1::{self as api, container_service_server::ContainerService};
-use quorate_types::Vmid;
+use quorate_types::{GuestKind, Vmid};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -14,12 +14,12 @@ use crate::{
     checks::access::Access,
     error::Error,
     ops::{
-        clone::{container::clone_container, vm::wait_for_turn},
+        clone::clone_container,
         console::{self, container::container_interfaces},
-        restore::container::restore_container,
+        restore,
     },
     registry::Guests,
-    task::{ProgressSink, Task},
+    task::Task,
 };
 
 /// Chunks of output that a slow reader may be behind; then the command blocks.
@@ -71,13 +71,8 @@ impl ContainerService for Service {
         let event = |event| api::CloneContainerResponse { event: Some(event), vmid: 0 };
         Ok(stream_task(event, move |progress| {
             Box::pin(async move {
-                let vmid = Vmid::try_from(request.vmid)?;
-                let _turn = wait_for_turn(&guests, vmid, request.new_vmid).await?;
-                let task = Task::begin(&guests, vmid, progress)?;
-                let clone_task =
-                    Task::begin(&guests, Vmid::try_from(request.new_vmid)?, ProgressSink::new(|_| ()))?;
-                clone_container(&guests, &task, &clone_task, &request, access).await?;
-                Ok(api::CloneContainerResponse { event: None, vmid: request.new_vmid })
+                let vmid = clone_container(&guests, &progress, request, access).await?;
+                Ok(api::CloneContainerResponse { event: None, vmid: vmid.get() })
             })
         }))
     }
@@ -89,12 +84,12 @@ impl ContainerService for Service {
         request: Request<api::RestoreContainerRequest>,
     ) -> Result<Response<Self::RestoreContainerStream>, Status> {
         let access = Access::of(&request);
-        let (guests, request) = (self.guests.clone(), request.into_inner());
+        let (guests, request) = (self.guests.clone(), restore::container_request(request.into_inner()));
         let event = |event| api::RestoreContainerResponse { event: Some(event), vmid: 0 };
         Ok(stream_task(event, move |progress| {
             Box::pin(async move {
                 let task = Task::begin(&guests, Vmid::try_from(request.vmid)?, progress)?;
-                restore_container(&guests, &task, &request, access).await?;
+                restore::restore(&guests, &task, GuestKind::Container, &request, access).await?;
                 Ok(api::RestoreContainerResponse { event: None, vmid: request.vmid })
             })
         }))

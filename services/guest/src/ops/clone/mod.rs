@@ -1,8 +1,9 @@
-//! `CloneGuest` as a whole: the copy, its delivery to the target node, and its setup.
+//! The clone requests as a whole: the copy (`sequence.rs`), its delivery to the target node, and its setup.
 
-pub(crate) mod container;
+mod container;
 mod delivery;
-pub(crate) mod vm;
+mod sequence;
+mod vm;
 
 use std::sync::{
     Arc,
@@ -10,10 +11,12 @@ use std::sync::{
 };
 
 use quorate_formats::guest::keys;
-use quorate_proto::guest::v1::{CloneGuestRequest, CloneGuestResponse, CloneMode, CreateRequest, GuestSetup};
+use quorate_proto::guest::v1::{
+    CloneContainerRequest, CloneGuestRequest, CloneGuestResponse, CloneMode, CreateRequest, GuestSetup,
+};
 use quorate_types::{GuestKind, Vmid};
 
-use self::vm::clone_vm;
+use self::sequence::clone_guest;
 use crate::{checks::access::Access, error::Error, ops::setup, registry::Guests, task::ProgressSink};
 
 /// Clones a VM, and returns the last response. The others go to `send`, which must not block.
@@ -39,8 +42,9 @@ pub(crate) async fn clone(
             send(CloneGuestResponse { event: Some(event), mode: mode.into(), ..Default::default() });
         }
     });
+    let on_full = || is_full.store(true, Ordering::SeqCst);
     let (vmid, mode) =
-        clone_vm(guests, &progress, &request, access, || is_full.store(true, Ordering::SeqCst)).await?;
+        Box::pin(clone_guest(guests, &progress, GuestKind::Vm, &request, access, on_full)).await?;
     let response = CloneGuestResponse { mode: mode.into(), ..Default::default() };
     if let Some(planned) = migration {
         let relay = |migration| {
@@ -55,6 +59,41 @@ pub(crate) async fn clone(
         }
     }
     Ok(CloneGuestResponse { vmid: vmid.get(), ..response })
+}
+
+/// Clones a container, and returns the clone's VMID, which the request must name.
+pub(crate) async fn clone_container(
+    guests: &Arc<Guests>,
+    progress: &ProgressSink,
+    request: CloneContainerRequest,
+    access: Access,
+) -> Result<Vmid, Error> {
+    let CloneContainerRequest {
+        vmid,
+        new_vmid,
+        hostname: name,
+        storage,
+        snapshot,
+        description,
+        mode,
+        pool,
+        target,
+    } = request;
+    let request = CloneGuestRequest {
+        vmid,
+        new_vmid,
+        name,
+        storage,
+        snapshot,
+        description,
+        mode,
+        pool,
+        target,
+        ..Default::default()
+    };
+    let new_vmid = Vmid::try_from(new_vmid)?;
+    Box::pin(clone_guest(guests, progress, GuestKind::Container, &request, access, || ())).await?;
+    Ok(new_vmid)
 }
 
 /// The steps run with root's access, so this is where a session's settings are checked.

@@ -4,7 +4,6 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use guest_core::archive::config::{self, ArchivedConfig};
 use guestd_volumes::{block::writer::Target, has_linked_clones, has_native_snapshots};
-use quorate_client::Priority;
 use quorate_daemon::clock::now;
 use quorate_formats::{
     guest::{
@@ -17,14 +16,13 @@ use quorate_formats::{
     },
     syntax::property,
 };
-use quorate_proto::guest::v1::{CloneGuestRequest, CloneMode};
+use quorate_proto::guest::v1::CloneGuestRequest;
 use quorate_storage::{Image, Source as ImageSource};
 use quorate_types::{GuestKind, Vmid};
-use tokio::sync::OwnedMutexGuard;
 
+use super::sequence::{Cloner, LOCK, check_before_conversion, may_link};
 use crate::{
-    checks::{access::Access, firewall},
-    engine::{self, Reservation},
+    checks::access::Access,
     error::Error,
     ops::{
         backup::{
@@ -39,73 +37,22 @@ use crate::{
             needs_base_images,
             templates::make_template_holding_lock,
         },
-        migrate::mobility,
         restore::{
-            vm::{Volumes, storage_for, with_volumes},
+            vm::{Volumes, renew_creation_time, storage_for, with_volumes},
             vma_reader::write_volume,
         },
-        snapshot,
     },
-    registry::{
-        Guests,
-        config::check_lock,
-        vmid::{self, with_vmid},
-    },
+    registry::{Guests, config::check_lock},
     task::{ProgressSink, Task},
 };
 
-/// The config lock of the source of a full clone.
-const LOCK: &str = "clone";
 /// The directory that takes what a running VM overwrites during its clone, if its disks are not files.
 const SCRATCH: &str = "var/tmp";
-
-/// A clone whose source cannot change.
-struct Cloner<'a> {
-    guests: &'a Arc<Guests>,
-    request: &'a CloneGuestRequest,
-    progress: &'a ProgressSink,
-    /// The source's task; `None` for a linked clone.
-    task: Option<&'a Task>,
-    /// The configuration that is cloned.
-    original: &'a VmConfig,
-    access: Access,
-}
-
-/// Clones a VM, and returns the clone's VMID and whether it is full or linked. Calls `on_full` before a full clone's first event.
-pub(crate) async fn clone_vm(
-    guests: &Arc<Guests>,
-    progress: &ProgressSink,
-    request: &CloneGuestRequest,
-    access: Access,
-    on_full: impl FnOnce(),
-) -> Result<(Vmid, CloneMode), Error> {
-    let vmid = Vmid::try_from(request.vmid)?;
-    requested_format(&request.format)?;
-    for (key, value) in [("name", &request.name), ("description", &request.description)] {
-        if !value.is_empty() {
-            keys::check(key, value)?;
-        }
-    }
-    let linked = match request.mode() {
-        CloneMode::Linked | CloneMode::Auto => clone_linked(guests, progress, vmid, request, access).await?,
-        CloneMode::Full | CloneMode::Unspecified => None,
-    };
-    let (new_vmid, mode) = match linked {
-        Some(new_vmid) => (new_vmid, CloneMode::Linked),
-        None => {
-            on_full();
-            (clone_full(guests, progress, vmid, request, access).await?, CloneMode::Full)
-        }
-    };
-    guests.cluster_log(Priority::Info, format!("guest {new_vmid} was cloned from guest {vmid}")).await;
-    mobility::hand_over_clone(guests, new_vmid, &request.target).await?;
-    Ok((new_vmid, mode))
-}
 
 /// `None` if the clone has to be a full one and the request permits that.
 ///
 /// It takes a moment, so it holds the template's guest lock instead of a config lock: concurrent clones queue.
-async fn clone_linked(
+pub(super) async fn clone_linked(
     guests: &Arc<Guests>,
     progress: &ProgressSink,
     vmid: Vmid,
@@ -129,74 +76,26 @@ async fn clone_linked(
     } else {
         unlinkable.map(|disk| format!("{disk} is on thick LVM; move it to another storage"))
     };
-    match obstacle {
-        Some(reason) if request.mode() == CloneMode::Linked => {
-            let reason = format!("cannot create a linked clone: {reason}, or create a full clone");
-            return Err(Error::InvalidField { field: "mode", reason });
-        }
-        Some(_) => return Ok(None),
-        None => {}
+    if !may_link(request, obstacle)? {
+        return Ok(None);
     }
     access.check_clone(vmid, &original)?;
     // A backup or a full clone only reads the base images.
     check_lock(vmid, &original, !is_unprepared && matches!(original.lock(), Some(LOCK | "backup")))?;
     if is_unprepared {
+        check_before_conversion(guests, request, access).await?;
         // A restore, a migration or `qm set` has given the template ordinary volumes.
         original = make_template_holding_lock(guests, vmid).await?;
     }
-    Cloner { guests, request, progress, task: None, original: &original, access }.run().await.map(Some)
+    let (kind, original) = (GuestKind::Vm, &original);
+    Cloner { guests, kind, request, progress, task: None, is_linked: true, original, access }
+        .run()
+        .await
+        .map(Some)
 }
 
-async fn clone_full(
-    guests: &Arc<Guests>,
-    progress: &ProgressSink,
-    vmid: Vmid,
-    request: &CloneGuestRequest,
-    access: Access,
-) -> Result<Vmid, Error> {
-    let _turn = wait_for_turn(guests, vmid, request.new_vmid).await?;
-    let task = Task::begin(guests, vmid, progress.clone())?;
-    let cloned = async {
-        let current = engine::lock_to_read(guests, &task.operation, GuestKind::Vm, LOCK, None).await?;
-        let original = state_to_clone(vmid, &current, &request.snapshot)?;
-        access.check_clone(vmid, &original)?;
-        Cloner { guests, request, progress, task: Some(&task), original: &original, access }.run().await
-    };
-    task.run(cloned).await
-}
-
-/// Queues a clone that locks its source behind the others of the same template. `None` for any other source, whose second
-/// clone fails at once. Hold the result until the source's task has ended.
-pub(crate) async fn wait_for_turn(
-    guests: &Guests,
-    vmid: Vmid,
-    new_vmid: u32,
-) -> Result<Option<OwnedMutexGuard<()>>, Error> {
-    if !guests.load_config(vmid).await?.config.flag("template") {
-        return Ok(None);
-    }
-    let queue = guests.clone_queue(vmid);
-    if let Ok(turn) = queue.clone().try_lock_owned() {
-        return Ok(Some(turn));
-    }
-    if let Ok(new_vmid) = Vmid::try_from(new_vmid)
-        && let Some(placement) = guests.placement(new_vmid).await?
-    {
-        return Err(Error::GuestExists { vmid: new_vmid.get(), node: placement.node });
-    }
-    quorate_task::accept();
-    let turn = quorate_task::cancellation().run_until_cancelled(queue.lock_owned()).await;
-    turn.map(Some).ok_or(Error::Cancelled(vmid.get()))
-}
-
-/// The current configuration, or that of a snapshot.
-fn state_to_clone(vmid: Vmid, current: &VmConfig, name: &str) -> Result<VmConfig, Error> {
-    if name.is_empty() {
-        return Ok(current.clone());
-    }
-    let unknown = || Error::SnapshotUnknown { vmid: vmid.get(), name: name.to_owned() };
-    let mut snapshot = current.snapshot(name).ok_or_else(unknown)?;
-    snapshot::vm::native::check_complete(name, &snapshot)?;
+/// Turns the section of a snapshot into the configuration that is cloned.
+pub(super) fn state_of_snapshot(current: &VmConfig, mut snapshot: VmConfig) -> VmConfig {
     snapshot.set("description", current.get("description").unwrap_or_default());
     snapshot.remove("vmstate");
     if let (Some(copy), Some(line)) = (snapshot.remove(TPM_COPY), snapshot.get(TPM)) {
@@ -204,7 +103,7 @@ fn state_to_clone(vmid: Vmid, current: &VmConfig, name: &str) -> Result<VmConfig
         let line = property::replace_values(line, |part| is_volume(part.key).then(|| copy.clone()));
         snapshot.set(TPM, &line);
     }
-    Ok(snapshot)
+    snapshot
 }
 
 /// `Copy-of-NAME`, or `Copy-of-VM-VMID` if that is not a valid name.
@@ -214,38 +113,8 @@ fn default_name(vmid: Vmid, original: &VmConfig) -> String {
 }
 
 impl Cloner<'_> {
-    async fn run(&self) -> Result<Vmid, Error> {
-        mobility::check_clone_target(self.guests, self.original, &self.request.storage, &self.request.target)
-            .await?;
-        let (vmid, ()) =
-            with_vmid(self.guests, self.request.new_vmid, |new_vmid| self.create(new_vmid)).await?;
-        for warning in vmid::inherited(self.guests, vmid).await {
-            self.progress.log(warning);
-        }
-        Ok(vmid)
-    }
-
-    async fn create(&self, new_vmid: Vmid) -> Result<(), Error> {
-        let guests = self.guests;
-        // Before the reservation takes that guest's lock, which this or another linked clone may hold.
-        if let Some(placement) = guests.placement(new_vmid).await? {
-            return Err(Error::GuestExists { vmid: new_vmid.get(), node: placement.node });
-        }
-        self.access.check_vmid(guests, new_vmid).await?;
-        let clone_task = Task::begin(guests, new_vmid, ProgressSink::new(|_| ()))?;
-        let committed = async {
-            let reservation =
-                Reservation::new(guests, &clone_task.operation, GuestKind::Vm, false, &self.request.pool)
-                    .await?;
-            let config = self.configure(&clone_task, new_vmid).await?;
-            let rules = firewall::rules(guests, Vmid::try_from(self.request.vmid)?).await?;
-            reservation.with_rules(rules).commit(&config, &[]).await
-        };
-        clone_task.run(committed).await
-    }
-
     /// Creates the volumes, and returns the clone's configuration.
-    async fn configure(&self, clone_task: &Task, new_vmid: Vmid) -> Result<VmConfig, Error> {
+    pub(super) async fn copy_vm(&self, clone_task: &Task, new_vmid: Vmid) -> Result<VmConfig, Error> {
         let Self { guests, request, progress, .. } = *self;
         let vmid = Vmid::try_from(request.vmid)?;
         let original = self.original;
@@ -268,21 +137,15 @@ impl Cloner<'_> {
         }
         let mut config = with_volumes(vmid, &archived, &volumes)?;
         restore_cloud_init_drive(guests, new_vmid, &mut config, &request.storage).await?;
-        config.remove("template");
         renew_creation_time(&mut config, now());
         config::make_unique(&mut config, mac_prefix(guests).await?.as_deref(), rand::random)?;
-        let name = if request.name.is_empty() { default_name(vmid, original) } else { request.name.clone() };
-        config.set("name", &name);
-        if !request.description.is_empty() {
-            config.set("description", &request.description);
-        }
+        config.set("name", &default_name(vmid, original));
         Ok(config)
     }
 
     /// The clone's volume for a disk, with its size: an overlay, or an empty volume for the copy.
     async fn create_volume(&self, clone_task: &Task, disk: &Disk) -> Result<(VolumeId, u64), Error> {
-        let Self { guests, request, progress, .. } = *self;
-        let is_linked = self.task.is_none();
+        let Self { guests, request, progress, is_linked, .. } = *self;
         // The volume may have been resized since the snapshot.
         let bytes = match request.snapshot.is_empty() || disk.key == TPM {
             true => disk_bytes(guests, disk).await?,
@@ -310,7 +173,7 @@ impl Cloner<'_> {
 
     /// Whether a disk is linked and not copied. The UEFI and TPM state is small, and always copied.
     fn links(&self, disk: &Disk) -> bool {
-        self.task.is_none() && disk.volume.is_base() && Slot::of(&disk.key).is_some()
+        self.is_linked && disk.volume.is_base() && Slot::of(&disk.key).is_some()
     }
 
     /// Copies the disks of a running VM as of one point in time.
@@ -364,14 +227,6 @@ impl Cloner<'_> {
     }
 }
 
-/// Backups prune no archive from before the `ctime` in `meta`. The QEMU version there stays, as it selects the hardware.
-fn renew_creation_time(config: &mut VmConfig, seconds: u64) {
-    let Some(meta) = config.get("meta") else { return };
-    let meta =
-        property::replace_values(meta, |part| (part.key == Some("ctime")).then(|| seconds.to_string()));
-    config.set("meta", &meta);
-}
-
 fn copy_disks(
     mut targets: BTreeMap<String, (u64, Target)>,
     sources: Vec<(String, Source)>,
@@ -390,16 +245,4 @@ fn copy_disks(
         })?;
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_clone_has_its_own_creation_time_and_the_qemu_version_of_its_source() {
-        let mut config = VmConfig::parse(b"meta: creation-qemu=8.1.5,ctime=1\n").unwrap();
-        renew_creation_time(&mut config, 2);
-        assert_eq!(config.get("meta"), Some("creation-qemu=8.1.5,ctime=2"));
-    }
 }

@@ -1,36 +1,34 @@
 //! `pct restore`: new volumes, filled from a backup.
-//!
-//! A container that is replaced keeps its volumes until the whole archive has been extracted. Then only those that the archive
-//! replaces are deleted; the others stay as `unusedN`.
 
 use std::{
+    collections::BTreeSet,
     fs::File,
     io::{self, Read as _},
     path::Path,
-    sync::Arc,
 };
 
-use guest_core::container::{IdMap, copy};
+use guest_core::{
+    archive::Trust,
+    container::{IdMap, copy},
+};
 use guestd_container::{
     stage::{self, Located},
     volumes,
 };
-use quorate_client::Priority;
 use quorate_formats::{
     guest::{
-        VmConfig, VolumeId,
-        container::{Mount, Source},
+        VmConfig,
+        container::{Mount, ROOTFS, Source},
         keys::KeyError,
-        references,
     },
-    syntax::property::Properties,
+    syntax::property::{self, Properties},
 };
-use quorate_proto::guest::v1::RestoreContainerRequest;
+use quorate_proto::guest::v1::RestoreRequest;
 use quorate_types::{GuestKind, Vmid};
 
-use super::vm::{archive_trust, find};
+use super::{DEFAULT_STORAGE, Restorer, Unpacked, replaced_volumes};
 use crate::{
-    checks::{access::Access, bridges},
+    checks::bridges,
     engine::Reservation,
     error::{Error, VolumeError},
     ops::{
@@ -41,7 +39,6 @@ use crate::{
         },
         configure::container::{bytes_of, renew_mac_addresses},
         create::container::apply_container_entries,
-        power::life_cycle::{self, StartOptions},
     },
     registry::Guests,
     task::Task,
@@ -49,29 +46,28 @@ use crate::{
 
 /// How much of an archive is searched for the configuration and the firewall file, which come first.
 const HEAD_BYTES: u64 = 4 << 20;
-/// The storage of last resort.
-const DEFAULT_STORAGE: &str = "local";
 
-/// Restores a container.
-pub(crate) async fn restore_container(
-    guests: &Arc<Guests>,
-    task: &Task,
-    request: &RestoreContainerRequest,
-    access: Access,
-) -> Result<(), Error> {
-    let vmid = Vmid::try_from(request.vmid)?;
-    access.check_restore(GuestKind::Container, vmid, &request.archive, &request.entries)?;
-    let trust = archive_trust(guests, vmid, request.force, request.trust_archive, access).await?;
-    access.check_vmid(guests, vmid).await?;
-    let path = find(guests, &request.archive).await?;
-    let (place, file) = (guests.storages.place_of(&path).await, path.clone());
+/// An archive whose first members have been read.
+pub(super) struct Archive {
+    /// The configuration in it.
+    archived: VmConfig,
+    /// The same with the settings of the request.
+    config: VmConfig,
+    rules: Vec<u8>,
+}
+
+/// Reads the configuration in the archive, and applies the request to it.
+pub(super) async fn open(restorer: &Restorer<'_>, trust: &Trust) -> Result<Archive, Error> {
+    let Restorer { guests, task, request, access, vmid, path, place, .. } = *restorer;
+    let file = path.to_owned();
     let head = place.io(move || Ok(read_head(File::open(&file).map_err(VolumeError::file(file))?))).await?;
     let (text, rules) =
-        head.map_err(|error| Error::Archive { path: path.clone(), source: CopyError::Archive(error) })?;
-    let (mut config, remarks) = copy::from_archive(&text, &trust)
+        head.map_err(|error| Error::Archive { path: path.to_owned(), source: CopyError::Archive(error) })?;
+    let (archived, remarks) = copy::from_archive(&text, trust)
         .map_err(|source| Error::ConfigSyntax { vmid: vmid.get(), source })?;
-    bridges::check_archived(guests, access, &config, &request.entries).await?;
+    bridges::check_archived(guests, access, &archived, &request.entries).await?;
     remarks.into_iter().for_each(|remark| task.progress.log(remark));
+    let mut config = archived.clone();
     if request.unique {
         renew_mac_addresses(guests, vmid, &mut config).await?;
     }
@@ -79,24 +75,25 @@ pub(crate) async fn restore_container(
     if !config.flag("unprivileged") {
         task.progress.log("the container is privileged: its root user is root on the host");
     }
-    let restored = async {
-        let reservation =
-            Reservation::new(guests, &task.operation, GuestKind::Container, request.force, &request.pool)
-                .await?;
-        let located = allocate_restored(guests, task, &reservation, request, &mut config).await?;
-        // Now that its volumes are its own, and before anything is extracted.
-        access.check_container_clone(vmid, &config)?;
-        let replaced = match &reservation.old {
-            Some(old) => retire_volumes(guests, task, vmid, old, &mut config).await?,
-            None => Vec::new(),
-        };
-        place.watch(extract_backup(guests, task, vmid, &path, &config, &located)).await??;
-        reservation.with_rules((!rules.is_empty()).then_some(rules)).commit(&config, &replaced).await
-    };
-    task.run(restored).await?;
-    let name = path.file_name().unwrap_or_default().to_string_lossy();
-    guests.cluster_log(Priority::Info, format!("guest {vmid} was restored from {name}")).await;
-    if request.start { life_cycle::start(guests, vmid, StartOptions::default()).await } else { Ok(()) }
+    Ok(Archive { archived, config, rules })
+}
+
+/// Extracts the files into new volumes.
+pub(super) async fn unpack(
+    restorer: &Restorer<'_>,
+    reservation: &Reservation<'_>,
+    archive: Archive,
+) -> Result<Unpacked, Error> {
+    let Restorer { guests, task, request, access, vmid, path, place, .. } = *restorer;
+    let Archive { archived, mut config, rules } = archive;
+    let located = allocate_restored(guests, task, reservation, request, &mut config).await?;
+    // Now that its volumes are its own, and before anything is extracted.
+    access.check_container_clone(vmid, &config)?;
+    let (old, mounts) = (reservation.old.as_ref(), Mount::all(&config).map_err(Error::setting(vmid))?);
+    let keys = old.map(|old| replaced_keys(&archived, old, &mounts)).unwrap_or_default();
+    let replaced = replaced_volumes(guests, vmid, old, &keys).await?;
+    place.watch(extract_backup(guests, task, vmid, path, &config, &located)).await??;
+    Ok(Unpacked { config, replaced, rules: (!rules.is_empty()).then_some(rules) })
 }
 
 /// Gives each archived line, and each requested `STORAGE:SIZE`, an empty volume. Returns them in the order of mounting.
@@ -104,7 +101,7 @@ async fn allocate_restored(
     guests: &Guests,
     task: &Task,
     reservation: &Reservation<'_>,
-    request: &RestoreContainerRequest,
+    request: &RestoreRequest,
     config: &mut VmConfig,
 ) -> Result<Vec<Located>, Error> {
     let (vmid, mut located) = (reservation.vmid, Vec::new());
@@ -141,32 +138,20 @@ async fn restore_storage(guests: &Guests, requested: &str, former: String) -> St
     }
 }
 
-/// Returns the old container's volumes that the archive replaces, and adds the others to `config` as unused.
-async fn retire_volumes(
-    guests: &Guests,
-    task: &Task,
-    vmid: Vmid,
-    old: &VmConfig,
-    config: &mut VmConfig,
-) -> Result<Vec<VolumeId>, Error> {
-    let mut replaced = Vec::new();
-    for new in Mount::all(config).map_err(Error::setting(vmid))?.iter().filter(|new| new.is_backed_up) {
-        let former = old.get(&new.key).and_then(|line| Mount::parse(&new.key, line).ok());
-        let former = former.filter(|former| former.is_backed_up && former.target == new.target);
-        if let Some(volume) = former.as_ref().and_then(Mount::volume).filter(|one| one.owner() == Some(vmid))
-            // The loss of a storage is a reason to restore, and must not prevent it.
-            && guests.storages.storage(volume.storage()).await.is_ok()
-        {
-            replaced.push(volume.clone());
-        }
-    }
-    guests.volumes.check_removable(vmid, &replaced).await?;
-    let mut others = references::all(old);
-    others.retain(|one| one.volume().is_none_or(|volume| !replaced.contains(volume)));
-    for (key, volume) in references::keep_as_unused(config, &others) {
-        task.progress.log(format!("{volume} is not replaced and is kept as {key}"));
-    }
-    Ok(replaced)
+/// The keys whose mount point is backed up, at the same path, in the archive, in the old container and in the new one.
+fn replaced_keys(archived: &VmConfig, old: &VmConfig, mounts: &[Mount]) -> BTreeSet<String> {
+    let is_replaced = |new: &Mount| {
+        let Some(line) = old.get(&new.key) else { return false };
+        // An archived line may name a volume that `Mount` rejects.
+        let is_archived = archived.get(&new.key).is_some_and(|saved| {
+            property::find(saved, "backup").and_then(property::boolean) == Some(true)
+                && property::find(saved, "mp") == property::find(line, "mp")
+        });
+        (is_archived || new.key == ROOTFS)
+            && Mount::parse(&new.key, line)
+                .is_ok_and(|former| former.is_backed_up && former.target == new.target)
+    };
+    mounts.iter().filter(|new| new.is_backed_up && is_replaced(new)).map(|new| new.key.clone()).collect()
 }
 
 async fn extract_backup(
@@ -229,4 +214,23 @@ fn read_head(file: File) -> io::Result<(Vec<u8>, Vec<u8>)> {
         io::Error::other(format!("it is no backup of a container: it does not start with {}", copy::CONFIG))
     };
     Ok((config.ok_or_else(missing)?, rules))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_requested_mount_point_replaces_only_a_volume_whose_files_the_archive_has() {
+        let parse = |text: &str| VmConfig::parse(text.as_bytes()).unwrap();
+        let line = |number: u32, options: &str| {
+            format!("mp{number}: local:100/vm-100-disk-{number}.raw,{options}\n")
+        };
+        let root = "rootfs: local:100/vm-100-disk-9.raw\n";
+        let all: String = (0..4).map(|number| line(number, &format!("mp=/m{number},backup=1"))).collect();
+        let old = parse(&format!("{root}{all}"));
+        let saved = [line(0, "mp=/m0,backup=1"), line(1, "mp=/m1"), line(2, "mp=/other,backup=1")].concat();
+        let keys = replaced_keys(&parse(&format!("{root}{saved}")), &old, &Mount::all(&old).unwrap());
+        assert_eq!(Vec::from_iter(keys), ["mp0", "rootfs"]);
+    }
 }

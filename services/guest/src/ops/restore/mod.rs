@@ -1,5 +1,249 @@
 //! Restoring a guest from an archive.
+//!
+//! Existing data is untouched until the whole archive has been read and verified. A new guest reserves its VMID with `lock:
+//! create`; one that is overwritten keeps its volumes until the new ones are complete. Then only the volumes that the archive
+//! replaces are deleted: every other one stays, as `unusedN`.
 
-pub(crate) mod container;
+mod container;
 pub(crate) mod vm;
 pub(crate) mod vma_reader;
+
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use guest_core::archive::{Name, Trust};
+use guestd_volumes::Place;
+use quorate_client::Priority;
+use quorate_formats::guest::{
+    VmConfig, VolumeId,
+    references::{self, Reference},
+};
+use quorate_proto::guest::v1::{RestoreContainerRequest, RestoreRequest};
+use quorate_types::{GuestKind, Vmid};
+
+use crate::{
+    checks::access::Access,
+    engine::Reservation,
+    error::{Error, VolumeError},
+    ops::{
+        backup::archives::DUMP,
+        disk::templates,
+        power::life_cycle::{self, StartOptions},
+    },
+    registry::Guests,
+    task::Task,
+};
+
+/// The storage of last resort for restored volumes.
+const DEFAULT_STORAGE: &str = "local";
+
+/// A restore whose archive has been found.
+struct Restorer<'a> {
+    guests: &'a Guests,
+    task: &'a Task,
+    request: &'a RestoreRequest,
+    access: Access,
+    vmid: Vmid,
+    /// The archive.
+    path: &'a Path,
+    /// Every access to the archive goes through it.
+    place: &'a Place,
+}
+
+/// An archive whose configuration has been read.
+enum Archive {
+    Vm(Box<vm::Archive>),
+    Container(Box<container::Archive>),
+}
+
+/// A guest whose volumes are complete, before its commit.
+struct Unpacked {
+    config: VmConfig,
+    /// The old guest's volumes that the commit gives up.
+    replaced: Vec<VolumeId>,
+    /// The firewall file.
+    rules: Option<Vec<u8>>,
+}
+
+/// Restores a guest from an archive.
+pub(crate) async fn restore(
+    guests: &Arc<Guests>,
+    task: &Task,
+    kind: GuestKind,
+    request: &RestoreRequest,
+    access: Access,
+) -> Result<(), Error> {
+    let vmid = Vmid::try_from(request.vmid)?;
+    access.check_restore(kind, vmid, &request.archive, &request.entries)?;
+    let trust = archive_trust(guests, vmid, request.force, request.trust_archive, access).await?;
+    if kind == GuestKind::Vm {
+        vm::check_entries(&request.entries)?;
+    }
+    access.check_vmid(guests, vmid).await?;
+    let path = find(guests, &request.archive).await?;
+    let place = guests.storages.place_of(&path).await;
+    let restorer = Restorer { guests, task, request, access, vmid, path: &path, place: &place };
+    let archive = match kind {
+        GuestKind::Vm => Archive::Vm(Box::new(vm::open(&restorer, &trust).await?)),
+        GuestKind::Container => Archive::Container(Box::new(container::open(&restorer, &trust).await?)),
+    };
+    task.run(restorer.replace(kind, archive)).await?;
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    guests.cluster_log(Priority::Info, format!("guest {vmid} was restored from {name}")).await;
+    if request.start { life_cycle::start(guests, vmid, StartOptions::default()).await } else { Ok(()) }
+}
+
+/// The request for [`restore`] that restores a container.
+pub(crate) fn container_request(request: RestoreContainerRequest) -> RestoreRequest {
+    let RestoreContainerRequest {
+        vmid,
+        archive,
+        storage,
+        unique,
+        force,
+        start,
+        entries,
+        pool,
+        trust_archive,
+    } = request;
+    RestoreRequest {
+        vmid,
+        archive,
+        storage,
+        unique,
+        force,
+        start,
+        entries,
+        pool,
+        trust_archive,
+        bytes_per_second: 0,
+    }
+}
+
+impl Restorer<'_> {
+    /// Reserves the VMID, unpacks the archive and commits.
+    async fn replace(&self, kind: GuestKind, archive: Archive) -> Result<(), Error> {
+        let Self { guests, task, request, vmid, .. } = *self;
+        let reservation =
+            Reservation::new(guests, &task.operation, kind, request.force, &request.pool).await?;
+        let Unpacked { mut config, replaced, rules } = match archive {
+            Archive::Vm(archive) => Box::pin(vm::unpack(self, &reservation, *archive)).await?,
+            Archive::Container(archive) => Box::pin(container::unpack(self, &reservation, *archive)).await?,
+        };
+        let mut former = reservation.old.as_ref().map(references::all).unwrap_or_default();
+        former.retain(|one| one.volume().is_none_or(|volume| !replaced.contains(&volume.without_base())));
+        let kept = references::keep_as_unused(&mut config, &former);
+        reservation.with_rules(rules).commit(&config, &replaced).await?;
+        let verb = if kind == GuestKind::Vm { "was" } else { "is" };
+        for (key, volume) in kept {
+            task.progress.log(format!("{volume} {verb} not replaced and is kept as {key}"));
+        }
+        Ok(())
+    }
+}
+
+/// How far an archive is trusted: wholly if root asks for that, and otherwise as far as the guest that root overwrites.
+async fn archive_trust(
+    guests: &Guests,
+    vmid: Vmid,
+    force: bool,
+    trust_archive: bool,
+    access: Access,
+) -> Result<Trust, Error> {
+    if trust_archive {
+        access.require_root("trust_archive", "a trusted archive can give a guest access to the host")?;
+        return Ok(Trust::Everything);
+    }
+    if access != Access::Full {
+        return Ok(Trust::Nothing);
+    }
+    // The reservation of the VMID reports a configuration that cannot be read.
+    let present = if force { guests.load_config(vmid).await.ok() } else { None };
+    Ok(Trust::Known(Box::new(present.map(|loaded| loaded.config).unwrap_or_default())))
+}
+
+/// The file of an archive: a path, or `STORAGE:backup/NAME`.
+async fn find(guests: &Guests, archive: &str) -> Result<PathBuf, Error> {
+    if archive.starts_with('/') {
+        return Ok(archive.into());
+    }
+    let parts = archive
+        .split_once(":backup/")
+        .and_then(|(storage, name)| Some((storage, name.parse::<Name>().ok()?)));
+    let (storage, name) = parts.ok_or_else(|| {
+        let reason = format!("'{archive}' is neither an absolute path nor STORAGE:backup/NAME");
+        Error::InvalidField { field: "archive", reason }
+    })?;
+    let storage = guests.storages.backup_storage(storage).await?;
+    let path = storage.directory()?.join(DUMP).join(name.to_string());
+    match storage.check_file(&path).await {
+        // Opening it reports that.
+        Ok(()) | Err(VolumeError::VolumeUnknown(_)) => Ok(path),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// The volumes of the old guest that the archive replaces, which it has under `keys`; fails if something else still needs one of them.
+async fn replaced_volumes(
+    guests: &Guests,
+    vmid: Vmid,
+    old: Option<&VmConfig>,
+    keys: &BTreeSet<String>,
+) -> Result<Vec<VolumeId>, Error> {
+    let Some(old) = old else { return Ok(Vec::new()) };
+    if old.flag("template") {
+        templates::check_no_linked_clones(guests, vmid, old).await?;
+    }
+    // A disk with `backup=0` is in no archive, even if an earlier disk of its slot is.
+    let (replaced, others): (Vec<Reference>, Vec<Reference>) = references::active(old)
+        .into_iter()
+        .filter(Reference::is_attached)
+        .partition(|one| one.is_backed_up && one.owner() == Some(vmid) && keys.contains(&one.key));
+    let others: BTreeSet<String> = others.iter().filter_map(Reference::identity).collect();
+    let mut volumes = Vec::new();
+    for volume in replaced.iter().filter_map(Reference::volume).map(VolumeId::without_base) {
+        // The loss of a storage is a reason to restore, and must not prevent it.
+        if !others.contains(&volume.to_string()) && guests.storages.storage(volume.storage()).await.is_ok() {
+            volumes.push(volume);
+        }
+    }
+    guests.volumes.check_removable(vmid, &volumes).await?;
+    Ok(volumes)
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_daemon::status::has_reason;
+    use quorate_types::Reason;
+
+    use super::*;
+    use crate::testing::{FakeStore, guests};
+
+    async fn replaced(configd: &FakeStore, old: &str, key: &str) -> Result<Vec<VolumeId>, Error> {
+        configd.put("nodes/hp1/lxc/100.conf", old);
+        let (_root, guests) = guests("hp1", configd);
+        let (old, keys) = (VmConfig::parse(old.as_bytes()).unwrap(), BTreeSet::from([key.to_owned()]));
+        replaced_volumes(&guests, Vmid::try_from(100).unwrap(), Some(&old), &keys).await
+    }
+
+    #[tokio::test]
+    async fn a_volume_that_another_mount_point_still_has_is_not_replaced() {
+        let old = "mp0: local:100/vm-100-disk-1.raw,mp=/a,backup=1\nmp1: local:100/vm-100-disk-1.raw,mp=/b\n";
+        assert!(replaced(&FakeStore::default(), old, "mp0").await.unwrap().is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_container_template_with_a_linked_clone_is_not_overwritten() {
+        let configd = FakeStore::default();
+        configd.put(
+            "nodes/hp1/lxc/101.conf",
+            "mp0: local:100/base-100-disk-1.raw/101/vm-101-disk-1.qcow2,mp=/a\n",
+        );
+        let old = "mp0: local:100/base-100-disk-1.raw,mp=/a\ntemplate: 1\n";
+        let error = replaced(&configd, old, "rootfs").await.unwrap_err();
+        assert!(has_reason(&error.into(), Reason::VolumeReferenced));
+    }
+}

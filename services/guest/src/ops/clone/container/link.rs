@@ -3,29 +3,23 @@
 use guest_core::container::{IdMap, copy::portable};
 use guestd_container::stage;
 use guestd_volumes::has_linked_clones;
-use quorate_formats::guest::{
-    VolumeId,
-    container::{Mount, keys},
-    references,
-};
-use quorate_proto::guest::v1::{CloneContainerRequest, CloneMode};
+use quorate_formats::guest::{VolumeId, container::Mount, references};
+use quorate_proto::guest::v1::CloneGuestRequest;
 use quorate_types::Vmid;
 
 use crate::{
     checks::access::Access,
     error::Error,
+    ops::clone::sequence::{check_before_conversion, may_link},
     registry::{Guests, config::check_lock},
 };
 
-/// Whether the clone is to be a linked one. If so, the template's volumes are base images afterwards.
+/// Whether a clone that may be linked is. If so, the template's volumes are base images afterwards.
 pub(crate) async fn prepare_linked_clone(
     guests: &Guests,
-    request: &CloneContainerRequest,
+    request: &CloneGuestRequest,
     access: Access,
 ) -> Result<bool, Error> {
-    if matches!(request.mode(), CloneMode::Full | CloneMode::Unspecified) {
-        return Ok(false);
-    }
     let vmid = Vmid::try_from(request.vmid)?;
     let _guest_lock = guests.lock_guest(vmid).await;
     let mut loaded = guests.load_container_config(vmid).await?;
@@ -47,27 +41,15 @@ pub(crate) async fn prepare_linked_clone(
         let unlinkable = volumes().find(|volume| volume.is_file() || !has_linked_clones(&storages, volume));
         unlinkable.map(|volume| format!("{volume} is not on LVM-thin, ZFS or RBD; move it there"))
     };
-    match obstacle {
-        Some(reason) if request.mode() == CloneMode::Linked => {
-            let reason = format!("cannot create a linked clone: {reason}, or create a full clone");
-            return Err(Error::InvalidField { field: "mode", reason });
-        }
-        Some(_) => return Ok(false),
-        None if ordinary.is_empty() => return Ok(true),
-        None => {}
+    if !may_link(request, obstacle)? {
+        return Ok(false);
     }
-    // The conversion is irreversible, so a clone that would be rejected must not cause it.
+    if ordinary.is_empty() {
+        return Ok(true);
+    }
     check_lock(vmid, &loaded.config, false)?;
     access.check_container_clone(vmid, &portable(&loaded.config))?;
-    for (key, value) in [("hostname", &request.hostname), ("description", &request.description)] {
-        if !value.is_empty() {
-            keys::check(key, value)?;
-        }
-    }
-    let new_vmid = Vmid::try_from(request.new_vmid)?;
-    if let Some(placement) = guests.placement(new_vmid).await? {
-        return Err(Error::GuestExists { vmid: new_vmid.get(), node: placement.node });
-    }
+    check_before_conversion(guests, request, access).await?;
     // This creates the directories of the mount points, which a backup needs in the read-only root. It finds no volume
     // after an interrupted conversion, which has done the same.
     match guests.containers.locate_mounts(vmid, mounts.clone()).await {

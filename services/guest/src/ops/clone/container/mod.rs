@@ -1,99 +1,37 @@
 //! `pct clone`: a copy of a container or of one of its snapshots, or a linked clone of a template.
 
-mod link;
+pub(super) mod link;
 
-use guest_core::container::{
-    IdMap,
-    copy::{portable, unshared},
-    setup,
-};
+use guest_core::container::{IdMap, copy::unshared, setup};
 use guestd_container::stage;
-use quorate_client::Priority;
 use quorate_formats::guest::{
     VmConfig,
-    container::{Mount, ROOTFS, keys},
+    container::{Mount, ROOTFS},
 };
-use quorate_proto::guest::v1::CloneContainerRequest;
-use quorate_types::{GuestKind, Vmid};
+use quorate_types::Vmid;
 
-use self::link::prepare_linked_clone;
+use super::sequence::Cloner;
 use crate::{
-    checks::{access::Access, firewall},
-    engine::{self, Reservation},
+    engine::Reservation,
     error::Error,
     ops::{
         configure::container::renew_mac_addresses,
         disk::files::copy_files,
-        migrate::mobility,
-        snapshot::{
-            self,
-            container::unsupported,
-            vm::{
-                find_snapshot,
-                native::{check_complete, has_native_snapshot},
-            },
-        },
+        snapshot::{self, container::unsupported, native::has_native_snapshot},
     },
-    registry::{Guests, vmid},
     task::Task,
 };
 
-/// Clones a container. `task` belongs to the source, `clone_task` to the new container.
-pub(crate) async fn clone_container(
-    guests: &Guests,
-    task: &Task,
+/// Creates the volumes, and returns the clone's configuration.
+pub(super) async fn copy(
+    cloner: &Cloner<'_>,
     clone_task: &Task,
-    request: &CloneContainerRequest,
-    access: Access,
-) -> Result<(), Error> {
-    let (vmid, new_vmid) = (Vmid::try_from(request.vmid)?, Vmid::try_from(request.new_vmid)?);
-    access.check_vmid(guests, new_vmid).await?;
-    let is_linked = prepare_linked_clone(guests, request, access).await?;
-    let cloned = async {
-        let original =
-            engine::lock_to_read(guests, &task.operation, GuestKind::Container, "clone", None).await?;
-        let mut config = match request.snapshot.as_str() {
-            "" => portable(&original),
-            name => {
-                let snapshot = find_snapshot(vmid, &original, name)?;
-                check_complete(name, &snapshot)?;
-                portable(&snapshot)
-            }
-        };
-        access.check_container_clone(vmid, &config)?;
-        mobility::check_clone_target(guests, &config, &request.storage, &request.target).await?;
-        config.remove("template");
-        for (key, value) in [("hostname", &request.hostname), ("description", &request.description)] {
-            if !value.is_empty() {
-                keys::check(key, value)?;
-                config.set(key, value);
-            }
-        }
-        renew_mac_addresses(guests, vmid, &mut config).await?;
-        let reservation =
-            Reservation::new(guests, &clone_task.operation, GuestKind::Container, false, &request.pool)
-                .await?;
-        let config = copy_container(guests, task, &reservation, request, config, is_linked).await?;
-        let rules = firewall::rules(guests, vmid).await?;
-        reservation.with_rules(rules).commit(&config, &[]).await
-    };
-    task.run(clone_task.run(cloned)).await?;
-    guests.cluster_log(Priority::Info, format!("guest {new_vmid} was cloned from guest {vmid}")).await;
-    for warning in vmid::inherited(guests, new_vmid).await {
-        task.progress.log(warning);
-    }
-    mobility::hand_over_clone(guests, new_vmid, &request.target).await
-}
-
-async fn copy_container(
-    guests: &Guests,
-    task: &Task,
     reservation: &Reservation<'_>,
-    request: &CloneContainerRequest,
-    mut config: VmConfig,
-    is_linked: bool,
 ) -> Result<VmConfig, Error> {
+    let Cloner { guests, request, is_linked, .. } = *cloner;
     let (vmid, new_vmid) = (Vmid::try_from(request.vmid)?, reservation.vmid);
+    let (task, mut config) = (cloner.task.unwrap_or(clone_task), cloner.original.clone());
+    renew_mac_addresses(guests, vmid, &mut config).await?;
     let mounts = Mount::all(&config).map_err(Error::setting(vmid))?;
     if let Some(mount) = mounts.iter().find(|mount| mount.is_of_host()) {
         return Err(unsupported(
