@@ -5,7 +5,7 @@ use std::{fs, os::unix::fs::symlink};
 use cluster_tests::cli;
 use guest_tests::{has_qemu, setting};
 
-use super::{Disk, Fixture, SMALL, assert_failed, attempt, ok, until_logged};
+use super::{Disk, Fixture, SMALL, archive, assert_failed, attempt, ok, until_logged};
 
 const COPY: (&str, &str) = ("qemu-img", "convert");
 
@@ -115,4 +115,24 @@ async fn a_vmid_with_backups_or_an_exclusion_is_not_reused_unnoticed() {
     let created = attempt(node, &format!("qm create 100 {SMALL}")).await;
     assert!(created.ok && created.err.contains("job 'nightly' excludes VMID 100"), "{created:?}");
     assert!(ok(node, "qm clone 102 101").await.contains("'nas' has backups of an earlier guest 101"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_guest_restored_from_another_guests_archive_does_not_prune_those_of_its_vmid() {
+    if !has_qemu() {
+        return;
+    }
+    let fixture = Fixture::new(1).await;
+    let node = fixture.lab.node(1);
+    // The restored VM is the older one, so its archived creation time would protect nothing.
+    for (vmid, storage) in [(100, "other"), (101, "nas")] {
+        ok(node, &format!("qm create {vmid} {SMALL} --virtio0 local:0.003")).await;
+        ok(node, &format!("vzdump {vmid} --storage {storage}")).await;
+    }
+    let earlier = archive(node, "nas").await;
+    ok(node, "qm destroy 101").await;
+    ok(node, &format!("qmrestore {} 101", archive(node, "other").await)).await;
+    ok(node, "vzdump 101 --storage nas --prune-backups keep-last=1").await;
+    let list = ok(node, "pvesm list nas --content backup").await;
+    assert!(list.contains(&earlier) && list.matches(":backup/").count() == 2, "{list}");
 }

@@ -11,7 +11,7 @@ use guest_core::archive::{Name, Retention, name::Timestamp};
 use guestd_volumes::Place;
 use quorate_proto::guest::v1 as api;
 use quorate_storage::content::is_protected;
-use quorate_types::Vmid;
+use quorate_types::{GuestKind, Vmid};
 
 use crate::{error::Error, registry::Guests};
 
@@ -92,8 +92,7 @@ pub(crate) fn prune(
             && name.begun <= new.begun
             && created.is_none_or(|created| created <= name.begun)
             && !is_protected(&directory.join(name.to_string()))
-            && fs::symlink_metadata(inherited_marker(directory, *name))
-                .is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+            && is_unmarked(directory, *name)
     });
     // Of several archives from the same second, the first counts as the newest.
     names.sort_by_key(|name| *name != new);
@@ -114,6 +113,25 @@ pub(crate) fn prune(
 /// Keeps the backups of a new guest from pruning an archive that an earlier guest with its VMID has left.
 pub(crate) fn mark_inherited(directory: &Path, name: Name) -> io::Result<()> {
     open(OpenOptions::new().append(true).create(true), &inherited_marker(directory, name)).map(drop)
+}
+
+/// Whether a guest that is restored from this archive owns the other archives of its VMID: a storage lists the archive under
+/// that VMID, and it is not [marked](mark_inherited). Any other may be of another guest or cluster, whatever its name.
+pub(crate) async fn is_own(guests: &Guests, archive: &Path, kind: GuestKind, vmid: Vmid) -> bool {
+    let name = archive.file_name().and_then(|name| name.to_str()?.parse::<Name>().ok());
+    let Some(name) = name.filter(|name| (name.kind, name.vmid) == (kind, vmid)) else { return false };
+    let Some(entry) = guests.storages.storage_holding(archive).await else { return false };
+    let Ok(storage) = guests.storages.backup_storage(&entry.name).await else { return false };
+    let Ok(directory) = storage.directory().map(|directory| directory.join(DUMP)) else { return false };
+    if archive.parent() != Some(directory.as_path()) {
+        return false;
+    }
+    storage.io(move || Ok(is_unmarked(&directory, name))).await.unwrap_or(false)
+}
+
+fn is_unmarked(directory: &Path, name: Name) -> bool {
+    fs::symlink_metadata(inherited_marker(directory, name))
+        .is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }
 
 fn inherited_marker(directory: &Path, name: Name) -> PathBuf {
@@ -185,6 +203,24 @@ pub(crate) fn describe(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::{FakeStore, guests};
+
+    #[tokio::test]
+    async fn only_an_unmarked_archive_that_a_storage_lists_under_its_vmid_is_a_guests_own() {
+        let configd = FakeStore::default();
+        let (root, guests) = guests("hp1", &configd);
+        let directory = guests.storages.backup_storage("local").await.unwrap().prepare(DUMP).await.unwrap();
+        let (text, vmid) = ("vzdump-lxc-100-2026_12_10-18_00_00.tar", Vmid::try_from(100).unwrap());
+        let (listed, kind) = (directory.join(text), GuestKind::Container);
+        assert!(is_own(&guests, &listed, kind, vmid).await);
+        assert!(!is_own(&guests, &listed, kind, Vmid::try_from(101).unwrap()).await);
+        assert!(!is_own(&guests, &listed, GuestKind::Vm, vmid).await);
+        for unlisted in [root.path().join(text), directory.join("old").join(text)] {
+            assert!(!is_own(&guests, &unlisted, kind, vmid).await, "{unlisted:?}");
+        }
+        mark_inherited(&directory, text.parse().unwrap()).unwrap();
+        assert!(!is_own(&guests, &listed, kind, vmid).await);
+    }
 
     #[test]
     fn pruning_deletes_notes_and_logs_and_keeps_protected_and_later_archives() {

@@ -29,11 +29,11 @@ use crate::{
     engine::Reservation,
     error::{Error, VolumeError},
     ops::{
-        backup::archives::DUMP,
+        backup::archives::{self, DUMP},
         disk::templates,
         power::life_cycle::{self, StartOptions},
     },
-    registry::Guests,
+    registry::{Guests, vmid::inherited},
     task::Task,
 };
 
@@ -51,6 +51,8 @@ struct Restorer<'a> {
     path: &'a Path,
     /// Every access to the archive goes through it.
     place: &'a Place,
+    /// See [`archives::is_own`].
+    is_own_archive: bool,
 }
 
 /// An archive whose configuration has been read.
@@ -85,7 +87,9 @@ pub(crate) async fn restore(
     access.check_vmid(guests, vmid).await?;
     let path = find(guests, &request.archive).await?;
     let place = guests.storages.place_of(&path).await;
-    let restorer = Restorer { guests, task, request, access, vmid, path: &path, place: &place };
+    let is_own_archive = archives::is_own(guests, &path, kind, vmid).await;
+    let restorer =
+        Restorer { guests, task, request, access, vmid, path: &path, place: &place, is_own_archive };
     let archive = match kind {
         GuestKind::Vm => Archive::Vm(Box::new(vm::open(&restorer, &trust).await?)),
         GuestKind::Container => Archive::Container(Box::new(container::open(&restorer, &trust).await?)),
@@ -136,10 +140,15 @@ impl Restorer<'_> {
         let mut former = reservation.old.as_ref().map(references::all).unwrap_or_default();
         former.retain(|one| one.volume().is_none_or(|volume| !replaced.contains(&volume.without_base())));
         let kept = references::keep_as_unused(&mut config, &former);
+        // Before the commit, so that no crash leaves the guest with unmarked archives of another.
+        let warnings = if self.is_own_archive { Vec::new() } else { inherited(guests, vmid).await };
         reservation.with_rules(rules).commit(&config, &replaced).await?;
         let verb = if kind == GuestKind::Vm { "was" } else { "is" };
         for (key, volume) in kept {
             task.progress.log(format!("{volume} {verb} not replaced and is kept as {key}"));
+        }
+        for warning in warnings {
+            task.progress.log(warning);
         }
         Ok(())
     }

@@ -10,7 +10,7 @@ use guest_core::archive::{
     config::{self, ArchivedConfig, FIREWALL},
 };
 use guestd_volumes::Held;
-use quorate_daemon::telemetry::chain;
+use quorate_daemon::{clock::now, telemetry::chain};
 use quorate_formats::{
     guest::{
         VmConfig, VolumeId,
@@ -93,7 +93,7 @@ pub(super) async fn unpack(
     reservation: &Reservation<'_>,
     archive: Archive,
 ) -> Result<Unpacked, Error> {
-    let Restorer { guests, task, request, vmid, .. } = *restorer;
+    let Restorer { guests, task, request, vmid, is_own_archive, .. } = *restorer;
     let Archive { reader, archived } = archive;
     let rules = reader.header.file(FIREWALL).map(<[u8]>::to_vec);
     let keys: BTreeSet<String> = archived.disks.iter().map(|disk| disk.key.clone()).collect();
@@ -103,6 +103,9 @@ pub(super) async fn unpack(
     let mut config = with_volumes(vmid, &archived, &volumes)?;
     restore_cloud_init_drive(guests, vmid, &mut config, &request.storage).await?;
     config::renew_generation(&mut config, rand::random());
+    if !is_own_archive {
+        renew_creation_time(&mut config, now());
+    }
     if request.unique {
         config::make_unique(&mut config, mac_prefix(guests).await?.as_deref(), rand::random)?;
     }
