@@ -29,10 +29,9 @@ use serde_json::{Value, json};
 
 use super::{
     Reverted, Rollback,
-    native::{check_native_rollback, delete_native_snapshots},
-    sections::{remove_section, rolled_back},
+    native::{self, check_native_rollback, delete_native_snapshots},
+    sections::{find_snapshot, remove_section, rolled_back},
 };
-pub(crate) use super::{native, sections::find_snapshot};
 use crate::{
     engine::{self, Operation},
     error::{Error, VmError, VolumeError},
