@@ -5,7 +5,7 @@ use std::{fs, path::PathBuf};
 use quorate_daemon::{Daemon, NodeConfig};
 use quorate_formats::{
     guest::{VmConfig, VolumeId},
-    paths::OPERATIONS,
+    paths::{DELETIONS, OPERATIONS},
 };
 use quorate_types::{GuestKind, Vmid};
 
@@ -293,6 +293,62 @@ async fn a_volume_that_its_owner_deletes_while_it_is_being_attached_is_rejected(
 
     attach(&second).await.unwrap();
     assert_eq!(configd.text(HERE).unwrap(), second);
+}
+
+#[tokio::test]
+async fn a_volume_that_is_being_freed_cannot_be_attached_and_survives_a_crash() {
+    let configd = FakeStore::default();
+    let (_root, guests) = guests("hp1", &configd);
+    let journal = &guests.volumes.journal;
+    let volume = guests.volumes.allocate("local", vmid(), 512, None, "").await.unwrap();
+    let id: VolumeId = volume.volume_id.parse().unwrap();
+    configd.put(HERE, "memory: 16\n");
+    let (set, loaded) = (journal.begin(vmid()), guests.load_config(vmid()).await.unwrap());
+    let config = VmConfig::parse(format!("unused0: {id}\n").as_bytes()).unwrap();
+    let before = journal.deletions().await.unwrap();
+
+    let free = journal.begin_deletion(&id).await.unwrap().unwrap();
+    let error = commit(&guests, &set, &loaded, &config, &[]).await.unwrap_err().to_string();
+    assert!(error.contains("is creating or deleting it"), "{error}");
+    drop(free);
+    recover(&guests).await;
+    assert!(fs::exists(&volume.path).unwrap());
+
+    let rescanned = commit_found(&guests, vmid(), &loaded, &config, before).await;
+    assert!(matches!(rescanned, Err(Error::DigestMismatch(100))), "{rescanned:?}");
+    commit_found(&guests, vmid(), &loaded, &config, journal.deletions().await.unwrap()).await.unwrap();
+    assert_eq!(configd.text(HERE).unwrap(), format!("unused0: {id}\n"));
+}
+
+#[tokio::test]
+async fn an_attach_repeats_its_checks_if_a_volume_is_freed_before_its_commit() {
+    for is_attached_one in [false, true] {
+        let configd = FakeStore::default();
+        let (_root, guests) = guests("hp1", &configd);
+        let (mut text, mut paths) = (String::new(), Vec::new());
+        for (slot, owner) in [101, 102].map(|number| Vmid::try_from(number).unwrap()).into_iter().enumerate()
+        {
+            let volume = guests.volumes.allocate("local", owner, 512, None, "").await.unwrap();
+            text += &format!("scsi{slot}: {}\n", volume.volume_id);
+            paths.push(volume.path);
+        }
+        configd.put(HERE, "memory: 16\n");
+        let (set, loaded) = (guests.volumes.journal.begin(vmid()), guests.load_config(vmid()).await.unwrap());
+        // The second listing looks for the second owner, after the first volume has passed its checks.
+        configd.after_next_list_guests(move |configd| {
+            configd.after_next_list_guests(move |configd| {
+                configd.put(DELETIONS, "");
+                if is_attached_one {
+                    fs::remove_file(&paths[0]).unwrap();
+                }
+            });
+        });
+
+        let result = commit(&guests, &set, &loaded, &VmConfig::parse(text.as_bytes()).unwrap(), &[]).await;
+        let is_rejected = matches!(result, Err(Error::Volume(crate::error::VolumeError::VolumeUnknown(_))));
+        assert_eq!(is_rejected, is_attached_one, "{result:?}");
+        assert_eq!(configd.text(HERE).unwrap(), if is_attached_one { "memory: 16\n" } else { text.as_str() });
+    }
 }
 
 #[tokio::test]

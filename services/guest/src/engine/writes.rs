@@ -6,7 +6,10 @@ use std::collections::BTreeSet;
 
 use engine_core::{PartialFile, Record, SNAPSHOT_STATE, Snapshot};
 use quorate_client::Transaction;
-use quorate_formats::guest::{VmConfig, VolumeId, references};
+use quorate_formats::{
+    guest::{VmConfig, VolumeId, references},
+    paths::DELETIONS,
+};
 use quorate_types::{GuestKind, Vmid};
 use tonic::Code;
 
@@ -16,6 +19,9 @@ use crate::{
     ops::cloud_init,
     registry::{Guests, LoadedConfig, config::check_lock},
 };
+
+/// Retries of an attach that has lost against a deletion by `pvesm free`.
+const DELETION_RETRIES: usize = 10;
 
 /// What a transaction does to the guest's lines in `user.cfg`.
 #[derive(Clone, Copy)]
@@ -93,6 +99,19 @@ pub(crate) async fn commit(
 ) -> Result<(), Error> {
     let next = operation.record().committed(config, released);
     write(guests, operation, next, (loaded, config), Transaction::default(), Permissions::Keep).await
+}
+
+/// Replaces `loaded` by `config`, unless `pvesm free` has begun since [`DELETIONS`] had the version `deletions`.
+pub(crate) async fn commit_found(
+    guests: &Guests,
+    vmid: Vmid,
+    loaded: &LoadedConfig,
+    config: &VmConfig,
+    deletions: u64,
+) -> Result<(), Error> {
+    let (operation, mut unchanged) = (guests.volumes.journal.begin(vmid), Transaction::default());
+    unchanged.check(DELETIONS, deletions);
+    write(guests, &operation, operation.record(), (loaded, config), unchanged, Permissions::Keep).await
 }
 
 /// Like [`commit`], for an operation that has stopped its guest. With `starts`, the engine starts it unless the caller
@@ -173,28 +192,40 @@ pub(super) async fn write(
     let mut attached = &disks_in(text.as_bytes()) - &disks_in(&loaded.text);
     let own = operation.record().volumes;
     attached.retain(|volume| !own.contains(volume) && !next.volumes.contains(volume));
-    let preconditions = check_new_references(guests, vmid, config, &attached).await?;
     let detached = cloud_init::detached_volumes(vmid, &loaded.text, text.as_bytes());
-    let mut transaction = Transaction::default();
+    let mut changes = Transaction::default();
     if text.as_bytes() != loaded.text || !next.is_empty() {
-        transaction.put(guests.config_path(loaded.kind, vmid), text, Some(loaded.version));
+        changes.put(guests.config_path(loaded.kind, vmid), text, Some(loaded.version));
     }
-    transaction.append(others);
-    transaction.append(preconditions);
-    transact(guests, operation, next, transaction, permissions).await.map_err(|error| match error {
-        Error::ConfigStore(status) if quorate_client::Error::from((*status).clone()).is_conflict() => {
-            Error::DigestMismatch(vmid.get())
+    changes.append(others);
+    let (journal, mut retries) = (&guests.volumes.journal, 0..DELETION_RETRIES);
+    loop {
+        let (mut transaction, mut deletions) = (changes.clone(), 0);
+        if !attached.is_empty() {
+            deletions = journal.deletions().await?;
+            transaction.append(check_new_references(guests, vmid, config, &attached).await?);
+            transaction.check(DELETIONS, deletions);
         }
-        error => error,
-    })?;
+        match transact(guests, operation, next.clone(), transaction, permissions).await {
+            Ok(()) => break,
+            Err(Error::ConfigStore(status))
+                if quorate_client::Error::from((*status).clone()).is_conflict() => {}
+            Err(error) => return Err(error),
+        }
+        // `pvesm free` may have deleted any other volume.
+        if attached.is_empty() || journal.deletions().await? == deletions || retries.next().is_none() {
+            return Err(Error::DigestMismatch(vmid.get()));
+        }
+    }
     guests.volumes.discard(&detached).await;
     Ok(())
 }
 
 /// Rejects the new `volumes` of a configuration if one is being deleted, or is a disk that has been deleted since it was validated.
 ///
-/// A deletion begins with a write of the owner's configuration, and only then looks for other users. The returned checks
-/// therefore fail the transaction if the configuration of another owner has changed.
+/// An operation's deletion begins with a write of the owner's configuration, and only then looks for other users. The returned
+/// checks therefore fail the transaction if the configuration of another owner has changed. `pvesm free` writes [`DELETIONS`]
+/// instead, whose version the caller has read before.
 async fn check_new_references(
     guests: &Guests,
     vmid: Vmid,

@@ -32,6 +32,8 @@ pub const HA_MANAGER_STATUS: &str = "ha/manager_status";
 pub const LEASES: &str = "priv/lease";
 /// The directory of the records of guest operations.
 pub const OPERATIONS: &str = "priv/quorate/operations";
+/// Rewritten whenever `pvesm free` begins to delete a volume. Only its version is read.
+pub const DELETIONS: &str = "priv/quorate/operations/deletions";
 
 /// The directory of a node's VM or container configs.
 #[must_use]

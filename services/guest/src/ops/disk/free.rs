@@ -1,5 +1,7 @@
 //! `pvesm free`: deleting a file or a guest's volume that no guest needs.
 
+use engine_core::Record;
+use quorate_daemon::telemetry::chain;
 use quorate_formats::{
     content::FileId,
     guest::{VmConfig, VolumeId},
@@ -24,16 +26,27 @@ pub(crate) async fn delete_content(
         return Ok(guests.contents.delete_file(id, force).await?);
     }
     let volume: VolumeId = volume_id.parse()?;
-    check_owner_is_idle(guests, &volume).await?;
+    check_is_unused(guests, &volume, force).await?;
+    let reservation = guests.volumes.journal.begin_deletion(&volume).await?;
+    // No command can attach the volume now, but one may have done so since the first check.
+    let freed = match check_is_unused(guests, &volume, force).await {
+        Ok(()) => guests.volumes.free_requested(&volume).await.map_err(Error::from),
+        Err(error) => Err(error),
+    };
+    if let Some(operation) = reservation
+        && let Err(error) = operation.save(Record::default()).await
+    {
+        tracing::warn!(%volume, error = chain(&error), "cannot release the name of a volume; will retry");
+    }
+    if freed? { Ok(()) } else { Err(VolumeError::VolumeUnknown(volume.to_string()).into()) }
+}
+
+async fn check_is_unused(guests: &Guests, volume: &VolumeId, force: bool) -> Result<(), Error> {
+    check_owner_is_idle(guests, volume).await?;
     if !force {
-        guests.volumes.volume_users().await?.check(&volume, None)?;
+        guests.volumes.volume_users().await?.check(volume, None)?;
     }
-    check_owner_is_here(guests, &volume).await?;
-    if guests.volumes.free_requested(&volume).await? {
-        Ok(())
-    } else {
-        Err(VolumeError::VolumeUnknown(volume.to_string()).into())
-    }
+    check_owner_is_here(guests, volume).await
 }
 
 /// A restore, clone or migration creates volumes before a configuration refers to them.

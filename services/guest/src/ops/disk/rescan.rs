@@ -26,6 +26,7 @@ use quorate_storage::Plugin;
 use quorate_types::{GuestKind, Vmid};
 
 use crate::{
+    engine,
     error::{Error, VolumeError},
     registry::Guests,
 };
@@ -169,7 +170,8 @@ async fn examine(
     if config.lock().is_some() || guests.store.get(&Record::path(vmid.get())).await?.is_some() {
         return Err(busy());
     }
-    let mut found = Vec::new();
+    let (mut found, mut attachable) = (Vec::new(), Vec::<&Listed>::new());
+    let deletions = guests.volumes.journal.deletions().await?;
     if has_strays {
         // The replica may lack a guest that another node is creating.
         guests.store.get_linearizable(&Record::path(vmid.get())).await?;
@@ -178,8 +180,13 @@ async fn examine(
             if one.is_shared && placement.is_some() && !is_local {
                 continue;
             }
+            // In this order: a deletion keeps its record until the volume is gone.
+            let is_attachable = guests.volumes.check_attachable(&one.id.without_base()).await.is_ok();
             match guests.volumes.volume(&one.id).await {
-                Ok(_) => found.push(one),
+                Ok(_) => {
+                    found.push(one);
+                    attachable.extend(is_attachable.then_some(one));
+                }
                 Err(VolumeError::VolumeUnknown(_)) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -194,7 +201,7 @@ async fn examine(
     let mut changes = Vec::new();
     if is_selected {
         changes = correct_sizes(guests, &mut config, volumes).await?;
-        changes.extend(found.iter().filter_map(|one| adopt(&mut config, one)));
+        changes.extend(attachable.iter().filter_map(|one| adopt(&mut config, one)));
     }
     if changes.is_empty() && found.is_empty() {
         return Ok(());
@@ -208,7 +215,10 @@ async fn examine(
         if loaded.text != text {
             return Err(busy());
         }
-        guests.save_config(vmid, &loaded, config.to_string()).await?;
+        match engine::commit_found(guests, vmid, &loaded, &config, deletions).await {
+            Err(Error::DigestMismatch(_)) => return Err(busy()),
+            committed => committed?,
+        }
         let keys: Vec<&str> = changes.iter().map(|change| change.key.as_str()).collect();
         guests
             .cluster_log(Priority::Info, format!("guest {vmid}: a rescan updated {}", keys.join(", ")))

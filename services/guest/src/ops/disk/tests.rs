@@ -368,6 +368,27 @@ async fn a_shared_volume_is_freed_only_on_the_node_of_its_guest() {
 }
 
 #[tokio::test]
+async fn a_volume_that_is_attached_after_the_first_check_is_not_freed() {
+    const CONFIG: &str = "nodes/hp1/qemu-server/100.conf";
+    const VOLUME: &str = "local:100/vm-100-disk-0.raw";
+    let node = Node::new();
+    let file = node.raw("100/vm-100-disk-0.raw");
+    let free = async || free::delete_content(&node.guests, VOLUME, false, Access::Full).await;
+    // The first listing looks for the owner, the second for references.
+    node.configd.after_next_list_guests(|configd| {
+        configd.after_next_list_guests(|configd| configd.put(CONFIG, format!("scsi0: {VOLUME}\n")));
+    });
+    assert_fails(free().await, "VOLUME_REFERENCED", "guest 100 (scsi0)");
+    assert!(file.exists() && node.guests.volumes.journal.entries(None).await.unwrap().is_empty());
+
+    // A volume without a guest needs no quorum.
+    node.configd.remove(CONFIG);
+    node.configd.set_quorate(false);
+    free().await.unwrap();
+    assert!(!file.exists());
+}
+
+#[tokio::test]
 async fn only_an_unused_disk_that_nothing_needs_is_unlinked_with_its_volume() {
     let node = Node::new();
     let files = ["100/a.raw", "100/b.raw", "100/c.raw", "101/d.raw"].map(|name| node.raw(name));

@@ -14,8 +14,12 @@ use std::{collections::BTreeSet, path::Path, sync::Arc};
 use engine_core::{PartialFile, Phase, Record};
 use parking_lot::Mutex;
 use quorate_client::Transaction;
-use quorate_formats::{guest::VolumeId, paths::OPERATIONS};
-use quorate_types::Vmid;
+use quorate_daemon::status::reason_of;
+use quorate_formats::{
+    guest::VolumeId,
+    paths::{DELETIONS, OPERATIONS},
+};
+use quorate_types::{Reason, Vmid};
 use tokio::sync::Notify;
 
 use self::{folder::Folder, operation::Operation};
@@ -66,6 +70,33 @@ impl Journal {
         let file = Some(PartialFile { storage: storage.to_owned(), path: path.to_owned() });
         operation.save(Record { file, ..operation.record() }).await?;
         Ok(operation)
+    }
+
+    /// Reserves an existing volume that the caller is about to delete, and changes the [version](Self::deletions) that every
+    /// attach requires. The caller then looks for references, and saves an empty record when it is done.
+    ///
+    /// `None` if the volume has no owner, or the config store accepts no writes: freeing space must remain possible.
+    pub async fn begin_deletion(self: &Arc<Self>, volume: &VolumeId) -> Result<Option<Operation>, Error> {
+        let Some(vmid) = volume.owner() else { return Ok(None) };
+        let operation = self.begin(vmid);
+        match operation.announce_deletion(volume).await {
+            Err(Error::ConfigStore(status))
+                if matches!(
+                    reason_of(&status),
+                    Some(
+                        Reason::NotQuorate | Reason::StoreFailed | Reason::TreeFull | Reason::TooManyEntries
+                    )
+                ) =>
+            {
+                Ok(None)
+            }
+            announced => announced.map(|()| Some(operation)),
+        }
+    }
+
+    /// The version of [`DELETIONS`] in this node's replica; 0 if it does not exist.
+    pub async fn deletions(&self) -> Result<u64, Error> {
+        Ok(self.node.store.get(DELETIONS).await?.map_or(0, |file| file.version))
     }
 
     /// The records of one guest or of all, from this node's replica and disk.

@@ -6,7 +6,10 @@ use engine_core::{Phase, Record};
 use parking_lot::Mutex;
 use quorate_client::{File, Transaction};
 use quorate_daemon::{status, telemetry::chain};
-use quorate_formats::{guest::VolumeId, paths::OPERATIONS};
+use quorate_formats::{
+    guest::VolumeId,
+    paths::{DELETIONS, OPERATIONS},
+};
 use quorate_storage::content::remove_if_present;
 use quorate_types::{Reason, Vmid};
 use tonic::Code;
@@ -92,6 +95,17 @@ impl Operation {
         let mut next = self.record();
         next.reserve(volumes);
         self.save(next).await
+    }
+
+    /// Stores a record that lists `volume`, and rewrites [`DELETIONS`] in the same transaction.
+    pub(super) async fn announce_deletion(&self, volume: &VolumeId) -> Result<(), Error> {
+        // An entry that precedes the write gets no receipt, so the reconciler never deletes this volume.
+        self.state.lock().record.reserve(std::slice::from_ref(volume));
+        let (next, mut transaction) = (self.record(), Transaction::default());
+        self.stage(&next, &mut transaction).await?;
+        transaction.put(DELETIONS, self.id.clone(), None);
+        self.journal.node.store.transact(transaction).await?;
+        self.confirm(next)
     }
 
     /// Gives up a name that was not needed, with the next write.
