@@ -62,6 +62,13 @@ impl ClusterView {
     fn container_lock(&self, sid: Sid) -> Option<&str> {
         self.inputs.inventory.guest(sid.vmid())?.lock.filter(|_| sid.is_container())
     }
+
+    /// The lock that forbids a requested move. Unless it is live, the move would stop the guest or remove the lock under its task.
+    fn lock_against_move(&self, sid: Sid, is_live: bool) -> Option<&str> {
+        let lock = self.inputs.inventory.guest(sid.vmid())?.lock;
+        // The lock of a VM's previous migration outlasts its commit.
+        self.container_lock(sid).or(lock.filter(|lock| !is_live && *lock != "migrate"))
+    }
 }
 
 /// When a file version was first observed.

@@ -35,7 +35,7 @@ pub enum Rejection {
     /// The resource, or one that has to come along, is neither started nor stopped.
     #[error("{0} is in the state '{state}'", state = .1.word())]
     Busy(Sid, State),
-    /// A container that has to move is locked, as by a backup.
+    /// A guest that has to move, and does not migrate live, is locked, as by a backup.
     #[error("{0} is locked ({1})")]
     Locked(Sid, String),
     /// The target cannot take the guest.
@@ -107,7 +107,7 @@ impl MoveRequest {
             if !matches!(state, State::Started | State::Stopped) {
                 return Err(Rejection::Busy(*sid, state));
             }
-            if let Some(lock) = view.container_lock(*sid) {
+            if let Some(lock) = view.lock_against_move(*sid, self.is_live && state == State::Started) {
                 return Err(Rejection::Locked(*sid, lock.to_owned()));
             }
         }

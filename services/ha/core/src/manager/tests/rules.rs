@@ -269,6 +269,25 @@ fn a_locked_container_is_not_moved() {
 }
 
 #[test]
+fn a_locked_vm_is_neither_stopped_nor_unlocked_for_a_move() {
+    const CONFIG: &str = "nodes/hp2/qemu-server/100.conf";
+    let mut running = Site::new(&[("vm:100", "hp2")], "", "");
+    running.settle();
+    running.after(CONFIG, "lock: backup\n");
+    // A live migration checks the lock itself, and leaves the VM running.
+    assert_eq!(running.check("hp1"), Ok(Vec::new()));
+    assert_eq!(running.after(COMMANDS, "relocate vm:100 hp1\n"), "");
+    running.assert_reason(100, "vm:100 is locked (backup)");
+    running.after(CONFIG, "");
+    assert_eq!(running.after(COMMANDS, "relocate vm:100 hp1\n"), "stop 100, start 100 hp1");
+
+    let mut stopped = Site::new(&[("vm:100", "hp2")], "\tstate stopped\n", "");
+    stopped.settle();
+    stopped.after(CONFIG, "lock: clone\n");
+    assert_eq!(stopped.check("hp1").unwrap_err(), "vm:100 is locked (clone)");
+}
+
+#[test]
 fn a_drain_leaves_room_for_the_guests_without_ha() {
     let mut site = Site::new(&[("vm:100", "hp2")], "", "");
     site.set_memory([4, 8, 1]);

@@ -88,6 +88,7 @@ fn a_node_that_returns_without_its_agent_keeps_its_guest_until_it_is_confirmed_d
 #[test]
 fn a_relocation_that_the_absent_target_may_have_completed_is_not_rolled_back() {
     let mut lab = Lab::new("vm: 100\n");
+    lab.write("nodes/hp2/qemu-server/100.conf", "cores: 1\n");
     lab.round();
     lab.write(COMMANDS, "relocate vm:100 hp3\n");
     lab.round();
