@@ -259,11 +259,14 @@ fn node_facts(report: Report) -> Option<NodeFacts> {
         lacks_lxc: !host.lxc,
         ..Node::default()
     };
+    let has_volumes =
+        report.storages.iter().filter_map(|one| Some((one.name.clone(), one.has_volumes?))).collect();
     let offline =
         report.storages.into_iter().filter(|one| one.state() == storage_resource::State::Unavailable);
     Some(NodeFacts {
         node,
         offline_storages: offline.map(|storage| storage.name).collect(),
+        has_volumes,
         guests,
         is_booting: host.booting,
     })

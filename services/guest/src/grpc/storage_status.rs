@@ -1,6 +1,6 @@
 //! `pvesm status`: the storages of this node, or those of all nodes, which are queried concurrently through the gateway.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use quorate_daemon::client::{DaemonChannel, daemon_channel, deadline};
@@ -58,9 +58,9 @@ async fn remote_storages(
 
 /// Probes this node's storages until `ended`, and passes the results on to the metrics and the usage reports.
 pub(crate) async fn monitor(guests: Arc<Guests>, ended: CancellationToken) {
-    let observe = |storages: &[Storage]| {
+    let observe = |storages: &[Storage], has_volumes: &BTreeMap<String, bool>| {
         guests.metrics.set_storages(storages);
-        guests.usage.set_storages(storages);
+        guests.usage.set_storages(storages, has_volumes);
     };
     guests.storages.clone().monitor(observe, ended).await;
 }

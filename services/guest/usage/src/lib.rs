@@ -66,7 +66,7 @@ struct Samples {
     /// The fingerprint of the gateway's certificate.
     fingerprint: String,
     guests: BTreeMap<Vmid, GuestSample>,
-    /// Only name, state and space are set.
+    /// Only name, state, space and `has_volumes` are set.
     storages: Vec<StorageResource>,
 }
 
@@ -118,13 +118,14 @@ impl Usage {
     }
 
     /// Takes the result of a probe of this node's storages. A change of state is published at once.
-    pub fn set_storages(&self, storages: &[Storage]) {
+    pub fn set_storages(&self, storages: &[Storage], has_volumes: &BTreeMap<String, bool>) {
         use storage_resource::State;
         let resource = |storage: &Storage| StorageResource {
             name: storage.name.clone(),
             state: if storage.active { State::Available } else { State::Unavailable }.into(),
             total_bytes: storage.total_bytes,
             used_bytes: storage.total_bytes.saturating_sub(storage.free_bytes),
+            has_volumes: has_volumes.get(&storage.name).copied(),
             ..StorageResource::default()
         };
         let after: Vec<_> = storages.iter().map(resource).collect();

@@ -1,6 +1,6 @@
 //! Whether each storage is online: for status requests, metrics and the cluster log.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fs, io, path::Path, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use quorate_client::Priority;
@@ -19,6 +19,39 @@ const LISTING_TIMEOUT: Duration = Duration::from_millis(450);
 const INTERVAL: Duration = Duration::from_secs(10);
 /// The pause before `storage.cfg` is read again after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The equal results in a row after which a directory is reported as empty or not. Nodes probe at different times, and must
+/// not disagree just because the first volume has been created.
+const STEADY_ROUNDS: u32 = 4;
+
+/// For each shared directory: whether it had volumes in the last round, and in how many rounds in a row.
+#[derive(Default)]
+struct Occupancy(BTreeMap<String, (bool, u32)>);
+
+impl Occupancy {
+    fn note_round(&mut self, found: Vec<(String, bool)>) {
+        let before = std::mem::take(&mut self.0);
+        for (name, has_volumes) in found {
+            let same = before.get(&name).filter(|(had, _)| *had == has_volumes);
+            let rounds = same.map_or(1, |(_, rounds)| rounds.saturating_add(1));
+            self.0.insert(name, (has_volumes, rounds));
+        }
+    }
+
+    fn steady(&self) -> BTreeMap<String, bool> {
+        let steady = self.0.iter().filter(|(_, (_, rounds))| *rounds >= STEADY_ROUNDS);
+        steady.map(|(name, (has_volumes, _))| (name.clone(), *has_volumes)).collect()
+    }
+}
+
+/// Whether a folder in `images` has an entry; `None` if that cannot be read.
+fn has_volumes(images: &Path) -> Option<bool> {
+    let is_filled =
+        |folder: fs::DirEntry| fs::read_dir(folder.path()).is_ok_and(|mut files| files.next().is_some());
+    match fs::read_dir(images) {
+        Ok(folders) => Some(folders.flatten().any(is_filled)),
+        Err(error) => (error.kind() == io::ErrorKind::NotFound).then_some(false),
+    }
+}
 
 impl Storages {
     /// The storages of `storage.cfg` as this node sees them, by name. Does not wait for a slow or hung one.
@@ -65,13 +98,16 @@ impl Storages {
     async fn probe_storages(
         &self,
         online: &mut BTreeMap<String, bool>,
-        observe: impl Fn(&[Storage]),
+        occupancy: &mut Occupancy,
+        observe: impl Fn(&[Storage], &BTreeMap<String, bool>),
     ) -> Result<(), Error> {
         let config = self.storage_config().await?;
         self.gates.retain(|name| config.get(name).is_some());
         let own = config.all().iter().filter(|entry| entry.is_for(&self.node.name));
         let storages = join_all(own.map(|entry| self.describe(entry, DEADLINE))).await;
-        observe(&storages);
+        observe(&storages, &occupancy.steady());
+        let directories = storages.iter().filter(|one| one.active && one.shared && one.r#type == "dir");
+        let directories: Vec<String> = directories.map(|one| one.name.clone()).collect();
         let before = std::mem::take(online);
         for Storage { name, active, problem, .. } in storages {
             match (before.get(&name), active) {
@@ -88,15 +124,34 @@ impl Storages {
             }
             online.insert(name, active);
         }
+        let mut found = Vec::new();
+        for name in directories {
+            if let Some(has_volumes) = self.probe_volumes(&name).await {
+                found.push((name, has_volumes));
+            }
+        }
+        occupancy.note_round(found);
         Ok(())
     }
 
-    /// Probes the storages until `ended`. `observe` gets the results of each round.
-    pub async fn monitor(self: Arc<Self>, observe: impl Fn(&[Storage]), ended: CancellationToken) {
-        let mut online = BTreeMap::new();
+    /// Whether a directory storage has volumes; `None` if it does not respond.
+    async fn probe_volumes(&self, name: &str) -> Option<bool> {
+        let storage = self.storage(name).await.ok()?;
+        let images = storage.directory().ok()?.join("images");
+        storage.io(move || Ok(has_volumes(&images))).await.ok()?
+    }
+
+    /// Probes the storages until `ended`. `observe` gets the results of each round, and whether each shared directory has
+    /// volumes, if that is known.
+    pub async fn monitor(
+        self: Arc<Self>,
+        observe: impl Fn(&[Storage], &BTreeMap<String, bool>),
+        ended: CancellationToken,
+    ) {
+        let (mut online, mut occupancy) = (BTreeMap::new(), Occupancy::default());
         let rounds = async {
             loop {
-                let probed = self.probe_storages(&mut online, &observe).await;
+                let probed = self.probe_storages(&mut online, &mut occupancy, &observe).await;
                 if let Err(error) = &probed {
                     tracing::debug!(error = chain(error), "cannot probe the storages");
                 }
@@ -104,5 +159,25 @@ impl Storages {
             }
         };
         ended.run_until_cancelled(rounds).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_is_reported_as_empty_or_not_after_four_equal_probes() {
+        let directory = tempfile::tempdir().unwrap();
+        let (images, mut occupancy) = (directory.path().join("images"), Occupancy::default());
+        let mut probe = || {
+            occupancy.note_round(vec![("nas".to_owned(), has_volumes(&images).unwrap())]);
+            occupancy.steady().get("nas").copied()
+        };
+        assert_eq!([probe(), probe(), probe(), probe()], [None, None, None, Some(false)]);
+        fs::create_dir_all(images.join("100")).unwrap();
+        assert_eq!(probe(), Some(false));
+        fs::write(images.join("100/vm-100-disk-0.raw"), "").unwrap();
+        assert_eq!([probe(), probe(), probe(), probe()], [None, None, None, Some(true)]);
     }
 }

@@ -38,6 +38,8 @@ pub struct NodeFacts {
     pub node: Node,
     /// The storages that do not respond on it.
     pub offline_storages: BTreeSet<String>,
+    /// Whether it sees volumes in each shared directory, if it knows.
+    pub has_volumes: BTreeMap<String, bool>,
     /// The guests that run on it, by VMID.
     pub guests: BTreeMap<u32, GuestFacts>,
     /// It is not done starting its `onboot` guests.
@@ -154,7 +156,16 @@ impl Inputs {
             }
             None => memory,
         });
-        Node { state, memory, storages: Some(storages.map(|storage| storage.name.clone()).collect()), ..node }
+        let is_filled_elsewhere = |storage: &str| {
+            self.facts.nodes.values().any(|other| other.has_volumes.get(storage) == Some(&true))
+        };
+        let reported = facts.into_iter().flat_map(|facts| &facts.has_volumes);
+        let unmounted_storages = reported
+            .filter(|(storage, has_volumes)| !**has_volumes && is_filled_elsewhere(storage))
+            .map(|(storage, _)| storage.clone())
+            .collect();
+        let storages = Some(storages.map(|storage| storage.name.clone()).collect());
+        Node { state, memory, storages, unmounted_storages, ..node }
     }
 
     /// `reserved` is the target that maintenance or a rebalancing has chosen; `sticky` are the groups with `nofailback`.

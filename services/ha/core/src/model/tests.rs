@@ -71,6 +71,32 @@ fn a_guest_is_recovered_only_where_its_disks_are() {
 }
 
 #[test]
+fn a_node_that_sees_a_shared_directory_empty_is_chosen_last_and_keeps_its_guests() {
+    let mut lab = Lab::new();
+    lab.write("storage.cfg", "dir: nas\n\tpath /nas\n\tshared 1\n");
+    lab.write("ha/resources.cfg", "vm: 100\n");
+    lab.write("nodes/hp1/qemu-server/100.conf", "scsi0: nas:100/vm-100-disk-0.raw\n");
+    let choose = |lab: &Lab, mode: Mode, excluded: &[&str]| {
+        let (model, excluded) = (lab.model(), Vec::from_iter(excluded.iter().map(|node| (*node).to_owned())));
+        let request =
+            placement_core::Request { excluded: &excluded, ..placement_core::Request::new(100, mode) };
+        Planner::new(&model).select(&request).unwrap().to_owned()
+    };
+    lab.report("hp2").has_volumes.insert("nas".to_owned(), false);
+    assert_eq!(choose(&lab, Mode::Recover, &["hp1"]), "hp2", "no node is known to be better");
+    lab.report("hp3").has_volumes.insert("nas".to_owned(), true);
+    assert_eq!(choose(&lab, Mode::Recover, &["hp1"]), "hp3");
+    assert_eq!(choose(&lab, Mode::Recover, &["hp1", "hp3"]), "hp2");
+
+    lab.report("hp1").has_volumes.insert("nas".to_owned(), false);
+    lab.write("ha/rules.cfg", "node-affinity: r\n\tresources vm:100\n\tnodes hp2:3,hp1:2,hp3:1\n");
+    lab.write("priv/lease/100", "node: hp1\nsince: 1\n");
+    assert_eq!(choose(&lab, Mode::Run, &[]), "hp1");
+    lab.report("hp2").has_volumes.clear();
+    assert_eq!(choose(&lab, Mode::Run, &[]), "hp2");
+}
+
+#[test]
 fn running_wanted_and_arriving_guests_take_memory() {
     let mut lab = Lab::new();
     for node in ["hp1", "hp2"] {

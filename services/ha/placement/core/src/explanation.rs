@@ -40,6 +40,8 @@ pub enum Outcome {
 pub enum Preference {
     /// There is no other.
     OnlyFit,
+    /// A shared directory with the guest's volumes is empty on the other node.
+    Volumes,
     /// The priority in this rule or group.
     Priority(String),
     /// The guests with which this rule keeps it.
@@ -188,11 +190,15 @@ impl fmt::Display for Explanation {
 impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         use Preference::{
-            Current, FewestGuests, Home, Load, Name, OnlyFit, Partners, Plan, Priority, SameCpu,
+            Current, FewestGuests, Home, Load, Name, OnlyFit, Partners, Plan, Priority, SameCpu, Volumes,
         };
         match self {
             Self::Chosen(OnlyFit) | Self::Outranked(OnlyFit) => {
                 f.write_str("it is the only node where the guest fits")
+            }
+            Self::Chosen(Volumes) => f.write_str("the guest's storage may not be mounted on the others"),
+            Self::Outranked(Volumes) => {
+                f.write_str("the guest's storage is empty there, and may not be mounted")
             }
             Self::Chosen(Priority(source)) => write!(f, "it has the highest priority in {source}"),
             Self::Outranked(Priority(source)) => write!(f, "it has a lower priority in {source}"),

@@ -66,6 +66,8 @@ pub struct Node {
     pub host_usage: Usage,
     /// The storages that are enabled for it and not known to be offline; `None` if unknown.
     pub storages: Option<BTreeSet<String>>,
+    /// The shared directories that are empty here and have volumes on another node. That is no proof, so it excludes nothing.
+    pub unmounted_storages: BTreeSet<String>,
     /// Its bridges; `None` if unknown.
     pub bridges: Option<BTreeSet<String>>,
     /// Its CPU; `None` if unknown, or if it emulates the CPUs of VMs.

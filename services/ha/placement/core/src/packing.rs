@@ -35,14 +35,14 @@ pub(crate) fn improve(
     if left_out(&packed) < left_out(&spread) { packed } else { spread }
 }
 
-/// The nodes with room for an item, the best last: by priority, then the one with the least free memory.
+/// The nodes with room for an item, the best last: by their volumes and priority, then the one with the least free memory.
 fn options(planner: &Planner<'_>, item: &Item) -> Vec<usize> {
     let mut hosts: Vec<usize> =
         item.candidates.iter().copied().filter(|it| planner.has_room(&item.unit, *it)).collect();
     hosts.sort_by_cached_key(|host| {
         let rank = planner.rank(&item.unit, *host, Wishes::default());
         let free = planner.hosts[*host].free_memory().filter(|_| item.unit.is_active);
-        std::cmp::Reverse((rank.priority, free.unwrap_or(i64::MAX), rank))
+        std::cmp::Reverse((rank.lacks_volumes, rank.priority, free.unwrap_or(i64::MAX), rank))
     });
     hosts
 }

@@ -14,6 +14,7 @@ static UNKNOWN_NODE: Node = Node {
     cpus: 0,
     host_usage: Usage { cpus: 0.0, memory: 0 },
     storages: None,
+    unmounted_storages: BTreeSet::new(),
     bridges: None,
     cpu: None,
     lacks_qemu: false,

@@ -9,6 +9,8 @@ use crate::{Mode, Planner, Preference, Scheduler, fit::Unit, planner::Spot};
 pub(crate) struct Rank {
     /// False for the node that a guest without failback may keep or return to.
     is_not_kept: bool,
+    /// False for a node that has one of the guests, so that a report never moves them away.
+    pub(crate) lacks_volumes: bool,
     pub(crate) priority: Reverse<Option<u32>>,
     /// Only for units that are on several nodes.
     partners: Reverse<i64>,
@@ -45,8 +47,15 @@ impl Planner<'_> {
         let load =
             if unit.is_active { node.load() + node.share(weight) } else { node.share((node.assigned, 0)) };
         let counts_guests = self.cluster.scheduler == Scheduler::Basic && first.guest.is_ha;
+        let unmounted = &node.node.unmounted_storages;
+        let lacks_volumes = !unmounted.is_empty()
+            && spots().all(|spot| spot.node != host && spot.destination() != host)
+            && spots()
+                .flat_map(|spot| &spot.guest.needs.disks)
+                .any(|disk| disk.is_attached && unmounted.contains(&disk.storage));
         Rank {
             is_not_kept: !(keeps && if is_split { partners > 0 } else { is_current || is_home }),
+            lacks_volumes,
             priority: Reverse(self.priority(unit.guests[0], host)),
             partners: Reverse(partners),
             is_not_home: !is_home || is_split,
@@ -71,6 +80,8 @@ impl Planner<'_> {
                 Rank { is_not_current: false, .. } => Preference::Current,
                 _ => partners(),
             }
+        } else if chosen.lacks_volumes != other.lacks_volumes {
+            Preference::Volumes
         } else if chosen.priority != other.priority {
             Preference::Priority(self.node_rule(guest).map(|rule| rule.source.clone()).unwrap_or_default())
         } else if chosen.partners != other.partners {
