@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-ML3O7M37.js";import"./chunk-PUFMOB74.js";import"./chunk-PD3KE3TT.js";import"./chunk-V75FT3IB.js";import"./chunk-MRQIHCNB.js";import"./chunk-EGYI3FZI.js";export{c as NodeActions,b as nodeMenu,a as startMaintenance};

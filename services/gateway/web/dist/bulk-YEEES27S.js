@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-YYHGVWCJ.js";import"./chunk-HCNMQARZ.js";import"./chunk-PD3KE3TT.js";import"./chunk-V75FT3IB.js";import"./chunk-MRQIHCNB.js";import"./chunk-EGYI3FZI.js";export{a as BULK,b as BulkActions};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-S6FKVDZU.js";import"./chunk-ZJ64SUPF.js";import"./chunk-7YB4CK52.js";import"./chunk-P2B7CIFB.js";import"./chunk-43BIWXTL.js";import"./chunk-PD3KE3TT.js";import"./chunk-V75FT3IB.js";import"./chunk-MRQIHCNB.js";import"./chunk-EGYI3FZI.js";export{b as RollbackDialog,a as SnapshotDialog};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-NBZJJAHE.js";import"./chunk-LFWYUNFX.js";import"./chunk-76G53LUQ.js";import"./chunk-43BIWXTL.js";import"./chunk-PD3KE3TT.js";import"./chunk-V75FT3IB.js";import"./chunk-MRQIHCNB.js";import"./chunk-EGYI3FZI.js";export{b as Health,a as HealthCard};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-TGDWWG4K.js";import"./chunk-LFWYUNFX.js";import"./chunk-JPKZB5LB.js";import"./chunk-MUVAMBW3.js";import"./chunk-HZZILK6L.js";import"./chunk-ZJ64SUPF.js";import"./chunk-7YB4CK52.js";import"./chunk-V75FT3IB.js";import"./chunk-MRQIHCNB.js";import"./chunk-EGYI3FZI.js";export{b as ClusterLog,a as RecentLog};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-CXV3CNRK.js";import"./chunk-ML3O7M37.js";import"./chunk-PUFMOB74.js";import"./chunk-IOYTCIMY.js";import"./chunk-D4T47LUU.js";import"./chunk-76G53LUQ.js";import"./chunk-PD3KE3TT.js";import"./chunk-V75FT3IB.js";import"./chunk-MRQIHCNB.js";import"./chunk-EGYI3FZI.js";export{a as NodeTable,b as Nodes};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-SEER7LRU.js";import"./chunk-7DPKS5ZI.js";import"./chunk-PD3KE3TT.js";import"./chunk-V75FT3IB.js";import"./chunk-MRQIHCNB.js";import"./chunk-EGYI3FZI.js";export{b as Permissions,a as mayGrant};

@@ -1,1 +1,0 @@
-import{c as a}from"./chunk-RPFRT7W5.js";import"./chunk-DS3USEPV.js";import"./chunk-D4T47LUU.js";import"./chunk-B6SEYAEN.js";import"./chunk-JPKZB5LB.js";import"./chunk-MUVAMBW3.js";import"./chunk-ZJ64SUPF.js";import"./chunk-7YB4CK52.js";import"./chunk-43BIWXTL.js";import"./chunk-V75FT3IB.js";import"./chunk-MRQIHCNB.js";import"./chunk-EGYI3FZI.js";export{a as UploadDialog};
