@@ -3,10 +3,11 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::File,
+    path::Path,
 };
 
 use guest_core::archive::{
-    Header, Trust,
+    Header, Name, Trust,
     config::{self, ArchivedConfig, FIREWALL},
 };
 use guestd_volumes::Held;
@@ -93,7 +94,7 @@ pub(super) async fn unpack(
     reservation: &Reservation<'_>,
     archive: Archive,
 ) -> Result<Unpacked, Error> {
-    let Restorer { guests, task, request, vmid, is_own_archive, .. } = *restorer;
+    let Restorer { guests, task, request, vmid, path, .. } = *restorer;
     let Archive { reader, archived } = archive;
     let rules = reader.header.file(FIREWALL).map(<[u8]>::to_vec);
     let keys: BTreeSet<String> = archived.disks.iter().map(|disk| disk.key.clone()).collect();
@@ -103,7 +104,7 @@ pub(super) async fn unpack(
     let mut config = with_volumes(vmid, &archived, &volumes)?;
     restore_cloud_init_drive(guests, vmid, &mut config, &request.storage).await?;
     config::renew_generation(&mut config, rand::random());
-    if !is_own_archive {
+    if is_of_another_vmid(path, vmid) {
         renew_creation_time(&mut config, now());
     }
     if request.unique {
@@ -116,6 +117,12 @@ pub(super) async fn unpack(
         cloud_init::complete(vmid, &mut config, &request.entries)?;
     }
     Ok(Unpacked { config, replaced, rules })
+}
+
+/// Whether the name of an archive shows that a restore to `vmid` makes a copy of another guest.
+fn is_of_another_vmid(archive: &Path, vmid: Vmid) -> bool {
+    let name = archive.file_name().and_then(|name| name.to_str()?.parse::<Name>().ok());
+    name.is_some_and(|name| name.vmid != vmid)
 }
 
 /// Backups prune no archive from before the `ctime` in `meta`. The QEMU version there stays, as it selects the hardware.
@@ -256,6 +263,13 @@ pub(crate) fn with_volumes(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_an_archive_that_is_named_for_another_vmid_makes_a_copy() {
+        let is_copy = |path: &str| is_of_another_vmid(Path::new(path), Vmid::try_from(100).unwrap());
+        assert!(is_copy("/usb/vzdump-qemu-101-2026_12_10-18_00_00.vma"));
+        assert!(!is_copy("/usb/vzdump-qemu-100-2026_12_10-18_00_00.vma") && !is_copy("/usb/web.vma"));
+    }
 
     #[test]
     fn a_copy_has_its_own_creation_time_and_the_qemu_version_of_its_source() {
