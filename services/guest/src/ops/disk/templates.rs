@@ -127,21 +127,29 @@ pub(crate) async fn check_template_change(
 ) -> Result<(), Error> {
     match (config.flag("template"), is_template) {
         (false, true) if guests.is_running(vmid) => Err(Error::Running(vmid.get())),
-        (true, false) => check_no_linked_clones(guests, vmid, config).await,
+        (true, false) => check_no_linked_clones(guests, vmid, config, false).await,
         _ => Ok(()),
     }
 }
 
-/// Rejects a guest that owns the base image of a linked clone.
+/// Rejects a guest that owns the base image of a linked clone. With `skips_offline`, a storage that cannot be reached is not
+/// searched for clones that no configuration names.
 pub(crate) async fn check_no_linked_clones(
     guests: &Guests,
     vmid: Vmid,
     config: &VmConfig,
+    skips_offline: bool,
 ) -> Result<(), Error> {
     let all = references::all(config);
     let owned = all.iter().filter(|one| one.owner() == Some(vmid));
     let volumes: Vec<VolumeId> = owned.filter_map(|one| one.volume().cloned()).collect();
     let users = guests.volumes.volume_users().await?;
     volumes.iter().try_for_each(|volume| users.check_no_clones(volume))?;
-    Ok(guests.volumes.check_no_overlays(&volumes).await?)
+    let mut searched = Vec::new();
+    for volume in volumes {
+        if !skips_offline || guests.storages.storage(volume.storage()).await.is_ok() {
+            searched.push(volume);
+        }
+    }
+    Ok(guests.volumes.check_no_overlays(&searched).await?)
 }

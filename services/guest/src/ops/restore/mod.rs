@@ -204,7 +204,8 @@ async fn replaced_volumes(
 ) -> Result<Vec<VolumeId>, Error> {
     let Some(old) = old else { return Ok(Vec::new()) };
     if old.flag("template") {
-        templates::check_no_linked_clones(guests, vmid, old).await?;
+        // A volume on a lost storage is kept.
+        templates::check_no_linked_clones(guests, vmid, old, true).await?;
     }
     // A disk with `backup=0` is in no archive, even if an earlier disk of its slot is.
     let (replaced, others): (Vec<Reference>, Vec<Reference>) = references::active(old)
@@ -242,6 +243,12 @@ mod tests {
     async fn a_volume_that_another_mount_point_still_has_is_not_replaced() {
         let old = "mp0: local:100/vm-100-disk-1.raw,mp=/a,backup=1\nmp1: local:100/vm-100-disk-1.raw,mp=/b\n";
         assert!(replaced(&FakeStore::default(), old, "mp0").await.unwrap().is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_template_on_a_lost_storage_is_overwritten_and_keeps_its_volume() {
+        let old = "rootfs: gone:100/base-100-disk-0.raw\ntemplate: 1\n";
+        assert!(replaced(&FakeStore::default(), old, "rootfs").await.unwrap().is_empty());
     }
 
     #[tokio::test]
