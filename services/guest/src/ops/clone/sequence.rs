@@ -15,7 +15,7 @@ use crate::{
     engine::{self, Reservation},
     error::Error,
     ops::{
-        create::check_vmid_free,
+        create::{check_not_busy, check_vmid_free},
         disk::copy::requested_format,
         migrate::mobility,
         snapshot::{native::check_complete, sections::find_snapshot},
@@ -70,6 +70,9 @@ pub(super) async fn clone_guest(
         Some(new_vmid) => (new_vmid, true),
         None => {
             let _turn = wait_for_turn(guests, vmid, request.new_vmid).await?;
+            if let Ok(new_vmid) = Vmid::try_from(request.new_vmid) {
+                check_not_busy(guests, kind, new_vmid)?;
+            }
             let task = Task::begin(guests, vmid, progress.clone())?;
             let is_linked = kind == GuestKind::Container
                 && tries_link

@@ -106,9 +106,12 @@ pub(crate) async fn create_as(
             (Plan::Container(Box::new(plan)), origin)
         }
     };
+    check_not_busy(guests, kind, vmid)?;
     check_vmid_free(guests, vmid).await?;
-    let task = Task::begin(guests, vmid, ProgressSink::new(|_| ()))
-        .map_err(|_| Error::GuestExists { vmid: vmid.get(), node: guests.node.clone() })?;
+    let task = Task::begin(guests, vmid, ProgressSink::new(|_| ())).map_err(|busy| match kind {
+        GuestKind::Vm => Error::GuestExists { vmid: vmid.get(), node: guests.node.clone() },
+        GuestKind::Container => busy,
+    })?;
     task.cancel_with(abandoned);
     let created = async {
         let reservation = Reservation::new(guests, &task.operation, kind, false, &request.pool).await?;
@@ -123,6 +126,14 @@ pub(crate) async fn create_as(
     };
     task.run(created).await?;
     guests.cluster_log(Priority::Info, format!("guest {vmid} was created{origin}")).await;
+    Ok(())
+}
+
+/// For a new container, the reason of a busy VMID is `TASK_RUNNING`. For a new VM, it is that of [`check_vmid_free`].
+pub(crate) fn check_not_busy(guests: &Guests, kind: GuestKind, vmid: Vmid) -> Result<(), Error> {
+    if kind == GuestKind::Container && guests.tasks.is_busy(vmid) {
+        return Err(Error::TaskRunning(vmid.get()));
+    }
     Ok(())
 }
 
@@ -181,15 +192,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_vmid_of_a_busy_guest_is_reported_as_taken_for_both_kinds() {
+    async fn the_vmid_of_a_busy_guest_is_rejected_with_the_reason_of_each_kind() {
         let configd = FakeStore::default();
         configd.put("nodes/hp1/qemu-server/100.conf", "memory: 16\n");
         let (root, guests) = guests("hp1", &configd);
         let _busy = Task::begin(&guests, Vmid::try_from(100).unwrap(), ProgressSink::new(|_| ())).unwrap();
         let for_vm = api::CreateRequest { vmid: 100, ..Default::default() };
-        for request in [for_vm, container_request(root.path())] {
-            let created = create_as(&guests, Access::Full, request, &CancellationToken::new()).await;
-            assert!(matches!(created, Err(Error::GuestExists { vmid: 100, .. })), "{created:?}");
-        }
+        let running = CancellationToken::new();
+        let created = create_as(&guests, Access::Full, for_vm, &running).await;
+        assert!(matches!(created, Err(Error::GuestExists { vmid: 100, .. })), "{created:?}");
+        let created = create_as(&guests, Access::Full, container_request(root.path()), &running).await;
+        assert!(matches!(created, Err(Error::TaskRunning(100))), "{created:?}");
     }
 }
