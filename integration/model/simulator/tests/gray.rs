@@ -78,7 +78,7 @@ fn node(id: u32) -> NodeId {
     NodeId::new(id).expect("node ids start at 1")
 }
 
-/// Three nodes, of which the third is 290 ms away from the others: more than a ring with quarantine tolerates.
+/// Three nodes, of which the third is 290 ms away from the others: the jump excludes it, and it is too far to return.
 fn with_a_distant_node(setup: Setup) -> Scenario {
     let mut scenario = Scenario::formed_from(setup);
     set_links(
