@@ -23,7 +23,7 @@ use kernel_tests::{
 
 use self::{
     cluster::{Cluster, eventually, eventually_within},
-    table::{Subject, walk},
+    table::{CREATE_TEMPLATE, Subject, walk},
 };
 
 const LOCAL: &str = "dir: local\n\tpath /var/lib/vz\n\tcontent images,rootdir,backup,vztmpl\n\n";
@@ -264,6 +264,30 @@ fn long_snapshots_on_lvmthin_and_zfs_stay_whole() {
     let size =
         |vmid: u32| sh(&format!("blockdev --getsize64 /dev/pve/vm-{vmid}-disk-0")).parse::<u64>().unwrap();
     assert!(size(101) <= 8 << 20 && size(100) == 64 << 20, "a clone has the size of its snapshot");
+}
+
+#[test]
+#[ignore = "takes minutes; run-tests --long"]
+fn long_a_containers_snapshots_are_complete_and_leave_nothing_behind() {
+    let cluster = cluster(1);
+    thin_pool("pve", 512);
+    zfs_pool("tank", 512);
+    cluster.put("storage.cfg", &format!("{LOCAL}lvmthin: thin\n{THIN}\nzfspool: zfs\n{ZFS}"));
+    let pct = |arguments: &str| cluster.on(1, &format!("pct {arguments}"));
+    cluster.on(1, CREATE_TEMPLATE);
+    pct("create 200 local:vztmpl/idle.tar --rootfs local:0.016 --mp0 thin:0.008,mp=/data");
+    pct("move-volume 200 rootfs zfs --delete");
+    assert!(pct("config 200").contains("rootfs: zfs:vm-200-disk-0,"), "it stays a raw image");
+    pct("start 200");
+    // This write is only in the page cache.
+    pct("exec 200 -- /bin/sh -c 'echo one >/file'");
+    pct("snapshot 200 before");
+    pct("exec 200 -- /bin/sh -c 'echo two >/file'");
+    cluster.on(1, "vzdump 200 --storage local");
+    pct("stop 200");
+    pct("rollback 200 before --start");
+    assert_eq!(pct("exec 200 -- /bin/busybox cat /file"), "one");
+    pct("stop 200");
 }
 
 /// `storage.cfg` as the installer of Proxmox VE writes it.

@@ -12,7 +12,7 @@ const PAGE: &str = include_str!("../../../../../docs/reference/storage-operation
 /// The most that one copy of the counter's disk, which is nearly empty, may occupy on a thin storage.
 const THIN_BYTES_MAX: u64 = 16 << 20;
 /// Writes the container template `local:vztmpl/idle.tar`.
-const CREATE_TEMPLATE: &str = r##"sh -ec 'cache=$QUORATE_ROOT/var/lib/vz/template/cache; cd $(mktemp -d)
+pub(crate) const CREATE_TEMPLATE: &str = r##"sh -ec 'cache=$QUORATE_ROOT/var/lib/vz/template/cache; cd $(mktemp -d)
     mkdir -p $cache bin sbin dev proc sys; cp $(command -v busybox) bin; ln -s busybox bin/sh
     printf "#!/bin/sh\nexec busybox sleep 100000\n" >sbin/init; chmod 755 . sbin/init
     tar -cf $cache/idle.tar .'"##;

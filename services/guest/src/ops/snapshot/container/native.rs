@@ -7,7 +7,10 @@ use guestd_container::{
 };
 use guestd_volumes::has_native_snapshots;
 use quorate_daemon::telemetry::chain;
-use quorate_formats::guest::{VmConfig, VolumeId, container::Mount, references, volume::Format};
+use quorate_formats::{
+    guest::{VmConfig, VolumeId, container::Mount, references, volume::Format},
+    storage::StorageConfig,
+};
 use quorate_storage::SnapshotAction;
 use quorate_types::Vmid;
 
@@ -30,6 +33,12 @@ pub(crate) async fn with_native_snapshots(
     Ok(mounts)
 }
 
+/// Whether the storage does not know of the file system in a volume. LVM freezes it by itself, and a subvolume is part of ZFS.
+fn needs_freeze(storages: &StorageConfig, volume: &VolumeId) -> bool {
+    volume.format() == Format::Raw
+        && storages.get(volume.storage()).is_some_and(|entry| entry.kind == "rbd" || entry.kind == "zfspool")
+}
+
 /// Snapshots these volumes at one instant. After a failure, some may have the snapshot.
 pub(crate) async fn snapshot_mounts(
     guests: &Guests,
@@ -37,14 +46,13 @@ pub(crate) async fn snapshot_mounts(
     mounts: &[Mount],
     name: &str,
 ) -> Result<(), Error> {
-    // LVM and ZFS bring a mounted file system into a consistent state themselves. Ceph does not know of it.
     let storages = guests.storages.storage_config().await?;
-    let is_rbd = |volume: &VolumeId| storages.get(volume.storage()).is_some_and(|entry| entry.kind == "rbd");
-    let on_rbd = mounts.iter().filter(|mount| guests.is_running(vmid) && mount.volume().is_some_and(is_rbd));
-    let on_rbd: Vec<Mount> = on_rbd.cloned().collect();
-    let on_rbd = guests.containers.locate_mounts(vmid, on_rbd).await?;
+    let needs_it = |mount: &Mount| mount.volume().is_some_and(|volume| needs_freeze(&storages, volume));
+    let to_freeze: Vec<Mount> =
+        mounts.iter().filter(|mount| guests.is_running(vmid) && needs_it(mount)).cloned().collect();
+    let to_freeze = guests.containers.locate_mounts(vmid, to_freeze).await?;
     let paused = if mounts.len() > 1 { guests.containers.pause(vmid).await? } else { None };
-    let frozen = guests.containers.freeze(vmid, &on_rbd).await?;
+    let frozen = guests.containers.freeze(vmid, &to_freeze).await?;
     for mount in mounts {
         let Some(volume) = mount.volume() else { continue };
         snapshot_volume(guests, volume, SnapshotAction::Create, name)
@@ -136,4 +144,23 @@ async fn delete_temporary_snapshot(guests: &Guests, volume: &VolumeId) -> Result
         snapshot_volume(guests, volume, SnapshotAction::Delete, TEMPORARY).await?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ext4_is_frozen_on_rbd_and_on_a_zvol() {
+        let text = "rbd: ceph\n\tpool p\n\nzfspool: zfs\n\tpool tank\n\nlvmthin: thin\n\tvgname vg\n\tthinpool data\n";
+        let storages = StorageConfig::parse(text.as_bytes()).unwrap();
+        for (volume, expected) in [
+            ("ceph:vm-100-disk-0", true),
+            ("zfs:vm-100-disk-0", true),
+            ("zfs:subvol-100-disk-0", false),
+            ("thin:vm-100-disk-0", false),
+        ] {
+            assert_eq!(needs_freeze(&storages, &volume.parse().unwrap()), expected, "{volume}");
+        }
+    }
 }
