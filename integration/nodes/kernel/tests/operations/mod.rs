@@ -285,9 +285,16 @@ fn long_a_containers_snapshots_are_complete_and_leave_nothing_behind() {
     pct("exec 200 -- /bin/sh -c 'echo two >/file'");
     cluster.on(1, "vzdump 200 --storage local");
     pct("stop 200");
+    // As after a backup that could not delete it.
+    sh("zfs snapshot tank/data/vm-200-disk-0@__vzdump__");
     pct("rollback 200 before --start");
     assert_eq!(pct("exec 200 -- /bin/busybox cat /file"), "one");
     pct("stop 200");
+
+    pct("create 210 local:vztmpl/idle.tar --rootfs thin:0.016");
+    lvm("lvcreate --snapshot -n snap_vm-210-disk-0___vzdump__ pve/vm-210-disk-0");
+    pct("template 210");
+    pct("clone 210 211 --full 0");
 }
 
 /// `storage.cfg` as the installer of Proxmox VE writes it.

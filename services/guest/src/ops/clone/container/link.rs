@@ -10,7 +10,10 @@ use quorate_types::Vmid;
 use crate::{
     checks::access::Access,
     error::Error,
-    ops::clone::sequence::{check_before_conversion, may_link},
+    ops::{
+        clone::sequence::{check_before_conversion, may_link},
+        snapshot::container::native::discard_temporary_snapshot,
+    },
     registry::{Guests, config::check_lock},
 };
 
@@ -64,6 +67,7 @@ pub(crate) async fn prepare_linked_clone(
     // After an interruption, the next call finds each volume under either name.
     let mut renamed = Ok(true);
     for volume in &ordinary {
+        discard_temporary_snapshot(guests, volume).await;
         match guests.storages.with_plugin(volume, |plugin, volume| plugin.make_base(volume)).await {
             Ok(base) => references::rename(&mut loaded.config, |old| {
                 (old.without_base() == volume.without_base()).then(|| base.clone())

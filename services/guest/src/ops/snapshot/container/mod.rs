@@ -125,7 +125,9 @@ pub(super) async fn plan_rollback(
     }
     let (mut kept, mut replaced, present) = (config.clone(), Vec::new(), references::active(config));
     let mut reverted = Vec::new();
-    for mount in covered(vmid, &snapshot)? {
+    let mounts = covered(vmid, &snapshot)?;
+    native::delete_temporary_snapshots(guests, &snapshot).await;
+    for mount in mounts {
         if let Some(volume) = mount.volume()
             && check_native_rollback(guests, volume, name).await?
         {

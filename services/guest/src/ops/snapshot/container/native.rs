@@ -15,7 +15,7 @@ use quorate_storage::SnapshotAction;
 use quorate_types::Vmid;
 
 use crate::{
-    error::Error,
+    error::{Error, VolumeError},
     ops::snapshot::native::{has_native_snapshot, snapshot_volume},
     registry::Guests,
 };
@@ -128,13 +128,19 @@ pub(crate) async fn switch_to_temporary(
         .collect())
 }
 
-/// Deletes what [`switch_to_temporary`] has left. After a failure, the next backup or clone does.
+/// Deletes what [`switch_to_temporary`] has left. After a failure, the next backup, clone or rollback does.
 pub(crate) async fn delete_temporary_snapshots(guests: &Guests, config: &VmConfig) {
     for reference in references::active(config).iter().filter(|one| one.is_attached() && !one.is_read_only) {
         let Some(volume) = reference.volume() else { continue };
-        if let Err(error) = delete_temporary_snapshot(guests, volume).await {
-            tracing::warn!(%volume, error = chain(&error), "cannot delete a temporary snapshot");
-        }
+        discard_temporary_snapshot(guests, volume).await;
+    }
+}
+
+/// The same for one volume. A leftover prevents a rollback on ZFS, and a base image on LVM-thin.
+pub(crate) async fn discard_temporary_snapshot(guests: &Guests, volume: &VolumeId) {
+    match delete_temporary_snapshot(guests, volume).await {
+        Ok(()) | Err(Error::Volume(VolumeError::VolumeUnknown(_))) => {}
+        Err(error) => tracing::warn!(%volume, error = chain(&error), "cannot delete a temporary snapshot"),
     }
 }
 
