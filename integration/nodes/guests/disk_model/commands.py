@@ -233,14 +233,7 @@ class Chooser:
             for key, content in self.guest.contents(snapshot).items()
         }
         line = f"{self.tool} clone {self.vmid} {new} {options} {f'--snapname {snapshot}' if snapshot else ''}"
-        command = Command(line, [lambda world: world.add(new, Guest(self.guest.is_vm, self.guest.node, disks))])
-        # The first linked clone renames the template's volumes before it writes their new names.
-        is_native = all(volume.storage in self.cluster.native for volume in disks.values())
-        if is_linked and self.guest.is_vm:
-            command.repair = ("template: 1", f"qm template {self.vmid}")
-        elif is_linked and is_native and not self.guest.snapshots and new not in self.world.guests:
-            command.repair = (r"(?m)^rootfs: \S*[:/](vm|subvol)-", line)
-        return command
+        return Command(line, [lambda world: world.add(new, Guest(self.guest.is_vm, self.guest.node, disks))])
 
     def template(self) -> Command:
         def change(guest: Guest) -> None:

@@ -150,6 +150,9 @@ async fn can_progress(guests: &Guests, record: &Record, backoff: &mut Backoff) -
     {
         return true;
     }
+    if !record.bases.is_empty() {
+        return round::offline(guests, &record.bases).await.is_empty();
+    }
     let offline = round::offline(guests, &record.volumes).await.len();
     backoff.is_due(offline, Instant::now()) && offline < record.volumes.len().max(1)
 }

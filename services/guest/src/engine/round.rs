@@ -16,7 +16,7 @@ use crate::{
     error::{Error, VolumeError},
     ops::{
         backup::stop_mode,
-        disk::live_copy,
+        disk::{live_copy, templates},
         snapshot::{
             self,
             vm::{cold_start_warning, erase_snapshot},
@@ -191,6 +191,11 @@ impl Round<'_> {
                 }
             }
             Action::DeleteVolumes(volumes) => then.volumes = self.delete_volumes(volumes).await?,
+            Action::MakeBases(volumes) => {
+                let listed: Vec<VolumeId> = volumes.iter().cloned().collect();
+                guests.volumes.check_removable(operation.vmid(), &listed).await?;
+                templates::rename_to_bases(guests, operation.vmid(), volumes).await?;
+            }
             Action::RollBack { name, start } => {
                 let kind = self.take_config().kind;
                 snapshot::roll_back_holding_lock(guests, operation, kind, &name, start).await?;

@@ -212,6 +212,35 @@ async fn the_record_of_a_former_member_releases_its_lock_and_deletes_nothing() {
 }
 
 #[tokio::test]
+async fn an_interrupted_conversion_to_base_images_is_completed_or_destroyed_with_its_template() {
+    for is_destroyed in [false, true] {
+        let configd = FakeStore::default();
+        let (_root, guests) = guests("hp1", &configd);
+        let operation = guests.volumes.journal.begin(vmid());
+        let mut record = operation.record();
+        let mut paths = Vec::new();
+        for _ in 0..2 {
+            let volume = guests.volumes.allocate("local", vmid(), 512, None, "").await.unwrap();
+            record.bases.insert(volume.volume_id.parse().unwrap());
+            paths.push(PathBuf::from(volume.path));
+        }
+        let text = "scsi0: local:100/vm-100-disk-0.raw\nscsi1: local:100/vm-100-disk-1.raw\ntemplate: 1\n";
+        configd.put(HERE, text);
+        operation.save(record).await.unwrap();
+        let bases = [0, 1].map(|disk| paths[0].with_file_name(format!("base-100-disk-{disk}.raw")));
+        fs::rename(&paths[0], &bases[0]).unwrap();
+
+        if is_destroyed {
+            crate::ops::create::destroy::destroy(&guests, vmid(), false, false, false).await.unwrap();
+        }
+        recover(&guests).await;
+        assert_eq!(configd.text(HERE), (!is_destroyed).then(|| text.replace("/vm-", "/base-")));
+        assert_eq!(bases.map(|base| base.exists()), [!is_destroyed; 2]);
+        assert!(!paths[1].exists());
+    }
+}
+
+#[tokio::test]
 async fn a_rollback_whose_lock_arrives_after_it_has_failed_is_left_to_the_operator() {
     let configd = FakeStore::default();
     let (_root, guests) = guests("hp1", &configd);

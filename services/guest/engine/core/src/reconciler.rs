@@ -15,7 +15,7 @@ use crate::{
     record::{is_incomplete, named_volumes},
 };
 
-/// Attempts at a start, a rollback or the deletion of a snapshot, which are then left to the operator.
+/// Attempts at a start, a rollback, a conversion to base images or the deletion of a snapshot, which are then left to the operator.
 const ATTEMPTS_MAX: usize = 10;
 
 /// The attempts for one record.
@@ -83,6 +83,8 @@ pub enum Action {
     DeleteGuest,
     /// Delete the snapshot from its volumes, and then its section.
     DeleteSnapshot(Snapshot),
+    /// Turn these volumes into base images, and write their new names.
+    MakeBases(BTreeSet<VolumeId>),
     /// Delete those that no other guest needs. Each that fails stays in the record.
     DeleteVolumes(Vec<VolumeId>),
 }
@@ -95,7 +97,10 @@ impl Reconciler {
 
     /// Notes that an action is being executed.
     pub fn attempt(&mut self, action: &Action) {
-        if matches!(action, Action::Start | Action::RollBack { .. } | Action::DeleteSnapshot(_)) {
+        if matches!(
+            action,
+            Action::Start | Action::RollBack { .. } | Action::DeleteSnapshot(_) | Action::MakeBases(_)
+        ) {
             self.attempts += 1;
         }
         if !matches!(action, Action::Save | Action::GiveUp(_)) {
@@ -136,6 +141,8 @@ impl Reconciler {
             step.or_else(|| self.delete_volumes(record, view))
         } else if let Some(snapshot) = &record.snapshot {
             self.delete_snapshot(record, snapshot, view)
+        } else if !record.bases.is_empty() {
+            self.make_bases(record, view)
         } else {
             self.delete_volumes(record, view)
         }
@@ -195,6 +202,27 @@ impl Reconciler {
             Action::DeleteSnapshot(snapshot.clone())
         };
         self.step(action, Record { snapshot: None, ..record.clone() })
+    }
+
+    fn make_bases(&self, record: &Record, view: &View) -> Option<Step> {
+        let pending = &record.bases & &named_volumes(&view.config);
+        let is_template = view.config.flag("template") && view.config.snapshots().next().is_none();
+        let action = if pending.is_empty() {
+            Action::Save
+        } else if !view.is_here()
+            || !is_template
+            || !pending.is_subset(&view.receipt.bases)
+            || self.attempts >= ATTEMPTS_MAX
+        {
+            Action::GiveUp(
+                "its conversion to base images is incomplete; create a linked clone to repeat it".to_owned(),
+            )
+        } else if view.config.lock().is_some() {
+            return None;
+        } else {
+            Action::MakeBases(pending)
+        };
+        self.step(action, Record { bases: BTreeSet::new(), ..record.clone() })
     }
 
     fn delete_volumes(&self, record: &Record, view: &View) -> Option<Step> {

@@ -34,6 +34,9 @@ pub struct Record {
     /// Volumes to delete, without their bases: the new ones before the commit, the replaced ones after it. Their names are reserved.
     #[serde(with = "volume_ids")]
     pub volumes: BTreeSet<VolumeId>,
+    /// A template's volumes that are being renamed to base images, under their old names and without their bases.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty", with = "volume_ids")]
+    pub bases: BTreeSet<VolumeId>,
     /// A file to delete.
     pub file: Option<PartialFile>,
 }
@@ -115,6 +118,7 @@ impl Record {
             && self.rollback.is_none()
             && self.snapshot.is_none()
             && self.volumes.is_empty()
+            && self.bases.is_empty()
             && self.file.is_none()
     }
 
@@ -163,7 +167,7 @@ impl Record {
 
     /// The receipt that the node must have before this record replaces `old`.
     ///
-    /// A receipt lists, on the node's own disk, the entries that may destroy data. The record alone does not allow that: a merge
+    /// A receipt lists, on the node's own disk, the entries that cannot be undone. The record alone does not allow that: a merge
     /// of two histories can bring back the record of an operation that has since committed.
     #[must_use]
     pub fn receipt_before_write(&self, old: &Self, receipt: Self) -> Self {
@@ -171,6 +175,7 @@ impl Record {
             rollback: self.rollback.clone().filter(|_| old.rollback.is_none()).or(receipt.rollback),
             snapshot: self.snapshot.clone().filter(|_| old.snapshot.is_none()).or(receipt.snapshot),
             volumes: &(&self.volumes - &old.volumes) | &receipt.volumes,
+            bases: &(&self.bases - &old.bases) | &receipt.bases,
             ..Self::new(&self.node, self.guest())
         }
     }
@@ -182,6 +187,7 @@ impl Record {
             rollback: receipt.rollback.filter(|_| self.rollback.is_some()),
             snapshot: receipt.snapshot.filter(|_| self.snapshot.is_some()),
             volumes: &self.volumes & &receipt.volumes,
+            bases: &self.bases & &receipt.bases,
             ..receipt
         }
     }
@@ -232,5 +238,13 @@ mod tests {
         assert_eq!(Record::parse("a", text.replacen('{', r#"{"later":1,"#, 1).as_bytes()).unwrap(), record);
         let newer = Record::parse("a", text.replacen(":1,", ":2,", 1).as_bytes());
         assert!(matches!(newer, Err(quorate_state::Error::Newer(_))), "{newer:?}");
+    }
+
+    #[test]
+    fn the_record_of_a_conversion_is_read_and_written() {
+        let text = include_str!("../tests/data/operation-v1-bases.json").trim_end();
+        let record = Record::parse("a", text.as_bytes()).unwrap();
+        assert!(!record.is_empty());
+        assert_eq!(record.print().unwrap(), text.as_bytes());
     }
 }

@@ -13,7 +13,7 @@ use quorate_types::Vmid;
 use crate::{
     checks::firewall,
     engine::{self, GuestLock, Permissions, Report},
-    error::Error,
+    error::{Error, VolumeError},
     ha::check_not_ha_resource,
     ops::power::{life_cycle, through_ha::stop_through_ha},
     registry::{Guests, config::check_lock},
@@ -46,6 +46,13 @@ pub(crate) async fn destroy(
             return Err(guests.storages.unsupported(&reference, remedy).await.into());
         };
         volumes.insert(volume.without_base());
+        // An incomplete conversion may have renamed it.
+        if loaded.config.flag("template")
+            && let Some(base) = volume.to_base().filter(|base| base != volume)
+            && matches!(guests.volumes.volume(volume).await, Err(VolumeError::VolumeUnknown(_)))
+        {
+            volumes.insert(base.without_base());
+        }
     }
     if unreferenced {
         volumes.extend(guests.volumes.unreferenced(vmid).await?);

@@ -1,17 +1,20 @@
 //! A template's images never change: each write to one would corrupt the linked clones that have it as their base.
 
+use std::collections::BTreeSet;
+
+use engine_core::Record;
 use guestd_volumes::has_linked_clones;
 use quorate_client::Priority;
 use quorate_formats::guest::{
     VmConfig, VolumeId,
     references::{self, Reference},
 };
-use quorate_types::Vmid;
+use quorate_types::{GuestKind, Vmid};
 
 use crate::{
     error::{Error, VolumeError},
     ha::check_not_ha_resource,
-    ops::configure,
+    ops::{configure, snapshot::container::native::discard_temporary_snapshot},
     registry::{Guests, config::check_lock},
 };
 
@@ -42,8 +45,7 @@ pub(crate) async fn make_template(guests: &Guests, vmid: Vmid) -> Result<(), Err
 
 /// Like [`make_template`], for a caller that holds the guest lock. Returns the new configuration.
 ///
-/// `template: 1` is written first and the new names last. After an interruption the VM cannot start, and the next call
-/// finds the volumes under either name.
+/// `template: 1` is written first and the new names last. After an interruption the VM cannot start.
 pub(crate) async fn make_template_holding_lock(guests: &Guests, vmid: Vmid) -> Result<VmConfig, Error> {
     let mut loaded = guests.load_latest_vm_config(vmid).await?;
     check_lock(vmid, &loaded.config, false)?;
@@ -75,14 +77,41 @@ pub(crate) async fn make_template_holding_lock(guests: &Guests, vmid: Vmid) -> R
     }
     loaded.config.set("template", "1");
     guests.save_config(vmid, &loaded, loaded.config.to_string()).await?;
-    let mut loaded = guests.load_latest_vm_config(vmid).await?;
+    make_bases(guests, vmid, &volumes).await
+}
+
+/// Turns volumes of a template into base images, and returns the new configuration. The caller holds the guest lock.
+///
+/// After a failure or a crash, the engine completes it.
+pub(crate) async fn make_bases(guests: &Guests, vmid: Vmid, volumes: &[VolumeId]) -> Result<VmConfig, Error> {
+    let operation = guests.volumes.journal.begin(vmid);
+    let bases: BTreeSet<VolumeId> = volumes.iter().map(VolumeId::without_base).collect();
+    operation.save(Record { bases: bases.clone(), ..operation.record() }).await?;
+    let config = rename_to_bases(guests, vmid, bases).await?;
+    operation.save(Record { bases: BTreeSet::new(), ..operation.record() }).await?;
+    Ok(config)
+}
+
+/// The steps of [`make_bases`]. They can be repeated, as a storage finds each volume under either name.
+pub(crate) async fn rename_to_bases(
+    guests: &Guests,
+    vmid: Vmid,
+    mut volumes: BTreeSet<VolumeId>,
+) -> Result<VmConfig, Error> {
+    let mut loaded = guests.load_latest_config(vmid).await?;
     let mut renamed = Ok(());
-    for disk in &disks {
-        match guests.storages.with_plugin(&disk.volume, |plugin, volume| plugin.make_base(volume)).await {
+    for reference in references::active(&loaded.config) {
+        let Some(volume) = reference.volume().filter(|volume| volumes.remove(&volume.without_base())) else {
+            continue;
+        };
+        if loaded.kind == GuestKind::Container {
+            discard_temporary_snapshot(guests, volume).await;
+        }
+        match guests.storages.with_plugin(volume, |plugin, volume| plugin.make_base(volume)).await {
             Ok(base) => references::rename(&mut loaded.config, |old| {
-                (old.without_base() == disk.volume.without_base()).then(|| base.clone())
+                (old.without_base() == volume.without_base()).then(|| base.clone())
             }),
-            Err(error) => renamed = Err(Error::about_key(&disk.key)(error)),
+            Err(error) => renamed = Err(Error::about_key(&reference.key)(error)),
         }
     }
     guests.save_config(vmid, &loaded, loaded.config.to_string()).await?;

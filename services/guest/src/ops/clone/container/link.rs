@@ -3,7 +3,7 @@
 use guest_core::container::{IdMap, copy::portable};
 use guestd_container::stage;
 use guestd_volumes::has_linked_clones;
-use quorate_formats::guest::{VolumeId, container::Mount, references};
+use quorate_formats::guest::{VolumeId, container::Mount};
 use quorate_proto::guest::v1::CloneGuestRequest;
 use quorate_types::Vmid;
 
@@ -12,7 +12,7 @@ use crate::{
     error::Error,
     ops::{
         clone::sequence::{check_before_conversion, may_link},
-        snapshot::container::native::discard_temporary_snapshot,
+        disk::templates::make_bases,
     },
     registry::{Guests, config::check_lock},
 };
@@ -25,7 +25,7 @@ pub(crate) async fn prepare_linked_clone(
 ) -> Result<bool, Error> {
     let vmid = Vmid::try_from(request.vmid)?;
     let _guest_lock = guests.lock_guest(vmid).await;
-    let mut loaded = guests.load_container_config(vmid).await?;
+    let loaded = guests.load_container_config(vmid).await?;
     let mounts = Mount::all(&loaded.config).map_err(Error::setting(vmid))?;
     let volumes = || mounts.iter().filter_map(Mount::volume);
     let ordinary: Vec<VolumeId> = volumes().filter(|volume| !volume.is_base()).cloned().collect();
@@ -64,17 +64,6 @@ pub(crate) async fn prepare_linked_clone(
     }
     // A new name takes a volume away from others just as its deletion would.
     guests.volumes.check_removable(vmid, &ordinary).await?;
-    // After an interruption, the next call finds each volume under either name.
-    let mut renamed = Ok(true);
-    for volume in &ordinary {
-        discard_temporary_snapshot(guests, volume).await;
-        match guests.storages.with_plugin(volume, |plugin, volume| plugin.make_base(volume)).await {
-            Ok(base) => references::rename(&mut loaded.config, |old| {
-                (old.without_base() == volume.without_base()).then(|| base.clone())
-            }),
-            Err(error) => renamed = Err(error.into()),
-        }
-    }
-    guests.save_config(vmid, &loaded, loaded.config.to_string()).await?;
-    renamed
+    make_bases(guests, vmid, &ordinary).await?;
+    Ok(true)
 }
