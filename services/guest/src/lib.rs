@@ -152,6 +152,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     // No task of guestd is resumable.
     drop(recorder.recover());
     supervisor::tool::reattach_all(&guests).await;
+    quorate_storage::tracking::enable(supervisor::tool::directory(&guests));
     // Before serving, so that a running guest is never reported as stopped.
     reattach_all(&guests).await;
     supervisor::container::reattach_all(&guests).await;

@@ -10,7 +10,7 @@ use std::{
 
 use guest_core::container::IdMap;
 use guestd_host::Error as HostError;
-use guestd_volumes::{Error as VolumeError, blocking};
+use guestd_volumes::{Error as VolumeError, blocking, tracking::Mark};
 use quorate_formats::guest::{
     container::{Mount, ROOTFS, Source},
     keys::KeyError,
@@ -224,8 +224,14 @@ pub fn volume_failed(mount: &Mount, reason: String) -> Error {
 /// Runs a program whose duration grows with the size of a volume. Dropping the future kills it.
 pub async fn run(program: &str, arguments: &[&OsStr]) -> Result<(), String> {
     let mut command = Command::new(program);
-    let output = command.args(arguments).stdin(Stdio::null()).kill_on_drop(true).output().await;
-    let output = output.map_err(|error| format!("cannot run {program}: {error}"))?;
+    command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut mark = Mark::attach(command.as_std_mut());
+    let failed = |error: std::io::Error| format!("cannot run {program}: {error}");
+    let child = command.kill_on_drop(true).spawn().map_err(failed)?;
+    if let Some(pid) = child.id() {
+        mark.started(pid);
+    }
+    let output = child.wait_with_output().await.map_err(failed)?;
     if output.status.success() {
         return Ok(());
     }

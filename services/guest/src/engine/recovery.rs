@@ -6,6 +6,7 @@ use engine_core::{Phase, Reconciler, Record};
 use quorate_client::Priority;
 use quorate_daemon::telemetry::chain;
 use quorate_formats::paths::OPERATIONS;
+use quorate_types::Vmid;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
@@ -107,6 +108,7 @@ fn spawn(guests: &Arc<Guests>, operation: Operation) {
 async fn reconcile(guests: Arc<Guests>, operation: Operation) {
     let (first, mut reconciler) = (operation.record(), Reconciler::default());
     tracing::info!(id = operation.id(), record = ?first, "finishing an interrupted operation");
+    guests.orphans.wait_for(|vmid| may_use_volumes_of(&first, vmid)).await;
     let (mut is_undone, mut logged, mut backoff) = (false, (None, 0), Backoff::default());
     loop {
         if can_progress(&guests, &operation.record(), &mut backoff).await {
@@ -135,6 +137,15 @@ async fn reconcile(guests: Arc<Guests>, operation: Operation) {
     }
 }
 
+/// Whether an operation may have run a tool on a volume that is named after this guest.
+fn may_use_volumes_of(record: &Record, vmid: Vmid) -> bool {
+    // A snapshot also covers attached volumes of other guests, which its record does not list.
+    record.snapshot.is_some()
+        || record.rollback.is_some()
+        || record.guest() == Some(vmid)
+        || record.volumes.iter().any(|volume| volume.owner() == Some(vmid))
+}
+
 /// Spares the guest lock while a round would only find that quorum or the storages are missing, or repeat a failed deletion.
 async fn can_progress(guests: &Guests, record: &Record, backoff: &mut Backoff) -> bool {
     if record.file.is_some() || record.mirror {
@@ -160,6 +171,16 @@ async fn can_progress(guests: &Guests, record: &Record, backoff: &mut Backoff) -
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_record_waits_for_the_tools_on_its_guest_and_its_volumes() {
+        let vmids = [100, 101, 102].map(|vmid| Vmid::try_from(vmid).unwrap());
+        let mut record = Record::new("hp1", Some(vmids[0]));
+        record.volumes.insert("thin:vm-101-disk-0".parse().unwrap());
+        assert_eq!(vmids.map(|vmid| may_use_volumes_of(&record, vmid)), [true, true, false]);
+        record.rollback = Some("s".to_owned());
+        assert!(may_use_volumes_of(&record, vmids[2]));
+    }
 
     #[test]
     fn a_failing_deletion_backs_off_until_a_storage_returns() {

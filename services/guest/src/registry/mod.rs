@@ -34,7 +34,7 @@ use quorate_formats::{guest::VmConfig, ha::local_lease::LeaseCache};
 use quorate_types::{GuestKind, Vmid};
 use tokio::sync::{Notify, OwnedMutexGuard, broadcast};
 
-use self::stray::Conflicts;
+use self::{stray::Conflicts, supervisor::tool::Orphans};
 use crate::{
     boot::{hold::Hold, onboot::Onboot},
     error::Error,
@@ -69,6 +69,8 @@ pub(crate) struct Guests {
     pub(crate) lease_sweep_needed: Notify,
     /// The guests that run here without their configuration or lease.
     pub(crate) conflicts: Conflicts,
+    /// The storage tools of an earlier guestd.
+    pub(crate) orphans: Orphans,
     /// Long-running tasks.
     pub(crate) tasks: Tasks,
     /// The records and logs of all long operations.
@@ -118,6 +120,7 @@ impl Guests {
             changes: broadcast::Sender::new(CHANGES_MAX),
             lease_sweep_needed: Notify::new(),
             conflicts: Conflicts::default(),
+            orphans: Orphans::default(),
             tasks: Tasks::new(daemon),
             recorder: quorate_task::Recorder::new(&daemon.root, daemon.node.name.as_str(), crate::NAME),
             storages: volumes.storages.clone(),

@@ -27,6 +27,8 @@ pub mod subvolume;
 mod testing;
 mod volume;
 
+pub use quorate_storage::tracking;
+
 pub use self::{
     content::{Contents, scratch::ScratchFile},
     error::Error,

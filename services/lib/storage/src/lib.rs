@@ -9,6 +9,7 @@
 //! | `plugin.rs` | the interface |
 //! | `host.rs` | what a plugin needs from its node |
 //! | `tool.rs` | running a tool with a deadline |
+//! | `tracking.rs` | finding the tools that outlive their daemon |
 //! | `names.rs` | the names of volumes and snapshots on LVM, ZFS and RBD |
 //! | `dir/` | the plugin for directories, NFS and CIFS |
 //! | `lvm/`, `zfs/` | the plugins for LVM, LVM-thin and ZFS |
@@ -34,6 +35,7 @@ mod qemu_img;
 mod rbd;
 mod source;
 mod tool;
+pub mod tracking;
 pub mod write_cache;
 mod zfs;
 

@@ -12,7 +12,7 @@ use std::{
 use quorate_formats::guest::{VolumeId, volume::Access};
 use serde_json::Value;
 
-use crate::{Error, Image, Observer, Source, Transfer, dir::snapshots::Snapshot};
+use crate::{Error, Image, Observer, Source, Transfer, dir::snapshots::Snapshot, tracking::Mark};
 
 const PROGRAM: &str = "qemu-img";
 /// The exit status of `setpriv` if the program does not exist.
@@ -56,7 +56,12 @@ fn limited(program: &str, arguments: &[&str]) -> Command {
 
 /// Runs a command on an image, and returns its standard output.
 pub(crate) fn run(image: impl Display, command: &mut Command) -> Result<Vec<u8>, Error> {
-    let output = command.output().map_err(|error| not_started(&image, error))?;
+    let mut mark = Mark::attach(command);
+    let output = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().and_then(|child| {
+        mark.started(child.id());
+        child.wait_with_output()
+    });
+    let output = output.map_err(|error| not_started(&image, error))?;
     if output.status.success() {
         return Ok(output.stdout);
     }

@@ -24,7 +24,7 @@ use nix::{
     unistd::Pid,
 };
 
-use crate::Error;
+use crate::{Error, tracking::Mark};
 
 /// The deadline unless [`Tool::deadline`] sets another.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(30);
@@ -188,11 +188,14 @@ fn execute(
     // Unlike pipes, files need no reader, and a daemon that the tool starts cannot delay their end.
     let capture = || memfd_create("tool", MFdFlags::MFD_CLOEXEC).map(File::from);
     let (stdout, stderr) = (capture()?, capture()?);
+    let mut mark = Mark::attach(command);
     let mut child = command.stdout(stdout.try_clone()?).stderr(stderr.try_clone()?).spawn()?;
+    mark.started(child.id());
     let group = Pid::from_raw(child.id().cast_signed());
     let (sender, exited) = mpsc::channel();
     thread::Builder::new().name("storage-tool".to_owned()).spawn(move || {
         let status = child.wait();
+        drop(mark);
         drop(guard);
         sender.send(status)
     })?;

@@ -107,6 +107,8 @@ pub(crate) async fn delete(
     vmid: Vmid,
     request: api::DeleteSnapshotRequest,
 ) -> Result<api::DeleteSnapshotResponse, Error> {
+    // It may take over from an interrupted operation.
+    guests.orphans.wait_for(|owner| owner == vmid).await;
     let operation = &guests.volumes.journal.begin(vmid);
     let ((), report) =
         engine::run_locked(guests, operation, commit_deletion(guests, operation, &request)).await?;
@@ -147,6 +149,8 @@ pub(crate) async fn roll_back(
     vmid: Vmid,
     request: api::RollbackSnapshotRequest,
 ) -> Result<api::RollbackSnapshotResponse, Error> {
+    // It may take over from an interrupted rollback.
+    guests.orphans.wait_for(|owner| owner == vmid).await;
     let (operation, kind) = (&guests.volumes.journal.begin(vmid), kind_of(request.r#type()));
     let work = roll_back_holding_lock(guests, operation, kind, &request.name, request.start);
     engine::run_locked(guests, operation, work).await?;

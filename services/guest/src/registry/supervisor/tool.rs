@@ -1,7 +1,10 @@
-//! Tools that rewrite a stopped guest's volume in place, and damage it if they are killed: `e2fsck` and `resize2fs`.
+//! Tools that outlive guestd. Each holds a `flock` on a file in `run/quorate/guest-tools/` until it exits.
 //!
-//! Such a tool outlives guestd. Its output goes to `run/quorate/guest-tools/VMID`, and it holds a `flock` on that file until it
-//! exits. The next guestd keeps the guest lock for as long.
+//! `e2fsck` and `resize2fs` rewrite a stopped guest's volume in place, and damage it if they are killed. Their output goes to the
+//! file `VMID`, and the next guestd keeps the guest lock while they run.
+//!
+//! The storage tools get their files from [`quorate_storage::tracking`]. Their guest may be running, so they delay only those
+//! who wait for [`Orphans`].
 
 use std::{
     ffi::OsStr,
@@ -12,8 +15,11 @@ use std::{
     time::Duration,
 };
 
+use parking_lot::Mutex;
+use quorate_storage::tracking::Orphan;
 use quorate_types::Vmid;
 use tokio::{process::Command, time::sleep};
+use tokio_util::sync::CancellationToken;
 
 use crate::registry::Guests;
 
@@ -22,7 +28,43 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The most lines of output in a message.
 const MESSAGE_LINES: usize = 4;
 
-fn directory(guests: &Guests) -> PathBuf {
+/// The storage tools of an earlier guestd: the guests whose volumes each names, and a token that is cancelled at its exit.
+#[derive(Default)]
+pub(crate) struct Orphans(Mutex<Vec<(Vec<Vmid>, CancellationToken)>>);
+
+impl Orphans {
+    /// Waits until none works on a volume of these guests.
+    pub(crate) async fn wait_for(&self, is_wanted: impl Fn(Vmid) -> bool) {
+        let all = self.0.lock().clone();
+        for (vmids, exited) in all {
+            if vmids.into_iter().any(&is_wanted) {
+                exited.cancelled().await;
+            }
+        }
+    }
+
+    /// Watches a tool, and removes its file when it has exited.
+    fn watch(&self, orphan: Orphan, path: PathBuf) {
+        if !orphan.is_running() {
+            let _ = fs::remove_file(path);
+            return;
+        }
+        let (pid, command, exited) = (orphan.pid, orphan.command_line(), CancellationToken::new());
+        tracing::info!(pid, command, "waiting for the storage tool of an interrupted operation");
+        self.0.lock().push((orphan.vmids.clone(), exited.clone()));
+        tokio::spawn(async move {
+            while orphan.is_running() {
+                sleep(POLL_INTERVAL).await;
+            }
+            tracing::info!(pid, "the storage tool has exited");
+            let _ = fs::remove_file(path);
+            exited.cancel();
+        });
+    }
+}
+
+/// The directory of the tools' files.
+pub(crate) fn directory(guests: &Guests) -> PathBuf {
     guests.root.run_dir().join("guest-tools")
 }
 
@@ -57,9 +99,13 @@ async fn execute(path: &Path, program: &str, arguments: &[&OsStr]) -> io::Result
     command.status().await
 }
 
-/// Takes the lock of each guest on which a tool of an earlier guestd still works, until that exits. Call it before serving.
+/// Finds the tools of an earlier guestd, and takes the lock of each guest that one still resizes. Call it before serving.
 pub(crate) async fn reattach_all(guests: &Guests) {
     for entry in fs::read_dir(directory(guests)).into_iter().flatten().flatten() {
+        if let Some(orphan) = Orphan::open(&entry.path()) {
+            guests.orphans.watch(orphan, entry.path());
+            continue;
+        }
         let vmid = entry.file_name().to_str().and_then(|name| name.parse::<Vmid>().ok());
         let (Some(vmid), Ok(file)) = (vmid, File::open(entry.path())) else { continue };
         let (guest_lock, path) = (guests.lock_guest(vmid).await, entry.path());
@@ -78,12 +124,36 @@ pub(crate) async fn reattach_all(guests: &Guests) {
 
 #[cfg(test)]
 mod tests {
+    use quorate_storage::tracking::Mark;
     use tokio::time::timeout;
 
     use super::*;
     use crate::testing::{FakeStore, guests};
 
     const DEADLINE: Duration = Duration::from_secs(120);
+
+    #[tokio::test]
+    async fn a_storage_tool_of_an_earlier_guestd_is_awaited_without_the_guest_lock() {
+        let configd = FakeStore::default();
+        let (_root, guests) = guests("hp1", &configd);
+        let vmid = Vmid::try_from(100).unwrap();
+        let mut command = Command::new("sh");
+        command.args(["-c", "exec sleep 600", "pve/vm-100-disk-0"]).kill_on_drop(true);
+        let mut mark = Mark::attach_in(&directory(&guests), command.as_std_mut());
+        let mut child = command.spawn().unwrap();
+        mark.started(child.id().unwrap());
+        // Only the tool has the lock now.
+        drop(command);
+
+        reattach_all(&guests).await;
+
+        assert!(guests.try_lock_guest(vmid).is_some());
+        timeout(DEADLINE, guests.orphans.wait_for(|owner| owner != vmid)).await.unwrap();
+        assert!(timeout(POLL_INTERVAL * 3, guests.orphans.wait_for(|owner| owner == vmid)).await.is_err());
+        child.kill().await.unwrap();
+        timeout(DEADLINE, guests.orphans.wait_for(|owner| owner == vmid)).await.unwrap();
+        assert_eq!(fs::read_dir(directory(&guests)).unwrap().count(), 0);
+    }
 
     #[tokio::test]
     async fn an_abandoned_tool_completes_and_keeps_its_guest_locked_until_then() {
