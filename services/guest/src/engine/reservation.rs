@@ -1,5 +1,8 @@
 //! The VMID of a guest that is being created, restored or cloned.
 
+use std::collections::BTreeSet;
+
+use engine_core::Record;
 use quorate_client::Transaction;
 use quorate_formats::{
     guest::{VmConfig, VolumeId},
@@ -12,6 +15,7 @@ use super::{CREATE_LOCK, Operation, Permissions, writes};
 use crate::{
     checks::firewall,
     error::Error,
+    ops::snapshot::native::dropped_snapshots,
     registry::{Guests, LoadedConfig, config::check_lock},
 };
 
@@ -79,19 +83,24 @@ impl<'a> Reservation<'a> {
         Self { rules, ..self }
     }
 
-    /// Commits the finished configuration. The old guest's volumes in `replaced` are then deleted.
+    /// Commits the finished configuration. The old guest's volumes in `replaced` are then deleted, as are the native
+    /// snapshots of its other volumes.
     pub(crate) async fn commit(self, config: &VmConfig, replaced: &[VolumeId]) -> Result<(), Error> {
         let Self { guests, operation, placeholder, .. } = &self;
         for volume in &operation.record().volumes {
             guests.volumes.check_copy(volume).await?;
         }
+        let dropped = match &self.old {
+            Some(old) => dropped_snapshots(&guests.storages.storage_config().await?, old, replaced),
+            None => BTreeSet::new(),
+        };
         let _guest_lock = guests.lock_guest(self.vmid).await;
         let mut others = Transaction::default();
         if let Some(rules) = &self.rules {
             firewall::install_rules(guests, self.vmid, rules, &mut others).await?;
         }
-        let (next, permissions) =
-            (operation.record().committed(config, replaced), Permissions::Join(self.pool));
+        let next = Record { dropped, ..operation.record().committed(config, replaced) };
+        let permissions = Permissions::Join(self.pool);
         writes::write(guests, operation, next, (placeholder, config), others, permissions).await
     }
 }

@@ -17,7 +17,6 @@ use std::{
 use guest_core::archive::{Name, Trust};
 use guestd_volumes::Place;
 use quorate_client::Priority;
-use quorate_daemon::telemetry::chain;
 use quorate_formats::guest::{
     VmConfig, VolumeId,
     references::{self, Reference},
@@ -33,7 +32,6 @@ use crate::{
         backup::archives::{self, DUMP},
         disk::templates,
         power::life_cycle::{self, StartOptions},
-        snapshot::native::delete_native_snapshots,
     },
     registry::{Guests, vmid::inherited},
     task::Task,
@@ -144,11 +142,7 @@ impl Restorer<'_> {
         let kept = references::keep_as_unused(&mut config, &former);
         // Before the commit, so that no crash leaves the guest with unmarked archives of another.
         let warnings = if self.is_own_archive { Vec::new() } else { inherited(guests, vmid).await };
-        let old = reservation.old.clone();
         reservation.with_rules(rules).commit(&config, &replaced).await?;
-        if let Some(old) = old {
-            Box::pin(self.delete_former_snapshots(&old, &replaced)).await;
-        }
         let verb = if kind == GuestKind::Vm { "was" } else { "is" };
         for (key, volume) in kept {
             task.progress.log(format!("{volume} {verb} not replaced and is kept as {key}"));
@@ -157,31 +151,6 @@ impl Restorer<'_> {
             task.progress.log(warning);
         }
         Ok(())
-    }
-
-    /// Deletes the native snapshots of the overwritten guest from the volumes that are kept, where they would block their names.
-    async fn delete_former_snapshots(&self, old: &VmConfig, replaced: &[VolumeId]) {
-        let Self { guests, task, vmid, .. } = *self;
-        let names: Vec<String> = old.snapshots().map(|(name, _)| name.to_owned()).collect();
-        for name in names {
-            let Some(mut section) = old.snapshot(&name) else { continue };
-            for reference in references::active(&section) {
-                if reference.volume().is_some_and(|volume| replaced.contains(&volume.without_base())) {
-                    section.remove(&reference.key);
-                }
-            }
-            let _guest_lock = guests.lock_guest(vmid).await;
-            let deleted = match guests.load_latest_config(vmid).await {
-                // The restored guest has already taken one of this name.
-                Ok(loaded) if loaded.config.snapshot(&name).is_some() => Ok(()),
-                Ok(_) => delete_native_snapshots(guests, vmid, &name, &section, false).await,
-                Err(error) => Err(error),
-            };
-            if let Err(error) = deleted {
-                task.progress
-                    .log(format!("the former snapshot '{name}' stays on its storage: {}", chain(&error)));
-            }
-        }
     }
 }
 
