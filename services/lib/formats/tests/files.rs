@@ -78,8 +78,11 @@ fn every_file_that_a_service_names_is_on_the_reference_page() {
     assert!(paths.len() > 20, "{paths:?}");
     let page = reference_page();
     paths.retain(|path| !page.contains(path.as_str()));
-    // A lock, which is below `priv/lock`.
-    paths.retain(|path| !path.starts_with("priv/lock/"));
+    // These directories have one row for all their files.
+    for directory in ["priv/lock", "priv/quorate/operations"] {
+        assert!(page.contains(&format!("`{directory}`")), "{directory}");
+        paths.retain(|path| !Path::new(path).starts_with(directory));
+    }
     assert_eq!(paths, [""; 0], "not in the support table");
 }
 
