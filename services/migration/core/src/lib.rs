@@ -32,7 +32,7 @@
 //! | `container.rs` | the settings of a container that release 0.1.0 cannot run |
 //! | `formats.rs` | the format of a volume on another type of storage |
 //! | `network.rs` | selection of a node's address in the migration network |
-//! | `bandwidth.rs`, `rate.rs` | the bandwidth limit; the measured transfer rate |
+//! | `bandwidth.rs`, `rate.rs` | the bandwidth limit; the measured transfer rate and the time left |
 //! | `handshake.rs` | the header of a tunnel connection |
 
 pub mod bandwidth;

@@ -8,6 +8,8 @@ use std::{
 /// Long enough for a steady value, short enough to follow changes in the network.
 const WINDOW: Duration = Duration::from_secs(4);
 const SAMPLES_MAX: usize = 64;
+/// A rate that was measured over less time is too unsteady for an estimate.
+const ESTIMATE_SPAN_MIN: Duration = Duration::from_secs(2);
 
 /// Measures the rate of a growing counter over a sliding window.
 #[derive(Debug, Default)]
@@ -52,11 +54,46 @@ impl RateMeter {
         (moved * 1000).checked_div(millis).map_or(0, |rate| u64::try_from(rate).unwrap_or(u64::MAX))
     }
 
-    /// Time for `more` at the current rate, if known.
+    /// Time for `more` at the current rate, once that has been measured for long enough.
     #[must_use]
     pub fn time_for(&self, more: u64) -> Option<Duration> {
+        let ((first, _), (last, _)) = (self.samples.front()?, self.samples.back()?);
+        if last.saturating_duration_since(*first) < ESTIMATE_SPAN_MIN {
+            return None;
+        }
         let millis = (u128::from(more) * 1000).checked_div(u128::from(self.per_second()))?;
         u64::try_from(millis).ok().map(Duration::from_millis)
+    }
+}
+
+/// Estimates the time to completion from the rate at which the remaining amount falls.
+///
+/// The transfer rate is no measure of that: QEMU sends a zero page as a header of a few bytes.
+#[derive(Debug, Default)]
+pub(crate) struct Estimator {
+    /// Measures `completed`.
+    meter: RateMeter,
+    /// Bytes that were sent or skipped since the first sample.
+    completed: u64,
+    /// The sent and the remaining bytes of the latest sample.
+    latest: Option<(u64, u64)>,
+}
+
+impl Estimator {
+    /// Adds a sample of the bytes sent so far and the bytes that remain.
+    pub(crate) fn sample(&mut self, now: Instant, sent: u64, left: u64) {
+        if let Some((sent_before, left_before)) = self.latest.replace((sent, left)) {
+            // The guest's writes hide part of the fall. The estimate assumes that they stop, so sent bytes always count.
+            let step = left_before.saturating_sub(left).max(sent.saturating_sub(sent_before));
+            self.completed = self.completed.saturating_add(step);
+        }
+        self.meter.sample(now, self.completed);
+    }
+
+    /// The estimate. There is none before about 1% is completed, because a slow start predicts nothing.
+    pub(crate) fn time_left(&self) -> Option<Duration> {
+        let (_, left) = self.latest?;
+        self.meter.time_for(left).filter(|_| self.completed >= left / 100)
     }
 }
 

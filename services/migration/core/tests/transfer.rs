@@ -179,6 +179,59 @@ fn the_final_flush_of_the_target_does_not_lower_the_rate() {
     assert_eq!(last, Some((State::Switching, 1000)));
 }
 
+/// The estimate in the progress report among these outputs, in milliseconds.
+fn estimate(seen: Vec<Output>) -> Option<u128> {
+    let progress = seen.into_iter().find_map(|output| match output {
+        Output::Progress(progress) => Some(progress),
+        _ => None,
+    });
+    progress.expect("progress is reported").remaining.map(|left| left.as_millis())
+}
+
+/// The estimate after each sample of sent and remaining MiB of memory. They are a second apart, and begin after 3 s.
+fn memory_estimates(samples: &[(u64, u64)]) -> Vec<Option<u128>> {
+    let now = Instant::now();
+    let mut migration = under_way(now, 0);
+    let estimates = (3_u64..).zip(samples).map(|(second, &(sent, left))| {
+        let ram = json!({ "transferred": sent << 20, "remaining": left << 20, "dirty-sync-count": 1 });
+        let info = json!({ "status": "active", "ram": ram });
+        estimate(answer(&mut migration, now + Duration::from_secs(second), Command::QueryMigrate, info))
+    });
+    estimates.collect()
+}
+
+#[test]
+fn the_estimate_counts_zero_pages_as_progress() {
+    let samples = [(1, 8000), (3, 7000), (5, 6000), (7, 5000)];
+    assert_eq!(memory_estimates(&samples), [None, None, Some(6000), Some(5000)]);
+}
+
+#[test]
+fn a_slow_start_gives_no_estimate() {
+    let samples = [(1, 8000), (2, 7999), (3, 7998), (4, 7997), (6, 4000)];
+    assert_eq!(memory_estimates(&samples), [None, None, None, None, Some(4000)]);
+}
+
+#[test]
+fn the_estimate_assumes_that_the_guest_dirties_nothing_more() {
+    let samples = [(100, 300), (200, 200), (300, 100), (400, 400)];
+    assert_eq!(memory_estimates(&samples), [None, None, Some(1000), Some(4000)]);
+}
+
+#[test]
+fn the_estimate_for_the_disks_ends_with_their_phase() {
+    let now = Instant::now();
+    let at = |second: u64| now + Duration::from_secs(second);
+    let mut migration = under_way(now, 1);
+    let estimates = [1_u64, 2, 3, 4].map(|second| {
+        let job = json!({ "id": "mig0", "status": "running", "current-progress": second * 1000, "total-progress": 4000 });
+        estimate(answer(&mut migration, at(second), Command::QueryJobs, json!([job])))
+    });
+    assert_eq!(estimates, [None, None, Some(1000), Some(0)]);
+    migration.handle_input(at(5), Input::RecordWritten(State::Precopy, Ok(())));
+    assert_eq!(estimate(outputs(&mut migration)), None);
+}
+
 #[test]
 fn qemu_is_not_asked_how_far_it_is_before_it_has_begun() {
     let now = Instant::now();

@@ -30,7 +30,7 @@ use self::{
 use crate::{
     plan::Plan,
     qmp::{Command, Event, Ram},
-    rate::RateMeter,
+    rate::{Estimator, RateMeter},
 };
 
 /// One of the two QEMUs.
@@ -368,6 +368,8 @@ pub struct Migration {
     /// A file was sent completely and the target is flushing it.
     target_flushing: bool,
     meter: RateMeter,
+    /// Covers the current phase only, since disks and memory progress at different rates.
+    estimator: Estimator,
     expected_downtime_ms: u64,
     /// Start of the downtime.
     paused_at: Option<Instant>,
@@ -421,6 +423,7 @@ impl Migration {
             disk_total: 0,
             target_flushing: false,
             meter: RateMeter::new(),
+            estimator: Estimator::default(),
             expected_downtime_ms: 0,
             paused_at: None,
             downtime_ms: 0,
@@ -533,9 +536,17 @@ impl Migration {
     fn enter(&mut self, phase: Phase) {
         self.timers.clear();
         self.script.clear();
+        self.estimator = Estimator::default();
         let from = self.state();
         self.phase = phase;
         tracing::info!(vmid = self.plan.vmid, migration = %self.plan.id, from = from.as_str(), to = self.state().as_str(), "migration phase changed");
+        self.report_progress();
+    }
+
+    /// Updates the estimate with newly measured amounts, and reports them.
+    fn report_transfer(&mut self) {
+        let left = self.ram.remaining + self.disk_total.saturating_sub(self.disk_done);
+        self.estimator.sample(self.now, self.ram.transferred + self.disk_done, left);
         self.report_progress();
     }
 
@@ -544,7 +555,6 @@ impl Migration {
         if matches!(self.state(), State::Preparing | State::Mirroring | State::Precopy) {
             self.meter.sample(self.now, self.ram.transferred + self.disk_done);
         }
-        let left = self.ram.remaining + self.disk_total.saturating_sub(self.disk_done);
         let progress = Progress {
             state: self.state(),
             ram: self.ram,
@@ -552,7 +562,7 @@ impl Migration {
             disk_total: self.disk_total,
             per_second: self.meter.per_second(),
             expected_downtime_ms: self.expected_downtime_ms,
-            remaining: self.meter.time_for(left),
+            remaining: self.estimator.time_left(),
         };
         self.output(Output::Progress(progress));
     }

@@ -25,7 +25,7 @@ impl Migration {
             Input::Copying { done, total, storing } => {
                 (self.disk_done, self.disk_total) = (done, total);
                 self.target_flushing = storing;
-                self.report_progress();
+                self.report_transfer();
             }
             Input::Copied(Ok(())) => self.record_next_state(),
             Input::RecordWritten(state, Ok(())) => self.begin_state(state),
@@ -220,7 +220,7 @@ impl Migration {
             let why = failed.error.clone().unwrap_or_else(|| "the mirror job ended prematurely".to_owned());
             return self.fail(self.mirror_failed(index, &why));
         }
-        self.report_progress();
+        self.report_transfer();
         let all = jobs.len() == self.plan.disks.len() && jobs.iter().all(|job| job.status == "ready");
         if let Phase::Mirroring { ready, .. } = &mut self.phase
             && all
@@ -267,7 +267,7 @@ impl Migration {
             "active" => {
                 self.ram = info.ram;
                 self.expected_downtime_ms = info.expected_downtime;
-                self.report_progress();
+                self.report_transfer();
                 self.check_convergence(info);
             }
             _ => {}
