@@ -48,7 +48,7 @@ struct Rollback {
     replaced: Vec<VolumeId>,
 }
 
-/// What a rollback changes in place.
+/// The volumes that a rollback overwrites in place: a VM's disks, or a container's volumes that have a native snapshot.
 enum Reverted {
     Vm(Vec<Disk>),
     Container(Vec<VolumeId>),

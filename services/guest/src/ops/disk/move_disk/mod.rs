@@ -24,7 +24,7 @@ use crate::{
     task::Task,
 };
 
-/// What the copy of a validated move needs.
+/// The source of a validated move: a VM's disk with the size and format of its copy, or a container's mount point.
 enum Plan {
     Vm(vm::Plan),
     Container(Mount),
