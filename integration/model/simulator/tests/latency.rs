@@ -292,17 +292,23 @@ fn several_distant_nodes_stay_while_their_delays_fit() {
     });
 }
 
+/// Checks that three nodes stay members while `far` recedes, then crashes node 2 and lets the survivors settle.
+fn crash_beside_distant_node(token: u32, round_trip: u32, far: u32) -> Result<Run, String> {
+    let mut run = Run::new(Setup::with_token(3, token));
+    run.recede(&[far], round_trip)?;
+    run.pass(20 * SECOND)?;
+    run.check_all_kept()?;
+    run.crash(2);
+    run.pass(MILLI * round_trip * 45)?;
+    Ok(run)
+}
+
 /// At 2.4 s, a step of the config store's round outlasts the default exchange timeout.
 #[test]
 fn a_node_stays_up_to_half_of_the_configured_token() {
     let limits = [(1000, 540), (3000, 1000), (3000, 1500), (6000, 2400)];
     check(limits.into_iter().flat_map(|limit| [(limit, 1), (limit, 3)]), |((token, round_trip), far)| {
-        let mut run = Run::new(Setup::with_token(3, token));
-        run.recede(&[far], round_trip)?;
-        run.pass(20 * SECOND)?;
-        run.check_all_kept()?;
-        run.crash(2);
-        run.pass(MILLI * round_trip * 45)?;
+        let mut run = crash_beside_distant_node(token, round_trip, far)?;
         run.scenario.boot(2);
         run.pass(MILLI * round_trip * 55)?;
         run.check_whole()
@@ -312,12 +318,7 @@ fn a_node_stays_up_to_half_of_the_configured_token() {
 #[test]
 fn a_member_of_a_complete_ring_stays_up_to_three_quarters_of_the_configured_token() {
     check([(1000, 800, 1), (1000, 800, 3), (3000, 2200, 3)], |(token, round_trip, far)| {
-        let mut run = Run::new(Setup::with_token(3, token));
-        run.recede(&[far], round_trip)?;
-        run.pass(20 * SECOND)?;
-        run.check_all_kept()?;
-        run.crash(2);
-        run.pass(MILLI * round_trip * 45)?;
+        let mut run = crash_beside_distant_node(token, round_trip, far)?;
         run.nodes.retain(|node| *node != 2);
         let is_formed = run.scenario.now().share_a_ring(&run.nodes) && run.scenario.now().is_writable(1);
         is_formed.then_some(()).ok_or_else(|| "the survivors are not writable".to_owned())
