@@ -3,9 +3,13 @@
 
 use std::{
     fs,
-    os::unix::fs::{FileTypeExt as _, OpenOptionsExt as _},
+    io::{BufRead as _, BufReader},
+    os::unix::{
+        fs::{FileTypeExt as _, OpenOptionsExt as _},
+        process::CommandExt as _,
+    },
     path::{Path, PathBuf},
-    process::Command,
+    process::{Command, Stdio},
     time::{Duration, Instant},
 };
 
@@ -13,7 +17,7 @@ use guestd_volumes::{Storages, blocking};
 use nix::sys::statfs::{FsType, statfs};
 use quorate_types::Vmid;
 
-use crate::{error::Error, stage::run};
+use crate::error::Error;
 
 /// The kernel sends no notification when a loop device is detached.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -21,6 +25,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const WARN_AFTER: Duration = Duration::from_secs(10);
 /// `CIFS_MAGIC_NUMBER` and `SMB2_MAGIC_NUMBER`. Source: statfs(2).
 const CIFS_MAGICS: [nix::libc::__fsword_t; 2] = [0xff53_4d42, 0xfe53_4d42];
+
+/// Attaches an image and prints its device. Detaches it when its input ends, which also happens if guestd dies: `losetup`
+/// cannot attach a device that the kernel detaches by itself.
+const ATTACH_SCRIPT: &str = r#"
+trap '' HUP INT PIPE TERM
+device=$(losetup --find --show "$@") || exit
+echo "$device"
+read -r line
+exec losetup --detach "$device"
+"#;
 
 /// A loop device that the kernel detaches once this is dropped and nothing has it mounted.
 pub(crate) struct LoopDevice {
@@ -32,14 +46,17 @@ impl LoopDevice {
     /// Attaches an image. One that cannot be written, such as a template's, is attached read-only.
     pub(crate) fn attach(image: &Path, read_only: bool) -> Result<Self, String> {
         let read_only = read_only || fs::OpenOptions::new().write(true).open(image).is_err();
-        let mut command = Command::new("losetup");
-        command.args(["--find", "--show"]).args(read_only.then_some("--read-only"));
-        // CIFS loses the writes that are still cached when the device is detached, and then fails the next access.
-        command.args(is_on_cifs(image).then_some("--direct-io=on")).arg(image);
-        let path = PathBuf::from(run(&mut command)?);
-        let open = fs::File::open(&path);
-        // While the device is open, this only marks it for detaching.
-        run(Command::new("losetup").arg("--detach").arg(&path))?;
+        let failed = |error: std::io::Error| format!("cannot run losetup: {error}");
+        let mut helper = attach_command(image, read_only).spawn().map_err(failed)?;
+        let mut line = String::new();
+        let read = BufReader::new(helper.stdout.take().expect("it is piped")).read_line(&mut line);
+        let path = PathBuf::from(line.trim_end());
+        let open = read.and_then(|_| fs::File::open(&path));
+        // This ends its input. While the device is open, the helper only marks it for detaching.
+        let output = helper.wait_with_output().map_err(failed)?;
+        if !output.status.success() {
+            return Err(String::from_utf8_lossy(&output.stderr).trim().to_owned());
+        }
         let open = open.map_err(|error| format!("cannot open {}: {error}", path.display()))?;
         Ok(Self { path, _open: open })
     }
@@ -48,6 +65,16 @@ impl LoopDevice {
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
+}
+
+/// Runs [`ATTACH_SCRIPT`] for an image.
+fn attach_command(image: &Path, read_only: bool) -> Command {
+    let mut command = Command::new("sh");
+    command.args(["-c", ATTACH_SCRIPT, "sh"]).args(read_only.then_some("--read-only"));
+    // CIFS loses the writes that are still cached when the device is detached, and then fails the next access.
+    command.args(is_on_cifs(image).then_some("--direct-io=on")).arg(image);
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
+    command
 }
 
 fn is_on_cifs(image: &Path) -> bool {
@@ -118,5 +145,61 @@ mod tests {
         assert_eq!(find_device(&resolve(image.clone())), None);
         fs::write(&image, "x").unwrap();
         assert_eq!(find_device(&resolve(image.clone())), None);
+    }
+
+    /// An empty image; `None` if this process cannot attach it.
+    fn attachable_image(directory: &Path) -> Option<PathBuf> {
+        if fs::OpenOptions::new().write(true).open("/dev/loop-control").is_err() {
+            test_support::skip::not_tested("needs root and loop devices");
+            return None;
+        }
+        let image = directory.join("an image.raw");
+        fs::write(&image, [0; 4096]).unwrap();
+        Some(resolve(image))
+    }
+
+    /// udev may have the device open for a moment.
+    async fn assert_released(image: &Path) {
+        let detached = wait_until_detached(Vmid::try_from(100).unwrap(), image);
+        assert!(
+            tokio::time::timeout(Duration::from_secs(60), detached).await.is_ok(),
+            "it is still attached"
+        );
+    }
+
+    #[tokio::test]
+    async fn a_device_is_attached_until_it_is_dropped() {
+        let dir = tempfile::tempdir().unwrap();
+        let Some(image) = attachable_image(dir.path()) else { return };
+        let device = LoopDevice::attach(&image, false).unwrap();
+        assert_eq!(find_device(&image).as_deref(), Some(device.path()));
+        drop(device);
+        assert_released(&image).await;
+
+        let error = LoopDevice::attach(&dir.path().join("missing.raw"), false).err().unwrap();
+        assert!(error.contains("missing.raw"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn a_daemon_that_dies_during_an_attach_leaves_no_device() {
+        let dir = tempfile::tempdir().unwrap();
+        let Some(image) = attachable_image(dir.path()) else { return };
+
+        // It dies before losetup has run: the helper's input has ended, and its output has no reader.
+        let (reader, writer) = std::io::pipe().unwrap();
+        drop(reader);
+        let mut command = attach_command(&image, false);
+        command.stdin(Stdio::null()).stdout(writer.try_clone().unwrap()).stderr(writer);
+        assert!(command.status().unwrap().success());
+        assert_released(&image).await;
+
+        // It dies before it has opened the device.
+        let mut helper = attach_command(&image, false).spawn().unwrap();
+        let mut line = String::new();
+        BufReader::new(helper.stdout.take().unwrap()).read_line(&mut line).unwrap();
+        assert_eq!(find_device(&image), Some(PathBuf::from(line.trim_end())));
+        drop((helper.stdin.take(), helper.stderr.take()));
+        assert!(helper.wait().unwrap().success());
+        assert_released(&image).await;
     }
 }
