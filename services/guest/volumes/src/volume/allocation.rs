@@ -8,7 +8,7 @@ use quorate_proto::guest::v1::Volume;
 use quorate_storage::{Error as PluginError, Name, Plugin, Usage};
 use quorate_types::{GuestKind, Vmid};
 
-use super::describe;
+use super::{describe, removal::file_of};
 use crate::{Error, OnlineStorage, Operation, Volumes};
 
 /// Unit of the size of a disk.
@@ -98,14 +98,21 @@ impl Volumes {
         Err(Error::VolumeFailed { volume: volume.to_string(), reason })
     }
 
-    /// Describes the operation whose record lists a volume of this node.
+    /// Describes the operation whose record lists a volume of this node, under any storage ID.
     async fn reserving_operation(&self, volume: &VolumeId) -> Result<Option<String>, Error> {
-        for crate::Entry { id, record, .. } in self.journal.entries(volume.owner()).await? {
-            if record.volumes.contains(volume)
-                && (record.node == self.node.name
-                    || self.storages.storage_entry(volume.storage()).await?.is_shared())
-            {
-                return Ok(Some(format!("operation {id} on node {}", record.node)));
+        let entries = self.journal.entries(volume.owner()).await?;
+        if entries.is_empty() {
+            return Ok(None);
+        }
+        let storages = self.storages.storage_config().await?;
+        let file = file_of(&storages, volume);
+        let is_shared = |one: &VolumeId| storages.get(one.storage()).is_some_and(|entry| entry.is_shared());
+        for crate::Entry { id, record, .. } in entries {
+            for listed in &record.volumes {
+                let is_same = listed == volume || (file.is_some() && file_of(&storages, listed) == file);
+                if is_same && (record.node == self.node.name || is_shared(listed) || is_shared(volume)) {
+                    return Ok(Some(format!("operation {id} on node {}", record.node)));
+                }
             }
         }
         Ok(None)
@@ -214,6 +221,34 @@ mod tests {
 
     use super::*;
     use crate::testing::{FakeStore, volumes};
+
+    #[tokio::test]
+    async fn a_volume_that_is_being_freed_is_reserved_under_each_storage_id() {
+        let configd = FakeStore::default();
+        configd.put(
+            "storage.cfg",
+            "dir: a\n\tpath /srv/a\n\ndir: also-a\n\tpath /srv/a/\n\ndir: b\n\tpath /srv/b\n\n\
+             zfspool: tank\n\tpool tank\n\nzfspool: also-tank\n\tpool tank\n\nzfspool: fast\n\tpool fast\n\n\
+             nfs: nas\n\tserver nas1\n\texport /vms\n\nnfs: also-nas\n\tserver nas1\n\texport /vms\n\n\
+             dir: on-nas\n\tpath /mnt/pve/nas\n\nnfs: spare\n\tserver nas2\n\texport /vms\n",
+        );
+        let (_root, volumes) = volumes("hp1", &configd, Weak::new());
+        for (freed, alias, other, name) in [
+            ("a", "also-a", "b", "100/vm-100-disk-0.raw"),
+            ("tank", "also-tank", "fast", "vm-100-disk-0"),
+            ("nas", "also-nas", "spare", "100/vm-100-disk-0.raw"),
+            ("on-nas", "also-nas", "spare", "100/vm-100-disk-0.raw"),
+        ] {
+            let on = |storage: &str| format!("{storage}:{name}").parse::<VolumeId>().unwrap();
+            let free = volumes.journal.begin_deletion(&on(freed)).await.unwrap().unwrap();
+            let error = volumes.check_attachable(&on(alias)).await.unwrap_err().to_string();
+            assert!(error.contains("is creating or deleting it"), "{alias}: {error}");
+            volumes.check_attachable(&on(other)).await.unwrap();
+
+            free.save(Record::default()).await.unwrap();
+            volumes.check_attachable(&on(alias)).await.unwrap();
+        }
+    }
 
     #[tokio::test]
     async fn a_new_rbd_image_is_no_namesake_of_the_guests_images_in_other_pools() {

@@ -3,7 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::PathBuf,
+    path::{Path, PathBuf},
 };
 
 use quorate_daemon::telemetry::chain;
@@ -40,19 +40,41 @@ pub struct VolumeUsers {
     host_paths: Vec<PathBuf>,
 }
 
-impl VolumeUsers {
-    /// Identifies a volume by its place, as two storages may have the same directory, volume group or pool.
-    pub fn file(&self, volume: &VolumeId) -> Option<PathBuf> {
-        let entry = self.storages.get(volume.storage())?;
-        let setting = |key: &str, default| entry.settings.get(key).map_or(default, String::as_str);
-        let place = match entry.kind.as_str() {
-            "lvm" | "lvmthin" => format!("lvm:{}", setting("vgname", "")),
-            "zfspool" => format!("zfs:{}", setting("pool", "")),
-            // The monitors are left out: one cluster can be named in several ways.
-            "rbd" => format!("rbd:{}/{}", setting("pool", "rbd"), setting("namespace", "")),
-            _ => return Some(Location::of(entry).ok()?.path.join(volume.relative_path())),
+/// Identifies a volume by its place, as two storages may have the same directory, share, volume group or pool.
+pub(super) fn file_of(storages: &StorageConfig, volume: &VolumeId) -> Option<PathBuf> {
+    let entry = storages.get(volume.storage())?;
+    let setting = |key: &str, default| entry.settings.get(key).map_or(default, String::as_str);
+    let place = match entry.kind.as_str() {
+        "lvm" | "lvmthin" => format!("lvm:{}", setting("vgname", "")),
+        "zfspool" => format!("zfs:{}", setting("pool", "")),
+        // The monitors are left out: one cluster can be named in several ways.
+        "rbd" => format!("rbd:{}/{}", setting("pool", "rbd"), setting("namespace", "")),
+        _ => {
+            let path = Location::of(entry).ok()?.path.join(volume.relative_path());
+            return Some(on_share(storages, &path).unwrap_or(path));
+        }
+    };
+    Some(PathBuf::from(place).join(volume.file_name()))
+}
+
+/// The server's name for a path below the mount point of a share. Each storage mounts its share at a path of its own.
+fn on_share(storages: &StorageConfig, path: &Path) -> Option<PathBuf> {
+    storages.all().iter().find_map(|entry| {
+        let setting = |key: &str| entry.settings.get(key);
+        let directory = match entry.kind.as_str() {
+            "nfs" => setting("export")?.clone(),
+            "cifs" => format!("{}/{}", setting("share")?, setting("subdir").map_or("", String::as_str)),
+            _ => return None,
         };
-        Some(PathBuf::from(place).join(volume.file_name()))
+        let inner = path.strip_prefix(Location::of(entry).ok()?.path).ok()?;
+        Some(PathBuf::from(format!("{}:{}/{directory}", entry.kind, setting("server")?)).join(inner))
+    })
+}
+
+impl VolumeUsers {
+    /// Identifies a volume by its place, which is the same under each storage ID.
+    pub fn file(&self, volume: &VolumeId) -> Option<PathBuf> {
+        file_of(&self.storages, volume)
     }
 
     fn add(&mut self, vmid: Vmid, is_on_this_node: bool, reference: &Reference) {
