@@ -268,9 +268,10 @@ impl Driver {
                     tracing::info!(?output, "executing HA command");
                     let (executor, completion_sender, files) =
                         (self.main.executor.clone(), self.completion_sender.clone(), self.files.clone());
+                    let is_for_move = self.agent.is_stop_for_move(&output, &files);
                     let span = tracing::info_span!("ha.command", command = ?output);
                     self.main.runtime.spawn(async move {
-                        let outcome = executor.execute(&output, &files).instrument(span).await;
+                        let outcome = executor.execute(&output, &files, is_for_move).instrument(span).await;
                         let _ = completion_sender.send(Completion::Command(output, outcome)).await;
                     });
                 }
@@ -359,6 +360,11 @@ impl Driver {
                     Outcome::Failed(why) => {
                         self.log_failure(sid, &output, &why);
                         Err(why)
+                    }
+                    Outcome::Busy(why) => {
+                        self.log_failure(sid, &output, &why);
+                        self.agent.reject_move(sid, why);
+                        Ok(())
                     }
                     Outcome::Retryable(why) => {
                         // Retried indefinitely, so each cause is logged only once.

@@ -81,6 +81,8 @@ pub(crate) enum Outcome {
     Retryable(String),
     /// A failure of the guest, with its message.
     Failed(String),
+    /// The guest was not stopped for a move, because it is locked or a disk is being imported.
+    Busy(String),
 }
 
 impl From<Result<(), Status>> for Outcome {
@@ -192,15 +194,21 @@ impl Executor {
     }
 
     /// Executes a command. Sleeps after a retryable failure, because the agent repeats the command immediately.
-    pub(crate) async fn execute(self, output: &Output, files: &Files) -> Outcome {
+    pub(crate) async fn execute(self, output: &Output, files: &Files, is_for_move: bool) -> Outcome {
         let user = crate::tasks::requester(&self.store, &self.node, output).await;
-        quorate_task::as_user(user, self.run(output, files)).await
+        quorate_task::as_user(user, self.run(output, files, is_for_move)).await
     }
 
-    async fn run(mut self, output: &Output, files: &Files) -> Outcome {
+    async fn run(mut self, output: &Output, files: &Files, is_for_move: bool) -> Outcome {
         let result = match output {
             Output::Start(sid) => self.start(*sid, files).await,
-            Output::Stop(sid) => self.stop(*sid, self.shutdown_timeout(files, *sid)).await,
+            Output::Stop(sid) => match self.stop(*sid, self.shutdown_timeout(files, *sid), is_for_move).await
+            {
+                Err(status) if is_for_move && has_task(&status) => {
+                    return Outcome::Busy(status.message().to_owned());
+                }
+                stopped => stopped,
+            },
             Output::Kill(sid) => self.kill(*sid).await,
             Output::Migrate(sid, target) => {
                 let migrated = self.migrate(*sid, target, self.shutdown_timeout(files, *sid)).await;
@@ -252,13 +260,13 @@ impl Executor {
         self.guests.start(on_behalf(deadline(request, START_TIMEOUT + extra))).await.map(drop)
     }
 
-    async fn stop(&mut self, sid: Sid, timeout: Duration) -> Result<(), Status> {
+    async fn stop(&mut self, sid: Sid, timeout: Duration, is_for_move: bool) -> Result<(), Status> {
         let timeout_ms = timeout.as_millis().try_into().unwrap_or(u64::MAX);
         let request = ShutdownRequest {
             vmid: sid.vmid(),
             timeout_ms,
             force_stop: true,
-            skip_lock: true,
+            skip_lock: !is_for_move,
             for_ha: true,
             ..ShutdownRequest::default()
         };
@@ -305,6 +313,11 @@ impl Executor {
 /// Whether a migration was rejected because of another task that holds no config lock.
 fn is_busy(status: &Status) -> bool {
     matches!(quorate_daemon::status::reason_of(status), Some(Reason::MigrationRunning | Reason::TaskRunning))
+}
+
+/// Whether a shutdown was rejected because of a task, with or without a config lock.
+fn has_task(status: &Status) -> bool {
+    matches!(quorate_daemon::status::reason_of(status), Some(Reason::GuestLocked | Reason::TaskRunning))
 }
 
 fn is_of_storage(status: &Status) -> bool {

@@ -405,6 +405,25 @@ impl Agent {
         None
     }
 
+    /// Whether a command that was just issued stops a guest only to move it. A busy guest must then keep running.
+    #[must_use]
+    pub fn is_stop_for_move(&self, command: &Output, files: &Files) -> bool {
+        let Output::Stop(sid) = command else { return false };
+        // The stop for a host's shutdown has no ID.
+        files.manager().service_status.get(sid).is_some_and(|service| {
+            matches!(service.state, State::Relocate | State::Migrate)
+                && self.in_flight.get(sid) == Some(&service.uid)
+        })
+    }
+
+    /// Fails the move of a guest that was too busy to [stop](Agent::is_stop_for_move). Call it before
+    /// [`Agent::handle_command_result`].
+    pub fn reject_move(&mut self, sid: Sid, cause: String) {
+        if let Some(uid) = self.in_flight.get(&sid).cloned() {
+            self.record_result(sid, &uid, Err(cause));
+        }
+    }
+
     /// Publishes why a command is being retried. Call it before [`Agent::handle_command_result`].
     pub fn report_waiting(&mut self, sid: Sid, cause: String) {
         if let Some(uid) = self.in_flight.get(&sid).cloned() {

@@ -114,7 +114,7 @@ pub(crate) async fn begin_migration(
 }
 
 /// An import fills its volume without a config lock. Once the guest has moved, it can neither commit nor delete that volume.
-async fn check_not_importing(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
+pub(crate) async fn check_not_importing(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
     let is_importing = guests.volumes.journal.entries(Some(vmid)).await?.iter().any(|entry| {
         let record = &entry.record;
         record.node == guests.node && record.phase == Phase::Running && !record.volumes.is_empty()

@@ -211,7 +211,14 @@ pub(crate) async fn shut_down(
         return stop(guests, vmid, skip_lock, for_ha).await;
     }
     let guest_lock = guests.lock_guest(vmid).await;
-    check_lock(vmid, &guests.load_config(vmid).await?.config, skip_lock)?;
+    let config = guests.load_config(vmid).await?.config;
+    if for_ha && !skip_lock {
+        // HA stops the guest only to move it. The lock of its previous migration outlasts that commit.
+        check_lock(vmid, &config, config.lock() == Some("migrate"))?;
+        migrate::source::check_not_importing(guests, vmid).await?;
+    } else {
+        check_lock(vmid, &config, skip_lock)?;
+    }
     guests.onboot.queue.cancel(vmid);
     // The shutdown of a stop-mode backup skips its own lock.
     if !skip_lock {
@@ -430,4 +437,31 @@ pub(crate) async fn reset(guests: &Guests, vmid: Vmid, skip_lock: bool) -> Resul
     check_lock(vmid, &guests.load_vm_config(vmid).await?.config, skip_lock)?;
     guests.running_vm(vmid)?.execute("system_reset", Value::Null).await?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{FakeStore, guests};
+
+    #[tokio::test]
+    async fn ha_does_not_stop_a_busy_guest_for_a_move() {
+        const CONFIG: &str = "nodes/hp1/qemu-server/100.conf";
+        let configd = FakeStore::default();
+        let (_root, guests) = guests("hp1", &configd);
+        let vmid = Vmid::try_from(100).unwrap();
+        let by_ha = |skip_lock: bool| shut_down(&guests, vmid, Duration::ZERO, true, skip_lock, true);
+
+        configd.put(CONFIG, "lock: backup\n");
+        assert!(matches!(by_ha(false).await, Err(Error::Locked { vmid: 100, .. })));
+        configd.put(CONFIG, "lock: migrate\n");
+        by_ha(false).await.unwrap();
+
+        configd.put(CONFIG, "memory: 16\n");
+        let import = guests.volumes.journal.begin(vmid);
+        import.reserve(&["local:100/vm-100-disk-0.raw".parse().unwrap()]).await.unwrap();
+        assert!(matches!(by_ha(false).await, Err(Error::TaskRunning(100))));
+        by_ha(true).await.unwrap();
+        shut_down(&guests, vmid, Duration::ZERO, true, false, false).await.unwrap();
+    }
 }

@@ -79,6 +79,31 @@ fn a_lease_that_is_about_to_end_starts_nothing() {
 }
 
 #[test]
+fn only_the_stop_for_a_move_can_be_rejected_and_it_is_not_repeated() {
+    let (runs, stop) = (BTreeMap::from([(sid(), Process { guarded: true })]), Output::Stop(sid()));
+    let stopping = |state: State, mode: Mode| {
+        let (mut agent, mut files) = (Agent::new("hp1", LEASE, LocalLease::default()), files(state));
+        write(&mut files, "priv/lease/100", "node: hp1\nsince: 1\n".to_owned());
+        let first = agent.round(100 * S, &files, &runs, 0);
+        renewed(&mut agent, &mut files, &first);
+        agent.set_mode(mode);
+        assert!(agent.round(101 * S, &files, &runs, 0).contains(&stop));
+        (agent, files)
+    };
+    for (state, mode) in [(State::RequestStop, Mode::Active), (State::Relocate, Mode::Shutdown)] {
+        let (agent, files) = stopping(state, mode);
+        assert!(!agent.is_stop_for_move(&stop, &files), "{state:?}");
+    }
+
+    let (mut agent, files) = stopping(State::Relocate, Mode::Active);
+    assert!(agent.is_stop_for_move(&stop, &files));
+    agent.reject_move(sid(), "busy".to_owned());
+    agent.handle_command_result(sid(), &stop, Ok(()), 1);
+    assert_eq!((agent.results["1"].exit_code, agent.results["1"].message.as_str()), (1, "busy"));
+    assert!(!agent.round(101 * S, &files, &runs, 0).contains(&stop));
+}
+
+#[test]
 fn a_kill_does_not_end_the_command_in_flight() {
     let (mut agent, mut files) = (Agent::new("hp1", LEASE, LocalLease::default()), files(State::Started));
     let none = BTreeMap::new();

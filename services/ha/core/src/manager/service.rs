@@ -129,31 +129,19 @@ impl Round<'_> {
         let agent = self.files.agent(&service.node);
         let result = agent.and_then(|(agent, _)| agent.results.get(&service.uid).cloned());
         let is_off = self.files.lease_holder(sid).is_none();
+        let failure =
+            result.as_ref().filter(|result| result.exit_code != 0).map(|result| result.message.clone());
         match service.state {
             State::RequestStop if is_off => {
                 (service.state, service.target) = (State::Stopped, None);
             }
             State::RequestStop => {}
-            State::Relocate if is_off && result.is_some() => {
-                let target = service.target.clone().unwrap_or_default();
-                match self.health(&target) {
-                    Health::Online => self.reassign(sid, resource, service, target),
-                    Health::GracePeriod => {}
-                    // The target may have committed the relocation in its own copy of the config store.
-                    Health::Contested => service.reason = self.contested(&target),
-                    _ => {
-                        self.issue_command(service, State::Stopped, None);
-                        service.reason =
-                            format!("relocation to '{target}' failed: that node is unresponsive");
-                    }
-                }
-            }
+            // The guest is busy, and was not stopped.
+            State::Relocate if failure.is_some() => self.update_migration(sid, service, failure, stops),
+            State::Relocate if is_off && result.is_some() => self.finish_relocation(sid, resource, service),
             State::Relocate => {}
             _ if stops && !service.is_offline() => self.issue_command(service, State::RequestStop, None),
-            State::Migrate => {
-                let failure = result.filter(|result| result.exit_code != 0).map(|result| result.message);
-                self.update_migration(sid, service, failure, stops);
-            }
+            State::Migrate => self.update_migration(sid, service, failure, stops),
             State::Started => match result {
                 Some(result) if result.exit_code != 0 => {
                     self.needs.insert(sid, Need::Retry(result.message));
@@ -174,6 +162,30 @@ impl Round<'_> {
             },
             _ => {}
         }
+    }
+
+    /// Moves a guest that has stopped for its relocation, or leaves it on its node.
+    fn finish_relocation(&mut self, sid: Sid, resource: &Resource, service: &mut Service) {
+        let target = service.target.clone().unwrap_or_default();
+        // A task may have locked the guest since the order. The lock of its previous migration outlasts that commit.
+        let guest = self.cluster.inputs.inventory.guest(sid.vmid());
+        let lock = guest.and_then(|guest| guest.lock).filter(|lock| *lock != "migrate");
+        let cause = match (self.health(&target), lock) {
+            (Health::Online, None) => {
+                self.reassign(sid, resource, service, target);
+                return;
+            }
+            (Health::Online, Some(lock)) => format!("the guest is locked ({lock})"),
+            (Health::GracePeriod, _) => return,
+            // The target may have committed the relocation in its own copy of the config store.
+            (Health::Contested, _) => {
+                service.reason = self.contested(&target);
+                return;
+            }
+            _ => "that node is unresponsive".to_owned(),
+        };
+        self.issue_command(service, State::Stopped, None);
+        service.reason = format!("relocation to '{target}' failed: {cause}");
     }
 
     /// Gives a migration up if it has failed or its target is lost. Its success shows in the config's owner.

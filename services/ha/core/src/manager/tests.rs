@@ -287,6 +287,7 @@ fn a_guest_whose_disks_are_nowhere_else_waits_for_its_node() {
 #[test]
 fn a_guest_that_cannot_be_started_tries_other_nodes_and_is_given_up() {
     let mut lab = Lab::new("vm: 100\n\tmax_relocate 1\n");
+    lab.write("nodes/hp2/qemu-server/100.conf", "cores: 1\n");
     lab.round();
     lab.result(1);
     lab.round();

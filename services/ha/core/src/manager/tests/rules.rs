@@ -288,6 +288,34 @@ fn a_locked_vm_is_neither_stopped_nor_unlocked_for_a_move() {
 }
 
 #[test]
+fn a_lock_that_is_taken_during_a_relocation_stays_with_the_guest_on_its_node() {
+    const CONFIG: &str = "nodes/hp2/qemu-server/100.conf";
+    let mut site = Site::new(&[("vm:100", "hp2")], "", "");
+    site.settle();
+    site.lab.write(COMMANDS, "relocate vm:100 hp1\n");
+    site.lab.round();
+    site.lab.write(CONFIG, "lock: backup\n");
+    site.agents_act();
+    site.lab.round();
+    site.assert_reason(100, "relocation to 'hp1' failed: the guest is locked (backup)");
+    assert_eq!(site.settle(), "start 100 hp2");
+    assert_eq!(site.lab.files.text(CONFIG), "lock: backup\n");
+}
+
+#[test]
+fn a_relocation_whose_stop_is_rejected_leaves_the_guest_running() {
+    let mut site = Site::new(&[("vm:100", "hp2")], "", "");
+    site.settle();
+    site.lab.write(COMMANDS, "relocate vm:100 hp1\n");
+    site.lab.round();
+    site.lab.result(1);
+    site.lab.round();
+    assert_eq!(site.lab.is(), on(State::Started, "hp2"));
+    site.assert_reason(100, "migration to 'hp1' failed");
+    assert_eq!(site.settle(), "");
+}
+
+#[test]
 fn a_drain_leaves_room_for_the_guests_without_ha() {
     let mut site = Site::new(&[("vm:100", "hp2")], "", "");
     site.set_memory([4, 8, 1]);
