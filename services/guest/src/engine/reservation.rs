@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use engine_core::Record;
 use quorate_client::Transaction;
+use quorate_daemon::clock::now;
 use quorate_formats::{
     guest::{VmConfig, VolumeId},
     paths,
@@ -16,7 +17,7 @@ use crate::{
     checks::firewall,
     error::Error,
     ops::snapshot::native::dropped_snapshots,
-    registry::{Guests, LoadedConfig, config::check_lock},
+    registry::{Guests, LoadedConfig, config::check_lock, creation},
 };
 
 /// A VMID with `lock: create`.
@@ -31,6 +32,8 @@ pub(crate) struct Reservation<'a> {
     pool: &'a str,
     /// Its firewall file.
     rules: Option<Vec<u8>>,
+    /// It continues the last guest with this VMID, and keeps that guest's creation time.
+    is_continued: bool,
 }
 
 impl<'a> Reservation<'a> {
@@ -67,7 +70,9 @@ impl<'a> Reservation<'a> {
         let old = (placeholder.version != 0).then(|| placeholder.config.clone());
         // configd rejects a VMID that any node uses, so the first writer wins.
         match writes::lock(guests, operation, &mut placeholder, CREATE_LOCK, |_| ()).await {
-            Ok(()) => Ok(Self { guests, operation, vmid, old, placeholder, pool, rules: None }),
+            Ok(()) => {
+                Ok(Self { guests, operation, vmid, old, placeholder, pool, rules: None, is_continued: false })
+            }
             Err(Error::DigestMismatch(_)) => Err(exists(guests.node.clone())),
             Err(Error::ConfigStore(status)) if status.code() == Code::AlreadyExists => {
                 let owner = guests.placement(vmid).await.ok().flatten();
@@ -81,6 +86,11 @@ impl<'a> Reservation<'a> {
     /// failure leaves none to the next guest with this VMID.
     pub(crate) fn with_rules(self, rules: Option<Vec<u8>>) -> Self {
         Self { rules, ..self }
+    }
+
+    /// Sets whether the guest is restored from an archive [of its own](crate::ops::backup::archives::is_own).
+    pub(crate) fn continued(self, is_continued: bool) -> Self {
+        Self { is_continued, ..self }
     }
 
     /// Commits the finished configuration. The old guest's volumes in `replaced` are then deleted, as are the native
@@ -98,6 +108,9 @@ impl<'a> Reservation<'a> {
         let mut others = Transaction::default();
         if let Some(rules) = &self.rules {
             firewall::install_rules(guests, self.vmid, rules, &mut others).await?;
+        }
+        if !self.is_continued {
+            creation::record(guests, self.vmid, now(), &mut others).await?;
         }
         let next = Record { dropped, ..operation.record().committed(config, replaced) };
         let permissions = Permissions::Join(self.pool);

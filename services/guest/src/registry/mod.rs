@@ -8,6 +8,7 @@
 //! | `status.rs`, `usage.rs` | the state of guests, for the API and for the usage monitor |
 
 pub(crate) mod config;
+pub(crate) mod creation;
 pub(crate) mod lease;
 pub(crate) mod members;
 mod pools;

@@ -13,6 +13,7 @@ use quorate_proto::guest::v1 as api;
 use quorate_storage::content::is_protected;
 use quorate_types::{GuestKind, Vmid};
 
+use super::vm::recorded_creation;
 use crate::{error::Error, registry::Guests};
 
 /// Maximum size of an archive's notes, in bytes.
@@ -116,10 +117,15 @@ pub(crate) fn mark_inherited(directory: &Path, name: Name) -> io::Result<()> {
 }
 
 /// Whether a guest that is restored from this archive owns the other archives of its VMID: a storage lists the archive under
-/// that VMID, and it is not [marked](mark_inherited). Any other may be of another guest or cluster, whatever its name.
+/// that VMID, it is not [marked](mark_inherited), and no new guest has had the VMID since. Any other may be of another guest or
+/// cluster, whatever its name.
 pub(crate) async fn is_own(guests: &Guests, archive: &Path, kind: GuestKind, vmid: Vmid) -> bool {
     let name = archive.file_name().and_then(|name| name.to_str()?.parse::<Name>().ok());
     let Some(name) = name.filter(|name| (name.kind, name.vmid) == (kind, vmid)) else { return false };
+    let Ok(created) = recorded_creation(guests, vmid).await else { return false };
+    if created.is_some_and(|created| name.begun < created) {
+        return false;
+    }
     let Some(entry) = guests.storages.storage_holding(archive).await else { return false };
     let Ok(storage) = guests.storages.backup_storage(&entry.name).await else { return false };
     let Ok(directory) = storage.directory().map(|directory| directory.join(DUMP)) else { return false };

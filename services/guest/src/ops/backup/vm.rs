@@ -51,7 +51,7 @@ use crate::{
     engine,
     error::Error,
     ops::power::{life_cycle::StartOptions, vm::check_restart},
-    registry::Guests,
+    registry::{Guests, creation},
     task::{ProgressSink, Task},
 };
 
@@ -130,10 +130,14 @@ pub(crate) async fn backup(
     let took = started.elapsed().as_secs_f32();
     task.progress.log(format!("archive file size: {:.2} MB, in {took:.1} s", bytes as f64 / 1e6));
     let (directory, keep) = (destination.directory, destination.keep);
-    let created = creation_time(&config, TimeZone::system());
-    let pruned = place
-        .io_as(move || keep.map_or(Ok(Vec::new()), |keep| prune(&directory, name, created, &keep)))
-        .await;
+    let pruned = async {
+        let Some(keep) = keep else { return Ok(Vec::new()) };
+        let times = [creation_time(&config, TimeZone::system()), recorded_creation(guests, vmid).await?];
+        // One that is in the future must not hide the other.
+        let created = times.into_iter().flatten().filter(|time| *time <= name.begun).max();
+        place.io_as(move || prune(&directory, name, created, &keep)).await
+    };
+    let pruned: Result<Vec<String>, Error> = pruned.await;
     for removed in pruned.iter().flatten() {
         task.progress.log(format!("pruned old archive '{removed}'"));
     }
@@ -401,6 +405,16 @@ async fn notes(template: &str, guests: &Guests, vmid: Vmid, config: &VmConfig) -
 /// The time in a VM's `meta`, which a restore keeps. A container has none.
 fn creation_time(config: &VmConfig, zone: TimeZone) -> Option<Timestamp> {
     let seconds = property::find(config.get("meta")?, "ctime")?.parse::<i64>().ok()?;
+    local_time(seconds, zone)
+}
+
+/// When the VMID was last given to a new guest, on any node.
+pub(super) async fn recorded_creation(guests: &Guests, vmid: Vmid) -> Result<Option<Timestamp>, Error> {
+    let seconds = creation::time(guests, vmid).await?;
+    Ok(seconds.and_then(|seconds| local_time(i64::try_from(seconds).ok()?, TimeZone::system())))
+}
+
+fn local_time(seconds: i64, zone: TimeZone) -> Option<Timestamp> {
     Some(wall_clock(&jiff::Timestamp::from_second(seconds).ok()?.to_zoned_datetime(zone)))
 }
 
@@ -428,6 +442,34 @@ mod tests {
         fs::write(root.path().join("0"), "").unwrap();
         let (place, mut seconds) = (guests.storages.place(root.path()).await, 0..9_u8);
         assert_eq!(unused_name(&place, root.path(), || seconds.next().unwrap()).await.unwrap(), 1);
+    }
+
+    #[tokio::test]
+    async fn a_new_guest_keeps_the_unmarked_archives_on_another_node() {
+        let configd = FakeStore::default();
+        let ((_first, creator), (_second, guests)) =
+            (testing::guests("hp1", &configd), testing::guests("hp2", &configd));
+        let (vmid, kind) = (Vmid::try_from(100).unwrap(), GuestKind::Vm);
+        let directory = guests.storages.backup_storage("local").await.unwrap().prepare("dump").await.unwrap();
+        let earlier = directory.join("vzdump-qemu-100-2020_01_01-18_00_00.vma");
+        fs::write(&earlier, "").unwrap();
+        // Like a container, it has no `meta`.
+        let config = VmConfig::parse(b"memory: 16\n").unwrap();
+        for is_continued in [true, false] {
+            let operation = creator.volumes.journal.begin(vmid);
+            let reservation = engine::Reservation::new(&creator, &operation, kind, true, "").await.unwrap();
+            reservation.continued(is_continued).commit(&config, &[]).await.unwrap();
+            assert_eq!(super::super::archives::is_own(&guests, &earlier, kind, vmid).await, is_continued);
+        }
+
+        let [own, new] = [2098, 2099].map(|year| format!("vzdump-qemu-100-{year}_01_01-18_00_00.vma"));
+        for name in [&own, &new] {
+            fs::write(directory.join(name), "").unwrap();
+        }
+        let created = recorded_creation(&guests, vmid).await.unwrap();
+        let removed = prune(&directory, new.parse().unwrap(), created, &"keep-last=1".parse().unwrap());
+        assert_eq!(removed.unwrap(), [own]);
+        assert!(earlier.exists());
     }
 
     #[test]

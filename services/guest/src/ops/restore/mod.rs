@@ -142,7 +142,7 @@ impl Restorer<'_> {
         let kept = references::keep_as_unused(&mut config, &former);
         // Before the commit, so that no crash leaves the guest with unmarked archives of another.
         let warnings = if self.is_own_archive { Vec::new() } else { inherited(guests, vmid).await };
-        reservation.with_rules(rules).commit(&config, &replaced).await?;
+        reservation.with_rules(rules).continued(self.is_own_archive).commit(&config, &replaced).await?;
         let verb = if kind == GuestKind::Vm { "was" } else { "is" };
         for (key, volume) in kept {
             task.progress.log(format!("{volume} {verb} not replaced and is kept as {key}"));
