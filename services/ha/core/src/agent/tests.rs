@@ -83,9 +83,9 @@ fn only_the_stop_for_a_move_can_be_rejected_and_it_is_not_repeated() {
     let (runs, stop) = (BTreeMap::from([(sid(), Process { guarded: true })]), Output::Stop(sid()));
     let stopping = |state: State, mode: Mode| {
         let (mut agent, mut files) = (Agent::new("hp1", LEASE, LocalLease::default()), files(state));
-        write(&mut files, "priv/lease/100", "node: hp1\nsince: 1\n".to_owned());
-        let first = agent.round(100 * S, &files, &runs, 0);
+        let first = agent.round(100 * S, &files, &BTreeMap::new(), 0);
         renewed(&mut agent, &mut files, &first);
+        write(&mut files, "priv/lease/100", "node: hp1\nsince: 1\n".to_owned());
         agent.set_mode(mode);
         assert!(agent.round(101 * S, &files, &runs, 0).contains(&stop));
         (agent, files)
