@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `config.rs`, `pools.rs` | configurations; pool membership and ACLs |
 //! | `lease.rs`, `vmid.rs`, `members.rs` | guest leases; the next free VMID; the nodes |
+//! | `creation.rs` | when each VMID was last given to a new guest |
 //! | `supervisor/`, `stray/` | the guests' processes; those that run without their configuration or lease |
 //! | `status.rs`, `usage.rs` | the state of guests, for the API and for the usage monitor |
 
