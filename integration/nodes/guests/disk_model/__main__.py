@@ -76,6 +76,9 @@ class Run:
         """Until guestd has undone or completed an interrupted command, the state can still change."""
         if receipts := list((self.cluster.directory / node).glob("var/lib/quorate/guestd/receipts/*.json")):
             raise Mismatch(f"an operation is unfinished: {receipts[0].read_text()}")
+        # Such as the lvextend of a resize, which has no receipt.
+        if tools := list((self.cluster.directory / node).glob("run/quorate/guest-tools/*.*")):
+            raise Mismatch(f"a storage tool still runs: {tools[0].name}")
         # These outlive guestd. Commands wait for them, but the model reads the image directly.
         for file in Path("/proc").glob("[0-9]*/cmdline"):
             with suppress(OSError):
@@ -111,6 +114,8 @@ class Run:
         if is_interrupted:
             time.sleep(moment * self.seconds.get(kind, 0.1))
             cluster.kill_guestd(node)
+            if kind in ("backup", "clone") and not chooser.guest.is_vm and chooser.guest.is_running:
+                cluster.interrupted.add(vmid)
         errors = cluster.finish(process)[1].strip()
         outcome = "done" if process.returncode == 0 else "interrupted" if is_interrupted else "rejected"
         print(f"      {outcome}{', guestd killed' * crashes}", *re.findall(r"error.*", errors), flush=True)
@@ -145,15 +150,15 @@ class Run:
         (self.cluster.directory / "import.raw").write_bytes((b"\7" * BLOCK).ljust(4 << 20, b"\0"))
         if self.options.containers:
             self.cluster.install_template()
-        step = 0
+        step, began = 0, time.monotonic()
         while step < self.options.steps:
-            chooser = Chooser(self.rng, self.cluster, self.world, self.archives, self.options.containers)
+            chooser = Chooser(self.rng, self.cluster, self.world, self.archives, self.options)
             kind, command = chooser.choose()
             if not command or kind in self.options.skip:
                 continue
             if self.results(command.effects) or self.rng.random() < INVALID_SHARE:
                 step += 1
-                print(f"{step:5} {chooser.guest.node}: {command.line}", flush=True)
+                print(f"{step:5} {time.monotonic() - began:5.0f} s {chooser.guest.node}: {command.line}", flush=True)
                 self.execute(kind, chooser, command)
         self.cluster.probed.clear()
         self.expect([self.world])
@@ -174,6 +179,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--steps", type=int, default=300)
     parser.add_argument("--containers", action="store_true", help="needs root, LXC and a static busybox")
+    parser.add_argument("--emulated", action="store_true", help="keep new VMs idle, to spare an emulated host")
     parser.add_argument("--crashes", type=float, default=0.1, help="the share of commands that guestd is killed in")
     parser.add_argument("--repeatable", action="store_true", help="kill guestd after commands instead of during them")
     parser.add_argument("--skip", nargs="*", default=[], help="operations to leave out, such as migrate")

@@ -71,6 +71,9 @@ class Cluster:
         config = self.run(self.nodes[0], "pvecm cfg get storage.cfg")
         self.kind = re.findall(rf"^(\w+): {storage}$", config, re.MULTILINE)[0]
         self.native = set() if self.kind in ("dir", "nfs", "cifs") else {storage}
+        self.settings = dict(re.findall(r"^\s+(\S+) (.*)", config.split(f": {storage}\n")[1].split("\n\n")[0], re.M))
+        # The guests whose backup or clone was interrupted, which may leave the temporary snapshot until the next one.
+        self.interrupted: set[int] = set()
         self.paths: dict[tuple[str, str], str] = {}
         # The results of probes by VMID and snapshot. They are too slow to repeat for guests that a step leaves alone.
         self.probed: dict[int, dict[str, dict[str, Content]]] = {}
@@ -146,6 +149,9 @@ class Cluster:
     def image(self, node: str, volume: str, cache_option: str) -> str:
         """The arguments with which QEMU's tools open a volume. QEMU bypasses the page cache of a device."""
         path = self.path(node, volume)
+        if path.startswith("/dev/zvol/"):
+            # Until udev has caught up, the link is missing or leads to another zvol.
+            self.run(node, f"udevadm settle --timeout {int(self.patience)}")
         cache = "none" if path.startswith("/dev/") else "unsafe" if path.startswith("/") else "writeback"
         return f"-f {'qcow2' if volume.endswith('.qcow2') else 'raw'} {cache_option} {cache} {shlex.quote(path)}"
 
@@ -256,7 +262,42 @@ class Cluster:
             present = re.findall(pattern, self.run(node, f"pvesm list {storage}"))
             if leaked := set(present) - set(re.findall(pattern, "".join(texts))):
                 raise Mismatch(f"{node}: no guest refers to {leaked} on {storage}: {json.dumps(configs, indent=1)}")
+        self.interrupted &= configs.keys()
+        if self.native:
+            self.check_snapshots(configs)
         return views, configs
+
+    def check_snapshots(self, configs: dict[int, str]) -> None:
+        """Fails if the block storage has a snapshot that no guest lists."""
+        expected, ids = set(), []
+        for vmid, text in configs.items():
+            for name, section in sections(text).items():
+                for volume in (volumes(section) | ({} if name else unused(section))).values():
+                    if volume.split(":")[0] != self.storage:
+                        continue
+                    file = re.split("[:/]", volume)[-1]
+                    names = [name] + ["__base__"] * file.startswith("base")
+                    names += ["__vzdump__"] * (vmid in self.interrupted)
+                    expected |= {f"{file}@{one}" for one in names}
+                    ids.append(volume)
+        if leaked := set(self.native_snapshots(ids)) - expected:
+            raise Mismatch(f"no guest lists the snapshots {leaked}: {json.dumps(configs, indent=1)}")
+
+    def native_snapshots(self, ids: list[str]) -> list[str]:
+        """Each as VOLUME@NAME, from the storage's own tool. `ids` are the volumes that guests have on it."""
+        node = self.nodes[0]
+        if self.kind == "lvmthin":
+            names = self.run(node, f"lvs --noheadings -o lv_name {self.settings['vgname']}").split()
+            extra = (name for name in names if name.startswith(("snap_", "rollback_")))
+            return [name.removeprefix("snap_").replace("_", "@", 1) for name in extra]
+        if self.kind == "zfspool":
+            names = self.run(node, f"zfs list -H -o name -t snapshot -r {self.settings['pool']}").split()
+            return [name.split("/")[-1] for name in names]
+        if self.kind != "rbd" or not ids:
+            return []
+        pool, user, conf = re.findall(r"rbd:(.*)/[^/]*:id=(.*):conf=(.*)", self.path(node, ids[0]))[0]
+        rows = json.loads(self.run(node, f"rbd --conf {conf} --id {user} ls --long --format json {pool}"))
+        return [f"{row['image']}@{row['snapshot']}" for row in rows if "snapshot" in row]
 
     def archives(self) -> dict[Path, str]:
         """The digest of each file of a backup, partial ones included."""

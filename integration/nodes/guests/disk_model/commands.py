@@ -1,6 +1,7 @@
 """Chooses commands. VMIDs, keys and snapshot names come from small sets, so that they are soon reused."""
 
 import random
+from argparse import Namespace
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -11,6 +12,8 @@ from .model import Content, Guest, Volume, World, require
 VMIDS = (100, 101, 102, 103)
 SNAPSHOTS = ("sa", "sb")
 MACHINE = "--memory 16 --vga none --kvm 0 --scsihw virtio-scsi-pci"
+# These VMs have nothing to boot. By default their firmware starts over every second, which starves an emulated host.
+RARE_REBOOTS = "--args '-boot reboot-timeout=65000'"
 BASE_IMAGE = "is the base image of"
 WEIGHTS = {
     "power": 5, "add_disk": 3, "detach": 2, "attach": 2, "unlink": 2, "resize": 2, "move": 4, "snapshot": 5,
@@ -50,9 +53,10 @@ class Chooser:
     """Builds one command for a VMID. Each method returns None if it does not apply to the guest."""
 
     def __init__(
-        self, rng: random.Random, cluster: Cluster, world: World, archives: dict[Path, Archive], containers: bool
+        self, rng: random.Random, cluster: Cluster, world: World, archives: dict[Path, Archive], options: Namespace
     ) -> None:
         self.rng, self.cluster, self.world, self.archives = rng, cluster, world, archives
+        containers, self.machine = options.containers, f"{MACHINE} {RARE_REBOOTS}" if options.emulated else MACHINE
         self.vmid = rng.choice(VMIDS)
         self.guest = world.guests.get(self.vmid) or Guest(not containers or self.often(), rng.choice(cluster.nodes), {})
         self.tool = tool(self.guest.is_vm)
@@ -101,7 +105,7 @@ class Chooser:
         keys = ["scsi0", "scsi1"] if self.guest.is_vm else ["rootfs", "mp0"]
         disks = {key: self.new_disk(key) for key in keys[: self.rng.randint(1, 2)]}
         guest = replace(self.guest, disks={key: volume for key, (_, volume) in disks.items()})
-        hardware = f"{MACHINE} --hotplug {self.rng.choice(('0', 'disk'))}"
+        hardware = f"{self.machine} --hotplug {self.rng.choice(('0', 'disk'))}"
         options = hardware if guest.is_vm else f"{TEMPLATE} --unprivileged 0 --memory 64"
         line = f"{self.tool} create {self.vmid} {options} {' '.join(option for option, _ in disks.values())} --start"
         return Command(

@@ -1,10 +1,11 @@
 //! Random sequences of operations on each type of storage: see `integration/nodes/guests/disk_model`.
 
-use std::net::Ipv4Addr;
+use std::{net::Ipv4Addr, process::Command};
 
 use ceph_fixture::Ceph;
 use kernel_tests::{
     pools::{thin_pool, zfs_pool},
+    sh,
     shares::nfs_section,
 };
 
@@ -13,13 +14,17 @@ use super::{Cluster, LOCAL, THIN, ZFS, cluster};
 fn run_model(cluster: &Cluster, section: &str) {
     cluster.put("storage.cfg", &format!("{LOCAL}{section}"));
     let python = concat!("env -C '", env!("CARGO_MANIFEST_DIR"), "/../guests' python3 -B -m disk_model");
-    let (directory, options) =
-        (cluster.directory.display(), std::env::var("QUORATE_MODEL").unwrap_or_default());
-    println!(
-        "{}",
-        cluster
-            .on(1, &format!("{python} --dir {directory} --storage s --containers --patience 300 {options}"))
+    let (program, directory) = (cluster.program.display(), cluster.directory.display());
+    let options = std::env::var("QUORATE_MODEL").unwrap_or_default();
+    let line = format!(
+        "exec {program} --dir {directory} exec hp1 -- {python} --dir {directory} --storage s --containers \
+         --emulated --patience 300 {options}"
     );
+    // It inherits the output, so that a run that is cut off shows its last step.
+    let status = Command::new("sh").args(["-c", &line]).status().expect("sh starts");
+    // The logs end with the VM.
+    let logs = format!("tail -n 100 {directory}/hp?/var/log/quorate/guestd.log; dmesg | tail -n 40");
+    assert!(status.success(), "the model has failed: {status}\n{}", sh(&logs));
 }
 
 #[test]
