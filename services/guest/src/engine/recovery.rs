@@ -1,6 +1,6 @@
 //! Reconciles the records that nothing works on: those of an earlier guestd, of a failed round, and of a removed or renamed node.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use engine_core::{Phase, Reconciler, Record};
 use quorate_client::Priority;
@@ -163,10 +163,6 @@ async fn can_progress(guests: &Guests, record: &Record, backoff: &mut Backoff) -
     }
     if !record.bases.is_empty() {
         return round::offline(guests, &record.bases).await.is_empty();
-    }
-    if record.volumes.is_empty() && !record.dropped.is_empty() {
-        let volumes: BTreeSet<_> = record.dropped.iter().flat_map(|one| &one.volumes).cloned().collect();
-        return round::offline(guests, &volumes).await.is_empty();
     }
     let offline = round::offline(guests, &record.volumes).await.len();
     backoff.is_due(offline, Instant::now()) && offline < record.volumes.len().max(1)

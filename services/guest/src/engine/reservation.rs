@@ -1,8 +1,5 @@
 //! The VMID of a guest that is being created, restored or cloned.
 
-use std::collections::BTreeSet;
-
-use engine_core::Record;
 use quorate_client::Transaction;
 use quorate_daemon::clock::now;
 use quorate_formats::{
@@ -16,7 +13,6 @@ use super::{CREATE_LOCK, Operation, Permissions, writes};
 use crate::{
     checks::firewall,
     error::Error,
-    ops::snapshot::native::dropped_snapshots,
     registry::{Guests, LoadedConfig, config::check_lock, creation},
 };
 
@@ -93,17 +89,13 @@ impl<'a> Reservation<'a> {
         Self { is_continued, ..self }
     }
 
-    /// Commits the finished configuration. The old guest's volumes in `replaced` are then deleted, as are the native
-    /// snapshots of its other volumes.
+    /// Commits the finished configuration. The old guest's volumes in `replaced` are then deleted. Its other volumes
+    /// keep their snapshots, which can be the only copy of data that no archive has.
     pub(crate) async fn commit(self, config: &VmConfig, replaced: &[VolumeId]) -> Result<(), Error> {
         let Self { guests, operation, placeholder, .. } = &self;
         for volume in &operation.record().volumes {
             guests.volumes.check_copy(volume).await?;
         }
-        let dropped = match &self.old {
-            Some(old) => dropped_snapshots(&guests.storages.storage_config().await?, old, replaced),
-            None => BTreeSet::new(),
-        };
         let _guest_lock = guests.lock_guest(self.vmid).await;
         let mut others = Transaction::default();
         if let Some(rules) = &self.rules {
@@ -112,7 +104,7 @@ impl<'a> Reservation<'a> {
         if !self.is_continued {
             creation::record(guests, self.vmid, now(), &mut others).await?;
         }
-        let next = Record { dropped, ..operation.record().committed(config, replaced) };
+        let next = operation.record().committed(config, replaced);
         let permissions = Permissions::Join(self.pool);
         writes::write(guests, operation, next, (placeholder, config), others, permissions).await
     }

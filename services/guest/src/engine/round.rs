@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use engine_core::{Action, Dropped, Phase, Reconciler, Record, Step, View};
+use engine_core::{Action, Phase, Reconciler, Record, Step, View};
 use futures_util::future::BoxFuture;
 use guestd_qemu::mirror;
 use quorate_client::{Priority, Transaction};
@@ -19,7 +19,6 @@ use crate::{
         disk::{live_copy, templates},
         snapshot::{
             self,
-            native::delete_native_snapshot,
             vm::{cold_start_warning, erase_snapshot},
         },
     },
@@ -192,13 +191,6 @@ impl Round<'_> {
                 }
             }
             Action::DeleteVolumes(volumes) => then.volumes = self.delete_volumes(volumes).await?,
-            Action::DeleteDropped(dropped) => {
-                for Dropped { name, volumes } in &dropped {
-                    for volume in volumes {
-                        delete_native_snapshot(guests, operation.vmid(), name, volume, false).await?;
-                    }
-                }
-            }
             Action::MakeBases(volumes) => {
                 let listed: Vec<VolumeId> = volumes.iter().cloned().collect();
                 guests.volumes.check_removable(operation.vmid(), &listed).await?;

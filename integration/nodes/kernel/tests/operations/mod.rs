@@ -291,12 +291,12 @@ fn long_a_containers_snapshots_are_complete_and_leave_nothing_behind() {
     assert_eq!(pct("exec 200 -- /bin/busybox cat /file"), "one");
     pct("stop 200");
 
-    // The archive lacks mp0, so its volume is kept.
+    // The archive lacks mp0, so its volume is kept, with the only copy of its older data.
     let names = || lvm("lvs --noheadings -o name pve");
     assert!(names().contains("snap_vm-200-disk-0_before"));
     pct(&format!("restore 200 {} --force", cluster.list(1, "local", "backup")[0]));
     assert!(pct("config 200").contains("unused0: thin:vm-200-disk-0"));
-    assert!(!names().contains("snap_"));
+    assert!(names().contains("snap_vm-200-disk-0_before"));
 
     pct("create 210 local:vztmpl/idle.tar --rootfs thin:0.016");
     lvm("lvcreate --snapshot -n snap_vm-210-disk-0___vzdump__ pve/vm-210-disk-0");

@@ -14,4 +14,4 @@ mod reconciler;
 mod record;
 
 pub use reconciler::{Action, Reconciler, Step, View};
-pub use record::{Dropped, PartialFile, Phase, Record, Restart, SNAPSHOT_STATE, Snapshot};
+pub use record::{PartialFile, Phase, Record, Restart, SNAPSHOT_STATE, Snapshot};

@@ -11,7 +11,7 @@ use std::{
 use quorate_formats::guest::{VmConfig, VolumeId};
 
 use crate::{
-    Dropped, PartialFile, Phase, Record, Restart, Snapshot,
+    PartialFile, Phase, Record, Restart, Snapshot,
     record::{is_incomplete, named_volumes},
 };
 
@@ -83,8 +83,6 @@ pub enum Action {
     DeleteGuest,
     /// Delete the snapshot from its volumes, and then its section.
     DeleteSnapshot(Snapshot),
-    /// Delete these snapshots from their storages.
-    DeleteDropped(Vec<Dropped>),
     /// Turn these volumes into base images, and write their new names.
     MakeBases(BTreeSet<VolumeId>),
     /// Delete those that no other guest needs. Each that fails stays in the record.
@@ -101,11 +99,7 @@ impl Reconciler {
     pub fn attempt(&mut self, action: &Action) {
         if matches!(
             action,
-            Action::Start
-                | Action::RollBack { .. }
-                | Action::DeleteSnapshot(_)
-                | Action::DeleteDropped(_)
-                | Action::MakeBases(_)
+            Action::Start | Action::RollBack { .. } | Action::DeleteSnapshot(_) | Action::MakeBases(_)
         ) {
             self.attempts += 1;
         }
@@ -150,7 +144,7 @@ impl Reconciler {
         } else if !record.bases.is_empty() {
             self.make_bases(record, view)
         } else {
-            self.delete_volumes(record, view).or_else(|| self.delete_dropped(record, view))
+            self.delete_volumes(record, view)
         }
     }
 
@@ -210,37 +204,6 @@ impl Reconciler {
         self.step(action, Record { snapshot: None, ..record.clone() })
     }
 
-    fn delete_dropped(&self, record: &Record, view: &View) -> Option<Step> {
-        if record.dropped.is_empty() {
-            return None;
-        }
-        let named = named_volumes(&view.config);
-        let unlisted = |Dropped { name, volumes }: &Dropped| {
-            // The guest may have taken a snapshot of this name since.
-            let listed = named_volumes(&view.config.snapshot(name).unwrap_or_default());
-            Dropped { name: name.clone(), volumes: &(volumes & &named) - &listed }
-        };
-        let pending: Vec<Dropped> =
-            record.dropped.iter().map(unlisted).filter(|one| !one.volumes.is_empty()).collect();
-        let action = if pending.is_empty() {
-            Action::Save
-        } else if !view.is_here()
-            || !record.dropped.is_subset(&view.receipt.dropped)
-            || self.attempts >= ATTEMPTS_MAX
-        {
-            let names: Vec<&str> = pending.iter().map(|one| one.name.as_str()).collect();
-            Action::GiveUp(format!(
-                "its volumes may still have the former snapshots '{}'; delete them with the storage's tools",
-                names.join("', '")
-            ))
-        } else if view.config.lock().is_some() {
-            return None;
-        } else {
-            Action::DeleteDropped(pending)
-        };
-        self.step(action, Record { dropped: BTreeSet::new(), ..record.clone() })
-    }
-
     fn make_bases(&self, record: &Record, view: &View) -> Option<Step> {
         let pending = &record.bases & &named_volumes(&view.config);
         let is_template = view.config.flag("template") && view.config.snapshots().next().is_none();
@@ -291,41 +254,5 @@ impl Reconciler {
 impl View {
     fn is_here(&self) -> bool {
         self.owner.as_ref() == Some(&self.node)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_dropped_snapshot_is_deleted_with_a_receipt_while_its_volume_is_kept_and_does_not_list_it() {
-        const KEPT: &str = "unused0: thin:vm-100-disk-0\n";
-        let record = Record::parse("a", include_bytes!("../tests/data/operation-v1-dropped.json")).unwrap();
-        let receipt = record.receipt_before_write(&Record::default(), Record::default());
-        let next = |config: &str, receipt: &Record| {
-            let view = View {
-                node: "hp1".to_owned(),
-                owner: Some("hp1".to_owned()),
-                config: VmConfig::parse(config.as_bytes()).unwrap(),
-                receipt: record.receipt_after_write(receipt.clone()),
-                ..View::default()
-            };
-            let step = Reconciler::default().next(&record, Some(&view))?;
-            assert!(step.then.is_empty());
-            Some(step.action)
-        };
-
-        let deletion = Action::DeleteDropped(record.dropped.iter().cloned().collect());
-        for (config, expected) in [
-            (KEPT.to_owned(), Some(deletion.clone())),
-            (format!("{KEPT}\n[s]\nscsi0: thin:vm-100-disk-1\n"), Some(deletion)),
-            (format!("{KEPT}\n[s]\nscsi0: thin:vm-100-disk-0\n"), Some(Action::Save)),
-            ("memory: 16\n".to_owned(), Some(Action::Save)),
-            (format!("lock: backup\n{KEPT}"), None),
-        ] {
-            assert_eq!(next(&config, &receipt), expected, "{config}");
-        }
-        assert!(matches!(next(KEPT, &Record::default()), Some(Action::GiveUp(_))));
     }
 }

@@ -37,9 +37,6 @@ pub struct Record {
     /// A template's volumes that are being renamed to base images, under their old names and without their bases.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty", with = "volume_ids")]
     pub bases: BTreeSet<VolumeId>,
-    /// The native snapshots of an overwritten guest, which are deleted from the volumes that it keeps.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub dropped: BTreeSet<Dropped>,
     /// A file to delete.
     pub file: Option<PartialFile>,
 }
@@ -73,16 +70,6 @@ pub struct Snapshot {
     pub name: String,
     /// The section goes even if a volume keeps the snapshot.
     pub force: bool,
-}
-
-/// A snapshot whose section was removed by the commit.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Dropped {
-    /// Its name.
-    pub name: String,
-    /// The volumes that have it on their storage, without their bases.
-    #[serde(with = "volume_ids")]
-    pub volumes: BTreeSet<VolumeId>,
 }
 
 /// A temporary file. Its name is never reused, and a complete file is renamed.
@@ -132,7 +119,6 @@ impl Record {
             && self.snapshot.is_none()
             && self.volumes.is_empty()
             && self.bases.is_empty()
-            && self.dropped.is_empty()
             && self.file.is_none()
     }
 
@@ -190,7 +176,6 @@ impl Record {
             snapshot: self.snapshot.clone().filter(|_| old.snapshot.is_none()).or(receipt.snapshot),
             volumes: &(&self.volumes - &old.volumes) | &receipt.volumes,
             bases: &(&self.bases - &old.bases) | &receipt.bases,
-            dropped: &(&self.dropped - &old.dropped) | &receipt.dropped,
             ..Self::new(&self.node, self.guest())
         }
     }
@@ -203,7 +188,6 @@ impl Record {
             snapshot: receipt.snapshot.filter(|_| self.snapshot.is_some()),
             volumes: &self.volumes & &receipt.volumes,
             bases: &self.bases & &receipt.bases,
-            dropped: &self.dropped & &receipt.dropped,
             ..receipt
         }
     }
@@ -254,14 +238,6 @@ mod tests {
         assert_eq!(Record::parse("a", text.replacen('{', r#"{"later":1,"#, 1).as_bytes()).unwrap(), record);
         let newer = Record::parse("a", text.replacen(":1,", ":2,", 1).as_bytes());
         assert!(matches!(newer, Err(quorate_state::Error::Newer(_))), "{newer:?}");
-    }
-
-    #[test]
-    fn the_record_of_a_forced_restore_is_read_and_written() {
-        let text = include_str!("../tests/data/operation-v1-dropped.json").trim_end();
-        let record = Record::parse("a", text.as_bytes()).unwrap();
-        assert!(!record.is_empty());
-        assert_eq!(record.print().unwrap(), text.as_bytes());
     }
 
     #[test]

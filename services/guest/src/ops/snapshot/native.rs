@@ -4,16 +4,11 @@
 //! what a crash leaves is listed, cannot be rolled back to, and is deleted by the engine. A rollback also takes
 //! a command per volume, and that of RBD is not atomic, so the guest has a config lock until all have succeeded.
 
-use std::collections::BTreeSet;
-
-use engine_core::{Dropped, SNAPSHOT_STATE, Snapshot};
+use engine_core::{SNAPSHOT_STATE, Snapshot};
 use guestd_volumes::has_native_snapshots;
 use quorate_client::Priority;
 use quorate_daemon::telemetry::chain;
-use quorate_formats::{
-    guest::{VmConfig, VolumeId, references},
-    storage::StorageConfig,
-};
+use quorate_formats::guest::{VmConfig, VolumeId, references};
 use quorate_storage::SnapshotAction;
 use quorate_types::Vmid;
 
@@ -110,76 +105,29 @@ pub(crate) async fn delete_native_snapshots(
     for reference in references::active(snapshot).iter().filter(|one| one.is_attached() && !one.is_read_only)
     {
         let Some(volume) = reference.volume() else { continue };
-        delete_native_snapshot(guests, vmid, name, volume, is_dry_run)
-            .await
-            .map_err(Error::about_key(&reference.key))?;
+        if has_native_snapshots(&guests.storages.storage_config().await?, volume)
+            && let Err(error) = guests.volumes.volume_users().await?.check_snapshot(volume, vmid, name)
+        {
+            if !is_dry_run {
+                let message = format!("guest {vmid}: snapshot '{name}' stays in {volume}: {}", chain(&error));
+                guests.cluster_log(Priority::Warning, message).await;
+            }
+            continue;
+        }
+        let deleted = match has_native_snapshot(guests, volume, name).await {
+            Ok(true) if !is_dry_run => snapshot_volume(guests, volume, SnapshotAction::Delete, name).await,
+            Ok(_) | Err(Error::Volume(VolumeError::VolumeUnknown(_))) => Ok(()),
+            Err(error) => Err(error),
+        };
+        deleted.map_err(Error::about_key(&reference.key))?;
     }
     Ok(())
-}
-
-/// The same for one volume.
-pub(crate) async fn delete_native_snapshot(
-    guests: &Guests,
-    vmid: Vmid,
-    name: &str,
-    volume: &VolumeId,
-    is_dry_run: bool,
-) -> Result<(), Error> {
-    if has_native_snapshots(&guests.storages.storage_config().await?, volume)
-        && let Err(error) = guests.volumes.volume_users().await?.check_snapshot(volume, vmid, name)
-    {
-        if !is_dry_run {
-            let message = format!("guest {vmid}: snapshot '{name}' stays in {volume}: {}", chain(&error));
-            guests.cluster_log(Priority::Warning, message).await;
-        }
-        return Ok(());
-    }
-    match has_native_snapshot(guests, volume, name).await {
-        Ok(true) if !is_dry_run => snapshot_volume(guests, volume, SnapshotAction::Delete, name).await,
-        Ok(_) | Err(Error::Volume(VolumeError::VolumeUnknown(_))) => Ok(()),
-        Err(error) => Err(error),
-    }
-}
-
-/// The native snapshots that an overwritten guest has in volumes other than the `replaced` ones. They would block their names.
-pub(crate) fn dropped_snapshots(
-    storages: &StorageConfig,
-    old: &VmConfig,
-    replaced: &[VolumeId],
-) -> BTreeSet<Dropped> {
-    let mut dropped = BTreeSet::new();
-    for (name, section) in old.snapshots() {
-        let volumes: BTreeSet<VolumeId> = references::active(&section)
-            .iter()
-            .filter(|one| one.is_attached() && !one.is_read_only)
-            .filter_map(|one| one.volume().map(VolumeId::without_base))
-            .filter(|volume| has_native_snapshots(storages, volume) && !replaced.contains(volume))
-            .collect();
-        if !volumes.is_empty() {
-            dropped.insert(Dropped { name: name.to_owned(), volumes });
-        }
-    }
-    dropped
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::testing::{FakeStore, guests};
-
-    #[test]
-    fn an_overwritten_guest_drops_the_native_snapshots_of_the_volumes_that_it_keeps() {
-        let text = "dir: nas\n\tpath /nas\n\nlvmthin: thin\n\tvgname vg\n\tthinpool data\n";
-        let storages = StorageConfig::parse(text.as_bytes()).unwrap();
-        let text = "memory: 16\n\n[s]\nscsi0: thin:vm-100-disk-0\nscsi1: thin:vm-100-disk-1\n\
-                    scsi2: nas:100/vm-100-disk-0.qcow2\n\n[t]\nscsi0: thin:vm-100-disk-0\n";
-        let old = VmConfig::parse(text.as_bytes()).unwrap();
-        let [replaced, kept] =
-            ["thin:vm-100-disk-0", "thin:vm-100-disk-1"].map(|id| id.parse::<VolumeId>().unwrap());
-
-        let expected = Dropped { name: "s".to_owned(), volumes: BTreeSet::from([kept]) };
-        assert_eq!(dropped_snapshots(&storages, &old, &[replaced]), BTreeSet::from([expected]));
-    }
 
     #[tokio::test]
     async fn a_native_snapshot_that_another_guest_lists_is_not_deleted() {

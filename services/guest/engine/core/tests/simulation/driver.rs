@@ -131,7 +131,6 @@ impl World {
                 config.remove_snapshot(&snapshot.name);
                 with = self.edit(&then, Some(config));
             }
-            Action::DeleteDropped(_) => self.require(false, "the model drops no native snapshots"),
             Action::MakeBases(_) => self.require(false, "the model has no templates"),
             Action::DeleteVolumes(volumes) => {
                 for volume in volumes {
