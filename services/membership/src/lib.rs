@@ -48,6 +48,8 @@ use tokio_util::sync::CancellationToken;
 
 /// Largest gRPC message that is taken: a batch of group messages of 1 MiB each and their frame.
 const MESSAGE_MAX: usize = 64 << 20;
+/// A hung process leaves its groups after this time. The other members may need its votes, and their HA leases last 10 s.
+const HUNG_CLIENT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(4);
 
 /// Entry point of the `membershipd` program.
 pub fn main() -> std::process::ExitCode {
@@ -70,8 +72,10 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
             .max_encoding_message_size(MESSAGE_MAX)
     };
     let (socket, group) = (daemon.root.socket(GROUPS), format!("/{SERVICE_NAME}/Group"));
-    let (ring, thread) =
-        driver::start(state_dir, |ring| BoundServer::of_method(&daemon, &socket, &group, service(ring)))?;
+    let (ring, thread) = driver::start(state_dir, |ring| {
+        BoundServer::of_method(&daemon, &socket, &group, service(ring))
+            .map(|server| server.dropping_hung_clients(HUNG_CLIENT_TIMEOUT))
+    })?;
 
     let server = Server::new(&daemon).service(service(ring.clone()));
     let health = server.health();

@@ -36,6 +36,8 @@ use crate::{
 
 /// How long running calls may take to end once the daemon stops.
 const DRAIN: Duration = Duration::from_secs(5);
+/// See [`BoundServer::dropping_hung_clients`].
+const PING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why serving ended with an error.
 #[derive(Debug, thiserror::Error)]
@@ -110,6 +112,7 @@ impl Server {
             manager,
             router: self.into_router(),
             writes: Writes::Coalesced,
+            ping_timeout: None,
         })
     }
 }
@@ -123,6 +126,7 @@ pub struct BoundServer {
     manager: ServiceManager,
     router: Router,
     writes: Writes,
+    ping_timeout: Option<Duration>,
 }
 
 impl BoundServer {
@@ -152,7 +156,13 @@ impl BoundServer {
             manager,
             router,
             writes: Writes::Immediate,
+            ping_timeout: None,
         })
+    }
+
+    /// Pings each client that has been silent for a second, and closes its connection unless it responds within `timeout`.
+    pub fn dropping_hung_clients(self, timeout: Duration) -> Self {
+        Self { ping_timeout: Some(timeout), ..self }
     }
 
     /// Answers calls until `shutdown`; then reports all services as not serving, refuses new calls and
@@ -161,7 +171,7 @@ impl BoundServer {
     /// # Errors
     /// [`ServeError`] if the socket can no longer be served.
     pub async fn serve(self, shutdown: CancellationToken) -> Result<(), ServeError> {
-        let Self { listener, socket, health, manager, router, writes } = self;
+        let Self { listener, socket, health, manager, router, writes, ping_timeout } = self;
         health.publish().await;
         tracing::info!(socket = %socket.path.display(), "serving");
         manager.ready();
@@ -172,13 +182,11 @@ impl BoundServer {
                 health.set_none_serving().await;
             }
         };
-        let served = serve_socket(
-            crate::transport::server().max_frame_size(crate::client::FRAME_MAX),
-            router,
-            listener,
-            writes,
-            Box::pin(stopping),
-        );
+        let settings = crate::transport::server()
+            .max_frame_size(crate::client::FRAME_MAX)
+            .http2_keepalive_interval(ping_timeout.map(|_| PING_INTERVAL))
+            .http2_keepalive_timeout(ping_timeout);
+        let served = serve_socket(settings, router, listener, writes, Box::pin(stopping));
         let drained = async {
             shutdown.cancelled().await;
             tokio::time::sleep(DRAIN).await;
