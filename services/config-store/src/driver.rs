@@ -66,6 +66,8 @@ pub(crate) struct Parts {
     pub(crate) quorum: mpsc::Receiver<Option<QuorumStatus>>,
     /// Wakes the group's task to leave and join anew.
     pub(crate) rejoin: Arc<Notify>,
+    /// The group's task stays out of the group while this is false.
+    pub(crate) wants_group: watch::Sender<bool>,
     /// Follows the tree's corosync.conf.
     pub(crate) conf: watch::Sender<Option<OfferedConf>>,
     pub(crate) health: Health,
@@ -381,6 +383,7 @@ impl Driver {
     fn leave_group(&mut self) {
         self.outgoing = None;
         self.multicasts.clear();
+        self.parts.wants_group.send_replace(self.replica.wants_group());
         self.parts.rejoin.notify_one();
     }
 
@@ -562,6 +565,10 @@ impl Driver {
         let multicasts = std::mem::take(&mut self.multicasts);
         if !multicasts.is_empty() {
             self.send(Outgoing::Multicast(multicasts));
+        }
+        let wants_group = self.replica.wants_group();
+        if wants_group != *self.parts.wants_group.borrow() {
+            self.leave_group();
         }
     }
 

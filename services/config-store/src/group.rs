@@ -10,7 +10,7 @@ use quorate_daemon::{backoff::Backoff, client::DaemonChannel};
 use quorate_proto::membership::v1::{
     Delivery, GroupEvent, GroupRequest, group_request, membership_service_client::MembershipServiceClient,
 };
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
 use tokio_util::sync::CancellationToken;
 
@@ -47,18 +47,26 @@ pub(crate) enum GroupInput {
     Lost,
 }
 
-/// Keeps the group joined until shutdown; `rejoin` ends the present membership and begins another.
+/// Keeps the group joined until shutdown; `rejoin` ends the present membership, and the next begins once `is_wanted` is true.
 pub(crate) async fn keep_joined(
     group: &'static str,
     channel: DaemonChannel,
     inputs: mpsc::Sender<GroupInput>,
     rejoin: Arc<Notify>,
+    mut is_wanted: watch::Receiver<bool>,
     shutdown: CancellationToken,
 ) {
     let mut backoff = Backoff::new();
     loop {
+        let join = async {
+            // Without a sender, the last value stays.
+            if is_wanted.wait_for(|is_wanted| *is_wanted).await.is_err() {
+                return std::future::pending().await;
+            }
+            join_once(group, channel.clone(), &inputs).await
+        };
         let outcome = tokio::select! {
-            outcome = join_once(group, channel.clone(), &inputs) => outcome,
+            outcome = join => outcome,
             () = rejoin.notified() => Ok(()),
             () = shutdown.cancelled() => return,
         };

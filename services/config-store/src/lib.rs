@@ -173,6 +173,7 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
     let (quorum_inputs, quorum) = mpsc::channel(INPUTS_MAX);
     let (conf, conf_changes) = watch::channel(None);
     let rejoin = Arc::new(Notify::new());
+    let (wants_group, is_wanted) = watch::channel(true);
     let store_path = daemon.state_dir().join("tree");
     let was_lost = lost_conf::restore(&identities, &store_path, &status);
     // What a write needs ends only when the mount has sent what it still has.
@@ -186,6 +187,7 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
         group,
         quorum,
         rejoin: Arc::clone(&rejoin),
+        wants_group,
         conf,
         health: health.clone(),
         metrics: StoreMetrics::register(&daemon.metrics),
@@ -219,10 +221,12 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
         tasks.spawn("local-mode", local_mode::stay(unused, mounted.clone(), view.clone(), flushed.clone()));
     } else {
         let groups = daemon_channel(&daemon.root, GROUPS);
-        let join =
-            |name, inputs, rejoin| group::keep_joined(name, groups.clone(), inputs, rejoin, flushed.clone());
-        tasks.spawn("group", join(group::CONFIG_GROUP, group_inputs, rejoin));
-        tasks.spawn("status-group", join(group::STATUS_GROUP, status_inputs, status_rejoin));
+        let join = |name, inputs, rejoin, is_wanted| {
+            group::keep_joined(name, groups.clone(), inputs, rejoin, is_wanted, flushed.clone())
+        };
+        tasks.spawn("group", join(group::CONFIG_GROUP, group_inputs, rejoin, is_wanted));
+        let (_, always) = watch::channel(true);
+        tasks.spawn("status-group", join(group::STATUS_GROUP, status_inputs, status_rejoin, always));
         let votes = daemon_channel(&daemon.root, "quorumd");
         tasks.spawn("votes", quorum::keep_watching(votes.clone(), quorum_inputs, flushed.clone()));
         if was_lost {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use config_store_core::{ChangingRule, DeviceView, QuorumView};
+use config_store_core::{ChangingRule, DeviceView, QuorumView, TwoNodeView};
 use quorate_proto::quorum::v1::{QuorumNode, QuorumStatus, quorum_node::State};
 use quorate_types::NodeId;
 
@@ -32,6 +32,10 @@ pub(crate) fn view(status: &QuorumStatus) -> Option<QuorumView> {
             votes: device.votes,
             tenure: (device.tenure != 0).then_some(device.tenure),
             is_exclusive: device.exclusive,
+        }),
+        two_node: quorate_client::quorum::is_two_node(status).then(|| TwoNodeView {
+            configured: configured.clone(),
+            has_met: status.nodes.iter().all(|node| node.state() != State::Unseen),
         }),
         changing_rule: status.changing_rule.map(|rule| ChangingRule {
             configured,

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use config_store_core::{
     ChangingRule, DeviceView, Envelope, Expect, Extensions, Input, Loader, Message, Operation,
     OperationRequest, Output, QuorumView, Replica, RequestId, RoundId, Settings, Signed, State, Transaction,
+    TwoNodeView,
 };
 use quorate_types::{NodeId, RingId};
 
@@ -94,6 +95,10 @@ impl<'a, 'b> Harness<'a, 'b> {
                         votes: 2,
                         tenure: (bits & 32 != 0).then_some(1),
                         is_exclusive: true,
+                    }),
+                    two_node: (bits & 176 == 32).then(|| TwoNodeView {
+                        configured: (1..=u32::from(NODES)).map(|n| (id(n), 1)).collect(),
+                        has_met: bits & 64 == 0,
                     }),
                     changing_rule: (bits & 16 != 0).then(|| ChangingRule {
                         configured: (1..=u32::from(NODES)).map(|n| (id(n), 1)).collect(),

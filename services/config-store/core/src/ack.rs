@@ -130,6 +130,11 @@ impl Ledger {
         self.durable.get(&member).is_some_and(|at| Some(*at) > self.committed && self.position - at < FEW)
     }
 
+    /// Whether `member` has reported a later position than `other`.
+    pub(crate) fn has_stored_more(&self, member: NodeId, other: NodeId) -> bool {
+        self.durable.get(&member) > self.durable.get(&other)
+    }
+
     /// Up to which position members with enough votes have stored everything, and `also` has. Never goes back.
     pub(crate) fn commit(&mut self, view: &QuorumView, also: Option<NodeId>) -> Option<u64> {
         let most = match also {

@@ -67,7 +67,7 @@ fn sum<'a>(votes: impl IntoIterator<Item = (&'a NodeId, &'a u32)>) -> u64 {
 }
 
 /// The electorates that a replica knows: of its last epoch, and of later ones that it promised and that others may have
-/// begun. Empty in a cluster without the two options or a QDevice.
+/// begun. Empty in a cluster without the two options, a QDevice or `two_node`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Electorates(pub Vec<(Epoch, Electorate)>);
 

@@ -259,4 +259,6 @@ pub enum Reason {
     CannotRead,
     /// The store failed.
     StoreFailed,
+    /// The replica left the group because its disk blocked the others.
+    DiskHangs,
 }

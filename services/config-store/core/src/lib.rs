@@ -136,7 +136,7 @@ pub use operation::{
     CALLER_MAX, CALLER_TAG, Envelope, Expect, Extensions, Operation, RequestId, TraceContext,
 };
 pub use path::{ConfigPath, NAME_MAX, PATH_MAX, PathError};
-pub use quorum::{ChangingRule, DeviceView, QuorumView, Shortfall};
+pub use quorum::{ChangingRule, DeviceView, QuorumView, Shortfall, TwoNodeView};
 pub use replica::{LOCK_LIFETIME, REPORT_IN_ORDER_WITHIN, Replica, Settings};
 pub use request::{Applied, Handle, OperationRequest, QUEUE_BYTES_MAX, QUEUE_MAX, Reply, RequestError};
 pub use sha256::sha256;

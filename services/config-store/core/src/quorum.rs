@@ -25,6 +25,17 @@ pub struct QuorumView {
     pub is_overridden: bool,
     /// The QDevice, if one is configured.
     pub device: Option<DeviceView>,
+    /// With `two_node`.
+    pub two_node: Option<TwoNodeView>,
+}
+
+/// A cluster with `two_node`, in which either node alone is quorate.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TwoNodeView {
+    /// Votes of both nodes of corosync.conf.
+    pub configured: BTreeMap<NodeId, u32>,
+    /// The other node has been a member since quorumd started. If not, a quorum means that the operator does not wait for it.
+    pub has_met: bool,
 }
 
 /// The QDevice as this node sees it.
@@ -64,6 +75,13 @@ impl QuorumView {
     #[must_use]
     pub fn votes_of<'a>(&self, members: impl IntoIterator<Item = &'a NodeId>) -> u32 {
         members.into_iter().filter_map(|member| self.votes.get(member)).sum()
+    }
+
+    /// This view without the votes of the members other than `nodes`.
+    pub(crate) fn reduced_to(&self, nodes: &[NodeId]) -> Self {
+        let mut view = self.clone();
+        view.votes.retain(|node, _| nodes.contains(node));
+        view
     }
 
     /// Whether these members, which run a replica, may write together.
@@ -127,6 +145,7 @@ pub(crate) mod tests {
             changing_rule: None,
             is_overridden: false,
             device: None,
+            two_node: None,
             ring: RingId { rep: present[0], seq: 4 },
             quorate: votes.len() as u32 >= quorum,
             expected_votes: expected,

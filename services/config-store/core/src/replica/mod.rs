@@ -14,6 +14,7 @@
 //! - Operations: `active.rs`; linearizable reads: `barriers.rs`; durability: `storing.rs`, `reports.rs`.
 //! - Electorates and the QDevice: `succession.rs`, `witness.rs`; the lineage: `reporting.rs`.
 //! - Slow members: `stragglers.rs`, `observer.rs`, `learner/`, `snapshots.rs`, `staging.rs`.
+//! - Members without a replica: `reduced.rs`; becoming one for a hung disk: `withdrawal.rs`.
 //! - Leaving a cluster: `separated.rs`.
 
 mod active;
@@ -26,6 +27,7 @@ mod levels;
 mod locks;
 mod observer;
 mod phase;
+mod reduced;
 mod reporting;
 mod reports;
 mod round;
@@ -36,6 +38,7 @@ mod storing;
 mod stragglers;
 mod succession;
 mod update;
+mod withdrawal;
 mod witness;
 
 pub use locks::LOCK_LIFETIME;
@@ -58,6 +61,8 @@ use self::{
     reporting::Reported,
     staging::Staging,
     storing::InFlight,
+    withdrawal::Withdrawal,
+    witness::Tenure,
 };
 use crate::{
     ack::Ledger,
@@ -74,7 +79,7 @@ use crate::{
     operation::{Envelope, RequestId},
     outbox::Outbox,
     path::ConfigPath,
-    quorum::{DeviceView, QuorumView, Shortfall},
+    quorum::{DeviceView, QuorumView, Shortfall, TwoNodeView},
     request::{Handle, OperationRequest, RequestError, RequestKind, Requests},
     stats::Stats,
     tree::Tree,
@@ -151,8 +156,12 @@ pub struct Replica {
     local_override: Option<(RingId, u64)>,
     /// The QDevice of the last view. Its rule still applies while quorumd is unreachable.
     device: Option<DeviceView>,
-    /// The tenure of the device's vote that this replica had in its last completed round.
-    synced_tenure: Option<u64>,
+    /// The same for `two_node`.
+    two_node: Option<TwoNodeView>,
+    /// Rises with each view that follows one without quorum.
+    quorate_periods: u64,
+    /// The tenure that this replica had in its last completed round, unless it has left the group since.
+    synced_tenure: Option<Tenure>,
     levels: Levels,
     conflicts: u64,
     committed: u64,
@@ -164,6 +173,11 @@ pub struct Replica {
     phase: Phase,
     group: Option<Group>,
     view: Option<QuorumView>,
+    /// The view without the members that run no replica, if the group may continue without their votes.
+    reduced: Option<QuorumView>,
+    /// The group that wrote under an override, while it stays quorate and no other group begins an epoch.
+    overriding_group: Option<Vec<NodeId>>,
+    withdrawal: Withdrawal,
     /// The last view in which this replica could write.
     quorate_view: Option<QuorumView>,
     rounds: u64,
@@ -228,6 +242,8 @@ impl Replica {
             overridden_in: None,
             local_override: None,
             device: None,
+            two_node: None,
+            quorate_periods: 0,
             synced_tenure: None,
             levels: Levels::default(),
             conflicts: image.conflicts,
@@ -239,6 +255,9 @@ impl Replica {
             phase: Phase::Detached,
             group: None,
             view: None,
+            reduced: None,
+            overriding_group: None,
+            withdrawal: Withdrawal::default(),
             quorate_view: None,
             rounds: 0,
             update_doublings: 0,
@@ -302,6 +321,7 @@ impl Replica {
             // Not within a burst, which may still contain the awaited messages.
             self.watch_stragglers(now);
             self.learn(now);
+            self.watch_own_disk(now);
         }
         self.report_in_order(now);
         self.time_disk(now);
@@ -320,7 +340,8 @@ impl Replica {
             Phase::Learning(learner) => learner.deadline(),
             _ => self.straggler_deadline(),
         };
-        [start, round, self.disk_deadline(), self.report_deadline(), self.requests.next_deadline()]
+        let disk = [self.disk_deadline(), self.withdrawal_deadline()].into_iter().flatten().min();
+        [start, round, disk, self.report_deadline(), self.requests.next_deadline()]
             .into_iter()
             .flatten()
             .min()
@@ -375,7 +396,7 @@ impl Replica {
     /// # Errors
     /// [`Shortfall`] with the vote counts.
     pub fn check_quorum(&self) -> Result<(), Shortfall> {
-        match (&self.group, &self.view) {
+        match (&self.group, self.counted_view()) {
             (Some(group), Some(view)) if view.ring == group.ring => view.check(&group.members),
             (_, Some(view)) => view.check(&[]),
             (_, None) => Err(Shortfall::default()),
@@ -385,6 +406,14 @@ impl Replica {
     /// The reason why the store is read-only: missing votes, blank replicas, or absent members of the last electorate.
     #[must_use]
     pub fn shortfall(&self) -> Shortfall {
+        if let (Some(view), Some(_)) = (&self.view, &self.reduced)
+            && let Err(shortfall) = view.check(self.members())
+            && self.forgot.is_empty()
+            && self.unheard.iter().all(|node| view.votes.contains_key(node))
+        {
+            // An override cannot give up a member of the ring, so the remedy is to start its replica.
+            return shortfall;
+        }
         let shortfall = self.check_quorum().err().unwrap_or_else(|| {
             let absent = self.view.as_ref().map(|view| view.absent.clone());
             Shortfall { absent: absent.unwrap_or_default(), ..Shortfall::default() }
@@ -501,9 +530,12 @@ impl Replica {
         let was_exclusive = self.device.as_ref().is_some_and(|device| device.is_exclusive);
         if let Some(view) = view.as_ref().filter(|_| self.supports_lineage()) {
             self.device.clone_from(&view.device);
+            self.two_node.clone_from(&view.two_node);
             self.note_override(view);
         }
         let before = std::mem::replace(&mut self.view, view);
+        self.quorate_periods += u64::from(!before.as_ref().is_some_and(|view| view.quorate));
+        self.recount();
         if could {
             self.quorate_view = before;
         }

@@ -161,7 +161,7 @@ impl Parts {
 impl Replica {
     /// The state that callers see: the phase, seen through the votes.
     pub(super) fn phase_state(&self) -> State {
-        match (&self.phase, &self.group, &self.view) {
+        match (&self.phase, &self.group, self.counted_view()) {
             (Phase::Local(_), ..) => State::Local,
             (Phase::Failed, ..) => State::Failed,
             (Phase::Detached, ..) | (_, None, _) => State::Alone,
@@ -195,8 +195,15 @@ impl Replica {
             return;
         }
         self.enter(Phase::Detached, reason);
+        self.forget_group();
+        self.outbox.reset();
+    }
+
+    /// The others may begin epochs without this replica from now on, so it is no longer a witness.
+    pub(super) fn forget_group(&mut self) {
         self.group = None;
         self.start_at = None;
-        self.outbox.reset();
+        self.synced_tenure = None;
+        self.recount();
     }
 }

@@ -8,7 +8,7 @@ use std::{
 use bytes::Bytes;
 use quorate_types::{NodeId, RingId};
 
-use super::{Replica, phase::Phase};
+use super::{Replica, phase::Phase, witness::Tenure};
 use crate::{
     entry::ROOT,
     epoch::Epoch,
@@ -22,7 +22,7 @@ use crate::{
 /// The parts of a quorum view that take effect only through a round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Reported {
-    pub(super) tenure: Option<u64>,
+    pub(super) tenure: Option<Tenure>,
     /// The expected votes under an override.
     overridden: Option<u32>,
     /// The version of the tree's corosync.conf, if the local file overrides it.
@@ -34,20 +34,19 @@ impl Replica {
         self.settings.level >= Feature::Lineage.level()
     }
 
-    fn view_of_ring(&self) -> Option<&QuorumView> {
+    pub(super) fn view_of_ring(&self) -> Option<&QuorumView> {
         self.view.as_ref().filter(|view| self.group.as_ref().is_some_and(|group| group.ring == view.ring))
     }
 
     pub(super) fn own_report(&self) -> Option<Box<Report>> {
         let view = self.view_of_ring();
         let overridden = view.filter(|view| view.is_overridden);
-        let device = view.and_then(|view| view.device.as_ref());
         self.supports_lineage().then(|| {
             Box::new(Report {
                 lineage: self.lineage.clone(),
                 overridden: overridden.iter().flat_map(|view| view.absent.iter().copied()).collect(),
                 gives_up: overridden.is_some_and(|view| self.gives_up(view)),
-                is_witness: self.has_kept_vote() && device.is_some_and(|device| device.is_exclusive),
+                is_witness: self.is_witness(),
                 conf_version: self.conf_version(),
                 overrides_conf: self.overridden_conf().is_some(),
             })

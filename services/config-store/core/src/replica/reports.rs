@@ -57,7 +57,7 @@ impl Replica {
     /// The votes of the group's ring.
     fn present_view(&self) -> Option<&QuorumView> {
         let ring = self.group.as_ref().filter(|group| group.settled)?.ring;
-        self.view.as_ref().filter(|view| view.ring == ring)
+        self.counted_view().filter(|view| view.ring == ring)
     }
 
     /// The operation that is being performed changes the cluster's configuration. What follows from that may end the group

@@ -60,7 +60,7 @@ impl DeliveryTime {
 
 impl Replica {
     pub(super) fn group_changed(&mut self, now: Instant, ring: RingId, mut members: Vec<NodeId>) {
-        if matches!(self.phase, Phase::Failed | Phase::Local(_)) {
+        if !self.wants_group() || matches!(self.phase, Phase::Local(_)) {
             return;
         }
         if !members.contains(&self.settings.node) {
@@ -79,6 +79,7 @@ impl Replica {
         (self.was_invited, self.has_announced) = (false, false);
         (self.may_widen, self.was_narrow) = (true, false);
         self.enter(Phase::Waiting, Reason::GroupChanged);
+        self.recount();
         self.arm(now, Duration::ZERO);
     }
 

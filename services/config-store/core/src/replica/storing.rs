@@ -147,8 +147,7 @@ impl Replica {
     pub(super) fn store_failed(&mut self, batch: BatchId) {
         tracing::error!(node = %self.settings.node, batch, "cannot store a batch");
         self.enter(Phase::Failed, Reason::StoreFailed);
-        self.group = None;
-        self.start_at = None;
+        self.forget_group();
         let replies = self.requests.end_all(&RequestError::StoreFailed);
         self.reply_all(replies);
     }

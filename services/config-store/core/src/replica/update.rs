@@ -5,8 +5,6 @@
 //! 2. Each participant stores its promise of the new epoch; a loser stores the winner's state in the same batch.
 //! 3. After all `Ready` messages the epoch begins. Its writes count as durable only once the epoch itself is stored, so
 //!    an earlier epoch's unacknowledged writes are committed only as part of the new one.
-//!    write of an epoch is acknowledged but by a majority that has that epoch on disk, and what an
-//!    earlier epoch left unacknowledged becomes certain only as part of the new one.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -353,5 +351,6 @@ impl Replica {
         self.epoch_members =
             if has_learners { self.members().iter().copied().collect() } else { participants.clone() };
         self.begun = Some((epoch, participants));
+        self.recount();
     }
 }

@@ -1,4 +1,5 @@
-//! A QDevice votes but stores nothing, so a ring that needs its vote must show that it has missed no epoch.
+//! A QDevice votes but stores nothing, so a group that needs its vote must show that it has missed no epoch. `two_node` is
+//! treated as a device that votes for every ring.
 //!
 //! See `docs/internals/replication.md`, "With a QDevice".
 
@@ -9,10 +10,25 @@ use quorate_types::NodeId;
 use super::Replica;
 use crate::{electorate::Electorate, epoch::Epoch, lineage::Report, message::MemberState};
 
+/// An unbroken period in which a node has had the additional votes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Tenure {
+    /// The device has voted for its rings.
+    Device(u64),
+    /// It has been quorate under `two_node`.
+    TwoNode(u64),
+}
+
 impl Replica {
-    /// This node's current tenure of the device's vote.
-    pub(super) fn tenure(&self) -> Option<u64> {
-        self.view.as_ref()?.device.as_ref()?.tenure
+    /// This node's current tenure.
+    pub(super) fn tenure(&self) -> Option<Tenure> {
+        let view = self.view.as_ref()?;
+        match &view.device {
+            Some(device) => device.tenure.map(Tenure::Device),
+            None => {
+                (view.quorate && view.two_node.is_some()).then_some(Tenure::TwoNode(self.quorate_periods))
+            }
+        }
     }
 
     /// Whether the current tenure began before an epoch in which this replica took part.
@@ -20,41 +36,76 @@ impl Replica {
         self.synced_tenure.is_some() && self.synced_tenure == self.tenure()
     }
 
+    /// Whether no epoch can have begun without this replica, except across a split under `two_node`.
+    pub(super) fn is_witness(&self) -> bool {
+        self.has_kept_vote()
+            && self.view_of_ring().is_some_and(|view| view.device.as_ref().is_none_or(|it| it.is_exclusive))
+    }
+
     /// Records the tenure with which this replica entered the round that has just ended.
     pub(super) fn become_witness(&mut self) {
         let before = std::mem::replace(&mut self.synced_tenure, self.reported.tenure);
-        if let Some(tenure) = self.synced_tenure.filter(|tenure| Some(*tenure) != before) {
+        if let Some(Tenure::Device(tenure)) = self.synced_tenure.filter(|tenure| Some(*tenure) != before) {
             tracing::info!(tenure, "in sync with the QDevice's vote: this node can continue if others fail");
         }
     }
 
-    /// With a QDevice, the electorate of an epoch of the current group.
+    /// The votes of all nodes, with a QDevice or `two_node`.
+    fn configured_votes(&self) -> Option<&BTreeMap<NodeId, u32>> {
+        let of_device = self.device.as_ref().map(|device| &device.configured);
+        of_device.or(self.two_node.as_ref().map(|two_node| &two_node.configured))
+    }
+
+    /// With a QDevice or `two_node`, the electorate of an epoch of the current group.
     pub(super) fn device_electorate(&self) -> Option<Electorate> {
-        let configured = &self.device.as_ref()?.configured;
+        let configured = self.configured_votes()?;
         let votes = self.members().iter().map(|node| (*node, configured.get(node).copied().unwrap_or(0)));
         Some(Electorate { votes: votes.collect(), tie_breaker: None })
     }
 
-    /// The absent nodes that may have continued with the device's vote; empty if the round may proceed.
+    /// Whether the nodes that are `counted` would be quorate with the device's vote, or under `two_node`.
+    pub(super) fn could_be_quorate(&self, counted: impl Fn(NodeId) -> bool) -> bool {
+        let Some(configured) = self.configured_votes() else { return false };
+        let all: u64 = configured.values().copied().map(u64::from).sum();
+        let votes: u64 =
+            configured.iter().filter(|(node, _)| counted(**node)).map(|(_, votes)| u64::from(*votes)).sum();
+        match &self.device {
+            Some(device) => votes + u64::from(device.votes) > (all + u64::from(device.votes)) / 2,
+            None => votes > 0,
+        }
+    }
+
+    /// The nodes outside a round that may have continued without its participants; empty if the round may proceed.
     pub(super) fn may_have_continued(&self, states: &BTreeMap<NodeId, MemberState>) -> Vec<NodeId> {
-        let Some(device) = &self.device else { return Vec::new() };
-        let absent =
-            device.configured.iter().filter(|(node, votes)| **votes > 0 && !states.contains_key(node));
-        let with_device = |votes: u64| votes + u64::from(device.votes);
-        let all_votes = with_device(device.configured.values().copied().map(u64::from).sum());
-        let could_be_quorate =
-            with_device(absent.clone().map(|(_, votes)| u64::from(*votes)).sum()) > all_votes / 2;
+        let Some(configured) = self.configured_votes() else { return Vec::new() };
+        let is_outside = |node: NodeId| !states.contains_key(&node);
         let mut reports = states.values().filter_map(|state| state.report.as_deref());
         // An override from an earlier ring gave up other nodes than those that have left since.
         let overrides = |report: &Report| report.gives_up && !report.overridden.is_empty();
-        if !could_be_quorate || reports.any(|report| report.is_witness || overrides(report)) {
+        if !self.could_be_quorate(is_outside) || reports.any(|report| report.is_witness || overrides(report))
+        {
             return Vec::new();
         }
         let voters = last_voters(states);
-        absent
+        if self.may_start_alone(voters.is_some()) {
+            return Vec::new();
+        }
+        configured
+            .iter()
+            .filter(|(node, votes)| **votes > 0 && is_outside(**node))
             .map(|(node, _)| *node)
             .filter(|node| voters.as_ref().is_none_or(|it| it.contains(node)))
             .collect()
+    }
+
+    /// Under `two_node`, a node that is alone in its ring does not wait for one that it has not met. Nor does it if its last
+    /// epoch has no electorate, as in a store of an older release.
+    fn may_start_alone(&self, knows_voters: bool) -> bool {
+        self.view_of_ring().is_some_and(|view| {
+            view.device.is_none()
+                && !view.absent.is_empty()
+                && view.two_node.as_ref().is_some_and(|two_node| !two_node.has_met || !knows_voters)
+        })
     }
 }
 

@@ -1,0 +1,56 @@
+//! A group that lacks the votes to write, because members of its ring run no replica, continues as if those nodes were absent.
+//!
+//! This only admits a round. Rules 8 and 10 still decide whether it proceeds, all members of the group take part in it, and
+//! all store each write. See `docs/internals/replication.md`, "Members without a replica".
+
+use quorate_types::NodeId;
+
+use super::{Replica, phase::Phase};
+use crate::{level::Feature, quorum::QuorumView};
+
+impl Replica {
+    /// The view by which the group's votes are counted.
+    pub(super) fn counted_view(&self) -> Option<&QuorumView> {
+        self.reduced.as_ref().or(self.view.as_ref())
+    }
+
+    /// Updates [`Self::counted_view`] after a change of the group, the view or the epoch.
+    pub(super) fn recount(&mut self) {
+        self.overriding_group = self.next_overriding_group();
+        let members = self.members();
+        let reduced = self.view_of_ring().filter(|view| {
+            view.quorate
+                && view.check(members).is_err()
+                && view.votes_of(members) > 0
+                && (self.overriding_group.as_deref() == Some(members)
+                    || self.may_be_reduced_to(view, members))
+        });
+        self.reduced = reduced.map(|view| view.reduced_to(members));
+    }
+
+    /// Whether rule 8 or 10 keeps the other members of the ring from later continuing without the writes of these nodes.
+    /// Older releases lack rule 10, and an override suspends both rules.
+    pub(super) fn may_be_reduced_to(&self, view: &QuorumView, nodes: &[NodeId]) -> bool {
+        let level = Feature::Lineage.level();
+        let is_old = |node: &NodeId| self.levels.announced.get(node).is_some_and(|it| it.supported < level);
+        if !self.supports_lineage() || view.is_overridden || view.votes.keys().any(is_old) {
+            return false;
+        }
+        match &view.changing_rule {
+            Some(rule) => !rule.is_forced,
+            None => self.could_be_quorate(|node| nodes.contains(&node)),
+        }
+    }
+
+    /// A returning node raises the expected votes. Until its replica has joined an epoch, it knows no more than while it was away.
+    fn next_overriding_group(&self) -> Option<Vec<NodeId>> {
+        let members = &self.group.as_ref()?.members;
+        let is_quorate = self.view.as_ref()?.quorate;
+        let Some(view) = self.view_of_ring().filter(|_| matches!(self.phase, Phase::Active(_))) else {
+            return self.overriding_group.clone().filter(|_| is_quorate);
+        };
+        let has_begun = view.is_overridden && view.check(members).is_ok();
+        (has_begun || (is_quorate && self.overriding_group.as_ref() == Some(members)))
+            .then(|| members.clone())
+    }
+}

@@ -1,0 +1,92 @@
+//! A replica whose disk blocks every write leaves the group, if the others can then continue (`reduced.rs`).
+//!
+//! The others cannot leave it out themselves: it might miss that, and still count as a witness. Leaving is always safe, so
+//! all that is decided here affects availability only.
+
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
+
+use quorate_types::NodeId;
+
+use super::{Replica, phase::Phase};
+use crate::io::Reason;
+
+/// How long an overdue batch may block the others. Together with the second until it is overdue, this fits into an HA lease twice.
+const BLOCKING_MAX: Duration = Duration::from_secs(3);
+
+/// Whether this replica keeps its place in the group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) enum Withdrawal {
+    #[default]
+    None,
+    /// It leaves at this time, unless its disk catches up.
+    Due(Instant),
+    /// It has left. It returns at this time, or when its batch is stored if that is later.
+    Until(Instant),
+}
+
+impl Replica {
+    /// Whether this replica should be in the group. While it should not, the driver leaves the group and stays out.
+    #[must_use]
+    pub fn wants_group(&self) -> bool {
+        !matches!(self.phase, Phase::Failed) && !matches!(self.withdrawal, Withdrawal::Until(_))
+    }
+
+    /// When [`Self::watch_own_disk`] acts.
+    pub(super) fn withdrawal_deadline(&self) -> Option<Instant> {
+        match self.withdrawal {
+            Withdrawal::None => None,
+            Withdrawal::Due(at) => Some(at),
+            Withdrawal::Until(at) => self.in_flight.is_none().then_some(at),
+        }
+    }
+
+    pub(super) fn watch_own_disk(&mut self, now: Instant) {
+        self.withdrawal = match self.withdrawal {
+            Withdrawal::Until(at) if at > now || self.in_flight.is_some() => return,
+            _ if !self.disk_hangs() || !self.blocks_others() => Withdrawal::None,
+            Withdrawal::Due(at) if at > now => return,
+            Withdrawal::Due(_) => {
+                tracing::error!(node = %self.settings.node, "this node's disk blocks all writes: leaving the group until it responds");
+                self.detach(Reason::DiskHangs);
+                self.announce_state();
+                Withdrawal::Until(now + self.settings.rejoin_delay)
+            }
+            Withdrawal::None | Withdrawal::Until(_) => Withdrawal::Due(now + BLOCKING_MAX),
+        };
+    }
+
+    /// Whether all other members wait for this one, and could continue without it.
+    fn blocks_others(&self) -> bool {
+        let me = self.settings.node;
+        let Some(view) = self.view_of_ring().filter(|view| view.quorate) else { return false };
+        let others: Vec<NodeId> = self.members().iter().copied().filter(|node| *node != me).collect();
+        if view.votes_of(&others) == 0
+            || view.check(&others).is_ok()
+            || !self.may_be_reduced_to(view, &others)
+        {
+            return false;
+        }
+        match &self.phase {
+            Phase::Active(active) => {
+                let could_succeed = match active.ledger.electorate() {
+                    Some(electorate) => electorate.is_quorum(|node| others.contains(&node)),
+                    // The others have completed a round, so the vote makes them witnesses.
+                    None => self.tenure().is_some(),
+                };
+                could_succeed && others.iter().all(|node| active.ledger.has_stored_more(*node, me))
+            }
+            Phase::Update(update) => {
+                let others = BTreeSet::from_iter(others);
+                let mut states = update.states.clone();
+                states.remove(&me);
+                others.is_subset(&update.ready)
+                    && self.satisfies_electorates(&states, &others)
+                    && self.may_have_continued(&states).is_empty()
+            }
+            _ => false,
+        }
+    }
+}
