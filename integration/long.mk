@@ -17,6 +17,7 @@ long-docs: docs ## The API documentation of all crates
 long-seeds: build ## 5,000 seeds of the ring, quorum and the config store
 	$(PART) $(BIN)/simulate --seeds 1..5000
 	$(PART)-outages $(BIN)/simulate --outages --seeds 1..5000
+	$(PART)-replica $(BIN)/simulate --outages --absent-replica --seeds 0..1000
 
 long-gray: build ## 580 seeds with a sick minority
 	$(PART) $(BIN)/simulate --gray --seeds 1..581
@@ -24,6 +25,7 @@ long-gray: build ## 580 seeds with a sick minority
 long-services: build ## 1,000 seeds with HA and rolling updates, and 2,000 with outages
 	$(PART) $(BIN)/simulate --services --seeds 1..1001
 	$(PART)-outages $(BIN)/simulate --services --outages --seeds 0..2000
+	$(PART)-replica $(BIN)/simulate --services --outages --absent-replica --seeds 0..400
 
 long-sweep: build ## Every fault at every step of HA and a rolling update
 	$(PART) $(BIN)/simulate --sweep full

@@ -86,6 +86,10 @@ pub enum Mutation {
     RingDecides,
     /// Epochs do not record overrides.
     ForgetOverride,
+    /// A node that is alone in its ring writes whenever it is quorate, with a QDevice or `two_node`.
+    TrustLoneNode,
+    /// configd stays in its group although its disk blocks the others.
+    StayInGroup,
     /// Now and then a write that happened is answered as refused.
     RefuseDone,
     /// Now and then a write is answered twice.
@@ -128,7 +132,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// All of them.
-    pub const ALL: [Self; 58] = [
+    pub const ALL: [Self; 60] = [
         Self::DropDelivery,
         Self::SwapDeliveries,
         Self::DuplicateDelivery,
@@ -168,6 +172,8 @@ impl Mutation {
         Self::IgnoreVoteGaps,
         Self::RingDecides,
         Self::ForgetOverride,
+        Self::TrustLoneNode,
+        Self::StayInGroup,
         Self::RefuseDone,
         Self::AnswerTwice,
         Self::EarlierVersion,

@@ -90,6 +90,8 @@ pub struct Setup {
     pub quorum: QuorumOptions,
     /// Whether the scenario is going to lower the expected votes.
     pub overridden: Option<Override>,
+    /// Whether running nodes may lose contact. If not, `two_node` has one history too.
+    pub may_split: bool,
     /// Links at the start.
     pub quality: Quality,
     /// Bytes per second that each node can send; `None`: sending takes no time.
@@ -152,6 +154,7 @@ impl Setup {
             ring_seq: 0,
             quorum: QuorumOptions::default(),
             overridden: None,
+            may_split: true,
             quality: Quality::PERFECT,
             bandwidth: None,
             disk: DiskSpeed::FAST,
@@ -229,6 +232,7 @@ impl Setup {
             ring_seq,
             quorum,
             overridden: None,
+            may_split: true,
             quality: profile.base,
             bandwidth: *programs.pick(&[None, None, Some(10 * GIGABIT)]),
             disk: DiskSpeed::FAST,
@@ -277,8 +281,8 @@ impl Setup {
             QuorumOptions { device: Some(_), .. } => all.div_ceil(2),
             _ => all / 2 + 1,
         };
-        let single_history = !self.quorum.two_node && self.overridden != Some(Override::Split);
-        StoreRule { votes_needed, single_history }
+        let may_fork = (self.quorum.two_node && self.may_split) || self.overridden == Some(Override::Split);
+        StoreRule { votes_needed, single_history: !may_fork }
     }
 
     /// The feature level of a node's membershipd; `None` if it takes no part.

@@ -31,6 +31,8 @@ pub struct Options {
     pub services: bool,
     /// Whether the seed stands for a whole-cluster outage: see [`outages`].
     pub outages: bool,
+    /// Whether that outage is instead a member of the ring without a replica: see [`outages::ReplicaCase`].
+    pub absent_replica: bool,
     /// What becomes of the trace.
     pub lines: Lines,
     /// A deliberate bug.
@@ -47,6 +49,7 @@ impl Options {
             gray: false,
             services: false,
             outages: false,
+            absent_replica: false,
             lines: Lines::Off,
             mutation: None,
         }

@@ -4,7 +4,7 @@ use qdevice_core::Algorithm;
 use simulator::{
     checker::Violation,
     mutation::Mutation,
-    outages::OverrideScenario,
+    outages::{Absence, OverrideScenario, Pair, ReplicaCase},
     simulation::{Options, run_caught},
 };
 
@@ -45,6 +45,34 @@ fn ranking_histories_by_ring_sequence_undoes_users_changes() {
 #[test]
 fn an_override_that_is_not_recorded_loses_to_the_nodes_that_it_gave_up() {
     is_caught(Mutation::ForgetOverride, 1, "P21 the side under an override wins");
+}
+
+fn without_replica(seed: u64, mutation: Option<Mutation>) -> Option<Violation> {
+    let options = Options { outages: true, absent_replica: true, mutation, ..Options::of(seed) };
+    run_caught(options).violation.map(|(_, it)| it)
+}
+
+#[test]
+fn a_member_without_a_replica_blocks_no_write_and_undoes_none() {
+    for seed in 0..ReplicaCase::COUNT {
+        assert_eq!(without_replica(seed, None), None, "seed {seed}: {:?}", ReplicaCase::of(seed));
+    }
+}
+
+#[test]
+fn a_stale_replica_that_continues_alone_loses_writes() {
+    for pair in [Pair::Device(Algorithm::Ffsplit), Pair::TwoNode] {
+        let case = ReplicaCase { pair, absence: Absence::Down, loses_writer: true };
+        let property = without_replica(case.seed(), Some(Mutation::TrustLoneNode)).map(|it| it.property);
+        assert_eq!(property, Some("P11 no acknowledged write is lost"), "{case:?}");
+    }
+}
+
+#[test]
+fn a_replica_that_stays_in_the_group_with_a_hung_disk_blocks_writes() {
+    let case = ReplicaCase { pair: Pair::TwoNode, absence: Absence::HungDisk, loses_writer: false };
+    let property = without_replica(case.seed(), Some(Mutation::StayInGroup)).map(|it| it.property);
+    assert_eq!(property, Some("P22.1 the healthy node continues to write"));
 }
 
 /// Node 1 of two continues under an override while the server is down.

@@ -4,6 +4,7 @@
 
 use simulator::{
     mutation::Mutation,
+    outages::{Absence, Pair, ReplicaCase},
     services::{distant, sweep::Story},
     simulation::{Options, Report, run, run_caught},
     trace::Lines,
@@ -142,6 +143,30 @@ fn a_needless_kill_a_stale_resume_and_a_hasty_takeover_are_caught() {
 #[test]
 fn guests_that_do_not_wait_for_their_storage_stay_down_after_a_power_cut() {
     breaks("P19.1", outages(2, Mutation::GiveUpOnStorage));
+}
+
+fn without_replica(seed: u64, mutation: Option<Mutation>) -> Report {
+    run_caught(Options { outages: true, absent_replica: true, mutation, ..options(seed) })
+}
+
+#[test]
+fn a_member_without_a_replica_costs_the_healthy_node_no_guest() {
+    // These cases pass through all that the others do, until the writer loses power.
+    for seed in (0..ReplicaCase::COUNT).filter(|seed| ReplicaCase::of(*seed).loses_writer) {
+        assert_eq!(without_replica(seed, None).violation, None, "seed {seed}: {:?}", ReplicaCase::of(seed));
+    }
+}
+
+#[test]
+fn a_replica_that_stays_in_the_group_with_a_hung_disk_costs_the_healthy_node_its_guests() {
+    let case = ReplicaCase { pair: Pair::TwoNode, absence: Absence::HungDisk, loses_writer: false };
+    breaks("P22.3", [without_replica(case.seed(), Some(Mutation::StayInGroup))]);
+}
+
+#[test]
+fn a_stale_replica_that_continues_alone_is_caught() {
+    let case = ReplicaCase { pair: Pair::TwoNode, absence: Absence::Down, loses_writer: true };
+    breaks("P22.2", [without_replica(case.seed(), Some(Mutation::TrustLoneNode))]);
 }
 
 #[test]

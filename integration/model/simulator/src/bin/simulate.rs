@@ -59,6 +59,9 @@ struct Arguments {
     /// Whole-cluster outages in any boot order, with a QDevice, an override or two_node.
     #[arg(long, conflicts_with_all = ["changing_quorum", "calm_hours", "gray", "sweep", "nodes"])]
     outages: bool,
+    /// With --outages: one of two nodes stays in the ring while its configd is late, down or has a hung disk.
+    #[arg(long, requires = "outages")]
+    absent_replica: bool,
     /// Inject a fault at every step of a rolling update, an HA recovery and a migration.
     #[arg(long, conflicts_with_all = ["seed", "seeds", "nodes", "calm_hours", "gray", "services", "jobs"])]
     sweep: Option<Sweep>,
@@ -93,6 +96,7 @@ impl Arguments {
             gray: self.gray,
             services: self.services,
             outages: self.outages,
+            absent_replica: self.absent_replica,
             lines,
             mutation: self.mutation,
         }
@@ -242,8 +246,12 @@ fn print_failure(report: &Report, arguments: &Arguments) {
         mutation.map(|mutation| format!(" --mutation {}", value_name(&mutation))).unwrap_or_default();
     let gray = if gray { " --gray" } else { "" };
     let outages = if arguments.outages { " --outages" } else { "" };
+    let replica = if arguments.absent_replica { " --absent-replica" } else { "" };
     let services = if services { " --services" } else { "" };
-    println!("replay: simulate --seed {}{gray}{services}{outages}{nodes}{mutation} --verbose", report.seed);
+    println!(
+        "replay: simulate --seed {}{gray}{services}{outages}{replica}{nodes}{mutation} --verbose",
+        report.seed
+    );
 }
 
 fn run_one(arguments: &Arguments, seed: u64) -> ExitCode {

@@ -45,6 +45,7 @@ impl Cluster {
                     self.tell(node, other, connection, message);
                 }
             }
+            Effect::Disconnect(connection) => self.disconnect(node, connection),
             Effect::Fetch { peer, transfer, request } => self.fetch(node, peer, transfer, request),
             Effect::Respond(call, response) => self.respond(node, call, response),
             Effect::Observe(event) => self.observe(node, event),

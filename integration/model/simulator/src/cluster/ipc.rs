@@ -27,6 +27,15 @@ impl Cluster {
         self.input(node, link.client(), DaemonInput::Connected(connection, link));
     }
 
+    /// The client closes a connection. If the server has died, the client reconnects when it notices that.
+    pub(super) fn disconnect(&mut self, node: NodeId, connection: ConnectionId) {
+        let Some(link) = self.connections.link(connection) else { return };
+        self.tell(node, link.server(), connection, Message::Gone);
+        self.connections.lost(connection, link.client());
+        let life = self.process(node, link.client()).life();
+        self.connect_later(node, link, life);
+    }
+
     pub(super) fn tell(&mut self, node: NodeId, to: Daemon, connection: ConnectionId, message: Message) {
         let now = self.now();
         let Some((at, life)) = self.connections.carry(now, connection, to) else { return };

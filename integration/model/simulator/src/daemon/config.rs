@@ -50,6 +50,8 @@ enum Waiting {
 pub struct ConfigDaemon {
     replica: Replica,
     membership: Option<ConnectionId>,
+    /// It has joined the group on that connection.
+    has_joined: bool,
     quorum: Option<ConnectionId>,
     waiting: BTreeMap<u64, Waiting>,
     /// The committed tree, which readers see. Kept only if other daemons use the store.
@@ -91,6 +93,7 @@ impl ConfigDaemon {
             position: position(&replica),
             replica,
             membership: None,
+            has_joined: false,
             quorum: None,
             waiting: BTreeMap::new(),
             view: None,
@@ -116,9 +119,7 @@ impl ConfigDaemon {
                 self.effects.push_back(Effect::Exit("the disk refused a write".to_owned()));
             }
             DaemonInput::Connected(connection, Link::ConfigToMembership) => {
-                self.membership = Some(connection);
-                let group = GroupName::new(GROUP).expect("a short name that is not empty is a group name");
-                self.effects.push_back(Effect::Tell(connection, Message::GroupJoin(group)));
+                (self.membership, self.has_joined) = (Some(connection), false);
             }
             DaemonInput::Connected(connection, Link::ConfigToQuorum) => {
                 self.quorum = Some(connection);
@@ -144,7 +145,24 @@ impl ConfigDaemon {
             DaemonInput::Client { id, operation, timeout } => self.submit(now, id, operation, timeout),
             _ => {}
         }
+        self.follow_replica(now);
         self.look();
+    }
+
+    /// Joins or leaves the group, as [`Replica::wants_group`] requires. A failed replica leaves by exiting.
+    fn follow_replica(&mut self, now: Instant) {
+        let Some(connection) = self.membership else { return };
+        if self.replica.wants_group() == self.has_joined || self.replica.state() == State::Failed {
+            return;
+        }
+        if !self.has_joined {
+            self.has_joined = true;
+            let group = GroupName::new(GROUP).expect("a short name that is not empty is a group name");
+            self.effects.push_back(Effect::Tell(connection, Message::GroupJoin(group)));
+        } else if self.mutation != Some(Mutation::StayInGroup) {
+            self.effects.push_back(Effect::Disconnect(connection));
+            self.gone(now, connection);
+        }
     }
 
     /// What is to be done.
@@ -403,7 +421,7 @@ impl ConfigDaemon {
     }
 
     fn send(&mut self, message: Message) {
-        if let Some(connection) = self.membership {
+        if let Some(connection) = self.membership.filter(|_| self.has_joined) {
             self.effects.push_back(Effect::Tell(connection, message));
         }
     }

@@ -185,6 +185,8 @@ pub enum Effect {
     Device(u64, Segment),
     /// Send over a connection.
     Tell(ConnectionId, Message),
+    /// Close a connection as its client, and open another later.
+    Disconnect(ConnectionId),
     /// Call the configd of another node.
     Fetch {
         /// That node.

@@ -5,7 +5,7 @@ use std::{
     time::Instant,
 };
 
-use config_store_core::{ChangingRule, DeviceView, QuorumView};
+use config_store_core::{ChangingRule, DeviceView, QuorumView, TwoNodeView};
 use membership_core::stack::ServiceEvent;
 use quorate_types::NodeId;
 use quorum_core::{
@@ -25,6 +25,8 @@ pub struct QuorumDaemon {
     participants: Option<BTreeSet<NodeId>>,
     /// The override has ended, and the configured votes must be restored.
     is_obsolete: bool,
+    /// All nodes have been members since this daemon started.
+    has_met: bool,
     engine: Votequorum,
     device: Option<DeviceClient>,
     configured: BTreeMap<NodeId, u32>,
@@ -66,6 +68,7 @@ impl QuorumDaemon {
             options,
             participants: None,
             is_obsolete: false,
+            has_met: false,
             engine: Votequorum::new(me, quorum_config(me, votes, options), tracking),
             device: options
                 .device
@@ -251,6 +254,7 @@ impl QuorumDaemon {
         }
         self.follow_override(&status);
         let members = status.nodes.iter().filter(|node| node.state == NodeState::Member);
+        self.has_met |= status.ring.is_some() && members.clone().count() == self.configured.len();
         let event = Event::Quorum {
             quorate: status.quorate,
             ring: status.ring,
@@ -274,6 +278,7 @@ impl QuorumDaemon {
         let status = self.status.as_ref()?;
         let members = status.nodes.iter().filter(|node| node.state == NodeState::Member);
         let votes: BTreeMap<NodeId, u32> = members.map(|node| (node.node, node.votes)).collect();
+        let is_trusted = self.mutation == Some(Mutation::TrustLoneNode) && votes.len() == 1;
         Some(QuorumView {
             ring: status.ring?,
             quorate: status.quorate,
@@ -282,7 +287,9 @@ impl QuorumDaemon {
             absent: self.configured.keys().copied().filter(|node| !votes.contains_key(node)).collect(),
             votes,
             is_overridden: self.is_overridden() && self.mutation != Some(Mutation::ForgetOverride),
-            device: self.device_view(),
+            device: self.device_view().filter(|_| !is_trusted),
+            two_node: (status.flags.two_node && !is_trusted)
+                .then(|| TwoNodeView { configured: self.configured.clone(), has_met: self.has_met }),
             changing_rule: status.changing_rule.map(|rule| ChangingRule {
                 configured: self.configured.clone(),
                 tie_breaker: rule.tie_breaker,

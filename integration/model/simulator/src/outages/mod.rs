@@ -1,17 +1,22 @@
 //! Whole-cluster outages with a QDevice (`device.rs`), and with overrides and `two_node` (`fork.rs`).
 //!
 //! Even seeds have a QDevice, and odd seeds a fork. The boot order is a permutation drawn from the seed. An override
-//! together with a QDevice is scripted without a seed (`overrides.rs`).
+//! together with a QDevice is scripted without a seed (`overrides.rs`). A member of the ring without a replica has seeds of its
+//! own (`replica.rs`).
 
 mod device;
 mod fork;
 mod overrides;
+mod replica;
 
 use std::time::Duration;
 
 use quorate_types::NodeId;
 
-pub use self::overrides::OverrideScenario;
+pub use self::{
+    overrides::OverrideScenario,
+    replica::{Absence, Pair, ReplicaCase},
+};
 use crate::{
     checker::Violation,
     cluster::Cluster,
@@ -28,8 +33,13 @@ const BOUND: Duration = Duration::from_secs(60);
 #[must_use]
 pub fn run(options: Options) -> Report {
     let rng = Rng::new(options.seed);
-    let mut story =
-        if options.seed.is_multiple_of(2) { device::run(options, rng) } else { fork::run(options, rng) };
+    let mut story = if options.absent_replica {
+        replica::run(options, rng)
+    } else if options.seed.is_multiple_of(2) {
+        device::run(options, rng)
+    } else {
+        fork::run(options, rng)
+    };
     let healed_after = if story.cluster.violation().is_none() { heal(&mut story.cluster) } else { None };
     Report::of(options.seed, &story.cluster, healed_after)
 }

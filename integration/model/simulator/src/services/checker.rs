@@ -1,4 +1,4 @@
-//! Checks the properties P13 to P19 of `docs/internals/correctness.md`, and records the steps that commits to the config store show.
+//! Checks the properties P13 to P19 and P22.3 of `docs/internals/correctness.md`, and records the steps that commits to the config store show.
 //!
 //! The checks read only the modelled hosts and the committed files. None calls the placement engine or any other core.
 
@@ -45,6 +45,8 @@ pub(super) struct Ledger {
     pub(super) keeps_vms: bool,
     /// The faults in progress must not suspend or kill any guest.
     pub(super) exempts_all: bool,
+    /// The faults in progress must not suspend or kill any guest of this node.
+    pub(super) spared: Option<usize>,
 }
 
 impl World {
@@ -107,6 +109,8 @@ impl World {
         let what = format!("{sid} on {}", name(node));
         if is_suspended && (self.ledger.exempts_all || self.layout.guest(sid.vmid()).is_pinned) {
             self.fail("guests", "P18.4 an exempt guest keeps running", what);
+        } else if is_suspended && self.ledger.spared == Some(node) {
+            self.fail("guests", "P22.3 the healthy node keeps its guests", what);
         } else if !is_suspended && self.has_run_elsewhere(node, sid) {
             self.fail("guests", "P18.2 a copy that was taken over never resumes", what);
         }

@@ -13,6 +13,7 @@
 //! | `guestd.rs` | the model of guests, guards and migrations |
 //! | `layout.rs`, `story.rs` | a seed's guests and rules; what the operator does |
 //! | `outage.rs` | outages of the whole cluster, with `two_node`, a QDevice and overrides |
+//! | `replica.rs` | a member of the ring without a replica |
 //! | `distant.rs` | a node failure beside a slow link |
 //! | `checker.rs` | the properties |
 //! | `sweep.rs` | a fault at every step |
@@ -25,6 +26,7 @@ mod had;
 mod host;
 mod layout;
 mod outage;
+mod replica;
 mod store;
 mod story;
 pub mod sweep;
@@ -70,6 +72,9 @@ pub struct Tally {
 
 /// Runs a seed: 3 to 5 nodes, unless the options say otherwise.
 pub(crate) fn run(options: Options) -> Report {
+    if options.absent_replica {
+        return replica::run(options);
+    }
     if options.outages {
         return outage::run(options);
     }
