@@ -292,6 +292,7 @@ fn two_nodes_write_together_and_the_survivor_alone() {
         changing_rule: None,
         is_overridden: false,
         device: None,
+        two_node: None,
         ring: world.components[0].ring,
         quorate: true,
         expected_votes: 2,
@@ -453,6 +454,7 @@ fn what_became_certain_is_shown_though_the_quorum_is_lost_meanwhile_in_the_same_
         changing_rule: None,
         is_overridden: false,
         device: None,
+        two_node: None,
     };
     world.machines.get_mut(&node(2)).unwrap().view = Some(view);
     world.vote(node(2));

@@ -55,6 +55,7 @@ fn configure_offline(world: &mut World, absent: &[u32]) {
         changing_rule: None,
         is_overridden: false,
         device: None,
+        two_node: None,
     };
     for id in 1..=3 {
         world.input(node(id), Input::Quorum(view.clone()));

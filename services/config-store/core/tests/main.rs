@@ -9,6 +9,7 @@ mod levels;
 mod locks;
 mod memory;
 mod model;
+mod reduced;
 mod seeds;
 mod status;
 mod synchronisation;

@@ -368,6 +368,7 @@ fn merged_after_override(level: Level) -> World {
         changing_rule: None,
         is_overridden: true,
         device: None,
+        two_node: None,
     };
     world.machines.get_mut(&node(1)).unwrap().view = Some(forced);
     world.run_until("forced", 5, |world| world.replica(node(1)).state() == State::Synced);
@@ -397,6 +398,7 @@ fn override_with_device(world: &mut World, expected_votes: u32, tenure: u64) {
         changing_rule: None,
         is_overridden: true,
         device: Some(DeviceView { configured, votes: 2, tenure: Some(tenure), is_exclusive: true }),
+        two_node: None,
     };
     for id in &members {
         world.machines.get_mut(id).unwrap().view = Some(view.clone());

@@ -67,6 +67,9 @@ pub enum Calls {
     Held,
 }
 
+/// Edits a quorum view, as a quorum option does.
+pub type Rule = fn(&mut QuorumView);
+
 pub struct World {
     pub now: Instant,
     pub chance: Chance,
@@ -77,6 +80,8 @@ pub struct World {
     pub cut_off: bool,
     pub hints: Hints,
     pub calls: Calls,
+    /// Turns the view of a plain majority into that of the cluster's quorum options.
+    rule: Rule,
     next_seq: u64,
     next_handle: u64,
     next_incarnation: u64,
@@ -96,6 +101,7 @@ impl World {
             cut_off: false,
             hints: Hints::Ordered,
             calls: Calls::Answered,
+            rule: |_| {},
             next_seq: 4,
             next_handle: 1,
             next_incarnation: 1,
@@ -109,6 +115,12 @@ impl World {
 
     pub fn ids(&self) -> Vec<NodeId> {
         self.machines.keys().copied().collect()
+    }
+
+    /// Counts the votes by `rule` from now on.
+    pub fn set_rule(&mut self, rule: Rule) {
+        self.rule = rule;
+        self.announce_votes();
     }
 
     fn component_of(&mut self, id: NodeId) -> Option<&mut Component> {
@@ -176,7 +188,7 @@ impl World {
             let absent =
                 self.machines.keys().copied().filter(|id| !component.machines.contains(id)).collect();
             let quorum = total / 2 + 1;
-            let view = QuorumView {
+            let mut view = QuorumView {
                 ring: component.ring,
                 quorate: votes.len() as u32 >= quorum,
                 expected_votes: total,
@@ -186,7 +198,9 @@ impl World {
                 changing_rule: None,
                 is_overridden: false,
                 device: None,
+                two_node: None,
             };
+            (self.rule)(&mut view);
             for id in &component.machines {
                 self.machines.get_mut(id).unwrap().view = Some(view.clone());
             }
@@ -208,6 +222,25 @@ impl World {
         self.announce_group(index);
     }
 
+    /// The process loses its place in the group, and keeps running.
+    pub fn drop_from_group(&mut self, id: NodeId) {
+        self.leave_group(id);
+        self.machines.get_mut(&id).unwrap().inbox.clear();
+        self.input(id, Input::GroupLost);
+    }
+
+    /// Each running process joins or leaves the group as its replica wants, like the driver.
+    pub fn follow_wants_group(&mut self) {
+        for id in self.ids() {
+            let is_member = self.components.iter().any(|component| component.group.contains(&id));
+            match self.machines[&id].replica.as_ref().map(Replica::wants_group) {
+                Some(true) if !is_member => self.join_group(id),
+                Some(false) if is_member => self.drop_from_group(id),
+                _ => {}
+            }
+        }
+    }
+
     /// The power fails: unsynced writes are lost, and the machine is in no ring.
     pub fn power_off(&mut self, id: NodeId) {
         self.machines.get_mut(&id).unwrap().stop(false);
@@ -227,6 +260,11 @@ impl World {
         self.next_incarnation += 1;
         self.machines.get_mut(&id).unwrap().start(id, self.next_incarnation);
         self.checks.restarted(id);
+        self.join_group(id);
+    }
+
+    /// The running process joins the group of its ring, if it is in one.
+    pub fn join_group(&mut self, id: NodeId) {
         let Some(index) = self.components.iter().position(|component| component.machines.contains(&id))
         else {
             return;

@@ -1,0 +1,357 @@
+//! Two nodes, one of which is in the ring without a working replica: the other continues if no write can be lost.
+
+#![allow(clippy::unwrap_used, reason = "a test program: what is not there fails it")]
+
+use std::{collections::BTreeMap, time::Duration};
+
+use config_store_core::{
+    ChangingRule, DeviceView, Input, Level, QuorumView, RequestError, Shortfall, State, TwoNodeView,
+};
+use quorate_types::NodeId;
+
+use crate::world::{Rule, World, node};
+
+/// The rules under which either node may continue alone.
+const EITHER_NODE: [Rule; 2] = [qdevice, two_node];
+
+fn configured() -> BTreeMap<NodeId, u32> {
+    [(node(1), 1), (node(2), 1)].into()
+}
+
+fn majority(_: &mut QuorumView) {}
+
+/// The device votes for the only ring without a gap.
+fn qdevice(view: &mut QuorumView) {
+    (view.quorate, view.expected_votes, view.quorum) = (true, 3, 2);
+    view.device =
+        Some(DeviceView { configured: configured(), votes: 1, tenure: Some(1), is_exclusive: true });
+}
+
+fn two_node(view: &mut QuorumView) {
+    (view.quorate, view.quorum) = (true, 1);
+    view.two_node = Some(TwoNodeView { configured: configured(), has_met: true });
+}
+
+/// `two_node` with `wait_for_all: 0`, after a boot.
+fn two_node_after_boot(view: &mut QuorumView) {
+    two_node(view);
+    view.two_node = Some(TwoNodeView { configured: configured(), has_met: view.absent.is_empty() });
+}
+
+/// Node 1 wins a tie.
+fn tie_breaker(view: &mut QuorumView) {
+    view.quorate = view.votes.contains_key(&node(1));
+    view.changing_rule =
+        Some(ChangingRule { configured: configured(), tie_breaker: Some(node(1)), is_forced: false });
+}
+
+/// `pvecm expected 1`, which ends when the other node returns to the ring.
+fn overridden(view: &mut QuorumView) {
+    if !view.absent.is_empty() {
+        (view.quorate, view.expected_votes, view.quorum, view.is_overridden) = (true, 1, 1, true);
+    }
+}
+
+fn pair(rule: Rule) -> World {
+    let mut world = World::new(7, 2);
+    world.set_rule(rule);
+    world.run_until("all in sync", 5, World::all_synced);
+    world
+}
+
+/// Lets time pass, while replicas leave and join the group as they want.
+fn run(world: &mut World, millis: u32) {
+    world.drain();
+    for _ in 0..millis / 100 {
+        world.pass(Duration::from_millis(100));
+        world.follow_wants_group();
+        world.drain();
+    }
+}
+
+fn set_disk_hangs(world: &mut World, id: u32, hangs: bool) {
+    world.machines.get_mut(&node(id)).unwrap().disk_hangs = hangs;
+}
+
+fn want_group(world: &World) -> [bool; 2] {
+    [1, 2].map(|id| world.replica(node(id)).wants_group())
+}
+
+#[track_caller]
+fn assert_acknowledged(world: &World, handle: u64) {
+    let reply = world.checks.reply_of(handle);
+    assert!(matches!(reply, Some(Ok(_))), "{reply:?}");
+}
+
+#[track_caller]
+fn write(world: &mut World, id: u32, path: &str) {
+    world.drain();
+    let handle = world.put(node(id), path, b"x");
+    world.run_until("a reply", 1, |world| world.checks.reply_of(handle).is_some());
+    assert_acknowledged(world, handle);
+}
+
+/// Asserts that a replica begins no epoch for 10 s and then rejects a write. Returns the reason.
+#[track_caller]
+fn stays_read_only(world: &mut World, id: u32) -> Shortfall {
+    let epochs = world.replica(node(id)).stats().epochs_begun;
+    run(world, 10_000);
+    assert_eq!(world.replica(node(id)).stats().epochs_begun, epochs, "node {id} began an epoch");
+    let handle = world.put(node(id), "rejected", b"x");
+    match world.checks.reply_of(handle) {
+        Some(Err(RequestError::NotQuorate(shortfall))) => shortfall.clone(),
+        reply => panic!("{reply:?}"),
+    }
+}
+
+/// Asserts that both replicas synchronize, with every acknowledged write and no conflict.
+#[track_caller]
+fn assert_nothing_lost(world: &mut World) {
+    run(world, 6000);
+    assert!(world.all_synced() && world.same_trees());
+    assert!(world.checks.acknowledged_count() > 0);
+    for id in world.ids() {
+        world.checks.nothing_lost(world.replica(id));
+    }
+    assert_eq!(world.checks.conflicts, 0);
+}
+
+#[test]
+fn either_replica_continues_while_the_other_is_down() {
+    for rule in EITHER_NODE {
+        let mut world = pair(rule);
+        for (writer, other) in [(1, 2), (2, 1)] {
+            world.kill_process(node(other));
+            write(&mut world, writer, &format!("by-{writer}"));
+            world.start_process(node(other));
+            assert_nothing_lost(&mut world);
+        }
+    }
+}
+
+#[test]
+fn a_survivor_continues_while_the_other_node_boots() {
+    for rule in [qdevice as Rule, two_node, tie_breaker, overridden] {
+        let mut world = pair(rule);
+        world.power_off(node(2));
+        write(&mut world, 1, "alone");
+
+        world.partition(&[world.ids()]);
+        write(&mut world, 1, "during-the-boot");
+
+        world.start_process(node(2));
+        assert_nothing_lost(&mut world);
+    }
+}
+
+#[test]
+fn with_a_tie_breaker_only_its_replica_continues() {
+    let mut world = pair(tie_breaker);
+    world.kill_process(node(2));
+    write(&mut world, 1, "f");
+    world.start_process(node(2));
+    assert_nothing_lost(&mut world);
+
+    world.kill_process(node(1));
+
+    assert_eq!(stays_read_only(&mut world, 2).without_replica, [node(1)]);
+}
+
+#[test]
+fn an_override_no_longer_counts_once_the_other_replica_has_joined_an_epoch() {
+    let mut world = pair(overridden);
+    world.power_off(node(2));
+    write(&mut world, 1, "f");
+    world.partition(&[world.ids()]);
+    world.start_process(node(2));
+    assert_nothing_lost(&mut world);
+
+    world.kill_process(node(2));
+
+    assert_eq!(stays_read_only(&mut world, 1).without_replica, [node(2)]);
+}
+
+#[test]
+fn a_replica_that_an_override_gave_up_does_not_continue_in_place_of_the_writer() {
+    let mut world = pair(overridden);
+    world.power_off(node(2));
+    write(&mut world, 1, "f");
+    world.partition(&[world.ids()]);
+    world.kill_process(node(1));
+
+    world.start_process(node(2));
+
+    assert_eq!(stays_read_only(&mut world, 2).without_replica, [node(1)]);
+    world.start_process(node(1));
+    assert_nothing_lost(&mut world);
+}
+
+#[test]
+fn a_stale_replica_waits_for_the_writer_whether_or_not_its_node_is_in_the_ring() {
+    for rule in EITHER_NODE {
+        let mut world = pair(rule);
+        world.kill_process(node(2));
+        write(&mut world, 1, "f");
+        world.power_off(node(1));
+
+        world.start_process(node(2));
+        assert_eq!(stays_read_only(&mut world, 2).unheard, [node(1)]);
+
+        world.partition(&[world.ids()]);
+        assert_eq!(stays_read_only(&mut world, 2).without_replica, [node(1)]);
+
+        world.start_process(node(1));
+        assert_nothing_lost(&mut world);
+    }
+}
+
+#[test]
+fn a_blank_replica_alone_in_a_ring_of_two_does_not_write() {
+    for rule in [qdevice as Rule, two_node, tie_breaker] {
+        let mut world = pair(rule);
+        write(&mut world, 2, "f");
+        world.kill_process(node(1));
+        world.kill_process(node(2));
+        world.machines.get_mut(&node(1)).unwrap().disk.clear();
+
+        world.start_process(node(1));
+
+        assert_eq!(stays_read_only(&mut world, 1).without_replica, [node(2)]);
+        world.start_process(node(2));
+        assert_nothing_lost(&mut world);
+    }
+}
+
+#[test]
+fn a_ring_member_that_announced_an_older_level_is_waited_for() {
+    for rule in EITHER_NODE {
+        let mut world = pair(rule);
+        world.kill_process(node(2));
+        world.machines.get_mut(&node(2)).unwrap().level = Level::new(2);
+        world.start_process(node(2));
+        world.run_until("all in sync", 20, World::all_synced);
+
+        world.kill_process(node(2));
+        assert_eq!(stays_read_only(&mut world, 1).without_replica, [node(2)]);
+
+        world.power_off(node(2));
+        write(&mut world, 1, "f");
+    }
+}
+
+#[test]
+fn a_replica_that_has_left_the_group_is_no_witness() {
+    for rule in EITHER_NODE {
+        let mut world = pair(rule);
+        world.drop_from_group(node(2));
+        write(&mut world, 1, "f");
+        world.kill_process(node(1));
+
+        // It has kept its process and its quorum.
+        world.join_group(node(2));
+
+        assert_eq!(stays_read_only(&mut world, 2).without_replica, [node(1)]);
+        world.power_off(node(1));
+        assert_eq!(stays_read_only(&mut world, 2).unheard, [node(1)]);
+        world.start_process(node(1));
+        world.partition(&[world.ids()]);
+        assert_nothing_lost(&mut world);
+    }
+}
+
+#[test]
+fn with_two_node_a_node_that_boots_alone_without_wait_for_all_writes() {
+    let mut world = pair(two_node);
+    world.power_off(node(1));
+    world.power_off(node(2));
+    world.set_rule(two_node_after_boot);
+
+    world.start_process(node(2));
+    world.partition(&[vec![node(2)]]);
+
+    write(&mut world, 2, "f");
+}
+
+#[test]
+fn a_replica_whose_disk_blocks_a_write_for_4_s_leaves_until_its_batch_is_stored() {
+    for rule in [qdevice as Rule, two_node, tie_breaker] {
+        let mut world = pair(rule);
+        set_disk_hangs(&mut world, 2, true);
+        let blocked = world.put(node(1), "f", b"x");
+        run(&mut world, 3900);
+        assert_eq!((want_group(&world), world.checks.reply_of(blocked)), ([true, true], None));
+
+        run(&mut world, 200);
+        assert_eq!(want_group(&world), [true, false]);
+        assert_acknowledged(&world, blocked);
+
+        run(&mut world, 30_000);
+        assert_eq!((want_group(&world), world.replica(node(2)).state()), ([true, false], State::Alone));
+        write(&mut world, 1, "g");
+
+        set_disk_hangs(&mut world, 2, false);
+        assert_nothing_lost(&mut world);
+    }
+}
+
+#[test]
+fn a_replica_with_a_hung_disk_stays_if_the_other_could_not_continue() {
+    for rule in [majority as Rule, tie_breaker] {
+        let mut world = pair(rule);
+        set_disk_hangs(&mut world, 1, true);
+        let blocked = world.put(node(2), "f", b"x");
+
+        run(&mut world, 10_000);
+
+        assert_eq!((want_group(&world), world.checks.reply_of(blocked)), ([true, true], None));
+        set_disk_hangs(&mut world, 1, false);
+        assert_nothing_lost(&mut world);
+        assert_acknowledged(&world, blocked);
+    }
+}
+
+#[test]
+fn of_two_slow_disks_only_one_that_has_stored_less_leaves() {
+    for rule in EITHER_NODE {
+        for is_first_ahead in [false, true] {
+            let mut world = pair(rule);
+            set_disk_hangs(&mut world, 1, !is_first_ahead);
+            set_disk_hangs(&mut world, 2, true);
+            let first = world.put(node(1), "f", b"x");
+            world.drain();
+            set_disk_hangs(&mut world, 1, true);
+            let second = world.put(node(1), "g", b"y");
+
+            run(&mut world, 10_000);
+
+            assert_eq!(want_group(&world), [true, !is_first_ahead]);
+            assert_eq!([first, second].map(|handle| world.checks.reply_of(handle)), [None, None]);
+            set_disk_hangs(&mut world, 1, false);
+            set_disk_hangs(&mut world, 2, false);
+            assert_nothing_lost(&mut world);
+            assert_acknowledged(&world, first);
+            assert_acknowledged(&world, second);
+        }
+    }
+}
+
+#[test]
+fn a_replica_with_a_failed_store_stays_out_of_the_group() {
+    for rule in EITHER_NODE {
+        let mut world = pair(rule);
+        set_disk_hangs(&mut world, 2, true);
+        let blocked = world.put(node(1), "f", b"x");
+        world.drain();
+        let batch = world.machines.get_mut(&node(2)).unwrap().storing.pop_front().unwrap().id;
+
+        world.input(node(2), Input::StoreFailed { batch });
+
+        run(&mut world, 100);
+        assert_acknowledged(&world, blocked);
+        run(&mut world, 30_000);
+        assert_eq!((want_group(&world), world.replica(node(2)).state()), ([true, false], State::Failed));
+        world.kill_process(node(2));
+        world.start_process(node(2));
+        assert_nothing_lost(&mut world);
+    }
+}
