@@ -54,6 +54,8 @@ pub async fn with_two_node() -> Lab {
         wait::votes_until(node, "a quorum of one", |status| status.quorum == 1).await;
         change_is_confirmed(node).await;
     }
+    // The option starts a round, and only a replica that has completed it continues alone.
+    lab.settled(&lab.all()).await;
     lab
 }
 

@@ -1,8 +1,12 @@
 //! Nodes that missed writes return first, or together, and undo nothing.
 
-use cluster_tests::{Lab, cli, wait};
+use cluster_tests::{Lab, cli, networks, pair, replicas, wait};
+use nix::{
+    sys::signal::{self, Signal},
+    unistd::Pid,
+};
 use playground::Node;
-use quorate_proto::quorum::v1::quorum_device::Vote;
+use quorate_proto::{config::v1::get_status_response::State, quorum::v1::quorum_device::Vote};
 
 use crate::qdevice::{
     arbiter::{self, Arbiter},
@@ -77,6 +81,68 @@ async fn with_a_qdevice_a_stale_node_waits_and_the_survivor_continues_after_a_re
     cli::put(stale, "note", "under the override\n").await;
     start(&lab, &[survivor], &[stale]).await;
     assert_note(&lab, "under the override\n").await;
+}
+
+fn send(node: &Node, daemon: &str, signal: Signal) {
+    signal::kill(Pid::from_raw(node.pid(daemon).expect("it runs")), signal).expect("it runs");
+}
+
+/// hp2 stays in the ring while `fault` stops or kills its configd. hp1 writes and loses power. Back in service, the configd of
+/// hp2 must reject writes until hp1 returns. `votes` are those of hp2's ring without hp1.
+async fn write_without_a_replica(lab: &Lab, fault: Signal, votes: u32) {
+    let (writer, stale) = (lab.node(1), lab.node(2));
+    cli::put(writer, "note", "together\n").await;
+    // The supervisor would replace configd.
+    send(stale, quorate_node::NAME, Signal::SIGSTOP);
+    send(stale, "configd", fault);
+    wait::until("the replica of hp1 continues alone", async || {
+        let status = replicas::status(writer).await?;
+        let is_alone = status.state() == State::Synchronised && status.members == [1];
+        if is_alone { Ok(()) } else { Err(format!("{status:?}")) }
+    })
+    .await;
+    wait::quorate_with(&[writer], &[1, 2]).await;
+    cli::put(writer, "note", "alone\n").await;
+    kill(&[writer]).await;
+
+    if fault == Signal::SIGSTOP {
+        send(stale, "configd", Signal::SIGCONT);
+    }
+    send(stale, quorate_node::NAME, Signal::SIGCONT);
+    wait::quorate_with(&[stale], &[2]).await;
+    replicas::is(stale, State::ReadOnly).await;
+    let remedy = format!("'pvecm expected {votes}'");
+    wait::until("a rejection that names hp1 and the override", async || {
+        let said = cli::pipe(stale, "stale\n", &["cfg", "put", "note"]).await;
+        assert!(said.err.starts_with("error["), "{said:?}");
+        let is_helpful = said.err.contains("may exist only on hp1") && said.err.contains(&remedy);
+        if is_helpful { Ok(()) } else { Err(said.err) }
+    })
+    .await;
+
+    start(lab, &[writer], &[stale]).await;
+    assert_note(lab, "alone\n").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn with_a_qdevice_a_hung_configd_blocks_no_write_and_waits_for_the_writer_when_it_resumes() {
+    if !arbiter::is_there() {
+        return;
+    }
+    let server = Arbiter::start("req");
+    let lab = Lab::cluster(2).await;
+    set_up(&lab, &lab.all(), &server, &[]).await;
+    for node in lab.all() {
+        until_witness(node).await;
+    }
+    write_without_a_replica(&lab, Signal::SIGSTOP, 2).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn with_two_node_a_dead_configd_blocks_no_write_and_waits_for_the_writer_when_it_restarts() {
+    if networks::possible() {
+        write_without_a_replica(&pair::with_two_node().await, Signal::SIGKILL, 1).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
