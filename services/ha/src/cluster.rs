@@ -2,6 +2,9 @@
 //!
 //! quorumd's status is watched. The ring's timers and the config store's state have no stream, so they are read after every
 //! change of quorum and polled in between.
+//!
+//! The config store can be writable without a member's replica, so the ring does not prove that two histories have met. A node
+//! that enters the ring counts as absent until a writable replica lists it in its group for the same ring.
 
 use std::{collections::BTreeSet, fs, io, path::PathBuf, time::Duration};
 
@@ -18,8 +21,10 @@ use quorate_daemon::{
 };
 use quorate_formats::datacenter::DatacenterConfig;
 use quorate_proto::{
+    config::v1 as config,
     membership::v1::{self as membership, membership_service_client::MembershipServiceClient},
     quorum::v1::{QuorumNode, QuorumStatus, quorum_node::State},
+    types::v1::RingId,
 };
 use tokio::{
     sync::watch,
@@ -31,7 +36,7 @@ use crate::voters::Voters;
 
 /// Polling interval while the cluster is stable.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Polling interval while this node has quorum but the ring or the config store is still synchronizing.
+/// Polling interval while this node has quorum but the ring or a member's replica is not synchronized.
 const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Deadline of a query to membershipd.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -71,6 +76,12 @@ pub(crate) struct Cluster {
     pub(crate) voters: Voters,
     /// IDs of the nodes in the ring.
     pub(crate) member_ids: BTreeSet<u32>,
+    /// The ring for which quorumd has counted the votes.
+    ring: Option<RingId>,
+    /// IDs of the members whose replica is not known to be in the config store's group.
+    unsynced: BTreeSet<u32>,
+    /// The last poll has found the config store writable in that ring.
+    knows_group: bool,
     /// All nodes had the [`REVOCATION_LEVEL`] when the config store was last writable.
     pub(crate) can_revoke: bool,
 }
@@ -110,15 +121,35 @@ impl Cluster {
 
     /// The quorum, for the agent.
     pub(crate) fn quorum(&self) -> Quorum {
-        match self.quorate {
-            false => Quorum::None,
-            true if self.is_two_node && self.members == self.nodes => Quorum::WholePair,
-            true if self.members == self.nodes => Quorum::Other,
-            true if self.is_overridden => {
-                Quorum::Overridden { may_be_stale: self.voters.suffice_without(&self.member_ids) }
+        match (self.members == self.nodes, self.unsynced.is_empty()) {
+            _ if !self.quorate => Quorum::None,
+            (true, true) if self.is_two_node => Quorum::WholePair,
+            (true, false) if self.is_two_node => Quorum::UnsyncedPair,
+            (true, true) => Quorum::Other,
+            (false, _) if self.is_overridden => {
+                self.overridden(self.voters.suffice_without(&self.synced_ids()))
             }
-            true => Quorum::Partial,
+            _ => Quorum::Partial,
         }
+    }
+
+    /// The quorum under an override. It is unknown while replicas may still join, because `may_be_stale` kills guests.
+    pub(crate) fn overridden(&self, may_be_stale: bool) -> Quorum {
+        if self.knows_group || self.unsynced.is_empty() {
+            Quorum::Overridden { may_be_stale }
+        } else {
+            Quorum::None
+        }
+    }
+
+    /// IDs of the members whose replica was in the config store's group when that was last writable.
+    pub(crate) fn synced_ids(&self) -> BTreeSet<u32> {
+        &self.member_ids - &self.unsynced
+    }
+
+    /// The [peer](Self::peer), if it is a member but the replicas are not known to be in one group.
+    pub(crate) fn unsynced_peer(&self, own: &str) -> Option<String> {
+        self.peer(own).filter(|_| self.quorum() == Quorum::UnsyncedPair)
     }
 
     /// With `two_node`, the node other than `own`.
@@ -155,6 +186,8 @@ impl Cluster {
 
     fn set_quorum(&mut self, status: &QuorumStatus) {
         let name = |node: &QuorumNode| node.name.clone();
+        // Without quorum, or without quorumd, a split may have gone unnoticed.
+        let synced = if self.quorate { self.synced_ids() } else { BTreeSet::new() };
         self.quorate = status.quorate;
         // With `two_node`, `pvecm expected 2` gives no node up.
         self.is_overridden = status.expected_override.is_some() && !quorum::is_contested(status);
@@ -168,6 +201,18 @@ impl Cluster {
         let members = status.nodes.iter().filter(|node| node.state() == State::Member);
         (self.member_ids, self.members) = members.map(|node| (node.node_id, name(node))).unzip();
         self.nodes = status.nodes.iter().map(name).collect();
+        (self.ring, self.unsynced) = (status.ring, &self.member_ids - &synced);
+    }
+
+    /// Takes the status of the local replica; `None` unless it is writable.
+    fn set_replica(&mut self, status: Option<&config::GetStatusResponse>) {
+        self.writable = status.is_some();
+        self.can_revoke = status.map_or(self.can_revoke, |status| status.cluster_level >= REVOCATION_LEVEL);
+        let group = status.filter(|status| status.ring == self.ring).map(|status| &status.members);
+        self.knows_group = group.is_some();
+        if let Some(group) = group {
+            self.unsynced = self.member_ids.iter().copied().filter(|id| !group.contains(id)).collect();
+        }
     }
 
     fn set_ring(&mut self, ring: &membership::GetStatusResponse) {
@@ -234,14 +279,11 @@ pub(crate) async fn run(
         loop {
             let request = deadline(membership::GetStatusRequest {}, QUERY_TIMEOUT);
             let (ring, replica) = tokio::join!(membership.get_status(request), store.status());
-            let level = replica.ok().filter(quorate_client::is_writable).map(|status| status.cluster_level);
-            let writable = level.is_some();
-            cluster.can_revoke = level.map_or(cluster.can_revoke, |level| level >= REVOCATION_LEVEL);
+            cluster.set_replica(replica.ok().filter(quorate_client::is_writable).as_ref());
             // After the store's state: that of a node that has left its cluster is writable too.
             let read = conf_file.read().await;
             let ring = ring.map(tonic::Response::into_inner).unwrap_or_default();
             cluster.set_ring(&ring);
-            cluster.writable = writable;
             if let Some(read) = &read {
                 cluster.in_cluster =
                     !read.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
@@ -254,8 +296,8 @@ pub(crate) async fn run(
             }
             clusters.send_if_modified(|old| std::mem::replace(old, cluster.clone()) != cluster);
 
-            let is_syncing = cluster.quorate && !(writable && ring.synchronised);
-            let interval = if is_syncing { SYNC_POLL_INTERVAL } else { POLL_INTERVAL };
+            let is_synced = cluster.writable && ring.synchronised && cluster.unsynced.is_empty();
+            let interval = if cluster.quorate && !is_synced { SYNC_POLL_INTERVAL } else { POLL_INTERVAL };
             match tokio::time::timeout(interval, quorum.next()).await {
                 Ok(Event::Message(status)) => cluster.set_quorum(&status),
                 Ok(Event::Disconnected(error)) => {
@@ -320,10 +362,69 @@ mod tests {
                 expected_override: Some(ExpectedOverride { expected_votes, ..ExpectedOverride::default() }),
                 ..QuorumStatus::default()
             });
+            cluster.set_replica(Some(&config::GetStatusResponse { members: vec![1], ..Default::default() }));
             cluster.quorum()
         };
         assert!(matches!(quorum(1), Quorum::Overridden { .. }));
         assert_eq!(quorum(2), Quorum::Partial);
+    }
+
+    /// A quorate ring of the first `members` of the nodes `hp1`, `hp2` and so on.
+    fn ring(seq: u64, members: u32, nodes: u32) -> QuorumStatus {
+        let node = |node_id| QuorumNode {
+            node_id,
+            name: format!("hp{node_id}"),
+            votes: 1,
+            state: i32::from(if node_id <= members { State::Member } else { State::Dead }),
+            ..QuorumNode::default()
+        };
+        let (ring, nodes) = (Some(RingId { rep: 1, seq }), (1..=nodes).map(node).collect());
+        QuorumStatus { quorate: true, ring, nodes, ..QuorumStatus::default() }
+    }
+
+    /// The quorum after a poll that finds the config store writable with this group.
+    fn poll(cluster: &mut Cluster, seq: u64, members: &[u32]) -> Quorum {
+        let (ring, members) = (Some(RingId { rep: 1, seq }), members.to_vec());
+        cluster.set_replica(Some(&config::GetStatusResponse { ring, members, ..Default::default() }));
+        cluster.quorum()
+    }
+
+    #[test]
+    fn a_pair_is_whole_only_while_both_replicas_are_in_the_group() {
+        let pair = |seq, members| QuorumStatus { flags: vec!["2Node".to_owned()], ..ring(seq, members, 2) };
+        let mut cluster = Cluster::default();
+        cluster.set_quorum(&pair(4, 2));
+        assert_eq!(poll(&mut cluster, 4, &[1, 2]), Quorum::WholePair);
+        cluster.set_replica(None);
+        assert_eq!((cluster.quorum(), cluster.unsynced_peer("hp1")), (Quorum::WholePair, None));
+
+        cluster.set_quorum(&pair(8, 1));
+        assert_eq!((cluster.quorum(), cluster.unsynced_peer("hp1")), (Quorum::Partial, None));
+        cluster.set_quorum(&pair(12, 2));
+        assert_eq!(poll(&mut cluster, 4, &[1, 2]), Quorum::UnsyncedPair, "a status from before the split");
+        assert_eq!(poll(&mut cluster, 12, &[1]), Quorum::UnsyncedPair);
+        assert_eq!(cluster.unsynced_peer("hp1").as_deref(), Some("hp2"));
+        assert_eq!(poll(&mut cluster, 12, &[1, 2]), Quorum::WholePair);
+        assert_eq!(poll(&mut cluster, 12, &[1]), Quorum::UnsyncedPair);
+    }
+
+    #[test]
+    fn a_member_without_a_replica_is_absent_for_the_agent_but_not_contested() {
+        let mut cluster = Cluster::default();
+        cluster.set_quorum(&ring(4, 3, 3));
+        assert_eq!(poll(&mut cluster, 4, &[1, 2]), Quorum::Partial);
+        assert_eq!((cluster.absent, cluster.unsynced_peer("hp1")), (Absent::Inquorate, None));
+        assert_eq!(poll(&mut cluster, 4, &[1, 2, 3]), Quorum::Other);
+    }
+
+    #[test]
+    fn under_an_override_only_replicas_rule_out_a_takeover() {
+        let mut cluster = Cluster::default();
+        let expected_override = Some(ExpectedOverride::default());
+        cluster.set_quorum(&QuorumStatus { expected_override, ..ring(4, 2, 4) });
+        assert_eq!(cluster.quorum(), Quorum::None);
+        assert_eq!(poll(&mut cluster, 4, &[1]), Quorum::Overridden { may_be_stale: true });
+        assert_eq!(poll(&mut cluster, 4, &[1, 2]), Quorum::Overridden { may_be_stale: false });
     }
 
     #[tokio::test]

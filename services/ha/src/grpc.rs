@@ -113,7 +113,7 @@ impl Service {
             let current = self.models.fresh().await?;
             let (members, nodes) = (current.cluster.members.clone(), current.cluster.nodes.clone());
             let (absent, inputs) = (current.cluster.absent, current.inputs.clone());
-            let view = ClusterView { members, nodes, absent, inputs, clock: 0 };
+            let view = ClusterView { members, nodes, absent, inputs, ..ClusterView::default() };
             let health = self.views.borrow().health.clone();
             match request.check(&current.snapshot.files, &view, &health) {
                 Ok(along) => break along,

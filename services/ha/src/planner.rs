@@ -70,6 +70,7 @@ impl Planner {
                 members: cluster.members.clone(),
                 nodes: cluster.nodes.clone(),
                 absent: cluster.absent,
+                unsynced_peer: cluster.unsynced_peer(&self.name),
                 inputs,
                 clock: clock::now(),
             };

@@ -65,8 +65,8 @@ impl LeaseVoters {
                 if let Err(error) = AtomicWrite::new().no_sync().write(&self.path, content) {
                     tracing::error!(%error, path = %self.path.display(), "cannot record the votes");
                 }
-            } else if self.voters.suffice_without(&cluster.member_ids) {
-                return Quorum::Overridden { may_be_stale: true };
+            } else if self.voters.suffice_without(&cluster.synced_ids()) {
+                return cluster.overridden(true);
             }
         }
         cluster.quorum()

@@ -164,7 +164,11 @@ impl Agent {
     /// Sets the quorum. Call it after [`Agent::set_lifetime`] and [`Agent::set_peer`].
     pub fn set_quorum(&mut self, now: Moment, quorum: Quorum) {
         if self.merge.quorum() != quorum {
-            self.peer.handle_quorum(quorum);
+            self.peer.handle_quorum(self.merge.quorum(), quorum);
+            // A renewal can commit before the replicas are known to have met. If it has resumed no guest, it is repeated at once.
+            if matches!(quorum, Quorum::WholePair | Quorum::Overridden { .. } | Quorum::Other) {
+                self.last.take_if(|last| last.epoch != self.lease.epoch);
+            }
         }
         self.merge.set_quorum(now + takeover(self.lifetime), quorum);
         self.resume_at.take_if(|_| quorum == Quorum::None);

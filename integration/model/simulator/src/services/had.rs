@@ -26,7 +26,7 @@ use super::{
     task::{Node, Pending, Result, index, name},
     world::World,
 };
-use crate::mutation::Mutation;
+use crate::{fault::Daemon, mutation::Mutation};
 
 /// The deadline of a call to guestd or migrationd.
 const CALL_TIMEOUT: Duration = Duration::from_secs(80);
@@ -55,7 +55,8 @@ impl Snapshot {
         let (members, mirror) =
             (world.members(node).filter(|_| world.is_writable(node))?, world.hosts[node].mirror.clone());
         let inputs = Inputs { inventory: mirror.inventory.clone(), facts: world.facts.clone() };
-        let is_contested = world.cluster.setup().quorum.two_node && quorum(world, node) == Quorum::Partial;
+        let quorum = quorum(world, node);
+        let is_contested = world.cluster.setup().quorum.two_node && quorum == Quorum::Partial;
         Some(Self {
             mirror,
             cluster: ClusterView {
@@ -64,6 +65,7 @@ impl Snapshot {
                 inputs,
                 clock: world.unix_time(),
                 absent: if is_contested { Absent::QuorateUntilReboot } else { Absent::Inquorate },
+                unsynced_peer: (quorum == Quorum::UnsyncedPair).then(|| name(1 - node)),
             },
         })
     }
@@ -74,15 +76,25 @@ impl Snapshot {
     }
 }
 
+/// Whether all other nodes run a replica, which is in sync if this node's is.
+fn has_all_replicas(world: &World, node: usize) -> bool {
+    let (cluster, own) = (&world.cluster, world.hosts[node].id);
+    let is_writable = cluster.is_writable(own);
+    let mut others = world.hosts.iter().map(|host| host.id).filter(|id| *id != own);
+    others.all(|id| cluster.is_running(id, Daemon::Config) && (!is_writable || cluster.is_writable(id)))
+}
+
 fn quorum(world: &World, node: usize) -> Quorum {
+    let (is_pair, is_synced) = (world.cluster.setup().quorum.two_node, has_all_replicas(world, node));
     match world.members(node).map(|members| members.len() == world.hosts.len()) {
         None => Quorum::None,
-        Some(true) if world.cluster.setup().quorum.two_node => Quorum::WholePair,
-        Some(true) => Quorum::Other,
+        Some(true) if is_pair && is_synced => Quorum::WholePair,
+        Some(true) if is_pair => Quorum::UnsyncedPair,
+        Some(true) if is_synced => Quorum::Other,
         Some(false) if world.cluster.is_overridden(world.hosts[node].id) => {
             Quorum::Overridden { may_be_stale: true }
         }
-        Some(false) => Quorum::Partial,
+        Some(_) => Quorum::Partial,
     }
 }
 
@@ -105,7 +117,8 @@ fn write_timeout(node: &Node) -> Duration {
 /// A summary of the quorum, which is cheap enough for every tick.
 fn votes(world: &World, node: usize) -> impl PartialEq + use<> {
     let id = world.hosts[node].id;
-    (world.cluster.quorum(id).map(|status| (status.ring, status.quorate)), world.cluster.is_overridden(id))
+    let status = world.cluster.quorum(id).map(|status| (status.ring, status.quorate));
+    (status, world.cluster.is_overridden(id), has_all_replicas(world, node))
 }
 
 /// A summary of the inputs of a [`Snapshot`], which is cheap enough for every tick.

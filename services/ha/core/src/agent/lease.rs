@@ -36,7 +36,7 @@ pub(super) struct Guests {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Renewal {
     pub(super) sent: Moment,
-    epoch: u64,
+    pub(super) epoch: u64,
     /// The quorum when it was sent.
     quorum: Quorum,
     /// The lifetime of the local lease. The status may publish a longer one.
@@ -242,7 +242,7 @@ impl Agent {
             // It is not known yet whether an override has made the write possible.
             Quorum::None => true,
             // An absent node may be about to return with a history that wins. A stopping agent cannot wait for that.
-            Quorum::Partial => {
+            Quorum::Partial | Quorum::UnsyncedPair => {
                 self.mode == Mode::Active
                     && renewal.sent < *self.resume_at.get_or_insert(renewal.sent + RESUME_DELAY)
             }

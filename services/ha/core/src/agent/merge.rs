@@ -20,9 +20,11 @@ use crate::{
 pub enum Quorum {
     /// It has none, or that is unknown.
     None,
-    /// Both nodes of a cluster with `two_node` are members.
+    /// Both nodes of a cluster with `two_node` are members, and their replicas have synchronized.
     WholePair,
-    /// Nodes are absent, and may have continued under an override.
+    /// Both are members, but a replica is not known to be in the config store's group, so its history may differ.
+    UnsyncedPair,
+    /// Nodes or their replicas are absent, and may have continued under an override.
     Partial,
     /// Nodes are absent, and an operator has overridden the expected votes.
     Overridden {
@@ -32,6 +34,14 @@ pub enum Quorum {
     /// Any other quorum.
     #[default]
     Other,
+}
+
+impl Quorum {
+    /// Whether two histories of a pair may meet with this change. The ring's merge counts too, because the replicas can meet
+    /// before the agent learns of it. A replica that only leaves the group has no history of its own.
+    pub(super) fn may_merge_after(self, before: Self) -> bool {
+        matches!(self, Self::WholePair | Self::UnsyncedPair) && before != self && before != Self::WholePair
+    }
 }
 
 #[derive(Debug, Clone, Default)]
@@ -48,7 +58,8 @@ pub(super) struct Merge {
 impl Merge {
     /// `end` is the takeover time from now.
     pub(super) fn set_quorum(&mut self, end: Moment, quorum: Quorum) {
-        if std::mem::replace(&mut self.quorum, quorum) != quorum && quorum == Quorum::WholePair {
+        let before = std::mem::replace(&mut self.quorum, quorum);
+        if quorum.may_merge_after(before) {
             self.hold_end = end;
         }
     }

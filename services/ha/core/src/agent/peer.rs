@@ -37,6 +37,8 @@ pub(super) struct Peer {
     is_after_boot: bool,
     /// Its agent has not renewed since the nodes met, so it may run any guest.
     is_unknown: bool,
+    /// It has returned to the ring, but its replica has not. A merge may still replace its file with an older one.
+    awaits_replica: bool,
     /// The timestamp of its file when the nodes met. The version would not do: a manager and guestd write the file too.
     timestamp: Option<u64>,
     /// The guests that it has run without their lease since the nodes met.
@@ -53,9 +55,11 @@ impl Peer {
     }
 
     /// Takes a change of quorum. Another split ends no wait, unless an operator declares the other node off.
-    pub(super) fn handle_quorum(&mut self, quorum: Quorum) {
-        if !matches!(quorum, Quorum::None | Quorum::Partial) {
-            (self.is_unknown, self.timestamp) = (quorum == Quorum::WholePair, None);
+    pub(super) fn handle_quorum(&mut self, before: Quorum, quorum: Quorum) {
+        let may_merge = quorum.may_merge_after(before);
+        self.awaits_replica = may_merge && quorum == Quorum::UnsyncedPair;
+        if may_merge || matches!(quorum, Quorum::Overridden { .. } | Quorum::Other) {
+            (self.is_unknown, self.timestamp) = (may_merge, None);
             (self.has_resumed, self.is_after_boot) = (true, false);
             self.strays.clear();
         }
@@ -88,7 +92,7 @@ impl Peer {
         }
         if self.is_unknown {
             let timestamp = files.timestamp(&agent_path(name));
-            if *self.timestamp.get_or_insert(timestamp) == timestamp {
+            if self.awaits_replica || *self.timestamp.get_or_insert(timestamp) == timestamp {
                 return;
             }
         }
@@ -109,7 +113,7 @@ impl Peer {
     pub(super) fn objection(&self, sid: Sid) -> Option<String> {
         let name = self.name.as_ref()?;
         let cause = if self.is_unknown {
-            "has not reported its guests since the nodes met; start its had and guestd"
+            "has not reported its guests since the nodes met; start its configd, had and guestd"
         } else if self.strays.contains(&sid) {
             "last reported an instance of the guest; stop that instance, and make sure that its had and guestd run"
         } else {

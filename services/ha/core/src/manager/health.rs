@@ -47,7 +47,7 @@ pub(super) enum Split {
     None,
     /// It is absent, but has stopped its guests for a shutdown of its host, and will wait for quorum.
     ShutDown,
-    /// It is absent, and may be quorate.
+    /// It or its replica is absent, and it may be quorate.
     Open,
     /// It is a member again, but the merge may have discarded its renewals.
     Healed,
@@ -61,6 +61,9 @@ impl Split {
             })
         };
         match self {
+            // During a shutdown, the replica leaves before the node does.
+            Self::None if cluster.is_unsynced(node) && has_shut_down() => self,
+            _ if cluster.is_unsynced(node) => Self::Open,
             Self::ShutDown | Self::Open if cluster.members.contains(node) => Self::Healed,
             _ if !cluster.may_be_quorate(node) => self,
             Self::None | Self::ShutDown
@@ -100,9 +103,14 @@ impl ClusterView {
             && !files.text(&agent_path(node)).contains("\"lifetime_ms\"")
     }
 
-    /// Whether a node may be quorate outside this partition.
+    /// Whether a node is the [`Self::unsynced_peer`].
+    pub(super) fn is_unsynced(&self, node: &str) -> bool {
+        self.unsynced_peer.as_deref() == Some(node)
+    }
+
+    /// Whether a node may be quorate with another history of the config store.
     fn may_be_quorate(&self, node: &str) -> bool {
-        self.absent != Absent::Inquorate && !self.members.contains(node)
+        self.is_unsynced(node) || (self.absent != Absent::Inquorate && !self.members.contains(node))
     }
 }
 
@@ -119,7 +127,7 @@ impl Manager {
     /// Reports the quorum, which counts as none while the config store is read-only. After an outage or a start, all nodes get a
     /// full lease to renew, unless an operator has declared the absent ones dead.
     pub fn set_quorum(&mut self, now: Moment, quorum: Quorum, timing: Timing) {
-        self.is_whole_pair = quorum == Quorum::WholePair;
+        self.is_whole_pair = matches!(quorum, Quorum::WholePair | Quorum::UnsyncedPair);
         let outage = &mut self.outage;
         if quorum == Quorum::None {
             outage.since.get_or_insert(now);

@@ -51,6 +51,8 @@ pub struct ClusterView {
     pub nodes: BTreeSet<String>,
     /// Whether non-members can be quorate.
     pub absent: Absent,
+    /// With `two_node`, the other node if it is a member, but its replica is not known to be in the config store's group.
+    pub unsynced_peer: Option<String>,
     /// The guests' needs and the nodes' equipment, for the placement engine.
     pub inputs: Inputs,
     /// Unix time, for display only.
@@ -124,6 +126,7 @@ impl PlanInputs {
             && self.cluster.members == earlier.cluster.members
             && self.cluster.nodes == earlier.cluster.nodes
             && self.cluster.absent == earlier.cluster.absent
+            && self.cluster.unsynced_peer == earlier.cluster.unsynced_peer
             && self.cluster.inputs == earlier.cluster.inputs
             && self.health == earlier.health
     }

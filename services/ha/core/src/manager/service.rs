@@ -294,6 +294,11 @@ impl Round<'_> {
 
     /// The reason of a service that waits for a [`Health::Contested`] node.
     fn contested(&self, node: &str) -> String {
+        if self.cluster.is_unsynced(node) {
+            return format!(
+                "with two_node, '{node}' may still run the guest while its config store is out of sync; start its configd, or power it off and run 'pvecm expected 1'"
+            );
+        }
         if self.cluster.members.contains(node) {
             return format!("'{node}' has returned and may still run the guest; waiting for its had");
         }

@@ -190,3 +190,25 @@ fn a_fence_from_another_history_is_noticed_at_the_version_of_the_last_renewal() 
     host.files.set("priv/lease/100", None);
     assert_eq!(host.renew(102), Verdict::Kill);
 }
+
+#[test]
+fn a_suspended_guest_waits_for_an_absent_replica_and_resumes_as_soon_as_it_has_joined() {
+    for (before, after) in [(Quorum::UnsyncedPair, Quorum::WholePair), (Quorum::Partial, Quorum::Other)] {
+        let mut host = Host::new();
+        host.agent.set_quorum(120 * S, before);
+        assert_eq!(host.renew(120), Verdict::Suspend);
+        host.agent.set_quorum(121 * S, after);
+        assert_eq!(host.renew(121), Verdict::Run(LEASE));
+    }
+}
+
+#[test]
+fn a_guest_keeps_running_when_a_node_without_a_replica_ends_the_override() {
+    for quorum in [Quorum::UnsyncedPair, Quorum::Partial] {
+        let mut host = Host::new();
+        host.agent.set_quorum(100 * S, Quorum::Overridden { may_be_stale: true });
+        assert_eq!(host.renew(100), Verdict::Run(LEASE));
+        host.agent.set_quorum(101 * S, quorum);
+        assert_eq!([102, 110, 118].map(|now| host.renew(now)), [Verdict::Run(LEASE); 3]);
+    }
+}

@@ -281,3 +281,30 @@ fn the_first_renewal_after_an_upgrade_adds_no_key_in_a_full_store() {
     pair.peer_renews(RUNS);
     assert!(pair.files.agent("hp2").unwrap().0.other.is_empty());
 }
+
+#[test]
+fn after_a_split_a_start_waits_for_the_other_replica_and_then_for_the_takeover_time() {
+    let mut pair = Pair::new();
+    pair.agents[0].set_quorum(pair.second * S, Quorum::Overridden { may_be_stale: true });
+    pair.agents[0].set_quorum(pair.second * S, Quorum::UnsyncedPair);
+    assert!(!pair.starts());
+    pair.peer_renews(&[]);
+    assert!(!pair.starts(), "a merge may have changed the timestamp");
+
+    let met = pair.second * S;
+    pair.agents[0].set_quorum(met, Quorum::WholePair);
+    assert_eq!(pair.agents[0].merge.hold_end(), met + takeover(LEASE));
+    assert!(!pair.starts());
+    pair.peer_renews(&[]);
+    assert!(pair.starts());
+}
+
+#[test]
+fn a_replica_that_leaves_without_a_split_delays_no_start() {
+    let mut pair = Pair::new();
+    pair.peer_renews(&[]);
+    pair.agents[0].peer.observe(&pair.files);
+    pair.agents[0].set_quorum(pair.second * S, Quorum::UnsyncedPair);
+    assert!(pair.agents[0].merge.may_launch(pair.second * S));
+    assert!(pair.starts());
+}

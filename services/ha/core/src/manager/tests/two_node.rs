@@ -146,3 +146,40 @@ fn a_guest_whose_lease_was_lost_in_the_merge_is_recovered_only_after_the_margin(
     wait(&mut lab, S);
     assert_eq!(lab.is(), on(State::Started, "hp1"));
 }
+
+#[test]
+fn nothing_is_taken_from_a_member_whose_replica_is_absent() {
+    for has_split in [true, false] {
+        let mut lab = split(Absent::QuorateUntilReboot, true);
+        if has_split {
+            wait(&mut lab, LEASE);
+        }
+        heal(&mut lab);
+        lab.cluster.unsynced_peer = Some("hp2".to_owned());
+        // A write of its file by another node.
+        lab.agent("hp2", |_| ());
+        wait(&mut lab, 2 * RESTART);
+        assert_eq!(lab.is(), on(State::Fence, "hp2"));
+        assert!(lab.service().reason.contains("start its configd"), "{}", lab.service().reason);
+
+        lab.cluster.unsynced_peer = None;
+        wait(&mut lab, 2 * RESTART);
+        assert_eq!(lab.is(), on(State::Fence, "hp2"), "it has not renewed since the replicas met");
+        lab.agents_renew();
+        wait(&mut lab, S);
+        assert_eq!(lab.is(), on(State::Started, "hp2"));
+    }
+}
+
+#[test]
+fn a_shutdown_needs_no_override_although_the_replica_leaves_first() {
+    let mut lab = split(Absent::QuorateUntilReboot, false);
+    heal(&mut lab);
+    lab.agent("hp2", |agent| (agent.mode, agent.state) = (Mode::Reboot, AgentState::WaitForAgentLock));
+    lab.cluster.unsynced_peer = Some("hp2".to_owned());
+    lab.round();
+    lab.cluster.members.remove("hp2");
+    (lab.cluster.absent, lab.cluster.unsynced_peer) = (Absent::QuorateUntilReboot, None);
+    wait(&mut lab, 2 * RESTART);
+    assert_eq!(lab.service().node, "hp1");
+}
