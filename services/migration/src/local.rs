@@ -83,6 +83,12 @@ impl LocalClients {
         Ok(has_member(&self.quorum().await?, node))
     }
 
+    /// Whether a node is a member whose replica is in the config store's group, so that it receives this node's writes.
+    pub(crate) async fn replicates_to(&self, node: &str) -> Result<bool> {
+        let group = self.store.status().await?.members;
+        Ok(has_replica(&self.quorum().await?, &group, node))
+    }
+
     /// Whether a node may be able to write to a config store: as a member, or on the other side of a split.
     pub(crate) async fn may_write(&self, node: &str) -> Result<bool> {
         let status = self.quorum().await?;
@@ -98,4 +104,34 @@ impl LocalClients {
 
 fn has_member(status: &QuorumStatus, node: &str) -> bool {
     status.nodes.iter().any(|one| one.name == node && one.state() == State::Member)
+}
+
+fn has_replica(status: &QuorumStatus, group: &[u32], node: &str) -> bool {
+    has_member(status, node)
+        && status.nodes.iter().any(|one| one.name == node && group.contains(&one.node_id))
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_proto::quorum::v1::QuorumNode;
+
+    use super::*;
+
+    #[test]
+    fn a_node_receives_writes_only_in_both_the_ring_and_the_group() {
+        for (state, group, expected) in [
+            (State::Member, &[1_u32, 2][..], true),
+            (State::Member, &[1][..], false),
+            (State::Dead, &[1, 2][..], false),
+        ] {
+            let node = QuorumNode {
+                node_id: 2,
+                name: "hp2".to_owned(),
+                state: state.into(),
+                ..QuorumNode::default()
+            };
+            let status = QuorumStatus { nodes: vec![node], ..QuorumStatus::default() };
+            assert_eq!(has_replica(&status, group, "hp2"), expected, "{state:?}, {group:?}");
+        }
+    }
 }

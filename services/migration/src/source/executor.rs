@@ -383,11 +383,14 @@ impl Shared {
         }
     }
 
-    /// With `two_node`, a commit would succeed on one side of a split, where the target cannot see it.
+    /// With `two_node`, a commit would succeed on one side of a split or without the target's replica, and the target would not see it.
     async fn check_split(&self) -> Result<()> {
         let is_two_node = self.preflight.as_ref().is_some_and(|preflight| preflight.is_two_node);
-        if is_two_node && !self.node.local.is_member(&self.target).await? {
-            return Err(Error::peer(&self.target, "it has left the ring"));
+        if is_two_node && !self.node.local.replicates_to(&self.target).await? {
+            return Err(Error::peer(
+                &self.target,
+                "it has left the ring, or its config store is out of sync",
+            ));
         }
         Ok(())
     }
