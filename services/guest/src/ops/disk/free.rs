@@ -44,7 +44,7 @@ pub(crate) async fn delete_content(
 async fn check_is_unused(guests: &Guests, volume: &VolumeId, force: bool) -> Result<(), Error> {
     check_owner_is_idle(guests, volume).await?;
     if !force {
-        guests.volumes.volume_users().await?.check(volume, None)?;
+        guests.volumes.users_of(std::slice::from_ref(volume)).await?.check(volume, None)?;
     }
     check_owner_is_here(guests, volume).await
 }

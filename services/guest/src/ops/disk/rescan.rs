@@ -176,7 +176,8 @@ async fn examine(
         // The replica may lack a guest that another node is creating.
         guests.store.get_linearizable(&Record::path(vmid.get())).await?;
         let pending = guests.volumes.journal.pending_deletions().await?;
-        for one in strays(&pending, &guests.volumes.volume_users().await?, &config, volumes) {
+        let ids: Vec<VolumeId> = volumes.iter().map(|one| one.id.clone()).collect();
+        for one in strays(&pending, &guests.volumes.users_of(&ids).await?, &config, volumes) {
             if one.is_shared && placement.is_some() && !is_local {
                 continue;
             }

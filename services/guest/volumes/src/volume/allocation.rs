@@ -109,8 +109,11 @@ impl Volumes {
         let is_shared = |one: &VolumeId| storages.get(one.storage()).is_some_and(|entry| entry.is_shared());
         for crate::Entry { id, record, .. } in entries {
             for listed in &record.volumes {
+                if record.node != self.node.name && !is_shared(listed) && !is_shared(volume) {
+                    continue;
+                }
                 let is_same = listed == volume || (file.is_some() && file_of(&storages, listed) == file);
-                if is_same && (record.node == self.node.name || is_shared(listed) || is_shared(volume)) {
+                if is_same || self.is_alias(&storages, volume, listed).await? {
                     return Ok(Some(format!("operation {id} on node {}", record.node)));
                 }
             }

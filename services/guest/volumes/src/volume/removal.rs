@@ -3,7 +3,10 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fs,
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
+    slice,
 };
 
 use quorate_daemon::telemetry::chain;
@@ -20,7 +23,7 @@ use quorate_types::{GuestKind, Vmid};
 use crate::{Error, Volumes, is_shared};
 
 /// A guest whose configuration needs a volume.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct User {
     vmid: Vmid,
     is_on_this_node: bool,
@@ -174,12 +177,71 @@ impl Volumes {
         Ok(users)
     }
 
+    /// Like [`Self::volume_users`], and adds the guests that reach one of these volumes through a link or another mount.
+    pub async fn users_of(&self, volumes: &[VolumeId]) -> Result<VolumeUsers, Error> {
+        let mut users = self.volume_users().await?;
+        for volume in volumes {
+            self.add_alias_users(&mut users, volume).await?;
+        }
+        Ok(users)
+    }
+
+    /// Touches no storage unless a guest refers to the volume's name in another directory.
+    async fn add_alias_users(&self, users: &mut VolumeUsers, volume: &VolumeId) -> Result<(), Error> {
+        let Some(file) = users.file(volume) else { return Ok(()) };
+        let mut found: Vec<User> = Vec::new();
+        for entry in users.storages.all() {
+            if let Ok(other) = format!("{}:{}", entry.name, volume.name()).parse::<VolumeId>()
+                && let Some(other_file) = users.file(&other)
+                && other_file != file
+                && let Some(others) = users.by_file.get(&other_file)
+                && self.is_alias(&users.storages, volume, &other).await?
+            {
+                found.extend_from_slice(others);
+            }
+        }
+        users.by_file.entry(file).or_default().extend(found);
+        Ok(())
+    }
+
+    /// Whether two IDs name one file on this node. Directories are compared, as a hard link survives the deletion of another.
+    ///
+    /// It is no alias if only the storage of `other` hangs: a dead storage must not block deletions on all others.
+    pub(super) async fn is_alias(
+        &self,
+        storages: &StorageConfig,
+        volume: &VolumeId,
+        other: &VolumeId,
+    ) -> Result<bool, Error> {
+        if !volume.is_file() || volume.relative_path() != other.relative_path() {
+            return Ok(false);
+        }
+        let Some(own) = self.directory_inode(storages, volume).await? else { return Ok(false) };
+        Ok(self.directory_inode(storages, other).await.is_ok_and(|found| found == Some(own)))
+    }
+
+    /// The device and inode of the directory that holds a volume, if it exists. Mounts nothing.
+    async fn directory_inode(
+        &self,
+        storages: &StorageConfig,
+        volume: &VolumeId,
+    ) -> Result<Option<(u64, u64)>, Error> {
+        let Some(location) = storages.get(volume.storage()).and_then(|entry| Location::of(entry).ok()) else {
+            return Ok(None);
+        };
+        let top = self.node.root.as_path().join(location.path);
+        let mut directory = top.join(volume.relative_path());
+        directory.pop();
+        let place = self.storages.place(&top).await;
+        place.io(move || Ok(fs::metadata(directory).ok().map(|found| (found.dev(), found.ino())))).await
+    }
+
     /// Verifies, before anything is changed, that these volumes can be deleted once guest `vmid` has given them up.
     pub async fn check_removable(&self, vmid: Vmid, volumes: &[VolumeId]) -> Result<(), Error> {
         if volumes.is_empty() {
             return Ok(());
         }
-        let users = self.volume_users().await?;
+        let users = self.users_of(volumes).await?;
         volumes.iter().try_for_each(|volume| users.check(volume, Some(vmid)))?;
         for volume in volumes {
             let storage =
@@ -246,8 +308,8 @@ impl Volumes {
             return Err(Error::InvalidField { field: "volume_id", reason });
         }
         self.check_not_running(volume, false).await?;
-        self.volume_users().await?.check(volume, volume.owner())?;
-        self.check_no_overlays(std::slice::from_ref(volume)).await?;
+        self.users_of(slice::from_ref(volume)).await?.check(volume, volume.owner())?;
+        self.check_no_overlays(slice::from_ref(volume)).await?;
         self.remove(volume).await
     }
 
@@ -275,12 +337,13 @@ impl Volumes {
                 if index > 0 {
                     users = self.volume_users().await?;
                 }
+                self.add_alias_users(&mut users, volume).await?;
                 users.check(volume, None)?;
                 if !are_closed {
                     self.check_not_running(volume, false).await?;
                 }
                 if !has_no_overlays {
-                    self.check_no_overlays(std::slice::from_ref(volume)).await?;
+                    self.check_no_overlays(slice::from_ref(volume)).await?;
                 }
                 self.remove(volume).await
             };
@@ -311,7 +374,7 @@ impl Volumes {
     pub async fn discard(&self, volumes: &[VolumeId]) {
         for volume in volumes {
             let removed = async {
-                let is_unused = self.volume_users().await?.check(volume, None).is_ok();
+                let is_unused = self.users_of(slice::from_ref(volume)).await?.check(volume, None).is_ok();
                 if is_unused { self.remove(volume).await } else { Ok(false) }
             };
             if let Err(error) = removed.await {
@@ -322,7 +385,7 @@ impl Volumes {
 
     /// A guest's volumes on this node's storages that no configuration refers to.
     pub async fn unreferenced(&self, vmid: Vmid) -> Result<Vec<VolumeId>, Error> {
-        let users = self.volume_users().await?;
+        let mut users = self.volume_users().await?;
         let mut found = Vec::new();
         for entry in users.storages.all() {
             let holds_guests = entry.content().iter().any(|content| matches!(*content, "images" | "rootdir"));
@@ -331,6 +394,9 @@ impl Volumes {
                 Err(error) if holds_guests && self.storages.is_meant_to_use(entry) => return Err(error),
                 Err(_) => {}
             }
+        }
+        for volume in &found {
+            self.add_alias_users(&mut users, volume).await?;
         }
         found.retain(|volume| users.check(volume, None).is_ok());
         Ok(found)
@@ -359,10 +425,45 @@ fn with_remedy(error: Error, volume: &VolumeId) -> Error {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
+    use std::{os::unix::fs::symlink, sync::Arc};
 
     use super::*;
     use crate::testing::{FakeStore, Running, volumes};
+
+    #[tokio::test]
+    async fn a_volume_is_not_deleted_while_a_guest_uses_it_through_a_linked_storage() {
+        let (configd, owners) = (FakeStore::default(), Arc::new(Running("999".parse().unwrap())));
+        configd.put("storage.cfg", "dir: a\n\tpath /a\n\ndir: link\n\tpath /link\n\ndir: b\n\tpath /b\n");
+        configd.put("nodes/hp1/qemu-server/101.conf", "scsi0: link:100/vm-100-disk-0.raw\n");
+        let (root, volumes) = volumes("hp1", &configd, Arc::downgrade(&owners));
+        let path = |storage: &str| root.path().join(storage).join("images/100/vm-100-disk-0.raw");
+        for storage in ["a", "b"] {
+            fs::create_dir_all(path(storage).parent().unwrap()).unwrap();
+            fs::write(path(storage), [0; 512]).unwrap();
+        }
+        symlink("a", root.path().join("link")).unwrap();
+        let on = |storage: &str| format!("{storage}:100/vm-100-disk-0.raw").parse::<VolumeId>().unwrap();
+        let (vmid, used) = (Vmid::try_from(100).unwrap(), [on("a")]);
+
+        for error in [
+            volumes.free_requested(&used[0]).await.unwrap_err(),
+            volumes.check_removable(vmid, &used).await.unwrap_err(),
+            volumes.free(&used).await.unwrap().remove(0).1.unwrap_err(),
+        ] {
+            assert!(error.to_string().contains("is also used by guest 101 (scsi0)"), "{error}");
+        }
+        volumes.discard(&used).await;
+        assert_eq!(volumes.unreferenced(vmid).await.unwrap(), [on("b")]);
+        assert!(volumes.free_requested(&on("b")).await.unwrap());
+        assert!(path("a").exists());
+
+        configd.put("nodes/hp1/qemu-server/101.conf", "memory: 16\n");
+        let _deletion = volumes.journal.begin_deletion(&used[0]).await.unwrap().unwrap();
+        let error = volumes.check_attachable(&on("link")).await.unwrap_err();
+        assert!(error.to_string().contains("is creating or deleting it"), "{error}");
+        volumes.check_attachable(&on("b")).await.unwrap();
+        assert!(volumes.free_requested(&used[0]).await.unwrap());
+    }
 
     #[tokio::test]
     async fn a_volume_is_not_freed_while_a_guest_may_have_it_open() {

@@ -115,7 +115,8 @@ pub(super) async fn take(
     let mut unlisted = Vec::new();
     for disk in live.iter().chain(&files).filter(|disk| !is_copied(disk)) {
         if count_snapshots(guests, &disk.volume, name).await? > 0 {
-            guests.volumes.volume_users().await?.check_snapshot(&disk.volume, vmid, name)?;
+            let users = guests.volumes.users_of(std::slice::from_ref(&disk.volume)).await?;
+            users.check_snapshot(&disk.volume, vmid, name)?;
             unlisted.push(disk);
         }
     }
@@ -272,7 +273,7 @@ async fn delete_from_image(
     }
     check_not_template(vmid, now)?;
     templates::check_writable(guests, vmid, volume).await?;
-    guests.volumes.volume_users().await?.check_snapshot(volume, vmid, name)?;
+    guests.volumes.users_of(std::slice::from_ref(volume)).await?.check_snapshot(volume, vmid, name)?;
     let vm = guests.vm(vmid);
     let written = written_disks(vm.as_deref()).await?;
     let is_open = |one: &Reference| {
