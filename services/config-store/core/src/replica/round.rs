@@ -197,6 +197,10 @@ impl Replica {
         self.may_widen &= is_narrow || !self.was_narrow;
         self.was_narrow = is_narrow;
         let again = is_narrow && self.is_round_requested();
+        if is_narrow && round.starter == self.settings.node && self.needs_others(&participants) {
+            // A reduced group started it, and has grown since. The new start precedes this replica's state, and so ends it.
+            self.start_round_of(self.members().to_vec());
+        }
         let participants: BTreeSet<NodeId> = participants.into_iter().collect();
         if !participants.contains(&self.settings.node) {
             tracing::info!(node = %self.settings.node, "the others continue without this replica, which is slow or far behind");
@@ -224,6 +228,11 @@ impl Replica {
             self.delivery.note_sent(now);
         }
         self.arm(now, self.exchange_timeout());
+    }
+
+    /// Whether the group has the votes to write, but these members alone do not.
+    fn needs_others(&self, participants: &[NodeId]) -> bool {
+        self.may_start() && self.counted_view().is_some_and(|view| view.check(participants).is_err())
     }
 
     fn is_round_requested(&self) -> bool {
