@@ -213,6 +213,9 @@ impl Replica {
             }
             let observer = observes.then(|| Box::new(Observer::new(round, participants, proposal)));
             self.enter(Phase::Excluded(observer), Reason::LeftOut);
+            // The others may now acknowledge writes that this replica never gets.
+            self.overriding_group = None;
+            self.recount();
             return self.arm(now, self.settings.rejoin_delay);
         }
         let states = BTreeMap::new();
