@@ -178,6 +178,8 @@ pub struct Replica {
     /// The group that wrote under an override, while it stays quorate and no other group begins an epoch.
     overriding_group: Option<Vec<NodeId>>,
     withdrawal: Withdrawal,
+    /// When this replica last left the group because of its disk.
+    withdrew_at: Option<Instant>,
     /// The last view in which this replica could write.
     quorate_view: Option<QuorumView>,
     rounds: u64,
@@ -258,6 +260,7 @@ impl Replica {
             reduced: None,
             overriding_group: None,
             withdrawal: Withdrawal::default(),
+            withdrew_at: None,
             quorate_view: None,
             rounds: 0,
             update_doublings: 0,

@@ -15,6 +15,9 @@ use crate::io::Reason;
 
 /// How long an overdue batch may block the others. Together with the second until it is overdue, this fits into an HA lease twice.
 const BLOCKING_MAX: Duration = Duration::from_secs(3);
+/// A replica that leaves again within this time delays its return, so that the others can renew their leases. After a single
+/// stall it returns at once, because a delay would cost it its own.
+const RELAPSE_WITHIN: Duration = Duration::from_secs(60);
 
 /// Whether this replica keeps its place in the group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -52,7 +55,9 @@ impl Replica {
                 tracing::error!(node = %self.settings.node, "this node's disk blocks all writes: leaving the group until it responds");
                 self.detach(Reason::DiskHangs);
                 self.announce_state();
-                Withdrawal::Until(now + self.settings.rejoin_delay)
+                let is_relapse =
+                    self.withdrew_at.replace(now).is_some_and(|last| now < last + RELAPSE_WITHIN);
+                Withdrawal::Until(if is_relapse { now + self.settings.rejoin_delay } else { now })
             }
             Withdrawal::None | Withdrawal::Until(_) => Withdrawal::Due(now + BLOCKING_MAX),
         };
