@@ -90,17 +90,30 @@ impl Lineage {
 
     /// Records an override in the epoch that begins at `version` if a participant's local corosync.conf overrides the winner's
     /// stored one. A participant that has compared it with an outdated copy does not count.
+    ///
+    /// An override that the winner's epoch, `last`, has recorded keeps its version unless this round gives up nodes. A node that
+    /// merely went offline would otherwise rank as given up, and its uncommitted writes as a fork.
     pub(crate) fn with_local_override<'a>(
         mut self,
         epoch: Epoch,
         version: u64,
+        last: Epoch,
         winner: Option<&Report>,
-        mut reports: impl Iterator<Item = &'a Report>,
+        reports: impl Iterator<Item = &'a Report>,
     ) -> Self {
         let stored = winner.map(|report| report.conf_version);
-        if reports.any(|report| report.overrides_conf && Some(report.conf_version) == stored) {
-            self.last_override = Some((epoch, version));
-        }
+        let overriding =
+            reports.filter(|report| report.overrides_conf && Some(report.conf_version) == stored);
+        let Some(report) = overriding.max_by_key(|report| report.gives_up) else { return self };
+        let since = match self.last_override {
+            Some((recorded, since))
+                if recorded == last && since >= report.conf_version && !report.gives_up =>
+            {
+                since
+            }
+            _ => version,
+        };
+        self.last_override = Some((epoch, since));
         self
     }
 
@@ -272,8 +285,25 @@ mod tests {
         {
             let other = Report { conf_version, overrides_conf, ..Report::default() };
             let reports = [&winner, &other].into_iter();
-            let lineage = Lineage::default().with_local_override(epoch(4), 20, Some(&winner), reports);
+            let lineage =
+                Lineage::default().with_local_override(epoch(4), 20, epoch(3), Some(&winner), reports);
             assert_eq!(lineage.last_override, expected, "{other:?}");
+        }
+    }
+
+    #[test]
+    fn a_local_override_that_continues_keeps_its_version() {
+        for (case, before, gives_up, since) in [
+            ("continued", (epoch(3), 10), false, 10),
+            ("all expected votes take part", (epoch(3), 10), true, 20),
+            ("interrupted", (epoch(2), 10), false, 20),
+            ("of an earlier stored file", (epoch(3), 6), false, 20),
+        ] {
+            let report = Report { conf_version: 7, overrides_conf: true, gives_up, ..Report::default() };
+            let lineage = Lineage { last_override: Some(before), ..Lineage::default() };
+            let lineage =
+                lineage.with_local_override(epoch(4), 20, epoch(3), Some(&report), [&report].into_iter());
+            assert_eq!(lineage.last_override, Some((epoch(4), since)), "{case}");
         }
     }
 

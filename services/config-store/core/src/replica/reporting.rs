@@ -41,14 +41,16 @@ impl Replica {
     pub(super) fn own_report(&self) -> Option<Box<Report>> {
         let view = self.view_of_ring();
         let overridden = view.filter(|view| view.is_overridden);
+        let overrides_conf = self.overridden_conf().is_some();
         self.supports_lineage().then(|| {
             Box::new(Report {
                 lineage: self.lineage.clone(),
                 overridden: overridden.iter().flat_map(|view| view.absent.iter().copied()).collect(),
-                gives_up: overridden.is_some_and(|view| self.gives_up(view)),
+                gives_up: view
+                    .is_some_and(|view| (view.is_overridden || overrides_conf) && self.gives_up(view)),
                 is_witness: self.is_witness(),
                 conf_version: self.conf_version(),
-                overrides_conf: self.overridden_conf().is_some(),
+                overrides_conf,
             })
         })
     }
