@@ -24,6 +24,7 @@ use quorate_formats::{
     },
     node_options::{self, NodeOptions},
 };
+use quorate_proto::quorum::v1::QuorumStatus;
 use quorate_task::{ROOT, Spec};
 use quorate_types::Vmid;
 use tokio::{sync::watch, time::sleep};
@@ -143,9 +144,9 @@ async fn wait_for_nodes(guests: &Guests) {
         guests.onboot.delayed.send_replace(Delayed::Only(vmids));
     }
     let are_absent = || async {
-        guests.quorum_status().await.is_ok_and(|status| {
-            status.total_votes < status.expected_votes && !status.nodes.iter().all(is_member)
-        })
+        let Ok(status) = guests.quorum_status().await else { return false };
+        (status.total_votes < status.expected_votes && !status.nodes.iter().all(is_member))
+            || guests.store.status().await.is_ok_and(|store| lacks_replica(&status, &store.members))
     };
     if are_absent().await {
         tracing::info!(within = ?NODES_TIMEOUT, "waiting for absent nodes before starting guests");
@@ -155,6 +156,11 @@ async fn wait_for_nodes(guests: &Guests) {
         }
     }
     guests.onboot.delayed.send_replace(Delayed::None);
+}
+
+/// Whether a member of the ring is not in the config store's `group`, so that its history has not been compared.
+fn lacks_replica(status: &QuorumStatus, group: &[u32]) -> bool {
+    status.ring_present && status.nodes.iter().any(|node| is_member(node) && !group.contains(&node.node_id))
 }
 
 async fn start_all(guests: &Arc<Guests>, health: &Health) {
@@ -391,7 +397,18 @@ async fn start(guests: &Arc<Guests>, vmid: Vmid) -> Result<bool, Error> {
 
 #[cfg(test)]
 mod tests {
+    use quorate_proto::quorum::v1::{QuorumNode, quorum_node::State};
+
     use super::*;
+
+    #[test]
+    fn a_member_without_a_replica_is_waited_for() {
+        let node =
+            |node_id, state: State| QuorumNode { node_id, state: state.into(), ..QuorumNode::default() };
+        let nodes = vec![node(1, State::Member), node(2, State::Member), node(3, State::Dead)];
+        let status = QuorumStatus { ring_present: true, nodes, ..QuorumStatus::default() };
+        assert_eq!([lacks_replica(&status, &[1]), lacks_replica(&status, &[1, 2])], [true, false]);
+    }
 
     #[tokio::test]
     async fn a_failover_does_not_wait_for_absent_nodes() {
