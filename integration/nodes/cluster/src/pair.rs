@@ -28,7 +28,8 @@ pub async fn with_qdevice() -> (Lab, Child) {
             status.device.as_ref().is_some_and(|device| device.vote() == Vote::Granted)
         })
         .await;
-        change_is_confirmed(node).await;
+        // A ring that breaks before this would roll the change back.
+        until_configd_logs(node, "the ring works with the new corosync.conf").await;
     }
     (lab, qnetd)
 }
@@ -55,15 +56,17 @@ pub async fn with_two_node() -> Lab {
         change_is_confirmed(node).await;
     }
     // The option starts a round, and only a replica that has completed it continues alone.
+    for node in lab.all() {
+        until_configd_logs(node, "in sync under two_node").await;
+    }
     lab.settled(&lab.all()).await;
     lab
 }
 
-/// A ring that breaks before this would roll the change back.
-async fn change_is_confirmed(node: &Node) {
-    wait::until("the change is confirmed", async || {
+async fn until_configd_logs(node: &Node, text: &str) {
+    wait::until(text, async || {
         let log = fs::read_to_string(node.log("configd")).unwrap_or_default();
-        log.contains("the ring works with the new corosync.conf").then_some(()).ok_or(node.name())
+        log.contains(text).then_some(()).ok_or(node.name())
     })
     .await;
 }

@@ -355,3 +355,82 @@ fn a_replica_with_a_failed_store_stays_out_of_the_group() {
         assert_nothing_lost(&mut world);
     }
 }
+
+#[test]
+fn a_replica_returns_at_once_after_one_disk_stall_and_later_after_a_second() {
+    for rule in EITHER_NODE {
+        let mut world = pair(rule);
+        for returns_at_once in [true, false] {
+            set_disk_hangs(&mut world, 2, true);
+            world.put(node(1), "f", b"x");
+            run(&mut world, 4100);
+            assert_eq!(want_group(&world), [true, false]);
+
+            set_disk_hangs(&mut world, 2, false);
+            run(&mut world, 200);
+
+            assert_eq!(want_group(&world), [true, returns_at_once]);
+            assert_nothing_lost(&mut world);
+        }
+    }
+}
+
+#[test]
+fn a_round_start_that_crosses_the_other_replicas_join_delays_no_write() {
+    for rule in EITHER_NODE {
+        let mut world = pair(rule);
+        world.drain();
+        world.kill_process(node(1));
+        world.deliver(node(2), usize::MAX / 2);
+        world.consume(node(2), usize::MAX);
+
+        // Node 1's start is ordered before the one that node 2 sent while it was alone.
+        world.start_process(node(1));
+        world.vote(node(1));
+        world.deliver(node(1), usize::MAX / 2);
+        world.consume(node(1), usize::MAX);
+
+        write(&mut world, 2, "f");
+    }
+}
+
+#[test]
+fn an_override_no_longer_counts_once_a_round_has_left_its_replica_out() {
+    let mut world = World::new(7, 3);
+    world.set_rule(overridden);
+    world.run_until("all in sync", 5, World::all_synced);
+    world.checks.lawless = true;
+    world.power_off(node(2));
+    world.power_off(node(3));
+    write(&mut world, 1, "f");
+    world.partition(&[world.ids()]);
+    write(&mut world, 1, "g");
+    world.machines.get_mut(&node(1)).unwrap().stopped = true;
+    world.start_process(node(2));
+    world.start_process(node(3));
+    run(&mut world, 5000);
+    write(&mut world, 2, "h");
+
+    world.kill_process(node(2));
+    world.kill_process(node(3));
+    world.machines.get_mut(&node(1)).unwrap().stopped = false;
+
+    assert_eq!(stays_read_only(&mut world, 1).without_replica, [node(2), node(3)]);
+}
+
+#[test]
+fn a_node_that_returns_with_a_hung_disk_does_not_block_the_writer_of_an_override() {
+    let mut world = pair(overridden);
+    world.power_off(node(2));
+    write(&mut world, 1, "f");
+    world.partition(&[world.ids()]);
+    set_disk_hangs(&mut world, 2, true);
+    world.start_process(node(2));
+
+    run(&mut world, 6000);
+
+    assert_eq!(want_group(&world), [true, false]);
+    write(&mut world, 1, "g");
+    set_disk_hangs(&mut world, 2, false);
+    assert_nothing_lost(&mut world);
+}

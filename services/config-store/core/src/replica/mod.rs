@@ -175,7 +175,7 @@ pub struct Replica {
     view: Option<QuorumView>,
     /// The view without the members that run no replica, if the group may continue without their votes.
     reduced: Option<QuorumView>,
-    /// The group that wrote under an override, while it stays quorate and no other group begins an epoch.
+    /// The group that wrote with lowered expected votes, while it stays quorate and no other group begins an epoch.
     overriding_group: Option<Vec<NodeId>>,
     withdrawal: Withdrawal,
     /// When this replica last left the group because of its disk.

@@ -6,7 +6,10 @@
 use quorate_types::NodeId;
 
 use super::{Replica, phase::Phase};
-use crate::{level::Feature, quorum::QuorumView};
+use crate::{
+    level::Feature,
+    quorum::{ChangingRule, QuorumView},
+};
 
 impl Replica {
     /// The view by which the group's votes are counted.
@@ -37,19 +40,23 @@ impl Replica {
             return false;
         }
         match &view.changing_rule {
-            Some(rule) => !rule.is_forced,
+            // Electorates would otherwise halve with each failed replica, and with them the number of copies.
+            Some(rule) => !rule.is_forced && view.votes_of(nodes) >= view.expected_votes.div_ceil(2),
             None => self.could_be_quorate(|node| nodes.contains(&node)),
         }
     }
 
-    /// A returning node raises the expected votes. Until its replica has joined an epoch, it knows no more than while it was away.
+    /// A returning node raises expected votes that an override or `last_man_standing` has lowered.
+    /// Until its replica has joined an epoch, it knows no more than while it was away.
     fn next_overriding_group(&self) -> Option<Vec<NodeId>> {
         let members = &self.group.as_ref()?.members;
         let is_quorate = self.view.as_ref()?.quorate;
         let Some(view) = self.view_of_ring().filter(|_| matches!(self.phase, Phase::Active(_))) else {
             return self.overriding_group.clone().filter(|_| is_quorate);
         };
-        let has_begun = view.is_overridden && view.check(members).is_ok();
+        let is_lowered = |rule: &ChangingRule| view.expected_votes < rule.configured.values().sum();
+        let expects_fewer = view.is_overridden || view.changing_rule.as_ref().is_some_and(is_lowered);
+        let has_begun = expects_fewer && view.check(members).is_ok();
         (has_begun || (is_quorate && self.overriding_group.as_ref() == Some(members)))
             .then(|| members.clone())
     }

@@ -11,7 +11,7 @@ use std::{
 use quorate_types::NodeId;
 
 use super::{Replica, phase::Phase};
-use crate::io::Reason;
+use crate::{epoch::Epoch, io::Reason, message::MemberState};
 
 /// How long an overdue batch may block the others. Together with the second until it is overdue, this fits into an HA lease twice.
 const BLOCKING_MAX: Duration = Duration::from_secs(3);
@@ -68,12 +68,10 @@ impl Replica {
         let me = self.settings.node;
         let Some(view) = self.view_of_ring().filter(|view| view.quorate) else { return false };
         let others: Vec<NodeId> = self.members().iter().copied().filter(|node| *node != me).collect();
-        if view.votes_of(&others) == 0
-            || view.check(&others).is_ok()
-            || !self.may_be_reduced_to(view, &others)
-        {
+        if view.votes_of(&others) == 0 || view.check(&others).is_ok() {
             return false;
         }
+        let may_be_reduced = self.may_be_reduced_to(view, &others);
         match &self.phase {
             Phase::Active(active) => {
                 let could_succeed = match active.ledger.electorate() {
@@ -81,17 +79,26 @@ impl Replica {
                     // The others have completed a round, so the vote makes them witnesses.
                     None => self.tenure().is_some(),
                 };
-                could_succeed && others.iter().all(|node| active.ledger.has_stored_more(*node, me))
+                may_be_reduced
+                    && could_succeed
+                    && others.iter().all(|node| active.ledger.has_stored_more(*node, me))
             }
             Phase::Update(update) => {
                 let others = BTreeSet::from_iter(others);
                 let mut states = update.states.clone();
-                states.remove(&me);
-                others.is_subset(&update.ready)
+                // The others wrote under an override. This holds only once, because the pending batch has their lineage.
+                let was_given_up =
+                    states.remove(&me).is_some_and(|own| last_override(&own) < last_override(&update.target));
+                (may_be_reduced || was_given_up)
+                    && others.is_subset(&update.ready)
                     && self.satisfies_electorates(&states, &others)
                     && self.may_have_continued(&states).is_empty()
             }
             _ => false,
         }
     }
+}
+
+fn last_override(state: &MemberState) -> Option<(Epoch, u64)> {
+    state.report.as_ref()?.lineage.last_override
 }

@@ -45,8 +45,17 @@ impl Replica {
     /// Records the tenure with which this replica entered the round that has just ended.
     pub(super) fn become_witness(&mut self) {
         let before = std::mem::replace(&mut self.synced_tenure, self.reported.tenure);
-        if let Some(Tenure::Device(tenure)) = self.synced_tenure.filter(|tenure| Some(*tenure) != before) {
-            tracing::info!(tenure, "in sync with the QDevice's vote: this node can continue if others fail");
+        match self.synced_tenure.filter(|tenure| Some(*tenure) != before) {
+            Some(Tenure::Device(tenure)) => {
+                tracing::info!(
+                    tenure,
+                    "in sync with the QDevice's vote: this node can continue if others fail"
+                );
+            }
+            Some(Tenure::TwoNode(_)) => {
+                tracing::info!("in sync under two_node: this node can continue alone")
+            }
+            None => {}
         }
     }
 
