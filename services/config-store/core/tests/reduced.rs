@@ -399,7 +399,6 @@ fn an_override_no_longer_counts_once_a_round_has_left_its_replica_out() {
     let mut world = World::new(7, 3);
     world.set_rule(overridden);
     world.run_until("all in sync", 5, World::all_synced);
-    world.checks.lawless = true;
     world.power_off(node(2));
     world.power_off(node(3));
     write(&mut world, 1, "f");
@@ -409,7 +408,7 @@ fn an_override_no_longer_counts_once_a_round_has_left_its_replica_out() {
     world.start_process(node(2));
     world.start_process(node(3));
     run(&mut world, 5000);
-    write(&mut world, 2, "h");
+    assert_eq!(world.replica(node(2)).state(), State::Synced);
 
     world.kill_process(node(2));
     world.kill_process(node(3));
