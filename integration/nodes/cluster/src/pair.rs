@@ -28,8 +28,7 @@ pub async fn with_qdevice() -> (Lab, Child) {
             status.device.as_ref().is_some_and(|device| device.vote() == Vote::Granted)
         })
         .await;
-        // A ring that breaks before this would roll the change back.
-        until_configd_logs(node, "the ring works with the new corosync.conf").await;
+        change_is_confirmed(node).await;
     }
     (lab, qnetd)
 }
@@ -61,6 +60,11 @@ pub async fn with_two_node() -> Lab {
     }
     lab.settled(&lab.all()).await;
     lab
+}
+
+/// A ring that breaks before this would roll the change back.
+async fn change_is_confirmed(node: &Node) {
+    until_configd_logs(node, "the ring works with the new corosync.conf").await;
 }
 
 async fn until_configd_logs(node: &Node, text: &str) {
