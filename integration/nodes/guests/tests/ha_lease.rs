@@ -6,7 +6,11 @@ use std::{
 };
 
 use cluster_tests::{Lab, cli, networks, pair, wait};
-use guest_tests::{done, ha, has_qemu, pid, process::can_run};
+use guest_tests::{done, ha, has_qemu, pid, process::can_run, run};
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
 use playground::{Groups, Node};
 use quorate_daemon::clock::since_boot;
 use quorate_proto::config::v1::{PutRequest, config_service_client::ConfigServiceClient};
@@ -118,6 +122,48 @@ async fn with_a_qdevice_the_second_node_keeps_its_guest_when_the_first_loses_its
 #[ignore = "the same outage from the other side; takes most of a minute"]
 async fn long_with_a_qdevice_the_first_node_keeps_its_guest_when_the_second_loses_its_cable() {
     survives_a_pulled_cable(2).await;
+}
+
+/// The epoch of a node's lease, which rises with the first renewal after an expiry.
+fn lease_epoch(node: &Node) -> u64 {
+    let text = fs::read_to_string(node.root().run_dir().join("ha-lease")).expect("had has published a lease");
+    text.lines().find_map(|line| line.strip_prefix("epoch: ")?.parse().ok()).expect("a lease has an epoch")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn with_two_node_a_guest_keeps_running_while_the_other_nodes_configd_is_down() {
+    /// The lease of 10 s and the margin.
+    const TAKEOVER: Duration = Duration::from_secs(13);
+    if !has_qemu() || !networks::possible() {
+        return;
+    }
+    let lab = pair::with_two_node().await;
+    let (healthy, faulty) = (lab.node(1), lab.node(2));
+    let (qemu, _) = tokio::join!(start_guest(healthy, "100"), start_guest(faulty, "101"));
+    let send = |daemon: &str, signal: Signal| {
+        kill(Pid::from_raw(faulty.pid(daemon).expect("it runs")), signal).expect("it runs");
+    };
+    let epoch = lease_epoch(healthy);
+
+    // The supervisor would replace configd.
+    send(quorate_node::NAME, Signal::SIGSTOP);
+    send("configd", Signal::SIGKILL);
+    let killed = Instant::now();
+
+    wait::until("the other node's guest is suspended, and not recovered", async || {
+        assert!(can_run(healthy, "100"), "the guest was suspended after {:?}", killed.elapsed());
+        assert!(!has_guard(healthy, "101"), "the other node's guest was recovered");
+        let said = run(healthy, "ha-manager", &["status"]).await;
+        let status = said.out + &said.err;
+        let waits = status.contains("vm:101 (hp2, fence)") && status.contains("start its configd");
+        if waits && !can_run(faulty, "101") && killed.elapsed() > TAKEOVER { Ok(()) } else { Err(status) }
+    })
+    .await;
+    wait::quorate_with(&[healthy], &[1, 2]).await;
+    assert!(!lease_left(healthy).is_zero(), "the lease has expired");
+    assert_eq!(lease_epoch(healthy), epoch, "the lease has expired in between");
+    assert_eq!(pid(healthy, "100").await, qemu);
+    send(quorate_node::NAME, Signal::SIGCONT);
 }
 
 /// The CPU time that a node's had has used. Source: proc(5).
