@@ -24,7 +24,6 @@ class Run:
         self.options, self.rng = options, random.Random(options.seed)
         self.cluster = Cluster(options.dir, options.storage, options.patience)
         self.world = World()
-        self.configs: dict[int, str] = {}
         self.archives: dict[Path, Archive] = {}
         self.seconds: dict[str, float] = {}
         self.counts: Counter[str] = Counter()
@@ -34,20 +33,23 @@ class Run:
         guest, run = self.world.guests.get(vmid), self.cluster.run
         if not guest or guest.is_template or not (guest.is_vm or guest.is_running):
             return
+        appends = []
         for key, volume in sorted(guest.disks.items()):
             index, byte = len(volume.content.marks), self.rng.randint(1, 255)
             if guest.is_vm:
                 index = self.rng.choice((1, 17, (volume.content.mib << 20) // BLOCK - 1))
             write = f"write -q -P {byte} {index * BLOCK} {BLOCK}"
             if not guest.is_vm:
-                self.cluster.shell(guest.node, vmid, f"echo {byte} >>{data_file(key)}")
+                appends.append(f"echo {byte} >>{data_file(key)}")
             elif guest.is_running:
                 for command in (write, "flush"):
                     run(guest.node, f"qm monitor {vmid} 'qemu-io -d {key} \"{command}\"'")
             else:
-                image = self.cluster.image(guest.node, volumes(sections(self.configs[vmid])[""])[key], "-t")
+                image = self.cluster.image(guest.node, volumes(sections(self.cluster.configs[vmid])[""])[key], "-t")
                 run(guest.node, f"qemu-io -c '{write}' {image}")
             volume.content = volume.content.written(index, byte)
+        if appends:
+            self.cluster.shell(guest.node, vmid, " && ".join(appends))
 
     def results(self, effects: list[Effect]) -> list[World]:
         worlds = []
@@ -58,7 +60,7 @@ class Run:
         return worlds
 
     def expect(self, worlds: list[World]) -> None:
-        views, self.configs = self.cluster.observe()
+        views = self.cluster.observe()
         for world in worlds:
             if world.view() == views:
                 self.world = world
@@ -138,11 +140,11 @@ class Run:
                 cluster.run(node, command.repair[1])
         if crashes and not is_interrupted:
             cluster.kill_guestd(node)
-        before = self.configs
+        before = cluster.configs
         cluster.probed.pop(vmid, None)
         cluster.eventually(lambda: self.expect(worlds))
-        if outcome == "rejected" and self.configs != before:
-            raise Mismatch(f"a rejected command changed {before} into {self.configs}")
+        if outcome == "rejected" and cluster.configs != before:
+            raise Mismatch(f"a rejected command changed {before} into {cluster.configs}")
         cluster.eventually(lambda: self.check_archives(node, command.archive, outcome == "done"))
         self.write(vmid)
 

@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import mmap
 import os
 import re
 import shlex
@@ -64,6 +65,24 @@ def of_lines(text: str) -> Content:
     return Content(0, tuple(enumerate(map(int, text.split()))))
 
 
+def of_blocks(data: bytes) -> Content:
+    blocks = enumerate(data[offset : offset + BLOCK] for offset in range(0, len(data), BLOCK))
+    marks = ((index, block[0] if block == block[:1] * BLOCK else -1) for index, block in blocks)
+    return Content(len(data) >> 20, tuple(mark for mark in marks if mark[1]))
+
+
+def read_device(path: Path) -> bytes:
+    """Bypasses the page cache, as QEMU does. That needs an aligned buffer."""
+    try:
+        with (
+            open(os.open(path, os.O_RDONLY | os.O_DIRECT), "rb", buffering=0) as device,
+            mmap.mmap(-1, 1 << 20) as buffer,
+        ):
+            return b"".join(iter(lambda: buffer[: device.readinto(buffer)], b""))
+    except OSError as error:
+        raise Mismatch(f"{path}: {error}") from error
+
+
 class Cluster:
     def __init__(self, directory: Path, storage: str, patience: float) -> None:
         self.directory, self.storage, self.patience = directory, storage, patience
@@ -79,11 +98,20 @@ class Cluster:
         self.probed: dict[int, dict[str, dict[str, Content]]] = {}
         # The bytes of each qcow2 file when it was last converted, and its content then, by snapshot.
         self.converted: dict[Path, tuple[bytes, dict[str, Content]]] = {}
+        # The version and the text of each configuration file when it was last read, by node and path.
+        self.fetched: dict[tuple[str, str], tuple[int, str]] = {}
+        # The key, ID and description of each unused volume at the last observation, by VMID.
+        self.unused: dict[int, list[tuple[str, str, str]]] = {}
+        # The configurations at the last observation.
+        self.configs: dict[int, str] = {}
+        # Whether udev has caught up since the last command that may have changed a device.
+        self.is_settled = False
 
     def spawn(self, node: str, line: str) -> "subprocess.Popen[str]":
         program, *arguments = shlex.split(line)
         if program in ("qm", "pct", "pvesm", "pvecm"):
             arguments = ["--timeout", "10m", *arguments]
+        self.is_settled &= program in ("pvecm", "pvesm", "debugfs")
         environment = {**os.environ, "QUORATE_ROOT": str(self.directory / node)}
         pipe = subprocess.PIPE
         return subprocess.Popen(
@@ -138,20 +166,34 @@ class Cluster:
             with tarfile.open(cache / "model.tar", "w") as archive:
                 archive.add(root, ".")
 
-    def config(self, node: str, is_vm: bool, vmid: int) -> str:
-        return self.run(node, f"pvecm cfg get nodes/{node}/{'qemu-server' if is_vm else 'lxc'}/{vmid}.conf")
+    def config(self, node: str, is_vm: bool, vmid: int, versions: dict[str, int] | None = None) -> str:
+        """Reads the file, unless `versions` shows that it is unchanged."""
+        path = f"nodes/{node}/{'qemu-server' if is_vm else 'lxc'}/{vmid}.conf"
+        known = self.fetched.get((node, path))
+        if not known or known[0] != (versions or {}).get(path):
+            file = json.loads(self.run(node, f"pvecm cfg get {path} -o json"))
+            known = self.fetched[node, path] = file["version"], file["content"]
+        return known[1]
+
+    def versions(self, node: str) -> dict[str, int]:
+        entries = json.loads(self.run(node, f"pvecm cfg ls nodes/{node} -r -o json"))
+        return {entry["path"]: entry["version"] for entry in entries}
 
     def path(self, node: str, volume: str) -> str:
         if (node, volume) not in self.paths:
             self.paths[node, volume] = self.run(node, f"pvesm path {volume}").strip()
         return self.paths[node, volume]
 
+    def settle(self, node: str, path: str) -> None:
+        """Until udev has caught up, the link to a zvol is missing or leads to another one."""
+        if path.startswith("/dev/zvol/") and not self.is_settled:
+            self.run(node, f"udevadm settle --timeout {int(self.patience)}")
+            self.is_settled = True
+
     def image(self, node: str, volume: str, cache_option: str) -> str:
         """The arguments with which QEMU's tools open a volume. QEMU bypasses the page cache of a device."""
         path = self.path(node, volume)
-        if path.startswith("/dev/zvol/"):
-            # Until udev has caught up, the link is missing or leads to another zvol.
-            self.run(node, f"udevadm settle --timeout {int(self.patience)}")
+        self.settle(node, path)
         cache = "none" if path.startswith("/dev/") else "unsafe" if path.startswith("/") else "writeback"
         return f"-f {'qcow2' if volume.endswith('.qcow2') else 'raw'} {cache_option} {cache} {shlex.quote(path)}"
 
@@ -173,7 +215,13 @@ class Cluster:
         path = Path(self.path(node, volume))
         if "subvol-" in volume:
             return of_lines("".join(file.read_text() for file in path.glob("marks")))
-        if not volume.endswith(".raw"):
+        if str(path).startswith("/dev/") and not volume.endswith((".raw", ".qcow2")):
+            self.settle(node, str(path))
+            data, path = read_device(path), self.directory / "copy.raw"
+            if is_vm:
+                return of_blocks(data)
+            path.write_bytes(data)
+        elif not volume.endswith(".raw"):
             source, image, path = path, self.image(node, volume, "-T"), self.directory / "copy.raw"
             if snapshot:
                 # Only a revert restores the size. At this depth, the copy finds a relative backing file.
@@ -189,10 +237,7 @@ class Cluster:
             if "not open" in errors:
                 raise Mismatch(f"{volume}: {errors}")
             return of_lines(output)
-        data = path.read_bytes()
-        blocks = enumerate(data[offset : offset + BLOCK] for offset in range(0, len(data), BLOCK))
-        marks = ((index, block[0] if block == block[:1] * BLOCK else -1) for index, block in blocks)
-        return Content(len(data) >> 20, tuple(mark for mark in marks if mark[1]))
+        return of_blocks(path.read_bytes())
 
     def probe(self, node: str, is_vm: bool, line: str) -> dict[str, Content]:
         """Reads the disks of the guest that a command creates."""
@@ -214,7 +259,8 @@ class Cluster:
         def contents(name: str, disks: dict[str, str]) -> dict[str, Content]:
             if is_running and not is_vm and not name:
                 read = "[ ! -e {0} ] || /bin/busybox cat {0}".format
-                return {key: of_lines(self.shell(node, vmid, read(data_file(key)))) for key in disks}
+                output = self.shell(node, vmid, " && echo / && ".join(f"({read(data_file(key))})" for key in disks))
+                return dict(zip(disks, map(of_lines, output.split("/")), strict=True))
             if not (
                 (name or "template" in current) and any(one.split(":")[0] in self.native for one in disks.values())
             ):
@@ -226,6 +272,7 @@ class Cluster:
             return probed[name]
 
         disks, removed = volumes(current), DISK_KEY.findall(pending.get("delete", ""))
+        self.unused[vmid] = [(key, one, self.describe(node, is_vm, one)) for key, one in unused(current).items()]
         return {
             "vm": is_vm,
             "node": node,
@@ -235,7 +282,7 @@ class Cluster:
             "disks": {key: f"{disks[key].split(':')[0]} {one}" for key, one in contents("", disks).items()},
             "pending": dict.fromkeys(removed)
             | {key: self.describe(node, is_vm, volume) for key, volume in volumes(pending).items()},
-            "unused": sorted(self.describe(node, is_vm, volume) for volume in unused(current).values()),
+            "unused": sorted(text for _, _, text in self.unused[vmid]),
             "snapshots": {
                 name: {key: str(content) for key, content in contents(name, volumes(section)).items()}
                 for name, section in snapshots.items()
@@ -245,16 +292,19 @@ class Cluster:
     def describe(self, node: str, is_vm: bool, volume: str) -> str:
         return f"{volume.split(':')[0]} {self.read(node, is_vm, volume)}"
 
-    def observe(self) -> tuple[dict[int, View], dict[int, str]]:
-        """The state and the configuration of every guest. Fails if a volume has leaked."""
+    def observe(self) -> dict[int, View]:
+        """The state of every guest. Fails if a volume has leaked."""
         views, configs = {}, {}
         for node in self.nodes:
+            rows = {is_vm: self.run(node, f"{tool(is_vm)} list").splitlines()[1:] for is_vm in (True, False)}
+            # With few guests, the listing would cost more calls than it saves.
+            versions = self.versions(node) if len(rows[True] + rows[False]) > 2 else None
             for is_vm in (True, False):
-                for row in self.run(node, f"{tool(is_vm)} list").splitlines()[1:]:
+                for row in rows[is_vm]:
                     vmid, is_running = int(row.split()[0]), "running" in row.split()
                     if not is_running and "stopped" not in row.split():
                         raise Mismatch(f"neither running nor stopped: {row}")
-                    configs[vmid] = self.config(node, is_vm, vmid)
+                    configs[vmid] = self.config(node, is_vm, vmid, versions)
                     views[vmid] = self.view(node, is_vm, vmid, is_running, configs[vmid])
         for node, storage in [(self.nodes[0], self.storage), *((node, "local") for node in self.nodes)]:
             texts = [text for vmid, text in configs.items() if storage != "local" or views[vmid].get("node") == node]
@@ -265,7 +315,8 @@ class Cluster:
         self.interrupted &= configs.keys()
         if self.native:
             self.check_snapshots(configs)
-        return views, configs
+        self.configs = configs
+        return views
 
     def check_snapshots(self, configs: dict[int, str]) -> None:
         """Fails if the block storage has a snapshot that no guest lists."""
@@ -280,10 +331,10 @@ class Cluster:
                     names += ["__vzdump__"] * (vmid in self.interrupted)
                     expected |= {f"{file}@{one}" for one in names}
                     ids.append(volume)
-        if leaked := set(self.native_snapshots(ids)) - expected:
+        if leaked := set(self.native_snapshots(ids, configs)) - expected:
             raise Mismatch(f"no guest lists the snapshots {leaked}: {json.dumps(configs, indent=1)}")
 
-    def native_snapshots(self, ids: list[str]) -> list[str]:
+    def native_snapshots(self, ids: list[str], configs: dict[int, str]) -> list[str]:
         """Each as VOLUME@NAME, from the storage's own tool. `ids` are the volumes that guests have on it."""
         node = self.nodes[0]
         if self.kind == "lvmthin":
@@ -297,6 +348,8 @@ class Cluster:
             return []
         pool, user, conf = re.findall(r"rbd:(.*)/[^/]*:id=(.*):conf=(.*)", self.path(node, ids[0]))[0]
         rows = json.loads(self.run(node, f"rbd --conf {conf} --id {user} ls --long --format json {pool}"))
+        if leaked := {row["image"] for row in rows} - set(re.split(r"[\s,:/]", "\n".join(configs.values()))):
+            raise Mismatch(f"no guest refers to the images {leaked}: {json.dumps(configs, indent=1)}")
         return [f"{row['image']}@{row['snapshot']}" for row in rows if "snapshot" in row]
 
     def archives(self) -> dict[Path, str]:

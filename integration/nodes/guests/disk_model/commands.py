@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from .cluster import TEMPLATE, Cluster, sections, tool, unused, volumes
+from .cluster import TEMPLATE, Cluster, sections, tool, volumes
 from .model import Content, Guest, Volume, World, require
 
 VMIDS = (100, 101, 102, 103)
@@ -136,10 +136,8 @@ class Chooser:
     def pick_unused(self) -> tuple[int, str, str] | None:
         """An unused volume that its content identifies: its index in the model, its key and its ID."""
         guest, texts = self.guest, [str(volume) for volume in self.guest.unused]
-        config = sections(self.cluster.config(guest.node, guest.is_vm, self.vmid))[""] if texts else {}
         found = []
-        for key, volume in unused(config).items():
-            text = self.cluster.describe(guest.node, guest.is_vm, volume)
+        for key, volume, text in self.cluster.unused[self.vmid]:
             if texts.count(text) == 1 and guest.unused[texts.index(text)] not in guest.pending.values():
                 found.append((texts.index(text), key, volume))
         return self.rng.choice(found) if found else None
@@ -187,7 +185,7 @@ class Chooser:
         self.storage = self.rng.choice((self.cluster.storage, "local"))
         verb, option = ("move-disk", f"--format {self.format()}") if self.guest.is_vm else ("move-volume", "")
         # A subvolume is copied into a new file system. An image keeps its own, also on ZFS.
-        config = self.cluster.config(self.guest.node, False, self.vmid) if not self.guest.is_vm else ""
+        config = self.cluster.configs[self.vmid] if not self.guest.is_vm else ""
         is_subvolume = "subvol-" in volumes(sections(config)[""]).get(self.disk, "")
 
         def change(guest: Guest) -> None:
