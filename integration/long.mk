@@ -43,7 +43,7 @@ long-cluster: deps-system build ## A fault at every step of each procedure; the 
 	$(LONG_TEST) -p cluster-tests $(IGNORED) long_ --skip soak::
 
 long-guests: deps-system build ## Gray failures, HA, maintenance and rolling updates with guests
-	$(LONG_TEST) -p guest-tests $(IGNORED) long_
+	$(LONG_TEST) -p guest-tests $(IGNORED) long_ --skip model::long_no_data_is_lost_on_librbd
 
 long-upgrade: deps-system build ## Rolling upgrades from each release, which it builds
 	$(LONG_TEST) -p compat-tests $(IGNORED) long_
@@ -58,6 +58,7 @@ long-storage-moves: deps-system build ## Moves, snapshots and migrations between
 	$(LONG_KERNEL) operations:: --skip long_the_table --skip operations::model::
 
 long-storage-model: deps-system build ## Random operations on LVM-thin, ZFS, NFS and RBD, compared with a model
+	$(PART)-librbd $(CARGO) test --locked --tests -p guest-tests $(IGNORED) model::long_no_data_is_lost_on_librbd
 	QUORATE_VM_TIMEOUT=$${QUORATE_VM_TIMEOUT:-43200} $(LONG_KERNEL) operations::model::
 
 long-kernel: deps-system build ## Watchdog resets, NFS outages and kernel RBD

@@ -1,16 +1,24 @@
 //! Random sequences of operations, compared with a model: see `disk_model/README.md`.
 
+use std::net::Ipv4Addr;
+
+use ceph_fixture::Ceph;
+use cluster_tests::{Lab, cli};
 use guest_tests::{containers::has_lxc, has_qemu};
 use tokio::process::Command;
 
 use super::Fixture;
 
+fn model(lab: &Lab, storage: &str, options: &str) -> Command {
+    let mut python = Command::from(lab.node(1).command("python3"));
+    python.args(["-B", "-m", "disk_model", "--storage", storage, "--dir"]).arg(lab.playground().dir());
+    python.args(options.split_whitespace()).current_dir(env!("CARGO_MANIFEST_DIR")).kill_on_drop(true);
+    python
+}
+
 async fn run_model(options: &str) {
     let fixture = Fixture::new(2).await;
-    let mut python = Command::from(fixture.lab.node(1).command("python3"));
-    python.args(["-B", "-m", "disk_model", "--storage", "nas", "--dir"]).arg(fixture.lab.playground().dir());
-    python.args(options.split(' ')).current_dir(env!("CARGO_MANIFEST_DIR")).kill_on_drop(true);
-    let output = python.output().await.unwrap();
+    let output = model(&fixture.lab, "nas", options).output().await.unwrap();
     println!("{}", String::from_utf8_lossy(&output.stdout));
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
@@ -37,4 +45,21 @@ async fn long_random_sequences_with_containers_and_crashes_lose_no_data() {
             }
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes minutes"]
+async fn long_no_data_is_lost_on_librbd() {
+    let Some(ceph) = has_qemu().then(|| Ceph::start(Ipv4Addr::LOCALHOST)).flatten() else { return };
+    let lab = Lab::cluster(2).await;
+    let local = "dir: local\n\tpath /var/lib/vz\n\tcontent images,backup\n\n";
+    cli::put(lab.node(1), "priv/ceph/s.keyring", &ceph.keyring()).await;
+    cli::put(lab.node(1), "storage.cfg", &format!("{local}{}", ceph.section("s"))).await;
+    let options = std::env::var("QUORATE_MODEL").unwrap_or_default();
+
+    // It inherits the output, so that a run that is cut off shows its last step.
+    let status = model(&lab, "s", &options).status().await.unwrap();
+
+    assert!(status.success(), "the model has failed: {status}");
+    assert_eq!(ceph.rbd(&["ls"]), "", "every guest was destroyed");
 }
