@@ -19,6 +19,7 @@ impl Replica {
 
     /// Updates [`Self::counted_view`] after a change of the group, the view or the epoch.
     pub(super) fn recount(&mut self) {
+        self.follow_two_node();
         self.overriding_group = self.next_overriding_group();
         let members = self.members();
         let reduced = self.view_of_ring().filter(|view| {

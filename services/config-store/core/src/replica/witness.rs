@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_types::NodeId;
 
-use super::Replica;
+use super::{Replica, phase::Phase};
 use crate::{electorate::Electorate, epoch::Epoch, lineage::Report, message::MemberState};
 
 /// An unbroken period in which a node has had the additional votes.
@@ -45,8 +45,8 @@ impl Replica {
     /// Records the tenure with which this replica entered the round that has just ended.
     pub(super) fn become_witness(&mut self) {
         let before = std::mem::replace(&mut self.synced_tenure, self.reported.tenure);
-        match self.synced_tenure.filter(|tenure| Some(*tenure) != before) {
-            Some(Tenure::Device(tenure)) => {
+        match self.synced_tenure {
+            Some(Tenure::Device(tenure)) if self.synced_tenure != before => {
                 tracing::info!(
                     tenure,
                     "in sync with the QDevice's vote: this node can continue if others fail"
@@ -55,7 +55,15 @@ impl Replica {
             Some(Tenure::TwoNode(_)) => {
                 tracing::info!("in sync under two_node: this node can continue alone")
             }
-            None => {}
+            _ => {}
+        }
+    }
+
+    /// Under `two_node`, an epoch of the current ring suffices, even if the view came after its round.
+    pub(super) fn follow_two_node(&mut self) {
+        let is_current = matches!(self.phase, Phase::Active(_)) && self.view_of_ring().is_some();
+        if let Some(tenure @ Tenure::TwoNode(_)) = self.tenure().filter(|_| is_current) {
+            self.synced_tenure = Some(tenure);
         }
     }
 
