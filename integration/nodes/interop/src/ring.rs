@@ -1,7 +1,6 @@
 //! All nodes of one ring.
 
 use std::{
-    collections::BTreeMap,
     fs,
     ops::{Index, IndexMut},
 };
@@ -141,16 +140,16 @@ impl Ring {
         let nodes = &self.nodes;
         let what = format!("nodes {members:?} agree on {total} of {expected} votes");
         let seen = until(&what, PATIENCE, || async {
-            let mut seen = BTreeMap::new();
+            // Stops at the first node that disagrees: querying all of a large ring would starve the nodes that are forming it.
+            let mut agreed = None;
             for id in members {
-                let votes = nodes[*id as usize - 1].votes().await.map_err(|error| error.to_string());
-                seen.insert(*id, votes);
+                let votes = nodes[*id as usize - 1].votes().await;
+                let votes = votes.map_err(|error| format!("node {id}: {error}"))?;
+                if votes != *agreed.get_or_insert_with(|| wanted(votes.ring)) {
+                    return Err(format!("node {id}: {votes:#?}, instead of {agreed:#?}"));
+                }
             }
-            let ring = seen.values().find_map(|votes| votes.as_ref().ok()).map(|votes| votes.ring);
-            match ring.map(wanted) {
-                Some(wanted) if seen.values().all(|votes| votes.as_ref() == Ok(&wanted)) => Ok(wanted),
-                _ => Err(format!("{seen:#?}")),
-            }
+            agreed.ok_or_else(|| "no members".to_owned())
         })
         .await;
         let mut ended = Vec::new();
