@@ -86,6 +86,8 @@ def read_device(path: Path) -> bytes:
 class Cluster:
     def __init__(self, directory: Path, storage: str, patience: float) -> None:
         self.directory, self.storage, self.patience = directory, storage, patience
+        # Whether udev has caught up since the last command that may have changed a device.
+        self.is_settled = False
         self.nodes = sorted(path.name for path in directory.glob("hp?"))
         config = self.run(self.nodes[0], "pvecm cfg get storage.cfg")
         self.kind = re.findall(rf"^(\w+): {storage}$", config, re.MULTILINE)[0]
@@ -104,8 +106,6 @@ class Cluster:
         self.unused: dict[int, list[tuple[str, str, str]]] = {}
         # The configurations at the last observation.
         self.configs: dict[int, str] = {}
-        # Whether udev has caught up since the last command that may have changed a device.
-        self.is_settled = False
 
     def spawn(self, node: str, line: str) -> "subprocess.Popen[str]":
         program, *arguments = shlex.split(line)
