@@ -126,8 +126,9 @@ class Browser:
         self._use("field", label, "", lambda field: self._send(field, "value", text=SELECT_ALL + BACKSPACE + text))
 
     def choose(self, label: str, option: str) -> None:
-        """Selects the option whose text starts with `option`."""
-        script = "[...(probe.find('field', given[0])?.options ?? [])].find(({ text }) => text.startsWith(given[1]))"
+        """Selects the option whose text starts with `option`, once it is enabled: a click would be ignored before."""
+        options = "[...(probe.find('field', given[0])?.options ?? [])]"
+        script = f"{options}.find(({{ text, disabled }}) => !disabled && text.startsWith(given[1]))"
         self._send(self.wait(f"the option {option!r} of {label!r}", script, label, option), "click")
 
     def attach(self, label: str, file: Path) -> None:
