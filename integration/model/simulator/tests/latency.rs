@@ -325,6 +325,52 @@ fn a_member_of_a_complete_ring_stays_up_to_three_quarters_of_the_configured_toke
     });
 }
 
+/// A ring of three that does not probe, whose node 3 has receded to this round trip.
+fn without_probes(has_corosync: bool, token: u32, round_trip: u32) -> Result<Run, String> {
+    let mut setup = Setup::with_token(3, token);
+    if has_corosync {
+        setup.levels.insert(NodeId::new(1).expect("node ids start at 1"), None);
+    } else {
+        setup.params.fast_detection = false;
+    }
+    let mut run = Run::new(setup);
+    // A corosync node holds no lease.
+    run.leases.retain(|lease| !has_corosync || lease.node != 1);
+    run.recede(&[3], round_trip)?;
+    run.pass(20 * SECOND)?;
+    run.check_all_kept()?;
+    Ok(run)
+}
+
+#[test]
+fn without_probes_the_leases_outlast_a_failure_beside_a_distant_node() {
+    check(
+        [(true, 1000, 400), (false, 1000, 400), (true, 3000, 1000)],
+        |(has_corosync, token, round_trip)| {
+            let mut run = without_probes(has_corosync, token, round_trip)?;
+            run.crash(2);
+            run.pass(MILLI * round_trip * 80)
+        },
+    );
+}
+
+#[test]
+fn without_probes_the_leases_outlast_the_return_of_a_distant_node() {
+    check([true, false], |has_corosync| {
+        let mut run = without_probes(has_corosync, 1000, 400)?;
+        run.crash(3);
+        run.pass(30 * SECOND)?;
+        run.scenario.boot(3);
+        run.pass(40 * SECOND)?;
+        run.check_whole()?;
+        run.delay(&[3], 0, 0, 0);
+        run.pass(20 * SECOND)?;
+        let configured = Pace::configured(&Setup::created(3).params);
+        assert_eq!(run.scenario.now().pace(2), Some(configured));
+        Ok(())
+    });
+}
+
 #[test]
 fn an_excluded_node_stays_out_beyond_half_of_the_configured_token() {
     let mut run = Run::new(Setup::created(3));

@@ -275,7 +275,7 @@ pub struct RingStatus {
     pub waiting_trans_ack: bool,
     /// The ring is idle and the representative keeps the token between rotations.
     pub token_held: bool,
-    /// The timers in force.
+    /// The timers in force. In a ring that does not probe, `transit` is only reported and extends none of them.
     pub pace: Pace,
     /// Nodes that are heard but kept out because of their probes; this node, if the others keep it out.
     pub quarantined: Vec<NodeId>,

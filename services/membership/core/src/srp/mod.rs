@@ -301,7 +301,7 @@ impl Ring {
             backlog: self.normal_queue.len() + self.transitional_queue.len(),
             waiting_trans_ack: self.waiting_trans_ack,
             token_held: self.rotation.is_held(),
-            pace: self.pace,
+            pace: Pace { transit: self.reported_transit(), ..self.pace },
             quarantined: self.quarantined_and_alive(),
         }
     }

@@ -122,6 +122,7 @@ impl Ring {
         }
         let same_ring = std::mem::replace(&mut self.rotation.visited, true);
         self.stats.count_token(self.now(), same_ring);
+        self.measure_rotation(same_ring, token.seq == self.rotation.last_seq);
         let keep = self.note_idle(&token);
         let (token_aru, token_seq) = (token.aru, token.seq);
         let last_aru = std::mem::replace(&mut self.rotation.last_aru, token_aru);

@@ -8,6 +8,7 @@
 //!
 //! - `packet.rs`, `prober.rs`, `record.rs`: the probes and their results
 //! - `delay.rs`, `latency.rs`: the measured delay, which extends the probes' deadlines and the ring's timers
+//! - `rotations.rs`: its substitute in a ring that does not probe
 //! - `verdict.rs`: the classification of nodes as sick or recovered
 //!
 //! Differs: corosync has no quarantine. A ring with a node that does not probe has none either.
@@ -17,6 +18,7 @@ mod latency;
 mod packet;
 mod prober;
 mod record;
+mod rotations;
 mod verdict;
 
 use std::{
@@ -32,6 +34,7 @@ use self::{
     packet::{Body, Observation, Probe},
     prober::Prober,
     record::WINDOW,
+    rotations::Rotations,
     verdict::PROBES_MIN,
 };
 use super::{Destination, Drop, Pace, Reason, Ring, State, Votes, message::MembJoin, timer::Timer};
@@ -49,6 +52,7 @@ const BUSY_BYTES_PER_SECOND: u128 = 1 << 20;
 #[derive(Debug, Default)]
 pub(super) struct Health {
     prober: Prober,
+    rotations: Rotations,
     /// The end of the probing that a local symptom has triggered.
     degraded_until: Option<Instant>,
     /// The end of the probing that another node's urgent ping has requested.
@@ -126,6 +130,7 @@ impl Ring {
 
     /// Updates the peers after a change of the node list, or at the end of a synchronization.
     pub(super) fn update_health(&mut self) {
+        self.forget_earlier_transit();
         let Some(votes) = &self.params.votes else { return self.health.prober.peers.clear() };
         self.health.prober.peers.retain(|node, _| votes.nodes().any(|it| it == *node));
         self.health.has_seen_all |=
