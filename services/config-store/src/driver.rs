@@ -326,9 +326,9 @@ impl Driver {
 
     fn check_local_override(&mut self) {
         let (root, tree) = (self.parts.identities.root(), self.replica.tree());
-        let ring = self.votes.as_ref().and_then(|status| local_override::ring(root, tree, status));
-        if std::mem::replace(&mut self.has_local_override, ring.is_some()) || ring.is_some() {
-            self.feed(Input::LocalOverride(ring));
+        let edit = self.votes.as_ref().and_then(|status| local_override::detect(root, tree, status));
+        if std::mem::replace(&mut self.has_local_override, edit.is_some()) || edit.is_some() {
+            self.feed(Input::LocalOverride(edit));
         }
     }
 

@@ -3,9 +3,9 @@
 //! The replica records that as an override before its first write: the file is stored only seconds later, or never. See
 //! `docs/internals/replication.md`, "Two histories".
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use config_store_core::Tree;
+use config_store_core::{Tree, sha256};
 use quorate_daemon::Root;
 use quorate_proto::quorum::v1::QuorumStatus;
 use quorate_types::{NodeId, RingId};
@@ -16,32 +16,49 @@ use crate::{
     votes,
 };
 
-/// The ring of `status`, if the local file overrides the corosync.conf of `tree` for it. `pvecm expected` has its own record.
-pub(crate) fn ring(root: &Root, tree: &Tree, status: &QuorumStatus) -> Option<RingId> {
+/// The ring of `status` and the [`digest`] of the local file, if that overrides the corosync.conf of `tree` for this ring.
+/// `pvecm expected` has its own record.
+pub(crate) fn detect(root: &Root, tree: &Tree, status: &QuorumStatus) -> Option<(RingId, u64)> {
     let view = votes::view(status).filter(|view| view.quorate && !view.is_overridden)?;
     let stored = StoredConf::read(tree)?.file;
     let online = view.votes.keys().copied().collect();
     let has_device_vote = view.device.is_some_and(|device| device.tenure.is_some());
-    is_overridden(root, &stored, &online, has_device_vote).then_some(view.ring)
+    overriding_file(root, &stored, &online, has_device_vote).map(|local| (view.ring, digest(&local)))
 }
 
-/// Whether the local file explains the quorum of the nodes `online`. No file is read if they have the votes under `stored`.
-fn is_overridden(root: &Root, stored: &ConfFile, online: &BTreeSet<NodeId>, has_device_vote: bool) -> bool {
+/// A digest of the settings that decide which nodes are a quorum. Nodes edit their files separately, so the texts may differ.
+fn digest(file: &ConfFile) -> u64 {
+    let (conf, rule) = (&file.conf, &file.conf.quorum);
+    let votes: BTreeMap<u32, u32> = conf.nodes.iter().map(|node| (node.id.get(), node.votes)).collect();
+    let options = (rule.two_node, rule.last_man_standing, rule.allow_downscale, &rule.auto_tie_breaker);
+    let text = format!("{votes:?} {} {:?} {options:?}", conf.expected_votes(), conf.device_votes());
+    let hash = sha256(text.as_bytes());
+    u64::from_le_bytes(std::array::from_fn(|index| hash[index]))
+}
+
+/// The local file, if it explains the quorum of the nodes `online`. No file is read if they have the votes under `stored`.
+fn overriding_file(
+    root: &Root,
+    stored: &ConfFile,
+    online: &BTreeSet<NodeId>,
+    has_device_vote: bool,
+) -> Option<ConfFile> {
     let rule = &stored.conf.quorum;
     let members = stored.conf.nodes.iter().filter(|node| online.contains(&node.id));
     let device = stored.conf.device_votes().filter(|_| has_device_vote);
     let votes: u64 = members.map(|node| node.votes).chain(device).map(u64::from).sum();
     if rule.two_node || 2 * votes > u64::from(stored.conf.expected_votes()) {
-        return false;
+        return None;
     }
-    let Some(local) = ConfFile::local(root) else { return false };
+    let local = ConfFile::local(root)?;
     // An edit without a higher version is loaded only at a restart, and these rules can explain the quorum without it.
     let needs_higher_version = rule.last_man_standing || rule.auto_tie_breaker.is_some();
     let versions = (stored.id.version, local.id.version);
-    (versions.0 < versions.1 || versions.0 == versions.1 && !needs_higher_version)
+    let overrides = (versions.0 < versions.1 || versions.0 == versions.1 && !needs_higher_version)
         && local.conf.totem.cluster_name == stored.conf.totem.cluster_name
         && local.to_copy().overrides(&stored.to_copy(), online, local.conf.quorum != *rule)
-        && Journal::read(root).rollback.is_none_or(|it| (it.config_version, it.restored) != versions)
+        && Journal::read(root).rollback.is_none_or(|it| (it.config_version, it.restored) != versions);
+    overrides.then_some(local)
 }
 
 #[cfg(test)]
@@ -69,7 +86,7 @@ mod tests {
         local.store(root, None).expect("stored");
         ConfFile::put_in_force(root).expect("activated");
         let online = [1, 2].into_iter().map(|id| NodeId::new(id).expect("not 0")).collect();
-        is_overridden(root, stored, &online, has_device_vote)
+        overriding_file(root, stored, &online, has_device_vote).is_some()
     }
 
     #[test]
@@ -91,6 +108,18 @@ mod tests {
         ] {
             assert_eq!(check(&root, &stored, &local, false), expected, "{case}");
         }
+    }
+
+    #[test]
+    fn edits_differ_by_their_votes_and_rule_but_not_by_their_version() {
+        let first = digest(&conf(6, &[1; 4], ""));
+        let others = [
+            conf(7, &[1; 4], ""),
+            conf(6, &[1; 3], ""),
+            conf(6, &[2, 1, 1, 1], ""),
+            conf(6, &[1; 4], " auto_tie_breaker: 1\n"),
+        ];
+        assert_eq!(others.map(|file| digest(&file) == first), [true, false, false, false]);
     }
 
     #[test]

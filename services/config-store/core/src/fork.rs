@@ -37,8 +37,11 @@ impl Head<'_> {
             return false;
         }
         let common = self.common(other);
-        let has_forked =
-            self.lineage.committed > common || self.has_own_override(other) || other.has_own_override(self);
+        // Under the same corosync.conf, the later epoch has every committed write, whatever overrides either has recorded.
+        let has_same_edit =
+            self.lineage.local_edit.is_some() && self.lineage.local_edit == other.lineage.local_edit;
+        let has_override = self.has_own_override(other) || other.has_own_override(self);
+        let has_forked = self.lineage.committed > common || (has_override && !has_same_edit);
         !has_forked || self.state.epoch == Epoch::LOCAL || common <= EMPTY_VERSION
     }
 }
@@ -129,6 +132,17 @@ mod tests {
         let mut stale = side(8, 3, false);
         stale.report.as_mut().unwrap().lineage.committed = 10;
         assert_eq!(winner_of([stale, side(12, 0, false)]), 2);
+    }
+
+    #[test]
+    fn overrides_by_the_same_local_edit_are_no_evidence_of_a_fork() {
+        for (edit, committed, expected) in [(7, 10, 2), (8, 10, 1), (7, 20, 1)] {
+            let (mut stale, mut later) = (side(8, 3, true), side(12, 0, true));
+            let lineage = &mut stale.report.as_mut().unwrap().lineage;
+            (lineage.local_edit, lineage.committed) = (Some(edit), committed);
+            later.report.as_mut().unwrap().lineage.local_edit = Some(7);
+            assert_eq!(winner_of([stale, later]), expected, "edit {edit}, committed {committed}");
+        }
     }
 
     #[test]

@@ -104,9 +104,10 @@ pub enum Input {
     /// The node, stand-alone, has left its cluster for good: the tree stays, and the epochs of that cluster are
     /// forgotten. Nothing to do for one that was never in any.
     Separated,
-    /// The ring that owes its quorum to this node's local corosync.conf and would have none under the tree's, if any. Its epochs
-    /// are recorded as an override. It must precede the [`Input::Quorum`] of that ring, and applies until the tree's file changes.
-    LocalOverride(Option<RingId>),
+    /// The ring that owes its quorum to this node's local corosync.conf and would have none under the tree's, if any, with a
+    /// digest of that file's votes and quorum rule. Its epochs are recorded as an override. It must precede the
+    /// [`Input::Quorum`] of that ring, and applies until the tree's file changes.
+    LocalOverride(Option<(RingId, u64)>),
 }
 
 /// An action for the driver, which executes them in order.

@@ -17,6 +17,8 @@ use crate::{
 
 /// The first byte of an encoded lineage. Later formats may only append fields.
 const FORMAT: u8 = 1;
+/// The format of a lineage with a `local_edit`, which is appended to the stored record or the report.
+const FORMAT_WITH_EDIT: u8 = 2;
 /// Key of the lineage in [`Space::Meta`](crate::Space::Meta). Releases up to 0.2.0 ignore it.
 pub(crate) const LINEAGE_KEY: &[u8] = b"lineage";
 const NODES_MAX: usize = 4096;
@@ -40,6 +42,8 @@ pub struct Lineage {
     pub last_override: Option<(Epoch, u64)>,
     /// The nodes that the active override has given up and that have not returned.
     pub given_up: BTreeSet<NodeId>,
+    /// Identifies the local corosync.conf that caused the last override, unless the cluster has returned to the file before it.
+    pub local_edit: Option<u64>,
 }
 
 impl Lineage {
@@ -83,6 +87,7 @@ impl Lineage {
         if report.gives_up && !report.overridden.is_subset(&self.given_up) {
             self.last_override = Some((epoch, version));
             self.given_up.clone_from(&report.overridden);
+            self.local_edit = None;
         }
         self.given_up.retain(|node| report.overridden.contains(node));
         self
@@ -91,29 +96,31 @@ impl Lineage {
     /// Records an override in the epoch that begins at `version` if a participant's local corosync.conf overrides the winner's
     /// stored one. A participant that has compared it with an outdated copy does not count.
     ///
-    /// An override that the winner's epoch, `last`, has recorded keeps its version unless this round gives up nodes. A node that
-    /// merely went offline would otherwise rank as given up, and its uncommitted writes as a fork.
+    /// An override that continues with the same edit is not recorded again unless this round gives up nodes. A node that merely
+    /// went offline would otherwise rank as given up.
     pub(crate) fn with_local_override<'a>(
         mut self,
         epoch: Epoch,
         version: u64,
-        last: Epoch,
         winner: Option<&Report>,
         reports: impl Iterator<Item = &'a Report>,
     ) -> Self {
         let stored = winner.map(|report| report.conf_version);
-        let overriding =
-            reports.filter(|report| report.overrides_conf && Some(report.conf_version) == stored);
-        let Some(report) = overriding.max_by_key(|report| report.gives_up) else { return self };
-        let since = match self.last_override {
-            Some((recorded, since))
-                if recorded == last && since >= report.conf_version && !report.gives_up =>
-            {
-                since
-            }
-            _ => version,
+        let overriding: Vec<&Report> = reports
+            .filter(|report| report.edit_digest.is_some() && Some(report.conf_version) == stored)
+            .collect();
+        let Some(first) = overriding.first() else {
+            let is_stored = self.last_override.is_some_and(|(_, since)| Some(since) < stored);
+            self.local_edit = self.local_edit.filter(|_| is_stored);
+            return self;
         };
-        self.last_override = Some((epoch, since));
+        // Participants' files may differ, and the same edit of a later stored file is another override.
+        let digests: BTreeSet<u64> = overriding.iter().filter_map(|report| report.edit_digest).collect();
+        let edit = Some(digests.into_iter().fold(first.conf_version, u64::wrapping_add));
+        if self.local_edit != edit || overriding.iter().any(|report| report.gives_up) {
+            self.last_override = Some((epoch, version));
+            self.local_edit = edit;
+        }
         self
     }
 
@@ -121,6 +128,7 @@ impl Lineage {
     pub(crate) fn to_stored(&self, epoch: Epoch) -> Bytes {
         let mut out = self.encode();
         out.put_epoch(epoch);
+        self.encode_appended(&mut out);
         out.freeze()
     }
 
@@ -129,8 +137,10 @@ impl Lineage {
     pub(crate) fn load(stored: Option<Bytes>, epoch: Epoch, log: &Log) -> Self {
         let decode = |bytes| {
             let mut reader = Reader::new(bytes);
-            let lineage = Self::decode(&mut reader).ok()?;
-            (reader.epoch().ok()? == epoch && lineage.version == log.tip()).then_some(lineage)
+            let (mut lineage, format) = Self::decode(&mut reader).ok()?;
+            let stored_in = reader.epoch().ok()?;
+            lineage.decode_appended(format, &mut reader).ok()?;
+            (stored_in == epoch && lineage.version == log.tip()).then_some(lineage)
         };
         let mut lineage = stored.and_then(decode).unwrap_or_default();
         lineage.follow(log, &[]);
@@ -139,7 +149,7 @@ impl Lineage {
 
     fn encode(&self) -> BytesMut {
         let mut out = BytesMut::with_capacity(96);
-        out.put_u8(FORMAT);
+        out.put_u8(if self.local_edit.is_some() { FORMAT_WITH_EDIT } else { FORMAT });
         for number in [self.version, self.committed, self.user_changes, self.last_user_change] {
             out.put_u64_le(number);
         }
@@ -152,12 +162,19 @@ impl Lineage {
         out
     }
 
-    fn decode(reader: &mut Reader) -> Result<Self, WireError> {
+    fn encode_appended(&self, out: &mut BytesMut) {
+        if self.local_edit.is_some() {
+            put_optional(out, self.local_edit);
+        }
+    }
+
+    /// Reads the fields of format 1, and returns them with the format.
+    fn decode(reader: &mut Reader) -> Result<(Self, u8), WireError> {
         let format = reader.u8()?;
         if format < FORMAT {
             return Err(WireError::Unknown { what: "lineage format", value: format.into() });
         }
-        Ok(Self {
+        let lineage = Self {
             version: reader.u64()?,
             committed: reader.u64()?,
             user_changes: reader.u64()?,
@@ -168,8 +185,28 @@ impl Lineage {
                 None
             },
             given_up: reader.nodes(NODES_MAX)?.into_iter().collect(),
-        })
+            local_edit: None,
+        };
+        Ok((lineage, format))
     }
+
+    fn decode_appended(&mut self, format: u8, reader: &mut Reader) -> Result<(), WireError> {
+        if format >= FORMAT_WITH_EDIT {
+            self.local_edit = read_optional(reader, "local edit")?;
+        }
+        Ok(())
+    }
+}
+
+fn put_optional(out: &mut BytesMut, number: Option<u64>) {
+    out.put_u8(number.is_some().into());
+    if let Some(number) = number {
+        out.put_u64_le(number);
+    }
+}
+
+fn read_optional(reader: &mut Reader, what: &'static str) -> Result<Option<u64>, WireError> {
+    reader.flag(what)?.then(|| reader.u64()).transpose()
 }
 
 /// The level 3 part of a [`MemberState`](crate::MemberState).
@@ -188,8 +225,8 @@ pub struct Report {
     pub is_witness: bool,
     /// The version of the entry corosync.conf in the sender's tree; 0 if there is none.
     pub conf_version: u64,
-    /// The ring is quorate only because the sender's local file overrides that entry.
-    pub overrides_conf: bool,
+    /// The digest of the sender's local file, if the ring is quorate only because it overrides that entry.
+    pub edit_digest: Option<u64>,
 }
 
 impl Report {
@@ -197,25 +234,27 @@ impl Report {
         let mut out = self.lineage.encode();
         out.put_nodes(&Vec::from_iter(self.overridden.iter().copied()));
         out.put_u8(self.gives_up.into());
-        let has_conf = self.conf_version != 0 || self.overrides_conf;
+        let has_conf = self.conf_version != 0 || self.edit_digest.is_some();
         out.put_u8(u8::from(self.is_witness) | if has_conf { HAS_CONF } else { 0 });
         if has_conf {
             out.put_u64_le(self.conf_version);
-            out.put_u8(self.overrides_conf.into());
+            put_optional(&mut out, self.edit_digest);
         }
+        self.lineage.encode_appended(&mut out);
         out.freeze()
     }
 
     pub(crate) fn decode(bytes: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(bytes);
-        let lineage = Lineage::decode(&mut reader)?;
+        let (mut lineage, format) = Lineage::decode(&mut reader)?;
         let overridden = reader.nodes(NODES_MAX)?.into_iter().collect();
         let (gives_up, flags) = (reader.flag("gives up")?, reader.u8()?);
-        let (conf_version, overrides_conf) = match flags & HAS_CONF {
-            0 => (0, false),
-            _ => (reader.u64()?, reader.flag("overrides corosync.conf")?),
+        let (conf_version, edit_digest) = match flags & HAS_CONF {
+            0 => (0, None),
+            _ => (reader.u64()?, read_optional(&mut reader, "overrides corosync.conf")?),
         };
-        Ok(Self { lineage, overridden, gives_up, is_witness: flags & 1 != 0, conf_version, overrides_conf })
+        lineage.decode_appended(format, &mut reader)?;
+        Ok(Self { lineage, overridden, gives_up, is_witness: flags & 1 != 0, conf_version, edit_digest })
     }
 }
 
@@ -227,6 +266,7 @@ mod tests {
     use crate::quorum::tests::node;
 
     const FORMAT_1: &[u8] = include_bytes!("../tests/data/lineage-v1");
+    const FORMAT_2: &[u8] = include_bytes!("../tests/data/lineage-v2");
 
     fn epoch(seq: u64) -> Epoch {
         Epoch { seq, rep: 1, round: 0 }
@@ -240,6 +280,7 @@ mod tests {
             last_user_change: 40,
             last_override: Some((epoch(8), 50)),
             given_up: [2, 3].map(node).into(),
+            local_edit: None,
         }
     }
 
@@ -247,6 +288,14 @@ mod tests {
     fn format_1_is_read_and_written() {
         assert_eq!(Lineage::load(Some(FORMAT_1.into()), epoch(12), &Log::new(90, [0; 32])), sample());
         assert_eq!(sample().to_stored(epoch(12)), FORMAT_1);
+    }
+
+    #[test]
+    fn format_2_appends_the_local_edit() {
+        let lineage = Lineage { local_edit: Some(77), ..sample() };
+        assert_eq!(Lineage::load(Some(FORMAT_2.into()), epoch(12), &Log::new(90, [0; 32])), lineage);
+        assert_eq!(lineage.to_stored(epoch(12)), FORMAT_2);
+        assert!(FORMAT_2[1..].starts_with(&FORMAT_1[1..]));
     }
 
     #[test]
@@ -280,30 +329,51 @@ mod tests {
     #[test]
     fn a_local_file_is_an_override_only_of_the_winners_corosync_conf() {
         let winner = Report { conf_version: 7, ..Report::default() };
-        for (conf_version, overrides_conf, expected) in
-            [(7, true, Some((epoch(4), 20))), (7, false, None), (5, true, None)]
+        for (conf_version, edit_digest, expected) in
+            [(7, Some(100), Some((epoch(4), 20))), (7, None, None), (5, Some(100), None)]
         {
-            let other = Report { conf_version, overrides_conf, ..Report::default() };
+            let other = Report { conf_version, edit_digest, ..Report::default() };
             let reports = [&winner, &other].into_iter();
-            let lineage =
-                Lineage::default().with_local_override(epoch(4), 20, epoch(3), Some(&winner), reports);
+            let lineage = Lineage::default().with_local_override(epoch(4), 20, Some(&winner), reports);
             assert_eq!(lineage.last_override, expected, "{other:?}");
         }
     }
 
+    fn edited(conf_version: u64, edit_digest: Option<u64>) -> Report {
+        Report { conf_version, edit_digest, ..Report::default() }
+    }
+
+    /// The lineage after one epoch for each report. Epoch `n` begins at version `10 * n`.
+    fn after_rounds(reports: &[Report]) -> Lineage {
+        (1_u64..).zip(reports).fold(Lineage::default(), |lineage, (seq, report)| {
+            let lineage = lineage.begin(epoch(seq), 10 * seq, [report].into_iter());
+            lineage.with_local_override(epoch(seq), 10 * seq, Some(report), [report].into_iter())
+        })
+    }
+
     #[test]
     fn a_local_override_that_continues_keeps_its_version() {
-        for (case, before, gives_up, since) in [
-            ("continued", (epoch(3), 10), false, 10),
-            ("all expected votes take part", (epoch(3), 10), true, 20),
-            ("interrupted", (epoch(2), 10), false, 20),
-            ("of an earlier stored file", (epoch(3), 6), false, 20),
+        let first = || edited(7, Some(100));
+        for (case, reports, seq) in [
+            ("continued", [first(), first(), first()], 1),
+            ("all expected votes take part", [first(), first(), Report { gives_up: true, ..first() }], 3),
+            ("interrupted", [first(), edited(7, None), first()], 3),
+            ("of an earlier stored file", [first(), first(), edited(25, Some(100))], 3),
+            ("a second edit", [first(), edited(7, Some(200)), edited(7, Some(200))], 2),
         ] {
-            let report = Report { conf_version: 7, overrides_conf: true, gives_up, ..Report::default() };
-            let lineage = Lineage { last_override: Some(before), ..Lineage::default() };
-            let lineage =
-                lineage.with_local_override(epoch(4), 20, epoch(3), Some(&report), [&report].into_iter());
-            assert_eq!(lineage.last_override, Some((epoch(4), since)), "{case}");
+            assert_eq!(after_rounds(&reports).last_override, Some((epoch(seq), 10 * seq)), "{case}");
+        }
+    }
+
+    #[test]
+    fn a_local_edit_lasts_until_it_is_withdrawn_or_another_override_follows() {
+        let forced = Report { overridden: [node(3)].into(), gives_up: true, ..edited(15, None) };
+        for (case, next, expected) in [
+            ("stored", edited(15, None), Some(107)),
+            ("withdrawn", edited(7, None), None),
+            ("forced", forced, None),
+        ] {
+            assert_eq!(after_rounds(&[edited(7, Some(100)), next]).local_edit, expected, "{case}");
         }
     }
 
@@ -311,12 +381,12 @@ mod tests {
         #[test]
         fn a_report_round_trips_and_is_rejected_when_truncated(
             (version, gives_up, is_witness) in any::<(u64, bool, bool)>(),
-            (conf_version, overrides_conf) in (0..3_u64, any::<bool>()),
+            (conf_version, edit_digest, local_edit) in (0..3_u64, any::<Option<u64>>(), any::<Option<u64>>()),
             overridden in prop::collection::btree_set((1..9_u32).prop_map(node), 0..4),
             cut: prop::sample::Index,
         ) {
-            let lineage = Lineage { version, ..sample() };
-            let report = Report { lineage, overridden, gives_up, is_witness, conf_version, overrides_conf };
+            let lineage = Lineage { version, local_edit, ..sample() };
+            let report = Report { lineage, overridden, gives_up, is_witness, conf_version, edit_digest };
             let bytes = report.encode();
             prop_assert!(Report::decode(bytes.slice(..cut.index(bytes.len()))).is_err());
             prop_assert_eq!(Report::decode(bytes), Ok(report));

@@ -441,6 +441,23 @@ fn an_operators_override_voids_the_promise_and_tells_the_watchers() {
     assert_eq!(world.checks.resets, 1);
 }
 
+/// Digests of two local corosync.conf files.
+const FIRST_EDIT: u64 = 100;
+const SECOND_EDIT: u64 = 200;
+
+/// This node requests the write that stores its overriding corosync.conf.
+fn store_local_conf(world: &mut World, id: u32) {
+    let mut extensions = Extensions::default();
+    extensions.push_caller(OVERRIDING_CALLER).unwrap();
+    let (path, content) = ("corosync.conf".parse().unwrap(), Bytes::from_static(b"local"));
+    let operation = Operation::Put { path, expect: Expect::Any, content };
+    let request =
+        OperationRequest { id: RequestId([0xcc; 16]), mtime: 1, trace: None, extensions, operation };
+    let deadline = world.now + Duration::from_secs(20);
+    world.checks.asked(1000, Some(request.id));
+    world.input(node(id), Input::Request { handle: 1000, request, deadline });
+}
+
 /// How the replicas learn that a local corosync.conf has given them quorum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Evidence {
@@ -461,7 +478,7 @@ fn merged_after_local_conf(rings: [&[u32]; 2], writers: &[u32], evidence: Eviden
     apart(&mut world, &rings);
     let ring = world.machines[&node(1)].view.as_ref().unwrap().ring;
     if evidence == Evidence::BeforeRound {
-        world.input(node(2), Input::LocalOverride(Some(ring)));
+        world.input(node(2), Input::LocalOverride(Some((ring, FIRST_EDIT))));
     }
     for id in [1, 2] {
         let view = world.machines.get_mut(&node(id)).unwrap().view.as_mut().unwrap();
@@ -471,17 +488,10 @@ fn merged_after_local_conf(rings: [&[u32]; 2], writers: &[u32], evidence: Eviden
     world.run_until("both sides in sync", 5, World::all_synced);
     assert!(world.replica(node(rings[0][0])).epoch() < world.replica(node(rings[1][0])).epoch());
 
-    let mut extensions = Extensions::default();
-    extensions.push_caller(OVERRIDING_CALLER).unwrap();
-    let (path, content) = ("corosync.conf".parse().unwrap(), Bytes::from_static(b"local"));
-    let operation = Operation::Put { path, expect: Expect::Any, content };
-    let request =
-        OperationRequest { id: RequestId([0xcc; 16]), mtime: 1, trace: None, extensions, operation };
-    let deadline = world.now + Duration::from_secs(20);
     match evidence {
-        Evidence::Stored => world.input(node(1), Input::Request { handle: 1000, request, deadline }),
+        Evidence::Stored => store_local_conf(&mut world, 1),
         Evidence::BeforeRound => {}
-        Evidence::AfterRound => world.input(node(1), Input::LocalOverride(Some(ring))),
+        Evidence::AfterRound => world.input(node(1), Input::LocalOverride(Some((ring, FIRST_EDIT)))),
     }
     for id in writers {
         world.put(node(*id), &format!("by{id}"), b"x");
@@ -535,6 +545,92 @@ fn a_local_corosync_conf_ranks_as_an_override_before_it_is_stored() {
             let kept = ["by1", "by3"].map(|path| world.content(node(5), path).is_some());
             assert_eq!(kept, expected, "rings {rings:?}, writers {writers:?}, {evidence:?}");
         }
+    }
+}
+
+/// These nodes detect that their new ring owes its quorum to a local corosync.conf.
+fn detect_edit(world: &mut World, ids: &[u32], digest: u64) {
+    for id in ids.iter().copied().map(node) {
+        let ring = world.machines[&id].view.as_ref().unwrap().ring;
+        world.input(id, Input::LocalOverride(Some((ring, digest))));
+    }
+}
+
+/// The three nodes that a local corosync.conf lists, in an epoch that has recorded its override.
+fn under_local_conf() -> World {
+    let mut world = synced(3);
+    let mkdir = Operation::Mkdir { path: "ha".parse().unwrap() };
+    world.request(node(1), world.fresh_id(), mkdir, Duration::from_secs(20));
+    write(&mut world, 1, 3, 10);
+    apart(&mut world, &[&[1, 2, 3]]);
+    detect_edit(&mut world, &[1, 2, 3], FIRST_EDIT);
+    world.run_until("all in sync", 5, World::all_synced);
+    world
+}
+
+#[test]
+fn an_uncommitted_first_write_under_a_local_corosync_conf_undoes_no_ha_write() {
+    for stored_by in [None, Some(1), Some(3)] {
+        // given: only node 3 has a user's write, the first since the override
+        let mut world = under_local_conf();
+        world.cut_off = true;
+        world.put(node(3), "uncommitted", b"x");
+        if stored_by == Some(3) {
+            store_local_conf(&mut world, 3);
+        }
+        world.drain_alone(node(3));
+        assert!(world.content(node(3), "uncommitted").is_some());
+
+        // when: the others acknowledge an HA write without it
+        let is_synced = |world: &World| world.replica(node(1)).state() == State::Synced;
+        apart(&mut world, &[&[1, 2], &[3]]);
+        detect_edit(&mut world, &[1, 2], FIRST_EDIT);
+        world.run_until("two in sync", 5, is_synced);
+        assert_eq!(world.content(node(1), "uncommitted"), None);
+        if stored_by == Some(1) {
+            store_local_conf(&mut world, 1);
+            world.drain();
+            apart(&mut world, &[&[1, 2], &[3]]);
+            world.run_until("an epoch under the stored file", 5, is_synced);
+        }
+        let status = world.put(node(1), "ha/manager_status", b"x");
+        world.drain();
+        assert!(world.checks.reply_of(status).unwrap().is_ok());
+        together_again(&mut world);
+
+        // then
+        assert!(world.content(node(3), "ha/manager_status").is_some(), "stored by {stored_by:?}");
+    }
+}
+
+#[test]
+fn a_second_edit_of_the_local_corosync_conf_outranks_the_first() {
+    let (minority, majority): (&[u32], &[u32]) = (&[1], &[2, 3]);
+    for rings in [[minority, majority], [majority, minority]] {
+        // given: node 1 is cut off, and gives itself three of five votes
+        let mut world = under_local_conf();
+        write(&mut world, 1, 1, 20);
+        world.checks.lawless = true;
+        apart(&mut world, &rings);
+        let view = world.machines.get_mut(&node(1)).unwrap().view.as_mut().unwrap();
+        (view.quorate, view.expected_votes, view.quorum) = (true, 5, 3);
+        view.votes.insert(node(1), 3);
+        detect_edit(&mut world, minority, SECOND_EDIT);
+        detect_edit(&mut world, majority, FIRST_EDIT);
+        world.run_until("both sides in sync", 5, World::all_synced);
+
+        // when: the nodes that it gave up make more users' changes
+        for (id, path) in [(1, "by1"), (2, "by2"), (3, "by3")] {
+            world.put(node(id), path, b"x");
+        }
+        world.run_until("all writes are committed", 5, |world| {
+            world.ids().into_iter().all(|id| world.replica(id).pending_requests() == 0)
+        });
+        together_again(&mut world);
+
+        // then
+        let kept = ["by1", "by2", "by3"].map(|path| world.content(node(3), path).is_some());
+        assert_eq!(kept, [true, false, false], "rings {rings:?}");
     }
 }
 

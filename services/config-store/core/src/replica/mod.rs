@@ -58,7 +58,7 @@ use self::{
     levels::Levels,
     locks::LockAges,
     phase::{Group, Phase},
-    reporting::Reported,
+    reporting::{LocalEdit, Reported},
     staging::Staging,
     storing::InFlight,
     withdrawal::Withdrawal,
@@ -152,8 +152,8 @@ pub struct Replica {
     reported: Reported,
     /// The last ring in which this replica saw an operator lower the expected votes.
     overridden_in: Option<RingId>,
-    /// The ring in which the local corosync.conf overrides the tree's, and the version of that entry.
-    local_override: Option<(RingId, u64)>,
+    /// The ring in which the local corosync.conf overrides the tree's, and that edit.
+    local_override: Option<(RingId, LocalEdit)>,
     /// The QDevice of the last view. Its rule still applies while quorumd is unreachable.
     device: Option<DeviceView>,
     /// The same for `two_node`.
@@ -315,7 +315,7 @@ impl Replica {
             Input::Timer => {}
             Input::LocalMode(local) => self.local_mode(local),
             Input::Separated => self.separated(),
-            Input::LocalOverride(ring) => self.set_local_override(now, ring),
+            Input::LocalOverride(edit) => self.set_local_override(now, edit),
         }
         self.time_disk(now);
         self.settle(now);

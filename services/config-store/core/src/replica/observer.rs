@@ -102,13 +102,7 @@ impl Replica {
         let reports = states.values().filter_map(|state| state.report.as_deref());
         let lineage = target.report.as_ref().map(|report| report.lineage.clone()).unwrap_or_default();
         let lineage = lineage.begin(epoch, target.version, reports.clone());
-        let lineage = lineage.with_local_override(
-            epoch,
-            target.version,
-            target.epoch,
-            target.report.as_deref(),
-            reports,
-        );
+        let lineage = lineage.with_local_override(epoch, target.version, target.report.as_deref(), reports);
         if self.would_prevail(winner, target, epoch, &lineage) {
             tracing::warn!(node = %self.settings.node, "the others continue a history that loses to this replica's: requesting a round");
             return self.arm(now, self.settings.step);

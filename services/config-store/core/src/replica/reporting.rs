@@ -25,8 +25,15 @@ pub(super) struct Reported {
     pub(super) tenure: Option<Tenure>,
     /// The expected votes under an override.
     overridden: Option<u32>,
-    /// The version of the tree's corosync.conf, if the local file overrides it.
-    overridden_conf: Option<u64>,
+    local_edit: Option<LocalEdit>,
+}
+
+/// A local corosync.conf that overrides the tree's.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct LocalEdit {
+    /// The version of the tree's entry.
+    conf_version: u64,
+    digest: u64,
 }
 
 impl Replica {
@@ -41,16 +48,16 @@ impl Replica {
     pub(super) fn own_report(&self) -> Option<Box<Report>> {
         let view = self.view_of_ring();
         let overridden = view.filter(|view| view.is_overridden);
-        let overrides_conf = self.overridden_conf().is_some();
+        let edit_digest = self.local_edit().map(|edit| edit.digest);
         self.supports_lineage().then(|| {
             Box::new(Report {
                 lineage: self.lineage.clone(),
                 overridden: overridden.iter().flat_map(|view| view.absent.iter().copied()).collect(),
                 gives_up: view
-                    .is_some_and(|view| (view.is_overridden || overrides_conf) && self.gives_up(view)),
+                    .is_some_and(|view| (view.is_overridden || edit_digest.is_some()) && self.gives_up(view)),
                 is_witness: self.is_witness(),
                 conf_version: self.conf_version(),
-                overrides_conf,
+                edit_digest,
             })
         })
     }
@@ -79,13 +86,13 @@ impl Replica {
         self.tree.child(ROOT, COROSYNC_CONF).map_or(0, |entry| entry.head().version)
     }
 
-    fn overridden_conf(&self) -> Option<u64> {
-        let (ring, version) = self.local_override?;
-        (self.group.as_ref()?.ring == ring && version == self.conf_version()).then_some(version)
+    fn local_edit(&self) -> Option<LocalEdit> {
+        let (ring, edit) = self.local_override?;
+        (self.group.as_ref()?.ring == ring && edit.conf_version == self.conf_version()).then_some(edit)
     }
 
-    pub(super) fn set_local_override(&mut self, now: Instant, ring: Option<RingId>) {
-        let next = ring.map(|ring| (ring, self.conf_version()));
+    pub(super) fn set_local_override(&mut self, now: Instant, edit: Option<(RingId, u64)>) {
+        let next = edit.map(|(ring, digest)| (ring, LocalEdit { conf_version: self.conf_version(), digest }));
         if std::mem::replace(&mut self.local_override, next) != next && next.is_some() {
             tracing::warn!(node = %self.settings.node, "the local corosync.conf gives a minority quorum: recording an override");
             self.follow_report(now);
@@ -97,7 +104,7 @@ impl Replica {
         Reported {
             tenure: self.tenure(),
             overridden: overridden.map(|view| view.expected_votes),
-            overridden_conf: self.overridden_conf(),
+            local_edit: self.local_edit(),
         }
     }
 
@@ -124,7 +131,7 @@ impl Replica {
         self.reported = new;
         let has_begun = (new.tenure.is_some() && new.tenure != old.tenure)
             || (new.overridden.is_some() && new.overridden != old.overridden);
-        if new.overridden_conf.is_some() && new.overridden_conf != old.overridden_conf {
+        if new.local_edit.is_some() && new.local_edit != old.local_edit {
             // Without the delay per rank, so that the round precedes this node's next write.
             self.start_at = Some(now);
         } else if has_begun && self.start_at.is_none() {

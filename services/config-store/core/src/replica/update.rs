@@ -295,13 +295,7 @@ impl Replica {
         let Update { epoch, electorate, participants, target, again, states, .. } = *update;
         let reports = states.values().filter_map(|state| state.report.as_deref());
         let lineage = self.lineage.clone().begin(epoch, target.version, reports.clone());
-        let lineage = lineage.with_local_override(
-            epoch,
-            target.version,
-            target.epoch,
-            target.report.as_deref(),
-            reports,
-        );
+        let lineage = lineage.with_local_override(epoch, target.version, target.report.as_deref(), reports);
         self.become_witness();
         self.levels.agree(&participants);
         let has_learners = self.support_learners(&participants);
