@@ -113,7 +113,7 @@ impl Volumes {
                     continue;
                 }
                 let is_same = listed == volume || (file.is_some() && file_of(&storages, listed) == file);
-                if is_same || self.is_alias(&storages, volume, listed).await? {
+                if is_same || self.is_alias(&storages, volume, listed).await? == Some(true) {
                     return Ok(Some(format!("operation {id} on node {}", record.node)));
                 }
             }

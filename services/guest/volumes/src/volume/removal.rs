@@ -15,12 +15,12 @@ use quorate_formats::{
         VmConfig, VolumeId,
         references::{self, Reference},
     },
-    storage::StorageConfig,
+    storage::{Storage, StorageConfig},
 };
 use quorate_storage::Location;
 use quorate_types::{GuestKind, Vmid};
 
-use crate::{Error, Volumes, is_shared};
+use crate::{Error, Held, Place, Volumes, is_shared};
 
 /// A guest whose configuration needs a volume.
 #[derive(Debug, Clone)]
@@ -31,6 +31,54 @@ struct User {
     label: String,
     /// The line names a linked clone of the volume, not the volume itself.
     is_linked_clone: bool,
+    /// The line names a volume of the same name on this storage, which cannot be compared on this node.
+    unverified_storage: Option<String>,
+}
+
+/// The directory that holds a volume.
+struct Directory {
+    path: PathBuf,
+    place: Place,
+    device: u64,
+    inode: u64,
+}
+
+/// An empty file with a unique name, which is deleted on drop.
+struct Probe(PathBuf);
+
+impl Drop for Probe {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.0);
+    }
+}
+
+impl Directory {
+    /// Whether a file that is created here appears in `other`; `None` if that cannot be determined.
+    ///
+    /// Sizes and times cannot decide this: each mount of a share caches them, while a guest may be writing.
+    async fn is_visible_in(&self, other: &Self) -> Result<Option<bool>, Error> {
+        let name = format!(".probe-{:016x}", rand::random::<u64>());
+        let (path, twin) = (self.path.join(&name), other.path.join(&name));
+        let create = move || Ok(fs::File::create_new(&path).is_ok().then(|| Held::new(Probe(path))));
+        let Some(probe) = self.place.io(create).await? else {
+            // A full storage must still allow deletions. A server reports the same inode number to each mount.
+            return Ok((self.inode != other.inode).then_some(false));
+        };
+        let is_visible = other.place.io(move || Ok(twin.try_exists().ok())).await.ok().flatten();
+        let delete = move || {
+            drop(probe.into_inner());
+            Ok(())
+        };
+        self.place.io(delete).await?;
+        Ok(is_visible)
+    }
+}
+
+/// Whether `storage.cfg` leaves it open that two storages are one share: both are shared, or `other` exports the path of `own`.
+fn may_be_one_share(own: &Storage, other: &Storage) -> bool {
+    let export = other.settings.get("export").map(Path::new);
+    other.is_shared()
+        && (own.is_shared() || export.is_some_and(|export| own.path().map(Path::new) == Some(export)))
 }
 
 /// The guests that need each volume of this node.
@@ -92,7 +140,13 @@ impl VolumeUsers {
         }
         for (needed, is_linked_clone) in [(Some(volume.clone()), false), (volume.base(), true)] {
             if let Some(file) = needed.and_then(|needed| self.file(&needed)) {
-                let user = User { vmid, is_on_this_node, label: reference.label(), is_linked_clone };
+                let user = User {
+                    vmid,
+                    is_on_this_node,
+                    label: reference.label(),
+                    is_linked_clone,
+                    unverified_storage: None,
+                };
                 self.by_file.entry(file).or_default().push(user);
             }
         }
@@ -142,6 +196,14 @@ impl VolumeUsers {
             return Ok(());
         };
         let User { vmid, label, .. } = user;
+        if let Some(name) = user.unverified_storage.clone() {
+            let reason = format!(
+                "it may be the same share as '{}', so guest {vmid} ({label}) may be using {volume}; \
+                 make both storages available on this node, or remove that line from the guest",
+                volume.storage()
+            );
+            return Err(Error::StorageUnusable { name, reason });
+        }
         let reason = if user.is_linked_clone {
             format!("is the base image of guest {vmid} ({label}); destroy that linked clone first")
         } else {
@@ -189,51 +251,96 @@ impl Volumes {
     /// Touches no storage unless a guest refers to the volume's name in another directory.
     async fn add_alias_users(&self, users: &mut VolumeUsers, volume: &VolumeId) -> Result<(), Error> {
         let Some(file) = users.file(volume) else { return Ok(()) };
+        let Some(own) = users.storages.get(volume.storage()).filter(|_| volume.is_file()) else {
+            return Ok(());
+        };
         let mut found: Vec<User> = Vec::new();
+        // Several storages can have one file, and any that is online decides for all.
+        let (mut decided, mut undecided) = (BTreeSet::new(), Vec::new());
         for entry in users.storages.all() {
             if let Ok(other) = format!("{}:{}", entry.name, volume.name()).parse::<VolumeId>()
                 && let Some(other_file) = users.file(&other)
                 && other_file != file
+                && !decided.contains(&other_file)
                 && let Some(others) = users.by_file.get(&other_file)
-                && self.is_alias(&users.storages, volume, &other).await?
             {
-                found.extend_from_slice(others);
+                match self.is_alias_once_mounted(&users.storages, volume, &other).await? {
+                    Some(is_alias) => {
+                        found.extend(others.iter().filter(|_| is_alias).cloned());
+                        decided.insert(other_file);
+                    }
+                    // A dead storage must not block deletions on those that cannot be the same.
+                    None if may_be_one_share(own, entry) => undecided.push((other_file, &entry.name, others)),
+                    None => {}
+                }
+            }
+        }
+        for (other_file, name, others) in undecided {
+            if !decided.contains(&other_file) {
+                found.extend(
+                    others.iter().map(|user| User { unverified_storage: Some(name.clone()), ..user.clone() }),
+                );
             }
         }
         users.by_file.entry(file).or_default().extend(found);
         Ok(())
     }
 
-    /// Whether two IDs name one file on this node. Directories are compared, as a hard link survives the deletion of another.
+    /// Like [`Self::is_alias`], after activating both storages: an empty mount point proves nothing.
+    async fn is_alias_once_mounted(
+        &self,
+        storages: &StorageConfig,
+        volume: &VolumeId,
+        other: &VolumeId,
+    ) -> Result<Option<bool>, Error> {
+        // Any other error is reported by the deletion itself.
+        if let Err(error @ Error::StorageHung { .. }) = self.storages.storage(volume.storage()).await {
+            return Err(error);
+        }
+        let is_online = match self.storages.storage(other.storage()).await {
+            Err(Error::StorageHung { .. }) => return Ok(None),
+            activated => activated.is_ok(),
+        };
+        Ok(self.is_alias(storages, volume, other).await?.filter(|is_alias| *is_alias || is_online))
+    }
+
+    /// Whether two IDs name one file on this node; `None` if that cannot be determined. Mounts nothing.
     ///
-    /// It is no alias if only the storage of `other` hangs: a dead storage must not block deletions on all others.
+    /// Directories are compared, as a hard link survives the deletion of another.
     pub(super) async fn is_alias(
         &self,
         storages: &StorageConfig,
         volume: &VolumeId,
         other: &VolumeId,
-    ) -> Result<bool, Error> {
+    ) -> Result<Option<bool>, Error> {
         if !volume.is_file() || volume.relative_path() != other.relative_path() {
-            return Ok(false);
+            return Ok(Some(false));
         }
-        let Some(own) = self.directory_inode(storages, volume).await? else { return Ok(false) };
-        Ok(self.directory_inode(storages, other).await.is_ok_and(|found| found == Some(own)))
+        let Some(own) = self.directory_of(storages, volume).await? else { return Ok(Some(false)) };
+        match self.directory_of(storages, other).await {
+            Ok(Some(other)) if other.device == own.device => Ok(Some(other.inode == own.inode)),
+            // Each mount of a share can have a device number of its own.
+            Ok(Some(other)) => own.is_visible_in(&other).await,
+            Ok(None) => Ok(Some(false)),
+            Err(_) => Ok(None),
+        }
     }
 
-    /// The device and inode of the directory that holds a volume, if it exists. Mounts nothing.
-    async fn directory_inode(
+    /// The directory that holds a volume, if it exists.
+    async fn directory_of(
         &self,
         storages: &StorageConfig,
         volume: &VolumeId,
-    ) -> Result<Option<(u64, u64)>, Error> {
+    ) -> Result<Option<Directory>, Error> {
         let Some(location) = storages.get(volume.storage()).and_then(|entry| Location::of(entry).ok()) else {
             return Ok(None);
         };
         let top = self.node.root.as_path().join(location.path);
-        let mut directory = top.join(volume.relative_path());
-        directory.pop();
-        let place = self.storages.place(&top).await;
-        place.io(move || Ok(fs::metadata(directory).ok().map(|found| (found.dev(), found.ino())))).await
+        let mut path = top.join(volume.relative_path());
+        path.pop();
+        let (place, examined) = (self.storages.place(&top).await, path.clone());
+        let found = place.io(move || Ok(fs::metadata(examined).ok())).await?;
+        Ok(found.map(|found| Directory { path, place, device: found.dev(), inode: found.ino() }))
     }
 
     /// Verifies, before anything is changed, that these volumes can be deleted once guest `vmid` has given them up.
@@ -463,6 +570,65 @@ mod tests {
         assert!(error.to_string().contains("is creating or deleting it"), "{error}");
         volumes.check_attachable(&on("b")).await.unwrap();
         assert!(volumes.free_requested(&used[0]).await.unwrap());
+    }
+
+    #[tokio::test]
+    async fn a_probe_recognizes_one_directory_whatever_its_device_and_leaves_no_file() {
+        let (configd, owners) = (FakeStore::default(), Arc::new(Running("999".parse().unwrap())));
+        let (root, volumes) = volumes("hp1", &configd, Arc::downgrade(&owners));
+        for name in ["a", "b"] {
+            fs::create_dir(root.path().join(name)).unwrap();
+        }
+        symlink("a", root.path().join("link")).unwrap();
+        let place = volumes.storages.place(root.path()).await;
+        let at = |name: &str, device, inode| Directory {
+            path: root.path().join(name),
+            place: place.clone(),
+            device,
+            inode,
+        };
+        for (own, other, expected) in [
+            (at("a", 1, 7), at("link", 2, 8), Some(true)),
+            (at("a", 1, 7), at("b", 2, 7), Some(false)),
+            // No probe can be created.
+            (at("missing", 1, 7), at("b", 2, 7), None),
+            (at("missing", 1, 7), at("b", 2, 8), Some(false)),
+        ] {
+            assert_eq!(own.is_visible_in(&other).await.unwrap(), expected, "{:?}", [&own.path, &other.path]);
+        }
+        assert_eq!(fs::read_dir(root.path().join("a")).unwrap().count(), 0);
+    }
+
+    #[tokio::test]
+    async fn a_shared_volume_is_kept_while_a_used_one_of_its_name_cannot_be_compared() {
+        let (configd, owners) = (FakeStore::default(), Arc::new(Running("999".parse().unwrap())));
+        let storages =
+            "dir: own\n\tpath /own\n\ndir: a\n\tpath /a\n\tshared 1\n\ndir: b\n\tpath /b\n\tshared 1\n";
+        configd.put("storage.cfg", format!("{storages}\tnodes hp2\n"));
+        configd.put("nodes/hp2/qemu-server/101.conf", "scsi0: b:100/vm-100-disk-0.raw\n");
+        let (root, volumes) = volumes("hp1", &configd, Arc::downgrade(&owners));
+        let path = |storage: &str| root.path().join(storage).join("images/100/vm-100-disk-0.raw");
+        for storage in ["own", "a", "b"] {
+            fs::create_dir_all(path(storage).parent().unwrap()).unwrap();
+            fs::write(path(storage), [0; 512]).unwrap();
+        }
+        let on = |storage: &str| format!("{storage}:100/vm-100-disk-0.raw").parse::<VolumeId>().unwrap();
+        let (vmid, doubtful) = (Vmid::try_from(100).unwrap(), [on("a")]);
+
+        for error in [
+            volumes.free_requested(&doubtful[0]).await.unwrap_err(),
+            volumes.check_removable(vmid, &doubtful).await.unwrap_err(),
+            volumes.free(&doubtful).await.unwrap().remove(0).1.unwrap_err(),
+        ] {
+            assert!(matches!(&error, Error::StorageUnusable { name, .. } if name == "b"), "{error}");
+            assert!(error.to_string().contains("guest 101 (scsi0) may be using a:100/"), "{error}");
+        }
+        assert_eq!(volumes.unreferenced(vmid).await.unwrap(), [on("own")]);
+        assert!(volumes.free_requested(&on("own")).await.unwrap());
+
+        configd.put("storage.cfg", storages);
+        assert!(volumes.free_requested(&doubtful[0]).await.unwrap());
+        assert!(path("b").exists());
     }
 
     #[tokio::test]
