@@ -1,20 +1,26 @@
 //! Backup archives on a storage: destination, listing and pruning.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, File, OpenOptions},
     io::{self, Read as _},
     os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
 };
 
-use guest_core::archive::{Name, Retention, name::Timestamp};
+use guest_core::archive::{Name, Retention, config, name::Timestamp};
 use guestd_volumes::Place;
+use quorate_formats::{guest::VmConfig, syntax::property};
 use quorate_proto::guest::v1 as api;
 use quorate_storage::content::is_protected;
 use quorate_types::{GuestKind, Vmid};
 
 use super::vm::recorded_creation;
-use crate::{error::Error, registry::Guests};
+use crate::{
+    error::Error,
+    ops::restore::{container::read_head, vma_reader::VmaReader},
+    registry::Guests,
+};
 
 /// Maximum size of an archive's notes, in bytes.
 pub(crate) const NOTES_MAX: usize = 64 << 10;
@@ -74,11 +80,46 @@ pub(crate) fn open(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
     options.custom_flags(nix::libc::O_NOFOLLOW | nix::libc::O_NONBLOCK).open(path)
 }
 
+/// The settings that distinguish guests with one VMID, in lower case.
+#[derive(Default)]
+struct Identity {
+    /// A VM's SMBIOS UUID.
+    uuid: Option<String>,
+    mac_addresses: BTreeSet<String>,
+}
+
+impl Identity {
+    /// Reads the configuration at the start of an archive; `None` if that fails.
+    fn read(directory: &Path, name: Name) -> Option<Self> {
+        let file = open(OpenOptions::new().read(true), &directory.join(name.to_string())).ok()?;
+        let text = match name.kind {
+            GuestKind::Vm => VmaReader::open(file).ok()?.header.file(config::FILE)?.to_vec(),
+            GuestKind::Container => read_head(file).ok()?.0,
+        };
+        let config = VmConfig::parse(&text).ok()?;
+        let is_mac = |value: &&str| value.len() == 17 && value.split(':').all(|pair| pair.len() == 2);
+        let nics = config.values().filter(|(key, _)| key.starts_with("net"));
+        let values = nics.flat_map(|(_, line)| property::parts(line)).map(|part| part.value);
+        let mac_addresses = values.filter(is_mac).map(str::to_ascii_lowercase).collect();
+        let uuid = config.get("smbios1").and_then(|line| property::find(line, "uuid"));
+        Some(Self { uuid: uuid.map(str::to_ascii_lowercase), mac_addresses })
+    }
+
+    /// Whether the two are evidently different guests. The UUID decides first, as a replacement often takes over a MAC address.
+    fn contradicts(&self, other: &Self) -> bool {
+        if let (Some(own), Some(others)) = (&self.uuid, &other.uuid) {
+            return own != others;
+        }
+        let (own, others) = (&self.mac_addresses, &other.mac_addresses);
+        !own.is_empty() && !others.is_empty() && own.is_disjoint(others)
+    }
+}
+
 /// Deletes the archives of `new`'s guest that the retention policy does not keep, and returns their names.
 ///
 /// Archives with a later time than `new`, from a wrong clock or another time zone, are neither counted nor deleted: they
-/// would displace every new backup. Nor are those from before the guest was `created`, or those that are
-/// [marked](mark_inherited): they are of an earlier guest.
+/// would displace every new backup. Nor are those from before the guest was `created`, those that are
+/// [marked](mark_inherited), or those with another [`Identity`]: they are of an earlier guest.
 pub(crate) fn prune(
     directory: &Path,
     new: Name,
@@ -88,12 +129,14 @@ pub(crate) fn prune(
     // A creation after the backup comes from a wrong clock, and would end all pruning.
     let created = created.filter(|created| *created <= new.begun);
     let mut names = names(directory)?;
+    let identity = Identity::read(directory, new).unwrap_or_default();
     names.retain(|name| {
         (name.kind, name.vmid) == (new.kind, new.vmid)
             && name.begun <= new.begun
             && created.is_none_or(|created| created <= name.begun)
             && !is_protected(&directory.join(name.to_string()))
             && is_unmarked(directory, *name)
+            && Identity::read(directory, *name).is_none_or(|found| !found.contradicts(&identity))
     });
     // Of several archives from the same second, the first counts as the newest.
     names.sort_by_key(|name| *name != new);
@@ -262,6 +305,51 @@ mod tests {
         let pruned = |created| prune(dir.path(), name(12), Some(name(created).begun), &keep).unwrap();
         assert_eq!(pruned(11), [text(11)]);
         assert_eq!(pruned(13), [text(10)], "a creation in the future is ignored");
+    }
+
+    /// Stores archives of these configurations, oldest first. Returns the indexes of those that `keep-last=1` prunes.
+    fn pruned_among(kind: GuestKind, configs: &[&str]) -> Vec<usize> {
+        let (dir, mut stored) = (tempfile::tempdir().unwrap(), Vec::new());
+        for (index, text) in configs.iter().enumerate() {
+            let (name, bytes) = if kind == GuestKind::Vm {
+                let files = vec![(config::FILE.to_owned(), text.as_bytes().to_vec())];
+                let header = guest_core::archive::Header { files, ..Default::default() };
+                (format!("vzdump-qemu-100-2026_12_1{index}-18_00_00.vma"), header.print().unwrap())
+            } else {
+                let (mut header, path) = (::tar::Header::new_gnu(), guest_core::container::copy::CONFIG);
+                // `set_path` would drop the leading `./`.
+                header.as_old_mut().name[..path.len()].copy_from_slice(path.as_bytes());
+                header.set_size(text.len() as u64);
+                header.set_cksum();
+                let mut archive = ::tar::Builder::new(Vec::new());
+                archive.append(&header, text.as_bytes()).unwrap();
+                (format!("vzdump-lxc-100-2026_12_1{index}-18_00_00.tar"), archive.into_inner().unwrap())
+            };
+            fs::write(dir.path().join(&name), bytes).unwrap();
+            stored.push(name);
+        }
+        let new: Name = stored.last().unwrap().parse().unwrap();
+        let removed = prune(dir.path(), new, None, &"keep-last=1".parse().unwrap()).unwrap();
+        (0..stored.len()).filter(|index| removed.contains(&stored[*index])).collect()
+    }
+
+    #[test]
+    fn pruning_keeps_the_archives_with_another_uuid_or_other_mac_addresses() {
+        let vms = [
+            "net0: virtio=BC:24:11:00:00:01\nsmbios1: uuid=00000000-0000-4000-8000-00000000000b\n",
+            "net0: virtio=BC:24:11:00:00:02\nsmbios1: uuid=00000000-0000-4000-8000-00000000000A\n",
+            "net0: virtio=BC:24:11:00:00:02\n",
+            "memory: 16\n",
+            "net0: virtio=BC:24:11:00:00:01\nsmbios1: uuid=00000000-0000-4000-8000-00000000000a\n",
+        ];
+        assert_eq!(pruned_among(GuestKind::Vm, &vms), [1, 3]);
+        let containers = [
+            "net0: name=eth0,hwaddr=BC:24:11:00:00:03\n",
+            "net0: name=eth0,hwaddr=bc:24:11:00:00:01\n",
+            "memory: 16\n",
+            "net0: name=eth0,hwaddr=BC:24:11:00:00:02\nnet1: name=eth1,hwaddr=BC:24:11:00:00:01\n",
+        ];
+        assert_eq!(pruned_among(GuestKind::Container, &containers), [1, 2]);
     }
 
     #[test]

@@ -198,7 +198,7 @@ fn archived_mount(key: &str, line: &str) -> Result<(Mount, String, u64), KeyErro
 }
 
 /// The configuration and the firewall file of an archive.
-fn read_head(file: File) -> io::Result<(Vec<u8>, Vec<u8>)> {
+pub(crate) fn read_head(file: File) -> io::Result<(Vec<u8>, Vec<u8>)> {
     let mut archive = ::tar::Archive::new(Decompressor::new(file)?.take(HEAD_BYTES));
     let (mut config, mut rules) = (None, Vec::new());
     for mut entry in archive.entries()?.take(2).map_while(Result::ok) {

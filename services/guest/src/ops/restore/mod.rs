@@ -4,7 +4,7 @@
 //! create`; one that is overwritten keeps its volumes until the new ones are complete. Then only the volumes that the archive
 //! replaces are deleted: every other one stays, as `unusedN`.
 
-mod container;
+pub(crate) mod container;
 pub(crate) mod vm;
 pub(crate) mod vma_reader;
 
