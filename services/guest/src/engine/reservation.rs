@@ -13,6 +13,7 @@ use super::{CREATE_LOCK, Operation, Permissions, writes};
 use crate::{
     checks::firewall,
     error::Error,
+    jobs::edit,
     registry::{Guests, LoadedConfig, config::check_lock, creation},
 };
 
@@ -89,6 +90,15 @@ impl<'a> Reservation<'a> {
         Self { is_continued, ..self }
     }
 
+    /// Has the backup jobs that excluded a destroyed guest include the new one. Calling it again changes nothing.
+    pub(crate) async fn end_stale_exclusions(&self) -> Result<(), Error> {
+        if self.is_continued || self.old.is_some() {
+            return Ok(());
+        }
+        let jobs = creation::stale_exclusions(self.guests, self.vmid).await?;
+        if jobs.is_empty() { Ok(()) } else { edit::end_exclusions(self.guests, self.vmid, &jobs).await }
+    }
+
     /// Commits the finished configuration. The old guest's volumes in `replaced` are then deleted. Its other volumes
     /// keep their snapshots, which can be the only copy of data that no archive has.
     pub(crate) async fn commit(self, config: &VmConfig, replaced: &[VolumeId]) -> Result<(), Error> {
@@ -96,6 +106,8 @@ impl<'a> Reservation<'a> {
         for volume in &operation.record().volumes {
             guests.volumes.check_copy(volume).await?;
         }
+        // Before the commit, so that no crash leaves the guest without backups.
+        self.end_stale_exclusions().await?;
         let _guest_lock = guests.lock_guest(self.vmid).await;
         let mut others = Transaction::default();
         if let Some(rules) = &self.rules {

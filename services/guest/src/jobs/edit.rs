@@ -8,9 +8,11 @@ use quorate_formats::{
     syntax::{
         property,
         section::{self, Section},
+        text,
     },
 };
 use quorate_proto::guest::v1::{ConfigEntry, SetBackupJobRequest, SetBackupJobResponse};
+use quorate_types::Vmid;
 
 use super::view::pool_members;
 use crate::{checks::access::Access, error::Error, ops::configure::change::digest, registry::Guests};
@@ -63,6 +65,31 @@ pub(crate) async fn delete_backup_job(guests: &Guests, id: &str) -> Result<(), E
     };
     change_jobs(guests, "", remove).await?;
     guests.cluster_log(Priority::Info, format!("backup job '{id}' was deleted")).await;
+    Ok(())
+}
+
+/// Removes a VMID from the exclusions of these jobs.
+pub(crate) async fn end_exclusions(guests: &Guests, vmid: Vmid, ids: &[String]) -> Result<(), Error> {
+    let include = |content: &str| {
+        let mut file = section::parse(content).map_err(Error::JobConfig)?;
+        for job in file.iter_mut().filter(|job| ids.contains(&job.name)) {
+            let Some(list) = job.get("exclude").map(str::to_owned) else { continue };
+            let others: Vec<&str> =
+                text::list(&list).filter(|item| item.parse::<u32>().ok() != Some(vmid.get())).collect();
+            job.set("exclude", &others.join(","));
+            // `exclude` alone also selects all other guests.
+            if others.is_empty() {
+                job.set("all", "1");
+            }
+        }
+        Ok(file.to_string())
+    };
+    change_jobs(guests, "", include).await?;
+    for id in ids {
+        let message =
+            format!("backup job '{id}' no longer excludes VMID {vmid}, which a new guest has taken");
+        guests.cluster_log(Priority::Warning, message).await;
+    }
     Ok(())
 }
 

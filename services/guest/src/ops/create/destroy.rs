@@ -16,7 +16,7 @@ use crate::{
     error::{Error, VolumeError},
     ha::check_not_ha_resource,
     ops::power::{life_cycle, through_ha::stop_through_ha},
-    registry::{Guests, config::check_lock},
+    registry::{Guests, config::check_lock, creation},
 };
 
 /// Removes a guest and its disks; gives the volumes that were deleted.
@@ -59,6 +59,10 @@ pub(crate) async fn destroy(
     }
     let volumes: Vec<VolumeId> = volumes.into_iter().collect();
     guests.volumes.check_removable(vmid, &volumes).await?;
+    // A full config store must not prevent a deletion.
+    if let Err(error) = creation::record_exclusions(guests, vmid, purge).await {
+        tracing::warn!(%vmid, error = chain(&error), "cannot record the backup jobs that exclude a guest");
+    }
     // First the configuration: a guest without disks could not be told from one whose disks are lost.
     let mut transaction = Transaction::default();
     transaction.delete(guests.config_path(loaded.kind, vmid), Some(loaded.version));

@@ -140,9 +140,12 @@ impl Restorer<'_> {
         let mut former = reservation.old.as_ref().map(references::all).unwrap_or_default();
         former.retain(|one| one.volume().is_none_or(|volume| !replaced.contains(&volume.without_base())));
         let kept = references::keep_as_unused(&mut config, &former);
+        let reservation = reservation.with_rules(rules).continued(self.is_own_archive);
+        // The warnings name only the exclusions that stay.
+        reservation.end_stale_exclusions().await?;
         // Before the commit, so that no crash leaves the guest with unmarked archives of another.
         let warnings = if self.is_own_archive { Vec::new() } else { inherited(guests, vmid).await };
-        reservation.with_rules(rules).continued(self.is_own_archive).commit(&config, &replaced).await?;
+        reservation.commit(&config, &replaced).await?;
         let verb = if kind == GuestKind::Vm { "was" } else { "is" };
         for (key, volume) in kept {
             task.progress.log(format!("{volume} {verb} not replaced and is kept as {key}"));
