@@ -6,10 +6,16 @@
 //! The config store can be writable without a member's replica, so the ring does not prove that two histories have met. A node
 //! that enters the ring counts as absent until a writable replica lists it in its group for the same ring.
 
-use std::{collections::BTreeSet, fs, io, path::PathBuf, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs, io,
+    path::PathBuf,
+    time::{Duration, SystemTime},
+};
 
 use corosync_conf::{ClusterConf, DeviceAlgorithm, Tree};
 use ha_core::{
+    Moment,
     agent::Quorum,
     manager::{Absent, Timing},
     times,
@@ -18,6 +24,7 @@ use quorate_client::{ConfigStore, Event, Watch, quorum};
 use quorate_daemon::{
     Root,
     client::{daemon_channel, deadline},
+    clock::since_boot,
 };
 use quorate_formats::datacenter::DatacenterConfig;
 use quorate_proto::{
@@ -44,6 +51,8 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 const CONF_WAIT: Duration = Duration::from_millis(200);
 /// Default of `quorum.device.sync_timeout`, which only corosync members apply. Source: corosync-qdevice(8).
 const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
+/// After this long without a ring, the members may have had one without this node.
+const RING_GAP_MAX: Duration = Duration::from_secs(5);
 /// The config store's level from which every node can revoke a suspended guest through its storage.
 const REVOCATION_LEVEL: u32 = 3;
 
@@ -80,6 +89,10 @@ pub(crate) struct Cluster {
     ring: Option<RingId>,
     /// IDs of the members whose replica is not known to be in the config store's group.
     unsynced: BTreeSet<u32>,
+    /// The name of each member of the last synchronized ring, and since when it has been in this node's rings, by its ID.
+    entered: BTreeMap<u32, (String, Moment)>,
+    /// Since when there has been no synchronized ring.
+    ringless_since: Option<Moment>,
     /// The last poll has found the config store writable in that ring.
     knows_group: bool,
     /// All nodes had the [`REVOCATION_LEVEL`] when the config store was last writable.
@@ -147,6 +160,13 @@ impl Cluster {
         &self.member_ids - &self.unsynced
     }
 
+    /// The members other than `own` whose replica is not known to be in the group, and when they entered the ring. Empty in a
+    /// ring with corosync members, which never have one.
+    pub(crate) fn unsynced_members(&self, own: &str) -> BTreeMap<String, Moment> {
+        let members = self.unsynced.iter().filter_map(|id| self.entered.get(id));
+        members.filter(|(name, _)| self.is_without_corosync && name != own).cloned().collect()
+    }
+
     /// The [peer](Self::peer), if it is a member but the replicas are not known to be in one group.
     pub(crate) fn unsynced_peer(&self, own: &str) -> Option<String> {
         self.peer(own).filter(|_| self.quorum() == Quorum::UnsyncedPair)
@@ -202,6 +222,25 @@ impl Cluster {
         (self.member_ids, self.members) = members.map(|node| (node.node_id, name(node))).unzip();
         self.nodes = status.nodes.iter().map(name).collect();
         (self.ring, self.unsynced) = (status.ring, &self.member_ids - &synced);
+    }
+
+    /// Records when the members entered the ring. quorumd's time is that of the last ring change, so it serves only for a member
+    /// that is new here.
+    fn track_entries(&mut self, now: Moment, status: &QuorumStatus) {
+        if !status.ring_present {
+            self.ringless_since.get_or_insert(now);
+            return;
+        }
+        let mut before = std::mem::take(&mut self.entered);
+        if self.ringless_since.take().is_some_and(|since| now > since + RING_GAP_MAX) {
+            before.clear();
+        }
+        for node in status.nodes.iter().filter(|node| node.state() == State::Member) {
+            let age = node.since.and_then(|since| SystemTime::try_from(since).ok()?.elapsed().ok());
+            let reported = now.saturating_sub(age.unwrap_or_default());
+            let entered = before.get(&node.node_id).map_or(reported, |(_, entered)| *entered);
+            self.entered.insert(node.node_id, (node.name.clone(), entered));
+        }
     }
 
     /// Takes the status of the local replica; `None` unless it is writable.
@@ -299,10 +338,14 @@ pub(crate) async fn run(
             let is_synced = cluster.writable && ring.synchronised && cluster.unsynced.is_empty();
             let interval = if cluster.quorate && !is_synced { SYNC_POLL_INTERVAL } else { POLL_INTERVAL };
             match tokio::time::timeout(interval, quorum.next()).await {
-                Ok(Event::Message(status)) => cluster.set_quorum(&status),
+                Ok(Event::Message(status)) => {
+                    cluster.set_quorum(&status);
+                    cluster.track_entries(since_boot(), &status);
+                }
                 Ok(Event::Disconnected(error)) => {
                     tracing::debug!(reason = error.message(), "cannot watch quorumd");
                     cluster.quorate = false;
+                    cluster.entered.clear();
                 }
                 Ok(Event::Connected) | Err(_) => {}
             }
@@ -415,6 +458,29 @@ mod tests {
         assert_eq!(poll(&mut cluster, 4, &[1, 2]), Quorum::Partial);
         assert_eq!((cluster.absent, cluster.unsynced_peer("hp1")), (Absent::Inquorate, None));
         assert_eq!(poll(&mut cluster, 4, &[1, 2, 3]), Quorum::Other);
+    }
+
+    #[test]
+    fn a_member_keeps_its_time_of_entry_until_it_leaves_or_the_ring_is_gone_for_long() {
+        let mut cluster = Cluster { is_without_corosync: true, ..Cluster::default() };
+        for (second, members, entered) in [
+            (100, 3, Some(100)),
+            (110, 0, None),
+            (111, 4, Some(100)),
+            (120, 2, None),
+            (130, 3, Some(130)),
+            (140, 0, None),
+            (150, 3, Some(150)),
+        ] {
+            let status = QuorumStatus { ring_present: members > 0, ..ring(second, members, 4) };
+            cluster.set_quorum(&status);
+            cluster.track_entries(Duration::from_secs(second), &status);
+            poll(&mut cluster, second, &[2, 4]);
+            let expected = entered.map(|second| ("hp3".to_owned(), Duration::from_secs(second)));
+            assert_eq!(cluster.unsynced_members("hp1"), BTreeMap::from_iter(expected), "{second}");
+        }
+        cluster.is_without_corosync = false;
+        assert!(cluster.unsynced_members("hp1").is_empty());
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ha_core::{
     Sid,
-    agent::Fencing,
+    agent::{Fencing, REPLICA_REMEDY},
     status::{Mode, State},
 };
 use quorate_formats::ha::Disarm;
@@ -82,6 +82,12 @@ pub(crate) fn describe(snapshot: &Snapshot, sid: Sid, local: Option<Local<'_>>, 
     service.was_killed = agent.is_some_and(|agent| agent.killed.contains(&sid));
     let is_fenced = is_started && matches!(fencing, "suspend" | "kill");
     let (state, reason) = match local {
+        Some(Local { guest: Some(guest), .. })
+            if guest.is_suspended && service.reason.ends_with(REPLICA_REMEDY) =>
+        {
+            "suspended".clone_into(&mut service.state);
+            return;
+        }
         Some(Local { guest: Some(guest), .. }) if guest.is_suspended => (
             "suspended",
             "this node's HA lease has expired; the guest resumes with quorum, unless another node has taken it over",

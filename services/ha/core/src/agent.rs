@@ -7,6 +7,7 @@ mod expiry;
 mod lease;
 mod merge;
 mod peer;
+mod returned;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,8 +19,9 @@ use self::{
     lease::{Guests, Renewal},
     merge::Merge,
     peer::Peer,
+    returned::Returned,
 };
-pub use self::{expiry::Fencing, merge::Quorum};
+pub use self::{expiry::Fencing, merge::Quorum, returned::REPLICA_REMEDY};
 use crate::{
     files::{Edit, Files},
     local_lease::LocalLease,
@@ -101,6 +103,7 @@ pub struct Agent {
     last_kill: Option<Moment>,
     merge: Merge,
     peer: Peer,
+    returned: Returned,
     expiry: Expiry,
     /// The processes of the last round.
     processes: BTreeMap<Sid, Process>,
@@ -118,6 +121,12 @@ impl Agent {
     /// Creates an agent. `lease` is the content of the lease file that a previous agent left.
     #[must_use]
     pub fn new(name: &str, lifetime: Duration, lease: LocalLease) -> Self {
+        let mut returned = Returned::default();
+        if lease.epoch > 0 && lease.guarded.is_empty() {
+            returned.trust_idle(lease.until, lifetime);
+        } else {
+            returned.trust(lease.until);
+        }
         Self {
             name: name.to_owned(),
             lifetime,
@@ -136,6 +145,7 @@ impl Agent {
             last_kill: None,
             merge: Merge::default(),
             peer: Peer::default(),
+            returned,
             expiry: Expiry::default(),
             processes: BTreeMap::new(),
             pinned: BTreeSet::new(),
@@ -172,6 +182,18 @@ impl Agent {
         }
         self.merge.set_quorum(now + takeover(self.lifetime), quorum);
         self.resume_at.take_if(|_| quorum == Quorum::None);
+    }
+
+    /// Sets the other members whose replica is not known to be in the config store's group, each with the time since which it has
+    /// been in this node's ring. Call it together with [`Agent::set_quorum`].
+    pub fn set_unsynced(&mut self, unsynced: BTreeMap<String, Moment>) {
+        self.returned.set_unsynced(unsynced);
+    }
+
+    /// Why no guest resumes or starts, if the agent waits for the replica of a member.
+    #[must_use]
+    pub fn replica_objection(&self) -> Option<String> {
+        self.returned.objection()
     }
 
     /// Sets the VMIDs of the guests that no other node could take over. They are exempt from fencing.
@@ -258,6 +280,7 @@ impl Agent {
         self.processes.clone_from(processes);
         self.peer.resume(&self.name, files, self.lease.epoch > 0, self.merge.quorum());
         self.peer.observe(files);
+        self.returned.resume(&self.name, files);
         self.notice_fence(now, files, &mut outputs);
         self.kill_revoked(now, files, &mut outputs);
         self.expiry.observe(now, &self.lease, processes, |sid| files.owner(sid) == Some(&self.name));
@@ -275,6 +298,7 @@ impl Agent {
             guests.dependent.extend(wanted);
         }
         self.prune(&services);
+        self.explain_suspension(now, &services);
         // Before the renewal, which publishes the results that this records.
         let mut commands = Vec::new();
         if self.lease.left(now) > START && self.mode == Mode::Active && files.disarm().is_none() {
@@ -286,7 +310,7 @@ impl Agent {
                     continue;
                 };
                 if matches!(command, Output::Start(_))
-                    && let Some(cause) = self.peer.objection(*sid)
+                    && let Some(cause) = self.peer.objection(*sid).or_else(|| self.returned.objection())
                 {
                     self.set_waiting(&service.uid, cause);
                 } else {
@@ -297,6 +321,9 @@ impl Agent {
         }
         if self.pending_renewal.is_none() {
             let is_needed = !resources.is_empty() || !self.lease.guarded.is_empty() || has_guards;
+            if !is_needed && self.merge.quorum() != Quorum::None {
+                self.returned.trust_idle(now, self.lifetime);
+            }
             // A claim to manage containers is withdrawn, because an agent of release 0.1.0 would keep it after a downgrade.
             if is_needed || files.manages_containers(&self.name) {
                 self.renew(now, files, guests, clock, &mut outputs);
@@ -304,6 +331,19 @@ impl Agent {
         }
         outputs.extend(commands);
         outputs
+    }
+
+    /// Publishes for which members the suspended guests wait.
+    fn explain_suspension(&mut self, now: Moment, services: &BTreeMap<Sid, &Service>) {
+        self.waiting.retain(|_, cause| !cause.ends_with(REPLICA_REMEDY));
+        let Some(cause) = self.returned.objection().filter(|_| self.lease.left(now).is_zero()) else {
+            return;
+        };
+        for (sid, service) in services {
+            if self.processes.contains_key(sid) && !self.lease.exempt.contains(sid) {
+                self.set_waiting(&service.uid, cause.clone());
+            }
+        }
     }
 
     /// Stops all guarded guests, because the host is shutting down.

@@ -13,7 +13,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::{Agent, Fencing, Output, Quorum, WriteResult, peer};
+use super::{Agent, Fencing, Output, Quorum, WriteResult, peer, returned};
 use crate::{
     files::{Edit, Files},
     sid::Sid,
@@ -144,6 +144,7 @@ impl Agent {
         // A stop for the host's shutdown has no command ID. It starts nothing, and may outlast the last renewal.
         let commands = self.in_flight.iter().filter(|(_, uid)| !uid.is_empty()).map(|(sid, _)| sid);
         self.peer.publish(&mut status, self.merge.quorum(), self.processes.keys().chain(commands).copied());
+        self.returned.publish(&mut status);
         self.shrink(now, files, &mut status);
         let mut covered = guests.covered;
         covered.retain(|sid| status.guarded.contains(sid) || status.exempt.contains(sid));
@@ -187,6 +188,7 @@ impl Agent {
             status.exempt.retain(is_stored);
             status.results.retain(|uid, _| stored.results.contains_key(uid));
             peer::shrink(status, stored);
+            returned::shrink(status, stored);
         }
     }
 
@@ -239,6 +241,11 @@ impl Agent {
             && renewal.quorum != self.merge.quorum();
         let waits = match self.merge.quorum() {
             _ if !resumes => false,
+            // An override is no way out: it may be the one that the awaited member has brought along.
+            _ if self.returned.waits() || returned::records_wait(&renewal.status) => {
+                self.resume_at = Some(renewal.sent + RESUME_DELAY);
+                true
+            }
             // It is not known yet whether an override has made the write possible.
             Quorum::None => true,
             // An absent node may be about to return with a history that wins. A stopping agent cannot wait for that.
@@ -273,6 +280,13 @@ impl Agent {
         }
         self.record_override();
         self.lease.until = renewal.sent + renewal.lifetime;
+        // Without quorum, the members of the ring that acknowledged the renewal are not known yet.
+        if self.merge.quorum() != Quorum::None && !self.returned.waits() {
+            match renewal.status.state {
+                AgentState::Active => self.returned.trust(self.lease.until),
+                _ => self.returned.trust_idle(renewal.sent, self.lifetime),
+            }
+        }
         self.lease.guarded.clone_from(&renewal.covered);
         self.lease.exempt.clone_from(&renewal.status.exempt);
         self.lease.revocable = self.is_revocable;

@@ -212,3 +212,100 @@ fn a_guest_keeps_running_when_a_node_without_a_replica_ends_the_override() {
         assert_eq!([102, 110, 118].map(|now| host.renew(now)), [Verdict::Run(LEASE); 3]);
     }
 }
+
+/// hp3 has been in the ring since this second, and has no replica.
+fn hp3_since(second: u32) -> BTreeMap<String, Moment> {
+    BTreeMap::from([("hp3".to_owned(), second * S)])
+}
+
+#[test]
+fn a_guest_stays_suspended_while_a_node_that_returned_after_the_expiry_has_no_replica() {
+    for quorum in [Quorum::Partial, Quorum::UnsyncedPair, Quorum::Overridden { may_be_stale: false }] {
+        for (is_taken_over, verdict) in [(true, Verdict::Kill), (false, Verdict::Run(LEASE))] {
+            let mut host = Host::new();
+            host.agent.set_quorum(200 * S, quorum);
+            host.agent.set_unsynced(hp3_since(200));
+            assert_eq!([200, 210, 4000].map(|now| host.renew(now)), [Verdict::Suspend; 3], "{quorum:?}");
+            assert!(host.status().waiting["1"].contains("'hp3'"), "{:?}", host.status().waiting);
+
+            if is_taken_over {
+                host.files.write("priv/lease/100", "node: hp3\nsince: 2\n");
+            }
+            host.agent.set_quorum(4002 * S, Quorum::Other);
+            host.agent.set_unsynced(BTreeMap::new());
+            assert_eq!(host.renew(4002), verdict, "{quorum:?}");
+            assert!(host.status().waiting.is_empty());
+        }
+    }
+}
+
+#[test]
+fn an_awaited_node_holds_back_a_stopping_agent_and_counts_as_absent_once_it_has_left() {
+    let mut host = Host::new();
+    host.agent.set_quorum(200 * S, Quorum::Partial);
+    host.agent.set_unsynced(hp3_since(200));
+    host.agent.set_mode(Mode::Restart);
+    assert_eq!(host.renew(200), Verdict::Suspend);
+    host.agent.set_mode(Mode::Active);
+    assert_eq!(host.renew(300), Verdict::Suspend);
+    host.agent.set_unsynced(BTreeMap::new());
+    assert_eq!([302, 310].map(|now| host.renew(now)), [Verdict::Suspend, Verdict::Run(LEASE)]);
+}
+
+#[test]
+fn a_member_without_a_replica_that_entered_the_ring_before_the_expiry_counts_as_absent() {
+    let mut host = Host::new();
+    host.agent.set_quorum(200 * S, Quorum::Partial);
+    host.agent.set_unsynced(hp3_since(107));
+    assert_eq!([200, 210].map(|now| host.renew(now)), [Verdict::Suspend, Verdict::Run(LEASE)]);
+}
+
+#[test]
+fn no_guest_starts_while_a_node_that_returned_after_the_expiry_has_no_replica() {
+    // The first renewal can be acknowledged before the agent has learned of the new ring.
+    for (entered, is_known, waits) in [(107, true, false), (200, true, true), (200, false, true)] {
+        let (mut host, none) = (Host::new(), BTreeMap::new());
+        let meet = |agent: &mut Agent| {
+            agent.set_quorum(200 * S, Quorum::Partial);
+            agent.set_unsynced(hp3_since(entered));
+        };
+        host.files.set("priv/lease/100", None);
+        host.agent.set_quorum(200 * S, Quorum::None);
+        if is_known {
+            meet(&mut host.agent);
+        }
+        let outputs = host.agent.round(200 * S, &host.files, &none, 0);
+        renewed(&mut host.agent, &mut host.files, &outputs);
+        meet(&mut host.agent);
+        let outputs = host.agent.round(202 * S, &host.files, &none, 0);
+        assert_eq!(outputs.contains(&Output::Start(sid())), !waits, "{entered}, {is_known}");
+        if !waits {
+            continue;
+        }
+        renewed(&mut host.agent, &mut host.files, &outputs);
+        assert!(host.status().waiting["1"].ends_with(REPLICA_REMEDY));
+
+        host.restart();
+        meet(&mut host.agent);
+        let outputs = host.agent.round(203 * S, &host.files, &none, 0);
+        renewed(&mut host.agent, &mut host.files, &outputs);
+        let outputs = host.agent.round(205 * S, &host.files, &none, 0);
+        assert!(!outputs.contains(&Output::Start(sid())), "a restarted agent continues the wait");
+        host.agent.set_unsynced(BTreeMap::new());
+        assert!(host.agent.round(205 * S, &host.files, &none, 0).contains(&Output::Start(sid())));
+    }
+}
+
+#[test]
+fn an_idle_agent_awaits_only_a_node_that_returned_after_its_heartbeats_had_stopped() {
+    for (entered, waits) in [(115, false), (200, true)] {
+        let (mut agent, mut files) = (Agent::new("hp1", LEASE, LocalLease::default()), Files::default());
+        files.write("ha/resources.cfg", "vm: 100\n");
+        for now in [100, entered] {
+            agent.set_unsynced(if now == entered { hp3_since(entered) } else { BTreeMap::new() });
+            let outputs = agent.round(now * S, &files, &BTreeMap::new(), 0);
+            renewed(&mut agent, &mut files, &outputs);
+        }
+        assert_eq!(agent.replica_objection().is_some(), waits, "{entered}");
+    }
+}
