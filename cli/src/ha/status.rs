@@ -185,6 +185,37 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_notes_name_the_guests_that_are_killed_or_exempt() {
+        let service = |sid: &str, fencing: &str, cause: &str, was_killed| Service {
+            sid: sid.into(),
+            fencing: fencing.into(),
+            fencing_cause: cause.into(),
+            was_killed,
+            ..Service::default()
+        };
+        let services = vec![
+            service("vm:100", "suspend", "", false),
+            service("vm:101", "suspend", "", true),
+            service("ct:102", "kill", "a container", true),
+            service("ct:103", "kill", "a container", false),
+            service("vm:104", "exempt", "a local disk", false),
+        ];
+        let lines = |status: &Status| -> Vec<String> {
+            fencing_notes(status).iter().map(|(note, sids)| format!("{}: {note}", sids.join(", "))).collect()
+        };
+        let expected = [
+            "ct:102, ct:103: killed instead of suspended if the HA lease expires: a container",
+            "vm:101, ct:102: killed when the HA lease last expired",
+            "vm:104: neither fenced nor recovered automatically: a local disk",
+        ];
+
+        let mut status = Status { services, ..Status::default() };
+        assert_eq!(lines(&status), expected);
+        status.resource_mode = "freeze".into();
+        assert_eq!(lines(&status), expected[..2], "all guests are exempt while HA is disarmed");
+    }
+
+    #[test]
     fn the_layout_is_that_of_the_original() {
         let time = Some("2026-03-07T09:15:02Z".parse().unwrap());
         let node = |name: &str, state: &str| Node {
