@@ -72,6 +72,7 @@ impl Shutdown {
         let slowest = local.map(|sid| shutdown_timeout(files.text(&config_path(&self.node, *sid)))).max();
         // A guest may still be arriving.
         let time = slowest.unwrap_or_else(|| shutdown_timeout("")) + STOP_MARGIN;
+        // Guards treat a longer lease as left over from an earlier boot, and would fence their guests at once.
         self.intent.send_modify(|intent| intent.lease_min = (delay + time).min(RESTART));
         time
     }
