@@ -86,6 +86,11 @@ fn decide(holder: &Holder, rival: Rival) -> Action {
     }
 }
 
+/// Whether a check acts on a conflict of this age, and reports it.
+fn is_due(action: Action, age: Duration) -> bool {
+    matches!(action, Action::Kill | Action::TakeLease) || age >= GRACE
+}
+
 /// The monitor's state for one process.
 #[derive(Debug, Default)]
 struct Tracked {
@@ -231,6 +236,9 @@ async fn check(guests: &Guests, instance: &Instance, state: &mut Tracked) -> Res
         return Ok(());
     }
     let action = decide(holder, rival);
+    if !is_due(action, since.elapsed()) {
+        return Ok(());
+    }
     match action {
         Action::Kill => {
             instance.kill();
@@ -243,7 +251,6 @@ async fn check(guests: &Guests, instance: &Instance, state: &mut Tracked) -> Res
             guests.cluster_log(Priority::Warning, message).await;
             return Ok(());
         }
-        _ if since.elapsed() < GRACE => return Ok(()),
         Action::Pause | Action::Run => {}
     }
     let applied = match action {
@@ -347,6 +354,21 @@ mod tests {
         ] {
             let actions = [Rival::Running, Rival::Absent, Rival::Unknown].map(|rival| decide(&holder, rival));
             assert_eq!(actions, expected, "{holder:?}");
+        }
+    }
+
+    #[test]
+    fn a_conflict_is_reported_within_five_seconds_however_slowly_the_rival_responds() {
+        let queries = (0..).map(Duration::from_millis).take_while(|query| *query <= QUERY_TIMEOUT);
+        for query in queries {
+            for (action, is_immediate) in [(Kill, true), (TakeLease, true), (Pause, false), (Run, false)] {
+                // Each check decides after its query, and the next one begins an interval later.
+                let mut ages = (0..10_u32).map(|checks| (query + INTERVAL) * checks + query);
+                let age = ages.find(|age| is_due(action, *age)).unwrap();
+                assert!(if is_immediate { age == query } else { age >= GRACE }, "{action:?}, {query:?}");
+                // The conflict can begin an interval before the first check.
+                assert!(INTERVAL + age <= Duration::from_secs(5), "{action:?}, {query:?}");
+            }
         }
     }
 }
