@@ -1,7 +1,7 @@
-//! Looks for a guest that runs twice: random faults at every step, many seeds; and for one that does not come back.
+//! Searches many seeds of random faults for a guest that runs twice or is not recovered.
 //!
-//! Deliberate mistakes, [`world::InjectedBug`], must be found: that proves the eyes of the search. A failure names its seed:
-//! `HA_SEED=4711 cargo test -p ha-core --test explore -- --nocapture` tells it step by step.
+//! Each [`world::InjectedBug`] must be found, which validates the search. A failure names its seed:
+//! `HA_SEED=4711 cargo test -p ha-core --test explore -- --nocapture` prints its trace.
 
 mod world;
 
@@ -9,7 +9,7 @@ use world::{InjectedBug, World};
 
 /// Seeds of one test. More with `HA_SEEDS=100000`.
 const SEEDS: u64 = 40;
-/// Seeds in which a mistake must be found.
+/// Seeds in which an injected bug must be found.
 const SEEDS_MAX: u64 = 2000;
 
 fn number(name: &str) -> Option<u64> {
@@ -56,12 +56,12 @@ fn must_be_found(injected_bug: InjectedBug) {
 }
 
 #[test]
-fn a_manager_in_a_hurry_and_guards_that_sleep_make_a_guest_run_twice() {
-    [InjectedBug::Hasty, InjectedBug::NoGuards].into_iter().for_each(must_be_found);
+fn an_early_takeover_and_inactive_guards_make_a_guest_run_twice() {
+    [InjectedBug::EarlyTakeover, InjectedBug::NoGuards].into_iter().for_each(must_be_found);
 }
 
 #[test]
-#[ignore = "searches for many minutes: subtle mistakes need rare coincidences"]
+#[ignore = "searches for many minutes: subtle bugs need rare interleavings"]
 fn long_subtle_mistakes_make_a_guest_run_twice() {
     InjectedBug::SUBTLE.into_iter().for_each(must_be_found);
 }

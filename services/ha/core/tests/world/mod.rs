@@ -1,8 +1,7 @@
-//! Three nodes with agents, managers, guards and guests, and all that can go wrong with them.
+//! Three nodes with agents, managers, guards and guests, under fault injection.
 //!
-//! Time goes on in steps of a tenth of a second. Each node has a clock of its own, which is off, and runs up to half a percent too fast or too slow.
-//! Writes are delayed, refused, lost, or acknowledged to nobody; replicas are behind; daemons stand still for up to a minute; nodes
-//! lose their power or the others. Guards are as slow as they may be.
+//! Time advances in steps of 100 ms. Each node's clock has an offset, and drifts by up to 0.5%. Writes are delayed, rejected or lost, or
+//! their responses are; replicas lag; daemons stall for up to 40 s; nodes lose power or are partitioned. Guards react as late as allowed.
 
 mod node;
 mod rng;
@@ -19,71 +18,71 @@ use ha_core::{
     times,
 };
 
-use node::{Act, Node, Qemu};
+use node::{Event, Node, Qemu};
 use rng::Rng;
 use store::Store;
 
-/// A step.
+/// The simulated time per step.
 pub(crate) const STEP: Duration = Duration::from_millis(100);
-/// Steps with faults: a hundred seconds.
-const STORM: u32 = 1000;
-/// Steps without, after which all must be well.
-const CALM: u32 = 600;
-/// Nodes.
+/// Steps with faults: 100 s.
+const FAULT_STEPS: u32 = 1000;
+/// Steps without faults, after which every guest must run.
+const RECOVERY_STEPS: u32 = 600;
+/// The number of nodes.
 const NODES: usize = 3;
 /// 100 never runs on hp3, nor beside 101 and 102, which run together.
 const RULES: &str = "node-affinity: only\n\tresources vm:100\n\tnodes hp1,hp2\n\tstrict 1\n\n\
                      resource-affinity: apart\n\tresources vm:100,vm:101\n\taffinity negative\n\n\
                      resource-affinity: together\n\tresources vm:101,ct:102\n\taffinity positive\n";
 
-/// A mistake in the protocol, or in what it relies on.
+/// A deliberate bug in the protocol or its environment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum InjectedBug {
     /// The manager takes over a few seconds too early.
-    Hasty,
+    EarlyTakeover,
     /// A lease is counted from when it was acknowledged.
-    CountedFromAnswer,
+    CountedFromAck,
     /// Guards keep a long lease after a shorter one was published.
-    ToldTooLate,
-    /// Edits are made whatever the versions are.
+    ShorteningIgnored,
+    /// Transactions ignore the expected versions.
     Unconditional,
     /// Guards do nothing.
     NoGuards,
-    /// An agent vouches for guests that have no guard.
-    VouchesForAll,
-    /// A guest that was started under an earlier lease runs on under a new one.
+    /// An agent's lease covers guests that have no guard.
+    CoversUnguarded,
+    /// A guest that was started under an earlier lease keeps running under a new one.
     NoEpochs,
 }
 
 impl InjectedBug {
-    /// Those that need a rare coincidence to do harm.
+    /// The bugs that only a rare interleaving exposes.
     pub(crate) const SUBTLE: [Self; 5] = [
         Self::Unconditional,
-        Self::VouchesForAll,
+        Self::CoversUnguarded,
         Self::NoEpochs,
-        Self::ToldTooLate,
-        Self::CountedFromAnswer,
+        Self::ShorteningIgnored,
+        Self::CountedFromAck,
     ];
 }
 
-/// The world.
+/// The simulated cluster.
 pub(crate) struct World {
     rng: Rng,
     injected_bug: Option<InjectedBug>,
     now: Duration,
     store: Store,
     nodes: Vec<Node>,
-    is_loud: bool,
-    /// [`RULES`] are in force, and nodes enter and leave maintenance.
+    is_verbose: bool,
+    /// [`RULES`] apply, and nodes enter and leave maintenance.
     has_rules: bool,
 }
 
 fn sid(vmid: u32) -> Sid {
-    vmid.to_string().parse().expect("a number of a guest")
+    vmid.to_string().parse().expect("a valid VMID")
 }
 
 impl World {
-    /// A quiet cluster with two VMs and a container under high availability, and a VM that runs without.
+    /// A cluster with two HA VMs, an HA container, and a running VM without HA.
     pub(crate) fn new(seed: u64, injected_bug: Option<InjectedBug>) -> Self {
         let mut rng = Rng::new(seed);
         let mut store = Store::default();
@@ -96,8 +95,8 @@ impl World {
         store.write("priv/lease/103", "node: hp1\nsince: 1\n");
         let mut nodes: Vec<Node> = (1..=NODES).map(|number| Node::new(number, &mut rng)).collect();
         nodes[0].processes.insert(sid(103), Qemu::new(None));
-        let is_loud = std::env::var_os("HA_SEED").is_some();
-        Self { rng, injected_bug, now: Duration::from_secs(100), store, nodes, is_loud, has_rules: false }
+        let is_verbose = std::env::var_os("HA_SEED").is_some();
+        Self { rng, injected_bug, now: Duration::from_secs(100), store, nodes, is_verbose, has_rules: false }
     }
 
     /// The same cluster under [`RULES`].
@@ -109,7 +108,7 @@ impl World {
 
     /// Queues a command for the manager.
     fn command(&mut self, line: &str) {
-        self.send_input(|| line.to_owned());
+        self.trace(|| line.to_owned());
         let text = format!("{}{line}\n", self.store.files().text(COMMANDS));
         self.store.write(COMMANDS, &text);
     }
@@ -128,37 +127,37 @@ impl World {
         {
             return Ok(());
         }
-        Err(format!("the guests are not where they belong: {services:?}"))
+        Err(format!("the placement violates the rules: {services:?}"))
     }
 
-    fn send_input(&self, what: impl FnOnce() -> String) {
-        if self.is_loud {
+    fn trace(&self, what: impl FnOnce() -> String) {
+        if self.is_verbose {
             println!("{:>7.1} {}", self.now.as_secs_f64(), what());
         }
     }
 
-    /// Runs it; an error says what must not be.
+    /// Runs the scenario. An error names the violated invariant.
     pub(crate) fn run(mut self) -> Result<(), String> {
-        for _ in 0..STORM {
-            self.strike();
+        for _ in 0..FAULT_STEPS {
+            self.inject_fault();
             self.step(true)?;
         }
         for node in &mut self.nodes {
-            node.mend(self.now);
+            node.heal(self.now);
         }
-        self.rng.is_calm = true;
-        self.send_input(|| "calm".to_owned());
-        for _ in 0..CALM {
+        self.rng.is_fault_free = true;
+        self.trace(|| "all faults are healed".to_owned());
+        for _ in 0..RECOVERY_STEPS {
             self.step(false)?;
         }
         if self.has_rules {
             self.check_rules()?;
         }
         for sid in self.store.files().resources().keys().copied() {
-            let where_it_runs = self.runs(sid);
-            if where_it_runs.len() != 1 {
+            let hosts = self.runs(sid);
+            if hosts.len() != 1 {
                 let status = self.store.files().text("ha/manager_status").to_owned();
-                return Err(format!("after all is well {sid} runs nowhere: {status}"));
+                return Err(format!("{sid} does not run after the faults: {status}"));
             }
         }
         Ok(())
@@ -167,7 +166,7 @@ impl World {
     /// `hp1` is upgraded and returns without quorum, with the slowest clock against the fastest. Its guest must stay there,
     /// also after the long lease has ended.
     pub(crate) fn run_isolated_upgrade(mut self) -> Result<(), String> {
-        self.rng.is_calm = true;
+        self.rng.is_fault_free = true;
         for (node, rate) in self.nodes.iter_mut().zip([0.995, 1.005, 1.005]) {
             node.rate = rate;
         }
@@ -195,8 +194,8 @@ impl World {
         self.nodes.iter().filter(runs).map(|node| node.name.as_str()).collect()
     }
 
-    /// Now and then something breaks, or heals.
-    fn strike(&mut self) {
+    /// Injects a random fault or configuration change in some steps.
+    fn inject_fault(&mut self) {
         if self.has_rules && self.rng.one_in(60) {
             let verbs =
                 ["enable-node-maintenance", "disable-node-maintenance", "migrate vm:100", "relocate vm:101"];
@@ -210,26 +209,26 @@ impl World {
         let until = self.now + Duration::from_millis(self.rng.below(40_000) as u64);
         let what = self.rng.below(8);
         let node = &mut self.nodes[index];
-        let told = match what {
+        let event = match what {
             0 => {
                 node.crash(until);
-                "loses its power"
+                "loses power"
             }
             1 | 2 => {
                 node.cut_until = until;
                 "is cut off"
             }
             3 | 4 => {
-                node.agent_sleeps_until = until;
-                "its agent sleeps"
+                node.agent_stalled_until = until;
+                "its agent stalls"
             }
             5 => {
                 node.restart_agent(self.now);
                 "its agent is killed"
             }
             6 => {
-                node.leaves(until);
-                "its agent is restarted on purpose"
+                node.announce_restart(until);
+                "its agent announces a restart"
             }
             _ => {
                 let text = self.store.files().text("ha/resources.cfg").to_owned();
@@ -238,11 +237,11 @@ impl World {
                     None => format!("{text}\nvm: 103\n"),
                 };
                 self.store.write("ha/resources.cfg", &text);
-                "103 comes under high availability, or goes"
+                "103 is added to or removed from HA"
             }
         };
         let name = self.nodes[index].name.clone();
-        self.send_input(|| format!("{name} {told} until {:.1}", until.as_secs_f64()));
+        self.trace(|| format!("{name} {event} until {:.1}", until.as_secs_f64()));
     }
 
     /// Whether a node and those that it reaches are a majority.
@@ -251,19 +250,19 @@ impl World {
         reaches(&self.nodes[index]) && self.nodes.iter().filter(|node| reaches(node)).count() * 2 > NODES
     }
 
-    fn step(&mut self, storm: bool) -> Result<(), String> {
+    fn step(&mut self, has_faults: bool) -> Result<(), String> {
         self.now += STEP;
         for index in 0..NODES {
             if !self.nodes[index].is_up(self.now) {
                 continue;
             }
             self.guards(index);
-            self.acts(index, storm);
+            self.run_events(index, has_faults);
             if self.is_quorate(index) && !self.rng.one_in(4) {
-                self.nodes[index].seen = self.store.files().clone();
+                self.nodes[index].replica = self.store.files().clone();
             }
-            self.tidy(index);
-            if self.nodes[index].agent_sleeps_until <= self.now && self.rng.one_in(3) {
+            self.reconcile_guests(index);
+            if self.nodes[index].agent_stalled_until <= self.now && self.rng.one_in(3) {
                 self.round(index);
             }
         }
@@ -283,7 +282,7 @@ impl World {
         Ok(())
     }
 
-    /// Guards suspend or kill what may not run any more: up to two seconds late.
+    /// Guards suspend or kill the guests without a lease, up to 2 s late.
     fn guards(&mut self, index: usize) {
         if self.injected_bug == Some(InjectedBug::NoGuards) {
             return;
@@ -309,14 +308,14 @@ impl World {
         for sid in ended {
             node.processes.remove(&sid);
             let name = node.name.clone();
-            if self.is_loud {
-                println!("{:>7.1} {name}: a guard ends {sid}", now.as_secs_f64());
+            if self.is_verbose {
+                println!("{:>7.1} {name}: a guard kills {sid}", now.as_secs_f64());
             }
         }
     }
 
-    /// guestd: gives back leases of what is dead, and puts guards beside what runs without.
-    fn tidy(&mut self, index: usize) {
+    /// guestd: releases the leases of exited guests, and arms guards for unguarded ones.
+    fn reconcile_guests(&mut self, index: usize) {
         let name = self.nodes[index].name.clone();
         if self.is_quorate(index) && self.rng.one_in(10) {
             for vmid in 100..=103 {
@@ -330,7 +329,7 @@ impl World {
         }
         let clock = self.nodes[index].clock(self.now);
         let node = &mut self.nodes[index];
-        let resources = node.seen.resources();
+        let resources = node.replica.resources();
         for (sid, process) in &mut node.processes {
             let is_needed = resources.contains_key(sid) || node.lease.guarded.contains(sid);
             if process.guarded.is_some_and(|epoch| {
@@ -346,24 +345,24 @@ impl World {
         }
     }
 
-    /// The daemon of one node looks at what it sees.
+    /// Runs one round of a node's manager and agent on its replica.
     fn round(&mut self, index: usize) {
         let members = self.nodes.iter().enumerate().filter(|(other, _)| self.is_quorate(*other));
         let members = members.map(|(_, node)| node.name.clone()).collect();
         let quorate = self.is_quorate(index);
-        let hasty = self.injected_bug == Some(InjectedBug::Hasty);
-        let vouches_for_all = self.injected_bug == Some(InjectedBug::VouchesForAll);
+        let is_early = self.injected_bug == Some(InjectedBug::EarlyTakeover);
+        let covers_unguarded = self.injected_bug == Some(InjectedBug::CoversUnguarded);
         let now = self.now;
         let node = &mut self.nodes[index];
         let clock = node.clock(now);
         if quorate {
             // Too early: its clock runs twice as fast as the others'.
-            let clock = if hasty { clock * 2 } else { clock };
+            let clock = if is_early { clock * 2 } else { clock };
             let edits =
-                node.manager.round(clock, &node.seen, &ClusterView { members, ..ClusterView::default() });
-            if !edits.is_empty() && !node.acts.iter().any(|(_, act)| matches!(act, Act::Manage(_))) {
+                node.manager.round(clock, &node.replica, &ClusterView { members, ..ClusterView::default() });
+            if !edits.is_empty() && !node.events.iter().any(|(_, event)| matches!(event, Event::Manage(_))) {
                 let at = now + self.rng.delay();
-                node.acts.push((at, Act::Manage(edits)));
+                node.events.push((at, Event::Manage(edits)));
             }
         } else {
             node.manager.store_not_writable();
@@ -373,52 +372,52 @@ impl World {
             .iter()
             .map(|(sid, process)| (*sid, ha_core::agent::Process { guarded: process.guarded.is_some() }))
             .collect();
-        if vouches_for_all {
+        if covers_unguarded {
             processes.values_mut().for_each(|process| process.guarded = true);
         }
-        let outputs = node.agent.round(clock, &node.seen, &processes, 0);
-        self.carry_out(index, outputs);
+        let outputs = node.agent.round(clock, &node.replica, &processes, 0);
+        self.execute(index, outputs);
     }
 
-    fn carry_out(&mut self, index: usize, outputs: Vec<Output>) {
+    fn execute(&mut self, index: usize, outputs: Vec<Output>) {
         let now = self.now;
         for output in outputs {
             let name = self.nodes[index].name.clone();
             if !matches!(output, Output::PublishLease(_) | Output::Write(_)) {
-                self.send_input(|| format!("{name}: {output:?}"));
+                self.trace(|| format!("{name}: {output:?}"));
             }
             let at = now + self.rng.delay();
             let node = &mut self.nodes[index];
             match output {
                 Output::PublishLease(lease) => {
                     let shortens = lease.until < node.lease.until;
-                    if !(shortens && self.injected_bug == Some(InjectedBug::ToldTooLate)) {
+                    if !(shortens && self.injected_bug == Some(InjectedBug::ShorteningIgnored)) {
                         node.lease = lease;
                     }
                 }
-                Output::Write(edit) => node.acts.push((at, Act::Renew(now, edit))),
+                Output::Write(edit) => node.events.push((at, Event::Renew(now, edit))),
                 Output::ReadLeases(mut sids) => {
                     sids.retain(|sid| self.store.files().lease_holder(*sid) == Some(&name));
-                    node.acts.push((at, Act::Leases(sids)));
+                    node.events.push((at, Event::Leases(sids)));
                 }
                 Output::Kill(sid) => drop(node.processes.remove(&sid)),
-                other => node.acts.push((at, Act::Obey(other))),
+                other => node.events.push((at, Event::Command(other))),
             }
         }
     }
 
-    /// What was begun some time ago happens.
-    fn acts(&mut self, index: usize, storm: bool) {
+    /// Processes the events that are due.
+    fn run_events(&mut self, index: usize, has_faults: bool) {
         let now = self.now;
-        let due: Vec<Act> = self.nodes[index].due(now);
-        for act in due {
-            match act {
-                Act::Manage(edits) => {
+        let due: Vec<Event> = self.nodes[index].due(now);
+        for event in due {
+            match event {
+                Event::Manage(edits) => {
                     if self.is_quorate(index) {
                         let unconditional = self.injected_bug == Some(InjectedBug::Unconditional);
                         let done = self.store.transact(&edits, unconditional);
                         let name = self.nodes[index].name.clone();
-                        self.send_input(|| {
+                        self.trace(|| {
                             format!(
                                 "{name} manages: {done:?} {}",
                                 self.store.files().text("ha/manager_status")
@@ -426,47 +425,47 @@ impl World {
                         });
                     }
                 }
-                Act::Renew(sent, edit) => {
+                Event::Renew(sent, edit) => {
                     let result = if !self.is_quorate(index) {
                         WriteResult::Unknown
                     } else {
                         match self.store.transact(std::slice::from_ref(&edit), false) {
-                            Some(_) if storm && self.rng.one_in(10) => WriteResult::Unknown,
+                            Some(_) if has_faults && self.rng.one_in(10) => WriteResult::Unknown,
                             Some(version) => WriteResult::Acknowledged(version),
                             None => WriteResult::Conflict,
                         }
                     };
-                    let at = now + if storm { self.rng.long_delay() } else { self.rng.delay() };
-                    self.nodes[index].acts.push((at, Act::Answer(sent, result)));
+                    let at = now + if has_faults { self.rng.long_delay() } else { self.rng.delay() };
+                    self.nodes[index].events.push((at, Event::Response(sent, result)));
                 }
-                Act::Answer(sent, result) => {
-                    if self.nodes[index].agent_sleeps_until > now {
-                        let at = self.nodes[index].agent_sleeps_until;
-                        self.nodes[index].acts.push((at, Act::Answer(sent, result)));
+                Event::Response(sent, result) => {
+                    if self.nodes[index].agent_stalled_until > now {
+                        let at = self.nodes[index].agent_stalled_until;
+                        self.nodes[index].events.push((at, Event::Response(sent, result)));
                         continue;
                     }
                     let mut outputs = self.nodes[index].agent.handle_write_result(result);
-                    if self.injected_bug == Some(InjectedBug::CountedFromAnswer) {
+                    if self.injected_bug == Some(InjectedBug::CountedFromAck) {
                         for output in &mut outputs {
                             if let Output::PublishLease(LocalLease { until, .. }) = output {
                                 *until += now - sent;
                             }
                         }
                     }
-                    self.carry_out(index, outputs);
+                    self.execute(index, outputs);
                 }
-                Act::Leases(held) => {
+                Event::Leases(held) => {
                     let outputs = self.nodes[index].agent.handle_leases(Some(held));
-                    self.carry_out(index, outputs);
+                    self.execute(index, outputs);
                 }
-                Act::Obey(output) => self.obey(index, output, storm),
-                Act::Launch(guest, epoch) => self.launched(index, guest, epoch),
+                Event::Command(output) => self.run_command(index, output, has_faults),
+                Event::Launch(guest, epoch) => self.launched(index, guest, epoch),
             }
         }
     }
 
-    /// guestd and migrationd do what the agent wants.
-    fn obey(&mut self, index: usize, output: Output, storm: bool) {
+    /// Executes an agent's command, as guestd and migrationd do.
+    fn run_command(&mut self, index: usize, output: Output, has_faults: bool) {
         let quorate = self.is_quorate(index);
         let clock = self.nodes[index].clock(self.now);
         let name = self.nodes[index].name.clone();
@@ -481,13 +480,13 @@ impl World {
                 if quorate && has && free && is_held && is_off {
                     self.store
                         .write(&format!("priv/lease/{}", guest.vmid()), &format!("node: {name}\nsince: 1\n"));
-                    // A machine that has much to do needs long for it.
-                    let most = if storm && self.rng.one_in(4) { 40_000 } else { 500 };
+                    // A start is slow on a loaded host.
+                    let most = if has_faults && self.rng.one_in(4) { 40_000 } else { 500 };
                     let at = self.now + Duration::from_millis(self.rng.below(most) as u64);
-                    self.nodes[index].acts.push((at, Act::Launch(*guest, epoch)));
+                    self.nodes[index].events.push((at, Event::Launch(*guest, epoch)));
                     return;
                 }
-                // Not now: no failure of the guest's.
+                // A retryable rejection does not count as a failed start.
                 (*guest, Ok(()))
             }
             Output::Stop(guest) => {
@@ -500,23 +499,23 @@ impl World {
         self.nodes[index].agent.handle_command_result(guest, &output, result, 3);
     }
 
-    /// QEMU is there. Its guard stands only in the epoch in which the start began.
+    /// QEMU has started. Its guard is armed only in the epoch in which the start began.
     fn launched(&mut self, index: usize, guest: Sid, epoch: u64) {
         let now = self.now;
         let no_epochs = self.injected_bug == Some(InjectedBug::NoEpochs);
         let node = &mut self.nodes[index];
         let epoch = if no_epochs { node.lease.epoch } else { epoch };
-        let stands = !node.lease.left_in(epoch, node.clock(now)).is_zero();
-        if stands {
+        let is_armed = !node.lease.left_in(epoch, node.clock(now)).is_zero();
+        if is_armed {
             node.processes.insert(guest, Qemu::new(Some(epoch)));
         }
         node.agent.handle_command_result(guest, &Output::Start(guest), Ok(()), 3);
     }
 
-    /// The source stands still, the configuration moves together with the lease, the target goes on under its guard.
+    /// Pauses the source, moves the configuration together with the lease, and resumes the target under its guard.
     fn migrate(&mut self, index: usize, guest: Sid, target: &str) -> Result<(), String> {
-        let no = || Err("no".to_owned());
-        let Some(to) = self.nodes.iter().position(|node| node.name == target) else { return no() };
+        let rejected = || Err("rejected".to_owned());
+        let Some(to) = self.nodes.iter().position(|node| node.name == target) else { return rejected() };
         let clock = self.nodes[to].clock(self.now);
         let ready = self.is_quorate(index)
             && self.is_quorate(to)
@@ -524,11 +523,11 @@ impl World {
         let name = self.nodes[index].name.clone();
         let runs = self.runs(guest) == [&name] && !self.nodes[to].processes.contains_key(&guest);
         if !ready || !runs || self.store.files().owner(guest) != Some(name.as_str()) {
-            return no();
+            return rejected();
         }
         let (from, to_path) =
             (ha_core::files::config_path(&name, guest), ha_core::files::config_path(target, guest));
-        self.store.transact(&[Edit::Rename { from, to: to_path }], false).ok_or("no")?;
+        self.store.transact(&[Edit::Rename { from, to: to_path }], false).ok_or("conflict")?;
         self.store.write(&format!("priv/lease/{}", guest.vmid()), &format!("node: {target}\nsince: 1\n"));
         self.nodes[index].processes.remove(&guest);
         let epoch = self.nodes[to].lease.epoch;

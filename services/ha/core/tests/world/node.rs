@@ -1,4 +1,4 @@
-//! One node: its clock, its daemon, its guards and guests, and what is under way.
+//! One node: its clock, its daemon, its guards and guests, and its pending events.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,9 +15,9 @@ use super::{LEASE, rng::Rng};
 
 /// A guest's process.
 pub(crate) struct Qemu {
-    /// It ends with the lease of this epoch.
+    /// The lease epoch in which its guard was armed.
     pub(crate) guarded: Option<u64>,
-    /// Since when its guard should have ended it.
+    /// Since when its guard should have fenced it.
     pub(crate) overdue: Option<Duration>,
     pub(crate) is_suspended: bool,
 }
@@ -28,19 +28,19 @@ impl Qemu {
     }
 }
 
-/// Something that takes its time.
-pub(crate) enum Act {
+/// A delayed event.
+pub(crate) enum Event {
     /// The manager's transaction.
     Manage(Vec<Edit>),
     /// The agent's renewal, with when it was sent.
     Renew(Duration, Edit),
-    /// Its answer.
-    Answer(Duration, WriteResult),
+    /// The response to a renewal.
+    Response(Duration, WriteResult),
     /// The guests whose lease the node held when the agent read them.
     Leases(BTreeSet<Sid>),
-    /// What the agent wants of guestd or migrationd.
-    Obey(Output),
-    /// A guest that has its lease, started in this epoch, and needs a while until it runs.
+    /// The agent's command for guestd or migrationd.
+    Command(Output),
+    /// The completion of a start that began in this epoch.
     Launch(Sid, u64),
 }
 
@@ -52,13 +52,13 @@ pub(crate) struct Node {
     /// The file for the guards.
     pub(crate) lease: LocalLease,
     pub(crate) processes: BTreeMap<Sid, Qemu>,
-    /// This node's replica of the tree.
-    pub(crate) seen: Files,
-    pub(crate) acts: Vec<(Duration, Act)>,
+    /// This node's replica of the config store.
+    pub(crate) replica: Files,
+    pub(crate) events: Vec<(Duration, Event)>,
     pub(crate) off_until: Duration,
     pub(crate) cut_until: Duration,
-    pub(crate) agent_sleeps_until: Duration,
-    ahead: Duration,
+    pub(crate) agent_stalled_until: Duration,
+    offset: Duration,
     pub(crate) rate: f64,
 }
 
@@ -70,12 +70,12 @@ impl Node {
             manager: Manager::new(&name),
             lease: LocalLease::default(),
             processes: BTreeMap::new(),
-            seen: Files::default(),
-            acts: Vec::new(),
+            replica: Files::default(),
+            events: Vec::new(),
             off_until: Duration::ZERO,
             cut_until: Duration::ZERO,
-            agent_sleeps_until: Duration::ZERO,
-            ahead: Duration::from_secs(rng.below(100_000) as u64),
+            agent_stalled_until: Duration::ZERO,
+            offset: Duration::from_secs(rng.below(100_000) as u64),
             rate: 0.995 + rng.below(100) as f64 / 10_000.0,
             name,
         }
@@ -83,59 +83,59 @@ impl Node {
 
     /// This node's clock.
     pub(crate) fn clock(&self, now: Duration) -> Duration {
-        self.ahead + now.mul_f64(self.rate)
+        self.offset + now.mul_f64(self.rate)
     }
 
     pub(crate) fn is_up(&self, now: Duration) -> bool {
         self.off_until <= now
     }
 
-    /// Everything in memory is gone.
+    /// A power loss: all volatile state is lost.
     pub(crate) fn crash(&mut self, until: Duration) {
         self.off_until = until;
         self.processes.clear();
         self.lease = LocalLease::default();
-        self.acts.clear();
+        self.events.clear();
         self.agent = Agent::new(&self.name, LEASE, LocalLease::default());
         self.manager = Manager::new(&self.name);
     }
 
-    /// The daemon alone is killed and started again; what it had begun goes on without it.
+    /// Kills and restarts only the daemon; its pending requests continue.
     pub(crate) fn restart_agent(&mut self, now: Duration) {
         self.agent = Agent::new(&self.name, LEASE, self.lease.clone());
         self.manager = Manager::new(&self.name);
-        self.agent_sleeps_until = now;
-        for (_, act) in &mut self.acts {
+        self.agent_stalled_until = now;
+        for (_, event) in &mut self.events {
             // The write may still commit, but the new agent gets no response.
-            if let Act::Renew(_, edit) = act {
-                *act = Act::Manage(vec![edit.clone()]);
+            if let Event::Renew(_, edit) = event {
+                *event = Event::Manage(vec![edit.clone()]);
             }
         }
-        self.acts.retain(|(_, act)| !matches!(act, Act::Answer(..) | Act::Leases(_)));
+        self.events.retain(|(_, event)| !matches!(event, Event::Response(..) | Event::Leases(_)));
     }
 
-    /// The agent says that it will be back.
-    pub(crate) fn leaves(&mut self, until: Duration) {
+    /// The agent announces a planned restart.
+    pub(crate) fn announce_restart(&mut self, until: Duration) {
         self.agent.set_mode(Mode::Restart);
         let _ = until;
     }
 
     pub(crate) fn is_starting(&self, sid: Sid) -> bool {
-        self.acts.iter().any(|(_, act)| matches!(act, Act::Launch(starting, _) if *starting == sid))
+        self.events.iter().any(|(_, event)| matches!(event, Event::Launch(starting, _) if *starting == sid))
     }
 
-    /// What is due, in the order in which it is.
-    pub(crate) fn due(&mut self, now: Duration) -> Vec<Act> {
-        self.acts.sort_by_key(|(at, _)| *at);
-        let due = self.acts.iter().take_while(|(at, _)| *at <= now).count();
-        self.acts.drain(..due).map(|(_, act)| act).collect()
+    /// Removes and returns the due events, in order.
+    pub(crate) fn due(&mut self, now: Duration) -> Vec<Event> {
+        self.events.sort_by_key(|(at, _)| *at);
+        let due = self.events.iter().take_while(|(at, _)| *at <= now).count();
+        self.events.drain(..due).map(|(_, event)| event).collect()
     }
 
-    /// All faults are over.
-    pub(crate) fn mend(&mut self, now: Duration) {
+    /// Ends all faults.
+    pub(crate) fn heal(&mut self, now: Duration) {
         self.off_until = self.off_until.min(now);
         self.cut_until = now;
-        self.agent_sleeps_until = now;
+        self.agent_stalled_until = now;
         self.agent.set_mode(Mode::Active);
     }
 }

@@ -1,21 +1,21 @@
-//! Chance that a seed decides: SplitMix64.
+//! A seeded random number generator: SplitMix64.
 
 use std::time::Duration;
 
-/// A row of numbers.
+/// A deterministic random sequence.
 pub(crate) struct Rng {
     state: u64,
-    /// Nothing takes long any more.
-    pub(crate) is_calm: bool,
+    /// Calls are no longer slow.
+    pub(crate) is_fault_free: bool,
 }
 
 impl Rng {
-    /// The row of a seed.
+    /// The sequence of a seed.
     pub(crate) fn new(seed: u64) -> Self {
-        Self { state: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15), is_calm: false }
+        Self { state: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15), is_fault_free: false }
     }
 
-    /// A number below another.
+    /// A random number in `0..end`.
     pub(crate) fn below(&mut self, end: usize) -> usize {
         self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.state;
@@ -24,20 +24,20 @@ impl Rng {
         usize::try_from((z ^ (z >> 31)) >> 33).expect("31 bits") % end
     }
 
-    /// Once in so many times.
+    /// True with a probability of 1 in `times`.
     pub(crate) fn one_in(&mut self, times: usize) -> bool {
         self.below(times) == 0
     }
 
-    /// How long an answer takes that is often late.
+    /// The delay of a response that is often late.
     pub(crate) fn long_delay(&mut self) -> Duration {
         let most = if self.one_in(4) { 9000 } else { 200 };
         Duration::from_millis(self.below(most) as u64)
     }
 
-    /// How long a call takes: mostly at once, sometimes seconds.
+    /// The latency of a call: usually short, sometimes seconds.
     pub(crate) fn delay(&mut self) -> Duration {
-        let most = if !self.is_calm && self.one_in(12) { 6000 } else { 200 };
+        let most = if !self.is_fault_free && self.one_in(12) { 6000 } else { 200 };
         Duration::from_millis(self.below(most) as u64)
     }
 }

@@ -1,8 +1,8 @@
-//! The replicated tree, as those see it who have quorum.
+//! The config store, as quorate nodes see it.
 
 use ha_core::{Edit, File, Files};
 
-/// The tree.
+/// The committed files.
 #[derive(Default)]
 pub(crate) struct Store {
     files: Files,
@@ -27,11 +27,11 @@ impl Store {
         self.files.set(path, None);
     }
 
-    /// Makes all edits or none; gives the new version. `blindly`: whatever the versions are.
-    pub(crate) fn transact(&mut self, edits: &[Edit], blindly: bool) -> Option<u64> {
+    /// Applies all edits or none, and returns the new version. `unconditional` ignores the expected versions.
+    pub(crate) fn transact(&mut self, edits: &[Edit], unconditional: bool) -> Option<u64> {
         let (files, version) = (self.files.clone(), self.version);
         for edit in edits {
-            if !self.perform(edit, blindly) {
+            if !self.perform(edit, unconditional) {
                 (self.files, self.version) = (files, version);
                 return None;
             }
@@ -39,8 +39,9 @@ impl Store {
         Some(self.version)
     }
 
-    fn perform(&mut self, edit: &Edit, blindly: bool) -> bool {
-        let fits = |files: &Files, path: &str, expected: u64| blindly || files.version(path) == expected;
+    fn perform(&mut self, edit: &Edit, unconditional: bool) -> bool {
+        let fits =
+            |files: &Files, path: &str, expected: u64| unconditional || files.version(path) == expected;
         match edit {
             Edit::Put { path, text, expected } => {
                 // A transaction may edit a file that it has edited before.
