@@ -12,6 +12,7 @@ use std::{
 use ha_core::{
     Agent, Edit, File, Files, Moment, Sid,
     agent::{Fencing, Output, WriteResult},
+    manager::Absent,
     model::Inventory,
     status::{Mode, agent_path},
     times,
@@ -220,6 +221,7 @@ impl Driver {
         let (lifetime, quorum, unsynced) = {
             let cluster = self.inputs.clusters.borrow_and_update();
             self.agent.set_peer(cluster.peer(&self.inputs.name));
+            self.agent.set_waits_for_all(cluster.absent == Absent::QuorateUntilReboot);
             let has_lease = !self.agent.lease().left(since_boot()).is_zero();
             (
                 cluster.configured_lease(snapshot.inventory.datacenter()),

@@ -166,6 +166,11 @@ impl Agent {
         self.peer.set_name(name);
     }
 
+    /// Sets whether the cluster has `two_node` and `wait_for_all`. It is read only while the other node is absent.
+    pub fn set_waits_for_all(&mut self, waits_for_all: bool) {
+        self.peer.set_waits_for_all(waits_for_all);
+    }
+
     /// Sets the quorum. Call it after [`Agent::set_lifetime`] and [`Agent::set_peer`].
     pub fn set_quorum(&mut self, now: Moment, quorum: Quorum) {
         if self.merge.quorum() != quorum {

@@ -137,6 +137,7 @@ async fn run_agent(node: Node) {
     let mut agent = Agent::new(&node.name(), times::LEASE, node.host(|host| host.boot.lease.clone()));
     let is_pair = node.with(|world| world.cluster.setup().quorum.two_node);
     agent.set_peer(is_pair.then(|| name(1 - node.index)));
+    agent.set_waits_for_all(is_pair);
     let (mut mirror, mut deadline) = (node.mirror(), Duration::ZERO);
     let (mut processes, mut lifetime, mut pending) = (None, None, Vec::<Pending<Completion>>::new());
     let leaving = Rc::new(std::cell::Cell::new(false));

@@ -3,8 +3,8 @@
 //! A merge also discards that guest's lease, and only the other node's daemons can kill the guest or take the lease again. They
 //! may be down. So each renewal lists the node's guests, and after the nodes have met, a start waits for such a list.
 //!
-//! A node that is alone after its boot waits too: its agent has missed the meeting or, without `wait_for_all`, the other node may
-//! have recovered its guests under an override. A renewal also records the wait, so that a restarted agent continues it.
+//! The agent may have missed the meeting. Under `wait_for_all`, quorum alone proves that one has happened since the boot. A
+//! renewal also records the wait, so that a restarted agent continues it.
 
 use std::collections::BTreeSet;
 
@@ -29,11 +29,13 @@ const LISTED_MINUTE: &str = "listed_minute";
 #[derive(Debug, Clone, Default)]
 pub(super) struct Peer {
     name: Option<String>,
+    /// A node that has booted has no quorum until it has met the other.
+    waits_for_all: bool,
     /// The status that the previous agent left has been read.
     has_resumed: bool,
     /// That status is from an earlier boot, and this agent has not seen quorum yet.
     is_after_boot: bool,
-    /// Its agent has not renewed since this node booted or the nodes met, so it may run any guest.
+    /// Its agent has not renewed since the nodes met, so it may run any guest.
     is_unknown: bool,
     /// It has returned to the ring, but its replica has not. A merge may still replace its file with an older one.
     awaits_replica: bool,
@@ -46,6 +48,10 @@ pub(super) struct Peer {
 impl Peer {
     pub(super) fn set_name(&mut self, name: Option<String>) {
         self.name = name;
+    }
+
+    pub(super) fn set_waits_for_all(&mut self, waits_for_all: bool) {
+        self.waits_for_all = waits_for_all;
     }
 
     /// Takes a change of quorum. Another split ends no wait, unless an operator declares the other node off.
@@ -73,7 +79,7 @@ impl Peer {
             }
         }
         if quorum == Quorum::Partial && std::mem::take(&mut self.is_after_boot) {
-            self.is_unknown = self.name.is_some();
+            self.is_unknown = self.waits_for_all;
         }
     }
 
@@ -107,7 +113,7 @@ impl Peer {
     pub(super) fn objection(&self, sid: Sid) -> Option<String> {
         let name = self.name.as_ref()?;
         let cause = if self.is_unknown {
-            "has not reported its guests since this node booted or the nodes met; start its configd, had and guestd"
+            "has not reported its guests since the nodes met; start its configd, had and guestd"
         } else if self.strays.contains(&sid) {
             "last reported an instance of the guest; stop that instance, and make sure that its had and guestd run"
         } else {

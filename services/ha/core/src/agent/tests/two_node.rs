@@ -44,19 +44,20 @@ impl Pair {
     }
 
     /// Replaces the agent of hp1 with one that finds this local lease, and has its first round without the status of quorumd.
-    fn restart(&mut self, lease: LocalLease, quorum: Quorum) {
+    fn restart(&mut self, lease: LocalLease, waits_for_all: bool, quorum: Quorum) {
         let mut agent = Agent::new("hp1", LEASE, lease);
         agent.set_quorum(self.second * S, Quorum::None);
         agent.round(self.second * S, &self.files, &BTreeMap::new(), 0);
         assert_eq!(agent.handle_write_result(WriteResult::Unknown), []);
         agent.set_peer(Some("hp2".to_owned()));
+        agent.set_waits_for_all(waits_for_all);
         agent.set_quorum(self.second * S, quorum);
         self.agents[0] = agent;
     }
 
     /// A restart of had while hp2 is absent.
     fn restart_alone(&mut self) {
-        self.restart(self.agents[0].lease().clone(), Quorum::Partial);
+        self.restart(self.agents[0].lease().clone(), true, Quorum::Partial);
     }
 
     /// A write by guestd or a manager.
@@ -158,12 +159,12 @@ fn the_last_renewal_before_a_shutdown_does_not_list_a_guest_that_has_exited() {
 }
 
 #[test]
-fn a_node_that_has_booted_and_is_alone_waits_for_the_other_node_or_an_override() {
+fn a_node_that_has_booted_and_is_alone_waits_although_its_agent_has_missed_the_meeting() {
     for is_overridden in [false, true] {
         let mut pair = Pair::new();
         pair.peer_renews(&[]);
         assert!(pair.starts());
-        pair.restart(LocalLease::default(), Quorum::Partial);
+        pair.restart(LocalLease::default(), true, Quorum::Partial);
         assert!(!pair.starts());
         assert!(pair.cause().contains("pvecm expected 1"), "{}", pair.cause());
         pair.restart_alone();
@@ -183,15 +184,18 @@ fn a_node_that_has_booted_and_is_alone_waits_for_the_other_node_or_an_override()
 }
 
 #[test]
-fn a_boot_begins_no_wait_after_an_override_or_at_the_first_use_of_ha() {
+fn a_boot_begins_no_wait_after_an_override_without_wait_for_all_or_at_the_first_use_of_ha() {
     let mut pair = Pair::new();
-    pair.restart(LocalLease::default(), Quorum::Overridden { may_be_stale: true });
+    pair.restart(LocalLease::default(), true, Quorum::Overridden { may_be_stale: true });
     pair.agents[0].set_quorum(pair.second * S, Quorum::Partial);
     assert!(pair.starts(), "the override has expired");
 
     let mut pair = Pair::new();
+    pair.restart(LocalLease::default(), false, Quorum::Partial);
+    assert!(pair.starts());
+
     pair.files = files(State::Started);
-    pair.restart(LocalLease::default(), Quorum::Partial);
+    pair.restart(LocalLease::default(), true, Quorum::Partial);
     assert!(pair.starts());
 }
 
