@@ -83,7 +83,7 @@ enum Waiting {
 }
 
 impl Waiting {
-    /// Whoever waits for the answer and is gone need not be told.
+    /// Returns the error to the caller, unless it has disconnected.
     fn fail(self, error: Error) {
         match self {
             Self::Write(_, answer) => drop(answer.send(Err(error))),
@@ -109,7 +109,7 @@ pub(crate) struct Driver {
     waiting: BTreeMap<Handle, Waiting>,
     last_handle: Handle,
     watchers: Watchers,
-    /// Readers see writes that the cluster went on without; the next certain step takes them back.
+    /// Readers see writes that the cluster has discarded; the next committed step rolls them back.
     shows_lost_writes: bool,
     /// Spans of operations whose batch is not on disk yet.
     applying: Vec<Span>,
@@ -460,7 +460,7 @@ impl Driver {
         }
     }
 
-    /// Whoever waits on a replica that is given up cannot be told more than this.
+    /// Fails the pending requests of a replica that is being replaced.
     fn fail_waiting(&mut self) {
         for (_, waiting) in std::mem::take(&mut self.waiting) {
             waiting.fail(Error::Stopped);
@@ -601,7 +601,7 @@ impl Driver {
         }
     }
 
-    /// What readers may know of the past: nothing that can still be lost.
+    /// The file history for readers, limited to committed versions.
     fn versions(&self, path: &ConfigPath, before: u64, limit: usize) -> Vec<FileVersion> {
         let before = before.min(self.parts.view.tree().version().saturating_add(1));
         self.replica.file_history().versions(path, before).take(limit).cloned().collect()
@@ -642,7 +642,7 @@ impl Driver {
         self.watchers.tell(changes, &self.parts.view.tree(), self.replica.log());
         let touches_conf =
             |path: &ConfigPath| [COROSYNC_CONF, DEVICE_CREDENTIALS_PATH].contains(&path.as_str());
-        // Without quorum, too: it is certain, and may be what brings the quorum back.
+        // Without quorum, too: the change is committed, and may restore quorum.
         let of_the_cluster = matches!(self.replica.state(), State::Synced | State::NotQuorate);
         if !changes.iter().any(|change| touches_conf(&change.path)) {
             return;
@@ -709,7 +709,7 @@ impl Driver {
             cluster_level: replica.cluster_level().get().into(),
             level_note: refusal::level_note(replica, self.votes.as_ref()),
             catch_up: replica.catch_up_progress().map(convert::catch_up),
-            // Who answers knows.
+            // The gRPC handler fills in the remaining fields.
             conf_state: None,
             mount: String::new(),
             configuration_notes: Vec::new(),

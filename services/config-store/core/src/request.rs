@@ -43,11 +43,11 @@ pub struct OperationRequest {
     pub operation: Operation,
 }
 
-/// The answer to a request that happened.
+/// The result of a successful request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Applied {
-    /// The tree's version that it made. For a barrier: the version that is certain to be no older than
-    /// any write acknowledged before the barrier was asked for.
+    /// The version that the write created. For a barrier: a committed version that includes every write
+    /// acknowledged before the barrier was requested.
     pub version: u64,
     /// The epoch it was written in.
     pub epoch: Epoch,
@@ -205,7 +205,7 @@ impl Requests {
         }
     }
 
-    /// Everything up to this position is certain: the replies that may be given now.
+    /// Completes the requests up to this committed position, and returns their replies.
     pub(crate) fn commit(&mut self, position: u64) -> Vec<(Handle, Reply)> {
         let mut replies = Vec::new();
         while let Some((at, number)) = self.answered.first().copied()
@@ -374,7 +374,7 @@ mod tests {
         assert_eq!(requests.send_next().unwrap().id(), RequestId([2; 16]));
     }
 
-    /// The reply to a request that got so far in one epoch, is not in the next one's history, and is refused there.
+    /// The reply to a request that was sent in one epoch, is missing from the next one's history, and is rejected there.
     fn refused_when_sent_again(
         is_whole: bool,
         first: Option<Result<Applied, OperationError>>,
