@@ -273,6 +273,25 @@ fn with_two_node_a_node_that_boots_alone_without_wait_for_all_writes() {
 }
 
 #[test]
+fn with_two_node_a_replica_whose_view_follows_its_epoch_writes_after_a_split() {
+    // given: node 2 has lost its quorum view, and enters an epoch before the next one arrives
+    let mut world = pair(two_node);
+    let epochs = world.replica(node(2)).stats().epochs_begun;
+    world.input(node(2), Input::QuorumLost);
+    world.partition(&[world.ids()]);
+    let late = world.machines.get_mut(&node(2)).unwrap().view.take();
+    world.drain();
+    assert!(world.replica(node(2)).stats().epochs_begun > epochs);
+
+    // when: the ring splits before the round that the view would start
+    world.input(node(2), Input::Quorum(late.unwrap()));
+    world.partition(&[vec![node(1)], vec![node(2)]]);
+
+    // then
+    write(&mut world, 2, "f");
+}
+
+#[test]
 fn a_replica_whose_disk_blocks_a_write_for_4_s_leaves_until_its_batch_is_stored() {
     for rule in [qdevice as Rule, two_node, tie_breaker] {
         let mut world = pair(rule);
