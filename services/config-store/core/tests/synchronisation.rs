@@ -634,6 +634,54 @@ fn a_second_edit_of_the_local_corosync_conf_outranks_the_first() {
     }
 }
 
+#[test]
+fn one_write_survives_a_restart_if_the_same_local_corosync_conf_makes_both_halves_quorate() {
+    for writer in [1, 3] {
+        let mut world = synced(4);
+        write(&mut world, 1, 3, 10);
+        world.checks.lawless = true;
+        apart(&mut world, &[&[1, 2], &[3, 4]]);
+        for machine in world.machines.values_mut() {
+            let view = machine.view.as_mut().unwrap();
+            (view.quorate, view.expected_votes, view.quorum) = (true, 2, 2);
+        }
+        detect_edit(&mut world, &[1, 2, 3, 4], FIRST_EDIT);
+        world.run_until("both halves in sync", 5, World::all_synced);
+
+        assert_eq!(batches_of_a_write(&mut world, writer), 2);
+        for id in world.ids() {
+            world.power_off(id);
+        }
+        for id in world.ids() {
+            world.start_process(id);
+        }
+        together_again(&mut world);
+
+        assert!(world.content(node(4), "counted").is_some(), "writer {writer}");
+    }
+}
+
+/// Commits one write, and returns the number of batches that this node has stored for it.
+fn batches_of_a_write(world: &mut World, id: u32) -> u64 {
+    let before = world.replica(node(id)).stats().batches;
+    world.put(node(id), "counted", b"x");
+    world.run_until("the write is committed", 5, |world| world.replica(node(id)).pending_requests() == 0);
+    world.replica(node(id)).stats().batches - before
+}
+
+#[test]
+fn only_the_first_write_of_an_epoch_that_may_have_forked_needs_a_second_batch() {
+    for (is_edited, expected) in [(false, [1, 1]), (true, [2, 1])] {
+        let mut world = synced(3);
+        apart(&mut world, &[&[1, 2], &[3]]);
+        if is_edited {
+            detect_edit(&mut world, &[1, 2], FIRST_EDIT);
+        }
+        world.run_until("two in sync", 5, |world| world.replica(node(1)).state() == State::Synced);
+        assert_eq!([1, 2].map(|id| batches_of_a_write(&mut world, id)), expected, "edited: {is_edited}");
+    }
+}
+
 /// The members of this ring hear from quorumd, with `last_man_standing`, that so many votes are expected.
 fn last_men_expect(world: &mut World, members: &[u32], expected_votes: u32) {
     let configured = world.ids().into_iter().map(|id| (id, 1)).collect();

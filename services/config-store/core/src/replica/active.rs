@@ -251,6 +251,7 @@ impl Replica {
 
     fn commit_with(&mut self, also: Option<NodeId>) {
         let quorate = self.may_start();
+        let committed_before = self.lineage.committed;
         let ring = self.group.as_ref().filter(|group| group.settled).map(|group| group.ring);
         let view =
             if quorate { self.reduced.as_ref().or(self.view.as_ref()) } else { self.quorate_view.as_ref() };
@@ -269,6 +270,7 @@ impl Replica {
             return;
         };
         self.show(version);
+        self.store_first_commit(committed_before);
         if answers {
             let replies = self.requests.commit(position);
             self.reply_all(replies);

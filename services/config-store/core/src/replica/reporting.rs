@@ -139,6 +139,23 @@ impl Replica {
         }
     }
 
+    /// Stores the lineage when its committed version has risen from `before`, until that covers a write of this epoch. Where
+    /// no override would show a fork, this is the only evidence of one after a restart, and no later batch may follow.
+    pub(super) fn store_first_commit(&mut self, before: u64) {
+        if self.lineage.committed == before || !self.supports_lineage() || self.members().len() < 2 {
+            return;
+        }
+        let is_covered =
+            self.epochs.starts().last().is_some_and(|&(epoch, first)| epoch == self.epoch && first <= before);
+        let may_fork = self.view_of_ring().is_some_and(|view| {
+            !view.absent.is_empty() && (view.changing_rule.is_some() || self.lineage.local_edit.is_some())
+        });
+        if may_fork && !is_covered {
+            self.builder.touch_meta();
+            self.batch_waits = true;
+        }
+    }
+
     /// The lineage for the next batch; `None` while the history is standalone.
     pub(super) fn stored_lineage(&self) -> Option<Bytes> {
         if self.epoch == Epoch::LOCAL || !self.supports_lineage() {
