@@ -73,6 +73,8 @@ pub(crate) struct Cluster {
     pub(crate) members: BTreeSet<String>,
     /// Names of all nodes of the cluster.
     pub(crate) nodes: BTreeSet<String>,
+    /// Names of the nodes that the ring hears, but keeps out.
+    pub(crate) quarantined: BTreeSet<String>,
     /// Whether non-members can be quorate.
     pub(crate) absent: Absent,
     /// Worst-case time from a node's failure until the ring is operational again; `None` until there has been a ring.
@@ -257,6 +259,7 @@ impl Cluster {
     fn set_ring(&mut self, ring: &membership::GetStatusResponse) {
         let worst = ring.detection_worst_case.and_then(|time| time.try_into().ok());
         self.ring_worst_case = worst.or(self.ring_worst_case);
+        self.quarantined = ring.quarantined.iter().cloned().collect();
         // During a synchronization the level is 0 whatever the members are.
         if ring.synchronised {
             self.is_without_corosync = ring.feature_level > 0;

@@ -69,6 +69,7 @@ impl Planner {
             let view = ClusterView {
                 members: cluster.members.clone(),
                 nodes: cluster.nodes.clone(),
+                quarantined: cluster.quarantined.clone(),
                 absent: cluster.absent,
                 unsynced_peer: cluster.unsynced_peer(&self.name),
                 inputs,

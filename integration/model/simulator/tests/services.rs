@@ -2,6 +2,8 @@
 //!
 //! `make simulate` runs the seeds and the sweep themselves.
 
+use std::time::Duration;
+
 use simulator::{
     mutation::Mutation,
     outages::{Absence, Pair, ReplicaCase},
@@ -29,6 +31,22 @@ fn a_distant_node_keeps_its_guest_and_helps_to_recover_that_of_the_master() {
         assert_eq!(report.violation, None, "{round_trip} ms");
         assert_eq!((report.services.fences, report.services.moves), (1, 1), "{round_trip} ms");
     }
+}
+
+#[test]
+fn a_sudden_long_delay_costs_no_vm() {
+    for (far, delay) in [(2, 260), (2, 400), (2, 550), (0, 400)] {
+        let report = distant::jump(far, delay, None, Lines::Off);
+        assert_eq!(report.violation, None, "node {far}, {delay} ms");
+        assert_eq!((report.services.fences, report.services.moves), (0, 0), "node {far}, {delay} ms");
+    }
+}
+
+#[test]
+fn a_node_that_dies_before_its_readmission_is_recovered_in_the_usual_time() {
+    let report = distant::jump(2, 500, Some(Duration::from_secs(4)), Lines::Off);
+    assert_eq!(report.violation, None);
+    assert_eq!((report.services.fences, report.services.moves), (1, 1));
 }
 
 /// Fails unless even the quick sweep has a case for each of the three nodes at each of these steps.

@@ -62,6 +62,7 @@ impl Snapshot {
             cluster: ClusterView {
                 members,
                 nodes: world.names(),
+                quarantined: quarantined(world, node),
                 inputs,
                 clock: world.unix_time(),
                 absent: if is_contested { Absent::QuorateUntilReboot } else { Absent::Inquorate },
@@ -96,6 +97,15 @@ fn quorum(world: &World, node: usize) -> Quorum {
         }
         Some(_) => Quorum::Partial,
     }
+}
+
+fn quarantined(world: &World, node: usize) -> BTreeSet<String> {
+    let status = world.cluster.membership_status(world.hosts[node].id);
+    status
+        .into_iter()
+        .flat_map(|status| status.ring.quarantined)
+        .map(|id| name(id.get() as usize - 1))
+        .collect()
 }
 
 /// `None` while membershipd does not respond.

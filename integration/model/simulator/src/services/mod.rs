@@ -14,7 +14,7 @@
 //! | `layout.rs`, `story.rs` | a seed's guests and rules; what the operator does |
 //! | `outage.rs` | outages of the whole cluster, with `two_node`, a QDevice and overrides |
 //! | `replica.rs` | a member of the ring without a replica |
-//! | `distant.rs` | a node failure beside a slow link |
+//! | `distant.rs` | a node failure beside a slow link, and a sudden delay |
 //! | `checker.rs` | the properties |
 //! | `sweep.rs` | a fault at every step |
 

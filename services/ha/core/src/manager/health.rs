@@ -10,6 +10,13 @@ use crate::{
     times::{GRACE, IDLE_TIMEOUT, Moment, RENEW, RESTART, takeover},
 };
 
+/// The least growth of [`Timing::recovery`] that counts as a slower ring. A delay that postpones a readmission adds over 2 s.
+const SLOWDOWN_MIN: Duration = Duration::from_secs(1);
+/// The longest quarantine of a node whose delay is tolerated.
+const QUARANTINE_MAX: Duration = Duration::from_secs(10);
+/// A ring formation and a renewal take up to 45 round trips, and [`Timing::recovery`] grows by at least 15.
+const SLOWDOWNS_PER_READMISSION: u32 = 3;
+
 /// The manager's assessment of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Health {
@@ -85,6 +92,40 @@ pub struct Timing {
     pub lease: Duration,
 }
 
+/// Defers the takeover of a node that was excluded because its delay rose faster than the ring's timers.
+///
+/// The ring counts a quarantined node's delay in its recovery time only while that node responds, and is near enough to return.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Readmission {
+    /// The recovery time at the node's last write; zero if it was unknown.
+    at_write: Duration,
+    /// The lower one of its last two writes, because the last may have arrived after the delay rose.
+    usual: Duration,
+    /// What is added to the takeover time. Zero unless the node was quarantined, and the ring has been slower ever since.
+    pub(super) deferral: Duration,
+}
+
+impl Readmission {
+    pub(super) const fn new(recovery: Duration) -> Self {
+        Self { at_write: recovery, usual: recovery, deferral: Duration::ZERO }
+    }
+
+    pub(super) fn after_write(self, recovery: Duration) -> Self {
+        Self { usual: recovery.min(self.at_write), ..Self::new(recovery) }
+    }
+
+    pub(super) fn update(&mut self, recovery: Duration, is_quarantined: bool) {
+        let slowdown = recovery.saturating_sub(self.usual);
+        let is_slower = !self.usual.is_zero() && slowdown >= SLOWDOWN_MIN;
+        // The quarantine ends before the new ring forms.
+        self.deferral = if is_slower && (is_quarantined || !self.deferral.is_zero()) {
+            QUARANTINE_MAX + slowdown * SLOWDOWNS_PER_READMISSION
+        } else {
+            Duration::ZERO
+        };
+    }
+}
+
 /// The grace period after an outage: switch ports and hosts return seconds apart.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Outage {
@@ -128,6 +169,7 @@ impl Manager {
     /// full lease to renew, unless an operator has declared the absent ones dead.
     pub fn set_quorum(&mut self, now: Moment, quorum: Quorum, timing: Timing) {
         self.is_whole_pair = matches!(quorum, Quorum::WholePair | Quorum::UnsyncedPair);
+        self.recovery = timing.recovery;
         let outage = &mut self.outage;
         if quorum == Quorum::None {
             outage.since.get_or_insert(now);
@@ -190,7 +232,7 @@ impl Manager {
         if is_member && agent.mode == Mode::Restart && agent.guarded.is_empty() {
             return Health::Frozen;
         }
-        if age >= takeover(agent.lifetime()) {
+        if age >= takeover(agent.lifetime()) + seen.readmission.deferral {
             return Health::Expired;
         }
         match agent.mode {

@@ -20,7 +20,7 @@ use std::{
 
 pub use command::{Command, PATH as COMMANDS};
 pub use health::{Absent, Health, Timing};
-use health::{Outage, Split};
+use health::{Outage, Readmission, Split};
 pub(crate) use placement::CANNOT_LEAVE;
 use placement::Need;
 use quorate_formats::ha::Disarm;
@@ -49,6 +49,8 @@ pub struct ClusterView {
     pub members: BTreeSet<String>,
     /// All configured nodes. Empty means the members and the nodes that have an agent.
     pub nodes: BTreeSet<String>,
+    /// The nodes that the ring hears, but keeps out.
+    pub quarantined: BTreeSet<String>,
     /// Whether non-members can be quorate.
     pub absent: Absent,
     /// With `two_node`, the other node if it is a member, but its replica is not known to be in the config store's group.
@@ -82,11 +84,18 @@ struct Observation {
     split: Split,
     /// No write of the file has been observed, so a merge before this manager's start may have restored it.
     is_first: bool,
+    readmission: Readmission,
 }
 
 impl Observation {
     const fn new(version: u64, since: Moment) -> Self {
-        Self { version, since, split: Split::None, is_first: false }
+        Self {
+            version,
+            since,
+            split: Split::None,
+            is_first: false,
+            readmission: Readmission::new(Duration::ZERO),
+        }
     }
 }
 
@@ -98,6 +107,8 @@ pub struct Manager {
     master: Observation,
     writable_since: Option<Moment>,
     outage: Outage,
+    /// The latest [`Timing::recovery`].
+    recovery: Duration,
     /// Both nodes of a cluster with `two_node` are members.
     is_whole_pair: bool,
     /// Guests that are in their [`MIGRATION_BACKOFF`], and until when.
@@ -161,6 +172,7 @@ impl Manager {
             master: Observation::new(0, Duration::ZERO),
             writable_since: None,
             outage: Outage::default(),
+            recovery: Duration::ZERO,
             is_whole_pair: false,
             failed_migrations: BTreeMap::new(),
             restart_failures: BTreeMap::new(),
@@ -198,8 +210,8 @@ impl Manager {
     pub fn next_deadline(&self, now: Moment, files: &Files) -> Option<Moment> {
         let agents = self.agents.iter().flat_map(|(node, seen)| {
             let lifetime = files.agent(node).map_or(Duration::ZERO, |(agent, _)| agent.lifetime());
-            [lifetime, takeover(lifetime), IDLE_TIMEOUT, RESTART, takeover(RESTART)]
-                .map(|age| seen.since + age)
+            let expiry = takeover(lifetime) + seen.readmission.deferral;
+            [lifetime, expiry, IDLE_TIMEOUT, RESTART, takeover(RESTART)].map(|age| seen.since + age)
         });
         let master = [MANAGER_HEARTBEAT, MANAGER_TIMEOUT].map(|age| self.master.since + age);
         let backoffs = self.failed_migrations.values().copied();
@@ -302,13 +314,16 @@ impl Manager {
         self.agents.retain(|node, _| files.get(&status::agent_path(node)).is_some());
         for node in files.agents() {
             let version = files.version(&status::agent_path(node));
-            let seen = self
-                .agents
-                .entry(node.to_owned())
-                .or_insert(Observation { is_first: true, ..Observation::new(version, now) });
+            let seen = self.agents.entry(node.to_owned()).or_insert(Observation {
+                is_first: true,
+                readmission: Readmission::new(self.recovery),
+                ..Observation::new(version, now)
+            });
             if seen.version != version {
-                *seen = Observation::new(version, now);
+                let readmission = seen.readmission.after_write(self.recovery);
+                *seen = Observation { readmission, ..Observation::new(version, now) };
             }
+            seen.readmission.update(self.recovery, cluster.quarantined.contains(node));
             let split = match seen.split.next(files, cluster, node) {
                 Split::None if seen.is_first && self.is_whole_pair && cluster.members.contains(node) => {
                     Split::Healed

@@ -47,6 +47,33 @@ fn only_an_outage_gives_absent_nodes_another_lease() {
 }
 
 #[test]
+fn a_takeover_waits_only_for_a_quarantined_node_and_only_while_the_ring_is_slower() {
+    let report = |lab: &mut Lab, recovery: u32| {
+        lab.manager.set_quorum(lab.now, Quorum::Partial, Timing { recovery: recovery * S, ..TIMING });
+        lab.round();
+    };
+    // The ring's recovery time during the quarantine and afterwards.
+    for (is_quarantined, during, afterwards, seconds) in [
+        (true, 5, 5, 35),
+        (true, 5, 1, 13),  // it has fallen silent
+        (true, 1, 1, 13),  // it is lossy, or too distant to return
+        (false, 5, 5, 13), // it is dead, and another node is slow
+    ] {
+        let mut lab = without_hp2();
+        // The last renewal arrives after the delay has risen.
+        for recovery in [1, 1, during] {
+            lab.agent("hp2", |_| ());
+            report(&mut lab, recovery);
+        }
+        lab.cluster.quarantined.extend(is_quarantined.then(|| "hp2".to_owned()));
+        report(&mut lab, during);
+        lab.cluster.quarantined.clear();
+        report(&mut lab, afterwards);
+        assert_eq!(takeover_after(&mut lab), Some(seconds), "{is_quarantined}, {during} s, {afterwards} s");
+    }
+}
+
+#[test]
 fn an_exempt_guest_is_recovered_only_after_its_lease_was_removed() {
     let mut lab = without_hp2();
     lab.agent("hp2", |status| status.exempt = std::mem::take(&mut status.guarded));
