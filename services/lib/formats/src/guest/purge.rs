@@ -61,6 +61,10 @@ pub fn without_guest(path: &str, content: &str, vmid: Vmid) -> Result<Option<Str
                     key,
                     &text::list(&list).filter(|item| !is_guest(item)).collect::<Vec<_>>().join(","),
                 );
+                // `exclude` alone also selects all other guests.
+                if *key == "exclude" && section.get(key).is_none() {
+                    section.set("all", "1");
+                }
             }
         }
     }
@@ -86,6 +90,11 @@ mod tests {
                 JOBS,
                 "vzdump: a\n\tvmid 100\n\nvzdump: b\n\tvmid 1000,100\n\nvzdump: c\n\tall 1\n\texclude 100\n",
                 "vzdump: b\n\tvmid 1000\n\nvzdump: c\n\tall 1\n",
+            ),
+            (
+                JOBS,
+                "vzdump: a\n\texclude 100\n\nvzdump: b\n\tall 0\n\texclude 100\n\nvzdump: c\n\texclude 100,101\n",
+                "vzdump: a\n\tall 1\n\nvzdump: b\n\tall 1\n\nvzdump: c\n\texclude 101\n",
             ),
         ] {
             assert_eq!(purged(path, before).as_deref(), Some(after));
