@@ -86,6 +86,8 @@ struct Identity {
     /// A VM's SMBIOS UUID.
     uuid: Option<String>,
     mac_addresses: BTreeSet<String>,
+    /// A VM's name or a container's hostname, unless it is the default.
+    name: Option<String>,
 }
 
 impl Identity {
@@ -102,13 +104,24 @@ impl Identity {
         let values = nics.flat_map(|(_, line)| property::parts(line)).map(|part| part.value);
         let mac_addresses = values.filter(is_mac).map(str::to_ascii_lowercase).collect();
         let uuid = config.get("smbios1").and_then(|line| property::find(line, "uuid"));
-        Some(Self { uuid: uuid.map(str::to_ascii_lowercase), mac_addresses })
+        let given = config.get("name").or(config.get("hostname")).map(str::to_ascii_lowercase);
+        let given = given.filter(|given| *given != format!("ct{}", name.vmid));
+        Some(Self { uuid: uuid.map(str::to_ascii_lowercase), mac_addresses, name: given })
     }
 
     /// Whether the two are evidently different guests. The UUID decides first, as a replacement often takes over a MAC address.
-    fn contradicts(&self, other: &Self) -> bool {
+    ///
+    /// A guest keeps its name when it gets a new NIC or is restored with `--unique`. With `is_dated`, both archives are known
+    /// to be from after its creation.
+    fn contradicts(&self, other: &Self, is_dated: bool) -> bool {
+        if is_dated && self.name == other.name {
+            return false;
+        }
         if let (Some(own), Some(others)) = (&self.uuid, &other.uuid) {
             return own != others;
+        }
+        if self.name.is_some() && self.name == other.name {
+            return false;
         }
         let (own, others) = (&self.mac_addresses, &other.mac_addresses);
         !own.is_empty() && !others.is_empty() && own.is_disjoint(others)
@@ -136,7 +149,8 @@ pub(crate) fn prune(
             && created.is_none_or(|created| created <= name.begun)
             && !is_protected(&directory.join(name.to_string()))
             && is_unmarked(directory, *name)
-            && Identity::read(directory, *name).is_none_or(|found| !found.contradicts(&identity))
+            && Identity::read(directory, *name)
+                .is_none_or(|found| !found.contradicts(&identity, created.is_some()))
     });
     // Of several archives from the same second, the first counts as the newest.
     names.sort_by_key(|name| *name != new);
@@ -308,7 +322,7 @@ mod tests {
     }
 
     /// Stores archives of these configurations, oldest first. Returns the indexes of those that `keep-last=1` prunes.
-    fn pruned_among(kind: GuestKind, configs: &[&str]) -> Vec<usize> {
+    fn pruned_among(kind: GuestKind, is_dated: bool, configs: &[&str]) -> Vec<usize> {
         let (dir, mut stored) = (tempfile::tempdir().unwrap(), Vec::new());
         for (index, text) in configs.iter().enumerate() {
             let (name, bytes) = if kind == GuestKind::Vm {
@@ -329,7 +343,8 @@ mod tests {
             stored.push(name);
         }
         let new: Name = stored.last().unwrap().parse().unwrap();
-        let removed = prune(dir.path(), new, None, &"keep-last=1".parse().unwrap()).unwrap();
+        let created = is_dated.then_some(Timestamp { day: 1, ..new.begun });
+        let removed = prune(dir.path(), new, created, &"keep-last=1".parse().unwrap()).unwrap();
         (0..stored.len()).filter(|index| removed.contains(&stored[*index])).collect()
     }
 
@@ -342,14 +357,35 @@ mod tests {
             "memory: 16\n",
             "net0: virtio=BC:24:11:00:00:01\nsmbios1: uuid=00000000-0000-4000-8000-00000000000a\n",
         ];
-        assert_eq!(pruned_among(GuestKind::Vm, &vms), [1, 3]);
+        assert_eq!(pruned_among(GuestKind::Vm, false, &vms), [1, 3]);
         let containers = [
             "net0: name=eth0,hwaddr=BC:24:11:00:00:03\n",
             "net0: name=eth0,hwaddr=bc:24:11:00:00:01\n",
             "memory: 16\n",
             "net0: name=eth0,hwaddr=BC:24:11:00:00:02\nnet1: name=eth1,hwaddr=BC:24:11:00:00:01\n",
         ];
-        assert_eq!(pruned_among(GuestKind::Container, &containers), [1, 2]);
+        assert_eq!(pruned_among(GuestKind::Container, false, &containers), [1, 2]);
+    }
+
+    #[test]
+    fn a_guest_prunes_its_archives_from_before_a_new_nic_or_a_unique_restore() {
+        let pruned = |kind, is_dated, configs: &[String]| {
+            pruned_among(kind, is_dated, &configs.iter().map(String::as_str).collect::<Vec<_>>())
+        };
+        let container =
+            |name: &str, mac: u8| format!("hostname: {name}\nnet0: hwaddr=BC:24:11:00:00:0{mac}\n");
+        let named = [container("db", 1), container("web", 2), container("web", 3)];
+        let unnamed = [container("db", 1), container("CT100", 2), container("CT100", 3)];
+        let vm = |name: &str, id: u8| {
+            format!("name: {name}\nsmbios1: uuid=00000000-0000-4000-8000-00000000000{id}\n")
+        };
+        let vms = [vm("db", 1), vm("web", 2), vm("old", 3), vm("web", 3)];
+
+        assert_eq!(pruned(GuestKind::Container, false, &named), [1]);
+        assert!(pruned(GuestKind::Container, false, &unnamed).is_empty());
+        assert_eq!(pruned(GuestKind::Container, true, &unnamed), [1]);
+        assert_eq!(pruned(GuestKind::Vm, false, &vms), [2]);
+        assert_eq!(pruned(GuestKind::Vm, true, &vms), [1, 2]);
     }
 
     #[test]
