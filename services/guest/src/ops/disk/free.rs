@@ -30,7 +30,7 @@ pub(crate) async fn delete_content(
     let reservation = guests.volumes.journal.begin_deletion(&volume).await?;
     // No command can attach the volume now, but one may have done so since the first check.
     let freed = match check_is_unused(guests, &volume, force).await {
-        Ok(()) => guests.volumes.free_requested(&volume).await.map_err(Error::from),
+        Ok(()) => guests.volumes.free_for_operator(&volume, force).await.map_err(Error::from),
         Err(error) => Err(error),
     };
     if let Some(operation) = reservation

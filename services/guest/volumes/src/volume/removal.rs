@@ -89,6 +89,8 @@ pub struct VolumeUsers {
     owners: BTreeSet<Vmid>,
     /// The paths of the host that guests use as disks or mount points.
     host_paths: Vec<PathBuf>,
+    /// Any storage that cannot be compared may be an alias. Set where no configuration shows that a volume was given up.
+    is_strict: bool,
 }
 
 /// Identifies a volume by its place, as two storages may have the same directory, share, volume group or pool.
@@ -221,6 +223,7 @@ impl Volumes {
             by_file: BTreeMap::new(),
             owners: BTreeSet::new(),
             host_paths: Vec::new(),
+            is_strict: false,
         };
         for (vmid, listed) in self.node.placements().await? {
             let mut placement = Some(listed);
@@ -269,8 +272,10 @@ impl Volumes {
                         found.extend(others.iter().filter(|_| is_alias).cloned());
                         decided.insert(other_file);
                     }
-                    // A dead storage must not block deletions on those that cannot be the same.
-                    None if may_be_one_share(own, entry) => undecided.push((other_file, &entry.name, others)),
+                    // A dead storage must not block a guest's deletions on those that are unlikely to be the same.
+                    None if users.is_strict || may_be_one_share(own, entry) => {
+                        undecided.push((other_file, &entry.name, others));
+                    }
                     None => {}
                 }
             }
@@ -410,12 +415,29 @@ impl Volumes {
 
     /// Deletes a volume that was named explicitly; `false` if there was none. Its owner may still refer to it.
     pub async fn free_requested(&self, volume: &VolumeId) -> Result<bool, Error> {
+        self.free_named(volume, volume.owner(), false).await
+    }
+
+    /// Like [`Self::free_requested`], for an operator: it also rejects a volume whose name a guest uses on any storage that
+    /// cannot be compared. Its owner may refer to it only with `force`.
+    pub async fn free_for_operator(&self, volume: &VolumeId, force: bool) -> Result<bool, Error> {
+        self.free_named(volume, volume.owner().filter(|_| force), true).await
+    }
+
+    async fn free_named(
+        &self,
+        volume: &VolumeId,
+        except: Option<Vmid>,
+        is_strict: bool,
+    ) -> Result<bool, Error> {
         if volume.is_iso() {
             let reason = "an ISO image belongs to no guest".to_owned();
             return Err(Error::InvalidField { field: "volume_id", reason });
         }
         self.check_not_running(volume, false).await?;
-        self.users_of(slice::from_ref(volume)).await?.check(volume, volume.owner())?;
+        let mut users = VolumeUsers { is_strict, ..self.volume_users().await? };
+        self.add_alias_users(&mut users, volume).await?;
+        users.check(volume, except)?;
         self.check_no_overlays(slice::from_ref(volume)).await?;
         self.remove(volume).await
     }
@@ -490,9 +512,9 @@ impl Volumes {
         }
     }
 
-    /// A guest's volumes on this node's storages that no configuration refers to.
+    /// A guest's volumes on this node's storages that no configuration refers to. Fails if that is uncertain for one.
     pub async fn unreferenced(&self, vmid: Vmid) -> Result<Vec<VolumeId>, Error> {
-        let mut users = self.volume_users().await?;
+        let mut users = VolumeUsers { is_strict: true, ..self.volume_users().await? };
         let mut found = Vec::new();
         for entry in users.storages.all() {
             let holds_guests = entry.content().iter().any(|content| matches!(*content, "images" | "rootdir"));
@@ -504,6 +526,9 @@ impl Volumes {
         }
         for volume in &found {
             self.add_alias_users(&mut users, volume).await?;
+            if let Err(error @ Error::StorageUnusable { .. }) = users.check(volume, None) {
+                return Err(error);
+            }
         }
         found.retain(|volume| users.check(volume, None).is_ok());
         Ok(found)
@@ -623,11 +648,20 @@ mod tests {
             assert!(matches!(&error, Error::StorageUnusable { name, .. } if name == "b"), "{error}");
             assert!(error.to_string().contains("guest 101 (scsi0) may be using a:100/"), "{error}");
         }
-        assert_eq!(volumes.unreferenced(vmid).await.unwrap(), [on("own")]);
+        // A local volume is kept only from an operator's deletion.
+        for error in [
+            volumes.unreferenced(vmid).await.unwrap_err(),
+            volumes.free_for_operator(&on("own"), false).await.unwrap_err(),
+            volumes.free_for_operator(&on("own"), true).await.unwrap_err(),
+        ] {
+            assert!(matches!(&error, Error::StorageUnusable { name, .. } if name == "b"), "{error}");
+        }
+        volumes.check_removable(vmid, &[on("own")]).await.unwrap();
         assert!(volumes.free_requested(&on("own")).await.unwrap());
 
         configd.put("storage.cfg", storages);
-        assert!(volumes.free_requested(&doubtful[0]).await.unwrap());
+        assert_eq!(volumes.unreferenced(vmid).await.unwrap(), doubtful);
+        assert!(volumes.free_for_operator(&doubtful[0], false).await.unwrap());
         assert!(path("b").exists());
     }
 
