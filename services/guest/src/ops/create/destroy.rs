@@ -13,9 +13,12 @@ use quorate_types::Vmid;
 use crate::{
     checks::firewall,
     engine::{self, GuestLock, Permissions, Report},
-    error::{Error, VolumeError},
+    error::Error,
     ha::check_not_ha_resource,
-    ops::power::{life_cycle, through_ha::stop_through_ha},
+    ops::{
+        disk::templates,
+        power::{life_cycle, through_ha::stop_through_ha},
+    },
     registry::{Guests, config::check_lock, creation},
 };
 
@@ -30,6 +33,7 @@ pub(crate) async fn destroy(
     if !purge {
         check_not_ha_resource(guests, vmid).await?;
     }
+    templates::wait_for_renames(guests, vmid).await;
     let guest_lock = guests.lock_guest(vmid).await;
     let loaded = guests.load_latest_config(vmid).await?;
     if guests.is_running(vmid) {
@@ -46,14 +50,9 @@ pub(crate) async fn destroy(
             return Err(guests.storages.unsupported(&reference, remedy).await.into());
         };
         volumes.insert(volume.without_base());
-        // An incomplete conversion may have renamed it.
-        if loaded.config.flag("template")
-            && let Some(base) = volume.to_base().filter(|base| base != volume)
-            && matches!(guests.volumes.volume(volume).await, Err(VolumeError::VolumeUnknown(_)))
-        {
-            volumes.insert(base.without_base());
-        }
     }
+    let named: Vec<VolumeId> = volumes.iter().cloned().collect();
+    volumes.extend(templates::with_renamed(guests, &loaded.config, named).await);
     if unreferenced {
         volumes.extend(guests.volumes.unreferenced(vmid).await?);
     }

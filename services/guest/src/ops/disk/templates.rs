@@ -118,6 +118,37 @@ pub(crate) async fn rename_to_bases(
     renamed.map(|()| loaded.config)
 }
 
+/// Waits for the storage tools that an earlier guestd has left at work on a template, as one may still rename a volume. Call it
+/// before taking the guest lock for an operation that gives up volumes.
+pub(crate) async fn wait_for_renames(guests: &Guests, vmid: Vmid) {
+    // The operation itself reports a configuration that cannot be read.
+    if is_template(guests, vmid).await.unwrap_or(false) {
+        guests.orphans.wait_for(|owner| owner == vmid).await;
+    }
+}
+
+/// Adds to the volumes that a guest gives up the base images to which an incomplete conversion has renamed them.
+pub(crate) async fn with_renamed(
+    guests: &Guests,
+    config: &VmConfig,
+    mut volumes: Vec<VolumeId>,
+) -> Vec<VolumeId> {
+    let (named, mut renamed) = (references::all(config), Vec::new());
+    for volume in &volumes {
+        if config.flag("template")
+            && let Some(base) = volume.to_base().map(|base| base.without_base())
+            // A base image that the configuration names is a disk of its own.
+            && named.iter().filter_map(Reference::volume).all(|one| one.without_base() != base)
+            && !volumes.contains(&base)
+            && matches!(guests.volumes.volume(volume).await, Err(VolumeError::VolumeUnknown(_)))
+        {
+            renamed.push(base);
+        }
+    }
+    volumes.append(&mut renamed);
+    volumes
+}
+
 /// Rejects the start of a template, and of a guest that would write to a template's image.
 pub(crate) async fn check_startable(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
     let mut next = config.clone();

@@ -139,6 +139,7 @@ pub(crate) async fn delete_unused(
     expected_digest: &str,
     skip_lock: bool,
 ) -> Result<(String, Vec<VolumeId>), Error> {
+    super::templates::wait_for_renames(guests, vmid).await;
     let guest_lock = guests.lock_guest(vmid).await;
     let mut loaded = guests.load_latest_config(vmid).await?;
     check_unchanged(vmid, &loaded, expected_digest, skip_lock)?;
@@ -146,6 +147,7 @@ pub(crate) async fn delete_unused(
         return Err(Error::Protected(vmid.get()));
     }
     let volumes = remove_unused(guests, vmid, &mut loaded.config, keys).await?;
+    let volumes = super::templates::with_renamed(guests, &loaded.config, volumes).await;
     let operation = guests.volumes.journal.begin(vmid);
     // A disk becomes unused only once QEMU has closed it.
     engine::commit(guests, &operation, &loaded, &loaded.config, &volumes).await?;

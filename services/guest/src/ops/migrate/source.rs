@@ -27,7 +27,7 @@ use super::{
 use crate::{
     error::Error,
     ha::check_ha,
-    ops::cloud_init::ensure_cloud_init_volume,
+    ops::{cloud_init::ensure_cloud_init_volume, disk::templates::wait_for_renames},
     registry::{self, Guests, config::check_lock},
 };
 
@@ -42,6 +42,9 @@ pub(crate) async fn begin_migration(
 ) -> Result<BeginMigrationResponse, Error> {
     check_id(id)?;
     check_ha(guests, vmid, for_ha).await?;
+    if !check_only {
+        wait_for_renames(guests, vmid).await;
+    }
     let _guest_lock = guests.lock_guest(vmid).await;
     let mut loaded = guests.load_latest_config(vmid).await?;
     // The commit would reject this only after the guest has been paused.

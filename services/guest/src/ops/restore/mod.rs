@@ -131,6 +131,9 @@ impl Restorer<'_> {
     /// Reserves the VMID, unpacks the archive and commits.
     async fn replace(&self, kind: GuestKind, archive: Archive) -> Result<(), Error> {
         let Self { guests, task, request, vmid, .. } = *self;
+        if request.force {
+            templates::wait_for_renames(guests, vmid).await;
+        }
         let reservation =
             Reservation::new(guests, &task.operation, kind, request.force, &request.pool).await?;
         let Unpacked { mut config, replaced, rules } = match archive {
@@ -223,6 +226,7 @@ async fn replaced_volumes(
             volumes.push(volume);
         }
     }
+    let volumes = templates::with_renamed(guests, old, volumes).await;
     guests.volumes.check_removable(vmid, &volumes).await?;
     Ok(volumes)
 }
@@ -252,6 +256,16 @@ mod tests {
     async fn a_template_on_a_lost_storage_is_overwritten_and_keeps_its_volume() {
         let old = "rootfs: gone:100/base-100-disk-0.raw\ntemplate: 1\n";
         assert!(replaced(&FakeStore::default(), old, "rootfs").await.unwrap().is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_volume_of_an_incomplete_conversion_is_replaced_under_both_names() {
+        let old = "rootfs: local:100/vm-100-disk-0.raw\ntemplate: 1\n";
+        let volumes = replaced(&FakeStore::default(), old, "rootfs").await.unwrap();
+        let names: Vec<String> = volumes.iter().map(ToString::to_string).collect();
+        assert_eq!(names, ["local:100/vm-100-disk-0.raw", "local:100/base-100-disk-0.raw"]);
+        let other_disk = format!("mp0: local:100/base-100-disk-0.raw,mp=/a\n{old}");
+        assert_eq!(replaced(&FakeStore::default(), &other_disk, "rootfs").await.unwrap(), volumes[..1]);
     }
 
     #[tokio::test]

@@ -156,6 +156,25 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_template_is_destroyed_with_the_base_image_that_an_orphan_is_renaming() {
+        let configd = FakeStore::default();
+        let (_root, guests) = guests("hp1", &configd);
+        let (vmid, exited) = (Vmid::try_from(100).unwrap(), CancellationToken::new());
+        let volume = guests.volumes.allocate("local", vmid, 512, None, "").await.unwrap();
+        configd.put("nodes/hp1/qemu-server/100.conf", format!("scsi0: {}\ntemplate: 1\n", volume.volume_id));
+        guests.orphans.0.lock().push((vec![vmid], exited.clone()));
+
+        let mut destroy = Box::pin(crate::ops::create::destroy::destroy(&guests, vmid, false, false, false));
+        assert!(timeout(POLL_INTERVAL * 3, &mut destroy).await.is_err());
+        let base = Path::new(&volume.path).with_file_name("base-100-disk-0.raw");
+        fs::rename(&volume.path, &base).unwrap();
+        exited.cancel();
+
+        timeout(DEADLINE, destroy).await.unwrap().unwrap();
+        assert!(!base.exists());
+    }
+
+    #[tokio::test]
     async fn an_abandoned_tool_completes_and_keeps_its_guest_locked_until_then() {
         let configd = FakeStore::default();
         let (root, guests) = guests("hp1", &configd);
