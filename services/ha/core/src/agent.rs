@@ -281,6 +281,7 @@ impl Agent {
         self.peer.resume(&self.name, files, self.lease.epoch > 0, self.merge.quorum());
         self.peer.observe(files);
         self.returned.resume(&self.name, files);
+        self.returned.observe(self.last.as_ref().map(|last| last.sent), now + takeover(self.lifetime));
         self.notice_fence(now, files, &mut outputs);
         self.kill_revoked(now, files, &mut outputs);
         self.expiry.observe(now, &self.lease, processes, |sid| files.owner(sid) == Some(&self.name));
@@ -318,6 +319,8 @@ impl Agent {
                     commands.push(command);
                 }
             }
+        } else if self.returned.is_overdue(now) && self.mode == Mode::Active && files.disarm().is_none() {
+            self.stop_requested(&services, &mut commands);
         }
         if self.pending_renewal.is_none() {
             let is_needed = !resources.is_empty() || !self.lease.guarded.is_empty() || has_guards;
@@ -342,6 +345,17 @@ impl Agent {
         for (sid, service) in services {
             if self.processes.contains_key(sid) && !self.lease.exempt.contains(sid) {
                 self.set_waiting(&service.uid, cause.clone());
+            }
+        }
+    }
+
+    /// Executes requested stops without a lease, so that an operator can give up the suspended guests that hold it back.
+    fn stop_requested(&mut self, services: &BTreeMap<Sid, &Service>, outputs: &mut Vec<Output>) {
+        for (sid, service) in services {
+            let is_requested = service.node == self.name && service.state == State::RequestStop;
+            if is_requested && self.processes.contains_key(sid) && !self.in_flight.contains_key(sid) {
+                self.in_flight.insert(*sid, service.uid.clone());
+                outputs.push(Output::Stop(*sid));
             }
         }
     }

@@ -281,7 +281,9 @@ impl Agent {
         self.record_override();
         self.lease.until = renewal.sent + renewal.lifetime;
         // Without quorum, the members of the ring that acknowledged the renewal are not known yet.
-        if self.merge.quorum() != Quorum::None && !self.returned.waits() {
+        if self.merge.quorum() != Quorum::None
+            && (!self.returned.waits() || self.returned.is_overdue(renewal.sent))
+        {
             match renewal.status.state {
                 AgentState::Active => self.returned.trust(self.lease.until),
                 _ => self.returned.trust_idle(renewal.sent, self.lifetime),

@@ -2,6 +2,9 @@
 //!
 //! That node may have run them under an override, and only its replica could tell. A takeover follows the end of this node's
 //! lease, so a member that entered the ring before then, and has stayed, holds nothing back.
+//!
+//! Suspended guests wait without a limit, because their memory may be outdated. A start waits only for the takeover time: without
+//! its replica, that node cannot renew its lease.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -14,8 +17,7 @@ use crate::{
 /// The key in `lrm_status` that records the wait, so that a restarted agent continues it.
 const AWAITS_REPLICA: &str = "awaits_replica";
 /// Ends the cause for which a guest waits for a member's replica.
-pub const REPLICA_REMEDY: &str =
-    "start configd there, or power that node off; if it did run guests, reboot the waiting node before that";
+pub const REPLICA_REMEDY: &str = "start configd there; otherwise, guests start after the takeover time, once 'qm stop' has ended all suspended VMs of the waiting node";
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Returned {
@@ -25,6 +27,8 @@ pub(super) struct Returned {
     trusted_until: Moment,
     /// The status that the previous agent left has been read.
     has_resumed: bool,
+    /// When the last awaited member entered the ring, and when its lease and the margin have passed.
+    hold: Option<(Moment, Moment)>,
 }
 
 impl Returned {
@@ -51,8 +55,23 @@ impl Returned {
         }
     }
 
-    fn awaited(&self) -> impl Iterator<Item = &String> {
-        self.unsynced.iter().filter(|(_, entered)| **entered >= self.trusted_until).map(|(node, _)| node)
+    fn awaited(&self) -> impl Iterator<Item = (&String, &Moment)> {
+        self.unsynced.iter().filter(|(_, entered)| **entered >= self.trusted_until)
+    }
+
+    /// Counts the takeover time, which would last until `end`, from the first acknowledged renewal without the awaited members.
+    /// `renewed` is when the last one was sent.
+    pub(super) fn observe(&mut self, renewed: Option<Moment>, end: Moment) {
+        let entered = self.awaited().map(|(_, entered)| *entered).max();
+        self.hold.take_if(|(known, _)| Some(*known) != entered);
+        if let Some(entered) = entered.filter(|entered| renewed >= Some(*entered)) {
+            self.hold = self.hold.or(Some((entered, end)));
+        }
+    }
+
+    /// Whether members are awaited whose guarded guests no longer run.
+    pub(super) fn is_overdue(&self, now: Moment) -> bool {
+        self.hold.is_some_and(|(_, end)| now >= end)
     }
 
     pub(super) fn waits(&self) -> bool {
@@ -61,7 +80,7 @@ impl Returned {
 
     /// Why no guest may resume or start.
     pub(super) fn objection(&self) -> Option<String> {
-        let nodes: Vec<String> = self.awaited().map(|node| format!("'{node}'")).collect();
+        let nodes: Vec<String> = self.awaited().map(|(node, _)| format!("'{node}'")).collect();
         (!nodes.is_empty()).then(|| {
             format!(
                 "the config store of {} is missing since an outage, in which an override may have moved guests; {REPLICA_REMEDY}",

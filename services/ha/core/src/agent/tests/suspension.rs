@@ -297,6 +297,42 @@ fn no_guest_starts_while_a_node_that_returned_after_the_expiry_has_no_replica() 
 }
 
 #[test]
+fn after_a_boot_a_guest_starts_once_a_member_without_a_replica_has_had_the_takeover_time() {
+    let (mut agent, mut files) = (Agent::new("hp1", LEASE, LocalLease::default()), files(State::Started));
+    agent.set_quorum(100 * S, Quorum::Partial);
+    agent.set_unsynced(hp3_since(100));
+    // The round at 102 s sees the first acknowledgement, and the renewal at 116 s is the first after the 13 s.
+    let start = (100_u32..130).step_by(2).find(|now| {
+        let outputs = agent.round(*now * S, &files, &BTreeMap::new(), 0);
+        renewed(&mut agent, &mut files, &outputs);
+        outputs.contains(&Output::Start(sid()))
+    });
+    assert_eq!((start, agent.replica_objection()), (Some(118), None));
+}
+
+#[test]
+fn stopping_the_suspended_guest_ends_the_wait_for_a_replica() {
+    let (mut host, stop) = (Host::new(), Output::Stop(sid()));
+    host.agent.set_quorum(200 * S, Quorum::Partial);
+    host.agent.set_unsynced(hp3_since(200));
+    host.files.write(status::MANAGER, files(State::RequestStop).text(status::MANAGER));
+    let stops = [200, 202, 214, 216, 218].map(|now| {
+        let outputs = host.round(now);
+        let lease = renewed(&mut host.agent, &mut host.files, &outputs);
+        assert_eq!(lease.verdict(sid(), 7, now * S), Verdict::Suspend);
+        outputs.contains(&stop)
+    });
+    assert_eq!(stops, [false, false, false, true, false]);
+
+    host.agent.handle_command_result(sid(), &stop, Ok(()), 1);
+    host.files.set("priv/lease/100", None);
+    host.files.write(status::MANAGER, files(State::Started).text(status::MANAGER));
+    let outputs = host.agent.round(220 * S, &host.files, &BTreeMap::new(), 0);
+    renewed(&mut host.agent, &mut host.files, &outputs);
+    assert!(host.agent.round(221 * S, &host.files, &BTreeMap::new(), 0).contains(&Output::Start(sid())));
+}
+
+#[test]
 fn an_idle_agent_awaits_only_a_node_that_returned_after_its_heartbeats_had_stopped() {
     for (entered, waits) in [(115, false), (200, true)] {
         let (mut agent, mut files) = (Agent::new("hp1", LEASE, LocalLease::default()), Files::default());
