@@ -42,8 +42,7 @@ pub(crate) fn log_line(node: &str, event: Fencing, sids: &BTreeSet<Sid>, cause: 
         Fencing::Continued => format!("not taken over, and may resume; fenced because {cause}"),
         Fencing::TakenOver => "taken over by another node; fencing kills the copy on this one".to_owned(),
         Fencing::Unproven => {
-            "killed by fencing; the absent nodes may have run the guest before quorum was overridden"
-                .to_owned()
+            "killed by fencing; the nodes that an override gave up may have run the guest".to_owned()
         }
         Fencing::Killed => format!("killed, as suspension was not possible; fenced because {cause}"),
     };

@@ -111,6 +111,8 @@ pub struct Agent {
     pinned: BTreeSet<u32>,
     unsuspendable: BTreeMap<String, BTreeSet<u32>>,
     is_revocable: bool,
+    /// The last renewal was acknowledged under an override, and the absent nodes may suffice for a quorum.
+    is_minority: bool,
     /// When suspended guests resume although nodes are absent.
     resume_at: Option<Moment>,
     /// How many renewals have found no room recently, and when the last one was sent.
@@ -133,6 +135,7 @@ impl Agent {
             fence_delay: Duration::ZERO,
             mode: Mode::Active,
             leaving: false,
+            is_minority: lease.overridden,
             lease,
             last: None,
             version: 0,

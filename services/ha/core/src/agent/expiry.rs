@@ -14,7 +14,7 @@ pub enum Fencing {
     Continued,
     /// It belongs to another node now.
     TakenOver,
-    /// It is killed because a takeover cannot be ruled out after an override.
+    /// It is killed because a takeover cannot be ruled out before or after an override.
     Unproven,
     /// No other node has taken it over, but its process has not survived.
     Killed,

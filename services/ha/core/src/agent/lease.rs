@@ -226,7 +226,13 @@ impl Agent {
         };
         self.revoke(self.guards().filter(|sid| !held.contains(sid)).collect(), Fencing::TakenOver);
         // The absent nodes may have run a guest before they failed. Its old memory would then corrupt its disks.
-        if self.merge.quorum() == (Quorum::Overridden { may_be_stale: true }) && !self.lease.overridden {
+        let is_unproven = match self.merge.quorum() {
+            Quorum::Overridden { may_be_stale } => may_be_stale && !self.lease.overridden,
+            // Or they have run it since the expiry, in a history that has lost against this node's override.
+            Quorum::Partial | Quorum::Other => self.is_minority,
+            Quorum::None | Quorum::WholePair | Quorum::UnsyncedPair => false,
+        };
+        if is_unproven {
             held.retain(|sid| self.lease.exempt.contains(sid));
             self.revoke(self.guards().filter(|sid| !held.contains(sid)).collect(), Fencing::Unproven);
         }
@@ -269,6 +275,7 @@ impl Agent {
     fn record_override(&mut self) {
         if self.merge.quorum() != Quorum::None {
             self.lease.overridden = matches!(self.merge.quorum(), Quorum::Overridden { .. });
+            self.is_minority = self.merge.quorum() == Quorum::Overridden { may_be_stale: true };
         }
     }
 

@@ -181,6 +181,19 @@ fn a_repeated_override_continues_a_guest_unless_other_nodes_had_returned() {
 }
 
 #[test]
+fn a_guest_that_was_suspended_under_an_override_is_killed_if_the_returned_nodes_may_have_run_it() {
+    for (may_be_stale, at, verdict) in
+        [(true, 200, Verdict::Kill), (false, 200, Verdict::Run(LEASE)), (true, 102, Verdict::Run(LEASE))]
+    {
+        let mut host = Host::new();
+        host.agent.set_quorum(100 * S, Quorum::Overridden { may_be_stale });
+        host.renew(100);
+        host.agent.set_quorum(at * S, Quorum::Other);
+        assert_eq!([at, 300].map(|now| host.renew(now)), [verdict; 2], "{may_be_stale}, {at}");
+    }
+}
+
+#[test]
 fn a_fence_from_another_history_is_noticed_at_the_version_of_the_last_renewal() {
     let (mut host, path) = (Host::new(), status::agent_path("hp1"));
     host.renew(100);
