@@ -110,6 +110,8 @@ pub enum Mutation {
     KillOnExpiry,
     /// After an expiry, had continues its guests without reading their leases.
     ResumeBlindly,
+    /// had does not wait for the replica of a node that has returned.
+    IgnoreUnsynced,
     /// After an outage, the manager does not wait for the nodes that return last.
     NoGrace,
     /// had counts a start without its storage as failed.
@@ -132,7 +134,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// All of them.
-    pub const ALL: [Self; 60] = [
+    pub const ALL: [Self; 61] = [
         Self::DropDelivery,
         Self::SwapDeliveries,
         Self::DuplicateDelivery,
@@ -184,6 +186,7 @@ impl Mutation {
         Self::NoGuards,
         Self::KillOnExpiry,
         Self::ResumeBlindly,
+        Self::IgnoreUnsynced,
         Self::NoGrace,
         Self::GiveUpOnStorage,
         Self::IgnoreRules,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use simulator::{
     mutation::Mutation,
     outages::{Absence, Pair, ReplicaCase},
-    services::{distant, sweep::Story},
+    services::{Return, distant, return_without_replica, sweep::Story},
     simulation::{Options, Report, run, run_caught},
     trace::Lines,
 };
@@ -161,6 +161,18 @@ fn a_needless_kill_a_stale_resume_and_a_hasty_takeover_are_caught() {
 #[test]
 fn guests_that_do_not_wait_for_their_storage_stay_down_after_a_power_cut() {
     breaks("P19.1", outages(2, Mutation::GiveUpOnStorage));
+}
+
+#[test]
+fn after_a_power_cut_two_nodes_run_all_guests_although_the_third_has_no_replica() {
+    assert_eq!(return_without_replica(Return::PowerCut, options(1)).violation, None);
+}
+
+#[test]
+fn no_stale_copy_resumes_when_the_overriding_node_returns_without_its_replica() {
+    assert_eq!(return_without_replica(Return::Takeover, options(1)).violation, None);
+    let mutated = Options { mutation: Some(Mutation::IgnoreUnsynced), ..options(1) };
+    breaks("P18.2", [return_without_replica(Return::Takeover, mutated)]);
 }
 
 fn without_replica(seed: u64, mutation: Option<Mutation>) -> Report {

@@ -39,6 +39,12 @@ impl Cluster {
         matches!(core, Some(Core::Config(daemon)) if daemon.replica().state() == State::Synced)
     }
 
+    /// The nodes in the group of the node's replica, if that is in sync.
+    pub(crate) fn store_group(&self, node: NodeId) -> Option<&[NodeId]> {
+        let Core::Config(daemon) = self.responsive(node, Daemon::Config)? else { return None };
+        (daemon.replica().state() == State::Synced).then_some(daemon.replica().members())
+    }
+
     /// The status of the node's quorumd. Watchers of a paused one keep its last status.
     pub(crate) fn quorum(&self, node: NodeId) -> Option<&Status> {
         let Core::Quorum(daemon) = self.process(node, Daemon::Quorum).core()? else { return None };

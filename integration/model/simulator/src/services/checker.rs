@@ -47,6 +47,8 @@ pub(super) struct Ledger {
     pub(super) exempts_all: bool,
     /// The faults in progress must not suspend or kill any guest of this node.
     pub(super) spared: Option<usize>,
+    /// This node's lease has expired under an override.
+    pub(super) expired_under_override: Option<usize>,
 }
 
 impl World {
@@ -122,7 +124,9 @@ impl World {
         let holds =
             [&self.latest, &self.hosts[node].mirror].iter().all(|mirror| mirror.holder(sid) == Some(node));
         // A node under an override cannot know what the absent nodes have done.
-        if holds && !sid.is_container() && !self.cluster.is_overridden(self.hosts[node].id) {
+        let is_overridden = self.cluster.is_overridden(self.hosts[node].id)
+            || self.ledger.expired_under_override == Some(node);
+        if holds && !sid.is_container() && !is_overridden {
             self.fail(
                 "guests",
                 "P18.1 a VM dies only if it was taken over",

@@ -18,6 +18,7 @@ use ha_core::{
 };
 use placement_core::{NodeState, Planner};
 use quorate_formats::datacenter::ShutdownPolicy;
+use quorate_types::NodeId;
 
 use super::{
     guestd::STORAGE_OFFLINE,
@@ -136,6 +137,39 @@ fn fingerprint(world: &World, node: usize) -> impl PartialEq + use<> {
     (world.hosts[node].mirror.version, votes(world, node), world.is_writable(node), world.reported.clone())
 }
 
+/// Tracks the other members of the ring, as in `services/ha/src/cluster.rs`.
+#[derive(Default)]
+struct Members {
+    /// When each entered the ring, and whether its replica is known to be in the group.
+    known: BTreeMap<NodeId, (Duration, bool)>,
+}
+
+impl Members {
+    /// Returns whether anything has changed.
+    fn update(&mut self, world: &World, node: usize) -> bool {
+        let id = world.hosts[node].id;
+        let status = world.cluster.quorum(id).filter(|status| status.ring.is_some());
+        let (is_quorate, group) = (status.is_some_and(|it| it.quorate), world.cluster.store_group(id));
+        let nodes = status.map_or(&[][..], |status| &status.nodes[..]);
+        let others = nodes.iter().filter(|it| it.node != id && it.state == quorum_core::NodeState::Member);
+        let count = self.known.len();
+        self.known.retain(|known, _| others.clone().any(|other| other.node == *known));
+        let mut has_changed = self.known.len() < count;
+        for other in others {
+            let before = self.known.get(&other.node).copied();
+            let (entered, was_synced) = before.unwrap_or((world.clock(node), false));
+            let is_synced = is_quorate && group.map_or(was_synced, |group| group.contains(&other.node));
+            has_changed |= self.known.insert(other.node, (entered, is_synced)) != Some((entered, is_synced));
+        }
+        has_changed
+    }
+
+    fn unsynced(&self) -> BTreeMap<String, Duration> {
+        let unsynced = self.known.iter().filter(|(_, (_, is_synced))| !is_synced);
+        unsynced.map(|(id, (entered, _))| (name(id.get() as usize - 1), *entered)).collect()
+    }
+}
+
 /// The result of a task that the agent's driver has started.
 enum Completion {
     Renewal(WriteResult),
@@ -152,7 +186,7 @@ async fn run_agent(node: Node) {
     let (mut processes, mut lifetime, mut pending) = (None, None, Vec::<Pending<Completion>>::new());
     let leaving = Rc::new(std::cell::Cell::new(false));
     let policy = node.spawn(Program::Had, shutdown_policy(node.clone(), leaving.clone()));
-    let (mut stop_deadline, mut seen_votes) = (None, None);
+    let (mut stop_deadline, mut seen_votes, mut members) = (None, None, Members::default());
     loop {
         node.tick().await;
         let (now, latest) = (node.clock(), node.mirror());
@@ -163,6 +197,8 @@ async fn run_agent(node: Node) {
         }
         mirror = latest;
         is_due |= seen_votes.replace(node.with(|world| votes(world, node.index))) != seen_votes;
+        is_due |=
+            node.with(|world| !world.mutates(Mutation::IgnoreUnsynced) && members.update(world, node.index));
         let mut outputs = Vec::new();
         pending.retain(|task| {
             let Some(Ok(completion)) = task.take() else { return true };
@@ -210,6 +246,7 @@ async fn run_agent(node: Node) {
             if let (Some(lifetime), Some(processes)) = (lifetime, &processes) {
                 agent.set_lifetime(lifetime);
                 agent.set_quorum(now, node.with(|world| quorum(world, node.index)));
+                agent.set_unsynced(members.unsynced());
                 agent.set_pinned(mirror.inventory.pinned(&node.name()));
                 outputs.extend(agent.round(
                     now,

@@ -38,6 +38,7 @@ use std::{cell::RefCell, rc::Rc, time::Duration};
 
 pub use host::{Program, Strike};
 use layout::Layout;
+pub use outage::{Return, return_without_replica};
 use task::Node;
 use world::World;
 

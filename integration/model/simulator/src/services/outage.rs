@@ -76,6 +76,62 @@ pub(super) fn run(options: Options) -> Report {
     super::report(options.seed, super::play(world, story))
 }
 
+/// The outage from which one of three nodes returns without its configd.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Return {
+    /// All hosts lose power.
+    PowerCut,
+    /// All links fail, and that node takes all guests over under an override.
+    Takeover,
+}
+
+/// Runs three nodes with an HA VM each through that outage. The missing configd starts 90 s later.
+#[must_use]
+pub fn return_without_replica(outage: Return, options: Options) -> Report {
+    const ABSENCE: Strike = Strike::Kill(Program::Configd, 90_000);
+    let (mut rng, mut layout) = (Rng::new(options.seed), Layout::new(vec![16; 3]));
+    for node in 0..3 {
+        layout.add(node, Vm, true, 1);
+    }
+    let overridden = (outage == Return::Takeover).then_some(Override::Split);
+    let setup = Setup { seed: rng.next_u64(), mutation: options.mutation, overridden, ..Setup::created(3) };
+    let mut world = super::world(setup, layout, rng, options.lines);
+    world.has_floating_address = false;
+    let story = async move |node: Node| {
+        let node = node.any_node();
+        node.with(|world| {
+            world.tally.faults += 1;
+            world.ledger.displaced.extend(world.layout.guests.iter().map(|guest| guest.sid));
+        });
+        let lacks = |world: &World, runs_on: &[usize]| {
+            let runs = |sid| runs_on.iter().any(|host| world.hosts[*host].executes(sid));
+            let stopped = world.layout.guests.iter().find(|guest| !runs(guest.sid));
+            stopped.map(|guest| format!("{} does not run", guest.sid))
+        };
+        if outage == Return::PowerCut {
+            node.all().iter().for_each(|node| node.strike(Strike::Crash(5000)));
+            node.until(|world| world.hosts[node.index].runs(Program::System).then_some(())).await;
+            node.strike(ABSENCE);
+            node.expect("P19.1 after a power cut, what ran comes back", |world| lacks(world, &[0, 1, 2]))
+                .await;
+            return;
+        }
+        node.with(|world| (0..3).for_each(|host| world.set_port(host, false)));
+        node.sleep(20 * SECOND).await;
+        node.with(|world| world.cluster.set_expected(world.hosts[node.index].id, 1));
+        node.expect("P19.2 after an override, the survivor runs the HA guests", |world| {
+            lacks(world, &[node.index])
+        })
+        .await;
+        node.strike(ABSENCE);
+        node.with(|world| {
+            world.ledger.expired_under_override = Some(node.index);
+            (0..3).for_each(|host| world.set_port(host, true));
+        });
+    };
+    super::report(options.seed, super::play(world, story))
+}
+
 /// A VM with a local disk, a container, a VM without HA, and a VM on each node. Any node has room for all.
 fn layout(rng: &mut Rng, count: usize) -> Layout {
     let mut layout = Layout::new(vec![16; count]);
