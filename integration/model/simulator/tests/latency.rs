@@ -325,6 +325,19 @@ fn a_member_of_a_complete_ring_stays_up_to_three_quarters_of_the_configured_toke
     });
 }
 
+#[test]
+fn the_leases_shrink_after_a_distant_node_has_shut_down() {
+    let mut run = Run::new(Setup::created(3));
+    run.recede(&[3], 400).unwrap();
+    run.pass(10 * SECOND).unwrap();
+    run.scenario.fault(Fault::Leave(NodeId::new(3).unwrap()));
+    run.scenario.expect(30 * SECOND, "no transit time", |now| {
+        [1, 2].into_iter().all(|node| now.pace(node).is_some_and(|pace| pace.transit.is_zero()))
+    });
+    run.scenario.pass(10 * SECOND);
+    assert_eq!(run.scenario.now().pace(1), Some(Pace::fast(&Setup::created(3).params)));
+}
+
 /// A ring of three that does not probe, whose node 3 has receded to this round trip.
 fn without_probes(has_corosync: bool, token: u32, round_trip: u32) -> Result<Run, String> {
     let mut setup = Setup::with_token(3, token);

@@ -22,6 +22,8 @@ pub(super) struct Rotations {
     /// The latest rotations. The shortest is the sample, so that a held or lost token or a paused node does not count.
     recent: [Duration; 3],
     delay: Option<Delay>,
+    /// The transit time at the last token visit. It is not derived later, because a node that has left no longer counts as probing.
+    latest: Duration,
     /// The transit time of earlier rings, by the members that have not synchronized since. Such a node may return at any time,
     /// and nothing delays its entry until the leases have grown.
     earlier: BTreeMap<NodeId, Duration>,
@@ -54,12 +56,13 @@ impl Ring {
         if rotations.idle_visits <= self.pace.quiet_rotations {
             rotations.add(now, self.stats.token_rotation_last);
         }
+        self.health.rotations.latest = self.unprobed_transit();
     }
 
     /// Saves the installed ring's transit time before the rotations of a new ring replace it.
     fn remember_transit(&mut self) {
         self.health.rotations.idle_visits = 0;
-        let transit = self.installed_transit();
+        let transit = self.health.rotations.latest;
         if !transit.is_zero() {
             for &node in &self.members {
                 let earlier = self.health.rotations.earlier.entry(node).or_default();
@@ -78,9 +81,9 @@ impl Ring {
     }
 
     /// Zero if all members probe: their measurement is more precise.
-    fn installed_transit(&self) -> Duration {
+    fn unprobed_transit(&self) -> Duration {
         let transit = self.health.rotations.transit();
-        if transit.is_zero() || self.members.iter().all(|&node| self.supports_probes(node)) {
+        if transit.is_zero() || self.ring_members().iter().all(|&node| self.supports_probes(node)) {
             return Duration::ZERO;
         }
         transit
@@ -89,7 +92,7 @@ impl Ring {
     /// The transit time that HA leases must allow for.
     pub(in crate::srp) fn reported_transit(&self) -> Duration {
         let earlier = self.health.rotations.earlier.values().copied();
-        earlier.fold(self.installed_transit(), Duration::max).max(self.pace.transit)
+        earlier.fold(self.health.rotations.latest, Duration::max).max(self.pace.transit)
     }
 }
 
