@@ -286,6 +286,41 @@ async fn a_suspended_vm_that_is_taken_over_ends_without_running_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_vm_that_an_absent_node_has_run_under_an_override_does_not_resume() {
+    if !guest_tests::has_qemu() || !networks::possible() {
+        return;
+    }
+    let lab = cluster_with_shared_storage(&format!("{STORAGE}\timage-locking 0\n")).await;
+    let [first, third] = [1, 3].map(|number| lab.node(number));
+    let guest = Guest::counter(first, "100", &[]).await;
+    // Neither node can open the suspension note, as if the first one were cut off from the storage.
+    let note = images(first, "100").join(".vm-100-disk-0.raw.suspended-100");
+    std::os::unix::fs::symlink("missing", note).unwrap();
+    wait::until("the guard has looked for a takeover mark", async || {
+        let seen = fs::read_to_string(run_file(first, "100", "guard.marks")).unwrap_or_default();
+        seen.contains("images/100").then_some(()).ok_or(seen)
+    })
+    .await;
+    crate::strays::prints(third, "cfg get nodes/hp1/lrm_status", "\"guarded\":[\"").await;
+
+    partition(&lab, "hp1/hp2/hp3");
+    guest.wait_until_frozen().await;
+    wait::votes_until(third, "hp3 is alone", |votes| votes.total_votes == 1).await;
+    cli::done(third, &["expected", "1", "--yes"]).await;
+    logs(third, "guest started").await;
+    third.kill(None).await.expect("it runs");
+    guest.wait_until_frozen().await;
+
+    // HA starts the VM again, which replaces its guard's log.
+    let mut guard_log = fs::File::open(run_file(first, "100", "guard.log")).unwrap();
+    partition(&lab, "hp1,hp2/hp3");
+    logs(first, "killed by fencing: another node has taken the VM over").await;
+    let mut text = String::new();
+    guard_log.read_to_string(&mut text).unwrap();
+    assert!(!text.contains("thawing"), "{text}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "waits for the end of a lease"]
 async fn long_a_migrating_vm_continues_on_its_source_after_an_outage() {
     if !guest_tests::has_qemu() || !networks::possible() {

@@ -8,7 +8,7 @@
 //! | `guards.rs` | starting and replacing guards |
 //! | `fence.rs` | the second line of defense, and the causes of kills |
 //! | `suspension.rs` | pausing a VM before its guard freezes it, and resuming it |
-//! | `takeover.rs` | blocklisting the Ceph clients of a guest's previous instance |
+//! | `takeover.rs` | Ceph blocklisting and takeover marks, which stop a guest's previous instance |
 
 pub(crate) mod fence;
 mod guards;

@@ -1,8 +1,10 @@
-//! Fences the previous instance of a guest at the storage, before the start that follows a takeover.
+//! Fences the previous instance of a guest at the storage, in the start that follows a takeover.
+
+use std::fs;
 
 use quorate_daemon::telemetry::chain;
 use quorate_formats::{
-    guest::{VmConfig, references},
+    guest::{VmConfig, references, runtime::RuntimeFiles, takeover},
     ha::{
         Sid,
         status::{self, AgentState, AgentStatus},
@@ -34,8 +36,31 @@ pub(crate) async fn fence_previous(guests: &Guests, vmid: Vmid, config: &VmConfi
     }
 }
 
-/// The version of the newest status of a fenced node that had this guest, unless an earlier start has handled that fence.
+/// Leaves a takeover mark for a suspended copy that can reach neither this node nor the storage now. Call this before the VM
+/// runs, but after QEMU has locked its images: a start that fails must not end that copy. A failure does not prevent the start.
+pub(crate) async fn mark_images(guests: &Guests, vmid: Vmid, config: &VmConfig, options: &StartOptions) {
+    let marked = async {
+        if options.is_takeover || (options.for_ha && last_fence(guests, vmid).await?.is_some()) {
+            let (id, own) = (rand::random::<u64>(), RuntimeFiles(&guests.guest_run_dir(vmid)).own_mark());
+            fs::write(&own, takeover::print(id)).map_err(Error::file(&own))?;
+            guests.volumes.mark_takeover(vmid, config, id).await?;
+        }
+        Ok::<_, Error>(())
+    };
+    if let Err(error) = marked.await {
+        tracing::warn!(vmid = vmid.get(), error = chain(&error), "cannot write the takeover mark");
+    }
+}
+
+/// Like [`last_fence`], unless an earlier start has handled that fence.
 async fn new_fence(guests: &Guests, vmid: Vmid) -> Result<Option<u64>, Error> {
+    let newest = last_fence(guests, vmid).await?;
+    let handled = guests.handled_fences.lock().get(&vmid).copied();
+    Ok(newest.filter(|version| handled != Some(*version)))
+}
+
+/// The version of the newest status of a fenced node that had this guest.
+async fn last_fence(guests: &Guests, vmid: Vmid) -> Result<Option<u64>, Error> {
     let (sid, mut newest) = (Sid::from(vmid), None::<u64>);
     for node in guests.store.names("nodes").await? {
         let Some(file) = guests.store.get(&status::agent_path(&node)).await? else { continue };
@@ -46,8 +71,7 @@ async fn new_fence(guests: &Guests, vmid: Vmid) -> Result<Option<u64>, Error> {
             newest = newest.max(Some(file.version));
         }
     }
-    let handled = guests.handled_fences.lock().get(&vmid).copied();
-    Ok(newest.filter(|version| handled != Some(*version)))
+    Ok(newest)
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 //! hot-plugged disks and the targets of block jobs. Sources: `proc_pid_fdinfo(5)`, and `block/file-posix.c` of QEMU.
 
 use std::{
+    collections::BTreeSet,
     fs, io,
     path::{Path, PathBuf},
 };
@@ -47,8 +48,7 @@ impl Image {
 
     /// Whether it is a file in a guest's directory on a storage, where a start looks for a suspension note.
     pub(crate) fn is_volume(&self) -> bool {
-        let owner = self.path.parent().and_then(Path::file_name).unwrap_or_default();
-        !self.path.starts_with("/dev") && owner.to_string_lossy().parse::<u32>().is_ok()
+        is_in_guest_folder(&self.path)
     }
 
     /// Whether an NFS server holds its lock. That server admits no other QEMU before it rejects this one's writes.
@@ -57,6 +57,25 @@ impl Image {
         let file_system = mount.and_then(|line| line.split_once(" - ")).map_or("", |(_, rest)| rest);
         self.is_locked && file_system.starts_with("nfs") && file_system.contains(",local_lock=none")
     }
+}
+
+fn is_in_guest_folder(path: &Path) -> bool {
+    let owner = path.parent().and_then(Path::file_name).unwrap_or_default();
+    !path.starts_with("/dev") && owner.to_string_lossy().parse::<u32>().is_ok()
+}
+
+/// The directories of a QEMU's volumes. Read-only ones count, because QEMU may reopen an inactive image that way.
+pub(crate) fn volume_folders(pid: Pid, directory: &Path) -> io::Result<BTreeSet<PathBuf>> {
+    let (directory, mut folders) = (directory.canonicalize()?, BTreeSet::new());
+    for entry in fs::read_dir(proc_dir(pid).join("fd"))? {
+        if let Some(path) = present(fs::read_link(entry?.path()))?
+            && is_in_guest_folder(&path)
+            && !path.starts_with(&directory)
+        {
+            folders.extend(path.parent().map(Path::to_owned));
+        }
+    }
+    Ok(folders)
 }
 
 /// The writable files and devices of a QEMU.

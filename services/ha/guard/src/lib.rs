@@ -16,6 +16,7 @@
 
 mod container;
 mod images;
+mod marks;
 mod notes;
 mod process;
 mod vm;
@@ -230,8 +231,10 @@ impl Guard {
                 return vm.freeze(now, conditions).map(|()| FENCED_INTERVAL).map_err(|cause| ended(&cause));
             }
         };
-        if let Guest::Vm(vm) = &mut self.guest {
-            vm.thaw(now);
+        if let Guest::Vm(vm) = &mut self.guest
+            && !vm.let_run(now, lease.partial)?
+        {
+            return Ok(left.min(FENCED_INTERVAL));
         }
         Ok(left)
     }

@@ -1,7 +1,7 @@
 //! Suspension notes, through which the node that takes a VM over ends the frozen copy, and so releases its image locks.
 //!
-//! The guard keeps an empty file beside each image, and a start of the VM writes into it. This is the guard's only access to a
-//! storage. It has a thread per image, and freezing, thawing and killing never wait for one.
+//! The guard keeps an empty file beside each image, and a start of the VM writes into it. There is a thread per image, and
+//! freezing, thawing and killing never wait for one.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -106,7 +106,7 @@ fn is_revoked(note: &Path, clears: bool) -> io::Result<bool> {
 }
 
 /// Whether an error comes from a storage that responds.
-fn is_rejection(error: &io::Error) -> bool {
+pub(crate) fn is_rejection(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         ErrorKind::StorageFull

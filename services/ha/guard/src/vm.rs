@@ -12,8 +12,9 @@ use rustix::process::{Pid, Signal};
 use tokio::io::unix::AsyncFd;
 
 use crate::{
-    images::OpenFiles,
+    images::{OpenFiles, volume_folders},
     log,
+    marks::Marks,
     notes::Notes,
     process::{Activity, Process, proc_dir},
     register,
@@ -44,6 +45,7 @@ pub(crate) struct Vm {
     unverified_since: Option<Moment>,
     /// Exists once QEMU can open and lock no more files.
     suspension: Option<(OpenFiles, Notes)>,
+    marks: Marks,
 }
 
 impl Vm {
@@ -60,6 +62,7 @@ impl Vm {
             is_frozen: files.frozen().exists(),
             unverified_since: None,
             suspension: None,
+            marks: Marks::load(directory, vmid),
         })
     }
 
@@ -67,6 +70,7 @@ impl Vm {
     pub(crate) fn freeze(&mut self, now: Moment, conditions: Conditions) -> Result<(), String> {
         let activity = self.qemu.stop();
         self.signal_swtpm(Signal::STOP);
+        self.marks.cancel_check();
         if !self.is_frozen {
             self.is_frozen = true;
             let recorded = fs::write(RuntimeFiles(&self.directory).frozen(), "");
@@ -121,11 +125,19 @@ impl Vm {
         }
     }
 
-    /// Lets a frozen VM's processes continue.
-    pub(crate) fn thaw(&mut self, now: Moment) {
-        if !std::mem::take(&mut self.is_frozen) {
-            return;
+    /// Thaws a frozen VM once its takeover marks allow that, and returns whether it runs. The error is the cause for which it must
+    /// be killed.
+    pub(crate) fn let_run(&mut self, now: Moment, is_partial: bool) -> Result<bool, String> {
+        if !self.is_frozen {
+            self.marks.record(now, || volume_folders(self.qemu.pid, &self.directory));
+        } else if self.marks.check(now, is_partial)? {
+            self.thaw(now);
         }
+        Ok(!self.is_frozen)
+    }
+
+    fn thaw(&mut self, now: Moment) {
+        self.is_frozen = false;
         (self.suspension, self.unverified_since) = (None, None);
         self.freeze_scope(false);
         self.signal_swtpm(Signal::CONT);

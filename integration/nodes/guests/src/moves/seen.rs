@@ -141,7 +141,8 @@ pub async fn look_at_disks(lab: &Lab, seen: &Seen, console: &Console) -> Result<
 fn volumes(lab: &Lab, nodes: &[&Node], vmid: u32) -> Vec<PathBuf> {
     let own = nodes.iter().map(|node| node.root().as_path().join("var/lib/vz"));
     let directories = own.chain([lab.shared()]).map(|storage| storage.join(format!("images/{vmid}")));
-    directories.flat_map(|directory| files(&directory)).collect()
+    let is_mark = |path: &PathBuf| path.ends_with(format!(".takeover-{vmid}"));
+    directories.flat_map(|directory| files(&directory)).filter(|path| !is_mark(path)).collect()
 }
 
 fn files(directory: &Path) -> Vec<PathBuf> {

@@ -159,6 +159,7 @@ pub(crate) async fn start_holding_lock(
             return Err(error);
         }
     };
+    ha::takeover::mark_images(guests, vmid, config, &options).await;
     // Persisted before `cont`: after a crash, guestd kills a VM that is still starting and resumes one that it had
     // paused.
     if !options.stays_starting

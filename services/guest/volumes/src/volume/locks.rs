@@ -8,16 +8,16 @@
 use std::{
     collections::BTreeMap,
     fs::{self, File, OpenOptions},
-    io::Write as _,
+    io::{self, Write as _},
     os::unix::fs::OpenOptionsExt as _,
     path::Path,
     sync::Arc,
     time::Duration,
 };
 
-use nix::libc::O_NOFOLLOW;
+use nix::libc::{O_NOFOLLOW, O_NONBLOCK};
 use parking_lot::Mutex;
-use quorate_formats::guest::{VmConfig, VolumeId, references, runtime::suspension_note};
+use quorate_formats::guest::{VmConfig, VolumeId, references, runtime::suspension_note, takeover};
 use quorate_types::Vmid;
 use tokio_util::sync::CancellationToken;
 
@@ -115,6 +115,39 @@ impl Volumes {
         }
         result
     }
+
+    /// Writes a takeover mark beside a VM's writable image files. A failure skips no other disk; the first one is returned.
+    pub async fn mark_takeover(&self, vmid: Vmid, config: &VmConfig, id: u64) -> Result<(), Error> {
+        let disks: Vec<VolumeId> = references::active(config)
+            .iter()
+            .filter(|one| one.is_attached() && !one.is_read_only)
+            .filter_map(|one| one.volume().cloned())
+            .filter(|disk| disk.is_file() && !disk.is_iso())
+            .collect();
+        let mut result: Result<(), Error> = Ok(());
+        for volume in disks {
+            let written = self.storages.with_plugin(&volume, move |plugin, volume| {
+                let path = plugin.locate(volume)?;
+                write_mark(&path, vmid, id).map_err(|source| quorate_storage::Error::File { path, source })
+            });
+            result = result.and(written.await);
+        }
+        result
+    }
+}
+
+/// Overwrites the mark in place, which needs no free space and leaves no temporary file.
+fn write_mark(image: &Path, vmid: Vmid, id: u64) -> io::Result<()> {
+    // The guard sees the path with its links resolved.
+    let mut folder = image.canonicalize()?;
+    folder.pop();
+    let mut options = OpenOptions::new();
+    options.write(true).create(true).truncate(false).custom_flags(O_NOFOLLOW | O_NONBLOCK);
+    let (mut file, text) = (options.open(takeover::path(&folder, vmid.get()))?, takeover::print(id));
+    file.write_all(text.as_bytes())?;
+    file.set_len(text.len() as u64)?;
+    file.sync_all()?;
+    File::open(folder)?.sync_all()
 }
 
 /// Whether a file can be opened with `O_DIRECT`.
@@ -175,6 +208,34 @@ mod tests {
     use std::sync::atomic::{AtomicU32, Ordering};
 
     use super::*;
+    use crate::testing::{FakeStore, Running, volumes};
+
+    #[tokio::test]
+    async fn a_takeover_mark_is_no_volume_and_is_deleted_with_the_last_one() {
+        let (configd, owners) = (FakeStore::default(), Arc::new(Running("999".parse().unwrap())));
+        configd.put("storage.cfg", "dir: nas\n\tpath /nas\n\tcontent images\n");
+        let (root, volumes) = volumes("hp1", &configd, Arc::downgrade(&owners));
+        let folder = root.path().join("nas/images/100");
+        fs::create_dir_all(&folder).unwrap();
+        let names = ["vm-100-disk-0.raw", "vm-100-disk-1.raw"];
+        for name in names {
+            fs::write(folder.join(name), [0; 512]).unwrap();
+        }
+        let config = VmConfig::parse(b"scsi0: nas:100/vm-100-disk-0.raw\n").unwrap();
+        for id in [1, 2] {
+            volumes.mark_takeover(100.try_into().unwrap(), &config, id).await.unwrap();
+        }
+        assert_eq!(volumes.volumes("nas", None).await.unwrap().len(), 2);
+
+        for name in names {
+            assert_eq!(fs::read_to_string(takeover::path(&folder, 100)).unwrap(), takeover::print(2));
+            let volume: VolumeId = format!("nas:100/{name}").parse().unwrap();
+            assert!(
+                volumes.storages.with_plugin(&volume, |plugin, volume| plugin.free(volume)).await.unwrap()
+            );
+        }
+        assert!(!folder.exists());
+    }
 
     #[test]
     fn only_a_conflict_counts_as_a_locked_image() {

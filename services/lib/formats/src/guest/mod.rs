@@ -15,6 +15,7 @@
 //! | [`startup`], [`start_timeout`] | start and shutdown order; how long a start may take |
 //! | [`lease`] | `priv/lease/VMID`, which lets a guest run on one node only |
 //! | [`runtime`] | the sockets and the PID file of a running VM |
+//! | [`takeover`] | the mark that a takeover leaves beside a VM's images |
 
 pub mod advice;
 pub mod cloud_init;
@@ -33,6 +34,7 @@ pub mod settings;
 pub mod start_timeout;
 pub mod startup;
 pub mod state_disk;
+pub mod takeover;
 pub mod values;
 pub mod volume;
 

@@ -79,6 +79,18 @@ impl RuntimeFiles<'_> {
         self.0.join("guard.killed")
     }
 
+    /// The [takeover marks](super::takeover) that the guard has seen while the VM ran.
+    #[must_use]
+    pub fn seen_marks(&self) -> PathBuf {
+        self.0.join("guard.marks")
+    }
+
+    /// A copy of the takeover mark of this VM's own start. It is written before the marks.
+    #[must_use]
+    pub fn own_mark(&self) -> PathBuf {
+        self.0.join("takeover")
+    }
+
     /// QEMU's error log.
     #[must_use]
     pub fn stderr(&self) -> PathBuf {

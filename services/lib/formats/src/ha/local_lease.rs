@@ -45,6 +45,8 @@ pub struct LocalLease {
     pub overridden: bool,
     /// Every member can revoke a suspended copy through the guest's storage.
     pub revocable: bool,
+    /// The lease was last renewed while nodes were absent, which may have taken guests over under an override.
+    pub partial: bool,
 }
 
 /// What the lease means for one guarded guest.
@@ -85,6 +87,7 @@ impl LocalLease {
             ("revoked", print_sids(&self.revoked)),
             ("overridden", u8::from(self.overridden).to_string()),
             ("revocable", u8::from(self.revocable).to_string()),
+            ("partial", u8::from(self.partial).to_string()),
             ("guarded", print_sids(&self.guarded)),
         ])
     }
@@ -109,6 +112,7 @@ impl LocalLease {
             revoked: parse_sids(value("revoked").unwrap_or_default()),
             overridden: value("overridden") == Some("1"),
             revocable: value("revocable") == Some("1"),
+            partial: value("partial") == Some("1"),
         }
     }
 
@@ -202,6 +206,7 @@ mod tests {
                 revoked: guarded.iter().copied().take(1).collect(),
                 overridden: until % 2 == 0,
                 revocable: until % 3 == 0,
+                partial: until % 5 == 0,
                 guarded,
             };
             prop_assert_eq!(LocalLease::parse(&lease.print()), lease);

@@ -13,7 +13,7 @@ use nix::{
     fcntl::{FcntlArg, fcntl},
     libc,
 };
-use quorate_formats::guest::{VolumeId, volume::Format};
+use quorate_formats::guest::{VolumeId, takeover, volume::Format};
 use quorate_types::Vmid;
 
 use super::{
@@ -136,13 +136,23 @@ impl Directory {
         }
         match removed {
             Ok(()) => {
-                // Fails while the guest has other disks in it.
-                let _ = fs::remove_dir(path.parent().unwrap_or(&self.path));
+                remove_unused_folder(path.parent().unwrap_or(&self.path));
                 Ok(true)
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             Err(source) => Err(Error::File { path, source }),
         }
+    }
+}
+
+/// Deletes a guest's directory, unless it holds anything but takeover marks.
+fn remove_unused_folder(folder: &Path) {
+    let left = names(folder).unwrap_or_default();
+    if left.iter().all(|name| name.starts_with(takeover::PREFIX)) {
+        for mark in left {
+            let _ = fs::remove_file(folder.join(mark));
+        }
+        let _ = fs::remove_dir(folder);
     }
 }
 

@@ -1,0 +1,268 @@
+//! Takeover marks, which show a takeover that neither the config store nor a suspension note has reported.
+//!
+//! While the VM runs, the guard reads the mark in each directory of its images once. It reads them again before it thaws the VM.
+//! Each read has its own thread, so freezing and killing never wait for a storage. A first read that is late can only miss a
+//! takeover.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::{self, File, OpenOptions},
+    io::{self, ErrorKind, Read as _},
+    os::unix::fs::OpenOptionsExt as _,
+    path::{Path, PathBuf},
+    thread::{self, JoinHandle},
+    time::Duration,
+};
+
+use nix::libc::{ELOOP, O_NOFOLLOW, O_NONBLOCK};
+use quorate_formats::{
+    guest::{runtime::RuntimeFiles, takeover},
+    ha::local_lease::Moment,
+};
+
+use crate::notes::is_rejection;
+
+/// Interval between looks for the directories of hot-plugged and moved disks.
+const SCAN_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a thaw waits for a storage if no node is absent.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+const MARK_BYTES_MAX: u64 = 4096;
+/// The first line of [`RuntimeFiles::seen_marks`]. Each further one has an ID or `-`, and a directory.
+const HEADER: &str = "format: 1\n";
+
+/// The ID of the mark in each directory, if it has one.
+type Ids = BTreeMap<PathBuf, Option<u64>>;
+
+/// The marks of one VM.
+pub(crate) struct Marks {
+    vmid: u32,
+    directory: PathBuf,
+    seen: Ids,
+    reads: BTreeMap<PathBuf, JoinHandle<io::Result<Option<u64>>>>,
+    next_scan: Moment,
+    /// The start of the check before a thaw, and the directories that have not responded to it.
+    check: Option<(Moment, BTreeSet<PathBuf>)>,
+}
+
+impl Marks {
+    /// Continues with what an earlier guard has recorded in this run directory.
+    pub(crate) fn load(directory: &Path, vmid: u32) -> Self {
+        let seen = parse(&fs::read_to_string(RuntimeFiles(directory).seen_marks()).unwrap_or_default());
+        let (directory, reads) = (directory.to_owned(), BTreeMap::new());
+        Self { vmid, directory, seen, reads, next_scan: Moment::ZERO, check: None }
+    }
+
+    /// Records the marks of directories that are new to the running VM. `scan` lists all its directories.
+    pub(crate) fn record(&mut self, now: Moment, scan: impl FnOnce() -> io::Result<BTreeSet<PathBuf>>) {
+        let before = self.seen.clone();
+        for folder in Vec::from_iter(self.reads.keys().cloned()) {
+            if let Some(Ok(id)) = self.poll(&folder) {
+                self.seen.entry(folder).or_insert(id);
+            }
+        }
+        if now >= self.next_scan
+            && let Ok(folders) = scan()
+        {
+            self.next_scan = now + SCAN_INTERVAL;
+            self.seen.retain(|folder, _| folders.contains(folder));
+            for folder in folders {
+                if !self.seen.contains_key(&folder) {
+                    self.begin_read(folder);
+                }
+            }
+        }
+        if self.seen != before {
+            // Without the file, the next guard reads the marks again.
+            let _ = fs::write(RuntimeFiles(&self.directory).seen_marks(), print(&self.seen));
+        }
+    }
+
+    /// Discards the check of a VM whose lease has ended again.
+    pub(crate) fn cancel_check(&mut self) {
+        if self.check.take().is_some() {
+            self.reads.retain(|folder, _| !self.seen.contains_key(folder));
+        }
+    }
+
+    /// Whether a frozen VM may be thawed now. The error is the cause for which it must be killed.
+    ///
+    /// While nodes are absent (`is_partial`), only a storage can show their takeover, so this waits until each one responds.
+    pub(crate) fn check(&mut self, now: Moment, is_partial: bool) -> Result<bool, String> {
+        let (since, mut waiting) =
+            self.check.take().unwrap_or_else(|| (now, self.seen.keys().cloned().collect()));
+        for folder in waiting.clone() {
+            match self.poll(&folder) {
+                Some(Ok(Some(id))) if self.is_new(&folder, id) => {
+                    let mark = takeover::path(&folder, self.vmid);
+                    return Err(format!("another node has taken the VM over, as {} shows", mark.display()));
+                }
+                Some(Err(error)) if !is_response(&error) => self.begin_read(folder),
+                Some(_) => {
+                    waiting.remove(&folder);
+                }
+                None => self.begin_read(folder),
+            }
+        }
+        let may_thaw = waiting.is_empty() || (!is_partial && now >= since + CHECK_TIMEOUT);
+        self.check = Some((since, waiting));
+        if may_thaw {
+            self.cancel_check();
+        }
+        Ok(may_thaw)
+    }
+
+    /// Whether a mark was written since the first read, and not by this VM's own start.
+    fn is_new(&self, folder: &Path, id: u64) -> bool {
+        let is_own = match fs::read_to_string(RuntimeFiles(&self.directory).own_mark()) {
+            Ok(text) => takeover::parse(&text) == Some(id),
+            Err(error) => error.kind() != ErrorKind::NotFound,
+        };
+        !is_own && self.seen.get(folder) != Some(&Some(id))
+    }
+
+    /// Has no effect while an earlier read of this directory is pending.
+    fn begin_read(&mut self, folder: PathBuf) {
+        let (path, vmid) = (folder.clone(), self.vmid);
+        if !self.reads.contains_key(&folder)
+            && let Ok(thread) = thread::Builder::new().spawn(move || read(&path, vmid))
+        {
+            self.reads.insert(folder, thread);
+        }
+    }
+
+    /// The result of a read that has finished.
+    fn poll(&mut self, folder: &Path) -> Option<io::Result<Option<u64>>> {
+        if self.reads.get(folder)?.is_finished() { self.reads.remove(folder)?.join().ok() } else { None }
+    }
+}
+
+fn read(folder: &Path, vmid: u32) -> io::Result<Option<u64>> {
+    // Opening the directory makes NFS forget that the mark was missing.
+    File::open(folder)?;
+    let mut options = OpenOptions::new();
+    let file =
+        match options.read(true).custom_flags(O_NOFOLLOW | O_NONBLOCK).open(takeover::path(folder, vmid)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            file => file?,
+        };
+    let mut bytes = Vec::new();
+    file.take(MARK_BYTES_MAX).read_to_end(&mut bytes)?;
+    Ok(takeover::parse(&String::from_utf8_lossy(&bytes)))
+}
+
+/// Whether the storage has responded, so that another read would fail in the same way.
+fn is_response(error: &io::Error) -> bool {
+    is_rejection(error) || error.kind() == ErrorKind::NotFound || error.raw_os_error() == Some(ELOOP)
+}
+
+fn print(seen: &Ids) -> String {
+    let mut text = HEADER.to_owned();
+    for (folder, id) in seen {
+        let id = id.map_or_else(|| "-".to_owned(), |id| format!("{id:016x}"));
+        text.push_str(&format!("{id} {}\n", folder.display()));
+    }
+    text
+}
+
+fn parse(text: &str) -> Ids {
+    let entry = |line: &str| {
+        let (id, folder) = line.split_once(' ')?;
+        let id = if id == "-" { None } else { Some(u64::from_str_radix(id, 16).ok()?) };
+        Some((PathBuf::from(folder), id))
+    };
+    text.strip_prefix(HEADER).unwrap_or_default().lines().filter_map(entry).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{sync::mpsc, time::Instant};
+
+    use super::*;
+
+    /// The marks of a VM whose run directory also holds its images, after the first read.
+    fn recorded(folder: &Path) -> Marks {
+        let mut marks = Marks::load(folder, 100);
+        until(|| {
+            marks.record(Moment::ZERO, || Ok([folder.to_owned()].into()));
+            (!marks.seen.is_empty()).then_some(())
+        });
+        marks
+    }
+
+    fn until<T>(mut attempt: impl FnMut() -> Option<T>) -> T {
+        let deadline = Instant::now() + Duration::from_secs(60);
+        loop {
+            if let Some(value) = attempt() {
+                return value;
+            }
+            assert!(Instant::now() < deadline, "the read finishes");
+            thread::yield_now();
+        }
+    }
+
+    fn is_killed(marks: &mut Marks) -> bool {
+        until(|| marks.check(Moment::ZERO, true).map_or(Some(true), |may_thaw| may_thaw.then_some(false)))
+    }
+
+    #[test]
+    fn only_a_new_mark_of_another_start_kills_also_after_the_guard_was_replaced() {
+        let [old, new, own] = [1, 2, 3].map(|id| Some(takeover::print(id)));
+        for (before, after, kills) in [
+            (&None, &None, false),
+            (&None, &new, true),
+            (&old, &old, false),
+            (&old, &new, true),
+            (&old, &None, false),
+            (&old, &Some("id: 2".to_owned()), false),
+            (&old, &own, false),
+        ] {
+            let root = tempfile::tempdir().unwrap();
+            let (folder, mark) = (root.path(), takeover::path(root.path(), 100));
+            let set = |text: &Option<String>| match text {
+                Some(text) => fs::write(&mark, text).unwrap(),
+                None => drop(fs::remove_file(&mark)),
+            };
+            fs::write(RuntimeFiles(folder).own_mark(), takeover::print(3)).unwrap();
+            set(before);
+            let mut marks = recorded(folder);
+            set(after);
+            assert_eq!(is_killed(&mut marks), kills, "{before:?} {after:?}");
+            assert_eq!(is_killed(&mut Marks::load(folder, 100)), kills, "{before:?} {after:?}");
+        }
+    }
+
+    #[test]
+    fn a_mark_is_no_evidence_without_a_first_read_or_if_it_is_unreadable() {
+        let root = tempfile::tempdir().unwrap();
+        let mark = takeover::path(root.path(), 100);
+        fs::write(&mark, takeover::print(1)).unwrap();
+        assert_eq!(Marks::load(root.path(), 100).check(Moment::ZERO, true), Ok(true));
+
+        let mut marks = recorded(root.path());
+        fs::remove_file(&mark).unwrap();
+        fs::create_dir(&mark).unwrap();
+        assert!(!is_killed(&mut marks));
+    }
+
+    #[test]
+    fn a_hung_storage_keeps_a_vm_frozen_only_while_nodes_are_absent() {
+        let root = tempfile::tempdir().unwrap();
+        let mut marks = recorded(root.path());
+        let (_storage, response) = mpsc::channel();
+        marks.reads.insert(root.path().to_owned(), thread::spawn(move || Ok(response.recv().ok())));
+        for (seconds, is_partial, may_thaw) in [(0, false, false), (9000, true, false), (9000, false, true)] {
+            assert_eq!(marks.check(Duration::from_secs(seconds), is_partial), Ok(may_thaw));
+        }
+        assert!(marks.reads.is_empty(), "the next check reads again");
+    }
+
+    #[test]
+    fn the_record_of_format_1_is_read() {
+        let text = include_str!("../tests/data/marks-v1.txt");
+        let seen = Ids::from([
+            ("/mnt/pve/my nas/images/100".into(), Some(0x0123_4567_89ab_cdef)),
+            ("/var/lib/vz/images/100".into(), None),
+        ]);
+        assert_eq!((print(&seen).as_str(), parse(text)), (text, seen));
+    }
+}
