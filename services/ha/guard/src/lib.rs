@@ -161,7 +161,7 @@ fn register<T: AsRawFd>(fd: T) -> io::Result<AsyncFd<T>> {
 
 /// The guarded guest.
 enum Guest {
-    Vm(Vm),
+    Vm(Box<Vm>),
     Container(Container),
 }
 
@@ -170,7 +170,7 @@ impl Guest {
         if ContainerFiles(directory).settings().exists() {
             Container::open(directory).map(Self::Container)
         } else {
-            Vm::open(directory, sid.vmid()).map(Self::Vm)
+            Vm::open(directory, sid.vmid()).map(|vm| Self::Vm(Box::new(vm)))
         }
     }
 
