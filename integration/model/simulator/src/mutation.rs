@@ -112,6 +112,8 @@ pub enum Mutation {
     ResumeBlindly,
     /// had does not wait for the replica of a node that has returned.
     IgnoreUnsynced,
+    /// The manager does not wait for a node that the ring is readmitting.
+    IgnoreReadmission,
     /// After an outage, the manager does not wait for the nodes that return last.
     NoGrace,
     /// had counts a start without its storage as failed.
@@ -134,7 +136,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// All of them.
-    pub const ALL: [Self; 61] = [
+    pub const ALL: [Self; 62] = [
         Self::DropDelivery,
         Self::SwapDeliveries,
         Self::DuplicateDelivery,
@@ -187,6 +189,7 @@ impl Mutation {
         Self::KillOnExpiry,
         Self::ResumeBlindly,
         Self::IgnoreUnsynced,
+        Self::IgnoreReadmission,
         Self::NoGrace,
         Self::GiveUpOnStorage,
         Self::IgnoreRules,

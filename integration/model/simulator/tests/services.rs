@@ -36,15 +36,21 @@ fn a_distant_node_keeps_its_guest_and_helps_to_recover_that_of_the_master() {
 #[test]
 fn a_sudden_long_delay_costs_no_vm() {
     for (far, delay) in [(2, 260), (2, 400), (2, 550), (0, 400)] {
-        let report = distant::jump(far, delay, None, Lines::Off);
+        let report = distant::jump(far, delay, None, None);
         assert_eq!(report.violation, None, "node {far}, {delay} ms");
         assert_eq!((report.services.fences, report.services.moves), (0, 0), "node {far}, {delay} ms");
     }
 }
 
 #[test]
+fn a_manager_that_ignores_the_readmission_takes_the_distant_nodes_vm_over() {
+    let report = distant::jump(2, 400, None, Some(Mutation::IgnoreReadmission));
+    assert_eq!(report.services.fences, 1);
+}
+
+#[test]
 fn a_node_that_dies_before_its_readmission_is_recovered_in_the_usual_time() {
-    let report = distant::jump(2, 500, Some(Duration::from_secs(4)), Lines::Off);
+    let report = distant::jump(2, 500, Some(Duration::from_secs(4)), None);
     assert_eq!(report.violation, None);
     assert_eq!((report.services.fences, report.services.moves), (1, 1));
 }

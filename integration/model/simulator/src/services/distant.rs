@@ -5,7 +5,10 @@ use std::time::Duration;
 use quorate_types::GuestKind::{Container, Vm};
 
 use super::{Strike, layout::Layout, task::Node, world::World};
-use crate::{fault::Fault, network::Quality, rng::Rng, setup::Setup, simulation::Report, trace::Lines};
+use crate::{
+    fault::Fault, mutation::Mutation, network::Quality, rng::Rng, setup::Setup, simulation::Report,
+    trace::Lines,
+};
 
 /// The one-way delay grows by this much per [`INTERVAL`].
 const STEP: Duration = Duration::from_millis(10);
@@ -55,10 +58,10 @@ pub fn run(token: u32, round_trip: u64, lines: Lines) -> Report {
 /// Runs three nodes with an HA VM each. The delay toward the node with the index `far` jumps to this many milliseconds, and that
 /// node may crash soon after. Suspending the VM of another node is a violation.
 #[must_use]
-pub fn jump(far: usize, delay: u64, crashes_after: Option<Duration>, lines: Lines) -> Report {
+pub fn jump(far: usize, delay: u64, crashes_after: Option<Duration>, mutation: Option<Mutation>) -> Report {
     let mut layout = Layout::new(vec![8; 3]);
     let sids = [0, 1, 2].map(|node| layout.add(node, Vm, true, 1));
-    let mut world = super::world(Setup::created(3), layout, Rng::new(1), lines);
+    let mut world = super::world(Setup { mutation, ..Setup::created(3) }, layout, Rng::new(1), Lines::Off);
     world.has_floating_address = false;
     let delay = Duration::from_millis(delay);
     let quality = Quality { delay_min: delay * 9 / 10, delay_max: delay, ..Quality::PERFECT };

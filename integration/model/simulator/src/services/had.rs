@@ -104,6 +104,7 @@ fn quarantined(world: &World, node: usize) -> BTreeSet<String> {
     let status = world.cluster.membership_status(world.hosts[node].id);
     status
         .into_iter()
+        .filter(|_| !world.mutates(Mutation::IgnoreReadmission))
         .flat_map(|status| status.ring.quarantined)
         .map(|id| name(id.get() as usize - 1))
         .collect()
