@@ -35,7 +35,7 @@ fn a_distant_node_keeps_its_guest_and_helps_to_recover_that_of_the_master() {
 
 #[test]
 fn a_sudden_long_delay_costs_no_vm() {
-    for (far, delay) in [(2, 260), (2, 400), (2, 550), (0, 400)] {
+    for (far, delay) in [(2, 260), (2, 400), (2, 450), (2, 550), (0, 400)] {
         let report = distant::jump(far, delay, None, None);
         assert_eq!(report.violation, None, "node {far}, {delay} ms");
         assert_eq!((report.services.fences, report.services.moves), (0, 0), "node {far}, {delay} ms");
@@ -44,7 +44,7 @@ fn a_sudden_long_delay_costs_no_vm() {
 
 #[test]
 fn a_manager_that_ignores_the_readmission_takes_the_distant_nodes_vm_over() {
-    let report = distant::jump(2, 400, None, Some(Mutation::IgnoreReadmission));
+    let report = distant::jump(2, 450, None, Some(Mutation::IgnoreReadmission));
     assert_eq!(report.services.fences, 1);
 }
 
