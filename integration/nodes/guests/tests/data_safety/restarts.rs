@@ -3,7 +3,7 @@
 use std::fs;
 
 use cluster_tests::wait;
-use guest_tests::{has_qemu, setting};
+use guest_tests::{has_qemu, pid, setting, status};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -70,5 +70,39 @@ async fn a_crash_undoes_a_snapshot_and_completes_its_deletion() {
             assert!(Disk::of(node, "100", key).await.info()["snapshots"].is_null(), "{line}: {key}");
         }
         ok(node, "qm snapshot 100 half").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reboot_survives_a_crash_unless_the_vm_is_stopped() {
+    if !has_qemu() {
+        return;
+    }
+    let fixture = Fixture::new(1).await;
+    let node = fixture.lab.node(1);
+    let until_recorded = async |expected: bool| {
+        wait::until(&format!("the reboot has a record: {expected}"), async || {
+            let list = attempt(node, "pvecm cfg ls priv/quorate/operations").await;
+            (list.ok && list.out.contains("100-") == expected).then_some(()).ok_or(format!("{list:?}"))
+        })
+        .await;
+    };
+    ok(node, &format!("qm create 100 {SMALL} --virtio0 local:0.007 --start")).await;
+    for expected in ["running", "stopped"] {
+        let qemu = Pid::from_raw(pid(node, "100").await);
+        let crash = async {
+            until_recorded(true).await;
+            crash_guestd(node).await;
+        };
+        // The VM has no operating system that would react to the power button.
+        let (reboot, ()) = tokio::join!(attempt(node, "qm --timeout 10m reboot 100"), crash);
+        assert!(!reboot.ok, "{reboot:?}");
+        if expected == "running" {
+            kill(qemu, Signal::SIGTERM).unwrap();
+        } else {
+            ok(node, "qm stop 100").await;
+        }
+        until_recorded(false).await;
+        assert_eq!(status(node, "100").await, expected);
     }
 }

@@ -80,11 +80,7 @@ pub(crate) async fn reboot_container(
     let is_managed = life_cycle::check_reboot(guests, vmid).await?;
     settings::check(vmid, GuestKind::Container, &config)?;
     check_container_start(guests, vmid, &config).await?;
-    life_cycle::power_down(guests, vmid, guest_lock, timeout, false).await?;
-    if is_managed {
-        return life_cycle::wait_for_ha_start(guests, vmid).await;
-    }
-    life_cycle::start(guests, vmid, StartOptions { is_restart: true, ..StartOptions::default() }).await
+    life_cycle::power_cycle(guests, vmid, guest_lock, timeout, is_managed).await
 }
 
 /// Checks that this node can run a container and filter its traffic.

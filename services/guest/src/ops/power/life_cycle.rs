@@ -6,9 +6,11 @@ use std::{
     time::{Duration, Instant},
 };
 
+use engine_core::{Record, Restart};
 use guest_core::command_line::Running;
 use guestd_qemu::{agent, isolation, launch::START_TIMEOUT, qmp::QmpError, vm::Vm};
 use quorate_client::Priority;
+use quorate_daemon::{clock::now, telemetry::chain};
 use quorate_formats::guest::{cloud_init::pending, references, settings::Finding, start_timeout};
 use quorate_types::{GuestKind, Vmid};
 use serde_json::Value;
@@ -26,12 +28,15 @@ use crate::{
         capacity::check_failover_capacity,
         settings::{self, check_settings},
     },
+    engine::{self, GuestLock},
     error::{Error, HostError, VmError, VolumeError},
     ha::{
         self, check_ha, check_ha_restarts,
         fence::{self, is_fenced, kill_fenced},
     },
-    ops::{cloud_init, configure::change::apply_supported_pending, disk::templates, migrate},
+    ops::{
+        backup::stop_mode, cloud_init, configure::change::apply_supported_pending, disk::templates, migrate,
+    },
     registry::{Guests, config::check_lock, lease},
 };
 
@@ -284,11 +289,48 @@ pub(crate) async fn reboot(guests: &Arc<Guests>, vmid: Vmid, timeout: Duration) 
     let is_managed = check_reboot(guests, vmid).await?;
     settings::check(vmid, GuestKind::Vm, &config)?;
     check_restart(guests, vmid, &config).await?;
-    power_down(guests, vmid, guest_lock, timeout, false).await?;
+    power_cycle(guests, vmid, guest_lock, timeout, is_managed).await
+}
+
+/// The shutdown and the start of a reboot. If that is interrupted, HA or the engine starts the guest.
+pub(super) async fn power_cycle(
+    guests: &Arc<Guests>,
+    vmid: Vmid,
+    guest_lock: OwnedMutexGuard<()>,
+    timeout: Duration,
+    is_managed: bool,
+) -> Result<(), Error> {
     if is_managed {
+        power_down(guests, vmid, guest_lock, timeout, false).await?;
         return wait_for_ha_start(guests, vmid).await;
     }
-    start(guests, vmid, StartOptions { is_restart: true, ..StartOptions::default() }).await
+    let operation = guests.volumes.journal.begin(vmid);
+    let deadline = now().saturating_add(timeout.as_secs());
+    let restart = stop_mode::pid_of(guests, vmid).map(|pid| Restart { pid, deadline });
+    let recorded = match guests.tasks.request_restart(vmid) {
+        Ok(()) => operation.save(Record { restart, ..operation.record() }).await.map_err(Error::from),
+        Err(error) => Err(error),
+    };
+    // A full disk or config store must not prevent a reboot.
+    if let Err(error) = recorded {
+        tracing::warn!(
+            vmid = vmid.get(),
+            error = chain(&error),
+            "cannot record a reboot: a crash would leave the guest stopped"
+        );
+    }
+    let mut result = power_down(guests, vmid, guest_lock, timeout, false).await.map(drop);
+    let guest_lock = guests.lock_guest(vmid).await;
+    if result.is_ok() {
+        let options = StartOptions { is_restart: true, ..StartOptions::default() };
+        result = start_holding_lock(guests, vmid, options).await;
+    }
+    // A stop-mode backup that has begun meanwhile relies on the same request for a restart.
+    if !guests.tasks.is_busy(vmid) {
+        result = stop_mode::record_restart(guests, vmid, result);
+    }
+    engine::settle(guests, &operation, GuestLock::Held(guest_lock)).await;
+    result
 }
 
 /// Returns whether it is HA that starts the guest again, and rejects a reboot after which it would not.
@@ -311,7 +353,7 @@ pub(crate) async fn check_ha_covers(guests: &Guests, vmid: Vmid) -> Result<bool,
 }
 
 /// Waits for the HA agent, which alone may start its guests, and does so as soon as one has stopped.
-pub(crate) async fn wait_for_ha_start(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
+async fn wait_for_ha_start(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
     let mut changes = guests.changes.subscribe();
     let started = async {
         loop {
