@@ -111,6 +111,10 @@ impl Reconciler {
     /// The next step of this round. There is no `view` without quorum.
     #[must_use]
     pub fn next(&self, record: &Record, view: Option<&View>) -> Option<Step> {
+        self.choose(record, view).inspect(|step| assert_invariants(step, record, view))
+    }
+
+    fn choose(&self, record: &Record, view: Option<&View>) -> Option<Step> {
         let same = || record.clone();
         if let Some(file) = record.file.clone()
             && let Some(step) = self.step(Action::DeleteFile(file), Record { file: None, ..same() })
@@ -249,6 +253,41 @@ impl Reconciler {
         self.step(Action::DeleteVolumes(unused.into_iter().collect()), leaving(BTreeSet::new()))
             .filter(|_| !record.volumes.is_empty())
     }
+}
+
+/// These hold for every record and view, even corrupt ones: only a bug in the choice of the step can violate them.
+fn assert_invariants(Step { action, then }: &Step, record: &Record, view: Option<&View>) {
+    let is_committed = |record: &Record| record.phase == Phase::Committed;
+    assert_eq!(
+        is_committed(then),
+        is_committed(record),
+        "the reconciler neither commits nor undoes a commit"
+    );
+    // Nothing is destroyed without quorum, or while a commit can still arrive.
+    let holds = |rule: &dyn Fn(&View) -> bool| record.phase != Phase::Running && view.is_some_and(rule);
+    let owns_lock = |view: &View| view.is_here() && view.config.lock() == record.lock.as_deref();
+    let is_allowed = match action {
+        Action::DeleteVolumes(volumes) => holds(&|view: &View| {
+            let owned = &(&record.volumes & &view.receipt.volumes) - &named_volumes(&view.config);
+            volumes.iter().all(|volume| owned.contains(volume))
+        }),
+        Action::DeleteGuest => {
+            holds(&|view: &View| owns_lock(view) && record.is_new && named_volumes(&view.config).is_empty())
+        }
+        Action::DeleteSnapshot(snapshot) => holds(&|view: &View| {
+            view.receipt.snapshot.as_ref() == Some(snapshot) && is_incomplete(&view.config, &snapshot.name)
+        }),
+        Action::RollBack { name, .. } => {
+            holds(&|view: &View| owns_lock(view) && view.receipt.rollback.as_ref() == Some(name))
+        }
+        Action::MakeBases(volumes) => holds(&|view: &View| volumes.is_subset(&view.receipt.bases)),
+        Action::Unlock => holds(&owns_lock),
+        _ => true,
+    };
+    assert!(
+        is_allowed,
+        "an operation destroys only what it owns and has not committed: {action:?} for {record:?}"
+    );
 }
 
 impl View {
