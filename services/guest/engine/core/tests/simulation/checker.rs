@@ -37,7 +37,10 @@ impl Checker {
         };
         let target = match world.vms.get(&GUEST) {
             Some(vm) => Some(vm.open.clone()).filter(|_| !vm.is_held),
-            None => world.config(GUEST).and_then(|config| disks(&config).first().cloned()),
+            None => world
+                .config(GUEST)
+                .filter(|config| !config.flag("template"))
+                .and_then(|config| disks(&config).first().cloned()),
         };
         if let Some(target) = target {
             world.volumes.entry(target).and_modify(|image| image.data = world.time);
@@ -54,6 +57,9 @@ pub(crate) fn check_leftovers(world: &mut World) {
     let mut listed = Vec::new();
     for guest in world.store.guests.values() {
         left.extend(guest.config.lock().map(str::to_owned));
+        if disks(&guest.config).into_iter().any(|disk| world.locate(&guest.config, disk.clone()) != disk) {
+            left.push("conversion to base images".to_owned());
+        }
         for (name, section) in guest.config.snapshots() {
             left.extend(section.get(SNAPSHOT_STATE).map(|_| format!("snapshot '{name}'")));
             listed.extend(disks(&section).into_iter().map(|volume| (volume, name)));
@@ -77,6 +83,7 @@ fn read(world: &World) -> Option<Contents> {
     let mut found = Contents::new();
     for (vmid, guest) in &world.store.guests {
         for volume in disks(&guest.config) {
+            let volume = world.locate(&guest.config, volume);
             found.entry((*vmid, String::new())).or_default().push(world.volumes.get(&volume)?.data);
         }
         for (name, section) in guest.config.snapshots().filter(|(_, one)| one.get(SNAPSHOT_STATE).is_none()) {
@@ -106,7 +113,7 @@ fn apply(mut contents: Contents, command: Command) -> Option<Contents> {
         Command::RollBack(name) | Command::RollBackByCopy(name) => {
             drop(contents.insert(key(""), contents.get(&key(name))?.clone()))
         }
-        Command::Move | Command::Backup | Command::StopModeBackup => {}
+        Command::Move | Command::Backup | Command::StopModeBackup | Command::Template => {}
     }
     Some(contents)
 }

@@ -131,7 +131,7 @@ impl World {
                 config.remove_snapshot(&snapshot.name);
                 with = self.edit(&then, Some(config));
             }
-            Action::MakeBases(_) => self.require(false, "the model has no templates"),
+            Action::MakeBases(volumes) => self.rename_to_bases(&then, &volumes)?,
             Action::DeleteVolumes(volumes) => {
                 for volume in volumes {
                     self.effect(Effect::Delete)?;

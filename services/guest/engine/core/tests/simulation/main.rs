@@ -72,7 +72,7 @@ impl Run {
             run.command("a", Command::Snapshot(name));
             run.command("a", Command::SetDisk);
         }
-        if !matches!(command, Command::Restore(_) | Command::Destroy(_)) {
+        if !matches!(command, Command::Restore(_) | Command::Destroy(_) | Command::Template) {
             run.world.start(GUEST);
         }
         run
@@ -91,6 +91,8 @@ impl Run {
         // A first write that arrives after the cleanup has no receipt.
         let may_warn =
             sequel == Sequel::Failover || matches!(self.world.planned, Some((_, Fault::LateWrite(1..))));
+        // A restore can reuse the names in a pending conversion, which is then abandoned with a warning.
+        let may_warn = may_warn || command == Command::Template && sequel == Sequel::Repair;
         let was_running = self.world.vms.contains_key(&GUEST);
         self.command("a", command);
         if let Some(store) = self.world.forked.take() {
@@ -122,6 +124,9 @@ impl Run {
         world.require(may_warn || world.warnings.is_empty(), "leak: work was left to the operator");
         if sequel == Sequel::Nothing {
             world.require(world.vms.contains_key(&GUEST) == was_running, "power: the state was not restored");
+            let disks = disks(&world.config(GUEST).unwrap_or_default());
+            let bases = disks.iter().filter(|disk| disk.is_base()).count();
+            world.require(bases == 0 || bases == disks.len(), "leak: a conversion was not completed");
         }
     }
 
@@ -195,6 +200,14 @@ fn every_operation_survives_lost_quorum_or_a_late_write_at_every_step() {
 fn a_rollback_without_a_lock_restores_the_power_state() {
     let faults = [Fault::Crash, Fault::Cancel, Fault::FullDisk, Fault::LostStorage, Fault::LostQuorum];
     explore(&[Command::RollBackByCopy("a")], &faults, None).unwrap();
+}
+
+#[test]
+fn a_conversion_to_a_template_survives_every_fault_at_every_step() {
+    let faults =
+        [Fault::Crash, Fault::Cancel, Fault::FullDisk, Fault::LostStorage, Fault::LostQuorum, Fault::Merge];
+    explore(&[Command::Template], &faults, None).unwrap();
+    explore(&[Command::Template], &LATE_WRITES, None).unwrap();
 }
 
 #[test]

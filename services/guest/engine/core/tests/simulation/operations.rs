@@ -1,5 +1,7 @@
 //! The forward steps of guestd's operations, in its order. None has any cleanup.
 
+use std::collections::BTreeSet;
+
 use engine_core::{PartialFile, Reconciler, Record, Restart, SNAPSHOT_STATE, Snapshot};
 use quorate_formats::guest::{VmConfig, VolumeId, references};
 
@@ -36,6 +38,8 @@ pub(crate) enum Command {
     RollBack(&'static str),
     /// Takes no lock, and switches to new volumes, as a container's rollback on a directory does.
     RollBackByCopy(&'static str),
+    /// Turns the guest into a template, and its disks into base images.
+    Template,
 }
 
 impl World {
@@ -55,6 +59,7 @@ impl World {
             Command::DeleteSnapshot(name) => world.delete_snapshot(operation, name),
             Command::RollBack(name) => world.roll_back(operation, name, world.vms.contains_key(&vmid)),
             Command::RollBackByCopy(name) => world.roll_back_by_copy(operation, name),
+            Command::Template => world.make_template(operation),
         })
     }
 
@@ -129,7 +134,11 @@ impl World {
                 && self.store.records.values().any(|one| one.volumes.contains(name))
         };
         let mut names = (0..).filter_map(|number| format!("s:vm-{vmid}-disk-{number}").parse().ok());
-        let volume = names.find(|name| !self.volumes.contains_key(name) && !is_reserved(name))?;
+        let exists = |name: &VolumeId| {
+            self.volumes.contains_key(name)
+                || name.to_base().is_some_and(|base| self.volumes.contains_key(&base))
+        };
+        let volume = names.find(|name| !exists(name) && !is_reserved(name))?;
         if self.has(Mutation::EffectBeforeRecord) {
             self.volumes.insert(volume.clone(), Image::default());
         }
@@ -234,6 +243,38 @@ impl World {
         Some(())
     }
 
+    fn make_template(&mut self, operation: &mut Operation) -> Outcome {
+        let mut config = self.config(GUEST)?;
+        (!self.vms.contains_key(&GUEST) && config.snapshots().next().is_none()).then_some(())?;
+        let bases: BTreeSet<VolumeId> = disks(&config).into_iter().filter(|disk| !disk.is_base()).collect();
+        config.set("template", "1");
+        self.transact(self.edit(&operation.record, Some(config)))?;
+        let next = Record { bases: bases.clone(), ..operation.record.clone() };
+        self.write(operation, next, Transaction::default())?;
+        self.rename_to_bases(&operation.record, &bases)?;
+        let next = Record { bases: BTreeSet::new(), ..operation.record.clone() };
+        self.write(operation, next, Transaction::default())
+    }
+
+    /// Finds each volume under either name, and writes the new names even if some renames fail.
+    pub(crate) fn rename_to_bases(&mut self, record: &Record, volumes: &BTreeSet<VolumeId>) -> Outcome {
+        let (mut config, mut renamed) = (self.config(record.vmid)?, Some(()));
+        for volume in volumes {
+            if self.effect(Effect::Fill).is_none() {
+                renamed = None;
+                continue;
+            }
+            let base = volume.to_base()?;
+            if let Some(image) = self.volumes.remove(volume) {
+                let replaced = self.volumes.insert(base.clone(), image);
+                self.require(replaced.is_none(), "loss: a base image was overwritten");
+            }
+            references::rename(&mut config, |old| (old == volume).then(|| base.clone()));
+        }
+        self.transact(self.edit(record, Some(config)))?;
+        renamed
+    }
+
     /// Lists a snapshot as incomplete.
     fn mark(
         &mut self,
@@ -250,7 +291,9 @@ impl World {
     }
 
     fn snapshot(&mut self, operation: &mut Operation, name: &str) -> Outcome {
-        let mut config = self.config(GUEST).filter(|config| config.snapshot(name).is_none())?;
+        let mut config = self
+            .config(GUEST)
+            .filter(|config| config.snapshot(name).is_none() && !config.flag("template"))?;
         let section = config.without_sections();
         self.mark(operation, name, section.clone(), operation.record.clone())?;
         for volume in disks(&section) {

@@ -159,8 +159,17 @@ impl World {
         self.vms.values().any(|vm| vm.open == *volume || vm.mirror.as_ref() == Some(volume))
     }
 
+    /// The name of a disk on the storage. An incomplete conversion may have renamed that of a template.
+    pub(crate) fn locate(&self, config: &VmConfig, volume: VolumeId) -> VolumeId {
+        let is_renamed = config.flag("template") && !self.volumes.contains_key(&volume);
+        if is_renamed { volume.to_base().unwrap_or(volume) } else { volume }
+    }
+
     pub(crate) fn unreferenced(&self) -> Vec<VolumeId> {
-        let named: Vec<_> = self.store.guests.values().flat_map(|guest| all_disks(&guest.config)).collect();
+        let mut named = Vec::new();
+        for Guest { config, .. } in self.store.guests.values() {
+            named.extend(all_disks(config).into_iter().map(|volume| self.locate(config, volume)));
+        }
         self.volumes.keys().filter(|volume| !named.contains(volume)).cloned().collect()
     }
 
