@@ -3,7 +3,10 @@
 use std::{fs, process::Stdio};
 
 use cluster_tests::{Lab, cli, wait};
-use guest_tests::{ha, has_qemu, qm, qm_line, refused, run, run_ok, setting, status};
+use guest_tests::{
+    containers::{TEMPLATE, has_lxc, install_template},
+    ha, has_qemu, qm, qm_line, refused, run, run_ok, setting, status,
+};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -15,8 +18,8 @@ use quorate_daemon::{
 };
 use quorate_proto::{
     guest::v1::{
-        self as api, GuestSetup, backup_service_client::BackupServiceClient,
-        guest_service_client::GuestServiceClient,
+        self as api, GuestSetup, GuestType, backup_service_client::BackupServiceClient,
+        container_service_client::ContainerServiceClient, guest_service_client::GuestServiceClient,
     },
     task::{ASYNC, ID_HEADER, MODE_HEADER},
 };
@@ -29,6 +32,7 @@ const STORAGES: &str = "dir: local\n\tpath /var/lib/vz\n\tcontent images\n\n\
                         dir: far\n\tpath /far\n\tcontent images\n\tnodes hp2\n";
 const SMALL: &str = "--memory 16 --kvm 0 --vga none";
 const DISKS: &str = "--scsi0 local:0.001,format=qcow2 --scsi1 local:0.001 --scsi2 local:0.001";
+const CONTAINER: &str = "--rootfs local:0.016 --memory 32 --hostname counter --unprivileged 0";
 
 #[derive(Debug, Clone, Copy)]
 enum FrontEnd {
@@ -55,10 +59,17 @@ enum Step {
     /// To the next VMID.
     Clone,
     Destroy,
+    /// Converts `scsi1` to qcow2, and keeps the old volume.
+    MoveDisk,
+    Backup,
+    /// Overwrites the VM with its only archive.
+    Restore,
 }
 
 /// Each step, with a part of the resulting state or of the error.
-const STEPS: &[(Step, Result<&str, &str>)] = &[
+type Steps = &'static [(Step, Result<&'static str, &'static str>)];
+
+const STEPS: Steps = &[
     (Step::Create, Ok("scsi2: local:ID/")),
     (Step::Create, Err("exists")),
     (Step::Set("--cores many"), Err("cores")),
@@ -85,6 +96,21 @@ const STEPS: &[(Step, Result<&str, &str>)] = &[
     (Step::Destroy, Err("base-")),
 ];
 
+const COPY_STEPS: Steps = &[
+    (Step::Create, Ok("3 volumes")),
+    (Step::MoveDisk, Ok("unused0: local:ID/")),
+    (Step::Backup, Ok("1 archives")),
+    (Step::Set("--memory 32"), Ok("memory: 32")),
+    (Step::Restore, Ok("memory: 16")),
+];
+
+const CONTAINER_STEPS: Steps = &[
+    (Step::Create, Ok("rootfs: local:ID/vm-ID-disk-0.raw")),
+    (Step::Set("--memory 48"), Ok("memory: 48")),
+    (Step::Clone, Ok("rootfs: local:NEW/vm-NEW-disk-0.raw")),
+    (Step::Destroy, Ok("0 volumes")),
+];
+
 async fn cluster() -> Lab {
     let lab = Lab::cluster(2).await;
     for (number, name) in [(1, "near"), (2, "far")] {
@@ -107,10 +133,25 @@ fn entries(options: &str) -> Vec<api::ConfigEntry> {
         .collect()
 }
 
-/// The arguments of `qm` and of `pvesh` for a step.
-fn command_lines(step: Step, vmid: u32) -> (String, String) {
-    let (path, new) = (format!("/nodes/hp1/qemu/{vmid}"), vmid + 1);
+/// The volume IDs of a VM's archives.
+fn archives(node: &Node, vmid: u32) -> Vec<String> {
+    let files = fs::read_dir(node.root().as_path().join("var/lib/vz/dump")).into_iter().flatten();
+    files
+        .map(|file| file.expect("an entry").file_name().to_string_lossy().into_owned())
+        .filter(|name| name.starts_with(&format!("vzdump-qemu-{vmid}-")) && name.ends_with(".vma"))
+        .map(|name| format!("local:backup/{name}"))
+        .collect()
+}
+
+/// The arguments of the command and of `pvesh` for a step.
+fn command_lines(node: &Node, kind: GuestType, step: Step, vmid: u32) -> (String, String) {
+    let directory = if kind == GuestType::Container { "lxc" } else { "qemu" };
+    let (path, new) = (format!("/nodes/hp1/{directory}/{vmid}"), vmid + 1);
     match step {
+        Step::Create if kind == GuestType::Container => (
+            format!("create {vmid} {TEMPLATE} {CONTAINER}"),
+            format!("create /nodes/hp1/lxc --vmid {vmid} --ostemplate {TEMPLATE} {CONTAINER}"),
+        ),
         Step::Create => (
             format!("create {vmid} {SMALL} {DISKS}"),
             format!("create /nodes/hp1/qemu --vmid {vmid} {SMALL} {DISKS}"),
@@ -137,17 +178,36 @@ fn command_lines(step: Step, vmid: u32) -> (String, String) {
         Step::Template => (format!("template {vmid}"), format!("create {path}/template")),
         Step::Clone => (format!("clone {vmid} {new}"), format!("create {path}/clone --newid {new}")),
         Step::Destroy => (format!("destroy {vmid}"), format!("delete {path}")),
+        Step::MoveDisk => (
+            format!("disk move {vmid} scsi1 local --format qcow2"),
+            format!("create {path}/move_disk --disk scsi1 --storage local --format qcow2"),
+        ),
+        Step::Backup => (vmid.to_string(), format!("create /nodes/hp1/vzdump --vmid {vmid}")),
+        Step::Restore => {
+            let archive = archives(node, vmid).remove(0);
+            (
+                format!("{archive} {vmid} --force"),
+                format!("create /nodes/hp1/qemu --vmid {vmid} --archive {archive} --force 1"),
+            )
+        }
     }
 }
 
-async fn call(node: &Node, step: Step, vmid: u32) -> Result<(), Status> {
+async fn call(node: &Node, kind: GuestType, step: Step, vmid: u32) -> Result<(), Status> {
     macro_rules! call {
         ($method:ident, $request:ident { $($field:ident: $value:expr),* }) => {{
             let request = api::$request { vmid, $($field: $value,)* ..Default::default() };
             GuestServiceClient::new(node.gateway()).$method(request).await.map(drop)
         }};
     }
+    let mut backups = BackupServiceClient::new(node.gateway());
     match step {
+        Step::Create if kind == GuestType::Container => {
+            call!(
+                create,
+                CreateRequest { r#type: kind.into(), template: TEMPLATE.into(), entries: entries(CONTAINER) }
+            )
+        }
         Step::Create => call!(create, CreateRequest { entries: [entries(SMALL), entries(DISKS)].concat() }),
         Step::Set(options) => call!(set_config, SetConfigRequest { entries: entries(options) }),
         Step::Resize(size) => {
@@ -164,8 +224,22 @@ async fn call(node: &Node, step: Step, vmid: u32) -> Result<(), Status> {
         Step::Stop => call!(stop, StopRequest {}),
         Step::Template => call!(convert_to_template, ConvertToTemplateRequest {}),
         Step::Destroy => call!(destroy, DestroyRequest {}),
-        Step::Clone => {
-            end_of(BackupServiceClient::new(node.gateway()).clone_guest(clone_of(vmid, vmid + 1)).await).await
+        Step::Clone if kind == GuestType::Container => {
+            let (new_vmid, mode) = (vmid + 1, api::CloneMode::Auto.into());
+            let request = api::CloneContainerRequest { vmid, new_vmid, mode, ..Default::default() };
+            end_of(ContainerServiceClient::new(node.gateway()).clone_container(request).await).await
+        }
+        Step::Clone => end_of(backups.clone_guest(clone_of(vmid, vmid + 1)).await).await,
+        Step::MoveDisk => {
+            let [disk, storage, format] = ["scsi1", "local", "qcow2"].map(str::to_owned);
+            let request = api::MoveDiskRequest { vmid, disk, storage, format, ..Default::default() };
+            end_of(backups.move_disk(request).await).await
+        }
+        Step::Backup => end_of(backups.backup(api::BackupRequest { vmid, ..Default::default() }).await).await,
+        Step::Restore => {
+            let archive = archives(node, vmid).remove(0);
+            let request = api::RestoreRequest { vmid, archive, force: true, ..Default::default() };
+            end_of(backups.restore(request).await).await
         }
     }
 }
@@ -180,12 +254,26 @@ async fn end_of<T>(response: Result<Response<Streaming<T>>, Status>) -> Result<(
     Ok(())
 }
 
-async fn send(node: &Node, front_end: FrontEnd, step: Step, vmid: u32) -> Result<(), String> {
-    let (qm_arguments, pvesh_arguments) = command_lines(step, vmid);
+async fn send(
+    node: &Node,
+    front_end: FrontEnd,
+    kind: GuestType,
+    step: Step,
+    vmid: u32,
+) -> Result<(), String> {
+    let (arguments, pvesh_arguments) = command_lines(node, kind, step, vmid);
+    let program = match step {
+        Step::Backup => "vzdump",
+        Step::Restore => "qmrestore",
+        _ if kind == GuestType::Container => "pct",
+        _ => "qm",
+    };
     let output = match front_end {
-        FrontEnd::Cli => qm(node, &words(&qm_arguments)).await,
+        FrontEnd::Cli => run(node, program, &words(&arguments)).await,
         FrontEnd::Rest => run(node, "pvesh", &words(&pvesh_arguments)).await,
-        FrontEnd::Grpc => return call(node, step, vmid).await.map_err(|status| status.message().to_owned()),
+        FrontEnd::Grpc => {
+            return call(node, kind, step, vmid).await.map_err(|status| status.message().to_owned());
+        }
     };
     if output.ok { Ok(()) } else { Err(output.err) }
 }
@@ -195,9 +283,13 @@ fn volume_count(node: &Node, storage_path: &str, vmid: u32) -> usize {
         .map_or(0, Iterator::count)
 }
 
-/// The run state, configuration and volumes of a VM and its clone, without VMIDs and generated values.
-async fn state(node: &Node, vmid: u32) -> String {
-    let mut lines = vec![qm_line(node, &format!("status {vmid}")).await];
+/// The configuration and volumes of a guest and its clone, and a VM's run state and archives, without VMIDs and generated values.
+async fn state(node: &Node, kind: GuestType, vmid: u32) -> String {
+    let mut lines = Vec::new();
+    if kind == GuestType::VirtualMachine {
+        lines.push(qm_line(node, &format!("status {vmid}")).await);
+        lines.push(format!("{} archives", archives(node, vmid).len()));
+    }
     for vmid in [vmid, vmid + 1] {
         let request = api::GetConfigRequest { vmid, ..Default::default() };
         let config = GuestServiceClient::new(node.gateway()).get_config(request).await;
@@ -210,18 +302,16 @@ async fn state(node: &Node, vmid: u32) -> String {
     lines.join("\n").replace(&vmid.to_string(), "ID").replace(&(vmid + 1).to_string(), "NEW")
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_request_has_the_same_effect_through_every_front_end() {
-    if !has_qemu() {
-        return;
-    }
-    let lab = Lab::nodes(1).await;
-    let (node, mut before) = (lab.node(1), String::new());
-    for &(step, expected) in STEPS {
+/// Sends each step through every front end, to the guests `first`, `first + 10` and `first + 20`.
+async fn compare(node: &Node, kind: GuestType, first: u32, steps: Steps) {
+    let mut before = String::new();
+    for &(step, expected) in steps {
         let mut states = Vec::new();
-        for (front_end, vmid) in [(FrontEnd::Cli, 7710), (FrontEnd::Rest, 7720), (FrontEnd::Grpc, 7730)] {
-            let result = send(node, front_end, step, vmid).await;
-            let after = state(node, vmid).await;
+        for (front_end, vmid) in
+            [(FrontEnd::Cli, first), (FrontEnd::Rest, first + 10), (FrontEnd::Grpc, first + 20)]
+        {
+            let result = send(node, front_end, kind, step, vmid).await;
+            let after = state(node, kind, vmid).await;
             let is_expected = match (&result, expected) {
                 (Ok(()), Ok(part)) => after.contains(part),
                 (Err(error), Err(part)) => error.contains(part) && after == before,
@@ -232,6 +322,51 @@ async fn a_request_has_the_same_effect_through_every_front_end() {
         }
         assert!(states.iter().all(|state| *state == states[0]), "{step:?}: {states:#?}");
         before = states.remove(0);
+    }
+}
+
+/// Takes two VMs that have been through [`COPY_STEPS`].
+async fn vms_differ_as_documented(node: &Node, by_cli: u32, by_rest: u32) {
+    let kind = GuestType::VirtualMachine;
+    for (front_end, vmid, volumes) in [(FrontEnd::Cli, by_cli, 4), (FrontEnd::Rest, by_rest, 3)] {
+        send(node, front_end, kind, Step::Set("--delete unused0"), vmid).await.expect("the key is deleted");
+        assert_eq!(setting(node, &vmid.to_string(), "unused0").await, "", "{front_end:?}");
+        assert_eq!(volume_count(node, "var/lib/vz", vmid), volumes, "{front_end:?}");
+    }
+
+    let linked = qm(node, &words(&format!("clone {by_cli} {} --full 0", by_cli + 1))).await;
+    assert!(!linked.ok && linked.err.contains("is not a template"), "{linked:?}");
+    let clone = format!("create /nodes/hp1/qemu/{by_rest}/clone --newid {} --full 0", by_rest + 1);
+    run_ok(node, "pvesh", &words(&clone)).await;
+    assert_eq!([by_cli, by_rest].map(|vmid| volume_count(node, "var/lib/vz", vmid + 1)), [0, 3]);
+}
+
+async fn containers_differ_as_documented(node: &Node) {
+    for (program, vmid, command, is_unprivileged) in [
+        ("pct", 7940, "create 7940", false),
+        ("pvesh", 7950, "create /nodes/hp1/lxc --vmid 7950 --ostemplate", true),
+    ] {
+        run_ok(node, program, &words(&format!("{command} {TEMPLATE} --rootfs local:0.016"))).await;
+        let after = state(node, GuestType::Container, vmid).await;
+        assert!(after.contains("rootfs: local:ID/"), "{program}: {after}");
+        assert_eq!(after.contains("unprivileged: 1"), is_unprivileged, "{program}: {after}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_has_the_same_effect_through_every_front_end() {
+    if !has_qemu() {
+        return;
+    }
+    let lab = Lab::nodes(1).await;
+    let node = lab.node(1);
+    compare(node, GuestType::VirtualMachine, 7710, STEPS).await;
+    compare(node, GuestType::VirtualMachine, 7810, COPY_STEPS).await;
+    vms_differ_as_documented(node, 7810, 7820).await;
+    if has_lxc() {
+        install_template(node);
+        compare(node, GuestType::Container, 7910, CONTAINER_STEPS).await;
+        containers_differ_as_documented(node).await;
     }
 }
 
