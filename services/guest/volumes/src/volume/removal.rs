@@ -85,6 +85,8 @@ fn may_be_one_share(own: &Storage, other: &Storage) -> bool {
 pub struct VolumeUsers {
     storages: StorageConfig,
     by_file: BTreeMap<PathBuf, Vec<User>>,
+    /// The volumes in `by_file`, by the file that each would have as a base image.
+    by_base_file: BTreeMap<PathBuf, VolumeId>,
     /// The VMIDs in the names of all volumes that guests refer to, on any node.
     owners: BTreeSet<Vmid>,
     /// The paths of the host that guests use as disks or mount points.
@@ -139,6 +141,11 @@ impl VolumeUsers {
         // On a storage that is not shared, the same name is another file on each node.
         if !is_on_this_node && !is_shared(&self.storages, reference) {
             return;
+        }
+        if !volume.is_base()
+            && let Some(file) = volume.to_base().and_then(|base| self.file(&base))
+        {
+            self.by_base_file.insert(file, volume.clone());
         }
         for (needed, is_linked_clone) in [(Some(volume.clone()), false), (volume.base(), true)] {
             if let Some(file) = needed.and_then(|needed| self.file(&needed)) {
@@ -221,6 +228,7 @@ impl Volumes {
         let mut users = VolumeUsers {
             storages: self.storages.storage_config().await?,
             by_file: BTreeMap::new(),
+            by_base_file: BTreeMap::new(),
             owners: BTreeSet::new(),
             host_paths: Vec::new(),
             is_strict: false,
@@ -242,13 +250,25 @@ impl Volumes {
         Ok(users)
     }
 
-    /// Like [`Self::volume_users`], and adds the guests that reach one of these volumes through a link or another mount.
+    /// Like [`Self::volume_users`], and adds the guests that reach one of these volumes through a link, another mount or a former name.
     pub async fn users_of(&self, volumes: &[VolumeId]) -> Result<VolumeUsers, Error> {
         let mut users = self.volume_users().await?;
         for volume in volumes {
-            self.add_alias_users(&mut users, volume).await?;
+            self.add_indirect_users(&mut users, volume).await?;
         }
         Ok(users)
+    }
+
+    async fn add_indirect_users(&self, users: &mut VolumeUsers, volume: &VolumeId) -> Result<(), Error> {
+        // An interrupted conversion to a template has renamed the volume, and the configuration still has its former name.
+        if let Some(file) = users.file(volume)
+            && let Some(former) = users.by_base_file.get(&file)
+            && matches!(self.volume(former).await, Err(Error::VolumeUnknown(_)))
+        {
+            let found = users.file(former).and_then(|former| users.by_file.get(&former)).cloned();
+            users.by_file.entry(file).or_default().extend(found.into_iter().flatten());
+        }
+        self.add_alias_users(users, volume).await
     }
 
     /// Touches no storage unless a guest refers to the volume's name in another directory.
@@ -436,7 +456,7 @@ impl Volumes {
         }
         self.check_not_running(volume, false).await?;
         let mut users = VolumeUsers { is_strict, ..self.volume_users().await? };
-        self.add_alias_users(&mut users, volume).await?;
+        self.add_indirect_users(&mut users, volume).await?;
         users.check(volume, except)?;
         self.check_no_overlays(slice::from_ref(volume)).await?;
         self.remove(volume).await
@@ -466,7 +486,7 @@ impl Volumes {
                 if index > 0 {
                     users = self.volume_users().await?;
                 }
-                self.add_alias_users(&mut users, volume).await?;
+                self.add_indirect_users(&mut users, volume).await?;
                 users.check(volume, None)?;
                 if !are_closed {
                     self.check_not_running(volume, false).await?;
@@ -525,7 +545,7 @@ impl Volumes {
             }
         }
         for volume in &found {
-            self.add_alias_users(&mut users, volume).await?;
+            self.add_indirect_users(&mut users, volume).await?;
             if let Err(error @ Error::StorageUnusable { .. }) = users.check(volume, None) {
                 return Err(error);
             }
@@ -595,6 +615,26 @@ mod tests {
         assert!(error.to_string().contains("is creating or deleting it"), "{error}");
         volumes.check_attachable(&on("b")).await.unwrap();
         assert!(volumes.free_requested(&used[0]).await.unwrap());
+    }
+
+    #[tokio::test]
+    async fn a_base_image_is_kept_while_its_template_has_only_its_former_name() {
+        let (configd, owners) = (FakeStore::default(), Arc::new(Running("999".parse().unwrap())));
+        configd.put("storage.cfg", "dir: a\n\tpath /a\n");
+        configd.put("nodes/hp1/qemu-server/100.conf", "scsi0: a:100/vm-100-disk-0.raw\ntemplate: 1\n");
+        let (root, volumes) = volumes("hp1", &configd, Arc::downgrade(&owners));
+        let directory = root.path().join("a/images/100");
+        fs::create_dir_all(&directory).unwrap();
+        fs::write(directory.join("base-100-disk-0.raw"), [0; 512]).unwrap();
+        let base: VolumeId = "a:100/base-100-disk-0.raw".parse().unwrap();
+
+        let error = volumes.free_for_operator(&base, false).await.unwrap_err();
+        assert!(error.to_string().contains("is also used by guest 100 (scsi0)"), "{error}");
+        assert_eq!(volumes.unreferenced(Vmid::try_from(100).unwrap()).await.unwrap(), []);
+
+        // Beside the volume that the template names, it is a leftover.
+        fs::write(directory.join("vm-100-disk-0.raw"), [0; 512]).unwrap();
+        assert!(volumes.free_for_operator(&base, false).await.unwrap());
     }
 
     #[tokio::test]
