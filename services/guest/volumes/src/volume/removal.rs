@@ -261,12 +261,16 @@ impl Volumes {
 
     async fn add_indirect_users(&self, users: &mut VolumeUsers, volume: &VolumeId) -> Result<(), Error> {
         // An interrupted conversion to a template has renamed the volume, and the configuration still has its former name.
-        if let Some(file) = users.file(volume)
-            && let Some(former) = users.by_base_file.get(&file)
-            && matches!(self.volume(former).await, Err(Error::VolumeUnknown(_)))
-        {
-            let found = users.file(former).and_then(|former| users.by_file.get(&former)).cloned();
-            users.by_file.entry(file).or_default().extend(found.into_iter().flatten());
+        // That may be on any storage, as two can share a directory.
+        for entry in users.storages.all() {
+            if let Ok(base) = format!("{}:{}", entry.name, volume.name()).parse::<VolumeId>()
+                && let Some(file) = users.file(&base)
+                && let Some(former) = users.by_base_file.get(&file)
+                && self.volume(former).await.is_err()
+            {
+                let found = users.file(former).and_then(|former| users.by_file.get(&former)).cloned();
+                users.by_file.entry(file).or_default().extend(found.into_iter().flatten());
+            }
         }
         self.add_alias_users(users, volume).await
     }
@@ -620,16 +624,19 @@ mod tests {
     #[tokio::test]
     async fn a_base_image_is_kept_while_its_template_has_only_its_former_name() {
         let (configd, owners) = (FakeStore::default(), Arc::new(Running("999".parse().unwrap())));
-        configd.put("storage.cfg", "dir: a\n\tpath /a\n");
+        configd.put("storage.cfg", "dir: a\n\tpath /a\n\ndir: link\n\tpath /link\n");
         configd.put("nodes/hp1/qemu-server/100.conf", "scsi0: a:100/vm-100-disk-0.raw\ntemplate: 1\n");
         let (root, volumes) = volumes("hp1", &configd, Arc::downgrade(&owners));
         let directory = root.path().join("a/images/100");
         fs::create_dir_all(&directory).unwrap();
         fs::write(directory.join("base-100-disk-0.raw"), [0; 512]).unwrap();
         let base: VolumeId = "a:100/base-100-disk-0.raw".parse().unwrap();
+        symlink("a", root.path().join("link")).unwrap();
 
-        let error = volumes.free_for_operator(&base, false).await.unwrap_err();
-        assert!(error.to_string().contains("is also used by guest 100 (scsi0)"), "{error}");
+        for volume in [&base, &"link:100/base-100-disk-0.raw".parse().unwrap()] {
+            let error = volumes.free_for_operator(volume, false).await.unwrap_err();
+            assert!(error.to_string().contains("is also used by guest 100 (scsi0)"), "{error}");
+        }
         assert_eq!(volumes.unreferenced(Vmid::try_from(100).unwrap()).await.unwrap(), []);
 
         // Beside the volume that the template names, it is a leftover.
