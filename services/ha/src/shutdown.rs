@@ -13,7 +13,6 @@ use ha_core::{
     files::config_path,
     shutdown::{self, EVACUATION_TIMEOUT, Evacuation, NOTICE_TIMEOUT},
     status::Mode,
-    times::RESTART,
 };
 use quorate_daemon::{HostPower, Root, ServiceManager, host_power};
 use quorate_formats::{
@@ -72,8 +71,7 @@ impl Shutdown {
         let slowest = local.map(|sid| shutdown_timeout(files.text(&config_path(&self.node, *sid)))).max();
         // A guest may still be arriving.
         let time = slowest.unwrap_or_else(|| shutdown_timeout("")) + STOP_MARGIN;
-        // Guards treat a longer lease as left over from an earlier boot, and would fence their guests at once.
-        self.intent.send_modify(|intent| intent.lease_min = (delay + time).min(RESTART));
+        self.intent.send_modify(|intent| intent.lease_min = delay + time);
         time
     }
 

@@ -27,7 +27,7 @@ use crate::{
     local_lease::LocalLease,
     sid::Sid,
     status::{self, AgentState, Mode, Outcome, Service, State},
-    times::{IDLE, Moment, RENEW, START, takeover},
+    times::{IDLE, Moment, RENEW, RESTART, START, takeover},
 };
 
 /// The most retry causes that a renewal publishes. Thousands could exceed the file size limit and fail the renewal.
@@ -78,8 +78,12 @@ pub enum WriteResult {
 #[derive(Debug, Clone)]
 pub struct Agent {
     name: String,
-    /// The lifetime of the next lease.
+    /// The lifetime of the next lease, up to [`RESTART`].
     lifetime: Duration,
+    /// The part of that lifetime beyond [`RESTART`], which the guards get in steps.
+    extra_lifetime: Duration,
+    /// The latest end of the local lease that the renewals allow.
+    granted_until: Moment,
     /// The time that a watchdog needs after the lease's expiry to reset the node.
     fence_delay: Duration,
     mode: Mode,
@@ -132,6 +136,8 @@ impl Agent {
         Self {
             name: name.to_owned(),
             lifetime,
+            extra_lifetime: Duration::ZERO,
+            granted_until: Moment::ZERO,
             fence_delay: Duration::ZERO,
             mode: Mode::Active,
             leaving: false,
@@ -161,7 +167,8 @@ impl Agent {
 
     /// Sets the lifetime of future leases.
     pub fn set_lifetime(&mut self, lifetime: Duration) {
-        self.lifetime = lifetime;
+        self.lifetime = lifetime.min(RESTART);
+        self.extra_lifetime = lifetime.saturating_sub(RESTART);
     }
 
     /// Sets the name of the other node, if the cluster has `two_node`.
@@ -286,6 +293,7 @@ impl Agent {
         self.returned.resume(&self.name, files);
         self.returned.observe(self.last.as_ref().map(|last| last.sent), now + takeover(self.lifetime));
         self.notice_fence(now, files, &mut outputs);
+        self.extend_local_lease(now, &mut outputs);
         self.kill_revoked(now, files, &mut outputs);
         self.expiry.observe(now, &self.lease, processes, |sid| files.owner(sid) == Some(&self.name));
         let host_is_stopping = matches!(self.mode, Mode::Shutdown | Mode::Reboot);

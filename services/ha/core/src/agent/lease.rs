@@ -8,6 +8,9 @@
 //! A long lease or an exemption ends in two steps, so that a failed renewal costs the guests nothing. Renewals repeat it until
 //! one is acknowledged. Only then is it withdrawn.
 //!
+//! Guards treat a lease of more than [`RESTART`] as stale. A longer one, for a slow guest's shutdown, is published to the cluster
+//! in full and to the guards in steps, which need no quorum.
+//!
 //! A renewal that is sent after the expiry begins a new epoch. A takeover deletes the guest's lease, and none can follow the
 //! renewal within its lifetime. So the guests whose lease this node holds *after* the acknowledgement continue, and no others.
 
@@ -23,6 +26,10 @@ use crate::{
 
 /// How long renewals stay small after the config store had no room for one.
 const SHRINK_TIME: Duration = Duration::from_secs(30);
+/// One step of a long lease. It is below [`RESTART`], because a reader may sample its clock before it reads the file.
+const STEP: Duration = Duration::from_secs(590);
+/// The remaining local lease at which the next step is due.
+const STEP_THRESHOLD: Duration = Duration::from_secs(300);
 
 /// The guests of a renewal.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,6 +63,15 @@ impl Agent {
         if is_fenced && !self.lease.left(now).is_zero() {
             self.lease.until = Duration::ZERO;
             self.last = None;
+            outputs.push(Output::PublishLease(self.lease.clone()));
+        }
+    }
+
+    /// Extends the local lease by a step if the renewals allow more. An expired or fenced lease needs a new epoch instead.
+    pub(super) fn extend_local_lease(&mut self, now: Moment, outputs: &mut Vec<Output>) {
+        let left = self.lease.left(now);
+        if !left.is_zero() && left <= STEP_THRESHOLD && self.granted_until > self.lease.until {
+            self.lease.until = self.granted_until.min(now + STEP);
             outputs.push(Output::PublishLease(self.lease.clone()));
         }
     }
@@ -118,7 +134,9 @@ impl Agent {
             }
             // Guards of release 0.2.0 know no exemption.
             Mode::Restart => (AgentState::Active, RESTART, RENEW),
-            _ => (AgentState::Active, self.lifetime, RENEW),
+            // A merge may discard the renewal, and a manager then waits only for `RESTART`. The node keeps quorum alone.
+            _ if self.peer.exists() => (AgentState::Active, self.lifetime, RENEW),
+            _ => (AgentState::Active, self.lifetime + self.extra_lifetime, RENEW),
         };
         let published = match state {
             AgentState::Active => lifetime.max(self.lease.left(now)) + self.fence_delay,
@@ -157,7 +175,9 @@ impl Agent {
             return;
         }
         let before = self.lease.clone();
-        self.lease.until = before.until.min(now + published.saturating_sub(self.fence_delay));
+        let end = now + published.saturating_sub(self.fence_delay);
+        self.lease.until = before.until.min(end);
+        self.granted_until = self.granted_until.min(end);
         self.lease.guarded.extend(&covered);
         self.lease.exempt.retain(|sid| !status.guarded.contains(sid));
         if self.lease != before {
@@ -286,7 +306,8 @@ impl Agent {
             self.lease.epoch = renewal.epoch;
         }
         self.record_override();
-        self.lease.until = renewal.sent + renewal.lifetime;
+        self.granted_until = renewal.sent + renewal.lifetime;
+        self.lease.until = renewal.sent + renewal.lifetime.min(RESTART);
         // Without quorum, the members of the ring that acknowledged the renewal are not known yet.
         if self.merge.quorum() != Quorum::None
             && (!self.returned.waits() || self.returned.is_overdue(renewal.sent))

@@ -50,6 +50,11 @@ impl Peer {
         self.name = name;
     }
 
+    /// Whether the cluster has `two_node`.
+    pub(super) fn exists(&self) -> bool {
+        self.name.is_some()
+    }
+
     pub(super) fn set_waits_for_all(&mut self, waits_for_all: bool) {
         self.waits_for_all = waits_for_all;
     }
