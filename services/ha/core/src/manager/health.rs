@@ -101,7 +101,7 @@ pub(super) struct Readmission {
     at_write: Duration,
     /// The lower one of its last two writes, because the last may have arrived after the delay rose.
     usual: Duration,
-    /// What is added to the takeover time. Zero unless the node was quarantined, and the ring has been slower ever since.
+    /// Additional takeover delay. Zero unless the node was quarantined and the recovery time has stayed elevated since.
     pub(super) deferral: Duration,
 }
 
