@@ -36,6 +36,8 @@ pub(crate) struct Tasks {
     restarts: PathBuf,
     /// The host is shutting down.
     are_restarts_ended: AtomicBool,
+    /// The number of stop requests for each guest.
+    stops: Mutex<BTreeMap<Vmid, u64>>,
     running: Mutex<BTreeMap<Vmid, CancellationToken>>,
     /// The interrupted operations that still hold their guests, by ID.
     recovering: Mutex<BTreeMap<String, Vmid>>,
@@ -80,6 +82,7 @@ impl Tasks {
             state,
             restarts,
             are_restarts_ended: AtomicBool::new(false),
+            stops: Mutex::default(),
             running: Mutex::default(),
             recovering: Mutex::default(),
         }
@@ -130,6 +133,22 @@ impl Tasks {
     pub(crate) fn forget_restart(&self, vmid: Vmid) {
         // Fails if there was no request.
         let _ = fs::remove_file(self.restarts.join(vmid.to_string()));
+    }
+
+    /// Like [`Self::forget_restart`], for a stop or a shutdown, which also cancels the reboots in progress.
+    pub(crate) fn note_stop(&self, vmid: Vmid) {
+        *self.stops.lock().entry(vmid).or_default() += 1;
+        self.forget_restart(vmid);
+    }
+
+    /// The number of [stops](Self::note_stop) of a guest.
+    pub(crate) fn stop_count(&self, vmid: Vmid) -> u64 {
+        self.stops.lock().get(&vmid).copied().unwrap_or_default()
+    }
+
+    /// Whether the guest was stopped since it had this [count](Self::stop_count), or the host is shutting down.
+    pub(crate) fn is_stopped_since(&self, vmid: Vmid, count: u64) -> bool {
+        self.are_restarts_ended.load(Ordering::SeqCst) || self.stop_count(vmid) != count
     }
 
     /// [`Self::forget_restart`] for all guests.

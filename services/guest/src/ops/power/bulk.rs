@@ -55,7 +55,7 @@ impl Bulk {
         queued.retain(|vmid| request.vmids.is_empty() || request.vmids.contains(&vmid.get()));
         queued.retain(|vmid| {
             let is_restarting = self.guests.tasks.should_run(*vmid);
-            self.guests.tasks.forget_restart(*vmid);
+            self.guests.tasks.note_stop(*vmid);
             self.guests.onboot.queue.cancel(*vmid) || is_restarting
         });
         // An automatic start that is under way holds the lock until its guest runs.

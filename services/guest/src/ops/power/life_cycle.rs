@@ -10,11 +10,12 @@ use engine_core::{Record, Restart};
 use guest_core::command_line::Running;
 use guestd_qemu::{agent, isolation, launch::START_TIMEOUT, qmp::QmpError, vm::Vm};
 use quorate_client::Priority;
-use quorate_daemon::{clock::now, telemetry::chain};
+use quorate_daemon::{clock::now, status, telemetry::chain};
 use quorate_formats::guest::{cloud_init::pending, references, settings::Finding, start_timeout};
-use quorate_types::{GuestKind, Vmid};
+use quorate_types::{GuestKind, Reason, Vmid};
 use serde_json::Value;
 use tokio::sync::OwnedMutexGuard;
+use tonic::Code;
 
 use super::{
     container::start_container,
@@ -228,7 +229,7 @@ pub(crate) async fn shut_down(
     guests.onboot.queue.cancel(vmid);
     // The shutdown of a stop-mode backup skips its own lock.
     if !skip_lock {
-        guests.tasks.forget_restart(vmid);
+        guests.tasks.note_stop(vmid);
     }
     power_down(guests, vmid, guest_lock, timeout, force).await
 }
@@ -292,7 +293,7 @@ pub(crate) async fn reboot(guests: &Arc<Guests>, vmid: Vmid, timeout: Duration) 
     power_cycle(guests, vmid, guest_lock, timeout, is_managed).await
 }
 
-/// The shutdown and the start of a reboot. If that is interrupted, HA or the engine starts the guest.
+/// The shutdown and the start of a reboot. If that is interrupted, HA or the engine starts the guest. A stop cancels the start.
 pub(super) async fn power_cycle(
     guests: &Arc<Guests>,
     vmid: Vmid,
@@ -304,6 +305,8 @@ pub(super) async fn power_cycle(
         power_down(guests, vmid, guest_lock, timeout, false).await?;
         return wait_for_ha_start(guests, vmid).await;
     }
+    // A missing request for a restart does not prove a stop: a concurrent reboot that fails removes it too.
+    let stops = guests.tasks.stop_count(vmid);
     let operation = guests.volumes.journal.begin(vmid);
     let deadline = now().saturating_add(timeout.as_secs());
     let restart = stop_mode::pid_of(guests, vmid).map(|pid| Restart { pid, deadline });
@@ -321,7 +324,11 @@ pub(super) async fn power_cycle(
     }
     let mut result = power_down(guests, vmid, guest_lock, timeout, false).await.map(drop);
     let guest_lock = guests.lock_guest(vmid).await;
-    if result.is_ok() {
+    if result.is_ok() && guests.tasks.is_stopped_since(vmid, stops) {
+        let message = format!("the reboot of guest {vmid} was cancelled by a stop or a shutdown");
+        let metadata = [("vmid", vmid.to_string())];
+        result = Err(status::error(Code::Aborted, Reason::TaskCancelled, message, metadata).into());
+    } else if result.is_ok() {
         let options = StartOptions { is_restart: true, ..StartOptions::default() };
         result = start_holding_lock(guests, vmid, options).await;
     }
@@ -388,7 +395,7 @@ pub(crate) async fn stop(guests: &Guests, vmid: Vmid, skip_lock: bool, for_ha: b
     let _guest_lock = guests.lock_guest(vmid).await;
     check_stop(guests, vmid, skip_lock, for_ha).await?;
     guests.onboot.queue.cancel(vmid);
-    guests.tasks.forget_restart(vmid);
+    guests.tasks.note_stop(vmid);
     if let Some(container) = guests.containers.get(vmid) {
         await_exit(guests, vmid, container.terminate()).await?;
         return Ok(true);
@@ -506,5 +513,47 @@ mod tests {
         assert!(matches!(by_ha(false).await, Err(Error::TaskRunning(100))));
         by_ha(true).await.unwrap();
         shut_down(&guests, vmid, Duration::ZERO, true, false, false).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_stop_cancels_a_reboot_but_the_failure_of_another_reboot_does_not() {
+        const DEADLINE: Duration = Duration::from_secs(120);
+        if !test_support::skip::has_qemu() {
+            return;
+        }
+        let configd = FakeStore::default();
+        let (_root, guests) = guests("hp1", &configd);
+        let vmid = Vmid::try_from(100).unwrap();
+        // A paused VM ignores the power button.
+        configd.put("nodes/hp1/qemu-server/100.conf", "freeze: 1\nmemory: 16\n");
+        Box::pin(start(&guests, vmid, StartOptions::default())).await.unwrap();
+
+        for is_stopped in [false, true] {
+            let meanwhile = async {
+                let requested = async {
+                    while !guests.tasks.should_run(vmid) {
+                        tokio::time::sleep(Duration::from_millis(10)).await;
+                    }
+                };
+                tokio::time::timeout(DEADLINE, requested).await.unwrap();
+                if is_stopped {
+                    stop(&guests, vmid, false, false).await.unwrap();
+                } else {
+                    reboot(&guests, vmid, Duration::ZERO).await.unwrap_err();
+                    guests.vm(vmid).unwrap().terminate().await.unwrap();
+                }
+            };
+            let (rebooted, ()) =
+                tokio::join!(Box::pin(reboot(&guests, vmid, DEADLINE * 5)), Box::pin(meanwhile));
+
+            let is_running = guests.is_running(vmid);
+            if is_stopped {
+                stop(&guests, vmid, false, false).await.unwrap();
+            }
+            let cancelled = "the reboot of guest 100 was cancelled by a stop or a shutdown";
+            let error = rebooted.err().map(|error| error.to_string());
+            assert_eq!((is_running, error.as_deref()), (!is_stopped, is_stopped.then_some(cancelled)));
+        }
+        assert!(guests.volumes.journal.entries(Some(vmid)).await.unwrap().is_empty());
     }
 }

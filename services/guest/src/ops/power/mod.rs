@@ -75,7 +75,7 @@ pub(crate) async fn shut_down(
     let timeout = shutdown_timeout(request.timeout_ms);
     let api::ShutdownRequest { force_stop, skip_lock, for_ha, hand_to_ha, .. } = request;
     if skip_lock {
-        guests.tasks.forget_restart(vmid);
+        guests.tasks.note_stop(vmid);
     }
     let forced = match life_cycle::shut_down(guests, vmid, timeout, force_stop, skip_lock, for_ha).await {
         Err(Error::HaManaged(_)) if request.queue_for_ha => {
