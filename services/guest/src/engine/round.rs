@@ -106,6 +106,9 @@ impl Round<'_> {
             match step.action {
                 Action::DeleteVolumes(_) if !is_probed => {
                     (self.guest_lock, is_probed) = (None, true);
+                    // The deletion frees the names, under which a tool of an earlier guestd would find the next volumes.
+                    let is_owner = |vmid: Vmid| record.volumes.iter().any(|one| one.owner() == Some(vmid));
+                    guests.orphans.wait_for(is_owner).await;
                     self.probe(&record.volumes).await;
                     continue;
                 }

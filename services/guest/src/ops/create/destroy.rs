@@ -33,7 +33,8 @@ pub(crate) async fn destroy(
     if !purge {
         check_not_ha_resource(guests, vmid).await?;
     }
-    templates::wait_for_renames(guests, vmid).await;
+    // A tool finds its volume by name, which the next guest with this VMID gets. It may also rename a template's volume.
+    guests.orphans.wait_for(|owner| owner == vmid).await;
     let guest_lock = guests.lock_guest(vmid).await;
     let loaded = guests.load_latest_config(vmid).await?;
     if guests.is_running(vmid) {

@@ -175,6 +175,34 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn the_name_of_a_volume_is_freed_only_after_the_orphans_of_its_guest_have_exited() {
+        for is_destroyed in [true, false] {
+            let configd = FakeStore::default();
+            let (_root, guests) = guests("hp1", &configd);
+            let (vmid, exited) = (Vmid::try_from(100).unwrap(), CancellationToken::new());
+            let volume = guests.volumes.allocate("local", vmid, 512, None, "").await.unwrap();
+            let text = format!("lock: rollback\nunused0: {}\n", volume.volume_id);
+            configd.put("nodes/hp1/qemu-server/100.conf", text);
+            guests.orphans.0.lock().push((vec![vmid], exited.clone()));
+
+            let keys = ["unused0".to_owned()];
+            let mut deletion = Box::pin(async {
+                if is_destroyed {
+                    crate::ops::create::destroy::destroy(&guests, vmid, false, true, false).await.map(drop)
+                } else {
+                    crate::ops::disk::unlink::delete_unused(&guests, vmid, &keys, "", true).await.map(drop)
+                }
+            });
+            assert!(timeout(POLL_INTERVAL * 10, &mut deletion).await.is_err());
+            assert!(Path::new(&volume.path).exists());
+            exited.cancel();
+
+            timeout(DEADLINE, deletion).await.unwrap().unwrap();
+            assert!(!Path::new(&volume.path).exists());
+        }
+    }
+
+    #[tokio::test]
     async fn an_abandoned_tool_completes_and_keeps_its_guest_locked_until_then() {
         let configd = FakeStore::default();
         let (root, guests) = guests("hp1", &configd);
