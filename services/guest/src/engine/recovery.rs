@@ -114,7 +114,8 @@ async fn reconcile(guests: Arc<Guests>, operation: Operation) {
         if can_progress(&guests, &operation.record(), &mut backoff).await {
             let report = round::run(&guests, &operation, &mut reconciler, GuestLock::Take).await;
             guests.tasks.note_recovery(&operation);
-            backoff.note_round(report.error.is_none() && !report.kept.is_empty(), Instant::now());
+            let is_pending = !report.kept.is_empty() || !operation.record().temporary_snapshots.is_empty();
+            backoff.note_round(report.error.is_none() && is_pending, Instant::now());
             is_undone |= report.is_undoing;
             let failures = (report.error.as_ref().map(|error| chain(error)), report.kept.len());
             if failures != logged {
@@ -164,8 +165,9 @@ async fn can_progress(guests: &Guests, record: &Record, backoff: &mut Backoff) -
     if !record.bases.is_empty() {
         return round::offline(guests, &record.bases).await.is_empty();
     }
-    let offline = round::offline(guests, &record.volumes).await.len();
-    backoff.is_due(offline, Instant::now()) && offline < record.volumes.len().max(1)
+    let volumes = &record.volumes | &record.temporary_snapshots;
+    let offline = round::offline(guests, &volumes).await.len();
+    backoff.is_due(offline, Instant::now()) && offline < volumes.len().max(1)
 }
 
 #[cfg(test)]

@@ -194,6 +194,13 @@ impl Round<'_> {
                 }
             }
             Action::DeleteVolumes(volumes) => then.volumes = self.delete_volumes(volumes).await?,
+            Action::DeleteTemporarySnapshots(volumes) => {
+                for volume in volumes {
+                    if !snapshot::container::native::discard_temporary_snapshot(guests, &volume).await {
+                        then.temporary_snapshots.insert(volume);
+                    }
+                }
+            }
             Action::MakeBases(volumes) => {
                 let listed: Vec<VolumeId> = volumes.iter().cloned().collect();
                 guests.volumes.check_removable(operation.vmid(), &listed).await?;
@@ -211,7 +218,8 @@ impl Round<'_> {
                 let mut loaded = self.take_config();
                 let has_read = loaded.config.remove("lock").is_some_and(|lock| lock != CREATE_LOCK);
                 if has_read && loaded.kind == GuestKind::Container {
-                    snapshot::container::native::delete_temporary_snapshots(guests, &loaded.config).await;
+                    then.temporary_snapshots =
+                        snapshot::container::native::delete_temporary_snapshots(guests, &loaded.config).await;
                 }
                 return self.store(&loaded, then).await;
             }

@@ -426,6 +426,37 @@ async fn a_disk_is_deleted_without_the_guest_lock_and_a_cloud_init_drive_with_it
 }
 
 #[tokio::test]
+async fn a_temporary_snapshot_that_cannot_be_deleted_is_a_pending_deletion_and_blocks_nothing() {
+    const CONTAINER: &str = "nodes/hp1/lxc/100.conf";
+    const DISK: &str = "rootfs: thin:vm-100-disk-0\n";
+    let configd = FakeStore::default();
+    // Each access to the disabled storage fails.
+    configd.put("storage.cfg", "lvmthin: thin\n\tvgname vg\n\tthinpool data\n\tdisable\n");
+    configd.put(CONTAINER, DISK);
+    let (_root, guests) = guests("hp1", &configd);
+    let pending = async || {
+        let request = quorate_proto::guest::v1::RescanVolumesRequest { dry_run: true, ..Default::default() };
+        let strays = crate::ops::disk::rescan::rescan(&guests, &request).await.unwrap().strays;
+        strays.into_iter().filter(|one| one.deletion_pending).map(|one| one.volume_id).collect::<Vec<_>>()
+    };
+
+    for _ in 0..2 {
+        let backup = guests.volumes.journal.begin(vmid());
+        lock_to_read(&guests, &backup, GuestKind::Container, "backup", None).await.unwrap();
+        // The second round is a retry.
+        for _ in 0..2 {
+            settle(&guests, &backup, GuestLock::Take).await;
+            assert_eq!(configd.text(CONTAINER).unwrap(), DISK);
+            assert_eq!(pending().await, ["thin:vm-100-disk-0@__vzdump__"]);
+        }
+    }
+
+    configd.put("storage.cfg", "dir: local\n\tpath /var/lib/vz\n");
+    recover(&guests).await;
+    assert!(pending().await.is_empty());
+}
+
+#[tokio::test]
 async fn a_firewall_file_is_written_only_with_the_commit_and_replaces_none() {
     let configd = FakeStore::default();
     let (_root, guests) = guests("hp1", &configd);

@@ -77,7 +77,7 @@ pub enum Action {
     },
     /// Start the guest, or resume it if it was started paused.
     Start,
-    /// Remove the config lock.
+    /// Remove the config lock, after a container's temporary snapshots. Each that fails enters the record.
     Unlock,
     /// Delete the configuration.
     DeleteGuest,
@@ -87,6 +87,8 @@ pub enum Action {
     MakeBases(BTreeSet<VolumeId>),
     /// Delete those that no other guest needs. Each that fails stays in the record.
     DeleteVolumes(Vec<VolumeId>),
+    /// Delete the temporary snapshots of these volumes. Each that fails stays in the record.
+    DeleteTemporarySnapshots(BTreeSet<VolumeId>),
 }
 
 impl Reconciler {
@@ -105,6 +107,9 @@ impl Reconciler {
         }
         if !matches!(action, Action::Save | Action::GiveUp(_)) {
             self.tried.push(discriminant(action));
+        }
+        if *action == Action::Unlock {
+            self.tried.push(discriminant(&Action::DeleteTemporarySnapshots(BTreeSet::new())));
         }
     }
 
@@ -148,7 +153,7 @@ impl Reconciler {
         } else if !record.bases.is_empty() {
             self.make_bases(record, view)
         } else {
-            self.delete_volumes(record, view)
+            self.delete_volumes(record, view).or_else(|| self.delete_temporary_snapshots(record, view))
         }
     }
 
@@ -229,6 +234,25 @@ impl Reconciler {
         self.step(action, Record { bases: BTreeSet::new(), ..record.clone() })
     }
 
+    fn delete_temporary_snapshots(&self, record: &Record, view: &View) -> Option<Step> {
+        if record.temporary_snapshots.is_empty() {
+            return None;
+        }
+        let pending = &record.temporary_snapshots & &named_volumes(&view.config);
+        let action = if pending.is_empty() {
+            Action::Save
+        } else if !view.is_here() {
+            let warning = "it has moved before a temporary snapshot was deleted; its next backup does that";
+            Action::GiveUp(warning.to_owned())
+        } else if view.config.lock().is_some() {
+            // A backup or a clone may be reading a new snapshot of the same name.
+            return None;
+        } else {
+            Action::DeleteTemporarySnapshots(pending)
+        };
+        self.step(action, Record { temporary_snapshots: BTreeSet::new(), ..record.clone() })
+    }
+
     fn delete_volumes(&self, record: &Record, view: &View) -> Option<Step> {
         let leaving = |volumes| Record { volumes, ..record.clone() };
         let unused = &record.volumes - &named_volumes(&view.config);
@@ -281,6 +305,9 @@ fn assert_invariants(Step { action, then }: &Step, record: &Record, view: Option
             holds(&|view: &View| owns_lock(view) && view.receipt.rollback.as_ref() == Some(name))
         }
         Action::MakeBases(volumes) => holds(&|view: &View| volumes.is_subset(&view.receipt.bases)),
+        Action::DeleteTemporarySnapshots(_) => {
+            holds(&|view: &View| view.is_here() && view.config.lock().is_none())
+        }
         Action::Unlock => holds(&owns_lock),
         _ => true,
     };
@@ -293,5 +320,28 @@ fn assert_invariants(Step { action, then }: &Step, record: &Record, view: Option
 impl View {
     fn is_here(&self) -> bool {
         self.owner.as_ref() == Some(&self.node)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_temporary_snapshot_is_deleted_only_while_its_guest_is_here_and_unlocked() {
+        const DISK: &str = "rootfs: thin:vm-100-disk-0\n";
+        let volumes: BTreeSet<VolumeId> = ["thin:vm-100-disk-0".parse().unwrap()].into();
+        let record =
+            Record { phase: Phase::Closed, temporary_snapshots: volumes.clone(), ..Record::default() };
+        let next = |owner: &str, text: &str| {
+            let (node, owner) = ("hp1".to_owned(), Some(owner.to_owned()));
+            let config = VmConfig::parse(text.as_bytes()).unwrap();
+            let view = View { node, owner, config, ..View::default() };
+            Reconciler::default().next(&record, Some(&view)).map(|step| step.action)
+        };
+        assert_eq!(next("hp1", DISK), Some(Action::DeleteTemporarySnapshots(volumes)));
+        assert_eq!(next("hp1", &format!("lock: backup\n{DISK}")), None);
+        assert_eq!(next("hp1", "memory: 16\n"), Some(Action::Save));
+        assert!(matches!(next("hp2", DISK), Some(Action::GiveUp(_))));
     }
 }

@@ -37,6 +37,9 @@ pub struct Record {
     /// A template's volumes that are being renamed to base images, under their old names and without their bases.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty", with = "volume_ids")]
     pub bases: BTreeSet<VolumeId>,
+    /// A container's volumes whose temporary snapshot could not be deleted with the lock.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty", with = "volume_ids")]
+    pub temporary_snapshots: BTreeSet<VolumeId>,
     /// A file to delete.
     pub file: Option<PartialFile>,
 }
@@ -119,6 +122,7 @@ impl Record {
             && self.snapshot.is_none()
             && self.volumes.is_empty()
             && self.bases.is_empty()
+            && self.temporary_snapshots.is_empty()
             && self.file.is_none()
     }
 
@@ -245,6 +249,14 @@ mod tests {
         let text = include_str!("../tests/data/operation-v1-bases.json").trim_end();
         let record = Record::parse("a", text.as_bytes()).unwrap();
         assert!(!record.is_empty());
+        assert_eq!(record.print().unwrap(), text.as_bytes());
+    }
+
+    #[test]
+    fn the_record_of_a_temporary_snapshot_is_read_and_written_and_blocks_nothing() {
+        let text = include_str!("../tests/data/operation-v1-temporary-snapshots.json").trim_end();
+        let record = Record::parse("a", text.as_bytes()).unwrap();
+        assert!(!record.is_empty() && !record.holds_guest());
         assert_eq!(record.print().unwrap(), text.as_bytes());
     }
 }

@@ -28,6 +28,7 @@ use quorate_types::{GuestKind, Vmid};
 use crate::{
     engine,
     error::{Error, VolumeError},
+    ops::snapshot::container::native::TEMPORARY,
     registry::Guests,
 };
 
@@ -70,16 +71,27 @@ pub(crate) async fn rescan(
         }
     }
     let pending = guests.volumes.journal.pending_deletions().await?;
-    for (vmid, volume) in pending.clone() {
-        if only.is_none_or(|only| only.get() == vmid) && users.check(&volume, None).is_ok() {
+    let mut deletions = Vec::new();
+    for (vmid, volume) in &pending {
+        if users.check(volume, None).is_ok() {
+            deletions.push((*vmid, volume.clone(), volume.to_string()));
+        }
+    }
+    for entry in guests.volumes.journal.entries(only).await? {
+        if entry.record.node == guests.node {
+            for volume in &entry.record.temporary_snapshots {
+                deletions.push((entry.record.vmid, volume.clone(), format!("{volume}@{TEMPORARY}")));
+            }
+        }
+    }
+    // Each backup that cannot delete a snapshot has a record of its own.
+    deletions.sort();
+    deletions.dedup();
+    for (vmid, volume, volume_id) in deletions {
+        if only.is_none_or(|only| only.get() == vmid) {
             let shared =
                 guests.storages.storage_entry(volume.storage()).await.is_ok_and(|entry| entry.is_shared());
-            response.strays.push(StrayVolume {
-                volume_id: volume.to_string(),
-                vmid,
-                shared,
-                deletion_pending: true,
-            });
+            response.strays.push(StrayVolume { volume_id, vmid, shared, deletion_pending: true });
         }
     }
     let placements: BTreeMap<_, _> = guests.placements().await?.into_iter().collect();

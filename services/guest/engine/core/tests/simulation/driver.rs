@@ -109,6 +109,7 @@ impl World {
         let mut config = self.config(vmid).unwrap_or_default();
         match action {
             Action::Save => {}
+            Action::DeleteTemporarySnapshots(_) => unreachable!("the model has no containers"),
             Action::GiveUp(warning) => self.warnings.push(warning),
             Action::DeleteFile(file) => {
                 self.effect(Effect::Delete)?;

@@ -1,6 +1,8 @@
 //! Snapshots of a container's volumes that the storage takes: those of the user, and a temporary one from which a running
 //! container is backed up or cloned.
 
+use std::collections::BTreeSet;
+
 use guestd_container::{
     stage::{self, Located},
     volumes,
@@ -21,7 +23,7 @@ use crate::{
 };
 
 /// The name of the temporary snapshot, which no snapshot of a user can have.
-const TEMPORARY: &str = "__vzdump__";
+pub(crate) const TEMPORARY: &str = "__vzdump__";
 
 /// Those of these file systems whose storage takes snapshots.
 pub(crate) async fn with_native_snapshots(
@@ -128,19 +130,27 @@ pub(crate) async fn switch_to_temporary(
         .collect())
 }
 
-/// Deletes what [`switch_to_temporary`] has left. After a failure, the next backup, clone or rollback does.
-pub(crate) async fn delete_temporary_snapshots(guests: &Guests, config: &VmConfig) {
+/// Deletes what [`switch_to_temporary`] has left. Returns the volumes on which that has failed, without their bases.
+pub(crate) async fn delete_temporary_snapshots(guests: &Guests, config: &VmConfig) -> BTreeSet<VolumeId> {
+    let mut failed = BTreeSet::new();
     for reference in references::active(config).iter().filter(|one| one.is_attached() && !one.is_read_only) {
         let Some(volume) = reference.volume() else { continue };
-        discard_temporary_snapshot(guests, volume).await;
+        if !discard_temporary_snapshot(guests, volume).await {
+            failed.insert(volume.without_base());
+        }
     }
+    failed
 }
 
-/// The same for one volume. A leftover prevents a rollback on ZFS, and a base image on LVM-thin.
-pub(crate) async fn discard_temporary_snapshot(guests: &Guests, volume: &VolumeId) {
+/// The same for one volume; returns whether the snapshot is gone. A leftover prevents a rollback on ZFS, and a base image on
+/// LVM-thin.
+pub(crate) async fn discard_temporary_snapshot(guests: &Guests, volume: &VolumeId) -> bool {
     match delete_temporary_snapshot(guests, volume).await {
-        Ok(()) | Err(Error::Volume(VolumeError::VolumeUnknown(_))) => {}
-        Err(error) => tracing::warn!(%volume, error = chain(&error), "cannot delete a temporary snapshot"),
+        Ok(()) | Err(Error::Volume(VolumeError::VolumeUnknown(_))) => true,
+        Err(error) => {
+            tracing::warn!(%volume, error = chain(&error), "cannot delete a temporary snapshot");
+            false
+        }
     }
 }
 
