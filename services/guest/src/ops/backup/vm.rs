@@ -22,7 +22,7 @@ use guest_core::archive::{
     name::{Compression, Timestamp},
 };
 use guestd_qemu::{agent, fleecing, isolation, vm::Vm};
-use guestd_volumes::{Held, state_file};
+use guestd_volumes::{Held, Place, state_file};
 use jiff::tz::TimeZone;
 use parking_lot::Mutex;
 use quorate_client::Priority;
@@ -37,11 +37,14 @@ use quorate_formats::{
     },
     syntax::property,
 };
-use quorate_proto::guest::v1::{self as api, BackupMode, task_event::Event};
+use quorate_proto::{
+    guest::v1::{self as api, BackupMode, task_event::Event},
+    task::v1::TaskOutcome,
+};
 use quorate_types::{GuestKind, Vmid};
 
 use super::{
-    archives::{NOTES_MAX, describe, destination, open, prune},
+    archives::{NOTES_MAX, describe, destination, mark_inherited, names, open, prune},
     container::{ArchiveFile, dump_container},
     stop_mode,
     vma_writer::{CopyError, Source, Throttle, device, write_archive},
@@ -131,6 +134,8 @@ pub(crate) async fn backup(
     task.progress.log(format!("archive file size: {:.2} MB, in {took:.1} s", bytes as f64 / 1e6));
     let (directory, keep) = (destination.directory, destination.keep);
     let pruned = async {
+        // Also without a retention policy, as the task history expires.
+        mark_by_task_history(guests, place, &directory, name).await?;
         let Some(keep) = keep else { return Ok(Vec::new()) };
         let times = [creation_time(&config, TimeZone::system()), recorded_creation(guests, vmid).await?];
         // One that is in the future must not hide the other.
@@ -360,7 +365,7 @@ pub(crate) fn create_partial(path: &Path) -> Result<File, Error> {
 
 /// The first of the names, one for each second, that no archive in the directory has.
 async fn unused_name<N: std::fmt::Display>(
-    place: &guestd_volumes::Place,
+    place: &Place,
     directory: &Path,
     mut named: impl FnMut() -> N,
 ) -> Result<N, Error> {
@@ -412,6 +417,46 @@ fn creation_time(config: &VmConfig, zone: TimeZone) -> Option<Timestamp> {
 pub(super) async fn recorded_creation(guests: &Guests, vmid: Vmid) -> Result<Option<Timestamp>, Error> {
     let seconds = creation::time(guests, vmid).await?;
     Ok(seconds.and_then(|seconds| local_time(i64::try_from(seconds).ok()?, TimeZone::system())))
+}
+
+/// Marks the archives from before the task that created a container. Release 0.2.0 recorded no other creation time.
+///
+/// Its configuration cannot distinguish a rebuilt container from one with a new NIC, nor its root volume from a restored one.
+async fn mark_by_task_history(
+    guests: &Guests,
+    place: &Place,
+    directory: &Path,
+    new: Name,
+) -> Result<(), Error> {
+    if new.kind != GuestKind::Container
+        || !creation::time(guests, new.vmid).await.is_ok_and(|time| time.is_none())
+    {
+        return Ok(());
+    }
+    let (tasks, id) = (quorate_task::Store::new(&guests.root), new.vmid.to_string());
+    let last_creation = tokio::task::spawn_blocking(move || {
+        let mut records = tasks.names().ok()?.into_iter().filter_map(|name| tasks.read(&name).ok()?);
+        let record = records.rfind(|record| {
+            record.upid.kind == "vzcreate"
+                && record.upid.id == id
+                && matches!(record.outcome(), TaskOutcome::Ok | TaskOutcome::Warning)
+        })?;
+        local_time(i64::try_from(record.upid.start).ok()?, TimeZone::system())
+    });
+    // A creation after the backup comes from a wrong clock.
+    let Some(created) = last_creation.await.ok().flatten().filter(|created| *created <= new.begun) else {
+        return Ok(());
+    };
+    let directory = directory.to_owned();
+    let mark = move || -> Result<(), Error> {
+        for name in names(&directory)? {
+            if (name.kind, name.vmid) == (new.kind, new.vmid) && name.begun < created {
+                mark_inherited(&directory, name).map_err(Error::file(&directory))?;
+            }
+        }
+        Ok(())
+    };
+    place.io_as(mark).await
 }
 
 fn local_time(seconds: i64, zone: TimeZone) -> Option<Timestamp> {
@@ -470,6 +515,38 @@ mod tests {
         let removed = prune(&directory, new.parse().unwrap(), created, &"keep-last=1".parse().unwrap());
         assert_eq!(removed.unwrap(), [own]);
         assert!(earlier.exists());
+    }
+
+    #[tokio::test]
+    async fn a_container_without_a_recorded_time_keeps_the_archives_from_before_its_creation_task() {
+        let configd = FakeStore::default();
+        let (root, guests) = testing::guests("hp1", &configd);
+        let tasks = guests.root.state_dir("tasks").join("finished");
+        fs::create_dir_all(&tasks).unwrap();
+        // In the middle of 2021, 2023 and 2025. Only the first has created container 100.
+        let failure = r#"{"code":6,"reason":"GUEST_EXISTS","message":"it exists"}"#;
+        for (start, task, error) in [
+            ("60E00000", "vzcreate:100", "null"),
+            ("64A00000", "vzcreate:100", failure),
+            ("68600000", "vzcreate:101", "null"),
+            ("68600001", "vzrestore:100", "null"),
+        ] {
+            let record = format!(
+                r#"{{"format_version":1,"upid":"UPID:hp1:00000001:00000001:{start}:{task}:root@pam:","root_only":false,
+                "daemon":"guestd","resume_key":"","warnings":0,"done_bytes":0,"total_bytes":0,
+                "cancel_requested":false,"end_time":1800000000,"error":{error}}}"#
+            );
+            fs::write(tasks.join(format!("{start}-00000001-00000001.json")), record).unwrap();
+        }
+        let [earlier, own, new] =
+            [2020, 2022, 2026].map(|year| format!("vzdump-lxc-100-{year}_01_01-18_00_00.tar"));
+        for name in [&earlier, &own, &new] {
+            fs::write(root.path().join(name), "").unwrap();
+        }
+        let (place, new) = (guests.storages.place(root.path()).await, new.parse::<Name>().unwrap());
+        mark_by_task_history(&guests, &place, root.path(), new).await.unwrap();
+        assert_eq!(prune(root.path(), new, None, &"keep-last=1".parse().unwrap()).unwrap(), [own]);
+        assert!(root.path().join(format!("{earlier}.inherited")).exists());
     }
 
     #[test]
