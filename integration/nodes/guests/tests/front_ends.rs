@@ -1,4 +1,6 @@
 //! The CLI, REST and gRPC give a request the same effect, and an operation of several steps does not need its caller.
+//!
+//! `integration/clients/web/test_front_ends.py` compares the web UI with the CLI.
 
 use std::{fs, process::Stdio};
 
@@ -20,6 +22,9 @@ use quorate_proto::{
     guest::v1::{
         self as api, GuestSetup, GuestType, backup_service_client::BackupServiceClient,
         container_service_client::ContainerServiceClient, guest_service_client::GuestServiceClient,
+    },
+    migration::v1::{
+        MigrateRequest, migrate_response::Event, migration_service_client::MigrationServiceClient,
     },
     task::{ASYNC, ID_HEADER, MODE_HEADER},
 };
@@ -64,6 +69,12 @@ enum Step {
     Backup,
     /// Overwrites the VM with its only archive.
     Restore,
+    /// From hp1 to hp2.
+    Migrate {
+        storage: &'static str,
+        online: bool,
+        with_local_disks: bool,
+    },
 }
 
 /// Each step, with a part of the resulting state or of the error.
@@ -109,6 +120,20 @@ const CONTAINER_STEPS: Steps = &[
     (Step::Set("--memory 48"), Ok("memory: 48")),
     (Step::Clone, Ok("rootfs: local:NEW/vm-NEW-disk-0.raw")),
     (Step::Destroy, Ok("0 volumes")),
+];
+
+const OFFLINE_MIGRATION_STEPS: Steps = &[
+    (Step::Create, Ok("3 volumes")),
+    (Step::Migrate { storage: "near", online: false, with_local_disks: false }, Err("cannot be migrated")),
+    (Step::Migrate { storage: "far", online: false, with_local_disks: false }, Ok("scsi2: far:ID/")),
+];
+
+const LIVE_MIGRATION_STEPS: Steps = &[
+    (Step::Create, Ok("3 volumes")),
+    (Step::Start, Ok("status: running")),
+    (Step::Migrate { storage: "far", online: false, with_local_disks: true }, Err("add --online")),
+    (Step::Migrate { storage: "far", online: true, with_local_disks: false }, Err("add --with-local-disks")),
+    (Step::Migrate { storage: "far", online: true, with_local_disks: true }, Ok("scsi2: far:ID/")),
 ];
 
 async fn cluster() -> Lab {
@@ -190,6 +215,18 @@ fn command_lines(node: &Node, kind: GuestType, step: Step, vmid: u32) -> (String
                 format!("create /nodes/hp1/qemu --vmid {vmid} --archive {archive} --force 1"),
             )
         }
+        Step::Migrate { storage, online, with_local_disks } => (
+            format!(
+                "migrate {vmid} hp2 --targetstorage {storage} {} {}",
+                if online { "--online" } else { "" },
+                if with_local_disks { "--with-local-disks" } else { "" }
+            ),
+            format!(
+                "create {path}/migrate --target hp2 --targetstorage {storage} --online {} --with-local-disks {}",
+                u8::from(online),
+                u8::from(with_local_disks)
+            ),
+        ),
     }
 }
 
@@ -240,6 +277,25 @@ async fn call(node: &Node, kind: GuestType, step: Step, vmid: u32) -> Result<(),
             let archive = archives(node, vmid).remove(0);
             let request = api::RestoreRequest { vmid, archive, force: true, ..Default::default() };
             end_of(backups.restore(request).await).await
+        }
+        Step::Migrate { storage, online, with_local_disks } => {
+            let (target, target_storage) = ("hp2".to_owned(), storage.to_owned());
+            let request = MigrateRequest {
+                vmid,
+                target,
+                target_storage,
+                online,
+                with_local_disks,
+                ..Default::default()
+            };
+            let mut responses =
+                MigrationServiceClient::new(node.gateway()).migrate(request).await?.into_inner();
+            while let Some(response) = responses.message().await? {
+                if let Some(Event::Ended(ended)) = response.event {
+                    return if ended.moved { Ok(()) } else { Err(Status::aborted(ended.message)) };
+                }
+            }
+            Err(Status::unknown("the migration's stream has no outcome"))
         }
     }
 }
@@ -367,6 +423,27 @@ async fn a_request_has_the_same_effect_through_every_front_end() {
         install_template(node);
         compare(node, GuestType::Container, 7910, CONTAINER_STEPS).await;
         containers_differ_as_documented(node).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_migration_has_the_same_effect_through_every_front_end() {
+    if !has_qemu() {
+        return;
+    }
+    let lab = cluster().await;
+    let (node, other) = (lab.node(1), lab.node(2));
+    for (first, steps, run_state) in
+        [(7510, OFFLINE_MIGRATION_STEPS, "stopped"), (7610, LIVE_MIGRATION_STEPS, "running")]
+    {
+        compare(node, GuestType::VirtualMachine, first, steps).await;
+        for vmid in [first, first + 10, first + 20] {
+            assert_eq!([volume_count(node, "var/lib/vz", vmid), volume_count(other, "far", vmid)], [0, 3]);
+            assert_eq!(status(other, &vmid.to_string()).await, run_state);
+            if run_state == "running" {
+                qm_line(other, &format!("stop {vmid}")).await;
+            }
+        }
     }
 }
 
