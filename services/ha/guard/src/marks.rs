@@ -42,6 +42,8 @@ pub(crate) struct Marks {
     next_scan: Moment,
     /// The start of the check before a thaw, and the directories that have not responded to it.
     check: Option<(Moment, BTreeSet<PathBuf>)>,
+    /// [`Marks::take_hung`] has reported this check.
+    is_reported: bool,
 }
 
 impl Marks {
@@ -49,7 +51,7 @@ impl Marks {
     pub(crate) fn load(directory: &Path, vmid: u32) -> Self {
         let seen = parse(&fs::read_to_string(RuntimeFiles(directory).seen_marks()).unwrap_or_default());
         let (directory, reads) = (directory.to_owned(), BTreeMap::new());
-        Self { vmid, directory, seen, reads, next_scan: Moment::ZERO, check: None }
+        Self { vmid, directory, seen, reads, next_scan: Moment::ZERO, check: None, is_reported: false }
     }
 
     /// Records the marks of directories that are new to the running VM. `scan` lists all its directories.
@@ -79,6 +81,7 @@ impl Marks {
 
     /// Discards the check of a VM whose lease has ended again.
     pub(crate) fn cancel_check(&mut self) {
+        self.is_reported = false;
         if self.check.take().is_some() {
             self.reads.retain(|folder, _| !self.seen.contains_key(folder));
         }
@@ -109,6 +112,14 @@ impl Marks {
             self.cancel_check();
         }
         Ok(may_thaw)
+    }
+
+    /// A directory that has not responded to the check in time. It is returned once per check.
+    pub(crate) fn take_hung(&mut self, now: Moment) -> Option<PathBuf> {
+        let (since, waiting) = self.check.as_ref()?;
+        let folder = waiting.first().filter(|_| !self.is_reported && now >= *since + CHECK_TIMEOUT)?.clone();
+        self.is_reported = true;
+        Some(folder)
     }
 
     /// Whether a mark was written since the first read, and not by this VM's own start.
@@ -254,6 +265,22 @@ mod tests {
             assert_eq!(marks.check(Duration::from_secs(seconds), is_partial), Ok(may_thaw));
         }
         assert!(marks.reads.is_empty(), "the next check reads again");
+    }
+
+    #[test]
+    fn a_hung_storage_is_reported_once_per_check() {
+        let root = tempfile::tempdir().unwrap();
+        let mut marks = recorded(root.path());
+        for _ in 0..2 {
+            let (_storage, response) = mpsc::channel();
+            marks.reads.insert(root.path().to_owned(), thread::spawn(move || Ok(response.recv().ok())));
+            let reports = [0, 1, 2].map(Duration::from_secs).map(|now| {
+                assert_eq!(marks.check(now, true), Ok(false));
+                marks.take_hung(now)
+            });
+            assert_eq!(reports, [None, Some(root.path().to_owned()), None]);
+            marks.cancel_check();
+        }
     }
 
     #[test]

@@ -132,6 +132,12 @@ impl Vm {
             self.marks.record(now, || volume_folders(self.qemu.pid, &self.directory));
         } else if self.marks.check(now, is_partial)? {
             self.thaw(now);
+        } else if let Some(folder) = self.marks.take_hung(now) {
+            log(&format!(
+                "VM {} stays frozen until {} responds or all nodes are back: an absent node may have taken it over",
+                self.vmid,
+                folder.display()
+            ));
         }
         Ok(!self.is_frozen)
     }
