@@ -14,11 +14,13 @@ struct Head<'a> {
     node: NodeId,
     state: &'a MemberState,
     lineage: &'a Lineage,
+    /// Its committed version, as far as any participant knows.
+    committed: u64,
 }
 
 impl Head<'_> {
     fn common(&self, other: &Self) -> u64 {
-        self.state.epochs.common(self.state.version, &other.state.epochs, other.state.version)
+        common(self.state, other.state)
     }
 
     fn has_own_user_changes(&self, other: &Self) -> bool {
@@ -41,16 +43,32 @@ impl Head<'_> {
         let has_same_edit =
             self.lineage.local_edit.is_some() && self.lineage.local_edit == other.lineage.local_edit;
         let has_override = self.has_own_override(other) || other.has_own_override(self);
-        let has_forked = self.lineage.committed > common || (has_override && !has_same_edit);
+        let has_forked = self.committed > common || (has_override && !has_same_edit);
         !has_forked || self.state.epoch == Epoch::LOCAL || common <= EMPTY_VERSION
     }
+}
+
+/// The last version that two histories share.
+fn common(one: &MemberState, other: &MemberState) -> u64 {
+    one.epochs.common(one.version, &other.epochs, other.version)
+}
+
+/// The last version of a history that its replica or one of `others` knows to be committed. The replica that responded to a
+/// write may be the only one that has stored this.
+pub(crate) fn committed<'a>(state: &MemberState, others: impl Iterator<Item = &'a MemberState>) -> u64 {
+    let known = |state: &MemberState| state.report.as_ref().map_or(0, |report| report.lineage.committed);
+    others.fold(known(state), |best, other| match known(other) {
+        theirs if theirs > best => best.max(theirs.min(common(state, other))),
+        _ => best,
+    })
 }
 
 /// The epoch of the history that continues; without a fork, the highest. `None` if a participant is below level 3.
 pub(crate) fn prevailing_epoch(states: &BTreeMap<NodeId, MemberState>) -> Option<Epoch> {
     let mut newest: BTreeMap<Epoch, Head<'_>> = BTreeMap::new();
     for (node, state) in states {
-        let head = Head { node: *node, state, lineage: &state.report.as_ref()?.lineage };
+        let lineage = &state.report.as_ref()?.lineage;
+        let head = Head { node: *node, state, lineage, committed: committed(state, states.values()) };
         let progress = |head: &Head<'_>| (head.state.version, head.lineage.committed);
         if newest.get(&state.epoch).is_none_or(|known| progress(known) < progress(&head)) {
             newest.insert(state.epoch, head);
@@ -132,6 +150,18 @@ mod tests {
         let mut stale = side(8, 3, false);
         stale.report.as_mut().unwrap().lineage.committed = 10;
         assert_eq!(winner_of([stale, side(12, 0, false)]), 2);
+    }
+
+    #[test]
+    fn a_commit_that_only_a_shorter_replica_has_stored_shows_the_fork() {
+        for (ours, theirs) in [(8, 12), (12, 8)] {
+            let (mut longer, mut shorter) = (side(ours, 3, false), side(ours, 3, false));
+            longer.report.as_mut().unwrap().lineage.committed = 10;
+            (shorter.version, shorter.report.as_mut().unwrap().lineage.committed) = (15, 15);
+            let states = [longer, shorter, side(theirs, 0, false)];
+            assert_eq!(committed(&states[0], states.iter()), 15);
+            assert_eq!(winner_of(states), 1, "epochs {ours} and {theirs}");
+        }
     }
 
     #[test]

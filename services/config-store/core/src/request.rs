@@ -205,12 +205,17 @@ impl Requests {
         }
     }
 
-    /// Completes the requests up to this committed position, and returns their replies.
-    pub(crate) fn commit(&mut self, position: u64) -> Vec<(Handle, Reply)> {
+    /// Completes the requests up to this committed position, except those that are held back, and returns their replies.
+    pub(crate) fn commit(
+        &mut self,
+        position: u64,
+        is_held: impl Fn(&RequestId) -> bool,
+    ) -> Vec<(Handle, Reply)> {
+        let is_due = |number: &u64| self.pending.get(number).is_some_and(|it| !is_held(&it.kind.id()));
+        let committed = self.answered.range(..=(position, u64::MAX)).map(|(_, number)| *number);
+        let due: Vec<u64> = committed.filter(is_due).collect();
         let mut replies = Vec::new();
-        while let Some((at, number)) = self.answered.first().copied()
-            && at <= position
-        {
+        for number in due {
             let Some(pending) = self.finish(number) else { continue };
             if let Stage::Answered { result, .. } = pending.stage {
                 let refusal = |error| {
@@ -340,9 +345,9 @@ mod tests {
         requests.admit(10, operation_request(1), soon(now)).unwrap();
         requests.send_next().unwrap();
         requests.answer(RequestId([1; 16]), 3, Ok(applied(7)));
-        assert_eq!(requests.commit(2), []);
-        assert_eq!(requests.commit(3), [(10, Ok(applied(7)))]);
-        assert_eq!((requests.commit(9), requests.expire(soon(now))), (vec![], vec![]));
+        assert_eq!(requests.commit(2, |_| false), []);
+        assert_eq!(requests.commit(3, |_| false), [(10, Ok(applied(7)))]);
+        assert_eq!((requests.commit(9, |_| false), requests.expire(soon(now))), (vec![], vec![]));
     }
 
     #[test]
@@ -370,7 +375,7 @@ mod tests {
         requests.send_next().unwrap();
         requests.reopen();
         requests.resolve(true, |id| (*id == RequestId([1; 16])).then(|| applied(5)));
-        assert_eq!(requests.commit(0), [(10, Ok(applied(5)))]);
+        assert_eq!(requests.commit(0, |_| false), [(10, Ok(applied(5)))]);
         assert_eq!(requests.send_next().unwrap().id(), RequestId([2; 16]));
     }
 
@@ -389,7 +394,7 @@ mod tests {
         requests.resolve(is_whole, |_| None);
         requests.send_next().unwrap();
         requests.answer(id, 1, Err(OperationError::IsRoot));
-        requests.commit(1)
+        requests.commit(1, |_| false)
     }
 
     #[test]
@@ -412,7 +417,7 @@ mod tests {
         requests.send_next().unwrap();
         requests.answer(RequestId([1; 16]), 1, Ok(applied(5)));
         requests.answer(RequestId([1; 16]), 2, Ok(applied(5)));
-        assert_eq!(requests.commit(2), [(10, Ok(applied(5))), (11, Ok(applied(5)))]);
+        assert_eq!(requests.commit(2, |_| false), [(10, Ok(applied(5))), (11, Ok(applied(5)))]);
     }
 
     #[test]

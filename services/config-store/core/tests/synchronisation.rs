@@ -637,27 +637,75 @@ fn a_second_edit_of_the_local_corosync_conf_outranks_the_first() {
 #[test]
 fn one_write_survives_a_restart_if_the_same_local_corosync_conf_makes_both_halves_quorate() {
     for writer in [1, 3] {
-        let mut world = synced(4);
-        write(&mut world, 1, 3, 10);
-        world.checks.lawless = true;
-        apart(&mut world, &[&[1, 2], &[3, 4]]);
-        for machine in world.machines.values_mut() {
-            let view = machine.view.as_mut().unwrap();
-            (view.quorate, view.expected_votes, view.quorum) = (true, 2, 2);
-        }
-        detect_edit(&mut world, &[1, 2, 3, 4], FIRST_EDIT);
-        world.run_until("both halves in sync", 5, World::all_synced);
+        let mut world = two_quorate_halves();
 
         assert_eq!(batches_of_a_write(&mut world, writer), 2);
-        for id in world.ids() {
-            world.power_off(id);
-        }
-        for id in world.ids() {
-            world.start_process(id);
-        }
-        together_again(&mut world);
+        restart_all(&mut world);
 
         assert!(world.content(node(4), "counted").is_some(), "writer {writer}");
+    }
+}
+
+/// Nodes 1 and 2, and in a higher epoch 3 and 4, under the same local corosync.conf.
+fn two_quorate_halves() -> World {
+    let mut world = synced(4);
+    write(&mut world, 1, 3, 10);
+    world.checks.lawless = true;
+    apart(&mut world, &[&[1, 2], &[3, 4]]);
+    for machine in world.machines.values_mut() {
+        let view = machine.view.as_mut().unwrap();
+        (view.quorate, view.expected_votes, view.quorum) = (true, 2, 2);
+    }
+    detect_edit(&mut world, &[1, 2, 3, 4], FIRST_EDIT);
+    world.run_until("both halves in sync", 5, World::all_synced);
+    world
+}
+
+/// All nodes lose power, and then meet in one ring.
+fn restart_all(world: &mut World) {
+    for id in world.ids() {
+        world.power_off(id);
+    }
+    for id in world.ids() {
+        world.start_process(id);
+    }
+    together_again(world);
+}
+
+#[test]
+fn a_write_survives_if_its_whole_side_loses_power_at_the_response() {
+    for writer in [1, 2, 3, 4].map(node) {
+        let mut world = two_quorate_halves();
+        let before = world.replica(writer).tree().version();
+        let has_responded = |world: &World| world.replica(writer).pending_requests() == 0;
+
+        // The peer's disk stops at the commit, and the writer's at the response.
+        world.put(writer, "acknowledged", b"x");
+        world.drain_but(|world, id| {
+            has_responded(world) || (id != writer && world.replica(id).committed() > before)
+        });
+        assert!(has_responded(&world));
+        restart_all(&mut world);
+
+        assert!(world.content(node(4), "acknowledged").is_some(), "writer {writer}");
+    }
+}
+
+#[test]
+fn only_a_users_write_waits_for_the_lineage() {
+    for (path, pending) in [("ha/manager_status", 0), ("by1", 1)] {
+        let mut world = under_local_conf();
+        apart(&mut world, &[&[1, 2], &[3]]);
+        detect_edit(&mut world, &[1, 2], FIRST_EDIT);
+        world.run_until("two in sync", 5, |world| world.replica(node(1)).state() == State::Synced);
+        let before = world.replica(node(1)).tree().version();
+
+        let handle = world.put(node(1), path, b"x");
+        world.drain_but(|world, id| world.replica(id).committed() > before);
+        assert_eq!(world.replica(node(1)).pending_requests(), pending, "{path}");
+
+        world.drain();
+        assert!(world.checks.reply_of(handle).unwrap().is_ok(), "{path}");
     }
 }
 

@@ -14,11 +14,12 @@ use super::{
     reports::Mark,
 };
 use crate::{
+    authorship::is_user_change,
     epoch::Epoch,
     io::{Output, Reason, State},
-    log::Record,
+    log::{Change, Log, Record},
     message::{Message, PIECE_MAX},
-    operation::Envelope,
+    operation::{Envelope, RequestId},
     request::{Applied, RequestKind},
     reserve,
     tree::{COROSYNC_CONF, OperationError},
@@ -251,7 +252,6 @@ impl Replica {
 
     fn commit_with(&mut self, also: Option<NodeId>) {
         let quorate = self.may_start();
-        let committed_before = self.lineage.committed;
         let ring = self.group.as_ref().filter(|group| group.settled).map(|group| group.ring);
         let view =
             if quorate { self.reduced.as_ref().or(self.view.as_ref()) } else { self.quorate_view.as_ref() };
@@ -270,9 +270,11 @@ impl Replica {
             return;
         };
         self.show(version);
-        self.store_first_commit(committed_before);
+        self.store_first_commit();
         if answers {
-            let replies = self.requests.commit(position);
+            let (log, stored) = (&self.log, self.unproven_after(self.stored_commit));
+            let is_held = |id: &RequestId| stored.is_some_and(|stored| is_user_write_after(log, id, stored));
+            let replies = self.requests.commit(position, is_held);
             self.reply_all(replies);
         }
     }
@@ -288,4 +290,13 @@ impl Replica {
             Err(_) => self.outputs.push_back(Output::WatchReset { version }),
         }
     }
+}
+
+/// Whether this request made a user's change after `version`.
+fn is_user_write_after(log: &Log, request: &RequestId, version: u64) -> bool {
+    let Some(last) = log.find(request) else { return false };
+    let records = (version.saturating_add(1)..=last.version()).rev().map_while(|version| log.get(version));
+    let changes: Vec<&Change> =
+        records.take_while(|record| record.request == *request).map(|record| &record.change).collect();
+    is_user_change(&changes, &[])
 }

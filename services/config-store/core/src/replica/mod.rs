@@ -147,6 +147,8 @@ pub struct Replica {
     promised: Epoch,
     electorates: Electorates,
     lineage: Lineage,
+    /// The epoch and the committed version of the last lineage that this process has stored.
+    stored_commit: (Epoch, u64),
     /// Reports whose `State` message has not been delivered yet.
     pending_reports: BTreeMap<NodeId, (RoundId, Box<Report>)>,
     reported: Reported,
@@ -239,6 +241,7 @@ impl Replica {
             promised: image.promised,
             electorates: image.electorates,
             lineage: image.lineage,
+            stored_commit: (Epoch::LOCAL, 0),
             pending_reports: BTreeMap::new(),
             reported: Reported::default(),
             overridden_in: None,

@@ -18,6 +18,7 @@ use crate::{
     checksum::Checksum,
     electorate::Proposal,
     epoch::Epoch,
+    fork,
     io::Reason,
     lineage::Lineage,
     message::{MemberState, RoundId},
@@ -100,7 +101,9 @@ impl Replica {
             return;
         }
         let reports = states.values().filter_map(|state| state.report.as_deref());
-        let lineage = target.report.as_ref().map(|report| report.lineage.clone()).unwrap_or_default();
+        let own = self.own_state();
+        let mut lineage = target.report.as_ref().map(|report| report.lineage.clone()).unwrap_or_default();
+        lineage.committed = fork::committed(target, states.values().chain([&own]));
         let lineage = lineage.begin(epoch, target.version, reports.clone());
         let lineage = lineage.with_local_override(epoch, target.version, target.report.as_deref(), reports);
         if self.would_prevail(winner, target, epoch, &lineage) {
@@ -117,7 +120,7 @@ impl Replica {
         self.start_at = None;
         let start =
             EpochStart { lineage, epoch, electorate: proposal.map(|proposal| proposal.next), participants };
-        let (common, diverged) = match sync::catch_up(target, &self.own_state()) {
+        let (common, diverged) = match sync::catch_up(target, &own) {
             CatchUp::Nothing => {
                 self.epochs = target.epochs.clone();
                 self.builder.put_epochs(&self.epochs);

@@ -8,7 +8,7 @@ use std::{
 use bytes::Bytes;
 use quorate_types::{NodeId, RingId};
 
-use super::{Replica, phase::Phase, witness::Tenure};
+use super::{Replica, phase::Phase, storing::InFlight, witness::Tenure};
 use crate::{
     entry::ROOT,
     epoch::Epoch,
@@ -139,18 +139,26 @@ impl Replica {
         }
     }
 
-    /// Stores the lineage when its committed version has risen from `before`, until that covers a write of this epoch. Where
-    /// no override would show a fork, this is the only evidence of one after a restart, and no later batch may follow.
-    pub(super) fn store_first_commit(&mut self, before: u64) {
-        if self.lineage.committed == before || !self.supports_lineage() || self.members().len() < 2 {
-            return;
-        }
-        let is_covered =
-            self.epochs.starts().last().is_some_and(|&(epoch, first)| epoch == self.epoch && first <= before);
-        let may_fork = self.view_of_ring().is_some_and(|view| {
-            !view.absent.is_empty() && (view.changing_rule.is_some() || self.lineage.local_edit.is_some())
-        });
-        if may_fork && !is_covered {
+    /// The version after which a restart from this batch would take committed writes for an uncommitted tail, if that could hide a
+    /// fork. Where no override shows one, the only evidence is a committed write of this epoch.
+    pub(super) fn unproven_after(&self, (stored_in, committed): (Epoch, u64)) -> Option<u64> {
+        // The view of the next ring may arrive before the group changes.
+        let view = self.view_of_ring().or(self.quorate_view.as_ref())?;
+        let may_fork =
+            !view.absent.is_empty() && (view.changing_rule.is_some() || self.lineage.local_edit.is_some());
+        let committed = if stored_in == self.epoch { committed } else { 0 };
+        let is_covered = self
+            .epochs
+            .starts()
+            .last()
+            .is_some_and(|&(epoch, first)| epoch == self.epoch && first <= committed);
+        (may_fork && !is_covered && self.supports_lineage() && self.members().len() > 1).then_some(committed)
+    }
+
+    /// Stores the lineage whenever its committed version rises, until a fork would show. No later batch may follow.
+    pub(super) fn store_first_commit(&mut self) {
+        let newest = self.in_flight.as_ref().map_or(self.stored_commit, InFlight::commit);
+        if self.unproven_after(newest).is_some_and(|stored| stored < self.lineage.committed) {
             self.builder.touch_meta();
             self.batch_waits = true;
         }

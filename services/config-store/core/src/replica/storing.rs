@@ -22,6 +22,7 @@ const OWN_DISK_WITHIN: Duration = Duration::from_secs(1);
 pub(super) struct InFlight {
     id: BatchId,
     mark: Option<Mark>,
+    commit: (Epoch, u64),
     /// Until when it is waited for, from the end of the input that made it.
     due: Option<Instant>,
     is_overdue: bool,
@@ -30,6 +31,11 @@ pub(super) struct InFlight {
 impl InFlight {
     pub(super) fn id(&self) -> BatchId {
         self.id
+    }
+
+    /// The epoch and the committed version of the batch's lineage.
+    pub(super) fn commit(&self) -> (Epoch, u64) {
+        self.commit
     }
 }
 
@@ -78,7 +84,8 @@ impl Replica {
         self.staging.batch_cut();
         self.stats.batches += 1;
         self.stats.batch_bytes += size(&batch);
-        self.in_flight = Some(InFlight { id, mark, due: None, is_overdue: false });
+        let commit = (self.epoch, self.lineage.committed);
+        self.in_flight = Some(InFlight { id, mark, commit, due: None, is_overdue: false });
         self.outputs.push_back(Output::Store(batch));
     }
 
@@ -124,6 +131,7 @@ impl Replica {
         let Some(in_flight) = self.in_flight.take_if(|in_flight| in_flight.id == batch) else {
             return;
         };
+        self.stored_commit = in_flight.commit;
         if let Phase::Update(update) = &self.phase
             && update.ready_batch == Some(batch)
         {

@@ -26,6 +26,7 @@ use crate::{
     checksum::Checksum,
     electorate::Electorates,
     epoch::Epoch,
+    fork,
     io::{Output, Reason},
     lineage::Lineage,
     message::{MemberState, Message, RoundId, StreamKind},
@@ -140,7 +141,10 @@ impl Replica {
         update.done = true;
         self.promised = update.epoch;
         match (&update.target.report, update.catch_up) {
-            (Some(report), _) => self.lineage.clone_from(&report.lineage),
+            (Some(report), _) => {
+                self.lineage.clone_from(&report.lineage);
+                self.lineage.committed = fork::committed(&update.target, update.states.values());
+            }
             (None, CatchUp::Index { .. }) => self.lineage = Lineage::default(),
             (None, CatchUp::Nothing | CatchUp::Delta) => {}
         }
