@@ -12,8 +12,8 @@ use quorate_types::RingId;
 
 use crate::tree::EMPTY_VERSION;
 
-/// Most epochs a replica remembers. A replica that missed more quorate rounds with writes than this is
-/// treated as diverged: it catches up by index and its own tree is kept as a conflict copy.
+/// Most epochs a replica remembers. A replica that missed more quorate rounds with writes than this catches
+/// up by index. Unless an anchor (`anchor.rs`) shows where it left, its whole tree is kept as a conflict copy.
 pub const EPOCHS_MAX: usize = 512;
 
 /// One activation of the group: the quorate ring, and the round of synchronisation in that ring.
@@ -89,19 +89,24 @@ impl Epochs {
     /// it. Local epochs never count as shared.
     #[must_use]
     pub fn common(&self, end: u64, other: &Self, other_end: u64) -> u64 {
+        self.last_shared(Some(end), other, Some(other_end)).unwrap_or(EMPTY_VERSION)
+    }
+
+    /// The same for tables or excerpts of them, which have no end. `None` unless both show where the histories part.
+    pub(crate) fn last_shared(&self, end: Option<u64>, other: &Self, other_end: Option<u64>) -> Option<u64> {
         for (index, start) in self.0.iter().enumerate().rev() {
             if start.0 == Epoch::LOCAL {
                 continue;
             }
             if let Some(other_index) = other.0.iter().position(|theirs| theirs == start) {
-                return self.last_of(index, end).min(other.last_of(other_index, other_end));
+                return Some(self.last_of(index, end)?.min(other.last_of(other_index, other_end)?));
             }
         }
-        EMPTY_VERSION
+        None
     }
 
-    fn last_of(&self, index: usize, end: u64) -> u64 {
-        self.0.get(index + 1).map_or(end, |(_, next)| next.saturating_sub(1))
+    fn last_of(&self, index: usize, end: Option<u64>) -> Option<u64> {
+        self.0.get(index + 1).map(|(_, next)| next.saturating_sub(1)).or(end)
     }
 }
 

@@ -2,11 +2,16 @@
 //!
 //! See `docs/internals/replication.md`, "Two histories".
 
-use std::{cmp::Reverse, collections::BTreeMap};
+use std::{cmp::Reverse, collections::BTreeMap, iter};
 
 use quorate_types::NodeId;
 
-use crate::{epoch::Epoch, lineage::Lineage, message::MemberState, tree::EMPTY_VERSION};
+use crate::{
+    epoch::{Epoch, Epochs},
+    lineage::Lineage,
+    message::MemberState,
+    tree::EMPTY_VERSION,
+};
 
 /// The newest state of one epoch.
 #[derive(Clone, Copy)]
@@ -48,9 +53,19 @@ impl Head<'_> {
     }
 }
 
-/// The last version that two histories share.
-fn common(one: &MemberState, other: &MemberState) -> u64 {
-    one.epochs.common(one.version, &other.epochs, other.version)
+/// The last version that two histories share, by their epoch tables or else by their anchors.
+pub(crate) fn common(one: &MemberState, other: &MemberState) -> u64 {
+    tables(one)
+        .find_map(|(ours, end)| {
+            tables(other).find_map(|(theirs, their_end)| ours.last_shared(end, theirs, their_end))
+        })
+        .unwrap_or(EMPTY_VERSION)
+}
+
+/// A history's epoch table with its last version, and then the excerpts that its anchors keep.
+fn tables(state: &MemberState) -> impl Iterator<Item = (&Epochs, Option<u64>)> {
+    let excerpts = state.report.iter().flat_map(|report| report.lineage.anchors.excerpts());
+    iter::once((&state.epochs, Some(state.version))).chain(excerpts.map(|excerpt| (excerpt, None)))
 }
 
 /// The last version of a history that its replica or one of `others` knows to be committed. The replica that responded to a
@@ -94,7 +109,7 @@ fn eliminate<'a>(heads: &mut Vec<Head<'a>>, loses: impl Fn(&Head<'a>, &Head<'a>)
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Checksum, Epochs, Report, quorum::tests::node, winner};
+    use crate::{Checksum, Report, quorum::tests::node, winner};
 
     const SHARED: Epoch = Epoch { seq: 4, rep: 1, round: 0 };
 

@@ -80,6 +80,7 @@
 #![forbid(unsafe_code)]
 
 mod ack;
+mod anchor;
 mod authorship;
 mod batch;
 mod checksum;

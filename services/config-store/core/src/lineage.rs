@@ -8,6 +8,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use quorate_types::NodeId;
 
 use crate::{
+    anchor::Anchors,
     authorship::is_user_change,
     epoch::Epoch,
     log::{Change, Log},
@@ -19,6 +20,8 @@ use crate::{
 const FORMAT: u8 = 1;
 /// The format of a lineage with a `local_edit`, which is appended to the stored record or the report.
 const FORMAT_WITH_EDIT: u8 = 2;
+/// The format of a lineage with anchors, which follow the optional `local_edit`.
+const FORMAT_WITH_ANCHORS: u8 = 3;
 /// Key of the lineage in [`Space::Meta`](crate::Space::Meta). Releases up to 0.2.0 ignore it.
 pub(crate) const LINEAGE_KEY: &[u8] = b"lineage";
 const NODES_MAX: usize = 4096;
@@ -44,6 +47,8 @@ pub struct Lineage {
     pub given_up: BTreeSet<NodeId>,
     /// Identifies the local corosync.conf that caused the last override, unless the cluster has returned to the file before it.
     pub local_edit: Option<u64>,
+    /// Where each node last had this history.
+    pub(crate) anchors: Anchors,
 }
 
 impl Lineage {
@@ -147,9 +152,18 @@ impl Lineage {
         lineage
     }
 
+    /// The lowest format that holds this lineage.
+    fn format(&self) -> u8 {
+        match (self.anchors.is_empty(), self.local_edit) {
+            (true, None) => FORMAT,
+            (true, Some(_)) => FORMAT_WITH_EDIT,
+            (false, _) => FORMAT_WITH_ANCHORS,
+        }
+    }
+
     fn encode(&self) -> BytesMut {
         let mut out = BytesMut::with_capacity(96);
-        out.put_u8(if self.local_edit.is_some() { FORMAT_WITH_EDIT } else { FORMAT });
+        out.put_u8(self.format());
         for number in [self.version, self.committed, self.user_changes, self.last_user_change] {
             out.put_u64_le(number);
         }
@@ -163,8 +177,11 @@ impl Lineage {
     }
 
     fn encode_appended(&self, out: &mut BytesMut) {
-        if self.local_edit.is_some() {
+        if self.format() >= FORMAT_WITH_EDIT {
             put_optional(out, self.local_edit);
+        }
+        if self.format() >= FORMAT_WITH_ANCHORS {
+            self.anchors.encode(out);
         }
     }
 
@@ -186,6 +203,7 @@ impl Lineage {
             },
             given_up: reader.nodes(NODES_MAX)?.into_iter().collect(),
             local_edit: None,
+            anchors: Anchors::default(),
         };
         Ok((lineage, format))
     }
@@ -193,6 +211,9 @@ impl Lineage {
     fn decode_appended(&mut self, format: u8, reader: &mut Reader) -> Result<(), WireError> {
         if format >= FORMAT_WITH_EDIT {
             self.local_edit = read_optional(reader, "local edit")?;
+        }
+        if format >= FORMAT_WITH_ANCHORS {
+            self.anchors = Anchors::decode(reader)?;
         }
         Ok(())
     }
@@ -263,10 +284,11 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::quorum::tests::node;
+    use crate::{EPOCHS_MAX, Epochs, quorum::tests::node};
 
     const FORMAT_1: &[u8] = include_bytes!("../tests/data/lineage-v1");
     const FORMAT_2: &[u8] = include_bytes!("../tests/data/lineage-v2");
+    const FORMAT_3: &[u8] = include_bytes!("../tests/data/lineage-v3");
 
     fn epoch(seq: u64) -> Epoch {
         Epoch { seq, rep: 1, round: 0 }
@@ -281,6 +303,7 @@ mod tests {
             last_override: Some((epoch(8), 50)),
             given_up: [2, 3].map(node).into(),
             local_edit: None,
+            anchors: Anchors::default(),
         }
     }
 
@@ -296,6 +319,21 @@ mod tests {
         assert_eq!(Lineage::load(Some(FORMAT_2.into()), epoch(12), &Log::new(90, [0; 32])), lineage);
         assert_eq!(lineage.to_stored(epoch(12)), FORMAT_2);
         assert!(FORMAT_2[1..].starts_with(&FORMAT_1[1..]));
+    }
+
+    #[test]
+    fn format_3_appends_the_anchors() {
+        let table = Epochs::new((1_u64..).take(EPOCHS_MAX).map(|seq| (epoch(seq), seq + 1)).collect());
+        let mut lineage = sample();
+        for (id, version) in [(2, 1), (1, 90)] {
+            lineage.anchors.begin(&table, version, &[node(id)].into(), &[node(id)]);
+        }
+        assert_eq!(Lineage::load(Some(FORMAT_3.into()), epoch(12), &Log::new(90, [0; 32])), lineage);
+        assert_eq!(lineage.to_stored(epoch(12)), FORMAT_3);
+        assert!(FORMAT_3[1..].starts_with(&FORMAT_1[1..]));
+
+        let report = Report { lineage, ..Report::default() };
+        assert_eq!(Report::decode(report.encode()), Ok(report));
     }
 
     #[test]

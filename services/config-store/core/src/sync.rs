@@ -58,7 +58,8 @@ pub fn catch_up(winner: &MemberState, loser: &MemberState) -> CatchUp {
     if loser.version == common && loser.version.saturating_add(1) >= winner.log_first {
         CatchUp::Delta
     } else {
-        CatchUp::Index { common: common.min(loser.version) }
+        // Anchors only narrow the conflict copy: older releases must arrive at the same method without them.
+        CatchUp::Index { common: fork::common(winner, loser).max(EMPTY_VERSION).min(loser.version) }
     }
 }
 

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use config_store_core::{
-    ChangingRule, Compacted, ConfigPath, ConflictItem, DeviceView, Epoch, Expect, Extensions, Input,
-    LOG_WINDOW, Level, Message, OVERRIDING_CALLER, Operation, OperationRequest, QuorumView, RequestError,
-    RequestId, Signed, Space, State,
+    ChangingRule, Compacted, ConfigPath, ConflictItem, DeviceView, EPOCHS_MAX, Epoch, Expect, Extensions,
+    Input, LOG_WINDOW, Level, Message, OVERRIDING_CALLER, Operation, OperationRequest, QuorumView,
+    RequestError, RequestId, Signed, Space, State,
 };
 use world::{World, machine_events, node};
 
@@ -689,6 +689,53 @@ fn a_write_survives_if_its_whole_side_loses_power_at_the_response() {
 
         assert!(world.content(node(4), "acknowledged").is_some(), "writer {writer}");
     }
+}
+
+/// Node 1 is cut off. The others write `first`, and then only HA status in more epochs than the table holds.
+fn after_a_long_absence(first: &str) -> World {
+    let mut world = synced(3);
+    let mkdir = Operation::Mkdir { path: "ha".parse().unwrap() };
+    world.request(node(1), world.fresh_id(), mkdir, Duration::from_secs(20));
+    write(&mut world, 1, 3, 10);
+    world.checks.lawless = true;
+    for index in 0..=EPOCHS_MAX {
+        apart(&mut world, &[&[1], &[2, 3]]);
+        world.run_until("two in sync", 5, |world| world.replica(node(2)).state() == State::Synced);
+        world.put(node(2), if index == 0 { first } else { "ha/manager_status" }, b"x");
+        world.run_until("a response", 5, |world| world.replica(node(2)).pending_requests() == 0);
+    }
+    world
+}
+
+#[test]
+fn a_fork_that_is_older_than_the_epoch_table_is_decided_in_either_order_of_epochs() {
+    let (minority, majority): (&[u32], &[u32]) = (&[1], &[2, 3]);
+    for rings in [[minority, majority], [majority, minority]] {
+        for (by_minority, by_majority, expected) in
+            [("by1", "by2", [true, false]), ("ha/manager_status", "by2", [false, true])]
+        {
+            let mut world = after_a_long_absence(by_majority);
+            apart(&mut world, &rings);
+            let view = world.machines.get_mut(&node(1)).unwrap().view.as_mut().unwrap();
+            (view.quorate, view.expected_votes, view.quorum, view.is_overridden) = (true, 1, 1, true);
+            world.run_until("both sides in sync", 5, World::all_synced);
+            world.put(node(1), by_minority, b"y");
+            world.run_until("a response", 5, |world| world.replica(node(1)).pending_requests() == 0);
+
+            restart_all(&mut world);
+
+            let kept = ["by1", "by2"].map(|path| world.content(node(3), path).is_some());
+            assert_eq!(kept, expected, "rings {rings:?}, node 1 wrote {by_minority}");
+        }
+    }
+}
+
+#[test]
+fn a_replica_that_missed_more_epochs_than_the_table_holds_is_only_stale() {
+    let mut world = after_a_long_absence("ha/manager_status");
+    together_again(&mut world);
+    assert!(world.content(node(1), "ha/manager_status").is_some());
+    assert_eq!(world.checks.conflicts, 0);
 }
 
 #[test]

@@ -105,7 +105,9 @@ impl Replica {
         let mut lineage = target.report.as_ref().map(|report| report.lineage.clone()).unwrap_or_default();
         lineage.committed = fork::committed(target, states.values().chain([&own]));
         let lineage = lineage.begin(epoch, target.version, reports.clone());
-        let lineage = lineage.with_local_override(epoch, target.version, target.report.as_deref(), reports);
+        let mut lineage =
+            lineage.with_local_override(epoch, target.version, target.report.as_deref(), reports);
+        lineage.anchors.begin(&target.epochs, target.version, &participants, self.members());
         if self.would_prevail(winner, target, epoch, &lineage) {
             tracing::warn!(node = %self.settings.node, "the others continue a history that loses to this replica's: requesting a round");
             return self.arm(now, self.settings.step);

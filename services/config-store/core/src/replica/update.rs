@@ -299,7 +299,9 @@ impl Replica {
         let Update { epoch, electorate, participants, target, again, states, .. } = *update;
         let reports = states.values().filter_map(|state| state.report.as_deref());
         let lineage = self.lineage.clone().begin(epoch, target.version, reports.clone());
-        let lineage = lineage.with_local_override(epoch, target.version, target.report.as_deref(), reports);
+        let mut lineage =
+            lineage.with_local_override(epoch, target.version, target.report.as_deref(), reports);
+        lineage.anchors.begin(&target.epochs, target.version, &participants, self.members());
         self.become_witness();
         self.levels.agree(&participants);
         let has_learners = self.support_learners(&participants);
