@@ -325,7 +325,9 @@ impl Agent {
         }
         self.record_override();
         self.granted_until = renewal.sent + renewal.lifetime;
-        self.lease.until = renewal.sent + renewal.lifetime.min(RESTART);
+        // A stopped agent takes no further step.
+        let step = if renewal.status.mode == Mode::Restart { RESTART } else { STEP };
+        self.lease.until = renewal.sent + renewal.lifetime.min(step);
         // Without quorum, the members of the ring that acknowledged the renewal are not known yet.
         if self.merge.quorum() != Quorum::None
             && (!self.returned.waits() || self.returned.is_overdue(renewal.sent))

@@ -55,10 +55,18 @@ fn an_unacknowledged_shorter_renewal_limits_the_steps() {
 }
 
 #[test]
+fn a_renewal_is_not_stale_for_a_guard_that_has_sampled_its_clock_before_it() {
+    for peer in [None, Some("hp2".to_owned())] {
+        let (agent, _) = shutting_down(peer);
+        assert_eq!(agent.lease().left_in(7, 99 * S), 591 * S);
+    }
+}
+
+#[test]
 fn no_step_revives_an_expired_lease() {
     let (mut agent, files) = shutting_down(None);
-    agent.round(700 * S, &files, &running(), 0);
-    assert_eq!(agent.lease().until, 700 * S);
+    agent.round(690 * S, &files, &running(), 0);
+    assert_eq!(agent.lease().until, 690 * S);
 }
 
 #[test]
