@@ -12,17 +12,24 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
-use quorate_daemon::{EXIT_CONFIGURATION, HostPower, Root, host_power, process, shutdown::SUPERVISED};
+use quorate_daemon::{
+    EXIT_CONFIGURATION, HostPower, Root, ServiceManager, host_power, process, shutdown::SUPERVISED,
+};
 use tokio::process::{Child, ChildStdin, Command};
 use tokio_util::sync::CancellationToken;
 
-use crate::{Settings, files, probe::Probe, restart::Restarts};
+use crate::{
+    Settings, files,
+    notify::{self, NotifySocket},
+    probe::Probe,
+    restart::Restarts,
+};
 
 /// How long a daemon may take to stop: more than it gives its own calls and tasks.
 const GRACE: Duration = Duration::from_secs(15);
-/// The same when the host goes down, and guests are shut down before: the service manager has patience for half an hour.
+/// The same for guestd when the host shuts down, unless it requests more.
 const GRACE_OF_GUESTS: Duration = Duration::from_secs(1800);
-/// The same for had, which gives its guests 15 minutes to migrate and three more to stop. Source: `TimeoutStopSec` of quorate-had.service.
+/// The same for had, whose guests have 15 minutes to migrate before it requests more. Source: `TimeoutStopSec` of quorate-had.service.
 const GRACE_OF_HA: Duration = Duration::from_secs(1080);
 
 /// How long a killed daemon may take to exit.
@@ -80,15 +87,31 @@ impl Daemon {
     /// Keeps the daemon running until `stop`, then stops it.
     pub(crate) async fn supervise(self, stop: CancellationToken) {
         let mut restarts = Restarts::new();
+        let socket = self.notify_socket().await;
         loop {
             let (started, conf) = (Instant::now(), self.conf());
-            let Some(status) = self.run_once(&stop).await else { return };
+            let Some(status) = self.run_once(&stop, socket.as_ref()).await else { return };
             let code = status.and_then(|status| status.code());
             let pause = restarts.pause(started.elapsed(), code);
             self.tell(status, pause);
             let paused = tokio::time::timeout(pause, self.conf_changes(conf));
             if stop.run_until_cancelled(paused).await.is_none() {
                 return;
+            }
+        }
+    }
+
+    /// Only the daemons that shut guests down get a socket. The others would take it for systemd's, and clusterd would use `systemd-run`.
+    async fn notify_socket(&self) -> Option<NotifySocket> {
+        // With a socket, a stopping daemon retries a failed query to systemd for longer than `GRACE`.
+        if !matches!(self.name, "guestd" | "had") || notify::is_systemd_unreachable().await {
+            return None;
+        }
+        match NotifySocket::bind(&self.root, self.name) {
+            Ok(socket) => Some(socket),
+            Err(error) => {
+                tracing::warn!(daemon = self.name, %error, "cannot bind the notification socket; the stop timeout is fixed");
+                None
             }
         }
     }
@@ -108,8 +131,8 @@ impl Daemon {
     }
 
     /// Starts the daemon and waits for its end or for `stop`.
-    async fn run_once(&self, stop: &CancellationToken) -> Ended {
-        let mut run = match self.start() {
+    async fn run_once(&self, stop: &CancellationToken, socket: Option<&NotifySocket>) -> Ended {
+        let mut run = match self.start(socket) {
             Ok(run) => run,
             Err(error) => {
                 let error = quorate_daemon::telemetry::chain(&error);
@@ -118,6 +141,9 @@ impl Daemon {
             }
         };
         let pid = run.child.id();
+        // The socket is read meanwhile, because a full queue would drop the requests of the stop.
+        let is_stopping =
+            async { while stop.run_until_cancelled(notify::next_request(socket)).await.is_some() {} };
         tokio::select! {
             status = run.child.wait() => Some(status.ok()),
             () = self.main_thread_exits(pid) => Some(self.reap(&mut run.child).await),
@@ -125,8 +151,8 @@ impl Daemon {
                 tracing::error!(daemon = self.name, ?silent, "failed its liveness probes; killing it");
                 Some(self.kill(&mut run.child).await)
             }
-            () = stop.cancelled() => {
-                self.stop(&mut run.child).await;
+            () = is_stopping => {
+                self.stop(&mut run.child, socket).await;
                 None
             }
         }
@@ -151,9 +177,12 @@ impl Daemon {
         }
     }
 
-    fn start(&self) -> Result<Run, StartError> {
+    fn start(&self, socket: Option<&NotifySocket>) -> Result<Run, StartError> {
         let mut command = Command::new(&self.program);
         command.arg("--root").arg(self.root.as_path()).env(SUPERVISED, "1");
+        if let Some(socket) = socket {
+            command.env("NOTIFY_SOCKET", socket.path());
+        }
         // Tells the daemon when its supervisor is gone; nothing is ever written to it.
         command.stdin(Stdio::piped());
         // Signals of a terminal reach the supervisor alone, which stops the daemons in order.
@@ -170,21 +199,25 @@ impl Daemon {
         Ok(Run { _pipe: child.stdin.take(), child, _pid_file: pid_file })
     }
 
-    /// SIGTERM; SIGKILL if that does not help in time.
-    async fn stop(&self, child: &mut Child) {
+    /// SIGTERM; SIGKILL if that does not help in time. A request for more time counts only while the host shuts down.
+    async fn stop(&self, child: &mut Child, socket: Option<&NotifySocket>) {
         let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) else { return };
         if let Err(error) = kill(Pid::from_raw(pid), Signal::SIGTERM) {
             tracing::warn!(daemon = self.name, %error, "cannot send SIGTERM");
         }
-        let grace = match self.name {
-            "guestd" if host_power::planned().await != HostPower::Stays => GRACE_OF_GUESTS,
-            "had" if host_power::planned().await != HostPower::Stays => GRACE_OF_HA,
-            _ => GRACE,
+        let (grace, socket) = match self.name {
+            "guestd" if host_power::planned().await != HostPower::Stays => (GRACE_OF_GUESTS, socket),
+            "had" if host_power::planned().await != HostPower::Stays => (GRACE_OF_HA, socket),
+            _ => (GRACE, None),
         };
-        match tokio::time::timeout(grace, child.wait()).await {
-            Ok(_) => tracing::info!(daemon = self.name, "stopped"),
-            Err(_) => {
-                tracing::warn!(daemon = self.name, after = ?grace, "did not stop in time; killing it");
+        // If the supervisor runs in a unit, that must outlast the daemon.
+        let (manager, began) = (ServiceManager::from_env().unwrap_or_default(), Instant::now());
+        let expiry = notify::stop_timeout(socket, grace, |time| manager.needs_time(time + GRACE));
+        tokio::select! {
+            _ = child.wait() => tracing::info!(daemon = self.name, "stopped"),
+            () = expiry => {
+                let after = began.elapsed();
+                tracing::warn!(daemon = self.name, ?after, "did not stop in time; killing it");
                 self.kill(child).await;
             }
         }

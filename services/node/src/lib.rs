@@ -15,6 +15,7 @@
 //! |---|---|
 //! | `settings.rs` | flags |
 //! | `daemon.rs` | one daemon: start, wait, start again, stop |
+//! | `notify.rs` | a stopping daemon's requests for more time |
 //! | `probe.rs` | whether a daemon still gives signs of life |
 //! | `restart.rs` | how long to wait before a daemon is started again |
 //! | `files.rs` | process id files, the lock, the logs |
@@ -22,6 +23,7 @@
 
 mod daemon;
 mod files;
+mod notify;
 #[cfg(test)]
 mod packaging_tests;
 mod probe;
