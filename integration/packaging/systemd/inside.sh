@@ -26,6 +26,7 @@ pvecm --version
 [ "$(command -v membershipd)" = /usr/sbin/membershipd ]
 for unit in quorate.target $(for unit in $UNITS; do echo "$unit.service"; done); do set -- "$@" "$unit"; done
 systemd-analyze verify --man=no "$@" || fail "systemd-analyze verify"
+for target in poweroff reboot; do is $target.target JobTimeoutUSec '1d 1h'; done
 
 step "configured, all services start, and say when they are ready"
 printf 'name = "hp1"\naddress = "192.0.2.11"\n' >/etc/quorate/node.toml

@@ -16,7 +16,7 @@ use crate::{
 
 /// How long a shutdown waits for a manager to react. A manager from an older release never does.
 pub const NOTICE_TIMEOUT: Duration = MANAGER_TIMEOUT.saturating_mul(2);
-/// How long a shutdown waits for migrations. systemd forces the power off after 30 minutes, and other guests need time too.
+/// How long a shutdown waits for migrations. It must end within `TimeoutStopSec` of quorate-had.service.
 pub const EVACUATION_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// The progress of a leaving node.
