@@ -457,6 +457,40 @@ async fn a_temporary_snapshot_that_cannot_be_deleted_is_a_pending_deletion_and_b
 }
 
 #[tokio::test]
+async fn a_temporary_snapshot_becomes_a_pending_deletion_when_the_operator_unlocks_its_container() {
+    use guestd_container::stage::Located;
+    use quorate_formats::guest::container::Mount;
+    use quorate_proto::guest::v1::RescanVolumesRequest;
+
+    use crate::ops::{configure::change, disk::rescan::rescan, snapshot::container::native};
+
+    let configd = FakeStore::default();
+    configd.put("storage.cfg", "lvmthin: thin\n\tvgname vg\n\tthinpool data\n\tdisable\n");
+    configd.put("nodes/hp1/lxc/100.conf", "rootfs: thin:vm-100-disk-0,size=1G\n");
+    let (_root, guests) = guests("hp1", &configd);
+    let pending = async || {
+        let request = RescanVolumesRequest { dry_run: true, ..Default::default() };
+        let strays = rescan(&guests, &request).await.unwrap().strays;
+        strays.into_iter().filter(|one| one.deletion_pending).map(|one| one.volume_id).collect::<Vec<_>>()
+    };
+
+    let backup = guests.volumes.journal.begin(vmid());
+    let config = lock_to_read(&guests, &backup, GuestKind::Container, "backup", None).await.unwrap();
+    let mut located = [Located { mount: Mount::all(&config).unwrap().remove(0), path: PathBuf::new() }];
+    // The record precedes the first access to the disabled storage.
+    native::switch_to_temporary(&guests, &backup, &mut located).await.unwrap_err();
+    drop(backup);
+    assert!(pending().await.is_empty());
+
+    assert_eq!(change::unlock(&guests, vmid()).await.unwrap(), "backup");
+    assert_eq!(pending().await, ["thin:vm-100-disk-0@__vzdump__"]);
+
+    configd.put("storage.cfg", "dir: local\n\tpath /var/lib/vz\n");
+    recover(&guests).await;
+    assert!(pending().await.is_empty());
+}
+
+#[tokio::test]
 async fn a_firewall_file_is_written_only_with_the_commit_and_replaces_none() {
     let configd = FakeStore::default();
     let (_root, guests) = guests("hp1", &configd);

@@ -77,7 +77,7 @@ pub enum Action {
     },
     /// Start the guest, or resume it if it was started paused.
     Start,
-    /// Remove the config lock, after a container's temporary snapshots. Each that fails enters the record.
+    /// Remove the config lock, after a container's temporary snapshots. Only those that fail remain in the record.
     Unlock,
     /// Delete the configuration.
     DeleteGuest,

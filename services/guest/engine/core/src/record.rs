@@ -37,7 +37,7 @@ pub struct Record {
     /// A template's volumes that are being renamed to base images, under their old names and without their bases.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty", with = "volume_ids")]
     pub bases: BTreeSet<VolumeId>,
-    /// A container's volumes whose temporary snapshot could not be deleted with the lock.
+    /// A container's volumes that may have a temporary snapshot, which is deleted with the lock or after it.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty", with = "volume_ids")]
     pub temporary_snapshots: BTreeSet<VolumeId>,
     /// A file to delete.

@@ -111,7 +111,8 @@ async fn switch_to_copies(
     let (mut files, mut copies) = (Vec::new(), Vec::new());
     let mut planned = BTreeMap::new();
     let began = std::time::Instant::now();
-    let snapshotted = snapshot::container::native::switch_to_temporary(guests, vmid, located).await?;
+    let snapshotted =
+        snapshot::container::native::switch_to_temporary(guests, &task.operation, located).await?;
     for one in located.iter_mut().filter(|one| !snapshotted.contains(&one.mount.key)) {
         let file = file_for_copy(guests, one, archive, &mut planned).await?;
         let copy = file.path().to_owned();

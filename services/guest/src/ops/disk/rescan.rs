@@ -78,7 +78,8 @@ pub(crate) async fn rescan(
         }
     }
     for entry in guests.volumes.journal.entries(only).await? {
-        if entry.record.node == guests.node {
+        // An operation needs its snapshots while it has the lock.
+        if entry.record.node == guests.node && entry.record.lock.is_none() {
             for volume in &entry.record.temporary_snapshots {
                 deletions.push((entry.record.vmid, volume.clone(), format!("{volume}@{TEMPORARY}")));
             }

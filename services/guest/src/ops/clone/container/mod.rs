@@ -51,7 +51,7 @@ pub(super) async fn copy(
         snapshot::container::native::switch_to_snapshot(guests, vmid, &mut sources, &request.snapshot)
             .await?;
     } else if guests.is_running(vmid) {
-        snapshot::container::native::switch_to_temporary(guests, vmid, &mut sources).await?;
+        snapshot::container::native::switch_to_temporary(guests, &task.operation, &mut sources).await?;
     }
     for from in sources {
         let Some(volume) = from.mount.volume() else { continue };

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use engine_core::Record;
 use guestd_container::{
     stage::{self, Located},
     volumes,
@@ -17,6 +18,7 @@ use quorate_storage::SnapshotAction;
 use quorate_types::Vmid;
 
 use crate::{
+    engine::Operation,
     error::{Error, VolumeError},
     ops::snapshot::native::{has_native_snapshot, snapshot_volume},
     registry::Guests,
@@ -107,16 +109,22 @@ pub(crate) async fn switch_to_snapshot(
 }
 
 /// Replaces the volumes of a running container by a temporary snapshot, where the storage takes one, and returns their keys.
-/// The engine deletes it with the lock.
+/// The engine deletes it, also if `operation` loses the container's lock.
 pub(crate) async fn switch_to_temporary(
     guests: &Guests,
-    vmid: Vmid,
+    operation: &Operation,
     located: &mut [Located],
 ) -> Result<Vec<String>, Error> {
+    let vmid = operation.vmid();
     let mounts: Vec<Mount> = located.iter().map(|one| one.mount.clone()).collect();
     let native = with_native_snapshots(guests, mounts).await?;
     // Those that are mounted read-only do not change, and may be a template's.
     let written: Vec<Mount> = native.iter().filter(|mount| !mount.is_read_only).cloned().collect();
+    let temporary_snapshots: BTreeSet<VolumeId> =
+        written.iter().filter_map(Mount::volume).map(VolumeId::without_base).collect();
+    if !temporary_snapshots.is_empty() {
+        operation.save(Record { temporary_snapshots, ..operation.record() }).await?;
+    }
     for mount in &written {
         let Some(volume) = mount.volume() else { continue };
         delete_temporary_snapshot(guests, volume).await?;
