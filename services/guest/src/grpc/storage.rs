@@ -89,6 +89,7 @@ impl StorageService for Service {
         request: Request<api::FreeVolumeRequest>,
     ) -> Result<Response<api::FreeVolumeResponse>, Status> {
         let volume: VolumeId = request.into_inner().volume_id.parse().map_err(Error::from)?;
+        self.guests.orphans.wait_to_free(std::slice::from_ref(&volume)).await?;
         let existed = self.guests.volumes.free_requested(&volume).await?;
         Ok(Response::new(api::FreeVolumeResponse { existed }))
     }

@@ -233,7 +233,10 @@ pub(crate) async fn release_source(
             _ => left.push(format!("{volume}: not a guest's volume")),
         }
     }
-    left.extend(guests.volumes.free_and_report(&moved).await.1);
+    match guests.orphans.wait_to_free(&moved).await {
+        Ok(()) => left.extend(guests.volumes.free_and_report(&moved).await.1),
+        Err(error) => left.extend(moved.iter().map(|volume| format!("{volume}: {error}"))),
+    }
     Ok((vm.is_some(), left))
 }
 

@@ -16,15 +16,21 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use quorate_formats::guest::VolumeId;
 use quorate_storage::tracking::Orphan;
 use quorate_types::Vmid;
-use tokio::{process::Command, time::sleep};
+use tokio::{
+    process::Command,
+    time::{sleep, timeout},
+};
 use tokio_util::sync::CancellationToken;
 
-use crate::registry::Guests;
+use crate::{error::Error, registry::Guests};
 
 /// Interval between checks of an earlier guestd's tool. A blocking wait would delay the exit of this one.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a deletion without a record waits for such a tool. It is well below the deadline of migrationd's requests.
+const FREE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most lines of output in a message.
 const MESSAGE_LINES: usize = 4;
 
@@ -41,6 +47,17 @@ impl Orphans {
                 exited.cancelled().await;
             }
         }
+    }
+
+    /// Waits briefly until these volumes may be deleted. A tool finds its volume by name, which a deletion frees for the next.
+    pub(crate) async fn wait_to_free(&self, volumes: &[VolumeId]) -> Result<(), Error> {
+        for volume in volumes {
+            let Some(vmid) = volume.owner() else { continue };
+            if timeout(FREE_TIMEOUT, self.wait_for(move |owner| owner == vmid)).await.is_err() {
+                return Err(Error::ToolRunning(vmid.get()));
+            }
+        }
+        Ok(())
     }
 
     /// Watches a tool, and removes its file when it has exited.
@@ -125,10 +142,13 @@ pub(crate) async fn reattach_all(guests: &Guests) {
 #[cfg(test)]
 mod tests {
     use quorate_storage::tracking::Mark;
-    use tokio::time::timeout;
 
     use super::*;
-    use crate::testing::{FakeStore, guests};
+    use crate::{
+        checks::access::Access,
+        ops::{disk::free::delete_content, migrate::source::release_source},
+        testing::{FakeStore, guests},
+    };
 
     const DEADLINE: Duration = Duration::from_secs(120);
 
@@ -200,6 +220,30 @@ mod tests {
             timeout(DEADLINE, deletion).await.unwrap().unwrap();
             assert!(!Path::new(&volume.path).exists());
         }
+    }
+
+    #[tokio::test]
+    async fn an_operator_and_a_migration_free_no_volume_while_an_orphan_of_its_guest_runs() {
+        let configd = FakeStore::default();
+        let (_root, guests) = guests("hp1", &configd);
+        let (vmid, exited) = (Vmid::try_from(100).unwrap(), CancellationToken::new());
+        let stray = guests.volumes.allocate("local", vmid, 512, None, "").await.unwrap();
+        let moved = guests.volumes.allocate("local", vmid, 512, None, "").await.unwrap();
+        guests.orphans.0.lock().push((vec![vmid], exited.clone()));
+        let ids = std::slice::from_ref(&moved.volume_id);
+        let free = || Box::pin(delete_content(&guests, &stray.volume_id, false, Access::Full));
+        let release = || Box::pin(release_source(&guests, vmid, "m-1", true, ids));
+        let exist = || [&stray, &moved].map(|volume| Path::new(&volume.path).exists());
+
+        let (freed, released) = tokio::join!(free(), release());
+        assert!(matches!(freed, Err(Error::ToolRunning(100))), "{freed:?}");
+        assert_eq!(released.unwrap().1, [format!("{}: {}", moved.volume_id, Error::ToolRunning(100))]);
+        assert_eq!(exist(), [true, true]);
+
+        exited.cancel();
+        free().await.unwrap();
+        assert!(release().await.unwrap().1.is_empty());
+        assert_eq!(exist(), [false, false]);
     }
 
     #[tokio::test]
