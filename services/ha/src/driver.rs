@@ -117,8 +117,8 @@ struct Driver {
     inventory: Inventory,
     /// Why the lease has last expired.
     expiry_cause: &'static str,
-    /// The last logged cause for which the agent waits for a member's replica or for absent nodes.
-    resume_objection: Option<String>,
+    /// The last logged cause for which the agent waits for a member's replica.
+    replica_objection: Option<String>,
     /// The agent's file as read after the last failed renewal, so that the retry does not depend on the mirror.
     own_file: Option<File>,
     completion_sender: mpsc::Sender<Completion>,
@@ -144,7 +144,7 @@ impl Driver {
             files: Files::default(),
             inventory: Inventory::default(),
             expiry_cause: "",
-            resume_objection: None,
+            replica_objection: None,
             own_file: None,
             completion_sender,
             completions,
@@ -218,7 +218,7 @@ impl Driver {
     /// Runs one round of the agent, and returns when the next is due.
     fn round(&mut self, lease_min: Duration) -> Moment {
         let snapshot = self.inputs.snapshots.borrow_and_update().clone();
-        let (lifetime, quorum, unsynced, absent) = {
+        let (lifetime, quorum, unsynced) = {
             let cluster = self.inputs.clusters.borrow_and_update();
             self.agent.set_peer(cluster.peer(&self.inputs.name));
             self.agent.set_waits_for_all(cluster.absent == Absent::QuorateUntilReboot);
@@ -227,7 +227,6 @@ impl Driver {
                 cluster.configured_lease(snapshot.inventory.datacenter()),
                 self.voters.quorum(&cluster, has_lease),
                 cluster.unsynced_members(&self.inputs.name),
-                &cluster.nodes - &cluster.members,
             )
         };
         let processes = self.inputs.processes.borrow_and_update().clone();
@@ -249,7 +248,6 @@ impl Driver {
             self.store = self.store.for_lease(lifetime);
             self.agent.set_quorum(now, quorum);
             self.agent.set_unsynced(unsynced);
-            self.agent.set_absent(absent);
             if snapshot.is_current && self.inventory != snapshot.inventory {
                 self.inventory = snapshot.inventory.clone();
                 self.agent.set_pinned(self.inventory.pinned(&self.inputs.name));
@@ -332,13 +330,13 @@ impl Driver {
 
     /// Logs what fencing has done, locally and in the cluster log.
     fn log_fencing(&mut self) {
-        let objection = self.agent.resume_objection().filter(|_| self.inputs.clusters.borrow().writable);
-        if objection != self.resume_objection
+        let objection = self.agent.replica_objection().filter(|_| self.inputs.clusters.borrow().writable);
+        if objection != self.replica_objection
             && let Some(cause) = &objection
         {
             tracing::info!("no HA guest resumes or starts on this node: {cause}");
         }
-        self.resume_objection = objection;
+        self.replica_objection = objection;
         for (event, sids) in self.agent.take_events() {
             if event == Fencing::Fenced {
                 self.expiry_cause = fencing::expiry_cause(&self.inputs.clusters.borrow());

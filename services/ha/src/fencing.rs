@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ha_core::{
     Sid,
-    agent::{ABSENT_REMEDY, Fencing, REPLICA_REMEDY},
+    agent::{Fencing, REPLICA_REMEDY},
     status::{Mode, State},
 };
 use quorate_formats::ha::Disarm;
@@ -44,9 +44,6 @@ pub(crate) fn log_line(node: &str, event: Fencing, sids: &BTreeSet<Sid>, cause: 
         Fencing::Unproven => {
             "killed by fencing; the nodes that an override gave up may have run the guest".to_owned()
         }
-        Fencing::Unmarked => {
-            "killed by fencing; nodes were absent for long, and no image file can show whether they ran the VM".to_owned()
-        }
         Fencing::Killed => format!("killed, as suspension was not possible; fenced because {cause}"),
     };
     format!("{} on {node}: {what}", names.join(", "))
@@ -83,12 +80,17 @@ pub(crate) fn describe(snapshot: &Snapshot, sid: Sid, local: Option<Local<'_>>, 
     (service.fencing, service.fencing_cause) = (fencing.to_owned(), cause);
     service.was_killed = agent.is_some_and(|agent| agent.killed.contains(&sid));
     let is_fenced = is_started && matches!(fencing, "suspend" | "kill");
-    let names_nodes = service.reason.ends_with(REPLICA_REMEDY) || service.reason.ends_with(ABSENT_REMEDY);
     let (state, reason) = match local {
-        Some(Local { guest: Some(guest), .. }) if guest.is_suspended && names_nodes => {
+        Some(Local { guest: Some(guest), .. })
+            if guest.is_suspended && service.reason.ends_with(REPLICA_REMEDY) =>
+        {
             "suspended".clone_into(&mut service.state);
             return;
         }
+        Some(Local { guest: Some(guest), lease_has_expired: false }) if guest.is_suspended => (
+            "suspended",
+            "the guest resumes once guestd and its storages respond and show no takeover; see the log of guestd",
+        ),
         Some(Local { guest: Some(guest), .. }) if guest.is_suspended => (
             "suspended",
             "this node's HA lease has expired; the guest resumes with quorum, unless another node has taken it over",

@@ -3,12 +3,14 @@
 use std::{
     fs,
     io::Read as _,
+    net::Ipv4Addr,
     os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     time::{Duration, SystemTime},
 };
 
+use ceph_fixture::Ceph;
 use cluster_tests::{Lab, cli, networks, wait};
 use guest_tests::{
     agent::Agent,
@@ -318,6 +320,47 @@ async fn a_vm_that_an_absent_node_has_run_under_an_override_does_not_resume() {
     let mut text = String::new();
     guard_log.read_to_string(&mut text).unwrap();
     assert!(!text.contains("thawing"), "{text}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for the end of two leases"]
+async fn long_a_vm_on_rbd_resumes_without_an_absent_node_unless_that_has_marked_it() {
+    if !guest_tests::has_qemu() || !networks::possible() {
+        return;
+    }
+    let Some(ceph) = Ceph::start(Ipv4Addr::LOCALHOST) else { return };
+    let lab = Lab::cluster(3).await;
+    let [first, third] = [1, 3].map(|number| lab.node(number));
+    cli::put(first, "priv/ceph/s.keyring", &ceph.keyring()).await;
+    cli::put(first, "storage.cfg", &ceph.section("s")).await;
+    qm_line(first, "create 100 --memory 64 --kvm 0 --scsi0 s:1").await;
+    let guest = Guest::start(first, "100").await;
+    wait::until("guestd has looked for a takeover mark", async || {
+        fs::read_to_string(run_file(first, "100", "volumes.marks")).map_err(|error| error.to_string())
+    })
+    .await;
+    crate::strays::prints(third, "cfg get nodes/hp1/lrm_status", "\"guarded\":[\"").await;
+
+    partition(&lab, "hp1/hp2/hp3");
+    guest.wait_until_frozen().await;
+    partition(&lab, "hp1,hp2/hp3");
+    logs(first, "resumed the VM").await;
+    assert_eq!(pid(first, "100").await, guest.pid);
+
+    partition(&lab, "hp1/hp2/hp3");
+    guest.wait_until_frozen().await;
+    wait::votes_until(third, "hp3 is alone", |votes| votes.total_votes == 1).await;
+    cli::done(third, &["expected", "1", "--yes"]).await;
+    logs(third, "guest started").await;
+    third.kill(None).await.expect("it runs");
+
+    // HA starts the VM again, which replaces its guard's log.
+    let mut guard_log = fs::File::open(run_file(first, "100", "guard.log")).unwrap();
+    partition(&lab, "hp1,hp2/hp3");
+    logs(first, "has taken the VM over, as the mark on 's:vm-100-disk-0' shows").await;
+    let mut text = String::new();
+    guard_log.read_to_string(&mut text).unwrap();
+    assert_eq!(text.matches("thawing").count(), 1, "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -20,7 +20,10 @@ use quorate_formats::{
 use quorate_types::Vmid;
 use tokio_util::sync::CancellationToken;
 
-use super::suspension::{self, PAUSE_AHEAD};
+use super::{
+    suspension::{self, PAUSE_AHEAD},
+    volume_marks::{UNMARKABLE, is_unmarkable},
+};
 use crate::{error::Error, registry::Guests};
 
 /// Interval between checks while no lease is about to end, and otherwise.
@@ -31,7 +34,7 @@ const GUARD_TIME: Duration = Duration::from_millis(1400);
 /// The time for replacing the guard of a frozen VM. Without one, nothing thaws it or releases its image locks.
 const UNGUARDED_MAX: Duration = Duration::from_secs(15);
 
-const LEASE_ENDED: &str = "this node's HA lease has ended";
+pub(super) const LEASE_ENDED: &str = "this node's HA lease has ended";
 const LEASE_LOST: &str = "this node has lost its HA lease, so another node may have taken the guest over";
 const CONTAINER: &str = "a container's mounted file systems cannot be suspended";
 /// The same with a warning, which `ha-manager status` shows.
@@ -173,6 +176,8 @@ pub(crate) fn fence_kill_reason(guests: &Guests, vmid: Vmid, config: &VmConfig) 
         Some(if is_at_risk { UNPROTECTED_CONTAINER } else { CONTAINER })
     } else if config.values().any(|(key, _)| key.starts_with("hostpci")) {
         Some("a passed-through PCI device cannot be suspended")
+    } else if is_unmarkable(config) {
+        Some(UNMARKABLE)
     } else if !guard::is_current(&guard) {
         Some("its guard is of an earlier release")
     } else {

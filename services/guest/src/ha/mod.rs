@@ -9,11 +9,13 @@
 //! | `fence.rs` | the second line of defense, and the causes of kills |
 //! | `suspension.rs` | pausing a VM before its guard freezes it, and resuming it |
 //! | `takeover.rs` | Ceph blocklisting and takeover marks, which stop a guest's previous instance |
+//! | `volume_marks.rs` | reading the marks on block volumes for the guard |
 
 pub(crate) mod fence;
 mod guards;
 pub(crate) mod suspension;
 pub(crate) mod takeover;
+mod volume_marks;
 
 use std::{collections::BTreeMap, fs};
 
@@ -29,7 +31,7 @@ use tonic::Code;
 
 use crate::{error::Error, registry::Guests};
 
-pub(crate) use self::{fence::enforce_lease, guards::supervise_guards};
+pub(crate) use self::{fence::enforce_lease, guards::supervise_guards, volume_marks::watch_marks};
 
 /// Attempts of a write that conflicts with the agent's renewals.
 const ATTEMPTS: u32 = 4;

@@ -3,7 +3,6 @@
 //! Call [`Agent::round`] on every change, after every result, and at [`Agent::next_deadline`]. Execute its outputs in
 //! order, and report their results to the methods that [`Output`] names, however late.
 
-mod absent;
 mod expiry;
 mod lease;
 mod merge;
@@ -15,15 +14,14 @@ use std::{
     time::Duration,
 };
 
-pub use self::{absent::ABSENT_REMEDY, expiry::Fencing, merge::Quorum, returned::REPLICA_REMEDY};
 use self::{
-    absent::AbsentNodes,
     expiry::Expiry,
     lease::{Guests, Renewal},
     merge::Merge,
     peer::Peer,
     returned::Returned,
 };
+pub use self::{expiry::Fencing, merge::Quorum, returned::REPLICA_REMEDY};
 use crate::{
     files::{Edit, Files},
     local_lease::LocalLease,
@@ -110,7 +108,6 @@ pub struct Agent {
     merge: Merge,
     peer: Peer,
     returned: Returned,
-    absent: AbsentNodes,
     expiry: Expiry,
     /// The processes of the last round.
     processes: BTreeMap<Sid, Process>,
@@ -158,7 +155,6 @@ impl Agent {
             merge: Merge::default(),
             peer: Peer::default(),
             returned,
-            absent: AbsentNodes::default(),
             expiry: Expiry::default(),
             processes: BTreeMap::new(),
             pinned: BTreeSet::new(),
@@ -204,15 +200,10 @@ impl Agent {
         self.returned.set_unsynced(unsynced);
     }
 
-    /// Sets the nodes that are not in this node's ring. Call it together with [`Agent::set_quorum`].
-    pub fn set_absent(&mut self, nodes: BTreeSet<String>) {
-        self.absent.set_names(nodes);
-    }
-
-    /// Why no guest resumes or starts, if the agent waits for the replica of a member or for absent nodes.
+    /// Why no guest resumes or starts, if the agent waits for the replica of a member.
     #[must_use]
-    pub fn resume_objection(&self) -> Option<String> {
-        self.returned.objection().or_else(|| self.absent.objection())
+    pub fn replica_objection(&self) -> Option<String> {
+        self.returned.objection()
     }
 
     /// Sets the VMIDs of the guests that no other node could take over. They are exempt from fencing.
@@ -304,10 +295,6 @@ impl Agent {
         self.notice_fence(now, files, &mut outputs);
         self.extend_local_lease(now, &mut outputs);
         self.kill_revoked(now, files, &mut outputs);
-        self.absent.resume(now, &self.name, files);
-        if self.lease.left(now).is_zero() {
-            self.absent.observe(&self.name, files, processes.keys().copied());
-        }
         self.expiry.observe(now, &self.lease, processes, |sid| files.owner(sid) == Some(&self.name));
         let host_is_stopping = matches!(self.mode, Mode::Shutdown | Mode::Reboot);
         if host_is_stopping {
@@ -343,10 +330,7 @@ impl Agent {
                     commands.push(command);
                 }
             }
-        } else if (self.returned.is_overdue(now) || self.absent.waits())
-            && self.mode == Mode::Active
-            && files.disarm().is_none()
-        {
+        } else if self.returned.is_overdue(now) && self.mode == Mode::Active && files.disarm().is_none() {
             self.stop_requested(&services, &mut commands);
         }
         if self.pending_renewal.is_none() {
@@ -363,10 +347,10 @@ impl Agent {
         outputs
     }
 
-    /// Publishes for which nodes the suspended guests wait.
+    /// Publishes for which members the suspended guests wait.
     fn explain_suspension(&mut self, now: Moment, services: &BTreeMap<Sid, &Service>) {
-        self.waiting.retain(|_, cause| !cause.ends_with(REPLICA_REMEDY) && !cause.ends_with(ABSENT_REMEDY));
-        let Some(cause) = self.resume_objection().filter(|_| self.lease.left(now).is_zero()) else {
+        self.waiting.retain(|_, cause| !cause.ends_with(REPLICA_REMEDY));
+        let Some(cause) = self.returned.objection().filter(|_| self.lease.left(now).is_zero()) else {
             return;
         };
         for (sid, service) in services {

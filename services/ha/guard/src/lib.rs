@@ -232,7 +232,7 @@ impl Guard {
             }
         };
         if let Guest::Vm(vm) = &mut self.guest
-            && !vm.let_run(now, lease.partial)?
+            && !vm.let_run(now, lease)?
         {
             return Ok(left.min(FENCED_INTERVAL));
         }

@@ -2,7 +2,7 @@
 //!
 //! While the VM runs, the guard reads the mark in each directory of its images once. It reads them again before it thaws the VM.
 //! Each read has its own thread, so freezing and killing never wait for a storage. A first read that is late can only miss a
-//! takeover.
+//! takeover. Marks on block volumes need the storage plugins, so the guard waits until guestd has checked those.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,8 +27,6 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a thaw waits for a storage if no node is absent.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 const MARK_BYTES_MAX: u64 = 4096;
-/// The first line of [`RuntimeFiles::seen_marks`]. Each further one has an ID or `-`, and a directory.
-const HEADER: &str = "format: 1\n";
 
 /// The ID of the mark in each directory, if it has one.
 type Ids = BTreeMap<PathBuf, Option<u64>>;
@@ -49,7 +47,9 @@ pub(crate) struct Marks {
 impl Marks {
     /// Continues with what an earlier guard has recorded in this run directory.
     pub(crate) fn load(directory: &Path, vmid: u32) -> Self {
-        let seen = parse(&fs::read_to_string(RuntimeFiles(directory).seen_marks()).unwrap_or_default());
+        let seen = takeover::parse_seen(
+            &fs::read_to_string(RuntimeFiles(directory).seen_marks()).unwrap_or_default(),
+        );
         let (directory, reads) = (directory.to_owned(), BTreeMap::new());
         Self { vmid, directory, seen, reads, next_scan: Moment::ZERO, check: None, is_reported: false }
     }
@@ -167,21 +167,14 @@ fn is_response(error: &io::Error) -> bool {
 }
 
 fn print(seen: &Ids) -> String {
-    let mut text = HEADER.to_owned();
-    for (folder, id) in seen {
-        let id = id.map_or_else(|| "-".to_owned(), |id| format!("{id:016x}"));
-        text.push_str(&format!("{id} {}\n", folder.display()));
-    }
-    text
+    takeover::print_seen(seen.iter().map(|(folder, id)| (folder.display(), id)))
 }
 
-fn parse(text: &str) -> Ids {
-    let entry = |line: &str| {
-        let (id, folder) = line.split_once(' ')?;
-        let id = if id == "-" { None } else { Some(u64::from_str_radix(id, 16).ok()?) };
-        Some((PathBuf::from(folder), id))
-    };
-    text.strip_prefix(HEADER).unwrap_or_default().lines().filter_map(entry).collect()
+/// Whether the VM in this run directory has block volumes whose marks guestd has not checked in this lease epoch.
+pub(crate) fn awaits_volumes(directory: &Path, epoch: u64) -> bool {
+    let files = RuntimeFiles(directory);
+    files.seen_volume_marks().try_exists().unwrap_or(true)
+        && !fs::read_to_string(files.checked_epoch()).is_ok_and(|text| text == epoch.to_string())
 }
 
 #[cfg(test)]
@@ -290,6 +283,17 @@ mod tests {
             ("/mnt/pve/my nas/images/100".into(), Some(0x0123_4567_89ab_cdef)),
             ("/var/lib/vz/images/100".into(), None),
         ]);
-        assert_eq!((print(&seen).as_str(), parse(text)), (text, seen));
+        assert_eq!((print(&seen).as_str(), takeover::parse_seen::<PathBuf>(text)), (text, seen));
+    }
+
+    #[test]
+    fn block_volumes_are_awaited_until_guestd_has_checked_them_in_this_epoch() {
+        let root = tempfile::tempdir().unwrap();
+        let files = RuntimeFiles(root.path());
+        assert!(!awaits_volumes(root.path(), 5));
+        fs::write(files.seen_volume_marks(), "").unwrap();
+        assert!(awaits_volumes(root.path(), 5));
+        fs::write(files.checked_epoch(), "5").unwrap();
+        assert_eq!([5, 6].map(|epoch| awaits_volumes(root.path(), epoch)), [false, true]);
     }
 }

@@ -7,14 +7,17 @@ use std::{
     time::Duration,
 };
 
-use quorate_formats::{guest::runtime::RuntimeFiles, ha::local_lease::Moment};
+use quorate_formats::{
+    guest::runtime::RuntimeFiles,
+    ha::local_lease::{LocalLease, Moment},
+};
 use rustix::process::{Pid, Signal};
 use tokio::io::unix::AsyncFd;
 
 use crate::{
     images::{OpenFiles, volume_folders},
     log,
-    marks::Marks,
+    marks::{Marks, awaits_volumes},
     notes::Notes,
     process::{Activity, Process, proc_dir},
     register,
@@ -127,10 +130,12 @@ impl Vm {
 
     /// Thaws a frozen VM once its takeover marks allow that, and returns whether it runs. The error is the cause for which it must
     /// be killed.
-    pub(crate) fn let_run(&mut self, now: Moment, is_partial: bool) -> Result<bool, String> {
+    pub(crate) fn let_run(&mut self, now: Moment, lease: &LocalLease) -> Result<bool, String> {
         if !self.is_frozen {
             self.marks.record(now, || volume_folders(self.qemu.pid, &self.directory));
-        } else if self.marks.check(now, is_partial)? {
+        } else if awaits_volumes(&self.directory, lease.epoch) {
+            return Ok(false);
+        } else if self.marks.check(now, lease.partial)? {
             self.thaw(now);
         } else if let Some(folder) = self.marks.take_hung(now) {
             log(&format!(

@@ -63,6 +63,16 @@ pub trait Plugin: Debug + Send + Sync {
         Ok(Vec::new())
     }
 
+    /// The ID of a VM's [takeover mark](quorate_formats::guest::takeover) in a volume's metadata. Only LVM and RBD have one.
+    fn takeover_mark(&self, _volume: &VolumeId, _vmid: Vmid) -> Result<Option<u64>, Error> {
+        Ok(None)
+    }
+
+    /// Replaces that mark. A guest may have the volume open.
+    fn set_takeover_mark(&self, _volume: &VolumeId, _vmid: Vmid, _id: u64) -> Result<(), Error> {
+        Ok(())
+    }
+
     /// Creates a volume of at least `bytes`, a multiple of 512. LVM, ZFS and RBD round the size up.
     fn allocate(&self, name: &Name, bytes: u64) -> Result<VolumeId, Error>;
 

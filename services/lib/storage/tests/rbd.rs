@@ -134,6 +134,14 @@ fn fencing_blocklists_the_writer_of_an_image() {
     let image = plugin.open(&disk).unwrap();
     assert!(plugin.fence_writer(&disk).unwrap().is_empty());
 
+    let [own, other] = [100, 101].map(|vmid: u32| vmid.try_into().unwrap());
+    assert_eq!(plugin.takeover_mark(&disk, own).unwrap(), None);
+    for mark in [1, u64::MAX] {
+        plugin.set_takeover_mark(&disk, own, mark).unwrap();
+        assert_eq!([own, other].map(|vmid| plugin.takeover_mark(&disk, vmid).unwrap()), [Some(mark), None]);
+    }
+    assert!(matches!(plugin.takeover_mark(&id("vm-100-disk-9"), own), Err(Error::Missing(_))));
+
     // A client that has only read holds no lock.
     for (command, response) in [("write -P 7 0 4k\n", "wrote 4096/4096"), ("read 0 4k\n", "read 4096/4096")] {
         let mut writer = Command::new("qemu-io");

@@ -89,6 +89,33 @@ fn long_a_shared_group_with_udev() -> Result<(), Error> {
 
 #[test]
 #[ignore = "needs a boot of its own; run-tests --long"]
+fn long_a_takeover_mark_is_written_under_the_cluster_lock_and_read_without_it() -> Result<(), Error> {
+    require_vm();
+    volume_group("san", 64);
+    let lock = Arc::new(Lock::default());
+    let plugin = activate_with("lvm: s\n\tvgname san\n\tshared 1\n", lock.clone())?;
+    let (disk, vmid) = (plugin.allocate(&next("100"), 4 * MIB)?, "100".parse().expect("a VMID"));
+    let _guest = write(&plugin.open(&disk)?, b"data");
+    on_other_node("lvchange --addtag quorate.takeover.1000.0000000000000007 san/vm-100-disk-0");
+    assert_eq!(plugin.takeover_mark(&disk, vmid)?, None, "that is another VM's");
+
+    on_other_node("lvchange --addtag quorate.takeover.100.0000000000000001 san/vm-100-disk-0");
+    lock.is_unavailable.store(true, SeqCst);
+    assert_fails(plugin.set_takeover_mark(&disk, vmid, 2), "no quorum");
+    assert_eq!(plugin.takeover_mark(&disk, vmid)?, Some(1));
+
+    lock.is_unavailable.store(false, SeqCst);
+    plugin.set_takeover_mark(&disk, vmid, 2)?;
+    assert_eq!(
+        lvm("lvs --noheadings -o lv_tags san | tr , '\\n' | tr -d ' ' | LC_ALL=C sort | paste -sd,"),
+        "pve-vm-100,quorate.takeover.100.0000000000000002,quorate.takeover.1000.0000000000000007"
+    );
+    assert!(matches!(plugin.takeover_mark(&id("vm-100-disk-9"), vmid), Err(Error::Missing(_))));
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs a boot of its own; run-tests --long"]
 fn long_only_own_volumes_are_listed_and_an_interrupted_wipe_resumes() -> Result<(), Error> {
     require_vm();
     let device = volume_group("san", 64);

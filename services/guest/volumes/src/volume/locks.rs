@@ -116,7 +116,33 @@ impl Volumes {
         result
     }
 
-    /// Writes a takeover mark beside a VM's writable image files. A failure skips no other disk; the first one is returned.
+    /// A VM's writable disks that carry a takeover mark in their metadata: those on shared LVM and RBD.
+    pub async fn marked_volumes(&self, config: &VmConfig) -> Result<Vec<VolumeId>, Error> {
+        let mut disks: Vec<VolumeId> = references::active(config)
+            .iter()
+            .filter(|one| one.is_attached() && !one.is_read_only)
+            .filter_map(|one| one.volume().cloned())
+            .filter(|disk| !disk.is_file() && !disk.is_base())
+            .collect();
+        if !disks.is_empty() {
+            let storages = self.storages.storage_config().await?;
+            disks.retain(|disk| {
+                storages.get(disk.storage()).is_some_and(|entry| {
+                    matches!(entry.kind.as_str(), "lvm" | "rbd")
+                        && entry.is_shared()
+                        && self.storages.is_meant_to_use(entry)
+                })
+            });
+        }
+        Ok(disks)
+    }
+
+    /// The ID of the takeover mark on one of [`Self::marked_volumes`].
+    pub async fn takeover_mark(&self, vmid: Vmid, volume: &VolumeId) -> Result<Option<u64>, Error> {
+        self.storages.with_plugin(volume, move |plugin, volume| plugin.takeover_mark(volume, vmid)).await
+    }
+
+    /// Writes a takeover mark for each of a VM's writable disks. A failure skips no other disk; the first one is returned.
     pub async fn mark_takeover(&self, vmid: Vmid, config: &VmConfig, id: u64) -> Result<(), Error> {
         let disks: Vec<VolumeId> = references::active(config)
             .iter()
@@ -130,6 +156,12 @@ impl Volumes {
                 let path = plugin.locate(volume)?;
                 write_mark(&path, vmid, id).map_err(|source| quorate_storage::Error::File { path, source })
             });
+            result = result.and(written.await);
+        }
+        for volume in self.marked_volumes(config).await? {
+            let written = self
+                .storages
+                .with_plugin(&volume, move |plugin, volume| plugin.set_takeover_mark(volume, vmid, id));
             result = result.and(written.await);
         }
         result
@@ -235,6 +267,26 @@ mod tests {
             );
         }
         assert!(!folder.exists());
+    }
+
+    #[tokio::test]
+    async fn only_writable_disks_on_shared_lvm_and_rbd_carry_a_mark_in_their_metadata() {
+        let (configd, owners) = (FakeStore::default(), Arc::new(Running("999".parse().unwrap())));
+        configd.put(
+            "storage.cfg",
+            "lvm: san\n\tvgname a\n\tshared 1\n\nlvm: own\n\tvgname b\n\nrbd: ceph\n\tpool c\n",
+        );
+        let (_root, volumes) = volumes("hp1", &configd, Arc::downgrade(&owners));
+        for (line, count) in [
+            ("scsi0: san:vm-100-disk-0", 1),
+            ("efidisk0: ceph:vm-100-disk-0", 1),
+            ("scsi0: own:vm-100-disk-0", 0),
+            ("scsi0: san:vm-100-disk-0,ro=1", 0),
+            ("unused0: ceph:vm-100-disk-0", 0),
+        ] {
+            let config = VmConfig::parse(format!("{line}\n").as_bytes()).unwrap();
+            assert_eq!(volumes.marked_volumes(&config).await.unwrap().len(), count, "{line}");
+        }
     }
 
     #[test]

@@ -16,8 +16,6 @@ pub enum Fencing {
     TakenOver,
     /// It is killed because a takeover cannot be ruled out before or after an override.
     Unproven,
-    /// It is killed because it has waited long for other nodes, and its disks cannot show whether they have run it.
-    Unmarked,
     /// No other node has taken it over, but its process has not survived.
     Killed,
 }
@@ -70,7 +68,7 @@ impl Expiry {
     /// Records that a guest's process is about to be killed.
     pub(super) fn revoke(&mut self, sid: Sid, cause: Fencing) {
         self.dependent.remove(&sid);
-        self.killed.extend(matches!(cause, Fencing::Unproven | Fencing::Unmarked).then_some(sid));
+        self.killed.extend((cause == Fencing::Unproven).then_some(sid));
         self.events.entry(cause).or_default().insert(sid);
     }
 }

@@ -16,7 +16,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::{Agent, Fencing, Output, Quorum, WriteResult, absent, peer, returned};
+use super::{Agent, Fencing, Output, Quorum, WriteResult, peer, returned};
 use crate::{
     files::{Edit, Files},
     sid::Sid,
@@ -163,7 +163,6 @@ impl Agent {
         let commands = self.in_flight.iter().filter(|(_, uid)| !uid.is_empty()).map(|(sid, _)| sid);
         self.peer.publish(&mut status, self.merge.quorum(), self.processes.keys().chain(commands).copied());
         self.returned.publish(&mut status);
-        self.absent.publish(&mut status);
         self.shrink(now, files, &mut status);
         let mut covered = guests.covered;
         covered.retain(|sid| status.guarded.contains(sid) || status.exempt.contains(sid));
@@ -210,7 +209,6 @@ impl Agent {
             status.results.retain(|uid, _| stored.results.contains_key(uid));
             peer::shrink(status, stored);
             returned::shrink(status, stored);
-            absent::shrink(status, stored);
         }
     }
 
@@ -259,19 +257,16 @@ impl Agent {
             self.revoke(self.guards().filter(|sid| !held.contains(sid)).collect(), Fencing::Unproven);
         }
         // A suspended VM is reported without a guard while that is being replaced.
-        let resumed = self.processes.iter().filter(|&(sid, process)| {
+        let resumes = self.processes.iter().any(|(sid, process)| {
             let is_fenced =
                 process.guarded || self.lease.guarded.contains(sid) || renewal.dependent.contains(sid);
             is_fenced && held.contains(sid) && !self.lease.exempt.contains(sid)
         });
-        let resumed: Vec<Sid> = resumed.map(|(sid, _)| *sid).collect();
-        let unmarked: Vec<Sid> =
-            resumed.iter().copied().filter(|sid| self.absent.is_unmarked(*sid)).collect();
         // The last nodes have returned since the renewal was sent, so the leases may be those of a history that is about to lose.
         let is_outdated = matches!(self.merge.quorum(), Quorum::WholePair | Quorum::Other)
             && renewal.quorum != self.merge.quorum();
         let waits = match self.merge.quorum() {
-            _ if resumed.is_empty() => false,
+            _ if !resumes => false,
             // An override is no way out: it may be the one that the awaited member has brought along.
             _ if self.returned.waits() || returned::records_wait(&renewal.status) => {
                 self.resume_at = Some(renewal.sent + RESUME_DELAY);
@@ -279,11 +274,6 @@ impl Agent {
             }
             // It is not known yet whether an override has made the write possible.
             Quorum::None => true,
-            // Nothing but an absent node's replica could show that it has run these VMs.
-            Quorum::Partial if !unmarked.is_empty() && self.absent.has_any() => {
-                self.resume_at = Some(renewal.sent + RESUME_DELAY);
-                true
-            }
             // An absent node may be about to return with a history that wins. A stopping agent cannot wait for that.
             Quorum::Partial | Quorum::UnsyncedPair => {
                 self.mode == Mode::Active
@@ -293,15 +283,7 @@ impl Agent {
             Quorum::Overridden { .. } => false,
         };
         if !waits {
-            // With an override, the operator confirms that no absent node has run them.
-            if self.absent.is_overdue() && !matches!(self.merge.quorum(), Quorum::Overridden { .. }) {
-                held.retain(|sid| !unmarked.contains(sid));
-                self.revoke(unmarked, Fencing::Unmarked);
-            }
             return self.grant(renewal, &held);
-        }
-        if !unmarked.is_empty() {
-            self.absent.count_wait(renewal.sent, self.lifetime);
         }
         self.record_override();
         // An outdated renewal is repeated at once.
@@ -342,7 +324,6 @@ impl Agent {
         self.lease.revocable = self.is_revocable;
         self.lease.partial = !matches!(self.merge.quorum(), Quorum::WholePair | Quorum::Other);
         (self.last, self.resume_at) = (Some(renewal), None);
-        self.absent.end_wait();
         vec![Output::PublishLease(self.lease.clone())]
     }
 }

@@ -85,6 +85,19 @@ impl RuntimeFiles<'_> {
         self.0.join("guard.marks")
     }
 
+    /// Like [`Self::seen_marks`], for the block volumes, whose marks guestd reads. While it exists, the guard needs
+    /// [`Self::checked_epoch`] for a thaw.
+    #[must_use]
+    pub fn seen_volume_marks(&self) -> PathBuf {
+        self.0.join("volumes.marks")
+    }
+
+    /// The last lease epoch in which guestd has found no new mark on the block volumes of the frozen VM.
+    #[must_use]
+    pub fn checked_epoch(&self) -> PathBuf {
+        self.0.join("volumes.checked")
+    }
+
     /// A copy of the takeover mark of this VM's own start. It is written before the marks.
     #[must_use]
     pub fn own_mark(&self) -> PathBuf {

@@ -23,6 +23,8 @@ const WIPE_PREFIX: &str = "del-";
 const WIPE_STEP_BYTES: u64 = 256 << 20;
 /// Precedes the owner's VMID in an LV's tag.
 const TAG_PREFIX: &str = "pve-vm-";
+/// Begins the tag of a takeover mark. The VMID, a dot and the ID in hex follow.
+const TAKEOVER_PREFIX: &str = "quorate.takeover.";
 
 /// An `lvm` storage whose volume group existed when it was activated.
 #[derive(Debug)]
@@ -138,6 +140,21 @@ impl Plugin for Thick {
             self.group.deactivate(volume, &lv)?;
         }
         Ok(())
+    }
+
+    fn takeover_mark(&self, volume: &VolumeId, vmid: Vmid) -> Result<Option<u64>, Error> {
+        let (lv, prefix) = (self.intact(volume)?, format!("{TAKEOVER_PREFIX}{vmid}."));
+        Ok(lv.tags.iter().find_map(|tag| u64::from_str_radix(tag.strip_prefix(&prefix)?, 16).ok()))
+    }
+
+    fn set_takeover_mark(&self, volume: &VolumeId, vmid: Vmid, id: u64) -> Result<(), Error> {
+        let (lv, prefix) = (self.intact(volume)?, format!("{TAKEOVER_PREFIX}{vmid}."));
+        let new = format!("{prefix}{id:016x}");
+        let mut lvchange = self.group.tool("lvchange").option("--addtag", &new);
+        for old in lv.tags.iter().filter(|tag| tag.starts_with(&prefix) && **tag != new) {
+            lvchange = lvchange.option("--deltag", old);
+        }
+        self.group.change(volume, lvchange.value(self.group.qualified(&lv.name)))
     }
 
     fn allocate(&self, name: &Name, bytes: u64) -> Result<VolumeId, Error> {

@@ -65,10 +65,15 @@ impl Rbd {
     }
 
     fn has_mark(&self, volume: &VolumeId, client: &str) -> Result<bool, Error> {
+        Ok(self.metadata(volume)?.is_some_and(|metadata| is_marked(&metadata, client)))
+    }
+
+    /// An image's metadata, if it has any.
+    pub(super) fn metadata(&self, volume: &VolumeId) -> Result<Option<Value>, Error> {
         let tool = self.on_image(&["image-meta", "list"], volume, None)?.args(&["--format", "json"]);
         let json = self.client.run(volume, tool)?;
         // Without metadata, `rbd` prints nothing.
-        Ok(!json.trim().is_empty() && is_marked(&self.client.parse(&json)?, client))
+        if json.trim().is_empty() { Ok(None) } else { self.client.parse(&json).map(Some) }
     }
 }
 

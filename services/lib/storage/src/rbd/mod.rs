@@ -51,6 +51,8 @@ const MIB: u64 = 1 << 20;
 const LONG_DEADLINE: Duration = Duration::from_secs(24 * 3600);
 /// A copy that makes no progress checks this often whether the pool is full.
 const STALL_INTERVAL: Duration = Duration::from_secs(5);
+/// Precedes the VMID in the metadata key of a takeover mark. The value is the ID in hex.
+const TAKEOVER_PREFIX: &str = "quorate.takeover.";
 
 /// A Ceph pool, or a namespace in it.
 #[derive(Debug)]
@@ -189,6 +191,18 @@ impl Plugin for Rbd {
 
     fn fence_writer(&self, volume: &VolumeId) -> Result<Vec<String>, Error> {
         self.blocklist_writers(volume)
+    }
+
+    fn takeover_mark(&self, volume: &VolumeId, vmid: Vmid) -> Result<Option<u64>, Error> {
+        let (metadata, key) =
+            (self.metadata(volume)?.unwrap_or_default(), format!("{TAKEOVER_PREFIX}{vmid}"));
+        Ok(metadata[key.as_str()].as_str().and_then(|id| u64::from_str_radix(id, 16).ok()))
+    }
+
+    fn set_takeover_mark(&self, volume: &VolumeId, vmid: Vmid, id: u64) -> Result<(), Error> {
+        let tool = self.on_image(&["image-meta", "set"], volume, None)?;
+        let tool = tool.value(format!("{TAKEOVER_PREFIX}{vmid}")).value(format!("{id:016x}"));
+        self.client.run(volume, tool).map(drop)
     }
 
     fn allocate(&self, name: &Name, bytes: u64) -> Result<VolumeId, Error> {

@@ -38,26 +38,6 @@ impl Host {
         self.agent = Agent::new("hp1", LEASE, LocalLease::parse(&self.agent.lease().print()));
     }
 
-    /// A host with these disks, whose lease has expired, and that has quorum without hp3 from 200 s on.
-    fn without_hp3(disks: &str) -> Self {
-        let mut host = Self::new();
-        host.files.write("nodes/hp1/qemu-server/100.conf", disks);
-        host.set_quorum(200, Quorum::Partial);
-        host
-    }
-
-    /// hp3 is absent unless the quorum is [`Quorum::Other`].
-    fn set_quorum(&mut self, now: u32, quorum: Quorum) {
-        self.agent.set_quorum(now * S, quorum);
-        self.agent.set_absent((quorum != Quorum::Other).then(|| "hp3".to_owned()).into_iter().collect());
-    }
-
-    fn stays_suspended(&mut self, from: u32, until: u32) {
-        for now in (from..=until).step_by(2) {
-            assert_eq!(self.renew(now), Verdict::Suspend, "at {now} s");
-        }
-    }
-
     fn status(&self) -> &AgentStatus {
         self.files.agent("hp1").unwrap().0
     }
@@ -350,7 +330,7 @@ fn after_a_boot_a_guest_starts_once_a_member_without_a_replica_has_had_the_takeo
         renewed(&mut agent, &mut files, &outputs);
         outputs.contains(&Output::Start(sid()))
     });
-    assert_eq!((start, agent.resume_objection()), (Some(118), None));
+    assert_eq!((start, agent.replica_objection()), (Some(118), None));
 }
 
 #[test]
@@ -385,84 +365,6 @@ fn an_idle_agent_awaits_only_a_node_that_returned_after_its_heartbeats_had_stopp
             let outputs = agent.round(now * S, &files, &BTreeMap::new(), 0);
             renewed(&mut agent, &mut files, &outputs);
         }
-        assert_eq!(agent.resume_objection().is_some(), waits, "{entered}");
+        assert_eq!(agent.replica_objection().is_some(), waits, "{entered}");
     }
-}
-
-const BLOCK_DISK: &str = "scsi0: san:vm-100-disk-0\n";
-
-#[test]
-fn a_vm_resumes_without_an_absent_node_only_if_a_takeover_would_have_left_a_mark() {
-    for (disks, verdict) in [
-        (BLOCK_DISK, Verdict::Suspend),
-        ("scsi0: /dev/sdb,shared=1\n", Verdict::Suspend),
-        ("scsi0: /nas/a.raw,shared=1\n", Verdict::Suspend),
-        ("scsi0: san:vm-100-disk-0\nscsi1: nas:100/vm-100-disk-0.raw,ro=1\n", Verdict::Suspend),
-        ("scsi0: san:vm-100-disk-0\ntpmstate0: nas:100/vm-100-disk-0.raw\n", Verdict::Suspend),
-        ("scsi0: san:vm-100-disk-0\nunused0: nas:100/vm-100-disk-0.raw\n", Verdict::Suspend),
-        ("scsi0: san:vm-100-disk-0\nscsi1: nas:100/vm-100-disk-0.raw\n", Verdict::Run(LEASE)),
-        ("ide2: nas:iso/a.iso,media=cdrom\n", Verdict::Run(LEASE)),
-    ] {
-        let mut host = Host::without_hp3(disks);
-        assert_eq!(
-            [200, 210, 212].map(|now| host.renew(now)),
-            [Verdict::Suspend, verdict, verdict],
-            "{disks}"
-        );
-        let names_hp3 = host.status().waiting.get("1").is_some_and(|cause| cause.contains("'hp3'"));
-        assert_eq!(names_hp3, verdict == Verdict::Suspend, "{disks}");
-    }
-}
-
-#[test]
-fn an_unmarked_vm_resumes_if_the_absent_node_returns_soon_without_a_takeover_or_under_an_override() {
-    for (until, quorum, is_taken_over, verdict) in [
-        (318, Quorum::Other, false, Verdict::Run(LEASE)),
-        (318, Quorum::Other, true, Verdict::Kill),
-        (320, Quorum::Other, false, Verdict::Kill),
-        (320, Quorum::Overridden { may_be_stale: false }, false, Verdict::Run(LEASE)),
-    ] {
-        let mut host = Host::without_hp3(BLOCK_DISK);
-        host.stays_suspended(200, until);
-        if is_taken_over {
-            host.files.write("priv/lease/100", "node: hp3\nsince: 2\n");
-        }
-        host.set_quorum(until + 2, quorum);
-        assert_eq!([2, 4].map(|later| host.renew(until + later)), [verdict; 2], "{until} s, {quorum:?}");
-        assert!(host.status().waiting.is_empty() && !host.status().other.contains_key("awaits_nodes"));
-        assert_eq!(host.status().killed.contains(&sid()), verdict == Verdict::Kill && !is_taken_over);
-    }
-}
-
-#[test]
-fn another_outage_does_not_make_the_wait_of_an_unmarked_vm_long_but_a_restart_of_the_agent_does() {
-    for (restarts, verdict) in [(false, Verdict::Run(LEASE)), (true, Verdict::Kill)] {
-        let mut host = Host::without_hp3(BLOCK_DISK);
-        host.stays_suspended(200, 220);
-        host.set_quorum(221, Quorum::None);
-        if restarts {
-            host.restart();
-        }
-        host.set_quorum(4000, Quorum::Partial);
-        host.stays_suspended(4000, 4020);
-        host.set_quorum(4022, Quorum::Other);
-        assert_eq!(host.renew(4022), verdict);
-    }
-}
-
-#[test]
-fn stopping_an_unmarked_vm_ends_the_wait_for_absent_nodes() {
-    let mut host = Host::without_hp3(BLOCK_DISK);
-    host.agent.set_mode(Mode::Restart);
-    host.stays_suspended(200, 220);
-    host.agent.set_mode(Mode::Active);
-    host.files.write(status::MANAGER, files(State::RequestStop).text(status::MANAGER));
-    let outputs = host.round(222);
-    assert!(outputs.contains(&Output::Stop(sid())));
-    renewed(&mut host.agent, &mut host.files, &outputs);
-
-    host.files.set("priv/lease/100", None);
-    let outputs = host.agent.round(224 * S, &host.files, &BTreeMap::new(), 0);
-    assert_eq!(renewed(&mut host.agent, &mut host.files, &outputs).left(224 * S), LEASE);
-    assert_eq!(host.agent.resume_objection(), None);
 }
