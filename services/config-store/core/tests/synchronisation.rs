@@ -646,6 +646,24 @@ fn one_write_survives_a_restart_if_the_same_local_corosync_conf_makes_both_halve
     }
 }
 
+#[test]
+fn one_write_survives_a_restart_if_no_member_has_reported_why_its_half_is_quorate() {
+    let mut world = synced(4);
+    write(&mut world, 1, 3, 10);
+    world.checks.lawless = true;
+    apart(&mut world, &[&[1, 2], &[3, 4]]);
+    for machine in world.machines.values_mut() {
+        let view = machine.view.as_mut().unwrap();
+        (view.quorate, view.expected_votes, view.quorum) = (true, 2, 2);
+    }
+    world.run_until("both halves in sync", 5, World::all_synced);
+
+    assert_eq!(batches_of_a_write(&mut world, 1), 2);
+    restart_all(&mut world);
+
+    assert!(world.content(node(4), "counted").is_some());
+}
+
 /// Nodes 1 and 2, and in a higher epoch 3 and 4, under the same local corosync.conf.
 fn two_quorate_halves() -> World {
     let mut world = synced(4);

@@ -144,8 +144,12 @@ impl Replica {
     pub(super) fn unproven_after(&self, (stored_in, committed): (Epoch, u64)) -> Option<u64> {
         // The view of the next ring may arrive before the group changes.
         let view = self.view_of_ring().or(self.quorate_view.as_ref())?;
-        let may_fork =
-            !view.absent.is_empty() && (view.changing_rule.is_some() || self.lineage.local_edit.is_some());
+        // Another member's edit of its corosync.conf may explain the quorum, and may not have been reported yet.
+        let is_unexplained = view.absent.len() >= view.votes.len()
+            && view.device.is_none()
+            && self.lineage.given_up.is_empty();
+        let may_fork = !view.absent.is_empty()
+            && (view.changing_rule.is_some() || self.lineage.local_edit.is_some() || is_unexplained);
         let committed = if stored_in == self.epoch { committed } else { 0 };
         let is_covered = self
             .epochs
