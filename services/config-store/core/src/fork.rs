@@ -25,7 +25,21 @@ struct Head<'a> {
 
 impl Head<'_> {
     fn common(&self, other: &Self) -> u64 {
-        common(self.state, other.state)
+        last_shared(self.state, other.state).or_else(|| self.fork_bound(other)).unwrap_or(EMPTY_VERSION)
+    }
+
+    /// An upper bound of the shared version, if an override proves that the histories differ. Lineages of one origin have
+    /// missed no override since, so the later of their last ones is in only one history.
+    fn fork_bound(&self, other: &Self) -> Option<u64> {
+        let (since, _) = self.lineage.origin.filter(|origin| Some(*origin) == other.lineage.origin)?;
+        let order = |head: &Self| head.lineage.last_override.map(|(epoch, version)| (version, epoch));
+        let (overriding, rest) = if order(self) > order(other) { (self, other) } else { (other, self) };
+        let (version, _) = order(overriding).filter(|last| last.0 > since && Some(*last) != order(rest))?;
+        // The later of two users' changes is not shared either. A replica that may be merely stale gets no such credit: it
+        // may have counted a shared write that it knew only from the log.
+        let (ours, theirs) = (overriding.lineage.last_user_change, rest.lineage.last_user_change);
+        let is_unshared = ours > theirs || (theirs > ours && rest.state.epoch > overriding.state.epoch);
+        Some(if is_unshared { version.min(ours.max(theirs) - 1) } else { version })
     }
 
     fn has_own_user_changes(&self, other: &Self) -> bool {
@@ -55,11 +69,13 @@ impl Head<'_> {
 
 /// The last version that two histories share, by their epoch tables or else by their anchors.
 pub(crate) fn common(one: &MemberState, other: &MemberState) -> u64 {
-    tables(one)
-        .find_map(|(ours, end)| {
-            tables(other).find_map(|(theirs, their_end)| ours.last_shared(end, theirs, their_end))
-        })
-        .unwrap_or(EMPTY_VERSION)
+    last_shared(one, other).unwrap_or(EMPTY_VERSION)
+}
+
+fn last_shared(one: &MemberState, other: &MemberState) -> Option<u64> {
+    tables(one).find_map(|(ours, end)| {
+        tables(other).find_map(|(theirs, their_end)| ours.last_shared(end, theirs, their_end))
+    })
 }
 
 /// A history's epoch table with its last version, and then the excerpts that its anchors keep.
@@ -157,6 +173,57 @@ mod tests {
                 let states = sides.iter().zip(rings).map(|(&(users, forced), seq)| side(seq, users, forced));
                 assert_eq!(winner_of(states), expected, "{sides:?} {rings:?}");
             }
+        }
+    }
+
+    /// A history that shares no table entry with another one, given the versions of its last user's change and override.
+    fn unanchored(
+        seq: u64,
+        last_user_change: u64,
+        overridden_at: Option<u64>,
+        origin: (u64, u64),
+    ) -> MemberState {
+        let mut state = side(seq, 0, false);
+        state.epochs = Epochs::new(vec![(state.epoch, 20)]);
+        let lineage = &mut state.report.as_mut().unwrap().lineage;
+        lineage.last_user_change = last_user_change;
+        lineage.last_override = overridden_at.map(|version| (SHARED, version));
+        lineage.origin = Some(origin);
+        state
+    }
+
+    #[test]
+    fn without_a_shared_entry_an_override_still_locates_the_fork() {
+        for (case, overriding, given_up, expected) in [
+            ("no user's change", 5, 5, 1),
+            ("only under the override", 12, 5, 1),
+            ("only on the other side", 5, 12, 2),
+            ("on both sides", 12, 15, 1),
+            ("under an earlier override", 8, 5, 1),
+        ] {
+            for (ours, theirs) in [(8, 12), (12, 8)] {
+                let states = [
+                    unanchored(ours, overriding, Some(10), (2, 7)),
+                    unanchored(theirs, given_up, None, (2, 7)),
+                ];
+                assert_eq!(winner_of(states), expected, "{case}, epochs {ours} and {theirs}");
+            }
+        }
+    }
+
+    #[test]
+    fn without_a_shared_entry_a_stale_or_foreign_replica_loses() {
+        for (case, older, newer) in [
+            ("a shared override", (12, Some(10), (2, 7)), (12, Some(10), (2, 7))),
+            ("a later override", (12, Some(10), (2, 7)), (5, Some(19), (2, 7))),
+            ("an override before the origin", (12, Some(10), (10, 7)), (15, None, (10, 7))),
+            ("a rebuilt lineage", (12, Some(10), (2, 7)), (15, None, (14, 9))),
+            ("another cluster", (12, Some(10), (2, 7)), (15, None, (2, 9))),
+            ("a user's change before the last override", (5, Some(10), (2, 7)), (8, None, (2, 7))),
+        ] {
+            let states =
+                [unanchored(8, older.0, older.1, older.2), unanchored(12, newer.0, newer.1, newer.2)];
+            assert_eq!(winner_of(states), 2, "{case}");
         }
     }
 

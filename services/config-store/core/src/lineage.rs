@@ -12,6 +12,7 @@ use crate::{
     authorship::is_user_change,
     epoch::Epoch,
     log::{Change, Log},
+    message::MemberState,
     tree::{COROSYNC_CONF, Step},
     wire::{Put, Reader, WireError},
 };
@@ -20,7 +21,7 @@ use crate::{
 const FORMAT: u8 = 1;
 /// The format of a lineage with a `local_edit`, which is appended to the stored record or the report.
 const FORMAT_WITH_EDIT: u8 = 2;
-/// The format of a lineage with anchors, which follow the optional `local_edit`.
+/// The format of a lineage with anchors and an origin, which follow the optional `local_edit`.
 const FORMAT_WITH_ANCHORS: u8 = 3;
 /// Key of the lineage in [`Space::Meta`](crate::Space::Meta). Releases up to 0.2.0 ignore it.
 pub(crate) const LINEAGE_KEY: &[u8] = b"lineage";
@@ -49,6 +50,8 @@ pub struct Lineage {
     pub local_edit: Option<u64>,
     /// Where each node last had this history.
     pub(crate) anchors: Anchors,
+    /// The version after which this lineage has missed no override, and a digest of the history up to it.
+    pub(crate) origin: Option<(u64, u64)>,
 }
 
 impl Lineage {
@@ -59,6 +62,7 @@ impl Lineage {
         if compacted > self.version {
             self.user_changes = self.user_changes.saturating_add(compacted - self.version);
             self.last_user_change = compacted;
+            self.origin = None;
         }
         let changes: Vec<&Change> = log.after(self.version).map(|record| &record.change).collect();
         for transaction in changes.split_inclusive(|change| !change.more) {
@@ -129,6 +133,20 @@ impl Lineage {
         self
     }
 
+    /// Notes who is in the epoch that begins with the winner's state `target`. A lineage without an origin starts there.
+    pub(crate) fn anchor(
+        &mut self,
+        target: &MemberState,
+        participants: &BTreeSet<NodeId>,
+        members: &[NodeId],
+    ) {
+        self.anchors.begin(&target.epochs, target.version, participants, members);
+        if self.origin.is_none() {
+            let digest = u64::from_le_bytes(std::array::from_fn(|index| target.chain[index]));
+            self.origin = Some((target.version, digest));
+        }
+    }
+
     /// The stored form, for a replica in `epoch`.
     pub(crate) fn to_stored(&self, epoch: Epoch) -> Bytes {
         let mut out = self.encode();
@@ -154,7 +172,7 @@ impl Lineage {
 
     /// The lowest format that holds this lineage.
     fn format(&self) -> u8 {
-        match (self.anchors.is_empty(), self.local_edit) {
+        match (self.anchors.is_empty() && self.origin.is_none(), self.local_edit) {
             (true, None) => FORMAT,
             (true, Some(_)) => FORMAT_WITH_EDIT,
             (false, _) => FORMAT_WITH_ANCHORS,
@@ -182,6 +200,10 @@ impl Lineage {
         }
         if self.format() >= FORMAT_WITH_ANCHORS {
             self.anchors.encode(out);
+            put_optional(out, self.origin.map(|(version, _)| version));
+            if let Some((_, digest)) = self.origin {
+                out.put_u64_le(digest);
+            }
         }
     }
 
@@ -204,6 +226,7 @@ impl Lineage {
             given_up: reader.nodes(NODES_MAX)?.into_iter().collect(),
             local_edit: None,
             anchors: Anchors::default(),
+            origin: None,
         };
         Ok((lineage, format))
     }
@@ -214,6 +237,9 @@ impl Lineage {
         }
         if format >= FORMAT_WITH_ANCHORS {
             self.anchors = Anchors::decode(reader)?;
+            if let Some(version) = read_optional(reader, "origin")? {
+                self.origin = Some((version, reader.u64()?));
+            }
         }
         Ok(())
     }
@@ -304,6 +330,7 @@ mod tests {
             given_up: [2, 3].map(node).into(),
             local_edit: None,
             anchors: Anchors::default(),
+            origin: None,
         }
     }
 
@@ -322,9 +349,9 @@ mod tests {
     }
 
     #[test]
-    fn format_3_appends_the_anchors() {
+    fn format_3_appends_the_anchors_and_the_origin() {
         let table = Epochs::new((1_u64..).take(EPOCHS_MAX).map(|seq| (epoch(seq), seq + 1)).collect());
-        let mut lineage = sample();
+        let mut lineage = Lineage { origin: Some((1, 77)), ..sample() };
         for (id, version) in [(2, 1), (1, 90)] {
             lineage.anchors.begin(&table, version, &[node(id)].into(), &[node(id)]);
         }
@@ -342,6 +369,15 @@ mod tests {
             let lineage = Lineage::load(Some(FORMAT_1.into()), epoch(seq), &Log::new(version, [0; 32]));
             assert_eq!((lineage.committed, lineage.last_override), (0, None));
             assert_eq!(lineage.last_user_change, version);
+        }
+    }
+
+    #[test]
+    fn a_lineage_that_misses_versions_loses_its_origin() {
+        for (version, expected) in [(90, Some((1, 77))), (95, None)] {
+            let mut lineage = Lineage { origin: Some((1, 77)), ..sample() };
+            lineage.follow(&Log::new(version, [0; 32]), &[]);
+            assert_eq!(lineage.origin, expected, "version {version}");
         }
     }
 

@@ -749,6 +749,49 @@ fn a_fork_that_is_older_than_the_epoch_table_is_decided_in_either_order_of_epoch
 }
 
 #[test]
+fn an_override_wins_after_a_long_absence_although_its_node_has_no_anchor_at_the_fork() {
+    let commit = |world: &mut World, id: u32, path: &str| {
+        world.put(node(id), path, b"x");
+        world.run_until("a response", 5, |world| world.replica(node(id)).pending_requests() == 0);
+    };
+    let flap = |world: &mut World, count: usize| {
+        for _ in 0..count {
+            apart(world, &[&[1], &[2, 3, 4, 5]]);
+            world.run_until("four in sync", 5, |world| world.replica(node(3)).state() == State::Synced);
+            commit(world, 3, "ha/manager_status");
+        }
+    };
+    let force = |world: &mut World, minority: &[u32], majority: &[u32]| {
+        apart(world, &[minority, majority]);
+        let votes = minority.len() as u32;
+        for id in minority {
+            let view = world.machines.get_mut(&node(*id)).unwrap().view.as_mut().unwrap();
+            (view.quorate, view.expected_votes, view.quorum, view.is_overridden) = (true, votes, votes, true);
+        }
+        world.run_until("both sides in sync", 5, World::all_synced);
+    };
+
+    // given: node 1 gets its history from node 2, which then returns to the others
+    let mut world = synced(5);
+    let mkdir = Operation::Mkdir { path: "ha".parse().unwrap() };
+    world.request(node(1), world.fresh_id(), mkdir, Duration::from_secs(20));
+    write(&mut world, 1, 3, 10);
+    world.checks.lawless = true;
+    flap(&mut world, 20);
+    force(&mut world, &[1, 2], &[3, 4, 5]);
+    commit(&mut world, 3, "by3");
+    flap(&mut world, EPOCHS_MAX + 1);
+
+    // when: it writes under an override, in the lower epoch
+    force(&mut world, &[1], &[2, 3, 4, 5]);
+    commit(&mut world, 1, "by1");
+    restart_all(&mut world);
+
+    // then
+    assert_eq!(["by1", "by3"].map(|path| world.content(node(3), path).is_some()), [true, false]);
+}
+
+#[test]
 fn a_replica_that_missed_more_epochs_than_the_table_holds_is_only_stale() {
     let mut world = after_a_long_absence("ha/manager_status");
     together_again(&mut world);

@@ -146,7 +146,8 @@ impl Replica {
                 self.lineage.committed = fork::committed(&update.target, update.states.values());
             }
             (None, CatchUp::Index { .. }) => self.lineage = Lineage::default(),
-            (None, CatchUp::Nothing | CatchUp::Delta) => {}
+            // An older release does not pass on the overrides of its history.
+            (None, CatchUp::Nothing | CatchUp::Delta) => self.lineage.origin = None,
         }
         self.lineage.follow(&self.log, &[]);
         if let Some(electorate) = update.electorate.as_ref().or(device_electorate.as_ref()) {
@@ -301,7 +302,7 @@ impl Replica {
         let lineage = self.lineage.clone().begin(epoch, target.version, reports.clone());
         let mut lineage =
             lineage.with_local_override(epoch, target.version, target.report.as_deref(), reports);
-        lineage.anchors.begin(&target.epochs, target.version, &participants, self.members());
+        lineage.anchor(&target, &participants, self.members());
         self.become_witness();
         self.levels.agree(&participants);
         let has_learners = self.support_learners(&participants);
