@@ -139,7 +139,9 @@ impl Ring {
                 let outdated = self.members.contains(&from) && seq == Ordering::Less;
                 !outdated && !join.failed_list.contains(&self.me)
             }
-            State::Gather(_) => true,
+            // Differs: corosync fails the sender even if it is no part of this gathering. Its verdict then belongs to an earlier
+            // one, and adopting it would keep the two nodes from agreeing with any third until the consensus timeout.
+            State::Gather(_) => self.proc_list.contains(&from) || !join.failed_list.contains(&self.me),
             State::Commit(commit) => {
                 !commit.awaits_disk() && commit.members().contains(&from) && seq != Ordering::Less
             }

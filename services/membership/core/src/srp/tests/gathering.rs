@@ -85,6 +85,16 @@ fn node_that_considers_us_failed_is_considered_failed() {
 }
 
 #[test]
+fn verdict_from_an_earlier_gathering_does_not_keep_its_sender_out() {
+    let mut bench = gathering();
+
+    bench.packet(2, &join(4, 9, &[1, 2, 3, 4], &[1, 2, 3]));
+    bench.packet(2, &join(4, 13, &[1, 2, 3, 4], &[]));
+
+    assert_eq!(bench.sent(), [join(2, 9, &[1, 2, 3, 4], &[])]);
+}
+
+#[test]
 fn join_is_repeated_while_gathering() {
     let mut bench = gathering();
 
