@@ -96,6 +96,24 @@ fn set_links(scenario: &mut Scenario, quality: Option<Quality>) {
 }
 
 #[test]
+fn a_quarantine_does_not_grow_because_a_returning_node_proposes_its_subject() {
+    // given
+    let mut scenario = Scenario::formed_from(Setup::created(5));
+    scenario.partition(&[&[1, 2, 3], &[4, 5]]);
+    scenario.expect(2 * SECOND, "apart", |now| now.share_a_ring(&[1, 2, 3]) && now.share_a_ring(&[4, 5]));
+    scenario.join_again();
+    scenario.block(&[1, 2, 3], &[5]);
+    scenario.block(&[5], &[1, 2, 3]);
+    scenario.expect(10 * SECOND, "the fourth is back", |now| now.share_a_ring(&[1, 2, 3, 4]));
+    scenario.pass(3 * SECOND);
+    // when
+    scenario.join_again();
+    // then
+    scenario.expect(SECOND * 3 / 4, "one ring", |now| now.share_a_ring(&[1, 2, 3, 4, 5]));
+    scenario.ends_well();
+}
+
+#[test]
 fn a_quarantined_node_returns_once_its_link_is_good() {
     // given
     let mut scenario = with_a_distant_node(Setup::created(3));

@@ -77,6 +77,10 @@ impl Ring {
         });
         for &node in self.proc_list.difference(&self.members) {
             let last = self.backoff.nodes.get(&node);
+            // Another node proposed it while it was still quarantined, so it had no chance to fail again.
+            if last.is_some_and(|last| last.standing != Standing::Waiting) && self.supports_probes(node) {
+                continue;
+            }
             let step = last.map_or(0, |last| (last.step + 1).min(DELAYS.len() - 1));
             let standing =
                 if may_quarantine && self.supports_probes(node) { Standing::Sick } else { Standing::Waiting };
