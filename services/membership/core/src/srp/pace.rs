@@ -304,8 +304,8 @@ mod tests {
     fn a_created_cluster_notices_a_loss_within_a_second_at_3_nodes_and_three_at_32() {
         assert_eq!(in_ms(Pace::fast(&created(3))), [337, 202, 64, 41, 33]);
         assert_eq!(Pace::fast(&created(3)).detection_worst_case(), Duration::from_millis(636));
-        assert_eq!(in_ms(Pace::fast(&created(32))), [1425, 855, 154, 113, 50]);
-        assert_eq!(Pace::fast(&created(32)).detection_worst_case(), Duration::from_millis(2584));
+        assert_eq!(in_ms(Pace::fast(&created(32))), [1425, 855, 154, 113, 142]);
+        assert_eq!(Pace::fast(&created(32)).detection_worst_case(), Duration::from_millis(2676));
     }
 
     #[test]

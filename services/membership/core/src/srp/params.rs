@@ -17,6 +17,15 @@ const HOLD_MIN: u32 = 14;
 const JOINS_AT_ONCE_MAX: usize = 8;
 /// Default of `send_join` for more nodes, in milliseconds. Differs: corosync.conf(5) only recommends it.
 const SEND_JOIN: u64 = 80;
+/// Default of `join` in small clusters, in milliseconds.
+const JOIN_MIN: u64 = 50;
+/// Default of `join` per node, in milliseconds, so that the joins that a node receives per second do not grow with the cluster.
+/// Differs: corosync always takes [`JOIN_MIN`].
+const JOIN_PER_NODE: u64 = 6;
+/// The longest default of `join`, in milliseconds.
+const JOIN_MAX: u64 = 200;
+/// The default of `join` leaves room for so many joins in a consensus timeout.
+const JOINS_PER_CONSENSUS_MIN: u64 = 24;
 /// Bytes of packets that one send queue may hold.
 const SEND_QUEUE_BYTES_MAX: usize = 4 << 20;
 /// Sequence numbers that a message window covers.
@@ -39,7 +48,7 @@ pub struct TotemSettings {
     pub token_retransmit: Option<u32>,
     /// `hold`, default `token_retransmit * 0.8 - 10`.
     pub hold: Option<u32>,
-    /// `join`, default 50.
+    /// `join`, default 50, and up to 200 with more than 8 nodes.
     pub join: Option<u32>,
     /// `send_join`, default 0, and 80 with more than 8 nodes: most random delay before a join.
     pub send_join: Option<u32>,
@@ -207,8 +216,9 @@ impl Params {
         let retransmits = u64::from(s.token_retransmits_before_loss_const.unwrap_or(4));
         let token_retransmit = s.token_retransmit.map_or(token * 10 / (retransmits * 10 + 2), u64::from);
         let hold = s.hold.map_or((token_retransmit * 8).saturating_sub(100) / 10, u64::from);
-        let join = u64::from(s.join.unwrap_or(50));
         let consensus = s.consensus.map_or(token * 12 / 10, u64::from);
+        let join = (JOIN_PER_NODE * (extra_nodes + 2)).min(consensus / JOINS_PER_CONSENSUS_MIN);
+        let join = s.join.map_or(join.clamp(JOIN_MIN, JOIN_MAX), u64::from);
         let send_join = if nodes > JOINS_AT_ONCE_MAX { SEND_JOIN.min(consensus / 4) } else { 0 };
         let merge = u64::from(s.merge.unwrap_or(200));
         let downcheck = u64::from(s.downcheck.unwrap_or(1000));
@@ -352,6 +362,18 @@ mod tests {
         assert_eq!(spread(9, None, None), 80);
         assert_eq!(spread(9, Some(0), None), 0);
         assert_eq!(spread(9, None, Some(100)), 25);
+    }
+
+    #[test]
+    fn many_nodes_repeat_their_joins_less_often_unless_the_file_says_otherwise() {
+        let interval = |nodes, join, consensus| {
+            let settings = TotemSettings { join, consensus, ..TotemSettings::default() };
+            millis(Params::derive(&settings, nodes).unwrap().join)
+        };
+
+        assert_eq!([8, 16, 32, 128].map(|nodes| interval(nodes, None, None)), [50, 96, 192, 200]);
+        assert_eq!(interval(32, Some(50), None), 50);
+        assert_eq!([100, 2400].map(|consensus| interval(32, None, Some(consensus))), [50, 100]);
     }
 
     #[test]
