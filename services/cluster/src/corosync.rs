@@ -22,7 +22,7 @@ pub const COROSYNC_CONF: &str = "corosync.conf";
 
 /// `totem.token` of a new cluster, in milliseconds. Corosync 3 uses 3000 to tolerate lossy networks and stalled nodes.
 /// membershipd passes the token on a dedicated thread, with real-time priority where permitted, so one second of silence
-/// (about 1000 rotations on a LAN) indicates a failed node or network.
+/// (about 1000 rotations on a LAN) indicates a failed node or network. A measured delay extends it up to corosync's default.
 pub const TOKEN_MS: u32 = 1000;
 /// `totem.token_coefficient` of a new cluster, in milliseconds per node above two. This is the default of
 /// Proxmox VE's `pvecm create`; corosync's own is 650.

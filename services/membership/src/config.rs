@@ -401,6 +401,7 @@ fn parse(text: &str, local: &NodeConfig, path: PathBuf, root: &Root) -> Result<R
     }
     let votes = conf.nodes.iter().map(|node| (node.id, node.votes)).collect();
     params.votes = Some(Votes::new(votes, conf.expected_votes(), conf.quorum.wait_for_all));
+    let params = params.tolerating_slow_links();
     let ports = links.iter().map(|&link| (link, conf.totem.port(link))).collect();
     Ok(RingConfig {
         me: me.id,

@@ -95,7 +95,7 @@ impl Ailment {
         Self::WipedStore,
         Self::Join,
         Self::Upgrade,
-        Self::SlowLink(550),
+        Self::SlowLink(1700),
     ];
 
     /// The ailment of a seed.
@@ -106,12 +106,14 @@ impl Ailment {
 
     /// The longest stall that `sick` nodes may cause. They may fail one after the other, so each adds its own detection.
     ///
-    /// A node behind a slow link is readmitted up to a round trip of half the token timeout. Writes then wait for rings that
-    /// form at its pace.
+    /// A node behind a slow link is readmitted up to a round trip of half the longest token timeout. Writes then wait for
+    /// rings that form at its pace.
     fn bound(self, params: &Params, sick: u32) -> Duration {
         let transit = match self {
             Self::SlowLink(delay)
-                if delay >= ADAPTED_DELAY_MS && Duration::from_millis(2 * delay) <= params.token / 2 =>
+                if delay >= ADAPTED_DELAY_MS
+                    && Duration::from_millis(2 * delay)
+                        <= Pace::transit_max(params).min(params.token_max() / 2) =>
             {
                 Duration::from_millis(2 * delay) * sick
             }

@@ -191,7 +191,7 @@ impl Setup {
         let setup = Self::healthy(count);
         let settings =
             TotemSettings { token: Some(token), token_coefficient: Some(125), ..TotemSettings::default() };
-        let params = Params::derive(&settings, setup.votes.len());
+        let params = Params::derive(&settings, setup.votes.len()).map(Params::tolerating_slow_links);
         let Params { alone_first, socket_buffer, votes, .. } = setup.params.clone();
         Self {
             params: Params { alone_first, socket_buffer, votes, ..params.expect("these settings are valid") },

@@ -65,7 +65,7 @@ fn a_hung_disk_does_not_delay_the_formation_of_rings() {
 
 #[test]
 fn a_ring_that_keeps_a_sick_member_is_noticed() {
-    for ailment in [Ailment::LossyLink(40), Ailment::SlowLink(550), Ailment::StarvedNode(1000)] {
+    for ailment in [Ailment::LossyLink(40), Ailment::SlowLink(1700), Ailment::StarvedNode(1000)] {
         assert_eq!(run_with(ailment, None).violation, None, "{ailment:?}");
 
         let (_, violation) =
@@ -78,8 +78,10 @@ fn node(id: u32) -> NodeId {
     NodeId::new(id).expect("node ids start at 1")
 }
 
-/// Three nodes, of which the third is 290 ms away from the others: the jump excludes it, and it is too far to return.
-fn with_a_distant_node(setup: Setup) -> Scenario {
+/// Three nodes, of which the third is 290 ms away from the others: the jump excludes it, and it is too far to return
+/// within the configured token timeout, which is the limit here.
+fn with_a_distant_node(mut setup: Setup) -> Scenario {
+    setup.params.slow_link_token = Duration::ZERO;
     let mut scenario = Scenario::formed_from(setup);
     set_links(
         &mut scenario,

@@ -200,12 +200,12 @@ fn the_token_may_cross_between_two_sites_at_every_hop() {
 
 #[test]
 fn a_sudden_long_delay_costs_the_other_nodes_no_lease() {
-    check([260, 320, 400, 480, 520, 560, 600, 700, 2000], |ms| {
+    check([260, 320, 400, 480, 520, 560, 600, 700, 1200, 1800, 2100], |ms| {
         let mut run = Run::new(Setup::created(3));
         run.leases.retain(|lease| lease.node != 3 || ms < 300);
         run.delay(&[3], ms, 0, 0);
-        run.pass(40 * SECOND)?;
-        if ms < 562 { run.check_whole() } else { Ok(()) }
+        run.pass((40 * SECOND).max(MILLI * ms * 55))?;
+        if ms < 1825 { run.check_whole() } else { Ok(()) }
     });
 }
 
@@ -305,8 +305,8 @@ fn crash_beside_distant_node(token: u32, round_trip: u32, far: u32) -> Result<Ru
 
 /// At 2.4 s, a step of the config store's round outlasts the default exchange timeout.
 #[test]
-fn a_node_stays_up_to_half_of_the_configured_token() {
-    let limits = [(1000, 540), (3000, 1000), (3000, 1500), (6000, 2400)];
+fn a_node_stays_up_to_half_of_the_longest_token() {
+    let limits = [(1000, 540), (1000, 1780), (3000, 1000), (3000, 1500), (6000, 2400)];
     check(limits.into_iter().flat_map(|limit| [(limit, 1), (limit, 3)]), |((token, round_trip), far)| {
         let mut run = crash_beside_distant_node(token, round_trip, far)?;
         run.scenario.boot(2);
@@ -316,8 +316,8 @@ fn a_node_stays_up_to_half_of_the_configured_token() {
 }
 
 #[test]
-fn a_member_of_a_complete_ring_stays_up_to_three_quarters_of_the_configured_token() {
-    check([(1000, 800, 1), (1000, 800, 3), (3000, 2200, 3)], |(token, round_trip, far)| {
+fn a_member_of_a_complete_ring_stays_as_far_as_with_corosyncs_defaults() {
+    check([(1000, 800, 1), (1000, 800, 3), (1000, 2500, 3), (3000, 2200, 3)], |(token, round_trip, far)| {
         let mut run = crash_beside_distant_node(token, round_trip, far)?;
         run.nodes.retain(|node| *node != 2);
         let is_formed = run.scenario.now().share_a_ring(&run.nodes) && run.scenario.now().is_writable(1);
@@ -338,15 +338,19 @@ fn the_leases_shrink_after_a_distant_node_has_shut_down() {
     assert_eq!(run.scenario.now().pace(1), Some(Pace::fast(&Setup::created(3).params)));
 }
 
-/// A ring of three that does not probe, whose node 3 has receded to this round trip.
-fn without_probes(has_corosync: bool, token: u32, round_trip: u32) -> Result<Run, String> {
+fn setup_without_probes(has_corosync: bool, token: u32) -> Setup {
     let mut setup = Setup::with_token(3, token);
     if has_corosync {
         setup.levels.insert(NodeId::new(1).expect("node ids start at 1"), None);
     } else {
         setup.params.fast_detection = false;
     }
-    let mut run = Run::new(setup);
+    setup
+}
+
+/// A ring of three that does not probe, whose node 3 has receded to this round trip.
+fn without_probes(has_corosync: bool, token: u32, round_trip: u32) -> Result<Run, String> {
+    let mut run = Run::new(setup_without_probes(has_corosync, token));
     // A corosync node holds no lease.
     run.leases.retain(|lease| !has_corosync || lease.node != 1);
     run.recede(&[3], round_trip)?;
@@ -385,24 +389,24 @@ fn without_probes_the_leases_outlast_the_return_of_a_distant_node() {
 }
 
 #[test]
-fn an_excluded_node_stays_out_beyond_half_of_the_configured_token() {
+fn an_excluded_node_stays_out_beyond_half_of_the_longest_token() {
     let mut run = Run::new(Setup::created(3));
     run.leases.retain(|lease| lease.node != 3);
-    run.delay(&[3], 400, 400, 0);
+    run.delay(&[3], 1000, 1000, 0);
     run.pass(30 * SECOND).unwrap();
     assert_eq!(run.scenario.now().members(1), [1, 2]);
 }
 
 #[test]
-fn nodes_are_excluded_while_their_delays_exceed_the_token_or_the_longest_lease() {
+fn nodes_are_excluded_while_their_delays_exceed_the_longest_lease() {
     let cases = [
-        (1000, 3, 1000, 2),
+        (1000, 3, 2700, 2),
         (3000, 3, 2700, 2),
         (9000, 3, 2800, 2),
-        (1000, 5, 640, 4),
+        (1000, 5, 1600, 4),
         (3000, 5, 1600, 4),
         (9000, 5, 2000, 4),
-        (1000, 7, 500, 6),
+        (1000, 7, 1100, 6),
     ];
     check(cases, |(token, count, round_trip, kept)| {
         let mut run = Run::new(Setup::with_token(count, token));

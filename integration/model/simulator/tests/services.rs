@@ -26,7 +26,7 @@ fn a_seed_replays_with_or_without_its_lines() {
 
 #[test]
 fn a_distant_node_keeps_its_guest_and_helps_to_recover_that_of_the_master() {
-    for (token, round_trip) in [(3000, 1500), (6000, 2400)] {
+    for (token, round_trip) in [(1000, 1500), (3000, 1500), (6000, 2400)] {
         let report = distant::run(token, round_trip, Lines::Off);
         assert_eq!(report.violation, None, "{round_trip} ms");
         assert_eq!((report.services.fences, report.services.moves), (1, 1), "{round_trip} ms");
@@ -35,7 +35,7 @@ fn a_distant_node_keeps_its_guest_and_helps_to_recover_that_of_the_master() {
 
 #[test]
 fn a_sudden_long_delay_costs_no_vm() {
-    for (far, delay) in [(2, 260), (2, 400), (2, 450), (2, 550), (0, 400)] {
+    for (far, delay) in [(2, 260), (2, 400), (2, 450), (2, 550), (2, 800), (2, 1800), (0, 400), (0, 1500)] {
         let report = distant::jump(far, delay, None, None);
         assert_eq!(report.violation, None, "node {far}, {delay} ms");
         assert_eq!((report.services.fences, report.services.moves), (0, 0), "node {far}, {delay} ms");

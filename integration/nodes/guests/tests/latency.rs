@@ -158,6 +158,12 @@ async fn long_a_node_at_400_ms_joins_and_returns_without_costing_another_its_lea
 #[ignore = "long: waits for the join's timeout"]
 async fn long_a_join_that_fails_for_latency_says_so() {
     let Some((lab, _uplink)) = start(700).await else { return };
+    // No link comes up above this timeout.
+    let conf = cli::done(lab.node(1), &["cfg", "get", "corosync.conf"]).await;
+    let version = conf.lines().find(|line| line.contains("config_version")).unwrap();
+    let conf = conf.replace(version, "  config_version: 100");
+    let conf = conf.replace("linknumber: 0", "linknumber: 0\n    knet_ping_timeout: 500");
+    cli::put(lab.node(1), "corosync.conf", &conf).await;
     let (member, token) = (lab.node(1).address().to_string(), cli::token(lab.node(1)).await);
     let error = cli::pvecm(lab.node(3), &["add", &member, "--token", &token]).await.err;
     assert!(error.contains("latency is too high (the round trip to node 'hp"), "{error}");

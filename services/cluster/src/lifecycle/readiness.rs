@@ -136,8 +136,7 @@ async fn network_fault(daemons: &Daemons) -> Option<String> {
     let measured = measured.unwrap_or_default();
     if slowest.is_some_and(|(time, _)| time >= SLOW) {
         return Some(format!(
-            "; the network's latency is too high{measured}. A node can join up to half of the token timeout, and at most \
-             about 2.4 s; use a faster or less busy link, or raise totem.token"
+            "; the network's latency is too high{measured}. Use a faster or less busy link; 'pvecm netcheck' measures it"
         ));
     }
     is_quarantined.then(|| {

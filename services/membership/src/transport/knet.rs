@@ -134,7 +134,15 @@ impl KnetConfig {
 }
 
 fn links_config(config: &RingConfig, knet: &KnetConfig, token: Duration) -> Result<CheckedConfig, Error> {
-    let settings = |link| knet.link_in_force(link, config.ports.len(), config.params.token, token);
+    let params = &config.params;
+    let settings = |link| {
+        let mut settings = knet.link_in_force(link, config.ports.len(), params.token, token);
+        // Only a ring with fast timers measures the delay, and extends its timers.
+        if token < params.token {
+            settings.last_link_latency = knet.link(link, params.token_max()).ping_timeout;
+        }
+        settings
+    };
     let links = knet::Config {
         link_mode: match knet.link_mode {
             LinkMode::Passive => knet::LinkMode::Passive,

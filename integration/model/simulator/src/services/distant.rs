@@ -15,8 +15,9 @@ const STEP: Duration = Duration::from_millis(10);
 const INTERVAL: Duration = Duration::from_millis(200);
 /// Round trips for which the crashed node stays off: longer than a failover.
 const OUTAGE_ROUND_TRIPS: u64 = 120;
-/// Longer than any readmission, and than any deferral of a takeover.
-const JUMP_SPAN: Duration = Duration::from_secs(60);
+/// With [`JUMP_ROUND_TRIPS`], longer than any readmission, and than any deferral of a takeover.
+const JUMP_SPAN: Duration = Duration::from_secs(30);
+const JUMP_ROUND_TRIPS: u32 = 70;
 /// A node that dies in quarantine is fenced this soon after the jump: the usual 13 s after a last renewal that was in flight.
 const FENCE_BOUND: Duration = Duration::from_secs(15);
 
@@ -73,7 +74,8 @@ pub fn jump(far: usize, delay: u64, crashes_after: Option<Duration>, mutation: O
         });
         let stopped =
             |world: &mut World| (0..3).find(|&near| near != far && !world.hosts[near].executes(sids[near]));
-        if let Some(near) = node.within(crashes_after.unwrap_or(JUMP_SPAN), stopped).await {
+        let span = crashes_after.unwrap_or(JUMP_SPAN + delay * JUMP_ROUND_TRIPS);
+        if let Some(near) = node.within(span, stopped).await {
             let what = format!("{} does not run", sids[near]);
             node.with(|world| world.fail("guests", "P22.3 the healthy node keeps its guests", what));
         }

@@ -36,6 +36,8 @@ pub struct LinkSettings {
     pub ping_timeout: Duration,
     /// The last usable link to a host is kept for at least this long without a pong: there is nothing to fail over to.
     pub last_link_timeout: Duration,
+    /// The last usable link to a host comes up at this round trip, even if its timeouts are shorter.
+    pub last_link_latency: Duration,
     /// The next ping waits for this long while all are answered, if that is longer than `ping_interval`; after one that is not, they
     /// follow each other at half of `ping_interval`. For a link that stays a host's last one.
     pub calm_interval: Duration,
@@ -58,6 +60,7 @@ impl LinkSettings {
             ping_interval: share(2 * u64::from(pong_count)),
             ping_timeout: share(u64::from(pong_count)),
             last_link_timeout: Duration::ZERO,
+            last_link_latency: Duration::ZERO,
             calm_interval: Duration::ZERO,
             ping_precision: 2048,
             pong_count,

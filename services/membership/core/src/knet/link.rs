@@ -191,18 +191,18 @@ impl Link {
     }
 
     /// The longest round trip of a pong that counts. With fast timers a congested link is given up if there is another, but
-    /// a link that is merely long is not. The last link then stays up to twice its timeout, by default the whole token timeout:
+    /// a link that is merely long is not. The last link then stays up to twice the round trip at which it comes up:
     /// the ring measures the delay, and decides whether the host stays.
     fn latency_max(&self) -> Duration {
-        let LinkSettings { ping_timeout, last_link_timeout, .. } = self.settings;
+        let LinkSettings { ping_timeout, last_link_timeout, last_link_latency, .. } = self.settings;
         let most = ping_timeout.max(last_link_timeout);
         let has_fast_timers = ping_timeout < last_link_timeout;
         if !self.is_last {
             most.min(ping_timeout + self.stats.latency.min)
         } else if self.up && has_fast_timers {
-            2 * most
+            2 * most.max(last_link_latency)
         } else {
-            most
+            most.max(last_link_latency)
         }
     }
 

@@ -17,7 +17,8 @@
 //! where one packet in a hundred is lost, four tries in a row fail a hundred times as often.
 //!
 //! On slow links the [measured](super::health) transit time of the token is added: twice to the token timeout, and once to the
-//! consensus timeout and to the wait before the first retransmission.
+//! consensus timeout and to the wait before the first retransmission. They exceed the configured timeouts only if a rotation
+//! takes more than half of the configured token timeout, and that is below [`Params::token_max`].
 //!
 //! While a new ring forms, members without a reservation store its id one after another, and how long a disk takes for that does not
 //! depend on what they have agreed to. So whoever waits for the commit token does so for the configured token timeout.
@@ -58,7 +59,7 @@ const FAST_QUIET_ROTATIONS: u32 = 2;
 pub(crate) const FEW_NODES: usize = 8;
 /// Longest that a token lingers: what the loss of a last message, or of a token hold cancel, costs.
 const LINGER_MAX: Duration = Duration::from_millis(5);
-/// The longest transit time in percent of the configured token timeout. The rest is for the hold time and for jitter.
+/// The longest transit time in percent of [`Params::token_max`]. The rest is for the hold time and for jitter.
 const TRANSIT_PERCENT: u32 = 75;
 /// Rotations from consensus to the regular configuration.
 const INSTALL_ROTATIONS: u32 = 7;
@@ -154,15 +155,17 @@ impl Pace {
         }
     }
 
-    /// These timers with room for the token's `transit` time, up to the configured ones.
+    /// These timers with room for the token's `transit` time, up to the configured ones. If two rotations take longer than the
+    /// configured token timeout, they are the limit, up to [`Params::token_max`].
     #[must_use]
     pub fn stretched(self, params: &Params, transit: Duration) -> Self {
-        let transit = milliseconds(transit).min(params.token);
+        let transit = milliseconds(transit).min(params.token_max());
+        let excess = (2 * transit).min(params.token_max()).saturating_sub(params.token);
         let warning = self.token_warning.zip(params.token_warning);
         Self {
-            token: (self.token + 2 * transit).min(params.token),
-            token_warning: warning.map(|(warning, most)| (warning + 2 * transit).min(most)),
-            consensus: (self.consensus + transit).min(params.consensus),
+            token: (self.token + 2 * transit).min(params.token + excess),
+            token_warning: warning.map(|(warning, most)| (warning + 2 * transit).min(most + excess)),
+            consensus: (self.consensus + transit).min(params.consensus + excess),
             transit,
             ..self
         }
@@ -183,12 +186,12 @@ impl Pace {
         (timers + self.transit * INSTALL_ROTATIONS).max(covered / 2)
     }
 
-    /// The longest transit time that the configured token timeout and the longest HA lease have room for.
+    /// The longest transit time that the longest token timeout and the longest HA lease have room for.
     #[must_use]
     pub fn transit_max(params: &Params) -> Duration {
         let room = LEASE_ROOM.saturating_sub(Self::fast(params).detection_worst_case());
         // The token timeout grows by two rotations, and the consensus timeout by one.
-        percent(params.token, TRANSIT_PERCENT).min(room / (WRITE_ROTATIONS + STALL_ROTATIONS + 3))
+        percent(params.token_max(), TRANSIT_PERCENT).min(room / (WRITE_ROTATIONS + STALL_ROTATIONS + 3))
     }
 }
 
@@ -258,7 +261,7 @@ impl Ring {
         }
         let (transit, limit) = (self.pace.transit, Pace::transit_max(&self.params));
         if before.transit <= limit / 2 && transit > limit / 2 {
-            warn!(me = %self.me, ?transit, ?limit, "network delay exceeds half of the ring's limit: use a faster link, or raise totem.token");
+            warn!(me = %self.me, ?transit, ?limit, "network delay exceeds half of the ring's limit: use a faster link");
         }
     }
 
@@ -315,6 +318,15 @@ mod tests {
         assert_eq!(in_ms(with(130)), [597, 332, 64, 41, 33]);
         assert!(with(130).detection_worst_case() <= Duration::from_secs(2), "the HA lease stays at 10 s");
         assert_eq!(in_ms(with(60_000)), [1125, 1327, 64, 41, 33]);
+    }
+
+    #[test]
+    fn only_a_long_delay_stretches_the_timers_beyond_the_configured_ones() {
+        let params = created(3).tolerating_slow_links();
+        let with = |ms| Pace::fast(&params).stretched(&params, Duration::from_millis(ms));
+        assert_eq!(with(0), Pace::fast(&created(3)));
+        assert_eq!([562, 1000, 2500].map(|ms| with(ms).token.as_millis()), [1125, 2000, 3650]);
+        assert_eq!(Pace::transit_max(&params).as_millis(), 2532);
     }
 
     #[test]

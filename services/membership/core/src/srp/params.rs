@@ -126,6 +126,9 @@ pub struct Params {
     /// A node that has stored no ring sequence may have used some all the same: it waits this long for others, who know
     /// of a higher one, before it forms a ring of its own. Zero here; whoever knows of others and the links says more.
     pub alone_first: Duration,
+    /// A measured delay may extend the token timeout up to this, even if `token` is shorter. Zero here; the daemon sets it with
+    /// [`Self::tolerating_slow_links`].
+    pub slow_link_token: Duration,
     /// This node agrees to the fast timers; they are in force while all members do. See [`Pace`](super::Pace).
     pub fast_detection: bool,
     /// This node agrees to the accelerated token.
@@ -253,6 +256,7 @@ impl Params {
             block_unlisted_ips: s.block_unlisted_ips.unwrap_or(true),
             net_mtu: net_mtu(s.net_mtu.unwrap_or(1410))?,
             alone_first: Duration::ZERO,
+            slow_link_token: Duration::ZERO,
             fast_detection: s.quorate_fast_detection.unwrap_or(true),
             accelerated_token: true,
             adaptive_windows: s.window_size.is_none() && s.max_messages.is_none(),
@@ -260,6 +264,20 @@ impl Params {
             initial_seq: 0,
             votes: None,
         })
+    }
+
+    /// Tolerates the delays that corosync does with its default token timeout. A shorter `token` then only speeds up the detection
+    /// of silent nodes.
+    #[must_use]
+    pub fn tolerating_slow_links(self) -> Self {
+        let defaults = Self::derive(&TotemSettings::default(), self.nodes);
+        Self { slow_link_token: defaults.map_or(Duration::ZERO, |defaults| defaults.token), ..self }
+    }
+
+    /// The longest token timeout of a ring that measures its delay.
+    #[must_use]
+    pub fn token_max(&self) -> Duration {
+        self.token.max(self.slow_link_token)
     }
 
     /// Packets that one send queue holds: 4 MiB worth of full packets.

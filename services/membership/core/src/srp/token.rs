@@ -481,7 +481,8 @@ impl Ring {
     /// A token or commit token was accepted: the ring is alive.
     pub(super) fn restart_token_timers(&mut self) {
         let storing = matches!(self.state, State::Commit(_));
-        self.set_timer(Timer::Token, if storing { self.params.token } else { self.pace.token });
+        let timeout = if storing { self.params.token.max(self.pace.token) } else { self.pace.token };
+        self.set_timer(Timer::Token, timeout);
         let first = (self.pace.token_retransmit + self.pace.transit).min(self.params.token_retransmit);
         self.set_timer(Timer::TokenRetransmit, first);
         match self.pace.token_warning {

@@ -101,6 +101,19 @@ fn a_congested_link_counts_its_pongs_only_if_it_is_the_last_one() {
 }
 
 #[test]
+fn a_tolerated_round_trip_does_not_delay_the_detection_of_silence() {
+    let start = Instant::now();
+    let mut link = only(start);
+    link.set_settings(start, LinkSettings { last_link_latency: 1825 * MS, ..fast() });
+    assert!(link.take_silence(start + 600 * MS));
+    let later = start + 9000 * MS;
+    let pongs = [1826, 1825, 1825, 1825, 3650, 3651].map(|ms| link.take_pong(later, ms * MS));
+    assert_eq!(pongs, [None, Some(false), Some(false), Some(true), Some(false), None]);
+    link.is_last = false;
+    assert_eq!(link.take_pong(later, 600 * MS), None);
+}
+
+#[test]
 fn the_last_link_stays_up_beyond_the_round_trip_at_which_it_comes_up() {
     let start = Instant::now();
     let mut link = only(start);

@@ -77,11 +77,11 @@ impl Ring {
         self.follow_delay();
     }
 
-    /// The longest tolerated round trip. While a node is absent, it is at most half of the token timeout: no knet link comes up
-    /// above that, so a slower member would miss all probes to a returning node, and keep it in quarantine.
+    /// The longest tolerated round trip. While a node is absent, it is at most half of the longest token timeout: no knet link
+    /// comes up above that, so a slower member would miss all probes to a returning node, and keep it in quarantine.
     fn round_trip_max(&self) -> Duration {
         let most = Pace::transit_max(&self.params);
-        if self.members.len() >= self.params.nodes { most } else { most.min(self.params.token / 2) }
+        if self.members.len() >= self.params.nodes { most } else { most.min(self.params.token_max() / 2) }
     }
 
     fn estimate(&self, node: NodeId) -> Option<&Delay> {
