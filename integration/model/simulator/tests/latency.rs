@@ -388,6 +388,41 @@ fn without_probes_the_leases_outlast_the_return_of_a_distant_node() {
     });
 }
 
+fn first_join(setup: Setup, round_trip: u32) -> Result<(), String> {
+    let mut run = Run::new(setup);
+    let usual = run.scenario.now().pace(2);
+    // A restart makes the others forget node 3.
+    (1..=3).for_each(|node| run.scenario.crash(node));
+    run.delay(&[3], round_trip / 2, round_trip / 2, 0);
+    (1..=2).for_each(|node| run.scenario.boot(node));
+    run.scenario.expect(30 * SECOND, "a writable pair", |now| now.is_writable(1) && now.is_writable(2));
+    let now = run.scenario.cluster().now();
+    run.leases = vec![Lease { node: 2, end: now + times::LEASE, next_renewal: now, pending: None }];
+    run.pass(5 * SECOND)?;
+    run.scenario.boot(3);
+    run.pass(MILLI * round_trip * 80)?;
+    run.check_whole()?;
+    run.delay(&[3], 0, 0, 0);
+    run.pass(20 * SECOND)?;
+    assert_eq!(run.scenario.now().pace(2), usual);
+    Ok(())
+}
+
+#[test]
+fn without_probes_the_leases_outlast_the_first_join_of_a_distant_node() {
+    check(
+        [(true, 1000, 400), (false, 1000, 540), (true, 3000, 1500)],
+        |(has_corosync, token, round_trip)| first_join(setup_without_probes(has_corosync, token), round_trip),
+    );
+}
+
+#[test]
+fn a_lease_that_ignores_unknown_nodes_is_noticed() {
+    let mut without_node_list = setup_without_probes(false, 1000);
+    without_node_list.params.votes = None;
+    assert!(first_join(without_node_list, 540).unwrap_err().contains("lease of node 2 expired"));
+}
+
 #[test]
 fn an_excluded_node_stays_out_beyond_half_of_the_longest_token() {
     let mut run = Run::new(Setup::created(3));

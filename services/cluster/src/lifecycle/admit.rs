@@ -3,11 +3,12 @@
 //! A node without votes cannot cost the cluster its quorum if the join fails. It is [promoted](super::promote) once it is
 //! in the ring and its replica is in sync.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use corosync_conf::{ClusterConf, NewNode};
 use quorate_daemon::telemetry::chain;
+use quorate_formats::paths::HA_RESOURCES;
 use quorate_pki::{
     ca::{CaError, ClusterCa, Subject},
     paths::{self, CA_CERTIFICATE, CA_KEY},
@@ -31,6 +32,9 @@ use crate::{
     error::{Context as _, Error, Result},
     files,
 };
+
+/// The time in which every HA agent reads the ring's status and renews its lease.
+const LEASE_NOTICE: Duration = Duration::from_secs(6);
 
 /// Validates the candidate, consumes its token, signs its certificate and adds it to corosync.conf without votes.
 ///
@@ -63,6 +67,7 @@ pub async fn admit(
         Err(error) => return Err(error.outcome("the join token is used up; issue a new one")),
     };
     tracing::info!(name = %candidate.name, node_id = %listed.value, config_version = listed.config_version, "node admitted");
+    wait_for_longer_leases(node).await;
     Ok(AdmitNodeResponse {
         node_id: listed.value.get(),
         authkey: authkey(node, &what, &current.conf, listed.config_version).await?,
@@ -73,6 +78,16 @@ pub async fn admit(
         replaced_votes,
         clock: Some(SystemTime::now().into()),
     })
+}
+
+/// A ring without probes cannot delay the entry of a distant node, which stalls writes. It reports a longer detection time once
+/// a new node is configured, and the HA leases must follow before that node starts its ring.
+async fn wait_for_longer_leases(node: &LocalNode) {
+    let resources = node.store.get(HA_RESOURCES).await;
+    let has_no_ha = resources.is_ok_and(|file| file.is_none_or(|file| file.text().trim().is_empty()));
+    if !has_no_ha && !node.daemons.ring_status().await.is_ok_and(|ring| ring.fast_detection) {
+        tokio::time::sleep(LEASE_NOTICE).await;
+    }
 }
 
 /// Dry run of [`admit`].

@@ -131,6 +131,7 @@ impl Ring {
     /// Updates the peers after a change of the node list, or at the end of a synchronization.
     pub(super) fn update_health(&mut self) {
         self.forget_earlier_transit();
+        self.assume_transit_of_new_nodes();
         let Some(votes) = &self.params.votes else { return self.health.prober.peers.clear() };
         self.health.prober.peers.retain(|node, _| votes.nodes().any(|it| it == *node));
         self.health.has_seen_all |=

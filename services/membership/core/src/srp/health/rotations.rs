@@ -3,7 +3,7 @@
 //! It changes no timer. It is only reported, so that HA leases outlast the formation of a ring over slow links.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
 };
 
@@ -27,6 +27,10 @@ pub(super) struct Rotations {
     /// The transit time of earlier rings, by the members that have not synchronized since. Such a node may return at any time,
     /// and nothing delays its entry until the leases have grown.
     earlier: BTreeMap<NodeId, Duration>,
+    /// The configured nodes that have synchronized with this process.
+    measured: BTreeSet<NodeId>,
+    /// The transit time that the first entry of any other node may cause; zero if there is none, or if the ring probes.
+    assumed: Duration,
 }
 
 impl Rotations {
@@ -80,6 +84,17 @@ impl Ring {
         });
     }
 
+    /// Assumes the worst of a node that has never been a member: a knet link comes up to a round trip of half the token timeout.
+    pub(super) fn assume_transit_of_new_nodes(&mut self) {
+        let is_settled = matches!(self.state, State::Operational) && !self.waiting_trans_ack;
+        let Some(votes) = self.params.votes.as_ref().filter(|_| is_settled) else { return };
+        let probes = self.members.iter().all(|&node| self.supports_probes(node));
+        let Rotations { measured, assumed, .. } = &mut self.health.rotations;
+        *measured = votes.nodes().filter(|it| measured.contains(it) || self.members.contains(it)).collect();
+        let is_complete = measured.len() == votes.nodes().count();
+        *assumed = if probes || is_complete { Duration::ZERO } else { self.params.token / 2 };
+    }
+
     /// Zero if all members probe: their measurement is more precise.
     fn unprobed_transit(&self) -> Duration {
         let transit = self.health.rotations.transit();
@@ -91,8 +106,8 @@ impl Ring {
 
     /// The transit time that HA leases must allow for.
     pub(in crate::srp) fn reported_transit(&self) -> Duration {
-        let earlier = self.health.rotations.earlier.values().copied();
-        earlier.fold(self.health.rotations.latest, Duration::max).max(self.pace.transit)
+        let Rotations { latest, earlier, assumed, .. } = &self.health.rotations;
+        *earlier.values().fold(latest.max(assumed), Ord::max).max(&self.pace.transit)
     }
 }
 
