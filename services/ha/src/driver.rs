@@ -244,7 +244,8 @@ impl Driver {
         if let (true, Some(lifetime), Some(processes)) = (snapshot.is_loaded, lifetime, processes)
             && self.inputs.root.corosync_conf().exists()
         {
-            self.agent.set_lifetime(lifetime.max(lease_min));
+            let extended = self.agent.extended_lifetime(lifetime, lease_min, quorum);
+            self.agent.set_lifetime(extended);
             self.store = self.store.for_lease(lifetime);
             self.agent.set_quorum(now, quorum);
             self.agent.set_unsynced(unsynced);

@@ -165,6 +165,16 @@ impl Agent {
         }
     }
 
+    /// The lifetime for [`Agent::set_lifetime`] if a host shutdown asks for `minimum`. Call it after [`Agent::set_peer`].
+    ///
+    /// A merge may discard the renewals of a minority under an override, and a manager then waits only for the `usual` lifetime.
+    /// With `two_node`, it waits for [`RESTART`].
+    #[must_use]
+    pub fn extended_lifetime(&self, usual: Duration, minimum: Duration, quorum: Quorum) -> Duration {
+        let is_minority = self.is_minority || matches!(quorum, Quorum::Overridden { may_be_stale: true });
+        if is_minority && !self.peer.exists() { usual } else { usual.max(minimum) }
+    }
+
     /// Sets the lifetime of future leases.
     pub fn set_lifetime(&mut self, lifetime: Duration) {
         self.lifetime = lifetime.min(RESTART);

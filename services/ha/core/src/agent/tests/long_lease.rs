@@ -74,3 +74,19 @@ fn with_two_node_the_lease_ends_within_the_wait_after_a_merge() {
     let (mut agent, files) = shutting_down(Some("hp2".to_owned()));
     assert_eq!(fenced_at(&mut agent, &files, 110), 100 * S + RESTART);
 }
+
+#[test]
+fn a_minority_under_an_override_keeps_the_usual_lifetime_until_it_has_renewed_without_it() {
+    let (mut agent, mut files) = (Agent::new("hp1", LEASE, LocalLease::default()), files(State::Started));
+    let minority = Quorum::Overridden { may_be_stale: true };
+    assert_eq!(agent.extended_lifetime(LEASE, LONG, minority), LEASE);
+    assert_eq!(agent.extended_lifetime(LEASE, LONG, Quorum::Overridden { may_be_stale: false }), LONG);
+    for (second, quorum, expected) in [(100_u32, minority, LEASE), (102, Quorum::Other, LONG)] {
+        agent.set_quorum(second * S, quorum);
+        let outputs = agent.round(second * S, &files, &running(), 0);
+        renewed(&mut agent, &mut files, &outputs);
+        assert_eq!(agent.extended_lifetime(LEASE, LONG, Quorum::None), expected, "{quorum:?}");
+    }
+    agent.set_peer(Some("hp2".to_owned()));
+    assert_eq!(agent.extended_lifetime(LEASE, LONG, minority), LONG);
+}
