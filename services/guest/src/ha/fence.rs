@@ -149,6 +149,10 @@ pub(crate) fn kill_fenced(guests: &Guests, vmid: Vmid) -> bool {
     let cause = match verdict(guests, vmid) {
         Verdict::Kill => LEASE_LOST,
         Verdict::Suspend => "it was stopped while this node had no HA lease",
+        // Its takeover marks have not been read yet, so it may be outdated.
+        _ if RuntimeFiles(&guests.guest_run_dir(vmid)).frozen().exists() => {
+            "it was stopped while it was suspended"
+        }
         Verdict::Run(_) | Verdict::Exempt => return false,
     };
     kill_for(guests, vmid, cause);
@@ -227,6 +231,10 @@ mod tests {
             LocalLease { until: since_boot() + Duration::from_secs(100), epoch: 1, ..LocalLease::default() };
         fs::write(&path, lease.print()).unwrap();
         assert!(!is_fenced(&guests, vmid));
+        assert!(!kill_fenced(&guests, vmid));
+        fs::write(RuntimeFiles(&directory).frozen(), "").unwrap();
+        assert!(kill_fenced(&guests, vmid), "a VM that is still frozen cannot quit");
+        fs::remove_file(RuntimeFiles(&directory).frozen()).unwrap();
         fs::remove_file(&path).unwrap();
         fs::create_dir(&path).unwrap();
         assert!(!is_fenced(&guests, vmid));
