@@ -1,8 +1,8 @@
 //! Takeover marks, which show a takeover that neither the config store nor a suspension note has reported.
 //!
 //! While the VM runs, the guard reads the mark in each directory of its images once. It reads them again before it thaws the VM.
-//! Each read has its own thread, so freezing and killing never wait for a storage. A first read that is late can only miss a
-//! takeover. Marks on block volumes need the storage plugins, so the guard waits until guestd has checked those.
+//! Each read has its own thread, so freezing and killing never wait for a storage. Without a first read, any mark of another start
+//! may be new. Marks on block volumes need the storage plugins, so the guard waits until guestd has checked those.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,8 +24,8 @@ use crate::notes::is_rejection;
 
 /// Interval between looks for the directories of hot-plugged and moved disks.
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a thaw waits for a storage if no node is absent.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a thaw waits for a storage before that is logged.
+const REPORT_DELAY: Duration = Duration::from_secs(1);
 const MARK_BYTES_MAX: u64 = 4096;
 
 /// The ID of the mark in each directory, if it has one.
@@ -89,15 +89,31 @@ impl Marks {
 
     /// Whether a frozen VM may be thawed now. The error is the cause for which it must be killed.
     ///
-    /// While nodes are absent (`is_partial`), only a storage can show their takeover, so this waits until each one responds.
-    pub(crate) fn check(&mut self, now: Moment, is_partial: bool) -> Result<bool, String> {
-        let (since, mut waiting) =
-            self.check.take().unwrap_or_else(|| (now, self.seen.keys().cloned().collect()));
+    /// This waits until each recorded directory responds. `scan` adds those that must not have a mark unless they were recorded.
+    pub(crate) fn check(
+        &mut self,
+        now: Moment,
+        scan: impl FnOnce() -> io::Result<BTreeSet<PathBuf>>,
+    ) -> Result<bool, String> {
+        let (since, mut waiting) = match self.check.take() {
+            Some(check) => check,
+            None => {
+                let Ok(mut folders) = scan() else { return Ok(false) };
+                // A first read that is still pending may precede a takeover, or follow it.
+                self.reads.retain(|folder, _| self.seen.contains_key(folder));
+                folders.extend(self.seen.keys().cloned());
+                (now, folders)
+            }
+        };
         for folder in waiting.clone() {
             match self.poll(&folder) {
                 Some(Ok(Some(id))) if self.is_new(&folder, id) => {
                     let mark = takeover::path(&folder, self.vmid);
-                    return Err(format!("another node has taken the VM over, as {} shows", mark.display()));
+                    let verb = if self.seen.contains_key(&folder) { "has" } else { "may have" };
+                    return Err(format!(
+                        "another node {verb} taken the VM over, as {} shows",
+                        mark.display()
+                    ));
                 }
                 Some(Err(error)) if !is_response(&error) => self.begin_read(folder),
                 Some(_) => {
@@ -106,7 +122,7 @@ impl Marks {
                 None => self.begin_read(folder),
             }
         }
-        let may_thaw = waiting.is_empty() || (!is_partial && now >= since + CHECK_TIMEOUT);
+        let may_thaw = waiting.is_empty();
         self.check = Some((since, waiting));
         if may_thaw {
             self.cancel_check();
@@ -117,7 +133,7 @@ impl Marks {
     /// A directory that has not responded to the check in time. It is returned once per check.
     pub(crate) fn take_hung(&mut self, now: Moment) -> Option<PathBuf> {
         let (since, waiting) = self.check.as_ref()?;
-        let folder = waiting.first().filter(|_| !self.is_reported && now >= *since + CHECK_TIMEOUT)?.clone();
+        let folder = waiting.first().filter(|_| !self.is_reported && now >= *since + REPORT_DELAY)?.clone();
         self.is_reported = true;
         Some(folder)
     }
@@ -204,8 +220,17 @@ mod tests {
         }
     }
 
+    fn no_folders() -> io::Result<BTreeSet<PathBuf>> {
+        Ok(BTreeSet::new())
+    }
+
+    /// The check while nodes are absent.
     fn is_killed(marks: &mut Marks) -> bool {
-        until(|| marks.check(Moment::ZERO, true).map_or(Some(true), |may_thaw| may_thaw.then_some(false)))
+        let folders = BTreeSet::from([marks.directory.clone()]);
+        until(|| {
+            let result = marks.check(Moment::ZERO, || Ok(folders.clone()));
+            result.map_or(Some(true), |may_thaw| may_thaw.then_some(false))
+        })
     }
 
     #[test]
@@ -236,12 +261,25 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_is_no_evidence_without_a_first_read_or_if_it_is_unreadable() {
+    fn without_a_first_read_a_mark_kills_only_while_nodes_are_absent() {
+        let root = tempfile::tempdir().unwrap();
+        assert!(!is_killed(&mut Marks::load(root.path(), 100)));
+        fs::write(takeover::path(root.path(), 100), takeover::print(1)).unwrap();
+        assert_eq!(Marks::load(root.path(), 100).check(Moment::ZERO, no_folders), Ok(true));
+
+        let mut marks = Marks::load(root.path(), 100);
+        marks.reads.insert(root.path().to_owned(), thread::spawn(|| Ok(None)));
+        assert!(is_killed(&mut marks), "a read from before the suspension proves nothing");
+
+        fs::write(RuntimeFiles(root.path()).own_mark(), takeover::print(1)).unwrap();
+        assert!(!is_killed(&mut Marks::load(root.path(), 100)));
+    }
+
+    #[test]
+    fn an_unreadable_mark_is_no_evidence() {
         let root = tempfile::tempdir().unwrap();
         let mark = takeover::path(root.path(), 100);
         fs::write(&mark, takeover::print(1)).unwrap();
-        assert_eq!(Marks::load(root.path(), 100).check(Moment::ZERO, true), Ok(true));
-
         let mut marks = recorded(root.path());
         fs::remove_file(&mark).unwrap();
         fs::create_dir(&mark).unwrap();
@@ -249,14 +287,16 @@ mod tests {
     }
 
     #[test]
-    fn a_hung_storage_keeps_a_vm_frozen_only_while_nodes_are_absent() {
+    fn a_hung_storage_keeps_a_vm_frozen_until_it_responds() {
         let root = tempfile::tempdir().unwrap();
         let mut marks = recorded(root.path());
-        let (_storage, response) = mpsc::channel();
+        let (storage, response) = mpsc::channel();
         marks.reads.insert(root.path().to_owned(), thread::spawn(move || Ok(response.recv().ok())));
-        for (seconds, is_partial, may_thaw) in [(0, false, false), (9000, true, false), (9000, false, true)] {
-            assert_eq!(marks.check(Duration::from_secs(seconds), is_partial), Ok(may_thaw));
+        for seconds in [0, 9000] {
+            assert_eq!(marks.check(Duration::from_secs(seconds), no_folders), Ok(false));
         }
+        drop(storage);
+        assert!(!is_killed(&mut marks));
         assert!(marks.reads.is_empty(), "the next check reads again");
     }
 
@@ -268,7 +308,7 @@ mod tests {
             let (_storage, response) = mpsc::channel();
             marks.reads.insert(root.path().to_owned(), thread::spawn(move || Ok(response.recv().ok())));
             let reports = [0, 1, 2].map(Duration::from_secs).map(|now| {
-                assert_eq!(marks.check(now, true), Ok(false));
+                assert_eq!(marks.check(now, no_folders), Ok(false));
                 marks.take_hung(now)
             });
             assert_eq!(reports, [None, Some(root.path().to_owned()), None]);
