@@ -336,7 +336,8 @@ async fn long_a_vm_on_rbd_resumes_without_an_absent_node_unless_that_has_marked_
     qm_line(first, "create 100 --memory 64 --kvm 0 --scsi0 s:1").await;
     let guest = Guest::start(first, "100").await;
     wait::until("guestd has looked for a takeover mark", async || {
-        fs::read_to_string(run_file(first, "100", "volumes.marks")).map_err(|error| error.to_string())
+        let seen = fs::read_to_string(run_file(first, "100", "volumes.marks")).unwrap_or_default();
+        seen.contains("vm-100-disk-0").then_some(()).ok_or(seen)
     })
     .await;
     crate::strays::prints(third, "cfg get nodes/hp1/lrm_status", "\"guarded\":[\"").await;

@@ -1,23 +1,16 @@
 //! Reads the takeover marks on shared LVM and RBD, for which a guard has no plugins.
 //!
-//! While a VM runs, the mark of each such disk is recorded once. If that record exists, the guard thaws the VM only after the marks
-//! have been read again in the lease's current epoch. So without guestd or the storage, the VM stays frozen.
+//! While a VM runs, the mark of each such disk is recorded once. If that record exists, even an empty one, the guard thaws the VM only
+//! after the marks have been read again in the lease's current epoch. So without guestd or the storage, the VM stays frozen.
 
-use std::{
-    collections::BTreeMap,
-    fs,
-    io::{self, ErrorKind},
-    path::Path,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, fs, io::ErrorKind, path::Path, sync::Arc, time::Duration};
 
 use guestd_host::guard::{guard_epoch, lasts};
 use guestd_qemu::vm::kill_vm;
 use quorate_daemon::{atomic_file::AtomicWrite, clock::since_boot, telemetry::chain};
 use quorate_formats::guest::{
     VmConfig, VolumeId,
-    references::{self, Target},
+    references::{self, Reference, Target},
     runtime::RuntimeFiles,
     state_disk::TPM,
     takeover,
@@ -43,11 +36,21 @@ pub(super) const UNMARKABLE: &str = "disks that are paths of the host cannot sho
 /// The ID of the mark on each volume, if it has one.
 type Ids = BTreeMap<VolumeId, Option<u64>>;
 
-/// Whether another node can run a VM on its disks without leaving a mark. The guard does not see the file of a TPM state.
-pub(super) fn is_unmarkable(config: &VmConfig) -> bool {
+/// Whether a VM has writable disks, and each has `shared=1` and passes `test`. The guard does not see the file of a TPM state.
+fn are_all_shared(config: &VmConfig, test: fn(&Reference) -> bool) -> bool {
     let mut disks = references::active(config);
     disks.retain(|one| one.is_attached() && !one.is_read_only && one.key != TPM);
-    !disks.is_empty() && disks.iter().all(|one| one.target == Target::HostPath && one.is_shared)
+    !disks.is_empty() && disks.iter().all(|one| one.is_shared && test(one))
+}
+
+/// Whether all writable disks of a VM are shared paths of the host, on which no takeover leaves a mark.
+pub(super) fn is_unmarkable(config: &VmConfig) -> bool {
+    are_all_shared(config, |one| one.target == Target::HostPath)
+}
+
+/// Whether other nodes can use a VM's disks whatever storage.cfg says, and none of them is a file with a mark beside it.
+fn is_declared_shared(config: &VmConfig) -> bool {
+    are_all_shared(config, |one| one.volume().is_none_or(|volume| !volume.is_file()))
 }
 
 /// Runs one task for each guarded VM until shutdown, so that a hung storage delays no other VM.
@@ -70,11 +73,24 @@ pub(crate) async fn watch_marks(guests: Arc<Guests>, shutdown: CancellationToken
 }
 
 async fn watch(guests: Arc<Guests>, vmid: Vmid) {
-    let frozen = RuntimeFiles(&guests.guest_run_dir(vmid)).frozen();
+    let directory = guests.guest_run_dir(vmid);
+    let files = RuntimeFiles(&directory);
     let (mut next_scan, mut is_reported) = (Duration::ZERO, false);
     loop {
-        let mut interval = POLL_INTERVAL;
-        if frozen.exists() {
+        let (mut interval, is_frozen) = (POLL_INTERVAL, files.frozen().exists());
+        let is_final = is_frozen && files.seen_volume_marks().exists();
+        if !is_final && since_boot() >= next_scan {
+            match record(&guests, vmid).await {
+                Ok(()) => next_scan = since_boot() + SCAN_INTERVAL,
+                // A VM that migrates in has no configuration here yet.
+                Err(error) => tracing::debug!(
+                    vmid = vmid.get(),
+                    error = chain(&error),
+                    "cannot record the takeover marks"
+                ),
+            }
+        }
+        if is_frozen {
             match check(&guests, vmid).await {
                 Ok(()) => interval = FAST_INTERVAL,
                 Err(error) if !is_reported => {
@@ -87,11 +103,8 @@ async fn watch(guests: Arc<Guests>, vmid: Vmid) {
                 }
                 Err(_) => {}
             }
-        } else if since_boot() >= next_scan {
-            if let Err(error) = record(&guests, vmid).await {
-                tracing::debug!(vmid = vmid.get(), error = chain(&error), "cannot record the takeover marks");
-            }
-            (next_scan, is_reported) = (since_boot() + SCAN_INTERVAL, false);
+        } else {
+            is_reported = false;
         }
         sleep(interval).await;
     }
@@ -105,29 +118,39 @@ fn read(path: &Path) -> Result<Option<String>, Error> {
     }
 }
 
-/// Records the marks of disks that are new to the running VM. A read that is late can only miss a takeover.
+/// Records the marks of disks that are new to the running VM.
 async fn record(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
     let directory = guests.guest_run_dir(vmid);
     let files = RuntimeFiles(&directory);
-    let (pid, path) = (read(&files.pid())?, files.seen_volume_marks());
-    let (before, config) = (read(&path)?, guests.load_config(vmid).await?.config);
+    let (pid, before) = (read(&files.pid())?, read(&files.seen_volume_marks())?);
+    let config = guests.load_config(vmid).await?.config;
     let mut seen: Ids = takeover::parse_seen(before.as_deref().unwrap_or_default());
     let mut volumes = guests.volumes.marked_volumes(&config).await?;
+    let is_needed = !volumes.is_empty() || is_declared_shared(&config);
     seen.retain(|volume, _| volumes.contains(volume));
     volumes.retain(|volume| !seen.contains_key(volume));
+    // Before the reads, so that the guard waits for `check` even if they hang.
+    save(&files, pid.as_deref(), is_needed.then(|| takeover::print_seen(&seen)))?;
     for volume in volumes {
-        // The next scan repeats a read that has failed.
-        if let Ok(id) = guests.volumes.takeover_mark(vmid, &volume).await {
+        // The next scan repeats a read that has failed. One that ends during a suspension may show the mark of a takeover.
+        if !files.frozen().exists()
+            && let Ok(id) = guests.volumes.takeover_mark(vmid, &volume).await
+            && !files.frozen().exists()
+        {
             seen.insert(volume, id);
+            save(&files, pid.as_deref(), Some(takeover::print_seen(&seen)))?;
         }
     }
-    // An empty record keeps the guard from thawing a VM that `check` is to kill.
-    let after = (!seen.is_empty() || is_unmarkable(&config)).then(|| takeover::print_seen(&seen));
-    // The VM may have been started again meanwhile.
-    if after == before || read(&files.pid())? != pid {
+    Ok(())
+}
+
+/// Writes or deletes the record, unless the VM has been started again since it had this PID.
+fn save(files: &RuntimeFiles<'_>, pid: Option<&str>, text: Option<String>) -> Result<(), Error> {
+    let path = files.seen_volume_marks();
+    if read(&path)? == text || read(&files.pid())?.as_deref() != pid {
         return Ok(());
     }
-    let written: io::Result<()> = match after {
+    let written = match text {
         Some(text) => AtomicWrite::new().no_sync().write(&path, text),
         None => fs::remove_file(&path),
     };
@@ -145,11 +168,11 @@ async fn check(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
     let (epoch, checked) = (lease.epoch.to_string(), files.checked_epoch());
     let may_run = guard_epoch(&directory)
         .is_some_and(|armed| lasts(lease.verdict(vmid.into(), armed, since_boot()), Duration::ZERO));
-    let cause = if seen.is_empty() {
+    let cause = if seen.is_empty() && is_unmarkable(&guests.load_config(vmid).await?.config) {
         Some(format!("{LEASE_ENDED}, and {UNMARKABLE}"))
     } else if may_run && read(&checked)?.as_ref() != Some(&epoch) {
-        find_takeover(guests, vmid, &seen, read(&files.own_mark())?.and_then(|text| takeover::parse(&text)))
-            .await?
+        let own = read(&files.own_mark())?.and_then(|text| takeover::parse(&text));
+        find_takeover(guests, vmid, &seen, own, lease.partial).await?
     } else {
         return Ok(());
     };
@@ -165,24 +188,46 @@ async fn check(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
 }
 
 /// The cause for which a VM must be killed, if one of its disks shows a takeover. `own` is the ID of its own start.
+///
+/// While nodes are absent (`is_partial`), the disks must also rule one out.
 async fn find_takeover(
     guests: &Guests,
     vmid: Vmid,
     seen: &Ids,
     own: Option<u64>,
+    is_partial: bool,
 ) -> Result<Option<String>, Error> {
     let config = guests.load_config(vmid).await?.config;
-    for volume in guests.volumes.marked_volumes(&config).await? {
-        let Some(&first) = seen.get(&volume) else { continue };
+    let volumes = guests.volumes.marked_volumes(&config).await?;
+    if is_partial && volumes.is_empty() && is_declared_shared(&config) {
+        return Ok(Some(
+            "nodes are absent, and its disks cannot show whether they have taken it over".to_owned(),
+        ));
+    }
+    for volume in volumes {
+        let (first, storage) =
+            (seen.get(&volume).copied(), guests.storages.storage_entry(volume.storage()).await?);
+        let is_comparable = first.is_some() && guests.storages.is_meant_to_use(&storage);
+        if !is_partial && !is_comparable {
+            continue;
+        }
         let id = match guests.volumes.takeover_mark(vmid, &volume).await {
-            // On LVM, its extents may belong to another guest by now.
             Err(VolumeError::VolumeUnknown(_)) => {
+                // A move or an unplug may have been committed during the read.
+                let config = guests.load_config(vmid).await?.config;
+                if !guests.volumes.marked_volumes(&config).await?.contains(&volume) {
+                    continue;
+                }
+                // On LVM, its extents may belong to another guest by now.
                 return Ok(Some(format!("its disk '{volume}' was deleted during its suspension")));
             }
             id => id?,
         };
-        if id.is_some() && id != first && id != own {
-            return Ok(Some(format!("another node has taken the VM over, as the mark on '{volume}' shows")));
+        if id.is_some() && Some(id) != first && id != own {
+            let verb = if first.is_some() { "has" } else { "may have" };
+            return Ok(Some(format!(
+                "another node {verb} taken the VM over, as the mark on '{volume}' shows"
+            )));
         }
     }
     Ok(None)
@@ -234,6 +279,34 @@ mod tests {
             fs::write(files.seen_volume_marks(), format!("format: 1\n- ceph:{seen}\n")).unwrap();
             assert_eq!(check(&guests, vmid).await.is_ok(), is_ok, "{seconds} {seen}");
             assert_eq!(read(&files.checked_epoch()).unwrap().as_deref(), is_cleared.then_some("2"));
+        }
+    }
+
+    #[tokio::test]
+    async fn disks_that_cannot_rule_a_takeover_out_clear_a_vm_only_with_all_nodes() {
+        let configd = FakeStore::default();
+        configd.put(
+            "storage.cfg",
+            "rbd: ceph\n\tpool rbd\n\nrbd: away\n\tpool rbd\n\tnodes hp2\n\nlvm: own\n\tvgname a\n",
+        );
+        let (_root, guests) = guests("hp1", &configd);
+        let vmid = Vmid::try_from(100).unwrap();
+        let directory = guests.guest_run_dir(vmid);
+        fs::create_dir_all(&directory).unwrap();
+        let seen = Ids::from([("away:vm-100-disk-0".parse().unwrap(), None)]);
+        // While nodes are absent: whether the VM is killed; `None` if it stays frozen.
+        for (disk, is_recorded, is_killed) in [
+            ("ceph:vm-100-disk-0", true, None),
+            ("away:vm-100-disk-0", true, None),
+            ("own:vm-100-disk-0,shared=1", true, Some(true)),
+            ("own:vm-100-disk-0", false, Some(false)),
+        ] {
+            configd.put("nodes/hp1/qemu-server/100.conf", format!("scsi0: {disk}\n"));
+            record(&guests, vmid).await.unwrap();
+            assert_eq!(RuntimeFiles(&directory).seen_volume_marks().exists(), is_recorded, "{disk}");
+            assert_eq!(find_takeover(&guests, vmid, &seen, None, false).await.unwrap(), None, "{disk}");
+            let found = find_takeover(&guests, vmid, &seen, None, true).await;
+            assert_eq!(found.ok().map(|cause| cause.is_some()), is_killed, "{disk}");
         }
     }
 }

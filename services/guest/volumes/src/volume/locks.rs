@@ -127,11 +127,9 @@ impl Volumes {
         if !disks.is_empty() {
             let storages = self.storages.storage_config().await?;
             disks.retain(|disk| {
-                storages.get(disk.storage()).is_some_and(|entry| {
-                    matches!(entry.kind.as_str(), "lvm" | "rbd")
-                        && entry.is_shared()
-                        && self.storages.is_meant_to_use(entry)
-                })
+                storages
+                    .get(disk.storage())
+                    .is_some_and(|entry| matches!(entry.kind.as_str(), "lvm" | "rbd") && entry.is_shared())
             });
         }
         Ok(disks)
