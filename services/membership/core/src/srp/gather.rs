@@ -228,8 +228,8 @@ impl Ring {
         let State::Gather(gather) = &mut self.state else { return };
         if agreed {
             gather.consensus = BTreeSet::from([self.me]);
-            // The others may be storing the ring id: their disks have the configured time for it.
-            self.set_timer(Timer::Token, self.params.token);
+            // The others may be storing the ring id: their disks have the configured time for it. Slow links may need more.
+            self.set_timer(Timer::Token, self.params.token.max(self.pace.token));
             return;
         }
         let silent: Vec<NodeId> = self.proc_list.difference(&gather.consensus).copied().collect();

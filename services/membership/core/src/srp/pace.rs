@@ -21,7 +21,7 @@
 //! takes more than half of the configured token timeout, and that is below [`Params::token_max`].
 //!
 //! While a new ring forms, members without a reservation store its id one after another, and how long a disk takes for that does not
-//! depend on what they have agreed to. So whoever waits for the commit token does so for the configured token timeout.
+//! depend on what they have agreed to. So whoever waits for the commit token does so for at least the configured token timeout.
 //!
 //! The fast timers are in force while all nodes concerned are known to have agreed: the members of a ring; in
 //! gather all nodes that take part, those that are silent too. A node that was away counts as unknown until the

@@ -138,6 +138,20 @@ fn higher_node_waits_for_the_commit_token_when_all_agree() {
 }
 
 #[test]
+fn wait_for_the_commit_token_grows_with_the_token_timeout() {
+    let mut bench = gathering();
+    bench.packet(2, &join(1, 9, &[1, 2, 3], &[]));
+    bench.packet(2, &join(3, 9, &[1, 2, 3], &[]));
+    bench.rings.get_mut(&2).unwrap().pace.token = ms(5000);
+
+    bench.pass(ms(3600 + 4999));
+    assert_eq!(bench.rings[&2].stats().consensus_timeouts, 0);
+    bench.pass(ms(1));
+
+    assert_eq!(bench.rings[&2].stats().consensus_timeouts, 1);
+}
+
+#[test]
 fn commit_token_of_two_leaves_after_the_sequence_is_stored() {
     let mut bench = Bench::new(&[1]);
     bench.stores = false;
