@@ -14,6 +14,8 @@ use crate::srp::{Ring, State};
 
 /// Every HA lease outlasts a formation with rotations of this length, so they count as zero.
 const NEGLIGIBLE: Duration = Duration::from_millis(130);
+/// This transit time already yields the longest HA lease. Assuming more would report an outage that no lease outlasts.
+const ASSUMED_MAX: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Default)]
 pub(super) struct Rotations {
@@ -92,7 +94,8 @@ impl Ring {
         let Rotations { measured, assumed, .. } = &mut self.health.rotations;
         *measured = votes.nodes().filter(|it| measured.contains(it) || self.members.contains(it)).collect();
         let is_complete = measured.len() == votes.nodes().count();
-        *assumed = if probes || is_complete { Duration::ZERO } else { self.params.token / 2 };
+        *assumed =
+            if probes || is_complete { Duration::ZERO } else { ASSUMED_MAX.min(self.params.token / 2) };
     }
 
     /// Zero if all members probe: their measurement is more precise.
@@ -114,6 +117,7 @@ impl Ring {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::srp::{Params, Votes};
 
     /// The transit time after these rotations, in milliseconds.
     fn after(samples: &[u64]) -> u128 {
@@ -130,5 +134,21 @@ mod tests {
         assert_eq!(after(&[1, 400, 900, 400, 1, 400]), 0);
         assert_eq!(after(&[1, 400, 900, 400, 400, 1]), 500);
         assert_eq!(after(&[130; 9]), 0);
+    }
+
+    #[test]
+    fn an_unknown_node_counts_as_half_of_the_token_timeout_up_to_the_longest_lease() {
+        let assumed = |token| {
+            let [me, other] = [1, 2].map(|id| NodeId::new(id).unwrap());
+            let votes = Some(Votes::new([(me, 1), (other, 1)].into(), 2, false));
+            let token = Duration::from_millis(token);
+            let mut ring =
+                Ring::new(me, Params { token, votes, fast_detection: false, ..Params::default() }, 1);
+            (ring.state, ring.waiting_trans_ack) = (State::Operational, false);
+            ring.members.insert(me);
+            ring.assume_transit_of_new_nodes();
+            ring.reported_transit().as_millis()
+        };
+        assert_eq!([3000, 12_100].map(assumed), [1500, 3000]);
     }
 }
