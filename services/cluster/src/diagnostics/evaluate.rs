@@ -276,8 +276,9 @@ fn of_links(facts: &NodeFacts, lost: &[u32], add: &mut impl FnMut(Reason, String
             let reason =
                 format!("{to} has a round trip of {:.1} ms, limit 2 ms", latency.as_secs_f64() * 1e3);
             let remedy = if latency > LATENCY_SLOW {
-                "a sudden or further rise can exclude a node and fence its HA guests; use a faster link, or raise 'totem.token' in \
-                 corosync.conf and 'ha: lease=' in datacenter.cfg"
+                "a sudden or further rise can exclude a node and fence its HA guests; use a faster link, or raise 'ha: lease=' in \
+                 datacenter.cfg; above 1.8 s, or without fast detection, also set 'totem.token' in corosync.conf to over \
+                 twice the round trip"
             } else {
                 "use a dedicated cluster network; 'pvecm netcheck' measures it"
             };
