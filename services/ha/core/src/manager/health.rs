@@ -132,7 +132,24 @@ pub(super) struct Outage {
     /// Since when the config store has not been writable.
     since: Option<Moment>,
     has_been_writable: bool,
+    /// The shortest lifetime that an active agent has published.
+    shortest_lease: Option<Duration>,
     pub(super) grace_end: Moment,
+}
+
+impl Outage {
+    pub(super) fn observe(&mut self, files: &Files) {
+        let agents = files.agents().filter_map(|node| files.agent(node));
+        let active = agents.filter(|(agent, _)| agent.state == AgentState::Active);
+        self.shortest_lease = active.map(|(agent, _)| agent.lifetime()).filter(|it| !it.is_zero()).min();
+    }
+
+    /// The recovery time by the node with the shortest lease. This node's is longer if it alone has not measured an absent one.
+    /// A [lease](crate::times::lease) grows twice as fast as the ring's recovery time.
+    fn shortest_recovery(&self, timing: Timing) -> Duration {
+        let excess = timing.lease.saturating_sub(self.shortest_lease.unwrap_or(timing.lease));
+        timing.recovery.saturating_sub(excess / 2)
+    }
 }
 
 impl ClusterView {
@@ -175,7 +192,8 @@ impl Manager {
             outage.since.get_or_insert(now);
             return;
         }
-        let was_long = outage.since.take().is_some_and(|since| now > since + timing.recovery + RENEW);
+        let recovery = outage.shortest_recovery(timing);
+        let was_long = outage.since.take().is_some_and(|since| now > since + recovery + RENEW);
         let is_first = !std::mem::replace(&mut outage.has_been_writable, true);
         if matches!(quorum, Quorum::Overridden { .. }) {
             outage.grace_end = Moment::ZERO;

@@ -311,6 +311,7 @@ impl Manager {
 
     /// Records when each file version was first observed.
     fn observe(&mut self, now: Moment, files: &Files, cluster: &ClusterView) {
+        self.outage.observe(files);
         self.agents.retain(|node, _| files.get(&status::agent_path(node)).is_some());
         for node in files.agents() {
             let version = files.version(&status::agent_path(node));

@@ -47,6 +47,19 @@ fn only_an_outage_gives_absent_nodes_another_lease() {
 }
 
 #[test]
+fn a_master_that_alone_assumes_a_slow_ring_judges_an_outage_by_the_shortest_lease() {
+    // The published leases allow for a recovery time of 2 s.
+    let timing = Timing { recovery: 12 * S, lease: 30 * S };
+    for (outage, seconds) in [(4_u32, 9), (5, 30), (13, 30)] {
+        let mut lab = without_hp2();
+        lab.manager.set_quorum(lab.now, Quorum::None, timing);
+        lab.now += outage * S;
+        lab.manager.set_quorum(lab.now, Quorum::Partial, timing);
+        assert_eq!(takeover_after(&mut lab), Some(seconds), "{outage} s");
+    }
+}
+
+#[test]
 fn a_takeover_waits_only_for_a_quarantined_node_and_only_while_the_ring_is_slower() {
     let report = |lab: &mut Lab, recovery: u32| {
         lab.manager.set_quorum(lab.now, Quorum::Partial, Timing { recovery: recovery * S, ..TIMING });
