@@ -48,6 +48,8 @@ pub(crate) struct ActiveRing {
     ring_id_writer: RingIdWriter,
     /// False while the send queue is nearly full.
     flow_open: bool,
+    /// Whether the last agreed features include fast detection. The stack reports none during a synchronization.
+    fast_agreed: bool,
     failure: Option<Error>,
     seen: BTreeMap<NodeId, Seen>,
     said_good_bye: BTreeSet<NodeId>,
@@ -92,6 +94,7 @@ impl ActiveRing {
             ring_id_file,
             ring_id_writer: RingIdWriter::default(),
             flow_open: true,
+            fast_agreed: false,
             failure: None,
             seen: BTreeMap::new(),
             said_good_bye: BTreeSet::new(),
@@ -262,7 +265,9 @@ impl ActiveRing {
                 Output::StoreRingSeq(sequence) => self.store_ring_seq(sequence),
                 // The core has logged it.
                 Output::StateChanged { .. } => {}
-                Output::FeaturesAgreed { .. } => self.links_follow_token(now),
+                Output::FeaturesAgreed { agreed, .. } => {
+                    self.set_fast_agreed(now, agreed.has_fast_detection())
+                }
                 Output::Configuration(change) => self.configuration(change, publisher),
                 Output::SyncCompleted { ring, members } => {
                     tracing::info!(%ring, members = members.len(), "ring synchronized");
@@ -296,10 +301,16 @@ impl ActiveRing {
         }
     }
 
+    /// Records the negotiated feature, which selects the link timers until the next negotiation.
+    pub(crate) fn set_fast_agreed(&mut self, now: Instant, fast_agreed: bool) {
+        self.fast_agreed = fast_agreed;
+        self.links_follow_token(now);
+    }
+
     /// A link must be given up before the token is, also once a measured delay no longer stretches its timeout.
     fn links_follow_token(&mut self, now: Instant) {
         let params = &self.config.params;
-        let is_fast = params.fast_detection && self.stack.status().features.has_fast_detection();
+        let is_fast = params.fast_detection && self.fast_agreed;
         let token = if is_fast { membership_core::srp::Pace::fast(params).token } else { params.token };
         self.transport.set_token_timeout(now, &self.config, token);
     }

@@ -555,6 +555,15 @@ async fn until(deadline: Option<Instant>) {
 }
 
 #[cfg(test)]
+impl Publisher {
+    /// A publisher without subscribers.
+    pub(crate) fn detached() -> Self {
+        let (view, configurations) = (watch::channel(RingView::default()).0, broadcast::channel(1).0);
+        Self { view, configurations, reload_wanted: Arc::default() }
+    }
+}
+
+#[cfg(test)]
 mod tests {
     #[test]
     fn a_ring_that_leaves_real_time_has_nice_value_zero() {

@@ -485,10 +485,18 @@ impl Knet {
 
 #[cfg(test)]
 mod tests {
+    use std::{path::Path, sync::Arc};
+
     use membership_core::srp::{Params, TotemSettings};
 
     use super::*;
-    use crate::config::{MemberConfig, TransportConfig};
+    use crate::{
+        active::ActiveRing,
+        clients::Clients,
+        config::{MemberConfig, TransportConfig},
+        driver::Publisher,
+        transport::Wire,
+    };
 
     /// Of a file in clear with these lines about link 0.
     fn configured(interface: &str) -> KnetConfig {
@@ -502,21 +510,45 @@ mod tests {
     }
 
     /// One link, on a free port.
-    fn alone(now: Instant) -> Knet {
+    fn single_node(token: Option<u32>) -> RingConfig {
         let (me, knet) = (NodeId::new(1).expect("an id"), configured(""));
         let addresses = [(0, [127, 0, 0, 1].into())].into();
-        let config = RingConfig {
+        let settings = TotemSettings { token, ..TotemSettings::default() };
+        RingConfig {
             cluster_name: "lab".to_owned(),
             config_version: 1,
             me,
             scope_ids: BTreeMap::new(),
             members: vec![MemberConfig { node: me, name: "hp1".to_owned(), addresses }],
             ports: [(0, 0)].into(),
-            transport: TransportConfig::Knet(Box::new(knet.clone())),
+            transport: TransportConfig::Knet(Box::new(knet)),
             real_time: false,
-            params: Params::derive(&TotemSettings::default(), 1).expect("the defaults fit"),
+            params: Params::derive(&settings, 1).expect("the defaults fit"),
+        }
+    }
+
+    fn alone(now: Instant) -> Knet {
+        Knet::open(now, &single_node(None), &configured("")).expect("a socket")
+    }
+
+    #[tokio::test]
+    async fn a_reload_keeps_the_fast_link_timers_until_features_are_agreed_again() {
+        let (now, config) = (Instant::now(), Arc::new(single_node(Some(1000))));
+        // The ring is not started, so its stack reports no features, as during a synchronization.
+        let mut ring = ActiveRing::bring_up(now, Path::new("/nonexistent"), config).expect("a socket");
+        let token_after_reload = |ring: &mut ActiveRing, token| {
+            let (config, publisher) = (single_node(Some(token)), Publisher::detached());
+            ring.reconfigure(now, config, &mut Clients::default(), &publisher).expect("valid");
+            let Wire::Knet(knet) = &ring.transport().wire else { panic!("the transport is knet") };
+            knet.token.as_millis()
         };
-        Knet::open(now, &config, &knet).expect("a socket")
+
+        assert_eq!(token_after_reload(&mut ring, 1000), 1000);
+        ring.set_fast_agreed(now, true);
+        assert_eq!(token_after_reload(&mut ring, 1000), 300);
+        assert_eq!(token_after_reload(&mut ring, 2000), 600);
+        ring.set_fast_agreed(now, false);
+        assert_eq!(token_after_reload(&mut ring, 2000), 2000);
     }
 
     #[test]
