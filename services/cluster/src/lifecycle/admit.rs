@@ -13,8 +13,12 @@ use quorate_pki::{
     ca::{CaError, ClusterCa, Subject},
     paths::{self, CA_CERTIFICATE, CA_KEY},
 };
-use quorate_proto::gateway::v1::{AdmitNodeRequest, AdmitNodeResponse, CheckNodeResponse, ClusterNode};
+use quorate_proto::{
+    gateway::v1::{AdmitNodeRequest, AdmitNodeResponse, CheckNodeResponse, ClusterNode},
+    membership::v1::GetStatusResponse,
+};
 use quorate_types::{NodeId, Reason};
+use tokio::time::{sleep, timeout};
 use tonic::Code;
 
 use super::{
@@ -35,6 +39,10 @@ use crate::{
 
 /// The time in which every HA agent reads the ring's status and renews its lease.
 const LEASE_NOTICE: Duration = Duration::from_secs(6);
+/// How long membershipd may take to load the new corosync.conf.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(6);
+/// A detection time above this many token timeouts allows for a delay. On a LAN, it is two to three.
+const LAN_DETECTION_TOKENS: u32 = 4;
 
 /// Validates the candidate, consumes its token, signs its certificate and adds it to corosync.conf without votes.
 ///
@@ -67,7 +75,7 @@ pub async fn admit(
         Err(error) => return Err(error.outcome("the join token is used up; issue a new one")),
     };
     tracing::info!(name = %candidate.name, node_id = %listed.value, config_version = listed.config_version, "node admitted");
-    wait_for_longer_leases(node).await;
+    wait_for_longer_leases(node, listed.config_version).await;
     Ok(AdmitNodeResponse {
         node_id: listed.value.get(),
         authkey: authkey(node, &what, &current.conf, listed.config_version).await?,
@@ -82,11 +90,38 @@ pub async fn admit(
 
 /// A ring without probes cannot delay the entry of a distant node, which stalls writes. It reports a longer detection time once
 /// a new node is configured, and the HA leases must follow before that node starts its ring.
-async fn wait_for_longer_leases(node: &LocalNode) {
+async fn wait_for_longer_leases(node: &LocalNode, config_version: u64) {
     let resources = node.store.get(HA_RESOURCES).await;
     let has_no_ha = resources.is_ok_and(|file| file.is_none_or(|file| file.text().trim().is_empty()));
-    if !has_no_ha && !node.daemons.ring_status().await.is_ok_and(|ring| ring.fast_detection) {
-        tokio::time::sleep(LEASE_NOTICE).await;
+    if !has_no_ha {
+        let notice = lease_notice(config_version, node.timeouts.pause, || node.daemons.ring_status()).await;
+        sleep(notice).await;
+    }
+}
+
+/// Polls until the ring uses `config_version`, and returns the time that the leases need from then on.
+///
+/// A ring with a 0.1.0 member or more than 32 nodes has fast timers but no probes, which only its detection time shows.
+async fn lease_notice<F>(config_version: u64, pause: Duration, ring_status: impl Fn() -> F) -> Duration
+where
+    F: Future<Output = Result<GetStatusResponse>>,
+{
+    let is_current = |ring: &GetStatusResponse| ring.config_version >= config_version && ring.synchronised;
+    let reloaded = async {
+        loop {
+            if let Some(ring) = ring_status().await.ok().filter(is_current) {
+                return ring;
+            }
+            sleep(pause).await;
+        }
+    };
+    let Ok(ring) = timeout(RELOAD_TIMEOUT, reloaded).await else { return LEASE_NOTICE };
+    let [token, detection] = [ring.token_timeout, ring.detection_worst_case]
+        .map(|time| time.and_then(|time| Duration::try_from(time).ok()).unwrap_or_default());
+    if ring.fast_detection && detection <= token * LAN_DETECTION_TOKENS {
+        Duration::ZERO
+    } else {
+        LEASE_NOTICE
     }
 }
 
@@ -227,4 +262,42 @@ fn warnings(request: &AdmitNodeRequest, received: SystemTime, conf: &ClusterConf
         warnings.push(format!("the node runs version {theirs}, this member {ours}"));
     }
     warnings
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{cell::RefCell, future::ready};
+
+    use super::*;
+
+    fn ring(config_version: u64, fast_detection: bool, detection_ms: u64) -> GetStatusResponse {
+        GetStatusResponse {
+            config_version,
+            fast_detection,
+            synchronised: true,
+            token_timeout: Duration::from_millis(337).try_into().ok(),
+            detection_worst_case: Duration::from_millis(detection_ms).try_into().ok(),
+            ..GetStatusResponse::default()
+        }
+    }
+
+    /// The notice for `config_version` 2 if membershipd returns these statuses in turn.
+    async fn notice(statuses: Vec<GetStatusResponse>) -> Duration {
+        let statuses = RefCell::new(statuses.into_iter());
+        let next = || ready(Ok(statuses.borrow_mut().next().expect("no poll follows a current status")));
+        lease_notice(2, Duration::ZERO, next).await
+    }
+
+    #[tokio::test]
+    async fn a_join_waits_for_the_leases_unless_the_ring_is_fast_and_allows_for_no_delay() {
+        assert_eq!(notice(vec![ring(2, true, 636)]).await, Duration::ZERO);
+        assert_eq!(notice(vec![ring(2, true, 8_800)]).await, LEASE_NOTICE);
+        assert_eq!(notice(vec![ring(2, false, 636)]).await, LEASE_NOTICE);
+    }
+
+    #[tokio::test]
+    async fn only_a_synchronized_ring_that_lists_the_new_node_decides_the_wait() {
+        let forming = GetStatusResponse { synchronised: false, ..ring(2, true, 636) };
+        assert_eq!(notice(vec![ring(1, true, 636), forming, ring(2, true, 8_800)]).await, LEASE_NOTICE);
+    }
 }
