@@ -43,7 +43,7 @@ const NOTICE: u32 = 5;
 /// Timeouts of the life cycle operations.
 #[derive(Debug, Clone, Copy)]
 pub struct Timeouts {
-    /// Until the ring has formed and is quorate; a ring re-forms within a few token timeouts.
+    /// Until the ring has formed and is quorate; a ring re-forms within a few token timeouts. A slow link extends it.
     pub ring: Duration,
     /// Until the replica is in sync; 128 MiB take most of it. Together with `ring` it stays below the CLI's two minutes, so
     /// that the CLI shows the cause of a failure.

@@ -11,7 +11,7 @@ use quorate_proto::{
     quorum::v1::QuorumStatus,
 };
 use quorate_types::Reason;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::Code;
 
 use super::{online, progress::Progress};
@@ -26,6 +26,10 @@ use crate::{
 const SLOW: Duration = Duration::from_millis(200);
 /// Timeout of the query for the links.
 const QUERY: Duration = Duration::from_secs(2);
+/// Round trips that the entry into a ring takes on a slow link.
+const ENTRY_ROUND_TRIPS: u32 = 35;
+/// The most that they add to the timeout, so that it stays below the CLI's two minutes.
+const EXTENSION_MAX: Duration = Duration::from_secs(70);
 
 /// Waits until this node is ready, and reports each stage to `progress`.
 ///
@@ -33,20 +37,53 @@ const QUERY: Duration = Duration::from_secs(2);
 /// DEADLINE_EXCEEDED with `RING_TIMEOUT`, `QUORUM_TIMEOUT` or `SYNC_TIMEOUT`, and the state at that time.
 pub async fn wait(daemons: &Daemons, timeouts: &Timeouts, progress: Option<&Progress>) -> Result<()> {
     let timed_out = |reason, state| Err(Error::new(Code::DeadlineExceeded, reason, state));
-    let end = Instant::now() + timeouts.ring;
+    let start = Instant::now();
     report(progress, "waiting for the ring").await;
-    if timeout_at(end, ring(daemons)).await.is_err() {
-        return timed_out(Reason::RingTimeout, ring_state(daemons, timeouts.ring).await);
+    if let Err(limit) = within(start, timeouts.ring, links(daemons), ring(daemons)).await {
+        return timed_out(Reason::RingTimeout, ring_state(daemons, limit).await);
     }
     report(progress, "waiting for quorum").await;
-    if timeout_at(end, wait_for_quorum_state(daemons, |quorum| quorum.quorate)).await.is_err() {
-        return timed_out(Reason::QuorumTimeout, quorum_state(daemons, timeouts.ring).await);
+    let quorate = wait_for_quorum_state(daemons, |quorum| quorum.quorate);
+    if let Err(limit) = within(start, timeouts.ring, links(daemons), quorate).await {
+        return timed_out(Reason::QuorumTimeout, quorum_state(daemons, limit).await);
     }
     report(progress, "waiting for the config store to synchronize").await;
     if !in_sync(daemons, timeouts.sync, timeouts.pause).await {
         return timed_out(Reason::SyncTimeout, store_state(daemons, timeouts.sync).await);
     }
     Ok(())
+}
+
+/// Runs `work` until `limit` after `start`, plus the [`extension`] for the `links` at that time. The error is the whole limit.
+async fn within(
+    start: Instant,
+    limit: Duration,
+    links: impl Future<Output = Option<Vec<membership::Link>>>,
+    work: impl Future<Output = ()>,
+) -> Result<(), Duration> {
+    let expiry = async {
+        sleep_until(start + limit).await;
+        let limit = limit + extension(&links.await.unwrap_or_default());
+        sleep_until(start + limit).await;
+        limit
+    };
+    tokio::select! {
+        biased;
+        () = work => Ok(()),
+        limit = expiry => Err(limit),
+    }
+}
+
+/// The time that the slowest link adds to the entry into a ring. Waiting does not help a link that is down.
+fn extension(links: &[membership::Link]) -> Duration {
+    let connected = links.iter().filter(|link| link.connected);
+    let slowest = connected.filter_map(|link| Duration::try_from(link.latency?).ok()).max();
+    slowest.unwrap_or_default().saturating_mul(ENTRY_ROUND_TRIPS).min(EXTENSION_MAX)
+}
+
+async fn links(daemons: &Daemons) -> Option<Vec<membership::Link>> {
+    let response = daemons.membership().list_links(deadline(membership::ListLinksRequest {}, QUERY)).await;
+    Some(response.ok()?.into_inner().links)
 }
 
 async fn report(progress: Option<&Progress>, step: &str) {
@@ -121,8 +158,7 @@ async fn ring_state(daemons: &Daemons, limit: Duration) -> String {
 /// A clause to append to a timeout, if the members' packets arrive, but too late or too rarely.
 async fn network_fault(daemons: &Daemons) -> Option<String> {
     let (ring, votes) = (daemons.ring_status().await.ok()?, daemons.quorum_status().await.ok()?);
-    let links = daemons.membership().list_links(deadline(membership::ListLinksRequest {}, QUERY)).await;
-    let links = links.ok()?.into_inner().links;
+    let links = links(daemons).await?;
     let round_trips = votes.nodes.iter().filter_map(|node| {
         let own = links.iter().filter(|link| link.node_id == node.node_id);
         let measured = own.filter_map(|link| Duration::try_from(link.latency?).ok());
@@ -192,4 +228,32 @@ async fn store_state(daemons: &Daemons, limit: Duration) -> String {
     };
     let cause = network_fault(daemons).await.unwrap_or_default();
     format!("the config store did not synchronize within {} s; {now}{cause}", limit.as_secs())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+
+    use super::*;
+
+    fn link(connected: bool, round_trip_ms: u64) -> membership::Link {
+        let latency = Duration::from_millis(round_trip_ms).try_into().ok();
+        membership::Link { connected, latency, ..membership::Link::default() }
+    }
+
+    #[test]
+    fn the_slowest_connected_link_extends_the_wait_up_to_a_limit() {
+        assert_eq!(extension(&[]), Duration::ZERO);
+        assert_eq!(extension(&[link(true, 1), link(true, 1000), link(false, 1500)]), Duration::from_secs(35));
+        assert_eq!(extension(&[link(true, 3000)]), EXTENSION_MAX);
+    }
+
+    #[tokio::test]
+    async fn the_wait_expires_after_the_extended_limit() {
+        let (start, limit) = (Instant::now(), Duration::from_millis(5));
+        let expired = within(start, limit, ready(Some(vec![link(true, 1)])), pending()).await;
+        assert_eq!(expired, Err(Duration::from_millis(40)));
+        assert!(start.elapsed() >= Duration::from_millis(40));
+        assert_eq!(within(start, limit, ready(None), ready(())).await, Ok(()));
+    }
 }
