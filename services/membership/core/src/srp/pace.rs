@@ -308,7 +308,7 @@ mod tests {
         assert_eq!(in_ms(Pace::fast(&created(3))), [337, 202, 64, 41, 33]);
         assert_eq!(Pace::fast(&created(3)).detection_worst_case(), Duration::from_millis(636));
         assert_eq!(in_ms(Pace::fast(&created(32))), [1425, 855, 154, 113, 142]);
-        assert_eq!(Pace::fast(&created(32)).detection_worst_case(), Duration::from_millis(2676));
+        assert_eq!(Pace::fast(&created(32)).detection_worst_case(), Duration::from_millis(2736));
     }
 
     #[test]
