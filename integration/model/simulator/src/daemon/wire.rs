@@ -46,9 +46,10 @@ impl MembershipDaemon {
         let Some(mutation) = self.mutation else {
             return self.send_control(to, &control, packet);
         };
-        for control in self.spoil(mutation, control) {
-            let packet = encode(&control);
-            self.send_control(to, &control, packet);
+        for spoiled in self.spoil(mutation, control.clone()) {
+            // Encoding a join again would drop the marker with which its sender announces probing.
+            let packet = if spoiled == control { packet.clone() } else { encode(&spoiled) };
+            self.send_control(to, &spoiled, packet);
         }
     }
 
