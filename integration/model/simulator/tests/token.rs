@@ -473,6 +473,8 @@ fn forty_nodes_form_one_ring() {
     let mut scenario = Scenario::booting(setup);
     let all: Vec<u32> = (1..=40).collect();
     scenario.expect(90 * SECOND, "one ring", |now| now.share_a_ring(&all));
+    // The subscribers join their group once the ring is there.
+    scenario.pass(SECOND);
     let message = scenario.send(17, 100);
     scenario.pass(5 * SECOND);
     assert_eq!(scenario.delivered(message), all);
