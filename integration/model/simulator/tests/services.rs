@@ -43,8 +43,15 @@ fn a_sudden_long_delay_costs_no_vm() {
 }
 
 #[test]
+fn a_sudden_long_delay_with_packet_loss_costs_no_vm() {
+    let report = distant::lossy_jump(2, 450, None);
+    assert_eq!(report.violation, None);
+    assert_eq!((report.services.fences, report.services.moves), (0, 0));
+}
+
+#[test]
 fn a_manager_that_ignores_the_readmission_takes_the_distant_nodes_vm_over() {
-    let report = distant::jump(2, 450, None, Some(Mutation::IgnoreReadmission));
+    let report = distant::lossy_jump(2, 450, Some(Mutation::IgnoreReadmission));
     assert_eq!(report.services.fences, 1);
 }
 

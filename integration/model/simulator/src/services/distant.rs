@@ -18,6 +18,9 @@ const OUTAGE_ROUND_TRIPS: u64 = 120;
 /// With [`JUMP_ROUND_TRIPS`], longer than any readmission, and than any deferral of a takeover.
 const JUMP_SPAN: Duration = Duration::from_secs(30);
 const JUMP_ROUND_TRIPS: u32 = 70;
+/// The packet loss of a lossy jump, and its duration: longer than a failover.
+const LOSS: u32 = crate::rng::MILLION * 4 / 10;
+const LOSS_SPAN: Duration = Duration::from_secs(15);
 /// A node that dies in quarantine is fenced this soon after the jump: the usual 13 s after a last renewal that was in flight.
 const FENCE_BOUND: Duration = Duration::from_secs(15);
 
@@ -60,6 +63,22 @@ pub fn run(token: u32, round_trip: u64, lines: Lines) -> Report {
 /// node may crash soon after. Suspending the VM of another node is a violation.
 #[must_use]
 pub fn jump(far: usize, delay: u64, crashes_after: Option<Duration>, mutation: Option<Mutation>) -> Report {
+    play_jump(far, delay, Duration::ZERO, crashes_after, mutation)
+}
+
+/// Like [`jump`], but the link also loses packets at first, which keeps the node quarantined for longer than its lease.
+#[must_use]
+pub fn lossy_jump(far: usize, delay: u64, mutation: Option<Mutation>) -> Report {
+    play_jump(far, delay, LOSS_SPAN, None, mutation)
+}
+
+fn play_jump(
+    far: usize,
+    delay: u64,
+    lossy_for: Duration,
+    crashes_after: Option<Duration>,
+    mutation: Option<Mutation>,
+) -> Report {
     let mut layout = Layout::new(vec![8; 3]);
     let sids = [0, 1, 2].map(|node| layout.add(node, Vm, true, 1));
     let mut world = super::world(Setup { mutation, ..Setup::created(3) }, layout, Rng::new(1), Lines::Off);
@@ -70,14 +89,17 @@ pub fn jump(far: usize, delay: u64, crashes_after: Option<Duration>, mutation: O
         node.with(|world| {
             world.tally.faults += 1;
             world.ledger.keeps_vms = crashes_after.is_none();
-            world.set_inbound(far, Some(quality));
         });
         let stopped =
             |world: &mut World| (0..3).find(|&near| near != far && !world.hosts[near].executes(sids[near]));
         let span = crashes_after.unwrap_or(JUMP_SPAN + delay * JUMP_ROUND_TRIPS);
-        if let Some(near) = node.within(span, stopped).await {
-            let what = format!("{} does not run", sids[near]);
-            node.with(|world| world.fail("guests", "P22.3 the healthy node keeps its guests", what));
+        let phases = [(lossy_for, Quality { loss: LOSS, ..quality }), (span, quality)];
+        for (span, quality) in phases.into_iter().filter(|(span, _)| !span.is_zero()) {
+            node.with(|world| world.set_inbound(far, Some(quality)));
+            if let Some(near) = node.within(span, stopped).await {
+                let what = format!("{} does not run", sids[near]);
+                node.with(|world| world.fail("guests", "P22.3 the healthy node keeps its guests", what));
+            }
         }
         if let Some(elapsed) = crashes_after {
             node.at(far).strike(Strike::Crash(30_000));
