@@ -268,7 +268,7 @@ fn long_snapshots_on_lvmthin_and_zfs_stay_whole() {
 
 #[test]
 #[ignore = "takes minutes; run-tests --long"]
-fn long_a_containers_snapshots_are_complete_and_leave_nothing_behind() {
+fn long_a_containers_snapshots_on_zfs_and_lvm_are_complete_and_leave_nothing_behind() {
     let cluster = cluster(1);
     thin_pool("pve", 512);
     zfs_pool("tank", 512);
