@@ -30,6 +30,8 @@ IDLE := NEXTEST_PROFILE=background nice -n 19
 
 MAKEFLAGS += --no-print-directory
 export CARGO
+# Huge pages for rustc's allocator save about a tenth of the compile time.
+export MALLOC_CONF ?= thp:always,metadata_thp:always
 export PATH := $(PATH):$(HOME)/.cargo/bin
 
 .PHONY: help demo install package check test test-parts test-idle test-system system-parts system-idle programs build \
