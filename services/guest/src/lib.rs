@@ -59,10 +59,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     boot::{host_shutdown, onboot},
     engine::{drain, recovery},
-    grpc::{
-        backup, console, content, guest::Service, hold, long_methods::LongMethods, migration, storage,
-        storage_config, storage_status,
-    },
+    grpc::{hold, long_methods::LongMethods, storage_status},
     registry::{
         Guests,
         lease::release_stale,
@@ -112,40 +109,25 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     let health = server.health();
     let monitor = usage::monitor(&guests);
     let (recorder, methods) = (&guests.recorder, Arc::new(LongMethods(guests.clone())));
+    let guest = grpc::guest::Service { guests: guests.clone(), shutdown: ended.clone() };
+    let backup = grpc::backup::Service { guests: guests.clone() };
+    let container = grpc::container::Service { guests: guests.clone(), shutdown: ended.clone() };
+    let migration = grpc::migration::Service { guests: guests.clone() };
+    let storage = grpc::storage::Service { guests: guests.clone() };
+    let storage_config = grpc::storage_config::Service { guests: guests.clone() };
+    let content = grpc::content::Service { guests: guests.clone() };
+    let jobs = grpc::jobs::Service { guests: guests.clone() };
+    let console = grpc::console::Service { guests: guests.clone(), shutdown: ended.clone() };
     let server = server
-        .service(
-            recorder
-                .wrap(methods.clone(), GuestServiceServer::new(Service::new(guests.clone(), ended.clone()))),
-        )
-        .service(
-            recorder.wrap(methods.clone(), BackupServiceServer::new(backup::Service::new(guests.clone()))),
-        )
-        .service(recorder.wrap(
-            methods.clone(),
-            ContainerServiceServer::new(grpc::container::Service::new(guests.clone(), ended.clone())),
-        ))
-        .service(recorder.wrap(
-            methods.clone(),
-            MigrationSupportServiceServer::new(migration::Service::new(guests.clone())),
-        ))
-        .service(
-            recorder.wrap(methods.clone(), StorageServiceServer::new(storage::Service::new(guests.clone()))),
-        )
-        .service(recorder.wrap(
-            methods.clone(),
-            StorageConfigServiceServer::new(storage_config::Service::new(guests.clone())),
-        ))
-        .service(
-            recorder.wrap(methods.clone(), ContentServiceServer::new(content::Service::new(guests.clone()))),
-        )
-        .service(
-            recorder
-                .wrap(methods.clone(), BackupJobServiceServer::new(grpc::jobs::Service::new(guests.clone()))),
-        )
-        .service(recorder.wrap(
-            methods.clone(),
-            ConsoleServiceServer::new(console::Service::new(guests.clone(), ended.clone())),
-        ))
+        .service(recorder.wrap(methods.clone(), GuestServiceServer::new(guest)))
+        .service(recorder.wrap(methods.clone(), BackupServiceServer::new(backup)))
+        .service(recorder.wrap(methods.clone(), ContainerServiceServer::new(container)))
+        .service(recorder.wrap(methods.clone(), MigrationSupportServiceServer::new(migration)))
+        .service(recorder.wrap(methods.clone(), StorageServiceServer::new(storage)))
+        .service(recorder.wrap(methods.clone(), StorageConfigServiceServer::new(storage_config)))
+        .service(recorder.wrap(methods.clone(), ContentServiceServer::new(content)))
+        .service(recorder.wrap(methods.clone(), BackupJobServiceServer::new(jobs)))
+        .service(recorder.wrap(methods.clone(), ConsoleServiceServer::new(console)))
         .service(HoldServiceServer::new(hold::Service(guests.clone())))
         .service(UsageServiceServer::new(guestd_usage::Service::new(monitor.clone(), ended.clone())))
         .bind(&daemon.socket())?;
@@ -164,6 +146,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     tasks.spawn("leases", release_stale(guests.clone(), ended.clone()));
     tasks.spawn("fencing", ha::enforce_lease(guests.clone(), ended.clone()));
     tasks.spawn("guards", ha::supervise_guards(guests.clone(), ended.clone()));
+    tasks.spawn("claim", ha::watch_claim(guests.clone(), ended.clone()));
     tasks.spawn("marks", ha::watch_marks(guests.clone(), ended.clone()));
     tasks.spawn("strays", stray::monitor(guests.clone(), ended.clone()));
     tasks.spawn("usage", guestd_usage::run(monitor, ended.clone()));

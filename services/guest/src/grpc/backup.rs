@@ -28,13 +28,7 @@ const CHANNEL_CAPACITY: usize = 256;
 
 /// Serves archives.
 pub(crate) struct Service {
-    guests: Arc<Guests>,
-}
-
-impl Service {
-    pub(crate) fn new(guests: Arc<Guests>) -> Self {
-        Self { guests }
-    }
+    pub(crate) guests: Arc<Guests>,
 }
 
 /// Does the work, and tells what happens: events, then the end.

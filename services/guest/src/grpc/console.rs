@@ -33,15 +33,11 @@ type Responses = mpsc::Sender<Result<api::OpenConsoleResponse, Status>>;
 
 /// Serves consoles.
 pub(crate) struct Service {
-    guests: Arc<Guests>,
-    shutdown: CancellationToken,
+    pub(crate) guests: Arc<Guests>,
+    pub(crate) shutdown: CancellationToken,
 }
 
 impl Service {
-    pub(crate) fn new(guests: Arc<Guests>, shutdown: CancellationToken) -> Self {
-        Self { guests, shutdown }
-    }
-
     /// Opens the console that the first request names, and relays it in a task of its own.
     pub(crate) async fn open(
         &self,

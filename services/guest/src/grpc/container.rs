@@ -27,14 +27,8 @@ const CHANNEL_CAPACITY: usize = 16;
 
 /// Serves containers.
 pub(crate) struct Service {
-    guests: Arc<Guests>,
-    shutdown: CancellationToken,
-}
-
-impl Service {
-    pub(crate) fn new(guests: Arc<Guests>, shutdown: CancellationToken) -> Self {
-        Self { guests, shutdown }
-    }
+    pub(crate) guests: Arc<Guests>,
+    pub(crate) shutdown: CancellationToken,
 }
 
 #[tonic::async_trait]

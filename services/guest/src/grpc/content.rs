@@ -19,13 +19,7 @@ const CHANNEL_CAPACITY: usize = 16;
 
 /// Serves the content of storages.
 pub(crate) struct Service {
-    guests: Arc<Guests>,
-}
-
-impl Service {
-    pub(crate) fn new(guests: Arc<Guests>) -> Self {
-        Self { guests }
-    }
+    pub(crate) guests: Arc<Guests>,
 }
 
 #[tonic::async_trait]

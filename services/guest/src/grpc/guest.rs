@@ -35,15 +35,11 @@ const CHANNEL_CAPACITY: usize = 16;
 
 /// Serves guests.
 pub(crate) struct Service {
-    guests: Arc<Guests>,
-    shutdown: CancellationToken,
+    pub(crate) guests: Arc<Guests>,
+    pub(crate) shutdown: CancellationToken,
 }
 
 impl Service {
-    pub(crate) fn new(guests: Arc<Guests>, shutdown: CancellationToken) -> Self {
-        Self { guests, shutdown }
-    }
-
     /// The guest of a request, if it is of the type that the caller means.
     async fn guest(&self, number: u32, wanted: api::GuestType) -> Result<Vmid, Status> {
         let vmid = vmid(number)?;
@@ -494,7 +490,7 @@ impl GuestService for Service {
                 size: None,
             })
         });
-        let consoles = console::Service::new(self.guests.clone(), self.shutdown.clone());
+        let consoles = console::Service { guests: self.guests.clone(), shutdown: self.shutdown.clone() };
         let responses = consoles.open(access, Box::pin(requests)).await.map_err(|error| {
             if !status::has_reason(&error, Reason::ConsoleMissing) {
                 return error;

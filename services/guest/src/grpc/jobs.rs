@@ -14,13 +14,7 @@ use crate::{
 
 /// Serves the backup jobs.
 pub(crate) struct Service {
-    guests: Arc<Guests>,
-}
-
-impl Service {
-    pub(crate) fn new(guests: Arc<Guests>) -> Self {
-        Self { guests }
-    }
+    pub(crate) guests: Arc<Guests>,
 }
 
 #[tonic::async_trait]

@@ -17,13 +17,7 @@ use crate::{
 
 /// Serves migrationd.
 pub(crate) struct Service {
-    guests: Arc<Guests>,
-}
-
-impl Service {
-    pub(crate) fn new(guests: Arc<Guests>) -> Self {
-        Self { guests }
-    }
+    pub(crate) guests: Arc<Guests>,
 }
 
 #[tonic::async_trait]

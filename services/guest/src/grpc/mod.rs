@@ -1,4 +1,4 @@
-//! The services: they check the request, ask, answer. No decision is made here.
+//! The gRPC services. They validate and convert requests, and make no decisions.
 
 pub(crate) mod backup;
 pub(crate) mod console;

@@ -14,13 +14,7 @@ use crate::{error::Error, ops::disk, registry::Guests};
 
 /// Serves volumes.
 pub(crate) struct Service {
-    guests: Arc<Guests>,
-}
-
-impl Service {
-    pub(crate) fn new(guests: Arc<Guests>) -> Self {
-        Self { guests }
-    }
+    pub(crate) guests: Arc<Guests>,
 }
 
 #[tonic::async_trait]
@@ -89,7 +83,7 @@ impl StorageService for Service {
         request: Request<api::FreeVolumeRequest>,
     ) -> Result<Response<api::FreeVolumeResponse>, Status> {
         let volume: VolumeId = request.into_inner().volume_id.parse().map_err(Error::from)?;
-        self.guests.orphans.wait_to_free(std::slice::from_ref(&volume)).await?;
+        self.guests.orphans.wait_to_free(std::slice::from_ref(&volume)).await.map_err(Error::from)?;
         let existed = self.guests.volumes.free_requested(&volume).await?;
         Ok(Response::new(api::FreeVolumeResponse { existed }))
     }

@@ -11,13 +11,7 @@ use crate::{checks::access::Access, error::Error, registry::Guests};
 
 /// Serves the definitions and the status of storages.
 pub(crate) struct Service {
-    guests: Arc<Guests>,
-}
-
-impl Service {
-    pub(crate) fn new(guests: Arc<Guests>) -> Self {
-        Self { guests }
-    }
+    pub(crate) guests: Arc<Guests>,
 }
 
 /// Rejects a web login's change of a setting that is not on the allow-list.

@@ -4,6 +4,7 @@
 //! The body comes through a pipe, so curl ends when guestd does.
 
 use std::{
+    io,
     process::Stdio,
     sync::{
         Arc,
@@ -13,7 +14,7 @@ use std::{
 
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
-    process::{Child, ChildStderr, ChildStdout, Command},
+    process::{Child, ChildStderr, ChildStdin, ChildStdout, Command},
     task::JoinHandle,
 };
 
@@ -83,6 +84,17 @@ pub(super) fn check_url(url: &str) -> Result<(), String> {
     Ok(())
 }
 
+/// Starts a stage of a download with three pipes. Dropping the child kills it.
+pub(super) fn spawn_piped(
+    command: &mut Command,
+) -> io::Result<(Child, ChildStdin, ChildStdout, ChildStderr)> {
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.kill_on_drop(true).spawn()?;
+    let pipes = child.stdin.take().zip(child.stdout.take()).zip(child.stderr.take());
+    let ((input, output), errors) = pipes.expect("all three are pipes");
+    Ok((child, input, output, errors))
+}
+
 impl Curl {
     /// Starts the request.
     pub(super) async fn start(fetch: &Fetch<'_>) -> Result<Self, String> {
@@ -93,19 +105,8 @@ impl Curl {
         command.args(fetch.is_head.then_some("--head"));
         command.args(fetch.is_insecure.then_some("--insecure")).env_clear();
         command.envs(ENVIRONMENT.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
-        let child = command
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .kill_on_drop(true)
-            .spawn();
-        let mut child =
-            child.map_err(|error| format!("cannot run curl: {error}; is the package curl installed?"))?;
-        let (Some(mut input), Some(body), Some(errors)) =
-            (child.stdin.take(), child.stdout.take(), child.stderr.take())
-        else {
-            unreachable!("all three are pipes")
-        };
+        let (child, mut input, body, errors) = spawn_piped(&mut command)
+            .map_err(|error| format!("cannot run curl: {error}; is the package curl installed?"))?;
         let config =
             line("url", fetch.url) + &fetch.proxy.map(|proxy| line("proxy", proxy)).unwrap_or_default();
         input

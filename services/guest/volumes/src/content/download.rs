@@ -1,6 +1,6 @@
 //! A download: from curl, through a checksum and an optional decompressor, into a partial file.
 
-use std::{process::Stdio, sync::Arc};
+use std::sync::Arc;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use quorate_formats::{datacenter::DatacenterConfig, paths, settings::excerpt};
@@ -108,21 +108,8 @@ async fn copy(body: &mut Body<'_>, incoming: &mut Incoming) -> Result<(), Error>
 }
 
 async fn decompress(body: &mut Body<'_>, program: &str, incoming: &mut Incoming) -> Result<(), Error> {
-    let mut command = Command::new(program);
-    let child = command
-        .arg("-dc")
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .kill_on_drop(true)
-        .spawn();
-    let mut child =
-        child.map_err(|error| incoming.failed(format!("cannot run {program}: {error}; is it installed?")))?;
-    let (Some(mut input), Some(mut output), Some(errors)) =
-        (child.stdin.take(), child.stdout.take(), child.stderr.take())
-    else {
-        unreachable!("all three are pipes")
-    };
+    let (mut child, mut input, mut output, errors) = curl::spawn_piped(Command::new(program).arg("-dc"))
+        .map_err(|error| incoming.failed(format!("cannot run {program}: {error}; is it installed?")))?;
     let feed = async move {
         while let Some(chunk) = body.next().await? {
             if input.write_all(&chunk).await.is_err() {
