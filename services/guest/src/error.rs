@@ -212,12 +212,6 @@ pub(crate) enum Error {
     /// The guest already has a task.
     #[error("a task is already running for guest {0}; wait for it to finish")]
     TaskRunning(u32),
-    /// A storage tool of an earlier guestd still works on one of the guest's volumes.
-    #[error(
-        "a storage tool of an interrupted task is still running for guest {0}; guestd's log has its PID; \
-         once it has exited, delete the volume with 'pvesm free'"
-    )]
-    ToolRunning(u32),
     /// The guest has no task.
     #[error("guest {0} has no running task to cancel")]
     TaskUnknown(u32),
@@ -435,9 +429,7 @@ impl Error {
             Self::ConsoleMissing { vmid: id, .. } => {
                 (FailedPrecondition, Reason::ConsoleMissing, vec![vmid(id)])
             }
-            Self::TaskRunning(id) | Self::ToolRunning(id) => {
-                (FailedPrecondition, Reason::TaskRunning, vec![vmid(id)])
-            }
+            Self::TaskRunning(id) => (FailedPrecondition, Reason::TaskRunning, vec![vmid(id)]),
             Self::TaskUnknown(id) => (NotFound, Reason::TaskUnknown, vec![vmid(id)]),
             Self::Cancelled(id) => (Aborted, Reason::TaskCancelled, vec![vmid(id)]),
             Self::Copy { vmid: id, source } => match source.is_full() {

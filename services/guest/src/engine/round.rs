@@ -106,9 +106,6 @@ impl Round<'_> {
             match step.action {
                 Action::DeleteVolumes(_) if !is_probed => {
                     (self.guest_lock, is_probed) = (None, true);
-                    // The deletion frees the names, under which a tool of an earlier guestd would find the next volumes.
-                    let is_owner = |vmid: Vmid| record.volumes.iter().any(|one| one.owner() == Some(vmid));
-                    guests.orphans.wait_for(is_owner).await;
                     self.probe(&record.volumes).await;
                     continue;
                 }
@@ -125,9 +122,14 @@ impl Round<'_> {
         self.report
     }
 
-    /// Finds the volumes that are offline, and those whose deletion needs no guest lock, as no new volume can get their names.
+    /// Finds the volumes that must wait, and those whose deletion needs no guest lock, as no new volume can get their names.
     async fn probe(&mut self, volumes: &BTreeSet<VolumeId>) {
         let guests = self.guests;
+        let listed: Vec<VolumeId> = volumes.iter().cloned().collect();
+        if let Err(VolumeError::ToolRunning(vmid)) = guests.orphans.wait_to_free(&listed).await {
+            self.report.kept = listed.into_iter().map(|one| (one, VolumeError::ToolRunning(vmid))).collect();
+            return;
+        }
         self.report.kept = offline(guests, volumes).await;
         for volume in volumes {
             let is_offline = self.report.kept.iter().any(|(offline, _)| offline == volume);

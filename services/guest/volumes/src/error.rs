@@ -95,6 +95,12 @@ pub enum Error {
     /// The volume already exists.
     #[error("volume '{0}' already exists")]
     VolumeExists(String),
+    /// A tool of an earlier guestd still works on one of the guest's volumes.
+    #[error(
+        "a storage tool of an interrupted task is still running for guest {0}; see guestd's log, \
+         and wait for the tool to exit"
+    )]
+    ToolRunning(u32),
     /// A guest uses the volume.
     #[error("volume '{0}' is in use by a running guest")]
     VolumeInUse(String),
@@ -241,6 +247,9 @@ impl Error {
             }
             Self::VolumeExists(volume) => {
                 (AlreadyExists, Reason::VolumeExists, vec![("volume", volume.clone())])
+            }
+            Self::ToolRunning(vmid) => {
+                (FailedPrecondition, Reason::TaskRunning, vec![("vmid", vmid.to_string())])
             }
             Self::VolumeInUse(volume) => {
                 (FailedPrecondition, Reason::VolumeInUse, vec![("volume", volume.clone())])

@@ -34,7 +34,7 @@ pub(crate) async fn destroy(
         check_not_ha_resource(guests, vmid).await?;
     }
     // A tool finds its volume by name, which the next guest with this VMID gets. It may also rename a template's volume.
-    guests.orphans.wait_for(|owner| owner == vmid).await;
+    guests.orphans.wait_briefly(vmid).await?;
     let guest_lock = guests.lock_guest(vmid).await;
     let loaded = guests.load_latest_config(vmid).await?;
     if guests.is_running(vmid) {
@@ -82,7 +82,7 @@ pub(crate) async fn destroy(
     if reasons.is_empty() { Ok(freed) } else { Err(Error::VolumesLeft { vmid: vmid.get(), reasons }) }
 }
 
-/// Stops a guest that is about to be destroyed, unless its protection would prevent that.
+/// Stops a guest that is about to be destroyed, unless its protection, HA or a storage tool would prevent that.
 pub(crate) async fn stop_for_destroy(
     guests: &Guests,
     vmid: Vmid,
@@ -95,6 +95,7 @@ pub(crate) async fn stop_for_destroy(
     if !purge {
         check_not_ha_resource(guests, vmid).await?;
     }
+    guests.orphans.wait_briefly(vmid).await?;
     match life_cycle::stop(guests, vmid, skip_lock, false).await {
         Err(Error::HaManaged(_)) if purge => {
             stop_through_ha(guests, vmid, Duration::ZERO, true, skip_lock).await

@@ -26,8 +26,8 @@ pub(crate) async fn delete_content(
         return Ok(guests.contents.delete_file(id, force).await?);
     }
     let volume: VolumeId = volume_id.parse()?;
-    check_is_unused(guests, &volume, force).await?;
     guests.orphans.wait_to_free(std::slice::from_ref(&volume)).await?;
+    check_is_unused(guests, &volume, force).await?;
     let reservation = guests.volumes.journal.begin_deletion(&volume).await?;
     // No command can attach the volume now, but one may have done so since the first check.
     let freed = match check_is_unused(guests, &volume, force).await {

@@ -120,11 +120,12 @@ pub(crate) async fn rename_to_bases(
 
 /// Waits for the storage tools that an earlier guestd has left at work on a template, as one may still rename a volume. Call it
 /// before taking the guest lock for an operation that gives up volumes.
-pub(crate) async fn wait_for_renames(guests: &Guests, vmid: Vmid) {
+pub(crate) async fn wait_for_renames(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
     // The operation itself reports a configuration that cannot be read.
     if is_template(guests, vmid).await.unwrap_or(false) {
-        guests.orphans.wait_for(|owner| owner == vmid).await;
+        guests.orphans.wait_briefly(vmid).await?;
     }
+    Ok(())
 }
 
 /// Adds to the volumes that a guest gives up the base images to which an incomplete conversion has renamed them.

@@ -37,6 +37,7 @@ pub(crate) async fn volumes_to_delete(
     if deletion == VolumeDeletion::Unspecified || request.delete.is_empty() {
         return Ok(Doomed::default());
     }
+    super::templates::wait_for_renames(guests, vmid).await?;
     let _guest_lock = guests.lock_guest(vmid).await;
     let loaded = guests.load_latest_config(vmid).await?;
     let mut doomed = references::active(&loaded.config);
@@ -139,7 +140,7 @@ pub(crate) async fn delete_unused(
     expected_digest: &str,
     skip_lock: bool,
 ) -> Result<(String, Vec<VolumeId>), Error> {
-    super::templates::wait_for_renames(guests, vmid).await;
+    super::templates::wait_for_renames(guests, vmid).await?;
     let guest_lock = guests.lock_guest(vmid).await;
     let mut loaded = guests.load_latest_config(vmid).await?;
     check_unchanged(vmid, &loaded, expected_digest, skip_lock)?;

@@ -43,7 +43,7 @@ pub(crate) async fn begin_migration(
     check_id(id)?;
     check_ha(guests, vmid, for_ha).await?;
     if !check_only {
-        wait_for_renames(guests, vmid).await;
+        wait_for_renames(guests, vmid).await?;
     }
     let _guest_lock = guests.lock_guest(vmid).await;
     let mut loaded = guests.load_latest_config(vmid).await?;

@@ -132,7 +132,7 @@ impl Restorer<'_> {
     async fn replace(&self, kind: GuestKind, archive: Archive) -> Result<(), Error> {
         let Self { guests, task, request, vmid, .. } = *self;
         if request.force {
-            templates::wait_for_renames(guests, vmid).await;
+            templates::wait_for_renames(guests, vmid).await?;
         }
         let reservation =
             Reservation::new(guests, &task.operation, kind, request.force, &request.pool).await?;

@@ -108,7 +108,7 @@ pub(crate) async fn delete(
     request: api::DeleteSnapshotRequest,
 ) -> Result<api::DeleteSnapshotResponse, Error> {
     // It may take over from an interrupted operation.
-    guests.orphans.wait_for(|owner| owner == vmid).await;
+    guests.orphans.wait_briefly(vmid).await?;
     let operation = &guests.volumes.journal.begin(vmid);
     let ((), report) =
         engine::run_locked(guests, operation, commit_deletion(guests, operation, &request)).await?;
@@ -150,7 +150,7 @@ pub(crate) async fn roll_back(
     request: api::RollbackSnapshotRequest,
 ) -> Result<api::RollbackSnapshotResponse, Error> {
     // It may take over from an interrupted rollback.
-    guests.orphans.wait_for(|owner| owner == vmid).await;
+    guests.orphans.wait_briefly(vmid).await?;
     let (operation, kind) = (&guests.volumes.journal.begin(vmid), kind_of(request.r#type()));
     let work = roll_back_holding_lock(guests, operation, kind, &request.name, request.start);
     engine::run_locked(guests, operation, work).await?;

@@ -25,21 +25,21 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::{error::Error, registry::Guests};
+use crate::{error::VolumeError, registry::Guests};
 
 /// Interval between checks of an earlier guestd's tool. A blocking wait would delay the exit of this one.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a deletion without a record waits for such a tool. It is well below the deadline of migrationd's requests.
-const FREE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a request waits for such a tool. It is well below the deadline of migrationd's requests.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most lines of output in a message.
 const MESSAGE_LINES: usize = 4;
 
-/// The storage tools of an earlier guestd: the guests whose volumes each names, and a token that is cancelled at its exit.
+/// The tools of an earlier guestd: the guests whose volumes each names, and a token that is cancelled at its exit.
 #[derive(Default)]
 pub(crate) struct Orphans(Mutex<Vec<(Vec<Vmid>, CancellationToken)>>);
 
 impl Orphans {
-    /// Waits until none works on a volume of these guests.
+    /// Waits until none works on a volume of these guests. This has no deadline, so no request may depend on it.
     pub(crate) async fn wait_for(&self, is_wanted: impl Fn(Vmid) -> bool) {
         let all = self.0.lock().clone();
         for (vmids, exited) in all {
@@ -49,13 +49,17 @@ impl Orphans {
         }
     }
 
+    /// Waits until none works on a volume of this guest; [`VolumeError::ToolRunning`] after [`WAIT_TIMEOUT`].
+    pub(crate) async fn wait_briefly(&self, vmid: Vmid) -> Result<(), VolumeError> {
+        let exited = timeout(WAIT_TIMEOUT, self.wait_for(move |owner| owner == vmid)).await;
+        exited.map_err(|_elapsed| VolumeError::ToolRunning(vmid.get()))
+    }
+
     /// Waits briefly until these volumes may be deleted. A tool finds its volume by name, which a deletion frees for the next.
-    pub(crate) async fn wait_to_free(&self, volumes: &[VolumeId]) -> Result<(), Error> {
+    pub(crate) async fn wait_to_free(&self, volumes: &[VolumeId]) -> Result<(), VolumeError> {
         for volume in volumes {
             let Some(vmid) = volume.owner() else { continue };
-            if timeout(FREE_TIMEOUT, self.wait_for(move |owner| owner == vmid)).await.is_err() {
-                return Err(Error::ToolRunning(vmid.get()));
-            }
+            self.wait_briefly(vmid).await?;
         }
         Ok(())
     }
@@ -127,6 +131,8 @@ pub(crate) async fn reattach_all(guests: &Guests) {
         let (Some(vmid), Ok(file)) = (vmid, File::open(entry.path())) else { continue };
         let (guest_lock, path) = (guests.lock_guest(vmid).await, entry.path());
         tracing::info!(vmid = vmid.get(), "waiting for the file system tool of an interrupted resize");
+        let exited = CancellationToken::new();
+        guests.orphans.0.lock().push((vec![vmid], exited.clone()));
         tokio::spawn(async move {
             while matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
                 sleep(POLL_INTERVAL).await;
@@ -135,18 +141,28 @@ pub(crate) async fn reattach_all(guests: &Guests) {
             tracing::info!(vmid = vmid.get(), output = output.trim(), "the file system tool has exited");
             let _ = fs::remove_file(path);
             drop(guest_lock);
+            exited.cancel();
         });
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use futures_util::{FutureExt as _, future::join_all};
+    use quorate_proto::guest::v1 as api;
     use quorate_storage::tracking::Mark;
 
     use super::*;
     use crate::{
         checks::access::Access,
-        ops::{disk::free::delete_content, migrate::source::release_source},
+        engine::recovery,
+        error::Error,
+        ops::{
+            create,
+            disk::{free::delete_content, unlink},
+            migrate::source::release_source,
+            snapshot,
+        },
         testing::{FakeStore, guests},
     };
 
@@ -184,7 +200,7 @@ mod tests {
         configd.put("nodes/hp1/qemu-server/100.conf", format!("scsi0: {}\ntemplate: 1\n", volume.volume_id));
         guests.orphans.0.lock().push((vec![vmid], exited.clone()));
 
-        let mut destroy = Box::pin(crate::ops::create::destroy::destroy(&guests, vmid, false, false, false));
+        let mut destroy = Box::pin(create::destroy::destroy(&guests, vmid, false, false, false));
         assert!(timeout(POLL_INTERVAL * 3, &mut destroy).await.is_err());
         let base = Path::new(&volume.path).with_file_name("base-100-disk-0.raw");
         fs::rename(&volume.path, &base).unwrap();
@@ -208,9 +224,9 @@ mod tests {
             let keys = ["unused0".to_owned()];
             let mut deletion = Box::pin(async {
                 if is_destroyed {
-                    crate::ops::create::destroy::destroy(&guests, vmid, false, true, false).await.map(drop)
+                    create::destroy::destroy(&guests, vmid, false, true, false).await.map(drop)
                 } else {
-                    crate::ops::disk::unlink::delete_unused(&guests, vmid, &keys, "", true).await.map(drop)
+                    unlink::delete_unused(&guests, vmid, &keys, "", true).await.map(drop)
                 }
             });
             assert!(timeout(POLL_INTERVAL * 10, &mut deletion).await.is_err());
@@ -220,6 +236,66 @@ mod tests {
             timeout(DEADLINE, deletion).await.unwrap().unwrap();
             assert!(!Path::new(&volume.path).exists());
         }
+    }
+
+    #[tokio::test]
+    async fn a_hung_tool_rejects_the_commands_that_wait_for_it_before_any_change() {
+        let configd = FakeStore::default();
+        let (_root, guests) = guests("hp1", &configd);
+        let [vmid, resized] = [100, 101].map(|vmid| Vmid::try_from(vmid).unwrap());
+        let volume = guests.volumes.allocate("local", vmid, 512, None, "").await.unwrap();
+        let text = format!("scsi0: {}\ntemplate: 1\n", volume.volume_id);
+        configd.put("nodes/hp1/qemu-server/100.conf", text.clone());
+        guests.orphans.0.lock().push((vec![vmid], CancellationToken::new()));
+        fs::create_dir_all(directory(&guests)).unwrap();
+        let resize = File::create(directory(&guests).join("101")).unwrap();
+        resize.try_lock().unwrap();
+        reattach_all(&guests).await;
+        let mut change = api::SetConfigRequest { delete: vec!["scsi0".to_owned()], ..Default::default() };
+        change.set_volume_deletion(api::VolumeDeletion::All);
+
+        let commands = join_all([
+            create::destroy(&guests, vmid, api::DestroyRequest::default()).map(Result::err).boxed(),
+            create::destroy(&guests, resized, api::DestroyRequest::default()).map(Result::err).boxed(),
+            snapshot::delete(&guests, vmid, api::DeleteSnapshotRequest::default()).map(Result::err).boxed(),
+            snapshot::roll_back(&guests, vmid, api::RollbackSnapshotRequest::default())
+                .map(Result::err)
+                .boxed(),
+            unlink::volumes_to_delete(&guests, vmid, &mut change).map(Result::err).boxed(),
+        ]);
+
+        for error in timeout(DEADLINE, commands).await.unwrap() {
+            assert!(matches!(error, Some(Error::Volume(VolumeError::ToolRunning(_)))), "{error:?}");
+        }
+        assert_eq!(guests.load_latest_config(vmid).await.unwrap().text, text);
+        assert!(Path::new(&volume.path).exists());
+    }
+
+    #[tokio::test]
+    async fn a_released_volume_is_a_pending_deletion_until_a_hung_tool_exits() {
+        let configd = FakeStore::default();
+        let (_root, guests) = guests("hp1", &configd);
+        let (vmid, exited) = (Vmid::try_from(100).unwrap(), CancellationToken::new());
+        let volume = guests.volumes.allocate("local", vmid, 512, None, "").await.unwrap();
+        configd.put("nodes/hp1/qemu-server/100.conf", format!("unused0: {}\n", volume.volume_id));
+        guests.orphans.0.lock().push((vec![vmid], exited.clone()));
+        tokio::spawn(recovery::run(guests.clone(), CancellationToken::new()));
+
+        let keys = ["unused0".to_owned()];
+        let deletion = Box::pin(unlink::delete_unused(&guests, vmid, &keys, "", false));
+        let result = timeout(DEADLINE, deletion).await.unwrap();
+
+        assert!(matches!(result, Err(Error::Volume(VolumeError::ToolRunning(100)))), "{result:?}");
+        let deleted = async || {
+            while Path::new(&volume.path).exists() {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        assert!(timeout(POLL_INTERVAL * 10, deleted()).await.is_err());
+        guests.volumes.check_attachable(&volume.volume_id.parse().unwrap()).await.unwrap_err();
+        assert!(!guests.tasks.is_busy(vmid) && guests.try_lock_guest(vmid).is_some());
+        exited.cancel();
+        timeout(DEADLINE, deleted()).await.unwrap();
     }
 
     #[tokio::test]
@@ -236,8 +312,8 @@ mod tests {
         let exist = || [&stray, &moved].map(|volume| Path::new(&volume.path).exists());
 
         let (freed, released) = tokio::join!(free(), release());
-        assert!(matches!(freed, Err(Error::ToolRunning(100))), "{freed:?}");
-        assert_eq!(released.unwrap().1, [format!("{}: {}", moved.volume_id, Error::ToolRunning(100))]);
+        assert!(matches!(freed, Err(Error::Volume(VolumeError::ToolRunning(100)))), "{freed:?}");
+        assert_eq!(released.unwrap().1, [format!("{}: {}", moved.volume_id, VolumeError::ToolRunning(100))]);
         assert_eq!(exist(), [true, true]);
 
         exited.cancel();

@@ -46,7 +46,7 @@ pub(crate) async fn move_disk(
     request: &MoveDiskRequest,
 ) -> Result<VolumeId, Error> {
     let (vmid, kind) = (Vmid::try_from(request.vmid)?, kind_of(request.r#type()));
-    super::templates::wait_for_renames(guests, vmid).await;
+    super::templates::wait_for_renames(guests, vmid).await?;
     let guest_lock = guests.lock_guest(vmid).await;
     let mut loaded = load_for_change(guests, vmid, kind, &request.digest, false).await?;
     let (old, plan) =
