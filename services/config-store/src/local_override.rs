@@ -1,11 +1,11 @@
-//! Detects a ring that is quorate only because of an edit of the local corosync.conf.
+//! Detects a ring that is quorate only because of an edit of a member's local corosync.conf.
 //!
 //! The replica records that as an override before its first write: the file is stored only seconds later, or never. See
 //! `docs/internals/replication.md`, "Two histories".
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use config_store_core::{Tree, sha256};
+use config_store_core::{QuorumView, REMOTE_EDIT, Tree, sha256};
 use quorate_daemon::Root;
 use quorate_proto::quorum::v1::QuorumStatus;
 use quorate_types::{NodeId, RingId};
@@ -16,14 +16,48 @@ use crate::{
     votes,
 };
 
-/// The ring of `status` and the [`digest`] of the local file, if that overrides the corosync.conf of `tree` for this ring.
-/// `pvecm expected` has its own record.
+/// The ring of `status` and the [`digest`] of the local file, if that overrides the corosync.conf of `tree` for this ring;
+/// [`REMOTE_EDIT`] if another member's file does. `pvecm expected` has its own record.
 pub(crate) fn detect(root: &Root, tree: &Tree, status: &QuorumStatus) -> Option<(RingId, u64)> {
     let view = votes::view(status).filter(|view| view.quorate && !view.is_overridden)?;
     let stored = StoredConf::read(tree)?.file;
     let online = view.votes.keys().copied().collect();
-    let has_device_vote = view.device.is_some_and(|device| device.tenure.is_some());
-    overriding_file(root, &stored, &online, has_device_vote).map(|local| (view.ring, digest(&local)))
+    let has_device_vote = view.device.as_ref().is_some_and(|device| device.tenure.is_some());
+    if let Some(local) = overriding_file(root, &stored, &online, has_device_vote) {
+        return Some((view.ring, digest(&local)));
+    }
+    is_remote_edit(root, &stored, &view).then_some((view.ring, REMOTE_EDIT))
+}
+
+/// Whether neither `stored` nor the local file explains the votes of a quorate `view`.
+fn is_remote_edit(root: &Root, stored: &ConfFile, view: &QuorumView) -> bool {
+    let online = view.votes.keys().copied().collect();
+    let has_device_vote = view.device.as_ref().is_some_and(|device| device.tenure.is_some());
+    let contradicts = |file: &ConfFile| {
+        let conf = &file.conf;
+        let is_raised =
+            view.votes.iter().any(|(id, votes)| conf.node(*id).is_none_or(|it| it.votes < *votes));
+        let is_lowered = view.expected_votes < conf.expected_votes() && !conf.quorum.allow_downscale;
+        (is_raised || is_lowered) && !has_quorum(file, &online, has_device_vote)
+    };
+    let is_loaded = |file: &ConfFile| {
+        file.conf.nodes.iter().all(|it| view.votes.contains_key(&it.id) || view.absent.contains(&it.id))
+    };
+    !view.absent.is_empty()
+        // Unless it is forced, a changing rule explains the votes, and rule 8 applies.
+        && view.changing_rule.as_ref().is_none_or(|rule| rule.is_forced)
+        && contradicts(stored)
+        && ConfFile::local(root).is_some_and(|local| is_loaded(&local) && contradicts(&local))
+        // Another member may be the first to roll back a trial.
+        && Journal::read(root).trial.is_none()
+}
+
+/// Whether the nodes `online` have the votes for a quorum under `file`.
+fn has_quorum(file: &ConfFile, online: &BTreeSet<NodeId>, has_device_vote: bool) -> bool {
+    let members = file.conf.nodes.iter().filter(|node| online.contains(&node.id));
+    let device = file.conf.device_votes().filter(|_| has_device_vote);
+    let votes: u64 = members.map(|node| node.votes).chain(device).map(u64::from).sum();
+    file.conf.quorum.two_node || 2 * votes > u64::from(file.conf.expected_votes())
 }
 
 /// A digest of the settings that decide which nodes are a quorum. Nodes edit their files separately, so the texts may differ.
@@ -44,10 +78,7 @@ fn overriding_file(
     has_device_vote: bool,
 ) -> Option<ConfFile> {
     let rule = &stored.conf.quorum;
-    let members = stored.conf.nodes.iter().filter(|node| online.contains(&node.id));
-    let device = stored.conf.device_votes().filter(|_| has_device_vote);
-    let votes: u64 = members.map(|node| node.votes).chain(device).map(u64::from).sum();
-    if rule.two_node || 2 * votes > u64::from(stored.conf.expected_votes()) {
+    if has_quorum(stored, online, has_device_vote) {
         return None;
     }
     let local = ConfFile::local(root)?;
@@ -63,6 +94,9 @@ fn overriding_file(
 
 #[cfg(test)]
 mod tests {
+    use config_store_core::{Expect, Operation};
+    use quorate_proto::quorum::v1::{QuorumNode, quorum_node::State};
+
     use super::*;
     use crate::conf_change::journal::Rollback;
 
@@ -107,6 +141,55 @@ mod tests {
             ("the same version", four(), conf(5, &[1; 2], ""), true),
         ] {
             assert_eq!(check(&root, &stored, &local, false), expected, "{case}");
+        }
+    }
+
+    /// A quorate ring of the first of `count` nodes, which have these votes.
+    fn status(count: u32, expected_votes: u32, votes: &[u32]) -> QuorumStatus {
+        let node = |(index, node_id): (usize, u32)| QuorumNode {
+            node_id,
+            name: format!("hp{node_id}"),
+            votes: votes.get(index).copied().unwrap_or(1),
+            state: if index < votes.len() { State::Member } else { State::Dead }.into(),
+            ..QuorumNode::default()
+        };
+        QuorumStatus {
+            quorate: true,
+            ring_present: true,
+            ring: Some(RingId { rep: 1, seq: 8 }.into()),
+            expected_votes,
+            nodes: (1..=count).enumerate().map(node).collect(),
+            ..QuorumStatus::default()
+        }
+    }
+
+    #[test]
+    fn an_unedited_member_detects_an_edit_by_votes_that_neither_of_its_files_explains() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let root = Root::new(dir.path());
+        let five = || conf(5, &[1; 5], "");
+        let (mut tree, path) = (Tree::new(), "corosync.conf".parse().expect("a valid path"));
+        let put = Operation::Put { path, expect: Expect::Any, content: five().text.into() };
+        tree.apply(1, 1, &put).expect("applied");
+        let last_men = |forced| {
+            let mut status = status(5, 2, &[1, 1]);
+            status.changing_rule.get_or_insert_default().forced = forced;
+            status
+        };
+        for (case, local, status, expected) in [
+            ("fewer expected votes", five(), status(5, 2, &[1, 1]), true),
+            ("more votes", five(), status(5, 7, &[3, 1]), true),
+            ("a forced rule", five(), last_men(true), true),
+            ("last_man_standing", five(), last_men(false), false),
+            ("a majority", five(), status(5, 3, &[1, 1, 1]), false),
+            ("the end of an override", five(), status(5, 5, &[1, 1]), false),
+            ("an older local file", conf(4, &[1; 3], ""), status(3, 3, &[1, 1]), false),
+            ("a pending reload", five(), status(3, 3, &[1, 1]), false),
+        ] {
+            local.store(&root, None).expect("stored");
+            ConfFile::put_in_force(&root).expect("activated");
+            let digest = detect(&root, &tree, &status).map(|(_, digest)| digest);
+            assert_eq!(digest, expected.then_some(REMOTE_EDIT), "{case}");
         }
     }
 

@@ -29,16 +29,20 @@ impl Head<'_> {
     }
 
     /// An upper bound of the shared version, if an override proves that the histories differ. Lineages of one origin have
-    /// missed no override since, so the later of their last ones is in only one history.
+    /// missed no override since, so the later of their last ones is in only one history, as are all after a shared one.
     fn fork_bound(&self, other: &Self) -> Option<u64> {
         let (since, _) = self.lineage.origin.filter(|origin| Some(*origin) == other.lineage.origin)?;
         let order = |head: &Self| head.lineage.last_override.map(|(epoch, version)| (version, epoch));
         let (overriding, rest) = if order(self) > order(other) { (self, other) } else { (other, self) };
-        let (version, _) = order(overriding).filter(|last| last.0 > since && Some(*last) != order(rest))?;
+        let (last, _) = order(overriding).filter(|last| last.0 > since && Some(*last) != order(rest))?;
+        let unshared =
+            self.lineage.overrides_since(other.lineage).chain(other.lineage.overrides_since(self.lineage));
+        let version = unshared.filter(|version| *version > since).fold(last, u64::min);
         // The later of two users' changes is not shared either. A replica that may be merely stale gets no such credit: it
         // may have counted a shared write that it knew only from the log.
         let (ours, theirs) = (overriding.lineage.last_user_change, rest.lineage.last_user_change);
-        let is_unshared = ours > theirs || (theirs > ours && rest.state.epoch > overriding.state.epoch);
+        let may_be_stale = rest.state.epoch <= overriding.state.epoch && rest.committed <= version;
+        let is_unshared = ours > theirs || (theirs > ours && !may_be_stale);
         Some(if is_unshared { version.min(ours.max(theirs) - 1) } else { version })
     }
 
@@ -48,7 +52,9 @@ impl Head<'_> {
 
     fn has_own_override(&self, other: &Self) -> bool {
         let own = self.lineage.last_override;
-        own != other.lineage.last_override && own.is_some_and(|(_, version)| version >= self.common(other))
+        // If no write followed a shared override, its version alone would make it look like this history's own.
+        let is_shared = own == other.lineage.last_override || other.lineage.earlier_overrides.contains(&own);
+        !is_shared && own.is_some_and(|(_, version)| version >= self.common(other))
     }
 
     /// Whether `other` is a later epoch with no evidence of a fork. Standalone writes, and a history whose relation to the
@@ -198,6 +204,7 @@ mod tests {
             ("no user's change", 5, 5, 1),
             ("only under the override", 12, 5, 1),
             ("only on the other side", 5, 12, 2),
+            ("on the other side, beside an uncommitted tail", 5, 9, 2),
             ("on both sides", 12, 15, 1),
             ("under an earlier override", 8, 5, 1),
         ] {
@@ -215,7 +222,7 @@ mod tests {
     fn without_a_shared_entry_a_stale_or_foreign_replica_loses() {
         for (case, older, newer) in [
             ("a shared override", (12, Some(10), (2, 7)), (12, Some(10), (2, 7))),
-            ("a later override", (12, Some(10), (2, 7)), (5, Some(19), (2, 7))),
+            ("a later override", (12, Some(10), (2, 7)), (5, Some(20), (2, 7))),
             ("an override before the origin", (12, Some(10), (10, 7)), (15, None, (10, 7))),
             ("a rebuilt lineage", (12, Some(10), (2, 7)), (15, None, (14, 9))),
             ("another cluster", (12, Some(10), (2, 7)), (15, None, (2, 9))),

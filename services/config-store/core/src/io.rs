@@ -106,7 +106,8 @@ pub enum Input {
     Separated,
     /// The ring that owes its quorum to this node's local corosync.conf and would have none under the tree's, if any, with a
     /// digest of that file's votes and quorum rule. Its epochs are recorded as an override. It must precede the
-    /// [`Input::Quorum`] of that ring, and applies until the tree's file changes.
+    /// [`Input::Quorum`] of that ring, and applies until the tree's file changes. The digest is
+    /// [`REMOTE_EDIT`](crate::REMOTE_EDIT) if the quorum comes from another member's file.
     LocalOverride(Option<(RingId, u64)>),
 }
 

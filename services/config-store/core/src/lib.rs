@@ -129,7 +129,7 @@ pub use guest::{GuestConfig, GuestKind};
 pub use history::{FileVersion, History, HistoryLimits, KeptContent, VersionKind};
 pub use io::{Input, Output, Progress, Reason, State};
 pub use level::{Feature, Level};
-pub use lineage::{Lineage, OVERRIDING_CALLER, Report};
+pub use lineage::{Lineage, OVERRIDING_CALLER, REMOTE_EDIT, Report};
 pub use load::{Image, LoadError, Loader};
 pub use log::{ChainHash, Change, ChangeKind, Compacted, LOG_WINDOW, Log, Record};
 pub use message::{MemberState, Message, PIECE_MAX, RoundId, Signed, StreamKind};

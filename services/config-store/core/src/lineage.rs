@@ -23,6 +23,10 @@ const FORMAT: u8 = 1;
 const FORMAT_WITH_EDIT: u8 = 2;
 /// The format of a lineage with anchors and an origin, which follow the optional `local_edit`.
 const FORMAT_WITH_ANCHORS: u8 = 3;
+/// The format of a lineage with earlier overrides, which follow the origin.
+const FORMAT_WITH_OVERRIDES: u8 = 4;
+/// Beyond this, the oldest are dropped. The lineage is stored with every batch.
+const EARLIER_OVERRIDES_MAX: usize = 32;
 /// Key of the lineage in [`Space::Meta`](crate::Space::Meta). Releases up to 0.2.0 ignore it.
 pub(crate) const LINEAGE_KEY: &[u8] = b"lineage";
 const NODES_MAX: usize = 4096;
@@ -30,6 +34,8 @@ const NODES_MAX: usize = 4096;
 const HAS_CONF: u8 = 2;
 /// The caller that stores a local corosync.conf that overrides the quorum. clusterd also recognizes an override by it.
 pub const OVERRIDING_CALLER: &str = "configd:override";
+/// The digest of an overriding corosync.conf that another member has, and that this node knows only by its effect on the votes.
+pub const REMOTE_EDIT: u64 = 0;
 
 /// A summary of one history. A replica that adopts a history adopts its lineage.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -52,9 +58,29 @@ pub struct Lineage {
     pub(crate) anchors: Anchors,
     /// The version after which this lineage has missed no override, and a digest of the history up to it.
     pub(crate) origin: Option<(u64, u64)>,
+    /// The previous values of `last_override`, oldest first and without a gap.
+    pub(crate) earlier_overrides: Vec<Option<(Epoch, u64)>>,
 }
 
 impl Lineage {
+    pub(crate) fn record_override(&mut self, epoch: Epoch, version: u64) {
+        let previous = self.last_override.replace((epoch, version));
+        if previous != self.last_override {
+            if self.earlier_overrides.len() == EARLIER_OVERRIDES_MAX {
+                self.earlier_overrides.remove(0);
+            }
+            self.earlier_overrides.push(previous);
+        }
+    }
+
+    /// The versions of the overrides since `last_override` last had a value that `other` had too; none if that is unknown.
+    pub(crate) fn overrides_since(&self, other: &Self) -> impl Iterator<Item = u64> {
+        let values = |it: &Self| [&it.earlier_overrides[..], &[it.last_override]].concat();
+        let (ours, theirs) = (values(self), values(other));
+        let shared = ours.iter().rposition(|value| theirs.contains(value)).unwrap_or(ours.len());
+        ours.into_iter().skip(shared + 1).flatten().map(|(_, version)| version)
+    }
+
     /// Counts the log's new records. `steps` is the transaction that made them, or empty.
     pub(crate) fn follow(&mut self, log: &Log, steps: &[Step]) {
         // Versions that the log no longer has may have been users' changes.
@@ -69,10 +95,10 @@ impl Lineage {
             if let [change] = transaction
                 && change.path.as_str() == COROSYNC_CONF
                 && change.caller.as_deref() == Some(OVERRIDING_CALLER)
+                && let Some(record) = log.get(change.version)
             {
                 // Not also a user's change, or this side would outrank the majority's users without any write of its own.
-                let before = change.version.saturating_sub(1);
-                self.last_override = log.get(change.version).map(|record| (record.epoch, before));
+                self.record_override(record.epoch, change.version.saturating_sub(1));
             } else if is_user_change(transaction, steps) {
                 self.user_changes = self.user_changes.saturating_add(1);
                 self.last_user_change = transaction[transaction.len() - 1].version;
@@ -94,7 +120,7 @@ impl Lineage {
             return self;
         };
         if report.gives_up && !report.overridden.is_subset(&self.given_up) {
-            self.last_override = Some((epoch, version));
+            self.record_override(epoch, version);
             self.given_up.clone_from(&report.overridden);
             self.local_edit = None;
         }
@@ -106,7 +132,7 @@ impl Lineage {
     /// stored one. A participant that has compared it with an outdated copy does not count.
     ///
     /// An override that continues with the same edit is not recorded again unless this round gives up nodes. A node that merely
-    /// went offline would otherwise rank as given up.
+    /// went offline would otherwise rank as given up. A [`REMOTE_EDIT`] counts only if no other report explains the quorum.
     pub(crate) fn with_local_override<'a>(
         mut self,
         epoch: Epoch,
@@ -115,11 +141,22 @@ impl Lineage {
         reports: impl Iterator<Item = &'a Report>,
     ) -> Self {
         let stored = winner.map(|report| report.conf_version);
-        let overriding: Vec<&Report> = reports
+        let is_stored = self.last_override.is_some_and(|(_, since)| Some(since) < stored);
+        let reports: Vec<&Report> = reports.collect();
+        let (remote, mut overriding): (Vec<&Report>, Vec<&Report>) = reports
+            .iter()
             .filter(|report| report.edit_digest.is_some() && Some(report.conf_version) == stored)
-            .collect();
+            .partition(|report| report.edit_digest == Some(REMOTE_EDIT));
+        if overriding.is_empty() && !remote.is_empty() && reports.iter().all(|it| it.overridden.is_empty()) {
+            let continues = self.local_edit.is_some() && !is_stored;
+            // The edited node takes no part, so it may have a history of its own.
+            let is_inherited = remote.len() == reports.len();
+            if (continues || is_inherited) && !remote.iter().any(|report| report.gives_up) {
+                return self;
+            }
+            overriding = remote;
+        }
         let Some(first) = overriding.first() else {
-            let is_stored = self.last_override.is_some_and(|(_, since)| Some(since) < stored);
             self.local_edit = self.local_edit.filter(|_| is_stored);
             return self;
         };
@@ -127,7 +164,7 @@ impl Lineage {
         let digests: BTreeSet<u64> = overriding.iter().filter_map(|report| report.edit_digest).collect();
         let edit = Some(digests.into_iter().fold(first.conf_version, u64::wrapping_add));
         if self.local_edit != edit || overriding.iter().any(|report| report.gives_up) {
-            self.last_override = Some((epoch, version));
+            self.record_override(epoch, version);
             self.local_edit = edit;
         }
         self
@@ -173,6 +210,7 @@ impl Lineage {
     /// The lowest format that holds this lineage.
     fn format(&self) -> u8 {
         match (self.anchors.is_empty() && self.origin.is_none(), self.local_edit) {
+            _ if !self.earlier_overrides.is_empty() => FORMAT_WITH_OVERRIDES,
             (true, None) => FORMAT,
             (true, Some(_)) => FORMAT_WITH_EDIT,
             (false, _) => FORMAT_WITH_ANCHORS,
@@ -185,11 +223,7 @@ impl Lineage {
         for number in [self.version, self.committed, self.user_changes, self.last_user_change] {
             out.put_u64_le(number);
         }
-        out.put_u8(self.last_override.is_some().into());
-        if let Some((epoch, version)) = self.last_override {
-            out.put_epoch(epoch);
-            out.put_u64_le(version);
-        }
+        put_override(&mut out, self.last_override);
         out.put_nodes(&Vec::from_iter(self.given_up.iter().copied()));
         out
     }
@@ -205,6 +239,10 @@ impl Lineage {
                 out.put_u64_le(digest);
             }
         }
+        if self.format() >= FORMAT_WITH_OVERRIDES {
+            out.put_count(self.earlier_overrides.len());
+            self.earlier_overrides.iter().for_each(|value| put_override(out, *value));
+        }
     }
 
     /// Reads the fields of format 1, and returns them with the format.
@@ -218,15 +256,12 @@ impl Lineage {
             committed: reader.u64()?,
             user_changes: reader.u64()?,
             last_user_change: reader.u64()?,
-            last_override: if reader.flag("override")? {
-                Some((reader.epoch()?, reader.u64()?))
-            } else {
-                None
-            },
+            last_override: read_override(reader)?,
             given_up: reader.nodes(NODES_MAX)?.into_iter().collect(),
             local_edit: None,
             anchors: Anchors::default(),
             origin: None,
+            earlier_overrides: Vec::new(),
         };
         Ok((lineage, format))
     }
@@ -241,8 +276,25 @@ impl Lineage {
                 self.origin = Some((version, reader.u64()?));
             }
         }
+        if format >= FORMAT_WITH_OVERRIDES {
+            for _ in 0..reader.count("earlier overrides", 1, EARLIER_OVERRIDES_MAX)? {
+                self.earlier_overrides.push(read_override(reader)?);
+            }
+        }
         Ok(())
     }
+}
+
+fn put_override(out: &mut BytesMut, value: Option<(Epoch, u64)>) {
+    out.put_u8(value.is_some().into());
+    if let Some((epoch, version)) = value {
+        out.put_epoch(epoch);
+        out.put_u64_le(version);
+    }
+}
+
+fn read_override(reader: &mut Reader) -> Result<Option<(Epoch, u64)>, WireError> {
+    reader.flag("override")?.then(|| Ok((reader.epoch()?, reader.u64()?))).transpose()
 }
 
 fn put_optional(out: &mut BytesMut, number: Option<u64>) {
@@ -272,7 +324,7 @@ pub struct Report {
     pub is_witness: bool,
     /// The version of the entry corosync.conf in the sender's tree; 0 if there is none.
     pub conf_version: u64,
-    /// The digest of the sender's local file, if the ring is quorate only because it overrides that entry.
+    /// The digest of the sender's local file, if the ring is quorate only because it overrides that entry; or [`REMOTE_EDIT`].
     pub edit_digest: Option<u64>,
 }
 
@@ -315,6 +367,7 @@ mod tests {
     const FORMAT_1: &[u8] = include_bytes!("../tests/data/lineage-v1");
     const FORMAT_2: &[u8] = include_bytes!("../tests/data/lineage-v2");
     const FORMAT_3: &[u8] = include_bytes!("../tests/data/lineage-v3");
+    const FORMAT_4: &[u8] = include_bytes!("../tests/data/lineage-v4");
 
     fn epoch(seq: u64) -> Epoch {
         Epoch { seq, rep: 1, round: 0 }
@@ -331,6 +384,7 @@ mod tests {
             local_edit: None,
             anchors: Anchors::default(),
             origin: None,
+            earlier_overrides: Vec::new(),
         }
     }
 
@@ -361,6 +415,28 @@ mod tests {
 
         let report = Report { lineage, ..Report::default() };
         assert_eq!(Report::decode(report.encode()), Ok(report));
+    }
+
+    #[test]
+    fn format_4_appends_the_earlier_overrides() {
+        let lineage = Lineage { earlier_overrides: vec![None, Some((epoch(4), 30))], ..sample() };
+        assert_eq!(Lineage::load(Some(FORMAT_4.into()), epoch(12), &Log::new(90, [0; 32])), lineage);
+        assert_eq!(lineage.to_stored(epoch(12)), FORMAT_4);
+        assert!(FORMAT_4[1..].starts_with(&FORMAT_1[1..]));
+    }
+
+    #[test]
+    fn an_override_that_the_other_lineage_has_dropped_does_not_count_as_unshared() {
+        let after = |count| {
+            let mut lineage = Lineage::default();
+            (1..=count).for_each(|seq| lineage.record_override(epoch(seq), seq));
+            lineage
+        };
+        for (stale, current, first) in [(0, 32, Some(1)), (0, 33, None), (20, 40, Some(21)), (2, 40, None)] {
+            let (stale, current) = (after(stale), after(current));
+            assert_eq!(stale.overrides_since(&current).next(), None);
+            assert_eq!(current.overrides_since(&stale).next(), first);
+        }
     }
 
     #[test]
@@ -436,6 +512,21 @@ mod tests {
             ("a second edit", [first(), edited(7, Some(200)), edited(7, Some(200))], 2),
         ] {
             assert_eq!(after_rounds(&reports).last_override, Some((epoch(seq), 10 * seq)), "{case}");
+        }
+    }
+
+    #[test]
+    fn a_remote_edit_counts_only_if_a_participant_may_have_it_and_has_not_reported() {
+        let remote = edited(7, Some(REMOTE_EDIT));
+        for (case, other, expected) in [
+            ("no quorum view", edited(7, None), Some(7)),
+            ("the edited node", edited(7, Some(100)), Some(107)),
+            ("unedited too", remote.clone(), None),
+            ("pvecm expected", Report { overridden: [node(3)].into(), ..edited(7, None) }, None),
+        ] {
+            let reports = [&remote, &other].into_iter();
+            let lineage = Lineage::default().with_local_override(epoch(4), 20, Some(&remote), reports);
+            assert_eq!(lineage.local_edit, expected, "{case}");
         }
     }
 

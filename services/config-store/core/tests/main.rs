@@ -3,6 +3,7 @@
 mod acknowledgement;
 mod blank;
 mod crash_points;
+mod forks;
 mod hints;
 mod learners;
 mod levels;

@@ -14,18 +14,18 @@ use config_store_core::{
 };
 use world::{World, machine_events, node};
 
-fn synced(count: u32) -> World {
+pub(crate) fn synced(count: u32) -> World {
     let mut world = World::new(11, count);
     world.run_until("all in sync", 5, World::all_synced);
     world
 }
 
-fn apart(world: &mut World, parts: &[&[u32]]) {
+pub(crate) fn apart(world: &mut World, parts: &[&[u32]]) {
     let parts: Vec<Vec<_>> = parts.iter().map(|part| part.iter().copied().map(node).collect()).collect();
     world.partition(&parts);
 }
 
-fn together_again(world: &mut World) {
+pub(crate) fn together_again(world: &mut World) {
     let all = world.ids();
     world.partition(&[all]);
     world.run_until("all in sync", 20, |world| world.all_synced() && world.same_trees());
@@ -549,7 +549,7 @@ fn a_local_corosync_conf_ranks_as_an_override_before_it_is_stored() {
 }
 
 /// These nodes detect that their new ring owes its quorum to a local corosync.conf.
-fn detect_edit(world: &mut World, ids: &[u32], digest: u64) {
+pub(crate) fn detect_edit(world: &mut World, ids: &[u32], digest: u64) {
     for id in ids.iter().copied().map(node) {
         let ring = world.machines[&id].view.as_ref().unwrap().ring;
         world.input(id, Input::LocalOverride(Some((ring, digest))));
@@ -557,7 +557,7 @@ fn detect_edit(world: &mut World, ids: &[u32], digest: u64) {
 }
 
 /// The three nodes that a local corosync.conf lists, in an epoch that has recorded its override.
-fn under_local_conf() -> World {
+pub(crate) fn under_local_conf() -> World {
     let mut world = synced(3);
     let mkdir = Operation::Mkdir { path: "ha".parse().unwrap() };
     world.request(node(1), world.fresh_id(), mkdir, Duration::from_secs(20));
@@ -680,7 +680,7 @@ fn two_quorate_halves() -> World {
 }
 
 /// All nodes lose power, and then meet in one ring.
-fn restart_all(world: &mut World) {
+pub(crate) fn restart_all(world: &mut World) {
     for id in world.ids() {
         world.power_off(id);
     }

@@ -156,6 +156,8 @@ pub struct Replica {
     overridden_in: Option<RingId>,
     /// The ring in which the local corosync.conf overrides the tree's, and that edit.
     local_override: Option<(RingId, LocalEdit)>,
+    /// The ring that this replica saw gain quorum from another member's corosync.conf, until an epoch has recorded that.
+    edited_in: Option<RingId>,
     /// The QDevice of the last view. Its rule still applies while quorumd is unreachable.
     device: Option<DeviceView>,
     /// The same for `two_node`.
@@ -246,6 +248,7 @@ impl Replica {
             reported: Reported::default(),
             overridden_in: None,
             local_override: None,
+            edited_in: None,
             device: None,
             two_node: None,
             quorate_periods: 0,

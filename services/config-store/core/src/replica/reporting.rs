@@ -13,7 +13,7 @@ use crate::{
     entry::ROOT,
     epoch::Epoch,
     level::Feature,
-    lineage::{Lineage, Report},
+    lineage::{Lineage, REMOTE_EDIT, Report},
     message::{Message, RoundId, StreamKind},
     quorum::QuorumView,
     tree::COROSYNC_CONF,
@@ -25,7 +25,7 @@ pub(super) struct Reported {
     pub(super) tenure: Option<Tenure>,
     /// The expected votes under an override.
     overridden: Option<u32>,
-    local_edit: Option<LocalEdit>,
+    pub(super) local_edit: Option<LocalEdit>,
 }
 
 /// A local corosync.conf that overrides the tree's.
@@ -49,12 +49,18 @@ impl Replica {
         let view = self.view_of_ring();
         let overridden = view.filter(|view| view.is_overridden);
         let edit_digest = self.local_edit().map(|edit| edit.digest);
+        let gives_up = view.is_some_and(|view| {
+            ((view.is_overridden || edit_digest.is_some()) && self.gives_up(view))
+                || (edit_digest == Some(REMOTE_EDIT) && self.edited_in == Some(view.ring))
+        });
+        // A member outside the round may be the edited node, whose votes this one has only inherited.
+        let edit_digest =
+            edit_digest.filter(|digest| *digest != REMOTE_EDIT || gives_up || self.is_whole_ring_in_round());
         self.supports_lineage().then(|| {
             Box::new(Report {
                 lineage: self.lineage.clone(),
                 overridden: overridden.iter().flat_map(|view| view.absent.iter().copied()).collect(),
-                gives_up: view
-                    .is_some_and(|view| (view.is_overridden || edit_digest.is_some()) && self.gives_up(view)),
+                gives_up,
                 is_witness: self.is_witness(),
                 conf_version: self.conf_version(),
                 edit_digest,
@@ -72,6 +78,13 @@ impl Replica {
         self.overridden_in == Some(view.ring) || view.expected_votes <= taking_part
     }
 
+    fn is_whole_ring_in_round(&self) -> bool {
+        let (Phase::Exchange(exchange), Some(view)) = (&self.phase, self.view_of_ring()) else {
+            return false;
+        };
+        view.votes.keys().all(|node| exchange.participants.contains(node))
+    }
+
     /// Notes an override that `next` brings to the unchanged ring of the current view.
     pub(super) fn note_override(&mut self, next: &QuorumView) {
         let is_lowered = |view: &QuorumView| {
@@ -79,6 +92,11 @@ impl Replica {
         };
         if next.is_overridden && self.view.as_ref().is_some_and(is_lowered) {
             self.overridden_in = Some(next.ring);
+        }
+        let is_remote =
+            self.local_override.is_some_and(|(ring, edit)| (ring, edit.digest) == (next.ring, REMOTE_EDIT));
+        if is_remote && self.view.as_ref().is_some_and(|view| view.ring == next.ring && !view.quorate) {
+            self.edited_in = Some(next.ring);
         }
     }
 
@@ -94,7 +112,11 @@ impl Replica {
     pub(super) fn set_local_override(&mut self, now: Instant, edit: Option<(RingId, u64)>) {
         let next = edit.map(|(ring, digest)| (ring, LocalEdit { conf_version: self.conf_version(), digest }));
         if std::mem::replace(&mut self.local_override, next) != next && next.is_some() {
-            tracing::warn!(node = %self.settings.node, "the local corosync.conf gives a minority quorum: recording an override");
+            if next.is_some_and(|(_, edit)| edit.digest == REMOTE_EDIT) {
+                tracing::info!(node = %self.settings.node, "another member's quorum settings give a minority quorum");
+            } else {
+                tracing::warn!(node = %self.settings.node, "the local corosync.conf gives a minority quorum: recording an override");
+            }
             self.follow_report(now);
         }
     }

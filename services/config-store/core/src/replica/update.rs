@@ -336,6 +336,7 @@ impl Replica {
         self.epoch = epoch;
         let stored = electorate.clone().or_else(|| self.device_electorate());
         self.electorates = Electorates(stored.into_iter().map(|it| (epoch, it)).collect());
+        self.edited_in.take_if(|_| lineage.local_edit.is_some() && self.reported.local_edit.is_some());
         self.lineage = lineage;
         self.lineage.follow(&self.log, &[]);
         self.staging.release(&mut self.builder, &self.tree);
