@@ -31,7 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Why a VM for which [`is_unmarkable`] holds is killed instead of suspended.
-pub(super) const UNMARKABLE: &str = "disks that are paths of the host cannot show a takeover";
+pub(super) const UNMARKABLE: &str = "disks that are paths of the host cannot show a takeover; to avoid that, add a writable volume on a shared storage";
 
 /// The ID of the mark on each volume, if it has one.
 type Ids = BTreeMap<VolumeId, Option<u64>>;
