@@ -4,8 +4,8 @@ use std::{fs, os::unix::fs::symlink, time::Duration};
 
 use cluster_tests::{Lab, cli, wait};
 use guest_tests::{
-    cluster_with_shared_storage, counted, create, done, ha, has_qemu, pid, qm, qm_line, run, run_ok,
-    run_refused, status, status_is,
+    cluster_with_shared_storage, counted, create, done, ha, has_qemu, pid, process::can_run, qm, qm_line,
+    run, run_ok, run_refused, status, status_is,
 };
 use nix::{
     sys::signal::{Signal, kill},
@@ -14,6 +14,8 @@ use nix::{
 use playground::Node;
 use quorate_daemon::clock::since_boot;
 use quorate_formats::ha::LocalLease;
+
+use crate::strays::{move_config, prints};
 
 const SHARED: &str = "dir: local\n\tpath /var/lib/vz\n\tcontent images\n\tshared 1\n";
 const SMALL: &str = "--memory 16 --vga none --kvm 0 --startup down=1";
@@ -65,7 +67,7 @@ async fn protect(node: &Node) -> i32 {
     done(node, &["start", "100"]).await;
     ha(node, &["add", "100"]).await;
     shows(node, &[&format!("vm:100 ({}, started)", node.name())]).await;
-    crate::strays::prints(node, &format!("cfg get nodes/{}/lrm_status", node.name()), "[\"vm:100\"]").await;
+    prints(node, &format!("cfg get nodes/{}/lrm_status", node.name()), "[\"vm:100\"]").await;
     pid(node, "100").await
 }
 
@@ -194,4 +196,80 @@ async fn a_guest_waits_for_its_storage_and_one_of_a_foreign_node_is_never_recove
     status_is(node, "100", "running").await;
     status_is(node, "102", "running").await;
     shows(node, &["vm:101 (pve2, fence)", "'pve2' was never a member"]).await;
+}
+
+/// hp1 runs its own VM 100 and hp2's VM 101 under an override, and its had is stopped. The others return with a user's change.
+#[tokio::test(flavor = "multi_thread")]
+async fn exempt_guests_run_once_and_survive_when_their_history_loses() {
+    if !has_qemu() {
+        return;
+    }
+    let lab = Lab::cluster(3).await;
+    let (node, others) = (lab.node(1), [lab.node(2), lab.node(3)]);
+    for (owner, vmid) in [(node, "100"), (others[0], "101")] {
+        qm_line(owner, &format!("create {vmid} {SMALL} --start 1")).await;
+        ha(owner, &["add", vmid]).await;
+        let guarded = format!("\"guarded\":[\"vm:{vmid}\"]");
+        prints(node, &format!("cfg get nodes/{}/lrm_status", owner.name()), &guarded).await;
+    }
+    stop(node, "membershipd").await;
+    lab.settled(&others).await;
+    cli::put(others[0], "notes.txt", "missed by hp1\n").await;
+    for other in others {
+        other.kill(None).await.expect("it runs");
+    }
+    restart(node);
+    wait::votes_until(node, "hp1 is alone", |votes| votes.ring_present && votes.total_votes == 1).await;
+    cli::done(node, &["expected", "1", "--yes"]).await;
+    shows(node, &["vm:100 (hp1, started)", "vm:101 (hp1, started)"]).await;
+    for vmid in ["100", "101"] {
+        status_is(node, vmid, "running").await;
+    }
+    let pids = [pid(node, "100").await, pid(node, "101").await];
+    stop(node, "had").await;
+    assert_eq!(lease(node).exempt.len(), 2);
+
+    // Until this guestd responds, only the wait for a new member holds the start of VM 101 back.
+    signal(node, "guestd", Signal::SIGSTOP);
+    for other in others {
+        other.start().await.expect("it starts");
+        prints(node, "cfg get notes.txt", "missed by hp1").await;
+    }
+    wait::until("the start waits for hp1", async || {
+        assert!(!can_run(others[0], "101"), "VM 101 runs twice");
+        let log = fs::read_to_string(others[0].log("guestd")).unwrap_or_default();
+        log.contains("waiting for a new member").then_some(()).ok_or(log)
+    })
+    .await;
+    signal(node, "guestd", Signal::SIGCONT);
+    shows(others[0], &["vm:101: waiting: ", "'qm start 100 --node-is-off hp1'"]).await;
+    for other in others {
+        assert!(!can_run(other, "100") && !can_run(other, "101"), "a VM runs on {}", other.name());
+    }
+
+    prints(node, "cfg get priv/lease/101", "node: hp1").await;
+    restart(node);
+    shows(others[0], &["vm:100 (hp1, started)"]).await;
+    move_config(node, "qemu-server/101.conf", "hp2", "hp1").await;
+    prints(node, "cfg get nodes/hp1/lrm_status", r#""guarded":["vm:100","vm:101"]"#).await;
+    assert_eq!([pid(node, "100").await, pid(node, "101").await], pids);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_vm_with_only_shared_host_paths_is_killed_as_the_status_has_announced() {
+    if !has_qemu() {
+        return;
+    }
+    let lab = Lab::cluster(1).await;
+    let node = lab.node(1);
+    let image = node.root().as_path().join("shared.raw");
+    fs::write(&image, [0; 4096]).unwrap();
+    qm_line(node, &format!("create 100 {SMALL} --virtio0 {},shared=1 --start 1", image.display())).await;
+    ha(node, &["add", "100"]).await;
+    shows(node, &["vm:100: killed instead of suspended", "paths of the host", "add a writable volume"]).await;
+
+    stop(node, "membershipd").await;
+    status_is(node, "100", "stopped").await;
+    restart(node);
+    shows(node, &["vm:100: killed when the HA lease last expired"]).await;
 }

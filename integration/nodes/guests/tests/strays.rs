@@ -22,7 +22,7 @@ pub(crate) async fn prints(node: &Node, line: &str, text: &str) {
     .await;
 }
 
-async fn move_config(node: &Node, file: &str, from: &str, to: &str) {
+pub(crate) async fn move_config(node: &Node, file: &str, from: &str, to: &str) {
     let directory = file.split('/').next().expect("a directory");
     cli::done(node, &["cfg", "mkdir", "-p", &format!("nodes/{to}/{directory}")]).await;
     cli::done(node, &["cfg", "mv", &format!("nodes/{from}/{file}"), &format!("nodes/{to}/{file}")]).await;

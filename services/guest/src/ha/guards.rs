@@ -78,9 +78,13 @@ fn check_mmp(guests: &Arc<Guests>, vmid: Vmid) {
 
 /// Whether had has recently written a regular lease, unlike the long one that it leaves when it stops.
 pub(super) fn is_being_renewed(guests: &Guests, lease: &LocalLease) -> bool {
+    lease.left(since_boot()) <= LEASE_MAX && is_written_within(guests, LEASE_MAX)
+}
+
+/// Whether had has written the local lease within this time.
+pub(super) fn is_written_within(guests: &Guests, time: Duration) -> bool {
     let written = fs::metadata(guests.root.run_dir().join(LocalLease::FILE)).and_then(|file| file.modified());
-    lease.left(since_boot()) <= LEASE_MAX
-        && written.is_ok_and(|at| at.elapsed().is_ok_and(|age| age < LEASE_MAX))
+    written.is_ok_and(|at| at.elapsed().is_ok_and(|age| age < time))
 }
 
 /// Returns whether it has started or ended a guard.

@@ -6,13 +6,17 @@
 //! | file | holds |
 //! |---|---|
 //! | `guards.rs` | starting and replacing guards |
+//! | `claim.rs` | correcting this node's last renewal while had is down |
+//! | `instances.rs` | querying the other members for an instance before a start |
 //! | `fence.rs` | the second line of defense, and the causes of kills |
 //! | `suspension.rs` | pausing a VM before its guard freezes it, and resuming it |
 //! | `takeover.rs` | Ceph blocklisting and takeover marks, which stop a guest's previous instance |
 //! | `volume_marks.rs` | reading the marks on block volumes for the guard |
 
+mod claim;
 pub(crate) mod fence;
 mod guards;
+mod instances;
 pub(crate) mod suspension;
 pub(crate) mod takeover;
 mod volume_marks;
@@ -24,17 +28,19 @@ use quorate_formats::ha::{
     LocalLease, Sid,
     disarm::{self, Disarm},
     resources::{self, RequestedState, Resource},
-    status::{self as ha_status, AgentStatus},
 };
 use quorate_types::{Reason, Vmid};
 use tonic::Code;
 
 use crate::{error::Error, registry::Guests};
 
-pub(crate) use self::{fence::enforce_lease, guards::supervise_guards, volume_marks::watch_marks};
-
-/// Attempts of a write that conflicts with the agent's renewals.
-const ATTEMPTS: u32 = 4;
+pub(crate) use self::{
+    claim::{watch_claim, withdraw_guard_claim},
+    fence::enforce_lease,
+    guards::supervise_guards,
+    instances::check_no_instance,
+    volume_marks::watch_marks,
+};
 
 /// The HA state of a guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -104,29 +110,6 @@ async fn ignores_all(guests: &Guests) -> Result<bool, Error> {
 pub(crate) async fn check_ha(guests: &Guests, vmid: Vmid, for_ha: bool) -> Result<HaState, Error> {
     let ha = state_of(guests, vmid).await?;
     if ha.is_managed && !for_ha { Err(Error::HaManaged(vmid.get())) } else { Ok(ha) }
-}
-
-/// Call this before a guest starts. If it gets no guard, this node's last renewal must not list it as guarded, or a manager
-/// would take it over once it is managed again. An agent that is down cannot withdraw that claim itself.
-pub(crate) async fn withdraw_guard_claim(guests: &Guests, vmid: Vmid, ha: HaState) -> Result<(), Error> {
-    if ha.is_managed {
-        return Ok(());
-    }
-    let (path, mut attempt) = (ha_status::agent_path(&guests.node), 0);
-    loop {
-        attempt += 1;
-        let Some(file) = guests.store.get(&path).await? else { return Ok(()) };
-        let mut agent = ha_status::parse::<AgentStatus>(&file.text()).unwrap_or_default();
-        if !agent.guarded.remove(&vmid.into()) {
-            return Ok(());
-        }
-        // Managers take the write for a renewal, so it must include the exemptions that a merge has discarded.
-        agent.guarded = &agent.guarded - &local_lease(guests).exempt;
-        match guests.store.compare_and_swap(&path, ha_status::print(&agent), file.version).await {
-            Err(error) if error.is_conflict() && attempt < ATTEMPTS => {}
-            written => return Ok(written.map(drop)?),
-        }
-    }
 }
 
 /// Rejects a request that the agent would have to execute while HA is disarmed.

@@ -116,6 +116,7 @@ pub(crate) async fn start_holding_lock(
     let ha = ha?;
     let mut loaded = guests.load_latest_config(vmid).await?;
     check_lock(vmid, &loaded.config, options.skip_lock)?;
+    ha::check_no_instance(guests, vmid, ha).await?;
     templates::check_startable(guests, vmid, &loaded.config).await?;
     let findings = check_settings(guests, vmid, loaded.kind, &loaded.config, &options).await?;
     if loaded.kind == GuestKind::Container {

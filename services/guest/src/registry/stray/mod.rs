@@ -17,10 +17,13 @@ use quorate_daemon::{
     status::has_reason,
 };
 use quorate_formats::paths::{self, GuestPath};
-use quorate_proto::guest::v1::{GetStatusRequest, GuestState, guest_service_client::GuestServiceClient};
+use quorate_proto::guest::v1::{
+    GetStatusRequest, GuestState, GuestStatus, guest_service_client::GuestServiceClient,
+};
 use quorate_types::{GuestKind, NodeName, Reason, Vmid};
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
+use tonic::Status;
 
 use self::instance::Instance;
 use super::{Guests, lease, parse_config};
@@ -293,18 +296,29 @@ async fn query(guests: &Guests, vmid: Vmid, node: &str) -> Result<Rival, Error> 
         // A removed node, or a former name of this one.
         _ => return Ok(Rival::Absent),
     };
-    let mut client = GuestServiceClient::new(daemon_channel(&guests.root, "gatewayd").at(&name));
+    Ok(match status_on(guests, vmid, &name).await.map(|found| found.map(|status| status.state())) {
+        Ok(Some(GuestState::Running)) => Rival::Running,
+        Ok(None | Some(GuestState::Stopped | GuestState::Postmigrate)) => Rival::Absent,
+        _ => Rival::Unknown,
+    })
+}
+
+/// A guest's status on another node; `None` if it has neither its configuration nor a process there.
+pub(crate) async fn status_on(
+    guests: &Guests,
+    vmid: Vmid,
+    node: &NodeName,
+) -> Result<Option<GuestStatus>, Status> {
+    let mut client = GuestServiceClient::new(daemon_channel(&guests.root, "gatewayd").at(node));
     let request = deadline(GetStatusRequest { vmid: vmid.get(), ..Default::default() }, QUERY_TIMEOUT);
-    Ok(match client.get_status(request).await.map(|it| it.into_inner().status.unwrap_or_default().state()) {
-        Ok(GuestState::Running) => Rival::Running,
-        Ok(GuestState::Stopped | GuestState::Postmigrate) => Rival::Absent,
+    match client.get_status(request).await {
         Err(status)
             if has_reason(&status, Reason::GuestElsewhere) || has_reason(&status, Reason::GuestUnknown) =>
         {
-            Rival::Absent
+            Ok(None)
         }
-        _ => Rival::Unknown,
-    })
+        response => Ok(Some(response?.into_inner().status.unwrap_or_default())),
+    }
 }
 
 fn describe(

@@ -1,0 +1,129 @@
+//! Corrects this node's last renewal if it claims more fencing than the guards perform, and had is not there to replace it.
+//!
+//! A manager takes over the guests that `lrm_status` lists as guarded once its lifetime has passed. That claim is false for a guest
+//! that starts without a guard, and after a merge of two histories has restored a renewal from before an exemption or a longer lease.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use guestd_host::guard::guard_epoch;
+use quorate_daemon::clock::since_boot;
+use quorate_formats::ha::{
+    LocalLease, Sid,
+    status::{self, AgentState, AgentStatus},
+};
+use quorate_types::Vmid;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use super::{HaState, guards::is_written_within, local_lease};
+use crate::{error::Error, registry::Guests};
+
+/// Attempts of a write that conflicts with the agent's renewals.
+const ATTEMPTS: u32 = 4;
+/// Interval between checks. After a merge, a manager gives the members 6 s to renew.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// A had that has written the local lease this recently replaces the file itself. It renews every 2 s.
+const RENEWAL_GAP: Duration = Duration::from_secs(3);
+
+/// Call this before a guest starts. If it gets no guard, this node's last renewal must not list it as guarded, or a manager
+/// would take it over once it is managed again.
+pub(crate) async fn withdraw_guard_claim(guests: &Guests, vmid: Vmid, ha: HaState) -> Result<(), Error> {
+    if ha.is_managed { Ok(()) } else { correct_stored(guests, Some(vmid)).await }
+}
+
+/// Corrects the renewal while had does not renew, until shutdown.
+pub(crate) async fn watch_claim(guests: Arc<Guests>, shutdown: CancellationToken) {
+    let work = async {
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            if !guests.vmids_with_process().is_empty()
+                && !is_written_within(&guests, RENEWAL_GAP)
+                && local_lease(&guests).epoch > 0
+                && let Err(error) = correct_stored(&guests, None).await
+            {
+                tracing::debug!(%error, "cannot check this node's HA status; will retry");
+            }
+        }
+    };
+    shutdown.run_until_cancelled(work).await;
+}
+
+/// Managers take the write for a renewal, so it makes all corrections at once. `starting` is about to run without a guard.
+async fn correct_stored(guests: &Guests, starting: Option<Vmid>) -> Result<(), Error> {
+    let (path, mut attempt) = (status::agent_path(&guests.node), 0);
+    loop {
+        attempt += 1;
+        let Some(file) = guests.store.get(&path).await? else { return Ok(()) };
+        let stored = status::parse::<AgentStatus>(&file.text()).unwrap_or_default();
+        if stored.guarded.is_empty() {
+            return Ok(());
+        }
+        // After the file: within one history, the local lease then exceeds it only if a later renewal makes the write fail.
+        let lease = local_lease(guests);
+        let unguarded = guests.vmids_with_process().into_iter().filter(|vmid| {
+            !lease.guarded.contains(&Sid::from(*vmid)) && guard_epoch(&guests.guest_run_dir(*vmid)).is_none()
+        });
+        let agent =
+            corrected(&stored, &lease, &unguarded.chain(starting).map(Sid::from).collect(), since_boot());
+        if agent == stored {
+            return Ok(());
+        }
+        match guests.store.compare_and_swap(&path, status::print(&agent), file.version).await {
+            Err(error) if error.is_conflict() && attempt < ATTEMPTS => {}
+            written => return Ok(written.map(drop)?),
+        }
+    }
+}
+
+/// The renewal without the guests that outlive the local lease, and with a lifetime that covers the rest of that lease.
+fn corrected(
+    stored: &AgentStatus,
+    lease: &LocalLease,
+    unguarded: &BTreeSet<Sid>,
+    now: Duration,
+) -> AgentStatus {
+    let (mut agent, left) = (stored.clone(), lease.left(now));
+    agent.guarded.retain(|sid| !lease.exempt.contains(sid) && !unguarded.contains(sid));
+    if agent.state == AgentState::Active && !agent.guarded.is_empty() && left > agent.lifetime() {
+        // The sum keeps the watchdog's delay, which is a part of the stored lifetime.
+        agent.lifetime_ms = (agent.lifetime() + left).as_millis().try_into().unwrap_or(u64::MAX);
+    }
+    agent
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restored_renewal_is_corrected_once_for_each_kind_of_extension() {
+        let sids =
+            |text: &str| text.split_whitespace().map(|sid| sid.parse().unwrap()).collect::<BTreeSet<Sid>>();
+        for (case, state, left, exempt, unguarded, guarded, lifetime_ms) in [
+            ("had has crashed", AgentState::Active, 10, "", "", "100 101", 10_000),
+            ("had is stopped", AgentState::Active, 600, "100 101", "", "", 10_000),
+            ("disarmed and frozen", AgentState::Fenced, 0, "100 101", "", "", 10_000),
+            ("disarmed and ignored", AgentState::Active, 0, "", "100 101", "", 10_000),
+            ("a local disk", AgentState::Active, 0, "100", "", "101", 10_000),
+            ("a shutdown", AgentState::Active, 100, "", "", "100 101", 110_000),
+        ] {
+            let guarded = sids(guarded);
+            let stored = AgentStatus {
+                state,
+                timestamp: 7,
+                lifetime_ms: 10_000,
+                guarded: sids("100 101"),
+                ..AgentStatus::default()
+            };
+            let lease = LocalLease {
+                until: Duration::from_secs(left),
+                exempt: sids(exempt),
+                ..LocalLease::default()
+            };
+            let expected = AgentStatus { lifetime_ms, guarded, ..stored.clone() };
+            for before in [&stored, &expected] {
+                assert_eq!(corrected(before, &lease, &sids(unguarded), Duration::ZERO), expected, "{case}");
+            }
+        }
+    }
+}
