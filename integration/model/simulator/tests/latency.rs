@@ -9,7 +9,7 @@ use simulator::{
     fault::Fault,
     history::{Change, Event, Outcome, WriteId},
     network::Quality,
-    rng::Rng,
+    rng::{MILLION, Rng},
     scenario::Scenario,
     setup::Setup,
 };
@@ -421,6 +421,99 @@ fn a_lease_that_ignores_unknown_nodes_is_noticed() {
     let mut without_node_list = setup_without_probes(false, 1000);
     without_node_list.params.votes = None;
     assert!(first_join(without_node_list, 540).unwrap_err().contains("lease of node 2 expired"));
+}
+
+/// The nodes of `site` leave a ring on a LAN, and return at this round trip: after a reboot for odd seeds, else after a partition.
+fn return_from_afar(setup: Setup, site: &[u32], round_trip: u32) -> Result<(), String> {
+    let (reboots, absence) = (setup.seed % 2 == 1, Rng::new(setup.seed).span(15 * SECOND, 17 * SECOND));
+    let corosync: Vec<u32> = setup.levels.keys().map(|node| node.get()).collect();
+    let mut run = Run::new(setup);
+    run.leases.retain(|lease| !site.contains(&lease.node) && !corosync.contains(&lease.node));
+    run.pass(SECOND)?;
+    run.delay(site, 0, 0, MILLION);
+    site.iter().filter(|_| reboots).for_each(|&node| run.crash(node));
+    run.pass(absence)?;
+    run.delay(site, round_trip / 2, round_trip / 2, 0);
+    site.iter().filter(|_| reboots).for_each(|&node| run.scenario.boot(node));
+    run.pass(15 * SECOND + MILLI * round_trip * 55 * site.len() as u32)?;
+    run.check_whole()
+}
+
+/// Seeds, `totem.token` and round trips up to half of the token timeout.
+fn entries() -> impl Iterator<Item = (u64, u32, u32)> {
+    let short = [190, 215, 300, 400, 480, 560].map(|round_trip| (1000, round_trip));
+    let long = [700, 1000, 1300, 1560].map(|round_trip| (3000, round_trip));
+    short.into_iter().chain(long).flat_map(|(token, round_trip)| [1, 2].map(|seed| (seed, token, round_trip)))
+}
+
+#[test]
+fn entry_with_a_longer_delay_costs_no_lease_without_fast_detection() {
+    // Without knet, a node can enter up to the whole token timeout.
+    check(entries().chain([(1, 1000, 850), (2, 3000, 2300)]), |(seed, token, round_trip)| {
+        let setup = Setup { seed, ..setup_without_probes(false, token) };
+        (1..=3).try_for_each(|far| return_from_afar(setup.clone(), &[far], round_trip))
+    });
+}
+
+#[test]
+fn entry_with_a_longer_delay_costs_no_lease_beside_corosync() {
+    check(entries(), |(seed, token, round_trip)| {
+        return_from_afar(Setup { seed, ..setup_without_probes(true, token) }, &[3], round_trip)
+    });
+}
+
+#[test]
+fn entry_of_a_distant_corosync_node_costs_no_lease() {
+    check(entries(), |(seed, token, round_trip)| {
+        (1..=3).try_for_each(|far| {
+            let levels = [(NodeId::new(far).unwrap(), None)].into();
+            return_from_afar(Setup { seed, levels, ..Setup::with_token(3, token) }, &[far], round_trip)
+        })
+    });
+}
+
+#[test]
+fn entry_of_two_distant_nodes_costs_no_lease_without_probes() {
+    check([&[1][..], &[2, 4]].into_iter().flat_map(|it| [(1, it), (2, it)]), |(seed, corosync)| {
+        let levels = corosync.iter().map(|&node| (NodeId::new(node).unwrap(), None)).collect();
+        return_from_afar(Setup { seed, levels, ..Setup::created(5) }, &[2, 4], 520)
+    });
+}
+
+#[test]
+fn entry_into_half_of_a_cluster_costs_no_lease() {
+    check(entries(), |(seed, token, round_trip)| {
+        let mut setup = Setup { seed, ..Setup::with_token(2, token) };
+        setup.quorum.auto_tie_breaker = true;
+        return_from_afar(setup, &[2], round_trip)
+    });
+}
+
+#[test]
+fn entry_on_a_lan_is_immediate_and_an_unseen_node_lengthens_no_lease() {
+    let setup = setup_without_probes(false, 1000);
+    let configured = Some(Pace::configured(&setup.params));
+    let mut scenario = Scenario::formed_from(setup);
+    (1..=3).for_each(|node| scenario.crash(node));
+    (1..=2).for_each(|node| scenario.boot(node));
+    scenario.expect(30 * SECOND, "a writable pair", |now| now.is_writable(1) && now.is_writable(2));
+    assert_eq!(scenario.now().pace(1), configured);
+    scenario.boot(3);
+    scenario.expect(2 * SECOND, "a ring of three", |now| now.share_a_ring(&[1, 2, 3]));
+}
+
+#[test]
+fn entry_that_is_not_repeated_lengthens_the_leases_only_briefly() {
+    let mut run = Run::new(setup_without_probes(false, 1000));
+    let usual = run.scenario.now().pace(1);
+    run.crash(3);
+    run.delay(&[3], 250, 250, 0);
+    run.pass(10 * SECOND).unwrap();
+    run.scenario.boot(3);
+    run.scenario.expect(10 * SECOND, "longer leases", |now| now.pace(1) != usual);
+    assert_eq!(run.scenario.now().members(1), [1, 2]);
+    run.crash(3);
+    run.scenario.expect(25 * SECOND, "the usual leases", |now| now.pace(1) == usual);
 }
 
 #[test]

@@ -40,6 +40,8 @@ const ACCELERATED_TOKEN: u64 = 1 << 2;
 const ADAPTIVE_WINDOWS: u64 = 1 << 3;
 /// Feature bit: [`Input::GroupHint`](crate::stack::Input::GroupHint) needs no token.
 const HINTS: u64 = 1 << 4;
+/// Feature bit: [`Extensions::deferred_entry`].
+const DEFERRED_ENTRY: u64 = 1 << 5;
 /// The level from which on these bits have a meaning.
 const BITS_LEVEL: u32 = 1;
 
@@ -66,7 +68,8 @@ impl Offer {
         let bits = |on: bool, bits: u64| if on { bits } else { 0 };
         let features = bits(params.fast_detection, FAST_DETECTION | LINGERING | HINTS)
             | bits(params.accelerated_token, ACCELERATED_TOKEN)
-            | bits(params.adaptive_windows, ADAPTIVE_WINDOWS);
+            | bits(params.adaptive_windows, ADAPTIVE_WINDOWS)
+            | DEFERRED_ENTRY;
         Self { level, level_min: 0, features, buffer: params.socket_buffer }
     }
 }
@@ -95,13 +98,14 @@ impl Agreed {
         self.has(HINTS)
     }
 
-    /// How the ring's token visits differ from corosync's.
+    /// How the ring differs from corosync's.
     #[must_use]
     pub fn extensions(self) -> Extensions {
         Extensions {
             lingering: self.has(LINGERING),
             accelerated_token: self.has(ACCELERATED_TOKEN),
             window_bytes: self.has(ADAPTIVE_WINDOWS).then_some(self.buffer),
+            deferred_entry: self.has(DEFERRED_ENTRY),
         }
     }
 

@@ -148,6 +148,7 @@ impl Ring {
         }
         matches!(self.state, State::Operational)
             && !self.members.contains(&node)
-            && self.backoff.nodes.get(&node).is_some_and(|failure| self.now() < failure.until)
+            && (self.defers_entries()
+                || self.backoff.nodes.get(&node).is_some_and(|failure| self.now() < failure.until))
     }
 }

@@ -112,6 +112,7 @@ impl Ring {
         self.change_state(State::Commit(Box::new(Commit { token, stored: false, overdue: false })), reason);
         self.keep_pace();
         self.restart_token_timers();
+        self.start_commit_rotation();
         self.continue_commit();
         self.reserve();
     }

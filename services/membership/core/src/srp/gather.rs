@@ -25,6 +25,9 @@ impl Ring {
     /// Begins to gather, or begins again with changed lists. Source: corosync `totemsrp.c`,
     /// `memb_state_gather_enter`.
     pub(super) fn enter_gather(&mut self, reason: Reason) {
+        if matches!(self.state, State::Operational) {
+            self.note_covered_transit();
+        }
         self.proc_list.insert(self.me);
         let gather = Gather { consensus: BTreeSet::from([self.me]) };
         if let State::Recovery(recovery) = self.change_state(State::Gather(gather), reason) {
@@ -112,6 +115,7 @@ impl Ring {
         }
         if self.turns_away(join.system_from)
             || !self.concerns_this_state(join)
+            || self.results_from_deferral(join)
             || self.suspects_healthier_node(join)
         {
             return self.drop_packet(Drop::StaleJoin);

@@ -63,7 +63,7 @@ pub enum Input {
     Leave,
 }
 
-/// How a token visit differs from corosync's. By default it does not.
+/// How a ring differs from corosync's. By default it does not.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Extensions {
     /// The token stays where it was used, as long as [`Pace::linger`] says.
@@ -72,6 +72,8 @@ pub struct Extensions {
     pub accelerated_token: bool,
     /// Windows grow until a rotation has so many bytes; `None` = they are as configured.
     pub window_bytes: Option<u32>,
+    /// Distant nodes enter only after the HA leases have grown.
+    pub deferred_entry: bool,
 }
 
 /// What must be done, in this order.
@@ -225,6 +227,8 @@ pub enum Reason {
     FailedToReceive,
     /// A node does not answer probes in time, and is expelled.
     SickMember,
+    /// The new ring is too slow for the current HA leases.
+    SlowEntry,
     /// All agreed and this node is the representative.
     Consensus,
     /// The commit token of the new ring arrived.

@@ -163,6 +163,12 @@ impl Votes {
         self.of.keys().copied()
     }
 
+    /// Whether these nodes have at least as many votes as the other nodes.
+    pub(super) fn reach_half(&self, nodes: &BTreeSet<NodeId>) -> bool {
+        let signed = |(node, &votes)| if nodes.contains(node) { i64::from(votes) } else { -i64::from(votes) };
+        self.of.iter().map(signed).sum::<i64>() >= 0
+    }
+
     /// Whether these nodes have a majority of the votes.
     pub(super) fn suffice(&self, nodes: &BTreeSet<NodeId>) -> bool {
         let sum = |votes: &mut dyn Iterator<Item = &u32>| votes.copied().map(u64::from).sum::<u64>();

@@ -122,11 +122,15 @@ impl Ring {
         self.change_state(State::Recovery(Box::new(recovery)), Reason::CommitTokenComplete);
         self.keep_pace();
         self.restart_token_timers();
+        self.measure_entry();
         self.send_commit_token(token);
     }
 
     /// The commit token came round a second time: all members wait for the first token.
     pub(super) fn originate_orf_token(&mut self) {
+        if self.abort_slow_entry() {
+            return;
+        }
         let State::Recovery(recovery) = &mut self.state else { return };
         recovery.originated = true;
         recovery.retrans_flg_set = !recovery.queue.is_empty();

@@ -120,6 +120,9 @@ impl Ring {
         if let Err(reason) = self.check_token(&token) {
             return self.drop_packet(reason);
         }
+        if self.abort_slow_entry() {
+            return;
+        }
         let same_ring = std::mem::replace(&mut self.rotation.visited, true);
         self.stats.count_token(self.now(), same_ring);
         self.measure_rotation(same_ring, token.seq == self.rotation.last_seq);

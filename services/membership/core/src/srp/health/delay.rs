@@ -9,7 +9,7 @@ use std::{
 /// which the shortest HA lease must outlast.
 pub(super) const ENTRY_MAX: Duration = Duration::from_millis(200);
 /// A longer delay must have been in the ring's status for this long before its node enters, so that leases have grown.
-const NOTICE: Duration = Duration::from_secs(5);
+pub(super) const NOTICE: Duration = Duration::from_secs(5);
 /// A peak counts for one to two such periods.
 const PERIOD: Duration = Duration::from_secs(5);
 

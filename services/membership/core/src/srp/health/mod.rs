@@ -9,11 +9,13 @@
 //! - `packet.rs`, `prober.rs`, `record.rs`: the probes and their results
 //! - `delay.rs`, `latency.rs`: the measured delay, which extends the probes' deadlines and the ring's timers
 //! - `rotations.rs`: its substitute in a ring that does not probe
+//! - `entry.rs`: the entry of distant nodes that no quarantine holds back
 //! - `verdict.rs`: the classification of nodes as sick or recovered
 //!
 //! Differs: corosync has no quarantine. A ring with a node that does not probe has none either.
 
 mod delay;
+mod entry;
 mod latency;
 mod packet;
 mod prober;
@@ -31,6 +33,7 @@ use quorate_types::NodeId;
 use tracing::warn;
 
 use self::{
+    entry::Entry,
     packet::{Body, Observation, Probe},
     prober::Prober,
     record::WINDOW,
@@ -53,6 +56,7 @@ const BUSY_BYTES_PER_SECOND: u128 = 1 << 20;
 pub(super) struct Health {
     prober: Prober,
     rotations: Rotations,
+    entry: Entry,
     /// The end of the probing that a local symptom has triggered.
     degraded_until: Option<Instant>,
     /// The end of the probing that another node's urgent ping has requested.
@@ -130,8 +134,7 @@ impl Ring {
 
     /// Updates the peers after a change of the node list, or at the end of a synchronization.
     pub(super) fn update_health(&mut self) {
-        self.forget_earlier_transit();
-        self.assume_transit_of_new_nodes();
+        self.prepare_for_entries();
         let Some(votes) = &self.params.votes else { return self.health.prober.peers.clear() };
         self.health.prober.peers.retain(|node, _| votes.nodes().any(|it| it == *node));
         self.health.has_seen_all |=
