@@ -88,8 +88,8 @@ pub async fn admit(
     })
 }
 
-/// A ring without probes cannot delay the entry of a distant node, which stalls writes. It reports a longer detection time once
-/// a new node is configured, and the HA leases must follow before that node starts its ring.
+/// A ring with a corosync or 0.1.0 member cannot defer the entry of a distant node, which stalls writes. It reports a longer
+/// detection time once a new node is configured, and the HA leases must follow before that node starts its ring.
 async fn wait_for_longer_leases(node: &LocalNode, config_version: u64) {
     let resources = node.store.get(HA_RESOURCES).await;
     let has_no_ha = resources.is_ok_and(|file| file.is_none_or(|file| file.text().trim().is_empty()));
@@ -100,8 +100,6 @@ async fn wait_for_longer_leases(node: &LocalNode, config_version: u64) {
 }
 
 /// Polls until the ring uses `config_version`, and returns the time that the leases need from then on.
-///
-/// A ring with a 0.1.0 member or more than 32 nodes has fast timers but no probes, which only its detection time shows.
 async fn lease_notice<F>(config_version: u64, pause: Duration, ring_status: impl Fn() -> F) -> Duration
 where
     F: Future<Output = Result<GetStatusResponse>>,
@@ -118,11 +116,7 @@ where
     let Ok(ring) = timeout(RELOAD_TIMEOUT, reloaded).await else { return LEASE_NOTICE };
     let [token, detection] = [ring.token_timeout, ring.detection_worst_case]
         .map(|time| time.and_then(|time| Duration::try_from(time).ok()).unwrap_or_default());
-    if ring.fast_detection && detection <= token * LAN_DETECTION_TOKENS {
-        Duration::ZERO
-    } else {
-        LEASE_NOTICE
-    }
+    if detection <= token * LAN_DETECTION_TOKENS { Duration::ZERO } else { LEASE_NOTICE }
 }
 
 /// Dry run of [`admit`].
@@ -289,10 +283,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_join_waits_for_the_leases_unless_the_ring_is_fast_and_allows_for_no_delay() {
+    async fn a_join_waits_for_the_leases_only_if_the_ring_allows_for_a_delay() {
         assert_eq!(notice(vec![ring(2, true, 636)]).await, Duration::ZERO);
         assert_eq!(notice(vec![ring(2, true, 8_800)]).await, LEASE_NOTICE);
-        assert_eq!(notice(vec![ring(2, false, 636)]).await, LEASE_NOTICE);
+        assert_eq!(notice(vec![ring(2, false, 636)]).await, Duration::ZERO);
+        assert_eq!(notice(vec![ring(2, false, 8_800)]).await, LEASE_NOTICE);
     }
 
     #[tokio::test]
