@@ -151,7 +151,11 @@ impl Lineage {
             let continues = self.local_edit.is_some() && !is_stored;
             // The edited node takes no part, so it may have a history of its own.
             let is_inherited = remote.len() == reports.len();
-            if (continues || is_inherited) && !remote.iter().any(|report| report.gives_up) {
+            // A node that has missed a change, such as a join, passes on the expected votes of its older file.
+            let has_older_file =
+                reports.iter().any(|it| it.conf_version > 0 && Some(it.conf_version) < stored);
+            if has_older_file || ((continues || is_inherited) && !remote.iter().any(|report| report.gives_up))
+            {
                 return self;
             }
             overriding = remote;
@@ -521,6 +525,7 @@ mod tests {
         for (case, other, expected) in [
             ("no quorum view", edited(7, None), Some(7)),
             ("the edited node", edited(7, Some(100)), Some(107)),
+            ("a node that missed a change of the file", edited(5, None), None),
             ("unedited too", remote.clone(), None),
             ("pvecm expected", Report { overridden: [node(3)].into(), ..edited(7, None) }, None),
         ] {
