@@ -199,11 +199,8 @@ async fn a_guest_waits_for_its_storage_and_one_of_a_foreign_node_is_never_recove
 }
 
 /// hp1 runs its own VM 100 and hp2's VM 101 under an override, and its had is stopped. The others return with a user's change.
-#[tokio::test(flavor = "multi_thread")]
-async fn exempt_guests_run_once_and_survive_when_their_history_loses() {
-    if !has_qemu() {
-        return;
-    }
+/// Its guestd is left stopped by a signal. Returns the PIDs of both VMs.
+async fn lose_exemptions() -> (Lab, [i32; 2]) {
     let lab = Lab::cluster(3).await;
     let (node, others) = (lab.node(1), [lab.node(2), lab.node(3)]);
     for (owner, vmid) in [(node, "100"), (others[0], "101")] {
@@ -229,7 +226,7 @@ async fn exempt_guests_run_once_and_survive_when_their_history_loses() {
     stop(node, "had").await;
     assert_eq!(lease(node).exempt.len(), 2);
 
-    // Until this guestd responds, only the wait for a new member holds the start of VM 101 back.
+    // This guestd can neither report VM 101 nor take its lease again.
     signal(node, "guestd", Signal::SIGSTOP);
     for other in others {
         other.start().await.expect("it starts");
@@ -241,6 +238,31 @@ async fn exempt_guests_run_once_and_survive_when_their_history_loses() {
         log.contains("waiting for a new member").then_some(()).ok_or(log)
     })
     .await;
+    (lab, pids)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn guests_wait_for_a_silent_member_whose_exemptions_were_discarded() {
+    if !has_qemu() {
+        return;
+    }
+    let (lab, _) = lose_exemptions().await;
+    let (node, others) = (lab.node(1), [lab.node(2), lab.node(3)]);
+    for vmid in ["101", "100"] {
+        shows(others[0], &[&format!("guest {vmid} may still run on 'hp1'")]).await;
+        assert!(can_run(node, vmid) && !others.iter().any(|other| can_run(other, vmid)), "VM {vmid}");
+    }
+    node.kill(None).await.expect("it runs");
+    status_is(others[0], "101", "running").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn exempt_guests_run_once_and_survive_when_their_history_loses() {
+    if !has_qemu() {
+        return;
+    }
+    let (lab, pids) = lose_exemptions().await;
+    let (node, others) = (lab.node(1), [lab.node(2), lab.node(3)]);
     signal(node, "guestd", Signal::SIGCONT);
     shows(others[0], &["vm:101: waiting: ", "'qm start 100 --node-is-off hp1'"]).await;
     for other in others {

@@ -15,7 +15,7 @@ use quorate_types::{NodeName, Reason, Vmid};
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 
-use super::HaState;
+use super::{HaState, discarded};
 use crate::{
     error::Error,
     registry::{Guests, members::is_member, stray::status_on},
@@ -41,11 +41,24 @@ async fn check_member(guests: &Guests, vmid: Vmid, member: QuorumNode) -> Result
     let Ok(node) = member.name.parse::<NodeName>() else { return Ok(()) };
     let age = member.since.and_then(|since| SystemTime::try_from(since).ok()?.elapsed().ok());
     let (end, mut is_reported) = (Instant::now() + ENTRY_WAIT.saturating_sub(age.unwrap_or_default()), false);
-    loop {
+    let message = loop {
         match status_on(guests, vmid, &node).await {
-            Ok(found) if found.as_ref().is_some_and(can_run) => break,
-            Ok(_) => return Ok(()),
+            Ok(found) if found.as_ref().is_some_and(can_run) => {
+                break format!(
+                    "guest {vmid} still has a process on '{node}'; 'pvecm doctor' shows how to keep or stop it"
+                );
+            }
+            Ok(_) => {
+                guests.possible_instances.set(&node, vmid, false);
+                return Ok(());
+            }
             Err(error) if Instant::now() >= end => {
+                if discarded::may_run(guests, vmid, &node).await {
+                    break format!(
+                        "guest {vmid} may still run on '{node}', whose changes were undone and whose guestd does not \
+                         respond; start that guestd, or power the node off"
+                    );
+                }
                 tracing::info!(vmid = vmid.get(), %node, reason = error.message(), "starting without a member's response");
                 return Ok(());
             }
@@ -55,9 +68,7 @@ async fn check_member(guests: &Guests, vmid: Vmid, member: QuorumNode) -> Result
             tracing::info!(vmid = vmid.get(), %node, "waiting for a new member, which may run the guest");
         }
         sleep(RETRY_DELAY).await;
-    }
-    let message =
-        format!("guest {vmid} still has a process on '{node}'; 'pvecm doctor' shows how to keep or stop it");
+    };
     let details = [("vmid", vmid.to_string()), ("node", member.name)];
     Err(status::error(Code::FailedPrecondition, Reason::LeaseHeld, message, details).into())
 }
@@ -95,5 +106,16 @@ mod tests {
         let member = QuorumNode { name: "hp2".to_owned(), since, ..QuorumNode::default() };
         check_member(&guests, Vmid::try_from(100).unwrap(), member).await.unwrap();
         assert!((left..ENTRY_WAIT).contains(&began.elapsed()));
+    }
+
+    #[tokio::test]
+    async fn unreadable_conflict_copies_neither_begin_nor_end_a_wait() {
+        let (_root, guests) = guests("hp1", &FakeStore::default());
+        let [awaited, other] = [100, 101].map(|vmid| Vmid::try_from(vmid).unwrap());
+        guests.possible_instances.set(&"hp2".parse().unwrap(), awaited, true);
+        let since = Some((SystemTime::now() - ENTRY_WAIT).into());
+        let member = QuorumNode { name: "hp2".to_owned(), since, ..QuorumNode::default() };
+        check_member(&guests, awaited, member.clone()).await.unwrap_err();
+        check_member(&guests, other, member).await.unwrap();
     }
 }

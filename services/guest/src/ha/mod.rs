@@ -8,12 +8,14 @@
 //! | `guards.rs` | starting and replacing guards |
 //! | `claim.rs` | correcting this node's last renewal while had is down |
 //! | `instances.rs` | querying the other members for an instance before a start |
+//! | `discarded.rs` | finding a silent member's discarded renewal in its conflict copies |
 //! | `fence.rs` | the second line of defense, and the causes of kills |
 //! | `suspension.rs` | pausing a VM before its guard freezes it, and resuming it |
 //! | `takeover.rs` | Ceph blocklisting and takeover marks, which stop a guest's previous instance |
 //! | `volume_marks.rs` | reading the marks on block volumes for the guard |
 
 mod claim;
+mod discarded;
 pub(crate) mod fence;
 mod guards;
 mod instances;
@@ -36,6 +38,7 @@ use crate::{error::Error, registry::Guests};
 
 pub(crate) use self::{
     claim::{watch_claim, withdraw_guard_claim},
+    discarded::PossibleInstances,
     fence::enforce_lease,
     guards::supervise_guards,
     instances::check_no_instance,
