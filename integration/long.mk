@@ -1,7 +1,9 @@
 # The parts of `make test-long`, included by the top Makefile. Each can run alone, and needs an idle, disposable machine.
 
+KERNEL_MODELS := $(addprefix model-,lvmthin zfs nfs ceph)
 LONG_PARTS := $(addprefix long-,docs seeds gray services sweep units chaos interop cluster guests upgrade block-storage \
-    storage-table storage-moves storage-model kernel browser soak package host hosts debian-13 bench)
+    storage-table storage-moves model-dir model-librbd $(KERNEL_MODELS) kernel browser soak package host hosts \
+    debian-13 bench)
 # Followed by packages, and then by $(IGNORED) and name filters.
 LONG_TEST = $(PART) $(CARGO) test --locked --tests --no-fail-fast
 IGNORED := -- --ignored --test-threads 1
@@ -43,7 +45,7 @@ long-cluster: deps-system build ## A fault at every step of each procedure; the 
 	$(LONG_TEST) -p cluster-tests $(IGNORED) long_ --skip soak::
 
 long-guests: deps-system build ## Gray failures, HA, maintenance and rolling updates with guests
-	$(LONG_TEST) -p guest-tests $(IGNORED) long_ --skip model::long_no_data_is_lost_on_librbd
+	$(LONG_TEST) -p guest-tests $(IGNORED) long_ --skip model::
 
 long-upgrade: deps-system build ## Rolling upgrades from each release, which it builds
 	$(LONG_TEST) -p compat-tests $(IGNORED) long_
@@ -57,9 +59,15 @@ long-storage-table: deps-system build ## Every guest operation on every storage 
 long-storage-moves: deps-system build ## Moves, snapshots and migrations between storage types
 	$(LONG_KERNEL) operations:: --skip long_the_table --skip operations::model::
 
-long-storage-model: deps-system build ## Random operations on LVM-thin, ZFS, NFS and RBD, compared with a model
-	$(PART)-librbd $(CARGO) test --locked --tests -p guest-tests $(IGNORED) model::long_no_data_is_lost_on_librbd
-	QUORATE_VM_TIMEOUT=$${QUORATE_VM_TIMEOUT:-43200} $(LONG_KERNEL) operations::model::
+long-model-dir: deps-system build ## 5,000 random guest operations on directories, compared with a model
+	$(LONG_TEST) -p guest-tests $(IGNORED) model::long_random
+
+long-model-librbd: deps-system build ## 300 on RBD; long-model-lvmthin, -zfs, -nfs and -ceph run as many in the kernel VM
+	$(LONG_TEST) -p guest-tests $(IGNORED) model::long_no_data_is_lost_on_librbd
+
+$(addprefix long-,$(KERNEL_MODELS)): long-model-%: deps-system release
+	QUORATE_BIN_DIR="$(abspath $(RELEASE))" QUORATE_VM_TIMEOUT=$${QUORATE_VM_TIMEOUT:-43200} \
+	    $(LONG_KERNEL) operations::model::long_no_data_is_lost_on_$*
 
 long-kernel: deps-system build ## Watchdog resets, NFS outages and kernel RBD
 	$(LONG_KERNEL) --skip block_storage:: --skip operations::
