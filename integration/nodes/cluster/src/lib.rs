@@ -15,6 +15,7 @@
 //! | `metrics.rs` | the page of metrics of a node |
 //! | `floating.rs` | a client of the floating address, and a monitor of its holders |
 //! | `pair.rs` | two nodes with a QDevice or `two_node` |
+//! | `qdevice.rs` | waits and assertions for clusters with a QDevice |
 //! | `mount.rs` | the tree as files |
 //! | `networks.rs` | what the ring runs over |
 //!
@@ -27,6 +28,7 @@ pub mod metrics;
 pub mod mount;
 pub mod networks;
 pub mod pair;
+pub mod qdevice;
 pub mod replicas;
 pub mod scenarios;
 pub mod wait;

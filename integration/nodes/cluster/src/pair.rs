@@ -11,6 +11,12 @@ use crate::{Lab, cli, wait};
 /// hp1, hp2 and the host `qnetd`, whose `corosync-qnetd` votes for them. It is killed when the second result is dropped.
 pub async fn with_qdevice() -> (Lab, Child) {
     let lab = Lab::in_networks(&["hp1", "hp2", "qnetd"], &["192.168.30"]).await;
+    let qnetd = form_with_qdevice(&lab).await;
+    (lab, qnetd)
+}
+
+/// Like [`with_qdevice`], on three running nodes in network namespaces. The third becomes the QNetd host.
+pub async fn form_with_qdevice(lab: &Lab) -> Child {
     let (nodes, host) = ([lab.node(1), lab.node(2)], lab.node(3));
     host.stop().await.expect("the node runs");
     let directory = host.root().as_path().display();
@@ -30,7 +36,7 @@ pub async fn with_qdevice() -> (Lab, Child) {
         .await;
         change_is_confirmed(node).await;
     }
-    (lab, qnetd)
+    qnetd
 }
 
 /// hp1 and hp2 with `two_node`. The ring has its own network, number 1; clients use number 0.
@@ -41,15 +47,7 @@ pub async fn with_two_node() -> Lab {
     let (member, token) = (first.address().to_string(), cli::token(first).await);
     cli::done(second, &["add", &member, "--token", &token, "--link0", "10.10.10.2"]).await;
     lab.settled(&lab.all()).await;
-    let conf = cli::done(first, &["cfg", "get", "corosync.conf"]).await;
-    let edit = |line: &str| match line.trim().split_once(": ") {
-        Some(("config_version", number)) => {
-            format!("config_version: {}\n", number.parse::<u64>().expect("a number") + 1)
-        }
-        Some(("provider", _)) => format!("{line}\ntwo_node: 1\n"),
-        _ => format!("{line}\n"),
-    };
-    cli::put(first, "corosync.conf", &conf.lines().map(edit).collect::<String>()).await;
+    enable_quorum_option(first, "two_node").await;
     for node in lab.all() {
         wait::votes_until(node, "a quorum of one", |status| status.quorum == 1).await;
         change_is_confirmed(node).await;
@@ -60,6 +58,19 @@ pub async fn with_two_node() -> Lab {
     }
     lab.settled(&lab.all()).await;
     lab
+}
+
+/// Adds `option: 1` to the quorum section of corosync.conf.
+pub async fn enable_quorum_option(node: &Node, option: &str) {
+    let conf = cli::done(node, &["cfg", "get", "corosync.conf"]).await;
+    let edit = |line: &str| match line.trim().split_once(": ") {
+        Some(("config_version", number)) => {
+            format!("config_version: {}\n", number.parse::<u64>().expect("a number") + 1)
+        }
+        Some(("provider", _)) => format!("{line}\n{option}: 1\n"),
+        _ => format!("{line}\n"),
+    };
+    cli::put(node, "corosync.conf", &conf.lines().map(edit).collect::<String>()).await;
 }
 
 /// A ring that breaks before this would roll the change back.

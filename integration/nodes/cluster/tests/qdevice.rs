@@ -7,30 +7,13 @@ pub(crate) mod arbiter;
 use std::fs;
 
 use arbiter::Arbiter;
-use cluster_tests::{Lab, cli, wait};
-use playground::{Node, votes::members};
+use cluster_tests::{
+    Lab, cli,
+    qdevice::{until, until_witness},
+    wait,
+};
+use playground::Node;
 use quorate_proto::quorum::v1::quorum_device::Vote;
-
-/// Waits until a node is quorate with these members, and the arbiter says this.
-pub(crate) async fn until(node: &Node, ids: &[u32], vote: Vote) {
-    let what = format!("{} with {ids:?} and {vote:?}", node.name());
-    wait::votes_until(node, &what, |status| {
-        let says = status.device.as_ref().is_some_and(|device| device.vote() == vote);
-        status.quorate && members(status) == ids && says
-    })
-    .await;
-}
-
-/// Waits until a node's replica has been in sync since the node got the vote, so that it can continue alone.
-pub(crate) async fn until_witness(node: &Node) {
-    wait::until("the replica is in sync with the vote", async || {
-        let status = wait::votes_until(node, "a ring", |status| status.ring_present).await;
-        let tenure = status.device.map_or(0, |device| device.tenure);
-        let log = fs::read_to_string(node.log("configd")).unwrap_or_default();
-        if tenure != 0 && log.contains(&tenure.to_string()) { Ok(()) } else { Err(tenure) }
-    })
-    .await;
-}
 
 /// Has the request signed as an administrator of the arbiter does, and gives the arbiter its vote. Waits until these members are
 /// sure that their ring works with it: one that was lost before would take the change back.

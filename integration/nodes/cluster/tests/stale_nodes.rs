@@ -1,16 +1,20 @@
 //! Nodes that missed writes return first, or together, and undo nothing.
 
-use cluster_tests::{Lab, cli, networks, pair, replicas, wait};
+use cluster_tests::{
+    Lab, cli, networks, pair,
+    qdevice::{start_stale, until_witness},
+    replicas, wait,
+};
 use nix::{
     sys::signal::{self, Signal},
     unistd::Pid,
 };
 use playground::Node;
-use quorate_proto::{config::v1::get_status_response::State, quorum::v1::quorum_device::Vote};
+use quorate_proto::config::v1::get_status_response::State;
 
 use crate::qdevice::{
     arbiter::{self, Arbiter},
-    set_up, until, until_witness,
+    set_up,
 };
 
 async fn kill(nodes: &[&Node]) {
@@ -32,22 +36,6 @@ async fn start(lab: &Lab, nodes: &[&Node], running: &[&Node]) {
 async fn assert_note(lab: &Lab, expected: &str) {
     for node in lab.all() {
         assert_eq!(cli::done(node, &["cfg", "get", "note"]).await, expected, "{}", node.name());
-    }
-}
-
-/// Starts hp2 alone. It gets the QDevice's vote, and must reject writes.
-async fn start_stale(node: &Node) {
-    node.start().await.expect("the node starts");
-    until(node, &[2], Vote::Granted).await;
-    for command in [&["cfg", "put", "note"][..], &["status"], &["doctor"]] {
-        wait::until("a message that names hp1 and the override", async || {
-            let said = cli::pipe(node, "", command).await;
-            assert!(command[0] != "cfg" || said.err.starts_with("error["), "{said:?}");
-            let text = said.out + &said.err;
-            let is_helpful = text.contains("may exist only on hp1") && text.contains("'pvecm expected 2'");
-            if is_helpful { Ok(()) } else { Err(text) }
-        })
-        .await;
     }
 }
 

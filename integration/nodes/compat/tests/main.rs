@@ -10,6 +10,7 @@ mod long_levels;
 mod long_links;
 mod long_nodes;
 mod long_placement;
+mod long_qdevice;
 mod long_upgrade;
 mod restart;
 mod stored;
