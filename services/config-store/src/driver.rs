@@ -1,7 +1,7 @@
-//! The one task that owns the replica: it feeds it and carries out what it asks for.
+//! The event loop that owns the replica, feeds it inputs and executes its outputs.
 //!
-//! Inputs are calls, what the group delivers, the votes, batches that reached the disk, and time. A burst
-//! of the group is handed in whole, so that the replica stores it as one batch.
+//! Inputs are RPCs, group deliveries, quorum changes, disk write completions and timers. A burst of deliveries is fed as a whole,
+//! so that the replica stores it as one batch.
 
 use std::{
     collections::BTreeMap,
@@ -46,43 +46,43 @@ use crate::{
     watchers::Watchers,
 };
 
-/// Between two attempts to use a store that failed.
-const STORE_RETRY: Duration = Duration::from_secs(5);
-/// Commands taken before what they ask for is carried out.
+/// Interval between attempts to reopen a failed store.
+const STORE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum number of commands handled before the replica's outputs are executed.
 const COMMANDS_PER_TURN: usize = 64;
-/// Stands for "no batch at all" when the store fails while none is under way.
+/// Placeholder batch id for a store failure with no batch in flight.
 const NO_BATCH: BatchId = 0;
 
-/// What the driver is made of.
+/// The driver's dependencies and channels.
 pub(crate) struct Parts {
     pub(crate) store_path: PathBuf,
     pub(crate) identities: IdentitySource,
     /// The tree as readers see it.
     pub(crate) view: View,
-    /// Where the cluster reads what happened to this node's tree and votes.
+    /// Publishes this node's store events and quorum state to the cluster.
     pub(crate) status: Status,
     pub(crate) commands: mpsc::Receiver<Command>,
     pub(crate) group: mpsc::Receiver<GroupInput>,
     pub(crate) quorum: mpsc::Receiver<Option<QuorumStatus>>,
-    /// Wakes the group's task to leave and join anew.
+    /// Signals the group task to leave and rejoin.
     pub(crate) rejoin: Arc<Notify>,
     /// The group's task stays out of the group while this is false.
     pub(crate) wants_group: watch::Sender<bool>,
-    /// Follows the tree's corosync.conf.
+    /// Publishes the config store's corosync.conf.
     pub(crate) conf: watch::Sender<Option<OfferedConf>>,
     pub(crate) health: Health,
     pub(crate) metrics: StoreMetrics,
     pub(crate) shutdown: CancellationToken,
 }
 
-enum Waiting {
+enum PendingReply {
     /// With the size of the content that is written.
     Write(Option<u64>, oneshot::Sender<Result<(Applied, Option<proto::Entry>), Error>>),
     Transaction(oneshot::Sender<Result<(Applied, Vec<proto::Change>), Error>>),
     Barrier(oneshot::Sender<Result<(), Error>>),
 }
 
-impl Waiting {
+impl PendingReply {
     /// Returns the error to the caller, unless it has disconnected.
     fn fail(self, error: Error) {
         match self {
@@ -93,7 +93,7 @@ impl Waiting {
     }
 }
 
-/// The replica and everything around it.
+/// The replica and its I/O state.
 pub(crate) struct Driver {
     parts: Parts,
     replica: Replica,
@@ -106,13 +106,13 @@ pub(crate) struct Driver {
     votes: Option<QuorumStatus>,
     /// Whether the last [`Input::LocalOverride`] named a ring.
     has_local_override: bool,
-    waiting: BTreeMap<Handle, Waiting>,
+    pending: BTreeMap<Handle, PendingReply>,
     last_handle: Handle,
     watchers: Watchers,
     /// Readers see writes that the cluster has discarded; the next committed step rolls them back.
-    shows_lost_writes: bool,
+    exposes_discarded_writes: bool,
     /// Spans of operations whose batch is not on disk yet.
-    applying: Vec<Span>,
+    apply_spans: Vec<Span>,
     ring: RingId,
     conflict_entries: u64,
     store_failure: Option<String>,
@@ -120,7 +120,7 @@ pub(crate) struct Driver {
     batch_started: Option<Instant>,
 }
 
-enum Turn {
+enum Event {
     Command(Option<Command>),
     Group(Option<GroupInput>),
     Quorum(Option<Option<QuorumStatus>>),
@@ -131,14 +131,13 @@ enum Turn {
 }
 
 impl Driver {
-    /// Opens the store and loads the replica. From a store that can only be read it becomes a replica that can only
-    /// be read, until the store can be written again.
+    /// Opens the store and loads the replica. If the store is read-only, so is the replica until the store is writable again.
     pub(crate) fn open(parts: Parts) -> Result<Self, Error> {
         let identity = parts.identities.read()?;
         let place = Place { path: &parts.store_path, repair: parts.identities.has_peers() };
         let (opened, failure) = opening::open_or_read(place, &identity)?;
         tracing::info!(version = opened.replica.tree().version(), checksum = %opened.replica.tree().checksum(), standalone = identity.node.is_none(), "replica loaded");
-        note_repair(&parts.status, opened.damaged.as_deref());
+        log_repair(&parts.status, opened.damaged.as_deref());
         parts.view.reset(opened.replica.tree().clone());
         let mut driver = Self {
             fetcher: Fetcher::start(parts.identities.root().clone()),
@@ -152,20 +151,20 @@ impl Driver {
             multicasts: Vec::new(),
             votes: None,
             has_local_override: false,
-            waiting: BTreeMap::new(),
+            pending: BTreeMap::new(),
             last_handle: 0,
             watchers: Watchers::default(),
-            shows_lost_writes: false,
-            applying: Vec::new(),
+            exposes_discarded_writes: false,
+            apply_spans: Vec::new(),
             ring: RingId::default(),
             store_failure: None,
             store_retry: None,
             batch_started: None,
         };
-        driver.name_address_file();
+        driver.set_gateway_address_file();
         match failure {
             Some(error) => driver.store_failed(Some(NO_BATCH), &error),
-            None => driver.forget_cluster(),
+            None => driver.detect_separation(),
         }
         Ok(driver)
     }
@@ -176,13 +175,13 @@ impl Driver {
         self.publish().await;
         loop {
             match self.wait().await {
-                Turn::Stop | Turn::Command(None) | Turn::Group(None) | Turn::Quorum(None) => break,
-                Turn::Command(Some(command)) => self.commands(command).await,
-                Turn::Group(Some(input)) => self.group(input),
-                Turn::Quorum(Some(status)) => self.quorum(status),
-                Turn::Store(report) => self.report(report),
-                Turn::Fetched((transfer, response)) => self.feed(Input::Fetched { transfer, response }),
-                Turn::Deadline => self.deadline().await,
+                Event::Stop | Event::Command(None) | Event::Group(None) | Event::Quorum(None) => break,
+                Event::Command(Some(command)) => self.commands(command).await,
+                Event::Group(Some(input)) => self.group(input),
+                Event::Quorum(Some(status)) => self.quorum(status),
+                Event::Store(report) => self.report(report),
+                Event::Fetched((transfer, response)) => self.feed(Input::Fetched { transfer, response }),
+                Event::Deadline => self.deadline().await,
             }
             self.drain().await;
             self.publish().await;
@@ -191,18 +190,18 @@ impl Driver {
         Ok(())
     }
 
-    async fn wait(&mut self) -> Turn {
+    async fn wait(&mut self) -> Event {
         let deadline = [self.replica.next_deadline(), self.store_retry].into_iter().flatten().min();
         tokio::select! {
             biased;
-            () = self.parts.shutdown.cancelled() => Turn::Stop,
-            // No thread, no completions: while the store is closed there is nothing to wait for here.
-            Some(report) = self.written.recv() => Turn::Store(report),
-            status = self.parts.quorum.recv() => Turn::Quorum(status),
-            input = self.parts.group.recv() => Turn::Group(input),
-            Some(fetched) = self.fetcher.results.recv() => Turn::Fetched(fetched),
-            () = until(deadline) => Turn::Deadline,
-            command = self.parts.commands.recv() => Turn::Command(command),
+            () = self.parts.shutdown.cancelled() => Event::Stop,
+            // While the store is closed, so is this channel, which disables the branch.
+            Some(report) = self.written.recv() => Event::Store(report),
+            status = self.parts.quorum.recv() => Event::Quorum(status),
+            input = self.parts.group.recv() => Event::Group(input),
+            Some(fetched) = self.fetcher.results.recv() => Event::Fetched(fetched),
+            () = until(deadline) => Event::Deadline,
+            command = self.parts.commands.recv() => Event::Command(command),
         }
     }
 
@@ -210,7 +209,7 @@ impl Driver {
         self.replica.handle_input(Instant::now(), input);
     }
 
-    /// All that wait, so that those who come together share a message, a batch and a question.
+    /// Handles queued commands together, so that concurrent requests share a multicast, a disk batch and a confirmation request.
     async fn commands(&mut self, first: Command) {
         self.command(first).await;
         for _ in 1..COMMANDS_PER_TURN {
@@ -226,11 +225,11 @@ impl Driver {
                     Operation::Put { content, .. } => Some(content.len() as u64),
                     _ => None,
                 };
-                self.write(write, Waiting::Write(size, answer));
+                self.write(write, PendingReply::Write(size, answer));
             }
-            Command::Transact { write, answer } => self.write(write, Waiting::Transaction(answer)),
+            Command::Transact { write, answer } => self.write(write, PendingReply::Transaction(answer)),
             Command::Barrier { deadline, answer } => {
-                let handle = self.next_handle(Waiting::Barrier(answer));
+                let handle = self.next_handle(PendingReply::Barrier(answer));
                 self.feed(Input::Barrier { handle, id: RequestId(rand::random()), deadline });
             }
             Command::Watch { prefixes, after, answer } => {
@@ -258,23 +257,23 @@ impl Driver {
         }
     }
 
-    fn next_handle(&mut self, waiting: Waiting) -> Handle {
+    fn next_handle(&mut self, pending: PendingReply) -> Handle {
         self.last_handle += 1;
-        self.waiting.insert(self.last_handle, waiting);
+        self.pending.insert(self.last_handle, pending);
         self.last_handle
     }
 
-    fn write(&mut self, write: Write, waiting: Waiting) {
+    fn write(&mut self, write: Write, pending: PendingReply) {
         let tree = self.replica.tree();
         let name = self.parts.identities.name();
         if let Err(refusal) = conf_guard::check(&write.operation, tree, &self.identity, name) {
-            return waiting.fail(Error::ConfRefused(refusal));
+            return pending.fail(Error::ConfRefused(refusal));
         }
         let mut extensions = Extensions::default();
         if !write.caller.is_empty() {
             extensions.push_caller(&write.caller).expect("a bounded name is the first extension");
         }
-        let handle = self.next_handle(waiting);
+        let handle = self.next_handle(pending);
         let request = OperationRequest {
             id: write.id,
             mtime: clock::now() as u32,
@@ -316,7 +315,7 @@ impl Driver {
         self.parts
             .status
             .set_quorate(status.as_ref().is_some_and(|status| status.ring_present && status.quorate));
-        // The last known votes say who is missing even when quorumd itself is gone.
+        // Keep the last quorum status, so that errors can name the missing nodes while quorumd is down.
         if status.is_some() {
             self.votes = status;
             self.check_local_override();
@@ -345,7 +344,8 @@ impl Driver {
         }
     }
 
-    /// Only at the beginning of a turn: every batch that was cut must have reached the store's thread.
+    /// Rewrites a corrupt store from memory. Call it only at the start of a loop iteration, when every batch that the replica has
+    /// produced has reached the store thread.
     fn repair(&self, damage: String) {
         tracing::error!(damage, "the store is corrupt: rewriting it from memory");
         self.parts.status.note(&Notable::DamageFound { damage });
@@ -356,11 +356,11 @@ impl Driver {
         if let Some(started) = self.batch_started.take() {
             self.parts.metrics.batch_written(started.elapsed());
         }
-        self.applying.clear();
+        self.apply_spans.clear();
         match result {
             Ok(()) => self.feed(Input::Stored { batch }),
             Err(error) => {
-                // A compaction has met it before a scrub.
+                // A compaction detected the corruption before a scrub did.
                 if error.is_damage() {
                     self.repair(quorate_daemon::telemetry::chain(&error));
                 }
@@ -371,9 +371,9 @@ impl Driver {
 
     fn store_failed(&mut self, batch: Option<u64>, error: &Error) {
         let text = quorate_daemon::telemetry::chain(error);
-        tracing::error!(error = text, retry = ?STORE_RETRY, "the store failed: this replica is read-only and leaves the group");
+        tracing::error!(error = text, retry = ?STORE_RETRY_INTERVAL, "the store failed: this replica is read-only and leaves the group");
         self.store_failure = Some(text);
-        self.store_retry = Some(Instant::now() + STORE_RETRY);
+        self.store_retry = Some(Instant::now() + STORE_RETRY_INTERVAL);
         if let Some(batch) = batch {
             self.feed(Input::StoreFailed { batch });
         }
@@ -397,7 +397,7 @@ impl Driver {
         self.feed(Input::Timer);
     }
 
-    /// Loads the replica anew from its store, as the node that corosync.conf says.
+    /// Reloads the replica from its store, with the node identity from corosync.conf.
     async fn restart(&mut self) -> Result<(), Error> {
         let identity = self.parts.identities.read()?;
         self.stop_store().await;
@@ -405,9 +405,9 @@ impl Driver {
         self.install(identity, resumes)
     }
 
-    /// Ends the store's thread, so that the store may be opened again.
+    /// Stops the store thread, so that the store can be reopened.
     async fn stop_store(&mut self) {
-        self.fail_waiting();
+        self.fail_pending();
         let (batches, written) = mpsc::unbounded_channel();
         drop(batches);
         let ended = std::mem::replace(&mut self.store, StoreThread::ended());
@@ -416,13 +416,13 @@ impl Driver {
         ended.close().await;
     }
 
-    /// `resumes`: as the same member of the same cluster.
+    /// Opens the store and replaces the replica. `resumes` means that the node remains the same member of the same cluster.
     fn install(&mut self, identity: Identity, resumes: bool) -> Result<(), Error> {
         let place = Place { path: &self.parts.store_path, repair: self.parts.identities.has_peers() };
         let opened = opening::open(place, &identity)?;
-        note_repair(&self.parts.status, opened.damaged.as_deref());
+        log_repair(&self.parts.status, opened.damaged.as_deref());
         self.replica = opened.replica;
-        self.name_address_file();
+        self.set_gateway_address_file();
         let tree = self.replica.tree().clone();
         if resumes {
             self.parts.view.resume(tree);
@@ -439,31 +439,31 @@ impl Driver {
             self.check_local_override();
             self.feed(Input::Quorum(view));
         }
-        self.forget_cluster();
+        self.detect_separation();
         self.leave_group();
         Ok(())
     }
 
     /// Learners reach this node at the address that its gateway has published.
-    fn name_address_file(&mut self) {
+    fn set_gateway_address_file(&mut self) {
         let path = quorate_pki::paths::gateway(self.parts.identities.name().as_str());
         self.replica.set_address_file(path.parse().expect("a node name is valid in a path"));
     }
 
-    /// A node with no corosync.conf, neither its own nor the tree's, has left its cluster for good. While one of them is
-    /// there it may come back, and must know what it promised.
-    fn forget_cluster(&mut self) {
+    /// A node with neither a local nor a stored corosync.conf has permanently left its cluster. While either exists, it may
+    /// rejoin, and must keep its promised epoch.
+    fn detect_separation(&mut self) {
         let conf: ConfigPath = COROSYNC_CONF.parse().expect("a plain name is a path");
-        let is_alone = self.identity.node.is_none() && !self.parts.identities.is_local_mode();
-        if is_alone && self.replica.tree().get(&conf).is_none() {
+        let is_standalone = self.identity.node.is_none() && !self.parts.identities.is_local_mode();
+        if is_standalone && self.replica.tree().get(&conf).is_none() {
             self.feed(Input::Separated);
         }
     }
 
     /// Fails the pending requests of a replica that is being replaced.
-    fn fail_waiting(&mut self) {
-        for (_, waiting) in std::mem::take(&mut self.waiting) {
-            waiting.fail(Error::Stopped);
+    fn fail_pending(&mut self) {
+        for (_, pending) in std::mem::take(&mut self.pending) {
+            pending.fail(Error::Stopped);
         }
     }
 
@@ -476,7 +476,7 @@ impl Driver {
         self.stop_store().await;
         let reloaded = self.reopen(discard_tree, identity);
         if let Err(error) = &reloaded {
-            // The store is closed: without a word to the replica its next batch would be lost.
+            // The store is closed. Notify the replica, or its next batch would be lost.
             self.store_failed(Some(NO_BATCH), error);
         }
         let backup = reloaded?.display().to_string();
@@ -493,7 +493,7 @@ impl Driver {
         Ok(backup)
     }
 
-    /// Carries out everything the replica asks for.
+    /// Executes all pending outputs of the replica.
     async fn drain(&mut self) {
         while let Some(output) = self.replica.poll_output() {
             match output {
@@ -508,16 +508,18 @@ impl Driver {
                     self.store.write(batch);
                 }
                 Output::Reply { handle, reply } => self.reply(handle, reply),
-                Output::Performed { envelope, result, .. } => self.performed(&envelope, result.is_ok()),
+                Output::Performed { envelope, result, .. } => {
+                    self.record_operation(&envelope, result.is_ok())
+                }
                 Output::Certain(steps) => {
                     self.parts.view.follow(steps);
-                    if std::mem::take(&mut self.shows_lost_writes) {
+                    if std::mem::take(&mut self.exposes_discarded_writes) {
                         self.watchers.reset(self.parts.view.tree().version(), self.replica.log());
                     }
                 }
                 Output::Changed(changes) => self.changed(&changes),
                 Output::WatchReset { version } => {
-                    self.shows_lost_writes = false;
+                    self.exposes_discarded_writes = false;
                     self.watchers.reset(version, self.replica.log());
                     self.follow_conf();
                 }
@@ -534,8 +536,8 @@ impl Driver {
                     self.follow_conf();
                 }
                 Output::StateChanged { to, .. } => {
-                    let is_alone = to == State::Local && !self.parts.identities.is_local_mode();
-                    if is_alone || to == State::Synced {
+                    let is_standalone = to == State::Local && !self.parts.identities.is_local_mode();
+                    if is_standalone || to == State::Synced {
                         aside::remembered(&self.parts.store_path);
                     }
                     self.parts.health.set(crate::SERVICE, matches!(to, State::Local | State::Synced)).await;
@@ -548,7 +550,7 @@ impl Driver {
                     }
                 }
                 Output::ConflictKept { header, paths } => {
-                    self.shows_lost_writes |= self.parts.view.tree().version() > header.common;
+                    self.exposes_discarded_writes |= self.parts.view.tree().version() > header.common;
                     self.conflict_entries += paths.len() as u64;
                     tracing::warn!(
                         entries = paths.len(),
@@ -572,21 +574,21 @@ impl Driver {
         }
     }
 
-    fn send(&self, what: Outgoing) {
+    fn send(&self, message: Outgoing) {
         if let Some(outgoing) = &self.outgoing {
             // A stream that has ended is reported through its own input.
-            let _ = outgoing.send(what);
+            let _ = outgoing.send(message);
         }
     }
 
     fn reply(&mut self, handle: Handle, reply: Reply) {
-        let Some(waiting) = self.waiting.remove(&handle) else { return };
+        let Some(pending) = self.pending.remove(&handle) else { return };
         let reply = reply
             .map_err(|error| refusal::explain(error, self.votes.as_ref(), self.store_failure.as_deref()));
-        match waiting {
-            Waiting::Write(size, answer) => {
-                // Not the entry as it is now: others may have written it since, and a caller who took their version for
-                // its own would overwrite what it never saw.
+        match pending {
+            PendingReply::Write(size, answer) => {
+                // Return the entry as this request wrote it. With the version of a later write, the caller's next
+                // compare-and-swap would overwrite data that it never read.
                 let tree = self.parts.view.tree();
                 let entry = |applied: &Applied| {
                     let record = self.replica.log().get(applied.version)?;
@@ -594,10 +596,10 @@ impl Driver {
                 };
                 let _ = answer.send(reply.map(|applied| (applied.clone(), entry(&applied))));
             }
-            Waiting::Transaction(answer) => {
+            PendingReply::Transaction(answer) => {
                 let _ = answer.send(reply.map(|applied| (applied.clone(), self.changes_of(&applied))));
             }
-            Waiting::Barrier(answer) => drop(answer.send(reply.map(|_| ()))),
+            PendingReply::Barrier(answer) => drop(answer.send(reply.map(|_| ()))),
         }
     }
 
@@ -607,7 +609,7 @@ impl Driver {
         self.replica.file_history().versions(path, before).take(limit).cloned().collect()
     }
 
-    /// What a transaction changed, given its last version; nothing if it only checked.
+    /// The changes of a transaction, given its last version; empty if it contained only checks.
     fn changes_of(&self, applied: &Applied) -> Vec<proto::Change> {
         let log = self.replica.log();
         let Some(last) = log.get(applied.version).filter(|_| applied.inode != 0) else { return Vec::new() };
@@ -620,8 +622,8 @@ impl Driver {
         changes
     }
 
-    /// An apply span on every node, child of the caller's span, open until the batch is on disk.
-    fn performed(&mut self, envelope: &Envelope, applied: bool) {
+    /// Counts an operation. If it is traced, each node opens a child of the caller's span until the batch is on disk.
+    fn record_operation(&mut self, envelope: &Envelope, applied: bool) {
         self.parts.metrics.operation(envelope.operation.name(), applied);
         let Some(trace) = &envelope.trace else { return };
         let span = tracing::info_span!(
@@ -635,7 +637,7 @@ impl Driver {
             applied,
         );
         quorate_daemon::trace_context::set_remote_parent(&span, &convert::traceparent(trace));
-        self.applying.push(span);
+        self.apply_spans.push(span);
     }
 
     fn changed(&mut self, changes: &[Change]) {
@@ -643,17 +645,17 @@ impl Driver {
         let touches_conf =
             |path: &ConfigPath| [COROSYNC_CONF, DEVICE_CREDENTIALS_PATH].contains(&path.as_str());
         // Without quorum, too: the change is committed, and may restore quorum.
-        let of_the_cluster = matches!(self.replica.state(), State::Synced | State::NotQuorate);
+        let is_cluster_state = matches!(self.replica.state(), State::Synced | State::NotQuorate);
         if !changes.iter().any(|change| touches_conf(&change.path)) {
             return;
         }
-        if of_the_cluster {
+        if is_cluster_state {
             self.offer_conf(&self.parts.view.tree());
         }
-        self.forget_cluster();
+        self.detect_separation();
     }
 
-    /// Offers the tree's corosync.conf to this node, once it is known to be the cluster's.
+    /// Offers the stored corosync.conf to this node, once it is known to be the cluster's.
     fn follow_conf(&self) {
         if self.replica.state() == State::Synced {
             self.offer_conf(self.replica.tree());
@@ -719,21 +721,21 @@ impl Driver {
 
 async fn until(deadline: Option<Instant>) {
     match deadline {
-        // The runtime's clock has a grain of a millisecond and would round what is due up to the next one.
+        // tokio's timers have millisecond resolution, and would round an expired deadline up.
         Some(deadline) if deadline <= Instant::now() => {}
         Some(deadline) => tokio::time::sleep_until(deadline.into()).await,
         None => std::future::pending().await,
     }
 }
 
-/// Writes into the cluster log that this node's store had to be given up.
-fn note_repair(status: &Status, damaged: Option<&Path>) {
+/// Records in the cluster log that this node's corrupt store was replaced.
+fn log_repair(status: &Status, damaged: Option<&Path>) {
     if let Some(path) = damaged {
         status.note(&Notable::StoreDamaged { path: path.to_owned() });
     }
 }
 
-/// Whether [`Driver::open`] failed for a store that is damaged, too new or unsupported: to start again would not help.
+/// Whether an error of [`Driver::open`] is permanent: the store is corrupt, lost, too new or unsupported.
 pub(crate) fn would_fail_again(error: &Error) -> bool {
     matches!(
         error,

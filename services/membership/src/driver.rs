@@ -1,10 +1,10 @@
-//! The ring's thread: one task that owns the stack and the socket, and waits for nobody.
+//! The ring thread: a non-blocking event loop that owns the protocol stack and the sockets.
 //!
-//! It runs on a thread and a runtime of its own, so that neither a busy RPC nor a slow client ever delays the token. Only
-//! the streams of the groups' socket share it: for them a second thread would double the wake-ups of every message.
+//! It has a dedicated thread and runtime, so that neither a busy RPC nor a slow client delays the token. Only the streams of the
+//! process group socket share it, because a second thread would double the wake-ups per message.
 //!
-//! Each turn takes what is waiting (datagrams, a deadline, commands, messages), feeds it to the stack and carries out the
-//! outputs. Clients receive one batch per turn; one that does not read loses its stream, not the ring its pace.
+//! Each turn of the loop feeds pending input (datagrams, a deadline, commands, messages) to the stack and executes the outputs.
+//! Clients receive one batch per turn. A client that stops reading is disconnected, so it cannot slow the ring.
 
 use std::{
     io,
@@ -34,29 +34,29 @@ use crate::{
     view::{ConfigurationEvent, RingSnapshot, RingView},
 };
 
-/// Datagrams taken in one turn before the deadline and the clients are looked at again.
+/// Maximum datagrams per turn of the event loop.
 const DATAGRAMS_PER_TURN: usize = 256;
-/// Turns in which only datagrams are taken before all else gets one: what waits at the socket may tell that the token is not
-/// lost, but a flood must not hold up timers and callers.
+/// Maximum consecutive turns for datagrams. They have priority because a queued one may prevent a token timeout, but a flood must
+/// not starve timers and callers.
 const DATAGRAM_TURNS_MAX: u32 = 16;
-/// Tasks that run before the sockets are looked at again: the token is not to wait behind busy streams.
-const TASKS_PER_LOOK: u32 = 12;
-/// Between two attempts to bring up a ring that failed.
-const RING_RETRY: Duration = Duration::from_secs(5);
-/// Between two snapshots for the metrics.
+/// Number of task polls between two I/O polls. It is low so that busy streams do not delay the token.
+const IO_POLL_INTERVAL: u32 = 12;
+/// Interval between attempts to restart a failed ring.
+const RING_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval between snapshots for the metrics.
 const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(1);
-/// Real-time priority (SCHED_RR, 1 to 99) of the ring's thread: before everything ordinary, behind the kernel's own threads
-/// at 50, which bring the packets.
+/// Real-time priority (SCHED_RR, 1 to 99) of the ring thread: above all normal threads, and below the kernel threads at 50 that
+/// deliver the packets.
 const RING_PRIORITY: u8 = 10;
 /// Nice value 0 on the scale of `thread_priority`, whose minimum is nice value 19.
 const NORMAL_PRIORITY: u8 = 47;
-/// Configurations that a watcher may lag behind.
-const CONFIGURATIONS_KEPT: usize = 256;
+/// Capacity of the channel for configuration events, and thus a subscriber's maximum lag.
+const CONFIGURATION_EVENTS_MAX: usize = 256;
 
-/// Starts the ring's thread. The ring itself comes up with [`RingHandle::configure`]. `bind` makes the server that runs on it, too.
+/// Starts the ring thread. [`RingHandle::configure`] starts the ring itself. `bind` creates the server that shares the thread.
 ///
 /// # Errors
-/// [`Error::Thread`] if the operating system refuses a thread; [`Error::GroupsSocket`].
+/// [`Error::Thread`] if the thread or its runtime cannot be created; [`Error::GroupsSocket`].
 pub fn start(
     state_dir: PathBuf,
     bind: impl FnOnce(RingHandle) -> Result<BoundServer, ListenError>,
@@ -64,7 +64,7 @@ pub fn start(
     let (commands, command_queue) = mpsc::channel(COMMANDS_MAX);
     let (multicasts, multicast_queue) = mpsc::channel(MULTICASTS_MAX);
     let (view, view_receiver) = watch::channel(RingView::default());
-    let (configurations, _) = broadcast::channel(CONFIGURATIONS_KEPT);
+    let (configurations, _) = broadcast::channel(CONFIGURATION_EVENTS_MAX);
     let (snapshots, published) = watch::channel(None);
     let reload_wanted = Arc::new(Notify::new());
     let handle = RingHandle {
@@ -76,12 +76,12 @@ pub fn start(
         reload_wanted: Arc::clone(&reload_wanted),
     };
     let runtime = tokio::runtime::Builder::new_current_thread()
-        .event_interval(TASKS_PER_LOOK)
+        .event_interval(IO_POLL_INTERVAL)
         .enable_all()
         .build()
         .map_err(Error::Thread)?;
     let bound = {
-        let _in_it = runtime.enter();
+        let _runtime_guard = runtime.enter();
         bind(handle.clone())
     };
     let server = match bound {
@@ -108,7 +108,7 @@ pub fn start(
                 ring: None,
                 down_reason: NO_CLUSTER.to_owned(),
                 failed: None,
-                in_real_time: false,
+                is_real_time: false,
             };
             runtime.block_on(run_with(driver, server));
         })
@@ -116,11 +116,11 @@ pub fn start(
     Ok((handle, thread))
 }
 
-/// Serves until the ring has stopped and its streams have said so.
+/// Serves until the ring has stopped and the streams have reported that to their clients.
 async fn run_with(driver: Driver, server: BoundServer) {
     let stopped = CancellationToken::new();
     let serving = tokio::spawn(server.serve(stopped.clone()));
-    // As a task it has its turn among those of the streams, and not after them.
+    // As a spawned task, the driver is scheduled fairly with the stream tasks instead of after them.
     let ended = tokio::spawn(driver.run()).await;
     stopped.cancel();
     if let Ok(Err(error)) = serving.await {
@@ -131,10 +131,9 @@ async fn run_with(driver: Driver, server: BoundServer) {
     }
 }
 
-/// Lets this thread, the ring's, run before all ordinary ones, or like any other again. Needs CAP_SYS_NICE or
-/// `ulimit -r`; without it the ring works as well, only less predictably. As corosync does, which takes the highest
-/// priority there is.
-fn schedule(real_time: bool) {
+/// Switches the calling thread to real-time or normal scheduling. Real time needs CAP_SYS_NICE or `ulimit -r`; without it, the
+/// ring works with less predictable latency. corosync does the same, at the maximum priority.
+fn set_scheduling(real_time: bool) {
     let (policy, priority) = scheduling(real_time);
     match set_thread_priority_and_policy(thread_native_id(), priority, policy) {
         Ok(()) => tracing::info!(real_time, "set the ring thread's scheduling policy"),
@@ -152,7 +151,7 @@ fn scheduling(real_time: bool) -> (ThreadSchedulePolicy, ThreadPriority) {
     (policy, ThreadPriority::Crossplatform(priority))
 }
 
-/// Memory that is never paged out keeps the token going under memory pressure; where that is permitted.
+/// Locks the process's memory if permitted, so that paging does not delay the token.
 fn lock_memory() {
     let unlimited = nix::sys::resource::getrlimit(Resource::RLIMIT_MEMLOCK)
         .is_ok_and(|(soft, _)| soft == nix::sys::resource::RLIM_INFINITY);
@@ -165,7 +164,7 @@ fn lock_memory() {
     }
 }
 
-/// Tells the rest of the daemon about configurations, and what the ring wants of it.
+/// Publishes configuration changes and reload requests to the rest of the daemon.
 pub(crate) struct Publisher {
     view: watch::Sender<RingView>,
     configurations: broadcast::Sender<ConfigurationEvent>,
@@ -173,7 +172,7 @@ pub(crate) struct Publisher {
 }
 
 impl Publisher {
-    /// Publishes a change; the view is changed first, so that whoever sees the event sees its view.
+    /// Publishes a change. The view is updated first, so a subscriber never sees an event before its view.
     pub(crate) fn publish(&self, event: ConfigurationEvent) {
         self.view.send_modify(|view| match &event {
             ConfigurationEvent::Transitional { .. } => view.synchronised = false,
@@ -183,11 +182,11 @@ impl Publisher {
             ConfigurationEvent::Synchronised { .. } => view.synchronised = true,
             ConfigurationEvent::Down => *view = RingView { ring: view.ring, ..RingView::default() },
         });
-        // Nobody watching is no error.
+        // Sending fails only if there are no subscribers.
         let _ = self.configurations.send(event);
     }
 
-    /// Another member wants all nodes to read corosync.conf again. The ring's thread reads no such file.
+    /// Forwards another member's request to reload corosync.conf. The ring thread does not read that file itself.
     pub(crate) fn want_reload(&self) {
         self.reload_wanted.notify_one();
     }
@@ -201,25 +200,25 @@ struct Driver {
     state_dir: PathBuf,
     commands: mpsc::Receiver<Command>,
     multicasts: mpsc::Receiver<Multicast>,
-    /// The rest of a request that the ring had no room for.
+    /// The remainder of a request that did not fit into the ring's send queue.
     unsent: Option<Multicast>,
-    /// How many turns in a row were for datagrams.
+    /// Number of consecutive turns that handled datagrams.
     datagram_turns: u32,
     publisher: Publisher,
     snapshots: watch::Sender<Option<Arc<RingSnapshot>>>,
     snapshot_due: Instant,
     clients: Clients,
     ring: Option<ActiveRing>,
-    /// Why there is no ring; says nothing while there is one.
+    /// Why the ring is down; meaningless while it is up.
     down_reason: String,
-    /// A ring that failed, and comes up again when the cause is gone.
-    failed: Option<Failed>,
-    /// How this thread was asked to be scheduled.
-    in_real_time: bool,
+    /// Set while a failed ring awaits its next restart attempt.
+    failed: Option<FailedRing>,
+    /// Whether real-time scheduling was requested for this thread.
+    is_real_time: bool,
 }
 
-/// A ring that could not go on.
-struct Failed {
+/// A failed ring's configuration, and the time of the next restart attempt.
+struct FailedRing {
     config: Arc<RingConfig>,
     retry: Instant,
 }
@@ -227,8 +226,8 @@ struct Failed {
 /// Why a node without corosync.conf has no ring.
 const NO_CLUSTER: &str = "it is not part of a cluster";
 
-/// What ended a wait.
-enum Turn {
+/// An event that wakes the loop.
+enum Event {
     Command(Option<Command>),
     Multicast(Option<Multicast>),
     Datagrams,
@@ -236,36 +235,36 @@ enum Turn {
     /// The write of the ring id file has ended.
     Stored,
     Retry,
-    /// Nobody waited behind the datagrams.
-    Nothing,
+    /// No other event was pending after [`DATAGRAM_TURNS_MAX`] turns for datagrams.
+    Idle,
 }
 
 impl Driver {
     async fn run(mut self) {
         loop {
-            let turn = self.wait().await;
+            let event = self.wait().await;
             let now = Instant::now();
-            match turn {
-                Turn::Command(None | Some(Command::Stop)) => break,
-                Turn::Command(Some(command)) => self.handle_command(now, command),
-                Turn::Multicast(Some(multicast)) => self.handle_multicasts(now, multicast),
-                Turn::Multicast(None) | Turn::Nothing => {}
-                Turn::Datagrams => {
+            match event {
+                Event::Command(None | Some(Command::Stop)) => break,
+                Event::Command(Some(command)) => self.handle_command(now, command),
+                Event::Multicast(Some(multicast)) => self.handle_multicasts(now, multicast),
+                Event::Multicast(None) | Event::Idle => {}
+                Event::Datagrams => {
                     if let Some(ring) = &mut self.ring {
                         ring.receive(now, DATAGRAMS_PER_TURN, &mut self.clients, &self.publisher);
                     }
                 }
-                Turn::Deadline => {
+                Event::Deadline => {
                     if let Some(ring) = &mut self.ring {
                         ring.handle_deadline(now, &mut self.clients, &self.publisher);
                     }
                 }
-                Turn::Stored => {
+                Event::Stored => {
                     if let Some(ring) = &mut self.ring {
                         ring.handle_stored(now, &mut self.clients, &self.publisher);
                     }
                 }
-                Turn::Retry => self.retry(now),
+                Event::Retry => self.retry(now),
             }
             self.finish_turn();
             self.publish_snapshot(now);
@@ -273,25 +272,25 @@ impl Driver {
         self.take_down("the daemon is stopping");
     }
 
-    async fn wait(&mut self) -> Turn {
+    async fn wait(&mut self) -> Event {
         let deadline = self.ring.as_ref().and_then(ActiveRing::next_deadline);
         let sending = self.takes_messages();
         let retry = self.failed.as_ref().map(|failed| failed.retry);
         let transport = self.ring.as_ref().map(ActiveRing::transport);
         let writer = self.ring.as_ref().map(ActiveRing::ring_id_writer);
         let flooded = self.datagram_turns >= DATAGRAM_TURNS_MAX;
-        let turn = tokio::select! {
+        let event = tokio::select! {
             biased;
-            () = readable(transport), if !flooded => Turn::Datagrams,
-            () = stored(writer) => Turn::Stored,
-            () = until(deadline) => Turn::Deadline,
-            () = until(retry) => Turn::Retry,
-            command = self.commands.recv() => Turn::Command(command),
-            Some(multicast) = next(&mut self.unsent, &mut self.multicasts), if sending => Turn::Multicast(Some(multicast)),
-            () = std::future::ready(()), if flooded => Turn::Nothing,
+            () = readable(transport), if !flooded => Event::Datagrams,
+            () = stored(writer) => Event::Stored,
+            () = until(deadline) => Event::Deadline,
+            () = until(retry) => Event::Retry,
+            command = self.commands.recv() => Event::Command(command),
+            Some(multicast) = next_multicast(&mut self.unsent, &mut self.multicasts), if sending => Event::Multicast(Some(multicast)),
+            () = std::future::ready(()), if flooded => Event::Idle,
         };
-        self.datagram_turns = if matches!(turn, Turn::Datagrams) { self.datagram_turns + 1 } else { 0 };
-        turn
+        self.datagram_turns = if matches!(event, Event::Datagrams) { self.datagram_turns + 1 } else { 0 };
+        event
     }
 
     fn handle_command(&mut self, now: Instant, command: Command) {
@@ -363,14 +362,14 @@ impl Driver {
         }
     }
 
-    /// Gives the ring an input; without a ring there is nothing to do.
+    /// Feeds an input to the ring, or drops it if the ring is down.
     fn feed(&mut self, now: Instant, input: Input) {
         if let Some(ring) = &mut self.ring {
             ring.feed(now, input, &mut self.clients, &self.publisher);
         }
     }
 
-    /// All that waits goes into the ring's queue at once, so that it leaves with one visit of the token.
+    /// Queues all pending multicasts together, so that they are sent in one token visit.
     fn handle_multicasts(&mut self, now: Instant, first: Multicast) {
         self.handle_multicast(now, first);
         while self.takes_messages()
@@ -400,15 +399,14 @@ impl Driver {
         self.ring.as_ref().is_some_and(ActiveRing::takes_messages)
     }
 
-    /// Brings the ring to `config`. On an error the ring is as it was before; one that had to go for the new one is
-    /// tried again.
+    /// Applies `config`. An error leaves the ring unchanged, unless it was stopped to be replaced; the start is then retried.
     fn configure(&mut self, now: Instant, config: Option<RingConfig>) -> Result<Vec<String>, Error> {
         let Some(config) = config else {
             self.take_down(NO_CLUSTER);
             return Ok(Vec::new());
         };
-        if std::mem::replace(&mut self.in_real_time, config.real_time) != config.real_time {
-            schedule(config.real_time);
+        if std::mem::replace(&mut self.is_real_time, config.real_time) != config.real_time {
+            set_scheduling(config.real_time);
         }
         if let Some(ring) = &mut self.ring
             && ring.config().fits_in_place(&config)
@@ -424,13 +422,13 @@ impl Driver {
         if let Err(error) = &brought_up
             && (replaced || self.failed.is_some())
         {
-            self.try_again(now, config, error);
+            self.schedule_retry(now, config, error);
         }
         brought_up.map(|()| Vec::new())
     }
 
-    /// Does what can be done while the ring runs, or nothing: another member asks for it, and must not be able to take
-    /// this node out of its ring.
+    /// Applies `config` only if that needs no ring restart, and returns whether it did. The request comes from another member,
+    /// which must not be able to remove this node from the ring.
     fn configure_in_place(&mut self, now: Instant, config: RingConfig) -> Result<bool, Error> {
         let Some(ring) = &mut self.ring else { return Ok(false) };
         if !ring.config().fits_in_place(&config) {
@@ -451,23 +449,23 @@ impl Driver {
         Ok(())
     }
 
-    /// Tries to bring up a ring that failed; while it cannot, nothing is sent, so that the others are not disturbed.
+    /// Tries to restart a failed ring. A failed attempt sends nothing, so it does not disrupt the other nodes.
     fn retry(&mut self, now: Instant) {
-        let Some(Failed { config, .. }) = self.failed.take() else { return };
+        let Some(FailedRing { config, .. }) = self.failed.take() else { return };
         match self.bring_up(now, Arc::clone(&config)) {
             Ok(()) => tracing::info!("retrying to bring up the ring"),
-            Err(error) => self.try_again(now, config, &error),
+            Err(error) => self.schedule_retry(now, config, &error),
         }
     }
 
-    fn try_again(&mut self, now: Instant, config: Arc<RingConfig>, error: &Error) {
+    fn schedule_retry(&mut self, now: Instant, config: Arc<RingConfig>, error: &Error) {
         let why = quorate_daemon::telemetry::chain(error);
-        tracing::warn!(error = why, again_in = ?RING_RETRY, "cannot bring up the ring");
-        self.down_reason = format!("{why}; retrying every {} s", RING_RETRY.as_secs());
-        self.failed = Some(Failed { config, retry: now + RING_RETRY });
+        tracing::warn!(error = why, again_in = ?RING_RETRY_INTERVAL, "cannot bring up the ring");
+        self.down_reason = format!("{why}; retrying every {} s", RING_RETRY_INTERVAL.as_secs());
+        self.failed = Some(FailedRing { config, retry: now + RING_RETRY_INTERVAL });
     }
 
-    /// A ring that cannot store its id, or was told to die, does not go on.
+    /// Flushes client events, and stops the ring if it could not persist its id or received a kill request.
     fn finish_turn(&mut self) {
         self.clients.flush();
         for client in self.clients.take_lost() {
@@ -478,14 +476,14 @@ impl Driver {
             tracing::error!(error = why, "the ring failed");
             let config = self.ring.as_ref().map(|ring| Arc::clone(ring.config()));
             self.take_down(&why);
-            // A node that was told to leave stays away; a disk may have room again.
+            // A kill request is final, but a disk error such as a full disk may be transient.
             if let (Some(config), Error::RingId { .. }) = (config, &failure) {
-                self.try_again(Instant::now(), config, &failure);
+                self.schedule_retry(Instant::now(), config, &failure);
             }
         }
     }
 
-    /// For the metrics; an idle ring still turns several times a second.
+    /// Publishes a snapshot for the metrics when due. It needs no timer: even an idle token rotates several times a second.
     fn publish_snapshot(&mut self, now: Instant) {
         if now >= self.snapshot_due {
             self.snapshot_due = now + SNAPSHOT_INTERVAL;
@@ -511,8 +509,8 @@ impl Driver {
     }
 }
 
-/// What is left of a request goes before the next one.
-async fn next(
+/// Returns the remainder of a partly sent request, or else the next request.
+async fn next_multicast(
     unsent: &mut Option<Multicast>,
     multicasts: &mut mpsc::Receiver<Multicast>,
 ) -> Option<Multicast> {
@@ -547,7 +545,7 @@ fn log_runtime_end(error: &io::Error) {
 
 async fn until(deadline: Option<Instant>) {
     match deadline {
-        // The runtime's clock has a grain of a millisecond and would round what is due up to the next one.
+        // tokio's timers have millisecond resolution, and would round an expired deadline up.
         Some(deadline) if deadline <= Instant::now() => {}
         Some(deadline) => tokio::time::sleep_until(deadline.into()).await,
         None => std::future::pending().await,

@@ -340,7 +340,7 @@ impl Driver {
         let due = due.risen_to(status.total_votes, self.role.expected_votes());
         if let Some(due) = due.filter(|due| due.has_consent_in(&status)) {
             self.feed(Input::SetExpected { expected: due.votes(), lifetime: due.seconds_left() }).await;
-            if std::mem::take(&mut self.accepted) || due.is_in_force() {
+            if std::mem::take(&mut self.accepted) || due.is_active() {
                 self.overridden = Some(due);
             }
         }

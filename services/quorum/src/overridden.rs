@@ -1,5 +1,5 @@
 //! The operator's override of the expected votes. It survives changes of corosync.conf, and ends when it expires, when the
-//! missing nodes return or are removed, when other votes are expected, or when the QDevice votes for a ring that has lost a member.
+//! missing nodes return or are removed, when the expected votes change, or when the QDevice votes for a ring that has lost a member.
 
 pub(crate) mod file;
 
@@ -18,7 +18,7 @@ pub(crate) struct Overridden {
     since: SystemTime,
     ends: Option<(Instant, SystemTime)>,
     /// The ring has delivered it, and it is active.
-    in_force: bool,
+    is_active: bool,
     /// It must be sent again: the ring was rebuilt, or has new members.
     is_due: bool,
     /// It was active in a ring that is being rebuilt.
@@ -27,7 +27,7 @@ pub(crate) struct Overridden {
     is_obsolete: bool,
     /// The members when it was last active.
     members: BTreeSet<u32>,
-    /// All nodes that have been members while it was active. The operator has not given these up.
+    /// All nodes that have been members while it was active. The operator has not agreed to discard their writes.
     participants: BTreeSet<u32>,
 }
 
@@ -44,7 +44,7 @@ impl Overridden {
             votes,
             since,
             ends: lifetime.and_then(end),
-            in_force: false,
+            is_active: false,
             is_due: false,
             is_suspended: false,
             is_obsolete: false,
@@ -69,7 +69,7 @@ impl Overridden {
         }
     }
 
-    /// The votes that are expected.
+    /// The expected votes that it sets.
     pub(crate) fn votes(&self) -> u32 {
         self.votes
     }
@@ -83,7 +83,7 @@ impl Overridden {
 
     /// The ring is being rebuilt, as a new transport requires. The override is restored in the next one.
     pub(crate) fn suspend(&mut self) {
-        (self.in_force, self.is_due, self.is_suspended) = (false, true, true);
+        (self.is_active, self.is_due, self.is_suspended) = (false, true, true);
     }
 
     /// The override for a ring to which nodes may have returned while it was suspended; `None` if all have.
@@ -92,7 +92,7 @@ impl Overridden {
             .then(|| Self { votes: self.votes.max(present), ..self })
     }
 
-    /// Whether it may be sent in this ring. With `last_man_standing` or `auto_tie_breaker` that counts as consent to go on
+    /// Whether it may be sent in this ring. With `last_man_standing` or `auto_tie_breaker` that counts as consent to continue
     /// without the last writers, which the operator gave only for the members of that time.
     pub(crate) fn has_consent_in(&self, status: &QuorumStatus) -> bool {
         status.changing_rule.is_none() || members(status) == self.members
@@ -104,8 +104,8 @@ impl Overridden {
     }
 
     /// Whether it is active.
-    pub(crate) fn is_in_force(&self) -> bool {
-        self.in_force
+    pub(crate) fn is_active(&self) -> bool {
+        self.is_active
     }
 
     /// Whether it must be ended. Otherwise it would later let a node write alone with the QDevice's vote, whatever it has missed.
@@ -126,27 +126,27 @@ impl Overridden {
     /// Updates the override for a new status, drops it if it has ended, and returns the value to publish. `configured` is
     /// the expected votes of corosync.conf.
     pub(crate) fn follow(
-        kept: &mut Option<Self>,
+        current: &mut Option<Self>,
         status: &QuorumStatus,
         configured: u32,
     ) -> Option<ExpectedOverride> {
-        let overridden = kept.as_mut()?;
+        let overridden = current.as_mut()?;
         let expected = status.expected_votes;
         let have_some_returned =
             overridden.votes < expected && expected == status.total_votes && expected < configured;
-        if overridden.in_force && have_some_returned {
-            // Sending it again would count as the operator's consent to go on without the last writers.
+        if overridden.is_active && have_some_returned {
+            // Sending it again would count as the operator's consent to continue without the last writers.
             (overridden.votes, overridden.is_due) = (expected, status.changing_rule.is_none());
         }
-        let counts = expected == overridden.votes;
-        if overridden.in_force && !counts {
+        let applies = expected == overridden.votes;
+        if overridden.is_active && !applies {
             tracing::info!(expected_votes = expected, "the expected votes override has ended");
-            *kept = None;
+            *current = None;
             return None;
         }
-        overridden.is_suspended &= !counts;
-        overridden.in_force = counts;
-        if counts {
+        overridden.is_suspended &= !applies;
+        overridden.is_active = applies;
+        if applies {
             overridden.participants.extend(members(status));
             let before = std::mem::replace(&mut overridden.members, members(status));
             let have_all_returned = overridden.members.len() == status.nodes.len()
@@ -164,8 +164,8 @@ impl Overridden {
         // A device with few votes may not make the ring quorate. Fewer votes than expected give configd no such consent.
         let is_needed = status.total_votes <= configured / 2 && status.total_votes < expected;
         overridden.is_obsolete |= has_lost_member && has_vote && !is_needed;
-        let counts = (counts || overridden.is_suspended) && !overridden.is_obsolete;
-        counts.then(|| ExpectedOverride {
+        let applies = (applies || overridden.is_suspended) && !overridden.is_obsolete;
+        applies.then(|| ExpectedOverride {
             expected_votes: overridden.votes,
             since: Some(overridden.since.into()),
             expires: overridden.ends.map(|(_, ends)| ends.into()),
@@ -184,37 +184,37 @@ mod tests {
     }
 
     #[test]
-    fn an_override_counts_once_it_came_back_and_until_other_votes_are_expected() {
-        let mut kept = Some(Overridden::new(1, Some(Duration::from_secs(60))));
-        assert_eq!(Overridden::follow(&mut kept, &expecting(4), 4), None, "not yet");
-        let told = Overridden::follow(&mut kept, &expecting(1), 4).unwrap();
-        assert!(told.expected_votes == 1 && told.expires.is_some());
-        assert_eq!(Overridden::follow(&mut kept, &expecting(4), 4), None, "the others are back");
-        assert!(kept.is_none());
+    fn an_override_is_active_from_its_delivery_until_the_expected_votes_change() {
+        let mut current = Some(Overridden::new(1, Some(Duration::from_secs(60))));
+        assert_eq!(Overridden::follow(&mut current, &expecting(4), 4), None, "not yet");
+        let reported = Overridden::follow(&mut current, &expecting(1), 4).unwrap();
+        assert!(reported.expected_votes == 1 && reported.expires.is_some());
+        assert_eq!(Overridden::follow(&mut current, &expecting(4), 4), None, "the others are back");
+        assert!(current.is_none());
     }
 
     #[test]
     fn an_override_rises_with_returning_nodes_until_all_are_back() {
         let present = |votes| QuorumStatus { total_votes: votes, ..expecting(votes) };
-        let mut kept = Some(Overridden::new(1, None));
+        let mut current = Some(Overridden::new(1, None));
         let mut follow =
-            |votes| Overridden::follow(&mut kept, &present(votes), 4).map(|it| it.expected_votes);
+            |votes| Overridden::follow(&mut current, &present(votes), 4).map(|it| it.expected_votes);
         assert_eq!([1, 2, 3, 4].map(&mut follow), [Some(1), Some(2), Some(3), None]);
     }
 
     #[test]
     fn an_override_is_obsolete_when_all_nodes_return_without_the_qdevice() {
         let is_obsolete_after = |rings: &[u32]| {
-            let mut kept = Some(Overridden::new(rings[0], None));
+            let mut current = Some(Overridden::new(rings[0], None));
             for &present in rings {
                 let state = |node_id: u32| if node_id <= present { State::Member } else { State::Dead };
                 let node =
                     |node_id| QuorumNode { node_id, state: state(node_id).into(), ..QuorumNode::default() };
                 let (nodes, device) = ((1..=4).map(node).collect(), Some(QuorumDevice::default()));
                 let status = QuorumStatus { nodes, device, total_votes: present, ..expecting(present) };
-                Overridden::follow(&mut kept, &status, 5);
+                Overridden::follow(&mut current, &status, 5);
             }
-            kept.unwrap().is_obsolete()
+            current.unwrap().is_obsolete()
         };
         assert!(is_obsolete_after(&[1, 4, 4]));
         assert!(!is_obsolete_after(&[1, 3]));
@@ -232,20 +232,20 @@ mod tests {
             let nodes = (1..=3).map(node).collect();
             QuorumStatus { nodes, device, total_votes, ring_present: true, ..expecting(4) }
         };
-        let mut kept = Some(Overridden::new(4, None));
-        let mut is_published = |status: QuorumStatus| Overridden::follow(&mut kept, &status, 5).is_some();
+        let mut current = Some(Overridden::new(4, None));
+        let mut is_published = |status: QuorumStatus| Overridden::follow(&mut current, &status, 5).is_some();
         assert!(is_published(ring(&[1, 2], Vote::Granted)));
         assert!(is_published(ring(&[2], Vote::Unreachable)), "it survives an outage of the network");
         assert!(is_published(ring(&[1, 2], Vote::Granted)));
         assert!(is_published(ring(&[2, 3], Vote::Undecided)));
         assert!(!is_published(ring(&[2, 3], Vote::Granted)));
-        assert!(kept.unwrap().is_obsolete());
+        assert!(current.unwrap().is_obsolete());
     }
 
     #[test]
     fn an_override_stays_while_the_votes_of_the_qdevice_give_no_quorum_without_it() {
         // Three nodes, and a device with one vote.
-        let mut kept = Some(Overridden::new(3, None));
+        let mut current = Some(Overridden::new(3, None));
         for present in [2_u32, 1] {
             let state = |node_id: u32| if node_id <= present { State::Member } else { State::Dead };
             let node =
@@ -254,19 +254,19 @@ mod tests {
             let device = Some(QuorumDevice { vote: Vote::Granted.into(), ..QuorumDevice::default() });
             let status =
                 QuorumStatus { nodes, device, total_votes: present + 1, ring_present: true, ..expecting(3) };
-            assert!(Overridden::follow(&mut kept, &status, 4).is_some(), "{present}");
+            assert!(Overridden::follow(&mut current, &status, 4).is_some(), "{present}");
         }
-        assert!(!kept.unwrap().is_obsolete());
+        assert!(!current.unwrap().is_obsolete());
     }
 
     #[test]
     fn a_suspended_override_is_still_reported_and_is_sent_again_once() {
-        let mut kept = Some(Overridden::new(1, None));
-        Overridden::follow(&mut kept, &expecting(1), 2);
-        kept.as_mut().unwrap().suspend();
-        assert!(Overridden::follow(&mut kept, &expecting(2), 2).is_some());
-        let kept = kept.as_mut().unwrap();
-        assert!(kept.take_due() && !kept.take_due());
+        let mut current = Some(Overridden::new(1, None));
+        Overridden::follow(&mut current, &expecting(1), 2);
+        current.as_mut().unwrap().suspend();
+        assert!(Overridden::follow(&mut current, &expecting(2), 2).is_some());
+        let current = current.as_mut().unwrap();
+        assert!(current.take_due() && !current.take_due());
     }
 
     #[test]
@@ -283,11 +283,12 @@ mod tests {
             let (nodes, changing_rule) = (ids.iter().map(member).collect(), has_rule.then(Default::default));
             QuorumStatus { nodes, changing_rule, ..expecting(2) }
         };
-        let mut kept = Some(Overridden::new(2, None));
-        Overridden::follow(&mut kept, &ring(&[1, 2], true), 5);
-        let mut kept = kept.unwrap();
-        kept.suspend();
-        let verdict = |status: QuorumStatus| (kept.has_consent_in(&status), kept.awaits_members(&status));
+        let mut current = Some(Overridden::new(2, None));
+        Overridden::follow(&mut current, &ring(&[1, 2], true), 5);
+        let mut current = current.unwrap();
+        current.suspend();
+        let verdict =
+            |status: QuorumStatus| (current.has_consent_in(&status), current.awaits_members(&status));
         assert_eq!(verdict(ring(&[1, 2], true)), (true, false));
         assert_eq!(verdict(ring(&[1], true)), (false, true));
         assert_eq!(verdict(ring(&[1, 3], true)), (false, false));
@@ -295,17 +296,18 @@ mod tests {
     }
 
     #[test]
-    fn the_other_members_are_told_of_its_end() {
+    fn the_message_carries_the_expiry() {
         let ours = Overridden::new(2, Some(Duration::from_secs(90)));
         let change =
             |lifetime| Reconfigure { node: 1, value: 2, parameter: Parameter::ExpectedVotes, lifetime };
-        let told = Overridden::from_message(&change(ours.seconds_left()).to_wire()).unwrap();
-        let (told_end, end) = (told.ends().unwrap(), ours.ends().unwrap());
-        let apart = end.saturating_duration_since(told_end) + told_end.saturating_duration_since(end);
-        assert!(told.votes() == 2 && apart < Duration::from_secs(5), "{told:?}");
+        let reported = Overridden::from_message(&change(ours.seconds_left()).to_wire()).unwrap();
+        let (reported_end, end) = (reported.ends().unwrap(), ours.ends().unwrap());
+        let difference =
+            end.saturating_duration_since(reported_end) + reported_end.saturating_duration_since(end);
+        assert!(reported.votes() == 2 && difference < Duration::from_secs(5), "{reported:?}");
         let endless = change(Overridden::new(2, None).seconds_left());
         assert_eq!(Overridden::from_message(&endless.to_wire()).unwrap().ends(), None);
-        // From corosync, or of a changed configuration.
+        // Lifetime 0 comes from corosync, or from a configuration change.
         assert!(Overridden::from_message(&change(0).to_wire()).is_none());
     }
 

@@ -1,10 +1,10 @@
-//! Requests of local callers, from admission to the one reply each of them gets.
+//! Tracks local requests from admission to reply. Each gets exactly one reply.
 //!
-//! A request is *queued* until the replica may send it, *sent* until it comes back in the group's order,
-//! *answered* once its result is known, and replied to when that result can no longer be lost. When an
-//! epoch ends early, a request that was on its way is *open*: the next epoch's history decides whether it
-//! happened, and if not it is sent again under the same id. If it is refused then, and a replica of the old epoch is away,
-//! its outcome is unknown: that one may have performed it the first time, and shows it until it is in sync again.
+//! A request is *queued* until the replica may send it, *sent* until the group delivers it in total order, and then *delivered*,
+//! with a known result. The reply follows once that result is committed. When an epoch ends early, an in-flight request is *in
+//! doubt*: unless the next epoch's history contains it, it is resent with the same id. If that retry is rejected while a replica
+//! of the old epoch is offline, the outcome is unknown: that replica may have applied the first attempt, and exposes it until it
+//! resynchronizes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,15 +19,15 @@ use crate::{
     tree::OperationError,
 };
 
-/// Most requests that wait to be sent. More are refused with [`RequestError::Overloaded`].
+/// Maximum number of queued requests. Further ones are rejected with [`RequestError::Overloaded`].
 pub const QUEUE_MAX: usize = 4096;
-/// Most bytes of file content that wait to be sent.
+/// Maximum bytes of file content in queued requests.
 pub const QUEUE_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// Names a request to its caller on this node: unique in this process, chosen by the driver.
+/// Matches a reply to its local caller. The driver assigns it, and it is unique in this process.
 pub type Handle = u64;
 
-/// A write as a local caller asks for it.
+/// A local caller's write request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OperationRequest {
     /// Identifies the request across retries: the same id is applied at most once within the log's
@@ -37,9 +37,9 @@ pub struct OperationRequest {
     pub mtime: u32,
     /// The caller's trace.
     pub trace: Option<TraceContext>,
-    /// What later versions add.
+    /// Optional fields added by later protocol versions.
     pub extensions: Extensions,
-    /// What to do.
+    /// The operation to apply.
     pub operation: Operation,
 }
 
@@ -61,23 +61,22 @@ impl Applied {
     }
 }
 
-/// Why a request was not, or perhaps not, performed.
+/// Why a request failed or has an unknown outcome.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
     /// The group cannot write. Nothing was sent.
     #[error("the config store is read-only")]
     NotQuorate(#[source] Shortfall),
-    /// The operation was refused; the tree is unchanged.
+    /// The operation was rejected; the tree is unchanged.
     #[error("the operation was rejected")]
     Refused(#[source] OperationError),
-    /// The operation was sent, and it is not known whether it happened. Read back, or repeat it under
-    /// the same id.
+    /// The operation was sent, and may have been applied. Read the entry to check, or retry with the same id.
     #[error("the outcome of the operation is unknown")]
     OutcomeUnknown,
     /// The deadline passed before the operation was sent. Nothing changed.
     #[error("the deadline passed while the replicas were synchronizing")]
     DeadlineExceeded,
-    /// Too many requests wait. Nothing was sent.
+    /// The queue is full. Nothing was sent.
     #[error("too many pending requests")]
     Overloaded,
     /// The store failed; this replica has left the group until it is restarted.
@@ -115,8 +114,8 @@ impl RequestKind {
 enum Stage {
     Queued,
     Sent,
-    Open { was_refused: bool },
-    Answered { position: u64, result: Result<Applied, OperationError> },
+    InDoubt { was_rejected: bool },
+    Delivered { position: u64, result: Result<Applied, OperationError> },
 }
 
 #[derive(Debug)]
@@ -125,12 +124,12 @@ struct Pending {
     kind: RequestKind,
     deadline: Instant,
     was_sent: bool,
-    /// It may be in the lost end of an earlier epoch.
-    may_show: bool,
+    /// An offline replica may have applied it in the uncommitted tail of an earlier epoch.
+    may_be_applied: bool,
     stage: Stage,
 }
 
-/// All pending requests, in the order in which they came.
+/// All pending requests, in arrival order.
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
     pending: BTreeMap<u64, Pending>,
@@ -138,12 +137,12 @@ pub(crate) struct Requests {
     queued_bytes: usize,
     deadlines: BTreeSet<(Instant, u64)>,
     sent: BTreeMap<RequestId, BTreeSet<u64>>,
-    answered: BTreeSet<(u64, u64)>,
+    delivered: BTreeSet<(u64, u64)>,
     next: u64,
 }
 
 impl Requests {
-    /// Takes a request in, unless too many wait.
+    /// Queues a request, unless the queue is full.
     pub(crate) fn admit(
         &mut self,
         handle: Handle,
@@ -157,7 +156,7 @@ impl Requests {
         self.next += 1;
         self.deadlines.insert((deadline, number));
         let pending =
-            Pending { handle, kind, deadline, was_sent: false, may_show: false, stage: Stage::Queued };
+            Pending { handle, kind, deadline, was_sent: false, may_be_applied: false, stage: Stage::Queued };
         self.pending.insert(number, pending);
         self.enqueue(number);
         Ok(())
@@ -170,16 +169,16 @@ impl Requests {
         self.queued.insert(number);
     }
 
-    fn unqueue(&mut self, number: u64) {
+    fn dequeue(&mut self, number: u64) {
         if self.queued.remove(&number) {
             self.queued_bytes -= self.pending[&number].kind.bytes();
         }
     }
 
-    /// The next request to send; it counts as sent.
+    /// Dequeues the next request, and marks it as sent.
     pub(crate) fn send_next(&mut self) -> Option<RequestKind> {
         let number = *self.queued.first()?;
-        self.unqueue(number);
+        self.dequeue(number);
         let pending = self.pending.get_mut(&number)?;
         pending.stage = Stage::Sent;
         pending.was_sent = true;
@@ -188,20 +187,20 @@ impl Requests {
         Some(kind)
     }
 
-    /// A sent request came back in the group's order, with its result, at a position of the epoch.
+    /// Records the result of a sent request that the group delivered at `position` in the epoch.
     pub(crate) fn answer(&mut self, id: RequestId, position: u64, result: Result<Applied, OperationError>) {
         let Some(numbers) = self.sent.get_mut(&id) else { return };
         let Some(number) = numbers.pop_first() else { return };
         if numbers.is_empty() {
             self.sent.remove(&id);
         }
-        self.set_answer(number, position, result);
+        self.set_result(number, position, result);
     }
 
-    fn set_answer(&mut self, number: u64, position: u64, result: Result<Applied, OperationError>) {
+    fn set_result(&mut self, number: u64, position: u64, result: Result<Applied, OperationError>) {
         if let Some(pending) = self.pending.get_mut(&number) {
-            pending.stage = Stage::Answered { position, result };
-            self.answered.insert((position, number));
+            pending.stage = Stage::Delivered { position, result };
+            self.delivered.insert((position, number));
         }
     }
 
@@ -212,47 +211,51 @@ impl Requests {
         is_held: impl Fn(&RequestId) -> bool,
     ) -> Vec<(Handle, Reply)> {
         let is_due = |number: &u64| self.pending.get(number).is_some_and(|it| !is_held(&it.kind.id()));
-        let committed = self.answered.range(..=(position, u64::MAX)).map(|(_, number)| *number);
+        let committed = self.delivered.range(..=(position, u64::MAX)).map(|(_, number)| *number);
         let due: Vec<u64> = committed.filter(is_due).collect();
         let mut replies = Vec::new();
         for number in due {
             let Some(pending) = self.finish(number) else { continue };
-            if let Stage::Answered { result, .. } = pending.stage {
-                let refusal = |error| {
-                    if pending.may_show { RequestError::OutcomeUnknown } else { RequestError::Refused(error) }
+            if let Stage::Delivered { result, .. } = pending.stage {
+                let rejection = |error| {
+                    if pending.may_be_applied {
+                        RequestError::OutcomeUnknown
+                    } else {
+                        RequestError::Refused(error)
+                    }
                 };
-                replies.push((pending.handle, result.map_err(refusal)));
+                replies.push((pending.handle, result.map_err(rejection)));
             }
         }
         replies
     }
 
-    /// The epoch ended: what was sent or answered in it is open again.
+    /// Marks all sent and delivered requests as in doubt, at the end of an epoch.
     pub(crate) fn reopen(&mut self) {
         self.sent.clear();
-        self.answered.clear();
+        self.delivered.clear();
         for pending in self.pending.values_mut() {
-            if matches!(pending.stage, Stage::Sent | Stage::Answered { .. }) {
-                let was_refused = matches!(pending.stage, Stage::Answered { result: Err(_), .. });
-                pending.stage = Stage::Open { was_refused };
+            if matches!(pending.stage, Stage::Sent | Stage::Delivered { .. }) {
+                let was_rejected = matches!(pending.stage, Stage::Delivered { result: Err(_), .. });
+                pending.stage = Stage::InDoubt { was_rejected };
             }
         }
     }
 
-    /// A new epoch began, at position 0: `find` tells what of the open requests is in its history. The
-    /// others are sent again. `is_whole`: that history has all that any replica kept of the epoch before.
-    pub(crate) fn resolve(&mut self, is_whole: bool, find: impl Fn(&RequestId) -> Option<Applied>) {
-        let mut open = Vec::new();
+    /// Resolves the in-doubt requests at position 0 of a new epoch. `find` looks a request up in its history; those not found are
+    /// resent. `is_complete` means that this history has every write that any replica kept of the previous epoch.
+    pub(crate) fn resolve(&mut self, is_complete: bool, find: impl Fn(&RequestId) -> Option<Applied>) {
+        let mut in_doubt = Vec::new();
         for (number, pending) in &mut self.pending {
-            if let Stage::Open { was_refused } = pending.stage {
-                pending.may_show |= !is_whole && !was_refused;
-                open.push(*number);
+            if let Stage::InDoubt { was_rejected } = pending.stage {
+                pending.may_be_applied |= !is_complete && !was_rejected;
+                in_doubt.push(*number);
             }
         }
-        for number in open {
+        for number in in_doubt {
             match &self.pending[&number].kind {
                 RequestKind::Operation(envelope) => match find(&envelope.request) {
-                    Some(applied) => self.set_answer(number, 0, Ok(applied)),
+                    Some(applied) => self.set_result(number, 0, Ok(applied)),
                     None => self.enqueue(number),
                 },
                 RequestKind::Barrier(_) => self.enqueue(number),
@@ -260,25 +263,29 @@ impl Requests {
         }
     }
 
-    /// Refuses all requests that were never sent.
+    /// Rejects all requests that were never sent.
     pub(crate) fn refuse_unsent(&mut self, error: &RequestError) -> Vec<(Handle, Reply)> {
         self.finish_all(error, |pending| !pending.was_sent)
     }
 
-    /// Ends all requests: the unsent ones with `error`, the others with an unknown outcome.
+    /// Fails all requests: the unsent ones with `error`, the others with an unknown outcome.
     pub(crate) fn end_all(&mut self, error: &RequestError) -> Vec<(Handle, Reply)> {
         let mut replies = self.refuse_unsent(error);
         replies.extend(self.finish_all(&RequestError::OutcomeUnknown, |_| true));
         replies
     }
 
-    fn finish_all(&mut self, error: &RequestError, which: impl Fn(&Pending) -> bool) -> Vec<(Handle, Reply)> {
-        let numbers: Vec<u64> = self.pending.iter().filter(|(_, p)| which(p)).map(|(n, _)| *n).collect();
+    fn finish_all(
+        &mut self,
+        error: &RequestError,
+        predicate: impl Fn(&Pending) -> bool,
+    ) -> Vec<(Handle, Reply)> {
+        let numbers: Vec<u64> = self.pending.iter().filter(|(_, p)| predicate(p)).map(|(n, _)| *n).collect();
         let ended = numbers.into_iter().filter_map(|number| self.finish(number));
         ended.map(|pending| (pending.handle, Err(error.clone()))).collect()
     }
 
-    /// Ends the requests whose deadline has passed.
+    /// Fails the requests whose deadline has passed.
     pub(crate) fn expire(&mut self, now: Instant) -> Vec<(Handle, Reply)> {
         let mut replies = Vec::new();
         while let Some((deadline, number)) = self.deadlines.first().copied()
@@ -301,14 +308,14 @@ impl Requests {
     }
 
     fn finish(&mut self, number: u64) -> Option<Pending> {
-        self.unqueue(number);
+        self.dequeue(number);
         let pending = self.pending.remove(&number)?;
         self.deadlines.remove(&(pending.deadline, number));
-        if let Stage::Answered { position, .. } = &pending.stage {
-            self.answered.remove(&(*position, number));
+        if let Stage::Delivered { position, .. } = &pending.stage {
+            self.delivered.remove(&(*position, number));
         }
         if let Some(numbers) = self.sent.get_mut(&pending.kind.id()) {
-            // The place in the group's order stays taken: another request of this id must not get it.
+            // A sent request keeps its slot, so that its delivery is not attributed to another request with the same id.
             if pending.stage != Stage::Sent {
                 numbers.remove(&number);
             }
@@ -339,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_waits_until_its_position_is_certain() {
+    fn a_reply_waits_until_its_position_is_committed() {
         let now = Instant::now();
         let mut requests = Requests::default();
         requests.admit(10, operation_request(1), soon(now)).unwrap();
@@ -351,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn the_deadline_tells_what_is_known() {
+    fn a_timeout_has_an_unknown_outcome_only_for_a_sent_request() {
         let now = Instant::now();
         let mut requests = Requests::default();
         requests.admit(10, operation_request(1), soon(now)).unwrap();
@@ -366,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn an_open_request_is_answered_by_history_or_sent_again() {
+    fn an_in_doubt_request_is_resolved_from_history_or_resent() {
         let now = Instant::now();
         let mut requests = Requests::default();
         requests.admit(10, operation_request(1), soon(now)).unwrap();
@@ -380,8 +387,8 @@ mod tests {
     }
 
     /// The reply to a request that was sent in one epoch, is missing from the next one's history, and is rejected there.
-    fn refused_when_sent_again(
-        is_whole: bool,
+    fn rejected_on_retry(
+        is_complete: bool,
         first: Option<Result<Applied, OperationError>>,
     ) -> Vec<(Handle, Reply)> {
         let (id, mut requests) = (RequestId([1; 16]), Requests::default());
@@ -391,20 +398,20 @@ mod tests {
             requests.answer(id, 1, result);
         }
         requests.reopen();
-        requests.resolve(is_whole, |_| None);
+        requests.resolve(is_complete, |_| None);
         requests.send_next().unwrap();
         requests.answer(id, 1, Err(OperationError::IsRoot));
         requests.commit(1, |_| false)
     }
 
     #[test]
-    fn a_request_that_may_be_in_a_lost_end_is_not_called_refused() {
+    fn a_request_that_may_be_in_a_lost_tail_has_an_unknown_outcome() {
         let unknown = [(10, Err(RequestError::OutcomeUnknown))];
-        assert_eq!(refused_when_sent_again(false, None), unknown);
-        assert_eq!(refused_when_sent_again(false, Some(Ok(applied(5)))), unknown);
-        let refused = [(10, Err(RequestError::Refused(OperationError::IsRoot)))];
-        assert_eq!(refused_when_sent_again(false, Some(Err(OperationError::IsRoot))), refused);
-        assert_eq!(refused_when_sent_again(true, None), refused);
+        assert_eq!(rejected_on_retry(false, None), unknown);
+        assert_eq!(rejected_on_retry(false, Some(Ok(applied(5)))), unknown);
+        let rejected = [(10, Err(RequestError::Refused(OperationError::IsRoot)))];
+        assert_eq!(rejected_on_retry(false, Some(Err(OperationError::IsRoot))), rejected);
+        assert_eq!(rejected_on_retry(true, None), rejected);
     }
 
     #[test]

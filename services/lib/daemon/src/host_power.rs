@@ -1,4 +1,4 @@
-//! What the service manager is about to do with the machine: a daemon that is told to stop may be stopped alone, or with all others.
+//! Detects a pending reboot or power-off, so that a daemon can distinguish a host shutdown from a stop of its own unit.
 //!
 //! Source: `systemctl list-jobs` of systemd 252; systemd.special(7) for the targets.
 
@@ -16,14 +16,14 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// In `run/quorate`: the ID of the boot during which guests are on hold.
 const HOLD_FILE: &str = "guests-held";
 
-/// What becomes of the machine.
+/// The host's pending power transition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HostPower {
-    /// It runs on, as far as is known.
+    /// No shutdown is known to be pending.
     Stays,
-    /// It starts anew.
+    /// The host is rebooting.
     Reboots,
-    /// It is switched off.
+    /// The host is powering off or halting.
     GoesOff,
 }
 
@@ -78,7 +78,7 @@ async fn query(mut command: Command, is_unit: bool) -> HostPower {
     loop {
         let error = match command.output().await {
             Ok(output) if output.status.success() => {
-                return of_jobs(&String::from_utf8_lossy(&output.stdout));
+                return parse_jobs(&String::from_utf8_lossy(&output.stdout));
             }
             Ok(output) => format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim()),
             Err(error) => error.to_string(),
@@ -95,8 +95,8 @@ async fn query(mut command: Command, is_unit: bool) -> HostPower {
     }
 }
 
-/// A job has a number, a unit, a type and a state.
-fn of_jobs(jobs: &str) -> HostPower {
+/// Parses the output of `systemctl list-jobs`, whose columns are the job ID, unit, type and state.
+fn parse_jobs(jobs: &str) -> HostPower {
     let starts = |target: &str| {
         jobs.lines().any(|line| matches!(line.split_whitespace().collect::<Vec<_>>()[..], [_, unit, "start", ..] if unit == target))
     };
@@ -114,10 +114,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_machine_reboots_or_goes_off_if_that_target_is_being_started() {
-        let reboots = of_jobs("12 reboot.target start waiting\n13 had.service stop running\n");
-        let off = of_jobs("12 poweroff.target start waiting\n");
-        let stays = of_jobs("7 x.service start running\n8 reboot.target stop waiting\n");
+    fn a_start_job_for_a_shutdown_target_means_reboot_or_power_off() {
+        let reboots = parse_jobs("12 reboot.target start waiting\n13 had.service stop running\n");
+        let off = parse_jobs("12 poweroff.target start waiting\n");
+        let stays = parse_jobs("7 x.service start running\n8 reboot.target stop waiting\n");
         assert_eq!((reboots, off, stays), (HostPower::Reboots, HostPower::GoesOff, HostPower::Stays));
     }
 

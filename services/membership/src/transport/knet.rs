@@ -1,8 +1,7 @@
 //! The `knet` transport: the sockets of [`membership_core::knet::Links`], one for each link.
 //!
-//! The links decide everything; this file carries datagrams. Where the kernel can, many datagrams cross its border
-//! with one call: those to all nodes (sendmmsg), the pieces of one packet as one buffer that the kernel cuts (GSO), all that
-//! has arrived (recvmmsg), and datagrams of one sender as one buffer (GRO).
+//! The core implements the protocol; this module does the I/O. Where the kernel supports it, system calls are batched: sendmmsg
+//! for multiple recipients, GSO for the fragments of a packet, recvmmsg for pending datagrams, and GRO for those of one sender.
 //!
 //! As in libknet, a node sends from the port that it listens on, with the don't-fragment flag.
 
@@ -37,19 +36,19 @@ use crate::{
     view::{LinkView, PingView},
 };
 
-/// `knet_pong_count` when the file does not say. Source: corosync.conf(5).
+/// Default of `knet_pong_count`. Source: corosync.conf(5).
 const PONG_COUNT: u8 = 2;
-/// `knet_pmtud_interval` when the file does not say. Source: corosync.conf(5).
+/// Default of `knet_pmtud_interval`. Source: corosync.conf(5).
 const PMTUD_INTERVAL: Duration = Duration::from_secs(30);
-/// Most reads without a packet for the ring before timers have their turn: the rest is a flood.
+/// Maximum consecutive reads that yield no ring packet, so that a flood cannot starve the timers.
 const READS_PER_TURN: usize = 8;
-/// Most bytes of one call to the kernel: the largest UDP payload over IPv4.
+/// Maximum bytes per send call: the largest UDP payload over IPv4.
 const BURST_MAX: usize = 65_507;
 
-/// What corosync.conf says of knet.
+/// The knet settings of corosync.conf.
 #[derive(Debug, Clone)]
 pub struct KnetConfig {
-    /// How packets are protected.
+    /// The cipher and hash for packets.
     pub protection: Protection,
     key: Key,
     link_mode: LinkMode,
@@ -60,7 +59,7 @@ pub struct KnetConfig {
 }
 
 impl KnetConfig {
-    /// From the `totem` section and the content of the key file, which may be empty if nothing is protected.
+    /// Builds the settings from the `totem` section and the key file's content, which may be empty without cipher and hash.
     #[must_use]
     pub fn new(totem: &Totem, key: Vec<u8>) -> Self {
         let seconds = |seconds: u32| Duration::from_secs(seconds.into());
@@ -99,16 +98,23 @@ impl KnetConfig {
         }
     }
 
-    /// The settings of one of so many `links` while the timeout of the token is `token`, and not the `configured` one.
-    fn link_in_force(&self, link: u8, links: usize, configured: Duration, token: Duration) -> LinkSettings {
-        // By the fast timers one lost ping takes a link down, and the token with it if there is no other.
+    /// The settings of `link` for the active `token` timeout, which may differ from the `configured` one. `links` is the link
+    /// count.
+    fn effective_link_settings(
+        &self,
+        link: u8,
+        links: usize,
+        configured: Duration,
+        token: Duration,
+    ) -> LinkSettings {
+        // With fast timers, one lost ping marks a link as down. On the last link, that would lose the token.
         let last_link_timeout = self.link(link, configured).ping_timeout;
         let settings = LinkSettings { last_link_timeout, ..self.link(link, token) };
         let interval = self.interfaces.get(&link).and_then(|interface| interface.knet_ping_interval);
         if links == 1 && interval.unwrap_or(0) == 0 { settings.as_only_link() } else { settings }
     }
 
-    /// Timers follow the token timeout, so that a link is given up before the token is.
+    /// Derives a link's timers from the token timeout, so that a link failure is detected before the token times out.
     fn link(&self, link: u8, token: Duration) -> LinkSettings {
         let Some(interface) = self.interfaces.get(&link) else {
             return LinkSettings::derive(token, PONG_COUNT);
@@ -136,7 +142,7 @@ impl KnetConfig {
 fn links_config(config: &RingConfig, knet: &KnetConfig, token: Duration) -> Result<CheckedConfig, Error> {
     let params = &config.params;
     let settings = |link| {
-        let mut settings = knet.link_in_force(link, config.ports.len(), params.token, token);
+        let mut settings = knet.effective_link_settings(link, config.ports.len(), params.token, token);
         // Only a ring with fast timers measures the delay, and extends its timers.
         if token < params.token {
             settings.last_link_latency = knet.link(link, params.token_max()).ping_timeout;
@@ -164,9 +170,9 @@ fn links_config(config: &RingConfig, knet: &KnetConfig, token: Duration) -> Resu
 struct LinkSocket {
     local: SocketAddr,
     socket: RingSocket,
-    /// For receiving only: its way to send sets the type of service of each packet, and so takes the socket's priority away.
+    /// Used only to receive: its send path sets each packet's type of service, which overrides the socket's priority.
     state: UdpSocketState,
-    /// Most datagrams that the kernel cuts from one buffer; 1 where it cannot.
+    /// Maximum GSO segments per buffer; 1 without GSO.
     segments_max: usize,
 }
 
@@ -182,7 +188,7 @@ impl LinkSocket {
     }
 }
 
-/// Datagrams of one length to the same nodes, which leave together.
+/// A batch of equally sized datagrams for the same recipients.
 #[derive(Default)]
 struct Burst {
     link: u8,
@@ -194,7 +200,7 @@ struct Burst {
 }
 
 impl Burst {
-    fn takes(&self, link: u8, to: &Recipients, length: usize, segments_max: usize) -> bool {
+    fn can_append(&self, link: u8, to: &Recipients, length: usize, segments_max: usize) -> bool {
         self.to.as_ref() == Some(to)
             && self.link == link
             && self.count < segments_max
@@ -209,9 +215,9 @@ pub(crate) struct Knet {
     links: Links,
     sockets: BTreeMap<u8, LinkSocket>,
     crypto: CryptoConfig,
-    /// Token timeout in force, which the links' timers follow.
+    /// The active token timeout, from which the link timers derive.
     token: Duration,
-    /// New crypto settings are loaded and not yet in use by all.
+    /// A key change is in progress: the new crypto settings are loaded, but not all nodes use them yet.
     changing_crypto: bool,
     burst: Burst,
     delivered: VecDeque<(NodeId, Bytes)>,
@@ -243,10 +249,10 @@ impl Knet {
         })
     }
 
-    /// Takes over other nodes, links, addresses, timers and keys; says whether a change of keys has begun.
+    /// Applies new nodes, links, addresses, timers and keys. Returns whether a key change has begun.
     ///
     /// # Errors
-    /// As [`Knet::open`]; everything is as before then.
+    /// As [`Knet::open`]; the configuration is then unchanged.
     pub(super) fn reconfigure(
         &mut self,
         now: Instant,
@@ -256,14 +262,14 @@ impl Knet {
         let links = links_config(config, knet, self.token)?;
         let mut sockets = BTreeMap::new();
         for (link, local) in config.local_addresses() {
-            let stays = self.sockets.get(&link).is_some_and(|socket| socket.local == local);
-            if !stays {
+            let is_unchanged = self.sockets.get(&link).is_some_and(|socket| socket.local == local);
+            if !is_unchanged {
                 sockets.insert(link, LinkSocket::open(local)?);
             }
         }
         let crypto = knet.crypto();
-        let begins = crypto != self.crypto;
-        if begins {
+        let is_key_change = crypto != self.crypto;
+        if is_key_change {
             self.links.load_new_crypto(&crypto).map_err(Error::Crypto)?;
             self.crypto = crypto;
             self.changing_crypto = true;
@@ -271,10 +277,10 @@ impl Knet {
         self.sockets.retain(|link, _| config.ports.contains_key(link));
         self.sockets.append(&mut sockets);
         self.feed(now, Input::Reconfigure(Box::new(links)));
-        Ok(begins)
+        Ok(is_key_change)
     }
 
-    /// Lets the links' timers follow another token timeout; those that corosync.conf sets stay.
+    /// Derives the link timers from a new token timeout, except those that corosync.conf sets.
     pub(super) fn set_token_timeout(
         &mut self,
         now: Instant,
@@ -343,7 +349,7 @@ impl Knet {
         self.feed(now, Input::Timer);
     }
 
-    /// Reads what one call to the kernel gives, of the first socket that has something; whether there was anything.
+    /// Reads one batch from the first readable socket. Returns whether any datagram was read.
     fn read(&mut self, now: Instant) -> bool {
         let numbers: Vec<u8> = self.sockets.keys().copied().collect();
         numbers.into_iter().any(|link| self.read_link(now, link))
@@ -359,7 +365,7 @@ impl Knet {
         };
         for (buffer, meta) in self.buffers.iter().zip(&meta[..count]) {
             let whole = &buffer[..meta.len.min(buffer.len())];
-            // An empty datagram has no chunk, and is counted all the same.
+            // An empty datagram yields no chunk, but must still be counted.
             for datagram in whole.chunks(meta.stride.max(1)).chain(whole.is_empty().then_some(whole)) {
                 let datagram = Bytes::copy_from_slice(datagram);
                 self.links.handle_input(now, Input::Datagram { link, from: meta.addr, datagram });
@@ -378,23 +384,25 @@ impl Knet {
         loop {
             while let Some(output) = self.links.poll_output() {
                 match output {
-                    Output::Send { link, to, datagram, probe } => self.add(now, link, to, &datagram, probe),
+                    Output::Send { link, to, datagram, probe } => {
+                        self.enqueue(now, link, to, &datagram, probe)
+                    }
                     Output::Deliver { from, packet } => self.delivered.push_back((from, packet)),
                     // The core has logged them.
                     Output::LinkChanged { .. } | Output::HostChanged { .. } | Output::MtuChanged { .. } => {}
                 }
             }
-            // What the kernel refuses is told to the links, which may have an answer to it.
+            // Send errors are fed back to the core, which may produce more outputs.
             if !self.flush(now) {
                 return;
             }
         }
     }
 
-    /// Puts a datagram to those that leave together, or sends them and begins anew with this one.
-    fn add(&mut self, now: Instant, link: u8, to: Recipients, datagram: &[u8], probe: bool) {
+    /// Appends a datagram to the burst, which is flushed first if the datagram does not fit. A probe is sent on its own.
+    fn enqueue(&mut self, now: Instant, link: u8, to: Recipients, datagram: &[u8], probe: bool) {
         let segments_max = self.sockets.get(&link).map_or(1, |socket| socket.segments_max);
-        if probe || !self.burst.takes(link, &to, datagram.len(), segments_max) {
+        if probe || !self.burst.can_append(link, &to, datagram.len(), segments_max) {
             self.flush(now);
             self.burst.link = link;
             self.burst.to = Some(to);
@@ -409,16 +417,16 @@ impl Knet {
         }
     }
 
-    /// Sends what waits; whether there was anything.
+    /// Sends the pending burst. Returns whether there was one.
     fn flush(&mut self, now: Instant) -> bool {
         let Some(to) = self.burst.to.take() else { return false };
         let Burst { link, segment, count, bytes, .. } = &self.burst;
         let (link, segment) = (*link, *segment);
         let Some(socket) = self.sockets.get_mut(&link) else { return true };
-        let cut = u16::try_from(segment).ok().filter(|_| *count > 1);
-        for (to, error) in socket.socket.send(to.as_slice(), bytes, cut) {
-            // So a device says that it cannot, and nothing tells beforehand.
-            if cut.is_some() && socket.segments_max > 1 && matches!(error, Errno::EIO | Errno::EINVAL) {
+        let gso_size = u16::try_from(segment).ok().filter(|_| *count > 1);
+        for (to, error) in socket.socket.send(to.as_slice(), bytes, gso_size) {
+            // A NIC without GSO support can only be detected by these errors.
+            if gso_size.is_some() && socket.segments_max > 1 && matches!(error, Errno::EIO | Errno::EINVAL) {
                 tracing::info!(%error, link, "datagrams are sent without segmentation offload from now on");
                 socket.segments_max = 1;
             }
@@ -498,7 +506,7 @@ mod tests {
         transport::Wire,
     };
 
-    /// Of a file in clear with these lines about link 0.
+    /// The settings of an unencrypted cluster with these lines in the section of link 0.
     fn configured(interface: &str) -> KnetConfig {
         let text = format!(
             "totem {{\nversion: 2\ncluster_name: lab\nconfig_version: 1\nsecauth: off\n\
@@ -527,7 +535,7 @@ mod tests {
         }
     }
 
-    fn alone(now: Instant) -> Knet {
+    fn open_single_node(now: Instant) -> Knet {
         Knet::open(now, &single_node(None), &configured("")).expect("a socket")
     }
 
@@ -556,31 +564,37 @@ mod tests {
         let (knet, token) = (configured("knet_link_priority: 20"), Duration::from_secs(1));
         let default = LinkSettings::derive(token, PONG_COUNT).priority;
 
-        assert_eq!([0, 1].map(|link| knet.link_in_force(link, 2, token, token).priority), [20, default]);
+        assert_eq!(
+            [0, 1].map(|link| knet.effective_link_settings(link, 2, token, token).priority),
+            [20, default]
+        );
     }
 
     #[tokio::test]
-    async fn once_the_kernel_has_refused_to_cut_a_buffer_datagrams_leave_one_by_one() {
+    async fn gso_is_disabled_after_the_kernel_rejects_it() {
         let now = Instant::now();
-        let mut knet = alone(now);
-        // Port 0 is refused with the error that a device without offload gives.
-        let nowhere = Recipients::One(SocketAddr::from(([127, 0, 0, 1], 0)));
-        let mut sent_together = |count| {
-            (0..count).for_each(|_| knet.add(now, 0, nowhere.clone(), b"datagram", false));
+        let mut knet = open_single_node(now);
+        // Sending to port 0 fails with the same error as on a NIC without GSO.
+        let invalid_target = Recipients::One(SocketAddr::from(([127, 0, 0, 1], 0)));
+        let mut burst_size = |count| {
+            (0..count).for_each(|_| knet.enqueue(now, 0, invalid_target.clone(), b"datagram", false));
             knet.flush(now);
             knet.burst.count
         };
 
-        assert_eq!(sent_together(1), 1, "the refusal of a single one says nothing of offload");
-        assert_eq!(sent_together(3), 3);
-        assert_eq!(sent_together(3), 1);
+        assert_eq!(burst_size(1), 1, "the refusal of a single one says nothing of offload");
+        assert_eq!(burst_size(3), 3);
+        assert_eq!(burst_size(3), 1);
     }
 
     #[test]
     fn only_a_single_link_with_fast_timers_and_no_interval_of_its_own_is_pinged_less_often() {
         let calm = |links, token, interface: &str| {
-            let [of_file, token] = [1125, token].map(Duration::from_millis);
-            configured(interface).link_in_force(0, links, of_file, token).calm_interval.as_millis()
+            let [configured_token, token] = [1125, token].map(Duration::from_millis);
+            configured(interface)
+                .effective_link_settings(0, links, configured_token, token)
+                .calm_interval
+                .as_millis()
         };
 
         assert_eq!(calm(1, 337, ""), 142);

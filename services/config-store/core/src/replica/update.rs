@@ -81,7 +81,7 @@ impl Replica {
         self.arm(now, self.update_timeout());
     }
 
-    /// One delta for all losers that are a prefix of this history.
+    /// Creates one shared delta transfer for all replicas whose history is a prefix of this one.
     fn delta_jobs(&self, target: &MemberState, states: &BTreeMap<NodeId, MemberState>) -> VecDeque<Job> {
         let behind = states.iter().filter(|(_, state)| sync::catch_up(target, state) == CatchUp::Delta);
         let behind: Vec<(NodeId, u64)> = behind.map(|(node, state)| (*node, state.version)).collect();
@@ -122,7 +122,7 @@ impl Replica {
         }
     }
 
-    /// Whether a tree that differs from the winner's has the same history; if so, it is reported.
+    /// Reports and returns whether this replica has diverged: its tree differs from the winner's despite an equal history.
     pub(super) fn detect_divergence(&mut self, winner: NodeId, version: u64, common: u64) -> bool {
         let diverged = common == version && common == self.tree.version();
         if diverged {
@@ -175,12 +175,12 @@ impl Replica {
         }
         self.arm(now, self.update_timeout());
         match message {
-            Message::IndexRequest { sums, .. } => self.index_requested(from, &sums),
-            Message::Want { last, inodes, .. } => self.wanted(from, last, inodes),
+            Message::IndexRequest { sums, .. } => self.handle_index_request(from, &sums),
+            Message::Want { last, inodes, .. } => self.handle_want(from, last, inodes),
             Message::Piece { to, kind, first, last, bytes, .. } if to.contains(&self.settings.node) => {
-                self.piece(now, kind, first, last, &bytes);
+                self.handle_piece(now, kind, first, last, &bytes);
             }
-            Message::Ready { epoch, checksum, .. } => self.member_ready(now, from, epoch, checksum),
+            Message::Ready { epoch, checksum, .. } => self.handle_ready(now, from, epoch, checksum),
             _ => {}
         }
     }
@@ -190,7 +190,7 @@ impl Replica {
         update.round == round && update.participants.contains(&from)
     }
 
-    fn index_requested(&mut self, from: NodeId, sums: &[u64]) {
+    fn handle_index_request(&mut self, from: NodeId, sums: &[u64]) {
         let history = self.history();
         let Phase::Update(update) = &mut self.phase else { return };
         if update.winner == self.settings.node && !update.timer.has_restarted {
@@ -198,7 +198,7 @@ impl Replica {
         }
     }
 
-    fn wanted(&mut self, from: NodeId, last: bool, mut inodes: Vec<u64>) {
+    fn handle_want(&mut self, from: NodeId, last: bool, mut inodes: Vec<u64>) {
         let Phase::Update(update) = &mut self.phase else { return };
         if update.winner != self.settings.node {
             return;
@@ -232,7 +232,7 @@ impl Replica {
         }
     }
 
-    fn piece(&mut self, now: Instant, kind: StreamKind, first: bool, last: bool, bytes: &[u8]) {
+    fn handle_piece(&mut self, now: Instant, kind: StreamKind, first: bool, last: bool, bytes: &[u8]) {
         let Phase::Update(update) = &mut self.phase else { return };
         if update.done {
             return;
@@ -258,7 +258,8 @@ impl Replica {
         }
     }
 
-    /// What came does not fit: compares by index, then everything by index, then gives up.
+    /// Handles a transfer that cannot be applied: falls back to an index comparison, then to a full index transfer, and then
+    /// fails.
     fn retry_transfer(&mut self, now: Instant, problem: &AdoptError) {
         tracing::error!(node = %self.settings.node, %problem, "the winner's state does not apply to this replica");
         self.stats.divergences += 1;
@@ -282,7 +283,7 @@ impl Replica {
         self.arm(now, self.settings.rejoin_delay);
     }
 
-    fn member_ready(&mut self, now: Instant, from: NodeId, epoch: Epoch, checksum: Checksum) {
+    fn handle_ready(&mut self, now: Instant, from: NodeId, epoch: Epoch, checksum: Checksum) {
         let Phase::Update(update) = &mut self.phase else { return };
         if (epoch, checksum) != (update.epoch, update.target.checksum) {
             self.stats.messages_out_of_place += 1;
@@ -311,13 +312,13 @@ impl Replica {
             self.update_doublings = 0;
         }
         // The winner then has the longest tail of the last epoch, since none of its members is absent.
-        let is_whole = self.begun.as_ref().is_some_and(|(last, _)| *last == target.epoch)
+        let is_complete = self.begun.as_ref().is_some_and(|(last, _)| *last == target.epoch)
             && self.epoch_members.is_subset(&participants);
         self.activate(EpochStart { lineage, epoch, electorate, participants }, 0, false, has_learners);
         if again {
             self.arm(now, std::time::Duration::ZERO);
         }
-        self.resolve_requests(is_whole);
+        self.resolve_requests(is_complete);
         self.follow_votes(now);
         self.follow_level(now);
         self.follow_report(now);

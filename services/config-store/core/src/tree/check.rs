@@ -1,4 +1,4 @@
-//! The rules: whether an operation may happen, and what exactly it would change.
+//! Validates an operation against the tree, and plans its changes.
 //!
 //! Operations, errors, lock directories and VMID uniqueness follow pmxcfs.
 //! Differs: sizes and counts are enforced, not only reported; writing to a directory is `EISDIR`; a
@@ -35,7 +35,7 @@ impl Quota {
     }
 }
 
-/// What an allowed operation changes.
+/// The change that a valid operation makes.
 #[derive(Debug)]
 pub(super) enum Plan {
     Nothing,
@@ -46,7 +46,7 @@ pub(super) enum Plan {
     Touch { inode: u64, mtime: u32 },
 }
 
-/// Where a path points: its directory, its name, and what is there now.
+/// A resolved path: its parent directory, its name, and its inode if it exists.
 struct Slot<'a> {
     parent: u64,
     name: &'a str,
@@ -58,17 +58,20 @@ type Checked<T = Plan> = Result<T, OperationError>;
 impl Tree {
     pub(super) fn check(&self, quota: Quota, origin: u32, operation: &Operation) -> Checked {
         let plan = self.check_rules(quota, origin, operation)?;
-        self.check_limits(&plan)?;
+        self.check_limits_file(&plan)?;
         Ok(plan)
     }
 
-    /// What says how much the tree may hold must make sense.
-    fn check_limits(&self, plan: &Plan) -> Checked<()> {
+    /// Rejects a plan that would leave `limits.cfg` with invalid content.
+    fn check_limits_file(&self, plan: &Plan) -> Checked<()> {
         let of = |inode: u64| self.entry(inode).map(Entry::content);
-        let is_own = |entry: &Entry| entry.head().parent == ROOT && *entry.head().name == *LIMITS_PATH;
+        let is_limits_file =
+            |entry: &Entry| entry.head().parent == ROOT && *entry.head().name == *LIMITS_PATH;
         let content = match plan {
             Plan::Insert { parent: ROOT, name, content, .. } if **name == *LIMITS_PATH => Some(content),
-            Plan::Replace { inode, content } if self.entry(*inode).is_some_and(is_own) => Some(content),
+            Plan::Replace { inode, content } if self.entry(*inode).is_some_and(is_limits_file) => {
+                Some(content)
+            }
             Plan::Move { inode, parent: ROOT, name, .. } if **name == *LIMITS_PATH => of(*inode),
             _ => None,
         };
@@ -88,13 +91,13 @@ impl Tree {
             }
             Operation::Delete { path, expect } => self.check_delete(path, *expect),
             Operation::SetMtime { path, mtime } => self.check_mtime(origin, path, *mtime),
-            Operation::Check { path, expect } => self.check_only(path, *expect),
+            Operation::Check { path, expect } => self.check_precondition(path, *expect),
             Operation::Transaction(_) => unreachable!("its operations are checked one by one"),
         }
     }
 
-    /// What is not there is as absent below a missing directory as in one that exists.
-    fn check_only(&self, path: &ConfigPath, expect: Expect) -> Checked {
+    /// Checks `expect` without changing anything. A path below a missing directory counts as absent.
+    fn check_precondition(&self, path: &ConfigPath, expect: Expect) -> Checked {
         match (self.get(path), expect) {
             (Some(entry), _) => check_expect(path, entry, expect)?,
             (None, Expect::Any | Expect::Absent) => {}
@@ -196,19 +199,19 @@ impl Tree {
             return Err(OperationError::FileTooLarge { path: path.clone(), size: new, max });
         }
         let (size, total) = (self.bytes - old + new, limits.total);
-        // Too low a limit can be mended.
+        // `limits.cfg` is exempt, so that the limit of a full store can be raised.
         if size > total && path.as_str() != LIMITS_PATH {
             return Err(OperationError::TreeFull { size, max: total });
         }
         Ok(())
     }
 
-    /// A VMID has one configuration in the cluster; `moving` is the entry that comes to `path`.
+    /// Enforces one configuration per VMID in the cluster. `moving` is the inode that is being renamed to `path`.
     fn check_guest(&self, path: &ConfigPath, moving: Option<u64>) -> Checked<()> {
         let Some(guest) = GuestConfig::of(path) else { return Ok(()) };
         let Some(&registered) = self.guests.get(&guest.vmid) else { return Ok(()) };
-        let elsewhere = self.path_of(registered).filter(|owner| owner != path);
-        match elsewhere {
+        let other_path = self.path_of(registered).filter(|owner| owner != path);
+        match other_path {
             Some(owner) if moving != Some(registered) => {
                 Err(OperationError::GuestExists { vmid: guest.vmid, path: owner })
             }
@@ -269,8 +272,8 @@ impl Tree {
         Ok(Plan::Remove { inode: entry.inode() })
     }
 
-    /// A lock is refreshed only by its holder, and never made older: a request to break one (mtime 0)
-    /// is refused here and judged by its age elsewhere.
+    /// Only its holder may refresh a lock, and its mtime never decreases. A request to break a lock (mtime 0) is rejected here;
+    /// lock expiry is checked separately.
     fn check_mtime(&self, origin: u32, path: &ConfigPath, mtime: u32) -> Checked {
         let entry = self.existing(path)?;
         let head = entry.head();
@@ -293,11 +296,11 @@ fn lock_held(path: &ConfigPath, entry: &Entry) -> OperationError {
 fn check_expect(path: &ConfigPath, entry: &Entry, expect: Expect) -> Checked<()> {
     assert_ne!(entry.inode(), ROOT);
     let version = entry.head().version;
-    let met = match expect {
+    let is_satisfied = match expect {
         Expect::Any | Expect::Present => true,
         Expect::Absent => return Err(OperationError::AlreadyExists { path: path.clone() }),
         Expect::Version(expected) => expected == version,
         Expect::Digest(digest) => digest == *entry.digest(),
     };
-    if met { Ok(()) } else { Err(OperationError::Changed { path: path.clone(), version }) }
+    if is_satisfied { Ok(()) } else { Err(OperationError::Changed { path: path.clone(), version }) }
 }

@@ -24,8 +24,8 @@ use crate::{
     times::{IDLE, Moment, RENEW, RESTART, RESUME_DELAY, START},
 };
 
-/// How long renewals stay small after the config store had no room for one.
-const SHRINK_TIME: Duration = Duration::from_secs(30);
+/// How long renewals stay reduced after a full config store has rejected one.
+const SHRINK_PERIOD: Duration = Duration::from_secs(30);
 /// One step of a long lease. It is below [`RESTART`], because a reader may sample its clock before it reads the file.
 const STEP: Duration = Duration::from_secs(590);
 /// The remaining local lease at which the next step is due.
@@ -34,9 +34,9 @@ const STEP_THRESHOLD: Duration = Duration::from_secs(300);
 /// The guests of a renewal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Guests {
-    /// They have a guard, or get one when they start.
+    /// Guests that have a guard, or get one when they start.
     pub(super) covered: BTreeSet<Sid>,
-    /// The node needs a lease for them.
+    /// Guests for which the node needs a lease.
     pub(super) dependent: BTreeSet<Sid>,
 }
 
@@ -87,7 +87,7 @@ impl Agent {
         if self.lease.revoked != before {
             outputs.push(Output::PublishLease(self.lease.clone()));
         }
-        // Each result starts a round, so unpaced kills would multiply while guestd is down.
+        // Each result starts a round, so kills are rate-limited: they would multiply while guestd is down.
         if !self.lease.revoked.is_empty() && self.last_kill.is_none_or(|last| now >= last + RENEW) {
             self.last_kill = Some(now);
             outputs.extend(self.lease.revoked.iter().copied().map(Output::Kill));
@@ -107,7 +107,7 @@ impl Agent {
         self.processes.iter().filter(|(_, process)| process.guarded).map(|(sid, _)| *sid)
     }
 
-    /// The guests that are to outlive the lease.
+    /// The guests that keep running after the lease expires.
     fn exempt(&self, now: Moment, files: &Files, guests: &Guests) -> BTreeSet<Sid> {
         let exempts_all = self.mode == Mode::Restart || files.disarm().is_some();
         let may_withdraw = self.last.is_some() && self.lease.left(now) > START;
@@ -132,7 +132,7 @@ impl Agent {
             _ if guests.dependent.is_empty() && self.lease.guarded.is_empty() => {
                 (AgentState::WaitForAgentLock, Duration::ZERO, IDLE)
             }
-            // Guards of release 0.2.0 know no exemption.
+            // Guards of release 0.2.0 do not support exemptions.
             Mode::Restart => (AgentState::Active, RESTART, RENEW),
             // A merge may discard the renewal, and a manager then waits only for `RESTART`. The node keeps quorum alone.
             _ if self.peer.exists() => (AgentState::Active, self.lifetime, RENEW),
@@ -167,9 +167,9 @@ impl Agent {
         let mut covered = guests.covered;
         covered.retain(|sid| status.guarded.contains(sid) || status.exempt.contains(sid));
         let is_due = self.last.as_ref().is_none_or(|last| {
-            let same =
+            let is_unchanged =
                 AgentStatus { timestamp: clock, ..last.status.clone() } == status && last.covered == covered;
-            !same || now.saturating_sub(last.sent) >= interval
+            !is_unchanged || now.saturating_sub(last.sent) >= interval
         });
         if !is_due {
             return;
@@ -194,9 +194,10 @@ impl Agent {
             Some(Renewal { sent: now, epoch, quorum, lifetime, covered, dependent, status });
     }
 
-    /// After a renewal that found no room, omits all messages; after a second one, also all new guests and results.
+    /// Reduces the status for a full config store. After one rejected renewal, omits all messages; after two, also all new guests
+    /// and results.
     fn shrink(&mut self, now: Moment, files: &Files, status: &mut AgentStatus) {
-        self.no_room.take_if(|(_, at)| now >= *at + SHRINK_TIME);
+        self.no_room.take_if(|(_, at)| now >= *at + SHRINK_PERIOD);
         let Some((count, _)) = self.no_room else { return };
         status.waiting.clear();
         status.unsuspendable.clear();
@@ -267,7 +268,7 @@ impl Agent {
             && renewal.quorum != self.merge.quorum();
         let waits = match self.merge.quorum() {
             _ if !resumes => false,
-            // An override is no way out: it may be the one that the awaited member has brought along.
+            // An override does not end the wait: this node may have inherited it from the awaited member.
             _ if self.returned.waits() || returned::records_wait(&renewal.status) => {
                 self.resume_at = Some(renewal.sent + RESUME_DELAY);
                 true
@@ -307,7 +308,7 @@ impl Agent {
         }
         self.record_override();
         self.granted_until = renewal.sent + renewal.lifetime;
-        // A stopped agent takes no further step.
+        // A stopped agent cannot extend the local lease in steps.
         let step = if renewal.status.mode == Mode::Restart { RESTART } else { STEP };
         self.lease.until = renewal.sent + renewal.lifetime.min(step);
         // Without quorum, the members of the ring that acknowledged the renewal are not known yet.

@@ -1,7 +1,7 @@
-//! Evacuation: migrates a list of guests off a node for good, and tries each target once.
+//! Evacuation: permanently migrates a list of guests off a node, and tries each target once.
 //!
-//! It runs on the node that was asked, and is not in the mover's file: a driver of release 0.2 would drop it. Its caller
-//! journals the list, and a running migration is found again by its record.
+//! It runs on the node that received the request. It is not stored in the mover's file, because a driver of release 0.2 would
+//! drop it. The caller journals the list, and a resumed evacuation finds running migrations by their records.
 
 use std::{cell::OnceCell, collections::BTreeMap, time::Duration};
 
@@ -12,42 +12,42 @@ use quorate_formats::{
 };
 use quorate_types::GuestKind;
 
-use super::{CallState, ROUND_INTERVAL, View, nodes::PATIENCE};
+use super::{CallState, ROUND_INTERVAL, View, nodes::BLOCKED_TIMEOUT};
 use crate::{
     Moment,
     manager::{COMMANDS, Command},
 };
 
 /// Seconds for migrationd to recover an interrupted migration.
-const RECOVERY_PATIENCE: u64 = 300;
+const RECOVERY_TIMEOUT: u64 = 300;
 /// Seconds for which HA may show a VM as moving while no migration runs. They cover a restart of the daemons.
-const STALL_PATIENCE: u64 = 120;
-/// The same for a container, which HA relocates without a migration. They cover a slow shutdown.
-const RELOCATION_PATIENCE: u64 = 1800;
-/// Replaces all of these once the evacuation is stopping.
-const STOP_PATIENCE: u64 = 2;
+const STALL_TIMEOUT: u64 = 120;
+/// The stall timeout in seconds for a container, which HA relocates without a migration. It covers a slow shutdown.
+const RELOCATION_TIMEOUT: u64 = 1800;
+/// Seconds that replace the other timeouts once the evacuation is stopping.
+const STOP_TIMEOUT: u64 = 2;
 
-/// What a round of an [`Evacuation`] has decided for one guest.
+/// The action or outcome for one guest in a round of an [`Evacuation`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// Call migrationd to migrate it to this node.
+    /// Call migrationd to migrate the guest to the given node.
     Migrate(String),
-    /// Ask the HA manager to move it to this node.
+    /// Request a move to the given node from the HA manager.
     AskManager(String),
     /// Call migrationd to follow its running migration.
     Follow,
-    /// It has arrived on this node.
+    /// The guest has migrated to the given node.
     Migrated(String),
-    /// It is not known to have left; one sentence per reason.
+    /// The guest is not known to have left the source. Contains one sentence per reason.
     Remaining(Vec<String>),
 }
 
-/// How a call has failed.
+/// The error of a call to migrationd or the HA manager.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Failure {
     /// The guest is still on the source, and another target may accept it.
     Rejected(String),
-    /// Somebody has cancelled the migration.
+    /// The migration was cancelled.
     Cancelled(String),
     /// The migration may still be running.
     Lost(String),
@@ -58,7 +58,7 @@ pub enum Failure {
 /// The state of one evacuation.
 #[derive(Debug, Clone, Default)]
 pub struct Evacuation {
-    /// Running migrations of its guests are its own.
+    /// The evacuation was resumed, and adopts the running migrations of its guests.
     pub is_resumed: bool,
     /// No further migration starts.
     pub is_stopping: bool,
@@ -77,7 +77,7 @@ struct Entry {
     planned: Option<String>,
     /// The target and the cause of each failed attempt.
     failed: Vec<(String, String)>,
-    stuck_since: Option<Moment>,
+    blocked_since: Option<Moment>,
     was_attempted: bool,
 }
 
@@ -87,10 +87,10 @@ struct Attempt {
     /// The call that started it.
     call: CallState,
     is_following: bool,
-    /// A definite answer, which the files need not confirm.
+    /// A definite failure, which needs no confirmation from the config store.
     failure: Option<Failure>,
     /// When a call last ended.
-    answered_at: Moment,
+    call_ended_at: Moment,
     /// When it was last known to be running.
     active_at: Moment,
 }
@@ -125,7 +125,7 @@ impl Evacuation {
     /// Reports the result of a call.
     pub fn finished(&mut self, now: Moment, vmid: u32, result: Result<(), Failure>) {
         let Some(attempt) = self.attempts.get_mut(&vmid) else { return };
-        attempt.answered_at = now;
+        attempt.call_ended_at = now;
         let was_following = std::mem::take(&mut attempt.is_following);
         match result {
             Err(Failure::NotFound) => return,
@@ -143,12 +143,12 @@ impl Evacuation {
         attempt.active_at = now;
     }
 
-    /// Runs one round. Each call among its steps must be answered by [`Self::finished`].
+    /// Runs one round. The result of each call among its steps must be passed to [`Self::finished`].
     pub fn round(&mut self, now: Moment, view: &View<'_>, is_quorate: bool) -> Vec<(u32, Step)> {
-        let mut steps = self.each(|this, entry| this.observe(now, view, is_quorate, entry));
+        let mut steps = self.step_guests(|this, entry| this.observe(now, view, is_quorate, entry));
         let (model, is_planned) = (OnceCell::new(), self.queue.iter().any(|entry| entry.planned.is_some()));
-        steps.extend(self.each(|this, entry| {
-            // A guest that leaves the plan goes last and alone, or it could take another one's room.
+        steps.extend(self.step_guests(|this, entry| {
+            // Replanned guests migrate last and one at a time, so that they take no capacity planned for others.
             let slots = if entry.planned.is_some() { this.parallel } else { usize::from(!is_planned) };
             if this.attempts.len() >= slots || this.attempts.contains_key(&entry.vmid) {
                 return None;
@@ -158,8 +158,8 @@ impl Evacuation {
         steps
     }
 
-    /// Decides for each guest, and drops those that get an outcome.
-    fn each(&mut self, decide: impl Fn(&mut Self, &mut Entry) -> Option<Step>) -> Vec<(u32, Step)> {
+    /// Applies `decide` to each queued guest, and dequeues those that get an outcome.
+    fn step_guests(&mut self, decide: impl Fn(&mut Self, &mut Entry) -> Option<Step>) -> Vec<(u32, Step)> {
         let mut steps = Vec::new();
         for mut entry in std::mem::take(&mut self.queue) {
             let (vmid, step) = (entry.vmid, decide(self, &mut entry));
@@ -174,13 +174,13 @@ impl Evacuation {
 
     fn begin(&mut self, now: Moment, entry: &mut Entry, to: &str, call: CallState) {
         let operation = Operation { purpose: Purpose::Drain, from: self.node.clone(), to: to.to_owned() };
-        let (is_following, answered_at, active_at) = (matches!(call, CallState::Inherited(_)), now, now);
-        let attempt = Attempt { operation, call, is_following, failure: None, answered_at, active_at };
+        let (is_following, call_ended_at, active_at) = (matches!(call, CallState::Inherited(_)), now, now);
+        let attempt = Attempt { operation, call, is_following, failure: None, call_ended_at, active_at };
         self.attempts.insert(entry.vmid, attempt);
         entry.was_attempted = true;
     }
 
-    /// Compares a guest with the files, and ends its attempt if that has an outcome.
+    /// Checks a guest's state in the config store, and ends its attempt if that has an outcome.
     fn observe(&mut self, now: Moment, view: &View<'_>, is_quorate: bool, entry: &mut Entry) -> Option<Step> {
         let vmid = entry.vmid;
         let Some(guest) = view.guest(vmid) else {
@@ -194,15 +194,15 @@ impl Evacuation {
                 Some(Failure::Cancelled(cause)) => return Some(entry.remaining(Some(cause))),
                 _ if attempt.is_following || matches!(attempt.call, CallState::Running) => return None,
                 _ => {
-                    if let Some((patience, symptom)) =
+                    if let Some((timeout, symptom)) =
                         attempt.pending(view, vmid, is_quorate, self.is_stopping)
                     {
-                        if now.saturating_sub(attempt.active_at) > Duration::from_secs(patience) {
+                        if now.saturating_sub(attempt.active_at) > Duration::from_secs(timeout) {
                             return migrated.or_else(|| Some(entry.remaining(Some(symptom))));
                         }
                         // A record does not prove that its migration runs: it outlives its daemon.
                         attempt.is_following =
-                            recorded.is_some() && now >= attempt.answered_at + ROUND_INTERVAL;
+                            recorded.is_some() && now >= attempt.call_ended_at + ROUND_INTERVAL;
                         return attempt.is_following.then_some(Step::Follow);
                     }
                     let (_, error) = view.outcome(now, &guest, &attempt.operation, &attempt.call)?;
@@ -241,9 +241,9 @@ impl Evacuation {
         planner.set_guest(entry.vmid, guest.node, None, guest.is_active());
         self.attempts.iter().for_each(|(vmid, attempt)| planner.reserve(*vmid, &attempt.operation.to));
         let plan = planner.place(&[entry.vmid], Mode::Run, &targets);
-        // An affinity rule may have taken it along with another guest.
-        let along = guest.ha_target().filter(|_| !entry.was_attempted);
-        if let Some(to) = along.or(plan.moves.first().map(|planned| &*planned.to)) {
+        // HA may already be moving it with another guest because of an affinity rule.
+        let affinity_target = guest.ha_target().filter(|_| !entry.was_attempted);
+        if let Some(to) = affinity_target.or(plan.moves.first().map(|planned| &*planned.to)) {
             self.begin(now, entry, to, CallState::Running);
             return Some(if guest.is_ha() { Step::AskManager } else { Step::Migrate }(to.to_owned()));
         }
@@ -256,13 +256,14 @@ impl Evacuation {
         let verdicts =
             plan.unplaced.iter().flat_map(|why| &why.nodes).filter(|it| targets.contains(&it.node));
         let obstacles: Vec<String> = verdicts.map(|it| format!("{}: {}", it.node, it.outcome)).collect();
-        (now >= *entry.stuck_since.get_or_insert(now) + Duration::from_secs(PATIENCE))
+        (now >= *entry.blocked_since.get_or_insert(now) + Duration::from_secs(BLOCKED_TIMEOUT))
             .then(|| entry.remaining(Some(format!("it fits on no other node: {}", obstacles.join("; ")))))
     }
 }
 
 impl Attempt {
-    /// If the files show it as under way: for how many seconds that counts without a running migration, and what to say then.
+    /// If the config store shows the attempt as in progress, returns its timeout (in seconds without a running migration) and the
+    /// error to report on expiry.
     fn pending(
         &self,
         view: &View<'_>,
@@ -276,10 +277,10 @@ impl Attempt {
         );
         let moving =
             guest.service.filter(|service| service.node == *from).and_then(|it| it.target.as_deref());
-        let (patience, symptom) = match moving.or(guest.ha_target().filter(|_| guest.node == from)) {
+        let (timeout, symptom) = match moving.or(guest.ha_target().filter(|_| guest.node == from)) {
             Some(target) => {
                 let is_container = view.inputs.inventory.guest(vmid)?.kind == GuestKind::Container;
-                let limit = if is_container { RELOCATION_PATIENCE } else { STALL_PATIENCE };
+                let limit = if is_container { RELOCATION_TIMEOUT } else { STALL_TIMEOUT };
                 (
                     limit,
                     format!(
@@ -287,19 +288,21 @@ impl Attempt {
                     ),
                 )
             }
-            None if is_queued => (PATIENCE, "the request to migrate the guest was not picked up".to_owned()),
+            None if is_queued => {
+                (BLOCKED_TIMEOUT, "the request to migrate the guest was not picked up".to_owned())
+            }
             None => {
                 let has_arrived = guest.node != from && matches!(self.call, CallState::Ended(_, Ok(())));
                 let can_recover = !is_stopping && is_quorate && view.members.contains(from);
-                let patience = if can_recover { RECOVERY_PATIENCE } else { STOP_PATIENCE };
+                let timeout = if can_recover { RECOVERY_TIMEOUT } else { STOP_TIMEOUT };
                 let symptom =
                     "lost the connection to the migration; 'qm migrations' shows whether it is still running";
-                return (guest.is_migrating && !has_arrived).then(|| (patience, symptom.to_owned()));
+                return (guest.is_migrating && !has_arrived).then(|| (timeout, symptom.to_owned()));
             }
         };
         if is_stopping {
             return Some((
-                STOP_PATIENCE,
+                STOP_TIMEOUT,
                 "the HA manager has the request and may still migrate the guest".to_owned(),
             ));
         }
@@ -308,6 +311,6 @@ impl Attempt {
             (true, false) => " (no HA manager is active)",
             (true, true) => "",
         };
-        Some((patience, format!("{symptom}{cause}; HA may still migrate it; see 'ha-manager status'")))
+        Some((timeout, format!("{symptom}{cause}; HA may still migrate it; see 'ha-manager status'")))
     }
 }

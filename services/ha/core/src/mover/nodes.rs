@@ -17,11 +17,11 @@ pub(super) const ATTEMPTS: usize = 4;
 /// Seconds before the first retry; the delay then doubles.
 const RETRY_DELAY: u64 = 5;
 /// Seconds after which a guest without a target is blocked. A node that has just booted needs a moment to report its storages.
-pub(super) const PATIENCE: u64 = 30;
+pub(super) const BLOCKED_TIMEOUT: u64 = 30;
 /// The same for a locked guest, and for one that the HA manager does not move and reports no reason for.
-const LONG_PATIENCE: u64 = 600;
+const LONG_BLOCKED_TIMEOUT: u64 = 600;
 /// The same for an HA guest whose move has failed: long enough for one retry by the manager.
-const HA_PATIENCE: u64 = 90;
+const HA_RETRY_TIMEOUT: u64 = 90;
 /// Seconds for which a shutdown whose call has failed may still take effect.
 const SHUTDOWN_WAIT: u64 = 200;
 /// Guests of a node whose cause is stored, which bounds the file's size.
@@ -48,9 +48,9 @@ fn is_ready(progress: &mut Progress, guest: &Guest<'_>, pass: &Pass<'_>) -> bool
         return false;
     }
     if !pass.view.members.contains(guest.node) {
-        stuck(progress, &format!("its node '{}' is offline", guest.node), clock, PATIENCE);
+        stuck(progress, &format!("its node '{}' is offline", guest.node), clock, BLOCKED_TIMEOUT);
     } else if let Some(lock) = guest.lock {
-        stuck(progress, &format!("{LOCKED} ({lock})"), clock, LONG_PATIENCE);
+        stuck(progress, &format!("{LOCKED} ({lock})"), clock, LONG_BLOCKED_TIMEOUT);
     } else {
         return true;
     }
@@ -67,17 +67,17 @@ fn follow_manager(progress: &mut Progress, guest: &Guest<'_>, is_manager_busy: b
         }
         target.clone_into(&mut progress.target);
     } else if let Some(lock) = guest.lock {
-        stuck(progress, &format!("{LOCKED} ({lock})"), clock, LONG_PATIENCE);
+        stuck(progress, &format!("{LOCKED} ({lock})"), clock, LONG_BLOCKED_TIMEOUT);
     } else if !reason.is_empty() {
         // The manager's next attempt gets its full time.
         if progress.cause.starts_with(LOCKED) {
             unstick(progress);
         }
-        stuck(progress, reason, clock, HA_PATIENCE);
+        stuck(progress, reason, clock, HA_RETRY_TIMEOUT);
     } else if is_manager_busy {
         unstick(progress);
     } else {
-        stuck(progress, "", clock, LONG_PATIENCE);
+        stuck(progress, "", clock, LONG_BLOCKED_TIMEOUT);
         if progress.state == State::Blocked {
             "the HA manager does not move it; see 'ha-manager status'".clone_into(&mut progress.cause);
         }
@@ -253,9 +253,9 @@ mod tests {
         let mut progress = Progress::default();
         for (clock, lock, expected) in [
             (0, Some("backup"), State::Waiting),
-            (LONG_PATIENCE - 1, Some("backup"), State::Waiting),
-            (LONG_PATIENCE, None, State::Waiting),
-            (LONG_PATIENCE + HA_PATIENCE, None, State::Blocked),
+            (LONG_BLOCKED_TIMEOUT - 1, Some("backup"), State::Waiting),
+            (LONG_BLOCKED_TIMEOUT, None, State::Waiting),
+            (LONG_BLOCKED_TIMEOUT + HA_RETRY_TIMEOUT, None, State::Blocked),
         ] {
             let (wanted, service) = (Some(RequestedState::Started), Some(&service));
             let guest = Guest { node: "n1", is_running: true, lock, is_migrating: false, wanted, service };

@@ -288,11 +288,11 @@ pub(super) fn set_cause(progress: &mut Progress, cause: &str) {
     }
 }
 
-/// Notes what keeps a guest from moving. It counts as blocked once that has lasted for `patience` seconds.
-pub(super) fn stuck(progress: &mut Progress, cause: &str, clock: u64, patience: u64) {
+/// Records why a guest cannot move. It counts as blocked once that has lasted for `timeout` seconds.
+pub(super) fn stuck(progress: &mut Progress, cause: &str, clock: u64, timeout: u64) {
     set_cause(progress, cause);
     let since = *progress.stuck_since.get_or_insert(clock);
-    progress.state = if clock.abs_diff(since) >= patience { State::Blocked } else { State::Waiting };
+    progress.state = if clock.abs_diff(since) >= timeout { State::Blocked } else { State::Waiting };
 }
 
 /// Notes that nothing keeps a guest from moving.

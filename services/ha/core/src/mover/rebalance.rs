@@ -7,7 +7,7 @@ use quorate_formats::ha::maintenance::{Phase, Progress, Purpose, Rebalancing, St
 
 use super::{
     Rejection, View,
-    nodes::PATIENCE,
+    nodes::BLOCKED_TIMEOUT,
     pass::{Pass, show, stuck, unstick},
     request::begin,
 };
@@ -182,9 +182,9 @@ impl Pass<'_> {
             || guest.ha_target().is_some()
             || self.file.operations.contains_key(&vmid)
         {
-            stuck(progress, "it is locked or being moved", clock, PATIENCE);
+            stuck(progress, "it is locked or being moved", clock, BLOCKED_TIMEOUT);
         } else if let Some(obstacle) = self.obstacle(vmid, &target) {
-            stuck(progress, &obstacle, clock, PATIENCE);
+            stuck(progress, &obstacle, clock, BLOCKED_TIMEOUT);
         } else {
             unstick(progress);
             self.launch(vmid, progress, Purpose::Rebalance, guest.node, &target);

@@ -1,7 +1,7 @@
-//! The pace of a ring: the timers that decide how soon a loss is noticed, as configured and fast.
+//! A ring's failure detection timers, in their configured and fast variants.
 //!
-//! corosync's timers leave room for every network and every machine. A ring whose members have all agreed to it
-//! (see [`feature`](crate::feature)) runs with timers derived from the configured ones:
+//! corosync's timers are conservative, to suit any network and host. If all members have negotiated fast detection (see
+//! [`feature`](crate::feature)), the ring uses timers derived from the configured ones:
 //!
 //! | timer | fast value | bounds |
 //! |---|---|---|
@@ -10,24 +10,24 @@
 //! | token retransmit | token / 5.2: 5 tries before the token counts as lost; one more from 4, 8, 16, ... nodes on | at least 30 ms |
 //! | hold | 0.8 of token retransmit - 10 ms | at least 14 ms |
 //! | join | a sixth of the fast consensus | at least 30 ms |
-//! | idle rotations before the token is held | 2, once everybody has everything | up to 8 nodes |
+//! | idle rotations before the token is held | 2, once all members have all messages | up to 8 nodes |
 //! | linger | an eighth of hold | at most 5 ms; up to 8 nodes |
 //!
-//! None is ever longer than the configured one. The fifth try makes up for a token that turns more often:
-//! where one packet in a hundred is lost, four tries in a row fail a hundred times as often.
+//! No fast timer exceeds the configured one. The fifth attempt compensates for the higher rotation rate: at 1 % packet loss, four
+//! consecutive attempts fail a hundred times as often as five.
 //!
 //! On slow links the [measured](super::health) transit time of the token is added: twice to the token timeout, and once to the
 //! consensus timeout and to the wait before the first retransmission. They exceed the configured timeouts only if a rotation
 //! takes more than half of the configured token timeout, and that is below [`Params::token_max`].
 //!
-//! While a new ring forms, members without a reservation store its id one after another, and how long a disk takes for that does not
-//! depend on what they have agreed to. So whoever waits for the commit token does so for at least the configured token timeout.
+//! While a new ring forms, members without a reservation persist its id sequentially, and disk latency is independent of the
+//! negotiated features. The timeout for the commit token is therefore at least the configured token timeout.
 //!
-//! The fast timers are in force while all nodes concerned are known to have agreed: the members of a ring; in
-//! gather all nodes that take part, those that are silent too. A node that was away counts as unknown until the
-//! next synchronisation: another program may have come back. With the first unknown node the configured timers
-//! are in force again, so that a mixed ring has the patience that corosync expects of it. Only the token is still
-//! retransmitted at the fast interval if all those nodes [take part in probing](super::health).
+//! The fast timers apply while all relevant nodes are known to have negotiated them: the ring's members or, in the gather state,
+//! all participants including unresponsive ones. A returning node counts as unknown until the next synchronization, because it
+//! may run different software. Any unknown node restores the configured timers, so that a mixed ring has the timeouts that
+//! corosync expects. Only the token is still retransmitted at the fast interval if all those nodes [take part in
+//! probing](super::health).
 
 use std::time::Duration;
 
@@ -40,24 +40,24 @@ use super::{Ring, State, params::Params, timer::Timer};
 const TOKEN_PERCENT: u32 = 30;
 /// The fast consensus timeout in percent of the fast token timeout.
 const CONSENSUS_PERCENT: u32 = 60;
-/// Tries to send the token again within a fast token timeout, in tenths. As corosync's 4.2.
+/// Token retransmissions per fast token timeout, in tenths. corosync uses 4.2.
 const RETRANSMITS_TENTHS: u32 = 52;
-/// A consensus timeout has room for so many joins of a node that still keeps the configured interval.
+/// Minimum number of configured join intervals per consensus timeout, for nodes that still use that interval.
 const JOINS_PER_CONSENSUS: u32 = 4;
-/// Fast joins are sent so often in a consensus timeout.
+/// Number of fast join intervals per consensus timeout.
 const FAST_JOINS_PER_CONSENSUS: u32 = 6;
-/// Below this a token timeout would only measure the scheduler.
+/// Minimum token timeout. Scheduling latency alone would trigger a shorter one.
 const TOKEN_MIN: Duration = Duration::from_millis(150);
-/// Least value of the other timers, as corosync's. Source: corosync `totemconfig.c`.
+/// Minimum of the other timers. Source: corosync `totemconfig.c`.
 const TIMER_MIN: Duration = Duration::from_millis(30);
-/// Least value of the hold timer, as corosync's.
+/// Minimum of the hold timer, as in corosync.
 const HOLD_MIN: Duration = Duration::from_millis(14);
-/// Idle rotations before a fast ring holds its token: in two everybody learns that all have the last message.
+/// Idle rotations before a fast ring holds its token. After two, each member knows that all have the last message.
 const FAST_QUIET_ROTATIONS: u32 = 2;
-/// In clusters of up to so many nodes. In a larger one all that have something to send would wake those that hold tokens at once,
-/// each with a datagram to everybody, and there would be no room for tokens in anybody's buffer.
+/// Maximum cluster size for early token holding and lingering. In a larger cluster, concurrent senders would each wake the token
+/// holder with a datagram to all members, and the full receive buffers would drop tokens.
 pub(crate) const FEW_NODES: usize = 8;
-/// Longest that a token lingers: what the loss of a last message, or of a token hold cancel, costs.
+/// Maximum linger time. It bounds the delay after the loss of a last message or of a token hold cancel.
 const LINGER_MAX: Duration = Duration::from_millis(5);
 /// The longest transit time in percent of [`Params::token_max`]. The rest is for the hold time and for jitter.
 const TRANSIT_PERCENT: u32 = 75;
@@ -71,34 +71,34 @@ const STALL_ROTATIONS: u32 = 35;
 const WRITE_ROTATIONS: u32 = 4;
 /// The interval between renewals of an HA lease, unless a write takes longer.
 const RENEWAL: Duration = Duration::from_secs(2);
-/// What an HA lease has left for that interval and a stall beyond twice the detection time: 6 s, less 1 s for retries.
+/// An HA lease's margin for that interval and a stall, beyond twice the detection time: 6 s, less 1 s for retries.
 const LEASE_SLACK: Duration = Duration::from_secs(5);
-/// What the longest HA lease has left for them: 120 s, less that 1 s and the 12 s of a QDevice.
-const LEASE_ROOM: Duration = Duration::from_secs(107);
+/// The longest HA lease's budget for both: 120 s, less that 1 s and the 12 s of a QDevice.
+const LEASE_BUDGET: Duration = Duration::from_secs(107);
 
-/// The timers that depend on what the members of a ring have agreed to.
+/// The timers that depend on a ring's negotiated features.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pace {
-    /// Without a token for this long it is lost.
+    /// Token loss timeout.
     pub token: Duration,
-    /// After this long without a token a warning is logged; `None` = off.
+    /// Time without a token before a warning is logged; `None` = off.
     pub token_warning: Option<Duration>,
-    /// The token is sent again after this long without a later one.
+    /// Token retransmission interval.
     pub token_retransmit: Duration,
     /// The representative keeps the token of an idle ring for this long.
     pub hold: Duration,
-    /// Between two join messages while gathering.
+    /// Interval between join messages in the gather state.
     pub join: Duration,
-    /// Most random delay before a join message.
+    /// Maximum random delay before a join message.
     pub send_join: Duration,
-    /// For consensus while gathering.
+    /// Consensus timeout in the gather state.
     pub consensus: Duration,
     /// A shorter token timeout; `None` = off.
     pub heartbeat: Option<Duration>,
-    /// After so many rotations without a new message, and with nothing missing anywhere, the representative keeps the
-    /// token. A ring that turns for nothing takes time from those who are about to send: a message that waits wakes it.
+    /// Rotations without new or missing messages after which the representative holds the token. Idle rotations take CPU time
+    /// from senders. A queued message cancels the hold.
     pub quiet_rotations: u32,
-    /// A member that has used the token keeps it for this long, unless another one wants it; `None` = it goes on at once.
+    /// How long a member keeps the token after sending, unless another one requests it; `None` = forward immediately.
     pub linger: Option<Duration>,
     /// The measured time per rotation that the token spends on slow links; zero on a LAN.
     pub transit: Duration,
@@ -123,22 +123,22 @@ impl Pace {
         }
     }
 
-    /// The fast timers that follow from the configured ones; these themselves where they are faster.
+    /// The fast timers, derived from the configured ones and capped at them.
     #[must_use]
     pub fn fast(params: &Params) -> Self {
         let token = percent(params.token, TOKEN_PERCENT).max(TOKEN_MIN).min(params.token);
         let consensus = percent(token, CONSENSUS_PERCENT).max(params.join * JOINS_PER_CONSENSUS);
         let consensus = consensus.min(params.consensus);
-        // The losses of all hops of one rotation add up: with five tries, 32 nodes that lose 1 % lose their token nine times a day.
-        let more = (params.nodes / 2).max(1).ilog2();
-        let retransmit = milliseconds(token * 10 / (RETRANSMITS_TENTHS + 10 * more));
+        // Packet loss accumulates over a rotation: with five attempts and 1 % loss, 32 nodes lose the token nine times a day.
+        let extra_retransmits = (params.nodes / 2).max(1).ilog2();
+        let retransmit = milliseconds(token * 10 / (RETRANSMITS_TENTHS + 10 * extra_retransmits));
         let token_retransmit = retransmit.max(TIMER_MIN).min(params.token_retransmit);
         let hold = percent(token_retransmit, 80).saturating_sub(Duration::from_millis(10)).max(HOLD_MIN);
         let join = milliseconds(consensus / FAST_JOINS_PER_CONSENSUS).max(TIMER_MIN).min(params.join);
-        let of_token = |timer: Duration| timer.mul_f64(token.as_secs_f64() / params.token.as_secs_f64());
+        let scale = |timer: Duration| timer.mul_f64(token.as_secs_f64() / params.token.as_secs_f64());
         Self {
             token,
-            token_warning: params.token_warning.map(of_token),
+            token_warning: params.token_warning.map(scale),
             token_retransmit,
             hold: hold.min(params.hold),
             join,
@@ -155,7 +155,7 @@ impl Pace {
         }
     }
 
-    /// These timers with room for the token's `transit` time, up to the configured ones. If two rotations take longer than the
+    /// These timers extended for the token's `transit` time, up to the configured ones. If two rotations take longer than the
     /// configured token timeout, they are the limit, up to [`Params::token_max`].
     #[must_use]
     pub fn stretched(self, params: &Params, transit: Duration) -> Self {
@@ -164,17 +164,16 @@ impl Pace {
         let warning = self.token_warning.zip(params.token_warning);
         Self {
             token: (self.token + 2 * transit).min(params.token + excess),
-            token_warning: warning.map(|(warning, most)| (warning + 2 * transit).min(most + excess)),
+            token_warning: warning.map(|(warning, max)| (warning + 2 * transit).min(max + excess)),
             consensus: (self.consensus + transit).min(params.consensus + excess),
             transit,
             ..self
         }
     }
 
-    /// Longest time from the silent death of a member to the next regular configuration, in a quiet network:
-    /// the token is missed, the dead node is waited for until consensus fails, and one token and one join may be
-    /// lost while the new ring forms. The join that names the dead node is delayed by up to `send_join`, and so are
-    /// those that answer it.
+    /// Worst-case time from a member's crash to the next regular configuration on an idle network. The token and consensus
+    /// timeouts expire, and one token and one join may be lost while the new ring forms. The join that lists the failed node is
+    /// delayed by up to `send_join`, and so are the responses.
     ///
     /// HA leases last for twice this time, so on slow links it is at least half of a whole formation, and long enough for a
     /// lease to outlast the longest stall.
@@ -186,17 +185,17 @@ impl Pace {
         (timers + self.transit * INSTALL_ROTATIONS).max(covered / 2)
     }
 
-    /// The longest transit time that the longest token timeout and the longest HA lease have room for.
+    /// The longest transit time that the longest token timeout and the longest HA lease allow.
     #[must_use]
     pub fn transit_max(params: &Params) -> Duration {
-        let room = LEASE_ROOM.saturating_sub(Self::fast(params).detection_worst_case());
+        let budget = LEASE_BUDGET.saturating_sub(Self::fast(params).detection_worst_case());
         // The token timeout grows by two rotations, and the consensus timeout by one.
-        percent(params.token_max(), TRANSIT_PERCENT).min(room / (WRITE_ROTATIONS + STALL_ROTATIONS + 3))
+        percent(params.token_max(), TRANSIT_PERCENT).min(budget / (WRITE_ROTATIONS + STALL_ROTATIONS + 3))
     }
 }
 
 impl Ring {
-    /// What the members of a ring have agreed to. Running timers of an operational ring begin again.
+    /// Records whether the members of `ring` have negotiated fast timers. A change restarts an operational ring's token timers.
     pub(super) fn set_fast(&mut self, ring: RingId, on: bool) {
         let installed = match &self.state {
             State::Recovery(recovery) => recovery.old.ring_id,
@@ -218,26 +217,26 @@ impl Ring {
         }
     }
 
-    /// Those who did not come along into the ring that is installed are not known any more.
+    /// Discards the negotiation state of nodes that did not move into the new ring together with this one.
     pub(super) fn forget_fast_members(&mut self, came_along: impl Fn(&NodeId) -> bool) {
         self.fast_members.retain(came_along);
     }
 
-    /// Chooses the timers for the present state and the nodes concerned; those that run keep their deadline.
+    /// Selects the timers for the current state and nodes. Running timers keep their deadlines.
     pub(super) fn keep_pace(&mut self) {
         let came_along = |node: NodeId| match &self.state {
             State::Recovery(recovery) => recovery.came_along(node),
             _ => true,
         };
-        let is_on = self.params.fast_detection && !matches!(self.state, State::Stopped);
+        let is_enabled = self.params.fast_detection && !matches!(self.state, State::Stopped);
         let (mut pace, nodes) = (Pace::configured(&self.params), self.concerned());
-        if is_on && nodes.iter().all(|&node| self.fast_members.contains(&node) && came_along(node)) {
+        if is_enabled && nodes.iter().all(|&node| self.fast_members.contains(&node) && came_along(node)) {
             pace = Pace::fast(&self.params);
-        } else if is_on && nodes.iter().all(|&node| self.supports_probes(node)) {
+        } else if is_enabled && nodes.iter().all(|&node| self.supports_probes(node)) {
             // A formation takes some 25 rotations, and each token that is lost meanwhile costs this much.
             pace.token_retransmit = Pace::fast(&self.params).token_retransmit;
         }
-        if is_on {
+        if is_enabled {
             pace = pace.stretched(&self.params, self.transit());
         }
         if std::mem::replace(&mut self.pace, pace) != pace && self.timers.is_set(Timer::Pause) {
@@ -265,7 +264,7 @@ impl Ring {
         }
     }
 
-    /// The nodes of the ring that runs or forms, ascending.
+    /// The nodes of the current or forming ring, in ascending order.
     pub(super) fn concerned(&self) -> Vec<NodeId> {
         match &self.state {
             State::Gather(_) => self.proc_list.iter().copied().collect(),
@@ -279,7 +278,7 @@ fn percent(timer: Duration, percent: u32) -> Duration {
     milliseconds(timer * percent / 100)
 }
 
-/// Whole milliseconds, as all configured timers are.
+/// Truncates to milliseconds, the resolution of the configured timers.
 fn milliseconds(timer: Duration) -> Duration {
     Duration::from_millis(u64::try_from(timer.as_millis()).unwrap_or(u64::MAX))
 }
@@ -344,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn short_timers_are_not_made_silly() {
+    fn fast_timers_respect_their_lower_bounds() {
         let settings = TotemSettings { token: Some(300), ..TotemSettings::default() };
         let params = Params::derive(&settings, 2).unwrap();
         assert_eq!(in_ms(Pace::fast(&params)), [150, 200, 30, 14, 33]);

@@ -2,7 +2,7 @@
 
 use quorate_formats::ha::maintenance::{Node, Purpose, State};
 
-use super::{PATIENCE, follow_manager, is_ready};
+use super::{BLOCKED_TIMEOUT, follow_manager, is_ready};
 use crate::mover::pass::{Pass, show, stuck, unstick};
 
 impl Pass<'_> {
@@ -37,7 +37,7 @@ impl Pass<'_> {
                 None => {
                     let obstacle = if is_start { None } else { self.return_obstacle(vmid, guest.node, name) };
                     if let Some(obstacle) = obstacle {
-                        stuck(&mut progress, &obstacle, clock, PATIENCE);
+                        stuck(&mut progress, &obstacle, clock, BLOCKED_TIMEOUT);
                     } else {
                         unstick(&mut progress);
                         let (purpose, from) =

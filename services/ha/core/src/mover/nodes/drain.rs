@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use placement_core::{Mode, Move, Plan};
 use quorate_formats::ha::maintenance::{Node, Progress, Purpose, State};
 
-use super::{PATIENCE, follow_manager, is_ready, moved};
+use super::{BLOCKED_TIMEOUT, follow_manager, is_ready, moved};
 use crate::mover::pass::{Guest, Pass, show, stuck, unstick};
 
 /// Seconds for which a stopped guest keeps its failures: a failed migration restarts a container.
@@ -70,12 +70,12 @@ impl Pass<'_> {
                 continue;
             } else if guest.is_ha() {
                 match unplaced.get(&vmid) {
-                    Some(why) => stuck(&mut progress, &why.to_string(), clock, PATIENCE),
+                    Some(why) => stuck(&mut progress, &why.to_string(), clock, BLOCKED_TIMEOUT),
                     None => follow_manager(&mut progress, &guest, is_manager_busy, clock),
                 }
             } else if is_ready(&mut progress, &guest, self) {
                 match unplaced.get(&vmid) {
-                    Some(why) => stuck(&mut progress, &why.to_string(), clock, PATIENCE),
+                    Some(why) => stuck(&mut progress, &why.to_string(), clock, BLOCKED_TIMEOUT),
                     None => unstick(&mut progress),
                 }
                 if let Some(planned) = moves.get(&vmid).filter(|_| self.has_slot(name)) {
@@ -134,12 +134,12 @@ impl Pass<'_> {
             (others().any(State::is_pending), others().any(|state| state == State::Blocked));
         for (vmid, guest, mut progress) in guests {
             if is_pending || is_blocked {
-                let patience = if is_pending { u64::MAX } else { 0 };
+                let timeout = if is_pending { u64::MAX } else { 0 };
                 stuck(
                     &mut progress,
                     "it is shut down when the other guests have left",
                     self.view.clock,
-                    patience,
+                    timeout,
                 );
             } else if is_ready(&mut progress, &guest, self) {
                 unstick(&mut progress);
