@@ -517,6 +517,118 @@ fn entry_that_is_not_repeated_lengthens_the_leases_only_briefly() {
 }
 
 #[test]
+fn entry_whose_delay_grows_between_the_attempts_costs_no_lease() {
+    check((1..=6).flat_map(|seed| [(seed, 230), (seed, 330)]), |(seed, one_way)| {
+        let mut run = Run::new(Setup { seed, ..setup_without_probes(false, 1000) });
+        let usual = run.scenario.now().pace(1);
+        run.crash(3);
+        run.delay(&[3], 200, 200, 0);
+        run.pass(Rng::new(seed).span(10 * SECOND, 12 * SECOND))?;
+        run.scenario.boot(3);
+        run.pass(4 * SECOND)?;
+        run.delay(&[3], one_way, one_way, 0);
+        for _ in 0..200 {
+            run.pass(4 * STEP)?;
+            if run.scenario.now().pace(1) == usual {
+                return Err("the leases shrank".into());
+            }
+        }
+        run.check_whole()
+    });
+}
+
+#[test]
+fn entry_after_a_short_split_into_halves_costs_no_lease() {
+    let cases = [2, 4].into_iter().flat_map(|count| [220, 300, 400].map(|ms| (count, ms)));
+    check(cases.flat_map(|it| [(it, 2), (it, 3)]), |((count, round_trip), seconds)| {
+        let mut run = Run::new(Setup::created(count));
+        let site: Vec<u32> = (1..=count / 2).collect();
+        run.recede(&site, round_trip)?;
+        run.pass(10 * SECOND)?;
+        run.delay(&site, 0, 0, MILLION);
+        run.pass(SECOND * seconds)?;
+        run.delay(&site, round_trip / 2, round_trip / 2, 0);
+        run.pass(30 * SECOND)?;
+        run.check_whole()
+    });
+}
+
+/// Loses all packets of a distant site for a while, during which another node reboots for odd seeds. Only the return to one ring is checked.
+fn reunite(setup: Setup, site: &[u32], round_trip: u32) -> Result<(), String> {
+    let (reboots, bystander) = (setup.seed % 2 == 1, site[0] % 3 + 1);
+    let outage = Rng::new(setup.seed).span(setup.params.token, setup.params.token * 6);
+    let mut run = Run::new(setup);
+    run.recede(site, round_trip)?;
+    run.leases.clear();
+    run.delay(site, 0, 0, MILLION);
+    if reboots {
+        run.crash(bystander);
+    }
+    run.pass(outage)?;
+    if reboots {
+        run.scenario.boot(bystander);
+    }
+    run.delay(site, round_trip / 2, round_trip / 2, 0);
+    for _ in 0..30 + round_trip * 80 / 1000 {
+        run.scenario.write(2);
+        run.pass(SECOND)?;
+    }
+    run.check_whole()
+}
+
+#[test]
+fn entry_after_an_outage_succeeds_in_a_very_slow_ring_without_probes() {
+    let cases = [500, 700, 850].into_iter().flat_map(|ms| (1..=6).map(move |seed| (ms, seed)));
+    check(cases.flat_map(|it| [(it, false), (it, true)]), |((round_trip, seed), has_corosync)| {
+        reunite(
+            Setup { seed, ..setup_without_probes(has_corosync, 1000) },
+            &[1 + seed as u32 % 3],
+            round_trip,
+        )
+    });
+}
+
+#[test]
+fn entry_succeeds_if_both_halves_defer_it() {
+    let cases = [2, 4, 6].into_iter().flat_map(|count| [300, 560].map(|ms| (count, ms)));
+    let cases = cases.flat_map(|it| [(it, true), (it, false)]);
+    check(cases, |((count, round_trip), probes)| {
+        let mut setup = Setup::created(count);
+        setup.params.fast_detection = probes;
+        let mut run = Run::new(setup);
+        let site: Vec<u32> = (1..=count / 2).collect();
+        run.leases.clear();
+        run.delay(&site, 0, 0, MILLION);
+        run.pass(15 * SECOND)?;
+        run.delay(&site, round_trip / 2, round_trip / 2, 0);
+        run.pass(25 * SECOND + MILLI * round_trip * 55)?;
+        run.check_whole()
+    });
+}
+
+#[test]
+fn entry_succeeds_if_only_some_members_expect_it() {
+    check(1..=8, |seed| {
+        let mut setup = Setup { seed, ..Setup::created(5) };
+        setup.params.fast_detection = false;
+        let mut run = Run::new(setup);
+        run.crash(5);
+        run.delay(&[5], 200, 200, 0);
+        run.pass(10 * SECOND)?;
+        run.scenario.boot(5);
+        run.pass(4 * SECOND)?;
+        // Node 2 forgets the attempt.
+        run.crash(5);
+        run.crash(2);
+        run.scenario.boot(2);
+        run.pass(Rng::new(seed).span(8 * SECOND, 10 * SECOND))?;
+        run.scenario.boot(5);
+        run.pass(28 * SECOND)?;
+        run.check_whole()
+    });
+}
+
+#[test]
 fn an_excluded_node_stays_out_beyond_half_of_the_longest_token() {
     let mut run = Run::new(Setup::created(3));
     run.leases.retain(|lease| lease.node != 3);

@@ -32,6 +32,8 @@ pub(super) struct Entry {
     is_agreed: bool,
     /// The transit time that the leases allowed for when the formation began.
     covered: Duration,
+    /// An earlier transit time and until when it is still reported, so that the leases do not shrink just before an entry.
+    retained: Option<(Duration, Instant)>,
     /// The start of the commit token's first rotation.
     committed: Option<Instant>,
     /// The deadline of its second rotation, if the first was too slow. A disk or one lost packet delays only one of them.
@@ -67,6 +69,22 @@ impl Ring {
     /// Called before an operational ring begins to gather.
     pub(in crate::srp) fn note_covered_transit(&mut self) {
         self.health.entry.covered = self.measured_transit();
+        self.retain_transit(self.health.entry.covered);
+    }
+
+    fn retry_wait(&self) -> Duration {
+        RETRY_WAIT + 2 * self.params.consensus
+    }
+
+    fn retain_transit(&mut self, transit: Duration) {
+        if transit >= self.retained_transit() {
+            self.health.entry.retained = Some((transit, self.now() + self.retry_wait()));
+        }
+    }
+
+    fn retained_transit(&self) -> Duration {
+        let retained = self.health.entry.retained.filter(|(_, until)| self.now() < *until);
+        retained.map_or(Duration::ZERO, |(transit, _)| transit)
     }
 
     /// Called when the commit token first reaches this node.
@@ -87,16 +105,19 @@ impl Ring {
         if newcomers.is_empty() || probes_suffice || !self.can_defer(&members) {
             return;
         }
-        let (now, announced) = (self.now(), self.announced_transit());
+        let (now, announced, retained) = (self.now(), self.announced_transit(), self.retained_transit());
+        // If this attempt comes too early for this member, the next one does not.
+        self.retain_transit(announced);
         let entry = &mut self.health.entry;
+        entry.covered = entry.covered.max(retained);
         if entry.attempt.as_ref().is_some_and(|attempt| attempt.is_covered(now)) {
             entry.covered = entry.covered.max(announced);
         }
         // An eighth is for jitter.
         let (rotation, limit) = (now - committed, ENTRY_MAX.max(entry.covered * 9 / 8));
         entry.deadline = (rotation > limit).then(|| now + limit);
-        // Another member may measure a little more, and then all must defer.
-        if rotation > limit * 3 / 4 {
+        // Another member may measure a little more or have a shorter lease, and then all must defer.
+        if rotation > ENTRY_MAX * 3 / 4 {
             entry.attempt = Some(Attempt { newcomers, transit: rotation * 5 / 4, covered_at: None });
         }
     }
@@ -139,11 +160,19 @@ impl Ring {
         let is_protected =
             self.can_defer(&self.members) || self.members.iter().all(|&node| self.supports_probes(node));
         let (now, measured, token) = (self.now(), self.measured_transit(), self.params.token);
+        // A ring that may not be quorate must readmit a distant member at once after a short outage.
+        let is_quarantining = self.may_quarantine() && !self.defers_entries();
+        if absent == 0 || is_quarantining || !self.can_defer(&self.members) {
+            self.health.entry.retained = None;
+        }
 
         let entry = &mut self.health.entry;
         entry.attempt.take_if(|attempt| attempt.newcomers.is_subset(&self.members));
         if let Some(attempt) = &mut entry.attempt {
-            attempt.covered_at.get_or_insert(now + NOTICE + measured * RENEWAL_ROTATIONS);
+            // All members see the same rotations, whereas the probes of some still include a newcomer.
+            attempt
+                .covered_at
+                .get_or_insert(now + NOTICE + self.health.rotations.transit() * RENEWAL_ROTATIONS);
         }
         if absent == 0 || is_protected {
             (entry.highest, entry.assumed) = (Duration::ZERO, Duration::ZERO);
@@ -156,8 +185,7 @@ impl Ring {
 
     /// The transit time of a deferred entry, while the next attempt is expected.
     fn announced_transit(&self) -> Duration {
-        let wait = RETRY_WAIT + 2 * self.params.consensus;
-        let is_expected = |it: &&Attempt| it.covered_at.is_some_and(|at| self.now() < at + wait);
+        let is_expected = |it: &&Attempt| it.covered_at.is_some_and(|at| self.now() < at + self.retry_wait());
         self.health
             .entry
             .attempt
@@ -168,7 +196,10 @@ impl Ring {
 
     /// The transit time that HA leases must allow for.
     pub(in crate::srp) fn reported_transit(&self) -> Duration {
-        self.measured_transit().max(self.announced_transit()).max(self.health.entry.assumed)
+        self.measured_transit()
+            .max(self.announced_transit())
+            .max(self.retained_transit())
+            .max(self.health.entry.assumed)
     }
 }
 

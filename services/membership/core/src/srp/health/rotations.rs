@@ -29,7 +29,7 @@ impl Rotations {
     }
 
     /// A quarter more than measured, because the samples understate the mean rotation.
-    fn transit(&self) -> Duration {
+    pub(super) fn transit(&self) -> Duration {
         let peak = self.delay.as_ref().map_or(Duration::ZERO, Delay::peak);
         if peak > NEGLIGIBLE { peak + peak / 4 } else { Duration::ZERO }
     }
