@@ -144,7 +144,7 @@ impl Outage {
         self.shortest_lease = active.map(|(agent, _)| agent.lifetime()).filter(|it| !it.is_zero()).min();
     }
 
-    /// The recovery time by the node with the shortest lease. This node's is longer if it alone has not measured an absent one.
+    /// The recovery time by the node with the shortest lease. This node's is longer if it alone allows for the delay of an absent one.
     /// A [lease](crate::times::lease) grows twice as fast as the ring's recovery time.
     fn shortest_recovery(&self, timing: Timing) -> Duration {
         let excess = timing.lease.saturating_sub(self.shortest_lease.unwrap_or(timing.lease));
