@@ -1,6 +1,6 @@
 //! Restarts and crashes of guestd in the midst of an operation.
 
-use std::fs;
+use std::{fs, os::unix::fs::PermissionsExt as _};
 
 use cluster_tests::wait;
 use guest_tests::{has_qemu, pid, setting, status};
@@ -49,6 +49,28 @@ async fn a_restart_of_guestd_waits_for_a_move_and_a_backup_but_a_stop_of_the_nod
     for vmid in ["100", "102"] {
         Disk::of(node, vmid, "virtio0").await.assert_filled(1, 1);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_crash_before_a_backup_has_connected_to_qemu_nbd_leaves_no_image_locked() {
+    if !has_qemu() {
+        return;
+    }
+    let fixture = Fixture::new(1).await;
+    let (node, wrapper) = (fixture.lab.node(1), fixture.path("qemu-nbd"));
+    ok(node, &format!("qm create 100 {SMALL} --virtio0 local:0.007,format=qcow2")).await;
+    Disk::of(node, "100", "virtio0").await.fill(1, 1);
+    // It listens on another socket, so guestd never connects.
+    let script = r#"PATH="${PATH#*"${0%/*}":}"; exec qemu-nbd "$@" -k "$0.sock" --pid-file "${0%/*}/held""#;
+    fs::write(&wrapper, format!("#!/bin/sh\n{script}\n")).unwrap();
+    fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755)).unwrap();
+
+    let backup = "vzdump 100 --storage other";
+    assert!(!fixture.interrupt(node, backup, ("qemu-nbd", ""), crash_guestd(node)).await.ok);
+
+    until_unlocked(node, "qm config 100").await;
+    Disk::of(node, "100", "virtio0").await.assert_filled(1, 1);
+    ok(node, "qm start 100").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -2,18 +2,24 @@
 
 use std::{
     fs, io,
+    marker::PhantomData,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     time::{Duration, Instant},
 };
 
 use quorate_formats::guest::volume::Format;
+use quorate_storage::tracking::Mark;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::nbd::{Nbd, NbdError};
 
-/// The program that opens images.
-const QEMU_NBD: &str = "qemu-nbd";
+/// Runs `qemu-nbd` unless the daemon, whose PID is `$0`, has died before `setpriv` could set the parent-death signal.
+const LAUNCH_SCRIPT: &str = r#"
+[ "$PPID" = "$0" ] || exit
+command -v qemu-nbd && exec qemu-nbd "$@"
+echo "cannot run qemu-nbd; is the package qemu-utils installed?" >&2
+"#;
 /// Name of the one export.
 const EXPORT: &str = "disk";
 /// How long `qemu-nbd` may take to listen.
@@ -23,11 +29,14 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between connection attempts, and between looks for its exit.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A `qemu-nbd` process that serves one connection. It is ended on drop.
+/// A `qemu-nbd` process that serves one connection. It is ended on drop, and dies with the thread that started it:
+/// an orphan would wait for its client for ever, and keep the image locked.
 #[derive(Debug)]
 pub struct QemuNbd {
     child: Child,
     socket: PathBuf,
+    _mark: Mark,
+    _not_send: PhantomData<*const ()>,
 }
 
 impl QemuNbd {
@@ -39,17 +48,21 @@ impl QemuNbd {
         writable: bool,
     ) -> Result<(Self, Nbd<std::os::unix::net::UnixStream>), NbdError> {
         let _ = fs::remove_file(&socket);
-        let mut command = Command::new(QEMU_NBD);
+        let mut command = Command::new("setpriv");
+        // It can miss a SIGTERM while it starts.
+        command.args(["--pdeathsig", "KILL", "sh", "-c", LAUNCH_SCRIPT]).arg(std::process::id().to_string());
         command.args(["-f", format.name(), "-x", EXPORT, "--discard=unmap", "-k"]).arg(&socket);
         if !writable {
             command.arg("--read-only");
         }
         command.arg(path).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
+        let mut mark = Mark::attach(&mut command);
         let child = command.spawn().map_err(|error| {
-            let message = format!("cannot run {QEMU_NBD}: {error}; is the package qemu-utils installed?");
+            let message = format!("cannot run setpriv: {error}; is the package util-linux installed?");
             io::Error::new(error.kind(), message)
         })?;
-        let mut image = Self { child, socket };
+        mark.started(child.id());
+        let mut image = Self { child, socket, _mark: mark, _not_send: PhantomData };
         let disk = image.connect()?;
         Ok((image, disk))
     }
