@@ -19,7 +19,7 @@ use quorate_daemon::telemetry::chain;
 #[derive(Debug, Parser)]
 #[command(name = "playground", version, after_long_help = EXAMPLES)]
 struct Cli {
-    /// Playground directory
+    /// Playground directory; the demo always uses a temporary one
     #[arg(
         long,
         global = true,
