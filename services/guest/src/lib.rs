@@ -104,6 +104,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     let ended = CancellationToken::new();
     let guests = Guests::new(&daemon);
     run_dir::check_readable(&guests.run_dir())?;
+    run_dir::check_readable(&supervisor::tool::directory(&guests))?;
     reattach::check_formats(&guests).map_err(Failure::configuration)?;
     let server = Server::new(&daemon);
     let health = server.health();

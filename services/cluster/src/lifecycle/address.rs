@@ -146,7 +146,7 @@ pub(crate) async fn of_name(name: &str) -> Vec<IpAddr> {
 
 /// Tests whether the address is local by binding to it. Unlike the interface list, this covers all of 127.0.0.0/8.
 pub(crate) fn is_local(address: IpAddr) -> Result<(), std::io::Error> {
-    if quorate_daemon::interfaces::is_floating(address) {
+    if quorate_daemon::interfaces::is_floating(address)? {
         return Err(std::io::Error::other("it is the cluster's floating address"));
     }
     if scoped::needs_zone(address) {

@@ -15,6 +15,7 @@ use std::{
 
 use guestd_volumes::{Storages, blocking};
 use nix::sys::statfs::{FsType, statfs};
+use quorate_storage::sysfs;
 use quorate_types::Vmid;
 
 use crate::error::Error;
@@ -91,7 +92,7 @@ pub(crate) fn is_device(image: &Path) -> bool {
 /// The device itself if it is mounted, or a loop device that has this image as its backing file. Source: `Documentation/ABI/testing/sysfs-block-loop` of Linux.
 pub async fn device_of(storages: &Storages, image: &Path) -> Result<Option<PathBuf>, Error> {
     let path = image.to_owned();
-    storages.place_of(image).await.io_as(move || Ok(find_device(&resolve(path)))).await
+    storages.place_of(image).await.io_as(move || find_device(&resolve(path))).await
 }
 
 /// The path by which the kernel knows an image. Blocks if its share does.
@@ -100,25 +101,28 @@ fn resolve(image: PathBuf) -> PathBuf {
 }
 
 /// [`device_of`] a resolved path. Does not touch its share.
-fn find_device(image: &Path) -> Option<PathBuf> {
+fn find_device(image: &Path) -> Result<Option<PathBuf>, Error> {
     if is_device(image) {
         // Source: open(2), `O_EXCL`.
         let opened = fs::OpenOptions::new().read(true).custom_flags(nix::libc::O_EXCL).open(image);
-        return opened
-            .is_err_and(|error| error.kind() == std::io::ErrorKind::ResourceBusy)
-            .then(|| image.to_owned());
+        let is_busy = opened.is_err_and(|error| error.kind() == std::io::ErrorKind::ResourceBusy);
+        return Ok(is_busy.then(|| image.to_owned()));
     }
-    fs::read_dir("/sys/block").into_iter().flatten().flatten().find_map(|device| {
-        let file = fs::read_to_string(device.path().join("loop/backing_file")).ok()?;
-        (Path::new(file.trim_end_matches('\n')) == image).then(|| Path::new("/dev").join(device.file_name()))
-    })
+    let directory = Path::new("/sys/block");
+    for device in sysfs::devices(directory).map_err(Error::file(directory))? {
+        let file = sysfs::attribute(&device, "loop/backing_file").map_err(Error::file(device.path()))?;
+        if Path::new(&file) == image {
+            return Ok(Some(Path::new("/dev").join(device.file_name())));
+        }
+    }
+    Ok(None)
 }
 
 /// Waits until no loop device uses the image.
 pub(crate) async fn wait_until_detached(vmid: Vmid, image: &Path) {
     let path = image.to_owned();
     let resolved = blocking(move || resolve(path)).await;
-    wait_while(vmid, image, || find_device(&resolved).is_some()).await;
+    wait_while(vmid, image, || !matches!(find_device(&resolved), Ok(None))).await;
 }
 
 /// Waits for as long as an image is in use.
@@ -142,9 +146,9 @@ mod tests {
     fn a_file_that_nobody_mounts_is_free() {
         let dir = tempfile::tempdir().unwrap();
         let image = dir.path().join("a.raw");
-        assert_eq!(find_device(&resolve(image.clone())), None);
+        assert_eq!(find_device(&resolve(image.clone())).unwrap(), None);
         fs::write(&image, "x").unwrap();
-        assert_eq!(find_device(&resolve(image.clone())), None);
+        assert_eq!(find_device(&resolve(image.clone())).unwrap(), None);
     }
 
     /// An empty image; `None` if this process cannot attach it.
@@ -172,7 +176,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let Some(image) = attachable_image(dir.path()) else { return };
         let device = LoopDevice::attach(&image, false).unwrap();
-        assert_eq!(find_device(&image).as_deref(), Some(device.path()));
+        assert_eq!(find_device(&image).unwrap().as_deref(), Some(device.path()));
         drop(device);
         assert_released(&image).await;
 
@@ -197,7 +201,7 @@ mod tests {
         let mut helper = attach_command(&image, false).spawn().unwrap();
         let mut line = String::new();
         BufReader::new(helper.stdout.take().unwrap()).read_line(&mut line).unwrap();
-        assert_eq!(find_device(&image), Some(PathBuf::from(line.trim_end())));
+        assert_eq!(find_device(&image).unwrap(), Some(PathBuf::from(line.trim_end())));
         drop((helper.stdin.take(), helper.stderr.take()));
         assert!(helper.wait().unwrap().success());
         assert_released(&image).await;

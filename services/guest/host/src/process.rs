@@ -80,10 +80,10 @@ fn state(directory: &Path) -> Option<char> {
     fs::read_to_string(directory.join("stat")).ok()?.rsplit_once(") ")?.1.chars().next()
 }
 
-/// Whether any process has this argument on its command line.
+/// Whether any process has this argument on its command line. If the processes cannot be listed, one may have it.
 pub fn any_has_argument(mark: &str) -> bool {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let commands = entries.filter_map(|entry| fs::read(entry.path().join("cmdline")).ok());
+    let Ok(entries) = fs::read_dir("/proc") else { return true };
+    let commands = entries.flatten().filter_map(|entry| fs::read(entry.path().join("cmdline")).ok());
     commands.into_iter().any(|command| command.split(|byte| *byte == 0).any(|word| word == mark.as_bytes()))
 }
 

@@ -66,18 +66,22 @@ impl Configured {
 /// Every address of every interface, except the cluster's floating address, which is never the node's own.
 ///
 /// # Errors
-/// What the operating system says.
+/// The interfaces cannot be listed.
 pub fn configured() -> io::Result<Vec<Configured>> {
-    let failed = |errno| io::Error::other(format!("cannot list the network interfaces: {errno}"));
-    let all = getifaddrs().map_err(failed)?.filter_map(|interface| Configured::of(&interface));
-    Ok(all.filter(|configured| !configured.is_floating()).collect())
+    Ok(all()?.filter(|configured| !configured.is_floating()).collect())
 }
 
-/// Whether this machine currently holds `address` as the cluster's floating address.
-#[must_use]
-pub fn is_floating(address: IpAddr) -> bool {
-    let mut all = getifaddrs().into_iter().flatten().filter_map(|interface| Configured::of(&interface));
-    all.any(|configured| configured.address == address && configured.is_floating())
+/// Whether this host currently holds `address` as the cluster's floating address.
+///
+/// # Errors
+/// The interfaces cannot be listed.
+pub fn is_floating(address: IpAddr) -> io::Result<bool> {
+    Ok(all()?.any(|configured| configured.address == address && configured.is_floating()))
+}
+
+fn all() -> io::Result<impl Iterator<Item = Configured>> {
+    let failed = |errno| io::Error::other(format!("cannot list the network interfaces: {errno}"));
+    Ok(getifaddrs().map_err(failed)?.filter_map(|interface| Configured::of(&interface)))
 }
 
 /// Whether a table in the format of `/proc/net/if_inet6` shows `address` with the flags of the floating address.

@@ -34,6 +34,7 @@ mod qcow2;
 mod qemu_img;
 mod rbd;
 mod source;
+pub mod sysfs;
 mod tool;
 pub mod tracking;
 pub mod write_cache;

@@ -30,7 +30,7 @@ impl Rbd {
     pub(super) fn blocklist_writers(&self, volume: &VolumeId) -> Result<Vec<String>, Error> {
         let locks = self.client.query(volume, self.on_image(&["lock", "ls"], volume, None)?)?;
         let status = self.client.query(volume, self.on_image(&["status"], volume, None)?)?;
-        let own = self.local_clients(volume);
+        let own = self.local_clients(volume)?;
         let (mut fenced, mut result) = (Vec::new(), Ok(()));
         for (client, writer) in writers(&locks, &status) {
             if own.contains(&client) {

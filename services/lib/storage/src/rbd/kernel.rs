@@ -4,7 +4,6 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -15,7 +14,7 @@ use quorate_formats::guest::VolumeId;
 use serde_json::Value;
 
 use super::{Rbd, fence::MARK_PREFIX, pool::items};
-use crate::Error;
+use crate::{Error, sysfs};
 
 /// A directory per mapped image, named by the device's number.
 const DEVICES: &str = "/sys/bus/rbd/devices";
@@ -58,7 +57,7 @@ impl Rbd {
         // Two devices for one image would have a page cache each.
         let turn = turn_of(&self.client.storage);
         let _turn = turn.lock();
-        let mut mapped = self.mappings(volume.file_name(), Scope::Only(snapshot)).into_iter();
+        let mut mapped = self.mappings(volume, Scope::Only(snapshot))?.into_iter();
         if let Some(mapping) = mapped.find(|mapping| info["id"] == *mapping.image_id) {
             // A device that is in use cannot be replaced.
             if !self.is_evicted(volume, &mapping)? || !self.unmap(volume, Scope::Only(snapshot))? {
@@ -88,7 +87,7 @@ impl Rbd {
     /// Records in the image that the client of a new mapping serves nothing else. Each host has a key of its own, so the target
     /// of a failed migration leaves the source's mark in place.
     fn mark(&self, volume: &VolumeId, device: &Path) -> Result<(), Error> {
-        let mappings = self.mappings(volume.file_name(), Scope::Only(None));
+        let mappings = self.mappings(volume, Scope::Only(None))?;
         let Some(mapping) = mappings.iter().find(|mapping| mapping.device == device) else { return Ok(()) };
         let host = mapping.client_address.split('/').next().unwrap_or_default();
         let tool = self.on_image(&["image-meta", "set"], volume, None)?;
@@ -98,8 +97,8 @@ impl Rbd {
     }
 
     /// The Ceph clients of this host's mappings of an image.
-    pub(super) fn local_clients(&self, volume: &VolumeId) -> Vec<String> {
-        self.mappings(volume.file_name(), Scope::All).into_iter().map(|mapping| mapping.client_id).collect()
+    pub(super) fn local_clients(&self, volume: &VolumeId) -> Result<Vec<String>, Error> {
+        Ok(self.mappings(volume, Scope::All)?.into_iter().map(|mapping| mapping.client_id).collect())
     }
 
     /// Whether a mapping has lost its watch on the image, as a blocklisted client does. The blocklist itself would not show
@@ -115,7 +114,7 @@ impl Rbd {
 
     /// Unmaps an image's devices; `false` if one is in use. Contacts the cluster only if there is one.
     pub(super) fn unmap(&self, volume: &VolumeId, scope: Scope<'_>) -> Result<bool, Error> {
-        let mappings = self.mappings(volume.file_name(), scope);
+        let mappings = self.mappings(volume, scope)?;
         if mappings.is_empty() {
             return Ok(true);
         }
@@ -138,27 +137,28 @@ impl Rbd {
         Ok(is_unmapped)
     }
 
-    fn mappings(&self, image: &str, scope: Scope<'_>) -> Vec<Mapping> {
-        let describe = |entry: fs::DirEntry| {
-            let read = |name: &str| {
-                fs::read_to_string(entry.path().join(name)).unwrap_or_default().trim().to_owned()
-            };
-            let is_wanted = read("name") == image
-                && read("pool") == self.client.pool
-                && read("pool_ns") == self.client.namespace;
-            is_wanted.then(|| Mapping {
-                device: format!("/dev/rbd{}", entry.file_name().display()).into(),
-                snapshot: Some(read("current_snap")).filter(|name| name != "-"),
-                image_id: read("image_id"),
-                client_id: read("client_id"),
-                client_address: read("client_addr"),
-            })
-        };
-        let in_scope = |mapping: &Mapping| match scope {
-            Scope::Only(snapshot) => mapping.snapshot.as_deref() == snapshot,
-            Scope::All => true,
-        };
-        fs::read_dir(DEVICES).into_iter().flatten().flatten().filter_map(describe).filter(in_scope).collect()
+    fn mappings(&self, volume: &VolumeId, scope: Scope<'_>) -> Result<Vec<Mapping>, Error> {
+        let failed = |error| Error::failed(volume, format!("cannot read {DEVICES}: {error}"));
+        let mut mappings = Vec::new();
+        for device in sysfs::devices(Path::new(DEVICES)).map_err(failed)? {
+            let read = |name| sysfs::attribute(&device, name).map_err(failed);
+            if read("name")? == volume.file_name()
+                && read("pool")? == self.client.pool
+                && read("pool_ns")? == self.client.namespace
+            {
+                mappings.push(Mapping {
+                    device: format!("/dev/rbd{}", device.file_name().display()).into(),
+                    snapshot: Some(read("current_snap")?).filter(|name| name != "-"),
+                    image_id: read("image_id")?,
+                    client_id: read("client_id")?,
+                    client_address: read("client_addr")?,
+                });
+            }
+        }
+        if let Scope::Only(snapshot) = scope {
+            mappings.retain(|mapping| mapping.snapshot.as_deref() == snapshot);
+        }
+        Ok(mappings)
     }
 }
 
