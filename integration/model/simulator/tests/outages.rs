@@ -22,7 +22,8 @@ fn is_caught(mutation: Mutation, first: u64, property: &str) {
 #[test]
 fn no_acknowledged_write_is_undone() {
     // In seed 441, a returning node inherits the override while the overriding replica is paused.
-    for seed in (1..=24).chain([441]) {
+    // In seeds 3080 and 4820, a replica is in the group before quorumd lists its node.
+    for seed in (1..=24).chain([441, 3080, 4820]) {
         assert_eq!(violation(seed, None), None, "seed {seed}");
     }
 }

@@ -15,7 +15,7 @@ pub struct QuorumView {
     pub expected_votes: u32,
     /// Votes that make a ring quorate.
     pub quorum: u32,
-    /// Votes of the ring's members. (A quorum device's vote is not listed: it holds no copy.)
+    /// Votes of the ring's members whose quorumd has reported. A QDevice is not listed, because it holds no copy.
     pub votes: BTreeMap<NodeId, u32>,
     /// Configured nodes that are not in the ring, for the operator.
     pub absent: Vec<NodeId>,
@@ -75,6 +75,18 @@ impl QuorumView {
     #[must_use]
     pub fn votes_of<'a>(&self, members: impl IntoIterator<Item = &'a NodeId>) -> u32 {
         members.into_iter().filter_map(|member| self.votes.get(member)).sum()
+    }
+
+    /// Adds those `nodes` that it does not list, with their `configured` votes. Not if fewer votes are expected: the added
+    /// ones would then replace the listed ones instead of being required too.
+    pub(crate) fn include(&mut self, nodes: &[NodeId], configured: &BTreeMap<NodeId, u32>) {
+        let device = self.device.as_ref().map_or(0, |device| device.votes);
+        if self.expected_votes < configured.values().copied().fold(device, u32::saturating_add) {
+            return;
+        }
+        for (node, votes) in configured.iter().filter(|(node, _)| nodes.contains(node)) {
+            self.votes.entry(*node).or_insert(*votes);
+        }
     }
 
     /// This view without the votes of the members other than `nodes`.
@@ -168,6 +180,17 @@ pub(crate) mod tests {
             (5, 1, &[1, 2], 2),
         ] {
             assert_eq!(view(expected, quorum, present).votes_needed(), needed, "{expected} {present:?}");
+        }
+    }
+
+    #[test]
+    fn an_unlisted_replica_never_replaces_a_listed_one() {
+        let configured = [(node(1), 1), (node(2), 1)].into();
+        for expected in [1, 2] {
+            let mut view = view(expected, 1, &[1]);
+            view.include(&[node(1), node(2)], &configured);
+            assert_eq!(view.votes_needed(), expected);
+            assert!(view.check(&[node(2)]).is_err());
         }
     }
 

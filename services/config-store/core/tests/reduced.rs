@@ -144,6 +144,93 @@ fn a_survivor_continues_while_the_other_node_boots() {
     }
 }
 
+/// Restarts the replica of node 2 without its quorumd, so that node 1's view lacks it.
+fn restart_without_quorumd(world: &mut World, rule: Rule, is_blank: bool) {
+    world.kill_process(node(2));
+    if is_blank {
+        world.machines.get_mut(&node(2)).unwrap().disk = Default::default();
+    }
+    world.start_process(node(2));
+    world.set_rule(rule);
+    world.machines.get_mut(&node(2)).unwrap().view = None;
+    let view = world.machines.get_mut(&node(1)).unwrap().view.as_mut().unwrap();
+    view.votes.remove(&node(2));
+    view.absent.push(node(2));
+    run(world, 1000);
+}
+
+/// Submits a write at node 1 while node 2 has no quorumd, and the disk of node `hung` hangs.
+fn write_beside_an_unlisted_replica(world: &mut World, rule: Rule, hung: u32) -> u64 {
+    restart_without_quorumd(world, rule, false);
+    set_disk_hangs(world, hung, true);
+    world.put(node(1), "f", b"x")
+}
+
+#[test]
+fn the_only_replica_with_quorumd_stays_in_the_group_if_its_disk_hangs() {
+    let mut world = pair(qdevice);
+    write_beside_an_unlisted_replica(&mut world, qdevice, 1);
+
+    run(&mut world, 6000);
+
+    assert_eq!(want_group(&world), [true, true]);
+}
+
+#[test]
+fn a_blank_replica_stays_out_of_the_group_until_its_quorumd_runs() {
+    for rule in EITHER_NODE {
+        let mut world = pair(rule);
+        restart_without_quorumd(&mut world, rule, true);
+
+        run(&mut world, 3000);
+        write(&mut world, 1, "f");
+
+        world.set_rule(rule);
+        assert_nothing_lost(&mut world);
+    }
+}
+
+#[test]
+fn a_round_without_quorumd_does_not_let_a_stale_replica_start_alone() {
+    let mut world = pair(two_node);
+    restart_without_quorumd(&mut world, two_node, false);
+    world.kill_process(node(2));
+    write(&mut world, 1, "f");
+    world.power_off(node(1));
+
+    world.start_process(node(2));
+
+    assert_eq!(stays_read_only(&mut world, 2).unheard, [node(1)]);
+}
+
+#[test]
+fn a_write_waits_for_a_replica_that_quorumd_does_not_list() {
+    for rule in EITHER_NODE {
+        let mut world = pair(rule);
+        let handle = write_beside_an_unlisted_replica(&mut world, rule, 2);
+
+        run(&mut world, 2000);
+        assert!(world.checks.reply_of(handle).is_none());
+
+        set_disk_hangs(&mut world, 2, false);
+        run(&mut world, 100);
+        assert_acknowledged(&world, handle);
+    }
+}
+
+#[test]
+fn a_replica_without_quorumd_leaves_the_group_if_its_disk_hangs() {
+    for rule in EITHER_NODE {
+        let mut world = pair(rule);
+        write_beside_an_unlisted_replica(&mut world, rule, 2);
+
+        run(&mut world, 6000);
+
+        assert_eq!(want_group(&world), [true, false]);
+        write(&mut world, 1, "g");
+    }
+}
+
 #[test]
 fn with_a_tie_breaker_only_its_replica_continues() {
     let mut world = pair(tie_breaker);

@@ -253,8 +253,11 @@ impl Replica {
     fn commit_with(&mut self, also: Option<NodeId>) {
         let quorate = self.may_start();
         let ring = self.group.as_ref().filter(|group| group.settled).map(|group| group.ring);
-        let view =
-            if quorate { self.reduced.as_ref().or(self.view.as_ref()) } else { self.quorate_view.as_ref() };
+        let view = if quorate {
+            self.reduced.as_ref().or(self.group_view.as_ref())
+        } else {
+            self.quorate_view.as_ref()
+        };
         let view = view.filter(|view| Some(view.ring) == ring);
         let (ledger, answers) = match (&mut self.phase, view) {
             (Phase::Local(ledger), _) => (ledger, true),

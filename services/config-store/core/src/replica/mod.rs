@@ -177,7 +177,9 @@ pub struct Replica {
     phase: Phase,
     group: Option<Group>,
     view: Option<QuorumView>,
-    /// The view without the members that run no replica, if the group may continue without their votes.
+    /// With a QDevice or `two_node`, the view plus the replicas that it lacks; otherwise the view.
+    group_view: Option<QuorumView>,
+    /// That view without the members that run no replica, if the group may continue without their votes.
     reduced: Option<QuorumView>,
     /// The group that wrote with lowered expected votes, while it stays quorate and no other group begins an epoch.
     overriding_group: Option<Vec<NodeId>>,
@@ -263,6 +265,7 @@ impl Replica {
             phase: Phase::Detached,
             group: None,
             view: None,
+            group_view: None,
             reduced: None,
             overriding_group: None,
             withdrawal: Withdrawal::default(),
@@ -330,7 +333,7 @@ impl Replica {
             // Not within a burst, which may still contain the awaited messages.
             self.watch_stragglers(now);
             self.learn(now);
-            self.watch_own_disk(now);
+            self.update_withdrawal(now);
         }
         self.report_in_order(now);
         self.time_disk(now);
@@ -415,7 +418,7 @@ impl Replica {
     /// The reason why the store is read-only: missing votes, blank replicas, or absent members of the last electorate.
     #[must_use]
     pub fn shortfall(&self) -> Shortfall {
-        if let (Some(view), Some(_)) = (&self.view, &self.reduced)
+        if let (Some(view), Some(_)) = (&self.group_view, &self.reduced)
             && let Err(shortfall) = view.check(self.members())
             && self.forgot.is_empty()
             && self.unheard.iter().all(|node| view.votes.contains_key(node))
@@ -544,10 +547,10 @@ impl Replica {
         }
         let before = std::mem::replace(&mut self.view, view);
         self.quorate_periods += u64::from(!before.as_ref().is_some_and(|view| view.quorate));
-        self.recount();
         if could {
             self.quorate_view = before;
         }
+        self.recount();
         self.reason = Reason::QuorumChanged;
         let is_due = self.start_at.is_some() && !matches!(self.phase, Phase::Excluded(Some(_)));
         let is_exclusive = self.device.as_ref().is_some_and(|device| device.is_exclusive);

@@ -14,15 +14,28 @@ use crate::{
 impl Replica {
     /// The view by which the group's votes are counted.
     pub(super) fn counted_view(&self) -> Option<&QuorumView> {
-        self.reduced.as_ref().or(self.view.as_ref())
+        self.reduced.as_ref().or(self.group_view.as_ref())
+    }
+
+    /// A replica can be in the group before quorumd lists its node. It can become a witness, and is in the electorate, so
+    /// rule 10 requires its copy of each write like any other member's.
+    fn with_all_replicas(&self, view: Option<&QuorumView>) -> Option<QuorumView> {
+        let mut view = view?.clone();
+        let group = self.group.as_ref().filter(|group| group.ring == view.ring);
+        if let Some((group, configured)) = group.zip(self.configured_votes()) {
+            view.include(&group.members, configured);
+        }
+        Some(view)
     }
 
     /// Updates [`Self::counted_view`] after a change of the group, the view or the epoch.
     pub(super) fn recount(&mut self) {
         self.follow_two_node();
         self.overriding_group = self.next_overriding_group();
+        self.group_view = self.with_all_replicas(self.view.as_ref());
+        self.quorate_view = self.with_all_replicas(self.quorate_view.as_ref());
         let members = self.members();
-        let reduced = self.view_of_ring().filter(|view| {
+        let reduced = self.view_of_ring().and(self.group_view.as_ref()).filter(|view| {
             view.quorate
                 && view.check(members).is_err()
                 && view.votes_of(members) > 0

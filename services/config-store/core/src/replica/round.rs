@@ -166,7 +166,7 @@ impl Replica {
         let Phase::Exchange(exchange) = &self.phase else { return None };
         let states = exchange.states.clone();
         let responding: Vec<NodeId> = states.keys().copied().collect();
-        let enough = self.view.as_ref()?.check(&responding).is_ok();
+        let enough = self.group_view.as_ref()?.check(&responding).is_ok();
         (enough && !responding.is_empty() && self.may_succeed(None, &states)).then_some(responding)
     }
 

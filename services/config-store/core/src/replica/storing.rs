@@ -90,9 +90,11 @@ impl Replica {
     }
 
     /// The last batch is not certain yet, so that nobody could be answered for the next: it may as well grow. Each batch costs a sync,
-    /// and every member a report. Among members with enough votes, the one that has stored least is never ahead.
+    /// and every member a report. Among members with enough votes, the one that has stored least is never ahead. Nor is one without
+    /// quorum, which may not see the commits of those that wait for it.
     fn is_ahead(&self) -> bool {
         matches!(&self.phase, Phase::Active(active) if active.ledger.is_ahead(self.settings.node))
+            && self.may_start()
     }
 
     /// Stores the batch that has waited, if its time has come.

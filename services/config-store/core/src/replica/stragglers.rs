@@ -58,7 +58,7 @@ impl Replica {
     /// Whether a round may go on with these participants only. Blank ones do not count, which satisfies rule 7. A member that
     /// is known to run an older release is waited for, because it catches up only in a round.
     fn suffice(&self, states: &BTreeMap<NodeId, MemberState>, nodes: &BTreeSet<NodeId>) -> bool {
-        let Some(view) = self.view.as_ref().filter(|_| self.may_start()) else { return false };
+        let Some(view) = self.group_view.as_ref().filter(|_| self.may_start()) else { return false };
         let remembers = |node: &NodeId| states.get(node).is_some_and(|state| !state.is_blank());
         let voters: Vec<NodeId> = nodes.iter().copied().filter(remembers).collect();
         let announced = self.members().iter().filter(|node| self.levels.announced.contains_key(node));

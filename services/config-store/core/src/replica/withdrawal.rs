@@ -1,4 +1,5 @@
-//! A replica whose disk blocks every write leaves the group, if the others can then continue (`reduced.rs`).
+//! A replica whose disk blocks every write leaves the group, if the others can then continue (`reduced.rs`). So does a blank
+//! one without quorumd.
 //!
 //! The others cannot leave it out themselves: it might miss that, and still count as a witness. Leaving is always safe, so
 //! all that is decided here affects availability only.
@@ -37,20 +38,26 @@ impl Replica {
         !matches!(self.phase, Phase::Failed) && !matches!(self.withdrawal, Withdrawal::Until(_))
     }
 
-    /// When [`Self::watch_own_disk`] acts.
+    /// When [`Self::update_withdrawal`] acts.
     pub(super) fn withdrawal_deadline(&self) -> Option<Instant> {
         match self.withdrawal {
             Withdrawal::None => None,
             Withdrawal::Due(at) => Some(at),
-            Withdrawal::Until(at) => self.in_flight.is_none().then_some(at),
+            Withdrawal::Until(at) => self.may_return().then_some(at),
         }
     }
 
-    pub(super) fn watch_own_disk(&mut self, now: Instant) {
+    pub(super) fn update_withdrawal(&mut self, now: Instant) {
         self.withdrawal = match self.withdrawal {
-            Withdrawal::Until(at) if at > now || self.in_flight.is_some() => return,
-            _ if !self.disk_hangs() || !self.blocks_others() => Withdrawal::None,
+            Withdrawal::Until(at) if at > now || !self.may_return() => return,
+            _ if !self.is_blocking() => Withdrawal::None,
             Withdrawal::Due(at) if at > now => return,
+            Withdrawal::Due(_) if self.lacks_first_view() => {
+                tracing::warn!(node = %self.settings.node, "an empty store cannot synchronize without quorumd: leaving the group until it responds");
+                self.detach(Reason::GroupLost);
+                self.announce_state();
+                Withdrawal::Until(now)
+            }
             Withdrawal::Due(_) => {
                 tracing::error!(node = %self.settings.node, "this node's disk blocks all writes: leaving the group until it responds");
                 self.detach(Reason::DiskHangs);
@@ -63,12 +70,29 @@ impl Replica {
         };
     }
 
+    /// Whether this replica is blank and has no quorumd, so that it withholds its state from every round.
+    fn lacks_first_view(&self) -> bool {
+        self.view.is_none() && self.awaits_view()
+    }
+
+    fn may_return(&self) -> bool {
+        self.in_flight.is_none() && !self.lacks_first_view()
+    }
+
+    fn is_blocking(&self) -> bool {
+        (self.lacks_first_view() && matches!(self.phase, Phase::Exchange(_)))
+            || (self.disk_hangs() && self.blocks_others())
+    }
+
     /// Whether all other members wait for this one, and could continue without it.
     fn blocks_others(&self) -> bool {
         let me = self.settings.node;
-        let Some(view) = self.view_of_ring().filter(|view| view.quorate) else { return false };
+        let Some((listed, view)) = self.view_of_ring().zip(self.group_view.as_ref()) else {
+            // Without quorumd it cannot tell, and cannot continue alone either.
+            return self.device_electorate().is_some() && self.members().len() > 1;
+        };
         let others: Vec<NodeId> = self.members().iter().copied().filter(|node| *node != me).collect();
-        if view.votes_of(&others) == 0 || view.check(&others).is_ok() {
+        if !view.quorate || listed.votes_of(&others) == 0 || view.check(&others).is_ok() {
             return false;
         }
         let may_be_reduced = self.may_be_reduced_to(view, &others);

@@ -68,14 +68,16 @@ impl Replica {
     }
 
     /// The votes of all nodes, with a QDevice or `two_node`.
-    fn configured_votes(&self) -> Option<&BTreeMap<NodeId, u32>> {
+    pub(super) fn configured_votes(&self) -> Option<&BTreeMap<NodeId, u32>> {
         let of_device = self.device.as_ref().map(|device| &device.configured);
         of_device.or(self.two_node.as_ref().map(|two_node| &two_node.configured))
     }
 
-    /// With a QDevice or `two_node`, the electorate of an epoch of the current group.
+    /// With a QDevice or `two_node`, the electorate of an epoch of the current group. Until quorumd responds, a stored
+    /// electorate shows that the cluster needs one.
     pub(super) fn device_electorate(&self) -> Option<Electorate> {
-        let configured = self.configured_votes()?;
+        let stored = self.electorates.newest().filter(|_| self.view.is_none()).map(|it| &it.votes);
+        let configured = self.configured_votes().or(stored)?;
         let votes = self.members().iter().map(|node| (*node, configured.get(node).copied().unwrap_or(0)));
         Some(Electorate { votes: votes.collect(), tie_breaker: None })
     }
