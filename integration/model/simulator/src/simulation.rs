@@ -169,6 +169,10 @@ pub fn heal(cluster: &mut Cluster) -> Option<Duration> {
     if cluster.violation().is_none() {
         work_once_more(cluster);
     }
+    if cluster.violation().is_none() && cluster.setup().quorum.device.is_some() && !well(cluster) {
+        // A late vote of the QDevice starts another round, which must also end within the bound.
+        cluster.run_until(bound.saturating_sub(cluster.now() - begin).min(Duration::from_secs(1)), well);
+    }
     if cluster.violation().is_none() {
         if let Err(violation) = checker.judge(cluster.states()) {
             cluster.report(violation);
