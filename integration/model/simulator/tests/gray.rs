@@ -41,6 +41,14 @@ fn a_wiped_node_catches_up_as_a_learner_while_the_others_write() {
 }
 
 #[test]
+fn a_ring_forms_in_time_with_members_that_lose_too_few_packets_to_be_expelled() {
+    for (seed, percent) in [(44, 10), (255, 20)] {
+        assert_eq!(Ailment::of(seed), Ailment::LossyLink(percent));
+        assert_eq!(run(Options { gray: true, ..Options::of(seed) }).violation, None, "seed {seed}");
+    }
+}
+
+#[test]
 fn rounds_that_wait_for_slow_members_are_noticed() {
     let report = run_with(Ailment::SlowDisk(5000), Some(Mutation::WaitForStragglers));
 

@@ -363,6 +363,10 @@ impl Ring {
             token.target_nodeid = to.get();
             let packet = token.encode();
             self.send(Destination::Node(to), packet.clone());
+            // A lost token costs a retransmit timeout, and forming a ring takes some 30 rotations.
+            if self.has_missed_probes(to) {
+                self.send(Destination::Node(to), packet.clone());
+            }
             self.rotation.remember(to, packet);
         }
     }

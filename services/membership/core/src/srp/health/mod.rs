@@ -122,6 +122,11 @@ impl Ring {
         }
     }
 
+    /// Whether the path to a node has recently lost or delayed a probe.
+    pub(super) fn has_missed_probes(&self, node: NodeId) -> bool {
+        self.health.prober.record(node).misses() > 0
+    }
+
     /// Clears the misses of a past outage, so that they do not count toward the next one.
     pub(super) fn clear_misses(&mut self, node: NodeId) {
         self.health.prober.peers.entry(node).and_modify(|peer| peer.record.forgive(WINDOW));
