@@ -18,9 +18,9 @@ use quorate_proto::config::v1::{
 use quorate_types::{NodeName, Vmid};
 use tokio::time::timeout;
 
-use crate::{error::Error, registry::Guests};
+use crate::registry::Guests;
 
-/// Deadline for reading all copies of one member.
+/// Deadline for each response. The whole read has none, because large copies or a slow link must not pass for no copies.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The guests that each member may run according to the last successful read, so that a failed one ends no wait.
@@ -40,23 +40,29 @@ impl PossibleInstances {
 
 /// Whether a discarded renewal may keep the guest running on `node`.
 pub(super) async fn may_run(guests: &Guests, vmid: Vmid, node: &NodeName) -> bool {
-    if let Ok(Ok(is_possible)) = timeout(READ_TIMEOUT, Box::pin(read_copies(guests, vmid, node))).await {
+    if let Some(is_possible) = Box::pin(read_copies(guests, vmid, node)).await {
         guests.possible_instances.set(node, vmid, is_possible);
     }
     guests.possible_instances.0.lock().contains(&(node.clone(), vmid))
 }
 
-async fn read_copies(guests: &Guests, vmid: Vmid, node: &NodeName) -> Result<bool, Error> {
+async fn response<T, E>(call: impl Future<Output = Result<T, E>>) -> Option<T> {
+    timeout(READ_TIMEOUT, call).await.ok()?.ok()
+}
+
+/// `None` if the copies cannot be read.
+async fn read_copies(guests: &Guests, vmid: Vmid, node: &NodeName) -> Option<bool> {
     let (status_path, lease_path) = (status::agent_path(node.as_str()), lease::path(vmid));
-    let stored = guests.store.get(&status_path).await?;
+    let stored = response(guests.store.get(&status_path)).await?;
     let stored = stored.and_then(|file| status::parse::<AgentStatus>(&file.text())).unwrap_or_default();
     let mut client = HistoryServiceClient::new(daemon_channel(&guests.root, "gatewayd").at(node));
-    let copies = client.list_conflicts(ListConflictsRequest {}).await?.into_inner().conflicts;
+    let copies = response(client.list_conflicts(ListConflictsRequest {})).await?.into_inner().conflicts;
     for copy in copies.into_iter().rev() {
-        let mut parts = client.get_conflict(GetConflictRequest { number: copy.number }).await?.into_inner();
+        let mut parts =
+            response(client.get_conflict(GetConflictRequest { number: copy.number })).await?.into_inner();
         let (mut renewal, mut has_lease) = (None, false);
         // The entries precede the log records.
-        while let Some(Part::Item(item)) = parts.message().await?.and_then(|response| response.part) {
+        while let Some(Part::Item(item)) = response(parts.message()).await?.and_then(|it| it.part) {
             let path = item.entry.unwrap_or_default().path;
             if path == status_path {
                 renewal = status::parse::<AgentStatus>(&String::from_utf8_lossy(&item.content));
@@ -65,10 +71,10 @@ async fn read_copies(guests: &Guests, vmid: Vmid, node: &NodeName) -> Result<boo
             }
         }
         if renewal.is_some_and(|renewal| outlives(vmid.into(), &renewal, has_lease, &stored)) {
-            return Ok(true);
+            return Some(true);
         }
     }
-    Ok(false)
+    Some(false)
 }
 
 /// Whether `discarded` is the node's last renewal, and lets the guest run for longer than `stored` claims. `has_lease` is true if
