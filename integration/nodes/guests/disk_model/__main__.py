@@ -81,6 +81,9 @@ class Run:
         # Such as the lvextend of a resize, which has no receipt.
         if tools := list((self.cluster.directory / node).glob("run/quorate/guest-tools/*.*")):
             raise Mismatch(f"a storage tool still runs: {tools[0].name}")
+        for file in (self.cluster.directory / node).glob("run/quorate/guests/*/facts.json"):
+            if "unfinished_changes" in file.read_text():
+                raise Mismatch(f"a live change is unfinished: {file.read_text()}")
         # These outlive guestd. Commands wait for them, but the model reads the image directly.
         for file in Path("/proc").glob("[0-9]*/cmdline"):
             with suppress(OSError):

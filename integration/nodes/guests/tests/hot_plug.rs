@@ -105,6 +105,65 @@ async fn a_running_vm_takes_disks_nics_and_media_and_still_migrates() {
     assert!(qm_line(other, "help pending").await.contains("Usage: qm pending"));
 }
 
+async fn until_complete(node: &Node) {
+    wait::until("no change is pending", async || {
+        let said = qm(node, &["pending", "100"]).await;
+        if said.ok && said.out.lines().all(|line| line.starts_with("cur ")) {
+            return Ok(());
+        }
+        Err(said.out + &run_ok(node, "pvecm", &["log"]).await)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restarted_guestd_completes_an_interrupted_hot_plug() {
+    if !has_qemu() {
+        return;
+    }
+    let lab = Lab::cluster(1).await;
+    let node = lab.node(1);
+    create(node, "100", &["--scsihw", "virtio-scsi-pci", "--scsi2", "local:0.001", "--bootdisk", "virtio0"])
+        .await;
+    qm_line(node, "start 100").await;
+    set(node, "--scsi0 local:0.001").await;
+    let file = node.root().run_dir().join("guests/100/facts.json");
+    let run_state = || fs::read_to_string(&file).expect("readable");
+
+    // The crash comes while QEMU has not responded yet.
+    let qemu = Pid::from_raw(pid(node, "100").await);
+    kill(qemu, Signal::SIGSTOP).expect("it runs");
+    tokio::join!(qm(node, &["set", "100", "--delete", "scsi0"]), async {
+        wait::until("the change has begun", async || run_state().find("scsi0").ok_or_else(run_state)).await;
+        node.kill(Some("guestd")).await.expect("it runs");
+    });
+    kill(qemu, Signal::SIGCONT).expect("it runs");
+    until_complete(node).await;
+    assert!(medium(node, "scsi0").await.is_null());
+
+    // These are the files of a crash after QEMU has added the disk, whose storage then returns late.
+    set(node, "--scsi1 local:0.001").await;
+    let config = qm_line(node, "config 100").await;
+    let value = config.lines().find_map(|line| line.strip_prefix("scsi1: ")).expect("it is current");
+    let line = format!("scsi1: {value}\n");
+    let text = format!("{}\n[PENDING]\n{line}", config.replace(&line, ""));
+    cli::put(node, "nodes/hp1/qemu-server/100.conf", &text).await;
+    let mut state: Value = serde_json::from_str(&run_state()).expect("JSON");
+    state["unfinished_changes"] = json!({ "scsi1": value });
+    fs::write(&file, state.to_string()).expect("written");
+    let image = node.root().as_path().join("var/lib/vz/images/100/vm-100-disk-3.raw");
+    fs::rename(&image, image.with_extension("away")).expect("renamed");
+    node.kill(Some("guestd")).await.expect("it runs");
+    node.start().await.expect("it starts");
+    for words in [&["set", "100", "--revert", "scsi1"][..], &["clone", "100", "101"]] {
+        assert!(refused(node, words, "KEY_INVALID").await.contains("interrupted hot plug"));
+    }
+    fs::rename(image.with_extension("away"), image).expect("renamed");
+    until_complete(node).await;
+    assert!(qm_line(node, "config 100 --current").await.contains(&line));
+    assert!(!medium(node, "scsi1").await.is_null());
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hookscript_sees_each_phase_and_can_abort_a_start() {
     if !has_qemu() {

@@ -85,38 +85,50 @@ pub fn only(config: &VmConfig, key: &str) -> VmConfig {
 
 const NEEDS_START: &str = "a drive with snapshot=1, or behind a PCI bridge of its own, cannot be hot-plugged";
 
-/// Adds the device of a key, from its [`addition`].
+/// Adds the device of a key, from its [`addition`], or completes an interrupted addition of the same value.
 pub async fn plug(vm: &Vm, next: &VmConfig, key: &str, addition: Option<Addition>) -> Result<(), String> {
     let Addition { parts, host_mtu } = addition.ok_or(NEEDS_START)?;
     // Removing a device needs the guest, so everything that may fail comes before the first one.
     let (devices, backends): (Vec<Part>, Vec<Part>) =
         parts.iter().cloned().partition(|part| part.kind == Kind::Device);
-    // After an edit of the file, or a crash of guestd. The guest may be using that device.
+    let value = next.get(key).map(str::to_owned);
+    let has_begun = vm.run_state().unfinished_changes.get(key) == Some(&value);
+    let mut missing = Vec::new();
     for device in &devices {
-        if parts::exists(vm, device).await? {
+        if !parts::exists(vm, device).await? {
+            missing.push(device.clone());
+        } else if !has_begun {
+            // After an edit of the file. The guest may be using that device.
             return Err(format!(
                 "it has a device {} that its configuration lacks; stop and start it",
                 device.id
             ));
         }
     }
-    parts::remove(vm, &backends).await?;
-    parts::add(vm, &backends).await?;
+    let needs_backends = missing.len() == devices.len();
+    if needs_backends {
+        parts::remove(vm, &backends).await?;
+        parts::add(vm, &backends).await?;
+    }
+    let record = |value| vm.update_unfinished(|all| all.insert(key.to_owned(), value)).map_err(text);
     let added = async {
         let context = context(vm, &only(next, key)).map_err(text)?;
-        for nic in &context.nics {
+        for nic in if needs_backends { &context.nics[..] } else { &[] } {
             bridges::attach(vm.vmid, nic, &settings::implemented(next)).await?;
             vm.update_hardware(|hardware| hardware.set_host_mtu(nic.number, host_mtu)).map_err(text)?;
         }
-        parts::add(vm, &devices).await?;
+        record(value)?;
+        parts::add(vm, &missing).await?;
         for disk in &context.disks {
             set_limits(vm, &disk.drive).await?;
         }
         Ok(())
     };
     let added: Result<(), String> = added.await;
+    // The guest may be using a device that was already there. One that is being removed must not be adopted.
     if added.is_err()
-        && let Err(reason) = parts::remove(vm, &parts).await
+        && !missing.is_empty()
+        && let Err(reason) = record(None).and(parts::remove(vm, &parts).await)
     {
         tracing::warn!(vmid = vm.vmid.get(), key, reason, "cannot undo a hot plug");
     }
@@ -126,7 +138,7 @@ pub async fn plug(vm: &Vm, next: &VmConfig, key: &str, addition: Option<Addition
 /// Removes the device of a key.
 pub async fn unplug(vm: &Vm, config: &VmConfig, key: &str) -> Result<(), String> {
     let parts = planned::removal(config, &context(vm, config).map_err(text)?, key).ok_or(NEEDS_START)?;
-    parts::remove(vm, &parts).await.inspect_err(|_| vm.add_late_removal(key))?;
+    parts::remove(vm, &parts).await?;
     match network::number_of(key) {
         Some(number) => vm.update_hardware(|hardware| hardware.set_host_mtu(number, None)).map_err(text),
         None => Ok(()),

@@ -1,7 +1,7 @@
 //! The handle of a running VM: its QEMU process, QMP connections and persisted run state.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
     sync::{
         OnceLock,
@@ -57,7 +57,13 @@ pub struct RunState {
     /// Fencing has paused the VM and released its images. It returns to this state when the HA lease continues.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub suspended_from: Option<SuspendedFrom>,
+    /// The keys whose live change QEMU may have taken, in part or later, while the configuration lists it as pending.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub unfinished_changes: UnfinishedChanges,
 }
+
+/// By key: the value whose device is being added, if the change has reached that step.
+pub type UnfinishedChanges = BTreeMap<String, Option<String>>;
 
 /// The state of a VM before fencing paused it and released its images.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,8 +95,6 @@ pub struct Vm {
     /// Held during a call of the guest agent, whose port serves one client.
     pub agent: tokio::sync::Mutex<()>,
     hardware: Mutex<Option<Hardware>>,
-    /// The keys of the devices that the guest was asked to release, and had not in time.
-    late_removals: Mutex<BTreeSet<String>>,
     run_state: Mutex<RunState>,
     status: Mutex<String>,
     exit_expected: AtomicBool,
@@ -118,7 +122,6 @@ impl Vm {
             consoles: Slots::default(),
             agent: tokio::sync::Mutex::new(()),
             hardware: Mutex::new(Hardware::load(&directory)),
-            late_removals: Mutex::default(),
             run_state: Mutex::new(run_state),
             status: Mutex::default(),
             exit_expected: AtomicBool::new(false),
@@ -182,13 +185,14 @@ impl Vm {
         })
     }
 
-    pub(crate) fn add_late_removal(&self, key: &str) {
-        self.late_removals.lock().insert(key.to_owned());
-    }
-
-    /// Takes the keys of the devices that the guest had not released in time.
-    pub fn take_late_removals(&self) -> BTreeSet<String> {
-        std::mem::take(&mut self.late_removals.lock())
+    /// Changes and persists [`RunState::unfinished_changes`].
+    pub fn update_unfinished<T>(
+        &self,
+        change: impl FnOnce(&mut UnfinishedChanges) -> T,
+    ) -> Result<(), Error> {
+        let mut run_state = self.run_state.lock();
+        change(&mut run_state.unfinished_changes);
+        save_run_state(&self.directory, &run_state)
     }
 
     /// Persists that a NIC no longer has a rejected option.

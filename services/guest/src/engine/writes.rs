@@ -16,7 +16,7 @@ use tonic::Code;
 use super::Operation;
 use crate::{
     error::{Error, VolumeError},
-    ops::cloud_init,
+    ops::{cloud_init, configure::live_change},
     registry::{Guests, LoadedConfig, config::check_lock},
 };
 
@@ -268,6 +268,7 @@ async fn acquire(
     next: Record,
     revoke: impl Fn(Record) -> Record,
 ) -> Result<(), Error> {
+    live_change::check_settled(guests, operation.vmid(), &loaded.config, |_| true)?;
     let (vmid, mut transaction) = (operation.vmid(), Transaction::default());
     for other in
         guests.volumes.journal.entries(Some(vmid)).await?.iter().filter(|other| other.id != operation.id())

@@ -131,7 +131,7 @@ pub(crate) async fn drop_repeated_mounts(
 
 /// Like [`set_config`], and discards the pending changes of the keys in `revert`.
 pub(crate) async fn change_config(
-    guests: &Guests,
+    guests: &Arc<Guests>,
     operation: &Operation,
     entries: &[ConfigEntry],
     delete: &[String],
@@ -147,6 +147,8 @@ pub(crate) async fn change_config(
         return Err(Error::DigestMismatch(vmid.get()));
     }
     check_lock(vmid, &loaded.config, skip_lock)?;
+    let changed = entries.iter().map(|entry| &entry.key).chain(delete).chain(revert).collect::<Vec<_>>();
+    live_change::check_settled(guests, vmid, &loaded.config, |key| changed.iter().any(|one| *one == key))?;
     let is_running = guests.is_running(vmid);
     let template = entries.iter().rfind(|entry| entry.key == "template");
     let deletes_template = delete.iter().any(|key| key == "template").then_some(false);

@@ -1,8 +1,9 @@
 //! Applies pending changes to a running VM. [`guest_core::live`] decides which, and how.
 //!
-//! A change is stored as pending first, and becomes current once QEMU has it. Whatever fails in between, the next start applies it.
+//! A change is stored as pending first, and becomes current once QEMU has it. In between, the VM's run state lists it as
+//! unfinished, so that it is completed after a crash or a loss of quorum: a backup would omit a disk that is only pending.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use guest_core::{
     command_line::{self, parts::Addition},
@@ -27,6 +28,29 @@ use quorate_types::{GuestKind, Vmid};
 use super::change::{self, ConfigUpdate};
 use crate::{checks::firewall, error::Error, ops::disk::templates, registry::Guests};
 
+/// Interval between attempts to store an unfinished change.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Why a change is not complete.
+enum Failure {
+    /// The node or QEMU has rejected it.
+    Rejected(String),
+    /// The guest may still release the device.
+    NotReleased(String),
+    /// The configuration could not be read or written, or a step failed after QEMU had added the device.
+    Interrupted(String),
+}
+
+impl From<String> for Failure {
+    fn from(reason: String) -> Self {
+        Self::Rejected(reason)
+    }
+}
+
+fn store_failure(error: Error) -> Failure {
+    Failure::Interrupted(text(error))
+}
+
 /// A VM whose hardware can change. That of release 0.1.0 cannot: its devices have no fixed addresses.
 fn changeable(guests: &Guests, vmid: Vmid) -> Option<Arc<Vm>> {
     guests.vm(vmid).filter(|vm| vm.hardware().is_some() && vm.run_state().incoming.is_none())
@@ -46,7 +70,7 @@ async fn check(guests: &Guests, vm: &Vm, change: &Change, next: &VmConfig, key: 
 
 /// Applies the pending changes of `keys`, and updates the response. The caller holds the guest lock.
 pub(crate) async fn apply(
-    guests: &Guests,
+    guests: &Arc<Guests>,
     vmid: Vmid,
     keys: &BTreeSet<&str>,
     update: &mut ConfigUpdate,
@@ -59,10 +83,8 @@ pub(crate) async fn apply(
     if guests.load_latest_vm_config(vmid).await?.config.lock().is_some() {
         return Ok(());
     }
-    for key in keys {
-        if let Err(reason) = apply_one(guests, &vm, key).await {
-            update.warnings.push(format!("{key}: the running VM has not taken the change: {reason}"));
-        }
+    if !apply_all(guests, &vm, keys, &mut update.warnings).await {
+        tokio::spawn(finish(guests.clone(), vm));
     }
     let loaded = guests.load_latest_vm_config(vmid).await?;
     update.pending = loaded.config.pending_keys();
@@ -70,25 +92,83 @@ pub(crate) async fn apply(
     Ok(())
 }
 
-/// Completes the removals that the guest had not responded to in time. Called when QEMU has deleted a device.
-pub(crate) async fn finish_removals(guests: Arc<Guests>, vm: Arc<Vm>) {
-    let _guest_lock = guests.lock_guest(vm.vmid).await;
-    let keys = vm.take_late_removals();
-    if keys.is_empty() || vm.cleaned_up.is_cancelled() {
-        return;
+/// Fails while the VM has a device of an `affected` key that is still pending: a backup would omit it, and a revert would
+/// make an open volume unused.
+pub(crate) fn check_settled(
+    guests: &Guests,
+    vmid: Vmid,
+    config: &VmConfig,
+    affected: impl Fn(&str) -> bool,
+) -> Result<(), KeyError> {
+    for (key, plugged) in guests.vm(vmid).into_iter().flat_map(|vm| vm.run_state().unfinished_changes) {
+        if plugged.is_some() && config.pending().get(&key).is_some() && affected(&key) {
+            let reason = "its interrupted hot plug is being completed; retry when its storage or bridge is available, or stop the VM";
+            return Err(KeyError::new(&key, reason));
+        }
     }
-    let mut update = ConfigUpdate { pending: keys.iter().cloned().collect(), ..ConfigUpdate::default() };
-    let keys: BTreeSet<&str> = keys.iter().map(String::as_str).collect();
-    if let Err(error) = apply(&guests, vm.vmid, &keys, &mut update).await {
-        update.warnings.push(chain(&error));
-    }
-    for warning in update.warnings {
-        guests.cluster_log(Priority::Warning, format!("guest {}: {warning}", vm.vmid)).await;
+    Ok(())
+}
+
+/// Completes the unfinished changes. Called at reattach, and when QEMU has deleted a device.
+pub(crate) async fn finish(guests: Arc<Guests>, vm: Arc<Vm>) {
+    while !vm.run_state().unfinished_changes.is_empty() && !try_finish(&guests, &vm).await {
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-async fn apply_one(guests: &Guests, vm: &Vm, key: &str) -> Result<(), String> {
-    let config = guests.load_latest_vm_config(vm.vmid).await.map_err(text)?.config;
+/// Returns false if it must be retried.
+async fn try_finish(guests: &Guests, vm: &Vm) -> bool {
+    let _guest_lock = guests.lock_guest(vm.vmid).await;
+    let unfinished = vm.run_state().unfinished_changes;
+    if unfinished.is_empty() || vm.cleaned_up.is_cancelled() {
+        return true;
+    }
+    let is_unlocked = guests.load_latest_vm_config(vm.vmid).await.is_ok_and(|it| it.config.lock().is_none());
+    let (keys, mut warnings) = (unfinished.keys().map(String::as_str).collect(), Vec::new());
+    if !is_unlocked || !apply_all(guests, vm, &keys, &mut warnings).await {
+        return false;
+    }
+    for warning in warnings {
+        guests.cluster_log(Priority::Warning, format!("guest {}: {warning}", vm.vmid)).await;
+    }
+    true
+}
+
+/// Returns false if a change was interrupted.
+async fn apply_all(guests: &Guests, vm: &Vm, keys: &BTreeSet<&str>, warnings: &mut Vec<String>) -> bool {
+    let mut is_complete = true;
+    for key in keys {
+        match apply_recorded(guests, vm, key).await {
+            Ok(()) => {}
+            Err(Failure::Rejected(reason) | Failure::NotReleased(reason)) => {
+                warnings.push(format!("{key}: the running VM has not taken the change: {reason}"));
+            }
+            Err(Failure::Interrupted(reason)) => {
+                warnings.push(format!("{key}: the change was interrupted, and is being retried: {reason}"));
+                is_complete = false;
+            }
+        }
+    }
+    is_complete
+}
+
+/// Lists the key as unfinished for as long as QEMU and the configuration may differ.
+async fn apply_recorded(guests: &Guests, vm: &Vm, key: &str) -> Result<(), Failure> {
+    if !vm.run_state().unfinished_changes.contains_key(key) {
+        vm.update_unfinished(|all| all.insert(key.to_owned(), None)).map_err(text)?;
+    }
+    let result = apply_one(guests, vm, key).await;
+    let is_plugged = vm.run_state().unfinished_changes.get(key).is_some_and(Option::is_some);
+    match result {
+        Err(Failure::Rejected(reason)) if is_plugged => return Err(Failure::Interrupted(reason)),
+        Ok(()) | Err(Failure::Rejected(_)) => vm.update_unfinished(|all| all.remove(key)).map_err(text)?,
+        Err(_) => {}
+    }
+    result
+}
+
+async fn apply_one(guests: &Guests, vm: &Vm, key: &str) -> Result<(), Failure> {
+    let config = guests.load_latest_vm_config(vm.vmid).await.map_err(store_failure)?.config;
     let next = applied(&config, key);
     let change = live::change_of(&config, key);
     if let Some(change) = &change {
@@ -97,7 +177,7 @@ async fn apply_one(guests: &Guests, vm: &Vm, key: &str) -> Result<(), String> {
     match change {
         // Setting an unchanged NIC again retries its firewall.
         None if network::number_of(key).is_some() && config.pending_keys().iter().all(|one| one != key) => {
-            return activate(guests, vm, &config, key).await;
+            return Ok(activate(guests, vm, &config, key).await?);
         }
         None => return Ok(()),
         Some(Change::Store) => {}
@@ -106,10 +186,10 @@ async fn apply_one(guests: &Guests, vm: &Vm, key: &str) -> Result<(), String> {
         Some(Change::Limits(drive)) => set_limits(vm, &drive).await?,
         Some(Change::Medium { old, new }) => change_medium(&guests.volumes, vm, &old, &new).await?,
         Some(Change::Connection { old, new }) => reconnect(vm, (&old, &config), (&new, &next)).await?,
-        Some(Change::Unplug) => unplug(vm, &config, key).await?,
+        Some(Change::Unplug) => unplug(vm, &config, key).await.map_err(Failure::NotReleased)?,
         Some(Change::Plug) => plug(guests, vm, &next, key).await?,
         Some(Change::Replug) => {
-            unplug(vm, &config, key).await?;
+            unplug(vm, &config, key).await.map_err(Failure::NotReleased)?;
             commit(guests, vm, |config| {
                 let value = config.pending().get(key).unwrap_or_default().to_owned();
                 config.remove(key);
@@ -120,7 +200,8 @@ async fn apply_one(guests: &Guests, vm: &Vm, key: &str) -> Result<(), String> {
         }
     }
     commit(guests, vm, |config| *config = applied(config, key)).await?;
-    activate(guests, vm, &next, key).await
+    vm.update_unfinished(|all| all.insert(key.to_owned(), None)).map_err(text)?;
+    Ok(activate(guests, vm, &next, key).await?)
 }
 
 /// A configuration with the pending change of one key in effect.
@@ -136,13 +217,13 @@ fn applied(config: &VmConfig, key: &str) -> VmConfig {
     next
 }
 
-async fn commit(guests: &Guests, vm: &Vm, change: impl FnOnce(&mut VmConfig)) -> Result<(), String> {
-    let mut loaded = guests.load_latest_vm_config(vm.vmid).await.map_err(text)?;
+async fn commit(guests: &Guests, vm: &Vm, change: impl FnOnce(&mut VmConfig)) -> Result<(), Failure> {
+    let mut loaded = guests.load_latest_vm_config(vm.vmid).await.map_err(store_failure)?;
     let before = loaded.config.clone();
     change(&mut loaded.config);
     cloud_init::pending::record(&before, &mut loaded.config);
     let content = loaded.config.to_string();
-    guests.save_config(vm.vmid, &loaded, content).await.map_err(text)
+    guests.save_config(vm.vmid, &loaded, content).await.map_err(store_failure)
 }
 
 /// Lets a NIC pass traffic. filterd compiles the rules from the current configuration, so this follows the commit.

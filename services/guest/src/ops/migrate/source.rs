@@ -27,7 +27,7 @@ use super::{
 use crate::{
     error::Error,
     ha::check_ha,
-    ops::{cloud_init::ensure_cloud_init_volume, disk::templates::wait_for_renames},
+    ops::{cloud_init::ensure_cloud_init_volume, configure::live_change, disk::templates::wait_for_renames},
     registry::{self, Guests, config::check_lock},
 };
 
@@ -61,6 +61,7 @@ pub(crate) async fn begin_migration(
     }
     if loaded.config.lock().is_none() {
         check_not_importing(guests, vmid).await?;
+        live_change::check_settled(guests, vmid, &loaded.config, |_| true)?;
     }
     ensure_cloud_init_volume(guests, vmid, &loaded.config).await?;
     // Before the lock is set, so that missing disks leave the guest unlocked.

@@ -14,6 +14,7 @@ use quorate_types::Vmid;
 
 use crate::{
     ha::suspension,
+    ops::configure::live_change,
     registry::{Guests, lease, supervisor},
 };
 
@@ -110,13 +111,14 @@ async fn attach(guests: &Arc<Guests>, vmid: Vmid, directory: &Path) -> bool {
     }
 }
 
-/// Undoes what an interrupted backup or snapshot has left in a VM.
+/// Undoes what an interrupted backup or snapshot has left in a VM, and completes an interrupted live change.
 async fn undo_interrupted(guests: Arc<Guests>, vm: Arc<Vm>) {
     let vmid = vm.vmid;
     if let Err(error) = fleecing::teardown(&vm).await {
         let error = quorate_daemon::telemetry::chain(&error);
         tracing::error!(vmid = vmid.get(), error, "cannot remove the block nodes of an interrupted backup");
     }
+    let changes = live_change::finish(guests.clone(), vm.clone());
     if vm.run_state().frozen_by_daemon {
         // The lock delays a new snapshot until the thaw is done.
         let guest_lock = guests.try_lock_guest(vmid);
@@ -125,6 +127,7 @@ async fn undo_interrupted(guests: Arc<Guests>, vm: Arc<Vm>) {
             drop(guest_lock);
         });
     }
+    tokio::spawn(changes);
 }
 
 /// Retries until the hung QEMU responds or exits.

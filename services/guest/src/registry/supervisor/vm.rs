@@ -142,7 +142,7 @@ async fn handle_event(guests: &Arc<Guests>, vm: &Arc<Vm>, event: &guest_core::qm
         vm.expect_exit();
     }
     if event.name == "DEVICE_DELETED" {
-        tokio::spawn(live_change::finish_removals(guests.clone(), vm.clone()));
+        tokio::spawn(live_change::finish(guests.clone(), vm.clone()));
     }
     if STATUS_EVENTS.contains(&event.name.as_str()) {
         refresh_status(guests, vm).await;
