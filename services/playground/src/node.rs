@@ -37,6 +37,8 @@ const TOLD: usize = 8;
 const STOP: Duration = Duration::from_secs(75);
 /// How long a killed process may take to be gone.
 const KILLED: Duration = Duration::from_secs(10);
+/// How long the threads of a killed daemon may outlive its main thread.
+const THREADS_EXIT: Duration = Duration::from_secs(2);
 
 /// One node of a playground.
 #[derive(Debug, Clone)]
@@ -186,7 +188,11 @@ impl Node {
         if let Some(daemon) = daemon {
             let victim = self.running(daemon)?;
             victim.signal(Signal::SIGKILL)?;
-            return victim.gone(KILLED).await;
+            victim.gone(KILLED).await?;
+            // Its socket accepts connections until the last thread has exited. One may be stuck on a mount.
+            let _ =
+                wait_until("its threads to exit", THREADS_EXIT, || ready(!victim.has_other_threads())).await;
+            return Ok(());
         }
         if let Some(supervisor) = self.process(quorate_node::NAME) {
             // Else it would start a daemon again, or a daemon would notice its end, before all are dead.

@@ -85,6 +85,11 @@ impl Process {
         !matches!(state, None | Some('Z' | 'X'))
     }
 
+    /// Whether it has threads besides the main one, which may already be a zombie.
+    pub(crate) fn has_other_threads(self) -> bool {
+        fs::read_dir(format!("/proc/{}/task", self.pid)).is_ok_and(|threads| threads.count() > 1)
+    }
+
     /// Waits for its end.
     pub(crate) async fn gone(self, within: Duration) -> Result<(), Error> {
         let what = format!("process {} to exit", self.pid);
