@@ -99,8 +99,9 @@ async fn long_no_throttle_outlasts_a_failed_migration() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes a minute"]
 async fn long_a_vm_that_dirties_memory_and_disk_faster_than_the_link_migrates() {
-    // Without pause, it dirties 1 MiB and writes a record. The write limit thus slows both down.
-    migrate_counter([4096, u32::MAX, 128, 1024, 1, 7, 0], 1500, "throttling its writes").await;
+    // It dirties 1.1 MiB/s each of memory and of disk clusters, and the write limit slows both down. The timer paces it:
+    // on a fast CPU, a guest that never sleeps outruns this link even at the highest throttle.
+    migrate_counter([1024, 16, 128, 1024, 1, 7, 1], 400, "throttling its writes").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
