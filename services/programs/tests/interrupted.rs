@@ -11,10 +11,10 @@ use std::{
         net::UnixListener,
         process::{CommandExt as _, ExitStatusExt as _},
     },
+    panic,
     path::{Path, PathBuf},
-    process::{Child, Command, ExitStatus, Output, Stdio},
-    thread,
-    time::{Duration, Instant},
+    process::{Child, Command, Output, Stdio},
+    time::Duration,
 };
 
 use nix::{
@@ -118,12 +118,8 @@ impl Drop for Place {
     }
 }
 
-fn wait(what: &str, is_so: impl Fn() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
-    while !is_so() {
-        assert!(Instant::now() < deadline, "gave up waiting for {what}");
-        thread::park_timeout(Duration::from_millis(10));
-    }
+fn wait(what: &str, mut is_so: impl FnMut() -> bool) {
+    test_support::wait::blocking(what, PATIENCE, || is_so().then_some(()).ok_or("not yet"));
 }
 
 fn send(child: &Child, signal: Signal) {
@@ -132,14 +128,10 @@ fn send(child: &Child, signal: Signal) {
 
 /// Waits for its end; one that does not end fails the test.
 fn end(mut child: Child) -> Output {
-    let ended = |child: &mut Child| -> Option<ExitStatus> { child.try_wait().unwrap() };
-    let deadline = Instant::now() + PATIENCE;
-    while ended(&mut child).is_none() {
-        if Instant::now() > deadline {
-            let _ = child.kill();
-            panic!("playground did not end");
-        }
-        thread::park_timeout(Duration::from_millis(10));
+    let waiting = || wait("the playground to end", || child.try_wait().unwrap().is_some());
+    if let Err(timeout) = panic::catch_unwind(panic::AssertUnwindSafe(waiting)) {
+        let _ = child.kill();
+        panic::resume_unwind(timeout);
     }
     child.wait_with_output().unwrap()
 }

@@ -89,16 +89,9 @@ fn write_script(path: &Path, text: &str) {
 }
 
 async fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let mut every = tokio::time::interval(Duration::from_millis(10));
-    let found = async {
-        loop {
-            every.tick().await;
-            if let Some(found) = look() {
-                return found;
-            }
-        }
-    };
-    tokio::time::timeout(PATIENCE, found).await.unwrap_or_else(|_| panic!("gave up waiting for {what}"))
+    test_support::wait::poll(what, PATIENCE, move || std::future::ready(look().ok_or("not yet")))
+        .await
+        .unwrap()
 }
 
 #[tokio::test]
@@ -154,8 +147,10 @@ async fn serves_health_until_it_is_killed() {
     let server = quorate_daemon::Server::new(&daemon).bind(&daemon.socket()).unwrap();
     let (metrics, answered) = (daemon.metrics.clone(), daemon.root.as_path().join("answered"));
     tokio::spawn(async move {
-        wait_for("a question", || metrics.encode().contains("grpc.health.v1.Health/Check").then_some(()))
-            .await;
+        wait_for("a question", move || {
+            metrics.encode().contains("grpc.health.v1.Health/Check").then_some(())
+        })
+        .await;
         let mut file = fs::OpenOptions::new().create(true).append(true).open(answered).unwrap();
         std::io::Write::write_all(&mut file, format!("{}\n", daemon.name).as_bytes()).unwrap();
     });

@@ -10,10 +10,11 @@ import shutil
 import signal
 import subprocess
 import tarfile
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
+
+from wait import until
 
 from .model import Content, View
 
@@ -132,14 +133,10 @@ class Cluster:
         return output
 
     def eventually(self, check: Callable[[], T]) -> T:
-        deadline, pause = time.monotonic() + self.patience, 0.05
-        while time.monotonic() < deadline:
-            try:
-                return check()
-            except (Mismatch, FileNotFoundError):
-                time.sleep(pause)
-                pause = min(pause * 2, 2)
-        return check()
+        try:
+            return until("the model's state", lambda: [check()], self.patience, retry=(Mismatch, FileNotFoundError))[0]
+        except AssertionError as error:
+            raise Mismatch(error) from error
 
     def kill_guestd(self, node: str) -> None:
         file = self.directory / node / "run/quorate/guestd.pid"
