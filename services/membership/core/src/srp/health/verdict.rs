@@ -44,7 +44,9 @@ impl Matrix {
             return Vec::new();
         }
         let is_sick = |node: &NodeId| {
-            healthy.iter().any(|&observer| self.record(observer, *node).is_some_and(Record::is_bad))
+            // One delayed ping can carry the report of a past outage, but does not keep this node probing for so long.
+            self.record(me, *node).is_some_and(|own| own.count >= WINDOW / 2)
+                && healthy.iter().any(|&observer| self.record(observer, *node).is_some_and(Record::is_bad))
         };
         nodes.difference(&healthy).copied().filter(is_sick).collect()
     }
@@ -134,6 +136,15 @@ mod tests {
             verdicts(&[1; 3], |a, b| if (a, b) == (1, 2) { DEAD } else { 0 }),
             [vec![2], vec![], vec![2]]
         );
+    }
+
+    #[test]
+    fn a_report_alone_expels_no_member() {
+        let votes = Votes::new(nodes(3).into_iter().map(|node| (node, 1)).collect(), 3, false);
+        let mut matrix = matrix(3, |a, _| if a == 1 { DEAD } else { 0 });
+        matrix.0.retain(|(observer, _), _| *observer == node(3));
+        assert_eq!(matrix.sick(node(2), &nodes(3), &votes), []);
+        assert_eq!(matrix.sick(node(3), &nodes(3), &votes), [node(1)]);
     }
 
     #[test]
