@@ -75,6 +75,8 @@ pub(crate) struct World {
     is_verbose: bool,
     /// [`RULES`] apply, and nodes enter and leave maintenance.
     has_rules: bool,
+    /// guestd takes about half a minute to arm the guard of a running guest.
+    arms_late: bool,
 }
 
 fn sid(vmid: u32) -> Sid {
@@ -96,7 +98,16 @@ impl World {
         let mut nodes: Vec<Node> = (1..=NODES).map(|number| Node::new(number, &mut rng)).collect();
         nodes[0].processes.insert(sid(103), Qemu::new(None));
         let is_verbose = std::env::var_os("HA_SEED").is_some();
-        Self { rng, injected_bug, now: Duration::from_secs(100), store, nodes, is_verbose, has_rules: false }
+        Self {
+            rng,
+            injected_bug,
+            now: Duration::from_secs(100),
+            store,
+            nodes,
+            is_verbose,
+            has_rules: false,
+            arms_late: seed.is_multiple_of(4),
+        }
     }
 
     /// The same cluster under [`RULES`].
@@ -339,7 +350,10 @@ impl World {
             }
             if !is_needed && !process.is_suspended {
                 process.guarded = None;
-            } else if process.guarded.is_none() && node.lease.left(clock) > Duration::from_secs(2) {
+            } else if process.guarded.is_none()
+                && node.lease.left(clock) > Duration::from_secs(2)
+                && (!self.arms_late || self.rng.is_fault_free || self.rng.one_in(300))
+            {
                 process.guarded = Some(node.lease.epoch);
             }
         }
