@@ -122,7 +122,7 @@ lint-other: deps-lint
 	$(PART) scripts/lint
 
 docs: deps ## Build the API documentation; broken links are errors
-	RUSTDOCFLAGS="-D warnings" $(PART) $(CARGO) doc --locked $(DOCUMENTED) --no-deps
+	RUSTDOCFLAGS="-D warnings" $(PART) $(CARGO) doc --locked $(DOCUMENTED) --no-deps --keep-going
 
 licences: deps ## Check licences, sources and banned crates; with cargo-deny, too, if it is installed
 	$(PART) $(CARGO) test --locked -p style-tests --test main licences::

@@ -36,7 +36,7 @@ pub struct Candidate {
     pub links: Option<Vec<u8>>,
     /// Listen address of its gateway.
     pub gateway: SocketAddr,
-    /// Whether it may [replace](super::replace) an offline member of its name.
+    /// Whether it may replace an offline member of its name.
     pub replace: bool,
 }
 

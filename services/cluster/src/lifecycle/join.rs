@@ -6,7 +6,7 @@
 //! 4. Install the certificate and corosync.conf, reset the store, start the ring, and wait until in sync (`apply.rs`).
 //! 5. Request [promotion](super::promote) with the new certificate, and share this node's SSH keys.
 //!
-//! A root password is first exchanged for a token (`password.rs`). A node that [replaces](super::replace) a member has that
+//! A root password is first exchanged for a token (`password.rs`). A node that replaces a member has that
 //! member's votes from step 3 on.
 //!
 //! A failure after step 3 is rolled back on both sides (`rollback.rs`). After a crash, clusterd resumes from `journal.rs`.

@@ -1,6 +1,6 @@
 //! Update, reboot and power-off commands.
 //!
-//! A command may restart or replace clusterd, so a separate process runs it: clusterd's own program with [`FLAG`]. Under systemd
+//! A command may restart or replace clusterd, so a separate process runs it: clusterd's own program with `FLAG`. Under systemd
 //! that is a transient unit, outside clusterd's sandbox and control group. It takes the command from node.toml, never from its caller.
 //!
 //! | file in `var/lib/quorate/clusterd/update/` | meaning |
