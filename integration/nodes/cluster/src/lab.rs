@@ -71,7 +71,7 @@ impl Lab {
 
     /// Starts nodes that are in no cluster, as separate as one machine allows: each in a network namespace of its own with two
     /// networks, as hosts with a network for the ring have. Where that is impossible they are on loopback, as [`Self::nodes`] are,
-    /// which counts as [not tested](playground::skip).
+    /// which counts as [not tested](test_support::skip).
     pub async fn nodes_apart(count: u8) -> Self {
         if !networks::possible() {
             return Self::nodes(count).await;
