@@ -66,7 +66,12 @@ async fn scenarios_without_faults() {
 }
 
 async fn the_page_has_the_documented_names_and_no_others(lab: &Lab) {
-    let page = page(lab.node(1)).await;
+    let page = wait::until("had has computed the failover capacity", async || {
+        let page = page(lab.node(1)).await;
+        let is_computed = page.names().any(|name| family(name) == "ha_failover_unplaced_guests");
+        is_computed.then_some(page).ok_or("the metric is missing")
+    })
+    .await;
     let seen: BTreeSet<String> = page.names().map(|sample| family(sample).to_owned()).collect();
     let mut documented = documented();
     // No guest runs here; the usage test of guest-tests reads those metrics.
