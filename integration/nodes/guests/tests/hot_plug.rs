@@ -155,9 +155,18 @@ async fn a_restarted_guestd_completes_an_interrupted_hot_plug() {
     fs::rename(&image, image.with_extension("away")).expect("renamed");
     node.kill(Some("guestd")).await.expect("it runs");
     node.start().await.expect("it starts");
-    for words in [&["set", "100", "--revert", "scsi1"][..], &["clone", "100", "101"]] {
+    for words in [
+        &["set", "100", "--revert", "scsi1"][..],
+        &["set", "100", "--hotplug", "0"],
+        &["clone", "100", "101"],
+    ] {
         assert!(refused(node, words, "KEY_INVALID").await.contains("interrupted hot plug"));
     }
+    wait::until("the cause is logged", async || {
+        let log = run_ok(node, "pvecm", &["log"]).await;
+        log.find("scsi1: the change was interrupted").ok_or(log)
+    })
+    .await;
     fs::rename(image.with_extension("away"), image).expect("renamed");
     until_complete(node).await;
     assert!(qm_line(node, "config 100 --current").await.contains(&line));

@@ -93,7 +93,7 @@ pub(crate) async fn apply(
 }
 
 /// Fails while the VM has a device of an `affected` key that is still pending: a backup would omit it, and a revert would
-/// make an open volume unused.
+/// make an open volume unused. `hotplug` affects all keys, because it could cancel their completion.
 pub(crate) fn check_settled(
     guests: &Guests,
     vmid: Vmid,
@@ -101,7 +101,10 @@ pub(crate) fn check_settled(
     affected: impl Fn(&str) -> bool,
 ) -> Result<(), KeyError> {
     for (key, plugged) in guests.vm(vmid).into_iter().flat_map(|vm| vm.run_state().unfinished_changes) {
-        if plugged.is_some() && config.pending().get(&key).is_some() && affected(&key) {
+        if plugged.is_some()
+            && config.pending().get(&key).is_some()
+            && (affected(&key) || affected("hotplug"))
+        {
             let reason = "its interrupted hot plug is being completed; retry when its storage or bridge is available, or stop the VM";
             return Err(KeyError::new(&key, reason));
         }
@@ -111,27 +114,35 @@ pub(crate) fn check_settled(
 
 /// Completes the unfinished changes. Called at reattach, and when QEMU has deleted a device.
 pub(crate) async fn finish(guests: Arc<Guests>, vm: Arc<Vm>) {
-    while !vm.run_state().unfinished_changes.is_empty() && !try_finish(&guests, &vm).await {
+    let mut logged = BTreeSet::new();
+    while !vm.run_state().unfinished_changes.is_empty() {
+        let mut warnings = Vec::new();
+        let is_done = try_finish(&guests, &vm, &mut warnings).await.unwrap_or_else(|error| {
+            warnings.push(format!("cannot complete an interrupted change yet: {}", text(error)));
+            false
+        });
+        let before = std::mem::replace(&mut logged, BTreeSet::from_iter(warnings));
+        for warning in logged.difference(&before) {
+            guests.cluster_log(Priority::Warning, format!("guest {}: {warning}", vm.vmid)).await;
+        }
+        if is_done {
+            return;
+        }
+        // No event announces the return of a storage.
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
 /// Returns false if it must be retried.
-async fn try_finish(guests: &Guests, vm: &Vm) -> bool {
+async fn try_finish(guests: &Guests, vm: &Vm, warnings: &mut Vec<String>) -> Result<bool, Error> {
     let _guest_lock = guests.lock_guest(vm.vmid).await;
     let unfinished = vm.run_state().unfinished_changes;
     if unfinished.is_empty() || vm.cleaned_up.is_cancelled() {
-        return true;
+        return Ok(true);
     }
-    let is_unlocked = guests.load_latest_vm_config(vm.vmid).await.is_ok_and(|it| it.config.lock().is_none());
-    let (keys, mut warnings) = (unfinished.keys().map(String::as_str).collect(), Vec::new());
-    if !is_unlocked || !apply_all(guests, vm, &keys, &mut warnings).await {
-        return false;
-    }
-    for warning in warnings {
-        guests.cluster_log(Priority::Warning, format!("guest {}: {warning}", vm.vmid)).await;
-    }
-    true
+    let is_unlocked = guests.load_latest_vm_config(vm.vmid).await?.config.lock().is_none();
+    let keys = unfinished.keys().map(String::as_str).collect();
+    Ok(is_unlocked && apply_all(guests, vm, &keys, warnings).await)
 }
 
 /// Returns false if a change was interrupted.
