@@ -48,3 +48,7 @@ class Report(unittest.TestCase):
         skip = '. integration/skip.sh; not_tested x "needs root"; not_tested x "needs root"; not_tested y "needs root"'
         status, lines = report(part("a", "test result: ok. 3 passed; 0 failed; 0 ignored", skip))
         self.assertEqual((status, lines[-2].strip(), lines[-1]), (0, "2 needs root", "1 passed, 0 failed, 2 skipped"))
+
+    def test_an_early_failure_is_repeated_at_the_end(self):
+        _, lines = report(part("a", "FAIL: test_x\nthe cause", "seq 500; false"), part("b", "", "seq 500"))
+        self.assertIn("Failed: a\nFAIL: test_x\nthe cause", "\n".join(lines[-40:]))
