@@ -97,6 +97,10 @@ class Cluster:
         """Runs `qm` on a node."""
         return self.on(node, "qm", *arguments)
 
+    def catch_up(self, node: str) -> None:
+        """Waits until a node's replica shows every write that any node has acknowledged."""
+        self.pvecm(node, "cfg", "get", "corosync.conf", "--linearizable")
+
     def address(self, node: str) -> str:
         """A node's IP address."""
         nodes = json.loads(Path(self.dir, "playground.json").read_text())["nodes"]

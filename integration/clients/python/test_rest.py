@@ -1,5 +1,6 @@
 """The REST API's transport, logins, accounts, tasks and cluster routes, and pvesh, which also creates the cluster."""
 
+import hashlib
 import http.client
 import json
 import os
@@ -65,6 +66,11 @@ class Rest(unittest.TestCase):
         self.assertEqual(status, "200 OK", body)
         return body["data"]
 
+    def fingerprint(self, node):
+        """The fingerprint of the certificate that a node's gateway presents."""
+        certificate = ssl.get_server_certificate((self.cluster.address(node), 8006), timeout=PATIENCE_SECONDS)
+        return hashlib.sha256(ssl.PEM_cert_to_DER_cert(certificate)).digest().hex(":").upper()
+
     def test_tickets_need_a_csrf_token_and_work_on_every_node(self):
         def log_in(password):
             return self.send(
@@ -78,6 +84,7 @@ class Rest(unittest.TestCase):
             (login["username"], login["clustername"], login["cap"]["vms"]["VM.Audit"]), ("admin@pve", "rest", 1)
         )
         cookie = {"Cookie": f"a=b; PVEAuthCookie={quote(login['ticket'])}"}
+        self.cluster.catch_up("hp2")
         self.assertEqual(self.call("GET /version", cookie, node="hp2")["release"], "9.2")
         for csrf in ({}, {"CSRFPreventionToken": "0:wrong"}):
             self.assertRegex(self.send("POST /access/groups", cookie | csrf, "groupid=csrf")[0], "^401 ")
@@ -177,7 +184,13 @@ class Rest(unittest.TestCase):
         self.assertEqual([(node["ip"], node["online"], node["local"]) for node in nodes], expected)
         join = self.call("GET /cluster/config/join")
         self.assertEqual((join["totem"]["cluster_name"], join["nodelist"][1]["pve_addr"]), ("rest", expected[1][0]))
-        self.assertRegex(join["nodelist"][0]["pve_fp"], "^([0-9A-F]{2}:){31}[0-9A-F]{2}$")
+
+        def published():
+            return [node.get("pve_fp") for node in self.call("GET /cluster/config/join")["nodelist"]]
+
+        # Until a node's next usage sample, its fingerprint is missing or that of its standalone certificate.
+        served = [self.fingerprint(node) for node in self.cluster.names]
+        until(f"the fingerprints {served}", lambda: published() == served, seen=published)
         self.assertEqual(self.call("GET /cluster/config/qdevice"), {})
         self.assertRegex(self.send("POST /cluster/config", clustername="other")[0], "^403 ")
 

@@ -193,8 +193,11 @@ class Consoles(unittest.TestCase):
             display.send(struct.pack(">BB2xI", 4, is_down, ord("z")))
         terminal.read_until(b"z")
         self.assertRegex(self.terminal().end(), "^4008 CONSOLE_IN_USE: ")
-        log = [(entry["user"], entry["msg"]) for entry in self.pvesh("get /cluster/log")]
-        self.assertIn(("other@pve!t", "opened the display of guest 100"), log)
+
+        def log():
+            return [(entry["user"], entry["msg"]) for entry in self.pvesh("get /cluster/log")]
+
+        until("the entry of hp2", lambda: ("other@pve!t", "opened the display of guest 100") in log(), seen=log)
 
         self.pvesh("set /access/acl --path /vms/100 --roles PVEVMUser --users other@pve --delete 1")
         self.assertRegex(display.end(), "^4007 PERMISSION_DENIED: ")

@@ -60,6 +60,7 @@ class StoragesBackupsAndHa(unittest.TestCase):
         for node, vmid in (("hp2", "100"), ("hp2", "101"), ("hp1", "102")):
             cls.cluster.qm(node, "create", vmid, "--name", f"vm{vmid}", "--memory", "16")
         cls.pvesh("set /pools --poolid web --vms 100,102")
+        cls.cluster.catch_up("hp2")
 
     @classmethod
     def pvesh(cls, line):
@@ -122,6 +123,7 @@ class StoragesBackupsAndHa(unittest.TestCase):
         self.pvesh("create /storage --storage extra --type dir --path /extra --content iso,backup --nodes hp1")
         extra = self.call("GET /storage/extra")
         self.assertEqual((extra["type"], extra["nodes"], extra["content"]), ("dir", "hp1", "iso,backup"))
+        self.cluster.catch_up("hp2")
         states = self.call("GET /nodes/hp2/storage")
         self.assertEqual([(one["storage"], one["enabled"]) for one in states], [("extra", 0), ("local", 1)])
         self.assertEqual([one["storage"] for one in self.call("GET /nodes/hp1/storage", content="images")], ["local"])
@@ -214,6 +216,7 @@ class StoragesBackupsAndHa(unittest.TestCase):
         vlan = "/sdn/zones/localnetwork/vmbr1/5"
         self.fails(f"({vlan}, SDN.Use)", "POST /nodes/hp2/qemu", 403, **restore)
         self.pvesh(f"set /access/acl --path {vlan} --roles PVESDNUser --users user@pve")
+        self.cluster.catch_up("hp2")
         self.finish(self.call("POST /nodes/hp2/qemu", **restore), "qmrestore")
 
     def test_backup_jobs_are_edited(self):
@@ -243,6 +246,7 @@ class StoragesBackupsAndHa(unittest.TestCase):
 
         self.cluster.qm("hp1", "create", "110", "--memory", "16")
         self.addCleanup(self.cluster.qm, "hp2", "destroy", "110")
+        self.addCleanup(self.cluster.catch_up, "hp2")
         self.assertEqual(self.call("GET /cluster/ha/rules"), [])
         rule = {"rule": "home", "type": "node-affinity", "resources": "vm:110", "nodes": "hp1,hp2", "strict": 1}
         self.fails("no such resource 'vm:110'", "POST /cluster/ha/rules", **rule)

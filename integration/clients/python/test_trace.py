@@ -40,15 +40,17 @@ class Sink:
 
     def rotel(self, program):
         """Puts rotel in front of the sink; its address."""
-        address = f"127.0.0.1:{free_port()}"
+        port = free_port()
+        address = f"127.0.0.1:{port}"
         self.start(
             program,
-            *("start", "--otlp-grpc-endpoint", address, "--otlp-http-endpoint", f"127.0.0.1:{free_port()}"),
+            *("start", "--otlp-grpc-endpoint", address, "--otlp-http-endpoint", "127.0.0.1:0"),
             *("--exporter", "otlp", "--otlp-exporter-endpoint", f"http://{self.address}"),
             *("--otlp-exporter-protocol", "grpc"),
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
         )
+        until("rotel to listen", lambda: socket.create_connection(("127.0.0.1", port)), retry=OSError).close()
         return address
 
     def spans(self):
