@@ -83,6 +83,30 @@ class Storage(Case):
         found = [text in written for text in (b"root password rejected", secret, base64.b64encode(secret).rstrip(b"="))]
         self.assertEqual(found, [True, False, False])
 
+    def test_a_chosen_storage_is_not_replaced_while_it_is_unavailable(self):
+        page = self.page
+        shared_directory("brief")
+        on("hp1", "pvesm add dir brief --path /brief --content images --nodes hp1")
+        self.addCleanup(on, "hp1", "pvesm remove brief")
+        self.as_root("/node/hp1/summary")
+        page.menu("Create", "Create VM")
+        page.fill("Name", "chosen")
+        page.fill("VMID", "211")
+        page.click("No media")
+        page.fill("Disk size", "0.01")
+        page.click("Start after creation", "checkbox")
+        page.choose("Storage", "local")
+        page.choose("Storage", "brief")
+        page.choose("Node", "hp2")
+        page.click("Create")
+        self.assertIn("This choice is unavailable", page.error_of("Storage"))
+        page.choose("Node", "hp1")
+        page.misses("This choice is unavailable")
+        page.click("Create")
+        page.sees("211 (chosen)", "on hp1", within=".page-head")
+        self.addCleanup(on, "hp1", "qm destroy 211")
+        self.assertIn("scsi0: brief:211/", on("hp1", "qm config 211"))
+
     def test_a_vm_runs_on_a_node_without_a_bridge(self):
         page = self.page
         on("hp3", "ip link delete vmbr0")

@@ -51,6 +51,8 @@ class Vm(Case):
         page.click("Upload")
         page.sees(f"{GUEST.image.name} was uploaded to san", seconds=300)
         page.wait("the new image", "probe.find('field', 'Image')?.value.endsWith(given[0])", GUEST.image.name)
+        # The image names its nodes until all have reported the new storage.
+        page.wait("the image on all nodes", "probe.find('field', 'Image')?.selectedOptions[0]?.text.includes('(san, ')")
         page.choose("Node", "hp2")
         page.choose("Storage", "san")
         page.fill("Cores", "1")

@@ -131,8 +131,17 @@ export type Option = string | { value: string; label: string; disabled?: boolean
 const expand = (option: Option) =>
   typeof option === "string" ? { value: option, label: option, disabled: false } : option;
 
+interface SelectProps<V> extends Bound<V> {
+  options: readonly Option[];
+  placeholder?: string;
+  /** Why the value cannot be submitted. */
+  problem?: string;
+  /** Called when the user selects an option. */
+  onChoose?: (value: string) => void;
+}
+
 /** One of several options. A value that is not among them is shown too, so that what is seen is what is submitted. */
-export function SelectField<V>(props: Bound<V> & { options: readonly Option[]; placeholder?: string }) {
+export function SelectField<V>(props: SelectProps<V>) {
   const { form, name } = props;
   const value = String(form.values[name] ?? "");
   const options = props.options.map(expand);
@@ -140,15 +149,19 @@ export function SelectField<V>(props: Bound<V> & { options: readonly Option[]; p
     options.unshift({ value, label: value || (props.placeholder ?? (options.length ? "Select…" : "None available")) });
   }
   return (
-    <Field label={props.label} hint={props.hint} error={form.errors[name]}>
+    <Field label={props.label} hint={props.hint} error={props.problem ?? form.errors[name]}>
       {(attributes) => (
         <select
           {...attributes}
+          ref={(select) => select?.setCustomValidity(props.problem ?? "")}
           name={name}
           value={value}
           required={props.required}
           disabled={props.disabled}
-          onChange={(event) => set(props, event.currentTarget.value)}
+          onChange={({ currentTarget }) => {
+            props.onChoose?.(currentTarget.value);
+            set(props, currentTarget.value);
+          }}
         >
           {options.map((option) => (
             <option key={option.value} value={option.value} disabled={option.disabled}>

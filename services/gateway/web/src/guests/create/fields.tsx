@@ -1,5 +1,5 @@
 /** The fields that the forms for a VM and for a container share. Each makes its own default choice. */
-import { useLayoutEffect } from "preact/hooks";
+import { useLayoutEffect, useState } from "preact/hooks";
 
 import { PermissionService } from "../../../gen/quorate/access/v1/permission_pb.js";
 import { client } from "../../api/client.js";
@@ -41,16 +41,24 @@ interface AutoProps<V> extends Props<V> {
   hint?: string;
 }
 
-/** A select that falls back to its default whenever its value is not one of its options. */
+const UNAVAILABLE = "This choice is unavailable. Select another.";
+
+/**
+ * A select that falls back to its default whenever its value is not one of its options. A value that the user has
+ * changed it to stays: while it is unavailable, the form cannot be submitted.
+ */
 export function AutoSelect<V>({ options, preferred, required = true, ...props }: AutoProps<V>) {
   const { form, name } = props;
   const valid = options?.filter((option) => !option.disabled).map((option) => option.value);
   const value = String(form.values[name]);
-  const wanted = valid
-    ? ([value, preferred].find((one) => one !== undefined && valid.includes(one)) ?? valid[0] ?? "")
-    : value;
+  const [chosen, setChosen] = useState<string>();
+  const isUnavailable = valid !== undefined && !valid.includes(value);
+  const fallback = valid?.find((one) => one === preferred) ?? valid?.[0] ?? "";
+  const wanted = isUnavailable && value !== chosen ? fallback : value;
   useLayoutEffect(() => {
-    if (wanted !== value && !form.busy) form.set(name, wanted as V[typeof name]);
+    // Setting the value also clears its error.
+    const hasStaleError = !isUnavailable && form.errors[name] === UNAVAILABLE;
+    if ((wanted !== value || hasStaleError) && !form.busy) form.set(name, wanted as V[typeof name]);
   });
   return (
     <SelectField
@@ -58,6 +66,8 @@ export function AutoSelect<V>({ options, preferred, required = true, ...props }:
       options={options ?? []}
       required={required}
       placeholder={options ? undefined : "Loading…"}
+      problem={isUnavailable && value === chosen ? UNAVAILABLE : undefined}
+      onChoose={setChosen}
     />
   );
 }

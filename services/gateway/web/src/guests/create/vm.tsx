@@ -157,6 +157,7 @@ export function CreateVm(props: CreateProps) {
           {source !== "empty" && (
             <div class="config-with-button">
               <ImageSelect
+                key={source}
                 form={form}
                 label="Image"
                 images={images}

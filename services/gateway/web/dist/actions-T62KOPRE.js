@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-IXGAOLXI.js";import"./chunk-HHQXVWJP.js";import"./chunk-WYDD2NTL.js";import"./chunk-CL6MNPZ6.js";import"./chunk-IFSZJXG5.js";import"./chunk-EGYI3FZI.js";export{c as NodeActions,b as nodeMenu,a as startMaintenance};

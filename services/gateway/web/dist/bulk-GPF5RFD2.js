@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-H22HBR4H.js";import"./chunk-HCNMQARZ.js";import"./chunk-WYDD2NTL.js";import"./chunk-CL6MNPZ6.js";import"./chunk-IFSZJXG5.js";import"./chunk-EGYI3FZI.js";export{a as BULK,b as BulkActions};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-I2UISZR3.js";import"./chunk-7A24DKHV.js";import"./chunk-BL2PLM5G.js";import"./chunk-N4IW3VCP.js";import"./chunk-43BIWXTL.js";import"./chunk-WYDD2NTL.js";import"./chunk-CL6MNPZ6.js";import"./chunk-IFSZJXG5.js";import"./chunk-EGYI3FZI.js";export{b as RollbackDialog,a as SnapshotDialog};

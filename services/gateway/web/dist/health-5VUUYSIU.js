@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-PDFPF4GG.js";import"./chunk-LFWYUNFX.js";import"./chunk-76G53LUQ.js";import"./chunk-43BIWXTL.js";import"./chunk-WYDD2NTL.js";import"./chunk-CL6MNPZ6.js";import"./chunk-IFSZJXG5.js";import"./chunk-EGYI3FZI.js";export{b as Health,a as HealthCard};

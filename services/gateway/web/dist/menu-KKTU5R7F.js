@@ -1,1 +1,0 @@
-import{a,b,c,d,e}from"./chunk-CEEXVMDI.js";import"./chunk-MHELILGX.js";import"./chunk-7A24DKHV.js";import"./chunk-BL2PLM5G.js";import"./chunk-N4IW3VCP.js";import"./chunk-43BIWXTL.js";import"./chunk-WYDD2NTL.js";import"./chunk-CL6MNPZ6.js";import"./chunk-IFSZJXG5.js";import"./chunk-EGYI3FZI.js";export{e as guestMenu,d as moreItems,a as open,b as powerActions,c as powerItem};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-JGC6I3RU.js";import"./chunk-IXGAOLXI.js";import"./chunk-HHQXVWJP.js";import"./chunk-LDF4TPMV.js";import"./chunk-SZAPHQU2.js";import"./chunk-76G53LUQ.js";import"./chunk-WYDD2NTL.js";import"./chunk-CL6MNPZ6.js";import"./chunk-IFSZJXG5.js";import"./chunk-EGYI3FZI.js";export{a as NodeTable,b as Nodes};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-2D3FHTCM.js";import"./chunk-CJQCUAIC.js";import"./chunk-33E37WY5.js";import"./chunk-WYDD2NTL.js";import"./chunk-CL6MNPZ6.js";import"./chunk-IFSZJXG5.js";import"./chunk-EGYI3FZI.js";export{a as PoolMembers,b as Pools};

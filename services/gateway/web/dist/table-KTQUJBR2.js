@@ -1,1 +1,0 @@
-import{a}from"./chunk-D4667T4V.js";import"./chunk-7N4AR2MU.js";import"./chunk-PQREVJ2A.js";import"./chunk-7A24DKHV.js";import"./chunk-BL2PLM5G.js";import"./chunk-CL6MNPZ6.js";import"./chunk-IFSZJXG5.js";import"./chunk-EGYI3FZI.js";export{a as TaskTable};

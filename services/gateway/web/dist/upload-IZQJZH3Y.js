@@ -1,1 +1,0 @@
-import{c as a}from"./chunk-GWXOQKER.js";import"./chunk-DS3USEPV.js";import"./chunk-SZAPHQU2.js";import"./chunk-B6SEYAEN.js";import"./chunk-7N4AR2MU.js";import"./chunk-PQREVJ2A.js";import"./chunk-7A24DKHV.js";import"./chunk-BL2PLM5G.js";import"./chunk-43BIWXTL.js";import"./chunk-CL6MNPZ6.js";import"./chunk-IFSZJXG5.js";import"./chunk-EGYI3FZI.js";export{a as UploadDialog};
