@@ -1,8 +1,9 @@
 # The parts of `make test-long`, included by the top Makefile. Each can run alone, and needs an idle, disposable machine.
 
+FILE_STORAGES := dir nfs cifs
 KERNEL_MODELS := $(addprefix model-,lvmthin zfs nfs ceph)
 LONG_PARTS := $(addprefix long-,docs seeds gray services sweep units chaos interop cluster guests upgrade block-storage \
-    storage-table storage-moves model-dir model-librbd $(KERNEL_MODELS) kernel browser soak package host hosts \
+    storage-table storage-table-block storage-moves model-dir model-librbd $(KERNEL_MODELS) kernel browser soak package host hosts \
     debian-13 bench)
 # Followed by packages, and then by $(IGNORED) and name filters.
 LONG_TEST = $(PART) $(CARGO) test --locked --tests --no-fail-fast
@@ -53,8 +54,11 @@ long-upgrade: deps-system build ## Rolling upgrades from each release, which it 
 long-block-storage: deps-system build ## LVM, LVM-thin and ZFS in the kernel VM
 	$(LONG_KERNEL) block_storage::
 
-long-storage-table: deps-system build ## Every guest operation on every storage type
-	$(LONG_KERNEL) operations::long_the_table
+long-storage-table: deps-system build ## Every guest operation on directories, NFS and CIFS
+	$(LONG_KERNEL) $(addprefix long_the_table_holds_for_,$(FILE_STORAGES))
+
+long-storage-table-block: deps-system build ## The same on every other storage type
+	$(LONG_KERNEL) operations::long_the_table $(addprefix --skip long_the_table_holds_for_,$(FILE_STORAGES))
 
 long-storage-moves: deps-system build ## Moves, snapshots and migrations between storage types
 	$(LONG_KERNEL) operations:: --skip long_the_table --skip operations::model::
