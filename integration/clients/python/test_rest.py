@@ -6,7 +6,9 @@ import json
 import os
 import ssl
 import subprocess
+import threading
 import unittest
+from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import quote, urlencode
 
 from nodes import BIN, Cluster
@@ -94,6 +96,27 @@ class Rest(unittest.TestCase):
         )
         self.call("POST /access/groups", cookie | csrf, "groupid=csrf")
         self.assertIn("pve", [realm["realm"] for realm in self.call("GET /access/domains", {})])
+
+    def test_a_token_begins_and_ends_at_once_beside_other_requests(self):
+        def poll():
+            connection = http.client.HTTPSConnection(self.cluster.address("hp1"), 8006, context=self.tls)
+            self.addCleanup(connection.close)
+            while not done.is_set():
+                connection.request("GET", "/api2/json/version", headers=self.token)
+                connection.getresponse().read()
+
+        done = threading.Event()
+        polling = self.enterContext(ThreadPoolExecutor()).submit(poll)
+        try:
+            for number in range(8):
+                path = f"/access/users/admin@pve/token/brief{number}"
+                token = self.bearer(self.pvesh(f"create {path} --privsep 0"))
+                self.call("GET /version", token)
+                self.pvesh(f"delete {path}")
+                self.assertRegex(self.send("GET /version", token)[0], "^401 ")
+        finally:
+            done.set()
+        polling.result()
 
     def test_bad_requests_get_their_status_and_phrase(self):
         self.assertEqual(self.send("GET /version", {})[0], "401 No ticket")

@@ -98,8 +98,9 @@ struct Cache {
 
 /// The files that authenticate a call, as of one version of the config store.
 struct Snapshot {
-    /// Epoch, version and checksum of the store.
-    stamp: (u64, u64, String),
+    /// Epoch, version, committed version and checksum of the store. Reads show a write only from its commit on, which changes
+    /// none of the other three.
+    stamp: (u64, u64, u64, String),
     record: Bytes,
     sources: Sources,
     accounts: Arc<Accounts>,
@@ -129,7 +130,7 @@ impl Sessions {
     /// Asks for the store's version. The files are read again only if it has changed, and parsed only if they have.
     async fn refresh(&self) -> Result<Arc<Snapshot>, Error> {
         let status = self.store.status().await?;
-        let stamp = (status.epoch, status.version, status.checksum);
+        let stamp = (status.epoch, status.version, status.durable_version, status.checksum);
         let known = self.cache().snapshot.clone();
         if let Some(known) = known.as_ref().filter(|known| known.stamp == stamp) {
             return Ok(known.clone());
@@ -153,7 +154,7 @@ impl Sessions {
         Record::parse(&self.snapshot().await?.record)
     }
 
-    /// The accounts, including every change that this node's replica has applied.
+    /// The accounts, including every change that this node's replica has committed.
     ///
     /// # Errors
     /// As [`Self::verify`].
