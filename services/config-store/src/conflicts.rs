@@ -85,13 +85,7 @@ impl Conflicts {
     }
 
     async fn read(&self, number: u64) -> Result<UndoneChanges, Error> {
-        let (mut items, mut from) = (Vec::new(), 0);
-        loop {
-            let page = self.replica.conflict_items(number, from).await?;
-            let Some((last, _)) = page.last() else { break };
-            from = last + 1;
-            items.extend(page.into_iter().map(|(_, item)| item));
-        }
+        let items = self.replica.whole_conflict(number).await?;
         if items.is_empty() { Err(Error::NoConflict { number }) } else { Ok(UndoneChanges::of(&items)) }
     }
 }

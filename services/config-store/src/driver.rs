@@ -70,6 +70,8 @@ pub(crate) struct Parts {
     pub(crate) wants_group: watch::Sender<bool>,
     /// Publishes the config store's corosync.conf.
     pub(crate) conf: watch::Sender<Option<OfferedConf>>,
+    /// Announces the number of each new conflict copy.
+    pub(crate) newest_conflict: watch::Sender<Option<u64>>,
     pub(crate) health: Health,
     pub(crate) metrics: StoreMetrics,
     pub(crate) shutdown: CancellationToken,
@@ -552,6 +554,7 @@ impl Driver {
                 Output::ConflictKept { header, paths } => {
                     self.exposes_discarded_writes |= self.parts.view.tree().version() > header.common;
                     self.conflict_entries += paths.len() as u64;
+                    self.parts.newest_conflict.send_replace(Some(header.number));
                     tracing::warn!(
                         entries = paths.len(),
                         first = paths.first().map(ToString::to_string),
@@ -699,7 +702,8 @@ impl Driver {
             version: tree.version(),
             checksum: tree.checksum().to_string(),
             epoch: replica.epoch().seq,
-            durable_version: replica.committed(),
+            // Never ahead of what a read returns: clients use it to invalidate their caches.
+            durable_version: replica.committed().min(self.parts.view.tree().version()),
             entries: tree.entry_count() as u64,
             content_bytes: tree.byte_count() as u64,
             oldest_version: replica.log().first(),

@@ -192,6 +192,17 @@ impl ReplicaHandle {
         self.read_store(move |store| store.conflict_items(number, from)).await
     }
 
+    /// All items of a conflict copy; none if it does not exist.
+    pub(crate) async fn whole_conflict(&self, number: u64) -> Result<Vec<ConflictItem>, Error> {
+        let (mut items, mut from) = (Vec::new(), 0);
+        loop {
+            let page = self.conflict_items(number, from).await?;
+            let Some((last, _)) = page.last() else { return Ok(items) };
+            from = last + 1;
+            items.extend(page.into_iter().map(|(_, item)| item));
+        }
+    }
+
     /// Removes a conflict copy; says how many entries it had.
     pub(crate) async fn drop_conflict(&self, number: u64) -> Result<u64, Error> {
         let dropped = self.read_store(move |store| store.drop_conflict(number)).await?;

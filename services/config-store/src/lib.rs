@@ -23,6 +23,7 @@
 //! | `commit.rs` | the way of a write |
 //! | `grpc.rs`, `handle.rs`, `read.rs`, `transact.rs`, `watchers.rs`, `convert.rs` | `ConfigService` |
 //! | `history_grpc.rs` | `HistoryService` |
+//! | `conflicts.rs`, `discarded_renewal.rs` | conflict copies; the HA renewal in them |
 //! | `replication.rs` | a learner's calls to other nodes, and `ReplicationService` |
 //! | `access.rs` | what a browser's session may not touch |
 //! | `generated.rs`, `generated/` | the files that are made up when they are read |
@@ -39,6 +40,7 @@ mod conf_change;
 mod conf_guard;
 mod conflicts;
 mod convert;
+mod discarded_renewal;
 mod driver;
 mod error;
 mod generated;
@@ -152,8 +154,14 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
     let mounted = Mounted::default();
     let notes = ConfNotes::default();
     let links = Links(daemon.node.name.clone());
-    let grpc =
-        grpc::Grpc::new(replica, view.clone(), committer.clone(), mounted.clone(), notes.clone(), links);
+    let grpc = grpc::Grpc::new(
+        replica.clone(),
+        view.clone(),
+        committer.clone(),
+        mounted.clone(),
+        notes.clone(),
+        links,
+    );
     let service = ConfigServiceServer::new(grpc)
         .max_decoding_message_size(MESSAGE_MAX)
         .max_encoding_message_size(MESSAGE_MAX);
@@ -174,6 +182,7 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
     let (conf, conf_changes) = watch::channel(None);
     let rejoin = Arc::new(Notify::new());
     let (wants_group, is_wanted) = watch::channel(true);
+    let (newest_conflict, conflicts) = watch::channel(None);
     let store_path = daemon.state_dir().join("tree");
     let was_lost = lost_conf::restore(&identities, &store_path, &status);
     // What a write needs ends only when the mount has sent what it still has.
@@ -189,6 +198,7 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
         rejoin: Arc::clone(&rejoin),
         wants_group,
         conf,
+        newest_conflict,
         health: health.clone(),
         metrics: StoreMetrics::register(&daemon.metrics),
         shutdown: flushed.clone(),
@@ -229,6 +239,12 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
         tasks.spawn("status-group", join(group::STATUS_GROUP, status_inputs, status_rejoin, always));
         let votes = daemon_channel(&daemon.root, "quorumd");
         tasks.spawn("votes", quorum::keep_watching(votes.clone(), quorum_inputs, flushed.clone()));
+        tokio::spawn(discarded_renewal::keep_published(
+            daemon.node.name.clone(),
+            replica,
+            status.clone(),
+            conflicts,
+        ));
         if was_lost {
             // They have started without it.
             let readers = Readers { membership: membership.clone(), quorum: votes.clone() };

@@ -199,8 +199,8 @@ async fn a_guest_waits_for_its_storage_and_one_of_a_foreign_node_is_never_recove
 }
 
 /// hp1 runs its own VM 100 and hp2's VM 101 under an override, and its had is stopped. The others return with a user's change.
-/// Its guestd is left stopped by a signal. Returns the PIDs of both VMs.
-async fn lose_exemptions() -> (Lab, [i32; 2]) {
+/// Its `silent` daemons are left stopped by a signal. Returns the PIDs of both VMs.
+async fn lose_exemptions(silent: &[&str]) -> (Lab, [i32; 2]) {
     let lab = Lab::cluster(3).await;
     let (node, others) = (lab.node(1), [lab.node(2), lab.node(3)]);
     for (owner, vmid) in [(node, "100"), (others[0], "101")] {
@@ -227,10 +227,17 @@ async fn lose_exemptions() -> (Lab, [i32; 2]) {
     assert_eq!(lease(node).exempt.len(), 2);
 
     // This guestd can neither report VM 101 nor take its lease again.
-    signal(node, "guestd", Signal::SIGSTOP);
+    for daemon in silent {
+        signal(node, daemon, Signal::SIGSTOP);
+    }
     for other in others {
         other.start().await.expect("it starts");
-        prints(node, "cfg get notes.txt", "missed by hp1").await;
+        prints(other, "cfg get notes.txt", "missed by hp1").await;
+        wait::until("the history of hp1 has lost", async || {
+            let log = fs::read_to_string(node.log("configd")).unwrap_or_default();
+            log.contains("kept as a conflict copy").then_some(()).ok_or(log)
+        })
+        .await;
     }
     wait::until("the start waits for hp1", async || {
         assert!(!can_run(others[0], "101"), "VM 101 runs twice");
@@ -246,7 +253,7 @@ async fn guests_wait_for_a_silent_member_whose_exemptions_were_discarded() {
     if !has_qemu() {
         return;
     }
-    let (lab, _) = lose_exemptions().await;
+    let (lab, _) = lose_exemptions(&["guestd", "gatewayd"]).await;
     let (node, others) = (lab.node(1), [lab.node(2), lab.node(3)]);
     for vmid in ["101", "100"] {
         shows(others[0], &[&format!("guest {vmid} may still run on 'hp1'")]).await;
@@ -261,7 +268,7 @@ async fn exempt_guests_run_once_and_survive_when_their_history_loses() {
     if !has_qemu() {
         return;
     }
-    let (lab, pids) = lose_exemptions().await;
+    let (lab, pids) = lose_exemptions(&["guestd"]).await;
     let (node, others) = (lab.node(1), [lab.node(2), lab.node(3)]);
     signal(node, "guestd", Signal::SIGCONT);
     shows(others[0], &["vm:101: waiting: ", "'qm start 100 --node-is-off hp1'"]).await;

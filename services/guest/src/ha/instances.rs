@@ -48,12 +48,9 @@ async fn check_member(guests: &Guests, vmid: Vmid, member: QuorumNode) -> Result
                     "guest {vmid} still has a process on '{node}'; 'pvecm doctor' shows how to keep or stop it"
                 );
             }
-            Ok(_) => {
-                guests.possible_instances.set(&node, vmid, false);
-                return Ok(());
-            }
+            Ok(_) => return Ok(()),
             Err(error) if Instant::now() >= end => {
-                if discarded::may_run(guests, vmid, &node).await {
+                if discarded::may_run(guests, vmid, &node).await? {
                     break format!(
                         "guest {vmid} may still run on '{node}', whose changes were undone and whose guestd does not \
                          respond; start that guestd, or power the node off"
@@ -106,16 +103,5 @@ mod tests {
         let member = QuorumNode { name: "hp2".to_owned(), since, ..QuorumNode::default() };
         check_member(&guests, Vmid::try_from(100).unwrap(), member).await.unwrap();
         assert!((left..ENTRY_WAIT).contains(&began.elapsed()));
-    }
-
-    #[tokio::test]
-    async fn unreadable_conflict_copies_neither_begin_nor_end_a_wait() {
-        let (_root, guests) = guests("hp1", &FakeStore::default());
-        let [awaited, other] = [100, 101].map(|vmid| Vmid::try_from(vmid).unwrap());
-        guests.possible_instances.set(&"hp2".parse().unwrap(), awaited, true);
-        let since = Some((SystemTime::now() - ENTRY_WAIT).into());
-        let member = QuorumNode { name: "hp2".to_owned(), since, ..QuorumNode::default() };
-        check_member(&guests, awaited, member.clone()).await.unwrap_err();
-        check_member(&guests, other, member).await.unwrap();
     }
 }

@@ -38,7 +38,6 @@ use crate::{error::Error, registry::Guests};
 
 pub(crate) use self::{
     claim::{watch_claim, withdraw_guard_claim},
-    discarded::PossibleInstances,
     fence::enforce_lease,
     guards::supervise_guards,
     instances::check_no_instance,

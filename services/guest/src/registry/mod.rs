@@ -71,8 +71,6 @@ pub(crate) struct Guests {
     pub(crate) lease_sweep_needed: Notify,
     /// The guests that run here without their configuration or lease.
     pub(crate) conflicts: Conflicts,
-    /// The HA guests whose start waits for a silent member.
-    pub(crate) possible_instances: crate::ha::PossibleInstances,
     /// The storage tools of an earlier guestd.
     pub(crate) orphans: Orphans,
     /// Long-running tasks.
@@ -124,7 +122,6 @@ impl Guests {
             changes: broadcast::Sender::new(CHANGES_MAX),
             lease_sweep_needed: Notify::new(),
             conflicts: Conflicts::default(),
-            possible_instances: Default::default(),
             orphans: Orphans::default(),
             tasks: Tasks::new(daemon),
             recorder: quorate_task::Recorder::new(&daemon.root, daemon.node.name.as_str(), crate::NAME),

@@ -218,7 +218,7 @@ impl<B: Backend> StatusService for FakeConfigd<B> {
     }
 
     async fn fetch(&self, _: Request<api::FetchRequest>) -> Reply<api::FetchResponse> {
-        unimplemented()
+        Err(Status::not_found("the fake configd has no status keys"))
     }
 
     async fn read_log(&self, _: Request<api::ReadLogRequest>) -> Reply<api::ReadLogResponse> {

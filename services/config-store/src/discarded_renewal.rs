@@ -1,0 +1,111 @@
+//! Publishes this node's last HA renewal that a merge has discarded, because its guards may still follow it.
+//!
+//! The other nodes read it from their own status stores, so they need no daemon of this node to avoid a second instance.
+//! See `docs/internals/ha.md`, "A discarded extension".
+
+use std::time::Duration;
+
+use config_store_core::ConflictItem;
+use quorate_formats::{
+    guest::lease::{self, Lease},
+    ha::{
+        Sid,
+        status::{self, AgentStatus},
+    },
+};
+use quorate_types::NodeName;
+use tokio::sync::watch;
+
+use crate::{error::Error, handle::ReplicaHandle, status::Status};
+
+/// The key in the status store. Its value has the format of `lrm_status`.
+const KEY: &str = "ha/discarded-renewal";
+/// The first delay while an announced copy is not stored.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Runs until the driver has ended. `announced` is the number of the newest conflict copy, which may not be stored yet.
+pub(crate) async fn keep_published(
+    node: NodeName,
+    replica: ReplicaHandle,
+    store: Status,
+    mut announced: watch::Receiver<Option<u64>>,
+) {
+    let mut delay = RETRY_DELAY;
+    loop {
+        let awaited = *announced.borrow_and_update();
+        // The driver reports a store that fails.
+        let read = last_renewal(node.as_str(), &replica).await.ok();
+        if let Some((_, Some(renewal))) = &read
+            && let Err(error) = store.publish(KEY, status::print(renewal).into())
+        {
+            tracing::error!(%error, "cannot publish the discarded HA renewal");
+        }
+        let is_complete = read.is_some_and(|(newest, _)| newest >= awaited);
+        delay = tokio::select! {
+            changed = announced.changed() => if changed.is_ok() { RETRY_DELAY } else { return },
+            () = tokio::time::sleep(delay), if !is_complete => delay.saturating_mul(2),
+        };
+    }
+}
+
+/// The number of the newest copy, and the last renewal in all copies.
+async fn last_renewal(
+    node: &str,
+    replica: &ReplicaHandle,
+) -> Result<(Option<u64>, Option<AgentStatus>), Error> {
+    let (copies, mut renewals) = (replica.conflicts().await?, Vec::new());
+    for copy in &copies {
+        let items = replica.whole_conflict(copy.number).await?;
+        let files = items.iter().filter_map(|item| match item {
+            ConflictItem::Entry { path, entry } => Some((path.to_string(), &entry.content()[..])),
+            _ => None,
+        });
+        renewals.extend(renewal_in(node, files));
+    }
+    // A later copy may hold only guestd's correction of an older renewal.
+    Ok((copies.last().map(|copy| copy.number), renewals.into_iter().max_by_key(|renewal| renewal.timestamp)))
+}
+
+/// The node's renewal among discarded files. A guest that it has started without a guard counts as exempt.
+fn renewal_in<'a>(node: &str, files: impl Iterator<Item = (String, &'a [u8])>) -> Option<AgentStatus> {
+    let (own, mut renewal, mut leased) = (status::agent_path(node), None, Vec::new());
+    for (path, content) in files {
+        if path == own {
+            renewal = status::parse::<AgentStatus>(&String::from_utf8_lossy(content));
+        } else if let Some((lease::DIRECTORY, vmid)) = path.rsplit_once('/')
+            && Lease::parse(content).is_ok_and(|held| held.node == node)
+        {
+            leased.extend(vmid.parse::<Sid>());
+        }
+    }
+    let AgentStatus { timestamp, lifetime_ms, guarded, mut exempt, .. } = renewal?;
+    exempt.extend(leased.into_iter().filter(|sid| !guarded.contains(sid)));
+    Some(AgentStatus { timestamp, lifetime_ms, guarded, exempt, ..AgentStatus::default() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_own_lease_without_a_guard_adds_an_exemption() {
+        let held = |node: &str| Lease { node: node.to_owned(), since: 1 }.print();
+        let files = [
+            ("priv/lease/100", held("hp1")),
+            ("priv/lease/102", held("hp1")),
+            ("priv/lease/103", held("hp2")),
+            (
+                "nodes/hp1/lrm_status",
+                r#"{"timestamp":9,"guarded":["vm:100"],"exempt":["vm:101"]}"#.to_owned(),
+            ),
+        ];
+        let of =
+            |node| renewal_in(node, files.iter().map(|(path, text)| ((*path).to_owned(), text.as_bytes())));
+        let renewal = of("hp1").unwrap();
+        assert_eq!(
+            (renewal.timestamp, renewal.exempt),
+            (9, ["101", "102"].map(|it| it.parse().unwrap()).into())
+        );
+        assert_eq!(of("hp2"), None);
+    }
+}
