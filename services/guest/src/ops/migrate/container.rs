@@ -1,9 +1,8 @@
-//! Moving a container: it cannot move while it runs, so it is shut down, moved as a machine that is off, and started again.
+//! A container cannot migrate live, so it is shut down, migrated offline and restarted.
 //!
-//! That it ran stands in its configuration (`migrationrestart`), which says also who owns it. Wherever it lies when the migration
-//! is over, there the container is started: on the target after the commit, else on the source. Only a start removes the mark, in
-//! the same step in which it takes the lease; so neither a daemon that was killed nor a node that lost its power forgets it, and
-//! nobody starts it twice.
+//! `migrationrestart` in its configuration records that it ran. Its owner after the migration starts it: the target after the
+//! commit, otherwise the source. A start removes the key in the transaction that takes the lease, so the restart survives a crash
+//! and happens once.
 
 use std::sync::Arc;
 
@@ -26,50 +25,29 @@ use crate::{
     error::{Error, VolumeError},
     ha,
     ops::power::life_cycle::{self, StartOptions},
-    registry::{Guests, LoadedConfig, config::check_lock},
+    registry::{Guests, LoadedConfig},
 };
 
 /// The key that says that the container is to be started when its migration is over.
 pub(crate) const RESTART: &str = "migrationrestart";
 
-/// Locks a container for a migration, with the guest lock held. `restart`: it may be shut down for that.
-pub(crate) async fn begin_container_migration(
+/// The container's volumes and obstacles. With `restart`, it may be shut down for the migration.
+pub(super) async fn inspect(
     guests: &Guests,
     vmid: Vmid,
-    id: &str,
+    config: &VmConfig,
     restart: bool,
-    check_only: bool,
-    mut loaded: LoadedConfig,
 ) -> Result<BeginMigrationResponse, Error> {
-    let (volumes, left_behind) = container_volumes(guests, vmid, &loaded.config).await?;
+    let (volumes, left_behind) = container_volumes(guests, vmid, config).await?;
     let is_running = guests.containers.get(vmid).is_some();
-    if check_only {
-        check_lock(vmid, &loaded.config, false)?;
-    } else if loaded.config.get(ID) != Some(id) {
-        check_lock(vmid, &loaded.config, false)?;
-        loaded.config.set("lock", "migrate");
-        loaded.config.set(ID, id);
-        // One that was left by a start that failed means nothing any more.
-        loaded.config.remove(RESTART);
-        if is_running && restart {
-            loaded.config.set(RESTART, "1");
-        }
-        let text = loaded.config.to_string();
-        guests.save_config(vmid, &loaded, text).await?;
-    }
     let stays = (is_running && !restart).then(|| {
         format!(
             "container {vmid} is running and cannot be live-migrated; --restart shuts it down and starts it on the target"
         )
     });
-    let stuck = if is_running && restart { restart_obstacle(vmid, &loaded.config) } else { None };
-    Ok(BeginMigrationResponse {
-        status: Some(guests.status(vmid).await?),
-        config: loaded.config.to_string().into_bytes().into(),
-        volumes,
-        machine: String::new(),
-        obstacles: stays.into_iter().chain(stuck).chain(left_behind).collect(),
-    })
+    let stuck = if is_running && restart { restart_obstacle(vmid, config) } else { None };
+    let obstacles = stays.into_iter().chain(stuck).chain(left_behind).collect();
+    Ok(BeginMigrationResponse { volumes, obstacles, ..BeginMigrationResponse::default() })
 }
 
 /// The volumes of a container, including those that are unused, pending or of a snapshot, and an obstacle for everything that
@@ -137,7 +115,7 @@ pub(crate) async fn finish_container_migration(
     if let Some(container) = guests.containers.get(vmid).filter(|_| loaded.config.flag(RESTART))
         && let Some(shutdown_deadline) = container.shutdown_deadline()
     {
-        // The migration was taken back while the container shut down: that cannot be.
+        // The migration was aborted during the shutdown, which cannot be cancelled.
         if !has_passed(shutdown_deadline) {
             return Err(Error::ShuttingDown(vmid.get()));
         }
@@ -162,7 +140,7 @@ pub(crate) async fn finish_container_migration(
     )
     .await
     {
-        // Tried again by who asks.
+        // The caller retries.
         Err(error) if error.is_retryable() => Err(error),
         Err(error) => {
             let error = quorate_daemon::telemetry::chain(&error);

@@ -7,7 +7,7 @@
 //! | file | holds |
 //! |---|---|
 //! | `source.rs`, `target.rs` | the two sides |
-//! | `container.rs` | the restart of a container |
+//! | `vm.rs`, `container.rs` | the obstacles of each kind of guest; the restart of a container |
 //! | `mobility.rs` | what ties a guest to its node |
 //! | `volumes.rs` | the volumes that move, and obstacles among them |
 //! | `mirror_targets.rs` | the block nodes through which disks arrive on LVM, ZFS and RBD |
@@ -21,6 +21,7 @@ pub(crate) mod mobility;
 pub(crate) mod owner;
 pub(crate) mod source;
 pub(crate) mod target;
+mod vm;
 mod volumes;
 
 use quorate_formats::guest::VmConfig;

@@ -3,31 +3,27 @@
 use std::{collections::HashMap, sync::Arc};
 
 use engine_core::Phase;
-use guestd_qemu::{isolation, vm::Vm};
+use guestd_qemu::vm::Vm;
 use quorate_client::Transaction;
 use quorate_daemon::clock::now;
 use quorate_formats::{
-    guest::{
-        Lease, VmConfig, VolumeId, cloud_init, drive, keys, lease,
-        references::{self, Target},
-        state_disk::{EFI, TPM},
-    },
+    guest::{Lease, VolumeId, lease},
     migration::{Record, State},
     paths,
 };
-use quorate_proto::guest::v1::{BeginMigrationResponse, GuestVolume};
+use quorate_proto::guest::v1::BeginMigrationResponse;
 use quorate_types::{GuestKind, Vmid};
 
 use super::{
     ID, check_config, check_id, conflict_error,
-    container::{begin_container_migration, finish_container_migration},
-    mismatch, owner,
-    volumes::{self, foreign_volume_obstacles, guest_volumes, map_volumes, unsupported_volume_obstacles},
+    container::{self, RESTART, finish_container_migration},
+    mismatch, owner, vm,
+    volumes::{foreign_volume_obstacles, map_volumes},
 };
 use crate::{
     error::Error,
     ha::check_ha,
-    ops::{cloud_init::ensure_cloud_init_volume, configure::live_change, disk::templates::wait_for_renames},
+    ops::disk::templates::wait_for_renames,
     registry::{self, Guests, config::check_lock},
 };
 
@@ -53,20 +49,11 @@ pub(crate) async fn begin_migration(
     {
         return Err(Error::LeaseHeld { vmid: vmid.get(), node });
     }
-    if loaded.kind == GuestKind::Container {
-        let mut begun = begin_container_migration(guests, vmid, id, restart, check_only, loaded).await?;
-        let of_others = foreign_volume_obstacles(guests, vmid, &begun.volumes).await?;
-        begun.obstacles.extend(of_others);
-        return Ok(begun);
-    }
-    if loaded.config.lock().is_none() {
-        check_not_importing(guests, vmid).await?;
-        live_change::check_settled(guests, vmid, &loaded.config, |_| true)?;
-    }
-    ensure_cloud_init_volume(guests, vmid, &loaded.config).await?;
-    // Before the lock is set, so that missing disks leave the guest unlocked.
-    let mut volumes = guest_volumes(guests, &loaded.config).await?;
-    let unsupported = unsupported_volume_obstacles(guests, &loaded.config).await?;
+    // Before the lock is set, so that missing volumes leave the guest unlocked.
+    let mut begun = match loaded.kind {
+        GuestKind::Vm => vm::inspect(guests, vmid, &loaded.config).await?,
+        GuestKind::Container => container::inspect(guests, vmid, &loaded.config, restart).await?,
+    };
     // A retry finds its own ID and gets the same response.
     if check_only {
         check_lock(vmid, &loaded.config, false)?;
@@ -74,47 +61,21 @@ pub(crate) async fn begin_migration(
         check_lock(vmid, &loaded.config, false)?;
         loaded.config.set("lock", "migrate");
         loaded.config.set(ID, id);
+        // A failed start may have left the key.
+        loaded.config.remove(RESTART);
+        if restart && guests.containers.get(vmid).is_some() {
+            loaded.config.set(RESTART, "1");
+        }
         let text = loaded.config.to_string();
         guests.save_config(vmid, &loaded, text).await?;
     }
-    let mut obstacles = local_device_obstacles(&loaded.config);
-    let mut machine = String::new();
-    if let Some(vm) = guests.vm(vmid) {
-        let running = vm.running().await?;
-        // Only in the copy for the target.
-        running.write(&mut loaded.config);
-        machine = running.machine;
-        mark_state_disks(&vm, &mut volumes).await?;
-        obstacles.extend(unflushed_disk_obstacles(vmid, &loaded.config, &volumes)?);
-        obstacles.extend(vm.transient_drives().iter().map(|key| {
-            format!("disk {key} has snapshot=1, and its temporary writes cannot be migrated; migrate the VM offline")
-        }));
+    // From here on, `loaded` is only the copy for the target.
+    if let Some(running) = guests.vm(vmid) {
+        vm::inspect_running(&running, &mut loaded.config, &mut begun).await?;
     }
-    obstacles.extend(unsupported);
-    obstacles.extend(foreign_volume_obstacles(guests, vmid, &volumes).await?);
-    let status = guests.status(vmid).await?;
-    let has_snapshots = loaded.config.snapshots().next().is_some();
-    obstacles.extend(volumes::backing_file_obstacles(guests, &volumes, has_snapshots).await?);
-    // A drive mirror copies only the current state, not internal snapshots.
-    if guests.vm(vmid).is_some()
-        && has_snapshots
-        && volumes.iter().any(|v| !v.shared && !v.read_only && !cloud_init::is_volume(&v.volume_id))
-        // On a storage without files, they have an obstacle of their own.
-        && volumes.iter().any(|v| !v.shared && v.volume_id.parse().is_ok_and(|id: VolumeId| id.is_file()))
-    {
-        let lost = "it has snapshots on local disks, which a live migration would lose; migrate it offline to keep them";
-        obstacles.push(lost.to_owned());
-    }
-    if let Some(vm) = guests.vm(vmid) {
-        isolation::mark_link_down(&mut loaded.config, &vm.run_state().isolated_nics);
-    }
-    Ok(BeginMigrationResponse {
-        status: Some(status),
-        config: loaded.config.to_string().into_bytes().into(),
-        volumes,
-        machine,
-        obstacles,
-    })
+    begun.obstacles.extend(foreign_volume_obstacles(guests, vmid, &begun.volumes).await?);
+    let status = Some(guests.status(vmid).await?);
+    Ok(BeginMigrationResponse { status, config: loaded.config.to_string().into_bytes().into(), ..begun })
 }
 
 /// An import fills its volume without a config lock. Once the guest has moved, it can neither commit nor delete that volume.
@@ -247,60 +208,6 @@ async fn is_postmigrate(vm: Option<&Vm>) -> bool {
     vm.query_status().await.is_ok() && vm.status() == "postmigrate"
 }
 
-/// Marks how the UEFI variables and the TPM's state of a running VM travel: as a mirrored disk, and with its memory.
-async fn mark_state_disks(vm: &Vm, volumes: &mut [GuestVolume]) -> Result<(), Error> {
-    for volume in volumes {
-        if volume.key == EFI && vm.written_disks().await?.contains(EFI) {
-            volume.block_node = format!("drive-{EFI}");
-        }
-        volume.in_vm_state = volume.key == TPM && vm.hardware().is_some_and(|hardware| hardware.has_tpm);
-    }
-    Ok(())
-}
-
-/// An obstacle for each device or path of this node that the VM uses.
-fn local_device_obstacles(config: &VmConfig) -> Vec<String> {
-    let is_local = |key: &str, value: &str| {
-        keys::needs_host_device(key, value) || key.starts_with("parallel") || key == "ivshmem"
-    };
-    let devices = config.values().filter(|(key, value)| is_local(key, value));
-    let devices = devices.map(|(key, value)| {
-        format!("{key} ({value}) is a local device of this node; remove it, and restart the VM if it runs")
-    });
-    let paths =
-        references::active(config).into_iter().filter(|one| one.target == Target::HostPath && !one.is_shared);
-    let paths = paths
-        .map(|one| format!("{one} is a path of this node; remove it, or add shared=1 if all nodes have it"));
-    devices.chain(paths).collect()
-}
-
-/// An obstacle for each shared block volume whose last writes would stay in this node's cache: QEMU does not flush it at
-/// the switchover. Files and host paths only get a warning, as release 0.1.0 migrates them.
-fn unflushed_disk_obstacles(
-    vmid: Vmid,
-    config: &VmConfig,
-    volumes: &[GuestVolume],
-) -> Result<Vec<String>, Error> {
-    let mut obstacles = Vec::new();
-    for drive in drive::drives(config)? {
-        let key = drive.slot.to_string();
-        let volume = volumes.iter().find(|volume| volume.key == key);
-        let is_shared = drive.is_shared || volume.is_some_and(|volume| volume.shared);
-        if !is_shared || drive.is_read_only || drive.options.get("cache") != Some("unsafe") {
-            continue;
-        }
-        let risk =
-            format!("disk {key} is shared and has cache=unsafe, so the target could read outdated blocks");
-        if volume.is_some_and(|volume| volume.volume_id.parse().is_ok_and(|id: VolumeId| !id.is_file())) {
-            obstacles
-                .push(format!("{risk}; choose another cache mode and restart the VM, or migrate it offline"));
-        } else {
-            tracing::warn!(%vmid, "{risk}");
-        }
-    }
-    Ok(obstacles)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -339,29 +246,5 @@ mod tests {
         // A pending deletion blocks nothing.
         import.save(engine_core::Record { phase: Phase::Closed, ..import.record() }).await.unwrap();
         check_not_importing(&guests, vmid).await.unwrap();
-    }
-
-    #[test]
-    fn only_a_shared_writable_block_volume_must_be_flushed() {
-        let text = "scsi0: san:vm-100-disk-0,cache=unsafe\nscsi1: san:vm-100-disk-1,cache=writeback\n\
-            scsi2: san:vm-100-disk-2,cache=unsafe,ro=1\nscsi3: thin:vm-100-disk-0,cache=unsafe\n\
-            scsi4: /dev/sdb,cache=unsafe,shared=1\nscsi5: nfs:100/vm-100-disk-0.raw,cache=unsafe\n";
-        let volumes = [
-            ("scsi0", "san:vm-100-disk-0", true),
-            ("scsi1", "san:vm-100-disk-1", true),
-            ("scsi2", "san:vm-100-disk-2", true),
-            ("scsi3", "thin:vm-100-disk-0", false),
-            ("scsi5", "nfs:100/vm-100-disk-0.raw", true),
-        ]
-        .map(|(key, id, shared)| GuestVolume {
-            key: key.to_owned(),
-            volume_id: id.to_owned(),
-            shared,
-            ..GuestVolume::default()
-        });
-        let config = VmConfig::parse(text.as_bytes()).unwrap();
-        let found = unflushed_disk_obstacles("100".parse().unwrap(), &config, &volumes).unwrap();
-        let keys: Vec<&str> = found.iter().filter_map(|obstacle| obstacle.split(' ').nth(1)).collect();
-        assert_eq!(keys, ["scsi0"]);
     }
 }
