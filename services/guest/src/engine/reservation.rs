@@ -85,7 +85,7 @@ impl<'a> Reservation<'a> {
         Self { rules, ..self }
     }
 
-    /// Sets whether the guest is restored from an archive [of its own](crate::ops::backup::archives::is_own).
+    /// Sets whether the guest is restored from an archive [of its own](crate::ops::backup::retention::is_own).
     pub(crate) fn continued(self, is_continued: bool) -> Self {
         Self { is_continued, ..self }
     }

@@ -78,7 +78,7 @@ impl BackupService for Service {
         Ok(stream_task(event, move |progress| {
             Box::pin(async move {
                 let mut task = Task::begin(&guests, vmid, progress)?;
-                let archive = backup::vm::backup(&guests, &mut task, &request).await?;
+                let archive = backup::run::backup(&guests, &mut task, &request).await?;
                 Ok(api::BackupResponse { event: None, archive: Some(archive) })
             })
         }))

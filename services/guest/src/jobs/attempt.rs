@@ -51,7 +51,7 @@ pub(super) fn request(vmid: Vmid, options: &BackupOptions) -> BackupRequest {
 pub(super) async fn run(guests: Arc<Guests>, request: BackupRequest) -> Ending {
     let backup = async {
         let mut task = Task::begin(&guests, Vmid::try_from(request.vmid)?, ProgressSink::new(|_| ()))?;
-        backup::vm::backup(&guests, &mut task, &request).await
+        backup::run::backup(&guests, &mut task, &request).await
     };
     let detail = |error: &Error| chain(error).chars().take(DETAIL_MAX).collect();
     let span = tracing::info_span!("backup.scheduled", vmid = request.vmid);

@@ -44,7 +44,7 @@ pub(crate) async fn run(
         let request = BackupRequest { vmid: vmid.get(), ..options.clone() };
         let backup = async {
             let mut task = Task::begin(guests, vmid, progress.clone())?;
-            backup::vm::backup(guests, &mut task, &request).await
+            backup::run::backup(guests, &mut task, &request).await
         };
         match backup.await {
             Ok(archive) => archives.push(archive),

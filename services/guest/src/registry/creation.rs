@@ -1,4 +1,5 @@
 //! `priv/quorate/jobs/created/VMID.json`: when the VMID was last given to a new guest. Older archives are of an earlier guest.
+//! For a guest without that time, the file has the time of its first backup.
 //!
 //! The file outlives its guest, so that a restore can continue that guest. It then also names the backup jobs that excluded it.
 
@@ -15,6 +16,9 @@ use crate::error::Error;
 struct Creation {
     /// Seconds since the epoch; 0 if unknown.
     time: u64,
+    /// When a guest without a usable creation time was first backed up.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    first_backup: Option<u64>,
     /// The backup jobs that excluded the guest when it was destroyed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     excluded_by: Vec<String>,
@@ -25,6 +29,12 @@ impl Creation {
         let Some(file) = guests.store.get(&path(vmid)).await? else { return Ok(Self::default()) };
         let parsed = Format::V1.parse::<Self>(path(vmid), &file.content);
         parsed.map_err(|error| Error::file(path(vmid))(std::io::Error::other(error)))
+    }
+
+    async fn write(&self, guests: &Guests, vmid: Vmid) -> Result<(), Error> {
+        guests.store.ensure_dir(&directory()).await?;
+        guests.store.put(&path(vmid), self.print(), None).await?;
+        Ok(())
     }
 
     fn print(&self) -> Vec<u8> {
@@ -48,13 +58,22 @@ pub(crate) async fn record(
     transaction: &mut Transaction,
 ) -> Result<(), Error> {
     guests.store.ensure_dir(&directory()).await?;
-    transaction.put(path(vmid), Creation { time, excluded_by: Vec::new() }.print(), None);
+    transaction.put(path(vmid), Creation { time, ..Creation::default() }.print(), None);
     Ok(())
 }
 
 /// The recorded time, in seconds since the epoch; `None` if the guest predates these files.
 pub(crate) async fn time(guests: &Guests, vmid: Vmid) -> Result<Option<u64>, Error> {
     Ok(Some(Creation::read(guests, vmid).await?.time).filter(|time| *time != 0))
+}
+
+/// Returns the time of the guest's first backup, and records `time` if there was none before it.
+pub(crate) async fn first_backup(guests: &Guests, vmid: Vmid, time: u64) -> Result<u64, Error> {
+    let creation = Creation::read(guests, vmid).await?;
+    if let Some(first) = creation.first_backup.filter(|first| *first <= time) {
+        return Ok(first);
+    }
+    Creation { first_backup: Some(time), ..creation }.write(guests, vmid).await.map(|()| time)
 }
 
 /// The backup jobs that exclude a VMID.
@@ -68,13 +87,12 @@ async fn excluding_jobs(guests: &Guests, vmid: Vmid) -> Result<Vec<String>, Erro
 }
 
 /// Records the backup jobs that exclude a guest that is about to be destroyed. A `purge` leaves none.
+/// Its first backup is forgotten, because a successor may get no record of its own.
 pub(crate) async fn record_exclusions(guests: &Guests, vmid: Vmid, purge: bool) -> Result<(), Error> {
     let excluded_by = if purge { Vec::new() } else { excluding_jobs(guests, vmid).await? };
     let creation = Creation::read(guests, vmid).await?;
-    if creation.excluded_by != excluded_by {
-        guests.store.ensure_dir(&directory()).await?;
-        let content = Creation { excluded_by, ..creation }.print();
-        guests.store.put(&path(vmid), content, None).await?;
+    if creation.excluded_by != excluded_by || creation.first_backup.is_some() {
+        Creation { excluded_by, first_backup: None, ..creation }.write(guests, vmid).await?;
     }
     Ok(())
 }
@@ -113,6 +131,7 @@ mod tests {
         let ended = "vzdump: a\n\tall 1\n\texclude 1000\n\nvzdump: b\n\tall 1\n";
         for (is_continued, expected) in [(true, earlier), (false, ended)] {
             configd.put(JOBS_CFG, earlier);
+            first_backup(&guests, vmid, 7).await.unwrap();
             destroy(&guests, vmid, false, false, false).await.unwrap();
             let stored = configd.text("priv/quorate/jobs/created/100.json").unwrap();
             assert_eq!(stored, r#"{"format_version":1,"time":0,"excluded_by":["a","b"]}"#);

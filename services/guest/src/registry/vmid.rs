@@ -9,7 +9,10 @@ use quorate_formats::{datacenter::DatacenterConfig, guest::purge::excluded_from_
 use quorate_types::Vmid;
 
 use super::Guests;
-use crate::{error::Error, ops::backup::archives};
+use crate::{
+    error::Error,
+    ops::backup::{archives, retention},
+};
 
 /// The most VMIDs that one request may lose to others.
 const ATTEMPTS_MAX: usize = 1000;
@@ -46,7 +49,7 @@ async fn inheritances(guests: &Guests, new: Option<Vmid>) -> BTreeSet<(u32, Stri
                 let mut names = Vec::new();
                 for name in archives::names(&directory)? {
                     let is_marked =
-                        Some(name.vmid) == new && archives::mark_inherited(&directory, name).is_ok();
+                        Some(name.vmid) == new && retention::mark_inherited(&directory, name).is_ok();
                     names.push((name.vmid.get(), is_marked));
                 }
                 Ok::<_, Error>(names)
@@ -151,8 +154,9 @@ mod tests {
         );
 
         let (own, keep) = (back_up(100, 11), "keep-last=1".parse::<Retention>().unwrap());
+        let since = retention::Since::FirstBackup(of_other.begun);
         for (vmid, pruned) in [(100, own), (101, of_other)] {
-            let removed = archives::prune(&directory, back_up(vmid, 12), None, &keep).unwrap();
+            let removed = retention::prune(&directory, back_up(vmid, 12), since, &keep).unwrap().removed;
             assert_eq!(removed, [pruned.to_string()]);
         }
     }

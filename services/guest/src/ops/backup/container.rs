@@ -2,56 +2,33 @@
 //!
 //! A running container is archived from temporary snapshots or copies of its volumes, or is shut down for the duration in stop mode.
 
-use std::{
-    collections::BTreeMap, io::Write as _, os::unix::fs::MetadataExt as _, path::Path, sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, io::Write as _, os::unix::fs::MetadataExt as _, path::Path, sync::Arc};
 
-use guest_core::{
-    archive::name::Compression,
-    container::{IdMap, copy::portable},
-};
+use guest_core::container::{IdMap, copy::portable};
 use guestd_container::{
     stage::{self, Located},
     volumes::{self, Destination},
 };
 use guestd_volumes::{Held, ScratchFile};
-use quorate_formats::guest::{VmConfig, container::Mount};
-use quorate_proto::guest::v1::{BackupMode, BackupRequest};
+use quorate_formats::guest::container::Mount;
 use quorate_types::Vmid;
 
 use super::{
     compression::Compressor,
     relay::{self, Chunks, Relay},
+    run::{Dump, create_partial},
     stop_mode, tar,
-    vm::create_partial,
-    vma_writer::{CopyError, Throttle},
+    vma_writer::CopyError,
 };
 use crate::{
-    checks::firewall,
     error::{Error, VolumeError},
     ops::{power::container::check_container_start, snapshot},
     registry::Guests,
     task::Task,
 };
 
-/// Where and how an archive is written.
-pub(crate) struct ArchiveFile<'a> {
-    pub(crate) path: &'a Path,
-    pub(crate) compression: Compression,
-    /// The time that a container has to shut down in stop mode.
-    pub(crate) shutdown_timeout: Duration,
-}
-
-/// Writes the archive of a container whose configuration is locked.
-pub(crate) async fn dump_container(
-    guests: &Arc<Guests>,
-    task: &Task,
-    request: &BackupRequest,
-    config: &VmConfig,
-    archive: ArchiveFile<'_>,
-) -> Result<(), Error> {
-    let vmid = Vmid::try_from(request.vmid)?;
+pub(super) async fn write(guests: &Arc<Guests>, task: &Task, dump: Dump<'_>) -> Result<(), Error> {
+    let Dump { vmid, config, firewall_rules, part, compression, mut throttle, shutdown_timeout } = dump;
     let (included, omitted): (Vec<Mount>, Vec<Mount>) =
         Mount::all(config).map_err(Error::setting(vmid))?.into_iter().partition(|mount| mount.is_backed_up);
     for mount in omitted {
@@ -60,15 +37,13 @@ pub(crate) async fn dump_container(
     let mut located = guests.containers.locate_mounts(vmid, included).await?;
     let ids = IdMap::of(config).map_err(Error::setting(vmid))?;
     let text = portable(config).to_string();
-    let rules = guests.store.get(&firewall::path(vmid)).await?.map(|file| file.content).unwrap_or_default();
-    let (path, compression) = (archive.path.to_owned(), archive.compression);
+    let (rules, path) = (firewall_rules.unwrap_or_default(), part.to_owned());
     let start = move || {
         let compressor = Compressor::new(create_partial(&path)?, compression);
         compressor.map(Held::new).map_err(|error| Error::copy(vmid)(CopyError::Archive(error)))
     };
-    let place = guests.storages.place_of(archive.path).await;
+    let place = guests.storages.place_of(part).await;
     let compressor = place.io_as(start).await?;
-    let mut throttle = Throttle::new(task.cancelled.clone(), task.counters.clone(), request.bytes_per_second);
     let produce = move |mut relay: Relay| async move {
         let write = move |stage: &stage::Stage| {
             tar::create(stage, (text.as_bytes(), &rules), &mut relay, &mut throttle)
@@ -77,16 +52,16 @@ pub(crate) async fn dump_container(
         if !guests.is_running(vmid) {
             return stage::with_mounted(&guests.storages, vmid, &located, ids, write).await;
         }
-        if request.mode() != BackupMode::Stop {
-            let copies = switch_to_copies(guests, task, vmid, &mut located, archive.path).await?;
+        let Some(timeout) = shutdown_timeout else {
+            let copies = switch_to_copies(guests, task, vmid, &mut located, part).await?;
             let written = stage::with_mounted(&guests.storages, vmid, &located, ids, write).await;
             for copy in copies {
                 copy.delete().await;
             }
             return written;
-        }
+        };
         check_container_start(guests, vmid, config).await?;
-        stop_mode::shut_down(guests, task, vmid, archive.shutdown_timeout).await?;
+        stop_mode::shut_down(guests, task, vmid, timeout).await?;
         let written = stage::with_mounted(&guests.storages, vmid, &located, ids, write).await;
         let restarted = stop_mode::start_again(guests, task, vmid, stop_mode::start_options()).await;
         stop_mode::record_restart(guests, vmid, restarted).and(written)

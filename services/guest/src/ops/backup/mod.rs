@@ -2,8 +2,9 @@
 //!
 //! | file | holds |
 //! |---|---|
-//! | `vm.rs`, `container.rs` | a backup: lock, snapshot, write, unlock |
-//! | `archives.rs` | destination, listing and pruning of archives |
+//! | `run.rs` | a backup: lock, write, unlock, prune |
+//! | `vm.rs`, `container.rs` | the content of an archive: disks, or files |
+//! | `archives.rs`, `retention/` | destination and listing of archives; pruning |
 //! | `vma_writer.rs`, `tar.rs` | blocking I/O on VMA and tar archives |
 //! | `compression.rs` | gzip, zstd and lzop |
 //! | `relay.rs` | keeping a container's file systems apart from a storage that hangs |
@@ -12,6 +13,8 @@ pub(crate) mod archives;
 pub(crate) mod compression;
 mod container;
 mod relay;
+pub(crate) mod retention;
+pub(crate) mod run;
 pub(crate) mod stop_mode;
 pub(crate) mod tar;
 pub(crate) mod vm;

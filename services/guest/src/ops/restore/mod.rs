@@ -29,7 +29,7 @@ use crate::{
     engine::Reservation,
     error::{Error, VolumeError},
     ops::{
-        backup::archives::{self, DUMP},
+        backup::{archives::DUMP, retention},
         disk::templates,
         power::life_cycle::{self, StartOptions},
     },
@@ -51,7 +51,7 @@ struct Restorer<'a> {
     path: &'a Path,
     /// Every access to the archive goes through it.
     place: &'a Place,
-    /// See [`archives::is_own`].
+    /// See [`retention::is_own`].
     is_own_archive: bool,
 }
 
@@ -87,7 +87,7 @@ pub(crate) async fn restore(
     access.check_vmid(guests, vmid).await?;
     let path = find(guests, &request.archive).await?;
     let place = guests.storages.place_of(&path).await;
-    let is_own_archive = archives::is_own(guests, &path, kind, vmid).await;
+    let is_own_archive = retention::is_own(guests, &path, kind, vmid).await;
     let restorer =
         Restorer { guests, task, request, access, vmid, path: &path, place: &place, is_own_archive };
     let archive = match kind {

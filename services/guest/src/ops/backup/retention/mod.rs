@@ -1,0 +1,280 @@
+//! Prunes a guest's archives, and tells them from those of an earlier guest with its VMID.
+
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::BTreeSet,
+    fs::{self, OpenOptions},
+    io,
+    path::{Path, PathBuf},
+};
+
+use guest_core::archive::{Name, Retention, config, name::Timestamp};
+use guestd_volumes::Place;
+use jiff::tz::TimeZone;
+use quorate_formats::{guest::VmConfig, syntax::property};
+use quorate_proto::task::v1::TaskOutcome;
+use quorate_storage::content::is_protected;
+use quorate_types::{GuestKind, Vmid};
+
+use super::archives::{DUMP, Destination, names, open};
+use crate::{
+    error::Error,
+    ops::restore::{container::read_head, vma_reader::VmaReader},
+    registry::{Guests, creation},
+    task::ProgressSink,
+};
+
+/// Since when the guest is known to have had its VMID.
+#[derive(Clone, Copy)]
+pub(crate) enum Since {
+    /// Older archives are of an earlier guest.
+    Creation(Timestamp),
+    /// Older archives may be of either.
+    FirstBackup(Timestamp),
+}
+
+#[derive(Debug)]
+pub(crate) struct Pruned {
+    pub(crate) removed: Vec<String>,
+    /// The number of archives that were kept because their guest is unknown.
+    unidentified: usize,
+}
+
+/// Applies the retention policy after the backup `new`, which was requested at `start_time`.
+pub(super) async fn apply(
+    guests: &Guests,
+    progress: &ProgressSink,
+    destination: &Destination,
+    new: Name,
+    config: &VmConfig,
+    start_time: u64,
+) -> Result<(), Error> {
+    let (place, directory) = (&destination.place, destination.directory.clone());
+    // Both also without a policy, for a later backup that has one.
+    mark_by_task_history(guests, place, &directory, new).await?;
+    let since = known_since(guests, new, config, start_time).await;
+    let Some(keep) = destination.keep.clone() else { return Ok(()) };
+    let since = since?;
+    let Pruned { removed, unidentified } = place.io_as(move || prune(&directory, new, since, &keep)).await?;
+    for name in removed {
+        progress.log(format!("pruned old archive '{name}'"));
+    }
+    if unidentified > 0 {
+        progress.log(format!(
+            "archives that may be of an earlier guest {} are not pruned: {unidentified}; delete them if you do not need them",
+            new.vmid
+        ));
+    }
+    Ok(())
+}
+
+async fn known_since(guests: &Guests, new: Name, config: &VmConfig, start_time: u64) -> Result<Since, Error> {
+    let times = [creation_time(config, TimeZone::system()), recorded_creation(guests, new.vmid).await?];
+    // A creation after the backup comes from a wrong clock, and would end all pruning.
+    if let Some(created) = times.into_iter().flatten().filter(|time| *time <= new.begun).max() {
+        return Ok(Since::Creation(created));
+    }
+    let seconds = creation::first_backup(guests, new.vmid, start_time).await?;
+    let first = i64::try_from(seconds).ok().and_then(|seconds| local_time(seconds, TimeZone::system()));
+    Ok(Since::FirstBackup(first.map_or(new.begun, |first| first.min(new.begun))))
+}
+
+/// The settings that distinguish guests with one VMID, in lower case.
+#[derive(Default)]
+struct Identity {
+    /// A VM's SMBIOS UUID.
+    uuid: Option<String>,
+    mac_addresses: BTreeSet<String>,
+    /// A VM's name or a container's hostname, unless it is the default.
+    name: Option<String>,
+}
+
+impl Identity {
+    /// Reads the configuration at the start of an archive; `None` if that fails.
+    fn read(directory: &Path, name: Name) -> Option<Self> {
+        let file = open(OpenOptions::new().read(true), &directory.join(name.to_string())).ok()?;
+        let text = match name.kind {
+            GuestKind::Vm => VmaReader::open(file).ok()?.header.file(config::FILE)?.to_vec(),
+            GuestKind::Container => read_head(file).ok()?.0,
+        };
+        let config = VmConfig::parse(&text).ok()?;
+        let is_mac = |value: &&str| value.len() == 17 && value.split(':').all(|pair| pair.len() == 2);
+        let nics = config.values().filter(|(key, _)| key.starts_with("net"));
+        let values = nics.flat_map(|(_, line)| property::parts(line)).map(|part| part.value);
+        let mac_addresses = values.filter(is_mac).map(str::to_ascii_lowercase).collect();
+        let uuid = config.get("smbios1").and_then(|line| property::find(line, "uuid"));
+        let given = config.get("name").or(config.get("hostname")).map(str::to_ascii_lowercase);
+        let given = given.filter(|given| *given != format!("ct{}", name.vmid));
+        Some(Self { uuid: uuid.map(str::to_ascii_lowercase), mac_addresses, name: given })
+    }
+
+    /// Whether the two are evidently the same guest.
+    fn matches(&self, other: &Self) -> bool {
+        match (&self.uuid, &other.uuid) {
+            (Some(own), Some(others)) => own == others,
+            _ => self.name == other.name && !self.mac_addresses.is_disjoint(&other.mac_addresses),
+        }
+    }
+
+    /// Whether the two are evidently different guests. The UUID decides first, as a replacement often takes over a MAC address.
+    ///
+    /// A guest keeps its name when it gets a new NIC or is restored with `--unique`. With `is_dated`, both archives are known
+    /// to be from after its creation.
+    fn contradicts(&self, other: &Self, is_dated: bool) -> bool {
+        if is_dated && self.name == other.name {
+            return false;
+        }
+        if let (Some(own), Some(others)) = (&self.uuid, &other.uuid) {
+            return own != others;
+        }
+        if self.name.is_some() && self.name == other.name {
+            return false;
+        }
+        let (own, others) = (&self.mac_addresses, &other.mac_addresses);
+        !own.is_empty() && !others.is_empty() && own.is_disjoint(others)
+    }
+}
+
+/// Deletes the archives of `new`'s guest that the retention policy does not keep.
+///
+/// Archives with a later time than `new`, from a wrong clock or another time zone, are neither counted nor deleted: they
+/// would displace every new backup. Nor are those from before the guest was created, those that are
+/// [marked](mark_inherited), or those with another [`Identity`]: they are of an earlier guest. Without a creation time,
+/// those from before the first backup must have the same identity.
+pub(crate) fn prune(directory: &Path, new: Name, since: Since, keep: &Retention) -> Result<Pruned, Error> {
+    let mut names = names(directory)?;
+    names.retain(|name| {
+        (name.kind, name.vmid) == (new.kind, new.vmid)
+            && name.begun <= new.begun
+            && !is_protected(&directory.join(name.to_string()))
+            && is_unmarked(directory, *name)
+    });
+    let identity = |name: Name| Identity::read(directory, name).unwrap_or_default();
+    let (own, mut unidentified) = (identity(new), 0);
+    names.retain(|name| match since {
+        Since::Creation(time) => time <= name.begun && !identity(*name).contradicts(&own, true),
+        Since::FirstBackup(time) if time <= name.begun => !identity(*name).contradicts(&own, false),
+        Since::FirstBackup(_) => {
+            let is_own = identity(*name).matches(&own);
+            unidentified += usize::from(!is_own);
+            is_own
+        }
+    });
+    // Of several archives from the same second, the first counts as the newest.
+    names.sort_by_key(|name| *name != new);
+    let moments: Vec<Timestamp> = names.iter().map(|name| name.begun).collect();
+    let mut removed = Vec::new();
+    for index in keep.superfluous(&moments) {
+        let name = names[index];
+        let path = directory.join(name.to_string());
+        fs::remove_file(&path).map_err(Error::file(path))?;
+        for beside in [format!("{name}.notes"), format!("{}.log", name.stem())] {
+            let _ = fs::remove_file(directory.join(beside));
+        }
+        removed.push(name.to_string());
+    }
+    Ok(Pruned { removed, unidentified })
+}
+
+/// Keeps the backups of a new guest from pruning an archive that an earlier guest with its VMID has left.
+pub(crate) fn mark_inherited(directory: &Path, name: Name) -> io::Result<()> {
+    open(OpenOptions::new().append(true).create(true), &inherited_marker(directory, name)).map(drop)
+}
+
+/// Whether a guest that is restored from this archive owns the other archives of its VMID: a storage lists the archive under
+/// that VMID, it is not [marked](mark_inherited), and no new guest has had the VMID since. Any other may be of another guest or
+/// cluster, whatever its name.
+pub(crate) async fn is_own(guests: &Guests, archive: &Path, kind: GuestKind, vmid: Vmid) -> bool {
+    let name = archive.file_name().and_then(|name| name.to_str()?.parse::<Name>().ok());
+    let Some(name) = name.filter(|name| (name.kind, name.vmid) == (kind, vmid)) else { return false };
+    let Ok(created) = recorded_creation(guests, vmid).await else { return false };
+    if created.is_some_and(|created| name.begun < created) {
+        return false;
+    }
+    let Some(entry) = guests.storages.storage_holding(archive).await else { return false };
+    let Ok(storage) = guests.storages.backup_storage(&entry.name).await else { return false };
+    let Ok(directory) = storage.directory().map(|directory| directory.join(DUMP)) else { return false };
+    if archive.parent() != Some(directory.as_path()) {
+        return false;
+    }
+    storage.io(move || Ok(is_unmarked(&directory, name))).await.unwrap_or(false)
+}
+
+fn is_unmarked(directory: &Path, name: Name) -> bool {
+    fs::symlink_metadata(inherited_marker(directory, name))
+        .is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+}
+
+fn inherited_marker(directory: &Path, name: Name) -> PathBuf {
+    directory.join(format!("{name}.inherited"))
+}
+
+/// The time in a VM's `meta`, which a restore keeps. A container has none.
+fn creation_time(config: &VmConfig, zone: TimeZone) -> Option<Timestamp> {
+    let seconds = property::find(config.get("meta")?, "ctime")?.parse::<i64>().ok()?;
+    local_time(seconds, zone)
+}
+
+/// When the VMID was last given to a new guest, on any node.
+async fn recorded_creation(guests: &Guests, vmid: Vmid) -> Result<Option<Timestamp>, Error> {
+    let seconds = creation::time(guests, vmid).await?;
+    Ok(seconds.and_then(|seconds| local_time(i64::try_from(seconds).ok()?, TimeZone::system())))
+}
+
+/// Marks the archives from before the task that created a container. Release 0.2.0 recorded no other creation time.
+///
+/// Its configuration cannot distinguish a rebuilt container from one with a new NIC, nor its root volume from a restored one.
+async fn mark_by_task_history(
+    guests: &Guests,
+    place: &Place,
+    directory: &Path,
+    new: Name,
+) -> Result<(), Error> {
+    if new.kind != GuestKind::Container
+        || !creation::time(guests, new.vmid).await.is_ok_and(|time| time.is_none())
+    {
+        return Ok(());
+    }
+    let (tasks, id) = (quorate_task::Store::new(&guests.root), new.vmid.to_string());
+    let last_creation = tokio::task::spawn_blocking(move || {
+        let mut records = tasks.names().ok()?.into_iter().filter_map(|name| tasks.read(&name).ok()?);
+        let record = records.rfind(|record| {
+            record.upid.kind == "vzcreate"
+                && record.upid.id == id
+                && matches!(record.outcome(), TaskOutcome::Ok | TaskOutcome::Warning)
+        })?;
+        local_time(i64::try_from(record.upid.start).ok()?, TimeZone::system())
+    });
+    // A creation after the backup comes from a wrong clock.
+    let Some(created) = last_creation.await.ok().flatten().filter(|created| *created <= new.begun) else {
+        return Ok(());
+    };
+    let directory = directory.to_owned();
+    let mark = move || -> Result<(), Error> {
+        for name in names(&directory)? {
+            if (name.kind, name.vmid) == (new.kind, new.vmid) && name.begun < created {
+                mark_inherited(&directory, name).map_err(Error::file(&directory))?;
+            }
+        }
+        Ok(())
+    };
+    place.io_as(mark).await
+}
+
+fn local_time(seconds: i64, zone: TimeZone) -> Option<Timestamp> {
+    Some(wall_clock(&jiff::Timestamp::from_second(seconds).ok()?.to_zoned_datetime(zone)))
+}
+
+pub(super) fn wall_clock(now: &jiff::ZonedDateTime) -> Timestamp {
+    let small = |number: i8| number.unsigned_abs();
+    Timestamp {
+        year: now.year().unsigned_abs(),
+        month: small(now.month()),
+        day: small(now.day()),
+        hour: small(now.hour()),
+        minute: small(now.minute()),
+        second: small(now.second()),
+    }
+}
