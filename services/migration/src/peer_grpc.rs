@@ -3,6 +3,7 @@
 use std::{path::Path, sync::Arc};
 
 use migration_core::host::Cpu;
+use procfs_core::{FromRead as _, net::InterfaceDeviceStatus};
 use quorate_daemon::{client::deadline, host_memory::HostMemory};
 use quorate_formats::version;
 use quorate_proto::{
@@ -137,10 +138,8 @@ fn check_hardware(name: &str, request: &InspectRequest) -> Vec<String> {
         ));
     }
     // Unlike /sys, this file always reflects the network namespace of this process.
-    if let Ok(table) = std::fs::read_to_string("/proc/net/dev") {
-        let known: Vec<&str> =
-            table.lines().filter_map(|line| Some(line.split_once(':')?.0.trim())).collect();
-        let missing = request.bridges.iter().filter(|bridge| !known.contains(&bridge.as_str()));
+    if let Ok(InterfaceDeviceStatus(known)) = InterfaceDeviceStatus::from_file("/proc/net/dev") {
+        let missing = request.bridges.iter().filter(|bridge| !known.contains_key(*bridge));
         obstacles.extend(missing.map(|bridge| format!("node '{name}' has no bridge '{bridge}'")));
     }
     obstacles

@@ -12,6 +12,7 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
+use procfs_core::{FromRead as _, process::Stat};
 
 use crate::Error;
 
@@ -79,10 +80,7 @@ impl Process {
 
     /// Whether it runs; one that has ended and was not waited for does not.
     pub(crate) fn is_running(self) -> bool {
-        let Ok(stat) = fs::read_to_string(format!("/proc/{}/stat", self.pid)) else { return false };
-        // The state follows the command's name, which is in brackets and may itself hold brackets.
-        let state = stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next());
-        !matches!(state, None | Some('Z' | 'X'))
+        Stat::from_file(format!("/proc/{}/stat", self.pid)).is_ok_and(|stat| !matches!(stat.state, 'Z' | 'X'))
     }
 
     /// Whether it has threads besides the main one, which may already be a zombie.

@@ -16,6 +16,7 @@ use nix::{
     net::if_::InterfaceFlags,
     sys::socket::{LinkAddr, SockaddrStorage},
 };
+use procfs_core::{FromRead as _, process::Status};
 use quorate_daemon::interfaces::{self, Configured, FLOATING_LABEL};
 use quorate_formats::floating_address::{Address, FloatingAddress, is_edge};
 use socket2::{Domain, Socket, Type};
@@ -121,11 +122,7 @@ fn has_carrier(interface: &str, is_running: &dyn Fn(&str) -> bool) -> bool {
 }
 
 fn has_capabilities() -> bool {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
-    effective
-        .and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok())
-        .is_some_and(|set| set & CAPABILITIES == CAPABILITIES)
+    Status::from_file("/proc/self/status").is_ok_and(|status| status.capeff & CAPABILITIES == CAPABILITIES)
 }
 
 /// Adds the address, or resets its lifetime.

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use procfs_core::{FromRead as _, Uptime};
 use quorate_daemon::host_memory::HostMemory;
 use quorate_proto::gateway::v1::HostLoad;
 
@@ -13,14 +14,13 @@ pub(crate) fn load() -> HostLoad {
 }
 
 fn parse(loadavg: &str, memory: Option<HostMemory>, uptime: &str) -> HostLoad {
-    let first = |text: &str| text.split([' ', '.']).next().and_then(|word| word.parse().ok());
     let memory = memory.unwrap_or_default();
     HostLoad {
         processors: std::thread::available_parallelism().map_or(0, |n| u32::try_from(n.get()).unwrap_or(0)),
         load: loadavg.split(' ').next().and_then(|word| word.parse().ok()).unwrap_or_default(),
         memory_bytes: memory.total_bytes,
         memory_available_bytes: memory.available_bytes,
-        uptime_seconds: first(uptime).unwrap_or_default(),
+        uptime_seconds: Uptime::from_read(uptime.as_bytes()).map_or(0, |it| it.uptime_duration().as_secs()),
     }
 }
 

@@ -5,6 +5,7 @@
 
 use std::{fs, io, os::fd::OwnedFd, path::Path};
 
+use procfs_core::{FromRead as _, process::Stat};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tokio::io::{Interest, unix::AsyncFd};
 
@@ -76,8 +77,7 @@ impl Process {
 
 /// The state of the process or thread with this directory in `/proc`.
 fn state(directory: &Path) -> Option<char> {
-    // The state follows the program's name, which is in brackets and may hold brackets.
-    fs::read_to_string(directory.join("stat")).ok()?.rsplit_once(") ")?.1.chars().next()
+    Stat::from_file(directory.join("stat")).ok().map(|stat| stat.state)
 }
 
 /// Whether any process has this argument on its command line. If the processes cannot be listed, one may have it.

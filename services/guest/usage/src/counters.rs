@@ -8,6 +8,11 @@ use std::{
 };
 
 use guestd_host::scope::{self, CGROUP_ROOT};
+use procfs_core::{
+    FromRead as _,
+    net::InterfaceDeviceStatus,
+    process::{Stat, Status},
+};
 use quorate_types::GuestKind;
 
 /// `USER_HZ`, the unit of CPU times in `/proc`.
@@ -24,7 +29,7 @@ pub(crate) fn read(path: impl AsRef<Path>) -> String {
 }
 
 /// The number that follows `key` at the start of a line.
-pub(crate) fn number(text: &str, key: &str) -> Option<u64> {
+fn number(text: &str, key: &str) -> Option<u64> {
     text.lines().find_map(|line| {
         let rest = line.strip_prefix(key).filter(|rest| rest.starts_with([' ', '\t']))?;
         rest.split_ascii_whitespace().next()?.parse().ok()
@@ -37,12 +42,8 @@ pub(crate) fn interfaces() -> Interfaces {
 }
 
 fn parse_interfaces(text: &str) -> Interfaces {
-    let parse = |line: &str| {
-        let (name, columns) = line.split_once(':')?;
-        let mut columns = columns.split_ascii_whitespace();
-        Some((name.trim().to_owned(), [columns.next()?.parse().ok()?, columns.nth(7)?.parse().ok()?]))
-    };
-    text.lines().filter_map(parse).collect()
+    let devices = InterfaceDeviceStatus::from_read(text.as_bytes()).into_iter().flat_map(|table| table.0);
+    devices.map(|(name, device)| (name, [device.recv_bytes, device.sent_bytes])).collect()
 }
 
 /// The bytes that a guest received and sent, from the host's side of its NICs, whose names start with `prefix`.
@@ -80,7 +81,7 @@ impl Counters {
         let cgroup = Cgroup { root: Path::new(CGROUP_ROOT), cgroups: &cgroups, name: &name };
         Some(Self {
             cpu_seconds: cpu_ticks(&read(format!("/proc/{pid}/stat")))? as f64 / TICKS_PER_SECOND,
-            memory_bytes: number(&read(format!("/proc/{pid}/status")), "VmRSS:")? * 1024,
+            memory_bytes: Status::from_file(format!("/proc/{pid}/status")).ok()?.vmrss? * 1024,
             disk_io: None,
             pressure: cgroup.pressure(),
         })
@@ -110,10 +111,9 @@ pub(crate) fn loop_device_io(pid: u32) -> [u64; 2] {
     [2, 6].map(|column| stats.iter().filter_map(|stat| sectors(stat, column)).sum::<u64>() * 512)
 }
 
-/// `utime` plus `stime` of `/proc/PID/stat`. They follow the program's name, which may contain anything.
+/// `utime` plus `stime` of `/proc/PID/stat`.
 fn cpu_ticks(stat: &str) -> Option<u64> {
-    let mut fields = stat.rsplit_once(") ")?.1.split(' ');
-    Some(fields.nth(11)?.parse::<u64>().ok()? + fields.next()?.parse::<u64>().ok()?)
+    Stat::from_read(stat.as_bytes()).ok().map(|stat| stat.utime + stat.stime)
 }
 
 /// The cgroup of a guest: in each hierarchy of `/proc/PID/cgroup`, the outermost one whose name starts with `name`.
@@ -232,15 +232,18 @@ mod tests {
 
     #[test]
     fn a_guest_receives_what_its_taps_send() {
-        let text = "Inter-| Receive\ntap100i0: 1 0 0 0 0 0 0 0 20 0\ntap100i1:2 0 0 0 0 0 0 0 30 0\n\
-                    tap1000i0: 900 0 0 0 0 0 0 0 900 0\n";
-        assert_eq!(guest_traffic(&parse_interfaces(text), "tap100i"), [50, 3]);
+        let row = |(name, received, sent)| format!("{name}: {received} 0 0 0 0 0 0 0 {sent} 0 0 0 0 0 0 0\n");
+        let rows = [("tap100i0", 1, 20), ("tap100i1", 2, 30), ("tap1000i0", 900, 900)].map(row).concat();
+        assert_eq!(
+            guest_traffic(&parse_interfaces(&format!("Inter-|\n face |\n{rows}")), "tap100i"),
+            [50, 3]
+        );
     }
 
     proptest! {
         #[test]
         fn the_name_of_a_program_does_not_shift_its_times(name in "[a-z) (0-9]{0,15}", user: u32, system: u32) {
-            let stat = format!("7 ({name}) S 1 7 7 0 -1 4 5 6 7 8 {user} {system} 0 0 20");
+            let stat = format!("7 ({name}) S 1 7 7 0 -1 4 5 6 7 8 {user} {system}{}", " 0".repeat(37));
             prop_assert_eq!(cpu_ticks(&stat), Some(u64::from(user) + u64::from(system)));
         }
     }

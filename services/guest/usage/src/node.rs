@@ -2,10 +2,11 @@
 
 use std::{collections::BTreeSet, path::Path};
 
+use procfs_core::{FromRead as _, Meminfo, Uptime};
 use quorate_daemon::host_memory::HostMemory;
 use quorate_proto::usage::v1::{GetNodeStatusResponse, NodeUsage};
 
-use crate::counters::{self, Interfaces, Pressure, number, read};
+use crate::counters::{self, Interfaces, Pressure, read};
 
 /// One sample of the host.
 #[derive(Debug, Clone)]
@@ -44,13 +45,11 @@ impl CpuTicks {
 impl NodeSample {
     /// Samples the host. CPU shares are those since `previous`, or since boot.
     pub(crate) fn take(root: &Path, interfaces: &Interfaces, previous: Option<&Self>) -> Self {
-        let (stat, meminfo) = (read("/proc/stat"), read("/proc/meminfo"));
+        let stat = read("/proc/stat");
         let ticks = CpuTicks::parse(&stat);
         let [cpu, io_wait] = ticks.shares_since(previous.map(|previous| previous.ticks).unwrap_or_default());
-        let bytes = |key: &str| number(&meminfo, key).unwrap_or(0) * 1024;
-        let floats = |path: &str| -> Vec<f64> {
-            read(path).split_ascii_whitespace().map_while(|word| word.parse().ok()).collect()
-        };
+        let [memory_free_bytes, swap_bytes, swap_free_bytes] = Meminfo::from_file("/proc/meminfo")
+            .map_or([0; 3], |it| [it.mem_free, it.swap_total, it.swap_free]);
         let [root_bytes, root_used_bytes, root_available_bytes] = space(root).unwrap_or_default();
         let physical = interfaces.iter().filter(|(name, _)| is_physical(name));
         let [network_in_bytes, network_out_bytes] =
@@ -60,18 +59,18 @@ impl NodeSample {
             cpus: stat.lines().skip(1).take_while(|line| line.starts_with("cpu")).count().max(1) as u32,
             cpu,
             io_wait,
-            load_averages: floats("/proc/loadavg"),
+            load_averages: read("/proc/loadavg").split(' ').map_while(|word| word.parse().ok()).collect(),
             memory_bytes: memory.total_bytes,
             memory_used_bytes: memory.total_bytes - memory.available_bytes,
-            memory_free_bytes: bytes("MemFree:"),
-            swap_bytes: bytes("SwapTotal:"),
-            swap_used_bytes: bytes("SwapTotal:").saturating_sub(bytes("SwapFree:")),
+            memory_free_bytes,
+            swap_bytes,
+            swap_used_bytes: swap_bytes.saturating_sub(swap_free_bytes),
             root_bytes,
             root_used_bytes,
             root_available_bytes,
             network_in_bytes,
             network_out_bytes,
-            uptime_seconds: floats("/proc/uptime").first().map_or(0, |seconds| *seconds as u64),
+            uptime_seconds: Uptime::from_file("/proc/uptime").map_or(0, |it| it.uptime_duration().as_secs()),
         };
         Self { usage, pressure: counters::pressure(|name| Path::new("/proc/pressure").join(name)), ticks }
     }
@@ -135,5 +134,6 @@ mod tests {
         assert!(usage.cpus > 0 && usage.cpu > 0.0 && usage.root_bytes > 0, "{usage:?}");
         assert!((1..=usage.memory_bytes).contains(&usage.memory_used_bytes), "{usage:?}");
         assert_eq!(usage.load_averages.len(), 3);
+        assert!(usage.memory_free_bytes > 0 && usage.uptime_seconds > 0, "{usage:?}");
     }
 }

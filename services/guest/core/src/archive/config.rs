@@ -129,9 +129,9 @@ impl ArchivedConfig {
                 && let Some(value) = archived.config.remove(&key)
             {
                 archived.remarks.push(format!(
-                    "{key} was not restored, because it gives access to the host; if you trust the archive{}: qm set VMID --{key} '{}'",
+                    "{key} was not restored, because it gives access to the host; if you trust the archive{}: qm set VMID --{key} {}",
                     trust.remedy(", restore with --trust-archive, or run"),
-                    value.replace('\'', r"'\''")
+                    crate::container::shell_word(&value)
                 ));
             }
         }

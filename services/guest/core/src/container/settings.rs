@@ -221,7 +221,8 @@ fn nic_settings(vmid: Vmid, nic: &Interface, host: &Host) -> Result<Vec<(&'stati
 /// Quotes a text as one word of a shell command.
 #[must_use]
 pub fn shell_word(text: &str) -> String {
-    format!("'{}'", text.replace('\'', r"'\''"))
+    // Quoting fails only for a NUL.
+    shlex::Quoter::new().allow_nul(true).quote(text).unwrap_or_default().into_owned()
 }
 
 #[derive(Default)]
@@ -284,7 +285,7 @@ mod tests {
         let nic = "net0: name=eth0,bridge=vmbr0,ip=10.0.0.5/24,gw=10.0.0.1";
         let host = Host { directory: "/run/it's".into(), mtus: [(0, 9000)].into(), ..Host::default() };
         let text = of(nic, &host).unwrap();
-        let expected = "lxc.net.0.mtu = 9000\nlxc.net.0.script.up = sh '/run/it'\\''s/net0.sh'\nlxc.net.0.flags = up\n\
+        let expected = "lxc.net.0.mtu = 9000\nlxc.net.0.script.up = sh \"/run/it's/net0.sh\"\nlxc.net.0.flags = up\n\
             lxc.net.0.ipv4.address = 10.0.0.5/24\nlxc.net.0.ipv4.gateway = 10.0.0.1\n";
         assert!(text.ends_with(expected), "{text}");
         let down = of(&format!("{nic},link_down=1"), &host).unwrap();
