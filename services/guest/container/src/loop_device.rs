@@ -14,7 +14,7 @@ use std::{
 };
 
 use guestd_volumes::{Storages, blocking};
-use nix::sys::statfs::{FsType, statfs};
+use nix::sys::statfs::{FsType, NFS_SUPER_MAGIC, statfs};
 use quorate_storage::sysfs;
 use quorate_types::Vmid;
 
@@ -72,14 +72,16 @@ impl LoopDevice {
 fn attach_command(image: &Path, read_only: bool) -> Command {
     let mut command = Command::new("sh");
     command.args(["-c", ATTACH_SCRIPT, "sh"]).args(read_only.then_some("--read-only"));
-    // CIFS loses the writes that are still cached when the device is detached, and then fails the next access.
-    command.args(is_on_cifs(image).then_some("--direct-io=on")).arg(image);
+    command.args(needs_direct_io(image).then_some("--direct-io=on")).arg(image);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
     command
 }
 
-fn is_on_cifs(image: &Path) -> bool {
-    statfs(image).is_ok_and(|found| CIFS_MAGICS.map(FsType).contains(&found.filesystem_type()))
+/// CIFS loses the writes that are still cached when the device is detached. On NFS, the cache would hide another node's mount
+/// from ext4's multiple mount protection.
+fn needs_direct_io(image: &Path) -> bool {
+    let kind = statfs(image).map(|found| found.filesystem_type());
+    kind.is_ok_and(|kind| kind == NFS_SUPER_MAGIC || CIFS_MAGICS.map(FsType).contains(&kind))
 }
 
 /// Whether a volume's path is a block device.
