@@ -22,6 +22,32 @@ async fn json(node: &Node, line: &str) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn its_exempt_ha_guest_starts_only_with_a_takeover_mark() {
+    if !has_qemu() {
+        return;
+    }
+    let lab = cluster_with_shared_storage(STORAGE).await;
+    let [first, second, dead] = [1, 2, 3].map(|number| lab.node(number));
+    create(dead, "100", &[]).await;
+    ha(dead, &["add", "100"]).await;
+    status_is(dead, "100", "running").await;
+    prints(first, "cfg get nodes/hp3/lrm_status", r#""guarded":["vm:100"]"#).await;
+    crate::ha_exemptions::stop(dead, "had").await;
+    dead.kill(None).await.expect("the node runs");
+    lab.settled(&[first, second]).await;
+
+    let mark = first.root().as_path().join("var/lib/vz/images/100/.takeover-100");
+    fs::create_dir(&mark).unwrap();
+    let repair = async {
+        crate::ha_exemptions::shows(first, &["cannot write the takeover mark"]).await;
+        fs::remove_dir(&mark).unwrap();
+    };
+    tokio::join!(run(first, "qm", &["start", "100", "--node-is-off", "hp3"]), repair);
+    status_is(first, "100", "running").await;
+    assert!(mark.is_file());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn its_guests_are_edited_and_recovered_and_its_vote_is_missed() {
     if !has_qemu() {
         return;

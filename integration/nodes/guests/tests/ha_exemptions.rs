@@ -20,7 +20,7 @@ use crate::strays::{move_config, prints};
 const SHARED: &str = "dir: local\n\tpath /var/lib/vz\n\tcontent images\n\tshared 1\n";
 const SMALL: &str = "--memory 16 --vga none --kvm 0 --startup down=1";
 
-async fn shows(node: &Node, texts: &[&str]) {
+pub(crate) async fn shows(node: &Node, texts: &[&str]) {
     wait::until(&format!("the HA status shows {texts:?}"), async || {
         let said = run(node, "ha-manager", &["status", "--verbose"]).await;
         let status = said.out + &said.err;
@@ -38,7 +38,7 @@ fn signal(node: &Node, daemon: &str, signal: Signal) {
 }
 
 /// Ends a daemon, and keeps the supervisor from restarting it until [`restart`].
-async fn stop(node: &Node, daemon: &str) {
+pub(crate) async fn stop(node: &Node, daemon: &str) {
     let stat = format!("/proc/{}/stat", node.pid(daemon).expect("it runs"));
     signal(node, "quorate-node", Signal::SIGSTOP);
     signal(node, daemon, Signal::SIGTERM);

@@ -8,7 +8,7 @@
 //! | `guards.rs` | starting and replacing guards |
 //! | `claim.rs` | correcting this node's last renewal while had is down |
 //! | `instances.rs` | querying the other members for an instance before a start |
-//! | `discarded.rs` | finding a silent member's discarded renewal in its conflict copies |
+//! | `discarded.rs` | finding a silent member's discarded renewal in the status store |
 //! | `fence.rs` | the second line of defense, and the causes of kills |
 //! | `suspension.rs` | pausing a VM before its guard freezes it, and resuming it |
 //! | `takeover.rs` | Ceph blocklisting and takeover marks, which stop a guest's previous instance |
@@ -41,7 +41,7 @@ pub(crate) use self::{
     fence::enforce_lease,
     guards::supervise_guards,
     instances::check_no_instance,
-    volume_marks::watch_marks,
+    volume_marks::{record_first_marks, watch_marks},
 };
 
 /// The HA state of a guest.

@@ -2,6 +2,7 @@
 
 use std::{fs, sync::Arc, time::Duration};
 
+use quorate_client::Transaction;
 use quorate_daemon::telemetry::chain;
 use quorate_formats::{
     guest::{VmConfig, references, runtime::RuntimeFiles, takeover},
@@ -10,60 +11,119 @@ use quorate_formats::{
         status::{self, AgentState, AgentStatus},
     },
 };
-use quorate_types::Vmid;
+use quorate_types::{Reason, Vmid};
+use tonic::Code;
 
 use super::fence::is_fenced;
-use crate::{error::Error, ops::power::life_cycle::StartOptions, registry::Guests};
+use crate::{
+    error::{Error, VolumeError},
+    ops::power::life_cycle::StartOptions,
+    registry::Guests,
+};
 
 /// The attempts to write a mark after the start, and their interval. They outlast the storage lock of a dead node.
 const MARK_ATTEMPTS: u32 = 12;
 const MARK_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Call this with the guest's lease held. A failure does not prevent the start: the lease's expiry has fenced the guest already.
-pub(crate) async fn fence_previous(guests: &Guests, vmid: Vmid, config: &VmConfig, options: &StartOptions) {
-    let has_only_files =
-        references::active(config).iter().all(|one| one.volume().is_none_or(|it| it.is_file()));
-    if has_only_files {
-        return;
-    }
-    let fenced = async {
-        let fence = if options.for_ha { new_fence(guests, vmid).await? } else { None };
-        if options.is_takeover || fence.is_some() {
-            guests.volumes.fence_writers(vmid, config).await?;
-        }
-        if let Some(version) = fence {
-            guests.handled_fences.lock().insert(vmid, version);
-        }
-        Ok::<_, Error>(())
-    };
-    if let Err(error) = fenced.await {
-        tracing::warn!(vmid = vmid.get(), error = chain(&error), "cannot blocklist the previous Ceph client");
+/// Has an empty file for each guest that `--node-is-off` has taken over, until a start has fenced its previous instance. That
+/// start may be a later one, or HA's on another node. Like the state of jobs, it is no user's change and in no config backup.
+const DECLARED: &str = "priv/quorate/jobs/takeover";
+
+fn declaration(vmid: Vmid) -> String {
+    format!("{DECLARED}/{vmid}")
+}
+
+/// Adds the operator's declaration to the transaction that takes the guest over.
+pub(crate) async fn declare(guests: &Guests, vmid: Vmid, transaction: &mut Transaction) -> Result<(), Error> {
+    guests.store.ensure_dir(DECLARED).await?;
+    transaction.put(declaration(vmid), "", None);
+    Ok(())
+}
+
+async fn is_declared(guests: &Guests, vmid: Vmid) -> Result<bool, Error> {
+    Ok(guests.store.get(&declaration(vmid)).await?.is_some())
+}
+
+/// Removes the declaration. One that remains only makes the next start fence again.
+pub(crate) async fn complete(guests: &Guests, vmid: Vmid) {
+    if is_declared(guests, vmid).await.unwrap_or(false)
+        && let Err(error) = guests.store.delete(&declaration(vmid), None).await
+    {
+        tracing::warn!(vmid = vmid.get(), %error, "cannot record that the takeover is complete");
     }
 }
 
-/// Leaves a takeover mark for a suspended copy that can reach neither this node nor the storage now. Call this before the VM
-/// runs, but after QEMU has locked its images: a start that fails must not end that copy. A failure does not prevent the start.
-///
-/// Block volumes need tools and a cluster lock, so a start waits for them only if an operator has declared the other nodes off.
-pub(crate) async fn mark_images(guests: &Arc<Guests>, vmid: Vmid, config: &VmConfig, options: &StartOptions) {
-    let marked = async {
-        if options.is_takeover || (options.for_ha && last_fence(guests, vmid).await?.is_some()) {
-            let (id, own) = (rand::random::<u64>(), RuntimeFiles(&guests.guest_run_dir(vmid)).own_mark());
-            fs::write(&own, takeover::print(id)).map_err(Error::file(&own))?;
-            let is_declared = options.is_takeover || super::local_lease(guests).overridden;
-            let waits = is_declared || guests.volumes.marked_volumes(config).await?.is_empty();
-            let written =
-                if waits { Some(guests.volumes.mark_takeover(vmid, config, id).await) } else { None };
-            if !matches!(written, Some(Ok(()))) {
-                tokio::spawn(mark_later(guests.clone(), vmid, id));
-            }
-            written.transpose()?;
+/// An error that HA retries without counting a failed start.
+fn blocked(action: &str, error: VolumeError) -> Error {
+    let message =
+        format!("cannot {action}: {}; repair the storage, and start the guest again", chain(&error));
+    let storage = match error {
+        VolumeError::StorageUnusable { name, .. } | VolumeError::StorageHung { name, .. } => {
+            Some(("storage", name))
         }
-        Ok::<_, Error>(())
+        _ => None,
     };
-    if let Err(error) = marked.await {
-        tracing::warn!(vmid = vmid.get(), error = chain(&error), "cannot write the takeover mark");
+    quorate_daemon::status::error(Code::FailedPrecondition, Reason::StorageUnusable, message, storage).into()
+}
+
+/// Why a start follows an instance on another node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Takeover {
+    /// HA has fenced that node.
+    Failover,
+    /// An operator has declared it off.
+    Declared,
+}
+
+/// Returns whether a start is a takeover, and blocklists the previous Ceph clients, whose late writes would damage the disks.
+/// Call this with the guest's lease held.
+pub(crate) async fn fence_previous(
+    guests: &Guests,
+    vmid: Vmid,
+    config: &VmConfig,
+    options: &StartOptions,
+) -> Result<Option<Takeover>, Error> {
+    let fence = if options.for_ha { last_fence(guests, vmid).await? } else { None };
+    let is_declared = is_declared(guests, vmid).await?;
+    let has_only_files =
+        references::active(config).iter().all(|one| one.volume().is_none_or(|it| it.is_file()));
+    if !has_only_files && (is_declared || is_new(guests, vmid, fence)) {
+        let fenced = guests.volumes.fence_writers(vmid, config).await;
+        fenced.map_err(|error| {
+            blocked("blocklist the previous Ceph client, which needs the capability mon 'profile rbd'", error)
+        })?;
     }
+    guests.handled_fences.lock().extend(fence.map(|version| (vmid, version)));
+    Ok(if is_declared { Some(Takeover::Declared) } else { fence.map(|_| Takeover::Failover) })
+}
+
+/// Leaves a takeover mark for a suspended copy that can reach neither this node nor the storage now. Call this before the VM
+/// runs, but after QEMU has locked its images: a start that fails must not end that copy.
+///
+/// If an operator has declared the other nodes off, they may never see this config store, so HA's start fails without any mark.
+/// An ordinary failover does not wait for the tools and the cluster lock of block volumes.
+pub(crate) async fn mark_images(
+    guests: &Arc<Guests>,
+    vmid: Vmid,
+    config: &VmConfig,
+    options: &StartOptions,
+    cause: Takeover,
+) -> Result<(), Error> {
+    let (id, own) = (rand::random::<u64>(), RuntimeFiles(&guests.guest_run_dir(vmid)).own_mark());
+    fs::write(&own, takeover::print(id)).map_err(Error::file(&own))?;
+    let is_urgent = cause == Takeover::Declared || super::local_lease(guests).overridden;
+    if is_urgent || guests.volumes.marked_volumes(config).await.is_ok_and(|volumes| volumes.is_empty()) {
+        let (is_visible, Err(error)) = guests.volumes.mark_takeover(vmid, config, id).await else {
+            complete(guests, vmid).await;
+            return Ok(());
+        };
+        tracing::warn!(vmid = vmid.get(), error = chain(&error), "cannot write the takeover mark");
+        if is_urgent && options.for_ha && !is_visible {
+            return Err(blocked("write the takeover mark", error));
+        }
+    }
+    tokio::spawn(mark_later(guests.clone(), vmid, id));
+    Ok(())
 }
 
 /// Writes the marks once the start has released the guest lock.
@@ -95,15 +155,14 @@ async fn try_mark(guests: &Guests, vmid: Vmid, id: u64) -> Result<bool, Error> {
     if config.lock() == Some("migrate") || is_fenced(guests, vmid) {
         return Ok(false);
     }
-    guests.volumes.mark_takeover(vmid, &config, id).await?;
+    guests.volumes.mark_takeover(vmid, &config, id).await.1?;
+    complete(guests, vmid).await;
     Ok(true)
 }
 
-/// Like [`last_fence`], unless an earlier start has handled that fence.
-async fn new_fence(guests: &Guests, vmid: Vmid) -> Result<Option<u64>, Error> {
-    let newest = last_fence(guests, vmid).await?;
-    let handled = guests.handled_fences.lock().get(&vmid).copied();
-    Ok(newest.filter(|version| handled != Some(*version)))
+/// Whether there is a fence that no earlier start has handled.
+fn is_new(guests: &Guests, vmid: Vmid, fence: Option<u64>) -> bool {
+    fence.is_some() && fence != guests.handled_fences.lock().get(&vmid).copied()
 }
 
 /// The version of the newest status of a fenced node that had this guest.
@@ -140,9 +199,10 @@ mod tests {
             (r#"{"state":"fenced","exempt":["vm:100"]}"#, true),
         ] {
             configd.put("nodes/hp2/lrm_status", text);
-            assert_eq!(new_fence(&guests, vmid).await.unwrap().is_some(), is_takeover, "{text}");
-            fence_previous(&guests, vmid, &config, &options).await;
-            assert_eq!(new_fence(&guests, vmid).await.unwrap(), None, "{text}");
+            let fence = last_fence(&guests, vmid).await.unwrap();
+            assert_eq!(is_new(&guests, vmid, fence), is_takeover, "{text}");
+            fence_previous(&guests, vmid, &config, &options).await.unwrap();
+            assert!(!is_new(&guests, vmid, fence), "{text}");
         }
     }
 
@@ -168,10 +228,23 @@ mod tests {
 
         let _guest_lock = guests.lock_guest(vmid).await;
         let config = VmConfig::parse(format!("{DISK}scsi1: ceph:vm-100-disk-0\n").as_bytes()).unwrap();
-        for is_takeover in [false, true] {
-            let options = StartOptions { for_ha: true, is_takeover, ..StartOptions::default() };
-            mark_images(&guests, vmid, &config, &options).await;
-            assert_eq!(mark.exists(), is_takeover);
+        let options = StartOptions { for_ha: true, ..StartOptions::default() };
+        mark_images(&guests, vmid, &config, &options, Takeover::Failover).await.unwrap();
+        assert!(!mark.exists());
+
+        // The Ceph storage is unusable. One mark permits the start, and the declaration stays until all are written.
+        configd.put("priv/quorate/jobs/takeover/100", "");
+        let error = fence_previous(&guests, vmid, &config, &options).await.unwrap_err();
+        assert!(quorate_daemon::status::has_reason(&error.into(), Reason::StorageUnusable));
+        let parse = |text: &str| VmConfig::parse(text.as_bytes()).unwrap();
+        for (config, starts, stays) in [
+            (parse("scsi0: ceph:vm-100-disk-0\n"), false, true),
+            (config, true, true),
+            (parse(DISK), true, false),
+        ] {
+            let marked = mark_images(&guests, vmid, &config, &options, Takeover::Declared).await;
+            assert_eq!((marked.is_ok(), mark.exists()), (starts, starts), "{config}");
+            assert_eq!(is_declared(&guests, vmid).await.unwrap(), stays, "{config}");
         }
     }
 }

@@ -29,6 +29,8 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between looks for hot-plugged and moved disks.
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a start waits for the marks.
+const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why a VM for which [`is_unmarkable`] holds is killed instead of suspended.
 pub(super) const UNMARKABLE: &str = "disks that are paths of the host cannot show a takeover; to avoid that, add a writable volume on a shared storage";
@@ -118,15 +120,24 @@ fn read(path: &Path) -> Result<Option<String>, Error> {
     }
 }
 
+/// Records the marks of a VM that has not run here yet, so that an earlier takeover does not pass for a new one, and its guard
+/// waits for [`check`] even if guestd exits now. [`watch`] repeats a read that fails or is slow.
+pub(crate) async fn record_first_marks(guests: &Guests, vmid: Vmid, config: &VmConfig) {
+    let _ = tokio::time::timeout(FIRST_READ_TIMEOUT, record_for(guests, vmid, config)).await;
+}
+
 /// Records the marks of disks that are new to the running VM.
 async fn record(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
+    record_for(guests, vmid, &guests.load_config(vmid).await?.config).await
+}
+
+async fn record_for(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
     let directory = guests.guest_run_dir(vmid);
     let files = RuntimeFiles(&directory);
     let (pid, before) = (read(&files.pid())?, read(&files.seen_volume_marks())?);
-    let config = guests.load_config(vmid).await?.config;
     let mut seen: Ids = takeover::parse_seen(before.as_deref().unwrap_or_default());
-    let mut volumes = guests.volumes.marked_volumes(&config).await?;
-    let is_needed = !volumes.is_empty() || is_declared_shared(&config);
+    let mut volumes = guests.volumes.marked_volumes(config).await?;
+    let is_needed = !volumes.is_empty() || is_declared_shared(config);
     seen.retain(|volume, _| volumes.contains(volume));
     volumes.retain(|volume| !seen.contains_key(volume));
     // Before the reads, so that the guard waits for `check` even if they hang.
@@ -189,7 +200,7 @@ async fn check(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
 
 /// The cause for which a VM must be killed, if one of its disks shows a takeover. `own` is the ID of its own start.
 ///
-/// While nodes are absent (`is_partial`), the disks must also rule one out.
+/// While nodes are absent (`is_partial`), one of the disks must be able to show it.
 async fn find_takeover(
     guests: &Guests,
     vmid: Vmid,
@@ -205,12 +216,7 @@ async fn find_takeover(
         ));
     }
     for volume in volumes {
-        let (first, storage) =
-            (seen.get(&volume).copied(), guests.storages.storage_entry(volume.storage()).await?);
-        let is_comparable = first.is_some() && guests.storages.is_meant_to_use(&storage);
-        if !is_partial && !is_comparable {
-            continue;
-        }
+        let first = seen.get(&volume).copied();
         let id = match guests.volumes.takeover_mark(vmid, &volume).await {
             Err(VolumeError::VolumeUnknown(_)) => {
                 // A move or an unplug may have been committed during the read.
@@ -266,11 +272,17 @@ mod tests {
         let files = RuntimeFiles(&directory);
         fs::create_dir_all(&directory).unwrap();
         fs::write(files.guard_epoch(), "1").unwrap();
+        record_first_marks(&guests, vmid, &guests.load_config(vmid).await.unwrap().config).await;
+        assert!(files.seen_volume_marks().exists());
         for (seconds, seen, is_ok, is_cleared) in [
             (0, "vm-100-disk-1", true, false),
             (100, "vm-100-disk-0", false, false),
-            (100, "vm-100-disk-1", true, true),
+            (100, "vm-100-disk-1", false, false),
+            (100, "vm-100-disk-0", true, true),
         ] {
+            if is_cleared {
+                configd.put("nodes/hp1/qemu-server/100.conf", "unused0: ceph:vm-100-disk-0\n");
+            }
             let until =
                 if seconds == 0 { Duration::ZERO } else { since_boot() + Duration::from_secs(seconds) };
             let lease =
@@ -283,7 +295,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn disks_that_cannot_rule_a_takeover_out_clear_a_vm_only_with_all_nodes() {
+    async fn an_unreadable_mark_clears_no_vm_and_a_disk_without_marks_only_with_all_nodes() {
         let configd = FakeStore::default();
         configd.put(
             "storage.cfg",
@@ -304,7 +316,11 @@ mod tests {
             configd.put("nodes/hp1/qemu-server/100.conf", format!("scsi0: {disk}\n"));
             record(&guests, vmid).await.unwrap();
             assert_eq!(RuntimeFiles(&directory).seen_volume_marks().exists(), is_recorded, "{disk}");
-            assert_eq!(find_takeover(&guests, vmid, &seen, None, false).await.unwrap(), None, "{disk}");
+            assert_eq!(
+                find_takeover(&guests, vmid, &seen, None, false).await.ok(),
+                is_killed.map(|_| None),
+                "{disk}"
+            );
             let found = find_takeover(&guests, vmid, &seen, None, true).await;
             assert_eq!(found.ok().map(|cause| cause.is_some()), is_killed, "{disk}");
         }

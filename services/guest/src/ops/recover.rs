@@ -231,6 +231,9 @@ pub(crate) async fn take_over(
             transaction.check(guests.config_path(loaded.kind, vmid), loaded.version);
         }
     }
+    if !is_stray(guests, vmid) {
+        ha::takeover::declare(guests, vmid, &mut transaction).await?;
+    }
     commit_offline(guests, vmid, transaction).await?;
     guests.notify_changed(vmid);
     let message =

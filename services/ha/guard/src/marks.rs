@@ -224,7 +224,6 @@ mod tests {
         Ok(BTreeSet::new())
     }
 
-    /// The check while nodes are absent.
     fn is_killed(marks: &mut Marks) -> bool {
         let folders = BTreeSet::from([marks.directory.clone()]);
         until(|| {
@@ -261,11 +260,11 @@ mod tests {
     }
 
     #[test]
-    fn without_a_first_read_a_mark_kills_only_while_nodes_are_absent() {
+    fn without_a_first_read_any_mark_of_another_start_kills() {
         let root = tempfile::tempdir().unwrap();
         assert!(!is_killed(&mut Marks::load(root.path(), 100)));
         fs::write(takeover::path(root.path(), 100), takeover::print(1)).unwrap();
-        assert_eq!(Marks::load(root.path(), 100).check(Moment::ZERO, no_folders), Ok(true));
+        assert!(is_killed(&mut Marks::load(root.path(), 100)));
 
         let mut marks = Marks::load(root.path(), 100);
         marks.reads.insert(root.path().to_owned(), thread::spawn(|| Ok(None)));

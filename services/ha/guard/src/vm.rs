@@ -1,7 +1,6 @@
 //! The guard's view of a VM: freezing its QEMU and swtpm, and the cases in which it must be killed instead.
 
 use std::{
-    collections::BTreeSet,
     fs, io,
     os::fd::OwnedFd,
     path::{Path, PathBuf},
@@ -132,9 +131,8 @@ impl Vm {
     /// Thaws a frozen VM once its takeover marks allow that, and returns whether it runs. The error is the cause for which it must
     /// be killed.
     pub(crate) fn let_run(&mut self, now: Moment, lease: &LocalLease) -> Result<bool, String> {
-        // With all nodes present, a mark without a first read is most likely that of an earlier takeover.
         let (pid, directory) = (self.qemu.pid, &self.directory);
-        let unrecorded = || if lease.partial { volume_folders(pid, directory) } else { Ok(BTreeSet::new()) };
+        let unrecorded = || volume_folders(pid, directory);
         if !self.is_frozen {
             self.marks.record(now, || volume_folders(self.qemu.pid, &self.directory));
         } else if awaits_volumes(&self.directory, lease.epoch) {

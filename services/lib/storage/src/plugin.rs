@@ -58,7 +58,7 @@ pub trait Plugin: Debug + Send + Sync {
     }
 
     /// Makes the storage reject the writes of the clients that have a volume open, and returns their addresses. Only for a
-    /// takeover: they cannot recover. One that may also serve other volumes is spared, and reported as an error.
+    /// takeover: they cannot recover. One that may also serve other volumes is spared, with a warning.
     fn fence_writer(&self, _volume: &VolumeId) -> Result<Vec<String>, Error> {
         Ok(Vec::new())
     }

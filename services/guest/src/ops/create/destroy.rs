@@ -14,7 +14,7 @@ use crate::{
     checks::firewall,
     engine::{self, GuestLock, Permissions, Report},
     error::Error,
-    ha::check_not_ha_resource,
+    ha::{check_not_ha_resource, takeover},
     ops::{
         disk::templates,
         power::{life_cycle, through_ha::stop_through_ha},
@@ -73,6 +73,7 @@ pub(crate) async fn destroy(
     let operation = guests.volumes.journal.begin(vmid);
     let next = operation.record().committed(&VmConfig::default(), &volumes);
     engine::transact(guests, &operation, next, transaction, Permissions::Drop).await?;
+    takeover::complete(guests, vmid).await;
     let Report { deleted, kept, error, .. } =
         engine::settle(guests, &operation, GuestLock::Held(guest_lock)).await;
     let reasons = kept.iter().map(|(volume, error)| format!("{volume}: {}", chain(error)));

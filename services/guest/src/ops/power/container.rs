@@ -39,8 +39,12 @@ pub(crate) async fn start_container(
         apply_pending(&mut loaded.config) | loaded.config.remove(migrate::container::RESTART).is_some();
     let changed = is_changed.then(|| loaded.config.to_string());
     lease::acquire(guests, vmid, &loaded, changed, ha).await?;
-    takeover::fence_previous(guests, vmid, &loaded.config, options).await;
-    if let Err(error) = check_failover_capacity(guests, vmid, options).await {
+    let prepared = async {
+        takeover::fence_previous(guests, vmid, &loaded.config, options).await?;
+        takeover::complete(guests, vmid).await;
+        check_failover_capacity(guests, vmid, options).await
+    };
+    if let Err(error) = prepared.await {
         lease::release(guests, vmid).await;
         return Err(error);
     }

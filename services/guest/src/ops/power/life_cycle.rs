@@ -59,8 +59,6 @@ pub(crate) struct StartOptions {
     pub(crate) was_running: bool,
     /// It ran before a reboot, of the guest or of the node, or before a rollback, so it takes no further capacity.
     pub(crate) is_restart: bool,
-    /// The request has taken it from a node that the operator declared powered off.
-    pub(crate) is_takeover: bool,
     /// Leave the pending changes of a VM for a later start.
     pub(crate) keeps_pending: bool,
     /// The caller completes the start of the paused VM with [`Vm::mark_started`].
@@ -150,23 +148,28 @@ pub(crate) async fn start_holding_lock(
     // The wait holds the guest's lease, so that the HA manager does not take the guest for stopped meanwhile.
     let limit = if options.for_ha { HA_OPEN_TIMEOUT } else { START_TIMEOUT };
     let launched = async {
-        ha::takeover::fence_previous(guests, vmid, config, &options).await;
+        let takeover = ha::takeover::fence_previous(guests, vmid, config, &options).await?;
         check_failover_capacity(guests, vmid, &options).await?;
         if has_hooks {
             hookscript::run_hook(guests, vmid, config, Phase::PreStart).await?;
         }
         guests.volumes.wait_for_images(vmid, config, limit).await?;
-        launch(guests, launch_options).await
+        launch(guests, launch_options).await.map(|vm| (vm, takeover))
     };
-    let vm = match launched.await {
-        Ok(vm) => vm,
+    let (vm, takeover) = match launched.await {
+        Ok(launched) => launched,
         Err(error) => {
             let error = if options.for_ha { blame_storage(guests, config, error).await } else { error };
             lease::release(guests, vmid).await;
             return Err(error);
         }
     };
-    ha::takeover::mark_images(guests, vmid, config, &options).await;
+    if let Some(cause) = takeover
+        && let Err(error) = ha::takeover::mark_images(guests, vmid, config, &options, cause).await
+    {
+        vm.terminate().await?;
+        return Err(error);
+    }
     // Persisted before `cont`: after a crash, guestd kills a VM that is still starting and resumes one that it had
     // paused.
     if !options.stays_starting

@@ -34,15 +34,7 @@ pub(crate) async fn start(
     let taken = recover::take_over(guests, vmid, &node_is_off, skip_lock).await?;
     let (is_restart, mut warnings) = (taken.is_some(), taken.unwrap_or_default());
     let timeout = Duration::from_millis(timeout_ms);
-    let options = StartOptions {
-        skip_lock,
-        paused,
-        for_ha,
-        timeout,
-        is_restart,
-        is_takeover: is_restart,
-        ..StartOptions::default()
-    };
+    let options = StartOptions { skip_lock, paused, for_ha, timeout, is_restart, ..StartOptions::default() };
     match life_cycle::start(guests, vmid, options).await {
         Err(Error::HaManaged(_)) if request.queue_for_ha && !is_restart => {
             queue_for_ha(guests, vmid, RequestedState::Started).await?;

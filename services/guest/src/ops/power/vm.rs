@@ -49,6 +49,9 @@ pub(crate) async fn launch(guests: &Arc<Guests>, options: LaunchOptions<'_>) -> 
     let launched =
         guestd_qemu::launch::launch(node, &guests.vms, plan, config, incoming, guard_epoch, timeout);
     let vm = Arc::new(launched.await?);
+    if guard_epoch.is_some() {
+        crate::ha::record_first_marks(guests, vmid, config).await;
+    }
     supervisor::vm::supervise(guests, vm.clone());
     Ok(vm)
 }

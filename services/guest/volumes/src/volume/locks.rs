@@ -17,7 +17,9 @@ use std::{
 
 use nix::libc::{O_NOFOLLOW, O_NONBLOCK};
 use parking_lot::Mutex;
-use quorate_formats::guest::{VmConfig, VolumeId, references, runtime::suspension_note, takeover};
+use quorate_formats::guest::{
+    VmConfig, VolumeId, references, runtime::suspension_note, state_disk::TPM, takeover,
+};
 use quorate_types::Vmid;
 use tokio_util::sync::CancellationToken;
 
@@ -106,6 +108,8 @@ impl Volumes {
                         tracing::info!(vmid = vmid.get(), %volume, %address, "blocklisted the previous Ceph client");
                     }
                 }
+                // The start reports a missing disk.
+                Err(Error::VolumeUnknown(_)) => {}
                 // The caller reports the first one.
                 Err(error) if result.is_ok() => result = Err(error),
                 Err(error) => {
@@ -140,29 +144,37 @@ impl Volumes {
         self.storages.with_plugin(volume, move |plugin, volume| plugin.takeover_mark(volume, vmid)).await
     }
 
-    /// Writes a takeover mark for each of a VM's writable disks. A failure skips no other disk; the first one is returned.
-    pub async fn mark_takeover(&self, vmid: Vmid, config: &VmConfig, id: u64) -> Result<(), Error> {
-        let disks: Vec<VolumeId> = references::active(config)
-            .iter()
-            .filter(|one| one.is_attached() && !one.is_read_only)
-            .filter_map(|one| one.volume().cloned())
-            .filter(|disk| disk.is_file() && !disk.is_iso())
-            .collect();
-        let mut result: Result<(), Error> = Ok(());
-        for volume in disks {
-            let written = self.storages.with_plugin(&volume, move |plugin, volume| {
+    /// Writes a takeover mark for each of a VM's writable disks. A failure skips no other disk.
+    /// Returns whether a guard would see one of the marks, and the first failure.
+    pub async fn mark_takeover(&self, vmid: Vmid, config: &VmConfig, id: u64) -> (bool, Result<(), Error>) {
+        let (blocks, mut result) = match self.marked_volumes(config).await {
+            Ok(blocks) => (blocks, Ok(())),
+            Err(error) => (Vec::new(), Err(error)),
+        };
+        let mut is_visible = false;
+        for one in references::active(config) {
+            let is_writable = one.is_attached() && !one.is_read_only;
+            let Some(volume) = one.volume().filter(|disk| is_writable && disk.is_file() && !disk.is_iso())
+            else {
+                continue;
+            };
+            let written = self.storages.with_plugin(volume, move |plugin, volume| {
                 let path = plugin.locate(volume)?;
                 write_mark(&path, vmid, id).map_err(|source| quorate_storage::Error::File { path, source })
             });
-            result = result.and(written.await);
+            let written = written.await;
+            is_visible |= written.is_ok() && one.key != TPM;
+            result = result.and(written);
         }
-        for volume in self.marked_volumes(config).await? {
+        for volume in blocks {
             let written = self
                 .storages
-                .with_plugin(&volume, move |plugin, volume| plugin.set_takeover_mark(volume, vmid, id));
-            result = result.and(written.await);
+                .with_plugin(&volume, move |plugin, volume| plugin.set_takeover_mark(volume, vmid, id))
+                .await;
+            is_visible |= written.is_ok();
+            result = result.and(written);
         }
-        result
+        (is_visible, result)
     }
 }
 
@@ -253,7 +265,7 @@ mod tests {
         }
         let config = VmConfig::parse(b"scsi0: nas:100/vm-100-disk-0.raw\n").unwrap();
         for id in [1, 2] {
-            volumes.mark_takeover(100.try_into().unwrap(), &config, id).await.unwrap();
+            volumes.mark_takeover(100.try_into().unwrap(), &config, id).await.1.unwrap();
         }
         assert_eq!(volumes.volumes("nas", None).await.unwrap().len(), 2);
 

@@ -45,11 +45,11 @@ impl Rbd {
         result.map(|()| fenced)
     }
 
-    /// Returns `false` for a client that is not a guest's.
+    /// Returns `false` for a client that is not only this guest's.
     fn blocklist(&self, volume: &VolumeId, client: &str, writer: &Writer<'_>) -> Result<bool, Error> {
         if !is_one_client(writer.address) || (writer.is_kernel && !self.has_mark(volume, client)?) {
-            let reason = format!("its Ceph client {} may also serve other guests", writer.address);
-            return Err(Error::failed(volume, reason));
+            tracing::warn!(%volume, address = writer.address, "cannot blocklist a Ceph client that may also serve other guests");
+            return Ok(false);
         }
         // `profile rbd` allows both commands.
         if let Some((id, locker)) = writer.lock {
