@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use crate::{error::Error, handle::ReplicaHandle, status::Status};
 
 /// The key in the status store. Its value has the format of `lrm_status`.
-const KEY: &str = "ha/discarded-renewal";
+const KEY: &str = "discarded-ha-renewal";
 /// The first delay while an announced copy is not stored.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 

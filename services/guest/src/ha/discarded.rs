@@ -12,7 +12,7 @@ use tonic::Code;
 use crate::{error::Error, registry::Guests};
 
 /// The key under which the member's configd has published that renewal.
-const KEY: &str = "ha/discarded-renewal";
+const KEY: &str = "discarded-ha-renewal";
 
 /// Whether a discarded renewal may keep the guest running on `node`. Needs only the local configd.
 pub(super) async fn may_run(guests: &Guests, vmid: Vmid, node: &NodeName) -> Result<bool, Error> {

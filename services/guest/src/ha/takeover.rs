@@ -27,15 +27,17 @@ const MARK_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Has an empty file for each guest that `--node-is-off` has taken over, until a start has fenced its previous instance. That
 /// start may be a later one, or HA's on another node. Like the state of jobs, it is no user's change and in no config backup.
-const DECLARED: &str = "priv/quorate/jobs/takeover";
+fn declarations() -> String {
+    format!("{}/takeover", quorate_formats::jobs::record::DIRECTORY)
+}
 
 fn declaration(vmid: Vmid) -> String {
-    format!("{DECLARED}/{vmid}")
+    format!("{}/{vmid}", declarations())
 }
 
 /// Adds the operator's declaration to the transaction that takes the guest over.
 pub(crate) async fn declare(guests: &Guests, vmid: Vmid, transaction: &mut Transaction) -> Result<(), Error> {
-    guests.store.ensure_dir(DECLARED).await?;
+    guests.store.ensure_dir(&declarations()).await?;
     transaction.put(declaration(vmid), "", None);
     Ok(())
 }

@@ -1,3 +1,5 @@
+//! Which archives are pruned, and which count as those of an earlier guest.
+
 use super::*;
 use crate::{
     engine,
