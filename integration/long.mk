@@ -1,16 +1,17 @@
 # The parts of `make test-long`, included by the top Makefile. Each can run alone, and needs an idle, disposable machine.
 
 FILE_STORAGES := dir nfs cifs
+DIRECTORY_MODELS := $(addprefix model-dir-,1 2 3 4 5)
 KERNEL_MODELS := $(addprefix model-,lvmthin zfs nfs ceph)
 LONG_PARTS := $(addprefix long-,docs seeds gray services sweep units chaos interop cluster guests upgrade block-storage \
-    storage-table storage-table-block storage-moves model-dir model-librbd $(KERNEL_MODELS) kernel browser soak package host hosts \
-    debian-13 bench)
+    storage-table storage-table-block storage-moves $(DIRECTORY_MODELS) model-librbd $(KERNEL_MODELS) kernel browser \
+    soak package host hosts debian-13 bench)
 # Followed by packages, and then by $(IGNORED) and name filters.
 LONG_TEST = $(PART) $(CARGO) test --locked --tests --no-fail-fast
 IGNORED := -- --ignored --test-threads 1
 LONG_KERNEL = $(PART) integration/nodes/kernel/run-tests --long
 
-.PHONY: test-long $(LONG_PARTS)
+.PHONY: test-long long-model-dir $(LONG_PARTS)
 
 test-long: deps-system ## Run every long-* part below; that takes hours
 	@$(REPORT) $(MAKE) -j1 --keep-going -o deps-system $(LONG_PARTS)
@@ -63,8 +64,13 @@ long-storage-table-block: deps-system build ## The same on every other storage t
 long-storage-moves: deps-system build ## Moves, snapshots and migrations between storage types
 	$(LONG_KERNEL) operations:: --skip long_the_table --skip operations::model::
 
-long-model-dir: deps-system build ## 5,000 random guest operations on directories, compared with a model
-	$(LONG_TEST) -p guest-tests $(IGNORED) model::long_random
+long-model-dir: $(addprefix long-,$(DIRECTORY_MODELS)) ## 5,000 random guest operations on directories, in parts -1 to -5
+
+$(addprefix long-,$(DIRECTORY_MODELS)): long-model-dir-%: deps-system build
+	for seed in $* $$(($* + 5)); do \
+	    QUORATE_MODEL="--seed $$seed --steps 500" $(PART)-$$seed $(CARGO) test --locked --tests -p guest-tests \
+	        $(IGNORED) model::long_random || exit; \
+	done
 
 long-model-librbd: deps-system build ## 300 on RBD; long-model-lvmthin, -zfs, -nfs and -ceph run as many in the kernel VM
 	$(LONG_TEST) -p guest-tests $(IGNORED) model::long_no_data_is_lost_on_librbd
