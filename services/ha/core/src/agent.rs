@@ -308,7 +308,7 @@ impl Agent {
         self.expiry.observe(now, &self.lease, processes, |sid| files.owner(sid) == Some(&self.name));
         let host_is_stopping = matches!(self.mode, Mode::Shutdown | Mode::Reboot);
         if host_is_stopping {
-            self.stop_guests(processes, &mut outputs);
+            self.stop_guests(files, processes, &mut outputs);
         }
         // A guest that has left HA, or is ignored, would be fenced if the lease ended while it still has its guard.
         let has_guards = self.guards().next().is_some();
@@ -382,9 +382,13 @@ impl Agent {
     }
 
     /// Stops all guarded guests, because the host is shutting down.
-    fn stop_guests(&mut self, processes: &BTreeMap<Sid, Process>, outputs: &mut Vec<Output>) {
+    fn stop_guests(&mut self, files: &Files, processes: &BTreeMap<Sid, Process>, outputs: &mut Vec<Output>) {
         for (sid, _) in processes.iter().filter(|(_, process)| process.guarded) {
-            if !self.in_flight.contains_key(sid) {
+            // The source of a migration is listed until guestd has reported its exit.
+            let is_elsewhere = files
+                .lease_holder(*sid)
+                .is_some_and(|node| node != self.name && files.owner(*sid) == Some(node));
+            if !is_elsewhere && !self.in_flight.contains_key(sid) {
                 self.in_flight.insert(*sid, String::new());
                 outputs.push(Output::Stop(*sid));
             }

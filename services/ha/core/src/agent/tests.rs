@@ -252,6 +252,15 @@ fn guests_are_switched_off_before_the_machine_is() {
 }
 
 #[test]
+fn a_host_shutdown_does_not_stop_a_guest_that_has_migrated() {
+    let (mut agent, mut files) = (Agent::new("hp2", LEASE, LocalLease::default()), files(State::Started));
+    write(&mut files, "priv/lease/100", "node: hp1\nsince: 1\n".to_owned());
+    agent.set_mode(Mode::Shutdown);
+    let outputs = agent.round(100 * S, &files, &BTreeMap::from([(sid(), Process { guarded: true })]), 0);
+    assert!(!outputs.contains(&Output::Stop(sid())), "{outputs:?}");
+}
+
+#[test]
 fn an_idle_agent_withdraws_its_claim_to_manage_containers() {
     let (mut files, path) = (Files::default(), status::agent_path("hp1"));
     files.write(&path, &status::print(&AgentStatus { containers: true, ..AgentStatus::default() }));
