@@ -48,7 +48,7 @@ pub(crate) async fn stop(node: &Node, daemon: &str) {
     .await;
 }
 
-fn restart(node: &Node) {
+pub(crate) fn restart(node: &Node) {
     signal(node, "quorate-node", Signal::SIGCONT);
 }
 

@@ -174,6 +174,37 @@ async fn a_restarted_guestd_completes_an_interrupted_hot_plug() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_hot_plug_that_loses_quorum_is_completed_when_it_returns() {
+    if !has_qemu() {
+        return;
+    }
+    let lab = Lab::cluster(1).await;
+    let node = lab.node(1);
+    create(node, "100", &["--scsihw", "virtio-scsi-pci", "--scsi2", "local:0.001", "--bootdisk", "virtio0"])
+        .await;
+    qm_line(node, "start 100").await;
+    let run_state =
+        || fs::read_to_string(node.root().run_dir().join("guests/100/facts.json")).expect("readable");
+
+    let qemu = Pid::from_raw(pid(node, "100").await);
+    kill(qemu, Signal::SIGSTOP).expect("it runs");
+    tokio::join!(qm(node, &["set", "100", "--scsi0", "local:0.001"]), async {
+        wait::until("the change has begun", async || run_state().find("scsi0").ok_or_else(run_state)).await;
+        crate::ha_exemptions::stop(node, "membershipd").await;
+        kill(qemu, Signal::SIGCONT).expect("it runs");
+    });
+    assert_eq!(pending(node).await.len(), 1);
+
+    crate::ha_exemptions::restart(node);
+    wait::until("the change is current", async || {
+        let config = qm_line(node, "config 100 --current").await;
+        config.find("scsi0: ").ok_or(config)
+    })
+    .await;
+    assert!(!medium(node, "scsi0").await.is_null());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_hookscript_sees_each_phase_and_can_abort_a_start() {
     if !has_qemu() {
         return;
