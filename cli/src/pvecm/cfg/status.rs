@@ -29,7 +29,7 @@ struct Replica {
     checksum: String,
     /// Sequence of the last quorate ring in which this replica was in sync.
     epoch: u64,
-    /// Highest version on this node's disk.
+    /// Highest version that this replica has applied and knows to be committed.
     durable_version: u64,
     entries: u64,
     content_bytes: u64,

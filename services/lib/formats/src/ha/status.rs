@@ -224,7 +224,7 @@ pub struct AgentStatus {
     /// [`Mode`], because older managers reject the whole file for an unknown one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub leaving: bool,
-    /// When it was written, in Unix seconds by the node's clock. Informational.
+    /// When it was written, in Unix seconds by the node's clock. It orders renewals, and times no lease.
     #[serde(default)]
     pub timestamp: u64,
     /// How long the node may run its guests from when this was written, in milliseconds.
@@ -233,7 +233,7 @@ pub struct AgentStatus {
     /// Guests that are suspended or killed when the lease expires, or are not running.
     #[serde(default, serialize_with = "serialize_sids")]
     pub guarded: BTreeSet<Sid>,
-    /// Guests that outlive the lease. Informational: no manager takes them over because they are not `guarded`.
+    /// Guests that outlive the lease. No manager takes them over because they are not `guarded`.
     #[serde(default, serialize_with = "serialize_sids", skip_serializing_if = "BTreeSet::is_empty")]
     pub exempt: BTreeSet<Sid>,
     /// HA is disarmed, and the node's guards know it.
