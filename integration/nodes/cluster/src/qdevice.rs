@@ -31,6 +31,11 @@ pub async fn until_witness(node: &Node) {
 /// Starts hp2 of a pair while hp1 is off. It gets the QDevice's vote, and must reject writes.
 pub async fn start_stale(node: &Node) {
     node.start().await.expect("the node starts");
+    assert_stale(node).await;
+}
+
+/// Waits until hp2 of a pair has the QDevice's vote alone. It must reject writes.
+pub async fn assert_stale(node: &Node) {
     until(node, &[2], Vote::Granted).await;
     for command in [&["cfg", "put", "note"][..], &["status"], &["doctor"]] {
         wait::until("a message that names hp1 and the override", async || {

@@ -1,16 +1,16 @@
 //! Nodes that missed writes return first, or together, and undo nothing.
 
 use cluster_tests::{
-    Lab, cli, networks, pair,
-    qdevice::{start_stale, until_witness},
+    Lab, cli, floating, networks, pair,
+    qdevice::{assert_stale, start_stale, until, until_witness},
     replicas, wait,
 };
 use nix::{
     sys::signal::{self, Signal},
     unistd::Pid,
 };
-use playground::Node;
-use quorate_proto::config::v1::get_status_response::State;
+use playground::{Node, shell};
+use quorate_proto::{config::v1::get_status_response::State, quorum::v1::quorum_device::Vote};
 
 use crate::qdevice::{
     arbiter::{self, Arbiter},
@@ -69,6 +69,50 @@ async fn with_a_qdevice_a_stale_node_waits_and_the_survivor_continues_after_a_re
     cli::put(stale, "note", "under the override\n").await;
     start(&lab, &[survivor], &[stale]).await;
     assert_note(&lab, "under the override\n").await;
+}
+
+/// Asserts that a node rejects a write and the start of its VM 100.
+async fn assert_read_only(node: &Node) {
+    for (program, arguments) in [("pvecm", &["cfg", "put", "note"][..]), ("qm", &["start", "100"])] {
+        wait::until("a rejection for lack of quorum", async || {
+            let said = shell::run_program(node, program, arguments, "").await;
+            assert_ne!(said.code, Some(0), "{said:?}");
+            if said.err.contains("NOT_QUORATE") { Ok(()) } else { Err(said.err) }
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_removed_node_that_reaches_only_the_qdevice_neither_writes_nor_starts_guests() {
+    if !networks::possible() || !arbiter::is_there() {
+        return;
+    }
+    let (lab, _qnetd) = pair::with_qdevice().await;
+    let (member, removed) = (lab.node(1), lab.node(2));
+    cli::put(removed, "nodes/hp2/qemu-server/100.conf", "memory: 32\n").await;
+    until_witness(member).await;
+    kill(&[removed]).await;
+    lab.settled(&[member]).await;
+    cli::done(member, &["delnode", "hp2"]).await;
+    until(member, &[1], Vote::Granted).await;
+
+    // A wrong MAC address cuts it off from the member, but not from the server in the same network.
+    let cut = format!("neigh replace {} lladdr 02:00:00:00:00:01 dev eth0 nud permanent", member.address());
+    floating::output(removed.command("ip").args(cut.split(' ')));
+    removed.start().await.expect("the node starts");
+    // `ffsplit` decides nothing while its clients have different node lists.
+    wait::votes_until(removed, "hp2 waits for the server's decision", |status| {
+        status.device.as_ref().is_some_and(|device| device.vote() == Vote::Undecided)
+    })
+    .await;
+    assert_read_only(removed).await;
+    cli::put(member, "note", "after the removal\n").await;
+
+    // As the server's only client, it gets the vote.
+    kill(&[member]).await;
+    assert_stale(removed).await;
+    assert_read_only(removed).await;
 }
 
 fn send(node: &Node, daemon: &str, signal: Signal) {

@@ -257,8 +257,13 @@ impl Plan {
     /// Follow-up work for the operator.
     fn hints(&self, key_changed: bool) -> Vec<String> {
         let (name, archive) = (&self.target.name, self.record.archive());
+        let effect = if self.present.conf.quorum.device.is_some() {
+            "can cost the cluster the QDevice's vote if it starts again, so keep it off or block it on the QNetd server"
+        } else {
+            "cannot affect the cluster if it starts again"
+        };
         let mut hints = vec![format!(
-            "'{name}' cannot affect the cluster if it starts again; to reuse it, delete its \
+            "'{name}' {effect}; to reuse it, delete its \
              etc/corosync and var/lib/quorate or reinstall it, and join it with 'pvecm add'"
         )];
         if !key_changed && let Err(blocker) = &self.key {
