@@ -115,6 +115,10 @@ struct Driver {
     files: Files,
     /// The inventory from which the agent has its pinned guests.
     inventory: Inventory,
+    /// The VMIDs that it pins.
+    pinned: BTreeSet<u32>,
+    /// The containers that are pinned too: see [`fencing::unprotected`].
+    unprotected: BTreeSet<Sid>,
     /// Why the lease has last expired.
     expiry_cause: &'static str,
     /// The last logged cause for which the agent waits for a member's replica.
@@ -130,6 +134,8 @@ struct Driver {
 impl Driver {
     fn new(inputs: Inputs, main: MainThread, previous: ha_core::LocalLease) -> Self {
         let lease = LeaseFile::new(&inputs.root);
+        // The lease does not record why a guest is exempt. The first round drops those that are known to be safe.
+        let unprotected = previous.exempt.clone();
         let mut agent = Agent::new(&inputs.name, times::LEASE, previous);
         agent.set_fence_delay(inputs.fence_delay);
         let (completion_sender, completions) = mpsc::channel(COMPLETIONS_MAX);
@@ -143,6 +149,8 @@ impl Driver {
             lease_is_unpublished: false,
             files: Files::default(),
             inventory: Inventory::default(),
+            pinned: BTreeSet::new(),
+            unprotected,
             expiry_cause: "",
             replica_objection: None,
             own_file: None,
@@ -251,10 +259,17 @@ impl Driver {
             self.agent.set_unsynced(unsynced);
             if snapshot.is_current && self.inventory != snapshot.inventory {
                 self.inventory = snapshot.inventory.clone();
-                self.agent.set_pinned(self.inventory.pinned(&self.inputs.name));
+                self.pinned = self.inventory.pinned(&self.inputs.name);
             }
-            self.agent
-                .set_suspension(fencing::unsuspendable(&processes), self.inputs.clusters.borrow().can_revoke);
+            let has_watchdog = !self.inputs.fence_delay.is_zero();
+            let is_held = |sid: Sid| files.lease_holder(sid) == Some(self.inputs.name.as_str());
+            self.unprotected = fencing::unprotected(&processes, has_watchdog, &self.unprotected, is_held);
+            let unprotected = self.unprotected.iter().map(|sid| sid.vmid());
+            self.agent.set_pinned(unprotected.chain(self.pinned.iter().copied()).collect());
+            self.agent.set_suspension(
+                fencing::unsuspendable(&processes, has_watchdog),
+                self.inputs.clusters.borrow().can_revoke,
+            );
             let processes = processes.iter().map(|(sid, guest)| (*sid, guest.process)).collect();
             let outputs = self.agent.round(now, &files, &processes, clock::now());
             self.execute(outputs);

@@ -1,4 +1,4 @@
-//! How fencing appears in the log and in the status of a resource.
+//! How fencing appears in the log and in the status of a resource, and which containers it cannot make safe.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,10 @@ use ha_core::{
     agent::{Fencing, REPLICA_REMEDY},
     status::{Mode, State},
 };
-use quorate_formats::ha::Disarm;
+use quorate_formats::ha::{
+    Disarm,
+    kill_reason::{NO_WATCHDOG, UNCHECKED_CONTAINER, UNPROTECTED_CONTAINER},
+};
 use quorate_proto::ha::v1::Service;
 
 use crate::{cluster::Cluster, mirror::Snapshot, processes::Guest};
@@ -16,12 +19,50 @@ use crate::{cluster::Cluster, mirror::Snapshot, processes::Guest};
 const NAMES_MAX: usize = 20;
 
 /// The VMIDs of the guests that an expiry would kill, by cause.
-pub(crate) fn unsuspendable(guests: &BTreeMap<Sid, Guest>) -> BTreeMap<String, BTreeSet<u32>> {
+pub(crate) fn unsuspendable(
+    guests: &BTreeMap<Sid, Guest>,
+    has_watchdog: bool,
+) -> BTreeMap<String, BTreeSet<u32>> {
     let mut causes: BTreeMap<String, BTreeSet<u32>> = BTreeMap::new();
     for (sid, guest) in guests.iter().filter(|(_, guest)| !guest.kill_reason.is_empty()) {
-        causes.entry(guest.kill_reason.clone()).or_default().insert(sid.vmid());
+        let suffix = if sid.is_container() && !has_watchdog { NO_WATCHDOG } else { "" };
+        causes.entry(format!("{}{suffix}", guest.kill_reason)).or_default().insert(sid.vmid());
     }
     causes
+}
+
+/// The containers whose write-back could damage a volume after a failover, and which are therefore exempt.
+///
+/// One of the `earlier` result stays while guestd cannot tell, as after its restart. Without a process, it stays while this node
+/// holds its guest lease (`is_held`), because its volumes may still be mounted.
+pub(crate) fn unprotected(
+    guests: &BTreeMap<Sid, Guest>,
+    has_watchdog: bool,
+    earlier: &BTreeSet<Sid>,
+    is_held: impl Fn(Sid) -> bool,
+) -> BTreeSet<Sid> {
+    if has_watchdog {
+        return BTreeSet::new();
+    }
+    let running = guests.iter().filter_map(|(sid, guest)| match guest.kill_reason.as_str() {
+        UNPROTECTED_CONTAINER => Some(*sid),
+        // There is no reason while its guard is being replaced.
+        UNCHECKED_CONTAINER | "" if earlier.contains(sid) => Some(*sid),
+        _ => None,
+    });
+    let stopping = earlier.iter().copied().filter(|sid| !guests.contains_key(sid) && is_held(*sid));
+    running.chain(stopping).filter(|sid| sid.is_container()).collect()
+}
+
+/// Why a container with this published kill reason is exempt, if its volumes are the cause.
+fn unprotected_cause(kill_reason: &str) -> Option<&'static str> {
+    match kill_reason.strip_suffix(NO_WATCHDOG)? {
+        UNPROTECTED_CONTAINER => Some(
+            "a failover could damage a volume that has no multiple mount protection; run 'pct reboot', or set up a watchdog on its node",
+        ),
+        UNCHECKED_CONTAINER => Some("guestd has not checked its volumes for multiple mount protection yet"),
+        _ => None,
+    }
 }
 
 /// Why a lease that has just expired was not renewed.
@@ -62,16 +103,17 @@ pub(crate) fn describe(snapshot: &Snapshot, sid: Sid, local: Option<Local<'_>>, 
     let (files, is_started) = (&snapshot.files, service.state == State::Started.word());
     let (agent, runs) =
         (files.agent(&service.node).map(|(agent, _)| agent), files.lease_holder(sid).is_some());
+    let found =
+        agent.and_then(|agent| agent.unsuspendable.iter().find(|(_, vmids)| vmids.contains(&sid.vmid())));
     let (fencing, cause) = match agent.filter(|_| runs) {
         Some(agent) if agent.guarded.contains(&sid) => {
-            let found = agent.unsuspendable.iter().find(|(_, vmids)| vmids.contains(&sid.vmid()));
             found.map_or(("suspend", String::new()), |(cause, _)| ("kill", cause.clone()))
         }
         Some(agent) if agent.exempt.contains(&sid) => {
             let other = if agent.mode == Mode::Restart {
                 "had is stopped on its node"
             } else {
-                "HA is not armed on its node"
+                found.and_then(|(cause, _)| unprotected_cause(cause)).unwrap_or("HA is not armed on its node")
             };
             ("exempt", snapshot.inventory.pin(sid.vmid()).unwrap_or_else(|| other.to_owned()))
         }
@@ -106,4 +148,52 @@ pub(crate) fn describe(snapshot: &Snapshot, sid: Sid, local: Option<Local<'_>>, 
         _ => return,
     };
     (service.state, service.reason) = (state.to_owned(), reason.to_owned());
+}
+
+#[cfg(test)]
+mod tests {
+    use ha_core::agent::Process;
+    use quorate_formats::ha::kill_reason::CONTAINER;
+
+    use super::*;
+
+    fn running(sid: Sid, reason: &str) -> BTreeMap<Sid, Guest> {
+        let process = Process { guarded: true };
+        BTreeMap::from([(sid, Guest { process, is_suspended: false, kill_reason: reason.to_owned() })])
+    }
+
+    #[test]
+    fn an_unprotected_container_is_exempt_until_it_is_known_to_be_safe() {
+        for (case, sid, reason, was_exempt, is_held, is_exempt) in [
+            ("unprotected", "ct:100", Some(UNPROTECTED_CONTAINER), false, true, true),
+            ("protected", "ct:100", Some(CONTAINER), true, true, false),
+            ("just started", "ct:100", Some(UNCHECKED_CONTAINER), false, true, false),
+            ("guestd has restarted", "ct:100", Some(UNCHECKED_CONTAINER), true, true, true),
+            ("without a guard", "ct:100", Some(""), true, true, true),
+            ("stopping", "ct:100", None, true, true, true),
+            ("stopped or migrated", "ct:100", None, true, false, false),
+            ("a VM after a restart of had", "vm:100", Some(""), true, true, false),
+        ] {
+            let sid: Sid = sid.parse().unwrap();
+            let guests = reason.map(|reason| running(sid, reason)).unwrap_or_default();
+            let earlier: BTreeSet<Sid> = was_exempt.then_some(sid).into_iter().collect();
+            assert_eq!(
+                unprotected(&guests, false, &earlier, |_| is_held).contains(&sid),
+                is_exempt,
+                "{case}"
+            );
+            assert!(unprotected(&guests, true, &earlier, |_| is_held).is_empty(), "{case}, with a watchdog");
+        }
+    }
+
+    #[test]
+    fn an_unprotected_volume_explains_an_exemption_only_without_a_watchdog() {
+        let guests = running("ct:100".parse().unwrap(), UNPROTECTED_CONTAINER);
+        let cause = |has_watchdog| {
+            let (reason, _) = unsuspendable(&guests, has_watchdog).pop_first().unwrap();
+            unprotected_cause(&reason)
+        };
+        assert!(cause(false).unwrap().contains("pct reboot"));
+        assert_eq!(cause(true), None);
+    }
 }

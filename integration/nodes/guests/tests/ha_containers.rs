@@ -98,12 +98,25 @@ async fn a_container_is_restarted_relocated_and_fenced_by_its_guard_alone() {
     }
     let lab = cluster().await;
     let (first, node) = (lab.node(3), lab.node(2));
+    // A volume of an earlier release has no multiple mount protection.
+    let tuned = Command::new("tune2fs").args(["-f", "-O", "^mmp"]).arg(image(first, ID)).output().unwrap();
+    assert!(tuned.status.success(), "{tuned:?}");
     pct(first, &["start", ID]).await;
     let error = run_refused(first, "ha-manager", &["add", "vm:131"], "SID_INVALID").await;
     assert!(error.contains("guest 131 is a container; its HA resource is 'ct:131'"), "{error}");
     ha(first, &["add", ID]).await;
     assert!(ha(first, &["config"]).await.starts_with("ct:131\n"));
+    status_contains(node, "ct:131: neither fenced nor recovered automatically: a failover could damage")
+        .await;
+    let doctor = cli::pvecm(node, &["doctor", "-o", "json"]).await;
+    assert!(doctor.out.contains("warnings") && !doctor.out.contains("WATCHDOG_MISSING"), "{doctor:?}");
+
+    // The remedy ends the exemption.
+    pct(first, &["reboot", ID]).await;
     let mut init = protected(first, 0).await;
+    status_contains(node, "cannot be suspended; its node has no watchdog").await;
+    let doctor = cli::pvecm(node, &["doctor", "-o", "json"]).await;
+    assert!(doctor.out.contains("WATCHDOG_MISSING"), "{doctor:?}");
     refused(first, &["destroy", ID], "HA_MANAGED").await;
 
     // A crash, and a power-off from inside.
@@ -145,7 +158,7 @@ async fn a_container_is_restarted_relocated_and_fenced_by_its_guard_alone() {
     })
     .await;
     wait::until("guestd has cleaned up", async || pid_in(node, "lxc.pid").map_or(Ok(()), Err)).await;
-    assert_eq!(shut_down(other).await, 6);
+    assert_eq!(shut_down(other).await, 7);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -9,7 +9,7 @@
 //! | `hardware` | VMs that lack KVM, or need firmware that Debian 13 lacks |
 //! | `logins` | users who are denied login |
 //! | `overrides` | a local corosync.conf that has overridden the quorum |
-//! | `policies` | firewall and HA configuration that is not in effect |
+//! | `policies` | firewall and HA configuration that is not in effect; missing watchdogs |
 //! | `renames` | unfinished renames |
 //! | `rollbacks` | the last rollback of corosync.conf |
 //! | `settings` | ignored and unsupported settings |
@@ -90,15 +90,17 @@ impl DiagnosticsService for Service {
     ) -> Result<Response<ExamineClusterResponse>, Status> {
         let proposed = &request.get_ref().corosync_conf;
         check_proposal(&Caller::of(&request), proposed)?;
-        let (mut reports, of_ha, mut settings, (split, overridden), strays) = tokio::join!(
+        let (mut reports, ha_status, mut settings, (split, overridden), strays) = tokio::join!(
             collect::all(&self.node, proposed),
-            policies::of_ha(self.node.daemons.channel("had")),
+            policies::ha_status(self.node.daemons.channel("had")),
             settings::examine(&self.node.store, proposed),
             overrides::examine(&self.node),
             strays::findings(&self.node)
         );
         reports.sort_by(|a, b| a.name.cmp(&b.name));
         let mut findings = evaluate::evaluate(&reports, SystemTime::now());
+        let of_watchdogs = ha_status.as_ref().map(policies::of_watchdogs).unwrap_or_default();
+        let of_ha = ha_status.map(policies::of_ha);
         let of_capacity = capacity::findings(self.node.daemons.channel("had")).await;
         let mut timed_out = Vec::new();
         for (what, result) in [("the HA configuration", of_ha), ("the failover capacity", of_capacity)] {
@@ -113,6 +115,7 @@ impl DiagnosticsService for Service {
         let of_hardware = settings.hardware.warnings(&reports);
         let (unsupported, mut warnings) = settings.finish();
         warnings.extend(of_hardware);
+        warnings.extend(of_watchdogs);
         warnings.extend(storages::warnings(&reports));
         warnings.extend(not_checked);
         warnings.extend(timed_out);

@@ -1,8 +1,9 @@
-//! Findings about firewall and HA configuration that is not in effect.
+//! Findings about firewall and HA configuration that is not in effect, and about HA containers without a watchdog.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use quorate_daemon::client::{DaemonChannel, deadline};
+use quorate_formats::ha::kill_reason::NO_WATCHDOG;
 use quorate_proto::{
     firewall::v1::{self as firewall, State, firewall_service_client::FirewallServiceClient},
     gateway::v1::Finding,
@@ -21,12 +22,36 @@ pub(super) async fn firewall_status(channel: DaemonChannel) -> Option<firewall::
     FirewallServiceClient::new(channel).get_status(request).await.ok().map(tonic::Response::into_inner)
 }
 
-/// The HA entries that had does not apply. All nodes have the same files.
-pub(super) async fn of_ha(had: DaemonChannel) -> Result<Vec<Finding>, tonic::Status> {
-    let answer = HaServiceClient::new(had).get_status(deadline(ha::GetStatusRequest {}, LIMIT)).await;
-    let errors = answer?.into_inner().mistakes;
+/// The HA status. All nodes have the same files.
+pub(super) async fn ha_status(had: DaemonChannel) -> Result<ha::GetStatusResponse, tonic::Status> {
+    let request = deadline(ha::GetStatusRequest {}, LIMIT);
+    HaServiceClient::new(had).get_status(request).await.map(tonic::Response::into_inner)
+}
+
+/// The HA entries that had does not apply.
+pub(super) fn of_ha(status: ha::GetStatusResponse) -> Vec<Finding> {
+    let errors = status.mistakes;
     let way_out = "correct or remove the entries; 'ha-manager status' shows what is managed";
-    Ok(errors.into_iter().map(|reason| finding(Reason::HaConfigNotInForce, "", reason, way_out)).collect())
+    errors.into_iter().map(|reason| finding(Reason::HaConfigNotInForce, "", reason, way_out)).collect()
+}
+
+/// One warning for each node without a watchdog that runs HA containers, unless they are exempt.
+pub(super) fn of_watchdogs(status: &ha::GetStatusResponse) -> Vec<Finding> {
+    let mut nodes: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for service in &status.services {
+        if service.fencing == "kill" && service.fencing_cause.ends_with(NO_WATCHDOG) {
+            nodes.entry(&service.node).or_default().push(&service.sid);
+        }
+    }
+    let risk = "without a watchdog, a container's cached writes can damage its volumes after a failover";
+    let remedy = "load a watchdog driver such as softdog, set 'watchdog' in /etc/quorate/node.toml, and restart quorate-had";
+    // The text report prints only the reason of a warning, so that includes the remedy.
+    nodes
+        .into_iter()
+        .map(|(node, sids)| {
+            finding(Reason::WatchdogMissing, node, format!("{}: {risk}; {remedy}", sids.join(", ")), remedy)
+        })
+        .collect()
 }
 
 /// The warning for a check that had did not finish in time. A had that is down or has no quorum has a finding of its own.
@@ -90,6 +115,29 @@ pub(super) fn located(file: &str, line: u32, text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_node_without_a_watchdog_gets_one_warning_for_its_containers() {
+        let service = |sid: &str, node: &str, fencing: &str, suffix: &str| ha::Service {
+            sid: sid.into(),
+            node: node.into(),
+            fencing: fencing.into(),
+            fencing_cause: format!("a cause{suffix}"),
+            ..Default::default()
+        };
+        let services = vec![
+            service("ct:100", "hp1", "kill", NO_WATCHDOG),
+            service("ct:101", "hp1", "kill", NO_WATCHDOG),
+            service("ct:102", "hp2", "kill", ""),
+            service("ct:103", "hp3", "exempt", NO_WATCHDOG),
+        ];
+
+        let found = of_watchdogs(&ha::GetStatusResponse { services, ..Default::default() });
+
+        let ids: Vec<_> = found.iter().map(|found| (found.id.as_str(), found.node.as_str())).collect();
+        assert_eq!(ids, [("WATCHDOG_MISSING", "hp1")]);
+        assert!(found[0].reason.starts_with("ct:100, ct:101: "), "{found:?}");
+    }
 
     #[test]
     fn an_error_of_all_nodes_is_listed_once_and_a_warning_is_not_listed() {

@@ -71,8 +71,8 @@ pub struct Container {
     pub consoles: Slots,
     pub(crate) run_state: Mutex<RunState>,
     exit_expected: AtomicBool,
-    /// The keys of its volumes without multiple mount protection; `None` until their check has begun.
-    pub(crate) unprotected: Mutex<Option<Vec<String>>>,
+    /// Which of its volumes lack multiple mount protection.
+    pub(crate) mmp_check: Mutex<guard::MmpCheck>,
 }
 
 impl Container {
@@ -86,7 +86,7 @@ impl Container {
             consoles: Slots::default(),
             exit_expected: AtomicBool::new(run_state.shutdown_deadline.is_some()),
             run_state: Mutex::new(run_state),
-            unprotected: Mutex::new(None),
+            mmp_check: Mutex::new(guard::MmpCheck::Due),
         }
     }
 

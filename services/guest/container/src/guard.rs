@@ -118,6 +118,25 @@ fn enable_mmp(device: &Path) -> Result<(), String> {
     stage::run(Command::new("tune2fs").args(["-O", "mmp"]).arg(device).process_group(0)).map(drop)
 }
 
+/// The search for a container's volumes without multiple mount protection.
+#[derive(Debug)]
+pub(crate) enum MmpCheck {
+    Due,
+    Running,
+    /// With the keys of those volumes.
+    Done(Vec<String>),
+}
+
+/// Like [`is_unprotected`], for any volume. `None` after an error that may be temporary.
+fn lacks_mmp(volume: &Path) -> Option<bool> {
+    use std::io::ErrorKind::{IsADirectory, NotFound, UnexpectedEof};
+
+    match is_unprotected(volume) {
+        Err(error) if matches!(error.kind(), IsADirectory | NotFound | UnexpectedEof) => Some(false),
+        result => result.ok(),
+    }
+}
+
 /// Whether an image has an ext4 file system without multiple mount protection.
 fn is_unprotected(image: &Path) -> std::io::Result<bool> {
     let file = fs::File::open(image)?;
@@ -211,34 +230,43 @@ impl Container {
         arm(node, self.vmid, &run_state, epoch).await
     }
 
-    /// Whether [`Self::check_mmp`] is still due. Only the first call returns `true`.
+    /// Whether [`Self::check_mmp`] is due. If so, the caller must run it.
     pub fn claim_mmp_check(&self) -> bool {
-        let mut unprotected = self.unprotected.lock();
-        let is_first = unprotected.is_none();
-        unprotected.get_or_insert_default();
-        is_first
+        let mut check = self.mmp_check.lock();
+        let is_due = matches!(*check, MmpCheck::Due);
+        if is_due {
+            *check = MmpCheck::Running;
+        }
+        is_due
     }
 
-    /// Looks for volumes without multiple mount protection, which a mounted one cannot get. Returns whether there are any.
+    /// Looks for volumes without multiple mount protection, which a mounted one cannot get. Returns whether it could read all
+    /// volumes; otherwise the check is due again.
     pub async fn check_mmp(&self, storages: &Storages) -> bool {
         let RunState { image, mut volumes, .. } = self.run_state.lock().clone();
         volumes.entry(ROOTFS.to_owned()).or_insert(image);
         let mut keys = Vec::new();
         for (key, image) in volumes {
             let path = image.clone();
-            let read = move || Ok(is_unprotected(&path).unwrap_or(false));
-            if storages.place_of(&image).await.io(read).await.unwrap_or(false) {
+            let read = move || Ok(lacks_mmp(&path));
+            let Ok(Some(is_lacking)) = storages.place_of(&image).await.io(read).await else {
+                *self.mmp_check.lock() = MmpCheck::Due;
+                return false;
+            };
+            if is_lacking {
                 keys.push(key);
             }
         }
-        let has_any = !keys.is_empty();
-        *self.unprotected.lock() = Some(keys);
-        has_any
+        *self.mmp_check.lock() = MmpCheck::Done(keys);
+        true
     }
 
-    /// Whether [`Self::check_mmp`] has found the volume with this key.
-    pub fn lacks_mmp(&self, key: &str) -> bool {
-        self.unprotected.lock().iter().flatten().any(|found| found == key)
+    /// The keys of the volumes that [`Self::check_mmp`] has found; `None` until it has succeeded.
+    pub fn unprotected_volumes(&self) -> Option<Vec<String>> {
+        match &*self.mmp_check.lock() {
+            MmpCheck::Done(keys) => Some(keys.clone()),
+            MmpCheck::Due | MmpCheck::Running => None,
+        }
     }
 
     /// Kills all its processes at once, without LXC's help.
@@ -345,7 +373,8 @@ mod tests {
             step(&mount, &image).unwrap();
             let summary = stage::run(Command::new("dumpe2fs").arg("-h").arg(&image)).unwrap();
             assert_eq!(summary.contains("MMP block number"), is_protected, "{change}");
-            assert_eq!(is_unprotected(&image).unwrap(), !is_protected, "{change}");
+            assert_eq!(lacks_mmp(&image), Some(!is_protected), "{change}");
+            assert_eq!(lacks_mmp(image.parent().unwrap()), Some(false), "a subvolume needs none");
             assert_eq!(fs::read(&image).unwrap() != before, is_protected, "{change}");
         }
         assert!(!has_mount_mark(&image).unwrap(), "its first mount would be delayed");

@@ -15,7 +15,12 @@ use quorate_formats::{
         references::{self, Target},
         runtime::RuntimeFiles,
     },
-    ha::{LocalLease, local_lease::Verdict, watchdog},
+    ha::{
+        LocalLease,
+        kill_reason::{CONTAINER, UNCHECKED_CONTAINER, UNPROTECTED_CONTAINER},
+        local_lease::Verdict,
+        watchdog,
+    },
 };
 use quorate_types::Vmid;
 use tokio_util::sync::CancellationToken;
@@ -36,10 +41,6 @@ const UNGUARDED_MAX: Duration = Duration::from_secs(15);
 
 pub(super) const LEASE_ENDED: &str = "this node's HA lease has ended";
 const LEASE_LOST: &str = "this node has lost its HA lease, so another node may have taken the guest over";
-const CONTAINER: &str = "a container's mounted file systems cannot be suspended";
-/// The same with a warning, which `ha-manager status` shows.
-const UNPROTECTED_CONTAINER: &str = "a container's mounted file systems cannot be suspended; a failover can damage a volume that \
-    has no multiple mount protection yet: run 'pct reboot'";
 
 /// Checks the lease of each guarded guest, until shutdown.
 pub(crate) async fn enforce_lease(guests: Arc<Guests>, shutdown: CancellationToken) {
@@ -175,8 +176,9 @@ pub(crate) fn fence_kill_reason(guests: &Guests, vmid: Vmid, config: &VmConfig) 
     let guard = guard::find_guard(&guests.guest_run_dir(vmid))?;
     let feeder = fs::metadata(guests.root.run_dir().join(watchdog::SOCKET));
     if let Some(container) = guests.containers.get(vmid) {
+        let Some(keys) = container.unprotected_volumes() else { return Some(UNCHECKED_CONTAINER) };
         let is_at_risk =
-            references::active(config).iter().any(|one| !one.is_read_only && container.lacks_mmp(&one.key));
+            references::active(config).iter().any(|one| !one.is_read_only && keys.contains(&one.key));
         Some(if is_at_risk { UNPROTECTED_CONTAINER } else { CONTAINER })
     } else if config.values().any(|(key, _)| key.starts_with("hostpci")) {
         Some("a passed-through PCI device cannot be suspended")
