@@ -151,6 +151,13 @@ pub fn disarm(directory: &Path) {
     stop(directory, NEXT_PID_FILE);
 }
 
+/// Makes every thaw of this VM wait until guestd has checked the takeover marks of its block volumes. Call this before a guarded
+/// VM uses such a volume, so that it holds even if guestd exits.
+pub fn require_volume_check(directory: &Path) -> Result<(), Error> {
+    let path = RuntimeFiles(directory).seen_volume_marks();
+    fs::OpenOptions::new().create(true).append(true).open(&path).map(drop).map_err(Error::file(&path))
+}
+
 /// Keeps the first cause, which may be the guard's.
 pub fn record_cause(directory: &Path, cause: &str) {
     if let Ok(mut file) = fs::File::create_new(RuntimeFiles(directory).kill_cause()) {

@@ -12,6 +12,7 @@
 use std::{collections::BTreeSet, fs, time::Duration};
 
 use guest_core::command_line::parts::of_image;
+use guestd_host::guard::require_volume_check;
 use guestd_volumes::Volumes;
 use quorate_formats::guest::{VmConfig, VolumeId, drive, keys::KeyError};
 use serde_json::{Value, json};
@@ -40,6 +41,9 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Opens a new volume of the disk's size as the target of [`start`].
 pub async fn add_target(volumes: &Volumes, vm: &Vm, volume: &VolumeId, bytes: u64) -> Result<(), Error> {
+    if !volume.is_file() {
+        require_volume_check(&vm.directory)?;
+    }
     if add_sink(volumes, vm, TARGET_NODE, volume, bytes).await? {
         return Ok(());
     }

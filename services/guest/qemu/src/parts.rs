@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use guest_core::command_line::parts::{Kind, Part};
+use guestd_host::guard::require_volume_check;
 use quorate_daemon::telemetry::chain;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -24,6 +25,9 @@ pub(crate) async fn execute(vm: &Vm, command: &str, arguments: Value) -> Result<
 
 /// Adds parts in their order. After a failure, those that were added are removed.
 pub(crate) async fn add(vm: &Vm, parts: &[Part]) -> Result<(), String> {
+    if parts.iter().any(opens_block_volume) {
+        require_volume_check(&vm.directory).map_err(|error| chain(&error))?;
+    }
     for (index, part) in parts.iter().enumerate() {
         if let Err(reason) = add_one(vm, part).await {
             if let Err(reason) = remove(vm, &parts[..index]).await {
@@ -33,6 +37,10 @@ pub(crate) async fn add(vm: &Vm, parts: &[Part]) -> Result<(), String> {
         }
     }
     Ok(())
+}
+
+fn opens_block_volume(part: &Part) -> bool {
+    part.options.split(',').any(|option| matches!(option, "driver=host_device" | "driver=rbd"))
 }
 
 async fn add_one(vm: &Vm, part: &Part) -> Result<(), String> {

@@ -36,7 +36,7 @@ const SLOW_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const FAST_INTERVAL: Duration = Duration::from_millis(200);
 /// The time that a guard gets to freeze or kill its VM.
 const GUARD_TIME: Duration = Duration::from_millis(1400);
-/// The time for replacing the guard of a frozen VM. Without one, nothing thaws it or releases its image locks.
+/// The time for replacing the guard of a frozen VM. Without one, nothing releases its image locks for a takeover.
 const UNGUARDED_MAX: Duration = Duration::from_secs(15);
 
 pub(super) const LEASE_ENDED: &str = "this node's HA lease has ended";
@@ -114,7 +114,8 @@ fn check(guests: &Arc<Guests>, vmid: Vmid, verdict: Verdict) -> Option<(String, 
     if verdict == Verdict::Suspend && !(is_frozen && has_stopped()) {
         return Some((format!("{LEASE_ENDED}, and no guard has frozen the VM"), GUARD_TIME));
     }
-    (is_frozen && !guard::is_guarded(&directory))
+    // With a lease, the VM blocks no takeover, so it can wait for a guard to thaw it.
+    (is_frozen && !guard::is_guarded(&directory) && (verdict == Verdict::Suspend || !has_stopped()))
         .then(|| ("the suspended VM's guard cannot be replaced".to_owned(), UNGUARDED_MAX))
 }
 
@@ -150,10 +151,8 @@ pub(crate) fn kill_fenced(guests: &Guests, vmid: Vmid) -> bool {
     let cause = match verdict(guests, vmid) {
         Verdict::Kill => LEASE_LOST,
         Verdict::Suspend => "it was stopped while this node had no HA lease",
-        // Its takeover marks have not been read yet, so it may be outdated.
-        _ if RuntimeFiles(&guests.guest_run_dir(vmid)).frozen().exists() => {
-            "it was stopped while it was suspended"
-        }
+        // Its takeover marks have not been read yet, so it may be outdated; or it waits for its images.
+        _ if is_suspended(guests, vmid) => "it was stopped while it was suspended",
         Verdict::Run(_) | Verdict::Exempt => return false,
     };
     kill_for(guests, vmid, cause);
@@ -278,6 +277,34 @@ mod tests {
         child.kill().unwrap();
         child.wait().unwrap();
         assert_eq!(verdict(&guests, vmid), Verdict::Suspend, "the guard is dead");
+    }
+
+    #[tokio::test]
+    async fn a_frozen_vm_without_a_guard_waits_only_with_a_lease() {
+        let configd = FakeStore::default();
+        let (_root, guests) = guests("hp1", &configd);
+        let vmid = Vmid::try_from(100).unwrap();
+        let directory = guests.guest_run_dir(vmid);
+        let files = RuntimeFiles(&directory);
+        fs::create_dir_all(&directory).unwrap();
+        fs::write(files.frozen(), "").unwrap();
+        // QEMU is identified by the mark on its command line. This one stops when its input closes.
+        let mut command = tokio::process::Command::new("sh");
+        command.args(["-c", "read line; kill -STOP $$"]).arg(files.mark());
+        let mut child = command.stdin(std::process::Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+        fs::write(files.pid(), child.id().unwrap().to_string()).unwrap();
+        let limit = |verdict: Verdict| check(&guests, vmid, verdict).map(|(_, limit)| limit);
+        let run = Verdict::Run(Duration::from_secs(100));
+        assert_eq!(limit(run), Some(UNGUARDED_MAX), "it has not stopped");
+
+        drop(child.stdin.take());
+        let deadline = since_boot() + Duration::from_secs(30);
+        while limit(run).is_some() {
+            assert!(since_boot() < deadline, "the stopped VM may wait");
+            tokio::task::yield_now().await;
+        }
+        assert_eq!(limit(Verdict::Suspend), Some(UNGUARDED_MAX));
+        assert_eq!(limit(Verdict::Kill), Some(Duration::ZERO));
     }
 
     #[test]

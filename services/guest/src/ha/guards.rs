@@ -18,7 +18,7 @@ use quorate_formats::{
 use quorate_types::Vmid;
 use tokio_util::sync::CancellationToken;
 
-use super::managed_resources;
+use super::{managed_resources, volume_marks::prepare_guard};
 use crate::{error::Error, registry::Guests};
 
 /// Interval between checks of the guards.
@@ -115,6 +115,14 @@ async fn check_guard(guests: &Guests, vmid: Vmid, lease: &LocalLease, managed: O
     let is_sound = find_guard(&directory).is_some_and(|guard| guard.is_active() && is_current(&guard));
     if is_sound && epoch == Some(new_epoch) {
         return false;
+    }
+    // The replacement of a dead guard must not wait for the config store.
+    let is_first = epoch.is_none() || find_guard(&directory).is_some_and(|guard| !is_current(&guard));
+    if is_first
+        && guests.containers.get(vmid).is_none()
+        && let Err(error) = prepare_guard(guests, vmid).await
+    {
+        tracing::warn!(vmid = vmid.get(), error = chain(&error), "cannot record the takeover marks");
     }
     let armed = match guests.containers.get(vmid) {
         Some(container) => container.start_guard(&guests.storages.node, new_epoch).await.map_err(Error::from),

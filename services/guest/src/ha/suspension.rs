@@ -27,9 +27,31 @@ use crate::{
 /// How long before the lease's end a VM is paused.
 pub(super) const PAUSE_AHEAD: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// A VM that cannot reopen its images is killed after this many attempts, so that HA restarts it.
-const RESUME_ATTEMPTS: u32 = 120;
+const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(8);
+/// How long another process may lock a VM's images. It may be writing to them, which would outdate the VM's memory.
+const LOCKED_MAX: Duration = Duration::from_secs(120);
 const CLOCK_ATTEMPTS: u32 = 10;
+
+/// The failed attempts to resume a VM.
+#[derive(Default)]
+struct Retries {
+    delay: Duration,
+    locked_since: Option<Instant>,
+}
+
+impl Retries {
+    /// The delay after this failure; `None` if the VM must be killed, so that HA restarts it.
+    fn after(&mut self, cause: &str, now: Instant) -> Option<Duration> {
+        // QEMU has closed that image for good: see `qcow2_co_invalidate_cache` in its `block/qcow2.c`.
+        let is_closed = cause.contains("Could not reopen qcow2 layer");
+        let is_locked = cause.contains("Failed to get ") && cause.contains("\" lock");
+        if is_closed || (is_locked && now >= *self.locked_since.get_or_insert(now) + LOCKED_MAX) {
+            return None;
+        }
+        self.delay = (self.delay * 2).clamp(RETRY_INTERVAL, RETRY_INTERVAL_MAX);
+        Some(self.delay)
+    }
+}
 
 /// Suspends a VM until its lease continues, unless that is under way. Also completes the suspension of an earlier guestd.
 pub(crate) fn begin(guests: &Arc<Guests>, vm: &Arc<Vm>) {
@@ -54,17 +76,20 @@ async fn suspend(guests: &Guests, vm: &Vm) {
         tracing::warn!(vmid = vmid.get(), error = chain(&error), "fencing: cannot release the VM's images");
     }
     let suspended_from = vm.run_state().suspended_from;
-    let mut attempts = 0;
+    let (mut retries, mut is_reported) = (Retries::default(), false);
     while let Err(error) = resume(guests, vm).await {
-        tracing::warn!(vmid = vmid.get(), error = chain(&error), "fencing: cannot resume the VM; retrying");
-        attempts += 1;
-        if attempts == RESUME_ATTEMPTS {
-            return kill_vm(
-                &vm.directory,
-                &format!("it cannot resume after its suspension: {}", chain(&error)),
-            );
+        let cause = chain(&error);
+        let Some(delay) = retries.after(&cause, Instant::now()) else {
+            return kill_vm(&vm.directory, &format!("it cannot resume after its suspension: {cause}"));
+        };
+        tracing::warn!(vmid = vmid.get(), error = cause.as_str(), "fencing: cannot resume the VM; retrying");
+        if delay == RETRY_INTERVAL_MAX && !is_reported {
+            is_reported = true;
+            let message =
+                format!("guest {vmid} stays suspended: {cause}; repair its storage, or run 'qm stop {vmid}'");
+            guests.cluster_log(Priority::Warning, message).await;
         }
-        sleep(RETRY_INTERVAL).await;
+        sleep(delay).await;
     }
     vm.qmp.set_held(false);
     let _ = vm.query_status().await;
@@ -143,11 +168,13 @@ async fn set_active(vm: &Vm, active: bool) -> Result<(), Error> {
 async fn resume(guests: &Guests, vm: &Vm) -> Result<(), Error> {
     let suspended_from = vm.run_state().suspended_from;
     loop {
-        if may_run(guests, vm)
-            && (suspended_from.is_none() || storages_respond(guests, vm).await)
-            && may_run(guests, vm)
-        {
-            break;
+        if may_run(guests, vm) {
+            if suspended_from.is_some() {
+                check_storages(guests, vm).await?;
+            }
+            if may_run(guests, vm) {
+                break;
+            }
         }
         sleep(FAST_INTERVAL).await;
     }
@@ -161,18 +188,16 @@ async fn resume(guests: &Guests, vm: &Vm) -> Result<(), Error> {
 }
 
 /// A storage may return later than quorum, and QEMU closes a qcow2 image for good if it cannot read it on activation.
-async fn storages_respond(guests: &Guests, vm: &Vm) -> bool {
+async fn check_storages(guests: &Guests, vm: &Vm) -> Result<(), Error> {
     let config = guests.load_config(vm.vmid).await.map(|loaded| loaded.config).unwrap_or_default();
     for reference in references::active(&config).iter().filter(|it| it.is_attached() && !it.is_cdrom) {
         if let Some(name) = reference.storage()
             && guests.storages.takes_images(name).await.unwrap_or(false)
-            && guests.storages.storage(name).await.is_err()
         {
-            sleep(RETRY_INTERVAL).await;
-            return false;
+            guests.storages.storage(name).await?;
         }
     }
-    true
+    Ok(())
 }
 
 /// Sets the clock of a guest that has an agent.
@@ -189,6 +214,28 @@ async fn set_clock(vm: &Vm) -> Result<(), VmError> {
             Err(VmError::Agent { reason, .. }) if reason.contains("hwclock") => return Ok(()),
             Err(_) if attempts < CLOCK_ATTEMPTS => sleep(RETRY_INTERVAL).await,
             result => return result.map(drop),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_closed_image_or_a_lasting_lock_ends_the_retries() {
+        let unlimited = [1, 2, 4, 8, 8].map(Some);
+        for (cause, expected) in [
+            ("Could not refresh total sector count: Input/output error", unlimited),
+            ("Failed to lock byte 101: No locks available", unlimited),
+            ("Failed to get \"write\" lock", [Some(1), Some(2), Some(4), None, None]),
+            ("Could not reopen qcow2 layer: Could not read qcow2 header", [None; 5]),
+        ] {
+            let (mut retries, began) = (Retries::default(), Instant::now());
+            let delays = [0, 1, 119, 120, 86_400].map(|seconds| {
+                retries.after(cause, began + Duration::from_secs(seconds)).map(|delay| delay.as_secs())
+            });
+            assert_eq!(delays, expected, "{cause}");
         }
     }
 }

@@ -2,10 +2,11 @@
 //!
 //! While a VM runs, the mark of each such disk is recorded once. If that record exists, even an empty one, the guard thaws the VM only
 //! after the marks have been read again in the lease's current epoch. So without guestd or the storage, the VM stays frozen.
+//! The record precedes the first guard and the first such disk, and lasts until the VM exits.
 
 use std::{collections::BTreeMap, fs, io::ErrorKind, path::Path, sync::Arc, time::Duration};
 
-use guestd_host::guard::{guard_epoch, lasts};
+use guestd_host::guard::{guard_epoch, lasts, require_volume_check};
 use guestd_qemu::vm::kill_vm;
 use quorate_daemon::{atomic_file::AtomicWrite, clock::since_boot, telemetry::chain};
 use quorate_formats::guest::{
@@ -126,6 +127,20 @@ pub(crate) async fn record_first_marks(guests: &Guests, vmid: Vmid, config: &VmC
     let _ = tokio::time::timeout(FIRST_READ_TIMEOUT, record_for(guests, vmid, config)).await;
 }
 
+/// Creates the record before a running VM gets its first guard, unless it is known to need none. This waits for no storage.
+pub(super) async fn prepare_guard(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
+    let is_needed = async {
+        let config = guests.load_config(vmid).await?.config;
+        Ok::<_, Error>(
+            is_declared_shared(&config) || !guests.volumes.marked_volumes(&config).await?.is_empty(),
+        )
+    };
+    if !matches!(tokio::time::timeout(POLL_INTERVAL, is_needed).await, Ok(Ok(false))) {
+        require_volume_check(&guests.guest_run_dir(vmid))?;
+    }
+    Ok(())
+}
+
 /// Records the marks of disks that are new to the running VM.
 async fn record(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
     record_for(guests, vmid, &guests.load_config(vmid).await?.config).await
@@ -137,11 +152,14 @@ async fn record_for(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Result<()
     let (pid, before) = (read(&files.pid())?, read(&files.seen_volume_marks())?);
     let mut seen: Ids = takeover::parse_seen(before.as_deref().unwrap_or_default());
     let mut volumes = guests.volumes.marked_volumes(config).await?;
-    let is_needed = !volumes.is_empty() || is_declared_shared(config);
+    // An existing record may be for a disk that QEMU has opened and the configuration does not list yet.
+    if before.is_none() && volumes.is_empty() && !is_declared_shared(config) {
+        return Ok(());
+    }
     seen.retain(|volume, _| volumes.contains(volume));
     volumes.retain(|volume| !seen.contains_key(volume));
     // Before the reads, so that the guard waits for `check` even if they hang.
-    save(&files, pid.as_deref(), is_needed.then(|| takeover::print_seen(&seen)))?;
+    save(&files, pid.as_deref(), &seen)?;
     for volume in volumes {
         // The next scan repeats a read that has failed. One that ends during a suspension may show the mark of a takeover.
         if !files.frozen().exists()
@@ -149,23 +167,19 @@ async fn record_for(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Result<()
             && !files.frozen().exists()
         {
             seen.insert(volume, id);
-            save(&files, pid.as_deref(), Some(takeover::print_seen(&seen)))?;
+            save(&files, pid.as_deref(), &seen)?;
         }
     }
     Ok(())
 }
 
-/// Writes or deletes the record, unless the VM has been started again since it had this PID.
-fn save(files: &RuntimeFiles<'_>, pid: Option<&str>, text: Option<String>) -> Result<(), Error> {
-    let path = files.seen_volume_marks();
-    if read(&path)? == text || read(&files.pid())?.as_deref() != pid {
+/// Writes the record, unless the VM has been started again since it had this PID.
+fn save(files: &RuntimeFiles<'_>, pid: Option<&str>, seen: &Ids) -> Result<(), Error> {
+    let (path, text) = (files.seen_volume_marks(), takeover::print_seen(seen));
+    if read(&path)?.as_ref() == Some(&text) || read(&files.pid())?.as_deref() != pid {
         return Ok(());
     }
-    let written = match text {
-        Some(text) => AtomicWrite::new().no_sync().write(&path, text),
-        None => fs::remove_file(&path),
-    };
-    written.map_err(Error::file(&path))
+    AtomicWrite::new().no_sync().write(&path, text).map_err(Error::file(&path))
 }
 
 /// Kills a frozen VM that must not resume, or lets its guard thaw it in the current epoch.
@@ -183,7 +197,7 @@ async fn check(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
         Some(format!("{LEASE_ENDED}, and {UNMARKABLE}"))
     } else if may_run && read(&checked)?.as_ref() != Some(&epoch) {
         let own = read(&files.own_mark())?.and_then(|text| takeover::parse(&text));
-        find_takeover(guests, vmid, &seen, own, lease.partial).await?
+        find_takeover(guests, vmid, &seen, own).await?
     } else {
         return Ok(());
     };
@@ -200,19 +214,18 @@ async fn check(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
 
 /// The cause for which a VM must be killed, if one of its disks shows a takeover. `own` is the ID of its own start.
 ///
-/// While nodes are absent (`is_partial`), one of the disks must be able to show it.
+/// One of the disks must be able to show it even if all nodes are present, because a merge may have discarded its record.
 async fn find_takeover(
     guests: &Guests,
     vmid: Vmid,
     seen: &Ids,
     own: Option<u64>,
-    is_partial: bool,
 ) -> Result<Option<String>, Error> {
     let config = guests.load_config(vmid).await?.config;
     let volumes = guests.volumes.marked_volumes(&config).await?;
-    if is_partial && volumes.is_empty() && is_declared_shared(&config) {
+    if volumes.is_empty() && is_declared_shared(&config) {
         return Ok(Some(
-            "nodes are absent, and its disks cannot show whether they have taken it over".to_owned(),
+            "its disks cannot show a takeover; to avoid that, set 'shared 1' on their storage".to_owned(),
         ));
     }
     for volume in volumes {
@@ -295,7 +308,24 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_unreadable_mark_clears_no_vm_and_a_disk_without_marks_only_with_all_nodes() {
+    async fn the_record_covers_disks_that_the_configuration_does_not_show() {
+        let configd = FakeStore::default();
+        let (_root, guests) = guests("hp1", &configd);
+        let vmid = Vmid::try_from(100).unwrap();
+        let directory = guests.guest_run_dir(vmid);
+        let path = RuntimeFiles(&directory).seen_volume_marks();
+        fs::create_dir_all(&directory).unwrap();
+        prepare_guard(&guests, vmid).await.unwrap();
+        assert!(path.exists(), "the configuration cannot be read");
+
+        configd.put("nodes/hp1/qemu-server/100.conf", "memory: 16\n");
+        record(&guests, vmid).await.unwrap();
+        require_volume_check(&directory).unwrap();
+        assert_eq!(fs::read_to_string(path).unwrap(), "format: 1\n", "it is neither deleted nor truncated");
+    }
+
+    #[tokio::test]
+    async fn neither_an_unreadable_mark_nor_a_shared_disk_without_marks_clears_a_vm() {
         let configd = FakeStore::default();
         configd.put(
             "storage.cfg",
@@ -306,7 +336,7 @@ mod tests {
         let directory = guests.guest_run_dir(vmid);
         fs::create_dir_all(&directory).unwrap();
         let seen = Ids::from([("away:vm-100-disk-0".parse().unwrap(), None)]);
-        // While nodes are absent: whether the VM is killed; `None` if it stays frozen.
+        // Whether the VM is killed; `None` if it stays frozen.
         for (disk, is_recorded, is_killed) in [
             ("ceph:vm-100-disk-0", true, None),
             ("away:vm-100-disk-0", true, None),
@@ -314,14 +344,12 @@ mod tests {
             ("own:vm-100-disk-0", false, Some(false)),
         ] {
             configd.put("nodes/hp1/qemu-server/100.conf", format!("scsi0: {disk}\n"));
+            let path = RuntimeFiles(&directory).seen_volume_marks();
+            prepare_guard(&guests, vmid).await.unwrap();
+            assert_eq!(fs::remove_file(&path).is_ok(), is_recorded, "{disk}");
             record(&guests, vmid).await.unwrap();
-            assert_eq!(RuntimeFiles(&directory).seen_volume_marks().exists(), is_recorded, "{disk}");
-            assert_eq!(
-                find_takeover(&guests, vmid, &seen, None, false).await.ok(),
-                is_killed.map(|_| None),
-                "{disk}"
-            );
-            let found = find_takeover(&guests, vmid, &seen, None, true).await;
+            assert_eq!(fs::remove_file(&path).is_ok(), is_recorded, "{disk}");
+            let found = find_takeover(&guests, vmid, &seen, None).await;
             assert_eq!(found.ok().map(|cause| cause.is_some()), is_killed, "{disk}");
         }
     }

@@ -42,6 +42,8 @@ pub(crate) struct Marks {
     check: Option<(Moment, BTreeSet<PathBuf>)>,
     /// [`Marks::take_hung`] has reported this check.
     is_reported: bool,
+    /// The last error of each directory in this check.
+    errors: BTreeMap<PathBuf, io::Error>,
 }
 
 impl Marks {
@@ -51,7 +53,16 @@ impl Marks {
             &fs::read_to_string(RuntimeFiles(directory).seen_marks()).unwrap_or_default(),
         );
         let (directory, reads) = (directory.to_owned(), BTreeMap::new());
-        Self { vmid, directory, seen, reads, next_scan: Moment::ZERO, check: None, is_reported: false }
+        Self {
+            vmid,
+            directory,
+            seen,
+            reads,
+            next_scan: Moment::ZERO,
+            check: None,
+            is_reported: false,
+            errors: BTreeMap::new(),
+        }
     }
 
     /// Records the marks of directories that are new to the running VM. `scan` lists all its directories.
@@ -69,7 +80,7 @@ impl Marks {
             self.seen.retain(|folder, _| folders.contains(folder));
             for folder in folders {
                 if !self.seen.contains_key(&folder) {
-                    self.begin_read(folder);
+                    self.begin_read(folder, true);
                 }
             }
         }
@@ -82,6 +93,7 @@ impl Marks {
     /// Discards the check of a VM whose lease has ended again.
     pub(crate) fn cancel_check(&mut self) {
         self.is_reported = false;
+        self.errors.clear();
         if self.check.take().is_some() {
             self.reads.retain(|folder, _| !self.seen.contains_key(folder));
         }
@@ -89,7 +101,7 @@ impl Marks {
 
     /// Whether a frozen VM may be thawed now. The error is the cause for which it must be killed.
     ///
-    /// This waits until each recorded directory responds. `scan` adds those that must not have a mark unless they were recorded.
+    /// This waits until each directory responds and permits the read. `scan` adds those that must not have a mark unless they were recorded.
     pub(crate) fn check(
         &mut self,
         now: Moment,
@@ -106,20 +118,24 @@ impl Marks {
             }
         };
         for folder in waiting.clone() {
+            let is_recorded = self.seen.contains_key(&folder);
             match self.poll(&folder) {
                 Some(Ok(Some(id))) if self.is_new(&folder, id) => {
                     let mark = takeover::path(&folder, self.vmid);
-                    let verb = if self.seen.contains_key(&folder) { "has" } else { "may have" };
+                    let verb = if is_recorded { "has" } else { "may have" };
                     return Err(format!(
                         "another node {verb} taken the VM over, as {} shows",
                         mark.display()
                     ));
                 }
-                Some(Err(error)) if !is_response(&error) => self.begin_read(folder),
+                Some(Err(error)) if !is_final(&error) => {
+                    self.errors.insert(folder.clone(), error);
+                    self.begin_read(folder, is_recorded);
+                }
                 Some(_) => {
                     waiting.remove(&folder);
                 }
-                None => self.begin_read(folder),
+                None => self.begin_read(folder, is_recorded),
             }
         }
         let may_thaw = waiting.is_empty();
@@ -138,6 +154,11 @@ impl Marks {
         Some(folder)
     }
 
+    /// Why the check still waits for this directory.
+    pub(crate) fn obstacle(&self, folder: &Path) -> String {
+        self.errors.get(folder).map_or_else(|| "its storage does not respond".to_owned(), ToString::to_string)
+    }
+
     /// Whether a mark was written since the first read, and not by this VM's own start.
     fn is_new(&self, folder: &Path, id: u64) -> bool {
         let is_own = match fs::read_to_string(RuntimeFiles(&self.directory).own_mark()) {
@@ -148,10 +169,10 @@ impl Marks {
     }
 
     /// Has no effect while an earlier read of this directory is pending.
-    fn begin_read(&mut self, folder: PathBuf) {
+    fn begin_read(&mut self, folder: PathBuf, needs_folder: bool) {
         let (path, vmid) = (folder.clone(), self.vmid);
         if !self.reads.contains_key(&folder)
-            && let Ok(thread) = thread::Builder::new().spawn(move || read(&path, vmid))
+            && let Ok(thread) = thread::Builder::new().spawn(move || read(&path, vmid, needs_folder))
         {
             self.reads.insert(folder, thread);
         }
@@ -163,9 +184,14 @@ impl Marks {
     }
 }
 
-fn read(folder: &Path, vmid: u32) -> io::Result<Option<u64>> {
+/// Without `needs_folder`, search permission suffices, as it does for QEMU. A directory may never grant more, as under `root_squash`.
+fn read(folder: &Path, vmid: u32, needs_folder: bool) -> io::Result<Option<u64>> {
     // Opening the directory makes NFS forget that the mark was missing.
-    File::open(folder)?;
+    if let Err(error) = File::open(folder)
+        && (needs_folder || error.kind() != ErrorKind::PermissionDenied)
+    {
+        return Err(error);
+    }
     let mut options = OpenOptions::new();
     let file =
         match options.read(true).custom_flags(O_NOFOLLOW | O_NONBLOCK).open(takeover::path(folder, vmid)) {
@@ -177,9 +203,13 @@ fn read(folder: &Path, vmid: u32) -> io::Result<Option<u64>> {
     Ok(takeover::parse(&String::from_utf8_lossy(&bytes)))
 }
 
-/// Whether the storage has responded, so that another read would fail in the same way.
-fn is_response(error: &io::Error) -> bool {
-    is_rejection(error) || error.kind() == ErrorKind::NotFound || error.raw_os_error() == Some(ELOOP)
+/// Whether an error shows that there is no valid mark. A denial does not, because another node may still have access.
+fn is_final(error: &io::Error) -> bool {
+    match error.kind() {
+        ErrorKind::PermissionDenied => false,
+        ErrorKind::NotFound => true,
+        _ => is_rejection(error) || error.raw_os_error() == Some(ELOOP),
+    }
 }
 
 fn print(seen: &Ids) -> String {
@@ -195,7 +225,9 @@ pub(crate) fn awaits_volumes(directory: &Path, epoch: u64) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::{sync::mpsc, time::Instant};
+    use std::{os::unix::fs::PermissionsExt as _, sync::mpsc, time::Instant};
+
+    use nix::unistd::{Uid, setfsuid};
 
     use super::*;
 
@@ -283,6 +315,51 @@ mod tests {
         fs::remove_file(&mark).unwrap();
         fs::create_dir(&mark).unwrap();
         assert!(!is_killed(&mut marks));
+    }
+
+    /// Runs a test on a thread that has lost root's access to files, as under `root_squash`.
+    fn squashed(test: fn(&Path)) {
+        let thread = thread::spawn(move || {
+            let _ = setfsuid(Uid::from_raw(65534));
+            let root = tempfile::tempdir_in("/tmp").unwrap();
+            test(root.path());
+        });
+        thread.join().unwrap();
+    }
+
+    fn set_mode(path: &Path, mode: u32) {
+        fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+    }
+
+    #[test]
+    fn a_denied_read_keeps_a_vm_frozen_until_access_returns() {
+        squashed(|folder| {
+            let mark = takeover::path(folder, 100);
+            fs::write(&mark, takeover::print(1)).unwrap();
+            for (denied, id) in [(folder, 1), (mark.as_path(), 1), (folder, 2), (mark.as_path(), 2)] {
+                let mut marks = recorded(folder);
+                fs::write(&mark, takeover::print(id)).unwrap();
+                set_mode(denied, 0o300);
+                until(|| {
+                    assert_eq!(marks.check(Moment::ZERO, no_folders), Ok(false));
+                    marks.obstacle(folder).contains("Permission denied").then_some(())
+                });
+                set_mode(denied, 0o700);
+                assert_eq!(is_killed(&mut marks), id == 2, "{denied:?}");
+            }
+        });
+    }
+
+    #[test]
+    fn a_directory_that_was_never_readable_holds_no_vm_back_and_hides_no_mark() {
+        squashed(|folder| {
+            set_mode(folder, 0o300);
+            assert!(read(folder, 100, true).is_err(), "it is never recorded");
+            assert!(!is_killed(&mut Marks::load(folder, 100)));
+            fs::write(takeover::path(folder, 100), takeover::print(1)).unwrap();
+            assert!(is_killed(&mut Marks::load(folder, 100)));
+            set_mode(folder, 0o700);
+        });
     }
 
     #[test]

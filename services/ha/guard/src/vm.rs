@@ -141,9 +141,10 @@ impl Vm {
             self.thaw(now);
         } else if let Some(folder) = self.marks.take_hung(now) {
             log(&format!(
-                "VM {} stays frozen until {} responds: another node may have taken it over",
+                "VM {} stays frozen until its takeover mark in {} can be read: {}",
                 self.vmid,
-                folder.display()
+                folder.display(),
+                self.marks.obstacle(&folder)
             ));
         }
         Ok(!self.is_frozen)
