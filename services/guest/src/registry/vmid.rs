@@ -120,8 +120,6 @@ pub(crate) async fn with_vmid<T, F: Future<Output = Result<T, Error>>>(
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
-
     use guest_core::archive::{Name, Retention};
 
     use super::*;
@@ -135,7 +133,7 @@ mod tests {
         let directory = storage.prepare(archives::DUMP).await.unwrap();
         let back_up = |vmid: u32, day: u32| {
             let name = format!("vzdump-lxc-{vmid}-2026_12_{day}-18_00_00.tar");
-            fs::write(directory.join(&name), "").unwrap();
+            retention::tests::write_archive(&directory.join(&name), "memory: 16\n");
             name.parse::<Name>().unwrap()
         };
         let (_inherited, of_other) = (back_up(100, 10), back_up(101, 10));

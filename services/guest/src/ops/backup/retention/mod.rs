@@ -1,7 +1,7 @@
 //! Prunes a guest's archives, and tells them from those of an earlier guest with its VMID.
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use std::{
     collections::BTreeSet,
@@ -31,6 +31,8 @@ use crate::{
 pub(crate) enum Since {
     /// Older archives are of an earlier guest.
     Creation(Timestamp),
+    /// The same, but from a `ctime`, which a clone may share with its predecessor.
+    Meta(Timestamp),
     /// Older archives may be of either.
     FirstBackup(Timestamp),
 }
@@ -63,7 +65,7 @@ pub(super) async fn apply(
     }
     if unidentified > 0 {
         progress.log(format!(
-            "archives that may be of an earlier guest {} are not pruned: {unidentified}; delete them if you do not need them",
+            "archives that are unreadable or may be of an earlier guest {} are not pruned: {unidentified}; delete them if you do not need them",
             new.vmid
         ));
     }
@@ -71,10 +73,14 @@ pub(super) async fn apply(
 }
 
 async fn known_since(guests: &Guests, new: Name, config: &VmConfig, start_time: u64) -> Result<Since, Error> {
-    let times = [creation_time(config, TimeZone::system()), recorded_creation(guests, new.vmid).await?];
     // A creation after the backup comes from a wrong clock, and would end all pruning.
-    if let Some(created) = times.into_iter().flatten().filter(|time| *time <= new.begun).max() {
-        return Ok(Since::Creation(created));
+    let is_past = |time: &Timestamp| *time <= new.begun;
+    let meta = creation_time(config, TimeZone::system()).filter(is_past);
+    if let Some(created) = recorded_creation(guests, new.vmid).await?.filter(is_past) {
+        return Ok(Since::Creation(meta.map_or(created, |meta| meta.max(created))));
+    }
+    if let Some(meta) = meta {
+        return Ok(Since::Meta(meta));
     }
     let seconds = creation::first_backup(guests, new.vmid, start_time).await?;
     let first = i64::try_from(seconds).ok().and_then(|seconds| local_time(seconds, TimeZone::system()));
@@ -82,7 +88,6 @@ async fn known_since(guests: &Guests, new: Name, config: &VmConfig, start_time: 
 }
 
 /// The settings that distinguish guests with one VMID, in lower case.
-#[derive(Default)]
 struct Identity {
     /// A VM's SMBIOS UUID.
     uuid: Option<String>,
@@ -142,7 +147,7 @@ impl Identity {
 /// Archives with a later time than `new`, from a wrong clock or another time zone, are neither counted nor deleted: they
 /// would displace every new backup. Nor are those from before the guest was created, those that are
 /// [marked](mark_inherited), or those with another [`Identity`]: they are of an earlier guest. Without a creation time,
-/// those from before the first backup must have the same identity.
+/// those from before the first backup must have the same identity. An unreadable archive is kept, and displaces none.
 pub(crate) fn prune(directory: &Path, new: Name, since: Since, keep: &Retention) -> Result<Pruned, Error> {
     let mut names = names(directory)?;
     names.retain(|name| {
@@ -151,16 +156,21 @@ pub(crate) fn prune(directory: &Path, new: Name, since: Since, keep: &Retention)
             && !is_protected(&directory.join(name.to_string()))
             && is_unmarked(directory, *name)
     });
-    let identity = |name: Name| Identity::read(directory, name).unwrap_or_default();
-    let (own, mut unidentified) = (identity(new), 0);
-    names.retain(|name| match since {
-        Since::Creation(time) => time <= name.begun && !identity(*name).contradicts(&own, true),
-        Since::FirstBackup(time) if time <= name.begun => !identity(*name).contradicts(&own, false),
-        Since::FirstBackup(_) => {
-            let is_own = identity(*name).matches(&own);
-            unidentified += usize::from(!is_own);
-            is_own
+    let (own, mut unidentified) = (Identity::read(directory, new), 0);
+    let is_own = |name: Name| {
+        if matches!(since, Since::Creation(time) | Since::Meta(time) if name.begun < time) {
+            return Some(false);
         }
+        let (own, other) = (own.as_ref()?, Identity::read(directory, name)?);
+        match since {
+            Since::FirstBackup(time) if name.begun < time => other.matches(own).then_some(true),
+            _ => Some(!other.contradicts(own, matches!(since, Since::Creation(_)))),
+        }
+    };
+    names.retain(|name| {
+        let verdict = is_own(*name);
+        unidentified += usize::from(verdict.is_none());
+        verdict == Some(true)
     });
     // Of several archives from the same second, the first counts as the newest.
     names.sort_by_key(|name| *name != new);

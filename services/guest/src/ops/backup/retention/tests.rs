@@ -9,8 +9,29 @@ use crate::{
 /// Every archive is from after the guest's first backup.
 const UNDATED: Since = Since::FirstBackup(Timestamp { year: 2000, ..day(1) });
 
+/// A configuration that names no guest.
+const PLAIN: &str = "memory: 16\n";
+
 const fn day(day: u8) -> Timestamp {
     Timestamp { year: 2026, month: 12, day, hour: 18, minute: 0, second: 0 }
+}
+
+/// Writes an uncompressed archive that has only a configuration.
+pub(crate) fn write_archive(file: &Path, text: &str) {
+    let bytes = if file.extension().is_some_and(|extension| extension == "tar") {
+        let (mut header, path) = (::tar::Header::new_gnu(), guest_core::container::copy::CONFIG);
+        // `set_path` would drop the leading `./`.
+        header.as_old_mut().name[..path.len()].copy_from_slice(path.as_bytes());
+        header.set_size(text.len() as u64);
+        header.set_cksum();
+        let mut archive = ::tar::Builder::new(Vec::new());
+        archive.append(&header, text.as_bytes()).unwrap();
+        archive.into_inner().unwrap()
+    } else {
+        let files = vec![(config::FILE.to_owned(), text.as_bytes().to_vec())];
+        guest_core::archive::Header { files, ..Default::default() }.print().unwrap()
+    };
+    fs::write(file, bytes).unwrap();
 }
 
 #[tokio::test]
@@ -36,7 +57,7 @@ fn pruning_deletes_notes_and_logs_and_keeps_protected_and_later_archives() {
     let file = |name: &str| dir.path().join(name);
     let name = |vmid: u32, day: u32| format!("vzdump-qemu-{vmid}-2026_12_{day}-18_00_00");
     for (vmid, day) in [(100, 10), (100, 11), (100, 12), (100, 31), (101, 10)] {
-        fs::write(file(&format!("{}.vma.zst", name(vmid, day))), "").unwrap();
+        write_archive(&file(&format!("{}.vma.zst", name(vmid, day))), PLAIN);
         fs::write(file(&format!("{}.vma.zst.notes", name(vmid, day))), "").unwrap();
         fs::write(file(&format!("{}.log", name(vmid, day))), "").unwrap();
     }
@@ -58,10 +79,37 @@ fn pruning_keeps_the_archives_from_before_the_guests_creation() {
     let text = |day: u32| format!("vzdump-qemu-100-2026_12_{day}-18_00_00.vma");
     let name = |day| text(day).parse::<Name>().unwrap();
     for day in [10, 11, 12] {
-        fs::write(dir.path().join(text(day)), "").unwrap();
+        write_archive(&dir.path().join(text(day)), PLAIN);
     }
     let keep: Retention = "keep-last=1".parse().unwrap();
     assert_eq!(prune(dir.path(), name(12), Since::Creation(day(11)), &keep).unwrap().removed, [text(11)]);
+}
+
+#[test]
+fn an_unreadable_archive_is_kept_and_displaces_none() {
+    let dir = tempfile::tempdir().unwrap();
+    let text = |day: u32| format!("vzdump-qemu-100-2026_12_{day}-18_00_00.vma");
+    for day in [10, 11, 14] {
+        write_archive(&dir.path().join(text(day)), PLAIN);
+    }
+    for day in [12, 13] {
+        fs::write(dir.path().join(text(day)), "damaged").unwrap();
+    }
+    let pruned =
+        prune(dir.path(), text(14).parse().unwrap(), UNDATED, &"keep-last=2".parse().unwrap()).unwrap();
+    assert_eq!((pruned.removed, pruned.unidentified), (vec![text(10)], 2));
+}
+
+#[tokio::test]
+async fn a_clone_with_the_name_and_ctime_of_its_predecessor_keeps_its_archives() {
+    let configd = FakeStore::default();
+    let (_root, guests) = guests("hp1", &configd);
+    let [earlier, own] = [1, 2].map(|id| {
+        format!("meta: ctime=1700000000\nname: web\nsmbios1: uuid=00000000-0000-4000-8000-00000000000{id}\n")
+    });
+    let new = "vzdump-qemu-100-2026_12_12-18_00_00.vma".parse().unwrap();
+    let since = known_since(&guests, new, &VmConfig::parse(own.as_bytes()).unwrap(), 0).await.unwrap();
+    assert_eq!(pruned_since(GuestKind::Vm, since, &[&earlier, &own, &own]), [1]);
 }
 
 fn pruned_among(kind: GuestKind, is_dated: bool, configs: &[&str]) -> Vec<usize> {
@@ -72,21 +120,11 @@ fn pruned_among(kind: GuestKind, is_dated: bool, configs: &[&str]) -> Vec<usize>
 fn pruned_since(kind: GuestKind, since: Since, configs: &[&str]) -> Vec<usize> {
     let (dir, mut stored) = (tempfile::tempdir().unwrap(), Vec::new());
     for (index, text) in configs.iter().enumerate() {
-        let (name, bytes) = if kind == GuestKind::Vm {
-            let files = vec![(config::FILE.to_owned(), text.as_bytes().to_vec())];
-            let header = guest_core::archive::Header { files, ..Default::default() };
-            (format!("vzdump-qemu-100-2026_12_1{index}-18_00_00.vma"), header.print().unwrap())
-        } else {
-            let (mut header, path) = (::tar::Header::new_gnu(), guest_core::container::copy::CONFIG);
-            // `set_path` would drop the leading `./`.
-            header.as_old_mut().name[..path.len()].copy_from_slice(path.as_bytes());
-            header.set_size(text.len() as u64);
-            header.set_cksum();
-            let mut archive = ::tar::Builder::new(Vec::new());
-            archive.append(&header, text.as_bytes()).unwrap();
-            (format!("vzdump-lxc-100-2026_12_1{index}-18_00_00.tar"), archive.into_inner().unwrap())
+        let name = match kind {
+            GuestKind::Vm => format!("vzdump-qemu-100-2026_12_1{index}-18_00_00.vma"),
+            GuestKind::Container => format!("vzdump-lxc-100-2026_12_1{index}-18_00_00.tar"),
         };
-        fs::write(dir.path().join(&name), bytes).unwrap();
+        write_archive(&dir.path().join(&name), text);
         stored.push(name);
     }
     let new: Name = stored.last().unwrap().parse().unwrap();
@@ -140,7 +178,7 @@ async fn a_new_guest_keeps_the_unmarked_archives_on_another_node() {
     let (vmid, kind) = (Vmid::try_from(100).unwrap(), GuestKind::Vm);
     let directory = guests.storages.backup_storage("local").await.unwrap().prepare("dump").await.unwrap();
     let earlier = directory.join("vzdump-qemu-100-2020_01_01-18_00_00.vma");
-    fs::write(&earlier, "").unwrap();
+    write_archive(&earlier, PLAIN);
     // Like a container, it has no `meta`.
     let config = VmConfig::parse(b"memory: 16\n").unwrap();
     for is_continued in [true, false] {
@@ -152,7 +190,7 @@ async fn a_new_guest_keeps_the_unmarked_archives_on_another_node() {
 
     let [own, new] = [2098, 2099].map(|year| format!("vzdump-qemu-100-{year}_01_01-18_00_00.vma"));
     for name in [&own, &new] {
-        fs::write(directory.join(name), "").unwrap();
+        write_archive(&directory.join(name), PLAIN);
     }
     let created = Since::Creation(recorded_creation(&guests, vmid).await.unwrap().unwrap());
     let removed = prune(&directory, new.parse().unwrap(), created, &"keep-last=1".parse().unwrap());
@@ -184,7 +222,7 @@ async fn a_container_without_a_recorded_time_keeps_the_archives_from_before_its_
     let [earlier, own, new] =
         [2020, 2022, 2026].map(|year| format!("vzdump-lxc-100-{year}_01_01-18_00_00.tar"));
     for name in [&earlier, &own, &new] {
-        fs::write(root.path().join(name), "").unwrap();
+        write_archive(&root.path().join(name), PLAIN);
     }
     let (place, new) = (guests.storages.place(root.path()).await, new.parse::<Name>().unwrap());
     mark_by_task_history(&guests, &place, root.path(), new).await.unwrap();
