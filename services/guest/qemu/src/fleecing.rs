@@ -38,6 +38,8 @@ pub struct Export {
     pub key: String,
     /// The NBD server's socket.
     pub socket: PathBuf,
+    /// The directory on whose file system the fleecing image grows.
+    pub directory: PathBuf,
 }
 
 /// Inserts the filters and exports these disks. On failure, the VM is left unchanged.
@@ -57,8 +59,10 @@ pub async fn start(
 }
 
 async fn try_start(volumes: &Volumes, vm: &Vm, disks: &[Disk], scratch: &Path) -> Result<Vec<Export>, Error> {
+    let (socket, mut exports) = (vm.directory.join("disks.sock"), Vec::new());
     for disk in disks {
-        add_fleecing_image(volumes, vm, disk, scratch).await?;
+        let directory = add_fleecing_image(volumes, vm, disk, scratch).await?;
+        exports.push(Export { key: disk.key.clone(), socket: socket.clone(), directory });
         let slot = &disk.key;
         let filter = json!({
             "driver": "copy-before-write", "node-name": format!("{FILTER_NODE}{slot}"), "file": disk.block_node(),
@@ -81,28 +85,32 @@ async fn try_start(volumes: &Volumes, vm: &Vm, disks: &[Disk], scratch: &Path) -
         vm.execute("cont", Value::Null).await?;
         vm.set_paused_by_daemon(false)?;
     }
-    let socket = vm.directory.join("disks.sock");
     let address = json!({ "addr": { "type": "unix", "data": { "path": socket } } });
     vm.execute("nbd-server-start", address).await?;
-    let mut exports = Vec::new();
-    for disk in disks {
-        let (key, access) = (disk.key.clone(), format!("{ACCESS_NODE}{}", disk.key));
+    for Export { key, .. } in &exports {
+        let access = format!("{ACCESS_NODE}{key}");
         let node = json!({ "driver": "snapshot-access", "node-name": access, "file": format!("{FILTER_NODE}{key}") });
         vm.execute("blockdev-add", node).await?;
         let export =
             json!({ "type": "nbd", "id": access, "node-name": access, "name": key, "writable": false });
         vm.execute("block-export-add", export).await?;
-        exports.push(Export { key, socket: socket.clone() });
     }
     Ok(exports)
 }
 
 /// Adds a sparse fleecing image next to the disk's file, where speed and free space are the same, or else in `scratch`.
-async fn add_fleecing_image(volumes: &Volumes, vm: &Vm, disk: &Disk, scratch: &Path) -> Result<(), Error> {
+/// Returns its directory.
+async fn add_fleecing_image(
+    volumes: &Volumes,
+    vm: &Vm,
+    disk: &Disk,
+    scratch: &Path,
+) -> Result<PathBuf, Error> {
     let image = volumes.check_volume(&disk.volume).await?;
     // Not a valid name of a volume or an archive, so it is never listed before it is unlinked.
     let name = format!(".{FLEECING_NODE}{}-{}", vm.vmid, disk.key);
-    let path = if disk.volume.is_file() { image.path.with_file_name(name) } else { scratch.join(name) };
+    let directory = image.path.parent().filter(|_| disk.volume.is_file()).unwrap_or(scratch).to_owned();
+    let path = directory.join(name);
     let (place, file) = (volumes.storages.place_of(&path).await, path.clone());
     let create = move || {
         // Replace an existing file or symbolic link instead of following it.
@@ -120,7 +128,7 @@ async fn add_fleecing_image(volumes: &Volumes, vm: &Vm, disk: &Disk, scratch: &P
         failed => failed,
     };
     let removed = place.io_as(move || fs::remove_file(&path).map_err(Error::file(&path))).await;
-    opened.and(removed)
+    opened.and(removed).map(|()| directory)
 }
 
 /// Points a device's `drive` property at a block node. QEMU aborts if it already points there, which is the case when guestd

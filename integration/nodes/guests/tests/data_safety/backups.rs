@@ -3,19 +3,22 @@
 use std::process::Stdio;
 
 use cluster_tests::{PATIENCE, cli, wait};
-use guest_tests::{has_qemu, pid, setting, status};
+use guest_tests::{has_qemu, pid, qmp, setting, status};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
 use playground::Node;
+use serde_json::json;
 use tokio::{
     io::{AsyncBufReadExt as _, BufReader},
     process::Command,
     time::timeout,
 };
 
-use super::{Disk, Fixture, SMALL, archive, attempt, crash_guestd, ok, until_unlocked};
+use super::{
+    Disk, Fixture, SMALL, SmallDisk, archive, assert_failed, attempt, crash_guestd, ok, until_unlocked,
+};
 
 /// Runs a stop-mode backup of VM 100, whose QEMU exits after `meanwhile`. Returns whether it succeeded.
 async fn stop_mode_backup(node: &Node, meanwhile: impl Future<Output = ()>) -> bool {
@@ -124,4 +127,40 @@ async fn a_failed_stop_mode_backup_restarts_the_vm_with_quorum_but_not_after_a_s
     assert!(!stop_mode_backup(node, async { node.kill(None).await.unwrap() }).await);
     node.start().await.unwrap();
     assert_eq!(final_status().await, "stopped");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_fails_before_its_fleecing_image_fills_the_storage_of_the_vm() {
+    if !has_qemu() {
+        return;
+    }
+    if !nix::unistd::geteuid().is_root() {
+        return test_support::skip::not_tested("a small disk is mounted as root");
+    }
+    let fixture = Fixture::new(1).await;
+    let (node, _small) = (fixture.lab.node(1), SmallDisk::mount(fixture.path("nas")));
+    // 24 of the 40 MiB.
+    ok(node, &format!("qm create 100 {SMALL} --scsi0 nas:0.0234375,cache=writeback --start")).await;
+    let write = async |range: &str| {
+        let line = format!("qemu-io -d scsi0 \"write -q -P {range}\"");
+        assert_eq!(qmp(node, "100", "human-monitor-command", json!({ "command-line": line })).await, "");
+    };
+    write("1 0 24M").await;
+
+    let (backup, ()) = tokio::join!(attempt(node, "vzdump 100 --storage other --bwlimit 400"), async {
+        wait::until("the disk is exported", async || {
+            let exports = qmp(node, "100", "query-block-exports", json!({})).await;
+            exports.get(0).map(drop).ok_or("not yet")
+        })
+        .await;
+        write("2 9M 15M").await;
+    });
+
+    assert_failed(&backup, "storage 'nas' is full");
+    assert_eq!([setting(node, "100", "lock").await, status(node, "100").await], ["", "running"]);
+    assert!(!ok(node, "pvesm list other").await.contains(":backup/"));
+    std::fs::write(fixture.path("nas/ballast"), vec![1; 15 << 20]).expect("the space is free again");
+    let disk = Disk::of(node, "100", "scsi0").await;
+    disk.assert_filled(8, 1);
+    disk.assert_filled(23, 2);
 }

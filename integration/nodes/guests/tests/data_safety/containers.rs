@@ -1,32 +1,15 @@
 //! Rollbacks, backups and restores of containers.
 
-use std::{fs, path::PathBuf};
+use std::fs;
 
 use guest_tests::containers::{SYSTEM, has_lxc, install_system, sh};
-use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use playground::Node;
 
-use super::{Fixture, archive, assert_failed, attempt, crash_guestd, ok, until_unlocked};
+use super::{Fixture, SmallDisk, archive, assert_failed, attempt, crash_guestd, ok, until_unlocked};
 
 async fn create(node: &Node, volumes: &str) {
     install_system(node);
     ok(node, &format!("pct create 100 {SYSTEM} --unprivileged 0 --memory 128 {volumes}")).await;
-}
-
-/// A file system of 40 MiB, which is unmounted on drop.
-struct SmallDisk(PathBuf);
-
-impl SmallDisk {
-    fn mount(path: PathBuf) -> Self {
-        mount(Some("tmpfs"), &path, Some("tmpfs"), MsFlags::empty(), Some("size=40m")).unwrap();
-        Self(path)
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        let _ = umount2(&self.0, MntFlags::MNT_DETACH);
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -21,6 +21,7 @@ use std::{
 
 use cluster_tests::{Lab, cli, wait};
 use guest_tests::{Said, qm, run, setting};
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use playground::Node;
 use tempfile::TempDir;
 
@@ -99,6 +100,22 @@ impl Fixture {
             fs::remove_file(self.path("held")).unwrap();
         };
         tokio::join!(attempt(node, line), interruption).0
+    }
+}
+
+/// A file system of 40 MiB, which is unmounted on drop.
+struct SmallDisk(PathBuf);
+
+impl SmallDisk {
+    fn mount(path: PathBuf) -> Self {
+        mount(Some("tmpfs"), &path, Some("tmpfs"), MsFlags::empty(), Some("size=40m")).unwrap();
+        Self(path)
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        let _ = umount2(&self.0, MntFlags::MNT_DETACH);
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! A running container is archived from temporary snapshots or copies of its volumes, or is shut down for the duration in stop mode.
 
-use std::{collections::BTreeMap, io::Write as _, os::unix::fs::MetadataExt as _, path::Path, sync::Arc};
+use std::{collections::BTreeMap, io::Write as _, path::Path, sync::Arc};
 
 use guest_core::container::{IdMap, copy::portable};
 use guestd_container::{
@@ -17,6 +17,7 @@ use super::{
     compression::Compressor,
     relay::{self, Chunks, Relay},
     run::{Dump, create_partial},
+    space::device_and_free_bytes,
     stop_mode, tar,
     vma_writer::CopyError,
 };
@@ -142,11 +143,6 @@ async fn file_for_copy(
         bytes.div_ceil(1 << 20)
     );
     Err(VolumeError::StorageFull { name: volume.storage().to_owned(), reason }.into())
-}
-
-fn device_and_free_bytes(path: &Path) -> std::io::Result<(u64, u64)> {
-    let status = nix::sys::statvfs::statvfs(path)?;
-    Ok((path.metadata()?.dev(), status.blocks_available().saturating_mul(status.fragment_size())))
 }
 
 /// Writes all chunks, and completes the archive.

@@ -4,6 +4,7 @@ use std::{
     collections::BTreeSet,
     fs,
     path::{Path, PathBuf},
+    pin::pin,
     sync::Arc,
     time::Instant,
 };
@@ -26,7 +27,7 @@ use quorate_types::{GuestKind, Vmid};
 
 use super::{
     run::{Dump, create_partial},
-    stop_mode,
+    space, stop_mode,
     vma_writer::{CopyError, Source, device, write_archive},
 };
 use crate::{
@@ -148,6 +149,7 @@ pub(crate) async fn read_disks(
         }
         sources.push((disk.key.clone(), Source::File(path, disk.volume.format(), socket)));
     }
+    let mut growing = BTreeSet::new();
     if let Some(vm) = &vm {
         // The others do not change while the VM runs, and are read from their files.
         let written = vm.written_disks().await?;
@@ -160,6 +162,7 @@ pub(crate) async fn read_disks(
             let took = began.elapsed().as_millis();
             agent::thaw(vm).await;
             let exports = exports?;
+            growing.extend(exports.iter().map(|export| export.directory.clone()));
             task.progress.log(format!("point-in-time snapshot of the disks taken in {took} ms"));
             for (key, source) in &mut sources {
                 if let Some(export) = exports.iter().find(|export| export.key == *key) {
@@ -174,15 +177,21 @@ pub(crate) async fn read_disks(
     }
     storages.extend(disks.iter().map(|disk| disk.volume.storage().to_owned()));
     let place = guests.storages.place(directory).await;
-    let copied = guests
-        .storages
-        .watch_storages(storages, place.io_as(move || work(sources).map_err(Error::copy(vmid))))
-        .await;
+    let copy = place.io_as(move || work(sources).map_err(Error::copy(vmid)));
+    let mut copy = pin!(async { guests.storages.watch_storages(storages, copy).await? });
+    let ended = tokio::select! {
+        copied = &mut copy => Ok(copied),
+        shortage = space::wait_for_shortage(guests, &growing) => Err(shortage),
+    };
     let torn_down = match &vm {
         Some(vm) if !vm.cleaned_up.is_cancelled() => fleecing::teardown(vm).await,
         _ => Ok(()),
     };
-    copied??;
+    match ended {
+        Ok(copied) => copied?,
+        // Without the exports, the copy fails unless it has read everything.
+        Err(shortage) => copy.await.or(Err(shortage))?,
+    }
     Ok(torn_down?)
 }
 
