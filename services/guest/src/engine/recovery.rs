@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use engine_core::{Phase, Reconciler, Record};
 use quorate_client::Priority;
 use quorate_daemon::telemetry::chain;
-use quorate_formats::paths::OPERATIONS;
+use quorate_formats::{guest::references, paths::OPERATIONS};
 use quorate_types::Vmid;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -117,6 +117,10 @@ async fn reconcile(guests: Arc<Guests>, operation: Operation) {
             let is_pending = !report.kept.is_empty() || !operation.record().temporary_snapshots.is_empty();
             backoff.note_round(report.error.is_none() && is_pending, Instant::now());
             is_undone |= report.is_undoing;
+            if report.error.is_some() && awaits_storage(&guests, &operation.record()).await {
+                // Such attempts do not count.
+                reconciler = Reconciler::default();
+            }
             let failures = (report.error.as_ref().map(|error| chain(error)), report.kept.len());
             if failures != logged {
                 logged = failures;
@@ -136,6 +140,16 @@ async fn reconcile(guests: Arc<Guests>, operation: Operation) {
         }
         sleep(RETRY_INTERVAL).await;
     }
+}
+
+/// Whether a rollback or a snapshot's deletion needs a storage that is offline, as after a power cut.
+async fn awaits_storage(guests: &Guests, record: &Record) -> bool {
+    let name = record.rollback.as_ref().or(record.snapshot.as_ref().map(|snapshot| &snapshot.name));
+    let Some((vmid, name)) = record.guest().zip(name) else { return false };
+    let snapshot = guests.load_config(vmid).await.ok().and_then(|loaded| loaded.config.snapshot(name));
+    let volumes =
+        snapshot.iter().flat_map(references::active).filter_map(|one| one.volume().cloned()).collect();
+    !round::offline(guests, &volumes).await.is_empty()
 }
 
 /// Whether an operation may have run a tool on a volume that is named after this guest.

@@ -5,7 +5,7 @@ use std::{fs, os::unix::fs::PermissionsExt as _};
 use guest_tests::{has_qemu, qmp, setting, status, status_is};
 use serde_json::json;
 
-use super::{Disk, Fixture, SMALL, assert_failed, attempt, crash_guestd, ok, until_logged};
+use super::{Disk, Fixture, SMALL, assert_failed, attempt, crash_guestd, ok, until_logged, until_unlocked};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unlisted_snapshot_never_replaces_the_listed_one() {
@@ -149,4 +149,29 @@ async fn an_ha_vm_stays_locked_after_half_a_rollback_and_resumes_after_a_whole_o
         assert!(has_marker().await);
         disks.iter().for_each(|disk| disk.assert_filled(1, 1));
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_interrupted_rollback_is_completed_when_its_storage_returns_late() {
+    if !has_qemu() {
+        return;
+    }
+    let fixture = Fixture::new(1).await;
+    let (node, new) = (fixture.lab.node(1), "nas:0.007,format=qcow2");
+    ok(node, &format!("qm create 100 {SMALL} --virtio0 {new} --virtio1 {new}")).await;
+    let disks = [Disk::of(node, "100", "virtio0").await, Disk::of(node, "100", "virtio1").await];
+    disks.iter().for_each(|disk| disk.fill(1, 1));
+    ok(node, "qm snapshot 100 before").await;
+    disks.iter().for_each(|disk| disk.fill(1, 2));
+
+    fixture.break_rollback(node, "qm rollback 100 before").await;
+    ok(node, "pvesm set nas --is_mountpoint 1").await;
+    // Longer than ten attempts take.
+    tokio::time::sleep(std::time::Duration::from_secs(24)).await;
+    assert_eq!(setting(node, "100", "lock").await, "rollback");
+    fs::remove_file(fixture.path("fail-qemu-img")).unwrap();
+    ok(node, "pvesm set nas --is_mountpoint 0").await;
+
+    until_unlocked(node, "qm config 100").await;
+    disks.iter().for_each(|disk| disk.assert_filled(1, 1));
 }
