@@ -168,7 +168,14 @@ impl Command {
     pub fn arguments(&self) -> Option<Value> {
         match self {
             Self::SetCapabilities { multifd } => {
-                let on = ["events", "return-path", "pause-before-switchover", "auto-converge"];
+                // With `late-block-activate`, the default from QEMU 10.0 on, the target reads its disks only after the commit.
+                let on = [
+                    "events",
+                    "return-path",
+                    "pause-before-switchover",
+                    "auto-converge",
+                    "late-block-activate",
+                ];
                 // Disable explicitly, since QEMU keeps the capabilities of its previous migration.
                 let all = on.into_iter().map(|name| (name, true)).chain([("multifd", *multifd)]);
                 let all: Vec<Value> =
@@ -353,7 +360,7 @@ mod tests {
     #[test]
     fn both_sides_get_the_capabilities_without_which_nothing_is_safe() {
         let arguments = Command::SetCapabilities { multifd: false }.arguments().unwrap().to_string();
-        for needed in ["return-path", "pause-before-switchover", "events"] {
+        for needed in ["return-path", "pause-before-switchover", "events", "late-block-activate"] {
             assert!(arguments.contains(needed), "{needed}");
         }
     }

@@ -109,6 +109,10 @@ pub(crate) async fn commit(
     target: &str,
     volumes: &HashMap<String, String>,
 ) -> Result<u64, Error> {
+    // Without the guest lock, which an abort needs if this takes too long.
+    if guests.vm(vmid).is_some() {
+        vm::flush_shared_disks(guests, &guests.load_config(vmid).await?.config).await?;
+    }
     let _guest_lock = guests.lock_guest(vmid).await;
     let mut loaded = guests.load_latest_config(vmid).await?;
     check_config(vmid, &loaded.config, id)?;

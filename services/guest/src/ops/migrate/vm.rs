@@ -1,9 +1,11 @@
 //! What a VM takes with it in a migration, and what prevents one.
 
+use std::{fs::File, path::PathBuf};
+
 use guestd_qemu::{isolation, vm::Vm};
 use quorate_formats::guest::{
     VmConfig, VolumeId, cloud_init, drive, keys,
-    references::{self, Target},
+    references::{self, Reference, Target},
     state_disk::{EFI, TPM},
 };
 use quorate_proto::guest::v1::{BeginMigrationResponse, GuestVolume};
@@ -48,7 +50,7 @@ pub(super) async fn inspect_running(
     running.write(config);
     *machine = running.machine;
     mark_state_disks(vm, volumes).await?;
-    obstacles.extend(unflushed_disk_obstacles(vm.vmid, config, volumes)?);
+    obstacles.extend(unflushed_disk_obstacles(config, volumes)?);
     obstacles.extend(vm.transient_drives().iter().map(|key| {
         format!(
             "disk {key} has snapshot=1, and its temporary writes cannot be migrated; migrate the VM offline"
@@ -94,36 +96,77 @@ fn local_device_obstacles(config: &VmConfig) -> Vec<String> {
     devices.chain(paths).collect()
 }
 
-/// An obstacle for each shared block volume whose last writes would stay in this node's cache: QEMU does not flush it at
-/// the switchover. Files and host paths only get a warning, as release 0.1.0 migrates them.
-fn unflushed_disk_obstacles(
-    vmid: Vmid,
-    config: &VmConfig,
-    volumes: &[GuestVolume],
-) -> Result<Vec<String>, Error> {
-    let mut obstacles = Vec::new();
-    for drive in drive::drives(config)? {
-        let key = drive.slot.to_string();
-        let volume = volumes.iter().find(|volume| volume.key == key);
-        let is_shared = drive.is_shared || volume.is_some_and(|volume| volume.shared);
-        if !is_shared || drive.is_read_only || drive.options.get("cache") != Some("unsafe") {
-            continue;
-        }
-        let risk =
-            format!("disk {key} is shared and has cache=unsafe, so the target could read outdated blocks");
-        if volume.is_some_and(|volume| volume.volume_id.parse().is_ok_and(|id: VolumeId| !id.is_file())) {
-            obstacles
-                .push(format!("{risk}; choose another cache mode and restart the VM, or migrate it offline"));
-        } else {
-            tracing::warn!(%vmid, "{risk}");
-        }
+/// The writable disks whose last writes stay in this node's cache: QEMU does not flush them at the switchover.
+fn unflushed_disks(config: &VmConfig) -> Result<Vec<Reference>, Error> {
+    let mut drives = drive::drives(config)?;
+    drives.retain(|drive| !drive.is_read_only && drive.options.get("cache") == Some("unsafe"));
+    let mut disks = references::active(&config.without_sections());
+    disks.retain(|one| drives.iter().any(|drive| drive.slot.to_string() == one.key));
+    Ok(disks)
+}
+
+/// An obstacle for each such disk on a shared block storage. [`flush_shared_disks`] handles the others.
+fn unflushed_disk_obstacles(config: &VmConfig, volumes: &[GuestVolume]) -> Result<Vec<String>, Error> {
+    let mut disks = unflushed_disks(config)?;
+    disks.retain(|one| {
+        one.volume().is_some_and(|volume| !volume.is_file())
+            && (one.is_shared || volumes.iter().any(|volume| volume.key == one.key && volume.shared))
+    });
+    let describe = |Reference { key, .. }| {
+        format!(
+            "disk {key} is shared and has cache=unsafe, so the target could read outdated blocks; \
+             choose another cache mode and restart the VM, or migrate it offline"
+        )
+    };
+    Ok(disks.into_iter().map(describe).collect())
+}
+
+/// Writes back the shared files and host paths that QEMU does not flush. The target reads them only after the commit.
+pub(super) async fn flush_shared_disks(guests: &Guests, config: &VmConfig) -> Result<(), Error> {
+    for disk in unflushed_disks(config)? {
+        let path = match disk.volume() {
+            Some(volume)
+                if volume.is_file()
+                    && (disk.is_shared
+                        || guests.storages.storage_entry(volume.storage()).await?.is_shared()) =>
+            {
+                guests.volumes.volume_path(volume).await?
+            }
+            None if disk.target == Target::HostPath => PathBuf::from(&disk.text),
+            _ => continue,
+        };
+        let place = guests.storages.place_of(&path).await;
+        place
+            .io_as(move || File::open(&path).and_then(|file| file.sync_data()).map_err(Error::file(path)))
+            .await?;
     }
-    Ok(obstacles)
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::{FakeStore, guests};
+
+    #[tokio::test]
+    async fn only_shared_disks_with_an_unsafe_cache_are_flushed() {
+        let configd = FakeStore::default();
+        let (root, guests) = guests("hp1", &configd);
+        let present = root.path().join("disk.raw");
+        File::create(&present).unwrap();
+        // The flush of a missing file fails.
+        for (line, is_ok) in [
+            ("local:100/vm-100-disk-0.raw,cache=unsafe", true),
+            ("local:100/vm-100-disk-0.raw,cache=writeback,shared=1", true),
+            ("local:100/vm-100-disk-0.raw,cache=unsafe,shared=1", false),
+            (&format!("{}.gone,cache=unsafe,shared=1", present.display()), false),
+            (&format!("{},cache=unsafe,shared=1", present.display()), true),
+        ] {
+            let config = VmConfig::parse(format!("scsi0: {line}\n").as_bytes()).unwrap();
+            let flushed = flush_shared_disks(&guests, &config).await;
+            assert_eq!(flushed.is_ok(), is_ok, "{line}: {flushed:?}");
+        }
+    }
 
     #[test]
     fn only_a_shared_writable_block_volume_must_be_flushed() {
@@ -144,7 +187,7 @@ mod tests {
             ..GuestVolume::default()
         });
         let config = VmConfig::parse(text.as_bytes()).unwrap();
-        let found = unflushed_disk_obstacles("100".parse().unwrap(), &config, &volumes).unwrap();
+        let found = unflushed_disk_obstacles(&config, &volumes).unwrap();
         let keys: Vec<&str> = found.iter().filter_map(|obstacle| obstacle.split(' ').nth(1)).collect();
         assert_eq!(keys, ["scsi0"]);
     }
