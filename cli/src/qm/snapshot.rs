@@ -50,7 +50,7 @@ pub(crate) struct DeleteArgs {
     vmid: u32,
     /// Snapshot name
     name: String,
-    /// Delete the snapshot even if it is missing from a disk
+    /// Delete the snapshot even if it is missing from a disk or, as root, from the configuration
     #[arg(long)]
     force: bool,
 }

@@ -263,11 +263,10 @@ class Chooser:
         if not self.archives:
             return None
         path, archive = self.rng.choice(list(self.archives.items()))
-        # The model knows neither the volume of saved memory nor a storage's snapshots that outlive their sections.
+        # The model does not know a storage's snapshots that outlive their sections.
         replaced = [volume for key, volume in self.guest.disks.items() if key in archive.contents]
-        has_memory = bool(self.guest.with_memory & self.guest.snapshots.keys())
         native = [volume for volume in self.guest.in_snapshots() if volume.storage in self.cluster.native]
-        if any(has_memory or volume not in replaced for volume in native):
+        if any(volume not in replaced for volume in native):
             return None
         disks = {key: Volume(self.storage, content) for key, content in archive.contents.items()}
         guest = Guest(archive.is_vm, self.guest.node, disks, is_template=archive.is_template)

@@ -52,6 +52,41 @@ async fn a_vm_on_rbd_is_snapshotted_with_its_memory_and_migrates() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts a Ceph cluster"]
+async fn long_a_forced_restore_frees_saved_memory_and_names_the_snapshots_that_it_keeps() {
+    let Some(ceph) = has_qemu().then(|| Ceph::start(Ipv4Addr::LOCALHOST)).flatten() else { return };
+    let (_lab, cluster) = cluster_on(&ceph).await;
+    tokio::task::block_in_place(|| {
+        cluster.create_counter(100, "s:0");
+        cluster.on(1, "qm set 100 --scsi1 s:0.004,backup=0");
+        cluster.on(1, "qm start 100");
+        cluster.write(1, 100, "scsi1", "1M", 5);
+        for line in ["qm snapshot 100 old --vmstate 1", "qm stop 100", "vzdump 100 --storage local"] {
+            cluster.on(1, line);
+        }
+        let archive = &cluster.list(1, "local", "backup")[0];
+
+        let log = cluster.on(1, &format!("qmrestore {archive} 100 --force --storage s"));
+
+        assert!(log.contains("snapshot 'old' stays on s:vm-100-disk-1"), "{log}");
+        assert_eq!(cluster.list(1, "s", "images"), ["s:vm-100-disk-1", "s:vm-100-disk-2"]);
+        for line in ["qm delsnapshot 100 old", "qm delsnapshot 100 other --force"] {
+            assert!(cluster.try_on(1, line).is_err_and(|error| error.contains("SNAPSHOT_UNKNOWN")), "{line}");
+        }
+        assert!(ceph.rbd(&["snap", "ls", "vm-100-disk-1"]).contains("old"));
+        for line in [
+            "delsnapshot 100 old --force",
+            "set 100 --scsi1 s:vm-100-disk-1",
+            "start 100",
+            "snapshot 100 old --vmstate 1",
+        ] {
+            cluster.on(1, &format!("qm {line}"));
+        }
+        cluster.assert_holds(1, 100, "scsi1", &["5 1M 64k"]);
+    });
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes"]
 async fn long_the_table_holds_for_rbd_without_the_kernel_driver() {
     walk(|operation| !KERNEL_ROWS.contains(&operation)).await;

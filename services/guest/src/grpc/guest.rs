@@ -277,9 +277,10 @@ impl GuestService for Service {
         &self,
         request: Request<api::DeleteSnapshotRequest>,
     ) -> Result<Response<api::DeleteSnapshotResponse>, Status> {
+        let access = Access::of(&request);
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = vmid(request.vmid)?;
-        run_to_completion(async move { snapshot::delete(&guests, vmid, request).await }).await
+        run_to_completion(async move { snapshot::delete(&guests, vmid, request, access).await }).await
     }
 
     async fn rollback_snapshot(

@@ -81,7 +81,7 @@ impl Node {
 
     async fn delete_snapshot(&self) -> Result<(), Error> {
         let request = api::DeleteSnapshotRequest { name: "s".into(), ..Default::default() };
-        snapshot::delete(&self.guests, vmid(100), request).await.map(drop)
+        snapshot::delete(&self.guests, vmid(100), request, Access::Full).await.map(drop)
     }
 
     async fn destroy(&self, number: u32) -> Result<Vec<String>, Error> {

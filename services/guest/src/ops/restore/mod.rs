@@ -32,6 +32,7 @@ use crate::{
         backup::{archives::DUMP, retention},
         disk::templates,
         power::life_cycle::{self, StartOptions},
+        snapshot::{native, vm::memory},
     },
     registry::{Guests, vmid::inherited},
     task::Task,
@@ -147,7 +148,8 @@ impl Restorer<'_> {
         // The warnings name only the exclusions that stay.
         reservation.end_stale_exclusions().await?;
         // Before the commit, so that no crash leaves the guest with unmarked archives of another.
-        let warnings = if self.is_own_archive { Vec::new() } else { inherited(guests, vmid).await };
+        let mut warnings = if self.is_own_archive { Vec::new() } else { inherited(guests, vmid).await };
+        warnings.extend(native::describe_unlisted(guests, &former).await?);
         reservation.commit(&config, &replaced).await?;
         let verb = if kind == GuestKind::Vm { "was" } else { "is" };
         for (key, volume) in kept {
@@ -220,7 +222,11 @@ async fn replaced_volumes(
         .partition(|one| one.is_backed_up && one.owner() == Some(vmid) && keys.contains(&one.key));
     let others: BTreeSet<String> = others.iter().filter_map(Reference::identity).collect();
     let mut volumes = Vec::new();
-    for volume in replaced.iter().filter_map(Reference::volume).map(VolumeId::without_base) {
+    // Saved memory is useless without its snapshot, and would block that name.
+    let memory = old.snapshots().filter_map(|(_, snapshot)| memory::volume_of(&snapshot));
+    let mut candidates: Vec<VolumeId> = memory.filter(|volume| volume.owner() == Some(vmid)).collect();
+    candidates.extend(replaced.iter().filter_map(Reference::volume).map(VolumeId::without_base));
+    for volume in candidates {
         // The loss of a storage is a reason to restore, and must not prevent it.
         if !others.contains(&volume.to_string()) && guests.storages.storage(volume.storage()).await.is_ok() {
             volumes.push(volume);

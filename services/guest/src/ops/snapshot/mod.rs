@@ -25,6 +25,7 @@ use quorate_types::{GuestKind, Vmid};
 
 use self::sections::{check_name, find_snapshot};
 use crate::{
+    checks::access::Access,
     engine::{self, Operation},
     error::Error,
     ops::{
@@ -106,12 +107,13 @@ pub(crate) async fn delete(
     guests: &Arc<Guests>,
     vmid: Vmid,
     request: api::DeleteSnapshotRequest,
+    access: Access,
 ) -> Result<api::DeleteSnapshotResponse, Error> {
     // It may take over from an interrupted operation.
     guests.orphans.wait_briefly(vmid).await?;
     let operation = &guests.volumes.journal.begin(vmid);
     let ((), report) =
-        engine::run_locked(guests, operation, commit_deletion(guests, operation, &request)).await?;
+        engine::run_locked(guests, operation, commit_deletion(guests, operation, &request, access)).await?;
     report.error.map_or(Ok(api::DeleteSnapshotResponse {}), Err)
 }
 
@@ -120,10 +122,19 @@ async fn commit_deletion(
     guests: &Guests,
     operation: &Operation,
     request: &api::DeleteSnapshotRequest,
+    access: Access,
 ) -> Result<(), Error> {
     let (vmid, name, force) = (operation.vmid(), request.name.as_str(), request.force);
     let mut loaded = engine::load(guests, vmid, kind_of(request.r#type())).await?;
     check_lock(vmid, &loaded.config, false)?;
+    // Only for root, as it may be a snapshot that the host's admin has taken.
+    if force
+        && access == Access::Full
+        && loaded.config.snapshot(name).is_none()
+        && native::delete_unlisted(guests, vmid, &loaded.config, name).await?
+    {
+        return Ok(());
+    }
     let mut snapshot = find_snapshot(vmid, &loaded.config, name)?;
     let mut copies = match loaded.kind {
         GuestKind::Vm => vm::plan_deletion(guests, vmid, &loaded.config, (name, &snapshot), force).await?,

@@ -4,15 +4,20 @@
 //! what a crash leaves is listed, cannot be rolled back to, and is deleted by the engine. A rollback also takes
 //! a command per volume, and that of RBD is not atomic, so the guest has a config lock until all have succeeded.
 
+use std::collections::BTreeSet;
+
 use engine_core::{SNAPSHOT_STATE, Snapshot};
 use guestd_volumes::has_native_snapshots;
 use quorate_client::Priority;
 use quorate_daemon::telemetry::chain;
-use quorate_formats::guest::{VmConfig, VolumeId, references};
+use quorate_formats::guest::{
+    VmConfig, VolumeId,
+    references::{self, Reference, Section},
+};
 use quorate_storage::SnapshotAction;
 use quorate_types::Vmid;
 
-use super::vm::memory;
+use super::{sections::check_name, vm::memory};
 use crate::{
     engine::{self, Operation},
     error::{Error, VolumeError},
@@ -82,7 +87,9 @@ pub(crate) async fn prepare_snapshot(
     for volume in volumes {
         // It is not ours to delete after a failure.
         if has_native_snapshot(guests, volume, name).await? {
-            let reason = format!("its storage already has a snapshot '{name}' of it; choose another name");
+            let reason = format!(
+                "its storage already has a snapshot '{name}' of it; choose another name, or delete it as root with 'delsnapshot --force'"
+            );
             return Err(VolumeError::VolumeFailed { volume: volume.to_string(), reason }.into());
         }
     }
@@ -122,6 +129,50 @@ pub(crate) async fn delete_native_snapshots(
         deleted.map_err(Error::about_key(&reference.key))?;
     }
     Ok(())
+}
+
+/// A warning for each native snapshot that outlives its section, because a restore keeps these volumes.
+pub(crate) async fn describe_unlisted(guests: &Guests, kept: &[Reference]) -> Result<Vec<String>, Error> {
+    let storages = guests.storages.storage_config().await?;
+    let describe = |one: &Reference| {
+        let Section::Named(name) = &one.section else { return None };
+        check_name(name).ok()?;
+        let volume = one.volume().filter(|volume| has_native_snapshots(&storages, volume))?;
+        Some(format!(
+            "snapshot '{name}' stays on {volume}, unlisted; root can delete it with 'delsnapshot --force'"
+        ))
+    };
+    Ok(kept.iter().filter(|one| one.is_attached() && !one.is_read_only).filter_map(describe).collect())
+}
+
+/// Deletes a snapshot that has no section from the guest's own volumes. Returns whether one of them had it.
+pub(super) async fn delete_unlisted(
+    guests: &Guests,
+    vmid: Vmid,
+    config: &VmConfig,
+    name: &str,
+) -> Result<bool, Error> {
+    // Such as the snapshot that linked clones are based on.
+    if check_name(name).is_err() {
+        return Ok(false);
+    }
+    let (users, mut found) = (guests.volumes.volume_users().await?, BTreeSet::new());
+    for reference in references::all(config) {
+        if let Some(volume) = reference.volume()
+            && reference.owner() == Some(vmid)
+            && !reference.is_cloudinit()
+            && has_native_snapshot(guests, volume, name).await?
+        {
+            users.check_snapshot(volume, vmid, name)?;
+            found.insert(volume.without_base());
+        }
+    }
+    for volume in &found {
+        snapshot_volume(guests, volume, SnapshotAction::Delete, name).await?;
+        let message = format!("guest {vmid}: deleted an unlisted snapshot '{name}' from {volume}");
+        guests.cluster_log(Priority::Notice, message).await;
+    }
+    Ok(!found.is_empty())
 }
 
 #[cfg(test)]

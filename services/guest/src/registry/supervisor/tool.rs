@@ -257,7 +257,9 @@ mod tests {
         let commands = join_all([
             create::destroy(&guests, vmid, api::DestroyRequest::default()).map(Result::err).boxed(),
             create::destroy(&guests, resized, api::DestroyRequest::default()).map(Result::err).boxed(),
-            snapshot::delete(&guests, vmid, api::DeleteSnapshotRequest::default()).map(Result::err).boxed(),
+            snapshot::delete(&guests, vmid, api::DeleteSnapshotRequest::default(), Access::Full)
+                .map(Result::err)
+                .boxed(),
             snapshot::roll_back(&guests, vmid, api::RollbackSnapshotRequest::default())
                 .map(Result::err)
                 .boxed(),

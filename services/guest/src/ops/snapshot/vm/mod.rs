@@ -4,7 +4,7 @@
 //! The state of a TPM is a raw file, so a snapshot keeps a copy of it in the volume `tpmsnapshot`.
 //! On LVM-thin, ZFS and RBD, the storage takes the snapshots ([`native`]), and the [`memory`] gets a volume of its own.
 
-pub(super) mod memory;
+pub(crate) mod memory;
 mod together;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
