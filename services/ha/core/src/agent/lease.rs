@@ -323,7 +323,6 @@ impl Agent {
         self.lease.guarded.clone_from(&renewal.covered);
         self.lease.exempt.clone_from(&renewal.status.exempt);
         self.lease.revocable = self.is_revocable;
-        self.lease.partial = !matches!(self.merge.quorum(), Quorum::WholePair | Quorum::Other);
         (self.last, self.resume_at) = (Some(renewal), None);
         vec![Output::PublishLease(self.lease.clone())]
     }

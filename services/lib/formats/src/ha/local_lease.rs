@@ -45,8 +45,6 @@ pub struct LocalLease {
     pub overridden: bool,
     /// Every member can revoke a suspended copy through the guest's storage.
     pub revocable: bool,
-    /// The lease was last renewed while nodes were absent, which may have taken guests over under an override.
-    pub partial: bool,
 }
 
 /// What the lease means for one guarded guest.
@@ -87,7 +85,6 @@ impl LocalLease {
             ("revoked", print_sids(&self.revoked)),
             ("overridden", u8::from(self.overridden).to_string()),
             ("revocable", u8::from(self.revocable).to_string()),
-            ("partial", u8::from(self.partial).to_string()),
             ("guarded", print_sids(&self.guarded)),
         ])
     }
@@ -112,7 +109,6 @@ impl LocalLease {
             revoked: parse_sids(value("revoked").unwrap_or_default()),
             overridden: value("overridden") == Some("1"),
             revocable: value("revocable") == Some("1"),
-            partial: value("partial") == Some("1"),
         }
     }
 
@@ -206,7 +202,6 @@ mod tests {
                 revoked: guarded.iter().copied().take(1).collect(),
                 overridden: until % 2 == 0,
                 revocable: until % 3 == 0,
-                partial: until % 5 == 0,
                 guarded,
             };
             prop_assert_eq!(LocalLease::parse(&lease.print()), lease);

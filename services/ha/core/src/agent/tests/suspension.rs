@@ -87,16 +87,6 @@ fn a_guest_stays_suspended_while_its_lease_is_unreadable_or_nodes_may_still_retu
 }
 
 #[test]
-fn the_lease_shows_whether_nodes_are_absent() {
-    let mut host = Host::new();
-    for (now, quorum, is_partial) in [(100, Quorum::Partial, true), (102, Quorum::Other, false)] {
-        host.agent.set_quorum(now * S, quorum);
-        host.renew(now);
-        assert_eq!(host.agent.lease().partial, is_partial, "{quorum:?}");
-    }
-}
-
-#[test]
 fn a_guest_whose_guard_is_being_replaced_also_waits_for_absent_nodes() {
     let mut host = Host::new();
     let unguarded = BTreeMap::from([(sid(), Process { guarded: false })]);
