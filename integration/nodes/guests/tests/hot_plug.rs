@@ -196,11 +196,8 @@ async fn a_hot_plug_that_loses_quorum_is_completed_when_it_returns() {
     assert_eq!(pending(node).await.len(), 1);
 
     crate::ha_exemptions::restart(node);
-    wait::until("the change is current", async || {
-        let config = qm_line(node, "config 100 --current").await;
-        config.find("scsi0: ").ok_or(config)
-    })
-    .await;
+    until_complete(node).await;
+    assert!(qm_line(node, "config 100 --current").await.contains("scsi0: "));
     assert!(!medium(node, "scsi0").await.is_null());
 }
 
