@@ -360,6 +360,11 @@ impl Error {
         )
     }
 
+    /// The reason that a client gets.
+    pub(crate) fn reason(&self) -> Reason {
+        self.classify().1
+    }
+
     /// The gRPC code, the reason and the metadata.
     fn classify(&self) -> (Code, Reason, Vec<(&'static str, String)>) {
         use Code::{

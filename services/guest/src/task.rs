@@ -196,10 +196,28 @@ impl Task {
     }
 
     /// [`crate::engine::run`] with the task's operation. The caller learns of the volumes that are left.
-    pub(crate) fn run<T>(&self, work: impl Future<Output = T>) -> impl Future<Output = T> {
-        let work = Box::pin(work);
+    pub(crate) fn run<T>(
+        &self,
+        work: impl Future<Output = Result<T, Error>>,
+    ) -> impl Future<Output = Result<T, Error>> {
+        self.run_for(self, work)
+    }
+
+    /// Like [`Self::run`], for work that is cancelled through `copier`. That happens before the work fills a storage.
+    pub(crate) fn run_for<T>(
+        &self,
+        copier: &Self,
+        work: impl Future<Output = Result<T, Error>>,
+    ) -> impl Future<Output = Result<T, Error>> {
+        let mut work = Box::pin(work);
         async move {
-            let result = work.await;
+            let result = tokio::select! {
+                result = &mut work => result,
+                shortage = engine::space::watch_operation(&self.guests, &self.operation) => {
+                    copier.cancelled.cancel();
+                    work.await.or(Err(shortage))
+                }
+            };
             let kept = engine::settle(&self.guests, &self.operation, GuestLock::Take).await.kept;
             for (volume, error) in kept {
                 let message = format!("{volume} could not be deleted: {}", chain(&error));

@@ -154,6 +154,11 @@ async fn delete_disks(node: &Node, record: &Record) -> Result<()> {
     if node.active.has(vmid) || node.incoming.expects(vmid) {
         return Ok(());
     }
+    // After a boot, guestd may not respond yet. The record then stays for the next round.
+    match node.local.support().get_owner(deadline(GetOwnerRequest { vmid }, WRITE_TIMEOUT)).await {
+        Err(status) if !has_reason(&status, Reason::GuestUnknown) => return Err(status.into()),
+        _ => {}
+    }
     // Delete the record first: once the volumes are gone, their names may be reused.
     if !records::delete_archived(&node.local.store, &record.id).await? {
         return Ok(());

@@ -40,6 +40,7 @@ use crate::{
     loop_device::{self, LoopDevice},
     root_fs::Directory,
     staging::Staging,
+    volumes::volume_failed,
 };
 
 const NONE: Option<&str> = None;
@@ -198,6 +199,18 @@ impl Stage {
     /// Access to the files of that tree.
     pub fn files(&self) -> Result<Directory, Error> {
         Directory::open(&self.root(), &self.ids).map_err(Error::container(self.vmid, ROOTFS))
+    }
+
+    /// Makes all writes durable, and fails if one was lost, as on a full storage. The unmount would not report that.
+    pub fn sync(&self) -> Result<(), Error> {
+        for mount in &self.mounts {
+            let synced = fs::File::open(volume_directory(&self.directory, &mount.key))
+                .and_then(|directory| Ok(nix::unistd::syncfs(directory)?));
+            synced.map_err(|error| {
+                volume_failed(mount, format!("cannot write it: {error}; check the free space of its storage"))
+            })?;
+        }
+        Ok(())
     }
 
     /// Access to the files of the root volume alone, from which no link leads to a mounted directory of the host.

@@ -10,7 +10,7 @@ use std::{
 
 use guest_core::container::IdMap;
 use guestd_host::Error as HostError;
-use guestd_volumes::{Error as VolumeError, blocking, tracking::Mark};
+use guestd_volumes::{Error as VolumeError, Held, Storages, blocking, tracking::Mark};
 use quorate_formats::guest::{
     container::{Mount, ROOTFS, Source},
     keys::KeyError,
@@ -103,19 +103,24 @@ impl Containers {
     pub async fn copy_images(&self, vmid: Vmid, copies: &[(Located, Destination)]) -> Result<(), Error> {
         let sources: Vec<Located> = copies.iter().map(|(from, _)| from.clone()).collect();
         let freezer = self.freeze(vmid, &sources).await?;
+        let mut written = Vec::new();
         for (from, to) in copies {
             let (source, target) =
                 (self.storages.place_of(&from.path).await, self.storages.place_of(&to.path).await);
+            // Opened first, because a later descriptor would not get a write error that `tune2fs` has already received.
+            let path = to.path.clone();
+            let file =
+                target.io_as(move || fs::File::open(&path).map(Held::new).map_err(Error::file(path))).await?;
+            written.push((to.path.clone(), target.clone(), file));
             let copied = source.watch(target.watch(copy_image(&from.path, to))).await??;
             copied.map_err(|reason| volume_failed(&from.mount, reason))?;
         }
         if let Some(freezer) = freezer {
             thaw(vmid, freezer).await?;
         }
-        for (_, Destination { path: to, .. }) in copies {
-            clear_mount_mark(to).await;
-            let path = to.clone();
-            blocking(move || fs::File::open(path)?.sync_all()).await.map_err(Error::file(to))?;
+        for (path, place, file) in written {
+            place.watch(clear_mount_mark(&path)).await?;
+            place.io_as(move || file.into_inner().sync_all().map_err(Error::file(path))).await?;
         }
         Ok(())
     }
@@ -193,6 +198,8 @@ async fn copy_image(from: &Path, to: &Destination) -> Result<(), String> {
     let mut arguments = vec![input.as_str(), output.as_str(), "ibs=4M", "obs=64K", conversion, "status=none"];
     // The page cache of a mounted device does not follow the writes to its files.
     arguments.extend(is_device(from).then_some("iflag=direct"));
+    // Cached writes would keep filling a thin pool after a cancel.
+    arguments.extend(is_device(&to.path).then_some("oflag=direct"));
     let arguments: Vec<&OsStr> = arguments.into_iter().map(OsStr::new).collect();
     run("dd", &arguments).await
 }
@@ -204,7 +211,7 @@ pub async fn clear_mount_mark(image: &Path) {
 }
 
 /// Creates the file system of a new volume. Multiple mount protection keeps two nodes from mounting it at once.
-pub async fn format(new: &Located, ids: &IdMap) -> Result<(), Error> {
+pub async fn format(storages: &Storages, new: &Located, ids: &IdMap) -> Result<(), Error> {
     if new.is_subvolume() {
         let (path, uid, gid) = (new.path.clone(), ids.root_uid, ids.root_gid);
         return blocking(move || chown(path, Some(uid), Some(gid))).await.map_err(Error::file(&new.path));
@@ -212,7 +219,8 @@ pub async fn format(new: &Located, ids: &IdMap) -> Result<(), Error> {
     let owner = format!("root_owner={}:{}", ids.root_uid, ids.root_gid);
     let options = ["-q", "-F", "-O", "mmp", "-E", owner.as_str()].map(OsStr::new);
     let arguments = [&options[..], &[new.path.as_os_str()]].concat();
-    run("mkfs.ext4", &arguments).await.map_err(|reason| volume_failed(&new.mount, reason))
+    let formatted = storages.place_of(&new.path).await.watch(run("mkfs.ext4", &arguments)).await?;
+    formatted.map_err(|reason| volume_failed(&new.mount, reason))
 }
 
 /// The error for a program that failed on the volume of a line.

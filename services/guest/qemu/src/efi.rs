@@ -52,7 +52,7 @@ pub async fn initialize(volumes: &Volumes, ovmf: &Ovmf, volume: &VolumeId) -> Re
     let mut command = Command::new("qemu-img");
     command.args(["convert", "-n", "-f", "raw", "-O", volume.format().name()]).arg(&ovmf.variables);
     let (storage, image) = volumes.open_volume(volume).await?;
-    storage.watch(run_qemu_img(volume, command.args(["-t", "writeback"]).arg(image.path))).await??;
+    storage.watch(run_qemu_img(volume, command.args(["-t", "writethrough"]).arg(image.path))).await??;
     Ok(())
 }
 

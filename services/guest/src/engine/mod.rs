@@ -9,12 +9,14 @@
 //! | `reservation.rs` | the VMID of a guest that is created or overwritten |
 //! | `round.rs` | the execution of the reconciler's steps |
 //! | `recovery.rs` | the records that a crash or a failed round has left |
+//! | `space.rs` | the free space that a copy leaves to the guests |
 //! | `drain.rs` | the wait for tasks when guestd stops |
 
 pub(crate) mod drain;
 pub(crate) mod recovery;
 mod reservation;
 mod round;
+pub(crate) mod space;
 #[cfg(test)]
 mod tests;
 mod writes;

@@ -4,19 +4,26 @@ use std::{sync::Arc, time::Duration};
 
 use engine_core::{Phase, Reconciler, Record};
 use quorate_client::Priority;
-use quorate_daemon::telemetry::chain;
+use quorate_daemon::{clock::now, telemetry::chain};
 use quorate_formats::{guest::references, paths::OPERATIONS};
 use quorate_types::Vmid;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::{GuestLock, Operation, round};
-use crate::{error::Error, ops::disk::live_copy, registry::Guests};
+use crate::{
+    boot::onboot::has_offline_storage,
+    error::Error,
+    ops::{backup::stop_mode::pid_of, disk::live_copy},
+    registry::Guests,
+};
 
 /// Interval between the rounds for a record, and between failed searches.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The longest interval between attempts at a deletion that fails on an online storage.
 const BACKOFF_MAX: Duration = Duration::from_secs(300);
+/// The most that an offline storage adds to [`RETRY_INTERVAL`].
+const OFFLINE_DELAY_MAX: Duration = Duration::from_secs(28);
 /// The longest interval between searches. It bounds how late the removal of a node is noticed.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -108,6 +115,7 @@ fn spawn(guests: &Arc<Guests>, operation: Operation) {
 async fn reconcile(guests: Arc<Guests>, operation: Operation) {
     let (first, mut reconciler) = (operation.record(), Reconciler::default());
     tracing::info!(id = operation.id(), record = ?first, "finishing an interrupted operation");
+    let mut offline_delay = Duration::ZERO;
     guests.orphans.wait_for(|vmid| may_use_volumes_of(&first, vmid)).await;
     let (mut is_undone, mut logged, mut backoff) = (false, (None, 0), Backoff::default());
     loop {
@@ -120,6 +128,8 @@ async fn reconcile(guests: Arc<Guests>, operation: Operation) {
             if report.error.is_some() && awaits_storage(&guests, &operation.record()).await {
                 // Such attempts do not count.
                 reconciler = Reconciler::default();
+                // Each takes the guest lock, and may run a hookscript.
+                offline_delay = (offline_delay + RETRY_INTERVAL / 2).min(OFFLINE_DELAY_MAX);
             }
             let failures = (report.error.as_ref().map(|error| chain(error)), report.kept.len());
             if failures != logged {
@@ -138,18 +148,26 @@ async fn reconcile(guests: Arc<Guests>, operation: Operation) {
         if operation.is_finished() {
             return;
         }
-        sleep(RETRY_INTERVAL).await;
+        sleep(RETRY_INTERVAL + offline_delay).await;
     }
 }
 
-/// Whether a rollback or a snapshot's deletion needs a storage that is offline, as after a power cut.
+/// Whether a rollback, a snapshot's deletion or a start needs a storage that is offline, as after a power cut.
 async fn awaits_storage(guests: &Guests, record: &Record) -> bool {
-    let name = record.rollback.as_ref().or(record.snapshot.as_ref().map(|snapshot| &snapshot.name));
-    let Some((vmid, name)) = record.guest().zip(name) else { return false };
-    let snapshot = guests.load_config(vmid).await.ok().and_then(|loaded| loaded.config.snapshot(name));
-    let volumes =
-        snapshot.iter().flat_map(references::active).filter_map(|one| one.volume().cloned()).collect();
-    !round::offline(guests, &volumes).await.is_empty()
+    let Some(vmid) = record.guest() else { return false };
+    let Ok(loaded) = guests.load_config(vmid).await else { return false };
+    let needed = match (&record.rollback, &record.snapshot) {
+        // The operator has started it despite the lock, so a late rollback would discard its writes.
+        (Some(_), _) if guests.is_running(vmid) => None,
+        (Some(name), _) => loaded.config.snapshot(name),
+        (None, Some(snapshot)) => loaded.config.snapshot(&snapshot.name),
+        (None, None) => record.restart.map(|_| loaded.config),
+    };
+    let Some(needed) = needed else { return false };
+    // A disabled storage ends the wait of a start, which would keep the lock of its backup.
+    let volumes = references::active(&needed).iter().filter_map(|one| one.volume().cloned()).collect();
+    has_offline_storage(guests, &needed).await
+        || record.restart.is_none() && !round::offline(guests, &volumes).await.is_empty()
 }
 
 /// Whether an operation may have run a tool on a volume that is named after this guest.
@@ -168,6 +186,15 @@ async fn can_progress(guests: &Guests, record: &Record, backoff: &mut Backoff) -
     }
     if !guests.store.is_writable().await {
         return false;
+    }
+    // Only a start remains, and the guest has not shut down yet.
+    if let Some((vmid, restart)) = record.guest().zip(record.restart)
+        && record.phase != Phase::Running
+        && record.lock.is_none()
+        && record.volumes.is_empty()
+        && pid_of(guests, vmid) == Some(restart.pid)
+    {
+        return now() > restart.deadline || !guests.tasks.should_run(vmid);
     }
     if record.phase == Phase::Running
         || record.lock.is_some()

@@ -176,8 +176,9 @@ pub(crate) fn fence_kill_reason(guests: &Guests, vmid: Vmid, config: &VmConfig) 
     let feeder = fs::metadata(guests.root.run_dir().join(watchdog::SOCKET));
     if let Some(container) = guests.containers.get(vmid) {
         let Some(keys) = container.unprotected_volumes() else { return Some(UNCHECKED_CONTAINER) };
-        let is_at_risk =
-            references::active(config).iter().any(|one| !one.is_read_only && keys.contains(&one.key));
+        // The configuration is empty if it cannot be read.
+        let active = references::active(config);
+        let is_at_risk = keys.iter().any(|key| !active.iter().any(|one| one.key == *key && one.is_read_only));
         Some(if is_at_risk { UNPROTECTED_CONTAINER } else { CONTAINER })
     } else if config.values().any(|(key, _)| key.starts_with("hostpci")) {
         Some("a passed-through PCI device cannot be suspended")

@@ -267,7 +267,10 @@ async fn prepare_takeover(
 ) -> Result<Vec<String>, Error> {
     let (vmid, kind, node) = (guest.vmid, guest.loaded.kind, &guest.node);
     // These operations have ended with the node, and leave the disks intact.
-    if matches!(config.lock(), Some("backup" | "migrate")) {
+    // Without a volume, `create` marks the placeholder of a new guest.
+    let was_moving =
+        config.lock() == Some("create") && references::active(config).iter().any(|one| one.is_attached());
+    if was_moving || matches!(config.lock(), Some("backup" | "migrate" | "clone")) {
         config.remove("lock");
         config.remove(migrate::ID);
     }

@@ -2,6 +2,7 @@
 
 use std::{
     fmt::Display,
+    fs::File,
     io::{self, BufRead, BufReader},
     process::{Command, ExitStatus, Stdio},
     sync::mpsc::{self, RecvTimeoutError},
@@ -87,8 +88,8 @@ pub(crate) fn convert(
     is_zeroed: bool,
     transfer: Transfer<'_>,
 ) -> Result<(), Error> {
-    // The default cache mode never flushes. The page cache of a shared device would go stale.
-    let cache = if target.access == Access::Device { "none" } else { "writeback" };
+    // The default cache mode never flushes. The page cache of a shared device would go stale, and that of librbd hide errors.
+    let cache = if target.access == Access::File { "writeback" } else { "none" };
     let mut command = long_command(&["convert", "-p", "-n", "-t", cache, "-O", target.format.name()]);
     if is_zeroed {
         command.arg("--target-is-zero");
@@ -101,9 +102,12 @@ pub(crate) fn convert(
         _ => _ = source.add_to(&mut command),
     }
     command.arg(&target.path);
+    // Opened first, because a later descriptor would not get a write error that another has already reported.
+    let file = matches!(target.access, Access::File | Access::Device).then(|| File::open(&target.path));
+    let file = file.transpose().map_err(Error::file(&target.path))?;
     let outcome = watch(volume, &mut command, transfer.observe)?;
     if outcome.status.success() {
-        return Ok(());
+        return file.map_or(Ok(()), |file| check_flushed(volume, &outcome, &file));
     }
     if target.access != Access::File && outcome.messages.contains(NO_SPACE) {
         let reason =
@@ -114,6 +118,14 @@ pub(crate) fn convert(
         volume,
         &format!("cannot copy {}: {}", source.path.display(), source.plain(&outcome.messages)),
     ))
+}
+
+/// `qemu-img convert` exits with 0 even if its last flush fails. `target` has been open since before it started.
+pub(crate) fn check_flushed(volume: &VolumeId, outcome: &Outcome, target: &File) -> Result<(), Error> {
+    if outcome.messages.contains("Failed to flush") {
+        return Err(failure(volume, &outcome.messages));
+    }
+    target.sync_all().map_err(|error| failure(volume, &format!("cannot flush the copy: {error}")))
 }
 
 /// The end of a [`long_command`].
@@ -221,6 +233,18 @@ pub(crate) fn failure(image: impl Display, messages: &str) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_copy_whose_flush_has_failed_is_an_error() {
+        let volume: VolumeId = "local:100/vm-100-disk-0.qcow2".parse().unwrap();
+        let check = |messages: &str, file: File| {
+            let outcome = Outcome { status: ExitStatus::default(), messages: messages.to_owned() };
+            check_flushed(&volume, &outcome, &file).is_ok()
+        };
+        assert!(check("", tempfile::tempfile().unwrap()));
+        assert!(!check("qemu-img: Failed to flush the L2 table cache", tempfile::tempfile().unwrap()));
+        assert!(!check("", File::open("/dev/full").unwrap()), "it cannot be synced");
+    }
 
     #[test]
     fn only_progress_lines_have_a_fraction() {

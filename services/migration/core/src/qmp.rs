@@ -19,6 +19,9 @@ pub enum Command {
     SetCapabilities {
         /// Send pages over two additional connections.
         multifd: bool,
+        /// The target reads its disks only when it resumes, as it always does from QEMU 10.0 on. Earlier versions abort if they
+        /// migrate such a VM again before it has resumed.
+        late_activation: bool,
     },
     /// Sets the downtime limit and the steps of auto-converge, and removes QEMU's bandwidth limit.
     SetParameters {
@@ -167,17 +170,13 @@ impl Command {
     #[must_use]
     pub fn arguments(&self) -> Option<Value> {
         match self {
-            Self::SetCapabilities { multifd } => {
-                // With `late-block-activate`, the default from QEMU 10.0 on, the target reads its disks only after the commit.
-                let on = [
-                    "events",
-                    "return-path",
-                    "pause-before-switchover",
-                    "auto-converge",
-                    "late-block-activate",
-                ];
+            Self::SetCapabilities { multifd, late_activation } => {
+                let on = ["events", "return-path", "pause-before-switchover", "auto-converge"];
                 // Disable explicitly, since QEMU keeps the capabilities of its previous migration.
-                let all = on.into_iter().map(|name| (name, true)).chain([("multifd", *multifd)]);
+                let all = on
+                    .into_iter()
+                    .map(|name| (name, true))
+                    .chain([("multifd", *multifd), ("late-block-activate", *late_activation)]);
                 let all: Vec<Value> =
                     all.map(|(name, state)| json!({ "capability": name, "state": state })).collect();
                 Some(json!({ "capabilities": all }))
@@ -359,7 +358,10 @@ mod tests {
 
     #[test]
     fn both_sides_get_the_capabilities_without_which_nothing_is_safe() {
-        let arguments = Command::SetCapabilities { multifd: false }.arguments().unwrap().to_string();
+        let arguments = Command::SetCapabilities { multifd: false, late_activation: true }
+            .arguments()
+            .unwrap()
+            .to_string();
         for needed in ["return-path", "pause-before-switchover", "events", "late-block-activate"] {
             assert!(arguments.contains(needed), "{needed}");
         }

@@ -17,7 +17,7 @@ use tokio::{
 };
 
 use super::{
-    Disk, Fixture, SMALL, SmallDisk, archive, assert_failed, attempt, crash_guestd, ok, until_unlocked,
+    Disk, Fixture, SMALL, SmallDisk, archive, assert_failed, attempt, crash_guestd, ok, until, until_unlocked,
 };
 
 /// Runs a stop-mode backup of VM 100, whose QEMU exits after `meanwhile`. Returns whether it succeeded.
@@ -130,7 +130,7 @@ async fn a_failed_stop_mode_backup_restarts_the_vm_with_quorum_but_not_after_a_s
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_fails_before_its_fleecing_image_fills_the_storage_of_the_vm() {
+async fn a_backup_fails_before_it_fills_the_storage_of_the_vm() {
     if !has_qemu() {
         return;
     }
@@ -148,19 +148,83 @@ async fn a_backup_fails_before_its_fleecing_image_fills_the_storage_of_the_vm() 
     write("1 0 24M").await;
 
     let (backup, ()) = tokio::join!(attempt(node, "vzdump 100 --storage other --bwlimit 400"), async {
-        wait::until("the disk is exported", async || {
-            let exports = qmp(node, "100", "query-block-exports", json!({})).await;
-            exports.get(0).map(drop).ok_or("not yet")
+        until("the archive has its first data", || {
+            let mut files = std::fs::read_dir(fixture.path("other/dump")).into_iter().flatten().flatten();
+            files.any(|file| file.metadata().is_ok_and(|metadata| metadata.len() > 0))
         })
         .await;
         write("2 9M 15M").await;
     });
 
-    assert_failed(&backup, "storage 'nas' is full");
+    assert_failed(&backup, "storage 'nas' is full: it must hold the blocks");
     assert_eq!([setting(node, "100", "lock").await, status(node, "100").await], ["", "running"]);
     assert!(!ok(node, "pvesm list other").await.contains(":backup/"));
     std::fs::write(fixture.path("nas/ballast"), vec![1; 15 << 20]).expect("the space is free again");
     let disk = Disk::of(node, "100", "scsi0").await;
     disk.assert_filled(8, 1);
     disk.assert_filled(23, 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "copies slowly for 40 s"]
+async fn long_a_move_fails_before_it_fills_a_storage_of_guests() {
+    if !has_qemu() {
+        return;
+    }
+    if !nix::unistd::geteuid().is_root() {
+        return test_support::skip::not_tested("a small disk is mounted as root");
+    }
+    let fixture = Fixture::new(1).await;
+    let (node, _small) = (fixture.lab.node(1), SmallDisk::mount(fixture.path("nas")));
+    ok(node, &format!("qm create 100 {SMALL} --scsi0 local:0.0625")).await;
+    Disk::of(node, "100", "scsi0").await.tool("qemu-io", &["-f", "raw", "-c", "write -P 1 0 64M"]);
+
+    let moved = attempt(node, "qm move-disk 100 scsi0 nas --delete --bwlimit 1024").await;
+
+    assert_failed(&moved, "no space for the running guests");
+    assert!(!ok(node, "pvesm list nas").await.contains("vm-100"));
+    Disk::of(node, "100", "scsi0").await.assert_filled(63, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for a minute"]
+async fn long_a_vm_that_shuts_down_after_the_timeout_of_its_backup_is_started_again() {
+    if !has_qemu() {
+        return;
+    }
+    let fixture = Fixture::new(1).await;
+    let node = fixture.lab.node(1);
+    ok(node, &format!("qm create 100 {SMALL} --virtio0 local:0.003 --start")).await;
+    let before = pid(node, "100").await;
+    let mut command = Command::from(node.command("vzdump"));
+    let output = command.args(["100", "--mode", "stop", "--stopwait", "1"]).output().await.unwrap();
+    assert!(!output.status.success(), "{output:?}");
+    assert_eq!(setting(node, "100", "lock").await, "");
+    crash_guestd(node).await;
+
+    kill(Pid::from_raw(before), Signal::SIGTERM).unwrap();
+
+    wait::until("the VM has a new process", async || {
+        let status = attempt(node, "qm status 100 --verbose").await.out;
+        let is_new = status.contains("status: running") && !status.contains(&format!("pid: {before}\n"));
+        is_new.then_some(()).ok_or(status)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_vm_is_restarted_when_the_storage_returns_that_failed_during_its_stop_mode_backup() {
+    if !has_qemu() {
+        return;
+    }
+    let fixture = Fixture::new(1).await;
+    let node = fixture.lab.node(1);
+    ok(node, &format!("qm create 100 {SMALL} --virtio0 nas:0.003 --start")).await;
+
+    assert!(!stop_mode_backup(node, async { drop(ok(node, "pvesm set nas --is_mountpoint 1").await) }).await);
+    assert_eq!(status(node, "100").await, "stopped");
+    ok(node, "pvesm set nas --is_mountpoint 0").await;
+
+    until_unlocked(node, "qm config 100").await;
+    assert_eq!(status(node, "100").await, "running");
 }

@@ -63,3 +63,32 @@ async fn a_container_on_a_half_full_storage_is_backed_up_and_restored_with_its_b
     let config = ok(node, "pct config 101").await;
     assert!(config.contains(&format!("mp0: {},mp=/media", media.display())), "{config}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_whose_writes_are_lost_keeps_the_old_volumes_and_an_archive_has_a_volume_in_var_tmp() {
+    if !has_lxc() {
+        return;
+    }
+    let fixture = Fixture::new(1).await;
+    let (node, _small) = (fixture.lab.node(1), SmallDisk::mount(fixture.path("nas")));
+    create(node, "--rootfs local:0.064 --mp0 local:0.016,mp=/var/tmp/data,backup=1 --start").await;
+    sh(node, "100", "head -c 45000000 /dev/urandom >/file; echo kept >/var/tmp/data/file; sync").await;
+    let check = "md5sum /file /var/tmp/data/file";
+    let sums = sh(node, "100", check).await;
+    ok(node, "pct stop 100").await;
+    ok(node, "vzdump 100 --storage other").await;
+    let (before, archive) = (ok(node, "pct config 100").await, archive(node, "other").await);
+    // No guest can run there, so the restore may use all of it.
+    ok(node, "pvesm set nas --shared 0").await;
+
+    let restored = attempt(node, &format!("pct restore 100 {archive} --force --storage nas")).await;
+
+    let causes = ["cannot write it", "Input/output error", "Read-only file system"];
+    assert!(!restored.ok && causes.iter().any(|cause| restored.err.contains(cause)), "{restored:?}");
+    assert_eq!(ok(node, "pct config 100").await, before);
+    for line in ["start 100".to_owned(), format!("restore 100 {archive} --force --storage local --start")] {
+        ok(node, &format!("pct {line}")).await;
+        assert_eq!(sh(node, "100", check).await, sums);
+        ok(node, "pct stop 100").await;
+    }
+}

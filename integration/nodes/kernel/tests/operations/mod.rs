@@ -304,6 +304,40 @@ fn long_a_containers_snapshots_on_zfs_and_lvm_are_complete_and_leave_nothing_beh
     pct("clone 210 211 --full 0");
 }
 
+#[test]
+#[ignore = "takes minutes; run-tests --long"]
+fn long_mixed_volumes_are_captured_at_one_instant_and_no_copy_fills_a_thin_pool() {
+    let cluster = cluster(1);
+    thin_pool("pve", 128);
+    cluster.put("storage.cfg", &format!("{LOCAL}lvmthin: thin\n{THIN}"));
+    let pct = |arguments: &str| cluster.on(1, &format!("pct {arguments}"));
+    cluster.on(1, CREATE_TEMPLATE);
+    pct("create 200 local:vztmpl/idle.tar --rootfs thin:0.016 --mp0 local:0.008,mp=/data,backup=1 --start");
+    pct(
+        "exec 200 -- /bin/sh -c 'while echo >>/log; do echo >>/data/log; /bin/busybox usleep 50000; done >/dev/null 2>&1 &'",
+    );
+    pct("snapshot 200 both");
+    pct("clone 200 201");
+    cluster.on(1, "vzdump 200 --storage local");
+    pct("rollback 200 both");
+    pct(&format!("restore 202 {}", cluster.list(1, "local", "backup")[0]));
+    let mut earlier = 0;
+    for vmid in 200..=202 {
+        pct(&format!("start {vmid}"));
+        let sizes = pct(&format!("exec {vmid} -- /bin/busybox stat -c %s /log /data/log"));
+        let sizes: Vec<u32> = sizes.lines().map(|line| line.parse().expect("a size")).collect();
+        assert!(sizes[0] > earlier && sizes[0].abs_diff(sizes[1]) <= 1, "{vmid}: {sizes:?}");
+        earlier = sizes[0];
+    }
+
+    cluster.on(1, "qm create 100 --scsi0 local:0.125");
+    let path = cluster.on(1, &format!("pvesm path {}", cluster.volume(1, 100, "scsi0")));
+    sh(&format!("qemu-io -f raw -c 'write -P 1 0 128M' {path}"));
+    let error = cluster.try_on(1, "qm move-disk 100 scsi0 thin --bwlimit 1024").expect_err("it does not fit");
+    assert!(error.contains("no space for the running guests"), "{error}");
+    pct("exec 200 -- /bin/busybox dd if=/dev/zero of=/file bs=1M count=4 conv=fsync status=none");
+}
+
 /// `storage.cfg` as the installer of Proxmox VE writes it.
 const DEFAULT_STORAGES: &str = "dir: local\n\tpath /var/lib/vz\n\tcontent iso,vztmpl,backup\n\n\
     lvmthin: local-lvm\n\tthinpool data\n\tvgname pve\n\tcontent rootdir,images\n\n";

@@ -30,7 +30,7 @@ use quorate_types::Vmid;
 use tokio::{sync::watch, time::sleep};
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::storages::blame_storage;
+pub(crate) use self::storages::{blame_storage, has_offline_storage};
 use self::{queue::Queue, storages::Offline};
 use super::hold::Resume;
 use crate::{

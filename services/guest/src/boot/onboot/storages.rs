@@ -26,6 +26,11 @@ pub(crate) async fn blame_storage(guests: &Guests, config: &VmConfig, error: Err
     Offline::default().check(guests, config).await.map_or(error, Error::from)
 }
 
+/// Whether this configuration needs a storage that has not come up.
+pub(crate) async fn has_offline_storage(guests: &Guests, config: &VmConfig) -> bool {
+    Offline::default().check(guests, config).await.is_some()
+}
+
 /// The offline storages of one pass over the guests, with the cause. A storage that returns during the pass stays listed, so
 /// that its guests keep their order.
 #[derive(Debug, Default)]

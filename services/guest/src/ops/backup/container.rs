@@ -17,11 +17,11 @@ use super::{
     compression::Compressor,
     relay::{self, Chunks, Relay},
     run::{Dump, create_partial},
-    space::device_and_free_bytes,
     stop_mode, tar,
     vma_writer::CopyError,
 };
 use crate::{
+    engine::space::device_and_free_bytes,
     error::{Error, VolumeError},
     ops::{power::container::check_container_start, snapshot},
     registry::Guests,
@@ -87,7 +87,7 @@ async fn switch_to_copies(
     let (mut files, mut copies) = (Vec::new(), Vec::new());
     let mut planned = BTreeMap::new();
     let began = std::time::Instant::now();
-    let snapshotted =
+    let (snapshotted, pause) =
         snapshot::container::native::switch_to_temporary(guests, &task.operation, located).await?;
     for one in located.iter_mut().filter(|one| !snapshotted.contains(&one.mount.key)) {
         let file = file_for_copy(guests, one, archive, &mut planned).await?;
@@ -99,6 +99,7 @@ async fn switch_to_copies(
     }
     let copied = task.cancelled.run_until_cancelled(guests.containers.copy_images(vmid, &copies)).await;
     copied.ok_or(Error::Cancelled(vmid.get()))??;
+    pause.end().await;
     task.progress
         .log(format!("point-in-time copy of the volumes taken in {} ms", began.elapsed().as_millis()));
     Ok(files)

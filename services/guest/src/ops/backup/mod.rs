@@ -7,7 +7,6 @@
 //! | `archives.rs`, `retention/` | destination and listing of archives; pruning |
 //! | `vma_writer.rs`, `tar.rs` | blocking I/O on VMA and tar archives |
 //! | `compression.rs` | gzip, zstd and lzop |
-//! | `space.rs` | free space for temporary copies |
 //! | `relay.rs` | keeping a container's file systems apart from a storage that hangs |
 
 pub(crate) mod archives;
@@ -16,7 +15,6 @@ mod container;
 mod relay;
 pub(crate) mod retention;
 pub(crate) mod run;
-mod space;
 pub(crate) mod stop_mode;
 pub(crate) mod tar;
 pub(crate) mod vm;

@@ -22,7 +22,7 @@ use quorate_client::Priority;
 use quorate_daemon::{atomic_file, clock::now};
 use quorate_formats::guest::VmConfig;
 use quorate_proto::guest::v1::{self as api, BackupMode, task_event::Event};
-use quorate_types::{GuestKind, Vmid};
+use quorate_types::{GuestKind, Reason, Vmid};
 
 use super::{
     archives::{NOTES_MAX, describe, destination, open},
@@ -86,6 +86,14 @@ pub(crate) async fn backup(
     let lines = Arc::default();
     task.progress = tee(&lines, &task.progress);
     let (task, place, published) = (&*task, &destination.place, path.clone());
+    let write_beside = |extension: &str, text: String| {
+        let file = destination.directory.join(format!("{name}.{extension}"));
+        place.io_as(move || {
+            let opened = open(OpenOptions::new().write(true).create(true).truncate(true), &file);
+            opened.and_then(|mut file| file.write_all(text.as_bytes())).map_err(Error::file(file))
+        })
+    };
+    let stops = guests.tasks.stop_count(vmid);
     let work = async {
         let file =
             PartialFile { storage: destination.storage.clone().unwrap_or_default(), path: part.clone() };
@@ -109,19 +117,20 @@ pub(crate) async fn backup(
             GuestKind::Container if is_stop_mode => container::write(guests, task, dump).await?,
             GuestKind::Container => place.watch(container::write(guests, task, dump)).await??,
         }
+        // First, so that no crash leaves the archive unprotected.
+        if request.protected {
+            write_beside("protected", String::new()).await?;
+        }
         Ok::<_, Error>((config, place.io_as(move || publish(&part, &published)).await?))
     };
-    let (config, bytes) = task.run(work).await?;
+    let result = task.run(work).await;
+    if result.as_ref().is_err_and(|error| error.reason() == Reason::ShutdownTimeout) {
+        super::stop_mode::restart_after_late_shutdown(guests, task, vmid, stops).await;
+    }
+    let (config, bytes) = result?;
     let notes = notes(&request.notes, guests, vmid, &config).await;
-    let protected = request.protected.then(|| ("protected", String::new()));
-    let noted = (!notes.is_empty()).then(|| ("notes", notes.clone()));
-    for (extension, text) in protected.into_iter().chain(noted) {
-        let file = destination.directory.join(format!("{name}.{extension}"));
-        let write = move || {
-            let opened = open(OpenOptions::new().write(true).create(true).truncate(true), &file);
-            opened.and_then(|mut file| file.write_all(text.as_bytes())).map_err(Error::file(file))
-        };
-        place.io_as(write).await?;
+    if !notes.is_empty() {
+        write_beside("notes", notes.clone()).await?;
     }
     let took = started.elapsed().as_secs_f32();
     task.progress.log(format!("archive file size: {:.2} MB, in {took:.1} s", bytes as f64 / 1e6));

@@ -3,15 +3,19 @@
 use std::{sync::Arc, time::Duration};
 
 use engine_core::{Record, Restart};
-use quorate_daemon::clock::now;
-use quorate_types::Vmid;
+use quorate_daemon::{clock::now, telemetry::chain};
+use quorate_types::{Reason, Vmid};
 
 use crate::{
+    engine,
     error::Error,
     ops::power::life_cycle::{self, StartOptions},
     registry::Guests,
     task::Task,
 };
+
+/// For how many minutes after its timeout a shutdown is still followed by a start.
+const LATE_SHUTDOWN_MINUTES: u64 = 30;
 
 /// The options of the restart.
 pub(crate) fn start_options() -> StartOptions {
@@ -30,7 +34,6 @@ pub(crate) async fn shut_down(
     guests: &Guests,
     task: &Task,
     vmid: Vmid,
-
     timeout: Duration,
 ) -> Result<(), Error> {
     let deadline = now().saturating_add(timeout.as_secs());
@@ -42,6 +45,27 @@ pub(crate) async fn shut_down(
         .await
         .map(drop)
         .inspect_err(|_| guests.tasks.forget_restart(vmid))
+}
+
+/// Has the engine start the unlocked guest if it still completes the shutdown that has timed out. `stops` is its stop count
+/// from before the backup.
+pub(super) async fn restart_after_late_shutdown(guests: &Arc<Guests>, task: &Task, vmid: Vmid, stops: u64) {
+    let operation = guests.volumes.journal.begin(vmid);
+    let record = async {
+        if !guests.tasks.is_stopped_since(vmid, stops) {
+            let (pid, deadline) =
+                (pid_of(guests, vmid).unwrap_or_default(), now() + LATE_SHUTDOWN_MINUTES * 60);
+            guests.tasks.request_restart(vmid)?;
+            operation.save(Record { restart: Some(Restart { pid, deadline }), ..operation.record() }).await?;
+            task.progress.log(format!(
+                "the guest is started again if it shuts down within {LATE_SHUTDOWN_MINUTES} minutes"
+            ));
+        }
+        Ok(())
+    };
+    if let Err(error) = engine::run_locked(guests, &operation, record).await {
+        task.progress.log(format!("if the guest still shuts down, start it yourself: {}", chain(&error)));
+    }
 }
 
 /// Starts the guest after [`shut_down`], unless a stop has cancelled that since. Returns whether it was started.
@@ -65,7 +89,9 @@ pub(crate) async fn start_again(
 
 /// Records the result of an operation's own start, which stays due only if a later attempt may succeed.
 pub(crate) fn record_restart<T>(guests: &Guests, vmid: Vmid, result: Result<T, Error>) -> Result<T, Error> {
-    if !result.as_ref().is_err_and(Error::is_retryable) {
+    let is_offline =
+        |error: &Error| matches!(error.reason(), Reason::StorageNotResponding | Reason::StorageUnusable);
+    if !result.as_ref().is_err_and(|error| error.is_retryable() || is_offline(error)) {
         guests.tasks.forget_restart(vmid);
     }
     result

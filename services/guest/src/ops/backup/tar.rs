@@ -4,6 +4,7 @@ use std::{
     fs::{self, File},
     io::{self, Read, Write},
     os::unix::fs::chown,
+    path::Path,
     process::{Child, Command, Stdio},
 };
 
@@ -25,8 +26,9 @@ const COMMON: [&str; 9] = [
 ];
 /// LXC creates the device nodes, which an unprivileged tar could not.
 const NOT_EXTRACTED: [&str; 4] = ["./dev/*", "dev/*", "lost+found", DIRECTORY];
-/// Temporary files. Source: vzdump(1).
-const NOT_ARCHIVED: [&str; 3] = ["./tmp/?*", "./var/tmp/?*", "./var/run/?*.pid"];
+/// Directories whose contents are not archived, unless a volume with `backup=1` is mounted there. Source: vzdump(1).
+pub(crate) const TEMPORARY: [&str; 2] = ["tmp", "var/tmp"];
+const NOT_ARCHIVED: [&str; 1] = ["./var/run/?*.pid"];
 const CHUNK_BYTES: usize = 1 << 20;
 /// Two blocks of zeros end an archive. Source: tar(5).
 const END_MARKER_BYTES: usize = 1024;
@@ -96,6 +98,11 @@ pub(crate) fn create(
     });
     let mut command = prepared.map_err(CopyError::Archive)?;
     command.args(["--create", "--warning=no-file-ignored"]);
+    for directory in TEMPORARY {
+        if !stage.mounts.iter().any(|mount| Path::new(&mount.target).starts_with(directory)) {
+            command.arg(format!("--exclude=./{directory}/?*"));
+        }
+    }
     exclude(&mut command, stage, &NOT_ARCHIVED);
     command.args([CONFIG, FIREWALL, "--directory=root", "."]);
     let mut child = spawn(command.current_dir(&stage.directory).stdout(Stdio::piped()))?;

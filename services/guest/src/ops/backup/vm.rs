@@ -27,10 +27,11 @@ use quorate_types::{GuestKind, Vmid};
 
 use super::{
     run::{Dump, create_partial},
-    space, stop_mode,
+    stop_mode,
     vma_writer::{CopyError, Source, device, write_archive},
 };
 use crate::{
+    engine::space,
     error::Error,
     ops::power::{life_cycle::StartOptions, vm::check_restart},
     registry::Guests,
@@ -181,7 +182,7 @@ pub(crate) async fn read_disks(
     let mut copy = pin!(async { guests.storages.watch_storages(storages, copy).await? });
     let ended = tokio::select! {
         copied = &mut copy => Ok(copied),
-        shortage = space::wait_for_shortage(guests, &growing) => Err(shortage),
+        shortage = space::watch_fleecing(guests, &growing) => Err(shortage),
     };
     let torn_down = match &vm {
         Some(vm) if !vm.cleaned_up.is_cancelled() => fleecing::teardown(vm).await,

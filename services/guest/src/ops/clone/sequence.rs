@@ -194,7 +194,7 @@ impl Cloner<'_> {
             let rules = firewall::rules(guests, Vmid::try_from(request.vmid)?).await?;
             reservation.with_rules(rules).commit(&config, &[]).await
         };
-        clone_task.run(committed).await?;
+        clone_task.run_for(self.task.unwrap_or(&clone_task), committed).await?;
         // While the task still keeps backups of the clone from starting.
         for warning in vmid::inherited(guests, new_vmid).await {
             self.progress.log(warning);

@@ -71,7 +71,7 @@ pub(crate) async fn resolve_container_value(
         Source::New { storage, size } => {
             let ids = IdMap::of(config).map_err(Error::setting(vmid))?;
             let new = allocate_for(guests, operation, &mount, storage, bytes_of(*size)).await?;
-            format(&new, &ids).await?;
+            format(&guests.storages, &new, &ids).await?;
             Ok(new.mount.to_string())
         }
         Source::Volume(volume) => {

@@ -106,7 +106,7 @@ pub(super) async fn build(
         task.check_cancelled()?;
         if let Source::New { storage, size } = &mount.source {
             let new = reservation.allocate(&mut config, &mount, storage, bytes_of(*size)).await?;
-            volumes::format(&new, &ids).await?;
+            volumes::format(&guests.storages, &new, &ids).await?;
             located.push(new);
         } else {
             // It is not filled, but it must exist.
@@ -119,6 +119,7 @@ pub(super) async fn build(
     let work = move |stage: &Stage| {
         let config = fill(stage, config, &plan, throttle)?;
         init_systems.detect(vmid, &stage.files()?);
+        stage.sync()?;
         Ok(config)
     };
     place.watch(stage::with_mounted(&guests.storages, vmid, &located, ids, work)).await?

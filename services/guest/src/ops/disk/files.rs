@@ -16,6 +16,7 @@ use quorate_formats::guest::{
 use crate::{
     error::{Error, VolumeError},
     registry::Guests,
+    task::Task,
 };
 
 /// Fills a newly allocated volume from the output of [`pack`].
@@ -24,7 +25,7 @@ pub(crate) async fn unpack(guests: &Guests, volume: &VolumeId, archive: PipeRead
     let mount = Mount::parse(ROOTFS, &volume.to_string())?;
     let located = Located { mount, path: guests.volumes.volume_path(volume).await? };
     // The archive sets the owner of the root directory.
-    volumes::format(&located, &IdMap::default()).await?;
+    volumes::format(&guests.storages, &located, &IdMap::default()).await?;
     let volume = volume.clone();
     stage::with_mounted(&guests.storages, vmid, &[located], IdMap::default(), move |stage| {
         Ok(extract(&volume, archive, &stage.root())?)
@@ -33,10 +34,17 @@ pub(crate) async fn unpack(guests: &Guests, volume: &VolumeId, archive: PipeRead
 }
 
 /// Copies a subvolume into a newly allocated volume.
-pub(crate) async fn copy_files(guests: &Guests, from: &Located, to: &Located) -> Result<(), Error> {
+pub(crate) async fn copy_files(
+    guests: &Guests,
+    task: &Task,
+    from: &Located,
+    to: &Located,
+) -> Result<(), Error> {
     let Some((source, target)) = from.mount.volume().zip(to.mount.volume()) else { return Ok(()) };
     let (reader, writer) = io::pipe().map_err(Error::file(&to.path))?;
-    let (packed, unpacked) = tokio::join!(pack(source, &from.path, writer), unpack(guests, target, reader));
+    let packing = task.cancelled.run_until_cancelled(pack(source, &from.path, writer));
+    let (packed, unpacked) = tokio::join!(packing, unpack(guests, target, reader));
+    let Some(packed) = packed else { return task.check_cancelled() };
     // A failure of the reader breaks the pipe, and is then the cause of both.
     unpacked.and(packed.map_err(Error::from)).map_err(Error::about_key(&to.mount.key))
 }

@@ -1,10 +1,10 @@
 //! Source side of a migration: lock the guest, commit the move of its configuration, then release the old process and volumes.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use engine_core::Phase;
 use guestd_qemu::vm::Vm;
-use quorate_client::Transaction;
+use quorate_client::{Priority, Transaction};
 use quorate_daemon::clock::now;
 use quorate_formats::{
     guest::{Lease, VolumeId, lease},
@@ -17,7 +17,8 @@ use quorate_types::{GuestKind, Vmid};
 use super::{
     ID, check_config, check_id, conflict_error,
     container::{self, RESTART, finish_container_migration},
-    mismatch, owner, vm,
+    mismatch, owner,
+    vm::{self, Flushed},
     volumes::{foreign_volume_obstacles, map_volumes},
 };
 use crate::{
@@ -26,6 +27,8 @@ use crate::{
     ops::disk::templates::wait_for_renames,
     registry::{self, Guests, config::check_lock},
 };
+
+const EARLY_FLUSH_WAIT: Duration = Duration::from_secs(3);
 
 /// Locks a guest for a migration, and reports its volumes and obstacles. Idempotent.
 pub(crate) async fn begin_migration(
@@ -40,6 +43,10 @@ pub(crate) async fn begin_migration(
     check_ha(guests, vmid, for_ha).await?;
     if !check_only {
         wait_for_renames(guests, vmid).await?;
+        // Shortens the flush of the commit, and continues in the background. The target of a paused VM may not wait for that.
+        let is_running = guests.vm(vmid).is_some_and(|vm| vm.status() == "running");
+        let wait = if is_running { EARLY_FLUSH_WAIT } else { Duration::MAX };
+        tokio::time::timeout(wait, flush(guests, vmid)).await.unwrap_or(Ok(()))?;
     }
     let _guest_lock = guests.lock_guest(vmid).await;
     let mut loaded = guests.load_latest_config(vmid).await?;
@@ -101,6 +108,13 @@ pub(crate) async fn end_migration(guests: &Arc<Guests>, vmid: Vmid, id: &str) ->
     super::remove_lock(guests, vmid, &mut loaded).await
 }
 
+async fn flush(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
+    match guests.vm(vmid) {
+        Some(_) => vm::flush_disks(guests, &guests.load_config(vmid).await?.config, Flushed::Shared).await,
+        None => Ok(()),
+    }
+}
+
 /// The commit point: one transaction moves the configuration and the lease to the target.
 pub(crate) async fn commit(
     guests: &Guests,
@@ -110,9 +124,7 @@ pub(crate) async fn commit(
     volumes: &HashMap<String, String>,
 ) -> Result<u64, Error> {
     // Without the guest lock, which an abort needs if this takes too long.
-    if guests.vm(vmid).is_some() {
-        vm::flush_shared_disks(guests, &guests.load_config(vmid).await?.config).await?;
-    }
+    flush(guests, vmid).await?;
     let _guest_lock = guests.lock_guest(vmid).await;
     let mut loaded = guests.load_latest_config(vmid).await?;
     check_config(vmid, &loaded.config, id)?;
@@ -202,6 +214,11 @@ pub(crate) async fn release_source(
     match guests.orphans.wait_to_free(&moved).await {
         Ok(()) => left.extend(guests.volumes.free_and_report(&moved).await.1),
         Err(error) => left.extend(moved.iter().map(|volume| format!("{volume}: {error}"))),
+    }
+    for cause in &left {
+        let message =
+            format!("guest {vmid}: a migrated disk stays on this node; delete it with 'pvesm free': {cause}");
+        guests.cluster_log(Priority::Warning, message).await;
     }
     Ok((vm.is_some(), left))
 }

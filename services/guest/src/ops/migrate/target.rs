@@ -13,8 +13,11 @@ use quorate_types::{GuestKind, Vmid};
 use serde_json::Value;
 
 use super::{
-    ID, check_config, check_id, conflict_error, container::finish_container_migration, mirror_targets,
-    mismatch, volumes::map_volumes,
+    ID, check_config, check_id, conflict_error,
+    container::finish_container_migration,
+    mirror_targets, mismatch,
+    vm::{Flushed, flush_disks},
+    volumes::map_volumes,
 };
 use crate::{
     checks,
@@ -152,6 +155,7 @@ pub(crate) async fn resume(
             if let Err(error) = mirror_targets::remove(&vm).await {
                 tracing::warn!(vmid = vmid.get(), %error, "cannot delete the block nodes of a migration");
             }
+            flush_disks(guests, &loaded.config, Flushed::Copied).await?;
         }
         // The lease came with the commit, but the process has since exited.
         None => lease::release(guests, vmid).await,

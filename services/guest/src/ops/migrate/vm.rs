@@ -105,7 +105,7 @@ fn unflushed_disks(config: &VmConfig) -> Result<Vec<Reference>, Error> {
     Ok(disks)
 }
 
-/// An obstacle for each such disk on a shared block storage. [`flush_shared_disks`] handles the others.
+/// An obstacle for each such disk on a shared block storage. [`flush_disks`] handles the others.
 fn unflushed_disk_obstacles(config: &VmConfig, volumes: &[GuestVolume]) -> Result<Vec<String>, Error> {
     let mut disks = unflushed_disks(config)?;
     disks.retain(|one| {
@@ -121,18 +121,32 @@ fn unflushed_disk_obstacles(config: &VmConfig, volumes: &[GuestVolume]) -> Resul
     Ok(disks.into_iter().map(describe).collect())
 }
 
-/// Writes back the shared files and host paths that QEMU does not flush. The target reads them only after the commit.
-pub(super) async fn flush_shared_disks(guests: &Guests, config: &VmConfig) -> Result<(), Error> {
+/// Which disks a side of a live migration flushes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Flushed {
+    /// The source, before the commit lets the target read them.
+    Shared,
+    /// The target, before the source deletes their originals.
+    Copied,
+}
+
+/// Writes back the disks that QEMU does not flush.
+pub(super) async fn flush_disks(guests: &Guests, config: &VmConfig, which: Flushed) -> Result<(), Error> {
     for disk in unflushed_disks(config)? {
         let path = match disk.volume() {
-            Some(volume)
-                if volume.is_file()
-                    && (disk.is_shared
-                        || guests.storages.storage_entry(volume.storage()).await?.is_shared()) =>
-            {
+            Some(volume) => {
+                let entry = guests.storages.storage_entry(volume.storage()).await?;
+                let is_due = match which {
+                    Flushed::Shared => volume.is_file() && (disk.is_shared || entry.is_shared()),
+                    // librbd has no file to sync.
+                    Flushed::Copied => entry.kind != "rbd",
+                };
+                if !is_due {
+                    continue;
+                }
                 guests.volumes.volume_path(volume).await?
             }
-            None if disk.target == Target::HostPath => PathBuf::from(&disk.text),
+            None if disk.target == Target::HostPath && which == Flushed::Shared => PathBuf::from(&disk.text),
             _ => continue,
         };
         let place = guests.storages.place_of(&path).await;
@@ -163,7 +177,7 @@ mod tests {
             (&format!("{},cache=unsafe,shared=1", present.display()), true),
         ] {
             let config = VmConfig::parse(format!("scsi0: {line}\n").as_bytes()).unwrap();
-            let flushed = flush_shared_disks(&guests, &config).await;
+            let flushed = flush_disks(&guests, &config, Flushed::Shared).await;
             assert_eq!(flushed.is_ok(), is_ok, "{line}: {flushed:?}");
         }
     }

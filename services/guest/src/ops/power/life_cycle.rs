@@ -221,7 +221,15 @@ pub(crate) async fn shut_down(
     if force && is_fenced(guests, vmid) {
         return stop(guests, vmid, skip_lock, for_ha).await;
     }
-    let guest_lock = guests.lock_guest(vmid).await;
+    // An operation on a VM that waits for its images can hold the guest lock without limit.
+    let is_blocked = async {
+        tokio::time::sleep(timeout).await;
+        force && for_ha && skip_lock && fence::is_suspended(guests, vmid)
+    };
+    let guest_lock = tokio::select! {
+        guest_lock = guests.lock_guest(vmid) => guest_lock,
+        true = is_blocked => return stop(guests, vmid, skip_lock, for_ha).await,
+    };
     let config = guests.load_config(vmid).await?.config;
     if for_ha && !skip_lock {
         // HA stops the guest only to move it. The lock of its previous migration outlasts that commit.

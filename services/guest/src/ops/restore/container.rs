@@ -119,7 +119,7 @@ async fn allocate_restored(
         };
         let new = reservation.allocate(config, &mount, &storage, bytes).await?;
         task.progress.log(format!("{key}: {bytes} bytes to {}", new.path.display()));
-        volumes::format(&new, &ids).await?;
+        volumes::format(&guests.storages, &new, &ids).await?;
         located.push(new);
     }
     Mount::all(config).map_err(Error::setting(vmid))?;
@@ -147,7 +147,10 @@ fn replaced_keys(archived: &VmConfig, old: &VmConfig, mounts: &[Mount]) -> BTree
             property::find(saved, "backup").and_then(property::boolean) == Some(true)
                 && property::find(saved, "mp") == property::find(line, "mp")
         });
-        (is_archived || new.key == ROOTFS)
+        // Proxmox VE and release 0.2.0 omit the files in these directories.
+        let is_temporary =
+            tar::TEMPORARY.iter().any(|directory| Path::new(&new.target).starts_with(directory));
+        (is_archived && !is_temporary || new.key == ROOTFS)
             && Mount::parse(&new.key, line)
                 .is_ok_and(|former| former.is_backed_up && former.target == new.target)
     };
@@ -177,7 +180,8 @@ async fn extract_backup(
         extracted.map_err(|source| match source {
             CopyError::Cancelled => Error::Cancelled(vmid.get()),
             source => Error::Archive { path, source },
-        })
+        })?;
+        Ok(stage.sync()?)
     };
     stage::with_mounted(&guests.storages, vmid, located, ids, extract).await
 }
@@ -232,5 +236,13 @@ mod tests {
         let saved = [line(0, "mp=/m0,backup=1"), line(1, "mp=/m1"), line(2, "mp=/other,backup=1")].concat();
         let keys = replaced_keys(&parse(&format!("{root}{saved}")), &old, &Mount::all(&old).unwrap());
         assert_eq!(Vec::from_iter(keys), ["mp0", "rootfs"]);
+
+        let paths = (0..).zip(["/tmp", "/var/tmp/data", "/tmp2", "/var"]);
+        let all: String = paths.map(|(number, path)| line(number, &format!("mp={path},backup=1"))).collect();
+        let old = parse(&format!("{root}{all}"));
+        assert_eq!(
+            Vec::from_iter(replaced_keys(&old, &old, &Mount::all(&old).unwrap())),
+            ["mp2", "mp3", "rootfs"]
+        );
     }
 }

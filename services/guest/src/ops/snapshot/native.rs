@@ -142,7 +142,8 @@ pub(crate) async fn describe_unlisted(guests: &Guests, kept: &[Reference]) -> Re
             "snapshot '{name}' stays on {volume}, unlisted; root can delete it with 'delsnapshot --force'"
         ))
     };
-    Ok(kept.iter().filter(|one| one.is_attached() && !one.is_read_only).filter_map(describe).collect())
+    let was_attached = |one: &Reference| Reference { section: Section::Current, ..one.clone() }.is_attached();
+    Ok(kept.iter().filter(|one| was_attached(one) && !one.is_read_only).filter_map(describe).collect())
 }
 
 /// Deletes a snapshot that has no section from the guest's own volumes. Returns whether one of them had it.

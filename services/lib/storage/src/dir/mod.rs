@@ -283,6 +283,9 @@ impl Plugin for Directory {
         let mut command = qemu_img::long_command(&["convert", "-f", "qcow2", "-O", "qcow2"]);
         command.arg(&path).arg("/proc/self/fd/0").stdin(copy.try_clone().map_err(Error::file(&path))?);
         let outcome = qemu_img::watch(volume, &mut command, &mut |_| ControlFlow::Continue(()))?;
-        if outcome.status.success() { Ok(copy) } else { Err(qemu_img::failure(volume, &outcome.messages)) }
+        if !outcome.status.success() {
+            return Err(qemu_img::failure(volume, &outcome.messages));
+        }
+        qemu_img::check_flushed(volume, &outcome, &copy).map(|()| copy)
     }
 }

@@ -122,13 +122,14 @@ impl Migration {
             |socket: &str| passed_fd.as_ref().map_or(format!("unix:{socket}"), |name| format!("fd:{name}"));
         let incoming = Command::Incoming { uri: uri(&self.sockets.target_memory) };
         let migrate = Command::Migrate { uri: uri(&self.sockets.source_memory) };
+        let capabilities = Command::SetCapabilities { multifd, late_activation: !self.plan.paused };
         // The source first: its `getfd` opens the connection.
         let take = |name: &String| {
             [Side::Source, Side::Target].map(|side| (side, Command::GetFd { name: name.clone() }))
         };
         self.run_script(passed_fd.iter().flat_map(take).chain([
-            (Side::Target, Command::SetCapabilities { multifd }),
-            (Side::Source, Command::SetCapabilities { multifd }),
+            (Side::Target, capabilities.clone()),
+            (Side::Source, capabilities),
             (Side::Target, incoming),
             (Side::Source, Command::SetParameters { downtime_ms }),
             (Side::Source, migrate),

@@ -39,7 +39,7 @@ pub(super) async fn copy(
             "a directory or device of the host cannot be cloned; remove it first",
         ));
     }
-    let (mut copies, mut new_volumes) = (Vec::new(), Vec::new());
+    let (mut copies, mut subvolumes, mut new_volumes) = (Vec::new(), Vec::new(), Vec::new());
     let (linked, copied): (Vec<Mount>, Vec<Mount>) = mounts.into_iter().partition(|_| is_linked);
     for mount in &linked {
         let Some(base) = mount.volume() else { continue };
@@ -47,11 +47,13 @@ pub(super) async fn copy(
         new_volumes.push(reservation.link(&mut config, mount, base).await?);
     }
     let mut sources = guests.containers.locate_mounts(vmid, copied).await?;
+    let (mut snapshotted, mut pause) = (Vec::new(), snapshot::container::native::Pause::default());
     if !request.snapshot.is_empty() {
         snapshot::container::native::switch_to_snapshot(guests, vmid, &mut sources, &request.snapshot)
             .await?;
     } else if guests.is_running(vmid) {
-        snapshot::container::native::switch_to_temporary(guests, &task.operation, &mut sources).await?;
+        (snapshotted, pause) =
+            snapshot::container::native::switch_to_temporary(guests, &task.operation, &mut sources).await?;
     }
     for from in sources {
         let Some(volume) = from.mount.volume() else { continue };
@@ -66,18 +68,28 @@ pub(super) async fn copy(
         let new = reservation.allocate(&mut config, &line, storage, bytes).await?;
         task.progress.log(format!("{}: {bytes} bytes to {}", from.mount.key, new.path.display()));
         if from.is_subvolume() {
-            task.check_cancelled()?;
-            copy_files(guests, &from, &new).await?;
+            subvolumes.push((from, new.clone()));
         } else {
             copies.push((from, guests.containers.destination(&new).await?));
         }
         new_volumes.push(new);
     }
-    let copied = task.cancelled.run_until_cancelled(guests.containers.copy_images(vmid, &copies)).await;
-    copied.ok_or(Error::Cancelled(vmid.get()))??;
+    // The container waits only for the volumes without a snapshot.
+    let (later, first): (Vec<_>, Vec<_>) =
+        copies.into_iter().partition(|(from, _)| snapshotted.contains(&from.mount.key));
+    let images = async {
+        guests.containers.copy_images(vmid, &first).await?;
+        pause.end().await;
+        guests.containers.copy_images(vmid, &later).await
+    };
+    task.cancelled.run_until_cancelled(images).await.ok_or(Error::Cancelled(vmid.get()))??;
+    for (from, new) in &subvolumes {
+        copy_files(guests, task, from, new).await?;
+    }
     let ids = IdMap::of(&config).map_err(Error::setting(vmid))?;
     let config = stage::with_mounted(&guests.storages, new_vmid, &new_volumes[..1], ids, move |stage| {
         setup::reset_machine_id(&mut stage.files()?, &config).map_err(Error::container(new_vmid, ROOTFS))?;
+        stage.sync()?;
         Ok::<_, Error>(config)
     });
     config.await

@@ -56,7 +56,7 @@ pub(super) async fn copy(
     let line = new.mount.to_string();
     new.mount.is_read_only = false;
     if from.is_subvolume() {
-        copy_files(guests, &from, &new).await?;
+        copy_files(guests, task, &from, &new).await?;
     } else {
         let copies = [(from, guests.containers.destination(&new).await?)];
         let copied = task.cancelled.run_until_cancelled(guests.containers.copy_images(vmid, &copies)).await;

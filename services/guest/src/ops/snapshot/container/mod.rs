@@ -28,7 +28,7 @@ use super::{
 };
 use crate::{
     checks::settings,
-    engine::Operation,
+    engine::{Operation, space},
     error::{Error, VolumeError},
     ha,
     ops::{configure::container::allocate_for, power::container::check_container_start},
@@ -79,8 +79,11 @@ pub(super) async fn take(
     if !volumes.is_empty() {
         prepare_snapshot(guests, operation, loaded, (name, &*snapshot), &volumes).await?;
     }
-    native::snapshot_mounts(guests, vmid, &native, name).await?;
-    duplicate_volumes(guests, operation, snapshot, &volumes).await
+    let has_copies = covered(vmid, snapshot)?.len() > native.len();
+    let pause = native::snapshot_mounts(guests, vmid, &native, name, has_copies).await?;
+    let copied = duplicate_volumes(guests, operation, snapshot, &volumes).await;
+    pause.end().await;
+    copied
 }
 
 /// The volumes that may be deleted with a snapshot: the container's own that are not mounted.
@@ -232,5 +235,8 @@ async fn duplicate_volumes(
         config.set(&copy.mount.key, &copy.mount.to_string());
         copies.push((from, guests.containers.destination(&copy).await?));
     }
-    Ok(guests.containers.copy_images(vmid, &copies).await?)
+    tokio::select! {
+        copied = guests.containers.copy_images(vmid, &copies) => Ok(copied?),
+        shortage = space::watch_operation(guests, operation) => Err(shortage),
+    }
 }

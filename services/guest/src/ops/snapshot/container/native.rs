@@ -27,6 +27,20 @@ use crate::{
 /// The name of the temporary snapshot, which no snapshot of a user can have.
 pub(crate) const TEMPORARY: &str = "__vzdump__";
 
+/// A container's pause, if it needs one. Dropping this ends it in the background.
+#[derive(Debug, Default)]
+pub(crate) struct Pause(Option<tokio::process::Child>);
+
+impl Pause {
+    /// Waits until the container continues.
+    pub(crate) async fn end(self) {
+        if let Some(mut helper) = self.0 {
+            // This closes its input.
+            let _ = helper.wait().await;
+        }
+    }
+}
+
 /// Those of these file systems whose storage takes snapshots.
 pub(crate) async fn with_native_snapshots(
     guests: &Guests,
@@ -44,18 +58,22 @@ fn needs_freeze(storages: &StorageConfig, volume: &VolumeId) -> bool {
 }
 
 /// Snapshots these volumes at one instant. After a failure, some may have the snapshot.
+///
+/// If the caller also copies other volumes (`has_copies`), the container stays paused, so that they show the same instant.
 pub(crate) async fn snapshot_mounts(
     guests: &Guests,
     vmid: Vmid,
     mounts: &[Mount],
     name: &str,
-) -> Result<(), Error> {
+    has_copies: bool,
+) -> Result<Pause, Error> {
     let storages = guests.storages.storage_config().await?;
     let needs_it = |mount: &Mount| mount.volume().is_some_and(|volume| needs_freeze(&storages, volume));
     let to_freeze: Vec<Mount> =
         mounts.iter().filter(|mount| guests.is_running(vmid) && needs_it(mount)).cloned().collect();
     let to_freeze = guests.containers.locate_mounts(vmid, to_freeze).await?;
-    let paused = if mounts.len() > 1 { guests.containers.pause(vmid).await? } else { None };
+    let steps = mounts.len() + usize::from(has_copies);
+    let pause = Pause(if steps > 1 { guests.containers.pause(vmid).await? } else { None });
     let frozen = guests.containers.freeze(vmid, &to_freeze).await?;
     for mount in mounts {
         let Some(volume) = mount.volume() else { continue };
@@ -66,11 +84,11 @@ pub(crate) async fn snapshot_mounts(
     if let Some(freezer) = frozen {
         volumes::thaw(vmid, freezer).await?;
     }
-    if let Some(mut helper) = paused {
-        // This closes its input.
-        let _ = helper.wait().await;
+    if has_copies {
+        return Ok(pause);
     }
-    Ok(())
+    pause.end().await;
+    Ok(Pause::default())
 }
 
 /// Reverts a volume that is not mounted.
@@ -109,12 +127,12 @@ pub(crate) async fn switch_to_snapshot(
 }
 
 /// Replaces the volumes of a running container by a temporary snapshot, where the storage takes one, and returns their keys.
-/// The engine deletes it, also if `operation` loses the container's lock.
+/// The engine deletes it, also if `operation` loses the container's lock. The caller ends the pause once it has copied the others.
 pub(crate) async fn switch_to_temporary(
     guests: &Guests,
     operation: &Operation,
     located: &mut [Located],
-) -> Result<Vec<String>, Error> {
+) -> Result<(Vec<String>, Pause), Error> {
     let vmid = operation.vmid();
     let mounts: Vec<Mount> = located.iter().map(|one| one.mount.clone()).collect();
     let native = with_native_snapshots(guests, mounts).await?;
@@ -129,13 +147,11 @@ pub(crate) async fn switch_to_temporary(
         let Some(volume) = mount.volume() else { continue };
         delete_temporary_snapshot(guests, volume).await?;
     }
-    snapshot_mounts(guests, vmid, &written, TEMPORARY).await?;
+    let has_copies = located.iter().filter(|one| !one.mount.is_read_only).count() > written.len();
+    let pause = snapshot_mounts(guests, vmid, &written, TEMPORARY, has_copies).await?;
     switch_to_snapshot(guests, vmid, located, TEMPORARY).await?;
-    Ok(native
-        .into_iter()
-        .filter(|mount| !mount.is_read_only || stage::is_subvolume(mount))
-        .map(|mount| mount.key)
-        .collect())
+    let replaced = native.into_iter().filter(|mount| !mount.is_read_only || stage::is_subvolume(mount));
+    Ok((replaced.map(|mount| mount.key).collect(), pause))
 }
 
 /// Deletes what [`switch_to_temporary`] has left. Returns the volumes on which that has failed, without their bases.
