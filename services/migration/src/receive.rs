@@ -1,6 +1,6 @@
 //! The target's end of the `Receive` stream: allocates volumes, starts the incoming QEMU, opens the tunnel and relays QMP.
 
-use std::{path::Path, sync::Arc};
+use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 
 use data_encoding::HEXLOWER;
 use migration_core::{network::only_address, qmp::allowed_at_target};
@@ -20,10 +20,11 @@ use quorate_proto::{
         receive_response::{Event, Ready, Reply, Response as PeerResponse, reply::Result as PeerResult},
     },
 };
+use quorate_types::Reason;
 use tokio::sync::mpsc;
 use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
 use tokio_util::sync::CancellationToken;
-use tonic::{Status, Streaming};
+use tonic::{Code, Status, Streaming};
 
 use crate::{
     Node,
@@ -36,6 +37,12 @@ use crate::{
 
 /// Responses and events buffered for the source.
 const CHANNEL_CAPACITY: usize = 64;
+/// guestd's QMP extension that fails with the class `StorageFull` once one of the `storages` is down to its reserve.
+const WATCH_SPACE: &str = "__quorate_watch-space";
+/// The ID of that command. The source counts from 1.
+const WATCH_SPACE_ID: u64 = u64::MAX;
+/// How long the tunnel stays open after a shortage, so that the source fails with that cause and closes the tunnel itself.
+const SHORTAGE_GRACE: Duration = Duration::from_secs(1);
 
 pub(crate) type ResponseSender = mpsc::Sender<Result<ReceiveResponse, Status>>;
 
@@ -118,6 +125,13 @@ async fn serve(
                 _ => return Ok(()),
             },
             output = qmp_output.next() => match output {
+                Some(Ok(QmpResponse { response: Some(FromQmp::Reply(reply)) })) if reply.id == WATCH_SPACE_ID => {
+                    if let Some(status) = shortage(reply) {
+                        let _ = responses.send(Err(status)).await;
+                        tokio::time::sleep(SHORTAGE_GRACE).await;
+                        return Ok(());
+                    }
+                }
                 Some(Ok(output)) => forward_output(output, responses).await,
                 _ => {
                     respond(responses, PeerResponse::Closed("lost the connection to guestd on the target".into())).await;
@@ -248,7 +262,29 @@ async fn attach(node: &Node, begin: &Begin) -> Result<Qmp> {
     let first = QmpRequest { request: Some(ToQmp::Attach(attach)) };
     let _ = commands.send(first).await;
     let qmp_output = node.local.support().qmp(ReceiverStream::new(to_guestd)).await?.into_inner();
+    let storages: BTreeSet<&str> = begin.volumes.iter().map(|volume| volume.storage.as_str()).collect();
+    if !storages.is_empty() {
+        let watch = QmpCommand {
+            id: WATCH_SPACE_ID,
+            execute: WATCH_SPACE.to_owned(),
+            arguments: serde_json::json!({ "storages": storages }).to_string(),
+            ..QmpCommand::default()
+        };
+        let _ = commands.send(QmpRequest { request: Some(ToQmp::Command(watch)) }).await;
+    }
     Ok((commands, qmp_output))
+}
+
+/// The error in a reply to [`WATCH_SPACE`]. An older guestd passes the command to QEMU, which rejects it with another class.
+fn shortage(reply: QmpReply) -> Option<Status> {
+    match reply.result? {
+        QmpResult::Error(error) if error.class == "StorageFull" => Some(quorate_daemon::status::plain(
+            Code::ResourceExhausted,
+            Reason::StorageFull,
+            error.description,
+        )),
+        _ => None,
+    }
 }
 
 /// Forwards a QMP command if it is on the allowlist.

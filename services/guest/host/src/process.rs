@@ -5,7 +5,10 @@
 
 use std::{fs, io, os::fd::OwnedFd, path::Path};
 
-use procfs_core::{FromRead as _, process::Stat};
+use procfs_core::{
+    FromRead as _,
+    process::{Stat, Status},
+};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tokio::io::{Interest, unix::AsyncFd};
 
@@ -36,6 +39,13 @@ impl Process {
     /// Its number.
     pub fn pid(&self) -> u32 {
         self.pid
+    }
+
+    /// The bytes of memory that it has touched, without mapped files; `None` if it has exited.
+    pub fn touched_bytes(&self) -> Option<u64> {
+        let status = Status::from_file(format!("/proc/{}/status", self.pid)).ok()?;
+        let kib = [status.rssanon, status.rssshmem, status.vmswap, status.hugetlbpages];
+        Some(kib.into_iter().flatten().sum::<u64>() * 1024)
     }
 
     /// Whether it was started with an option and this value.

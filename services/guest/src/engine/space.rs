@@ -1,4 +1,4 @@
-//! Keeps a copy from filling a file system or a thin pool, which would pause the VMs on it and fail the writes of containers.
+//! Watches the [`reserve`] of the storages that an operation writes to.
 
 use std::{
     collections::BTreeSet,
@@ -6,11 +6,11 @@ use std::{
     io,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
-    time::Duration,
 };
 
 use engine_core::Phase;
-use futures_util::{StreamExt as _, future::select_all, stream::FuturesUnordered};
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use guestd_volumes::reserve::{self, POLL_INTERVAL};
 use tokio::time::sleep;
 
 use super::Operation;
@@ -18,21 +18,6 @@ use crate::{
     error::{Error, VolumeError},
     registry::Guests,
 };
-
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Each query of a pool runs a program.
-const POOL_POLL_INTERVAL: Duration = Duration::from_secs(1);
-const RESERVE_MAX_BYTES: u64 = 1 << 30;
-
-/// The space that stays free: a tenth of the first measurement, up to [`RESERVE_MAX_BYTES`].
-#[derive(Default)]
-struct Reserve(Option<u64>);
-
-impl Reserve {
-    fn is_reached(&mut self, free: u64) -> bool {
-        free < *self.0.get_or_insert((free / 10).min(RESERVE_MAX_BYTES))
-    }
-}
 
 pub(crate) fn device_and_free_bytes(path: &Path) -> io::Result<(u64, u64)> {
     let status = nix::sys::statvfs::statvfs(path)?;
@@ -43,78 +28,74 @@ pub(crate) fn device_and_free_bytes(path: &Path) -> io::Result<(u64, u64)> {
 pub(crate) async fn watch_operation(guests: &Guests, operation: &Operation) -> Error {
     let (mut watched, mut watches) = (BTreeSet::new(), FuturesUnordered::new());
     loop {
-        let full = tokio::select! {
-            Some(name) = watches.next() => Some(name),
+        let shortage: Option<VolumeError> = tokio::select! {
+            Some(shortage) = watches.next() => Some(shortage),
             () = sleep(POLL_INTERVAL) => None,
         };
         let record = operation.record();
         if record.phase != Phase::Running {
             continue;
         }
-        if let Some(name) = full {
-            let reason =
-                "the copy would leave no space for the running guests; free space, or use another storage";
-            return VolumeError::StorageFull { name, reason: reason.to_owned() }.into();
+        if let Some(shortage) = shortage {
+            return shortage.into();
         }
         let mut names: Vec<String> =
             record.volumes.iter().map(|volume| volume.storage().to_owned()).collect();
-        names.extend(record.file.map(|file| file.storage));
+        match record.file {
+            Some(file) if file.storage.is_empty() => {
+                names.extend(guests.storages.storage_holding(&file.path).await.map(|entry| entry.name));
+            }
+            file => names.extend(file.map(|file| file.storage)),
+        }
         for name in names {
             if watched.insert(name.clone()) {
-                watches.push(watch_storage(guests, name));
+                watches.push(async move { reserve::watch(&guests.volumes, &name).await });
             }
         }
     }
 }
 
-/// Returns once the file system of a directory with fleecing images is down to its reserve.
+/// Returns once one of these storages is down to its reserve.
+pub(crate) async fn watch_storages(guests: &Guests, names: &[String]) -> Error {
+    first(names.iter().map(|name| reserve::watch(&guests.volumes, name)).collect()).await.into()
+}
+
+/// Returns once fleecing images have nearly filled the file system of one of these directories.
 pub(crate) async fn watch_fleecing(guests: &Guests, directories: &BTreeSet<PathBuf>) -> Error {
-    if directories.is_empty() {
-        return pending().await;
-    }
-    let watches = directories.iter().map(|directory| Box::pin(watch_directory(guests, directory)));
-    let directory = select_all(watches).await.0;
-    let storage = guests.storages.storage_holding(directory).await;
-    let name = storage.map_or_else(|| directory.display().to_string(), |storage| storage.name);
-    let reason = "it must hold the blocks that the running VM overwrites during the copy; free space, or stop the VM first";
-    VolumeError::StorageFull { name, reason: reason.to_owned() }.into()
+    first(directories.iter().map(|directory| watch_directory(guests, directory)).collect()).await.into()
 }
 
-/// Never returns for a storage on which no guest can be running. The copy itself reports one that fails or hangs.
-async fn watch_storage(guests: &Guests, name: String) -> String {
-    let Ok(entry) = guests.storages.storage_entry(&name).await else { return pending().await };
-    let holds_guests = entry.content().iter().any(|content| matches!(*content, "images" | "rootdir"));
-    // Thick LVM has allocated the space of its guests, and Ceph blocks writes instead of failing them.
-    let is_thin = entry.capabilities().has_files || matches!(entry.kind.as_str(), "lvmthin" | "zfspool");
-    if !holds_guests || !is_thin || !entry.is_shared() && guests.running_vmids().is_empty() {
-        return pending().await;
-    }
-    let Ok(storage) = guests.storages.storage(&name).await else { return pending().await };
-    if let Ok(directory) = storage.directory() {
-        watch_directory(guests, directory).await;
-        return name;
-    }
-    let mut reserve = Reserve::default();
-    loop {
-        sleep(POOL_POLL_INTERVAL).await;
-        if storage
-            .call(|plugin| plugin.status())
-            .await
-            .is_ok_and(|space| reserve.is_reached(space.free_bytes))
-        {
-            return name;
-        }
+/// The bytes that temporary data at `path` must leave of those that are `free`. It may use nine tenths even within the reserve,
+/// so that a guest on a nearly full storage can still be backed up.
+pub(crate) async fn temporary_floor(guests: &Guests, path: &Path, free: u64) -> u64 {
+    let configured = guests.storages.storage_holding(path).await.as_ref().and_then(reserve::configured);
+    configured.map_or_else(|| reserve::default_for(free), |bytes| bytes.min(free / 10))
+}
+
+async fn first<F: Future<Output = VolumeError>>(mut watches: FuturesUnordered<F>) -> VolumeError {
+    match watches.next().await {
+        Some(shortage) => shortage,
+        None => pending().await,
     }
 }
 
-async fn watch_directory<'a>(guests: &Guests, directory: &'a Path) -> &'a Path {
-    let (place, mut reserve) = (guests.storages.place(directory).await, Reserve::default());
+async fn watch_directory(guests: &Guests, directory: &Path) -> VolumeError {
+    let (place, mut floor) = (guests.storages.place(directory).await, None);
     loop {
         let path = directory.to_owned();
         let measured = place.io_as(move || device_and_free_bytes(&path).map_err(Error::file(path))).await;
-        if measured.is_ok_and(|(_, free)| reserve.is_reached(free)) {
-            return directory;
+        match (measured.ok(), floor) {
+            (Some((_, free)), None) => floor = Some(temporary_floor(guests, directory, free).await),
+            (Some((_, free)), Some(floor)) if free < floor => break,
+            _ => {}
         }
         sleep(POLL_INTERVAL).await;
     }
+    let storage = guests.storages.storage_holding(directory).await.map(|storage| storage.name);
+    let hint = storage.as_deref().map(|name| format!(", or {}", reserve::override_hint(name)));
+    let reason = format!(
+        "it must hold the blocks that the running VM overwrites during the copy; free space, or stop the VM first{}",
+        hint.unwrap_or_default()
+    );
+    VolumeError::StorageFull { name: storage.unwrap_or_else(|| directory.display().to_string()), reason }
 }

@@ -22,6 +22,7 @@ use tonic::{Status, Streaming};
 
 use super::ResponseStream;
 use crate::{
+    engine::space,
     error::Error,
     ops::{
         disk::live_copy,
@@ -38,6 +39,8 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 const GETFD: &str = "getfd";
 /// An extension that guestd executes itself: it limits the writes to `disk` to `bytes-per-second` until the stream ends.
 const LIMIT_WRITES: &str = "__quorate_limit-writes";
+/// An extension for an incoming VM: it fails with the class `StorageFull` once one of the `storages` is down to its reserve.
+const WATCH_SPACE: &str = "__quorate_watch-space";
 
 type Sender = mpsc::Sender<Result<QmpResponse, Status>>;
 
@@ -181,6 +184,23 @@ async fn limit_writes(
     imposed.map(|()| serde_json::json!({})).map_err(|error| rejected(error.to_string()))
 }
 
+async fn watch_space(
+    guests: &Guests,
+    vm: &Vm,
+    arguments: &Value,
+    ended: &CancellationToken,
+) -> Result<Value, QmpError> {
+    let names = arguments["storages"].as_array().into_iter().flatten();
+    let names: Vec<String> = names.filter_map(Value::as_str).map(str::to_owned).collect();
+    match ended.run_until_cancelled(space::watch_storages(guests, &names)).await {
+        Some(shortage) if vm.run_state().incoming.is_some() => {
+            let source = CommandError { class: "StorageFull".into(), description: shortage.to_string() };
+            Err(QmpError::Rejected { command: WATCH_SPACE.into(), source })
+        }
+        _ => Ok(serde_json::json!({})),
+    }
+}
+
 async fn execute(
     guests: Arc<Guests>,
     vm: Arc<Vm>,
@@ -194,6 +214,7 @@ async fn execute(
     let connection = if oob { &vm.oob } else { &vm.qmp };
     let result = match arguments {
         Ok(arguments) if execute == LIMIT_WRITES => limit_writes(guests, vm.clone(), arguments, ended).await,
+        Ok(arguments) if execute == WATCH_SPACE => watch_space(&guests, &vm, &arguments, &ended).await,
         Ok(arguments) if execute == GETFD => pass_socket(&vm, arguments, timeout).await,
         Ok(arguments) => connection.execute(&execute, arguments, oob, timeout).await,
         Err(_) => {

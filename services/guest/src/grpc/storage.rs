@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use futures_util::future::join_all;
+use futures_util::{StreamExt as _, future::join_all};
+use guestd_volumes::reserve;
 use quorate_formats::guest::{VolumeId, volume::Format};
 use quorate_proto::guest::v1::{self as api, storage_service_server::StorageService};
 use quorate_types::{GuestKind, Vmid};
@@ -117,7 +118,11 @@ impl StorageService for Service {
             .ok_or_else(|| quorate_daemon::status::invalid_field("volume_id", "a volume ID is required"))?;
         let unpack =
             |volume, archive| async move { Ok(disk::files::unpack(&self.guests, &volume, archive).await?) };
-        let bytes_written = self.guests.volumes.write_volume(first, parts, unpack).await?;
+        let target: VolumeId = first.volume_id.parse().map_err(Error::from)?;
+        // The writer fails if its stream ends early.
+        let mut parts = parts.take_until(Box::pin(reserve::watch(&self.guests.volumes, target.storage())));
+        let written = self.guests.volumes.write_volume(first, &mut parts, unpack).await;
+        let bytes_written = written.map_err(|error| parts.take_result().unwrap_or(error))?;
         Ok(Response::new(api::WriteVolumeResponse { bytes_written }))
     }
 }

@@ -44,7 +44,7 @@ pub use self::{
         locks::{lock_conflict, supports_direct_io},
         owners::Owners,
         removal::VolumeUsers,
-        run_qemu_img,
+        reserve, run_qemu_img,
     },
 };
 

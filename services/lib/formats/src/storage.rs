@@ -74,6 +74,7 @@ pub const SESSION_KEYS: &[&str] = &[
     "format",
     "max-protected-backups",
     "maxfiles",
+    "min-free",
     "prune-backups",
 ];
 

@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
-use migration_core::{Input, Side, qmp::Command};
+use migration_core::{Failure, Input, Side, qmp::Command};
 use quorate_daemon::status;
 use quorate_proto::{
     guest::v1::{
@@ -19,6 +19,7 @@ use quorate_proto::{
         receive_response::{Ready, Response as PeerResponse, reply::Result as PeerResult},
     },
 };
+use quorate_types::Reason;
 use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
@@ -203,6 +204,10 @@ impl QmpReader {
                 Some(Ok(response)) => response,
                 Some(Err(status)) => {
                     status.message().clone_into(&mut why);
+                    if status::has_reason(&status, Reason::StorageFull) {
+                        let failure = Failure::new(Reason::CopyFailed, status.message());
+                        let _ = inputs.send(Input::Copied(Err(failure))).await;
+                    }
                     break;
                 }
                 None => break,

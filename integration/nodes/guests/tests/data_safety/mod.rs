@@ -11,6 +11,7 @@ mod model;
 mod moves;
 mod restarts;
 mod snapshots;
+mod space;
 
 use std::{
     fs,

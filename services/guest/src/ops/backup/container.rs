@@ -21,7 +21,7 @@ use super::{
     vma_writer::CopyError,
 };
 use crate::{
-    engine::space::device_and_free_bytes,
+    engine::space::{device_and_free_bytes, temporary_floor},
     error::{Error, VolumeError},
     ops::{power::container::check_container_start, snapshot},
     registry::Guests,
@@ -123,9 +123,9 @@ async fn file_for_copy(
         let path = neighbour.to_owned();
         let measure = move || device_and_free_bytes(&path).map_err(Error::file(path));
         let (device, free) = guests.storages.place_of(neighbour).await.io_as(measure).await?;
+        let floor = temporary_floor(guests, neighbour, free).await;
         let taken = planned.entry(device).or_default();
-        // A tenth stays free for the guests.
-        if *taken + bytes <= free - free / 10 {
+        if *taken + bytes <= free - floor {
             *taken += bytes;
             return Ok(ScratchFile::beside(&guests.contents, neighbour).await?);
         }

@@ -64,7 +64,10 @@ pub(crate) async fn set_config(
         }
         change_config(guests, operation, &entries, &delete, &revert, &digest, skip_lock).await
     };
-    let ConfigUpdate { pending, digest, mut warnings } = engine::run(guests, operation, changed).await?;
+    let ConfigUpdate { pending, digest, mut warnings } = match &imports {
+        Some(task) => task.run(changed).await?,
+        None => engine::run(guests, operation, changed).await?,
+    };
     drop(imports);
     let (digest, volumes) = unlink::delete_detached(guests, vmid, &doomed.released, skip_lock)
         .await?

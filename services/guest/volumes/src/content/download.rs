@@ -16,7 +16,7 @@ use super::{
     curl::{self, Curl, Fetch},
     incoming::{CHUNK_BYTES, Incoming, Verifier},
 };
-use crate::{Contents, Error};
+use crate::{Contents, Error, reserve};
 
 /// Each value of `compression`, and its program.
 const DECOMPRESSORS: [(&str, &str); 5] =
@@ -74,6 +74,7 @@ pub async fn download(
     let received = tokio::select! {
         received = transfer => received,
         () = cancelled => Err(gone),
+        shortage = reserve::watch(&contents.volumes, &new.storage) => Err(shortage),
     };
     let (content, checksum) = incoming.finish(received).await?;
     Ok(DownloadContentResponse { done_bytes: bytes, total_bytes: bytes, content: Some(content), checksum })

@@ -10,7 +10,7 @@ use quorate_storage::content::{self, Algorithm, Checksum, PartialFile};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::{Authorize, describe_file};
-use crate::{Contents, Error, OnlineStorage, Operation, blocking};
+use crate::{Contents, Error, OnlineStorage, Operation, blocking, reserve};
 
 /// The size of the chunks in which data is passed on, in bytes.
 pub(super) const CHUNK_BYTES: usize = 1 << 20;
@@ -89,11 +89,12 @@ impl Incoming {
         Error::TransferFailed { volume: self.id.to_string(), reason: reason.into() }
     }
 
-    /// Rejects a file of this size if it cannot fit.
+    /// Rejects a file of this size if it cannot fit, or would break into the reserve.
     pub(super) async fn check_space(&self, bytes: u64) -> Result<(), Error> {
         let free = self.storage.call(|plugin| plugin.status()).await?.free_bytes;
         if bytes <= free {
-            return Ok(());
+            let subject = format!("'{}'", self.id.name());
+            return reserve::check(&self.contents.volumes, self.id.storage(), &subject, bytes).await;
         }
         let (needed, free) = (bytes.div_ceil(1 << 20), free >> 20);
         let reason = format!("'{}' needs {needed} MiB, but only {free} MiB are free", self.id.name());

@@ -8,7 +8,7 @@ use quorate_proto::guest::v1::Volume;
 use quorate_storage::{Error as PluginError, Name, Plugin, Usage};
 use quorate_types::{GuestKind, Vmid};
 
-use super::{describe, removal::file_of};
+use super::{describe, removal::file_of, reserve};
 use crate::{Error, OnlineStorage, Operation, Volumes};
 
 /// Unit of the size of a disk.
@@ -127,6 +127,10 @@ impl Volumes {
         name: Name,
         bytes: u64,
     ) -> Result<(VolumeId, Usage), Error> {
+        let preallocation = storage.entry.settings.get("preallocation").map(String::as_str);
+        if storage.entry.capabilities().has_files && matches!(preallocation, Some("falloc" | "full")) {
+            reserve::check(self, &storage.entry.name, "the preallocated volume", bytes).await?;
+        }
         let create = move |plugin: &dyn Plugin| {
             let volume = plugin.allocate(&name, bytes)?;
             let usage = plugin.describe(&volume).inspect_err(|_| drop(plugin.free(&volume)))?;

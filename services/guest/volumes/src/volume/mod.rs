@@ -6,6 +6,7 @@
 //! | `owners.rs` | what volumes need to know about guests |
 //! | `removal.rs` | the only code that deletes volumes, and the search for guests and images that need them |
 //! | `allocation.rs` | new volumes and their names |
+//! | `reserve.rs` | the free space that is left to running guests |
 //! | `activation.rs` | deactivating idle volumes |
 //! | `locks.rs` | images that another process or host holds |
 //! | `small.rs` | reading and writing VM state in a raw volume |
@@ -16,6 +17,7 @@ mod allocation;
 pub(crate) mod locks;
 pub(crate) mod owners;
 pub(crate) mod removal;
+pub mod reserve;
 mod small;
 mod transfer;
 

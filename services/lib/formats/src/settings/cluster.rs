@@ -43,6 +43,11 @@ pub static STORAGE: SectionSchema = SectionSchema {
             "whether missing directories are created",
         ),
         implemented("image-locking", Boolean, "0: QEMU does not lock a VM's images; not a key of Proxmox VE"),
+        implemented(
+            "min-free",
+            Integer,
+            "the MiB that copies, uploads and saved memory must leave free; 0 turns the check off; not a key of Proxmox VE",
+        ),
         implemented("prune-backups", Any, "backup retention"),
         options("bwlimit", None, &BWLIMIT),
         implemented("comment", Any, "stored"),

@@ -10,7 +10,7 @@ use crate::{
 const COMMON_KEYS: &str = "content nodes disable bwlimit comment";
 /// The keys of every type that has files.
 const FILE_KEYS: &str = "path format preallocation content-dirs mkdir create-base-path create-subdirs prune-backups \
-    maxfiles max-protected-backups snapshot-as-volume-chain image-locking";
+    maxfiles max-protected-backups snapshot-as-volume-chain image-locking min-free";
 const FILE_CONTENT: &str = "images rootdir vztmpl iso backup snippets import none";
 const BLOCK_CONTENT: &str = "images rootdir";
 /// The keys that decide which data a volume ID refers to.
@@ -29,8 +29,8 @@ const TYPES: [(&str, &str, &str); 10] = [
         "vgname",
         "shared base tagged_only saferemove saferemove-stepsize saferemove_throughput snapshot-as-volume-chain",
     ),
-    ("lvmthin", "vgname thinpool", ""),
-    ("zfspool", "pool", "sparse blocksize mountpoint"),
+    ("lvmthin", "vgname thinpool", "min-free"),
+    ("zfspool", "pool", "sparse blocksize mountpoint min-free"),
     ("rbd", "", "pool namespace data-pool monhost username krbd"),
 ];
 

@@ -5,6 +5,7 @@
 
 use guest_core::command_line::memory_mib;
 use guestd_qemu::{aio, vm::Vm};
+use guestd_volumes::reserve;
 use quorate_formats::guest::{VmConfig, VolumeId, volume::Format};
 use quorate_types::Vmid;
 use serde_json::json;
@@ -35,6 +36,19 @@ pub(super) async fn name_volume(
         Ok(_) => Err(VolumeError::VolumeExists(volume.to_string()).into()),
         Err(error) => Err(error.into()),
     }
+}
+
+/// Rejects memory that may not fit beside the reserve of its volume's storage, because QEMU cannot be stopped while it saves.
+pub(super) async fn check_space(
+    guests: &Guests,
+    vm: &Vm,
+    config: &VmConfig,
+    volume: &VolumeId,
+) -> Result<(), Error> {
+    // QEMU skips the pages that the guest has never written.
+    let bytes =
+        memory_mib(config).saturating_mul(1 << 20).min(vm.process.touched_bytes().unwrap_or(u64::MAX));
+    Ok(reserve::check(&guests.volumes, volume.storage(), "the VM's memory", bytes).await?)
 }
 
 /// A snapshot's `vmstate`, if that is such a volume.

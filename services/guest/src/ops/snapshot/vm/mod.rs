@@ -131,6 +131,7 @@ pub(super) async fn take(
                 return Err(Error::SnapshotImpossible { vmid: vmid.get(), disks: Vec::new() });
             }
         };
+        memory::check_space(guests, vm, &loaded.config, &state).await?;
         snapshot.set("vmstate", &state.to_string());
         vm.running().await?.write(snapshot);
     }
