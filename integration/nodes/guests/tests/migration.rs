@@ -1,16 +1,18 @@
 //! Real QEMU moves between real nodes: what the guest counts goes on without a gap, and what breaks leaves it in one place.
 
-use std::os::unix::fs::FileExt as _;
+use std::{os::unix::fs::FileExt as _, process::Command};
 
 use cluster_tests::{Lab, cli, wait};
 use guest_tests::{
-    counted, counts_in, create, create_qcow2, done, has_qemu, pid, printed, qm, refused, status, status_is,
+    counted, counts_in, create, create_qcow2, done, fill_memory, has_qemu, pid, printed, qm, qm_line, qmp,
+    refused, run_ok, status, status_is,
 };
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
 use playground::Node;
+use serde_json::json;
 
 /// Where the guest reads how many pages it works on, and how many of them it changes with each tick: 2048 and 100, so 7 MiB/s.
 const BUSY: (u64, [u8; 8]) = (8, [0, 8, 0, 0, 100, 0, 0, 0]);
@@ -132,7 +134,7 @@ async fn disks_move_with_a_guest_that_is_off_and_with_one_that_runs() {
     done(first, &["stop", "100"]).await;
 
     // To another storage: a qcow2 disk is mirrored, and the raw one from which it was made, unused now, is copied.
-    let storages = "dir: local\n\tpath /var/lib/vz\n\tcontent images\n\ndir: fast\n\tpath /var/lib/fast\n\tcontent images\n";
+    let storages = "dir: local\n\tpath /var/lib/vz\n\tcontent images,backup\n\ndir: fast\n\tpath /var/lib/fast\n\tcontent images\n";
     cli::put(first, "storage.cfg", storages).await;
     create_qcow2(first, "101").await;
     done(first, &["start", "101"]).await;
@@ -152,6 +154,126 @@ async fn disks_move_with_a_guest_that_is_off_and_with_one_that_runs() {
     compare.args(["compare", "-q", "vm-101-disk-0.qcow2", "vm-101-disk-1.raw"]).current_dir(&images);
     assert!(compare.status().await.expect("qemu-img is there").success(), "the mirror differs");
     assert!(!first.root().as_path().join("var/lib/vz/images/101").exists(), "the source has let go of both");
+
+    // A paused VM arrives with usable disks, although it never resumes.
+    create_qcow2(first, "102").await;
+    done(first, &["start", "102"]).await;
+    counted(first, "102", 2).await;
+    done(first, &["suspend", "102"]).await;
+    let before = printed(first, "102");
+    qm_line(first, "migrate 102 hp2 --online --with-local-disks").await;
+    qm_line(second, "disk resize 102 virtio0 12M").await;
+    qm_line(second, "migrate 102 hp1 --online --with-local-disks").await;
+    run_ok(first, "vzdump", &["102", "--storage", "local"]).await;
+    qm_line(first, "disk move 102 virtio0 fast").await;
+    qm_line(first, "migrate 102 hp2 --online --with-local-disks").await;
+    qm_line(second, "snapshot 102 paused --vmstate").await;
+    assert_eq!([status(second, "102").await, printed(second, "102")], ["paused", ""]);
+    done(second, &["resume", "102"]).await;
+    counted(second, "102", 2).await;
+    one_row(&before, second, "102");
+}
+
+/// A file system on a sparse image. While the image cannot grow, writes to the page cache succeed and their write-back fails.
+struct ThinDisk(tempfile::TempDir);
+
+impl ThinDisk {
+    fn mount() -> Self {
+        let disk = Self(tempfile::tempdir().expect("a directory"));
+        assert!(disk.run(
+            "chmod 755 . && mkdir pool mounted && mount -t tmpfs -o size=16m pool pool && truncate -s 16G pool/image && \
+             mkfs.ext4 -q -N 1024 -O ^has_journal,^resize_inode pool/image && mount -o loop,noinit_itable pool/image mounted"
+        ));
+        disk
+    }
+
+    fn run(&self, script: &str) -> bool {
+        Command::new("sh")
+            .args(["-c", script])
+            .current_dir(self.0.path())
+            .status()
+            .is_ok_and(|status| status.success())
+    }
+
+    /// Runs a migration of VM 100, during whose precopy the VM writes data that this disk loses. Returns the error.
+    async fn fail_migration(&self, node: &Node, options: &[&str], reason: &str) -> String {
+        let arguments = [&["migrate", "100", "hp2", "--online", "--bwlimit", "2000"], options].concat();
+        let strike = async {
+            wait::until("memory is being sent", async || {
+                let migration = qmp(node, "100", "query-migrate", json!({})).await;
+                (migration["status"] == "active").then_some(()).ok_or(migration)
+            })
+            .await;
+            assert!(!self.run("cat /dev/zero >pool/ballast 2>/dev/null"));
+            done(node, &["monitor", "100", "qemu-io -d virtio0/virtio-backend \"write -P 7 5M 1M\""]).await;
+        };
+        let (why, ()) = tokio::join!(refused(node, &arguments, reason), strike);
+        assert!(why.contains("has lost writes") && why.contains("remains on the source node"), "{why}");
+        assert!(self.run("rm pool/ballast"));
+        why
+    }
+}
+
+impl Drop for ThinDisk {
+    fn drop(&mut self) {
+        self.run("umount --lazy mounted; umount --lazy pool");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_migration_never_commits_after_the_host_has_lost_a_write() {
+    if !has_qemu() {
+        return;
+    }
+    if !nix::unistd::geteuid().is_root() {
+        return test_support::skip::not_tested("a loop device is mounted as root");
+    }
+    let thin = ThinDisk::mount();
+    let lab = Lab::cluster(2).await;
+    let (first, second) = (lab.node(1), lab.node(2));
+    for node in [first, second] {
+        std::os::unix::fs::symlink(thin.0.path().join("mounted"), node.root().as_path().join("thin"))
+            .expect("a new name");
+    }
+    run_ok(
+        first,
+        "pvesm",
+        &["add", "dir", "thin", "--path", "/thin", "--shared", "1", "--content", "images"],
+    )
+    .await;
+    create(first, "100", &[]).await;
+    fill_memory(first, "100");
+    qm_line(first, "set 100 --virtio0 local:100/vm-100-disk-0.raw,cache=unsafe").await;
+    done(first, &["start", "100"]).await;
+    counted(first, "100", 2).await;
+    // Each rollback must also leave a paused VM with usable disks.
+    done(first, &["suspend", "100"]).await;
+
+    // The target loses a write to its copy.
+    let why =
+        thin.fail_migration(first, &["--with-local-disks", "--targetstorage", "thin"], "QEMU_REFUSED").await;
+    assert!(why.contains("repair the target storage"), "{why}");
+    assert_eq!(status(first, "100").await, "paused");
+    let original = std::fs::read(first.root().as_path().join("var/lib/vz/images/100/vm-100-disk-0.raw"));
+    assert!(original.expect("the source keeps its disk")[5 << 20..6 << 20].iter().all(|byte| *byte == 7));
+
+    // The source loses one to a shared disk.
+    done(first, &["monitor", "100", "qemu-io -d virtio0/virtio-backend \"write -z 5M 1M\""]).await;
+    qm_line(first, "disk move 100 virtio0 thin --delete").await;
+    thin.fail_migration(first, &[], "VOLUME_FAILED").await;
+    assert_eq!(status(first, "100").await, "paused");
+    qm_line(first, "disk resize 100 virtio0 12M").await;
+
+    // Another flush would succeed.
+    first.kill(Some("guestd")).await.expect("it runs");
+    status_is(first, "100", "paused").await;
+    let why = refused(first, &["migrate", "100", "hp2", "--online"], "PREFLIGHT_FAILED").await;
+    assert!(why.contains("has lost writes") && why.contains("stop the VM"), "{why}");
+    done(first, &["resume", "100"]).await;
+    counted(first, "100", 2).await;
+    done(first, &["stop", "100"]).await;
+    done(first, &["start", "100"]).await;
+    qm_line(first, "migrate 100 hp2 --online").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -20,6 +20,7 @@
 //! | `monitor.rs` | `qm monitor` |
 //! | `fleecing.rs` | point-in-time exports of a running VM's disks |
 //! | `mirror.rs`, `write_limit.rs` | switching a disk to another image; throttling a guest that outruns the copy |
+//! | `write_back.rs` | syncing the files that QEMU does not flush |
 //! | `leftover.rs` | the processes and files of an earlier guestd or run |
 
 pub mod agent;
@@ -47,6 +48,7 @@ pub mod qmp;
 mod tpm;
 pub mod vm;
 mod vms;
+pub mod write_back;
 pub mod write_limit;
 
 pub use self::{error::Error, vms::Vms};

@@ -60,6 +60,9 @@ pub struct RunState {
     /// The keys whose live change QEMU may have taken, in part or later, while the configuration lists it as pending.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unfinished_changes: UnfinishedChanges,
+    /// By path: the error with which the host has failed to [write back](crate::write_back) a disk.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub lost_writes: BTreeMap<String, String>,
 }
 
 /// By key: the value whose device is being added, if the change has reached that step.
@@ -94,6 +97,8 @@ pub struct Vm {
     pub consoles: Slots,
     /// Held during a call of the guest agent, whose port serves one client.
     pub agent: tokio::sync::Mutex<()>,
+    /// Held during a sync of one of its files.
+    pub(crate) syncing: Mutex<()>,
     hardware: Mutex<Option<Hardware>>,
     run_state: Mutex<RunState>,
     status: Mutex<String>,
@@ -121,6 +126,7 @@ impl Vm {
             cleaned_up: CancellationToken::new(),
             consoles: Slots::default(),
             agent: tokio::sync::Mutex::new(()),
+            syncing: Mutex::new(()),
             hardware: Mutex::new(Hardware::load(&directory)),
             run_state: Mutex::new(run_state),
             status: Mutex::default(),
@@ -167,6 +173,19 @@ impl Vm {
             .collect())
     }
 
+    /// Takes over the images of a migrated VM that stays paused; otherwise `cont` does that. QEMU before 10.0 lacks the command,
+    /// and has taken them over when the migration completed.
+    pub async fn activate_images(&self) -> Result<(), Error> {
+        match self.execute("blockdev-set-active", json!({ "active": true })).await {
+            Err(Error::Qmp { source: QmpError::Rejected { source, .. }, .. })
+                if source.class == "CommandNotFound" =>
+            {
+                Ok(())
+            }
+            result => result.map(drop),
+        }
+    }
+
     /// The keys of the drives whose writes go to a temporary overlay.
     pub fn transient_drives(&self) -> Vec<String> {
         self.hardware().map(|hardware| hardware.transient_drives).unwrap_or_default()
@@ -192,6 +211,13 @@ impl Vm {
     ) -> Result<(), Error> {
         let mut run_state = self.run_state.lock();
         change(&mut run_state.unfinished_changes);
+        save_run_state(&self.directory, &run_state)
+    }
+
+    /// Adds to [`RunState::lost_writes`], even if that cannot be persisted.
+    pub(crate) fn record_lost_write(&self, path: &Path, cause: String) -> Result<(), Error> {
+        let mut run_state = self.run_state.lock();
+        run_state.lost_writes.insert(path.display().to_string(), cause);
         save_run_state(&self.directory, &run_state)
     }
 

@@ -8,6 +8,7 @@ use guestd_qemu::{
     vm::Vm,
 };
 use prost_types::Timestamp;
+use quorate_daemon::telemetry::chain;
 use quorate_proto::guest::v1::{
     QmpRequest, QmpResponse,
     qmp_request::{Attach, Command, Request as RequestKind},
@@ -26,7 +27,7 @@ use crate::{
     error::Error,
     ops::{
         disk::live_copy,
-        migrate::{self, fd_passing::PassedSocket},
+        migrate::{self, fd_passing::PassedSocket, flush},
     },
     registry::Guests,
 };
@@ -216,7 +217,13 @@ async fn execute(
         Ok(arguments) if execute == LIMIT_WRITES => limit_writes(guests, vm.clone(), arguments, ended).await,
         Ok(arguments) if execute == WATCH_SPACE => watch_space(&guests, &vm, &arguments, &ended).await,
         Ok(arguments) if execute == GETFD => pass_socket(&vm, arguments, timeout).await,
-        Ok(arguments) => connection.execute(&execute, arguments, oob, timeout).await,
+        Ok(arguments) => match flush::before_command(&guests, &vm, &execute).await {
+            Ok(()) => connection.execute(&execute, arguments, oob, timeout).await,
+            Err(error) => {
+                let source = CommandError { class: "GenericError".into(), description: chain(&error) };
+                Err(QmpError::Rejected { command: execute, source })
+            }
+        },
         Err(_) => {
             return drop(
                 responses.send(Err(quorate_daemon::status::invalid_field("arguments", "invalid JSON"))).await,

@@ -111,6 +111,8 @@ pub enum Command {
     Cont,
     /// Pauses it there.
     Stop,
+    /// Takes the source's images back without resuming the guest. QEMU before 10.0 [lacks it](is_unknown_command).
+    Activate,
     /// Force-closes one connection of a blocked QEMU, out of band. One at a time, because QEMU closes none if any listed
     /// instance is missing.
     Yank {
@@ -145,6 +147,7 @@ impl Command {
             Self::BlockdevDel { .. } => "blockdev-del",
             Self::Cont => "cont",
             Self::Stop => "stop",
+            Self::Activate => "blockdev-set-active",
             Self::Yank { .. } => "yank",
         }
     }
@@ -221,6 +224,7 @@ impl Command {
             Self::JobCancel { job, force } => Some(json!({ "device": job, "force": force })),
             Self::JobDismiss { job } => Some(json!({ "id": job })),
             Self::BlockdevDel { name } => Some(json!({ "node-name": name })),
+            Self::Activate => Some(json!({ "active": true })),
             Self::Yank { node: Some(node) } => {
                 Some(json!({ "instances": [{ "type": "block-node", "node-name": node }] }))
             }
@@ -250,6 +254,12 @@ pub fn allowed_at_target(name: &str) -> bool {
         "query-status",
     ];
     ALLOWED.contains(&name)
+}
+
+/// Whether the description of an error means that QEMU does not have the command.
+#[must_use]
+pub fn is_unknown_command(error: &str) -> bool {
+    error.contains("has not been found")
 }
 
 /// Amounts of memory, in bytes.

@@ -21,6 +21,8 @@ struct Kind {
 enum Guest {
     Runs,
     IsPaused,
+    /// Before 10.0, only `cont` reactivates disks.
+    IsPausedInOldQemu,
     IsOff,
 }
 
@@ -39,7 +41,7 @@ impl Kind {
     }
 
     fn world(self, mutation: Option<Mutation>) -> World {
-        let paused = self.guest == Guest::IsPaused;
+        let paused = matches!(self.guest, Guest::IsPaused | Guest::IsPausedInOldQemu);
         let plan = Plan {
             paused,
             has_detached_volumes: self.has_detached_volumes,
@@ -47,16 +49,18 @@ impl Kind {
         };
         let mut world = World::new(plan, mutation);
         world.slow_commit = self.slow_commit;
+        world.has_old_qemu = self.guest == Guest::IsPausedInOldQemu;
         world
     }
 }
 
-const KINDS: [Kind; 8] = [
+const KINDS: [Kind; 9] = [
     Kind::new(0, Guest::Runs),
     Kind::new(0, Guest::Runs).slow(),
     Kind::new(2, Guest::Runs),
     Kind::new(1, Guest::Runs).has_detached_volumes(),
     Kind::new(1, Guest::IsPaused),
+    Kind::new(1, Guest::IsPausedInOldQemu),
     Kind::new(0, Guest::IsOff),
     Kind::new(1, Guest::IsOff),
     Kind::new(1, Guest::IsOff).slow(),

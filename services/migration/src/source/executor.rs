@@ -243,7 +243,12 @@ impl Executor {
                 volumes,
             };
             let done = shared.node.local.support().commit(deadline(request, WRITE_TIMEOUT)).await;
-            Input::Commit(write_result(done.map(drop)))
+            Input::Commit(match done {
+                Err(status) if has_reason(&status, Reason::VolumeFailed) => {
+                    WriteResult::DiskFailed(status.message().to_owned())
+                }
+                done => write_result(done.map(drop)),
+            })
         });
     }
 

@@ -10,12 +10,14 @@
 //! | `vm.rs`, `container.rs` | the obstacles of each kind of guest; the restart of a container |
 //! | `mobility.rs` | what ties a guest to its node |
 //! | `volumes.rs` | the volumes that move, and obstacles among them |
+//! | `flush.rs` | disks with `cache=unsafe`, which QEMU does not flush |
 //! | `mirror_targets.rs` | the block nodes through which disks arrive on LVM, ZFS and RBD |
 //! | `owner.rs` | the lookup of a guest's owner |
 //! | `fd_passing.rs` | the connection to the other node that migrationd passes to QEMU |
 
 pub(crate) mod container;
 pub(crate) mod fd_passing;
+pub(crate) mod flush;
 mod mirror_targets;
 pub(crate) mod mobility;
 pub(crate) mod owner;

@@ -17,8 +17,7 @@ use quorate_types::{GuestKind, Vmid};
 use super::{
     ID, check_config, check_id, conflict_error,
     container::{self, RESTART, finish_container_migration},
-    mismatch, owner,
-    vm::{self, Flushed},
+    flush, mismatch, owner, vm,
     volumes::{foreign_volume_obstacles, map_volumes},
 };
 use crate::{
@@ -32,7 +31,7 @@ const EARLY_FLUSH_WAIT: Duration = Duration::from_secs(3);
 
 /// Locks a guest for a migration, and reports its volumes and obstacles. Idempotent.
 pub(crate) async fn begin_migration(
-    guests: &Guests,
+    guests: &Arc<Guests>,
     vmid: Vmid,
     id: &str,
     for_ha: bool,
@@ -43,10 +42,7 @@ pub(crate) async fn begin_migration(
     check_ha(guests, vmid, for_ha).await?;
     if !check_only {
         wait_for_renames(guests, vmid).await?;
-        // Shortens the flush of the commit, and continues in the background. The target of a paused VM may not wait for that.
-        let is_running = guests.vm(vmid).is_some_and(|vm| vm.status() == "running");
-        let wait = if is_running { EARLY_FLUSH_WAIT } else { Duration::MAX };
-        tokio::time::timeout(wait, flush(guests, vmid)).await.unwrap_or(Ok(()))?;
+        flush_early(guests, vmid).await?;
     }
     let _guest_lock = guests.lock_guest(vmid).await;
     let mut loaded = guests.load_latest_config(vmid).await?;
@@ -78,7 +74,7 @@ pub(crate) async fn begin_migration(
     }
     // From here on, `loaded` is only the copy for the target.
     if let Some(running) = guests.vm(vmid) {
-        vm::inspect_running(&running, &mut loaded.config, &mut begun).await?;
+        vm::inspect_running(guests, &running, &mut loaded.config, &mut begun).await?;
     }
     begun.obstacles.extend(foreign_volume_obstacles(guests, vmid, &begun.volumes).await?);
     let status = Some(guests.status(vmid).await?);
@@ -108,10 +104,17 @@ pub(crate) async fn end_migration(guests: &Arc<Guests>, vmid: Vmid, id: &str) ->
     super::remove_lock(guests, vmid, &mut loaded).await
 }
 
-async fn flush(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
-    match guests.vm(vmid) {
-        Some(_) => vm::flush_disks(guests, &guests.load_config(vmid).await?.config, Flushed::Shared).await,
-        None => Ok(()),
+/// Shortens the flush of the commit, and continues in the background. That flush repeats any failure that is not awaited here.
+async fn flush_early(guests: &Arc<Guests>, vmid: Vmid) -> Result<(), Error> {
+    let Some(vm) = guests.vm(vmid) else { return Ok(()) };
+    // The target of a paused VM may read the disks before the commit.
+    let wait = if vm.status() == "running" { EARLY_FLUSH_WAIT } else { Duration::MAX };
+    let (guests, flushed) = (guests.clone(), vm.clone());
+    let flushing = tokio::spawn(async move { flush::shared_disks(&guests, &flushed).await });
+    match tokio::time::timeout(wait, flushing).await {
+        // A lost write is reported among the obstacles.
+        Ok(Ok(result)) if vm.run_state().lost_writes.is_empty() => result,
+        _ => Ok(()),
     }
 }
 
@@ -124,7 +127,9 @@ pub(crate) async fn commit(
     volumes: &HashMap<String, String>,
 ) -> Result<u64, Error> {
     // Without the guest lock, which an abort needs if this takes too long.
-    flush(guests, vmid).await?;
+    if let Some(vm) = guests.vm(vmid) {
+        flush::shared_disks(guests, &vm).await?;
+    }
     let _guest_lock = guests.lock_guest(vmid).await;
     let mut loaded = guests.load_latest_config(vmid).await?;
     check_config(vmid, &loaded.config, id)?;

@@ -13,11 +13,8 @@ use quorate_types::{GuestKind, Vmid};
 use serde_json::Value;
 
 use super::{
-    ID, check_config, check_id, conflict_error,
-    container::finish_container_migration,
-    mirror_targets, mismatch,
-    vm::{Flushed, flush_disks},
-    volumes::map_volumes,
+    ID, check_config, check_id, conflict_error, container::finish_container_migration, mirror_targets,
+    mismatch, volumes::map_volumes,
 };
 use crate::{
     checks,
@@ -146,7 +143,9 @@ pub(crate) async fn resume(
         }
         Some(vm) => {
             ensure_lease(guests, vmid).await?;
-            if !stay_paused {
+            if stay_paused {
+                vm.activate_images().await?;
+            } else {
                 vm.execute("cont", Value::Null).await?;
             }
             vm.clear_incoming()?;
@@ -155,7 +154,6 @@ pub(crate) async fn resume(
             if let Err(error) = mirror_targets::remove(&vm).await {
                 tracing::warn!(vmid = vmid.get(), %error, "cannot delete the block nodes of a migration");
             }
-            flush_disks(guests, &loaded.config, Flushed::Copied).await?;
         }
         // The lease came with the commit, but the process has since exited.
         None => lease::release(guests, vmid).await,

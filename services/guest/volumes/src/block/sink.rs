@@ -82,11 +82,19 @@ struct Sink {
     /// One bit for each [`BLOCK`].
     written: Vec<u8>,
     unsynced: usize,
+    /// The error of the first sync that failed. Linux reports it only once, but the data stays lost.
+    lost: Option<io::ErrorKind>,
 }
 
 impl Sink {
     fn new(device: File, bytes: u64) -> Self {
-        Self { device, bytes, written: vec![0; bytes.div_ceil(8 * BLOCK as u64) as usize], unsynced: 0 }
+        Self {
+            device,
+            bytes,
+            written: vec![0; bytes.div_ceil(8 * BLOCK as u64) as usize],
+            unsynced: 0,
+            lost: None,
+        }
     }
 
     /// Serves one client until it disconnects. An error of the device goes to the client.
@@ -177,7 +185,10 @@ impl Sink {
 
     fn sync(&mut self) -> io::Result<()> {
         self.unsynced = 0;
-        self.device.sync_data()
+        if self.lost.is_none() {
+            self.lost = self.device.sync_data().err().map(|error| error.kind());
+        }
+        self.lost.map_or(Ok(()), |kind| Err(kind.into()))
     }
 }
 
@@ -202,6 +213,15 @@ mod tests {
     };
 
     use super::*;
+
+    #[test]
+    fn a_failed_sync_is_not_repaired_by_another() {
+        // A character device cannot be synced.
+        let mut sink = Sink::new(File::open("/dev/null").unwrap(), 512);
+        assert!(sink.sync().is_err());
+        sink.device = tempfile::tempfile().unwrap();
+        assert!(sink.sync().is_err());
+    }
 
     #[test]
     fn zeroes_from_qemu_reach_only_the_blocks_that_it_has_written() {

@@ -129,6 +129,8 @@ pub enum WriteResult {
     Done,
     /// The write can never succeed: the config no longer carries this migration's ID.
     Mismatch,
+    /// Commit only: the source could not flush a shared disk, and sent no transaction. A retry cannot restore the data.
+    DiskFailed(String),
     /// The write failed or its outcome is unknown.
     Failed(String),
 }

@@ -25,8 +25,11 @@ pub(super) struct RollingBack {
     source_clean: bool,
     /// The guest is back in its previous run state, or its process has exited.
     guest_restored: bool,
-    /// A paused guest was resumed, because only `cont` reactivates its disks. It is paused again afterwards.
+    /// A paused guest was resumed, because only `cont` leaves `postmigrate`, or reactivates disks before QEMU 10.0.
+    /// It is paused again afterwards.
     resumed_for_disks: bool,
+    /// The source's QEMU has confirmed that it can write to the disks of a paused guest.
+    disks_active: bool,
 }
 
 impl Migration {
@@ -49,6 +52,7 @@ impl Migration {
             source_clean: !online,
             guest_restored: !online,
             resumed_for_disks: false,
+            disks_active: false,
         };
         self.enter(Phase::RollingBack(state));
         self.output(Output::CloseTunnel);
@@ -157,6 +161,9 @@ impl Migration {
 
     /// Cleans up the source's QEMU in order: migration, block jobs, run state.
     fn handle_source_reply(&mut self, command: &Command, result: &Result<Value, String>) {
+        if *command == Command::Activate {
+            return self.handle_activation(result);
+        }
         let Ok(answer) = result else { return };
         match command {
             Command::QueryMigrate => {
@@ -175,6 +182,23 @@ impl Migration {
             Command::JobDismiss { .. } => self.qmp(Side::Source, Command::QueryJobs),
             Command::Cont | Command::Stop => self.qmp(Side::Source, Command::QueryStatus),
             _ => {}
+        }
+    }
+
+    /// QEMU releases its disks in the switchover, and cannot take them back on its own while the target's QEMU locks them.
+    fn handle_activation(&mut self, result: &Result<Value, String>) {
+        let has_switched = self.paused_at.is_some() || self.commit_sent;
+        let Phase::RollingBack(rollback) = &mut self.phase else { return };
+        match result {
+            Err(error) if !qmp::is_unknown_command(error) => {}
+            Err(_) if has_switched && !rollback.disks_active => {
+                rollback.resumed_for_disks = true;
+                self.qmp(Side::Source, Command::Cont);
+            }
+            _ => {
+                rollback.disks_active = true;
+                self.qmp(Side::Source, Command::QueryStatus);
+            }
         }
     }
 
@@ -208,13 +232,18 @@ impl Migration {
         let stays_paused = self.plan.paused;
         let Phase::RollingBack(rollback) = &mut self.phase else { return };
         let grace_expired = self.now.saturating_duration_since(rollback.since) >= self.timings.grace;
+        let is_free = commit_impossible && (rollback.target_stopped || grace_expired);
+        rollback.disks_active |= status == "running" && rollback.resumed_for_disks;
         match status {
             "running" if stays_paused && rollback.resumed_for_disks => self.qmp(Side::Source, Command::Stop),
             "running" => rollback.guest_restored = true,
-            "paused" if stays_paused && commit_impossible => rollback.guest_restored = true,
-            "paused" | "postmigrate" | "finish-migrate"
-                if commit_impossible && (rollback.target_stopped || grace_expired) =>
-            {
+            "paused" | "prelaunch" if stays_paused => {
+                rollback.guest_restored = rollback.disks_active;
+                if is_free && !rollback.disks_active {
+                    self.qmp(Side::Source, Command::Activate);
+                }
+            }
+            "paused" | "postmigrate" | "finish-migrate" if is_free => {
                 rollback.resumed_for_disks = true;
                 self.qmp(Side::Source, Command::Cont);
             }

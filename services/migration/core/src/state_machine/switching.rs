@@ -244,6 +244,7 @@ impl Migration {
             }
             // Either an earlier attempt succeeded and its response was lost, or the migration was aborted.
             Input::Commit(WriteResult::Mismatch) => self.output(Output::QueryOwner),
+            Input::Commit(WriteResult::DiskFailed(why)) => self.fail(Failure::new(Reason::VolumeFailed, why)),
             Input::Commit(WriteResult::Failed(why)) => self.commit_failed(&why),
             Input::Owner(Ok(super::Owner::SourceAborted)) => {
                 let message =

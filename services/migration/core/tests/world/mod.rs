@@ -149,6 +149,8 @@ pub(crate) struct World {
     pub(crate) converges: bool,
     /// A commit may stay under way for longer than a daemon takes to come back.
     pub(crate) slow_commit: bool,
+    /// QEMU is older than 10.0.
+    pub(crate) has_old_qemu: bool,
 }
 
 pub(crate) fn plan(disks: usize, online: bool) -> Plan {
@@ -203,6 +205,7 @@ impl World {
             target_was_seen_running: false,
             converges: true,
             slow_commit: false,
+            has_old_qemu: false,
             plan,
         };
         world.later(Duration::from_secs(1), Pending::TargetLooks);
@@ -551,6 +554,9 @@ impl World {
             _ if self.store.locked => Some("the guest stays locked".to_owned()),
             Side::Source if online && !a_runs && !a_dead => {
                 Some("the guest does not run at the source".to_owned())
+            }
+            Side::Source if self.a.as_ref().is_some_and(|a| a.paused && a.inactive) => {
+                Some("the paused guest's disks stay inactive".to_owned())
             }
             Side::Source if self.b.is_some() => Some("the target's copy is left behind".to_owned()),
             Side::Source if self.source_disks_deleted => Some("the source's disks are deleted".to_owned()),

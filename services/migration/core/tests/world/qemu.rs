@@ -38,6 +38,8 @@ pub(crate) struct Qemu {
     pub(crate) exported: bool,
     /// Its operator has paused it.
     pub(crate) paused: bool,
+    /// Source: it has released its disks in the switchover. They may be locked when it tries to take them back on its own.
+    pub(crate) inactive: bool,
 }
 
 impl Qemu {
@@ -52,6 +54,7 @@ impl Qemu {
             completed: false,
             exported: false,
             paused: false,
+            inactive: false,
         }
     }
 
@@ -165,7 +168,12 @@ fn at_source(world: &mut World, command: Command) {
             Ok(json!({}))
         }
         Command::Cont => {
-            a.run = Run::Running;
+            (a.run, a.inactive) = (Run::Running, false);
+            Ok(json!({}))
+        }
+        Command::Activate if world.has_old_qemu => Err("The command blockdev-set-active has not been found"),
+        Command::Activate => {
+            a.inactive = false;
             Ok(json!({}))
         }
         Command::Stop => {
@@ -210,7 +218,7 @@ fn hand_over(world: &mut World, command: Command) {
     if a.migration != "pre-switchover" {
         return reply(world, Side::Source, command, Err("not in pre-switchover"));
     }
-    a.everything_sent = true;
+    (a.everything_sent, a.inactive) = (true, true);
     if net && world.b.is_some() {
         a.migration = "completed";
         a.run = Run::Postmigrate;
