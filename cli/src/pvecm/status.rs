@@ -165,6 +165,10 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
     if let Some(error) = last_error::read(&client.root().socket("gatewayd")) {
         remark("warning", &format!("other nodes and the web UI cannot reach this node: {error}"));
     }
+    if let Some(device) = status.qdevice.as_ref().filter(|it| !status.quorum.quorate && !it.error.is_empty())
+    {
+        remark("warning", &format!("no vote from the QDevice: {}", device.error));
+    }
     store_notes(client, status.quorum.quorate).await;
     Ok(if status.quorum.quorate { Exit::Success } else { Exit::NotQuorate })
 }

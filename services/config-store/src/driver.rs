@@ -709,6 +709,7 @@ impl Driver {
             oldest_version: replica.log().first(),
             ring: Some(self.ring.into()),
             members: replica.members().iter().map(|node| node.get()).collect(),
+            last_writers: replica.last_writers().iter().map(|node| node.get()).collect(),
             conflict_copies: self.conflict_entries,
             reason: refusal::state_reason(replica, self.votes.as_ref(), self.store_failure.as_deref()),
             local_level: replica.local_level().get().into(),

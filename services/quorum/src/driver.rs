@@ -423,8 +423,8 @@ impl Driver {
         self.notify_device(qdevice_core::Input::Timer);
     }
 
-    fn handle_device(&mut self, event: Event) {
-        if let Some(device) = &mut self.device {
+    fn handle_device(&mut self, event: Option<Event>) {
+        if let (Some(device), Some(event)) = (&mut self.device, event) {
             device.handle_event(event);
         }
     }
@@ -454,10 +454,24 @@ impl Driver {
             let nodes = status.nodes.iter().map(|node| (node.node, state_for_device(node.state))).collect();
             self.notify_device(qdevice_core::Input::Quorum { quorate: status.quorate, nodes });
         }
+        let mut has_changed = self.follow_standby();
         while let Some(RingVote { ring, vote }) = self.device.as_mut().and_then(Device::poll_vote) {
             self.feed(Input::Device { ring, vote }).await;
             self.publish(health).await;
+            has_changed = self.follow_standby();
         }
+        if has_changed {
+            self.publish(health).await;
+        }
+    }
+
+    /// Lets the QDevice client enter or leave standby. Returns whether that has changed the status.
+    fn follow_standby(&mut self) -> bool {
+        let (Role::Node(cluster), Some(engine), Some(device)) = (&self.role, &self.engine, &mut self.device)
+        else {
+            return false;
+        };
+        device.follow_standby(cluster, &engine.status(), self.overridden.is_some())
     }
 
     /// Feeds one input to the engine, and executes all its outputs.
@@ -521,6 +535,12 @@ impl Driver {
         let count = self.engine.as_ref().map(Votequorum::status);
         let mut status = self.board.status(&self.role, &self.ring, count.as_ref(), SystemTime::now());
         status.device = device_status(&self.role, self.device.as_ref(), count.as_ref());
+        if let Some(standby) = self.device.as_ref().and_then(Device::standby_reason)
+            && status.ring_present
+            && !status.quorate
+        {
+            status.reason = format!("{}; {standby}", status.reason);
+        }
         status.expected_override =
             Overridden::follow(&mut self.overridden, &status, self.role.expected_votes());
         self.override_file.store(&self.role, self.overridden.as_ref());
@@ -540,8 +560,8 @@ impl Driver {
     }
 }
 
-/// The next event of the connection to the QNetd server. Pending forever without a QDevice.
-async fn device_event(device: &mut Option<Device>) -> Event {
+/// See [`Device::next_event`]. Pending forever without a QDevice.
+async fn device_event(device: &mut Option<Device>) -> Option<Event> {
     match device {
         Some(device) => device.next_event().await,
         None => future::pending().await,

@@ -37,6 +37,8 @@ pub struct QuorumOptions {
     pub device: Option<Algorithm>,
     /// Whether quorumd ends an override that the QDevice makes obsolete. Only [`crate::outages::OverrideScenario`] sets it.
     pub ends_overrides: bool,
+    /// Whether quorumd requests the QDevice's vote even for a ring that cannot write, as release 0.2.0 does.
+    pub skips_standby: bool,
 }
 
 impl QuorumOptions {

@@ -28,15 +28,19 @@ pub async fn until_witness(node: &Node) {
     .await;
 }
 
-/// Starts hp2 of a pair while hp1 is off. It gets the QDevice's vote, and must reject writes.
+/// Starts hp2 of a pair while hp1 is off. It must stay away from the QDevice, and reject writes.
 pub async fn start_stale(node: &Node) {
     node.start().await.expect("the node starts");
     assert_stale(node).await;
 }
 
-/// Waits until hp2 of a pair has the QDevice's vote alone. It must reject writes.
+/// Waits until hp2 of a pair is alone and waits for hp1 instead of the QDevice's vote. It must reject writes.
 pub async fn assert_stale(node: &Node) {
-    until(node, &[2], Vote::Granted).await;
+    let status = wait::votes_until(node, "hp2 in standby", |status| {
+        members(status) == [2] && status.device.as_ref().is_some_and(|it| it.error.contains("only on hp1"))
+    })
+    .await;
+    assert_eq!((status.quorate, status.total_votes), (false, 1), "{status:?}");
     for command in [&["cfg", "put", "note"][..], &["status"], &["doctor"]] {
         wait::until("a message that names hp1 and the override", async || {
             let said = cli::pipe(node, "", command).await;

@@ -65,7 +65,10 @@ async fn with_a_qdevice_a_stale_node_waits_and_the_survivor_continues_after_a_re
     kill(&[stale, survivor]).await;
     start_stale(stale).await;
     cli::done(stale, &["expected", "2"]).await;
+    until(stale, &[2], Vote::Granted).await;
     lab.settled(&[stale]).await;
+    let audit = cli::done(stale, &["cfg", "get", "priv/quorate/overrides.log"]).await;
+    assert!(audit.contains("expected votes set to 2 on 'hp2'"), "{audit}");
     cli::put(stale, "note", "under the override\n").await;
     start(&lab, &[survivor], &[stale]).await;
     assert_note(&lab, "under the override\n").await;
@@ -84,7 +87,7 @@ async fn assert_read_only(node: &Node) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_removed_node_that_reaches_only_the_qdevice_neither_writes_nor_starts_guests() {
+async fn a_removed_node_that_reaches_only_the_qdevice_neither_writes_nor_costs_the_members_the_vote() {
     if !networks::possible() || !arbiter::is_there() {
         return;
     }
@@ -101,16 +104,21 @@ async fn a_removed_node_that_reaches_only_the_qdevice_neither_writes_nor_starts_
     let cut = format!("neigh replace {} lladdr 02:00:00:00:00:01 dev eth0 nud permanent", member.address());
     floating::output(removed.command("ip").args(cut.split(' ')));
     removed.start().await.expect("the node starts");
-    // `ffsplit` decides nothing while its clients have different node lists.
-    wait::votes_until(removed, "hp2 waits for the server's decision", |status| {
-        status.device.as_ref().is_some_and(|device| device.vote() == Vote::Undecided)
+    wait::votes_until(removed, "hp2 is in standby, or has connected", |status| {
+        status
+            .device
+            .as_ref()
+            .is_some_and(|it| it.error.contains("only on hp1") || it.vote() != Vote::Unreachable)
     })
     .await;
     assert_read_only(removed).await;
     cli::put(member, "note", "after the removal\n").await;
 
-    // As the server's only client, it gets the vote.
+    // The member needs a new decision, and `ffsplit` makes none while its clients have different node lists.
     kill(&[member]).await;
+    start(&lab, &[member], &[]).await;
+    until(member, &[1], Vote::Granted).await;
+    assert_eq!(cli::done(member, &["cfg", "get", "note"]).await, "after the removal\n");
     assert_stale(removed).await;
     assert_read_only(removed).await;
 }

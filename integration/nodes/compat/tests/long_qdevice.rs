@@ -10,7 +10,7 @@ use compat_tests::{
     release::{Release, current_programs},
 };
 use playground::{Node, votes::members};
-use quorate_proto::quorum::v1::quorum_device::Vote;
+use quorate_proto::quorum::v1::{QuorumDevice, quorum_device::Vote};
 use tokio::process::Child;
 
 /// The paths of all acknowledged writes. Each file contains its own path.
@@ -103,7 +103,7 @@ async fn long_either_node_of_a_mixed_pair_writes_alone_and_a_stale_upgraded_node
         cluster.rejoin(failed, &writes).await;
     }
 
-    // The upgraded node misses a write and boots first. Without `wait_for_all` it is quorate, so its store must block writes.
+    // The upgraded node misses a write and boots first. It must wait even without `wait_for_all`.
     cluster.fail_over(upgraded, old).await;
     writes.put(old, "missed-by-upgraded").await;
     power_off(old).await;
@@ -141,8 +141,10 @@ async fn long_with_wait_for_all_a_stale_node_of_either_release_undoes_no_write()
         power_off(survivor).await;
 
         stale.start().await.expect("the daemons start");
-        let status = wait::votes_until(stale, "the QDevice's vote for the stale node", |status| {
-            members(status).len() == 1 && status.device.as_ref().is_some_and(|it| it.vote() == Vote::Granted)
+        // Release 0.2.0 gets the vote, and an upgraded node does not request it.
+        let status = wait::votes_until(stale, "the stale node's final vote", |status| {
+            let is_final = |it: &QuorumDevice| it.vote() == Vote::Granted || it.error.contains("only on hp1");
+            members(status).len() == 1 && status.device.as_ref().is_some_and(is_final)
         })
         .await;
         assert!(!status.quorate, "{status:?}");

@@ -9,7 +9,7 @@ use quorate_daemon::client::deadline;
 use quorate_pki::token::unix_seconds;
 use quorate_proto::{
     gateway::v1::{OverrideVotesRequest, OverrideVotesResponse},
-    quorum::v1::{QuorumStatus, SetExpectedRequest, quorum_node::State},
+    quorum::v1::{QuorumStatus, SetExpectedRequest, quorum_device::Vote, quorum_node::State},
 };
 use quorate_types::Reason;
 use tokio::time::{sleep, timeout};
@@ -29,6 +29,8 @@ pub const LIFETIME_DEFAULT: Duration = Duration::from_secs(30 * 60);
 pub const AUDIT_FILE: &str = "priv/quorate/overrides.log";
 /// Lines retained in the audit file.
 const AUDIT_LINES_MAX: usize = 200;
+/// Time for quorumd to connect to the QNetd server and get its decision.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Overrides the expected votes on behalf of `caller`.
 ///
@@ -61,6 +63,7 @@ pub async fn set(
             "cannot record the override; it expires even if HA guests are added"
         );
     }
+    let after = with_device_vote(node, after).await;
     let missing = missing(&before);
     let note = note(node, caller, request, &missing, &after);
     node.log(caller, &note).await;
@@ -68,6 +71,28 @@ pub async fn set(
         tracing::warn!(path = AUDIT_FILE, "cannot write the override to the audit file");
     }
     Ok(response(&after, expires(&after), missing))
+}
+
+/// The status once the QNetd server has decided. A node in standby connects to it only after the override.
+async fn with_device_vote(node: &LocalNode, mut status: QuorumStatus) -> QuorumStatus {
+    let decided = async {
+        while awaits_device(&status) {
+            sleep(node.timeouts.pause).await;
+            if let Ok(next) = node.daemons.quorum_status().await {
+                status = next;
+            }
+        }
+    };
+    let _ = timeout(VOTE_TIMEOUT, decided).await;
+    status
+}
+
+/// Whether the QDevice's vote is outstanding, and would give quorum.
+fn awaits_device(status: &QuorumStatus) -> bool {
+    let outstanding =
+        status.device.iter().filter(|it| matches!(it.vote(), Vote::Unreachable | Vote::Undecided));
+    let votes: u32 = outstanding.map(|device| device.votes).sum();
+    !status.quorate && votes > 0 && status.total_votes.saturating_add(votes) >= status.quorum
 }
 
 fn expires(status: &QuorumStatus) -> Option<prost_types::Timestamp> {

@@ -1,48 +1,51 @@
-//! The quorum device: votes that an arbiter outside of the cluster gives to one part of it.
+//! The quorum device: votes that a QNetd server outside of the cluster gives to one part of it.
 //!
-//! The votes count on the nodes to which the arbiter gave them, not in their whole ring; each node asks for itself.
-//! What the arbiter said about an earlier ring does not count in the next one. Where it answers quickly, a node
-//! tells its own votes only then, so that a ring is synchronised with the arbiter's word and quorum does not go and
+//! The votes count on the nodes to which the server gave them, not in their whole ring; each node asks for itself.
+//! What the server said about an earlier ring does not count in the next one. Where it answers quickly, a node
+//! tells its own votes only then, so that a ring is synchronised with the server's word and quorum does not go and
 //! come. Differs: corosync lets the ring wait for up to `sync_timeout` (30 s) and counts itself quorate meanwhile;
-//! here the ring goes on without the arbiter's votes after [`ANSWER_WAIT`], and they count when they come.
+//! here the ring goes on without the server's votes after [`ANSWER_WAIT`], and they count when they come.
 //!
-//! And a node to which the arbiter says no while its ring synchronises is not quorate from then on, if it needs the
-//! arbiter's votes, because the arbiter may give them to another part. Differs: corosync decides when the ring is
+//! And a node to which the server says no while its ring synchronises is not quorate from then on, if it needs the
+//! server's votes, because the server may give them to another part. Differs: corosync decides when the ring is
 //! synchronised.
 //!
 //! Source: votequorum(5); corosync `exec/votequorum.c`.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
-use quorate_types::RingId;
+use quorate_types::{NodeId, RingId};
 use tracing::debug;
 
 use crate::{
-    Output, Votequorum,
+    NodeState, Output, Status, Votequorum,
     message::{NodeFlags, NodeInfo, QdeviceRegistration},
     recalculate::Recalculation,
     votequorum::Phase,
 };
 
-/// How long a node keeps its ring waiting for the arbiter: well below the time that the membership daemon waits for
+/// How long a node keeps its ring waiting for the server: well below the time that the membership daemon waits for
 /// the node, and several times what an answer takes in a network of one site.
 pub const ANSWER_WAIT: Duration = Duration::from_millis(350);
 
 /// Name under which a device is registered. Source: corosync-qdevice(8), `votequorum_device_name`.
 const NAME: &str = "Qdevice";
 
-/// What the arbiter says.
+/// The QNetd server's vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum DeviceVote {
-    /// Nothing: it is not reached.
+    /// There is no connection.
     #[default]
     Unreachable,
     /// It has not decided about the present ring yet.
     Undecided,
-    /// Its votes are for this part.
+    /// Its votes are for this partition.
     Granted,
-    /// Its votes are not for this part.
+    /// Its votes are not for this partition.
     Refused,
 }
 
@@ -54,8 +57,35 @@ pub(crate) struct Device {
     held_until: Option<Instant>,
 }
 
+impl Status {
+    /// The absent nodes without which this ring could not write even with the QDevice's vote; empty if the vote may help.
+    ///
+    /// `configured` are the votes of all nodes. `last_writers` are the nodes with which the local replica last wrote; an
+    /// empty set stands for all. Whenever rule 10 of `docs/internals/replication.md` lets a round proceed without a witness
+    /// or an override, this is empty on the member with the newest epoch, and on the others once that one has the vote.
+    #[must_use]
+    pub fn awaited_writers(
+        &self,
+        configured: &BTreeMap<NodeId, u32>,
+        last_writers: &BTreeSet<NodeId>,
+    ) -> Vec<NodeId> {
+        let members = || self.nodes.iter().filter(|it| self.ring.is_some() && it.state == NodeState::Member);
+        let is_absent = |node: NodeId| members().all(|member| member.node != node);
+        let absent = || configured.iter().filter(|(node, votes)| **votes > 0 && is_absent(**node));
+        let device = self.device.map_or(0, |device| u64::from(device.votes));
+        let all = configured.values().copied().map(u64::from).sum::<u64>() + device;
+        let is_contested = absent().map(|(_, votes)| u64::from(*votes)).sum::<u64>() + device > all / 2;
+        let has_vote = members().any(|member| member.flags.has(NodeFlags::QDEVICE_CAST_VOTE));
+        if self.quorate || has_vote || !is_contested {
+            return Vec::new();
+        }
+        let may_have_written = |node: &NodeId| last_writers.is_empty() || last_writers.contains(node);
+        absent().map(|(node, _)| *node).filter(may_have_written).collect()
+    }
+}
+
 impl Votequorum {
-    /// The arbiter's votes, if they count here.
+    /// The server's votes, if they count here.
     pub(crate) fn device_votes(&self) -> u32 {
         match (self.config.device, self.device.vote) {
             (Some(device), DeviceVote::Granted) => device.votes,
@@ -79,7 +109,7 @@ impl Votequorum {
         self.set_own_flag(NodeFlags::QDEVICE_CAST_VOTE, is_cast);
     }
 
-    /// Tells this node's votes for the synchronisation of a ring, once the arbiter has decided.
+    /// Sends this node's votes for the synchronisation of a ring, once the server has decided.
     pub(crate) fn tell_for_sync(&mut self, now: Instant, ring: RingId) {
         let may_answer = self.config.device.is_some() && self.device.vote != DeviceVote::Unreachable;
         if may_answer {
@@ -111,7 +141,7 @@ impl Votequorum {
         }
     }
 
-    /// The arbiter says something about a ring.
+    /// Applies the server's vote for a ring.
     pub(crate) fn hear_device(&mut self, about: RingId, vote: DeviceVote) {
         let ring = match self.phase {
             Phase::Syncing { ring, .. } | Phase::Active(ring) => ring,
@@ -145,7 +175,7 @@ impl Votequorum {
         }
     }
 
-    /// What is said about the device whenever this node speaks about itself.
+    /// The device's messages that accompany each of this node's own.
     pub(crate) fn device_messages(&self) -> Vec<Bytes> {
         let votes = self.config.device.map_or(0, |device| device.votes);
         let info = NodeInfo { node: 0, votes, expected_votes: 0, flags: NodeFlags::default() };
@@ -156,9 +186,52 @@ impl Votequorum {
         [info.to_wire()].into_iter().chain(registration).collect()
     }
 
-    /// A member to which the arbiter gave its votes speaks for its whole ring, if it was told to: `master_wins`.
+    /// A member to which the server gave its votes speaks for its whole ring, if it was told to: `master_wins`.
     pub(crate) fn master_wins(&self) -> bool {
         let master = NodeFlags::QDEVICE_MASTER_WINS.with(NodeFlags::QDEVICE_CAST_VOTE, true);
         self.config.device.is_some() && self.nodes.members().any(|(_, record)| record.flags.has(master))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{DeviceStatus, NodeVotes, QuorumConfig};
+
+    fn ids(nodes: &[u32]) -> impl Iterator<Item = NodeId> {
+        nodes.iter().map(|node| NodeId::new(*node).unwrap())
+    }
+
+    /// The awaited writers of a ring without quorum, whose members in `voting` have the device's vote.
+    fn awaited(nodes: u32, votes: u32, members: &[u32], voting: &[u32], last_writers: &[u32]) -> Vec<u32> {
+        let member = |node: NodeId| {
+            let flags = NodeFlags::default().with(NodeFlags::QDEVICE_CAST_VOTE, voting.contains(&node.get()));
+            NodeVotes { node, votes: 1, state: NodeState::Member, expected_votes: nodes + votes, flags }
+        };
+        let me = ids(members).next().unwrap();
+        let status = Status {
+            ring: Some(RingId::new(me, 4)),
+            nodes: ids(members).map(member).collect(),
+            device: Some(DeviceStatus { votes, vote: DeviceVote::Unreachable }),
+            ..Votequorum::new(me, QuorumConfig::majority(1, nodes + votes, 2), None).status()
+        };
+        let configured = ids(&Vec::from_iter(1..=nodes)).map(|node| (node, 1)).collect();
+        let awaited = status.awaited_writers(&configured, &ids(last_writers).collect());
+        awaited.iter().map(|node| node.get()).collect()
+    }
+
+    #[test]
+    fn a_ring_that_needs_the_vote_awaits_the_absent_last_writers() {
+        assert_eq!(awaited(2, 1, &[2], &[], &[1, 2]), [1]);
+        assert_eq!(awaited(4, 1, &[3, 4], &[], &[2, 3, 4]), [2]);
+        assert_eq!(awaited(3, 2, &[3], &[], &[]), [1, 2], "unknown writers stand for all nodes");
+    }
+
+    #[test]
+    fn a_ring_that_may_write_with_the_vote_awaits_no_node() {
+        assert!(awaited(2, 1, &[2], &[], &[2]).is_empty(), "a survivor after its reboot");
+        assert!(awaited(2, 1, &[2], &[], &[2, 9]).is_empty(), "the other writer was removed");
+        assert!(awaited(3, 2, &[2, 3], &[3], &[1, 2, 3]).is_empty(), "a stale node has joined a survivor");
+        assert!(awaited(3, 1, &[2, 3], &[], &[1, 2, 3]).is_empty(), "node 1 cannot be quorate");
     }
 }

@@ -1,4 +1,4 @@
-//! One connection to the arbiter. It ends when it is dropped.
+//! One connection to the server. It ends when it is dropped.
 
 use std::{convert::Infallible, io, time::Duration};
 
@@ -26,19 +26,19 @@ const EVENTS_MAX: usize = 16;
 /// Bytes read at a time: an answer has less than 200.
 const READ_SIZE: usize = 4096;
 /// How often a connected node asks whether it is still a member.
-const VERIFY_EVERY: Duration = Duration::from_secs(10);
+pub(super) const VERIFY_EVERY: Duration = Duration::from_secs(10);
 
 /// The state directory of the node's identity.
 const IDENTITY: &str = "gatewayd";
 
-/// What is to be done.
+/// A request to the connection's task.
 #[derive(Debug)]
 pub(crate) enum Command {
     Send(Bytes),
     StartTls,
 }
 
-/// What happened.
+/// An event of the connection.
 #[derive(Debug)]
 pub(crate) enum Event {
     Connected,
@@ -49,7 +49,7 @@ pub(crate) enum Event {
 
 /// Why a connection ended.
 #[derive(Debug, thiserror::Error)]
-enum ConnectionError {
+pub(super) enum ConnectionError {
     #[error("cannot connect to {host} port {port}")]
     Connect {
         host: String,
@@ -73,7 +73,7 @@ enum ConnectionError {
     Unused,
 }
 
-/// A connection that is being established or stands.
+/// A connection that is opening or established.
 #[derive(Debug)]
 pub(crate) struct Connection {
     commands: mpsc::Sender<Command>,
@@ -149,22 +149,26 @@ async fn connect(
     let connector = tls::connector(root).await?;
     let stream = connector.connect(tls::server_name(), stream).await.map_err(ConnectionError::Handshake)?;
     tell(events, Event::Secured).await?;
-    // TLS within TLS is asked for by nobody.
+    // The client never starts TLS twice.
     converse(stream, commands, events).await?;
     Err(ConnectionError::Unused)
 }
 
-/// A node that was removed while it was off still has what the arbiter knows the cluster by: with its vote this node would take
-/// itself for the cluster, and the members would lack it.
-async fn must_be_member(root: &Root) -> Result<(), ConnectionError> {
-    // A node without an identity was never a full member, so it cannot have been removed.
-    if !root.state_dir(IDENTITY).exists() {
+/// Fails if a member reports this node's removal. A removed node still has the cluster's certificate, and could take the
+/// members' vote.
+pub(super) async fn must_be_member(root: &Root) -> Result<(), ConnectionError> {
+    if !has_identity(root) {
         return Ok(());
     }
     let mut clusterd = ClusterServiceClient::new(daemon_channel(root, "clusterd"));
     let answer = clusterd.verify_membership(deadline(VerifyMembershipRequest {}, DEADLINE)).await;
     let by = answer.map_err(ConnectionError::Standing)?.into_inner().denied_by;
     if by.is_empty() { Ok(()) } else { Err(ConnectionError::Removed { by }) }
+}
+
+/// A node without an identity was never a full member, so it cannot have been removed.
+pub(super) fn has_identity(root: &Root) -> bool {
+    root.state_dir(IDENTITY).exists()
 }
 
 async fn tell(events: &mpsc::Sender<Event>, event: Event) -> Result<(), ConnectionError> {

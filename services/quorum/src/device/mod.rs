@@ -1,24 +1,31 @@
-//! The quorum device of this node: the client that talks to the arbiter, and its connection.
+//! The quorum device of this node: the QNetd client and its connection.
 //!
 //! | file | holds |
 //! |---|---|
-//! | `connection.rs` | one connection to the arbiter: bytes in, bytes out, TLS on demand |
+//! | `connection.rs` | one connection to the server: bytes in, bytes out, TLS on demand |
+//! | `standby.rs` | why a node that may have missed writes does not connect |
 //! | `tls.rs` | the certificates, and whom to trust |
-//! | `view.rs` | what the API shows |
+//! | `view.rs` | the device's status in the API |
 
 mod connection;
+mod standby;
 mod tls;
 mod view;
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeSet,
+    future,
+    time::{Duration, Instant},
+};
 
 use quorate_daemon::Root;
 use quorate_types::RingId;
-use quorum_core::DeviceVote;
+use quorum_core::{DeviceVote, Status};
 
 use crate::config::{Cluster, Role};
-use connection::Connection;
 pub(crate) use connection::Event;
+use connection::{Connection, has_identity};
+use standby::Poller;
 pub(crate) use view::{column, device_status};
 
 /// The device, if one is configured.
@@ -26,6 +33,10 @@ pub(crate) use view::{column, device_status};
 pub(crate) struct Device {
     client: qdevice_core::Client,
     connection: Option<Connection>,
+    /// Present while standby depends on the local replica's last writers.
+    poller: Option<Poller>,
+    /// Why the client is in standby; empty if it is not.
+    standby_reason: String,
     root: Root,
     /// Added to the numbers of tenures, so that they differ from those of earlier clients and processes.
     tenure_base: u64,
@@ -45,7 +56,8 @@ impl Device {
         let client = qdevice_core::Client::new(config(cluster)?);
         let started = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
         let tenure_base = u64::try_from(started.as_micros()).unwrap_or_default();
-        Some(Self { client, connection: None, root: root.clone(), tenure_base })
+        let (root, standby_reason) = (root.clone(), String::new());
+        Some(Self { client, connection: None, poller: None, standby_reason, root, tenure_base })
     }
 
     /// Applies another corosync.conf to a device that stays.
@@ -63,11 +75,53 @@ impl Device {
         self.client.next_deadline()
     }
 
-    /// The next thing that happens on the connection; never, without one.
-    pub(crate) async fn next_event(&mut self) -> Event {
-        match &mut self.connection {
-            Some(connection) => connection.next_event().await,
-            None => std::future::pending().await,
+    /// Enters or leaves standby. Returns whether [`Self::standby_reason`] has changed.
+    pub(crate) fn follow_standby(&mut self, cluster: &Cluster, status: &Status, is_overridden: bool) -> bool {
+        let configured = cluster.conf.nodes.iter().map(|node| (node.id, node.votes)).collect();
+        let depends_on_writers = !is_overridden
+            && self.client.tenure().is_none()
+            && !status.awaited_writers(&configured, &BTreeSet::new()).is_empty()
+            && has_identity(&self.root);
+        let mut reason = String::new();
+        if depends_on_writers {
+            let findings = self.poller.get_or_insert_with(|| Poller::start(self.root.clone())).findings();
+            let awaited =
+                status.awaited_writers(&configured, &findings.last_writers.clone().unwrap_or_default());
+            if !awaited.is_empty() {
+                reason = findings.explain(cluster, &awaited, status);
+            }
+        } else {
+            self.poller = None;
+        }
+        self.handle(qdevice_core::Input::Standby(!reason.is_empty()));
+        if self.client.summary().state != qdevice_core::State::Standby {
+            reason.clear();
+        }
+        std::mem::replace(&mut self.standby_reason, reason) != self.standby_reason
+    }
+
+    /// Why the client is in standby, with the remedy; `None` if it is not.
+    pub(crate) fn standby_reason(&self) -> Option<&str> {
+        (!self.standby_reason.is_empty()).then_some(self.standby_reason.as_str())
+    }
+
+    /// The next event of the connection, or `None` when [`Self::follow_standby`] has new findings.
+    pub(crate) async fn next_event(&mut self) -> Option<Event> {
+        let event = async {
+            match &mut self.connection {
+                Some(connection) => connection.next_event().await,
+                None => future::pending().await,
+            }
+        };
+        let findings = async {
+            match &mut self.poller {
+                Some(poller) => poller.changed().await,
+                None => future::pending().await,
+            }
+        };
+        tokio::select! {
+            event = event => Some(event),
+            () = findings => None,
         }
     }
 
@@ -120,7 +174,7 @@ const fn vote_of(vote: qdevice_core::Vote) -> DeviceVote {
     }
 }
 
-/// What the client needs to know; `None` without a device of model net.
+/// The client's configuration; `None` without a device of model net.
 fn config(cluster: &Cluster) -> Option<qdevice_core::Config> {
     let conf = &cluster.conf;
     let device = conf.quorum.device.as_ref()?;

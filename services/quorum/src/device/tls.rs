@@ -1,6 +1,6 @@
-//! TLS with the arbiter: its certificates are those of `corosync-qnetd-certutil`.
+//! TLS with the server: its certificates are those of `corosync-qnetd-certutil`.
 //!
-//! The arbiter has a CA of its own, which signs its server's certificate (common name `Qnetd Server`, no names of
+//! The server has a CA of its own, which signs its server's certificate (common name `Qnetd Server`, no names of
 //! hosts) and one certificate per cluster (common name: the cluster's). So a server is trusted when the CA signed
 //! its certificate and the common name is the server's: the certificate of another cluster is not enough.
 
@@ -25,7 +25,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem:
 use tokio_rustls::TlsConnector;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-/// Common name of an arbiter's certificate. Source: corosync-qdevice(8), `net_nss_qnetd_cn`.
+/// Common name of a QNetd server's certificate. Source: corosync-qdevice(8), `net_nss_qnetd_cn`.
 const SERVER: &str = "Qnetd Server";
 
 /// Why TLS cannot start.
@@ -46,7 +46,7 @@ pub(super) enum TlsError {
     Use(#[source] rustls::Error),
 }
 
-/// Not the arbiter.
+/// Not the server.
 #[derive(Debug, thiserror::Error)]
 #[error("its certificate is for '{0}', not for '{SERVER}'")]
 struct OtherName(String);
@@ -81,7 +81,7 @@ pub(super) async fn connector(root: &Root) -> Result<TlsConnector, TlsError> {
     Ok(TlsConnector::from(Arc::new(config)))
 }
 
-/// Accepts the server that the arbiter's CA certifies as such.
+/// Accepts the server that the server's CA certifies as such.
 #[derive(Debug)]
 struct Arbiter {
     roots: RootCertStore,

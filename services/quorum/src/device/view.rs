@@ -14,7 +14,7 @@ pub(crate) fn device_status(
 ) -> Option<QuorumDevice> {
     let Role::Node(cluster) = role else { return None };
     let configured = cluster.conf.quorum.device.as_ref()?;
-    // What counts, not what the client has just heard.
+    // The counted vote, which can lag behind the client's.
     let counted = count.and_then(|count| count.device);
     let votes = counted.map_or(0, |device| device.votes);
     let vote = match counted.map(|device| device.vote).unwrap_or_default() {
@@ -36,13 +36,13 @@ pub(crate) fn device_status(
         votes,
         vote: vote.into(),
         encrypted: summary.encrypted,
-        error: summary.error,
+        error: device.standby_reason().map_or(summary.error, str::to_owned),
         tenure: tenure.map_or(0, |tenure| device.tenure_base + tenure.number),
         exclusive: ring.is_some() && tenure.is_some_and(|tenure| tenure.exclusive_in == ring),
     })
 }
 
-/// What a node says about its device, as corosync-quorumtool prints it; empty while no member has one.
+/// A node's device flags, as corosync-quorumtool prints it; empty while no member has one.
 pub(crate) fn column(flags: NodeFlags, ring: Flags) -> String {
     if !ring.qdevice {
         return String::new();

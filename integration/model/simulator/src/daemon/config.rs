@@ -1,7 +1,7 @@
 //! configd: a replica of the tree, its place in the process group, its callers.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     time::{Duration, Instant},
 };
 
@@ -14,6 +14,7 @@ use membership_core::{
     cpg::GroupName,
     stack::{ConfigurationKind, GroupEvent},
 };
+use quorate_types::NodeId;
 
 use super::{ConnectionId, DaemonInput, DiskWrite, Effect, Link, Message};
 use crate::{
@@ -53,6 +54,8 @@ pub struct ConfigDaemon {
     /// It has joined the group on that connection.
     has_joined: bool,
     quorum: Option<ConnectionId>,
+    /// The last writers that quorumd knows; `None` unless it has asked for them.
+    last_writers: Option<BTreeSet<NodeId>>,
     waiting: BTreeMap<u64, Waiting>,
     /// The committed tree, which readers see. Kept only if other daemons use the store.
     view: Option<Tree>,
@@ -95,6 +98,7 @@ impl ConfigDaemon {
             membership: None,
             has_joined: false,
             quorum: None,
+            last_writers: None,
             waiting: BTreeMap::new(),
             view: None,
             replies: BTreeMap::new(),
@@ -134,6 +138,11 @@ impl ConfigDaemon {
             DaemonInput::Message(connection, Message::Quorum(view)) if self.quorum == Some(connection) => {
                 self.input(now, view.map_or(Input::QuorumLost, Input::Quorum));
             }
+            DaemonInput::Message(connection, Message::WatchLastWriters)
+                if self.quorum == Some(connection) =>
+            {
+                self.last_writers = Some(BTreeSet::new());
+            }
             DaemonInput::Serve(call, request) => {
                 let response = self.replica.serve(request).ok();
                 self.effects.push_back(Effect::Respond(call, response));
@@ -146,7 +155,17 @@ impl ConfigDaemon {
             _ => {}
         }
         self.follow_replica(now);
+        self.report_last_writers();
         self.look();
+    }
+
+    fn report_last_writers(&mut self) {
+        if let (Some(connection), Some(reported)) = (self.quorum, &mut self.last_writers)
+            && *reported != self.replica.last_writers()
+        {
+            *reported = self.replica.last_writers();
+            self.effects.push_back(Effect::Tell(connection, Message::LastWriters(reported.clone())));
+        }
     }
 
     /// Joins or leaves the group, as [`Replica::wants_group`] requires. A failed replica leaves by exiting.

@@ -11,7 +11,7 @@ mod quorum;
 mod wire;
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeSet, VecDeque},
     time::{Duration, Instant},
 };
 
@@ -244,6 +244,10 @@ pub enum Message {
     Group(Vec<GroupEvent>),
     /// configd to quorumd: tell the votes, now and whenever they change.
     Watch,
+    /// quorumd to configd: report the replica's last writers whenever they change. The real daemon polls.
+    WatchLastWriters,
+    /// configd to quorumd.
+    LastWriters(BTreeSet<NodeId>),
     /// quorumd to configd: the votes; `None` without a ring.
     Quorum(Option<QuorumView>),
     /// The other side is gone.

@@ -29,6 +29,8 @@ pub struct QuorumDaemon {
     has_met: bool,
     engine: Votequorum,
     device: Option<DeviceClient>,
+    /// The local replica's last writers; empty stands for all nodes.
+    last_writers: BTreeSet<NodeId>,
     configured: BTreeMap<NodeId, u32>,
     membership: Option<ConnectionId>,
     watchers: BTreeSet<ConnectionId>,
@@ -73,6 +75,7 @@ impl QuorumDaemon {
             device: options
                 .device
                 .map(|algorithm| DeviceClient::new(me, votes.keys().copied().collect(), algorithm, life)),
+            last_writers: BTreeSet::new(),
             configured: votes.clone(),
             membership: None,
             watchers: BTreeSet::new(),
@@ -100,7 +103,12 @@ impl QuorumDaemon {
                 self.watchers.insert(connection);
                 let view = self.view();
                 self.effects.push_back(Effect::Tell(connection, Message::Quorum(view)));
+                if self.has_standby() {
+                    self.last_writers.clear();
+                    self.effects.push_back(Effect::Tell(connection, Message::WatchLastWriters));
+                }
             }
+            DaemonInput::Message(_, Message::LastWriters(nodes)) => self.last_writers = nodes,
             DaemonInput::Message(connection, Message::Gone) if self.membership == Some(connection) => {
                 self.membership = None;
                 self.input(now, Input::RingLost);
@@ -134,9 +142,26 @@ impl QuorumDaemon {
             let nodes = members.map(|node| (node.node, qdevice_core::NodeState::Member)).collect();
             device.client.handle_input(now, qdevice_core::Input::Quorum { quorate: status.quorate, nodes });
         }
+        self.follow_standby(now);
         while let Some((ring, vote)) = self.device.as_mut().and_then(|it| it.next_vote(&mut self.effects)) {
             self.effects.push_back(Effect::Note(format!("QDevice vote in {ring}: {vote:?}")));
             self.input(now, Input::Device { ring, vote });
+            self.follow_standby(now);
+        }
+    }
+
+    fn has_standby(&self) -> bool {
+        self.device.is_some() && !self.options.skips_standby
+    }
+
+    /// Source: `services/quorum/src/device/mod.rs`.
+    fn follow_standby(&mut self, now: Instant) {
+        let is_wanted = self.has_standby()
+            && !self.is_overridden()
+            && !self.engine.status().awaited_writers(&self.configured, &self.last_writers).is_empty();
+        if let Some(device) = &mut self.device {
+            let is_wanted = is_wanted && device.client.tenure().is_none();
+            device.client.handle_input(now, qdevice_core::Input::Standby(is_wanted));
         }
     }
 

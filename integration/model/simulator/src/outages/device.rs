@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use qdevice_core::Algorithm;
 use quorate_types::NodeId;
+use quorum_core::DeviceVote;
 
 use super::Story;
 use crate::{
@@ -29,6 +30,8 @@ pub(super) fn run(options: Options, mut rng: Rng) -> Story {
     let (algorithm, count) = *rng.pick(&LAYOUTS);
     let mut setup = Setup::created(count);
     setup.quorum.device = Some(algorithm);
+    // Standby would hide most faults of the replicas' rule 10.
+    setup.quorum.skips_standby = options.seed.is_multiple_of(4);
     let mut story = Story::formed(setup, options, rng);
     story.cluster.run_for(Duration::from_secs(3));
     story.write_everywhere();
@@ -81,9 +84,14 @@ impl Story {
         if kind == 3 {
             self.set_connected(survivors, stale, true);
         }
+        let mut are_stale_alone = kind < 2 && !self.cluster.setup().quorum.skips_standby;
         for node in self.shuffled() {
             self.repair(node);
             self.wait(&[0, 4, 12]);
+            are_stale_alone &= stale.contains(&node);
+            let vote = self.cluster.quorum(node).and_then(|status| status.device).map(|device| device.vote);
+            let holds = !are_stale_alone || vote.is_none_or(|vote| vote == DeviceVote::Unreachable);
+            self.require(holds, "stale nodes do not request the vote", format!("{node} has {vote:?}"));
             self.write_everywhere();
         }
     }

@@ -82,6 +82,17 @@ impl Replica {
         Some(Electorate { votes: votes.collect(), tie_breaker: None })
     }
 
+    /// The members of this replica's last epoch and of all later ones that it promised; empty if some were not recorded.
+    #[must_use]
+    pub fn last_writers(&self) -> BTreeSet<NodeId> {
+        let known = || self.electorates.since(self.epoch);
+        let is_known = |epoch: Epoch| known().any(|(other, _)| *other == epoch);
+        if !is_known(self.epoch) || (self.promised > self.epoch && !is_known(self.promised)) {
+            return BTreeSet::new();
+        }
+        known().flat_map(|(_, electorate)| electorate.votes.keys().copied()).collect()
+    }
+
     /// Whether the nodes that are `counted` would be quorate with the device's vote, or under `two_node`.
     pub(super) fn could_be_quorate(&self, counted: impl Fn(NodeId) -> bool) -> bool {
         let Some(configured) = self.configured_votes() else { return false };

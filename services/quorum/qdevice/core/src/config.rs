@@ -1,13 +1,13 @@
-//! What the client is told about its arbiter: `quorum.device` of corosync.conf. Source: corosync-qdevice(8).
+//! The client's configuration: `quorum.device` of corosync.conf. Source: corosync-qdevice(8).
 
 use std::time::Duration;
 
 use quorate_types::NodeId;
 
-/// By which rule the arbiter gives its vote.
+/// By which rule the server gives its vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Algorithm {
-    /// `test`: as the arbiter's administrator says; for developers.
+    /// `test`: as the server's administrator says; for developers.
     Test,
     /// `ffsplit`: one vote, to the larger part; of two halves to the one with the better score.
     Ffsplit,
@@ -34,21 +34,21 @@ pub enum TieBreaker {
 pub enum Encryption {
     /// Never.
     Off,
-    /// If the arbiter can.
+    /// If the server can.
     #[default]
     On,
-    /// Always: an arbiter that cannot is not used.
+    /// Always: a QNetd server that cannot is not used.
     Required,
 }
 
 /// The configuration of a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
-    /// Name of the cluster: for the arbiter all that comes under one name is one cluster.
+    /// Name of the cluster: for the server all that comes under one name is one cluster.
     pub cluster: String,
     /// This node.
     pub me: NodeId,
-    /// Name or address of the arbiter.
+    /// Name or address of the server.
     pub host: String,
     /// Its port.
     pub port: u16,
@@ -60,10 +60,10 @@ pub struct Config {
     pub tie_breaker: TieBreaker,
     /// Whether a tie goes to the part that was quorate before, ahead of the tie breaker.
     pub keep_active_partition: bool,
-    /// The longest silence that the arbiter is told to expect. It takes a node for dead after one and a half
+    /// The longest silence that the server is told to expect. It takes a node for dead after one and a half
     /// times that.
     pub heartbeat: Duration,
-    /// Time for a connection to be established and the arbiter to accept this node.
+    /// Time for a connection to be established and the server to accept this node.
     pub connect_timeout: Duration,
     /// All nodes of the cluster.
     pub nodes: Vec<NodeId>,

@@ -6,7 +6,7 @@ use bytes::{Buf as _, Bytes, BytesMut};
 pub(crate) const HEADER_LEN: usize = 6;
 
 /// The longest message that is accepted, header included: `max_client_receive_size` of both sides is the same by
-/// default. The longest answer of an arbiter has less than 200 bytes.
+/// default. The longest answer of a QNetd server has less than 200 bytes.
 const MESSAGE_MAX: usize = 32 * 1024;
 
 /// The stream cannot be followed any further.

@@ -1,11 +1,11 @@
-//! What goes into the client and what comes out.
+//! The client's inputs and outputs.
 
 use bytes::Bytes;
 use quorate_types::{NodeId, RingId};
 
 use crate::Config;
 
-/// What happened.
+/// An input of the client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Input {
     /// This node is in another ring, which need not be synchronised yet.
@@ -24,11 +24,13 @@ pub enum Input {
         /// Every node that is known.
         nodes: Vec<(NodeId, NodeState)>,
     },
+    /// Whether the vote is of no use to this ring. While that holds, a client without a tenure has no connection.
+    Standby(bool),
     /// The connection asked for by [`Output::Connect`] is there.
     Connected,
     /// The connection is encrypted, as asked for by [`Output::StartTls`].
     Secured,
-    /// Bytes from the arbiter.
+    /// Bytes from the server.
     Received(Bytes),
     /// The connection is gone, or could not be established.
     Closed {
@@ -41,7 +43,7 @@ pub enum Input {
     Timer,
 }
 
-/// Where a node is, as this node sees it.
+/// A node's state, as this node sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodeState {
     /// In the ring.
@@ -52,30 +54,30 @@ pub enum NodeState {
     Leaving,
 }
 
-/// What the arbiter says to this node.
+/// The server's vote for this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Vote {
-    /// Nothing: there is no connection. Nothing is to be waited for.
+    /// There is no connection, so no decision is pending.
     Unreachable,
     /// It has not decided about the present ring; its answer is on the way.
     Undecided,
-    /// Its votes are for this part.
+    /// Its votes are for this partition.
     Granted,
-    /// Its votes are not for this part.
+    /// Its votes are not for this partition.
     Refused,
 }
 
-/// What must be done, in the order in which it comes.
+/// An output of the client. Outputs must be executed in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
-    /// What counts from now on, in this ring; must be in force before the next output is carried out.
+    /// The effective vote for this ring, which must be applied before the next output.
     Vote {
         /// The ring.
         ring: RingId,
         /// The vote.
         vote: Vote,
     },
-    /// Connect to the arbiter.
+    /// Connect to the server.
     Connect {
         /// Its name or address.
         host: String,

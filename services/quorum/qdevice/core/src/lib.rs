@@ -1,15 +1,15 @@
-//! The client of a quorum device, without I/O: how a node asks an arbiter outside of the cluster for a vote.
+//! The client of a quorum device, without I/O: how a node asks a QNetd server outside of the cluster for a vote.
 //!
-//! The arbiter is `corosync-qnetd`, TCP port 5403. Every node tells it which ring it is in and with whom; the
-//! arbiter, which sees all parts of a divided cluster that still reach it, gives its vote to one of them.
+//! The server is `corosync-qnetd`, TCP port 5403. Every node tells it which ring it is in and with whom; the
+//! server, which sees all parts of a divided cluster that still reach it, gives its vote to one of them.
 //!
-//! Never does: open connections, speak TLS, count votes, decide which part wins (that is the arbiter's).
+//! Never does: open connections, speak TLS, count votes, decide which part wins (that is the server's).
 //!
 //! Contract: one [`Input`], then [`Client::poll_output`] until it returns `None`, **in order**: a refusal
-//! ([`Output::Vote`]) comes before the answer ([`Output::Send`]) that lets the arbiter give its vote to another
+//! ([`Output::Vote`]) comes before the answer ([`Output::Send`]) that lets the server give its vote to another
 //! part. The client wants [`Input::Timer`] when [`Client::next_deadline`] has passed.
 //!
-//! The vote is a lease: it ends when the arbiter has not answered for so long that it may soon take this node
+//! The vote is a lease: it ends when the server has not answered for so long that it may soon take this node
 //! for dead, before it does so. See `client/lease.rs`.
 //!
 //! Files: `client/` (the machine), `message.rs` (messages), `tlv.rs` (their fields), `frame.rs` (messages in a
@@ -31,5 +31,5 @@ pub use frame::{FrameError, Frames};
 pub use io::{Input, NodeState, Output, Vote};
 pub use message::{DecodeError, ErrorCode, Kind, Message};
 
-/// Port of an arbiter unless the configuration says otherwise.
+/// Port of a QNetd server unless the configuration says otherwise.
 pub const PORT: u16 = 5403;

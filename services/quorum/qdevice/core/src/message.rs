@@ -1,4 +1,4 @@
-//! The messages between a node and its arbiter.
+//! The messages between a node and its server.
 //!
 //! Every message is a type and a list of fields; which fields a type has is in the table. Numbers are big endian.
 //!
@@ -77,7 +77,7 @@ impl Kind {
     }
 }
 
-/// Whether an arbiter can encrypt.
+/// Whether a QNetd server can encrypt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TlsSupport {
     /// It cannot.
@@ -106,7 +106,7 @@ pub enum ListKind {
 pub enum Answer {
     /// For this part.
     Ack,
-    /// Not for this part.
+    /// Not for this partition.
     Nack,
     /// Not decided; a vote info follows.
     AskLater,
@@ -127,7 +127,7 @@ pub enum Heuristics {
     Fail,
 }
 
-/// Why an arbiter refuses. Unknown numbers are kept.
+/// Why a QNetd server refuses. Unknown numbers are kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ErrorCode(pub u16);
 
@@ -200,9 +200,9 @@ pub struct Message {
     /// Numbers of the fields that the sender knows.
     pub fields: Option<Vec<u16>>,
     pub error: Option<ErrorCode>,
-    /// Longest message that the arbiter reads, in bytes.
+    /// Longest message that the server reads, in bytes.
     pub request_max: Option<u32>,
-    /// Longest message that the arbiter sends, in bytes.
+    /// Longest message that the server sends, in bytes.
     pub reply_max: Option<u32>,
     pub node: Option<NodeId>,
     pub algorithms: Option<Vec<u16>>,

@@ -290,3 +290,27 @@ fn with_lms_a_node_notices_that_the_server_prefers_another_partition_meanwhile()
     assert_eq!(world.serve(15, Answer::Ack, 8), Some((1, None)));
     assert_eq!(world.serve(1, Answer::Nack, 8), None);
 }
+
+#[test]
+fn in_standby_a_client_does_not_connect_and_afterwards_it_does_at_once() {
+    let mut world = World::new(Encryption::Off);
+    world.put(Input::Standby(true));
+    assert_eq!(world.ring(4, &[1]), [Output::Vote { ring: ring(4), vote: Vote::Unreachable }]);
+    assert_eq!(world.client.next_deadline(), None);
+    assert_eq!(world.put(Input::Standby(false)), [Output::Connect { host: "arbiter".into(), port: 5403 }]);
+    assert_eq!(world.put(Input::Standby(true)), [Output::Close]);
+}
+
+#[test]
+fn standby_keeps_a_tenure_and_closes_the_connection_after_a_refusal() {
+    let mut world = World::granted();
+    world.ring(8, &[1]);
+    assert_eq!(world.put(Input::Standby(true)), []);
+    assert_eq!(world.serve(12, Answer::WaitForReply, 8), Some((1, None)));
+
+    let outputs = world.says(vote(Answer::Nack, 8));
+    assert_eq!(outputs[0], Output::Vote { ring: ring(8), vote: Vote::Refused });
+    assert_eq!(outputs.last(), Some(&Output::Close));
+    assert_eq!(world.client.vote(), Vote::Refused);
+    assert_eq!(world.ring(12, &[1]), [Output::Vote { ring: ring(12), vote: Vote::Unreachable }]);
+}

@@ -1,4 +1,4 @@
-//! The machine: connects, introduces this node, tells the arbiter what it must know, and says what it answers.
+//! The client's state machine: it connects, registers this node, reports its ring, and outputs the server's vote.
 
 mod lease;
 mod opening;
@@ -23,23 +23,25 @@ use crate::{
 
 /// Pause before the second attempt to connect. It doubles with every further one.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
-/// The longest pause: so long an arbiter that is back may be without a node.
+/// The longest pause, and thus the longest delay until a restarted server has its clients again.
 const PAUSE_MAX: Duration = Duration::from_secs(8);
 
-/// How far the client is.
+/// The state of the connection.
 #[derive(Debug, Clone)]
 enum Phase {
-    /// No ring, nothing to tell.
+    /// This node has no ring.
     Idle,
+    /// There is a ring, but it has no use for the vote. `was_refused` is the server's last decision on that ring.
+    Standby { was_refused: bool },
     /// The last attempt failed; the next one is due then.
     Pausing { until: Instant },
     /// A connection is being established.
     Opening(Opening),
-    /// The arbiter knows this node.
+    /// The server has accepted this node.
     Joined(Joined),
 }
 
-/// What a connection that stands has.
+/// The state of an established connection.
 #[derive(Debug, Clone)]
 struct Joined {
     lease: Lease,
@@ -47,7 +49,7 @@ struct Joined {
     held: Option<Held>,
 }
 
-/// What this node last saw of its ring.
+/// This node's current ring.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct View {
     ring: RingId,
@@ -61,18 +63,20 @@ struct View {
 pub enum State {
     /// This node has no ring.
     Idle,
+    /// No connection is tried; see [`Input::Standby`].
+    Standby,
     /// There is no connection, but one is tried.
     Connecting,
-    /// The arbiter knows this node.
+    /// The server has accepted this node.
     Connected,
 }
 
-/// What the client is doing, for an operator.
+/// The client's status for an operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Summary {
     /// See [`State`].
     pub state: State,
-    /// What counts.
+    /// The effective vote.
     pub vote: Vote,
     /// Why there is no connection; empty if there is one, or if the first one was not tried yet.
     pub error: String,
@@ -89,10 +93,11 @@ pub struct Client {
     seq: u32,
     view: Option<View>,
     quorum: Option<(bool, Vec<(NodeId, NodeState)>)>,
-    /// What was said last, with the ring.
-    said: Option<(RingId, Vote)>,
+    /// The last vote that was output, and its ring.
+    last_vote: Option<(RingId, Vote)>,
     failures: u32,
     tenures: u64,
+    wants_standby: bool,
     error: String,
     encrypted: bool,
     outputs: VecDeque<Output>,
@@ -109,23 +114,25 @@ impl Client {
             seq: 0,
             view: None,
             quorum: None,
-            said: None,
+            last_vote: None,
             failures: 0,
             tenures: 0,
+            wants_standby: false,
             error: String::new(),
             encrypted: false,
             outputs: VecDeque::new(),
         }
     }
 
-    /// Tells the client what happened. `now` is its only clock.
+    /// Handles an input. `now` is the client's only clock.
     pub fn handle_input(&mut self, now: Instant, input: Input) {
         match input {
             Input::Ring { ring, members } => {
                 self.enter(now, View { ring, members, follows_whole: self.absent() == 0 });
             }
             Input::RingLost => self.leave(),
-            Input::Quorum { quorate, nodes } => self.tell_quorum(quorate, nodes),
+            Input::Quorum { quorate, nodes } => self.update_quorum(quorate, nodes),
+            Input::Standby(is_wanted) => self.wants_standby = is_wanted,
             Input::Connected => self.introduce(now),
             Input::Secured => self.secured(now),
             Input::Received(bytes) => self.receive(now, &bytes),
@@ -133,10 +140,11 @@ impl Client {
             Input::Reconfigure(config) => self.reconfigure(now, config),
             Input::Timer => self.tick(now),
         }
-        self.say_vote();
+        self.follow_standby(now);
+        self.output_vote();
     }
 
-    /// What must be done next, `None` when all is said.
+    /// The next output to execute, if any.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
@@ -145,27 +153,29 @@ impl Client {
     #[must_use]
     pub fn next_deadline(&self) -> Option<Instant> {
         match &self.phase {
-            Phase::Idle => None,
+            Phase::Idle | Phase::Standby { .. } => None,
             Phase::Pausing { until } => Some(*until),
             Phase::Opening(opening) => Some(opening.deadline),
             Phase::Joined(joined) => Some(joined.lease.deadline()),
         }
     }
 
-    /// What counts for the present ring.
+    /// The effective vote for the current ring.
     #[must_use]
     pub fn vote(&self) -> Vote {
         match &self.phase {
             Phase::Joined(joined) => joined.verdict.vote(),
+            Phase::Standby { was_refused: true } => Vote::Refused,
             _ => Vote::Unreachable,
         }
     }
 
-    /// What the client is doing.
+    /// The client's status.
     #[must_use]
     pub fn summary(&self) -> Summary {
         let state = match self.phase {
             Phase::Idle => State::Idle,
+            Phase::Standby { .. } => State::Standby,
             Phase::Pausing { .. } | Phase::Opening(_) => State::Connecting,
             Phase::Joined(_) => State::Connected,
         };
@@ -175,15 +185,15 @@ impl Client {
     fn enter(&mut self, now: Instant, view: View) {
         self.view = Some(view);
         match &mut self.phase {
-            Phase::Idle | Phase::Pausing { .. } => self.open(now),
-            // Told when the arbiter knows this node.
+            Phase::Idle | Phase::Standby { .. } | Phase::Pausing { .. } => self.open(now),
+            // The ring is reported once the server has accepted this node.
             Phase::Opening(_) => {}
             Phase::Joined(joined) => {
                 joined.verdict.forget_ring();
                 self.follow_tenure(now, None);
-                // First what counts, then what may change it.
-                self.say_vote();
-                self.tell_members();
+                // The old vote must end before the report that may move it.
+                self.output_vote();
+                self.send_members();
             }
         }
     }
@@ -191,11 +201,30 @@ impl Client {
     fn leave(&mut self) {
         self.view = None;
         self.quorum = None;
-        self.said = None;
-        if !matches!(self.phase, Phase::Idle | Phase::Pausing { .. }) {
+        self.last_vote = None;
+        if self.has_connection() {
             self.outputs.push_back(Output::Close);
         }
         self.reset(Phase::Idle);
+    }
+
+    fn has_connection(&self) -> bool {
+        matches!(self.phase, Phase::Opening(_) | Phase::Joined(_))
+    }
+
+    /// Enters or leaves standby. A tenure is never given up: it may be all that lets the ring write.
+    fn follow_standby(&mut self, now: Instant) {
+        match self.phase {
+            Phase::Standby { .. } if !self.wants_standby => self.open(now),
+            Phase::Idle | Phase::Standby { .. } => {}
+            _ if self.wants_standby && self.tenure().is_none() => {
+                let had_connection = self.has_connection();
+                self.reset(Phase::Standby { was_refused: self.vote() == Vote::Refused });
+                self.output_vote();
+                self.outputs.extend(had_connection.then_some(Output::Close));
+            }
+            _ => {}
+        }
     }
 
     fn reset(&mut self, phase: Phase) {
@@ -204,9 +233,9 @@ impl Client {
         self.encrypted = false;
     }
 
-    /// The connection is of no use: the vote ends at once, a new attempt follows after a pause.
+    /// Drops a failed connection. The vote ends at once, and a retry follows after a pause.
     fn fail(&mut self, now: Instant, reason: String) {
-        if matches!(self.phase, Phase::Idle | Phase::Pausing { .. }) {
+        if !self.has_connection() {
             return;
         }
         if self.error != reason {
@@ -221,7 +250,7 @@ impl Client {
         let pause = PAUSE_MIN.saturating_mul(1 << self.failures.min(10)).min(PAUSE_MAX);
         self.failures = self.failures.saturating_add(1);
         self.reset(Phase::Pausing { until: now + pause });
-        self.say_vote();
+        self.output_vote();
         self.outputs.push_back(Output::Close);
     }
 
@@ -236,7 +265,7 @@ impl Client {
                 self.failures = 0;
                 self.open(now);
             }
-            Phase::Joined(_) if nodes_changed => self.tell_config(ListKind::ChangedConfig),
+            Phase::Joined(_) if nodes_changed => self.send_config(ListKind::ChangedConfig),
             _ => {}
         }
     }
@@ -300,9 +329,9 @@ impl Client {
                 Kind::VoteInfo => {
                     let ring = self.view.as_ref().map(|view| view.ring);
                     joined.verdict.hear(message, ring);
-                    // The arbiter may give its vote to others once this is answered.
-                    self.say_vote();
-                    // Not about an earlier ring: the arbiter was told of this one and decides anew. It would take the answer
+                    // The server may give its vote to others once this is answered.
+                    self.output_vote();
+                    // Not about an earlier ring: the server was told of this one and decides anew. It would take the answer
                     // for one to a vote that it has yet to send, and never send that. Observed with corosync-qnetd 3.0.3.
                     if message.ring.is_none() || message.ring == ring {
                         let seq = message.seq;
@@ -319,31 +348,31 @@ impl Client {
         }
     }
 
-    /// Tells what counts, if it is something else than before.
-    fn say_vote(&mut self) {
+    /// Outputs the effective vote if it has changed.
+    fn output_vote(&mut self) {
         let Some(ring) = self.view.as_ref().map(|view| view.ring) else { return };
-        let said = Some((ring, self.vote()));
-        if self.said != said {
-            self.said = said;
+        let last_vote = Some((ring, self.vote()));
+        if self.last_vote != last_vote {
+            self.last_vote = last_vote;
             info!(%ring, vote = ?self.vote(), "quorum device vote");
             self.outputs.push_back(Output::Vote { ring, vote: self.vote() });
         }
     }
 
-    fn tell_config(&mut self, list: ListKind) {
+    fn send_config(&mut self, list: ListKind) {
         let nodes = self.config.nodes.iter().map(|node| ListedNode { node: *node, state: None }).collect();
         let config_version = Some(self.config.config_version);
         self.send(Message { list: Some(list), config_version, nodes, ..Message::new(Kind::NodeList) });
     }
 
-    fn tell_members(&mut self) {
+    fn send_members(&mut self) {
         let Some(View { ring, members, .. }) = &self.view else { return };
         let nodes = members.iter().map(|node| ListedNode { node: *node, state: None }).collect();
         let (list, ring) = (Some(ListKind::Membership), Some(*ring));
         self.send(Message { list, ring, nodes, ..Message::new(Kind::NodeList) });
     }
 
-    fn tell_quorum(&mut self, quorate: bool, nodes: Vec<(NodeId, NodeState)>) {
+    fn update_quorum(&mut self, quorate: bool, nodes: Vec<(NodeId, NodeState)>) {
         let quorum = Some((quorate, nodes));
         if self.quorum != quorum {
             self.quorum = quorum;
@@ -360,7 +389,7 @@ impl Client {
         self.send(Message { list, quorate, nodes, ..Message::new(Kind::NodeList) });
     }
 
-    /// Sends a message of this node's own; returns the number that its answer will have.
+    /// Sends a request, and returns its sequence number.
     fn send(&mut self, message: Message) -> u32 {
         self.seq = self.seq.wrapping_add(1);
         self.send_with(Message { seq: Some(self.seq), ..message });

@@ -1,4 +1,4 @@
-//! From nothing to a connection whose other end knows this node: connect, preinit, TLS, init.
+//! The handshake with the server: connect, preinit, TLS, init.
 
 use std::time::{Duration, Instant};
 
@@ -11,16 +11,16 @@ use crate::{
     tlv,
 };
 
-/// Number of the field that says whether the active partition is kept; older arbiters do not know it.
+/// Number of the field that says whether the active partition is kept; older servers do not know it.
 const KEEP_ACTIVE_PARTITION: u16 = 23;
 
-/// What is awaited.
+/// The awaited step of the handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
     Connection,
     PreinitReply,
     Tls,
-    /// With when the request was sent.
+    /// Holds the request's send time.
     InitReply(Instant),
 }
 
@@ -44,8 +44,11 @@ impl Opening {
 }
 
 impl Client {
-    /// Tries to connect; there is a ring.
+    /// Tries to connect, unless in standby; there is a ring.
     pub(super) fn open(&mut self, now: Instant) {
+        if self.wants_standby {
+            return self.reset(Phase::Standby { was_refused: false });
+        }
         let deadline = now + self.config.connect_timeout;
         self.reset(Phase::Opening(Opening { step: Step::Connection, deadline }));
         let (host, port) = (self.config.host.clone(), self.config.port);
@@ -97,8 +100,8 @@ impl Client {
         }
     }
 
-    fn choose_encryption(&mut self, now: Instant, arbiter: TlsSupport) {
-        match (self.config.encryption, arbiter) {
+    fn choose_encryption(&mut self, now: Instant, server: TlsSupport) {
+        match (self.config.encryption, server) {
             (Encryption::Off, TlsSupport::Required) => {
                 self.fail(now, "the quorum device requires TLS, but quorum.device.net.tls is off".to_owned())
             }
@@ -133,7 +136,7 @@ impl Client {
         self.send(message);
     }
 
-    /// The arbiter knows this node: it is told all that it must know to decide.
+    /// Completes the handshake, and reports the node list, the ring and quorum.
     fn join(&mut self, now: Instant, sent: Instant, reply: &Message) {
         info!(
             host = self.config.host,
@@ -149,9 +152,9 @@ impl Client {
             let keep_active_partition = Some(self.config.keep_active_partition);
             self.send(Message { keep_active_partition, ..Message::new(Kind::SetOption) });
         }
-        self.say_vote();
-        self.tell_config(ListKind::InitialConfig);
-        self.tell_members();
+        self.output_vote();
+        self.send_config(ListKind::InitialConfig);
+        self.send_members();
         self.send_quorum();
     }
 }

@@ -1,4 +1,4 @@
-//! What the arbiter has said, and whether that is about the present ring.
+//! The server's last decision, and whether it applies to the current ring.
 
 use quorate_types::RingId;
 
@@ -7,17 +7,17 @@ use crate::{
     message::{Answer, Kind, ListKind, Message},
 };
 
-/// The arbiter's last word on one connection.
+/// The server's last decision on one connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Verdict {
-    /// For this part or not, in whatever ring; `None` while it has not decided.
+    /// Whether it was a grant, for any ring; `None` while it has not decided.
     word: Option<bool>,
-    /// Whether it stands for the present ring.
+    /// Whether it applies to the current ring.
     is_present: bool,
 }
 
 impl Verdict {
-    /// What counts.
+    /// The effective vote.
     pub(super) const fn vote(self) -> Vote {
         match (self.is_present, self.word) {
             (true, Some(true)) => Vote::Granted,
@@ -26,15 +26,15 @@ impl Verdict {
         }
     }
 
-    /// Another ring: the word must be repeated for it.
+    /// After a ring change, the server must repeat its decision.
     pub(super) const fn forget_ring(&mut self) {
         self.is_present = false;
     }
 
-    /// The arbiter says something.
+    /// Records a message of the server.
     ///
-    /// "No change" is about the last word that it sent, so that one is remembered over rings; it counts only when
-    /// it is the answer to what this node told about the present ring.
+    /// "No change" refers to its last decision, which is therefore kept across rings. It counts only as the
+    /// response to this node's report of the current ring.
     pub(super) fn hear(&mut self, message: &Message, ring: Option<RingId>) {
         let is_about_ring = message.ring.is_some() && message.ring == ring;
         let is_about_members =
