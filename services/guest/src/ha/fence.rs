@@ -15,13 +15,9 @@ use quorate_formats::{
         references::{self, Target},
         runtime::RuntimeFiles,
     },
-    ha::{
-        LocalLease,
-        kill_reason::{CONTAINER, UNCHECKED_CONTAINER, UNPROTECTED_CONTAINER},
-        local_lease::Verdict,
-        watchdog,
-    },
+    ha::{LocalLease, local_lease::Verdict, watchdog},
 };
+use quorate_proto::guest::v1::MountProtection;
 use quorate_types::Vmid;
 use tokio_util::sync::CancellationToken;
 
@@ -40,6 +36,12 @@ const GUARD_TIME: Duration = Duration::from_millis(1400);
 const UNGUARDED_MAX: Duration = Duration::from_secs(15);
 
 pub(super) const LEASE_ENDED: &str = "this node's HA lease has ended";
+/// Why a container is killed instead of suspended.
+const CONTAINER: &str = "a container's mounted file systems cannot be suspended";
+const UNCHECKED_CONTAINER: &str =
+    "a container's mounted file systems cannot be suspended; its volumes have not been checked yet";
+const UNPROTECTED_CONTAINER: &str = "a container's mounted file systems cannot be suspended; a volume \
+    has no multiple mount protection yet: run 'pct reboot'";
 const LEASE_LOST: &str = "this node has lost its HA lease, so another node may have taken the guest over";
 
 /// Checks the lease of each guarded guest, until shutdown.
@@ -170,16 +172,27 @@ fn kill_for(guests: &Guests, vmid: Vmid, cause: &str) {
     }
 }
 
+/// Whether the writable volumes of a guarded container have multiple mount protection.
+pub(crate) fn mount_protection(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Option<MountProtection> {
+    let container = guests.containers.get(vmid)?;
+    guard::find_guard(&guests.guest_run_dir(vmid))?;
+    let Some(keys) = container.unprotected_volumes() else { return Some(MountProtection::Unchecked) };
+    // The configuration is empty if it cannot be read.
+    let active = references::active(config);
+    let is_at_risk = keys.iter().any(|key| !active.iter().any(|one| one.key == *key && one.is_read_only));
+    Some(if is_at_risk { MountProtection::Missing } else { MountProtection::Enabled })
+}
+
 /// Why the end of the lease would kill a guarded guest instead of suspending it, as far as that is known in advance.
 pub(crate) fn fence_kill_reason(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Option<&'static str> {
     let guard = guard::find_guard(&guests.guest_run_dir(vmid))?;
     let feeder = fs::metadata(guests.root.run_dir().join(watchdog::SOCKET));
-    if let Some(container) = guests.containers.get(vmid) {
-        let Some(keys) = container.unprotected_volumes() else { return Some(UNCHECKED_CONTAINER) };
-        // The configuration is empty if it cannot be read.
-        let active = references::active(config);
-        let is_at_risk = keys.iter().any(|key| !active.iter().any(|one| one.key == *key && one.is_read_only));
-        Some(if is_at_risk { UNPROTECTED_CONTAINER } else { CONTAINER })
+    if guests.containers.get(vmid).is_some() {
+        Some(match mount_protection(guests, vmid, config)? {
+            MountProtection::Enabled => CONTAINER,
+            MountProtection::Missing => UNPROTECTED_CONTAINER,
+            MountProtection::Unchecked | MountProtection::Unspecified => UNCHECKED_CONTAINER,
+        })
     } else if config.values().any(|(key, _)| key.starts_with("hostpci")) {
         Some("a passed-through PCI device cannot be suspended")
     } else if is_unmarkable(config) {

@@ -9,7 +9,7 @@ use quorate_formats::{
     paths,
     syntax::property,
 };
-use quorate_proto::guest::v1::{GuestState, GuestStatus, GuestType};
+use quorate_proto::guest::v1::{GuestState, GuestStatus, GuestType, MountProtection};
 use quorate_types::{GuestKind, Vmid};
 
 use super::Guests;
@@ -103,6 +103,7 @@ impl Guests {
                 .and_then(|_| fence_kill_reason(self, vmid, config))
                 .unwrap_or_default()
                 .to_owned(),
+            mount_protection: fence::mount_protection(self, vmid, config).unwrap_or_default().into(),
             ownership_conflict: self.conflicts.get(vmid),
             ..GuestStatus::default()
         }
@@ -149,6 +150,7 @@ impl Guests {
                 .and_then(|_| fence_kill_reason(self, vmid, config))
                 .unwrap_or_default()
                 .to_owned(),
+            mount_protection: MountProtection::Unspecified.into(),
             r#type: GuestType::VirtualMachine.into(),
             ownership_conflict: self.conflicts.get(vmid),
             // An empty configuration stands for one that is unreadable or on another node.
