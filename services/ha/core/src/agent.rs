@@ -26,7 +26,7 @@ use crate::{
     files::{Edit, Files},
     local_lease::LocalLease,
     sid::Sid,
-    status::{self, AgentState, Mode, Outcome, Service, State},
+    status::{self, AgentState, Mode, MountProtection, Outcome, Service, State},
     times::{IDLE, Moment, RENEW, RESTART, START, takeover},
 };
 
@@ -80,10 +80,8 @@ pub struct Agent {
     name: String,
     /// The lifetime of the next lease, up to [`RESTART`].
     lifetime: Duration,
-    /// The part of that lifetime beyond [`RESTART`], which the guards get in steps.
+    /// The part of that lifetime beyond [`RESTART`], which the guards get as an extension.
     extra_lifetime: Duration,
-    /// The latest end of the local lease that the renewals allow.
-    granted_until: Moment,
     /// The time that a watchdog needs after the lease's expiry to reset the node.
     fence_delay: Duration,
     mode: Mode,
@@ -114,6 +112,7 @@ pub struct Agent {
     /// The VMIDs of the guests that no other node could take over.
     pinned: BTreeSet<u32>,
     unsuspendable: BTreeMap<String, BTreeSet<u32>>,
+    without_watchdog: BTreeMap<MountProtection, BTreeSet<u32>>,
     is_revocable: bool,
     /// The last renewal was acknowledged under an override, and the absent nodes may suffice for a quorum.
     is_minority: bool,
@@ -137,7 +136,6 @@ impl Agent {
             name: name.to_owned(),
             lifetime,
             extra_lifetime: Duration::ZERO,
-            granted_until: Moment::ZERO,
             fence_delay: Duration::ZERO,
             mode: Mode::Active,
             leaving: false,
@@ -159,6 +157,7 @@ impl Agent {
             processes: BTreeMap::new(),
             pinned: BTreeSet::new(),
             unsuspendable: BTreeMap::new(),
+            without_watchdog: BTreeMap::new(),
             is_revocable: false,
             resume_at: None,
             no_room: None,
@@ -168,7 +167,7 @@ impl Agent {
     /// The lifetime for [`Agent::set_lifetime`] if a host shutdown asks for `minimum`. Call it after [`Agent::set_peer`].
     ///
     /// A merge may discard the renewals of a minority under an override, and a manager then waits only for the `usual` lifetime.
-    /// With `two_node`, it waits for [`RESTART`].
+    /// With `two_node`, it waits for the next renewal, or for [`RESTART`] if it is of release 0.2.0.
     #[must_use]
     pub fn extended_lifetime(&self, usual: Duration, minimum: Duration, quorum: Quorum) -> Duration {
         let is_minority = self.is_minority || matches!(quorum, Quorum::Overridden { may_be_stale: true });
@@ -226,6 +225,11 @@ impl Agent {
         (self.unsuspendable, self.is_revocable) = (unsuspendable, is_revocable);
     }
 
+    /// Sets [`AgentStatus::without_watchdog`](status::AgentStatus::without_watchdog).
+    pub fn set_without_watchdog(&mut self, containers: BTreeMap<MountProtection, BTreeSet<u32>>) {
+        self.without_watchdog = containers;
+    }
+
     /// The fencing events since the last call.
     pub fn take_events(&mut self) -> BTreeMap<Fencing, BTreeSet<Sid>> {
         std::mem::take(&mut self.expiry.events)
@@ -257,7 +261,7 @@ impl Agent {
     pub fn next_deadline(&self, now: Moment) -> Moment {
         let renewals = self.last.iter().flat_map(|last| [last.sent + RENEW, last.sent + IDLE]);
         renewals
-            .chain([self.lease.until, self.merge.hold_end()])
+            .chain([self.lease.until, self.lease.extended_until, self.merge.hold_end()])
             .filter(|at| *at > now)
             .fold(now + RENEW, Moment::min)
     }

@@ -209,7 +209,7 @@ impl Guard {
         let feeder = fs::metadata(self.run_dir.join(SOCKET)).ok();
         // See `SOCKET_LINK`. Such a feeder would reset the host, with all its other guests.
         if feeder.as_ref().is_some_and(|socket| socket.nlink() == 1)
-            && lease.left_in(self.epoch, now).is_zero()
+            && (lease.epoch != self.epoch || lease.step_left(now).is_zero())
         {
             return Err(ended("the watchdog's feeder is of an earlier release"));
         }

@@ -10,6 +10,7 @@ use nix::{
 };
 use playground::Node;
 use quorate_daemon::clock::since_boot;
+use quorate_formats::ha::LocalLease;
 
 use super::{cut_power, ha_guest, hosts, logs};
 
@@ -17,8 +18,18 @@ fn begin_power_off(node: &Node) {
     kill(Pid::from_raw(node.pid("quorate-node").expect("it runs")), Signal::SIGTERM).expect("our process");
 }
 
-/// The idle hosts begin first. With `loses_quorum`, they lose power as soon as the busy one has begun.
-async fn power_off_all(policy: &str, down: u64, loses_quorum: bool) {
+/// What happens as soon as the busy host has begun to power off.
+#[derive(Clone, Copy, PartialEq)]
+enum Fault {
+    None,
+    /// The idle hosts lose power.
+    NoQuorum,
+    /// Its had dies too.
+    NoAgent,
+}
+
+/// The idle hosts begin first.
+async fn power_off_all(policy: &str, down: u64, fault: Fault) {
     if !has_qemu() {
         return;
     }
@@ -34,14 +45,14 @@ async fn power_off_all(policy: &str, down: u64, loses_quorum: bool) {
     begin_power_off(busy);
     wait::until("a lease that covers the shutdown", async || {
         let lease = std::fs::read_to_string(busy.root().run_dir().join("ha-lease")).unwrap_or_default();
-        let until = lease.lines().find_map(|line| line.strip_prefix("until_ms: ")?.parse().ok());
-        (until.map(Duration::from_millis) > Some(since_boot() + Duration::from_secs(down)))
-            .then_some(())
-            .ok_or(lease)
+        (LocalLease::parse(&lease).left(since_boot()) > Duration::from_secs(down)).then_some(()).ok_or(lease)
     })
     .await;
-    if loses_quorum {
+    if fault != Fault::None {
         cut_power(&[second]).await;
+    }
+    if fault == Fault::NoAgent {
+        busy.kill(Some("had")).await.expect("it waits for the guest");
     }
 
     let (mut count, mut ran_for) = (0, Duration::ZERO);
@@ -59,21 +70,30 @@ async fn power_off_all(policy: &str, down: u64, loses_quorum: bool) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_ha_guest_gets_its_shutdown_time_without_quorum() {
-    power_off_all("conditional", 17, true).await;
+    power_off_all("conditional", 17, Fault::NoQuorum).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes"]
 async fn long_every_policy_gives_the_guest_its_shutdown_time() {
-    for (policy, loses_quorum) in
-        [("migrate", true), ("migrate", false), ("freeze", true), ("failover", false)]
-    {
-        power_off_all(policy, 20, loses_quorum).await;
+    for (policy, fault) in [
+        ("migrate", Fault::NoQuorum),
+        ("migrate", Fault::None),
+        ("freeze", Fault::NoQuorum),
+        ("failover", Fault::None),
+    ] {
+        power_off_all(policy, 20, fault).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes"]
 async fn long_a_shutdown_may_outlast_the_longest_regular_lease() {
-    power_off_all("failover", 130, true).await;
+    power_off_all("failover", 130, Fault::NoQuorum).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes eleven minutes"]
+async fn long_a_shutdown_may_outlast_had_by_over_ten_minutes() {
+    power_off_all("failover", 630, Fault::NoAgent).await;
 }

@@ -8,8 +8,8 @@
 //! A long lease or an exemption ends in two steps, so that a failed renewal costs the guests nothing. Renewals repeat it until
 //! one is acknowledged. Only then is it withdrawn.
 //!
-//! Guards treat a lease of more than [`RESTART`] as stale. A longer one, for a slow guest's shutdown, is published to the cluster
-//! in full and to the guards in steps, which need no quorum.
+//! A lease of more than [`RESTART`], for a slow guest's shutdown, reaches the guards as an extension, which needs no agent. Those of
+//! release 0.2.0 treat it as stale, so they get it in steps, which need no quorum.
 //!
 //! A renewal that is sent after the expiry begins a new epoch. A takeover deletes the guest's lease, and none can follow the
 //! renewal within its lifetime. So the guests whose lease this node holds *after* the acknowledgement continue, and no others.
@@ -61,17 +61,17 @@ impl Agent {
             agent.state == AgentState::Fenced && version >= self.acknowledged
         });
         if is_fenced && !self.lease.left(now).is_zero() {
-            self.lease.until = Duration::ZERO;
+            (self.lease.until, self.lease.extended_until) = (Moment::ZERO, Moment::ZERO);
             self.last = None;
             outputs.push(Output::PublishLease(self.lease.clone()));
         }
     }
 
-    /// Extends the local lease by a step if the renewals allow more. An expired or fenced lease needs a new epoch instead.
+    /// Passes the next step of an extension on to guards of release 0.2.0. An expired or fenced lease needs a new epoch instead.
     pub(super) fn extend_local_lease(&mut self, now: Moment, outputs: &mut Vec<Output>) {
-        let left = self.lease.left(now);
-        if !left.is_zero() && left <= STEP_THRESHOLD && self.granted_until > self.lease.until {
-            self.lease.until = self.granted_until.min(now + STEP);
+        let has_step = self.lease.extended_until > self.lease.until && !self.lease.left(now).is_zero();
+        if has_step && self.lease.step_left(now) <= STEP_THRESHOLD {
+            self.lease.until = self.lease.extended_until.min(now + STEP);
             outputs.push(Output::PublishLease(self.lease.clone()));
         }
     }
@@ -134,8 +134,8 @@ impl Agent {
             }
             // Guards of release 0.2.0 do not support exemptions.
             Mode::Restart => (AgentState::Active, RESTART, RENEW),
-            // A merge may discard the renewal, and a manager then waits only for `RESTART`. The node keeps quorum alone.
-            _ if self.peer.exists() => (AgentState::Active, self.lifetime, RENEW),
+            // A merge may discard the renewal, and that node's manager then waits only for `RESTART`.
+            _ if self.peer.may_be_outdated(files) => (AgentState::Active, self.lifetime, RENEW),
             _ => (AgentState::Active, self.lifetime + self.extra_lifetime, RENEW),
         };
         let published = match state {
@@ -153,6 +153,7 @@ impl Agent {
             disarmed: files.disarm().is_some() && exempt.is_subset(&self.lease.exempt),
             exempt,
             unsuspendable: self.unsuspendable.clone(),
+            without_watchdog: self.without_watchdog.clone(),
             killed: self.expiry.killed.clone(),
             results: self.results.clone(),
             waiting: self.waiting.clone(),
@@ -177,7 +178,7 @@ impl Agent {
         let before = self.lease.clone();
         let end = now + published.saturating_sub(self.fence_delay);
         self.lease.until = before.until.min(end);
-        self.granted_until = self.granted_until.min(end);
+        self.lease.extended_until = before.extended_until.min(end);
         self.lease.guarded.extend(&covered);
         self.lease.exempt.retain(|sid| !status.guarded.contains(sid));
         if self.lease != before {
@@ -201,6 +202,7 @@ impl Agent {
         let Some((count, _)) = self.no_room else { return };
         status.waiting.clear();
         status.unsuspendable.clear();
+        status.without_watchdog.clear();
         status.killed.clear();
         status.results.values_mut().for_each(|result| result.message.clear());
         if let Some((stored, _)) = files.agent(&self.name).filter(|_| count > 1) {
@@ -307,10 +309,11 @@ impl Agent {
             self.lease.epoch = renewal.epoch;
         }
         self.record_override();
-        self.granted_until = renewal.sent + renewal.lifetime;
         // A stopped agent cannot extend the local lease in steps.
         let step = if renewal.status.mode == Mode::Restart { RESTART } else { STEP };
         self.lease.until = renewal.sent + renewal.lifetime.min(step);
+        self.lease.extended_until =
+            if renewal.lifetime > step { renewal.sent + renewal.lifetime } else { Moment::ZERO };
         // Without quorum, the members of the ring that acknowledged the renewal are not known yet.
         if self.merge.quorum() != Quorum::None
             && (!self.returned.waits() || self.returned.is_overdue(renewal.sent))

@@ -4,6 +4,7 @@
 //! no daemon is alive. A missing or invalid file counts as a revoked lease; [`LeaseCache`] bridges failed reads.
 //!
 //! Guards up to release 0.2.0 read only `until_ms`, `epoch` and `guarded`. They kill a guest that a newer guard would suspend or exempt.
+//! They also treat more than [`RESTART`] as stale, so a longer lease has its end in `extended_until_ms`, and `until_ms` follows in steps.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,8 +30,10 @@ pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The lease, on the node's own clock.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LocalLease {
-    /// Guarded guests are suspended at this time.
+    /// Guarded guests are suspended at this time, unless the lease is extended. At most [`RESTART`] ahead.
     pub until: Moment,
+    /// The end of a lease that lasts beyond `until`, as for a slow guest's shutdown; otherwise zero.
+    pub extended_until: Moment,
     /// Incremented after each expiry. A guest that was started in an earlier epoch may run elsewhere, unless it is `continued`.
     pub epoch: u64,
     /// Guests that keep their guard while they are listed, even if they are no longer HA resources.
@@ -79,6 +82,7 @@ impl LocalLease {
             self.continued.iter().map(|(sid, epoch)| format!("{sid}={epoch}")).collect();
         key_value::print([
             ("until_ms", self.until.as_millis().to_string()),
+            ("extended_until_ms", self.extended_until.as_millis().to_string()),
             ("epoch", self.epoch.to_string()),
             ("continued", continued.join(" ")),
             ("exempt", print_sids(&self.exempt)),
@@ -100,8 +104,10 @@ impl LocalLease {
             let (sid, epoch) = word.split_once('=')?;
             Some((sid.parse().ok()?, epoch.parse().ok()?))
         });
+        let moment = |text: &str| Duration::from_millis(text.parse().unwrap_or(0));
         Self {
-            until: Duration::from_millis(until.parse().unwrap_or(0)),
+            until: moment(until),
+            extended_until: moment(value("extended_until_ms").unwrap_or_default()),
             epoch: epoch.parse().unwrap_or(0),
             guarded: parse_sids(guarded),
             continued: continued.collect(),
@@ -137,12 +143,19 @@ impl LocalLease {
         if self.epoch == epoch { self.left(now) } else { Duration::ZERO }
     }
 
-    /// The remaining time. More than the longest lease counts as zero: the file is from before a boot that did not clear `run/`.
+    /// The remaining time. It is zero if `until` is too far ahead: the file is from before a boot that did not clear `run/`.
     #[must_use]
     pub fn left(&self, now: Moment) -> Duration {
-        Some(self.until.saturating_sub(now))
-            .filter(|left| *left <= RESTART.max(LEASE_MAX))
-            .unwrap_or_default()
+        if self.until.saturating_sub(now) > RESTART.max(LEASE_MAX) {
+            return Duration::ZERO;
+        }
+        self.until.max(self.extended_until).saturating_sub(now)
+    }
+
+    /// The remaining time as release 0.2.0 reads it, which knows no extension.
+    #[must_use]
+    pub fn step_left(&self, now: Moment) -> Duration {
+        self.left(now).min(self.until.saturating_sub(now))
     }
 }
 
@@ -168,7 +181,8 @@ impl LeaseCache {
         let mut lease = LocalLease::parse(text);
         if self.is_stale {
             let end = *read_at + LEASE_MIN;
-            lease.until = lease.until.min(now + lease.left(now)).min(end);
+            lease.until = lease.until.max(lease.extended_until).min(now + lease.left(now)).min(end);
+            lease.extended_until = Moment::ZERO;
             // An exemption sets no timer, so it must end at the last poll before that time.
             if now + POLL_INTERVAL >= end {
                 lease.exempt.clear();
@@ -196,6 +210,7 @@ mod tests {
             let guarded: BTreeSet<Sid> = vmids.iter().map(|vmid| vmid.to_string().parse().unwrap()).collect();
             let lease = LocalLease {
                 until: Duration::from_millis(until.into()),
+                extended_until: Duration::from_secs(until.into()),
                 epoch,
                 continued: guarded.iter().map(|sid| (*sid, epoch / 2)).collect(),
                 exempt: guarded.iter().copied().skip(1).collect(),
@@ -224,6 +239,9 @@ mod tests {
             ("continued: vm:100=3", 3, 9, Verdict::Run(second)),
             ("continued: vm:100=3", 2, 9, Verdict::Kill),
             ("continued: vm:101=3", 3, 9, Verdict::Kill),
+            ("extended_until_ms: 9000000", 5, 8999, Verdict::Run(second)),
+            ("extended_until_ms: 9000000", 5, 9000, Verdict::Suspend),
+            ("extended_until_ms: 9000000", 4, 9, Verdict::Kill),
             ("exempt: vm:100", 5, 9999, Verdict::Exempt),
             ("exempt: vm:100", 4, 9, Verdict::Kill),
             ("exempt: vm:100\nrevoked: vm:100", 5, 9, Verdict::Kill),
@@ -253,6 +271,19 @@ mod tests {
             assert_eq!(lease.verdict(sid, 5, at(now)), verdict, "{until} {exempt} {now}");
             assert!(cache.is_stale());
         }
+    }
+
+    #[test]
+    fn an_extension_outlasts_neither_a_boot_nor_a_failed_read() {
+        let at = Duration::from_secs;
+        let lease = LocalLease { until: at(1000), extended_until: at(5000), ..LocalLease::default() };
+        assert_eq!([399, 400, 2000].map(|now| lease.left(at(now))), [0, 4600, 3000].map(at));
+        assert_eq!([399, 400, 2000].map(|now| lease.step_left(at(now))), [0, 600, 0].map(at));
+
+        let mut cache = LeaseCache::default();
+        cache.update(at(2000), Ok(lease.print().into_bytes()));
+        let copy = cache.update(at(2001), Err(io::ErrorKind::OutOfMemory.into())).unwrap();
+        assert_eq!(copy.left(at(2001)), at(9));
     }
 
     #[test]

@@ -211,6 +211,19 @@ pub struct Outcome {
     pub message: String,
 }
 
+/// Whether a container's writable volumes have multiple mount protection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum MountProtection {
+    /// All have it, or need none.
+    Enabled,
+    /// One lacks it.
+    Missing,
+    /// guestd has not read them all yet. Also stands for a value of a later release.
+    #[serde(other)]
+    Unchecked,
+}
+
 /// An agent's status. Only the agent writes it, except that the manager sets [`AgentState::Fenced`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AgentStatus {
@@ -242,6 +255,9 @@ pub struct AgentStatus {
     /// The VMIDs of guests that an expiry would kill instead of suspending them, by cause. Informational.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unsuspendable: BTreeMap<String, BTreeSet<u32>>,
+    /// The VMIDs of its guarded and exempt containers if the node has no watchdog. Informational.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub without_watchdog: BTreeMap<MountProtection, BTreeSet<u32>>,
     /// Guests that the last expiry has killed although no node took them over. Informational.
     #[serde(default, serialize_with = "serialize_sids", skip_serializing_if = "BTreeSet::is_empty")]
     pub killed: BTreeSet<Sid>,

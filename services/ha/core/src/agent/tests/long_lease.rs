@@ -1,20 +1,29 @@
 //! The lease for a shutdown that takes longer than the guards accept at once.
 
 use super::*;
+use crate::local_lease::Verdict;
 
 /// The lifetime for a guest with `down=3600`.
 const LONG: Duration = Duration::from_secs(3640);
+
+/// The statuses of a node of this release and of 0.2.0.
+const CURRENT_PEER: &str = r#"{"state":"active","timestamp":130,"running":[],"listed_minute":2}"#;
+const OLD_PEER: &str = r#"{"state":"active","timestamp":130}"#;
 
 fn running() -> BTreeMap<Sid, Process> {
     BTreeMap::from([(sid(), Process { guarded: true })])
 }
 
 /// An agent whose last acknowledged renewal announced the host's shutdown at 100 s.
-fn shutting_down(peer: Option<String>) -> (Agent, Files) {
+/// `peer` is the status of the other node with `two_node`.
+fn shutting_down(peer: Option<&str>) -> (Agent, Files) {
     let lease = LocalLease { until: 108 * S, epoch: 7, guarded: [sid()].into(), ..LocalLease::default() };
     let (mut agent, mut files) = (Agent::new("hp1", LEASE, lease), files(State::Started));
     agent.set_lifetime(LONG);
-    agent.set_peer(peer);
+    if let Some(status) = peer {
+        agent.set_peer(Some("hp2".to_owned()));
+        files.write(&status::agent_path("hp2"), status);
+    }
     agent.set_mode(Mode::Shutdown);
     let outputs = agent.round(100 * S, &files, &running(), 0);
     renewed(&mut agent, &mut files, &outputs);
@@ -26,7 +35,8 @@ fn shutting_down(peer: Option<String>) -> (Agent, Files) {
 fn fenced_at(agent: &mut Agent, files: &Files, from: u32) -> Moment {
     let mut file = agent.lease().clone();
     for now in (from..4000).step_by(10).map(|second| second * S) {
-        if file.left_in(7, now).is_zero() {
+        if file.step_left(now).is_zero() {
+            assert!(file.left(now).is_zero(), "only a guard of release 0.2.0 fences it at {now:?}");
             return now;
         }
         for output in agent.round(now, files, &running(), 0) {
@@ -48,31 +58,76 @@ fn without_quorum_the_guest_runs_for_exactly_the_published_lifetime() {
 }
 
 #[test]
-fn an_unacknowledged_shorter_renewal_limits_the_steps() {
-    let (mut agent, files) = shutting_down(None);
-    agent.set_lifetime(1000 * S);
-    assert_eq!(fenced_at(&mut agent, &files, 110), 1110 * S, "the write may have been applied");
+fn the_guest_keeps_the_published_lifetime_if_the_agent_dies() {
+    for peer in [None, Some(CURRENT_PEER)] {
+        let (agent, files) = shutting_down(peer);
+        assert_eq!(files.agent("hp1").unwrap().0.lifetime(), LONG);
+        let (file, end) = (LocalLease::parse(&agent.lease().print()), 100 * S + LONG);
+        assert_eq!(
+            [end - S, end].map(|now| file.verdict(sid(), 7, now)),
+            [Verdict::Run(S), Verdict::Suspend]
+        );
+    }
+}
+
+#[test]
+fn renewals_cover_the_extension_until_one_is_acknowledged() {
+    let (mut shortened, files) = shutting_down(None);
+    shortened.set_lifetime(LEASE);
+    let restarted = Agent::new("hp1", LEASE, shortened.lease().clone());
+    for mut agent in [shortened, restarted] {
+        let mut files = files.clone();
+        let outputs = agent.round(110 * S, &files, &running(), 0);
+        let lease = renewed(&mut agent, &mut files, &outputs);
+        assert_eq!(
+            files.agent("hp1").unwrap().0.lifetime(),
+            LONG - 10 * S,
+            "the write may go unacknowledged"
+        );
+        assert_eq!(lease.left(110 * S), LEASE);
+    }
+}
+
+#[test]
+fn a_fence_ends_the_extension() {
+    let (mut agent, mut files) = shutting_down(None);
+    let fenced = AgentStatus { state: AgentState::Fenced, ..files.agent("hp1").unwrap().0.clone() };
+    files.write(&status::agent_path("hp1"), &status::print(&fenced));
+    let outputs = agent.round(800 * S, &files, &running(), 0);
+    assert!(
+        matches!(&outputs[0], Output::PublishLease(lease) if lease.left(800 * S).is_zero()),
+        "{outputs:?}"
+    );
+    assert!(agent.lease().left(800 * S).is_zero());
 }
 
 #[test]
 fn a_renewal_is_not_stale_for_a_guard_that_has_sampled_its_clock_before_it() {
-    for peer in [None, Some("hp2".to_owned())] {
+    for peer in [None, Some(OLD_PEER)] {
         let (agent, _) = shutting_down(peer);
-        assert_eq!(agent.lease().left_in(7, 99 * S), 591 * S);
+        assert_eq!(agent.lease().step_left(99 * S), 591 * S);
     }
 }
 
 #[test]
 fn no_step_revives_an_expired_lease() {
     let (mut agent, files) = shutting_down(None);
-    agent.round(690 * S, &files, &running(), 0);
+    agent.round(100 * S + LONG, &files, &running(), 0);
     assert_eq!(agent.lease().until, 690 * S);
+    assert!(agent.lease().left(100 * S + LONG).is_zero());
 }
 
 #[test]
-fn with_two_node_the_lease_ends_within_the_wait_after_a_merge() {
-    let (mut agent, files) = shutting_down(Some("hp2".to_owned()));
-    assert_eq!(fenced_at(&mut agent, &files, 110), 100 * S + RESTART);
+fn with_two_node_the_lease_ends_within_the_other_managers_wait_after_a_merge() {
+    for (case, peer, lifetime) in [
+        ("it waits for a renewal", CURRENT_PEER, LONG),
+        ("release 0.2.0", OLD_PEER, RESTART),
+        ("it has gone back to 0.2.0", CURRENT_PEER.replace("130", "190").as_str(), RESTART),
+        ("its release is unknown", "", RESTART),
+    ] {
+        let (mut agent, files) = shutting_down(Some(peer));
+        assert_eq!(fenced_at(&mut agent, &files, 110), 100 * S + lifetime, "{case}");
+    }
 }
 
 #[test]
