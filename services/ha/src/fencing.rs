@@ -5,12 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use ha_core::{
     Sid,
     agent::{Fencing, REPLICA_REMEDY},
-    status::{Mode, State},
+    status::{Mode, MountProtection, State},
 };
-use quorate_formats::ha::{
-    Disarm,
-    kill_reason::{NO_WATCHDOG, UNCHECKED_CONTAINER, UNPROTECTED_CONTAINER},
-};
+use quorate_formats::ha::Disarm;
 use quorate_proto::ha::v1::Service;
 
 use crate::{cluster::Cluster, mirror::Snapshot, processes::Guest};
@@ -25,10 +22,24 @@ pub(crate) fn unsuspendable(
 ) -> BTreeMap<String, BTreeSet<u32>> {
     let mut causes: BTreeMap<String, BTreeSet<u32>> = BTreeMap::new();
     for (sid, guest) in guests.iter().filter(|(_, guest)| !guest.kill_reason.is_empty()) {
-        let suffix = if sid.is_container() && !has_watchdog { NO_WATCHDOG } else { "" };
+        let suffix = if sid.is_container() && !has_watchdog { "; its node has no watchdog" } else { "" };
         causes.entry(format!("{}{suffix}", guest.kill_reason)).or_default().insert(sid.vmid());
     }
     causes
+}
+
+/// The VMIDs of the containers on a node without a watchdog, by the protection of their volumes.
+pub(crate) fn without_watchdog(
+    guests: &BTreeMap<Sid, Guest>,
+    has_watchdog: bool,
+) -> BTreeMap<MountProtection, BTreeSet<u32>> {
+    let mut containers: BTreeMap<MountProtection, BTreeSet<u32>> = BTreeMap::new();
+    for (sid, guest) in guests {
+        if let Some(protection) = guest.protection.filter(|_| !has_watchdog) {
+            containers.entry(protection).or_default().insert(sid.vmid());
+        }
+    }
+    containers
 }
 
 /// The containers whose write-back could damage a volume after a failover, and which are therefore exempt.
@@ -44,24 +55,26 @@ pub(crate) fn unprotected(
     if has_watchdog {
         return BTreeSet::new();
     }
-    let running = guests.iter().filter_map(|(sid, guest)| match guest.kill_reason.as_str() {
-        UNPROTECTED_CONTAINER => Some(*sid),
-        // There is no reason while its guard is being replaced.
-        UNCHECKED_CONTAINER | "" if earlier.contains(sid) => Some(*sid),
+    let running = guests.iter().filter_map(|(sid, guest)| match guest.protection {
+        Some(MountProtection::Missing) => Some(*sid),
+        // guestd reports nothing while the guard is being replaced.
+        Some(MountProtection::Unchecked) | None if earlier.contains(sid) => Some(*sid),
         _ => None,
     });
     let stopping = earlier.iter().copied().filter(|sid| !guests.contains_key(sid) && is_held(*sid));
     running.chain(stopping).filter(|sid| sid.is_container()).collect()
 }
 
-/// Why a container with this published kill reason is exempt, if its volumes are the cause.
-fn unprotected_cause(kill_reason: &str) -> Option<&'static str> {
-    match kill_reason.strip_suffix(NO_WATCHDOG)? {
-        UNPROTECTED_CONTAINER => Some(
+/// Why a container on a node without a watchdog is exempt, if its volumes are the cause.
+fn unprotected_cause(protection: MountProtection) -> Option<&'static str> {
+    match protection {
+        MountProtection::Missing => Some(
             "a failover could damage a volume that has no multiple mount protection; run 'pct reboot', or set up a watchdog on its node",
         ),
-        UNCHECKED_CONTAINER => Some("guestd has not checked its volumes for multiple mount protection yet"),
-        _ => None,
+        MountProtection::Unchecked => {
+            Some("guestd has not checked its volumes for multiple mount protection yet")
+        }
+        MountProtection::Enabled => None,
     }
 }
 
@@ -105,6 +118,9 @@ pub(crate) fn describe(snapshot: &Snapshot, sid: Sid, local: Option<Local<'_>>, 
         (files.agent(&service.node).map(|(agent, _)| agent), files.lease_holder(sid).is_some());
     let found =
         agent.and_then(|agent| agent.unsuspendable.iter().find(|(_, vmids)| vmids.contains(&sid.vmid())));
+    let protection = agent
+        .and_then(|agent| agent.without_watchdog.iter().find(|(_, vmids)| vmids.contains(&sid.vmid())))
+        .map(|(protection, _)| *protection);
     let (fencing, cause) = match agent.filter(|_| runs) {
         Some(agent) if agent.guarded.contains(&sid) => {
             found.map_or(("suspend", String::new()), |(cause, _)| ("kill", cause.clone()))
@@ -113,13 +129,14 @@ pub(crate) fn describe(snapshot: &Snapshot, sid: Sid, local: Option<Local<'_>>, 
             let other = if agent.mode == Mode::Restart {
                 "had is stopped on its node"
             } else {
-                found.and_then(|(cause, _)| unprotected_cause(cause)).unwrap_or("HA is not armed on its node")
+                protection.and_then(unprotected_cause).unwrap_or("HA is not armed on its node")
             };
             ("exempt", snapshot.inventory.pin(sid.vmid()).unwrap_or_else(|| other.to_owned()))
         }
         _ => ("", String::new()),
     };
     (service.fencing, service.fencing_cause) = (fencing.to_owned(), cause);
+    service.needs_watchdog = fencing == "kill" && protection.is_some();
     service.was_killed = agent.is_some_and(|agent| agent.killed.contains(&sid));
     let is_fenced = is_started && matches!(fencing, "suspend" | "kill");
     let (state, reason) = match local {
@@ -152,30 +169,38 @@ pub(crate) fn describe(snapshot: &Snapshot, sid: Sid, local: Option<Local<'_>>, 
 
 #[cfg(test)]
 mod tests {
-    use ha_core::agent::Process;
-    use quorate_formats::ha::kill_reason::CONTAINER;
+    use ha_core::{
+        agent::Process,
+        status::{
+            self, AgentStatus,
+            MountProtection::{Enabled, Missing, Unchecked},
+        },
+    };
 
     use super::*;
 
-    fn running(sid: Sid, reason: &str) -> BTreeMap<Sid, Guest> {
+    fn running(sid: Sid, protection: Option<MountProtection>) -> BTreeMap<Sid, Guest> {
         let process = Process { guarded: true };
-        BTreeMap::from([(sid, Guest { process, is_suspended: false, kill_reason: reason.to_owned() })])
+        BTreeMap::from([(
+            sid,
+            Guest { process, is_suspended: false, kill_reason: String::new(), protection },
+        )])
     }
 
     #[test]
     fn an_unprotected_container_is_exempt_until_it_is_known_to_be_safe() {
-        for (case, sid, reason, was_exempt, is_held, is_exempt) in [
-            ("unprotected", "ct:100", Some(UNPROTECTED_CONTAINER), false, true, true),
-            ("protected", "ct:100", Some(CONTAINER), true, true, false),
-            ("just started", "ct:100", Some(UNCHECKED_CONTAINER), false, true, false),
-            ("guestd has restarted", "ct:100", Some(UNCHECKED_CONTAINER), true, true, true),
-            ("without a guard", "ct:100", Some(""), true, true, true),
+        for (case, sid, process, was_exempt, is_held, is_exempt) in [
+            ("unprotected", "ct:100", Some(Some(Missing)), false, true, true),
+            ("protected", "ct:100", Some(Some(Enabled)), true, true, false),
+            ("just started", "ct:100", Some(Some(Unchecked)), false, true, false),
+            ("guestd has restarted", "ct:100", Some(Some(Unchecked)), true, true, true),
+            ("without a guard", "ct:100", Some(None), true, true, true),
             ("stopping", "ct:100", None, true, true, true),
             ("stopped or migrated", "ct:100", None, true, false, false),
-            ("a VM after a restart of had", "vm:100", Some(""), true, true, false),
+            ("a VM after a restart of had", "vm:100", Some(None), true, true, false),
         ] {
             let sid: Sid = sid.parse().unwrap();
-            let guests = reason.map(|reason| running(sid, reason)).unwrap_or_default();
+            let guests = process.map(|protection| running(sid, protection)).unwrap_or_default();
             let earlier: BTreeSet<Sid> = was_exempt.then_some(sid).into_iter().collect();
             assert_eq!(
                 unprotected(&guests, false, &earlier, |_| is_held).contains(&sid),
@@ -187,11 +212,20 @@ mod tests {
     }
 
     #[test]
+    fn a_published_protection_of_a_later_release_counts_as_unchecked() {
+        let text = r#"{"without_watchdog":{"enabled":[100],"missing":[101],"later":[102]}}"#;
+        let agent: AgentStatus = status::parse(text).unwrap();
+        let expected = [(Enabled, [100].into()), (Missing, [101].into()), (Unchecked, [102].into())];
+        assert_eq!(agent.without_watchdog, BTreeMap::from(expected));
+        assert_eq!(status::parse::<AgentStatus>(&status::print(&agent)), Some(agent));
+    }
+
+    #[test]
     fn an_unprotected_volume_explains_an_exemption_only_without_a_watchdog() {
-        let guests = running("ct:100".parse().unwrap(), UNPROTECTED_CONTAINER);
+        let guests = running("ct:100".parse().unwrap(), Some(Missing));
         let cause = |has_watchdog| {
-            let (reason, _) = unsuspendable(&guests, has_watchdog).pop_first().unwrap();
-            unprotected_cause(&reason)
+            let (protection, _) = without_watchdog(&guests, has_watchdog).pop_first()?;
+            unprotected_cause(protection)
         };
         assert!(cause(false).unwrap().contains("pct reboot"));
         assert_eq!(cause(true), None);

@@ -4,11 +4,11 @@
 
 use std::collections::BTreeMap;
 
-use ha_core::{Sid, agent::Process};
+use ha_core::{Sid, agent::Process, status::MountProtection};
 use quorate_client::{Event, Watch};
 use quorate_daemon::{Root, client::daemon_channel};
 use quorate_proto::guest::v1::{
-    GuestStatus, GuestType, WatchRequest, guest_service_client::GuestServiceClient,
+    self as api, GuestStatus, GuestType, WatchRequest, guest_service_client::GuestServiceClient,
 };
 use quorate_types::GuestKind;
 use tokio::sync::watch;
@@ -22,6 +22,8 @@ pub(crate) struct Guest {
     pub(crate) is_suspended: bool,
     /// Why fencing would kill it instead; otherwise empty.
     pub(crate) kill_reason: String,
+    /// `None` unless it is a container with a guard.
+    pub(crate) protection: Option<MountProtection>,
 }
 
 /// All guests with a process; `None` until guestd has sent its initial state.
@@ -62,8 +64,14 @@ fn update(processes: &mut BTreeMap<Sid, Guest>, status: &GuestStatus) -> bool {
     let kind = if status.r#type() == GuestType::Container { GuestKind::Container } else { GuestKind::Vm };
     let sid = Sid::new(kind, vmid);
     let process = Process { guarded: status.guarded };
-    let guest =
-        Guest { process, is_suspended: status.suspended, kill_reason: status.fence_kill_reason.clone() };
+    let protection = match status.mount_protection() {
+        api::MountProtection::Unspecified => None,
+        api::MountProtection::Unchecked => Some(MountProtection::Unchecked),
+        api::MountProtection::Enabled => Some(MountProtection::Enabled),
+        api::MountProtection::Missing => Some(MountProtection::Missing),
+    };
+    let kill_reason = status.fence_kill_reason.clone();
+    let guest = Guest { process, is_suspended: status.suspended, kill_reason, protection };
     if status.pid == 0 {
         processes.remove(&sid).is_some()
     } else {

@@ -3,7 +3,6 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use quorate_daemon::client::{DaemonChannel, deadline};
-use quorate_formats::ha::kill_reason::NO_WATCHDOG;
 use quorate_proto::{
     firewall::v1::{self as firewall, State, firewall_service_client::FirewallServiceClient},
     gateway::v1::Finding,
@@ -39,7 +38,7 @@ pub(super) fn of_ha(status: ha::GetStatusResponse) -> Vec<Finding> {
 pub(super) fn of_watchdogs(status: &ha::GetStatusResponse) -> Vec<Finding> {
     let mut nodes: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for service in &status.services {
-        if service.fencing == "kill" && service.fencing_cause.ends_with(NO_WATCHDOG) {
+        if service.needs_watchdog {
             nodes.entry(&service.node).or_default().push(&service.sid);
         }
     }
@@ -118,18 +117,16 @@ mod tests {
 
     #[test]
     fn a_node_without_a_watchdog_gets_one_warning_for_its_containers() {
-        let service = |sid: &str, node: &str, fencing: &str, suffix: &str| ha::Service {
+        let service = |sid: &str, node: &str, needs_watchdog| ha::Service {
             sid: sid.into(),
             node: node.into(),
-            fencing: fencing.into(),
-            fencing_cause: format!("a cause{suffix}"),
+            needs_watchdog,
             ..Default::default()
         };
         let services = vec![
-            service("ct:100", "hp1", "kill", NO_WATCHDOG),
-            service("ct:101", "hp1", "kill", NO_WATCHDOG),
-            service("ct:102", "hp2", "kill", ""),
-            service("ct:103", "hp3", "exempt", NO_WATCHDOG),
+            service("ct:100", "hp1", true),
+            service("ct:101", "hp1", true),
+            service("ct:102", "hp2", false),
         ];
 
         let found = of_watchdogs(&ha::GetStatusResponse { services, ..Default::default() });

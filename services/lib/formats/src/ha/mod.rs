@@ -6,7 +6,6 @@
 //! | [`groups`] | `ha/groups.cfg` |
 //! | [`rules`] | `ha/rules.cfg` |
 //! | [`status`] | `ha/manager_status`, `nodes/NODE/lrm_status` |
-//! | [`kill_reason`] | texts in `nodes/NODE/lrm_status` |
 //! | [`maintenance`] | `ha/maintenance.json` |
 //! | [`disarm`] | `ha/disarm` |
 //! | [`local_lease`] | `/run/quorate/ha-lease` |
@@ -14,7 +13,6 @@
 
 pub mod disarm;
 pub mod groups;
-pub mod kill_reason;
 pub mod local_lease;
 pub mod maintenance;
 pub mod resources;
