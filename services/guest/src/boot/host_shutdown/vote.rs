@@ -3,6 +3,9 @@
 //! A UPS reaches the hosts seconds apart, and an idle host is off at once. A node needs quorum to take the long lease under
 //! which its guests shut down, and to release their leases afterwards. Each had announces its shutdown before guestd runs this
 //! check, so of two nodes that leave together at least one counts the other as gone.
+//!
+//! A node without a long lease, such as one of a minority under an override, needs quorum until its guests have stopped. Its had
+//! limits that time, so the wait lasts for as long as it renews.
 
 use std::time::{Duration, Instant};
 
@@ -26,28 +29,69 @@ use crate::{
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// A member that runs HA guests and has no quorum without the leaving nodes.
+#[derive(Debug, PartialEq, Eq)]
+struct Dependent {
+    node: String,
+    /// The time that it gets.
+    limit: Duration,
+    /// The version of its last renewal, if each one restarts that time.
+    renewal: Option<u64>,
+}
+
+impl Dependent {
+    fn new(node: &str, agent: &AgentStatus, version: u64) -> Self {
+        let is_leaving = is_leaving(agent);
+        Self {
+            node: node.to_owned(),
+            limit: if is_leaving { RESTART } else { ANNOUNCE_TIMEOUT },
+            renewal: (is_leaving && agent.lifetime() < RESTART).then_some(version),
+        }
+    }
+}
+
+/// The time for which the vote has been kept.
+struct Wait {
+    since: Instant,
+    renewals: Vec<u64>,
+}
+
+impl Wait {
+    fn is_over(&mut self, now: Instant, dependents: &[Dependent]) -> bool {
+        let renewals: Vec<u64> = dependents.iter().filter_map(|it| it.renewal).collect();
+        if !renewals.is_empty() && renewals != self.renewals {
+            (self.since, self.renewals) = (now, renewals);
+        }
+        dependents.iter().all(|it| now >= self.since + it.limit)
+    }
+}
+
 /// Returns when the vote is no longer needed, or the wait has timed out.
 pub(super) async fn keep(guests: &Guests, manager: &ServiceManager) {
-    let (began, mut logged) = (Instant::now(), None);
+    let (mut wait, mut logged) = (Wait { since: Instant::now(), renewals: Vec::new() }, None);
     loop {
         manager.needs_time(2 * MARGIN);
-        let Ok(Some((node, limit))) = dependent(guests).await else { return };
-        if began.elapsed() >= limit {
+        let dependents = dependents(guests).await.unwrap_or_default();
+        let Some(Dependent { node, .. }) = dependents.iter().max_by_key(|it| it.limit) else { return };
+        if wait.is_over(Instant::now(), &dependents) {
             tracing::warn!(node, "leaving, although the node's HA guests depend on this node's vote");
             return;
         }
-        if logged.as_ref() != Some(&node) {
+        if logged.as_ref() != Some(node) {
             let message = format!("keeping quorum for the HA guests of node '{node}'");
             tracing::info!("{message}");
             manager.status(&message);
-            logged = Some(node);
+            logged = Some(node.clone());
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// A member that runs HA guests and has no quorum without the leaving nodes, and the time that it gets.
-async fn dependent(guests: &Guests) -> Result<Option<(String, Duration)>, Error> {
+fn is_leaving(agent: &AgentStatus) -> bool {
+    agent.leaving || matches!(agent.mode, Mode::Shutdown | Mode::Reboot)
+}
+
+async fn dependents(guests: &Guests) -> Result<Vec<Dependent>, Error> {
     let votes = guests.quorum_status().await?;
     let leases = guests.store.names(lease::DIRECTORY).await?;
     let (mut leaving, mut busy) = (vec![guests.node.as_str()], Vec::new());
@@ -55,20 +99,43 @@ async fn dependent(guests: &Guests) -> Result<Option<(String, Duration)>, Error>
         if !is_member(node) || node.name == guests.node {
             continue;
         }
-        let file = guests.store.get(&status::agent_path(&node.name)).await?;
-        let Some(agent) = file.and_then(|file| status::parse::<AgentStatus>(&file.text())) else { continue };
-        let is_leaving = agent.leaving || matches!(agent.mode, Mode::Shutdown | Mode::Reboot);
+        let Some(file) = guests.store.get(&status::agent_path(&node.name)).await? else { continue };
+        let Some(agent) = status::parse::<AgentStatus>(&file.text()) else { continue };
         let runs_guests = agent.guarded.iter().any(|sid| leases.contains(&sid.vmid().to_string()));
-        if is_leaving {
+        if is_leaving(&agent) {
             leaving.push(&node.name);
         }
         if agent.state == AgentState::Active && runs_guests {
-            busy.push((node.name.clone(), if is_leaving { RESTART } else { ANNOUNCE_TIMEOUT }));
+            busy.push(Dependent::new(&node.name, &agent, file.version));
         }
     }
-    busy.retain(|(node, _)| {
+    busy.retain(|Dependent { node, .. }| {
         let others: Vec<&str> = leaving.iter().copied().filter(|other| other != node).collect();
         quorum::loss_without(&votes, &others).is_some()
     });
-    Ok(busy.into_iter().max_by_key(|(_, limit)| *limit))
+    Ok(busy)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_leaving_node_without_a_long_lease_keeps_the_vote_while_it_renews() {
+        for (case, mode, lifetime_ms, last_renewal, end) in [
+            ("it does not shut down", Mode::Active, 10_000, 3600, 60),
+            ("its lease covers the shutdown", Mode::Shutdown, 3_640_000, 3600, 600),
+            ("a minority under an override", Mode::Shutdown, 10_000, 3600, 4200),
+            ("its had has died", Mode::Shutdown, 10_000, 100, 700),
+        ] {
+            let (agent, since) =
+                (AgentStatus { mode, lifetime_ms, ..AgentStatus::default() }, Instant::now());
+            let mut wait = Wait { since, renewals: Vec::new() };
+            let ended = (0..5000_u64).find(|second| {
+                let dependent = Dependent::new("hp2", &agent, (*second).min(last_renewal));
+                wait.is_over(since + Duration::from_secs(*second), &[dependent])
+            });
+            assert_eq!(ended, Some(end), "{case}");
+        }
+    }
 }
