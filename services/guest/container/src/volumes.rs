@@ -220,7 +220,9 @@ pub async fn format(storages: &Storages, new: &Located, ids: &IdMap) -> Result<(
     let options = ["-q", "-F", "-O", "mmp", "-E", owner.as_str()].map(OsStr::new);
     let arguments = [&options[..], &[new.path.as_os_str()]].concat();
     let formatted = storages.place_of(&new.path).await.watch(run("mkfs.ext4", &arguments)).await?;
-    formatted.map_err(|reason| volume_failed(&new.mount, reason))
+    // It does not name the cause of every failed write.
+    formatted
+        .map_err(|reason| volume_failed(&new.mount, format!("{reason}; check the free space of its storage")))
 }
 
 /// The error for a program that failed on the volume of a line.

@@ -2,9 +2,10 @@
 
 use std::{fs, path::PathBuf, process::Command};
 
+use cluster_tests::wait;
 use guest_tests::{
     containers::{SYSTEM, has_lxc, install_system, sh},
-    has_qemu, pid, status,
+    has_qemu, pid, qm, status,
 };
 use nix::mount::{MntFlags, umount2};
 use playground::Node;
@@ -85,6 +86,23 @@ async fn no_copy_takes_the_reserve_of_a_storage_or_outlives_lost_writes() {
     ok(target, "pvesm set nas --preallocation falloc").await;
     assert_failed(&attempt(target, "qm set 101 --virtio1 nas:0.015").await, remedy);
     ok(target, "pvesm set nas --preallocation off --min-free 0").await;
+
+    // The deletion of a snapshot has to write the list of the others. The guest's write takes the image's free clusters.
+    ok(target, "qm snapshot 101 kept").await;
+    let write =
+        qm(target, &["monitor", "101", r#"qemu-io -d virtio0/virtio-backend "write -P 2 0 1M""#]).await;
+    assert!(write.ok, "{write:?}");
+    assert!(fs::write(fixture.path("nas/ballast"), vec![1; 40 << 20]).is_err());
+    assert_failed(&attempt(target, "qm delsnapshot 101 cold").await, "No space left");
+    fs::remove_file(fixture.path("nas/ballast")).unwrap();
+    wait::until("the deletion is completed", async || {
+        let list = ok(target, "qm listsnapshot 101").await;
+        (!list.contains("cold")).then_some(()).ok_or(list)
+    })
+    .await;
+    let snapshots = Disk::of(target, "101", "virtio0").await.info()["snapshots"].take();
+    assert!(snapshots[0]["name"] == "kept" && snapshots[1].is_null(), "{snapshots}");
+    Disk::of(target, "101", "virtio0").await.assert_filled(0, 2);
 
     // A move finds out only when it flushes its copy.
     ok(source, "pct stop 200").await;

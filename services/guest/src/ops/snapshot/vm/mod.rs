@@ -283,14 +283,25 @@ async fn delete_from_image(
     let open = references::disks(now, is_open).unwrap_or_default();
     for _ in (0..count).filter(|_| !is_dry_run) {
         match vm.as_ref().zip(open.first()) {
-            Some((vm, disk)) => {
-                let arguments = json!({ "device": disk.block_node(), "name": name });
-                vm.execute("blockdev-snapshot-delete-internal-sync", arguments).await?;
-            }
+            Some((vm, disk)) => delete_from_open_image(vm, &disk.block_node(), name).await?,
             None => native::snapshot_volume(guests, volume, SnapshotAction::Delete, name).await?,
         }
     }
     Ok(true)
+}
+
+/// Has QEMU delete a snapshot that the image's file lists.
+async fn delete_from_open_image(vm: &Vm, node: &str, name: &str) -> Result<(), Error> {
+    let nodes = vm.execute("query-named-block-nodes", json!({ "flat": true })).await?;
+    let found = nodes.as_array().into_iter().flatten().find(|one| one["node-name"] == node);
+    let known = found.and_then(|one| one["image"]["snapshots"].as_array());
+    let arguments = json!({ "device": node, "name": name });
+    if !known.into_iter().flatten().any(|snapshot| snapshot["name"] == name) {
+        // QEMU forgets a snapshot even if it cannot write the image's new list, as on a full storage. This writes the list.
+        vm.execute("blockdev-snapshot-internal-sync", arguments.clone()).await?;
+    }
+    vm.execute("blockdev-snapshot-delete-internal-sync", arguments).await?;
+    Ok(())
 }
 
 /// The disks that a rollback reverts. Fails, before anything is changed, if one of them cannot be reverted.
