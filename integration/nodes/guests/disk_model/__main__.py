@@ -12,17 +12,21 @@ from pathlib import Path
 
 from .cluster import BLOCK, PROBE, Cluster, Mismatch, data_file, sections, tool, volumes
 from .commands import Archive, Chooser, Command, Effect
+from .full import FullStorages
 from .model import Invalid, World
 
 ARCHIVES_MAX = 3
 # Of the invalid commands that are drawn, this share is run.
 INVALID_SHARE = 0.2
+# The file system in a container's image sees a full storage as a failing disk.
+NO_SPACE = re.compile(r"STORAGE_FULL|No space left|free space|MiB are needed|Input/output error|Read-only file system")
 
 
 class Run:
     def __init__(self, options: argparse.Namespace) -> None:
         self.options, self.rng = options, random.Random(options.seed)
         self.cluster = Cluster(options.dir, options.storage, options.patience)
+        self.full = FullStorages(self.cluster, self.rng) if options.full else None
         self.world = World()
         self.archives: dict[Path, Archive] = {}
         self.seconds: dict[str, float] = {}
@@ -49,6 +53,8 @@ class Run:
                 run(guest.node, f"qemu-io -c '{write}' {image}")
             volume.content = volume.content.written(index, byte)
         if appends:
+            # A full storage would lose a running container's cached writes.
+            appends += [f"/bin/busybox sync -f {data_file(key)}" for key in guest.disks if self.full]
             self.cluster.shell(guest.node, vmid, " && ".join(appends))
 
     def results(self, effects: list[Effect]) -> list[World]:
@@ -114,6 +120,9 @@ class Run:
         cluster, node, vmid = self.cluster, chooser.guest.node, chooser.vmid
         crashes, moment = self.rng.random() < self.options.crashes, self.rng.random()
         is_interrupted = crashes and not self.options.repeatable
+        is_full = self.full is not None and self.rng.random() < self.options.full
+        if self.full and is_full:
+            self.full.begin()
         worlds, began = self.results(command.effects), time.monotonic()
         process = cluster.spawn(node, command.line)
         if is_interrupted:
@@ -123,6 +132,10 @@ class Run:
                 cluster.interrupted.add(vmid)
         errors = cluster.finish(process)[1].strip()
         outcome = "done" if process.returncode == 0 else "interrupted" if is_interrupted else "rejected"
+        if self.full and is_full:
+            self.full.end()
+            if outcome == "rejected" and NO_SPACE.search(errors):
+                outcome = "out of space"
         print(f"      {outcome}{', guestd killed' * crashes}", *re.findall(r"error.*", errors), flush=True)
         self.counts[outcome] += 1
         if outcome == "done":
@@ -135,6 +148,10 @@ class Run:
             if "error[" not in errors or (worlds and not any(limit in errors for limit in command.limits)):
                 raise Mismatch(f"the command failed: {errors}")
             worlds = [self.world]
+        elif outcome == "out of space":
+            # A partial result differs in the power state: the start of a guest needs space too.
+            worlds = [self.world, *self.results(command.partial), *worlds * command.commits_first]
+            cluster.eventually(lambda: self.check_reconciled(node))
         else:
             worlds += [self.world, *self.results(command.partial)]
             cluster.eventually(lambda: self.check_reconciled(node))
@@ -146,10 +163,28 @@ class Run:
         before = cluster.configs
         cluster.probed.pop(vmid, None)
         cluster.eventually(lambda: self.expect(worlds))
-        if outcome == "rejected" and cluster.configs != before:
+        if outcome in ("rejected", "out of space") and len(worlds) == 1 and cluster.configs != before:
             raise Mismatch(f"a rejected command changed {before} into {cluster.configs}")
         cluster.eventually(lambda: self.check_archives(node, command.archive, outcome == "done"))
+        if is_full:
+            self.restart_failed_containers()
         self.write(vmid)
+
+    def restart_failed_containers(self) -> None:
+        """A container's file system stays read-only if its own journal has hit the full storage."""
+        for vmid, guest in self.world.guests.items():
+            if guest.is_vm or not guest.is_running:
+                continue
+            files = map(data_file, guest.disks)
+            probes = (f"/bin/busybox touch {file} && /bin/busybox sync -f {file}" for file in files)
+            try:
+                self.cluster.shell(guest.node, vmid, " && ".join(probes))
+            except Mismatch as failure:
+                print(f"      restarting container {vmid}: {str(failure).strip()[-60:]}", flush=True)
+                for verb in ("stop", "start"):
+                    self.cluster.run(guest.node, f"pct {verb} {vmid}")
+                guest.start()
+                self.expect([self.world])
 
     def run(self) -> None:
         (self.cluster.directory / "import.raw").write_bytes((b"\7" * BLOCK).ljust(4 << 20, b"\0"))
@@ -186,6 +221,7 @@ def main() -> None:
     parser.add_argument("--containers", action="store_true", help="needs root, LXC and a static busybox")
     parser.add_argument("--emulated", action="store_true", help="keep new VMs idle, to spare an emulated host")
     parser.add_argument("--crashes", type=float, default=0.1, help="the share of commands that guestd is killed in")
+    parser.add_argument("--full", type=float, default=0, help="the share of commands on full storages; needs tmpfs")
     parser.add_argument("--repeatable", action="store_true", help="kill guestd after commands instead of during them")
     parser.add_argument("--skip", nargs="*", default=[], help="operations to leave out, such as migrate")
     parser.add_argument("--require", nargs="*", default=[], help="operations that must succeed at least once")

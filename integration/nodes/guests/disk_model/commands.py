@@ -47,6 +47,8 @@ class Command:
     # A pattern in the guest's configuration after a crash, and the command that the manual then prescribes.
     repair: tuple[str, str] | None = None
     archive: Archive | None = None
+    # It commits before it writes, so guestd completes it once a full storage has space again.
+    commits_first: bool = False
 
 
 class Chooser:
@@ -219,10 +221,12 @@ class Chooser:
         limits = ["newest snapshot"] * is_blocked
         command = self.simple("rollback", self.name, lambda one: one.roll_back(self.name, self.cluster.native), *limits)
         command.partial = [self.on_guest(without_start), self.on_guest(undone)]
+        command.commits_first = self.guest.is_vm
         return command if self.guest.snapshots else None
 
     def delete_snapshot(self) -> Command | None:
         command = self.simple("delsnapshot", self.name, lambda guest: require(guest.snapshots.pop(self.name, None)))
+        command.commits_first = True
         return command if self.guest.snapshots else None
 
     def clone(self) -> Command:

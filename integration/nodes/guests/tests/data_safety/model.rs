@@ -7,7 +7,7 @@ use cluster_tests::{Lab, cli};
 use guest_tests::{containers::has_lxc, has_qemu};
 use tokio::process::Command;
 
-use super::Fixture;
+use super::{Fixture, SmallDisk};
 
 fn model(lab: &Lab, storage: &str, options: &str) -> Command {
     let mut python = Command::from(lab.node(1).command("python3"));
@@ -18,6 +18,14 @@ fn model(lab: &Lab, storage: &str, options: &str) -> Command {
 
 async fn run_model(options: &str) {
     let fixture = Fixture::new(2).await;
+    let mut disks = Vec::new();
+    if options.contains("--full") {
+        let local = fixture.lab.all().into_iter().map(|node| node.root().as_path().join("var/lib/vz"));
+        for directory in local.chain([fixture.path("nas")]) {
+            std::fs::create_dir_all(&directory).unwrap();
+            disks.push(SmallDisk::mount(directory));
+        }
+    }
     let output = model(&fixture.lab, "nas", options).output().await.unwrap();
     println!("{}", String::from_utf8_lossy(&output.stdout));
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -43,6 +51,7 @@ async fn long_random_sequences_with_containers_and_crashes_lose_no_data() {
             for seed in 1..=10 {
                 run_model(&format!("--containers --seed {seed} --steps 500")).await;
             }
+            run_model("--containers --full 0.4 --steps 300").await;
         }
     }
 }
