@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-M2HBBWDC.js";import"./chunk-TMINTVH4.js";import"./chunk-BFSR2ZGM.js";import"./chunk-PC5R4IM7.js";import"./chunk-7ROX2TGK.js";import"./chunk-EGYI3FZI.js";export{c as NodeActions,b as nodeMenu,a as startMaintenance};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-GJUTNDCV.js";import"./chunk-HCNMQARZ.js";import"./chunk-BFSR2ZGM.js";import"./chunk-PC5R4IM7.js";import"./chunk-7ROX2TGK.js";import"./chunk-EGYI3FZI.js";export{a as BULK,b as BulkActions};

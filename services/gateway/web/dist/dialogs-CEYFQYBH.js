@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-UUWJKLYN.js";import"./chunk-2XHD6JLY.js";import"./chunk-RDQ6V25U.js";import"./chunk-7P36AD57.js";import"./chunk-43BIWXTL.js";import"./chunk-BFSR2ZGM.js";import"./chunk-PC5R4IM7.js";import"./chunk-7ROX2TGK.js";import"./chunk-EGYI3FZI.js";export{b as RollbackDialog,a as SnapshotDialog};

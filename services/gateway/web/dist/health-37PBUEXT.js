@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-XIA4TMKD.js";import"./chunk-LFWYUNFX.js";import"./chunk-76G53LUQ.js";import"./chunk-43BIWXTL.js";import"./chunk-BFSR2ZGM.js";import"./chunk-PC5R4IM7.js";import"./chunk-7ROX2TGK.js";import"./chunk-EGYI3FZI.js";export{b as Health,a as HealthCard};

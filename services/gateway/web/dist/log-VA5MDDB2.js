@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-W37XDTDC.js";import"./chunk-LFWYUNFX.js";import"./chunk-Y52R4PUV.js";import"./chunk-KCXCEHTS.js";import"./chunk-HZZILK6L.js";import"./chunk-2XHD6JLY.js";import"./chunk-RDQ6V25U.js";import"./chunk-PC5R4IM7.js";import"./chunk-7ROX2TGK.js";import"./chunk-EGYI3FZI.js";export{b as ClusterLog,a as RecentLog};

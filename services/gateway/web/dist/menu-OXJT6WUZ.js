@@ -1,1 +1,0 @@
-import{a,b,c,d,e}from"./chunk-7VNLHZQ3.js";import"./chunk-D4T27QRQ.js";import"./chunk-2XHD6JLY.js";import"./chunk-RDQ6V25U.js";import"./chunk-7P36AD57.js";import"./chunk-43BIWXTL.js";import"./chunk-BFSR2ZGM.js";import"./chunk-PC5R4IM7.js";import"./chunk-7ROX2TGK.js";import"./chunk-EGYI3FZI.js";export{e as guestMenu,d as moreItems,a as open,b as powerActions,c as powerItem};

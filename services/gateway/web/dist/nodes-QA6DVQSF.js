@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-DBMXEMWA.js";import"./chunk-M2HBBWDC.js";import"./chunk-TMINTVH4.js";import"./chunk-X7J5EBSF.js";import"./chunk-MGWHBAIG.js";import"./chunk-76G53LUQ.js";import"./chunk-BFSR2ZGM.js";import"./chunk-PC5R4IM7.js";import"./chunk-7ROX2TGK.js";import"./chunk-EGYI3FZI.js";export{a as NodeTable,b as Nodes};

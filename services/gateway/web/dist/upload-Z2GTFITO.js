@@ -1,1 +1,0 @@
-import{c as a}from"./chunk-OYPLBS5N.js";import"./chunk-DS3USEPV.js";import"./chunk-MGWHBAIG.js";import"./chunk-B6SEYAEN.js";import"./chunk-Y52R4PUV.js";import"./chunk-KCXCEHTS.js";import"./chunk-2XHD6JLY.js";import"./chunk-RDQ6V25U.js";import"./chunk-43BIWXTL.js";import"./chunk-PC5R4IM7.js";import"./chunk-7ROX2TGK.js";import"./chunk-EGYI3FZI.js";export{a as UploadDialog};
