@@ -179,6 +179,45 @@ fn the_final_flush_of_the_target_does_not_lower_the_rate() {
     assert_eq!(last, Some((State::Switching, 1000)));
 }
 
+#[test]
+fn the_target_gets_time_to_flush_the_mirrored_disks() {
+    // 4000 MiB get 260 s.
+    for (flush_seconds, is_in_time) in [(239, true), (261, false)] {
+        let now = Instant::now();
+        let mut migration = under_way(now, 1);
+        let bytes = 4000_u64 << 20;
+        let job =
+            json!({ "id": "mig0", "status": "ready", "current-progress": bytes, "total-progress": bytes });
+        answer(&mut migration, now, Command::QueryJobs, json!([job]));
+        migration.handle_input(now, Input::RecordWritten(State::Precopy, Ok(())));
+        for second in 0..=265 {
+            let now = now + Duration::from_secs(second);
+            migration.handle_timeout(now);
+            if migration.state() != State::Precopy {
+                break;
+            }
+            while let Some(output) = migration.poll_output() {
+                if let Output::Qmp { side, command } = output
+                    && !matches!(command, Command::Incoming { .. })
+                {
+                    migration.handle_input(now, Input::Reply { side, command, result: Ok(json!({})) });
+                }
+            }
+            if second == flush_seconds {
+                let command = Command::Incoming { uri: "unix:".to_owned() };
+                migration
+                    .handle_input(now, Input::Reply { side: Side::Target, command, result: Ok(json!({})) });
+            }
+        }
+        assert_eq!(migration.state() == State::Precopy, is_in_time, "{flush_seconds} s");
+        if !is_in_time {
+            let failure = reason(&mut migration, now + Duration::from_secs(265));
+            assert_eq!(failure.reason, Reason::MigrationStalled);
+            assert!(failure.message.contains("node 'hp2' has not flushed"), "{}", failure.message);
+        }
+    }
+}
+
 /// The estimate in the progress report among these outputs, in milliseconds.
 fn estimate(seen: Vec<Output>) -> Option<u128> {
     let progress = seen.into_iter().find_map(|output| match output {

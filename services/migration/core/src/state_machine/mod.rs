@@ -505,6 +505,7 @@ impl Migration {
             (Phase::Mirroring { .. } | Phase::Precopy(_) | Phase::Copying, Timer::Stall) => {
                 self.check_for_stall()
             }
+            (Phase::Precopy(_), Timer::Limit) => self.check_target_flushed(),
             (Phase::Switching(_), Timer::Poll) => self.poll_switching(),
             (Phase::Switching(_), Timer::Limit) => self.switchover_timed_out(),
             (Phase::Committing { .. }, Timer::Retry) => self.retry_commit(),

@@ -14,6 +14,9 @@ use super::{
 };
 use crate::qmp::{self, Command, Event, MigrateInfo};
 
+/// The bytes per second at which the target must at least flush the mirrored disks.
+const FLUSH_RATE_MIN: u64 = 20 << 20;
+
 impl Migration {
     pub(super) fn handle_transfer_input(&mut self, input: Input) {
         if let Some(failure) = Self::fatal_input(&input) {
@@ -135,6 +138,23 @@ impl Migration {
             (Side::Source, migrate),
         ]));
         self.start_polling();
+        let flush = Duration::from_secs(self.disk_done / FLUSH_RATE_MIN);
+        self.set_timer(Timer::Limit, 2 * self.timings.stall + flush);
+    }
+
+    /// Whether the target has yet to execute `migrate-incoming`, before which it flushes mirrored disks with `cache=unsafe`.
+    fn awaits_target_flush(&self) -> bool {
+        !self.plan.disks.is_empty() && matches!(self.script.front(), Some((_, Command::Incoming { .. })))
+    }
+
+    pub(super) fn check_target_flushed(&mut self) {
+        if self.awaits_target_flush() {
+            let message = format!(
+                "node '{}' has not flushed the mirrored disks in time; check its storage and the migration network",
+                self.plan.target
+            );
+            self.fail(Failure::new(Reason::MigrationStalled, message));
+        }
     }
 
     /// QEMU reached `pre-switchover`. Detected by event and by polling, since an event may be missed.
@@ -167,6 +187,9 @@ impl Migration {
 
     /// Aborts if nothing was transferred since the previous check, or if the mirror does not converge.
     pub(super) fn check_for_stall(&mut self) {
+        if self.awaits_target_flush() {
+            return self.set_timer(Timer::Stall, self.timings.stall);
+        }
         let transferred = self.ram.transferred + self.disk_done;
         // Flushing a complete file on the target is not a stall.
         let copied = matches!(self.phase, Phase::Copying) && self.target_flushing;
