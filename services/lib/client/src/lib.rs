@@ -3,6 +3,7 @@
 //! | file | holds |
 //! |---|---|
 //! | `store.rs` | [`ConfigStore`]: reads, paged listings, compare-and-swap, history and the cluster log |
+//! | `calls.rs` | its gRPC calls |
 //! | `direct.rs` | [`store_channel`]: a local program's channel to configd, with the gateway as its fallback |
 //! | `transaction.rs` | [`Transaction`]: operations that are applied atomically |
 //! | `watch.rs` | [`Watch`]: a server stream that reconnects, and resumes at its [`Cursor`] |
@@ -11,6 +12,7 @@
 //! | `unavailable.rs` | the error for a daemon that does not respond |
 //! | `fake/` | an in-memory configd for the tests of other crates |
 
+mod calls;
 mod direct;
 mod error;
 pub mod fake;

@@ -16,7 +16,7 @@ use quorate_proto::config::v1::{
 };
 use tonic::{Request, Response, Status};
 
-use crate::{Changes, Error, ErrorKind, Transaction, Watch};
+use crate::{Changes, Error, ErrorKind, Transaction, Watch, calls};
 
 /// Entries per page of a listing: the most that configd returns.
 const PAGE_SIZE: u32 = 10_000;
@@ -151,7 +151,7 @@ impl ConfigStore {
         timeout: Duration,
     ) -> Result<Option<File>, Error> {
         let request = deadline(GetRequest { path: path.to_owned(), linearizable }, timeout);
-        let response = self.optional(self.config_client().get(request).await)?;
+        let response = self.optional(calls::get(self, request).await)?;
         Ok(response.map(|file| File { content: file.content, version: version_of(file.entry) }))
     }
 
@@ -169,7 +169,7 @@ impl ConfigStore {
             request_id: Bytes::new(),
             make_parents: true,
         };
-        let response = self.config_client().put(deadline(request, self.timeouts.write)).await;
+        let response = calls::put(self, deadline(request, self.timeouts.write)).await;
         Ok(version_of(self.required(response)?.entry))
     }
 
@@ -192,26 +192,26 @@ impl ConfigStore {
     pub async fn delete(&self, path: &str, expected: Option<u64>) -> Result<bool, Error> {
         let request =
             DeleteRequest { path: path.to_owned(), expected_version: expected, request_id: Bytes::new() };
-        let response = self.config_client().delete(deadline(request, self.timeouts.write)).await;
+        let response = calls::delete(self, deadline(request, self.timeouts.write)).await;
         Ok(self.optional(response)?.is_some())
     }
 
     /// Applies all operations or none.
     pub async fn transact(&self, transaction: Transaction) -> Result<TransactResponse, Error> {
         let request = TransactRequest { operations: transaction.into_operations(), request_id: Bytes::new() };
-        self.required(self.config_client().transact(deadline(request, self.timeouts.write)).await)
+        self.required(calls::transact(self, deadline(request, self.timeouts.write)).await)
     }
 
     /// Creates a directory and its missing parents, like `mkdir -p`.
     pub async fn create_dir_all(&self, path: &str) -> Result<(), Error> {
         let request = MkdirRequest { path: path.to_owned(), parents: true, request_id: Bytes::new() };
-        self.required(self.config_client().mkdir(deadline(request, self.timeouts.write)).await).map(drop)
+        self.required(calls::mkdir(self, deadline(request, self.timeouts.write)).await).map(drop)
     }
 
     /// Like [`Self::create_dir_all`], but makes no write request if the replica already has the directory.
     pub async fn ensure_dir(&self, path: &str) -> Result<(), Error> {
         let request = ListRequest { path: path.to_owned(), page_size: 1, ..ListRequest::default() };
-        match self.optional(self.config_client().list(deadline(request, self.timeouts.read)).await)? {
+        match self.optional(calls::list(self, deadline(request, self.timeouts.read)).await)? {
             Some(_) => Ok(()),
             None => self.create_dir_all(path).await,
         }
@@ -243,7 +243,7 @@ impl ConfigStore {
     ) -> Result<Vec<Entry>, Error> {
         let mut entries = Vec::new();
         loop {
-            let page = self.required(self.config_client().list(prepare(request.clone())).await)?;
+            let page = self.required(calls::list(self, prepare(request.clone())).await)?;
             entries.extend(page.entries);
             if page.next_page_token.is_empty() {
                 return Ok(entries);
@@ -264,9 +264,7 @@ impl ConfigStore {
 
     /// The replica's version and state.
     pub async fn status(&self) -> Result<GetStatusResponse, Error> {
-        self.required(
-            self.config_client().get_status(deadline(GetStatusRequest {}, self.timeouts.read)).await,
-        )
+        self.required(calls::get_status(self, deadline(GetStatusRequest {}, self.timeouts.read)).await)
     }
 
     /// Whether configd is reachable and accepts writes.
@@ -277,7 +275,7 @@ impl ConfigStore {
     /// All guests of the cluster, with the nodes that own them.
     pub async fn guests(&self) -> Result<Vec<Guest>, Error> {
         let request = deadline(ListGuestsRequest {}, self.timeouts.read);
-        Ok(self.required(self.status_client().list_guests(request).await)?.guests)
+        Ok(self.required(calls::list_guests(self, request).await)?.guests)
     }
 
     /// Up to `limit` versions of a file older than `before`, newest first; empty if it has no history.
@@ -308,7 +306,7 @@ impl ConfigStore {
             priority: priority as u32,
             message: message.into(),
         };
-        let response = self.status_client().append_log(deadline(request, self.timeouts.read)).await;
+        let response = calls::append_log(self, deadline(request, self.timeouts.read)).await;
         if let Err(error) = self.required(response) {
             tracing::warn!(reason = error.message(), "cannot append to the cluster log");
         }
