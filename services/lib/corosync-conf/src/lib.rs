@@ -68,6 +68,8 @@ mod protection;
 mod quorum;
 mod read;
 mod ring_key;
+#[cfg(test)]
+mod table_tests;
 mod totem;
 mod tree;
 mod unread;

@@ -1,7 +1,5 @@
 //! Values of sections as numbers, switches, words and names; what is wrong is collected, not returned.
 
-use quorate_formats::settings::corosync_keys;
-
 use crate::{ConfError, ConfErrors, Reason, Section, Tree, tree::Key};
 
 /// The most warnings, and separately spellings, that are kept.
@@ -194,8 +192,9 @@ impl<'a> Scope<'a> {
     }
 
     fn key(&self, key: &str) -> Option<&'a Key> {
-        debug_assert!(
-            corosync_keys(&self.path).is_some_and(|keys| keys.knows(key)),
+        #[cfg(test)]
+        assert!(
+            quorate_formats::settings::corosync_keys(&self.path).is_some_and(|keys| keys.knows(key)),
             "{} is read, but is not in the support table",
             self.path(key)
         );

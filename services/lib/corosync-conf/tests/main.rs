@@ -3,4 +3,3 @@
 mod examples;
 mod property;
 mod spellings;
-mod table;

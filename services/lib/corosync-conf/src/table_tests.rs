@@ -1,9 +1,8 @@
-//! The reader agrees with the support table. That it reads no key without a row is asserted by the reader itself.
+//! The reader agrees with the support table. That it reads no key without a row is asserted by the reader itself, in unit tests.
 
-#![allow(clippy::unwrap_used, reason = "a helper of tests fails them by panicking")]
-
-use corosync_conf::{ClusterConf, ConfErrors, Tree};
 use quorate_formats::settings::{COROSYNC, Support, Values};
+
+use crate::{ClusterConf, ConfErrors, Tree};
 
 /// Has every section, so that every key is looked up.
 const FILE: &str = "\
