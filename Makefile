@@ -35,7 +35,7 @@ export MALLOC_CONF ?= thp:always,metadata_thp:always
 export PATH := $(PATH):$(HOME)/.cargo/bin
 
 .PHONY: help demo install package check test test-parts test-idle test-system system-parts system-idle programs build \
-    release deps deps-lint deps-system format linters lint clippy lint-other quick-unit docs doc-tests licences unit cores \
+    build-tests release deps deps-lint deps-system format linters lint clippy lint-other quick-unit docs doc-tests licences unit cores \
     tools simulate cluster nodes-quick nodes-alone nodes-rest interop python ecosystem browser monitoring kernel \
     test-package test-tutorial test-install test-scripts test-docker test-demo bench bench-short web clean
 
@@ -72,8 +72,7 @@ test-system: deps-system ## Run the other tests that a change must pass; as root
 	@$(REPORT) $(MAKE) -j1 -o deps-system system-parts
 
 # The longest suites start first. The kernel VM runs alone: its emulated daemons miss their deadlines without two cores.
-system-parts: build
-	$(CARGO) test $(FLAGS) --tests --no-run
+system-parts: build-tests
 	status=0; \
 	    $(MAKE) -j1 $(BUILT) nodes-alone || status=1; \
 	    $(MAKE) -j2 --output-sync=target $(BUILT) nodes-rest system-idle || status=1; \
@@ -92,6 +91,10 @@ programs: deps ## Build the programs of a node (dev profile)
 
 build: deps ## Build the programs and the test tools (dev profile)
 	$(CARGO) build $(FLAGS)
+
+# Every cargo command ends with idle cores, so `.ci/run` builds everything with this one.
+build-tests: deps
+	$(CARGO) build $(FLAGS) --bins --tests
 
 release: deps ## Build the programs of a node (release profile)
 	$(CARGO) build --locked --release -p quorate
