@@ -99,6 +99,9 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
     if !args.dry_run {
         remark("warning", WARNING);
         remark("note", &end(&answer));
+        if !answer.quorate {
+            remark("warning", "this partition still has no quorum; 'pvecm status' shows the missing votes");
+        }
         if args.lifetime.is_some() && answer.expires.is_some() {
             remark(
                 "warning",

@@ -44,7 +44,7 @@ async fn with_a_qdevice_a_stale_node_waits_and_the_survivor_continues_after_a_re
     if !arbiter::is_there() {
         return;
     }
-    let server = Arbiter::start("req");
+    let mut server = Arbiter::start("req");
     let lab = Lab::cluster(2).await;
     let (survivor, stale) = (lab.node(1), lab.node(2));
     set_up(&lab, &lab.all(), &server, &[]).await;
@@ -72,6 +72,19 @@ async fn with_a_qdevice_a_stale_node_waits_and_the_survivor_continues_after_a_re
     cli::put(stale, "note", "under the override\n").await;
     start(&lab, &[survivor], &[stale]).await;
     assert_note(&lab, "under the override\n").await;
+
+    // While the server is down, the command succeeds without quorum. It is audited when the vote arrives.
+    server.kill();
+    kill(&[stale, survivor]).await;
+    start_stale(stale).await;
+    let said = cli::pvecm(stale, &["expected", "2"]).await;
+    assert!(said.code == Some(0) && said.err.contains("still has no quorum"), "{said:?}");
+    server.restart();
+    wait::until("the second audit entry", async || {
+        let audit = cli::pvecm(stale, &["cfg", "get", "priv/quorate/overrides.log"]).await.out;
+        (audit.matches("expected votes set to 2 on 'hp2'").count() == 2).then_some(()).ok_or(audit)
+    })
+    .await;
 }
 
 /// Asserts that a node rejects a write and the start of its VM 100.

@@ -3,7 +3,10 @@
 //! quorumd validates and applies the override. It may be what makes this node quorate, so the audit entry is written
 //! afterwards, as soon as the store is writable.
 
-use std::time::{Duration, SystemTime};
+use std::{
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 use quorate_daemon::client::deadline;
 use quorate_pki::token::unix_seconds;
@@ -29,15 +32,17 @@ pub const LIFETIME_DEFAULT: Duration = Duration::from_secs(30 * 60);
 pub const AUDIT_FILE: &str = "priv/quorate/overrides.log";
 /// Lines retained in the audit file.
 const AUDIT_LINES_MAX: usize = 200;
-/// Time for quorumd to connect to the QNetd server and get its decision.
-const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for quorumd to connect to the QNetd server and get its decision. It must be well below the CLI's default deadline of 10 s.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The interval of queries to quorumd after that time.
+const LATE_VOTE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Overrides the expected votes on behalf of `caller`.
 ///
 /// # Errors
 /// INVALID_ARGUMENT, reason `TOO_FEW_EXPECTED_VOTES` and others of quorumd; FAILED_PRECONDITION, reason `NO_RING`.
 pub async fn set(
-    node: &LocalNode,
+    node: &Arc<LocalNode>,
     caller: &str,
     request: &OverrideVotesRequest,
 ) -> Result<OverrideVotesResponse> {
@@ -67,10 +72,34 @@ pub async fn set(
     let missing = missing(&before);
     let note = note(node, caller, request, &missing, &after);
     node.log(caller, &note).await;
-    if after.quorate && !audit(node, &note).await {
-        tracing::warn!(path = AUDIT_FILE, "cannot write the override to the audit file");
+    if after.quorate {
+        audit_or_warn(node, &note).await;
+    } else if awaits_device(&after) {
+        let late = audit_with_quorum(node.clone(), since(&after), note);
+        node.tasks.spawn(node.shutdown.clone().run_until_cancelled_owned(late));
     }
     Ok(response(&after, expires(&after), missing))
+}
+
+/// Writes the audit entry if the override that began at `began` still applies when the node gains quorum.
+async fn audit_with_quorum(node: Arc<LocalNode>, began: Option<prost_types::Timestamp>, note: String) {
+    loop {
+        match node.daemons.quorum_status().await {
+            Ok(status) if since(&status) != began => return,
+            Ok(status) if status.quorate => return audit_or_warn(&node, &note).await,
+            _ => sleep(LATE_VOTE_INTERVAL).await,
+        }
+    }
+}
+
+async fn audit_or_warn(node: &LocalNode, note: &str) {
+    if !audit(node, note).await {
+        tracing::warn!(path = AUDIT_FILE, "cannot write the override to the audit file");
+    }
+}
+
+fn since(status: &QuorumStatus) -> Option<prost_types::Timestamp> {
+    status.expected_override?.since
 }
 
 /// The status once the QNetd server has decided. A node in standby connects to it only after the override.
