@@ -33,6 +33,13 @@ async fn start(lab: &Lab, nodes: &[&Node], running: &[&Node]) {
     lab.settled(&all).await;
 }
 
+/// Waits until the QNetd server votes for both nodes. It crashes if one disconnects while both are still registering.
+async fn until_both_vote(lab: &Lab) {
+    for node in lab.all() {
+        until(node, &[1, 2], Vote::Granted).await;
+    }
+}
+
 async fn assert_note(lab: &Lab, expected: &str) {
     for node in lab.all() {
         assert_eq!(cli::done(node, &["cfg", "get", "note"]).await, expected, "{}", node.name());
@@ -60,6 +67,7 @@ async fn with_a_qdevice_a_stale_node_waits_and_the_survivor_continues_after_a_re
     start_stale(stale).await;
     start(&lab, &[survivor], &[stale]).await;
     assert_note(&lab, "after a reboot\n").await;
+    until_both_vote(&lab).await;
 
     // The command in the message lets the stale node continue.
     kill(&[stale, survivor]).await;
@@ -72,6 +80,7 @@ async fn with_a_qdevice_a_stale_node_waits_and_the_survivor_continues_after_a_re
     cli::put(stale, "note", "under the override\n").await;
     start(&lab, &[survivor], &[stale]).await;
     assert_note(&lab, "under the override\n").await;
+    until_both_vote(&lab).await;
 
     // While the server is down, the command succeeds without quorum. It is audited when the vote arrives.
     server.kill();
