@@ -1,14 +1,12 @@
-//! The quorum device: votes that a QNetd server outside of the cluster gives to one part of it.
+//! The QDevice: votes that a QNetd server outside the cluster grants to one partition.
 //!
-//! The votes count on the nodes to which the server gave them, not in their whole ring; each node asks for itself.
-//! What the server said about an earlier ring does not count in the next one. Where it answers quickly, a node
-//! tells its own votes only then, so that a ring is synchronised with the server's word and quorum does not go and
-//! come. Differs: corosync lets the ring wait for up to `sync_timeout` (30 s) and counts itself quorate meanwhile;
-//! here the ring goes on without the server's votes after [`ANSWER_WAIT`], and they count when they come.
+//! Each node is a separate client, and counts the votes only if they were granted to it for the current ring. A node
+//! delays its sync messages until the server has decided, so that quorum does not flap during a ring change.
+//! Differs: corosync blocks the ring for up to `sync_timeout` (30 s) and stays quorate meanwhile; here the ring
+//! continues without the device's votes after [`ANSWER_WAIT`], and adds them when they arrive.
 //!
-//! And a node to which the server says no while its ring synchronises is not quorate from then on, if it needs the
-//! server's votes, because the server may give them to another part. Differs: corosync decides when the ring is
-//! synchronised.
+//! A node that needs those votes loses quorum as soon as the server denies them, even during the sync, because the server
+//! may then grant them to another partition. Differs: corosync recalculates only after the sync.
 //!
 //! Source: votequorum(5); corosync `exec/votequorum.c`.
 
@@ -28,8 +26,8 @@ use crate::{
     votequorum::Phase,
 };
 
-/// How long a node keeps its ring waiting for the server: well below the time that the membership daemon waits for
-/// the node, and several times what an answer takes in a network of one site.
+/// How long a node delays the ring's sync for the server's vote: well below membershipd's sync timeout, and several round
+/// trips on a LAN.
 pub const ANSWER_WAIT: Duration = Duration::from_millis(350);
 
 /// Name under which a device is registered. Source: corosync-qdevice(8), `votequorum_device_name`.
@@ -41,19 +39,19 @@ pub enum DeviceVote {
     /// There is no connection.
     #[default]
     Unreachable,
-    /// It has not decided about the present ring yet.
+    /// The server has not yet voted on the current ring.
     Undecided,
-    /// Its votes are for this partition.
+    /// The server grants its votes to this partition.
     Granted,
-    /// Its votes are not for this partition.
+    /// The server denies its votes to this partition.
     Refused,
 }
 
-/// The device as this node sees it.
+/// The local state of the device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Device {
     pub(crate) vote: DeviceVote,
-    /// Own messages for a synchronisation are kept back until then.
+    /// The deadline until which this node's sync messages are delayed.
     held_until: Option<Instant>,
 }
 
@@ -85,7 +83,7 @@ impl Status {
 }
 
 impl Votequorum {
-    /// The server's votes, if they count here.
+    /// The device's votes if they are granted, else 0.
     pub(crate) fn device_votes(&self) -> u32 {
         match (self.config.device, self.device.vote) {
             (Some(device), DeviceVote::Granted) => device.votes,
@@ -93,12 +91,12 @@ impl Votequorum {
         }
     }
 
-    /// Sets the flags that say that there is a device. It is alive as long as this process is.
+    /// Updates the registration flags. The client runs in this process, so a registered device is always alive.
     pub(crate) fn register_device(&mut self) {
-        let is_there = self.config.device.is_some();
-        self.set_own_flag(NodeFlags::QDEVICE_REGISTERED, is_there);
-        self.set_own_flag(NodeFlags::QDEVICE_ALIVE, is_there);
-        if !is_there {
+        let is_configured = self.config.device.is_some();
+        self.set_own_flag(NodeFlags::QDEVICE_REGISTERED, is_configured);
+        self.set_own_flag(NodeFlags::QDEVICE_ALIVE, is_configured);
+        if !is_configured {
             self.device = Device::default();
         }
         self.flag_device_vote();
@@ -109,10 +107,10 @@ impl Votequorum {
         self.set_own_flag(NodeFlags::QDEVICE_CAST_VOTE, is_cast);
     }
 
-    /// Sends this node's votes for the synchronisation of a ring, once the server has decided.
-    pub(crate) fn tell_for_sync(&mut self, now: Instant, ring: RingId) {
-        let may_answer = self.config.device.is_some() && self.device.vote != DeviceVote::Unreachable;
-        if may_answer {
+    /// Sends this node's sync messages, or delays them if the server's vote is pending.
+    pub(crate) fn begin_sync_messages(&mut self, now: Instant, ring: RingId) {
+        let is_connected = self.config.device.is_some() && self.device.vote != DeviceVote::Unreachable;
+        if is_connected {
             self.device = Device { vote: DeviceVote::Undecided, held_until: Some(now + ANSWER_WAIT) };
             self.flag_device_vote();
         } else {
@@ -127,7 +125,7 @@ impl Votequorum {
         self.emit(Output::SyncMessages { ring, messages });
     }
 
-    /// When the ring is not kept waiting any longer.
+    /// The deadline of the delayed sync messages.
     pub(crate) fn device_deadline(&self) -> Option<Instant> {
         matches!(self.phase, Phase::Syncing { .. }).then_some(self.device.held_until).flatten()
     }
@@ -142,7 +140,7 @@ impl Votequorum {
     }
 
     /// Applies the server's vote for a ring.
-    pub(crate) fn hear_device(&mut self, about: RingId, vote: DeviceVote) {
+    pub(crate) fn handle_device_vote(&mut self, about: RingId, vote: DeviceVote) {
         let ring = match self.phase {
             Phase::Syncing { ring, .. } | Phase::Active(ring) => ring,
             Phase::NoRing => return,
@@ -153,7 +151,7 @@ impl Votequorum {
         self.device.vote = vote;
         self.flag_device_vote();
         match self.phase {
-            Phase::Syncing { .. } => self.hear_device_in_sync(ring),
+            Phase::Syncing { .. } => self.handle_device_vote_in_sync(ring),
             Phase::Active(_) | Phase::NoRing => {
                 self.multicast_infos();
                 self.recalculate(Recalculation::Rise);
@@ -161,7 +159,7 @@ impl Votequorum {
         }
     }
 
-    fn hear_device_in_sync(&mut self, ring: RingId) {
+    fn handle_device_vote_in_sync(&mut self, ring: RingId) {
         let is_denied = matches!(self.device.vote, DeviceVote::Refused | DeviceVote::Unreachable);
         if is_denied && self.quorate && self.nodes.votes_of(&self.members) < self.quorum {
             self.set_quorate(false);
@@ -186,7 +184,7 @@ impl Votequorum {
         [info.to_wire()].into_iter().chain(registration).collect()
     }
 
-    /// A member to which the server gave its votes speaks for its whole ring, if it was told to: `master_wins`.
+    /// Whether a member with `master_wins` has the device's vote, which makes its whole ring quorate.
     pub(crate) fn master_wins(&self) -> bool {
         let master = NodeFlags::QDEVICE_MASTER_WINS.with(NodeFlags::QDEVICE_CAST_VOTE, true);
         self.config.device.is_some() && self.nodes.members().any(|(_, record)| record.flags.has(master))

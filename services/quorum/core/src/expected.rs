@@ -1,29 +1,29 @@
-//! `pvecm expected`: the operator's word on how many votes to expect, checked before it is sent.
+//! Validates an override of the expected votes (`pvecm expected`) before it is multicast.
 
 use crate::{nodes::Tally, recalculate::quorum};
 
-/// Why new expected votes were refused.
+/// Why an override was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ExpectedRefusal {
-    /// There must be something to expect.
+    /// The number is 0.
     #[error("expected votes must be at least 1")]
     Zero,
     /// More votes are present than would be expected.
     #[error("{expected} expected votes are less than the {present} votes present; specify {present} or more")]
     BelowPresent {
-        /// Expected votes asked for.
+        /// The requested expected votes.
         expected: u32,
         /// Votes present.
         present: u32,
     },
-    /// A quorate ring would stop.
+    /// A quorate ring would lose quorum.
     #[error(
         "{expected} expected votes need a quorum of {quorum}, more than the {present} votes present; specify fewer"
     )]
     QuorumWouldBeLost {
-        /// Expected votes asked for.
+        /// The requested expected votes.
         expected: u32,
-        /// Quorum they would mean.
+        /// The resulting quorum.
         quorum: u32,
         /// Votes present.
         present: u32,
@@ -33,7 +33,7 @@ pub enum ExpectedRefusal {
     NotSynchronised,
 }
 
-/// Whether the members present may expect this many votes. Source: corosync `exec/votequorum.c`.
+/// Validates an override against the votes present. Source: corosync `exec/votequorum.c`.
 pub(crate) fn check(
     expected: u32,
     present: &Tally,

@@ -124,7 +124,7 @@ impl Votequorum {
             }
             Input::CancelWaitForAll => self.multicast_change(Parameter::CancelWaitForAll, 0),
             Input::Leave => self.leave(),
-            Input::Device { ring, vote } => self.hear_device(ring, vote),
+            Input::Device { ring, vote } => self.handle_device_vote(ring, vote),
             Input::Timer => {
                 self.stop_waiting_for_device(now);
                 self.end_window(now);
@@ -180,7 +180,7 @@ impl Votequorum {
         self.nodes.bury_all_but(&members);
         self.members = members;
         self.arm_last_man_standing(now);
-        self.tell_for_sync(now, ring);
+        self.begin_sync_messages(now, ring);
     }
 
     fn activate(&mut self, now: Instant, ring: RingId) {

@@ -4,53 +4,53 @@ use std::time::Duration;
 
 use quorate_types::NodeId;
 
-/// By which rule the server gives its vote.
+/// The server's decision algorithm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Algorithm {
-    /// `test`: as the server's administrator says; for developers.
+    /// `test`: corosync's template algorithm, for development only.
     Test,
-    /// `ffsplit`: one vote, to the larger part; of two halves to the one with the better score.
+    /// `ffsplit` (fifty-fifty split): one vote for the largest partition; the score and the tie breaker decide between halves.
     Ffsplit,
-    /// `2nodelms`: as `lms`, for two nodes; for developers.
+    /// `2nodelms`: `lms` for two nodes, for development only.
     TwoNodeLms,
-    /// `lms`: as many votes as make a node quorate that is alone.
+    /// `lms` (last man standing): enough votes to make a single node quorate.
     Lms,
 }
 
-/// Which of two equal parts gets the vote.
+/// Selects one of two equal partitions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum TieBreaker {
-    /// The one with the lowest node id.
+    /// The partition with the lowest node ID.
     #[default]
     Lowest,
-    /// The one with the highest node id.
+    /// The partition with the highest node ID.
     Highest,
-    /// The one with this node.
+    /// The partition with the given node.
     Node(NodeId),
 }
 
-/// Whether the connection is encrypted.
+/// The TLS mode of the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Encryption {
-    /// Never.
+    /// No TLS.
     Off,
-    /// If the server can.
+    /// TLS if the server supports it.
     #[default]
     On,
-    /// Always: a QNetd server that cannot is not used.
+    /// The connection fails unless the server supports TLS.
     Required,
 }
 
 /// The configuration of a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
-    /// Name of the cluster: for the server all that comes under one name is one cluster.
+    /// The cluster name, by which the server groups its clients.
     pub cluster: String,
     /// This node.
     pub me: NodeId,
-    /// Name or address of the server.
+    /// Host name or address of the server.
     pub host: String,
-    /// Its port.
+    /// TCP port of the server.
     pub port: u16,
     /// See [`Encryption`].
     pub encryption: Encryption,
@@ -58,21 +58,20 @@ pub struct Config {
     pub algorithm: Algorithm,
     /// See [`TieBreaker`].
     pub tie_breaker: TieBreaker,
-    /// Whether a tie goes to the part that was quorate before, ahead of the tie breaker.
+    /// Whether the previously quorate partition wins a tie. Takes precedence over the tie breaker.
     pub keep_active_partition: bool,
-    /// The longest silence that the server is told to expect. It takes a node for dead after one and a half
-    /// times that.
+    /// The heartbeat interval that is announced to the server, which drops a client after 1.5 silent intervals.
     pub heartbeat: Duration,
-    /// Time for a connection to be established and the server to accept this node.
+    /// Timeout for connecting and the handshake.
     pub connect_timeout: Duration,
     /// All nodes of the cluster.
     pub nodes: Vec<NodeId>,
-    /// Version of the configuration that says so.
+    /// `config_version` of the corosync.conf with that node list.
     pub config_version: u64,
 }
 
 impl Config {
-    /// Whether a client needs a new connection to use this instead of the other configuration.
+    /// Whether a change from `other` requires a reconnect. The node list and its version are updated in place.
     #[must_use]
     pub fn needs_new_connection(&self, other: &Self) -> bool {
         let comparable = |config: &Self| Self { nodes: Vec::new(), config_version: 0, ..config.clone() };

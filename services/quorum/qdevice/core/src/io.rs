@@ -26,18 +26,18 @@ pub enum Input {
     },
     /// Whether the vote is of no use to this ring. While that holds, a client without a tenure has no connection.
     Standby(bool),
-    /// The connection asked for by [`Output::Connect`] is there.
+    /// [`Output::Connect`] has succeeded.
     Connected,
-    /// The connection is encrypted, as asked for by [`Output::StartTls`].
+    /// [`Output::StartTls`] has succeeded.
     Secured,
     /// Bytes from the server.
     Received(Bytes),
     /// The connection is gone, or could not be established.
     Closed {
-        /// Why, in a few words.
+        /// The cause, for the log and the status.
         reason: String,
     },
-    /// The configuration was read again.
+    /// The configuration was reloaded.
     Reconfigure(Config),
     /// The deadline has passed.
     Timer,
@@ -48,9 +48,9 @@ pub enum Input {
 pub enum NodeState {
     /// In the ring.
     Member,
-    /// Not there.
+    /// Not in the ring.
     Dead,
-    /// In the ring, but leaves for good.
+    /// In the ring, but leaving permanently.
     Leaving,
 }
 
@@ -59,11 +59,11 @@ pub enum NodeState {
 pub enum Vote {
     /// There is no connection, so no decision is pending.
     Unreachable,
-    /// It has not decided about the present ring; its answer is on the way.
+    /// The vote for the current ring is pending.
     Undecided,
-    /// Its votes are for this partition.
+    /// The server grants its votes to this partition.
     Granted,
-    /// Its votes are not for this partition.
+    /// The server denies its votes to this partition.
     Refused,
 }
 
@@ -84,7 +84,7 @@ pub enum Output {
         /// Its port.
         port: u16,
     },
-    /// Encrypt the connection, after all that is to be sent has been sent.
+    /// Flush the pending output, then start TLS.
     StartTls,
     /// Send these bytes.
     Send(Bytes),

@@ -1,22 +1,19 @@
-//! The client of a quorum device, without I/O: how a node asks a QNetd server outside of the cluster for a vote.
+//! The sans-IO QDevice client, which requests a vote from a QNetd server outside the cluster.
 //!
-//! The server is `corosync-qnetd`, TCP port 5403. Every node tells it which ring it is in and with whom; the
-//! server, which sees all parts of a divided cluster that still reach it, gives its vote to one of them.
-//!
-//! Never does: open connections, speak TLS, count votes, decide which part wins (that is the server's).
+//! The server is `corosync-qnetd`, on TCP port 5403. Every node reports its ring and its members, and the server grants
+//! its vote to one of the partitions that reach it. Sockets, TLS and vote counting are the caller's.
 //!
 //! Contract: one [`Input`], then [`Client::poll_output`] until it returns `None`, **in order**: a refusal
-//! ([`Output::Vote`]) comes before the answer ([`Output::Send`]) that lets the server give its vote to another
-//! part. The client wants [`Input::Timer`] when [`Client::next_deadline`] has passed.
+//! ([`Output::Vote`]) precedes the reply ([`Output::Send`]) that lets the server vote for another partition.
+//! [`Input::Timer`] is due at [`Client::next_deadline`].
 //!
-//! The vote is a lease: it ends when the server has not answered for so long that it may soon take this node
-//! for dead, before it does so. See `client/lease.rs`.
+//! The vote is a lease, which expires before the server can drop a silent client. See `client/lease.rs`.
 //!
-//! Files: `client/` (the machine), `message.rs` (messages), `tlv.rs` (their fields), `frame.rs` (messages in a
-//! stream of bytes), `io.rs` (inputs and outputs), `config.rs`.
+//! Files: `client/` (the state machine), `message.rs` (messages), `tlv.rs` (their fields), `frame.rs` (framing),
+//! `io.rs` (inputs and outputs), `config.rs`.
 //!
-//! Sources: corosync-qdevice(8), corosync-qnetd(8); what `corosync-qdevice` 3.0.3 and `corosync-qnetd` 3.0.3 say
-//! to each other (`tests/data`).
+//! Sources: corosync-qdevice(8), corosync-qnetd(8); traffic captured between `corosync-qdevice` 3.0.3 and
+//! `corosync-qnetd` 3.0.3 (`tests/data`).
 
 mod client;
 mod config;

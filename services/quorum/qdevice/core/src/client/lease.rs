@@ -63,14 +63,14 @@ impl Lease {
     }
 
     /// Records an echo request.
-    pub(crate) fn asked(&mut self, seq: u32, now: Instant) {
+    pub(crate) fn record_request(&mut self, seq: u32, now: Instant) {
         self.asked.push_back((seq, now));
         self.extra.take_if(|extra| *extra <= now);
         self.next = now + self.heartbeat / 2;
     }
 
     /// Records a reply. Replies arrive in the order of the requests.
-    pub(crate) fn answered(&mut self, seq: u32) {
+    pub(crate) fn record_reply(&mut self, seq: u32) {
         let Some(place) = self.asked.iter().position(|(asked, _)| *asked == seq) else { return };
         if let Some((_, sent)) = self.asked.drain(..=place).next_back() {
             self.heard = sent;
@@ -89,9 +89,9 @@ mod tests {
         let start = Instant::now();
         let mut lease = Lease::new(HEARTBEAT, start, start);
         let second = |seconds| start + Duration::from_secs(seconds);
-        lease.asked(1, second(4));
-        lease.answered(1);
-        lease.asked(2, second(8));
+        lease.record_request(1, second(4));
+        lease.record_reply(1);
+        lease.record_request(2, second(8));
 
         // The server received request 1 at second 4 or later, so it waits until second 16 or longer.
         assert!(!lease.is_over(second(13)));
@@ -102,13 +102,13 @@ mod tests {
     fn only_the_question_that_was_answered_counts() {
         let start = Instant::now();
         let mut lease = Lease::new(HEARTBEAT, start, start);
-        lease.asked(1, start + Duration::from_secs(4));
-        lease.asked(2, start + Duration::from_secs(8));
-        lease.answered(1);
+        lease.record_request(1, start + Duration::from_secs(4));
+        lease.record_request(2, start + Duration::from_secs(8));
+        lease.record_reply(1);
         assert!(lease.is_over(start + Duration::from_secs(14)));
-        lease.answered(7);
+        lease.record_reply(7);
         assert!(lease.is_over(start + Duration::from_secs(14)));
-        lease.answered(2);
+        lease.record_reply(2);
         assert!(!lease.is_over(start + Duration::from_secs(17)));
     }
 
@@ -117,7 +117,7 @@ mod tests {
         let start = Instant::now();
         let mut lease = Lease::new(HEARTBEAT, start, start);
         assert_eq!(lease.deadline(), start + Duration::from_secs(4));
-        lease.asked(1, start + Duration::from_secs(4));
+        lease.record_request(1, start + Duration::from_secs(4));
         assert_eq!(lease.deadline(), start + Duration::from_secs(8));
     }
 }

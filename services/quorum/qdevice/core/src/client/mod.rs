@@ -21,20 +21,20 @@ use crate::{
     message::{Kind, ListKind, ListedNode, Message},
 };
 
-/// Pause before the second attempt to connect. It doubles with every further one.
-const PAUSE_MIN: Duration = Duration::from_millis(500);
-/// The longest pause, and thus the longest delay until a restarted server has its clients again.
-const PAUSE_MAX: Duration = Duration::from_secs(8);
+/// Initial reconnect backoff, which doubles with each failure.
+const BACKOFF_MIN: Duration = Duration::from_millis(500);
+/// Maximum backoff, which bounds the delay until a client reconnects to a restarted server.
+const BACKOFF_MAX: Duration = Duration::from_secs(8);
 
 /// The state of the connection.
 #[derive(Debug, Clone)]
 enum Phase {
     /// This node has no ring.
     Idle,
-    /// There is a ring, but it has no use for the vote. `was_refused` is the server's last decision on that ring.
+    /// The ring could not write even with the vote. `was_refused` is the server's last decision on that ring.
     Standby { was_refused: bool },
-    /// The last attempt failed; the next one is due then.
-    Pausing { until: Instant },
+    /// The last attempt failed, and is retried at `until`.
+    Backoff { until: Instant },
     /// A connection is being established.
     Opening(Opening),
     /// The server has accepted this node.
@@ -58,27 +58,27 @@ struct View {
     follows_whole: bool,
 }
 
-/// The state for an operator.
+/// The connection state, for status output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum State {
     /// This node has no ring.
     Idle,
-    /// No connection is tried; see [`Input::Standby`].
+    /// The client does not connect; see [`Input::Standby`].
     Standby,
-    /// There is no connection, but one is tried.
+    /// The client is connecting, or waiting to retry.
     Connecting,
     /// The server has accepted this node.
     Connected,
 }
 
-/// The client's status for an operator.
+/// The client's status.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Summary {
     /// See [`State`].
     pub state: State,
     /// The effective vote.
     pub vote: Vote,
-    /// Why there is no connection; empty if there is one, or if the first one was not tried yet.
+    /// The last connection error; empty while connected, and before the first failure.
     pub error: String,
     /// Whether the connection is encrypted.
     pub encrypted: bool,
@@ -133,7 +133,7 @@ impl Client {
             Input::RingLost => self.leave(),
             Input::Quorum { quorate, nodes } => self.update_quorum(quorate, nodes),
             Input::Standby(is_wanted) => self.wants_standby = is_wanted,
-            Input::Connected => self.introduce(now),
+            Input::Connected => self.begin_handshake(now),
             Input::Secured => self.secured(now),
             Input::Received(bytes) => self.receive(now, &bytes),
             Input::Closed { reason } => self.fail(now, reason),
@@ -149,12 +149,12 @@ impl Client {
         self.outputs.pop_front()
     }
 
-    /// When [`Input::Timer`] is wanted.
+    /// When [`Input::Timer`] is due.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Instant> {
         match &self.phase {
             Phase::Idle | Phase::Standby { .. } => None,
-            Phase::Pausing { until } => Some(*until),
+            Phase::Backoff { until } => Some(*until),
             Phase::Opening(opening) => Some(opening.deadline),
             Phase::Joined(joined) => Some(joined.lease.deadline()),
         }
@@ -170,13 +170,13 @@ impl Client {
         }
     }
 
-    /// The client's status.
+    /// The current status.
     #[must_use]
     pub fn summary(&self) -> Summary {
         let state = match self.phase {
             Phase::Idle => State::Idle,
             Phase::Standby { .. } => State::Standby,
-            Phase::Pausing { .. } | Phase::Opening(_) => State::Connecting,
+            Phase::Backoff { .. } | Phase::Opening(_) => State::Connecting,
             Phase::Joined(_) => State::Connected,
         };
         Summary { state, vote: self.vote(), error: self.error.clone(), encrypted: self.encrypted }
@@ -185,7 +185,7 @@ impl Client {
     fn enter(&mut self, now: Instant, view: View) {
         self.view = Some(view);
         match &mut self.phase {
-            Phase::Idle | Phase::Standby { .. } | Phase::Pausing { .. } => self.open(now),
+            Phase::Idle | Phase::Standby { .. } | Phase::Backoff { .. } => self.open(now),
             // The ring is reported once the server has accepted this node.
             Phase::Opening(_) => {}
             Phase::Joined(joined) => {
@@ -212,7 +212,7 @@ impl Client {
         matches!(self.phase, Phase::Opening(_) | Phase::Joined(_))
     }
 
-    /// Enters or leaves standby. A tenure is never given up: it may be all that lets the ring write.
+    /// Enters or leaves standby. A client with a tenure stays connected, because the ring may need it to write.
     fn follow_standby(&mut self, now: Instant) {
         match self.phase {
             Phase::Standby { .. } if !self.wants_standby => self.open(now),
@@ -233,7 +233,7 @@ impl Client {
         self.encrypted = false;
     }
 
-    /// Drops a failed connection. The vote ends at once, and a retry follows after a pause.
+    /// Drops a failed connection. The vote ends at once, and a retry follows after the backoff.
     fn fail(&mut self, now: Instant, reason: String) {
         if !self.has_connection() {
             return;
@@ -247,9 +247,9 @@ impl Client {
             );
         }
         self.error = reason;
-        let pause = PAUSE_MIN.saturating_mul(1 << self.failures.min(10)).min(PAUSE_MAX);
+        let backoff = BACKOFF_MIN.saturating_mul(1 << self.failures.min(10)).min(BACKOFF_MAX);
         self.failures = self.failures.saturating_add(1);
-        self.reset(Phase::Pausing { until: now + pause });
+        self.reset(Phase::Backoff { until: now + backoff });
         self.output_vote();
         self.outputs.push_back(Output::Close);
     }
@@ -272,7 +272,7 @@ impl Client {
 
     fn tick(&mut self, now: Instant) {
         match &self.phase {
-            Phase::Pausing { until } if *until <= now => self.open(now),
+            Phase::Backoff { until } if *until <= now => self.open(now),
             Phase::Opening(opening) if opening.deadline <= now => {
                 let reason = opening.timed_out(self.config.connect_timeout);
                 self.fail(now, reason);
@@ -280,16 +280,16 @@ impl Client {
             Phase::Joined(joined) if joined.lease.is_over(now) => {
                 self.fail(now, "the quorum device stopped responding".to_owned());
             }
-            Phase::Joined(joined) if joined.lease.is_due(now) => self.ask(now),
+            Phase::Joined(joined) if joined.lease.is_due(now) => self.send_echo(now),
             _ => {}
         }
     }
 
-    fn ask(&mut self, now: Instant) {
+    fn send_echo(&mut self, now: Instant) {
         self.poll_vote(now);
         let seq = self.send(Message::new(Kind::EchoRequest));
         if let Phase::Joined(joined) = &mut self.phase {
-            joined.lease.asked(seq, now);
+            joined.lease.record_request(seq, now);
         }
     }
 
@@ -323,23 +323,23 @@ impl Client {
             (_, Phase::Joined(joined)) => match message.kind {
                 Kind::EchoReply => {
                     if let Some(seq) = message.seq {
-                        joined.lease.answered(seq);
+                        joined.lease.record_reply(seq);
                     }
                 }
                 Kind::VoteInfo => {
                     let ring = self.view.as_ref().map(|view| view.ring);
-                    joined.verdict.hear(message, ring);
-                    // The server may give its vote to others once this is answered.
+                    joined.verdict.record(message, ring);
+                    // The reply lets the server grant its vote to another partition, so the vote is output first.
                     self.output_vote();
-                    // Not about an earlier ring: the server was told of this one and decides anew. It would take the answer
-                    // for one to a vote that it has yet to send, and never send that. Observed with corosync-qnetd 3.0.3.
+                    // A vote for an earlier ring gets no reply. The server would count it as the acknowledgement of its pending
+                    // vote for the current ring, and never send that. Observed with corosync-qnetd 3.0.3.
                     if message.ring.is_none() || message.ring == ring {
                         let seq = message.seq;
                         self.send_with(Message { seq, ..Message::new(Kind::VoteInfoReply) });
                     }
                 }
                 Kind::NodeListReply | Kind::AskForVoteReply | Kind::HeuristicsChangeReply => {
-                    joined.verdict.hear(message, self.view.as_ref().map(|view| view.ring));
+                    joined.verdict.record(message, self.view.as_ref().map(|view| view.ring));
                 }
                 Kind::SetOptionReply => {}
                 other => debug!(?other, "ignoring a message from the quorum device"),

@@ -68,7 +68,7 @@ impl Client {
         }
     }
 
-    pub(super) fn introduce(&mut self, _now: Instant) {
+    pub(super) fn begin_handshake(&mut self, _now: Instant) {
         if self.awaits() == Some(Step::Connection) {
             self.step(Step::PreinitReply);
             let cluster = Some(self.config.cluster.clone());

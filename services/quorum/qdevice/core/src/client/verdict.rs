@@ -35,7 +35,7 @@ impl Verdict {
     ///
     /// "No change" refers to its last decision, which is therefore kept across rings. It counts only as the
     /// response to this node's report of the current ring.
-    pub(super) fn hear(&mut self, message: &Message, ring: Option<RingId>) {
+    pub(super) fn record(&mut self, message: &Message, ring: Option<RingId>) {
         let is_about_ring = message.ring.is_some() && message.ring == ring;
         let is_about_members =
             message.kind == Kind::NodeListReply && message.list == Some(ListKind::Membership);
