@@ -20,6 +20,7 @@ BESIDE ?=
 DOCUMENTED ?= --workspace
 
 FLAGS := --workspace --locked
+BUILD_RELEASE := scripts/build-rocksdb $(CARGO) build --locked --release
 # Records a recipe's command as a part of the test report, under the target's name.
 PART = scripts/test-report part $@
 REPORT = scripts/test-report all $(TARGET_DIR)/test-reports/$@
@@ -34,7 +35,7 @@ export CARGO
 export MALLOC_CONF ?= thp:always,metadata_thp:always
 export PATH := $(PATH):$(HOME)/.cargo/bin
 
-.PHONY: help demo install package check test test-parts test-idle test-system system-parts system-idle programs build \
+.PHONY: help demo install package check test test-parts test-timed test-idle test-system system-parts system-idle programs build \
     build-tests release deps deps-lint deps-system format linters lint clippy lint-other quick-unit docs doc-tests licences unit cores \
     tools simulate cluster nodes-quick nodes-alone nodes-rest interop python ecosystem browser monitoring kernel \
     test-package test-tutorial test-install test-scripts test-docker test-demo bench bench-short web clean
@@ -62,8 +63,11 @@ test: ## Run the unit tests, the simulator, and whole nodes through every daemon
 test-parts: programs
 	@scripts/install-deps test || echo "The tests that need these packages are skipped."
 	for set in unit cores nodes-quick; do scripts/run-tests $$set --no-run || exit; done
-	$(MAKE) -j1 $(BUILT) unit; status=$$?; \
-	    $(MAKE) -j2 --output-sync=target $(BUILT) nodes-quick test-idle && exit $$status
+	$(CARGO) build --locked -p simulator -p workspace-features
+	$(MAKE) -j2 --output-sync=target $(BUILT) test-timed test-idle
+
+test-timed:
+	$(MAKE) -j1 $(BUILT) unit nodes-quick
 
 test-idle:
 	$(IDLE) $(MAKE) -j1 $(BUILT) cores simulate
@@ -97,7 +101,7 @@ build-tests: deps
 	$(CARGO) build $(FLAGS) --bins --tests
 
 release: deps ## Build the programs of a node (release profile)
-	$(CARGO) build --locked --release -p quorate
+	$(BUILD_RELEASE) -p quorate
 
 deps: ## Install or name what the build needs
 	@scripts/install-deps
@@ -200,7 +204,7 @@ test-demo: deps-system programs
 	$(PART) $(BIN)/playground demo
 
 bench: deps-system release ## Benchmark the release build beside corosync, etcd and QEMU, as root: make bench PARTS=migration
-	$(CARGO) build --locked --release -p quorate -p bench
+	$(BUILD_RELEASE) -p quorate -p bench
 	integration/bench/run $(PARTS)
 
 bench-short: deps-system build
