@@ -172,7 +172,13 @@ impl Driver {
             root: self.inputs.root.clone(),
             intent: intent_sender,
         };
+        let is_stopping = stop.is_cancelled();
         let mut policy = self.main.runtime.spawn(shutdown.run(stop));
+        // A round before the policy's decision would shorten a predecessor's extended lease, and restart the guests that it has stopped.
+        if is_stopping && intents.clone().wait_for(|intent| intent.leaving).await.is_err() {
+            let Ok((mode, timeout)) = (&mut policy).await else { return };
+            stop_deadline = Some(self.begin_stop(mode, timeout));
+        }
         loop {
             // Without quorum the agent never drains, and the guests without HA are waiting for their turn.
             if let Some(deadline) = &mut stop_deadline
@@ -215,12 +221,17 @@ impl Driver {
                 () = tokio::time::sleep(deadline.saturating_sub(since_boot())) => {}
                 policy = &mut policy, if stop_deadline.is_none() => {
                     let Ok((mode, timeout)) = policy else { return };
-                    tracing::info!(?mode, "stopping");
-                    self.agent.set_mode(mode);
-                    stop_deadline = Some(since_boot() + timeout);
+                    stop_deadline = Some(self.begin_stop(mode, timeout));
                 }
             }
         }
+    }
+
+    /// Enters the agent's final mode, and returns the deadline of the stop.
+    fn begin_stop(&mut self, mode: Mode, timeout: Duration) -> Moment {
+        tracing::info!(?mode, "stopping");
+        self.agent.set_mode(mode);
+        since_boot() + timeout
     }
 
     /// Runs one round of the agent, and returns when the next is due.

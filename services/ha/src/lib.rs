@@ -68,6 +68,10 @@ pub const NAME: &str = "had";
 /// Full name of the gRPC service.
 const SERVICE: &str = "quorate.ha.v1.HaService";
 
+/// Environment variable with which a service manager repeats the shutdown step of a `had` that has died while the host shuts
+/// down. If it is `1`, the daemon starts as if it had received SIGTERM.
+const STOPPING: &str = "QUORATE_STOPPING";
+
 /// Entry point of the `had` program.
 pub fn main() -> std::process::ExitCode {
     quorate_daemon::daemon_main(NAME, run)
@@ -78,6 +82,10 @@ pub fn main() -> std::process::ExitCode {
 /// # Errors
 /// [`Failure::Run`] if the socket cannot be bound, the watchdog cannot be opened, or a task exits early.
 pub async fn run(daemon: Daemon) -> Result<(), Failure> {
+    if std::env::var_os(STOPPING).is_some_and(|value| value == "1") {
+        tracing::warn!("repeating the shutdown of a previous had");
+        daemon.shutdown.cancel();
+    }
     // The tasks outlive the shutdown signal until the driver has dealt with the guests.
     let drained = CancellationToken::new();
     let store = store::Store::new(&daemon.root);

@@ -3,6 +3,7 @@
 //! If only the daemon stops, as in an upgrade, the guests keep running under an extended lease. If the host shuts down,
 //! `ha: shutdown_policy=` in datacenter.cfg decides whether they migrate, or stop and are recovered elsewhere or wait.
 //! The lease is then extended to cover their shutdown, because the other hosts may be going down too and take quorum with them.
+//! If the daemon dies meanwhile, its service manager runs it once more, only for this step.
 //! During a cluster shutdown, guestd stops the guests, and they wait for their node under every policy.
 //!
 //! Source: datacenter.cfg(5).
@@ -28,6 +29,8 @@ use crate::{cluster::Cluster, executor::shutdown_timeout, mirror::Snapshot, stor
 pub(crate) const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(6);
 /// Time on top of the guests' shutdown timeout, for the request and a forced stop.
 const STOP_MARGIN: Duration = Duration::from_secs(40);
+/// How long a daemon that has just started waits for the guests' configs. Its predecessor's lease is running out meanwhile.
+const CONFIGS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval for polling guestd's hold.
 const HOLD_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -79,6 +82,10 @@ impl Shutdown {
     /// policy requires it.
     async fn prepare(mut self) -> (Mode, Duration) {
         let power = host_power::planned().await;
+        if power != HostPower::Stays {
+            let _ = timeout(ANNOUNCE_TIMEOUT, self.snapshots.wait_for(|now| now.is_loaded)).await;
+            let _ = timeout(CONFIGS_TIMEOUT, self.snapshots.wait_for(|now| now.is_current)).await;
+        }
         if power == HostPower::Stays || self.snapshots.borrow().files.resources().is_empty() {
             return (Mode::Restart, ANNOUNCE_TIMEOUT);
         }

@@ -1,4 +1,4 @@
-//! One daemon: start, wait, start again, stop.
+//! Supervises one daemon: starts it, restarts it after a failure, and stops it.
 
 use std::{
     io,
@@ -31,6 +31,9 @@ const GRACE: Duration = Duration::from_secs(15);
 const GRACE_OF_GUESTS: Duration = Duration::from_secs(1800);
 /// The same for had, whose guests have 15 minutes to migrate before it requests more. Source: `TimeoutStopSec` of quorate-had.service.
 const GRACE_OF_HA: Duration = Duration::from_secs(1080);
+
+/// Environment variable that makes had run only its shutdown step. Source: `ExecStopPost` of quorate-had.service.
+const STOPPING: &str = "QUORATE_STOPPING";
 
 /// How long a killed daemon may take to exit.
 const KILL_WAIT: Duration = Duration::from_secs(3);
@@ -93,10 +96,25 @@ impl Daemon {
             let Some(status) = self.run_once(&stop, socket.as_ref()).await else { return };
             let code = status.and_then(|status| status.code());
             let pause = restarts.pause(started.elapsed(), code);
-            self.tell(status, pause);
+            self.log_exit(status, pause);
             let paused = tokio::time::timeout(pause, self.conf_changes(conf));
             if stop.run_until_cancelled(paused).await.is_none() {
-                return;
+                return self.repeat_shutdown(socket.as_ref()).await;
+            }
+        }
+    }
+
+    /// Runs a failed had once more if the host is shutting down. Without its lease, the HA guests would be killed in their shutdown.
+    async fn repeat_shutdown(&self, socket: Option<&NotifySocket>) {
+        if self.name != "had" || host_power::planned().await == HostPower::Stays {
+            return;
+        }
+        tracing::warn!(daemon = self.name, "failed during the host's shutdown; repeating its shutdown step");
+        match self.start(socket, &[(STOPPING, "1")]) {
+            Ok(mut run) => _ = self.wait_for_stop(&mut run.child, socket).await,
+            Err(error) => {
+                let error = quorate_daemon::telemetry::chain(&error);
+                tracing::error!(daemon = self.name, error, "failed to start");
             }
         }
     }
@@ -132,7 +150,7 @@ impl Daemon {
 
     /// Starts the daemon and waits for its end or for `stop`.
     async fn run_once(&self, stop: &CancellationToken, socket: Option<&NotifySocket>) -> Ended {
-        let mut run = match self.start(socket) {
+        let mut run = match self.start(socket, &[]) {
             Ok(run) => run,
             Err(error) => {
                 let error = quorate_daemon::telemetry::chain(&error);
@@ -152,7 +170,11 @@ impl Daemon {
                 Some(self.kill(&mut run.child).await)
             }
             () = is_stopping => {
-                self.stop(&mut run.child, socket).await;
+                self.terminate(&run.child);
+                if !self.wait_for_stop(&mut run.child, socket).await {
+                    drop(run);
+                    self.repeat_shutdown(socket).await;
+                }
                 None
             }
         }
@@ -177,9 +199,9 @@ impl Daemon {
         }
     }
 
-    fn start(&self, socket: Option<&NotifySocket>) -> Result<Run, StartError> {
+    fn start(&self, socket: Option<&NotifySocket>, env: &[(&str, &str)]) -> Result<Run, StartError> {
         let mut command = Command::new(&self.program);
-        command.arg("--root").arg(self.root.as_path()).env(SUPERVISED, "1");
+        command.arg("--root").arg(self.root.as_path()).env(SUPERVISED, "1").envs(env.iter().copied());
         if let Some(socket) = socket {
             command.env("NOTIFY_SOCKET", socket.path());
         }
@@ -199,12 +221,16 @@ impl Daemon {
         Ok(Run { _pipe: child.stdin.take(), child, _pid_file: pid_file })
     }
 
-    /// SIGTERM; SIGKILL if that does not help in time. A request for more time counts only while the host shuts down.
-    async fn stop(&self, child: &mut Child, socket: Option<&NotifySocket>) {
+    fn terminate(&self, child: &Child) {
         let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) else { return };
         if let Err(error) = kill(Pid::from_raw(pid), Signal::SIGTERM) {
             tracing::warn!(daemon = self.name, %error, "cannot send SIGTERM");
         }
+    }
+
+    /// Waits for a stopping daemon, and kills it after its timeout. A request for more time counts only while the host shuts down.
+    /// Returns whether it has exited successfully.
+    async fn wait_for_stop(&self, child: &mut Child, socket: Option<&NotifySocket>) -> bool {
         let (grace, socket) = match self.name {
             "guestd" if host_power::planned().await != HostPower::Stays => (GRACE_OF_GUESTS, socket),
             "had" if host_power::planned().await != HostPower::Stays => (GRACE_OF_HA, socket),
@@ -214,11 +240,15 @@ impl Daemon {
         let (manager, began) = (ServiceManager::from_env().unwrap_or_default(), Instant::now());
         let expiry = notify::stop_timeout(socket, grace, |time| manager.needs_time(time + GRACE));
         tokio::select! {
-            _ = child.wait() => tracing::info!(daemon = self.name, "stopped"),
+            status = child.wait() => {
+                tracing::info!(daemon = self.name, "stopped");
+                status.is_ok_and(|status| status.success())
+            }
             () = expiry => {
                 let after = began.elapsed();
                 tracing::warn!(daemon = self.name, ?after, "did not stop in time; killing it");
                 self.kill(child).await;
+                false
             }
         }
     }
@@ -238,7 +268,7 @@ impl Daemon {
     }
 
     /// Logs how a run ended, and when the next one starts.
-    fn tell(&self, status: Option<ExitStatus>, pause: Duration) {
+    fn log_exit(&self, status: Option<ExitStatus>, pause: Duration) {
         let daemon = self.name;
         let Some(status) = status else { return };
         if status.code() == Some(i32::from(EXIT_CONFIGURATION)) {
