@@ -10,6 +10,7 @@ use std::{
 };
 
 use anyhow::Context as _;
+use interop_tests::until;
 use playground::{Node, Playground};
 use prost::Message;
 use quorate_client::{ConfigStore, Transaction};
@@ -244,12 +245,8 @@ pub(crate) async fn run(
     let _proxies = [Proxy::start(node, "configd", crowd)?, Proxy::start(node, "quorumd", crowd)?];
     // Its supervisor restarts it, and then it connects to the proxies.
     node.kill(Some("guestd")).await?;
-    let started = async {
-        while snapshot(node).await.is_err() {
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, started).await.context("guestd does not serve WatchResources")?;
+    let serves = || async { snapshot(node).await.map(drop).map_err(|error| format!("{error:#}")) };
+    until("guestd to serve WatchResources", PATIENCE, serves).await?;
 
     let (mut snapshots, mut changes) = (Vec::new(), Vec::new());
     for round in 0..rounds {

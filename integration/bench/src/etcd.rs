@@ -8,8 +8,9 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use bytes::Bytes;
+use interop_tests::until;
 use playground::Playground;
 use tonic::{
     client::Grpc,
@@ -85,19 +86,11 @@ impl Cluster {
             let member = command.spawn().context("cannot start etcd: install etcd-server")?;
             cluster.members.push(member);
         }
-        let ready = async {
-            loop {
-                if let Ok(mut client) = cluster.connect(0).await
-                    && client.put("ready", Bytes::new()).await.is_ok()
-                {
-                    return;
-                }
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
+        let write = || async {
+            let mut client = cluster.connect(0).await.map_err(|error| format!("{error:#}"))?;
+            client.put("ready", Bytes::new()).await.map_err(|error| format!("{error:#}"))
         };
-        if tokio::time::timeout(READY, ready).await.is_err() {
-            bail!("etcd takes no write within {READY:?}; are its ports {PORTS:?} free?");
-        }
+        until(&format!("etcd to accept a write (its ports {PORTS:?} must be free)"), READY, write).await?;
         Ok(cluster)
     }
 

@@ -11,10 +11,11 @@ use std::{
     fs,
     os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use anyhow::{Context as _, ensure};
+use interop_tests::until;
 use playground::{Node, Playground};
 use quorate_proto::migration::v1::MigrationType;
 
@@ -142,12 +143,11 @@ fn disk(path: &Path, memory: u64) -> anyhow::Result<()> {
 
 /// Waits until a guest counts, which it does when its memory is filled.
 async fn counts(serial: &Path) -> anyhow::Result<()> {
-    let begun = Instant::now();
-    while fs::read_to_string(serial).unwrap_or_default().matches("C=").count() < 3 {
-        ensure!(begun.elapsed() < FILLED, "the guest does not count: {}", serial.display());
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    Ok(())
+    until(&format!("the guest to count in {}", serial.display()), FILLED, || async {
+        let counts = fs::read_to_string(serial).map_err(|error| error.to_string())?.matches("C=").count();
+        if counts >= 3 { Ok(()) } else { Err(format!("{counts} counts")) }
+    })
+    .await
 }
 
 /// A directory that all nodes have as the storage `shared`.

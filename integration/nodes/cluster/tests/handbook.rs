@@ -5,12 +5,12 @@
 //! `<!-- as root from here on -->` is typed only where nodes can mount, and what follows `<!-- with QEMU from here on -->` only where guests can
 //! run. With `<!-- in separate networks -->` the nodes of a cluster have network namespaces of their own.
 
-use std::{fs, path::PathBuf, process::Stdio, time::Duration};
+use std::{fs, path::PathBuf, process::Stdio};
 
 use checklist::{Step, steps};
-use cluster_tests::{Lab, PATIENCE, mount, replicas, wait};
+use cluster_tests::{Lab, mount, replicas, wait};
 use playground::{Node, counter};
-use tokio::{process::Command, time::Instant};
+use tokio::process::Command;
 
 /// Addresses of the nodes in the handbook, by network.
 const SUBNETS: [&str; 3] = ["10.77.0.", "10.77.1.", "10.77.2."];
@@ -22,8 +22,6 @@ const AS_ROOT: &str = "<!-- as root from here on -->";
 const WITH_QEMU: &str = "<!-- with QEMU from here on -->";
 /// What a page says whose nodes are apart.
 const APART: &str = "<!-- in separate networks -->";
-/// Pause between two looks.
-const PAUSE: Duration = Duration::from_millis(200);
 
 fn page(name: &str) -> String {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../../docs/guide").join(name);
@@ -80,33 +78,35 @@ impl<'a> Walk<'a> {
         if step.command.starts_with("systemctl ") || step.command.starts_with("killall ") {
             return self.service(step).await;
         }
-        let is_look = LOOKS.iter().any(|look| step.command.starts_with(look));
-        let end = Instant::now() + PATIENCE;
-        loop {
-            let (code, said) = self.typed(step).await;
-            let expects_failure =
-                step.shown.iter().any(|line| line.contains("error[") || line.contains("blocked"));
-            // As if this node had a machine of its own.
-            let root = self.node(step).root().as_path().display().to_string();
-            let said = as_with_kvm(&said.replace(&root, ""));
-            let fits = fits(&self.here(&step.shown), &said) && (code == Some(0)) != expects_failure;
-            if fits {
-                if step.command == "pvecm token create" {
-                    // The rest is what is said to the reader.
-                    let longest = said.split_whitespace().max_by_key(|word| word.len());
-                    self.token = longest.unwrap_or_default().to_owned();
-                }
-                return;
-            }
-            let shown = step.shown.join("\n");
-            assert!(
-                is_look && Instant::now() < end,
-                "{}# {}: ended with {code:?} and printed\n{said}\nthe handbook shows\n{shown}",
-                step.prompt,
-                step.command
-            );
-            tokio::time::sleep(PAUSE).await;
+        let said = if LOOKS.iter().any(|look| step.command.starts_with(look)) {
+            wait::until("the output that the handbook shows", async || self.checked(step).await).await
+        } else {
+            self.checked(step).await.unwrap_or_else(|mismatch| panic!("{mismatch}"))
+        };
+        if step.command == "pvecm token create" {
+            // The rest is what is said to the reader.
+            let longest = said.split_whitespace().max_by_key(|word| word.len());
+            self.token = longest.unwrap_or_default().to_owned();
         }
+    }
+
+    /// Runs a command once. Returns its output, or how the result differs from the page.
+    async fn checked(&self, step: &Step) -> Result<String, String> {
+        let (code, said) = self.typed(step).await;
+        let expects_failure =
+            step.shown.iter().any(|line| line.contains("error[") || line.contains("blocked"));
+        // As if this node had a machine of its own.
+        let root = self.node(step).root().as_path().display().to_string();
+        let said = as_with_kvm(&said.replace(&root, ""));
+        if fits(&self.here(&step.shown), &said) && (code == Some(0)) != expects_failure {
+            return Ok(said);
+        }
+        Err(format!(
+            "{}# {}: ended with {code:?} and printed\n{said}\nthe handbook shows\n{}",
+            step.prompt,
+            step.command,
+            step.shown.join("\n")
+        ))
     }
 
     /// What is shown, with the addresses of these nodes.

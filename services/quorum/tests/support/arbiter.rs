@@ -58,13 +58,9 @@ impl Arbiter {
 
     /// It tells nobody when it is ready.
     pub(crate) async fn until_listening(&self) {
-        let mut tries = tokio::time::interval(Duration::from_millis(10));
-        let listening = async {
-            while tokio::net::TcpStream::connect(("127.0.0.1", self.port)).await.is_err() {
-                tries.tick().await;
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(20), listening).await.expect("the arbiter listens");
+        let address = ("127.0.0.1", self.port);
+        let connect = move || tokio::net::TcpStream::connect(address);
+        test_support::wait::poll("corosync-qnetd to listen", Duration::from_secs(20), connect).await.unwrap();
     }
 
     pub(crate) fn kill(&mut self) {
