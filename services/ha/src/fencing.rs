@@ -7,13 +7,19 @@ use ha_core::{
     agent::{Fencing, REPLICA_REMEDY},
     status::{Mode, MountProtection, State},
 };
-use quorate_formats::ha::Disarm;
+use quorate_formats::{
+    guest::{VmConfig, container::Mount},
+    ha::Disarm,
+    storage::{Storage, StorageConfig},
+};
 use quorate_proto::ha::v1::Service;
 
 use crate::{cluster::Cluster, mirror::Snapshot, processes::Guest};
 
 /// The most guests that one line of the log names.
 const NAMES_MAX: usize = 20;
+/// Ends the cause for which a container is exempt on a node without a watchdog.
+const WATCHDOG_REMEDY: &str = "; for automatic failover, set up a watchdog on its node";
 
 /// The VMIDs of the guests that an expiry would kill, by cause.
 pub(crate) fn unsuspendable(
@@ -22,7 +28,8 @@ pub(crate) fn unsuspendable(
 ) -> BTreeMap<String, BTreeSet<u32>> {
     let mut causes: BTreeMap<String, BTreeSet<u32>> = BTreeMap::new();
     for (sid, guest) in guests.iter().filter(|(_, guest)| !guest.kill_reason.is_empty()) {
-        let suffix = if sid.is_container() && !has_watchdog { "; its node has no watchdog" } else { "" };
+        let needs_watchdog = guest.protection == Some(MountProtection::Missing) && !has_watchdog;
+        let suffix = if needs_watchdog { WATCHDOG_REMEDY } else { "" };
         causes.entry(format!("{}{suffix}", guest.kill_reason)).or_default().insert(sid.vmid());
     }
     causes
@@ -65,17 +72,45 @@ pub(crate) fn unprotected(
     running.chain(stopping).filter(|sid| sid.is_container()).collect()
 }
 
-/// Why a container on a node without a watchdog is exempt, if its volumes are the cause.
-fn unprotected_cause(protection: MountProtection) -> Option<&'static str> {
-    match protection {
-        MountProtection::Missing => Some(
-            "a failover could damage a volume that has no multiple mount protection; run 'pct reboot', or set up a watchdog on its node",
-        ),
-        MountProtection::Unchecked => {
-            Some("guestd has not checked its volumes for multiple mount protection yet")
+/// Why a container on a node without a watchdog is exempt, if its volumes are the cause. `cause` is from [`unsuspendable`].
+fn unprotected_cause(protection: MountProtection, cause: Option<&str>) -> Option<String> {
+    match (protection, cause) {
+        (MountProtection::Enabled, _) => None,
+        (MountProtection::Missing, Some(cause)) => {
+            Some(format!("a failover could damage its volumes: {cause}"))
         }
-        MountProtection::Enabled => None,
+        // A renewal in a full config store omits the causes.
+        (MountProtection::Missing, None) => {
+            Some(format!("a failover could damage its volumes{WATCHDOG_REMEDY}"))
+        }
+        (MountProtection::Unchecked, _) => Some("guestd has not checked its volumes yet".to_owned()),
     }
+}
+
+/// The warning for a container whose configuration shows that it would be exempt on a node without a watchdog. Only its node
+/// knows the other causes, such as the file system of a directory.
+pub(crate) fn unlocked_warning(sid: Sid, config: &VmConfig, storages: &StorageConfig) -> Option<String> {
+    let is_unlocked = |entry: &Storage| {
+        let mut options = entry.settings.get("options").map_or("", String::as_str).split(',');
+        let is_local = |option: &str| {
+            matches!(option, "nolock" | "local_lock=all" | "local_lock=posix" | "vers=3" | "nfsvers=3")
+        };
+        matches!(entry.kind.as_str(), "cifs" | "lvm")
+            || entry.flag("image-locking", true) == Ok(false)
+            || (entry.kind == "nfs" && options.any(is_local))
+    };
+    let mount =
+        Mount::all(config).ok()?.into_iter().filter(|mount| !mount.is_read_only).find(|mount| match mount
+            .volume()
+            .and_then(|volume| storages.get(volume.storage()))
+        {
+            Some(entry) => (entry.is_shared() || mount.is_shared) && is_unlocked(entry),
+            None => mount.is_shared,
+        })?;
+    Some(format!(
+        "HA does not recover {sid} from a node without a watchdog, because {} has no lock between hosts{WATCHDOG_REMEDY}",
+        mount.key
+    ))
 }
 
 /// Why a lease that has just expired was not renewed.
@@ -127,16 +162,22 @@ pub(crate) fn describe(snapshot: &Snapshot, sid: Sid, local: Option<Local<'_>>, 
         }
         Some(agent) if agent.exempt.contains(&sid) => {
             let other = if agent.mode == Mode::Restart {
-                "had is stopped on its node"
+                "had is stopped on its node".to_owned()
             } else {
-                protection.and_then(unprotected_cause).unwrap_or("HA is not armed on its node")
+                protection
+                    .and_then(|protection| {
+                        unprotected_cause(protection, found.map(|(cause, _)| cause.as_str()))
+                    })
+                    .unwrap_or_else(|| "HA is not armed on its node".to_owned())
             };
-            ("exempt", snapshot.inventory.pin(sid.vmid()).unwrap_or_else(|| other.to_owned()))
+            ("exempt", snapshot.inventory.pin(sid.vmid()).unwrap_or(other))
         }
         _ => ("", String::new()),
     };
     (service.fencing, service.fencing_cause) = (fencing.to_owned(), cause);
-    service.needs_watchdog = fencing == "kill" && protection.is_some();
+    service.needs_watchdog = fencing == "exempt"
+        && protection == Some(MountProtection::Missing)
+        && snapshot.inventory.pin(sid.vmid()).is_none();
     service.was_killed = agent.is_some_and(|agent| agent.killed.contains(&sid));
     let is_fenced = is_started && matches!(fencing, "suspend" | "kill");
     let (state, reason) = match local {
@@ -222,12 +263,40 @@ mod tests {
 
     #[test]
     fn an_unprotected_volume_explains_an_exemption_only_without_a_watchdog() {
-        let guests = running("ct:100".parse().unwrap(), Some(Missing));
+        let mut guests = running("ct:100".parse().unwrap(), Some(Missing));
+        "mp0 is on NFS 3".clone_into(&mut guests.values_mut().next().unwrap().kill_reason);
         let cause = |has_watchdog| {
             let (protection, _) = without_watchdog(&guests, has_watchdog).pop_first()?;
-            unprotected_cause(protection)
+            unprotected_cause(
+                protection,
+                unsuspendable(&guests, has_watchdog).keys().next().map(String::as_str),
+            )
         };
-        assert!(cause(false).unwrap().contains("pct reboot"));
+        assert!(cause(false).unwrap().ends_with(&format!(": mp0 is on NFS 3{WATCHDOG_REMEDY}")));
         assert_eq!(cause(true), None);
+    }
+
+    #[test]
+    fn adding_a_container_warns_about_a_shared_volume_without_a_lock() {
+        let storages =
+            b"nfs: nas\n\nnfs: old\n\toptions soft,vers=3\n\nnfs: off\n\timage-locking 0\n\ncifs: smb\n\n\
+            lvm: san\n\tvgname a\n\tshared 1\n\nlvm: own\n\tvgname b\n\nrbd: ceph\n";
+        let storages = StorageConfig::parse(storages).unwrap();
+        for (volume, warns) in [
+            ("nas:100/vm-100-disk-1.raw", false),
+            ("old:100/vm-100-disk-1.raw", true),
+            ("off:100/vm-100-disk-1.raw", true),
+            ("smb:100/vm-100-disk-1.raw", true),
+            ("smb:100/vm-100-disk-1.raw,ro=1", false),
+            ("san:vm-100-disk-1", true),
+            ("own:vm-100-disk-1", false),
+            ("ceph:vm-100-disk-1", false),
+            ("/srv,shared=1", true),
+        ] {
+            let text = format!("rootfs: nas:100/vm-100-disk-0.raw\nmp0: {volume},mp=/a\n");
+            let config = VmConfig::parse(text.as_bytes()).unwrap();
+            let warning = unlocked_warning("ct:100".parse().unwrap(), &config, &storages);
+            assert_eq!(warning.is_some_and(|text| text.contains("because mp0 ")), warns, "{volume}");
+        }
     }
 }

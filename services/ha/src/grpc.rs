@@ -8,8 +8,10 @@ use ha_core::{
 };
 use quorate_daemon::{clock::since_boot, page::page};
 use quorate_formats::{
+    guest::VmConfig,
     ha::{Disarm, Groups, Resources, Sid, groups, resources},
-    paths::HA_RULES,
+    paths::{HA_RULES, STORAGE_CFG, guest_config},
+    storage::StorageConfig,
     syntax::section::{self, Section},
 };
 use quorate_proto::ha::v1::{
@@ -17,12 +19,14 @@ use quorate_proto::ha::v1::{
     command_request::{Command, Move},
     ha_service_server::HaService,
 };
+use quorate_types::GuestKind;
 use tokio::{sync::watch, time::Instant};
 use tonic::{Request, Response, Status};
 
 use crate::{
     arming, edit,
     error::{Error, Result},
+    fencing,
     lease_file::LeaseFile,
     model::Models,
     processes::Processes,
@@ -55,6 +59,17 @@ impl Service {
         placement: crate::placement::Service,
     ) -> Self {
         Self { store, views, models, processes, lease, placement }
+    }
+
+    /// See [`fencing::unlocked_warning`].
+    async fn unlocked_warning(&self, sid: Sid) -> Option<String> {
+        let (snapshot, vmid) = (self.views.borrow().snapshot.clone(), sid.vmid().try_into().ok()?);
+        let guest =
+            snapshot.inventory.guest(sid.vmid()).filter(|guest| guest.kind == GuestKind::Container)?;
+        let path = guest_config(guest.node, guest.kind, vmid);
+        let config = VmConfig::parse(self.store.text(&path).await.ok()?.as_bytes()).ok()?;
+        let storages = StorageConfig::parse(self.store.text(STORAGE_CFG).await.ok()?.as_bytes()).ok()?;
+        fencing::unlocked_warning(Sid::new(guest.kind, vmid), &config, &storages)
     }
 
     /// The HA resources; the last valid version if the file is invalid.
@@ -228,7 +243,11 @@ impl HaService for Service {
             edit::set_resource(text, sid, &settings, add)
         })
         .await?;
-        let warnings = if add { self.placement.recovery_warnings(sid.vmid()).await } else { Vec::new() };
+        let mut warnings = Vec::new();
+        if add {
+            warnings = self.placement.recovery_warnings(sid.vmid()).await;
+            warnings.extend(self.unlocked_warning(sid).await);
+        }
         warnings.iter().for_each(quorate_task::log);
         Ok(Response::new(api::SetResourceResponse { warnings }))
     }

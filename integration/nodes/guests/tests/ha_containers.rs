@@ -5,6 +5,7 @@
 
 use std::{
     fs,
+    io::Write as _,
     path::Path,
     process::{Command, Stdio},
     time::Instant,
@@ -13,7 +14,7 @@ use std::{
 use cluster_tests::{Lab, cli, wait};
 use guest_tests::{
     cluster_with_shared_storage,
-    containers::{counted, create, first_process, has_lxc, image, lives, pct, refused, status_is},
+    containers::{counted, create, file, first_process, has_lxc, image, lives, pct, refused, status_is},
     ha, run, run_refused,
 };
 use nix::{
@@ -98,25 +99,26 @@ async fn a_container_is_restarted_relocated_and_fenced_by_its_guard_alone() {
     }
     let lab = cluster().await;
     let (first, node) = (lab.node(3), lab.node(2));
-    // A volume of an earlier release has no multiple mount protection.
-    let tuned = Command::new("tune2fs").args(["-f", "-O", "^mmp"]).arg(image(first, ID)).output().unwrap();
-    assert!(tuned.status.success(), "{tuned:?}");
+    cli::put(first, "storage.cfg", &format!("{STORAGE}\timage-locking 0\n")).await;
     pct(first, &["start", ID]).await;
     let error = run_refused(first, "ha-manager", &["add", "vm:131"], "SID_INVALID").await;
     assert!(error.contains("guest 131 is a container; its HA resource is 'ct:131'"), "{error}");
-    ha(first, &["add", ID]).await;
+    let added = run(first, "ha-manager", &["add", ID]).await;
+    assert!(added.ok && added.err.contains("because rootfs has no lock between hosts"), "{added:?}");
     assert!(ha(first, &["config"]).await.starts_with("ct:131\n"));
-    status_contains(node, "ct:131: neither fenced nor recovered automatically: a failover could damage")
-        .await;
-    let doctor = cli::pvecm(node, &["doctor", "-o", "json"]).await;
-    assert!(doctor.out.contains("warnings") && !doctor.out.contains("WATCHDOG_MISSING"), "{doctor:?}");
-
-    // The remedy ends the exemption.
-    pct(first, &["reboot", ID]).await;
-    let mut init = protected(first, 0).await;
-    status_contains(node, "cannot be suspended; its node has no watchdog").await;
+    let note = "ct:131: neither fenced nor recovered automatically: a failover could damage its volumes: rootfs is on a \
+        storage with 'image-locking 0'; for automatic failover, set up a watchdog";
+    status_contains(node, note).await;
     let doctor = cli::pvecm(node, &["doctor", "-o", "json"]).await;
     assert!(doctor.out.contains("WATCHDOG_MISSING"), "{doctor:?}");
+
+    // A lock ends the exemption.
+    cli::put(first, "storage.cfg", STORAGE).await;
+    pct(first, &["reboot", ID]).await;
+    let mut init = protected(first, 0).await;
+    status_contains(node, "cannot be suspended").await;
+    let doctor = cli::pvecm(node, &["doctor", "-o", "json"]).await;
+    assert!(doctor.out.contains("warnings") && !doctor.out.contains("WATCHDOG_MISSING"), "{doctor:?}");
     refused(first, &["destroy", ID], "HA_MANAGED").await;
 
     // A crash, and a power-off from inside.
@@ -162,21 +164,41 @@ async fn a_container_is_restarted_relocated_and_fenced_by_its_guard_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_container_survives_the_loss_of_its_node_with_its_data() {
+async fn a_container_survives_the_loss_of_its_node_with_its_late_writes() {
     if !has_lxc() {
         return;
     }
     let lab = cluster().await;
     let first = lab.node(3);
-    cli::put(first, "ha/resources.cfg", "ct: 131\n\tstate started\n").await;
+    // Only the lock may hold the others back. So the volume has no multiple mount protection, and they see the image under
+    // another path than the loop devices of this host show.
+    let tuned = Command::new("tune2fs").args(["-f", "-O", "^mmp"]).arg(image(first, ID)).output().unwrap();
+    assert!(tuned.status.success(), "{tuned:?}");
+    for other in [lab.node(1), lab.node(2)] {
+        fs::remove_file(other.root().as_path().join("var/lib/vz")).unwrap();
+        fs::create_dir_all(image(other, ID).parent().unwrap()).unwrap();
+        fs::hard_link(image(first, ID), image(other, ID)).unwrap();
+    }
+    pct(first, &["start", ID]).await;
+    cli::put(first, "ha/resources.cfg", "ct: 131\n\tstate started\n\tmax_restart 0\n\tmax_relocate 0\n")
+        .await;
     let init = protected(first, 0).await;
     let count = counted(first, ID, 5).await;
+    // An open file keeps the volume mounted after the container's end, as a write-back to a stalled storage does.
+    let mut late = fs::File::create(format!("/proc/{init}/root/late")).unwrap();
 
     first.kill(None).await.expect("the node runs");
+    status_contains(lab.node(1), "another node holds the lock of rootfs").await;
+    let data = "written after the takeover\n".repeat(50_000);
+    late.write_all(data.as_bytes()).unwrap();
+    drop(late);
     let node = recovered(&lab, first, init).await;
 
     assert!(counted(node, ID, 1).await > count);
     assert_eq!(shut_down(node).await, 2);
+    assert!(file(node, ID, "/late") == data, "the late write is lost");
+    let checked = Command::new("e2fsck").arg("-fn").arg(image(node, ID)).output().unwrap();
+    assert!(checked.status.success(), "{checked:?}");
 }
 
 /// Waits until the cluster's HA status or its notes contain a text.

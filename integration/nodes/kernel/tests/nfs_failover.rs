@@ -1,4 +1,4 @@
-//! HA failover of VMs on the kernel's NFS 4 server, which keeps a dead client's locks and delegations.
+//! HA failover of guests on the kernel's NFS 4 server, which keeps a dead client's locks and delegations.
 //!
 //! Each node mounts the share from a network namespace and under a host name of its own, so the server sees separate clients.
 
@@ -152,4 +152,64 @@ fn long_vms_wait_for_the_locks_of_a_dead_nfs_client_and_then_start() {
     assert_eq!(lifetime(1), lifetime(2) + 2 * WATCHDOG);
     let lease = fs::read_to_string(format!("{NODES}/hp1/run/quorate/ha-lease")).unwrap();
     assert!(LocalLease::parse(&lease).left(uptime()) <= lifetime(2));
+}
+
+/// Creates container 100 on hp3 and the share, and waits until HA would recover it.
+fn start_container() {
+    fs::write("/run/storage.cfg", "nfs: nas\n\tcontent rootdir\n").unwrap();
+    on(3, "pvecm cfg put storage.cfg /run/storage.cfg").unwrap();
+    sh(&format!(
+        "modprobe -a loop ext4; cd $(mktemp -d); mkdir bin sbin dev proc sys; cp $(command -v busybox) bin; ln -s busybox bin/sh
+         printf '#!/bin/sh\\ntrap exit PWR\\nbusybox sleep 100000 & wait\\n' >sbin/init; chmod 755 . sbin/init
+         cache={NODES}/hp3/var/lib/vz/template/cache; mkdir -p $cache; tar -cf $cache/idle.tar ."
+    ));
+    on(3, "pct create 100 local:vztmpl/idle.tar --rootfs nas:0.064 --memory 64").unwrap();
+    on(3, "ha-manager add ct:100").unwrap();
+    wait_until("it runs on hp3", || container_root(3));
+}
+
+/// The root directory of container 100, if it runs under a guard on this node.
+fn container_root(node: u8) -> Result<String, String> {
+    let monitor = try_sh(&format!("cat {NODES}/hp{node}/run/quorate/guests/100/lxc.pid"))?;
+    let init = try_sh(&format!("cat /proc/{monitor}/task/{monitor}/children"))?;
+    let root = format!("/proc/{}/root", init.trim());
+    try_sh(&format!("test -d {root}/sbin -a ! -e {root}/etc/debian_version; cat {root}/proc/1/comm"))?;
+    let status = on(node, "pct status 100")?;
+    if runs(node, 100) && status.starts_with("status: running") { Ok(root) } else { Err(status) }
+}
+
+#[test]
+#[ignore = "takes minutes; run-tests --long"]
+fn long_the_stalled_writes_of_a_fenced_container_never_reach_its_volume() {
+    const IMAGE: &str = "/run/export/images/100/vm-100-disk-0.raw";
+    cluster();
+    let (_server, clients) = share();
+    start_container();
+    let root = wait_until("it runs", || container_root(3));
+    sh(&format!("head -c 8M /dev/urandom >/run/data; sync -f {root}; head -c 16M /dev/zero >{root}/cached"));
+
+    clients[2].sh("ip link set nas down");
+    playground("partition hp1,hp2/hp3").unwrap();
+    let failed = uptime();
+    wait_until("the takeover waits", || {
+        let status = on(2, "ha-manager status 2>&1")?;
+        if status.contains("cannot start until its disk is released") { Ok(()) } else { Err(status) }
+    });
+    let root = wait_until("it runs elsewhere", || container_root(1).or_else(|_| container_root(2)));
+    println!("recovered after {:?}", uptime() - failed);
+    sh(&format!("rm -f {root}/cached; cp /run/data {root}/data"));
+    let is_attached =
+        |node: &str| try_sh(&format!("grep -l '/hp{node}/' /sys/block/loop*/loop/backing_file"));
+    on(2, "ha-manager set ct:100 --state stopped").unwrap();
+    wait_until("it has stopped", || is_attached("[12]").map_or(Ok(()), Err));
+    let before = sh(&format!("md5sum {IMAGE}"));
+
+    is_attached("3").expect("the write-back is still stalled");
+    clients[2].sh("ip link set nas up");
+    playground("heal").unwrap();
+    wait_until("the write-back has ended", || is_attached("3").map_or(Ok(()), Err));
+    assert_eq!(sh(&format!("md5sum {IMAGE}")), before);
+    sh(&format!(
+        "dmesg | grep 'I/O error, dev loop'; e2fsck -fn {IMAGE}; debugfs -R 'cat /data' {IMAGE} | cmp - /run/data"
+    ));
 }

@@ -39,6 +39,9 @@ pub(crate) struct RunState {
     /// The CPUs that it is bound to.
     #[serde(default)]
     pub(crate) cpus: Vec<usize>,
+    /// See [`late_writes`](crate::late_writes). `None` if a release without image locks started it.
+    #[serde(default)]
+    pub(crate) late_write_risks: Option<Vec<String>>,
 }
 
 impl RunState {
@@ -71,8 +74,6 @@ pub struct Container {
     pub consoles: Slots,
     pub(crate) run_state: Mutex<RunState>,
     exit_expected: AtomicBool,
-    /// Which of its volumes lack multiple mount protection.
-    pub(crate) mmp_check: Mutex<guard::MmpCheck>,
 }
 
 impl Container {
@@ -86,7 +87,6 @@ impl Container {
             consoles: Slots::default(),
             exit_expected: AtomicBool::new(run_state.shutdown_deadline.is_some()),
             run_state: Mutex::new(run_state),
-            mmp_check: Mutex::new(guard::MmpCheck::Due),
         }
     }
 

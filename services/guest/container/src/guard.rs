@@ -18,10 +18,7 @@ use guestd_host::{
 };
 use guestd_volumes::{Node, Storages};
 use quorate_daemon::Root;
-use quorate_formats::{
-    guest::container::{Mount, ROOTFS},
-    storage::StorageConfig,
-};
+use quorate_formats::{guest::container::Mount, storage::StorageConfig};
 use quorate_lxc::{ContainerFiles, Processes, Volumes};
 use quorate_types::Vmid;
 
@@ -80,7 +77,7 @@ pub(crate) fn before_mount(
                     vmid = vmid.get(),
                     key = %mount.key,
                     %reason,
-                    "cannot enable multiple mount protection; a failover can damage the volume"
+                    "cannot enable multiple mount protection"
                 );
             }
         }
@@ -116,32 +113,6 @@ fn enable_mmp(device: &Path) -> Result<(), String> {
     }
     // tune2fs writes a bitmap and its checksum separately, so it must outlive a start that is abandoned.
     stage::run(Command::new("tune2fs").args(["-O", "mmp"]).arg(device).process_group(0)).map(drop)
-}
-
-/// The search for a container's volumes without multiple mount protection.
-#[derive(Debug)]
-pub(crate) enum MmpCheck {
-    Due,
-    Running,
-    /// With the keys of those volumes.
-    Done(Vec<String>),
-}
-
-/// Like [`is_unprotected`], for any volume. `None` after an error that may be temporary.
-fn lacks_mmp(volume: &Path) -> Option<bool> {
-    use std::io::ErrorKind::{IsADirectory, NotFound, UnexpectedEof};
-
-    match is_unprotected(volume) {
-        Err(error) if matches!(error.kind(), IsADirectory | NotFound | UnexpectedEof) => Some(false),
-        result => result.ok(),
-    }
-}
-
-/// Whether an image has an ext4 file system without multiple mount protection.
-fn is_unprotected(image: &Path) -> std::io::Result<bool> {
-    let file = fs::File::open(image)?;
-    let is_ext4 = (read_word(&file, SUPERBLOCK + 0x38)? & 0xffff) == 0xef53;
-    Ok(is_ext4 && read_word(&file, SUPERBLOCK + 0x60)? & INCOMPAT_MMP == 0)
 }
 
 fn read_word(file: &fs::File, offset: u64) -> std::io::Result<u32> {
@@ -228,45 +199,6 @@ impl Container {
         }
         let run_state = self.run_state.lock().clone();
         arm(node, self.vmid, &run_state, epoch).await
-    }
-
-    /// Whether [`Self::check_mmp`] is due. If so, the caller must run it.
-    pub fn claim_mmp_check(&self) -> bool {
-        let mut check = self.mmp_check.lock();
-        let is_due = matches!(*check, MmpCheck::Due);
-        if is_due {
-            *check = MmpCheck::Running;
-        }
-        is_due
-    }
-
-    /// Looks for volumes without multiple mount protection, which a mounted one cannot get. Returns whether it could read all
-    /// volumes; otherwise the check is due again.
-    pub async fn check_mmp(&self, storages: &Storages) -> bool {
-        let RunState { image, mut volumes, .. } = self.run_state.lock().clone();
-        volumes.entry(ROOTFS.to_owned()).or_insert(image);
-        let mut keys = Vec::new();
-        for (key, image) in volumes {
-            let path = image.clone();
-            let read = move || Ok(lacks_mmp(&path));
-            let Ok(Some(is_lacking)) = storages.place_of(&image).await.io(read).await else {
-                *self.mmp_check.lock() = MmpCheck::Due;
-                return false;
-            };
-            if is_lacking {
-                keys.push(key);
-            }
-        }
-        *self.mmp_check.lock() = MmpCheck::Done(keys);
-        true
-    }
-
-    /// The keys of the volumes that [`Self::check_mmp`] has found; `None` until it has succeeded.
-    pub fn unprotected_volumes(&self) -> Option<Vec<String>> {
-        match &*self.mmp_check.lock() {
-            MmpCheck::Done(keys) => Some(keys.clone()),
-            MmpCheck::Due | MmpCheck::Running => None,
-        }
     }
 
     /// Kills all its processes at once, without LXC's help.
@@ -373,8 +305,6 @@ mod tests {
             step(&mount, &image).unwrap();
             let summary = stage::run(Command::new("dumpe2fs").arg("-h").arg(&image)).unwrap();
             assert_eq!(summary.contains("MMP block number"), is_protected, "{change}");
-            assert_eq!(lacks_mmp(&image), Some(!is_protected), "{change}");
-            assert_eq!(lacks_mmp(image.parent().unwrap()), Some(false), "a subvolume needs none");
             assert_eq!(fs::read(&image).unwrap() != before, is_protected, "{change}");
         }
         assert!(!has_mount_mark(&image).unwrap(), "its first mount would be delayed");

@@ -35,7 +35,7 @@ use crate::{
     Container, Containers,
     container::{RunState, load_run_state, save_run_state},
     error::Error,
-    guard, network,
+    guard, image_lock, late_writes, network,
     stage::{self, Located, Stage},
 };
 
@@ -116,6 +116,7 @@ pub async fn launch(
         Some(_) => guard::shared_volumes(&storages.storage_config().await?, &located),
         None => Vec::new(),
     };
+    let lockings = image_lock::plan(storages, &located).await?;
     let exclusive = located.iter().filter(|one| one.is_exclusive());
     let run_state = RunState {
         started: now(),
@@ -123,6 +124,7 @@ pub async fn launch(
         shutdown_deadline: None,
         volumes: exclusive.map(|one| (one.mount.key.clone(), one.path.clone())).collect(),
         cpus: host.cpus.clone(),
+        late_write_risks: Some(late_writes::risks(storages, config, &located, &lockings).await?),
     };
     let scope = open_scope(node, vmid, config).await;
     host.cgroup = scope.cgroup();
@@ -148,7 +150,7 @@ pub async fn launch(
             boot(stage, &config, &defaults, host, &lxc_path, guard_epoch.is_some())
         };
         let before_mount = guard::before_mount(node.root.clone(), vmid, guard_epoch, shared);
-        let entered = stage::enter(storages, vmid, &located, ids, before_mount, work);
+        let entered = stage::enter(storages, vmid, &located, lockings, ids, before_mount, work);
         match guard_epoch {
             Some(epoch) => guard::start_guarded(node, vmid, &run_state, epoch, entered).await,
             None => entered.await,

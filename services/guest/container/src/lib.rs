@@ -11,6 +11,7 @@
 //! | `containers.rs`, `container.rs` | [`Containers`], the table of running containers; the handle of one |
 //! | `launch.rs`, `stop.rs` | starting LXC and reattaching to it; shutdown and stop |
 //! | `stage.rs`, `staging.rs`, `loop_device.rs` | the private mount namespace; abandoning it; images as block devices |
+//! | `image_lock.rs`, `late_writes.rs` | the lock of a mounted image; the volumes that a takeover could damage |
 //! | `root_fs.rs` | confined access to a container's files |
 //! | `volumes.rs` | locating, formatting, freezing and copying volumes |
 //! | `network.rs`, `interfaces.rs` | veth devices on bridges; the interfaces inside a container |
@@ -22,7 +23,9 @@ mod container;
 mod containers;
 mod error;
 mod guard;
+mod image_lock;
 mod interfaces;
+mod late_writes;
 pub mod launch;
 pub mod loop_device;
 mod network;

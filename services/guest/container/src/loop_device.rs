@@ -2,23 +2,22 @@
 //! needs none, and counts as attached while it is mounted.
 
 use std::{
-    fs,
-    io::{BufRead as _, BufReader},
-    os::unix::{
-        fs::{FileTypeExt as _, OpenOptionsExt as _},
-        process::CommandExt as _,
-    },
+    fs, io,
+    os::unix::fs::{FileTypeExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
     process::{Command, Stdio},
     time::{Duration, Instant},
 };
 
 use guestd_volumes::{Storages, blocking};
-use nix::sys::statfs::{FsType, NFS_SUPER_MAGIC, statfs};
+use nix::{
+    errno::Errno,
+    sys::statfs::{FsType, NFS_SUPER_MAGIC, statfs},
+};
 use quorate_storage::sysfs;
 use quorate_types::Vmid;
 
-use crate::error::Error;
+use crate::{error::Error, stage};
 
 /// The kernel sends no notification when a loop device is detached.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -27,15 +26,39 @@ const WARN_AFTER: Duration = Duration::from_secs(10);
 /// `CIFS_MAGIC_NUMBER` and `SMB2_MAGIC_NUMBER`. Source: statfs(2).
 const CIFS_MAGICS: [nix::libc::__fsword_t; 2] = [0xff53_4d42, 0xfe53_4d42];
 
-/// Attaches an image and prints its device. Detaches it when its input ends, which also happens if guestd dies: `losetup`
-/// cannot attach a device that the kernel detaches by itself.
-const ATTACH_SCRIPT: &str = r#"
-trap '' HUP INT PIPE TERM
-device=$(losetup --find --show "$@") || exit
-echo "$device"
-read -r line
-exec losetup --detach "$device"
+/// Issues `LOOP_CONFIGURE` for the device and the flags in its arguments, with its input as the backing file, and exits with the
+/// errno. `losetup` would open the image again, and so drop [its lock](crate::image_lock); from Rust, an ioctl needs `unsafe`.
+/// Source: `struct loop_config` in loop(4), whose descriptor 0 comes first, and whose `lo_flags` are at byte 60 of 304.
+const CONFIGURE_SCRIPT: &str = r#"
+my $config = pack("x60 L x240", $ARGV[1]);
+open(my $device, "+<", $ARGV[0]) or exit $!;
+ioctl($device, 0x4C0A, $config) or exit $!;
 "#;
+const LO_FLAGS_READ_ONLY: u32 = 1;
+const LO_FLAGS_AUTOCLEAR: u32 = 4;
+const LO_FLAGS_DIRECT_IO: u32 = 16;
+/// Another process can take a free device first. Each such failure is another's success.
+const ATTACH_ATTEMPTS: u32 = 256;
+
+/// An image that is open for a loop device.
+pub(crate) struct OpenImage {
+    pub(crate) file: fs::File,
+    pub(crate) is_read_only: bool,
+    is_direct: bool,
+}
+
+/// Opens an image. One that cannot be written, such as a template's, is opened read-only.
+pub(crate) fn open_image(image: &Path, read_only: bool) -> Result<OpenImage, String> {
+    let is_direct = needs_direct_io(image);
+    let open = |is_read_only: bool| {
+        let flags = if is_direct { nix::libc::O_DIRECT } else { 0 };
+        let file = fs::OpenOptions::new().read(true).write(!is_read_only).custom_flags(flags).open(image)?;
+        Ok(OpenImage { file, is_read_only, is_direct })
+    };
+    open(read_only)
+        .or_else(|_: io::Error| open(true))
+        .map_err(|error| format!("cannot open {}: {error}", image.display()))
+}
 
 /// A loop device that the kernel detaches once this is dropped and nothing has it mounted.
 pub(crate) struct LoopDevice {
@@ -44,22 +67,29 @@ pub(crate) struct LoopDevice {
 }
 
 impl LoopDevice {
-    /// Attaches an image. One that cannot be written, such as a template's, is attached read-only.
-    pub(crate) fn attach(image: &Path, read_only: bool) -> Result<Self, String> {
-        let read_only = read_only || fs::OpenOptions::new().write(true).open(image).is_err();
-        let failed = |error: std::io::Error| format!("cannot run losetup: {error}");
-        let mut helper = attach_command(image, read_only).spawn().map_err(failed)?;
-        let mut line = String::new();
-        let read = BufReader::new(helper.stdout.take().expect("it is piped")).read_line(&mut line);
-        let path = PathBuf::from(line.trim_end());
-        let open = read.and_then(|_| fs::File::open(&path));
-        // This ends its input. While the device is open, the helper only marks it for detaching.
-        let output = helper.wait_with_output().map_err(failed)?;
-        if !output.status.success() {
-            return Err(String::from_utf8_lossy(&output.stderr).trim().to_owned());
+    /// Attaches an image. The device keeps its open file description.
+    pub(crate) fn attach(image: OpenImage) -> Result<Self, String> {
+        let OpenImage { file, is_read_only, is_direct } = image;
+        let flags = LO_FLAGS_AUTOCLEAR
+            | if is_read_only { LO_FLAGS_READ_ONLY } else { 0 }
+            | if is_direct { LO_FLAGS_DIRECT_IO } else { 0 };
+        for _ in 0..ATTACH_ATTEMPTS {
+            let path = PathBuf::from(stage::run(Command::new("losetup").arg("--find"))?);
+            // Opened first, because the kernel detaches the device at its last close.
+            let attached =
+                fs::File::open(&path).and_then(|open| configure(&path, &file, flags).map(|()| open));
+            match attached {
+                Ok(open) => return Ok(Self { path, _open: open }),
+                // The device is taken, or is being detached.
+                Err(error)
+                    if matches!(
+                        Errno::from_raw(error.raw_os_error().unwrap_or(0)),
+                        Errno::EBUSY | Errno::ENXIO
+                    ) => {}
+                Err(error) => return Err(format!("cannot attach its image to {}: {error}", path.display())),
+            }
         }
-        let open = open.map_err(|error| format!("cannot open {}: {error}", path.display()))?;
-        Ok(Self { path, _open: open })
+        Err("cannot attach its image: other processes take every free loop device; retry".to_owned())
     }
 
     /// The device node.
@@ -68,13 +98,17 @@ impl LoopDevice {
     }
 }
 
-/// Runs [`ATTACH_SCRIPT`] for an image.
-fn attach_command(image: &Path, read_only: bool) -> Command {
-    let mut command = Command::new("sh");
-    command.args(["-c", ATTACH_SCRIPT, "sh"]).args(read_only.then_some("--read-only"));
-    command.args(needs_direct_io(image).then_some("--direct-io=on")).arg(image);
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
-    command
+/// Runs [`CONFIGURE_SCRIPT`].
+fn configure(device: &Path, image: &fs::File, flags: u32) -> io::Result<()> {
+    let mut command = Command::new("perl");
+    command.args(["-e", CONFIGURE_SCRIPT]).arg(device).arg(flags.to_string()).env("LC_ALL", "C");
+    let status = command.stdin(image.try_clone()?).stdout(Stdio::null()).status();
+    let status = status.map_err(|error| io::Error::other(format!("cannot run perl: {error}")))?;
+    match status.code() {
+        Some(0) => Ok(()),
+        Some(errno) => Err(io::Error::from_raw_os_error(errno)),
+        None => Err(io::Error::other(format!("perl has ended with {status}"))),
+    }
 }
 
 /// CIFS loses the writes that are still cached when the device is detached. On NFS, the cache would hide another node's mount
@@ -177,12 +211,16 @@ mod tests {
     async fn a_device_is_attached_until_it_is_dropped() {
         let dir = tempfile::tempdir().unwrap();
         let Some(image) = attachable_image(dir.path()) else { return };
-        let device = LoopDevice::attach(&image, false).unwrap();
-        assert_eq!(find_device(&image).unwrap().as_deref(), Some(device.path()));
-        drop(device);
-        assert_released(&image).await;
+        for is_read_only in [false, true] {
+            let device = LoopDevice::attach(open_image(&image, is_read_only).unwrap()).unwrap();
+            assert_eq!(find_device(&image).unwrap().as_deref(), Some(device.path()));
+            assert_eq!(fs::write(device.path(), [1]).is_err(), is_read_only);
+            drop(device);
+            assert_released(&image).await;
+        }
+        assert_eq!(fs::read(&image).unwrap()[..2], [1, 0]);
 
-        let error = LoopDevice::attach(&dir.path().join("missing.raw"), false).err().unwrap();
+        let error = open_image(&dir.path().join("missing.raw"), false).err().unwrap();
         assert!(error.contains("missing.raw"), "{error}");
     }
 
@@ -191,21 +229,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let Some(image) = attachable_image(dir.path()) else { return };
 
-        // It dies before losetup has run: the helper's input has ended, and its output has no reader.
-        let (reader, writer) = std::io::pipe().unwrap();
-        drop(reader);
-        let mut command = attach_command(&image, false);
-        command.stdin(Stdio::null()).stdout(writer.try_clone().unwrap()).stderr(writer);
-        assert!(command.status().unwrap().success());
-        assert_released(&image).await;
-
-        // It dies before it has opened the device.
-        let mut helper = attach_command(&image, false).spawn().unwrap();
-        let mut line = String::new();
-        BufReader::new(helper.stdout.take().unwrap()).read_line(&mut line).unwrap();
-        assert_eq!(find_device(&image).unwrap(), Some(PathBuf::from(line.trim_end())));
-        drop((helper.stdin.take(), helper.stderr.take()));
-        assert!(helper.wait().unwrap().success());
+        // Only the helper has the device open.
+        let file = open_image(&image, false).unwrap().file;
+        test_support::wait::blocking("a free device is configured", Duration::from_secs(60), || {
+            let device = stage::run(Command::new("losetup").arg("--find")).unwrap();
+            configure(Path::new(&device), &file, LO_FLAGS_AUTOCLEAR)
+        });
         assert_released(&image).await;
     }
 }

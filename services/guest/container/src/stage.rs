@@ -37,6 +37,7 @@ use quorate_types::Vmid;
 
 use crate::{
     error::Error,
+    image_lock::{self, Lockings},
     loop_device::{self, LoopDevice},
     root_fs::Directory,
     staging::Staging,
@@ -113,8 +114,9 @@ pub async fn with_mounted<T: Send + 'static, E: From<Error> + Send + 'static>(
     work: impl FnOnce(&Stage) -> Result<T, E> + Send + 'static,
 ) -> Result<T, E> {
     check_unused(storages, vmid, located).await?;
+    let lockings = image_lock::plan(storages, located).await?;
     let mounted = async {
-        let result = enter(storages, vmid, located, ids, |_, _| Ok(()), work).await;
+        let result = enter(storages, vmid, located, lockings, ids, |_, _| Ok(()), work).await;
         for one in located {
             if one.is_exclusive() {
                 loop_device::wait_until_detached(vmid, &one.path).await;
@@ -125,7 +127,7 @@ pub async fn with_mounted<T: Send + 'static, E: From<Error> + Send + 'static>(
     storages.watch_storages(storages_of(located), mounted).await.map_err(Error::from)?
 }
 
-/// Rejects images that are mounted on this node.
+/// Rejects images that are mounted on this node, or locked by another.
 pub async fn check_unused(storages: &Storages, vmid: Vmid, located: &[Located]) -> Result<(), Error> {
     let mut seen = Vec::new();
     for one in located.iter().filter(|one| one.is_exclusive()) {
@@ -136,6 +138,13 @@ pub async fn check_unused(storages: &Storages, vmid: Vmid, located: &[Located]) 
             return Err(Error::container(vmid, &one.mount.key)("its volume is mounted twice".to_owned()));
         }
         seen.push(&one.path);
+    }
+    let mut lockings = image_lock::plan(storages, located).await?;
+    for one in located {
+        let Some((key, locking)) = lockings.remove_entry(&one.mount.key) else { continue };
+        let path = one.path.clone();
+        let check = move || fs::File::open(path).map_or(Ok(()), |image| locking.check(vmid, &key, &image));
+        storages.place_of(&one.path).await.io_as(check).await?;
     }
     Ok(())
 }
@@ -170,6 +179,7 @@ pub(crate) async fn enter<T: Send + 'static, E: From<Error> + Send + 'static>(
     storages: &Storages,
     vmid: Vmid,
     located: &[Located],
+    lockings: Lockings,
     ids: IdMap,
     before_mount: impl Fn(&Mount, &Path) -> Result<(), Error> + Send + 'static,
     work: impl FnOnce(&Stage) -> Result<T, E> + Send + 'static,
@@ -182,7 +192,7 @@ pub(crate) async fn enter<T: Send + 'static, E: From<Error> + Send + 'static>(
     let (done, result) = tokio::sync::oneshot::channel();
     let thread = std::thread::Builder::new().name(format!("mounts-{vmid}")).spawn(move || {
         let _entered = (runtime.enter(), span.enter());
-        let mounted = stage.mount_all(&located, &staging, before_mount).and(staging.finish());
+        let mounted = stage.mount_all(&located, &lockings, &staging, before_mount).and(staging.finish());
         let _ = done.send(mounted.map_err(E::from).and_then(|()| work(&stage)));
     });
     let failed = Error::container(vmid, ROOTFS);
@@ -222,14 +232,19 @@ impl Stage {
     fn mount_all(
         &self,
         located: &[Located],
+        lockings: &Lockings,
         staging: &Staging,
         before_mount: impl Fn(&Mount, &Path) -> Result<(), Error>,
     ) -> Result<(), Error> {
         // Before the namespace exists: the kernel then keeps reporting each image under its path on the host.
         for one in located {
             if !one.mount.is_of_host() && !one.is_subvolume() && !loop_device::is_device(&one.path) {
-                let device = LoopDevice::attach(&one.path, one.mount.is_read_only)
-                    .map_err(Error::container(self.vmid, &one.mount.key))?;
+                let failed = Error::container(self.vmid, &one.mount.key);
+                let image = loop_device::open_image(&one.path, one.mount.is_read_only).map_err(&failed)?;
+                if let Some(locking) = lockings.get(&one.mount.key).filter(|_| !image.is_read_only) {
+                    locking.acquire(self.vmid, &one.mount.key, &image.file)?;
+                }
+                let device = LoopDevice::attach(image).map_err(failed)?;
                 staging.update(|held| held.devices.insert(one.mount.key.clone(), device))?;
             }
         }

@@ -173,6 +173,7 @@ mod tests {
             &storages,
             vmid,
             &located,
+            BTreeMap::new(),
             IdMap::default(),
             |_, _| Ok(()),
             |_| Ok::<_, Error>(()),

@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeMap, fs, os::unix::fs::MetadataExt as _, sync::Arc, time::Duration};
 
+use guestd_container::Container;
 use guestd_host::{
     guard::{self, lasts, record_cause},
     process::Process,
@@ -38,10 +39,8 @@ const UNGUARDED_MAX: Duration = Duration::from_secs(15);
 pub(super) const LEASE_ENDED: &str = "this node's HA lease has ended";
 /// Why a container is killed instead of suspended.
 const CONTAINER: &str = "a container's mounted file systems cannot be suspended";
-const UNCHECKED_CONTAINER: &str =
-    "a container's mounted file systems cannot be suspended; its volumes have not been checked yet";
-const UNPROTECTED_CONTAINER: &str = "a container's mounted file systems cannot be suspended; a volume \
-    has no multiple mount protection yet: run 'pct reboot'";
+const EARLIER_PEER: &str =
+    "a node of an earlier release would not wait for its writes, until that node is upgraded";
 const LEASE_LOST: &str = "this node has lost its HA lease, so another node may have taken the guest over";
 
 /// Checks the lease of each guarded guest, until shutdown.
@@ -172,32 +171,38 @@ fn kill_for(guests: &Guests, vmid: Vmid, cause: &str) {
     }
 }
 
-/// Whether the writable volumes of a guarded container have multiple mount protection.
-pub(crate) fn mount_protection(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Option<MountProtection> {
+/// Why a container's writes could arrive after a takeover, if they could.
+fn late_write_risk(guests: &Guests, container: &Container) -> Option<String> {
+    container
+        .late_write_risk()
+        .or_else(|| (!super::local_lease(guests).revocable).then(|| EARLIER_PEER.to_owned()))
+}
+
+/// Whether a takeover waits for the writes of a guarded container, or has them rejected.
+pub(crate) fn mount_protection(guests: &Guests, vmid: Vmid) -> Option<MountProtection> {
     let container = guests.containers.get(vmid)?;
     guard::find_guard(&guests.guest_run_dir(vmid))?;
-    let Some(keys) = container.unprotected_volumes() else { return Some(MountProtection::Unchecked) };
-    // The configuration is empty if it cannot be read.
-    let active = references::active(config);
-    let is_at_risk = keys.iter().any(|key| !active.iter().any(|one| one.key == *key && one.is_read_only));
+    let is_at_risk = late_write_risk(guests, &container).is_some();
     Some(if is_at_risk { MountProtection::Missing } else { MountProtection::Enabled })
 }
 
 /// Why the end of the lease would kill a guarded guest instead of suspending it, as far as that is known in advance.
-pub(crate) fn fence_kill_reason(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Option<&'static str> {
+/// With [`MountProtection::Missing`], this is also the cause of that.
+pub(crate) fn fence_kill_reason(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Option<String> {
     let guard = guard::find_guard(&guests.guest_run_dir(vmid))?;
+    match guests.containers.get(vmid) {
+        Some(container) => late_write_risk(guests, &container).or_else(|| Some(CONTAINER.to_owned())),
+        None => vm_kill_reason(guests, vmid, config, &guard).map(str::to_owned),
+    }
+}
+
+fn vm_kill_reason(guests: &Guests, vmid: Vmid, config: &VmConfig, guard: &Process) -> Option<&'static str> {
     let feeder = fs::metadata(guests.root.run_dir().join(watchdog::SOCKET));
-    if guests.containers.get(vmid).is_some() {
-        Some(match mount_protection(guests, vmid, config)? {
-            MountProtection::Enabled => CONTAINER,
-            MountProtection::Missing => UNPROTECTED_CONTAINER,
-            MountProtection::Unchecked | MountProtection::Unspecified => UNCHECKED_CONTAINER,
-        })
-    } else if config.values().any(|(key, _)| key.starts_with("hostpci")) {
+    if config.values().any(|(key, _)| key.starts_with("hostpci")) {
         Some("a passed-through PCI device cannot be suspended")
     } else if is_unmarkable(config) {
         Some(UNMARKABLE)
-    } else if !guard::is_current(&guard) {
+    } else if !guard::is_current(guard) {
         Some("its guard is of an earlier release")
     } else {
         // See `watchdog::SOCKET_LINK`.

@@ -54,27 +54,12 @@ pub(crate) async fn supervise_guards(guests: Arc<Guests>, shutdown: Cancellation
         let mut lease = super::local_lease(&guests);
         let kill_reasons_changed = std::mem::replace(&mut was_revocable, lease.revocable) != lease.revocable;
         for vmid in guests.vmids_with_process() {
-            let sid = Sid::from(vmid);
-            if lease.guarded.contains(&sid) || managed.is_some_and(|managed| managed.contains(&sid)) {
-                check_mmp(&guests, vmid);
-            }
             if check_guard(&guests, vmid, &lease, managed).await || kill_reasons_changed {
                 guests.notify_changed(vmid);
                 lease = super::local_lease(&guests);
             }
         }
     }
-}
-
-/// Checks a container's volumes for its status, until that succeeds. It runs in the background, because a storage may hang.
-fn check_mmp(guests: &Arc<Guests>, vmid: Vmid) {
-    let Some(container) = guests.containers.get(vmid).filter(|it| it.claim_mmp_check()) else { return };
-    let guests = guests.clone();
-    tokio::spawn(async move {
-        if container.check_mmp(&guests.storages).await {
-            guests.notify_changed(vmid);
-        }
-    });
 }
 
 /// Whether had has recently written a regular lease, unlike the long one that it leaves when it stops.

@@ -101,9 +101,8 @@ impl Guests {
             guarded: running.as_ref().is_some_and(|container| container.is_guarded()),
             fence_kill_reason: running
                 .and_then(|_| fence_kill_reason(self, vmid, config))
-                .unwrap_or_default()
-                .to_owned(),
-            mount_protection: fence::mount_protection(self, vmid, config).unwrap_or_default().into(),
+                .unwrap_or_default(),
+            mount_protection: fence::mount_protection(self, vmid).unwrap_or_default().into(),
             ownership_conflict: self.conflicts.get(vmid),
             ..GuestStatus::default()
         }
@@ -146,10 +145,7 @@ impl Guests {
             migration_id: migration.to_owned(),
             guarded: pid.is_some() && guard::is_guarded(&self.guest_run_dir(vmid)),
             suspended,
-            fence_kill_reason: pid
-                .and_then(|_| fence_kill_reason(self, vmid, config))
-                .unwrap_or_default()
-                .to_owned(),
+            fence_kill_reason: pid.and_then(|_| fence_kill_reason(self, vmid, config)).unwrap_or_default(),
             mount_protection: MountProtection::Unspecified.into(),
             r#type: GuestType::VirtualMachine.into(),
             ownership_conflict: self.conflicts.get(vmid),

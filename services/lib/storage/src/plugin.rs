@@ -63,6 +63,11 @@ pub trait Plugin: Debug + Send + Sync {
         Ok(Vec::new())
     }
 
+    /// Whether [`Self::fence_writer`] on another host would stop this host's kernel from writing to a volume that it has open.
+    fn can_be_fenced(&self, _volume: &VolumeId) -> Result<bool, Error> {
+        Ok(false)
+    }
+
     /// The ID of a VM's [takeover mark](quorate_formats::guest::takeover) in a volume's metadata. Only LVM and RBD have one.
     fn takeover_mark(&self, _volume: &VolumeId, _vmid: Vmid) -> Result<Option<u64>, Error> {
         Ok(None)

@@ -9,7 +9,7 @@ use quorate_client::Priority;
 use quorate_formats::guest::{VmConfig, settings::apply_supported_pending};
 use quorate_types::{GuestKind, Vmid};
 
-use super::life_cycle::{self, StartOptions};
+use super::life_cycle::{self, HA_OPEN_TIMEOUT, StartOptions};
 use crate::{
     boot::onboot::blame_storage,
     checks::{capacity::check_failover_capacity, firewall, settings},
@@ -18,6 +18,9 @@ use crate::{
     ops::{configure::change::keeping_volumes, create::container::node_defaults, disk::templates, migrate},
     registry::{Guests, LoadedConfig, config::check_lock, lease, supervisor::container::supervise},
 };
+
+/// How long a start outside HA waits for an image whose open blocks.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Starts a container, with the guest lock held, and returns the PID of its monitor.
 pub(crate) async fn start_container(
@@ -42,7 +45,9 @@ pub(crate) async fn start_container(
     let prepared = async {
         takeover::fence_previous(guests, vmid, &loaded.config, options).await?;
         takeover::complete(guests, vmid).await;
-        check_failover_capacity(guests, vmid, options).await
+        check_failover_capacity(guests, vmid, options).await?;
+        let limit = if options.for_ha { HA_OPEN_TIMEOUT } else { OPEN_TIMEOUT };
+        guests.volumes.wait_for_images(vmid, &loaded.config, limit).await.map_err(Error::from)
     };
     if let Err(error) = prepared.await {
         lease::release(guests, vmid).await;

@@ -42,7 +42,7 @@ use crate::{
 };
 
 /// How long HA's start waits for an image whose open blocks. HA then reports the cause and retries.
-const HA_OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const HA_OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a reboot waits for HA to start the VM again.
 const HA_RESTART_TIMEOUT: Duration = Duration::from_secs(45);
 

@@ -64,6 +64,14 @@ impl Rbd {
         Ok(true)
     }
 
+    /// Whether a takeover would blocklist this host's mapping of an image. Without the exclusive lock, Ceph forgets a client
+    /// that is silent for 30 s.
+    pub(super) fn can_be_blocklisted(&self, volume: &VolumeId) -> Result<bool, Error> {
+        let has_lock = items(&self.info(volume, None)?["features"]).any(|name| name == "exclusive-lock");
+        let metadata = self.metadata(volume)?.unwrap_or_default();
+        Ok(has_lock && self.local_clients(volume)?.iter().any(|client| is_marked(&metadata, client)))
+    }
+
     fn has_mark(&self, volume: &VolumeId, client: &str) -> Result<bool, Error> {
         Ok(self.metadata(volume)?.is_some_and(|metadata| is_marked(&metadata, client)))
     }

@@ -193,6 +193,10 @@ impl Plugin for Rbd {
         self.blocklist_writers(volume)
     }
 
+    fn can_be_fenced(&self, volume: &VolumeId) -> Result<bool, Error> {
+        self.can_be_blocklisted(volume)
+    }
+
     fn takeover_mark(&self, volume: &VolumeId, vmid: Vmid) -> Result<Option<u64>, Error> {
         let (metadata, key) =
             (self.metadata(volume)?.unwrap_or_default(), format!("{TAKEOVER_PREFIX}{vmid}"));

@@ -1,0 +1,231 @@
+//! The lock that keeps other nodes from mounting an image while this one can still write to it.
+//!
+//! It is an open file description (OFD) lock on the description that backs the loop device. The device keeps that description, so
+//! the lock lasts until the last write-back is done, without any process. An NFS 4 client writes under the lock's stateid, and
+//! fails those writes once the server has dropped the lock. Sources: `fcntl_locking(2)`, and `recover_lost_locks` in Linux's
+//! `Documentation/admin-guide/kernel-parameters.txt`.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File, OpenOptions},
+    io,
+    os::{fd::AsRawFd as _, unix::fs::OpenOptionsExt as _},
+    path::Path,
+    time::{Duration, Instant},
+};
+
+use guestd_volumes::{Error as VolumeError, Storages};
+use nix::{
+    errno::Errno,
+    fcntl::{FcntlArg, fcntl},
+    libc,
+};
+use quorate_types::Vmid;
+
+use crate::{error::Error, loop_device::is_device, stage::Located};
+
+/// The locked byte. It is far beyond the end of any image, so a server with mandatory locks still permits copies, and it is none
+/// of the bytes that `qemu-img` locks. Nodes of all releases must agree on it.
+const BYTE: libc::off_t = 1 << 62;
+/// The kernel releases the lock shortly after it has removed the loop device from sysfs.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// All users of these file systems share one kernel, and so its locks and its cache.
+const LOCAL_FILE_SYSTEMS: [&str; 10] =
+    ["bcachefs", "btrfs", "ext2", "ext3", "ext4", "f2fs", "overlay", "tmpfs", "xfs", "zfs"];
+/// If it is `Y`, an NFS client takes a lost lock again and continues to write.
+const RECOVER_LOST_LOCKS: &str = "/sys/module/nfs/parameters/recover_lost_locks";
+
+/// How a writable image is locked.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Locking {
+    mode: Mode,
+    /// Why its writes could still arrive after another node has mounted it, as the predicate of a sentence about its key.
+    pub(crate) risk: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    Hold,
+    /// It takes no lock, but waits for that of a container which was started with other settings.
+    Respect,
+    Ignore,
+}
+
+/// The [`Locking`] of each writable image file, by key.
+pub(crate) type Lockings = BTreeMap<String, Locking>;
+
+/// Examines the file systems that hold these images.
+pub(crate) async fn plan(storages: &Storages, located: &[Located]) -> Result<Lockings, Error> {
+    let mut lockings = Lockings::new();
+    for one in located.iter().filter(|one| !one.mount.is_read_only && !one.is_subvolume()) {
+        let Some(volume) = one.mount.volume().filter(|_| !is_device(&one.path)) else { continue };
+        let config = storages.storage_config().await?;
+        let is_enabled =
+            config.get(volume.storage()).is_none_or(|entry| entry.flag("image-locking", true) != Ok(false));
+        let path = one.path.clone();
+        let examine = move || Ok(Locking::of(&path, is_enabled));
+        lockings.insert(one.mount.key.clone(), storages.place_of(&one.path).await.io(examine).await?);
+    }
+    Ok(lockings)
+}
+
+impl Locking {
+    fn of(image: &Path, is_enabled: bool) -> Self {
+        let recovers = fs::read_to_string(RECOVER_LOST_LOCKS).is_ok_and(|value| value.trim() == "Y");
+        // The mount reports an image that cannot be opened.
+        Self::on(&file_system(image).unwrap_or_else(|_| "unknown".to_owned()), is_enabled, recovers)
+    }
+
+    /// `file_system` is its type, source and options, as in `proc_pid_mountinfo(5)`.
+    fn on(file_system: &str, is_enabled: bool, recovers_lost_locks: bool) -> Self {
+        let kind = file_system.split(' ').next().unwrap_or_default();
+        let options = file_system.rsplit(' ').next().unwrap_or_default();
+        let has = |wanted: &str| options.split(',').any(|option| option == wanted);
+        let is_nfs = matches!(kind, "nfs" | "nfs4");
+        let is_nfs3 = is_nfs && !options.split(',').any(|option| option.starts_with("vers=4"));
+        let risk = match kind {
+            _ if !is_enabled => Some("is on a storage with 'image-locking 0'".to_owned()),
+            _ if is_nfs3 => Some("is on NFS 3, which accepts writes after the loss of a lock".to_owned()),
+            _ if is_nfs && !has("local_lock=none") && !has("local_lock=flock") => {
+                Some("is on NFS with local locks".to_owned())
+            }
+            _ if is_nfs && recovers_lost_locks => {
+                Some("is on NFS, and the kernel has nfs.recover_lost_locks enabled".to_owned())
+            }
+            "nfs" | "nfs4" | "ceph" => None,
+            "gfs2" if !has("localflocks") => None,
+            _ if LOCAL_FILE_SYSTEMS.contains(&kind) => None,
+            _ => Some(format!("is on a file system without reliable locks between hosts ({kind})")),
+        };
+        // An NFS 3 server keeps the locks of a dead node until that node boots again, which would block every failover.
+        let mode = match (is_enabled, is_nfs3) {
+            (true, false) => Mode::Hold,
+            (false, true) => Mode::Ignore,
+            _ => Mode::Respect,
+        };
+        Self { mode, risk }
+    }
+
+    /// Locks an image that is open for writing, until its last descriptor and its loop device are gone.
+    pub(crate) fn acquire(&self, vmid: Vmid, key: &str, image: &File) -> Result<(), Error> {
+        if self.mode != Mode::Hold {
+            return self.check(vmid, key, image);
+        }
+        let attempt = || match fcntl(image, FcntlArg::F_OFD_SETLK(&exclusive())) {
+            Ok(_) => Ok(true),
+            Err(Errno::EAGAIN | Errno::EACCES) => Ok(false),
+            // Nothing relies on this lock.
+            Err(_) if self.risk.is_some() => Ok(true),
+            Err(errno) => Err(Error::container(vmid, key)(format!(
+                "cannot lock its image: {}; repair the storage's locking, or set 'image-locking 0' on it",
+                errno.desc()
+            ))),
+        };
+        wait_for_release(vmid, key, attempt)
+    }
+
+    /// Rejects an image that is locked. Any other error is left to the caller's own access.
+    pub(crate) fn check(&self, vmid: Vmid, key: &str, image: &File) -> Result<(), Error> {
+        wait_for_release(vmid, key, || {
+            let mut lock = exclusive();
+            Ok(self.mode == Mode::Ignore
+                || fcntl(image, FcntlArg::F_OFD_GETLK(&mut lock)).is_err()
+                || i32::from(lock.l_type) == libc::F_UNLCK)
+        })
+    }
+}
+
+fn exclusive() -> libc::flock {
+    let (l_type, l_whence) = (libc::F_WRLCK as libc::c_short, libc::SEEK_SET as libc::c_short);
+    libc::flock { l_type, l_whence, l_start: BYTE, l_len: 1, l_pid: 0 }
+}
+
+fn wait_for_release(vmid: Vmid, key: &str, is_free: impl Fn() -> Result<bool, Error>) -> Result<(), Error> {
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
+    while !is_free()? {
+        if Instant::now() >= deadline {
+            let reason = format!("another node holds the lock of {key}, and may still write to it");
+            return Err(VolumeError::ImageLocked { vmid: vmid.get(), reason }.into());
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
+}
+
+/// The type, source and options of the file system that holds a file.
+fn file_system(path: &Path) -> io::Result<String> {
+    // Unlike a real open, this waits for no delegation of another NFS client.
+    let file = OpenOptions::new().read(true).custom_flags(libc::O_PATH).open(path)?;
+    let info = fs::read_to_string(format!("/proc/thread-self/fdinfo/{}", file.as_raw_fd()))?;
+    let id = info.lines().find_map(|line| line.strip_prefix("mnt_id:")).map(str::trim);
+    let mounts = String::from_utf8_lossy(&fs::read("/proc/thread-self/mountinfo")?).into_owned();
+    let mount =
+        mounts.lines().find(|line| line.split(' ').next() == id).and_then(|line| line.split_once(" - "));
+    mount.map(|(_, rest)| rest.to_owned()).ok_or_else(|| io::ErrorKind::NotFound.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use quorate_types::Reason;
+
+    use super::*;
+    use crate::loop_device::{LoopDevice, open_image};
+
+    const NFS3: &str = "nfs s:/ rw,vers=3,local_lock=none";
+    const NFS4: &str = "nfs4 s:/ rw,vers=4.2,local_lock=none";
+
+    #[test]
+    fn only_a_lock_that_outlasts_all_writes_is_relied_on() {
+        for (file_system, is_enabled, mode, is_reliable) in [
+            (NFS4, true, Mode::Hold, true),
+            (NFS4, false, Mode::Respect, false),
+            ("nfs4 s:/ rw,vers=4.1,local_lock=posix", true, Mode::Hold, false),
+            (NFS3, true, Mode::Respect, false),
+            (NFS3, false, Mode::Ignore, false),
+            ("cifs //s/a rw,vers=3.1.1,nobrl", true, Mode::Hold, false),
+            ("fuse.glusterfs s:a rw", true, Mode::Hold, false),
+            ("gfs2 /dev/sdb rw,localflocks", true, Mode::Hold, false),
+            ("gfs2 /dev/sdb rw", true, Mode::Hold, true),
+            ("ceph s:/ rw", true, Mode::Hold, true),
+            ("ext4 /dev/sda rw", true, Mode::Hold, true),
+            ("unknown", true, Mode::Hold, false),
+        ] {
+            let locking = Locking::on(file_system, is_enabled, false);
+            assert_eq!((locking.mode, locking.risk.is_none()), (mode, is_reliable), "{file_system}");
+        }
+        assert!(Locking::on(NFS4, true, true).risk.is_some());
+    }
+
+    #[test]
+    fn the_loop_device_alone_holds_the_lock_and_copies_still_work() {
+        if OpenOptions::new().write(true).open("/dev/loop-control").is_err() {
+            return test_support::skip::not_tested("needs root and loop devices");
+        }
+        let (directory, vmid) = (tempfile::tempdir().unwrap(), Vmid::try_from(100).unwrap());
+        let (image, copy) = (directory.path().join("a.raw"), directory.path().join("b.raw"));
+        fs::write(&image, [7; 4096]).unwrap();
+        let [locking, disabled] = [true, false].map(|is_enabled| Locking::of(&image, is_enabled));
+        let open = || open_image(&image, false).unwrap().file;
+        let first = open_image(&image, false).unwrap();
+        locking.acquire(vmid, "rootfs", &first.file).unwrap();
+        let device = LoopDevice::attach(first).unwrap();
+
+        for other in [&locking, &disabled] {
+            assert_eq!(other.acquire(vmid, "rootfs", &open()).unwrap_err().classify().1, Reason::ImageLocked);
+        }
+        let mut convert = Command::new("qemu-img");
+        match convert.args(["convert", "-f", "raw"]).args([&image, &copy]).status() {
+            Ok(status) => assert!(status.success() && fs::read(&copy).unwrap() == [7; 4096]),
+            Err(_) => test_support::skip::not_tested("qemu-img is not on the PATH"),
+        }
+
+        drop(device);
+        // udev may have the device open for a moment.
+        test_support::wait::blocking("the lock is released", Duration::from_secs(60), || {
+            locking.acquire(vmid, "rootfs", &open())
+        });
+    }
+}

@@ -1,0 +1,79 @@
+//! Whether a container's writes could reach its volumes after another node has taken it over.
+//!
+//! The host writes a container's cache back after its kill, for as long as the storage takes, and nothing can cancel that. So the
+//! new node must wait for an [image lock](crate::image_lock), or have the storage reject those writes.
+
+use std::path::Path;
+
+use guestd_volumes::Storages;
+use quorate_formats::guest::{VmConfig, container::Source};
+
+use crate::{Container, error::Error, image_lock::Lockings, stage::Located};
+
+/// The risk of a container whose run state lists none.
+const EARLIER_RELEASE: &str = "an earlier release has started it without locks, which 'pct reboot' takes";
+
+/// One sentence for each writable file system that neither a lock nor a blocklist protects.
+pub(crate) async fn risks(
+    storages: &Storages,
+    guest: &VmConfig,
+    located: &[Located],
+    lockings: &Lockings,
+) -> Result<Vec<String>, Error> {
+    let (config, mut risks) = (storages.storage_config().await?, Vec::new());
+    for Located { mount, .. } in located.iter().filter(|one| !one.mount.is_read_only) {
+        let risk = match (lockings.get(&mount.key), &mount.source) {
+            (Some(locking), _) => locking.risk.as_deref(),
+            (None, Source::Volume(volume))
+                if config.get(volume.storage()).is_some_and(|entry| entry.kind == "rbd") =>
+            {
+                let query = storages.with_plugin(volume, |plugin, volume| plugin.can_be_fenced(volume));
+                (!query.await?).then_some("has a kernel mapping that Ceph cannot be made to blocklist")
+            }
+            (None, Source::Volume(_)) => Some("is on a storage without locks between hosts"),
+            (None, _) => Some("is a directory or device of the host, which is not locked"),
+        };
+        risks.extend(risk.map(|risk| format!("{} {risk}", mount.key)));
+    }
+    if guest.lxc_lines().any(|(key, value)| key == "lxc.mount.entry" && is_writable_host_path(value)) {
+        risks.push("lxc.mount.entry mounts a path of the host, which is not locked".to_owned());
+    }
+    Ok(risks)
+}
+
+/// Whether a line in the format of fstab(5) gives access to stored data of the host.
+fn is_writable_host_path(entry: &str) -> bool {
+    let fields: Vec<&str> = entry.split_whitespace().collect();
+    let [source, _, _, options, ..] = fields[..] else { return false };
+    let has = |wanted: &str| options.split(',').any(|option| option == wanted);
+    let is_virtual = ["/dev", "/proc", "/sys"].iter().any(|root| Path::new(source).starts_with(root));
+    source.starts_with('/') && !has("ro") && !(is_virtual && (has("bind") || has("rbind")))
+}
+
+impl Container {
+    /// Why its writes could arrive after a takeover, if they could.
+    pub fn late_write_risk(&self) -> Option<String> {
+        match &self.run_state.lock().late_write_risks {
+            Some(risks) => risks.first().cloned(),
+            None => Some(EARLIER_RELEASE.to_owned()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_raw_mount_that_stores_data_on_the_host_is_a_risk() {
+        for (entry, is_risk) in [
+            ("/mnt/nas srv none bind,create=dir 0 0", true),
+            ("/dev/sdb srv ext4 defaults", true),
+            ("/mnt/nas srv none bind,ro 0 0", false),
+            ("/dev/net/tun dev/net/tun none bind,create=file", false),
+            ("tmpfs tmp tmpfs defaults", false),
+        ] {
+            assert_eq!(is_writable_host_path(entry), is_risk, "{entry}");
+        }
+    }
+}
