@@ -135,7 +135,9 @@ impl Agent {
             // Guards of release 0.2.0 do not support exemptions.
             Mode::Restart => (AgentState::Active, RESTART, RENEW),
             // A merge may discard the renewal, and that node's manager then waits only for `RESTART`.
-            _ if self.peer.may_be_outdated(files) => (AgentState::Active, self.lifetime, RENEW),
+            _ if self.peer.may_be_outdated(files, self.merge.quorum()) => {
+                (AgentState::Active, self.lifetime, RENEW)
+            }
             _ => (AgentState::Active, self.lifetime + self.extra_lifetime, RENEW),
         };
         let published = match state {

@@ -56,9 +56,9 @@ impl Peer {
     }
 
     /// Whether its manager may be of release 0.2.0, which waits only for [`RESTART`](crate::times::RESTART) after a merge. A
-    /// later one waits for a renewal, and its agent writes the lists.
-    pub(super) fn may_be_outdated(&self, files: &Files) -> bool {
-        self.name.as_ref().is_some_and(|name| !has_current_lists(files, name))
+    /// later one waits for a renewal, and its agent writes the lists. An absent node may have been downgraded since it wrote them.
+    pub(super) fn may_be_outdated(&self, files: &Files, quorum: Quorum) -> bool {
+        self.name.as_ref().is_some_and(|name| quorum != Quorum::WholePair || !has_current_lists(files, name))
     }
 
     pub(super) fn set_waits_for_all(&mut self, waits_for_all: bool) {

@@ -17,6 +17,10 @@ fn running() -> BTreeMap<Sid, Process> {
 /// An agent whose last acknowledged renewal announced the host's shutdown at 100 s.
 /// `peer` is the status of the other node with `two_node`.
 fn shutting_down(peer: Option<&str>) -> (Agent, Files) {
+    shutting_down_with(peer, if peer.is_some() { Quorum::WholePair } else { Quorum::Other })
+}
+
+fn shutting_down_with(peer: Option<&str>, quorum: Quorum) -> (Agent, Files) {
     let lease = LocalLease { until: 108 * S, epoch: 7, guarded: [sid()].into(), ..LocalLease::default() };
     let (mut agent, mut files) = (Agent::new("hp1", LEASE, lease), files(State::Started));
     agent.set_lifetime(LONG);
@@ -24,6 +28,7 @@ fn shutting_down(peer: Option<&str>) -> (Agent, Files) {
         agent.set_peer(Some("hp2".to_owned()));
         files.write(&status::agent_path("hp2"), status);
     }
+    agent.set_quorum(100 * S, quorum);
     agent.set_mode(Mode::Shutdown);
     let outputs = agent.round(100 * S, &files, &running(), 0);
     renewed(&mut agent, &mut files, &outputs);
@@ -127,6 +132,14 @@ fn with_two_node_the_lease_ends_within_the_other_managers_wait_after_a_merge() {
     ] {
         let (mut agent, files) = shutting_down(Some(peer));
         assert_eq!(fenced_at(&mut agent, &files, 110), 100 * S + lifetime, "{case}");
+    }
+}
+
+#[test]
+fn with_two_node_an_absent_node_may_have_gone_back_to_an_older_release() {
+    for quorum in [Quorum::Partial, Quorum::UnsyncedPair, Quorum::Overridden { may_be_stale: true }] {
+        let (mut agent, files) = shutting_down_with(Some(CURRENT_PEER), quorum);
+        assert_eq!(fenced_at(&mut agent, &files, 110), 100 * S + RESTART, "{quorum:?}");
     }
 }
 
