@@ -315,18 +315,29 @@ fn not_quorate(what: &str, votes: &QuorumStatus) -> Error {
     let absent =
         if missing.is_empty() { String::new() } else { format!("; missing: {}", missing.join(", ")) };
     let message = format!(
-        "{what}: no quorum: {} of {} expected votes are present, {} are needed{absent}; {NOTHING_CHANGED}. \
-         Bring missing nodes back, or, if they are certainly powered off, run 'pvecm expected {}'",
+        "{what}: no quorum: {} of {} expected votes are present, {} are needed{absent}; {NOTHING_CHANGED}{}",
         votes.total_votes,
         votes.expected_votes,
         votes.quorum,
-        votes.total_votes.max(1),
+        quorum_remedy(votes),
     );
     error(message)
         .with("votes", votes.total_votes)
         .with("expected_votes", votes.expected_votes)
         .with("quorum", votes.quorum)
         .with("missing", missing.join(","))
+}
+
+/// The end of a [`not_quorate`] message. While the QDevice client is in standby, quorumd appends the device's error to its reason,
+/// and that error has the remedy: only quorumd knows whether an override should count on the server's vote.
+fn quorum_remedy(votes: &QuorumStatus) -> String {
+    match votes.device.as_ref().map(|device| device.error.as_str()) {
+        Some(standby) if !standby.is_empty() && votes.reason.ends_with(standby) => format!("; {standby}"),
+        _ => format!(
+            ". Bring missing nodes back, or, if they are certainly powered off, run 'pvecm expected {}'",
+            votes.total_votes.max(1)
+        ),
+    }
 }
 
 #[cfg(test)]

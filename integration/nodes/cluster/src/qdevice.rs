@@ -41,7 +41,7 @@ pub async fn assert_stale(node: &Node) {
     })
     .await;
     assert_eq!((status.quorate, status.total_votes), (false, 1), "{status:?}");
-    for command in [&["cfg", "put", "note"][..], &["status"], &["doctor"]] {
+    for command in [&["cfg", "put", "note"][..], &["status"], &["doctor"], &["token", "create"]] {
         wait::until("a message that names hp1 and the override", async || {
             let said = cli::pipe(node, "", command).await;
             assert!(command[0] != "cfg" || said.err.starts_with("error["), "{said:?}");

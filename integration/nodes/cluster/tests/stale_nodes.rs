@@ -88,6 +88,8 @@ async fn with_a_qdevice_a_stale_node_waits_and_the_survivor_continues_after_a_re
     start_stale(stale).await;
     let said = cli::pvecm(stale, &["expected", "2"]).await;
     assert!(said.code == Some(0) && said.err.contains("still has no quorum"), "{said:?}");
+    let said = cli::pvecm(stale, &["token", "create"]).await;
+    assert!(said.err.contains("run 'pvecm expected 1'"), "the override that needs no server: {said:?}");
     server.restart();
     wait::until("the second audit entry", async || {
         let audit = cli::pvecm(stale, &["cfg", "get", "priv/quorate/overrides.log"]).await.out;

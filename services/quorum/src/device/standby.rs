@@ -42,10 +42,15 @@ impl Findings {
         let names = Vec::from_iter(names).join(", ");
         // An override that includes the device's votes gives no quorum while the server votes for another partition.
         let with_device = status.total_votes.saturating_add(status.device.map_or(0, |device| device.votes));
-        let votes = if with_device >= status.quorum { with_device } else { status.total_votes };
+        let own = format!("'pvecm expected {}'", status.total_votes.max(1));
+        let command = if with_device >= status.quorum {
+            format!("'pvecm expected {with_device}', or {own} if the server is down too")
+        } else {
+            own
+        };
         format!(
             "the QNetd server is not contacted, because acknowledged writes may exist only on {names}; start or \
-             reconnect those nodes, or make sure that they are off and run 'pvecm expected {votes}'"
+             reconnect those nodes, or make sure that they are off and run {command}"
         )
     }
 }
