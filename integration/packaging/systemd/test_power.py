@@ -3,6 +3,8 @@
 from hosts import Container, Lab
 from wait import until
 
+CRASH = "[Service]\nKillSignal=SIGKILL\nTimeoutStopSec=10s\n"
+
 
 class Power(Lab):
     def test_a_host_reboots_and_the_cluster_powers_off_and_brings_its_guests_back(self):
@@ -32,3 +34,13 @@ class Power(Lab):
         for vmid, host in guests.items():
             host.wait_for(f"qm list | grep '{vmid} .* running'")
             self.assertNotRegex(host.journal(), r"quorate-\S+\.service: .*(timed out|Watchdog timeout)")
+
+        # had dies in a reboot before it has extended the lease. The guest's time exceeds both the lease and the unit's timeout.
+        second.wait_for("qm set 102 --startup down=15")
+        second.write("/etc/systemd/system/quorate-had.service.d/crash.conf", CRASH)
+        second.sh("systemctl daemon-reload")
+        second.attempt("systemctl reboot")
+        until("the second reboot", lambda: second.reboots == 2)
+        journal = second.journal()
+        self.assertRegex(journal, r"(?s)repeating the shutdown.*finished handling HA guests for shutdown.*in_time=true")
+        self.assertNotRegex(journal, r"by fencing|quorate-had\.service: .*timed out")

@@ -47,7 +47,13 @@ pub async fn with_two_node() -> Lab {
     let (member, token) = (first.address().to_string(), cli::token(first).await);
     cli::done(second, &["add", &member, "--token", &token, "--link0", "10.10.10.2"]).await;
     lab.settled(&lab.all()).await;
-    enable_quorum_option(first, "two_node").await;
+    enable_two_node(&lab).await;
+    lab
+}
+
+/// Enables `two_node` in a settled cluster of two nodes, and waits until either can continue alone.
+pub async fn enable_two_node(lab: &Lab) {
+    enable_quorum_option(lab.node(1), "two_node").await;
     for node in lab.all() {
         wait::votes_until(node, "a quorum of one", |status| status.quorum == 1).await;
         change_is_confirmed(node).await;
@@ -57,7 +63,6 @@ pub async fn with_two_node() -> Lab {
         until_configd_logs(node, "in sync under two_node").await;
     }
     lab.settled(&lab.all()).await;
-    lab
 }
 
 /// Adds `option: 1` to the quorum section of corosync.conf.

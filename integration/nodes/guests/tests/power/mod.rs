@@ -16,12 +16,18 @@ use guest_tests::{create, ha, run_ok, status_is};
 use playground::Node;
 use tempfile::TempDir;
 
+/// The stand-in for `systemctl`. If the file `crash-had` is beside it, the next had that queries it dies, before it has extended its lease.
+const SYSTEMCTL: &str = r#"#!/bin/sh
+[ "$1" = list-jobs ] || exit 1
+[ "$(cat /proc/$PPID/comm)" = had ] && rm "${0%/*}/crash-had" 2>/dev/null && kill -KILL $PPID
+echo '1 poweroff.target start waiting'
+"#;
+
 /// A cluster with shared storage, whose daemons take every stop for a power-off of their host.
 async fn hosts(count: u8) -> (TempDir, Lab) {
     let programs = tempfile::tempdir().expect("a directory");
     let systemctl = programs.path().join("systemctl");
-    let script = "#!/bin/sh\n[ \"$1\" = list-jobs ] && echo '1 poweroff.target start waiting'\n";
-    fs::write(&systemctl, script).expect("our file");
+    fs::write(&systemctl, SYSTEMCTL).expect("our file");
     fs::set_permissions(&systemctl, fs::Permissions::from_mode(0o755)).expect("our file");
     let path = format!("{}:{}", programs.path().display(), std::env::var("PATH").expect("a PATH"));
     let lab = Lab::nodes_with(count, BTreeMap::from([("PATH".to_owned(), path)])).await;

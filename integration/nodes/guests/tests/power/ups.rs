@@ -1,9 +1,14 @@
 //! All hosts power off at about the same time.
 
-use std::time::{Duration, Instant};
+use std::{
+    fmt::Debug,
+    fs,
+    ops::RangeBounds,
+    time::{Duration, Instant},
+};
 
-use cluster_tests::{cli, wait};
-use guest_tests::{counts, has_qemu};
+use cluster_tests::{cli, pair, wait};
+use guest_tests::{counted, counts, has_qemu, pid, status_is};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -13,27 +18,39 @@ use quorate_daemon::clock::since_boot;
 use quorate_formats::ha::LocalLease;
 
 use super::{cut_power, ha_guest, hosts, logs};
+use crate::strays::is_alive;
 
 fn begin_power_off(node: &Node) {
     kill(Pid::from_raw(node.pid("quorate-node").expect("it runs")), Signal::SIGTERM).expect("our process");
 }
 
-/// What happens as soon as the busy host has begun to power off.
+/// Waits until the time that remains of a node's local lease is in `range`, in seconds.
+async fn lease_is(node: &Node, range: impl RangeBounds<u64> + Debug) {
+    wait::until(&format!("a lease of {range:?} s"), async || {
+        let lease = fs::read_to_string(node.root().run_dir().join("ha-lease")).unwrap_or_default();
+        range.contains(&LocalLease::parse(&lease).left(since_boot()).as_secs()).then_some(()).ok_or(lease)
+    })
+    .await;
+}
+
+/// The fault that is injected into the shutdown of the host with the HA guest.
 #[derive(Clone, Copy, PartialEq)]
 enum Fault {
     None,
     /// The idle hosts lose power.
     NoQuorum,
-    /// Its had dies too.
+    /// As `NoQuorum`, after the busy host's had has died before extending its lease.
+    EarlyCrash,
+    /// As `EarlyCrash`, and the had that replaces it dies after extending the lease.
     NoAgent,
 }
 
-/// The idle hosts begin first.
+/// Powers three hosts off, the idle ones first, and checks that the HA guest runs for its `down` time.
 async fn power_off_all(policy: &str, down: u64, fault: Fault) {
     if !has_qemu() {
         return;
     }
-    let (_programs, lab) = hosts(3).await;
+    let (programs, lab) = hosts(3).await;
     let (busy, first, second) = (lab.node(1), lab.node(2), lab.node(3));
     cli::put(busy, "datacenter.cfg", &format!("ha: shutdown_policy={policy}\n")).await;
     ha_guest(busy, "100", &format!("down={down}")).await;
@@ -41,13 +58,14 @@ async fn power_off_all(policy: &str, down: u64, fault: Fault) {
     first.stop().await.expect("its vote is not needed");
     begin_power_off(second);
     logs(second, "guestd", "keeping quorum for the HA guests of node 'hp1'").await;
+    let crash = programs.path().join("crash-had");
+    if matches!(fault, Fault::EarlyCrash | Fault::NoAgent) {
+        fs::write(&crash, "").expect("our file");
+    }
     let began = Instant::now();
     begin_power_off(busy);
-    wait::until("a lease that covers the shutdown", async || {
-        let lease = std::fs::read_to_string(busy.root().run_dir().join("ha-lease")).unwrap_or_default();
-        (LocalLease::parse(&lease).left(since_boot()) > Duration::from_secs(down)).then_some(()).ok_or(lease)
-    })
-    .await;
+    lease_is(busy, down + 1..).await;
+    assert!(!crash.exists(), "had has not crashed");
     if fault != Fault::None {
         cut_power(&[second]).await;
     }
@@ -70,14 +88,53 @@ async fn power_off_all(policy: &str, down: u64, fault: Fault) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_ha_guest_gets_its_shutdown_time_without_quorum() {
-    power_off_all("conditional", 17, Fault::NoQuorum).await;
+    power_off_all("conditional", 17, Fault::EarlyCrash).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn with_two_node_the_lease_covers_the_shutdown_and_the_failover_needs_no_override() {
+    if !has_qemu() {
+        return;
+    }
+    let (_programs, lab) = hosts(2).await;
+    let (busy, peer) = (lab.node(1), lab.node(2));
+    pair::enable_two_node(&lab).await;
+    ha_guest(busy, "100", "down=900").await;
+    let qemu = pid(busy, "100").await;
+
+    begin_power_off(busy);
+    lease_is(busy, 900..).await;
+    // An absent node may come back as release 0.2.0, whose manager waits only for ten minutes.
+    cut_power(&[peer]).await;
+    lease_is(busy, 500..=600).await;
+    peer.start().await.expect("the node starts");
+    lease_is(busy, 900..).await;
+    // The peer starts no guest before it has seen a renewal with a later timestamp than at the nodes' meeting.
+    for _ in 0..2 {
+        let timestamp = async || {
+            let status = cli::done(peer, &["cfg", "get", "nodes/hp1/lrm_status"]).await;
+            serde_json::from_str::<serde_json::Value>(&status).expect("JSON")["timestamp"].as_u64()
+        };
+        let old = timestamp().await;
+        wait::until("a renewal", async || (timestamp().await != old).then_some(()).ok_or("none")).await;
+    }
+    counted(busy, "100", 3).await;
+    assert!(is_alive(qemu) && counts(peer, "100").is_empty());
+
+    // The guest completes its shutdown.
+    kill(Pid::from_raw(qemu), Signal::SIGTERM).expect("our process");
+    wait::until("the host to stop", async || busy.pid("quorate-node").map_or(Ok(()), Err)).await;
+    status_is(peer, "100", "running").await;
+    counted(peer, "100", 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes"]
 async fn long_every_policy_gives_the_guest_its_shutdown_time() {
     for (policy, fault) in [
+        ("conditional", Fault::NoQuorum),
         ("migrate", Fault::NoQuorum),
+        ("migrate", Fault::EarlyCrash),
         ("migrate", Fault::None),
         ("freeze", Fault::NoQuorum),
         ("failover", Fault::None),
