@@ -1,6 +1,9 @@
 //! Guests that run on a node without their configuration or lease: an only instance survives, and a second one does not.
 
-use std::{fs, time::Instant};
+use std::{
+    fs,
+    time::{Duration, Instant},
+};
 
 use cluster_tests::{Lab, cli, networks, wait};
 use guest_tests::{containers, counted, create, ha, has_qemu, pid, qm, qm_line, refused};
@@ -28,6 +31,36 @@ pub(crate) async fn move_config(node: &Node, file: &str, from: &str, to: &str) {
     cli::done(node, &["cfg", "mv", &format!("nodes/{from}/{file}"), &format!("nodes/{to}/{file}")]).await;
 }
 
+/// Moves the configuration of a VM that runs on hp1 to hp2, and asserts that guestd logs that within 5 s. A slow attempt is
+/// repeated twice, because a loaded host can delay any single one.
+async fn assert_noticed_in_time(first: &Node, vmid: u32) {
+    let conflict = format!("guest {vmid} has a process on 'hp1', but its configuration is on 'hp2'");
+    let (file, mut delays) = (format!("qemu-server/{vmid}.conf"), Vec::new());
+    for attempt in 1..=3 {
+        move_config(first, &file, "hp1", "hp2").await;
+        let began = Instant::now();
+        wait::until(&conflict, async || {
+            let log = fs::read_to_string(first.log("guestd")).unwrap_or_default();
+            (log.matches(&conflict).count() >= attempt).then_some(()).ok_or("not yet")
+        })
+        .await;
+        let delay = began.elapsed();
+        println!("guest {vmid} was reported after {delay:?}");
+        if delay <= Duration::from_secs(5) {
+            return;
+        }
+        delays.push(delay);
+        move_config(first, &file, "hp2", "hp1").await;
+        wait::until("the conflict ends", async || {
+            let log = cli::done(first, &["log"]).await;
+            let ends = log.matches(&format!("guest {vmid} belongs to this node again")).count();
+            (ends >= attempt).then_some(()).ok_or(log)
+        })
+        .await;
+    }
+    panic!("guest {vmid} was reported only after {delays:?}");
+}
+
 async fn exits(pid: i32) {
     wait::until("the second instance exits", async || if is_alive(pid) { Err(pid) } else { Ok(()) }).await;
 }
@@ -44,12 +77,12 @@ async fn an_only_instance_is_reported_and_survives_but_a_second_one_is_killed() 
     create(first, "100", &[]).await;
     qm_line(first, "start 100").await;
     let (only, doubled) = (pid(first, "100").await, pid(first, "101").await);
+    qm_line(first, &format!("create 103 {DISKLESS} --start 1")).await;
+    ha(first, &["add", "vm:103"]).await;
 
-    move_config(first, "qemu-server/100.conf", "hp1", "hp2").await;
-    let (began, conflict) =
-        (Instant::now(), "guest 100 has a process on 'hp1', but its configuration is on 'hp2'");
+    assert_noticed_in_time(first, 100).await;
+    let conflict = "guest 100 has a process on 'hp1', but its configuration is on 'hp2'";
     prints(second, "log", conflict).await;
-    println!("reported after {:?}", began.elapsed());
     prints(second, "doctor", conflict).await;
     cli::put(first, "priv/lease/100", "damaged\n").await;
     prints(second, "log", "its lease file is invalid").await;
@@ -81,6 +114,12 @@ async fn an_only_instance_is_reported_and_survives_but_a_second_one_is_killed() 
     cli::put(second, "priv/lease/102", "node: hp2\nsince: 1\n").await;
     qm_line(second, "start 102").await;
     prints(second, "log", "its VMID now belongs to another guest").await;
+
+    // The same deadline applies to an HA guest.
+    prints(first, "cfg get nodes/hp1/lrm_status", "\"guarded\":[\"vm:103").await;
+    assert_noticed_in_time(first, 103).await;
+    move_config(first, "qemu-server/103.conf", "hp2", "hp1").await;
+    prints(first, "log", "guest 103 belongs to this node again").await;
 
     // An offline holder may run the guest.
     third.kill(None).await.expect("the node runs");
