@@ -30,6 +30,8 @@ pub(super) struct RollingBack {
     resumed_for_disks: bool,
     /// The source's QEMU has confirmed that it can write to the disks of a paused guest.
     disks_active: bool,
+    /// The last error in restoring the guest that was reported.
+    reported: Option<String>,
 }
 
 impl Migration {
@@ -53,6 +55,7 @@ impl Migration {
             guest_restored: !online,
             resumed_for_disks: false,
             disks_active: false,
+            reported: None,
         };
         self.enter(Phase::RollingBack(state));
         self.output(Output::CloseTunnel);
@@ -161,6 +164,11 @@ impl Migration {
 
     /// Cleans up the source's QEMU in order: migration, block jobs, run state.
     fn handle_source_reply(&mut self, command: &Command, result: &Result<Value, String>) {
+        if let (Command::Activate | Command::Cont | Command::Stop, Err(error)) = (command, result)
+            && !qmp::is_unknown_command(error)
+        {
+            return self.report_restore_error(command, error);
+        }
         if *command == Command::Activate {
             return self.handle_activation(result);
         }
@@ -185,12 +193,25 @@ impl Migration {
         }
     }
 
+    /// Reports each new cause once. The retries have no limit, because the VM is unusable until the cause is gone.
+    fn report_restore_error(&mut self, command: &Command, error: &str) {
+        let Phase::RollingBack(rollback) = &mut self.phase else { return };
+        if rollback.reported.replace(error.to_owned()).as_deref() == Some(error) {
+            return;
+        }
+        let message = format!(
+            "the rollback waits until the source QEMU accepts {}: {error}; remove the cause, or stop the VM",
+            command.name()
+        );
+        tracing::warn!(vmid = self.plan.vmid, "{message}");
+        self.output(Output::Notice(message));
+    }
+
     /// QEMU releases its disks in the switchover, and cannot take them back on its own while the target's QEMU locks them.
     fn handle_activation(&mut self, result: &Result<Value, String>) {
         let has_switched = self.paused_at.is_some() || self.commit_sent;
         let Phase::RollingBack(rollback) = &mut self.phase else { return };
         match result {
-            Err(error) if !qmp::is_unknown_command(error) => {}
             Err(_) if has_switched && !rollback.disks_active => {
                 rollback.resumed_for_disks = true;
                 self.qmp(Side::Source, Command::Cont);
