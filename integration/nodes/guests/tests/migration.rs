@@ -1,6 +1,6 @@
 //! Real QEMU moves between real nodes: what the guest counts goes on without a gap, and what breaks leaves it in one place.
 
-use std::{os::unix::fs::FileExt as _, process::Command};
+use std::{fs::File, os::unix::fs::FileExt as _, process::Command};
 
 use cluster_tests::{Lab, cli, wait};
 use guest_tests::{
@@ -8,6 +8,8 @@ use guest_tests::{
     refused, run_ok, status, status_is,
 };
 use nix::{
+    fcntl::{FcntlArg, fcntl},
+    libc,
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
@@ -195,6 +197,19 @@ impl ThinDisk {
             .is_ok_and(|status| status.success())
     }
 
+    /// Has VM 100 write one MiB that this disk loses. Another program gets the first report of that.
+    async fn lose_write(&self, node: &Node, mib: u8) {
+        assert!(!self.run("cat /dev/zero >pool/ballast 2>/dev/null"));
+        let write = format!("qemu-io -d virtio0/virtio-backend \"write -P 7 {mib}M 1M\"");
+        done(node, &["monitor", "100", &write]).await;
+        let sync = "sync --data mounted/images/100/vm-100-disk-0.raw 2>/dev/null";
+        wait::until("the write-back fails", async || (!self.run(sync)).then_some(()).ok_or("it succeeds"))
+            .await;
+        assert!(self.run("rm pool/ballast"));
+        wait::until("a new descriptor gets no error", async || self.run(sync).then_some(()).ok_or("it does"))
+            .await;
+    }
+
     /// Runs a migration of VM 100, during whose precopy the VM writes data that this disk loses. Returns the error.
     async fn fail_migration(&self, node: &Node, options: &[&str], reason: &str) -> String {
         let arguments = [&["migrate", "100", "hp2", "--online", "--bwlimit", "2000"], options].concat();
@@ -204,12 +219,10 @@ impl ThinDisk {
                 (migration["status"] == "active").then_some(()).ok_or(migration)
             })
             .await;
-            assert!(!self.run("cat /dev/zero >pool/ballast 2>/dev/null"));
-            done(node, &["monitor", "100", "qemu-io -d virtio0/virtio-backend \"write -P 7 5M 1M\""]).await;
+            self.lose_write(node, 5).await;
         };
         let (why, ()) = tokio::join!(refused(node, &arguments, reason), strike);
         assert!(why.contains("has lost writes") && why.contains("remains on the source node"), "{why}");
-        assert!(self.run("rm pool/ballast"));
         why
     }
 }
@@ -260,7 +273,22 @@ async fn a_migration_never_commits_after_the_host_has_lost_a_write() {
     // The source loses one to a shared disk.
     done(first, &["monitor", "100", "qemu-io -d virtio0/virtio-backend \"write -z 5M 1M\""]).await;
     qm_line(first, "disk move 100 virtio0 thin --delete").await;
-    thin.fail_migration(first, &[], "VOLUME_FAILED").await;
+    let image = thin.0.path().join("mounted/images/100/vm-100-disk-0.raw");
+    // The rollback also has to wait for a process that has locked the image in the switchover, and says so.
+    let lock_image = async {
+        let file = File::options().write(true).open(&image).expect("the disk");
+        // QEMU holds byte 101 while it may write.
+        let lock = libc::flock { l_type: libc::F_WRLCK as _, l_whence: 0, l_start: 101, l_len: 1, l_pid: 0 };
+        let wait_for_lock = move || fcntl(&file, FcntlArg::F_OFD_SETLKW(&lock)).map(|_| file);
+        let _locked = tokio::task::spawn_blocking(wait_for_lock).await.expect("no panic").expect("a lock");
+        wait::until("the rollback reports its obstacle", async || {
+            let log = std::fs::read_to_string(first.log("migrationd")).expect("a log");
+            let mut lines = log.lines().filter(|line| line.contains("the rollback waits"));
+            lines.any(|line| line.contains("lock")).then_some(()).ok_or(log)
+        })
+        .await;
+    };
+    tokio::join!(thin.fail_migration(first, &[], "VOLUME_FAILED"), lock_image);
     assert_eq!(status(first, "100").await, "paused");
     qm_line(first, "disk resize 100 virtio0 12M").await;
 
@@ -274,6 +302,21 @@ async fn a_migration_never_commits_after_the_host_has_lost_a_write() {
     done(first, &["stop", "100"]).await;
     done(first, &["start", "100"]).await;
     qm_line(first, "migrate 100 hp2 --online").await;
+
+    // A guestd that dies without having recorded anything leaves the error to the next one.
+    thin.lose_write(second, 10).await;
+    let record = second.root().run_dir().join("guests/100/facts.json");
+    let saved = record.with_extension("saved");
+    std::fs::rename(&record, &saved).and_then(|()| std::fs::create_dir(&record)).expect("an obstacle");
+    let back = ["migrate", "100", "hp1", "--online"];
+    let failed = qm(second, &back).await;
+    assert!(!failed.ok && failed.err.contains("facts.json"), "{failed:?}");
+    std::fs::remove_dir(&record).and_then(|()| std::fs::rename(&saved, &record)).expect("the old record");
+    second.kill(Some("guestd")).await.expect("it runs");
+    status_is(second, "100", "running").await;
+    let why = refused(second, &back, "VOLUME_FAILED").await;
+    assert!(why.contains("has lost writes"), "{why}");
+    counted(second, "100", 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

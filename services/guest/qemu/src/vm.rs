@@ -214,11 +214,15 @@ impl Vm {
         save_run_state(&self.directory, &run_state)
     }
 
-    /// Adds to [`RunState::lost_writes`], even if that cannot be persisted.
-    pub(crate) fn record_lost_write(&self, path: &Path, cause: String) -> Result<(), Error> {
-        let mut run_state = self.run_state.lock();
-        run_state.lost_writes.insert(path.display().to_string(), cause);
-        save_run_state(&self.directory, &run_state)
+    /// Sets or removes an entry of [`RunState::lost_writes`], even if that cannot be persisted.
+    pub(crate) fn set_lost_write(&self, path: &Path, cause: Option<String>) -> Result<(), Error> {
+        let (path, mut run_state) = (path.display().to_string(), self.run_state.lock());
+        match cause {
+            Some(cause) => run_state.lost_writes.insert(path, cause),
+            None => run_state.lost_writes.remove(&path),
+        };
+        // A sync on a hung storage can outlast the process, whose directory then belongs to the next one.
+        if self.cleaned_up.is_cancelled() { Ok(()) } else { save_run_state(&self.directory, &run_state) }
     }
 
     /// Persists that a NIC no longer has a rejected option.

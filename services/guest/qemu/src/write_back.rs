@@ -1,33 +1,97 @@
 //! Writes back the files of disks with `cache=unsafe`, which QEMU never flushes.
 //!
-//! Linux reports a failed write-back only to the descriptors that are open then, or else to the next one, and drops the data. A
-//! repeated sync would succeed, so the first failure is recorded for as long as the QEMU process lives.
+//! Linux drops the data of a failed write-back, and reports that once to each open file description. Only QEMU's own is old enough
+//! to get an error that another program has already seen. QEMU cannot be asked: even with `cache.no-flush` switched off, it skips
+//! a flush unless the disk is written again. So guestd duplicates that descriptor, and records a failure while the process lives.
 
 use std::{
-    fs::File,
+    fs::{self, File},
+    io,
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
 };
 
 use guestd_volumes::Error as VolumeError;
+use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use serde_json::{Value, json};
 
 use crate::{error::Error, vm::Vm};
 
-/// Syncs a file of a VM, and fails if this or an earlier sync has lost writes. Blocking.
+/// The cause that is on record while QEMU's descriptor is synced.
+const UNKNOWN: &str = "presumably, because a check for write errors did not finish";
+
+/// Syncs a file of a VM, and fails if writes to it are known to be lost. Blocking.
 pub fn sync(vm: &Vm, path: &Path) -> Result<(), Error> {
+    sync_with(vm, path, |_| Ok(Vec::new()))
+}
+
+/// Like [`sync`], and proves that no write since the start of QEMU is lost. The guest must no longer write.
+pub fn verify(vm: &Vm, path: &Path) -> Result<(), Error> {
+    sync_with(vm, path, |file| {
+        duplicates(vm, path, file).map_err(|error| {
+            let reason = format!(
+                "cannot check for write errors on QEMU's descriptor: {error}; allow guestd to trace QEMU, or migrate the VM offline"
+            );
+            VolumeError::VolumeFailed { volume: path.display().to_string(), reason }.into()
+        })
+    })
+}
+
+fn sync_with(
+    vm: &Vm,
+    path: &Path,
+    qemu_files: impl FnOnce(&File) -> Result<Vec<File>, Error>,
+) -> Result<(), Error> {
     // A concurrent call could take the error, and record it only after this one has returned.
     let _syncing = vm.syncing.lock();
     check(vm, path)?;
-    if let Err(error) = File::open(path).map_err(Error::file(path))?.sync_data() {
-        tracing::warn!(vmid = vm.vmid.get(), path = %path.display(), %error, "the host has lost writes to a disk");
-        if let Err(error) = vm.record_lost_write(path, error.to_string()) {
-            tracing::warn!(vmid = vm.vmid.get(), %error, "cannot persist the loss; a restart of guestd forgets it");
+    // The slow part uses a new descriptor, so that it leaves any error on QEMU's.
+    let file = File::open(path).map_err(Error::file(path))?;
+    let mut synced = file.sync_data();
+    if synced.is_ok() {
+        let files = qemu_files(&file)?;
+        if files.is_empty() {
+            return Ok(());
         }
+        // The next sync consumes the last report of an error, so a crash of guestd must count as one.
+        if let Err(error) = vm.set_lost_write(path, Some(UNKNOWN.to_owned())) {
+            let _ = vm.set_lost_write(path, None);
+            return Err(error);
+        }
+        synced = files.iter().try_for_each(File::sync_data);
+    }
+    if let Err(error) = &synced {
+        tracing::warn!(vmid = vm.vmid.get(), path = %path.display(), %error, "the host has lost writes to a disk");
+    }
+    if let Err(error) = vm.set_lost_write(path, synced.err().map(|error| error.to_string())) {
+        tracing::warn!(vmid = vm.vmid.get(), %error, "cannot persist the result of a sync");
     }
     check(vm, path)
 }
 
-/// Fails if a [`sync`] of this file has lost writes.
+/// Duplicates QEMU's descriptors of `file`.
+fn duplicates(vm: &Vm, path: &Path, file: &File) -> io::Result<Vec<File>> {
+    let (wanted, path) = (file.metadata()?, path.canonicalize()?);
+    let pid = vm.process.pid().try_into().ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::InvalidInput)?;
+    let (process, mut found) = (pidfd_open(pid, PidfdFlags::empty())?, Vec::new());
+    for entry in fs::read_dir(format!("/proc/{}/fd", vm.process.pid()))? {
+        let link = entry?.path();
+        let name = match fs::read_link(&link) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            name => name?,
+        };
+        // The name comes first, because other files may be on a hung storage.
+        if name.file_name() == path.file_name()
+            && let Some(number) = link.file_name().and_then(|number| number.to_str()?.parse().ok())
+            && fs::metadata(&link).map(|open| (open.dev(), open.ino()))? == (wanted.dev(), wanted.ino())
+        {
+            found.push(pidfd_getfd(&process, number, PidfdGetfdFlags::empty())?.into());
+        }
+    }
+    Ok(found)
+}
+
+/// Fails if a [`sync`] or [`verify`] of this file has found lost writes.
 pub fn check(vm: &Vm, path: &Path) -> Result<(), Error> {
     let (volume, state) = (path.display().to_string(), vm.run_state());
     let Some(cause) = state.lost_writes.get(&volume) else { return Ok(()) };
@@ -35,7 +99,7 @@ pub fn check(vm: &Vm, path: &Path) -> Result<(), Error> {
         Some(_) => "repair the target storage, or choose another",
         None => "repair the storage, then stop the VM and check its file systems",
     };
-    let reason = format!("the host has lost writes to it: {cause}; {remedy}");
+    let reason = format!("the host has lost writes to it ({cause}); {remedy}");
     Err(VolumeError::VolumeFailed { volume, reason }.into())
 }
 

@@ -1,6 +1,9 @@
 //! Flushes disks with `cache=unsafe` on both sides of a live migration, so that it never commits after a failed write.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use guestd_qemu::{vm::Vm, write_back};
 use quorate_formats::guest::{
@@ -9,7 +12,13 @@ use quorate_formats::guest::{
 };
 use quorate_proto::guest::v1::GuestVolume;
 
-use crate::{error::Error, registry::Guests};
+use crate::{
+    error::{Error, VmError},
+    registry::Guests,
+};
+
+/// [`write_back::sync`] while the guest may write, and [`write_back::verify`] in the switchover.
+type Flush = fn(&Vm, &Path) -> Result<(), VmError>;
 
 /// The writable disks whose last writes stay in this node's cache: QEMU does not flush them at the switchover.
 fn unflushed_disks(config: &VmConfig) -> Result<Vec<Reference>, Error> {
@@ -71,24 +80,29 @@ async fn shared_files(guests: &Guests, config: &VmConfig) -> Result<Vec<PathBuf>
 }
 
 /// Flushes the source's shared disks, before the commit lets the target read them.
-pub(super) async fn shared_disks(guests: &Guests, vm: &Arc<Vm>) -> Result<(), Error> {
+pub(super) async fn shared_disks(guests: &Guests, vm: &Arc<Vm>, flush: Flush) -> Result<(), Error> {
     let config = guests.load_config(vm.vmid).await?.config;
-    sync_all(guests, vm, shared_files(guests, &config).await?).await
+    flush_all(guests, vm, shared_files(guests, &config).await?, flush).await
 }
 
 /// Flushes the target's mirrored disks if the source's next QMP `command` ends a phase of their copy: the bulk while the guest
 /// still runs, and the rest before the commit. A mirror job flushes a disk of another cache mode at the same points.
 pub(crate) async fn before_command(guests: &Guests, vm: &Arc<Vm>, command: &str) -> Result<(), Error> {
-    if !matches!(command, "migrate-incoming" | "nbd-server-stop") || vm.run_state().incoming.is_none() {
+    let flush = match command {
+        "migrate-incoming" => write_back::sync,
+        "nbd-server-stop" => write_back::verify,
+        _ => return Ok(()),
+    };
+    if vm.run_state().incoming.is_none() {
         return Ok(());
     }
-    sync_all(guests, vm, write_back::unflushed_exports(vm).await?).await
+    flush_all(guests, vm, write_back::unflushed_exports(vm).await?, flush).await
 }
 
-async fn sync_all(guests: &Guests, vm: &Arc<Vm>, files: Vec<PathBuf>) -> Result<(), Error> {
+async fn flush_all(guests: &Guests, vm: &Arc<Vm>, files: Vec<PathBuf>, flush: Flush) -> Result<(), Error> {
     for path in files {
         let (place, vm) = (guests.storages.place_of(&path).await, vm.clone());
-        place.io_as(move || write_back::sync(&vm, &path)).await?;
+        place.io_as(move || flush(&vm, &path)).await?;
     }
     Ok(())
 }

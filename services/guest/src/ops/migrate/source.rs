@@ -3,7 +3,7 @@
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use engine_core::Phase;
-use guestd_qemu::vm::Vm;
+use guestd_qemu::{vm::Vm, write_back};
 use quorate_client::{Priority, Transaction};
 use quorate_daemon::clock::now;
 use quorate_formats::{
@@ -110,7 +110,8 @@ async fn flush_early(guests: &Arc<Guests>, vmid: Vmid) -> Result<(), Error> {
     // The target of a paused VM may read the disks before the commit.
     let wait = if vm.status() == "running" { EARLY_FLUSH_WAIT } else { Duration::MAX };
     let (guests, flushed) = (guests.clone(), vm.clone());
-    let flushing = tokio::spawn(async move { flush::shared_disks(&guests, &flushed).await });
+    let flushing =
+        tokio::spawn(async move { flush::shared_disks(&guests, &flushed, write_back::sync).await });
     match tokio::time::timeout(wait, flushing).await {
         // A lost write is reported among the obstacles.
         Ok(Ok(result)) if vm.run_state().lost_writes.is_empty() => result,
@@ -128,7 +129,7 @@ pub(crate) async fn commit(
 ) -> Result<u64, Error> {
     // Without the guest lock, which an abort needs if this takes too long.
     if let Some(vm) = guests.vm(vmid) {
-        flush::shared_disks(guests, &vm).await?;
+        flush::shared_disks(guests, &vm, write_back::verify).await?;
     }
     let _guest_lock = guests.lock_guest(vmid).await;
     let mut loaded = guests.load_latest_config(vmid).await?;
