@@ -283,7 +283,7 @@ async fn delete_from_image(
     let open = references::disks(now, is_open).unwrap_or_default();
     for _ in (0..count).filter(|_| !is_dry_run) {
         match vm.as_ref().zip(open.first()) {
-            Some((vm, disk)) => delete_from_open_image(vm, &disk.block_node(), name).await?,
+            Some((vm, disk)) => delete_from_open_image(guests, vm, disk, name).await?,
             None => native::snapshot_volume(guests, volume, SnapshotAction::Delete, name).await?,
         }
     }
@@ -291,7 +291,8 @@ async fn delete_from_image(
 }
 
 /// Has QEMU delete a snapshot that the image's file lists.
-async fn delete_from_open_image(vm: &Vm, node: &str, name: &str) -> Result<(), Error> {
+async fn delete_from_open_image(guests: &Guests, vm: &Vm, disk: &Disk, name: &str) -> Result<(), Error> {
+    let node = disk.block_node();
     let nodes = vm.execute("query-named-block-nodes", json!({ "flat": true })).await?;
     let found = nodes.as_array().into_iter().flatten().find(|one| one["node-name"] == node);
     let known = found.and_then(|one| one["image"]["snapshots"].as_array());
@@ -299,6 +300,13 @@ async fn delete_from_open_image(vm: &Vm, node: &str, name: &str) -> Result<(), E
     if !known.into_iter().flatten().any(|snapshot| snapshot["name"] == name) {
         // QEMU forgets a snapshot even if it cannot write the image's new list, as on a full storage. This writes the list.
         vm.execute("blockdev-snapshot-internal-sync", arguments.clone()).await?;
+        // Only a repair frees the clusters of the forgotten snapshot, and that needs the image to be closed.
+        let message = format!(
+            "guest {}: the space of snapshot '{name}' stays allocated in {}; to reuse it, stop the VM and run \
+             'qemu-img check -r leaks $(pvesm path {})'",
+            vm.vmid, disk.volume, disk.volume
+        );
+        guests.cluster_log(Priority::Warning, message).await;
     }
     vm.execute("blockdev-snapshot-delete-internal-sync", arguments).await?;
     Ok(())
