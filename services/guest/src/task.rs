@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use guestd_volumes::reserve::Progress;
 use parking_lot::Mutex;
 use quorate_daemon::{Daemon, telemetry::chain};
 use quorate_proto::guest::v1::{TaskEvent, TaskProgress, task_event::Event};
@@ -213,7 +214,7 @@ impl Task {
         async move {
             let result = tokio::select! {
                 result = &mut work => result,
-                shortage = engine::space::watch_operation(&self.guests, &self.operation) => {
+                shortage = engine::space::watch_operation(&self.guests, &self.operation, || copier.counters.progress()) => {
                     copier.cancelled.cancel();
                     work.await.or(Err(shortage))
                 }
@@ -272,6 +273,10 @@ impl ByteCounters {
     pub(crate) fn set_done(&self, done: u64) {
         self.done.store(done, Ordering::Relaxed);
         self.data.store(done, Ordering::Relaxed);
+    }
+
+    fn progress(&self) -> Progress {
+        Progress { total: self.total.load(Ordering::Relaxed), done: self.done.load(Ordering::Relaxed) }
     }
 
     fn to_proto(&self) -> TaskProgress {

@@ -6,11 +6,13 @@ use std::{
     io,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
+    time::{Duration, Instant},
 };
 
 use engine_core::Phase;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use guestd_volumes::reserve::{self, POLL_INTERVAL};
+use guestd_volumes::reserve::{self, Limit, Progress, Timing};
+use quorate_storage::Space;
 use tokio::time::sleep;
 
 use super::Operation;
@@ -19,14 +21,21 @@ use crate::{
     registry::Guests,
 };
 
+/// The interval between looks at an operation's record. A watch has to begin before the copy, to learn whether that fits.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
 pub(crate) fn device_and_free_bytes(path: &Path) -> io::Result<(u64, u64)> {
     let status = nix::sys::statvfs::statvfs(path)?;
     Ok((path.metadata()?.dev(), status.blocks_available().saturating_mul(status.fragment_size())))
 }
 
 /// Returns once a storage on which the operation has an uncommitted volume or file is down to its reserve.
-pub(crate) async fn watch_operation(guests: &Guests, operation: &Operation) -> Error {
-    let (mut watched, mut watches) = (BTreeSet::new(), FuturesUnordered::new());
+pub(crate) async fn watch_operation(
+    guests: &Guests,
+    operation: &Operation,
+    progress: impl Fn() -> Progress + Copy,
+) -> Error {
+    let (mut watched, mut watches, mut located) = (BTreeSet::new(), FuturesUnordered::new(), BTreeSet::new());
     loop {
         let shortage: Option<VolumeError> = tokio::select! {
             Some(shortage) = watches.next() => Some(shortage),
@@ -43,13 +52,15 @@ pub(crate) async fn watch_operation(guests: &Guests, operation: &Operation) -> E
             record.volumes.iter().map(|volume| volume.storage().to_owned()).collect();
         match record.file {
             Some(file) if file.storage.is_empty() => {
-                names.extend(guests.storages.storage_holding(&file.path).await.map(|entry| entry.name));
+                if located.insert(file.path.clone()) {
+                    names.extend(guests.storages.storages_sharing_space(&file.path).await);
+                }
             }
             file => names.extend(file.map(|file| file.storage)),
         }
         for name in names {
             if watched.insert(name.clone()) {
-                watches.push(async move { reserve::watch(&guests.volumes, &name).await });
+                watches.push(async move { reserve::watch(&guests.volumes, &name, progress).await });
             }
         }
     }
@@ -57,7 +68,9 @@ pub(crate) async fn watch_operation(guests: &Guests, operation: &Operation) -> E
 
 /// Returns once one of these storages is down to its reserve.
 pub(crate) async fn watch_storages(guests: &Guests, names: &[String]) -> Error {
-    first(names.iter().map(|name| reserve::watch(&guests.volumes, name)).collect()).await.into()
+    first(names.iter().map(|name| reserve::watch(&guests.volumes, name, Progress::default)).collect())
+        .await
+        .into()
 }
 
 /// Returns once fleecing images have nearly filled the file system of one of these directories.
@@ -65,11 +78,12 @@ pub(crate) async fn watch_fleecing(guests: &Guests, directories: &BTreeSet<PathB
     first(directories.iter().map(|directory| watch_directory(guests, directory)).collect()).await.into()
 }
 
-/// The bytes that temporary data at `path` must leave of those that are `free`. It may use nine tenths even within the reserve,
-/// so that a guest on a nearly full storage can still be backed up.
-pub(crate) async fn temporary_floor(guests: &Guests, path: &Path, free: u64) -> u64 {
+/// The limit for temporary data at `path`. It may use nine tenths of the `free` bytes even within the reserve, so that a guest on
+/// a nearly full storage can still be backed up.
+pub(crate) async fn temporary_limit(guests: &Guests, path: &Path, free: u64) -> Limit {
     let configured = guests.storages.storage_holding(path).await.as_ref().and_then(reserve::configured);
-    configured.map_or_else(|| reserve::default_for(free), |bytes| bytes.min(free / 10))
+    let space = Space { total_bytes: free, free_bytes: free };
+    Limit::new(configured.map(|bytes| bytes.min(free / 10)), space, Timing::LOCAL)
 }
 
 async fn first<F: Future<Output = VolumeError>>(mut watches: FuturesUnordered<F>) -> VolumeError {
@@ -80,16 +94,23 @@ async fn first<F: Future<Output = VolumeError>>(mut watches: FuturesUnordered<F>
 }
 
 async fn watch_directory(guests: &Guests, directory: &Path) -> VolumeError {
-    let (place, mut floor) = (guests.storages.place(directory).await, None);
+    let (place, mut limit) = (guests.storages.place(directory).await, None::<(Limit, Instant)>);
     loop {
         let path = directory.to_owned();
         let measured = place.io_as(move || device_and_free_bytes(&path).map_err(Error::file(path))).await;
-        match (measured.ok(), floor) {
-            (Some((_, free)), None) => floor = Some(temporary_floor(guests, directory, free).await),
-            (Some((_, free)), Some(floor)) if free < floor => break,
-            _ => {}
+        match (measured.ok(), &mut limit) {
+            (Some((_, free)), None) => {
+                limit = Some((temporary_limit(guests, directory, free).await, Instant::now()))
+            }
+            (Some((_, free)), Some((limit, then))) => {
+                limit.observe(free, std::mem::replace(then, Instant::now()).elapsed());
+                if limit.is_reached(Progress::default(), 0) {
+                    break;
+                }
+            }
+            (None, _) => {}
         }
-        sleep(POLL_INTERVAL).await;
+        sleep(limit.as_ref().map_or(POLL_INTERVAL, |(limit, _)| limit.interval())).await;
     }
     let storage = guests.storages.storage_holding(directory).await.map(|storage| storage.name);
     let hint = storage.as_deref().map(|name| format!(", or {}", reserve::override_hint(name)));

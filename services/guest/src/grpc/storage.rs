@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use futures_util::{StreamExt as _, future::join_all};
-use guestd_volumes::reserve;
+use futures_util::{StreamExt as _, TryStreamExt as _, future::join_all};
+use guestd_volumes::reserve::{self, Progress};
+use parking_lot::Mutex;
 use quorate_formats::guest::{VolumeId, volume::Format};
 use quorate_proto::guest::v1::{self as api, storage_service_server::StorageService};
 use quorate_types::{GuestKind, Vmid};
@@ -119,8 +120,12 @@ impl StorageService for Service {
         let unpack =
             |volume, archive| async move { Ok(disk::files::unpack(&self.guests, &volume, archive).await?) };
         let target: VolumeId = first.volume_id.parse().map_err(Error::from)?;
+        let progress =
+            Mutex::new(Progress { total: if first.archive { 0 } else { first.file_bytes }, done: 0 });
+        let parts = parts.inspect_ok(|part| progress.lock().done = part.offset);
+        let shortage = reserve::watch(&self.guests.volumes, target.storage(), || *progress.lock());
         // The writer fails if its stream ends early.
-        let mut parts = parts.take_until(Box::pin(reserve::watch(&self.guests.volumes, target.storage())));
+        let mut parts = parts.take_until(Box::pin(shortage));
         let written = self.guests.volumes.write_volume(first, &mut parts, unpack).await;
         let bytes_written = written.map_err(|error| parts.take_result().unwrap_or(error))?;
         Ok(Response::new(api::WriteVolumeResponse { bytes_written }))

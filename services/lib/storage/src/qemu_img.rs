@@ -22,8 +22,8 @@ const NOT_FOUND: i32 = 127;
 const NO_SPACE: &str = "No space left on device";
 /// The most lines of standard error in a message.
 const MESSAGE_LINES: usize = 2;
-/// The longest time between two calls of an observer.
-const OBSERVE_INTERVAL: Duration = Duration::from_millis(100);
+/// The longest time between two calls of an observer, which may have to stop a copy before it fills a storage.
+const OBSERVE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The options of `prlimit` for a look at an untrusted image: 2 GiB of memory, which checks about 50 TiB of qcow2, and two minutes
 /// of CPU time. Waiting for a slow storage does not count.

@@ -1,28 +1,49 @@
 //! Storages that are nearly full, or that lose writes because they are overcommitted.
 
-use std::{fs, path::PathBuf, process::Command};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
+};
 
 use cluster_tests::wait;
 use guest_tests::{
     containers::{SYSTEM, has_lxc, install_system, sh},
     has_qemu, pid, qm, status,
 };
-use nix::mount::{MntFlags, umount2};
+use nix::{
+    fcntl::posix_fallocate,
+    mount::{MntFlags, umount2},
+    sys::statvfs::statvfs,
+};
 use playground::Node;
 
 use super::{Disk, Fixture, SMALL, SmallDisk, assert_failed, attempt, ok, until};
 
-/// A file system that claims 256 MiB, on a device that is a sparse file. Writes succeed, and then fail to reach a full device.
+/// A file system that claims `size`, on a device that is a sparse file. Writes succeed, and then fail to reach a full device.
 struct ThinDisk(PathBuf);
 
 impl ThinDisk {
-    fn mount(image: PathBuf, path: PathBuf) -> Self {
+    fn mount(image: PathBuf, path: PathBuf, size: &str) -> Self {
         let script =
-            r#"mkfs.ext4 -q -O ^has_journal -N 64 "$0" 256M && mount -o loop,errors=continue "$0" "$1""#;
-        let output = Command::new("sh").args(["-c", script]).arg(image).arg(&path).output().unwrap();
+            r#"mkfs.ext4 -q -O ^has_journal -m 0 -N 64 "$0" "$2" && mount -o loop,errors=continue "$0" "$1""#;
+        let output =
+            Command::new("sh").args(["-c", script]).arg(image).arg(&path).arg(size).output().unwrap();
         assert!(output.status.success(), "{output:?}");
         Self(path)
     }
+}
+
+/// Fills the file system of `directory` until this many MiB are free.
+fn leave_free(directory: &Path, mib: u64) {
+    let ballast = fs::File::create(directory.join("ballast")).unwrap();
+    posix_fallocate(&ballast, 0, (free_bytes(directory) - (mib << 20)).try_into().unwrap()).unwrap();
+}
+
+fn free_bytes(directory: &Path) -> u64 {
+    let status = statvfs(directory).unwrap();
+    status.blocks_available() * status.fragment_size()
 }
 
 impl Drop for ThinDisk {
@@ -60,13 +81,14 @@ async fn no_copy_takes_the_reserve_of_a_storage_or_outlives_lost_writes() {
     .await;
     let sum = sh(source, "200", "head -c 16000000 /dev/urandom >/file; md5sum /file").await;
 
-    // The default reserve is 4 of the 40 MiB, and applies only while the node runs a guest.
-    let (image, iso) = (fixture.path("big.iso"), "nas:iso/big.iso");
+    // Without `min-free`, a file of known size may take nearly everything.
+    ok(target, &format!("qm create 101 {SMALL} --virtio0 nas:0.003,format=qcow2 --start")).await;
+    let image = fixture.path("big.iso");
     fs::write(&image, vec![1; 38 << 20]).unwrap();
     let upload = format!("pvesm upload nas {} --content iso", image.display());
     ok(target, &upload).await;
-    ok(target, &format!("pvesm free {iso}")).await;
-    ok(target, &format!("qm create 101 {SMALL} --virtio0 nas:0.003,format=qcow2 --start")).await;
+    ok(target, "pvesm free nas:iso/big.iso").await;
+    ok(target, "pvesm set nas --min-free 4").await;
     assert_failed(&attempt(target, &upload).await, "node 'hp2' reserves 4 MiB");
 
     ok(source, "pvesm set nas --min-free 39").await;
@@ -102,7 +124,12 @@ async fn no_copy_takes_the_reserve_of_a_storage_or_outlives_lost_writes() {
     .await;
     let snapshots = Disk::of(target, "101", "virtio0").await.info()["snapshots"].take();
     assert!(snapshots[0]["name"] == "kept" && snapshots[1].is_null(), "{snapshots}");
-    Disk::of(target, "101", "virtio0").await.assert_filled(0, 2);
+    let log = ok(target, "pvecm log").await;
+    assert!(log.contains("snapshot 'cold' stays allocated") && log.contains("check -r leaks"), "{log}");
+    ok(target, "qm stop 101").await;
+    let disk = Disk::of(target, "101", "virtio0").await;
+    disk.tool("qemu-img", &["check", "-r", "leaks"]);
+    disk.assert_filled(0, 2);
 
     // A move finds out only when it flushes its copy.
     ok(source, "pct stop 200").await;
@@ -111,7 +138,7 @@ async fn no_copy_takes_the_reserve_of_a_storage_or_outlives_lost_writes() {
     fs::create_dir(&pool).unwrap();
     for line in ["qm move-disk 100 virtio0 other --delete", "pct move-volume 200 rootfs other --delete"] {
         let _pool = SmallDisk::mount(pool.clone());
-        let _thin = ThinDisk::mount(pool.join("image"), fixture.path("other"));
+        let _thin = ThinDisk::mount(pool.join("image"), fixture.path("other"), "256M");
         fs::write(pool.join("ballast"), vec![1; 32 << 20]).unwrap();
         assert_rejected(source, line, &lost).await;
     }
@@ -122,4 +149,54 @@ async fn no_copy_takes_the_reserve_of_a_storage_or_outlives_lost_writes() {
     ok(source, "qm start 100").await;
     ok(source, live).await;
     Disk::of(target, "100", "virtio0").await.tool("qemu-io", &["-rU", "-f", "raw", "-c", "read -P 1 0 24M"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_completes_if_it_fits_and_otherwise_leaves_space_to_the_guests() {
+    if !has_qemu() {
+        return;
+    }
+    if !nix::unistd::geteuid().is_root() {
+        return test_support::skip::not_tested("a loop device is mounted as root");
+    }
+    let fixture = Fixture::new(1).await;
+    let (node, nas) = (fixture.lab.node(1), fixture.path("nas"));
+    // A cancellation would kill only the wrapper.
+    fs::remove_file(fixture.path("qemu-img")).unwrap();
+    let _large = ThinDisk::mount(fixture.path("image"), nas.clone(), "4G");
+    ok(node, "pvesm set nas --shared 0").await;
+    ok(node, &format!("qm create 100 {SMALL} --virtio0 local:0.125")).await;
+    let source = Disk::of(node, "100", "virtio0").await;
+    source.tool("qemu-io", &["-f", "raw", "-t", "unsafe", "-c", "write -P 1 0 128M"]);
+    ok(node, &format!("qm create 101 {SMALL} --virtio0 nas:0.003 --start")).await;
+
+    leave_free(&nas, 100);
+    // The storage's configured path is a symbolic link, so only the device shows that this directory is on it.
+    let dump = format!("vzdump 100 --compress 0 --dumpdir {}", nas.display());
+    for line in ["qm move-disk 100 virtio0 nas --delete", "qm clone 100 102 --full --storage nas", &dump] {
+        let mut least = u64::MAX;
+        let measure = async {
+            loop {
+                least = least.min(free_bytes(&nas));
+                tokio::time::sleep(Duration::from_millis(2)).await;
+            }
+        };
+        let line = format!("{line} --bwlimit 65536");
+        let output = tokio::select! {
+            output = attempt(node, &line) => output,
+            () = measure => unreachable!(),
+        };
+        assert_failed(&output, "no space for the running guests");
+        assert!((4 << 20..80 << 20).contains(&least), "{line} left {least} bytes");
+        until("the copy is deleted", || free_bytes(&nas) > 99 << 20).await;
+    }
+
+    leave_free(&nas, 136);
+    ok(node, "qm move-disk 100 virtio0 nas --delete --bwlimit 131072").await;
+    assert!(free_bytes(&nas) < 9 << 20);
+    Disk::of(node, "100", "virtio0").await.tool("qemu-io", &["-r", "-f", "raw", "-c", "read -P 1 0 128M"]);
+    let write = qm(node, &["monitor", "101", r#"qemu-io -d virtio0/virtio-backend "write -P 2 0 1M""#]).await;
+    assert!(write.ok, "{write:?}");
+    assert_eq!(status(node, "101").await, "running");
+    Disk::of(node, "101", "virtio0").await.assert_filled(0, 2);
 }

@@ -21,7 +21,7 @@ use super::{
     vma_writer::CopyError,
 };
 use crate::{
-    engine::space::{device_and_free_bytes, temporary_floor},
+    engine::space::{device_and_free_bytes, temporary_limit},
     error::{Error, VolumeError},
     ops::{power::container::check_container_start, snapshot},
     registry::Guests,
@@ -123,7 +123,7 @@ async fn file_for_copy(
         let path = neighbour.to_owned();
         let measure = move || device_and_free_bytes(&path).map_err(Error::file(path));
         let (device, free) = guests.storages.place_of(neighbour).await.io_as(measure).await?;
-        let floor = temporary_floor(guests, neighbour, free).await;
+        let floor = temporary_limit(guests, neighbour, free).await.floor();
         let taken = planned.entry(device).or_default();
         if *taken + bytes <= free - floor {
             *taken += bytes;

@@ -16,7 +16,7 @@ use super::{
     curl::{self, Curl, Fetch},
     incoming::{CHUNK_BYTES, Incoming, Verifier},
 };
-use crate::{Contents, Error, reserve};
+use crate::{Contents, Error};
 
 /// Each value of `compression`, and its program.
 const DECOMPRESSORS: [(&str, &str); 5] =
@@ -57,6 +57,7 @@ pub async fn download(
         is_head: false,
     };
     let (mut incoming, verifier) = Incoming::begin(contents, &new, authorize).await?;
+    let shortage = incoming.watch_space();
     quorate_task::log(format!("downloading to {}", incoming.id()));
     let gone = incoming.failed("the download was cancelled");
     let mut bytes = 0;
@@ -74,7 +75,7 @@ pub async fn download(
     let received = tokio::select! {
         received = transfer => received,
         () = cancelled => Err(gone),
-        shortage = reserve::watch(&contents.volumes, &new.storage) => Err(shortage),
+        shortage = shortage => Err(shortage),
     };
     let (content, checksum) = incoming.finish(received).await?;
     Ok(DownloadContentResponse { done_bytes: bytes, total_bytes: bytes, content: Some(content), checksum })

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quorate_client::Priority;
 use quorate_formats::content::{FileId, FileType};
 use quorate_proto::guest::v1::{Content, NewFile};
@@ -10,7 +11,10 @@ use quorate_storage::content::{self, Algorithm, Checksum, PartialFile};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::{Authorize, describe_file};
-use crate::{Contents, Error, OnlineStorage, Operation, blocking, reserve};
+use crate::{
+    Contents, Error, OnlineStorage, Operation, blocking,
+    reserve::{self, Progress},
+};
 
 /// The size of the chunks in which data is passed on, in bytes.
 pub(super) const CHUNK_BYTES: usize = 1 << 20;
@@ -24,6 +28,7 @@ pub(super) struct Incoming {
     /// `None` while a thread of the storage has it, and after an error.
     file: Option<PartialFile>,
     operation: Operation,
+    progress: Arc<Mutex<Progress>>,
     _slot: OwnedSemaphorePermit,
 }
 
@@ -71,8 +76,16 @@ impl Incoming {
             Err(error) => (None, Err(error)),
         };
         let overwrite = new.overwrite;
-        let incoming =
-            Self { contents: contents.clone(), storage, id, overwrite, file, operation, _slot: slot };
+        let incoming = Self {
+            contents: contents.clone(),
+            storage,
+            id,
+            overwrite,
+            file,
+            operation,
+            progress: Arc::default(),
+            _slot: slot,
+        };
         match outcome {
             Ok(()) => Ok((incoming, verifier)),
             Err(error) => Err(incoming.abort(error).await),
@@ -89,8 +102,16 @@ impl Incoming {
         Error::TransferFailed { volume: self.id.to_string(), reason: reason.into() }
     }
 
-    /// Rejects a file of this size if it cannot fit, or would break into the reserve.
+    /// Returns once the transfer has to stop for lack of space.
+    pub(super) fn watch_space(&self) -> impl Future<Output = Error> + use<> {
+        let (contents, name, progress) =
+            (self.contents.clone(), self.id.storage().to_owned(), self.progress.clone());
+        async move { reserve::watch(&contents.volumes, &name, || *progress.lock()).await }
+    }
+
+    /// Announces the file's size, and rejects it if it cannot fit or would break into the reserve. 0 is unknown.
     pub(super) async fn check_space(&self, bytes: u64) -> Result<(), Error> {
+        self.progress.lock().total = bytes;
         let free = self.storage.call(|plugin| plugin.status()).await?.free_bytes;
         if bytes <= free {
             let subject = format!("'{}'", self.id.name());
@@ -103,6 +124,7 @@ impl Incoming {
 
     /// Appends data.
     pub(super) async fn write(&mut self, data: Bytes) -> Result<(), Error> {
+        self.progress.lock().done += data.len() as u64;
         self.with_file(move |file| file.append(&data)).await
     }
 

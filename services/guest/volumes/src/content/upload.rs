@@ -10,7 +10,7 @@ use super::{
     Authorize,
     incoming::{Incoming, Verifier},
 };
-use crate::{Contents, Error, reserve};
+use crate::{Contents, Error};
 
 /// The longest wait for a message.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -25,9 +25,10 @@ pub async fn upload(
     let mut first = next(&mut messages).await.map_err(invalid)?;
     let new = first.file.take().ok_or_else(|| invalid("the first message must name the file".to_owned()))?;
     let (mut incoming, verifier) = Incoming::begin(contents, &new, authorize).await?;
+    let shortage = incoming.watch_space();
     let received = tokio::select! {
         received = receive(&mut incoming, verifier, first, &mut messages) => received,
-        shortage = reserve::watch(&contents.volumes, &new.storage) => Err(shortage),
+        shortage = shortage => Err(shortage),
     };
     let (content, checksum) = incoming.finish(received).await?;
     Ok(UploadContentResponse { content: Some(content), checksum })

@@ -1,7 +1,8 @@
 //! The deadline of a storage for code that knows only a path, or that works on several storages at once.
 
 use std::{
-    collections::BTreeSet, convert::Infallible, future::pending, ops::Deref, path::Path, sync::Arc, thread,
+    collections::BTreeSet, convert::Infallible, future::pending, ops::Deref, os::unix::fs::MetadataExt as _,
+    path::Path, sync::Arc, thread,
 };
 
 use futures_util::future::select_all;
@@ -78,6 +79,30 @@ impl Storages {
             inner.starts_with(&path).then(|| (path.components().count(), entry))
         });
         holding.max_by_key(|(depth, _)| *depth).map(|(_, entry)| entry.clone())
+    }
+
+    /// The storage that contains a file, or else the directory storages on its file system.
+    pub async fn storages_sharing_space(&self, file: &Path) -> Vec<String> {
+        if let Some(entry) = self.storage_holding(file).await {
+            return vec![entry.name];
+        }
+        let Some(device) = self.device_of(file.parent().unwrap_or(file)).await else { return Vec::new() };
+        let (config, mut names) = (self.storage_config().await.unwrap_or_default(), Vec::new());
+        for entry in config.all() {
+            if entry.kind == "dir"
+                && entry.is_for(&self.node.name)
+                && let Some(path) = location(entry).map(|found| self.node.root.as_path().join(found.path))
+                && self.device_of(&path).await == Some(device)
+            {
+                names.push(entry.name.clone());
+            }
+        }
+        names
+    }
+
+    async fn device_of(&self, directory: &Path) -> Option<u64> {
+        let (place, path) = (self.place(directory).await, directory.to_owned());
+        place.io(move || Ok(path.metadata().ok().map(|found| found.dev()))).await.ok().flatten()
     }
 
     /// The place of the files in a directory. Does not touch the file system.

@@ -131,6 +131,7 @@ impl Volumes {
         if storage.entry.capabilities().has_files && matches!(preallocation, Some("falloc" | "full")) {
             reserve::check(self, &storage.entry.name, "the preallocated volume", bytes).await?;
         }
+        let _creation = self.creations.begin();
         let create = move |plugin: &dyn Plugin| {
             let volume = plugin.allocate(&name, bytes)?;
             let usage = plugin.describe(&volume).inspect_err(|_| drop(plugin.free(&volume)))?;

@@ -36,7 +36,7 @@ use quorate_types::Vmid;
 use tokio::process::Command;
 use tonic::Status;
 
-use self::{activation::ActiveVolumes, locks::Probes};
+use self::{activation::ActiveVolumes, locks::Probes, reserve::Creations};
 use crate::{Error, Journal, Node, OnlineStorage, Owners, Storages};
 
 /// The program that creates and changes images.
@@ -50,6 +50,7 @@ pub struct Volumes {
     pub journal: Arc<Journal>,
     /// Queues the choice of names for each guest.
     allocations: parking_lot::Mutex<BTreeMap<Vmid, Arc<tokio::sync::Mutex<()>>>>,
+    creations: Creations,
     node: Node,
     /// Weak, as the guests own this.
     owners: Weak<dyn Owners>,
@@ -66,6 +67,7 @@ impl Volumes {
             node: storages.node.clone(),
             journal: Journal::new(storages.node.clone(), state),
             allocations: Default::default(),
+            creations: Creations::default(),
             storages,
             owners,
             active: ActiveVolumes::default(),

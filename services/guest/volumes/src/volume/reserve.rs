@@ -1,6 +1,11 @@
-//! The free space that bulk writes leave on a storage. A full one would pause its VMs and fail the writes of its containers.
+//! Stops a bulk writer before it fills a storage, which would pause the VMs there and fail the writes of containers.
 
-use std::{future::pending, time::Duration};
+use std::{
+    fs,
+    future::pending,
+    sync::atomic::{AtomicU64, Ordering},
+    time::{Duration, Instant},
+};
 
 use quorate_formats::storage::Storage as Entry;
 use quorate_storage::Space;
@@ -8,21 +13,66 @@ use tokio::time::sleep;
 
 use crate::{Error, OnlineStorage, Volumes};
 
-/// The interval between measurements of a file system.
-pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Each query of a pool runs a program.
-const POOL_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Without `min-free`, the bytes that a slow writer of unknown size must leave.
+const DEFAULT_FLOOR_BYTES: u64 = 32 << 20;
+/// The same for the fastest writer.
 const DEFAULT_MAX_BYTES: u64 = 1 << 30;
 const ALLOWANCE_MAX_BYTES: u64 = 16 << 20;
+
+/// How closely a storage can be followed.
+#[derive(Debug, Clone, Copy)]
+pub struct Timing {
+    /// The interval between measurements. It is a fifth of that near the limit.
+    interval: Duration,
+    /// The time in which a writer's data is accounted for, and the writer is stopped.
+    reaction: Duration,
+}
+
+impl Timing {
+    /// A local file system.
+    pub const LOCAL: Self =
+        Self { interval: Duration::from_millis(100), reaction: Duration::from_millis(300) };
+    /// A server accounts for writes late.
+    const SHARE: Self = Self { reaction: Duration::from_secs(2), ..Self::LOCAL };
+    /// Each query of a pool runs a program.
+    const POOL: Self = Self { interval: Duration::from_secs(1), reaction: Duration::from_secs(3) };
+}
+
+/// The bytes that a writer has to process, and has processed. It writes no more than that. A `total` of 0 is unknown.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Progress {
+    /// All bytes.
+    pub total: u64,
+    /// The processed bytes.
+    pub done: u64,
+}
+
+/// Counts the creations of volumes. One can take its whole size at once, which says nothing about the speed of a writer.
+#[derive(Debug, Default)]
+pub(super) struct Creations {
+    begun: AtomicU64,
+    ended: AtomicU64,
+}
+
+impl Creations {
+    /// Counts a creation, which ends when the result is dropped.
+    pub(super) fn begin(&self) -> Creation<'_> {
+        self.begun.fetch_add(1, Ordering::SeqCst);
+        Creation(self)
+    }
+}
+
+pub(super) struct Creation<'a>(&'a Creations);
+
+impl Drop for Creation<'_> {
+    fn drop(&mut self) {
+        self.0.ended.fetch_add(1, Ordering::SeqCst);
+    }
+}
 
 /// The storage's `min-free`, in bytes. An invalid value, which `pvecm doctor` reports, counts as none.
 pub fn configured(entry: &Entry) -> Option<u64> {
     entry.settings.get("min-free")?.parse::<u32>().ok().map(|mib| u64::from(mib) << 20)
-}
-
-/// The default reserve of a storage with this many bytes.
-pub fn default_for(bytes: u64) -> u64 {
-    (bytes / 10).min(DEFAULT_MAX_BYTES)
 }
 
 /// The end of an error message, which names the override.
@@ -30,37 +80,58 @@ pub fn override_hint(storage: &str) -> String {
     format!("change the reserve with 'pvesm set {storage} --min-free MIB' (0 turns it off)")
 }
 
-/// Fails if writing `bytes` would break into the reserve. `subject` names the data in the error.
+/// Fails if `bytes` do not fit, or would break into `min-free`. `subject` names the data in the error.
 pub async fn check(volumes: &Volumes, name: &str, subject: &str, bytes: u64) -> Result<(), Error> {
     let storage = volumes.storages.storage(name).await?;
     if !applies(volumes, &storage.entry) {
         return Ok(());
     }
     let space = measure(&storage).await?;
-    let limit = Limit::new(configured(&storage.entry), space);
-    if space.free_bytes.saturating_sub(bytes) >= limit.floor {
+    let limit = Limit::new(configured(&storage.entry), space, Timing::LOCAL);
+    if bytes.saturating_add(limit.configured.map_or(0, |_| limit.floor())) <= space.free_bytes {
         return Ok(());
     }
     Err(limit.error(volumes, name, &format!("{subject} ({} MiB)", bytes.div_ceil(1 << 20))))
 }
 
-/// Returns once a storage is down to its reserve. The writer itself reports a storage that fails or hangs.
-pub async fn watch(volumes: &Volumes, name: &str) -> Error {
+/// Returns once a writer has to stop. The writer itself reports a storage that fails or hangs.
+pub async fn watch(volumes: &Volumes, name: &str, progress: impl Fn() -> Progress) -> Error {
     let Ok(storage) = volumes.storages.storage(name).await else { return pending().await };
-    let interval = if storage.entry.capabilities().has_files { POLL_INTERVAL } else { POOL_POLL_INTERVAL };
-    let mut limit = None;
+    let entry = &storage.entry;
+    let is_mounted_share = matches!(entry.kind.as_str(), "nfs" | "cifs" | "cephfs");
+    let timing = match entry.capabilities().has_files {
+        true if entry.is_shared() => Timing::SHARE,
+        true => Timing::LOCAL,
+        false => Timing::POOL,
+    };
+    let (mut limit, mut last) = (None, (Instant::now(), 0));
     loop {
+        let ended = volumes.creations.ended.load(Ordering::SeqCst);
         // A guest may start at any time.
-        if applies(volumes, &storage.entry)
+        if applies(volumes, entry)
             && let Ok(space) = measure(&storage).await
         {
-            let limit = limit.get_or_insert_with(|| Limit::new(configured(&storage.entry), space));
-            if space.free_bytes < limit.floor {
+            let limit = limit.get_or_insert_with(|| Limit::new(configured(entry), space, timing));
+            let (then, ended_then) = std::mem::replace(&mut last, (Instant::now(), ended));
+            if volumes.creations.begun.load(Ordering::SeqCst) == ended_then {
+                limit.observe(space.free_bytes, then.elapsed());
+            } else {
+                limit.skip_to(space.free_bytes);
+            }
+            if limit.is_reached(progress(), if is_mounted_share { dirty_bytes() } else { 0 }) {
                 return limit.error(volumes, name, "the copy");
             }
         }
-        sleep(interval).await;
+        sleep(limit.as_ref().map_or(timing.interval, Limit::interval)).await;
     }
+}
+
+/// The bytes in this host's page cache that are not written yet. A server does not know of them.
+fn dirty_bytes() -> u64 {
+    let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let values =
+        text.lines().filter_map(|line| line.strip_prefix("Dirty:").or(line.strip_prefix("Writeback:")));
+    values.filter_map(|value| value.split_whitespace().next()?.parse::<u64>().ok()).sum::<u64>() << 10
 }
 
 async fn measure(storage: &OnlineStorage) -> Result<Space, Error> {
@@ -86,27 +157,86 @@ fn applies(volumes: &Volumes, entry: &Entry) -> bool {
 }
 
 /// The limit of one writer.
-struct Limit {
-    reserve: u64,
-    /// The writer fails below this many free bytes.
-    floor: u64,
+pub struct Limit {
+    configured: Option<u64>,
+    /// The most that the default keeps free.
+    default_max: u64,
+    timing: Timing,
+    /// The free bytes before the writer's first.
+    start: u64,
+    free: u64,
+    /// The decline of `free` in about the last [`Timing::reaction`], as an exponentially decaying sum.
+    recent: u64,
 }
 
 impl Limit {
-    /// A writer always gets a small allowance, so that empty disks and linked clones can be created within the reserve.
-    fn new(configured: Option<u64>, at_start: Space) -> Self {
-        let reserve = configured.unwrap_or_else(|| default_for(at_start.total_bytes));
-        let allowance = (reserve / 16).min(ALLOWANCE_MAX_BYTES);
+    /// A limit for a writer that starts now.
+    pub fn new(configured: Option<u64>, space: Space, timing: Timing) -> Self {
+        let (default_max, free) = ((space.total_bytes / 10).min(DEFAULT_MAX_BYTES), space.free_bytes);
+        Self { configured, default_max, timing, start: free, free, recent: 0 }
+    }
+
+    /// Takes a measurement, `elapsed` after the previous one.
+    pub fn observe(&mut self, free: u64, elapsed: Duration) {
+        let decay = (-elapsed.div_duration_f64(self.timing.reaction)).exp();
+        self.recent = ((self.recent as f64 * decay) as u64 + self.free).saturating_sub(free);
+        self.free = free;
+    }
+
+    /// Takes a measurement that includes the creation of a volume.
+    fn skip_to(&mut self, free: u64) {
+        // A large step is a preallocation, which fitted. Small ones may be the writer's own.
+        if self.configured.is_none() && self.free.saturating_sub(free) > self.recent + ALLOWANCE_MAX_BYTES {
+            self.start = free;
+        }
+        self.free = free;
+    }
+
+    /// The free bytes below which even a slow writer is stopped.
+    pub fn floor(&self) -> u64 {
+        self.floor_with(0)
+    }
+
+    /// The floor, raised by the bytes that a writer takes until it has stopped.
+    fn floor_with(&self, overshoot: u64) -> u64 {
+        // A writer always gets a small allowance, so that empty disks and linked clones can be created within the reserve.
+        let (reserve, allowance) = match self.configured {
+            Some(bytes) => (bytes, bytes / 16),
+            None => (DEFAULT_FLOOR_BYTES.saturating_add(overshoot).min(self.default_max), self.start / 2),
+        };
         // At least 1 with a reserve, so that a writer which takes the last byte is stopped.
-        Self { reserve, floor: at_start.free_bytes.saturating_sub(allowance).max(1).min(reserve) }
+        self.start.saturating_sub(allowance.min(ALLOWANCE_MAX_BYTES)).max(1).min(reserve)
+    }
+
+    /// Whether the writer has to stop. `unaccounted` bytes are written, but still count as free.
+    pub fn is_reached(&self, Progress { total, done }: Progress, unaccounted: u64) -> bool {
+        if total == 0 || self.configured.is_some() {
+            return self.free < self.floor_with(self.recent + unaccounted);
+        }
+        // qemu-img reports its progress in steps of 1%.
+        let used = self.start.saturating_sub(self.free);
+        let remaining = total.saturating_sub(used.clamp(done, done.saturating_add(total / 64)));
+        // Progress also runs ahead of the writes, so the whole must have fitted, with its metadata.
+        let fits = total.saturating_add(total / 1024 + (1 << 20)) <= self.start && remaining <= self.free;
+        // A sparse disk or a compressed archive takes only a part of what is processed.
+        let expected = (remaining as f64 * (used as f64 / done.max(1) as f64).min(1.0)) as u64;
+        !fits && self.free < self.floor_with(self.recent.min(expected) + unaccounted)
+    }
+
+    /// The time until the next measurement.
+    pub fn interval(&self) -> Duration {
+        let is_near = self.free < self.floor().saturating_add(DEFAULT_MAX_BYTES);
+        self.timing.interval / if is_near { 5 } else { 1 }
     }
 
     fn error(&self, volumes: &Volumes, name: &str, subject: &str) -> Error {
+        let node = &volumes.node.name;
+        let guests = match self.configured {
+            Some(bytes) => format!(", for which node '{node}' reserves {} MiB", bytes >> 20),
+            None => format!(" ({} MiB are left on node '{node}')", self.free >> 20),
+        };
         let reason = format!(
-            "{subject} would leave no space for the running guests, for which node '{}' reserves {} MiB; \
-             free space, use another storage, or {}",
-            volumes.node.name,
-            self.reserve.div_ceil(1 << 20),
+            "{subject} would leave no space for the running guests{guests}; free space, use another storage, or {}",
             override_hint(name)
         );
         Error::StorageFull { name: name.to_owned(), reason }
@@ -117,21 +247,71 @@ impl Limit {
 mod tests {
     use super::*;
 
-    fn floor_mib(configured: Option<u64>, total: u64, free: u64) -> u64 {
-        let space = Space { total_bytes: total << 20, free_bytes: free << 20 };
-        Limit::new(configured.map(|mib| mib << 20), space).floor >> 20
+    fn limit(configured: Option<u64>, free: u64) -> Limit {
+        let space = Space { total_bytes: 1 << 40, free_bytes: free << 20 };
+        Limit::new(configured.map(|mib| mib << 20), space, Timing::LOCAL)
+    }
+
+    /// The free MiB at which a writer of `size` MiB is stopped. It announces `total`, and writes `step` MiB in 20 ms.
+    fn stopped_at(mut limit: Limit, size: u64, total: u64, step: u64) -> Option<u64> {
+        (1..=size / step).find_map(|count| {
+            limit.observe(limit.free.saturating_sub(step << 20), Duration::from_millis(20));
+            // As with qemu-img, in whole percent.
+            let done = (total << 20) / 100 * (count * step * 100 / size);
+            limit.is_reached(Progress { total: total << 20, done }, 0).then_some(limit.free >> 20)
+        })
     }
 
     #[test]
-    fn the_reserve_does_not_shrink_with_the_free_space() {
-        assert_eq!([90_000, 5000, 1040].map(|free| floor_mib(None, 100_000, free)), [1024; 3]);
-        assert_eq!([2000, 300].map(|free| floor_mib(None, 2000, free)), [200; 2]);
-        assert_eq!([0, 7, 4000].map(|mib| floor_mib(Some(mib), 100_000, 5000)), [0, 7, 4000]);
+    fn a_writer_that_fits_completes() {
+        assert_eq!(stopped_at(limit(None, 100_000), 99_900, 99_900, 20), None);
+        assert_eq!(stopped_at(limit(None, 1002), 1000, 1000, 20), None);
+        assert_eq!(stopped_at(limit(None, 1000), 950, 0, 1), None);
+        // A sparse disk.
+        assert_eq!(stopped_at(limit(None, 1000), 940, 2000, 10), None);
+    }
+
+    #[test]
+    fn a_faster_writer_is_stopped_earlier() {
+        for total in [0, 10_000] {
+            let left = [1, 20, 200].map(|step| stopped_at(limit(None, 5000), 10_000, total, step));
+            assert_eq!(left, [Some(47), Some(340), Some(1000)]);
+        }
+    }
+
+    #[test]
+    fn a_writer_that_fitted_is_stopped_if_others_take_its_space() {
+        let (mut limit, progress) = (limit(None, 1000), Progress { total: 900 << 20, done: 500 << 20 });
+        limit.observe(10 << 20, Duration::from_secs(60));
+        assert!(limit.is_reached(progress, 0));
+    }
+
+    #[test]
+    fn a_preallocation_is_not_a_fast_writer() {
+        let mut limit = limit(None, 5000);
+        limit.skip_to(20 << 20);
+        limit.observe(19 << 20, Duration::from_millis(20));
+        assert!(!limit.is_reached(Progress::default(), 0));
+    }
+
+    #[test]
+    fn the_page_cache_counts_against_a_share() {
+        let mut limit = limit(None, 5000);
+        for free in (500..5000).rev() {
+            limit.observe(free << 20, Duration::from_secs(1));
+        }
+        assert_eq!([400, 480].map(|mib| limit.is_reached(Progress::default(), mib << 20)), [false, true]);
+    }
+
+    #[test]
+    fn a_configured_reserve_holds_against_a_writer_that_fits() {
+        assert_eq!(stopped_at(limit(Some(500), 1000), 600, 600, 1), Some(499));
+        assert_eq!([0, 7, 4000].map(|mib| limit(Some(mib), 5000).floor() >> 20), [0, 7, 4000]);
     }
 
     #[test]
     fn a_writer_within_the_reserve_gets_only_the_allowance() {
-        assert_eq!([1024, 500, 10].map(|free| floor_mib(None, 100_000, free)), [1008, 484, 0]);
-        assert_eq!(floor_mib(Some(1 << 30), 100_000, 5000), 4984);
+        assert_eq!([100, 40, 10].map(|free| limit(None, free).floor() >> 20), [32, 24, 5]);
+        assert_eq!(limit(Some(1 << 30), 5000).floor() >> 20, 4984);
     }
 }

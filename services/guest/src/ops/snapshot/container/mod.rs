@@ -237,6 +237,6 @@ async fn duplicate_volumes(
     }
     tokio::select! {
         copied = guests.containers.copy_images(vmid, &copies) => Ok(copied?),
-        shortage = space::watch_operation(guests, operation) => Err(shortage),
+        shortage = space::watch_operation(guests, operation, Default::default) => Err(shortage),
     }
 }
