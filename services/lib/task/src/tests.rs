@@ -26,14 +26,11 @@ fn node() -> (TempDir, Recorder, Store) {
 
 /// Waits until the newest task has this outcome.
 async fn newest(store: &Store, outcome: TaskOutcome) -> Record {
-    for _ in 0..1000 {
+    let probe = async || {
         let record = store.names().unwrap().last().and_then(|name| store.read(name).unwrap());
-        if let Some(record) = record.filter(|record| record.outcome() == outcome) {
-            return record;
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    panic!("no task is {outcome:?}");
+        record.filter(|record| record.outcome() == outcome).ok_or("no such task")
+    };
+    test_support::wait::poll(outcome.as_str_name(), Duration::from_secs(20), probe).await.unwrap()
 }
 
 #[tokio::test]

@@ -542,12 +542,8 @@ mod tests {
 
         for is_stopped in [false, true] {
             let meanwhile = async {
-                let requested = async {
-                    while !guests.tasks.should_run(vmid) {
-                        tokio::time::sleep(Duration::from_millis(10)).await;
-                    }
-                };
-                tokio::time::timeout(DEADLINE, requested).await.unwrap();
+                let requested = async || guests.tasks.should_run(vmid).then_some(()).ok_or("no request");
+                test_support::wait::poll("the reboot", DEADLINE, requested).await.unwrap();
                 if is_stopped {
                     stop(&guests, vmid, false, false).await.unwrap();
                 } else {

@@ -151,6 +151,7 @@ mod tests {
     use futures_util::{FutureExt as _, future::join_all};
     use quorate_proto::guest::v1 as api;
     use quorate_storage::tracking::Mark;
+    use test_support::wait;
 
     use super::*;
     use crate::{
@@ -288,16 +289,12 @@ mod tests {
         let result = timeout(DEADLINE, deletion).await.unwrap();
 
         assert!(matches!(result, Err(Error::Volume(VolumeError::ToolRunning(100)))), "{result:?}");
-        let deleted = async || {
-            while Path::new(&volume.path).exists() {
-                sleep(POLL_INTERVAL).await;
-            }
-        };
-        assert!(timeout(POLL_INTERVAL * 10, deleted()).await.is_err());
+        let deleted = async || if Path::new(&volume.path).exists() { Err("it exists") } else { Ok(()) };
+        wait::poll("the deletion", POLL_INTERVAL * 10, deleted).await.unwrap_err();
         guests.volumes.check_attachable(&volume.volume_id.parse().unwrap()).await.unwrap_err();
         assert!(!guests.tasks.is_busy(vmid) && guests.try_lock_guest(vmid).is_some());
         exited.cancel();
-        timeout(DEADLINE, deleted()).await.unwrap();
+        wait::poll("the deletion", DEADLINE, deleted).await.unwrap();
     }
 
     #[tokio::test]
@@ -332,14 +329,10 @@ mod tests {
         let [gate, done] = ["gate", "done"].map(|name| root.path().join(name));
         let script = r#": >"$0"; while [ -e "$0" ]; do sleep 0.05; done; echo message && : >"$1""#;
         let arguments = [OsStr::new("-c"), OsStr::new(script), gate.as_os_str(), done.as_os_str()];
-        let started = async {
-            while !gate.exists() {
-                sleep(POLL_INTERVAL).await;
-            }
-        };
+        let started = wait::poll("the tool", DEADLINE, async || gate.metadata().map(drop));
         tokio::select! {
             ended = run(&guests, vmid, "sh", &arguments) => panic!("it has ended early: {ended:?}"),
-            waited = timeout(DEADLINE, started) => waited.unwrap(),
+            waited = started => waited.unwrap(),
         }
 
         reattach_all(&guests).await;
