@@ -165,8 +165,9 @@ impl Tasks {
 
     /// Rejects task files of a newer release.
     pub(crate) fn check_formats(&self) -> Result<(), Newer> {
-        let mut entries = fs::read_dir(self.state.join("tasks")).into_iter().flatten().flatten();
-        entries.try_for_each(|entry| Format::V1.check_file(&entry.path()))
+        let entries =
+            guestd_volumes::directory::entries(&self.state.join("tasks"), "its formats are not checked");
+        entries.iter().try_for_each(|entry| Format::V1.check_file(&entry.path()))
     }
 }
 

@@ -1,6 +1,6 @@
 //! Collects the facts on which a rolling update decides.
 
-use std::{collections::BTreeMap, fs, os::unix::fs::MetadataExt as _, time::Duration};
+use std::{collections::BTreeMap, fs, io, os::unix::fs::MetadataExt as _, time::Duration};
 
 use futures_util::future::join_all;
 use quorate_client::unavailable;
@@ -49,7 +49,12 @@ pub(super) type Responses = BTreeMap<String, Result<Readiness, String>>;
 pub(super) fn needs_reboot(root: &Root) -> bool {
     let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
     let booted = stat.lines().find_map(|line| line.strip_prefix("btime ")?.parse().ok()).unwrap_or(i64::MAX);
-    let mut files = fs::read_dir(root.as_path().join("boot")).into_iter().flatten().flatten();
+    let listing = fs::read_dir(root.as_path().join("boot")).inspect_err(|error| {
+        if error.kind() != io::ErrorKind::NotFound {
+            tracing::warn!(%error, "cannot list /boot, so a new kernel does not cause a reboot");
+        }
+    });
+    let mut files = listing.into_iter().flatten().flatten();
     root.as_path().join("run/reboot-required").exists()
         || files.any(|file| {
             file.file_name().as_encoded_bytes().starts_with(b"vmlinuz-")

@@ -219,8 +219,8 @@ impl History {
 
     /// The guests and storages that have a file.
     pub(crate) fn subjects(&self) -> Vec<Subject> {
-        let entries = fs::read_dir(&self.0).into_iter().flatten().flatten();
-        entries.filter_map(|entry| Subject::of_file(entry.file_name().to_str()?)).collect()
+        let entries = guestd_volumes::directory::entries(&self.0, "old usage history is not deleted");
+        entries.iter().filter_map(|entry| Subject::of_file(entry.file_name().to_str()?)).collect()
     }
 
     pub(crate) fn remove(&self, subject: &Subject) -> Result<(), Error> {

@@ -17,6 +17,7 @@
 
 pub mod block;
 pub mod content;
+pub mod directory;
 mod error;
 mod journal;
 mod node;

@@ -21,9 +21,9 @@ struct State {
 impl Queue {
     /// An empty queue with the cancellations that `directory` lists.
     pub(super) fn new(directory: PathBuf) -> Self {
-        let entries = fs::read_dir(&directory).into_iter().flatten().flatten();
+        let entries = guestd_volumes::directory::entries(&directory, "cancelled starts may be repeated");
         let cancelled =
-            entries.filter_map(|entry| entry.file_name().to_str()?.parse::<Vmid>().ok()).collect();
+            entries.iter().filter_map(|entry| entry.file_name().to_str()?.parse::<Vmid>().ok()).collect();
         Self(Mutex::new(State { waiting: BTreeSet::new(), cancelled, directory: Some(directory) }))
     }
 

@@ -82,5 +82,6 @@ fn read<E: Display>(
         });
         Some((stem.to_owned(), record.ok()?))
     };
-    fs::read_dir(directory).into_iter().flatten().flatten().filter_map(|entry| read(entry.path())).collect()
+    let entries = crate::directory::entries(directory, "interrupted operations are not cleaned up");
+    entries.iter().filter_map(|entry| read(entry.path())).collect()
 }
