@@ -169,11 +169,15 @@ async fn a_copy_completes_if_it_fits_and_otherwise_leaves_space_to_the_guests() 
     let source = Disk::of(node, "100", "virtio0").await;
     source.tool("qemu-io", &["-f", "raw", "-t", "unsafe", "-c", "write -P 1 0 128M"]);
     ok(node, &format!("qm create 101 {SMALL} --virtio0 nas:0.003 --start")).await;
+    fs::create_dir(nas.join("backups")).unwrap();
+    ok(node, "pvesm add dir backups --path /nas/backups --content backup").await;
+    let backup = "vzdump 100 --compress 0 --storage backups";
 
     leave_free(&nas, 100);
     // The storage's configured path is a symbolic link, so only the device shows that this directory is on it.
     let dump = format!("vzdump 100 --compress 0 --dumpdir {}", nas.display());
-    for line in ["qm move-disk 100 virtio0 nas --delete", "qm clone 100 102 --full --storage nas", &dump] {
+    let clone = "qm clone 100 102 --full --storage nas";
+    for line in ["qm move-disk 100 virtio0 nas --delete", clone, &dump, backup] {
         let mut least = u64::MAX;
         let measure = async {
             loop {
@@ -190,6 +194,13 @@ async fn a_copy_completes_if_it_fits_and_otherwise_leaves_space_to_the_guests() 
         assert!((4 << 20..80 << 20).contains(&least), "{line} left {least} bytes");
         until("the copy is deleted", || free_bytes(&nas) > 99 << 20).await;
     }
+
+    // One backup fits only when compressed, and the other ends within the margin.
+    ok(node, "vzdump 100 --compress zstd --storage backups").await;
+    leave_free(&nas, 150);
+    ok(node, &format!("{backup} --bwlimit 131072")).await;
+    assert!(free_bytes(&nas) < 23 << 20);
+    fs::remove_dir_all(nas.join("backups/dump")).unwrap();
 
     leave_free(&nas, 136);
     ok(node, "qm move-disk 100 virtio0 nas --delete --bwlimit 131072").await;

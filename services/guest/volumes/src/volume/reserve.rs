@@ -138,8 +138,8 @@ async fn measure(storage: &OnlineStorage) -> Result<Space, Error> {
     storage.call(|plugin| plugin.status()).await
 }
 
-/// Without `min-free`, whether a running guest may need the space. The guest's volumes do not decide that, because several
-/// storages can be on one file system or pool.
+/// Without `min-free`, whether a running guest may need the space. Neither its volumes nor the storage's content decide that:
+/// several storages can be on one file system or pool, and the datasets of a pool do not even share a device number.
 fn applies(volumes: &Volumes, entry: &Entry) -> bool {
     // Thick LVM has allocated the space of its guests, and Ceph blocks writes instead of failing them.
     if !entry.capabilities().has_files && !matches!(entry.kind.as_str(), "lvmthin" | "zfspool") {
@@ -152,8 +152,7 @@ fn applies(volumes: &Volumes, entry: &Entry) -> bool {
         let owners = volumes.owners();
         owners.is_ok_and(|owners| owners.running_vmids().into_iter().any(|vmid| !owners.is_incoming(vmid)))
     };
-    let holds_guests = entry.content().iter().any(|content| matches!(*content, "images" | "rootdir"));
-    holds_guests && (entry.is_shared() || runs_guests())
+    entry.is_shared() || runs_guests()
 }
 
 /// The limit of one writer.
