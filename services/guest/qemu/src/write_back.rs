@@ -12,7 +12,10 @@ use std::{
 };
 
 use guestd_volumes::Error as VolumeError;
-use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
+use rustix::{
+    io::Errno,
+    process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open},
+};
 use serde_json::{Value, json};
 
 use crate::{error::Error, vm::Vm};
@@ -25,12 +28,12 @@ pub fn sync(vm: &Vm, path: &Path) -> Result<(), Error> {
     sync_with(vm, path, |_| Ok(Vec::new()))
 }
 
-/// Like [`sync`], and proves that no write since the start of QEMU is lost. The guest must no longer write.
+/// Like [`sync`], and also finds errors that another program has seen, if guestd may trace QEMU. The guest must no longer write.
 pub fn verify(vm: &Vm, path: &Path) -> Result<(), Error> {
     sync_with(vm, path, |file| {
-        duplicates(vm, path, file).map_err(|error| {
+        reachable_duplicates(vm.process.pid(), path, file).map_err(|error| {
             let reason = format!(
-                "cannot check for write errors on QEMU's descriptor: {error}; allow guestd to trace QEMU, or migrate the VM offline"
+                "cannot check for write errors on QEMU's descriptor: {error}; retry, or migrate the VM offline"
             );
             VolumeError::VolumeFailed { volume: path.display().to_string(), reason }.into()
         })
@@ -69,12 +72,30 @@ fn sync_with(
     check(vm, path)
 }
 
-/// Duplicates QEMU's descriptors of `file`.
-fn duplicates(vm: &Vm, path: &Path, file: &File) -> io::Result<Vec<File>> {
+/// Like [`duplicates`], but empty if the process has exited or may not be traced.
+///
+/// Neither is a fault of the disk. A source's QEMU can die after it has sent everything, and then the target has the only copy of
+/// the VM. Without root, Yama denies access to a daemonized process.
+fn reachable_duplicates(pid: u32, path: &Path, file: &File) -> io::Result<Vec<File>> {
+    duplicates(pid, path, file).or_else(|error| match Errno::from_io_error(&error) {
+        Some(Errno::SRCH | Errno::NOENT | Errno::BADF | Errno::PERM | Errno::ACCESS | Errno::NOSYS) => {
+            tracing::warn!(
+                pid, path = %path.display(), %error,
+                "cannot access QEMU's descriptor, so a write error that another program has seen goes unnoticed"
+            );
+            Ok(Vec::new())
+        }
+        _ => Err(error),
+    })
+}
+
+/// Duplicates a process's descriptors of `file`.
+fn duplicates(pid: u32, path: &Path, file: &File) -> io::Result<Vec<File>> {
     let (wanted, path) = (file.metadata()?, path.canonicalize()?);
-    let pid = vm.process.pid().try_into().ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::InvalidInput)?;
+    let descriptors = format!("/proc/{pid}/fd");
+    let pid = pid.try_into().ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::InvalidInput)?;
     let (process, mut found) = (pidfd_open(pid, PidfdFlags::empty())?, Vec::new());
-    for entry in fs::read_dir(format!("/proc/{}/fd", vm.process.pid()))? {
+    for entry in fs::read_dir(descriptors)? {
         let link = entry?.path();
         let name = match fs::read_link(&link) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
@@ -122,4 +143,40 @@ pub async fn unflushed_exports(vm: &Vm) -> Result<Vec<PathBuf>, Error> {
             && matches!(node["drv"].as_str(), Some("file" | "host_device"))
     });
     Ok(unflushed.filter_map(|node| node["file"].as_str().map(PathBuf::from)).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        process::{Command, Stdio},
+        thread,
+    };
+
+    use nix::unistd::{Uid, geteuid, setfsuid};
+
+    use super::*;
+
+    #[test]
+    fn a_process_that_is_out_of_reach_does_not_fail_the_check() {
+        let path = Path::new("/dev/null");
+        let mut child = Command::new("cat").stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+        let (pid, file) = (child.id(), File::open(path).unwrap());
+        let count = || reachable_duplicates(pid, path, &file).unwrap().len();
+        assert_ne!(count(), 0);
+
+        if geteuid().is_root() {
+            // The file system UID belongs to the thread.
+            let as_nobody = || {
+                setfsuid(Uid::from_raw(65534));
+                (duplicates(pid, path, &file).unwrap_err().kind(), count())
+            };
+            let denied = thread::scope(|scope| scope.spawn(as_nobody).join().unwrap());
+            assert_eq!(denied, (io::ErrorKind::PermissionDenied, 0));
+        }
+
+        // This closes its input.
+        child.wait().unwrap();
+        assert!(duplicates(pid, path, &file).is_err());
+        assert_eq!(count(), 0);
+    }
 }
