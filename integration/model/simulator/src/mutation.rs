@@ -118,6 +118,12 @@ pub enum Mutation {
     NoGrace,
     /// had counts a start without its storage as failed.
     GiveUpOnStorage,
+    /// had omits the exempt guests from the guards' lease.
+    DropExemptions,
+    /// had treats a quorum by override as an ordinary partial one.
+    OverlookOverride,
+    /// had keeps the usual lease while its host shuts down.
+    NoLeaseExtension,
     /// had does not see `ha/rules.cfg`.
     IgnoreRules,
     /// had does not know the memory of any node.
@@ -136,7 +142,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// All of them.
-    pub const ALL: [Self; 62] = [
+    pub const ALL: [Self; 65] = [
         Self::DropDelivery,
         Self::SwapDeliveries,
         Self::DuplicateDelivery,
@@ -192,6 +198,9 @@ impl Mutation {
         Self::IgnoreReadmission,
         Self::NoGrace,
         Self::GiveUpOnStorage,
+        Self::DropExemptions,
+        Self::OverlookOverride,
+        Self::NoLeaseExtension,
         Self::IgnoreRules,
         Self::IgnoreMemory,
         Self::AssumeDrained,

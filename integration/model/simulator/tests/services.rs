@@ -7,7 +7,7 @@ use std::time::Duration;
 use simulator::{
     mutation::Mutation,
     outages::{Absence, Pair, ReplicaCase},
-    services::{Return, distant, return_without_replica, sweep::Story},
+    services::{Return, distant, power_off_all, return_without_replica, sweep::Story},
     simulation::{Options, Report, run, run_caught},
     trace::Lines,
 };
@@ -174,6 +174,31 @@ fn a_needless_kill_a_stale_resume_and_a_hasty_takeover_are_caught() {
 #[test]
 fn guests_that_do_not_wait_for_their_storage_stay_down_after_a_power_cut() {
     breaks("P19.1", outages(2, Mutation::GiveUpOnStorage));
+}
+
+#[test]
+fn a_lease_without_its_exemptions_is_caught() {
+    breaks("P18.4", outages(4, Mutation::DropExemptions));
+}
+
+#[test]
+fn with_two_node_a_manager_that_overlooks_the_override_recovers_nothing() {
+    let mutation = Some(Mutation::OverlookOverride);
+    // These seeds have `two_node`, and begin with an override.
+    let seeds = (0..20).map(|round| round * 24 + 13);
+    breaks("P19.2", seeds.map(|seed| run_caught(Options { outages: true, mutation, ..options(seed) })));
+}
+
+#[test]
+fn when_all_hosts_power_off_only_the_extended_lease_gives_guests_their_shutdown_time() {
+    // The last time exceeds one step of the local lease.
+    let cases = [("conditional", 60), ("migrate", 60), ("freeze", 30), ("failover", 620)];
+    for (seed, (policy, down)) in (1..).zip(cases) {
+        let down = Duration::from_secs(down);
+        assert_eq!(power_off_all(policy, down, options(seed)).violation, None, "{policy}");
+        let mutated = Options { mutation: Some(Mutation::NoLeaseExtension), ..options(seed) };
+        breaks("P19.3", [power_off_all(policy, down, mutated)]);
+    }
 }
 
 #[test]

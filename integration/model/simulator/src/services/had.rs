@@ -1,13 +1,14 @@
 //! had: the drivers of the agent, the manager and the mover, as in `services/ha/src`, and its maintenance API.
 
 use std::{
+    cell::Cell,
     collections::{BTreeMap, BTreeSet},
     rc::Rc,
     time::Duration,
 };
 
 use ha_core::{
-    Agent, Edit, Manager, Sid,
+    Agent, Edit, LocalLease, Manager, Sid,
     agent::{Output, Process, Quorum, WriteResult},
     manager::{Absent, ClusterView, Timing},
     model::Inputs,
@@ -31,6 +32,8 @@ use crate::{fault::Daemon, mutation::Mutation};
 
 /// The deadline of a call to guestd or migrationd.
 const CALL_TIMEOUT: Duration = Duration::from_secs(80);
+/// Time on top of the guests' shutdown timeout, as in `services/ha/src/shutdown.rs`.
+const STOP_MARGIN: Duration = Duration::from_secs(40);
 /// The deadline of a call to had.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -93,6 +96,7 @@ fn quorum(world: &World, node: usize) -> Quorum {
         Some(true) if is_pair && is_synced => Quorum::WholePair,
         Some(true) if is_pair => Quorum::UnsyncedPair,
         Some(true) if is_synced => Quorum::Other,
+        Some(false) if world.mutates(Mutation::OverlookOverride) => Quorum::Partial,
         Some(false) if world.cluster.is_overridden(world.hosts[node].id) => {
             Quorum::Overridden { may_be_stale: true }
         }
@@ -178,6 +182,13 @@ enum Completion {
     Command(Output, Result),
 }
 
+/// What the shutdown policy requires of the agent before its final mode.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct Intent {
+    leaving: bool,
+    lease_min: Duration,
+}
+
 async fn run_agent(node: Node) {
     let mut agent = Agent::new(&node.name(), times::LEASE, node.host(|host| host.boot.lease.clone()));
     let is_pair = node.with(|world| world.cluster.setup().quorum.two_node);
@@ -185,8 +196,8 @@ async fn run_agent(node: Node) {
     agent.set_waits_for_all(is_pair);
     let (mut mirror, mut deadline) = (node.mirror(), Duration::ZERO);
     let (mut processes, mut lifetime, mut pending) = (None, None, Vec::<Pending<Completion>>::new());
-    let leaving = Rc::new(std::cell::Cell::new(false));
-    let policy = node.spawn(Program::Had, shutdown_policy(node.clone(), leaving.clone()));
+    let (intents, mut intent) = (Rc::<Cell<Intent>>::default(), Intent::default());
+    let policy = node.spawn(Program::Had, shutdown_policy(node.clone(), intents.clone()));
     let (mut stop_deadline, mut seen_votes, mut members) = (None, None, Members::default());
     loop {
         node.tick().await;
@@ -232,8 +243,9 @@ async fn run_agent(node: Node) {
                 (processes, is_due) = (Some(guests.collect()), true);
             }
         });
-        if leaving.take() {
-            agent.set_leaving(true);
+        if intent != intents.get() {
+            intent = intents.get();
+            agent.set_leaving(intent.leaving);
             is_due = true;
         }
         if stop_deadline.is_none()
@@ -245,8 +257,9 @@ async fn run_agent(node: Node) {
         if is_due {
             lifetime = node.with(|world| timing(world, node.index)).map(|it| it.lease).or(lifetime);
             if let (Some(lifetime), Some(processes)) = (lifetime, &processes) {
-                agent.set_lifetime(lifetime);
-                agent.set_quorum(now, node.with(|world| quorum(world, node.index)));
+                let quorum = node.with(|world| quorum(world, node.index));
+                agent.set_lifetime(agent.extended_lifetime(lifetime, intent.lease_min, quorum));
+                agent.set_quorum(now, quorum);
                 agent.set_unsynced(members.unsynced());
                 agent.set_pinned(mirror.inventory.pinned(&node.name()));
                 outputs.extend(agent.round(
@@ -260,7 +273,7 @@ async fn run_agent(node: Node) {
         }
         for output in outputs {
             match output {
-                Output::PublishLease(lease) => node.host(|host| host.boot.lease = lease),
+                Output::PublishLease(lease) => node.with(|world| publish_lease(world, node.index, lease)),
                 output => pending.push(node.spawn(Program::Had, execute(node.clone(), output))),
             }
         }
@@ -268,6 +281,13 @@ async fn run_agent(node: Node) {
             return node.exit(Program::Had);
         }
     }
+}
+
+fn publish_lease(world: &mut World, node: usize, mut lease: LocalLease) {
+    if world.mutates(Mutation::DropExemptions) {
+        lease.exempt.clear();
+    }
+    world.hosts[node].boot.lease = lease;
 }
 
 async fn execute(node: Node, output: Output) -> Completion {
@@ -290,7 +310,10 @@ async fn execute(node: Node, output: Output) -> Completion {
         let guest = |sid: Sid| node.with(|world| world.layout.guest(sid.vmid()));
         match command {
             Output::Start(sid) => node.start(guest(sid)).await,
-            Output::Stop(sid) => node.shut_down(guest(sid)).await,
+            Output::Stop(sid) => {
+                node.await_guest_os(sid).await?;
+                node.shut_down(guest(sid)).await
+            }
             Output::Migrate(sid, target) => node.migrate(guest(sid), index(&target)).await,
             Output::Kill(_) if node.with(|world| world.mutates(Mutation::NoGuards)) => {
                 Err("it survives".to_owned())
@@ -302,7 +325,8 @@ async fn execute(node: Node, output: Output) -> Completion {
             Output::PublishLease(_) | Output::Write(_) | Output::ReadLeases(_) => Ok(()),
         }
     };
-    let mut result = node.call(node.index, Program::Guestd, CALL_TIMEOUT, handler).await;
+    let timeout = CALL_TIMEOUT.max(node.with(|world| world.down()) + STOP_MARGIN / 2);
+    let mut result = node.call(node.index, Program::Guestd, timeout, handler).await;
     if let Err(error) = &result {
         node.note(&format!("agent: {output:?} failed: {error}"));
         let gives_up =
@@ -317,15 +341,20 @@ async fn execute(node: Node, output: Output) -> Completion {
 }
 
 /// Waits until had is asked to stop. Returns the agent's mode, and how long stopping may take.
-async fn shutdown_policy(node: Node, leaving: Rc<std::cell::Cell<bool>>) -> (Mode, Duration) {
+async fn shutdown_policy(node: Node, intents: Rc<Cell<Intent>>) -> (Mode, Duration) {
     node.until(|world| world.hosts[node.index].programs[Program::Had as usize].is_stopping.then_some(()))
         .await;
     if node.host(|host| host.boot.stop != Some(Stop::Reboot)) {
         return (Mode::Restart, 6 * SECOND);
     }
     let (policy, name) = (node.mirror().inventory.datacenter().shutdown_policy(), node.name());
-    if policy == ShutdownPolicy::Migrate {
-        leaving.set(true);
+    let (time, leaving) = (node.with(|world| world.down()) + STOP_MARGIN, policy == ShutdownPolicy::Migrate);
+    let extend_lease = |delay: Duration| {
+        let is_skipped = node.with(|world| world.mutates(Mutation::NoLeaseExtension));
+        intents.set(Intent { leaving, lease_min: if is_skipped { Duration::ZERO } else { delay + time } });
+    };
+    if leaving {
+        extend_lease(NOTICE_TIMEOUT);
         let progress = |world: &World| shutdown::evacuation(&world.hosts[node.index].mirror.files, &name);
         if node
             .within(NOTICE_TIMEOUT, |world| (progress(world) != Evacuation::Unnoticed).then_some(()))
@@ -341,7 +370,8 @@ async fn shutdown_policy(node: Node, leaving: Rc<std::cell::Cell<bool>>) -> (Mod
             node.within(EVACUATION_TIMEOUT, has_ended).await;
         }
     }
-    (shutdown::mode(policy, true), 100 * SECOND)
+    extend_lease(Duration::ZERO);
+    (shutdown::mode(policy, true), time)
 }
 
 fn report_quorum(manager: &mut Manager, world: &World, node: usize) {

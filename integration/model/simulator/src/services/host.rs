@@ -17,8 +17,8 @@ use crate::{
     rng::Rng,
 };
 
-/// How long an orderly stop waits for one daemon.
-const STOP_TIMEOUT: Duration = Duration::from_secs(180);
+/// How long an orderly stop waits for one daemon, beyond the guests' shutdown timeout.
+const STOP_MARGIN: Duration = Duration::from_secs(120);
 
 /// A program on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -269,9 +269,10 @@ impl Node {
             current.is_none().then(|| *current = Some(stop))
         })
         .await;
+        let timeout = self.with(|world| world.down()) + STOP_MARGIN;
         for program in [Program::Clusterd, Program::Had, Program::Guestd] {
             self.host(|host| host.programs[program as usize].is_stopping = true);
-            self.within(STOP_TIMEOUT, |world| (!world.hosts[self.index].runs(program)).then_some(())).await;
+            self.within(timeout, |world| (!world.hosts[self.index].runs(program)).then_some(())).await;
             self.with(|world| world.kill(self.index, program, Duration::ZERO));
         }
         self.with(|world| world.cluster.fault(Fault::Leave(world.hosts[self.index].id)));

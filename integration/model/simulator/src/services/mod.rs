@@ -13,6 +13,7 @@
 //! | `guestd.rs` | the model of guests, guards and migrations |
 //! | `layout.rs`, `story.rs` | a seed's guests and rules; what the operator does |
 //! | `outage.rs` | outages of the whole cluster, with `two_node`, a QDevice and overrides |
+//! | `shutdown.rs` | all hosts power off at once, with slow guests |
 //! | `replica.rs` | a member of the ring without a replica |
 //! | `distant.rs` | a node failure beside a slow link, and a sudden delay |
 //! | `checker.rs` | the properties |
@@ -27,6 +28,7 @@ mod host;
 mod layout;
 mod outage;
 mod replica;
+mod shutdown;
 mod store;
 mod story;
 pub mod sweep;
@@ -39,6 +41,7 @@ use std::{cell::RefCell, rc::Rc, time::Duration};
 pub use host::{Program, Strike};
 use layout::Layout;
 pub use outage::{Return, return_without_replica};
+pub use shutdown::power_off_all;
 use task::Node;
 use world::World;
 

@@ -106,6 +106,7 @@ pub(super) struct World {
     pub(super) failing_command: Option<usize>,
     /// The shared storage is offline until then.
     pub(super) storage_boots_at: SimTime,
+    pub(super) power_off: Option<super::shutdown::PowerOff>,
     pub(super) has_floating_address: bool,
     pub(super) is_finished: bool,
     ids: u64,
@@ -139,6 +140,7 @@ impl World {
             faults_end: SimTime::ZERO,
             failing_command: None,
             storage_boots_at: SimTime::ZERO,
+            power_off: None,
             has_floating_address: true,
             is_finished: false,
             // Above the numbers of the connections between the three daemons.
