@@ -1,4 +1,4 @@
-//! Brings a new corosync.conf of the tree into force on this node, together with the other members: the hands of
+//! Activates the config store's new corosync.conf on this node, together with the other members: the driver of
 //! [`config_store_core::conf_change`].
 
 mod copies;
@@ -33,20 +33,20 @@ use crate::{
     view::View,
 };
 
-/// How long a ring may take to form with a new file, at least; more where the loss of a node is noticed late.
+/// The minimum time that a ring may take to form with a new file. It grows with the failure detection time.
 const BOUND: Duration = Duration::from_secs(10);
-/// How many times the time in which the loss of a node is noticed.
+/// That time as a multiple of the failure detection time.
 const DETECTIONS: u32 = 4;
-/// Between two looks at the local file, which an operator may edit.
+/// Interval for polling the local file, which an operator may edit.
 const LOOK: Duration = Duration::from_secs(1);
-/// Between two attempts to make the copies equal.
+/// Interval between attempts to reconcile the copies.
 const RETRY: Duration = Duration::from_secs(3);
-/// How long a write of a file that is taken back may take.
+/// Timeout of a write that rolls a file back.
 const WRITE: Duration = Duration::from_secs(5);
 /// The writer of a rollback in the history of the file, by which `pvecm doctor` recognizes one.
 const CALLER: &str = "configd";
 
-/// What observers see of it.
+/// The published status.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ConfMetrics {
     differing: Gauge,
@@ -66,7 +66,7 @@ impl ConfMetrics {
     }
 }
 
-/// What the task is made of.
+/// The task's dependencies.
 pub(crate) struct Parts {
     pub(crate) root: Root,
     pub(crate) name: NodeName,
@@ -79,9 +79,9 @@ pub(crate) struct Parts {
     pub(crate) shutdown: CancellationToken,
 }
 
-/// Follows the tree's corosync.conf until shutdown.
+/// Follows the config store's corosync.conf until shutdown.
 ///
-/// `contents` is the tree's file, once it is known to be the cluster's; `words` what members say, in the group's order.
+/// `contents` is that file, once it is known to be the cluster's; `words` are the members' messages, in total order.
 pub(crate) async fn keep_in_force(
     parts: Parts,
     contents: watch::Receiver<Option<OfferedConf>>,
@@ -111,7 +111,7 @@ pub(crate) async fn keep_in_force(
     task.run(contents, words).await;
 }
 
-/// A file that goes into the tree in the place of one that is not used.
+/// A file that replaces a rejected one in the config store.
 struct Back {
     instead_of: ConfId,
     file: ConfFile,
@@ -120,20 +120,20 @@ struct Back {
 struct Task {
     parts: Parts,
     change: ConfChange,
-    /// The local file at the last look.
+    /// The local file at the last poll.
     local: LocalFile,
     /// The file that this node reports to the others: the local one, unless that is invalid or a proposal.
     active: Option<ConfFile>,
     /// The file that the daemons have loaded: `active`, unless that was edited without a higher version.
     running: Option<ConfFile>,
-    /// What the tree has.
+    /// The config store's file.
     offered: Option<ConfFile>,
-    /// The ring's key that the tree has with it.
+    /// The ring key that is stored with it.
     key: Option<Bytes>,
-    /// What was in force before the last change.
+    /// The file that was active before the last change.
     before: Option<ConfFile>,
     back: Option<Back>,
-    /// Why this node does not use what the tree has.
+    /// Why this node rejects the config store's file.
     unusable: Option<String>,
     /// Why the winning copy has not replaced the other.
     obstacle: Option<String>,
@@ -144,7 +144,7 @@ struct Task {
     last_quorate: Instant,
     /// The earliest time for the next attempt to make the copies equal.
     retry: Instant,
-    /// The earliest time for the next attempt to store a file that this node has refused.
+    /// The earliest time for the next attempt to stage a file that this node has rejected.
     next_prepare: Instant,
 }
 
@@ -292,7 +292,7 @@ impl Task {
         self.feed(ConfInput::Prepared { conf, result: result.map_err(|error| chain(&error)) });
     }
 
-    /// Retries a refused file that nobody takes back, such as the result of a rollback: the cause may be fixed by now.
+    /// Retries a rejected file that no member aborts, such as the result of a rollback: the cause may be fixed by now.
     async fn prepare_again(&mut self) {
         let is_taken_back = self.change.rejection().is_some() && self.file_to_restore().is_some();
         if is_taken_back || Instant::now() < self.next_prepare {
@@ -356,7 +356,7 @@ impl Task {
         }
     }
 
-    /// All members do this alone: they may not hear each other.
+    /// Each member does this independently, because they may be partitioned.
     async fn roll_back(&mut self, conf: ConfId, reason: String) {
         if !self.parts.root.corosync_conf().exists() {
             // This node has left the cluster meanwhile: nothing may bring it back into the ring.
@@ -384,8 +384,8 @@ impl Task {
         self.save_journal();
     }
 
-    /// Writes what comes back into the tree, unless somebody has changed the file there; tried again until this node may
-    /// write.
+    /// Writes the rollback to the config store, unless the file has changed there. Retries until this node is
+    /// writable.
     async fn put_back(&mut self) {
         let Some(back) = &self.back else { return };
         let stored = StoredConf::read(&self.parts.view.tree());

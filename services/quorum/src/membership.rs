@@ -1,8 +1,8 @@
-//! The link to membershipd: votequorum's part in the ring's synchronisation, over a gRPC stream.
+//! The connection to membershipd: votequorum's part in ring synchronisation, over a gRPC stream.
 //!
-//! The link is kept up for good. What it says arrives at the driver in order: attached, then events,
-//! then lost; and so on from the beginning. membershipd repeats to a late attachment what the engine
-//! has missed of the present ring.
+//! It reconnects indefinitely. The driver receives, in order: attached, events, lost, and then the
+//! same again. After a late attachment, membershipd replays the events of the current ring that the
+//! engine has missed.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -28,24 +28,24 @@ use tonic::{Status, Streaming};
 /// corosync's number of the votequorum service.
 const VOTEQUORUM: u32 = 5;
 
-/// Messages that may wait for membershipd. A synchronisation needs two and each operator's command one:
-/// more than this means that membershipd no longer reads.
+/// Capacity of the outgoing queue. A synchronisation needs two messages and each operator command one,
+/// so an overflow means that membershipd has stopped reading.
 const OUTGOING_MAX: usize = 64;
 
-/// What the link tells the driver.
+/// An event of the connection, for the driver.
 #[derive(Debug)]
 pub(crate) enum LinkEvent {
-    /// membershipd takes messages from now on.
+    /// membershipd accepts messages from now on.
     Attached(Attachment),
-    /// What one token visit brought, in the ring's order.
+    /// The events of one token visit, in total order.
     Ring(Vec<RingEvent>),
-    /// How nodes were last seen by membershipd: asked for after each synchronisation.
+    /// How each node last left the ring; queried after each synchronisation.
     Members(Vec<Departure>),
-    /// The link broke; nothing is known about the ring any more. Why, in a few words.
+    /// The connection was lost, with a short reason. The state of the ring is unknown.
     Lost(String),
 }
 
-/// Something that happened in the ring.
+/// An event of the ring.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum RingEvent {
     /// A new configuration; votequorum's messages for it are awaited.
@@ -54,7 +54,7 @@ pub(crate) enum RingEvent {
         ring: RingId,
         /// Its members, ascending.
         members: Vec<NodeId>,
-        /// Those that came along from this node's previous ring.
+        /// The transitional members: those from this node's previous ring.
         transitional: Vec<NodeId>,
     },
     /// A complete message of votequorum.
@@ -76,7 +76,7 @@ pub(crate) enum RingEvent {
         /// Why; empty if it is not known.
         reason: String,
     },
-    /// Another member had all nodes read corosync.conf again.
+    /// Another member has requested that all nodes reload corosync.conf.
     ConfigurationReloaded,
 }
 
@@ -85,18 +85,18 @@ pub(crate) enum RingEvent {
 pub(crate) struct Departure {
     /// The node.
     pub(crate) node: NodeId,
-    /// Whether it said good-bye.
+    /// Whether it left cleanly.
     pub(crate) left_cleanly: bool,
 }
 
-/// The way to membershipd while the link stands. Dropping it ends the link, which then begins anew.
+/// The sending half of the connection. Dropping it closes the connection and causes a reconnect.
 #[derive(Debug)]
 pub(crate) struct Attachment {
     outgoing: mpsc::Sender<AttachServiceRequest>,
     _detach: DropGuard,
 }
 
-/// membershipd does not take messages: the attachment is of no use any more.
+/// membershipd no longer accepts messages, so the attachment is unusable.
 #[derive(Debug, thiserror::Error)]
 #[error("membershipd is not reading its stream")]
 pub(crate) struct NotRead;
@@ -107,7 +107,7 @@ impl Attachment {
         self.send(Request::SyncMessages(SyncMessages { ring: Some(ring.into()), messages }))
     }
 
-    /// Sends one complete message in the ring's order.
+    /// Multicasts one complete message in total order.
     pub(crate) fn multicast(&self, message: Bytes) -> Result<(), NotRead> {
         self.send(Request::Multicast(message))
     }
@@ -136,7 +136,7 @@ enum LinkError {
     DriverGone,
 }
 
-/// What a status says to people; its code goes without saying here.
+/// The message of a status, without its code.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct Said(String);
@@ -148,7 +148,7 @@ impl From<Status> for Said {
     }
 }
 
-/// Keeps the link up as long as there is a driver. The driver's last messages are still sent.
+/// Reconnects for as long as the driver exists, and flushes its last messages.
 pub(crate) async fn keep_attached(
     channel: DaemonChannel,
     driver: mpsc::Sender<LinkEvent>,
@@ -167,7 +167,7 @@ pub(crate) async fn keep_attached(
     }
 }
 
-/// Attaches and hands over events until the link ends.
+/// Attaches, and forwards events until the connection ends.
 async fn attach(channel: DaemonChannel, driver: &mpsc::Sender<LinkEvent>) -> LinkError {
     let mut client = MembershipServiceClient::new(channel);
     let opened = tokio::select! {
@@ -183,14 +183,14 @@ async fn attach(channel: DaemonChannel, driver: &mpsc::Sender<LinkEvent>) -> Lin
     }
     let Err(ended) = hand_over(client, &mut events, driver, &detached).await;
     if matches!(ended, LinkError::Detached | LinkError::DriverGone) {
-        // The driver has dropped its end; what it has sent before must not be cut off.
+        // The driver has dropped its sender; flush what it has queued.
         let drained = async { while let Ok(Some(_)) = events.message().await {} };
         let _ = tokio::time::timeout(DETACH_DEADLINE, drained).await;
     }
     ended
 }
 
-/// Time for membershipd to take the last messages before a link is given up.
+/// Timeout for flushing the last messages before the connection is closed.
 const DETACH_DEADLINE: Duration = Duration::from_secs(1);
 
 type Opened = (Attachment, Streaming<AttachServiceResponse>, CancellationToken);
@@ -242,7 +242,7 @@ async fn tell(driver: &mpsc::Sender<LinkEvent>, event: LinkEvent) -> Result<(), 
     driver.send(event).await.map_err(|_| LinkError::DriverGone)
 }
 
-/// Time for a question whose answer only makes a sentence more precise.
+/// Timeout of a query whose response only adds detail to a status message.
 const MEMBERS_DEADLINE: Duration = Duration::from_secs(2);
 
 async fn departures(mut client: MembershipServiceClient<DaemonChannel>) -> Result<Vec<Departure>, Status> {

@@ -1,4 +1,4 @@
-//! quorumd with a real arbiter: two nodes, whose rings the test forms, and corosync-qnetd.
+//! Two quorumd instances against a real corosync-qnetd. The test forms their rings.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests: a failure ends the test")]
 
@@ -76,7 +76,7 @@ fn conf(arbiter: &Arbiter, tls: &str) -> String {
     corosync_conf(7, &BOTH, &arbiter.section(tls, "ffsplit", "votes: 1"))
 }
 
-/// Both nodes in one ring, both with the arbiter's vote.
+/// Both nodes in one ring, both with the QNetd server's vote.
 async fn two_nodes(arbiter: &Arbiter) -> (Member, Member) {
     let conf = conf(arbiter, "off");
     let (mut one, mut two) = (Member::start(1, &conf).await, Member::start(2, &conf).await);
@@ -108,7 +108,7 @@ async fn a_node_survives_the_loss_of_the_other_without_a_moment_without_quorum()
 }
 
 #[tokio::test]
-async fn of_two_halves_exactly_one_gets_the_vote() {
+async fn exactly_one_of_two_partitions_gets_the_vote() {
     if !arbiter::is_there() {
         return;
     }
@@ -123,9 +123,9 @@ async fn of_two_halves_exactly_one_gets_the_vote() {
     assert_eq!((one.total_votes, two.total_votes), (2, 1));
 }
 
-/// An answer to the vote of the ring before would pass for one to the vote that the arbiter is about to send: it never would.
+/// The server would mistake a reply to the previous ring's vote for a reply to its next vote, and never send that.
 #[tokio::test]
-async fn a_half_gets_the_vote_though_that_of_the_ring_before_was_still_under_way() {
+async fn a_partition_gets_the_vote_while_that_of_the_previous_ring_is_in_flight() {
     use qdevice_core::Vote::{Granted, Refused};
 
     if !arbiter::is_there() {
@@ -135,7 +135,7 @@ async fn a_half_gets_the_vote_though_that_of_the_ring_before_was_still_under_way
     arbiter.until_listening().await;
     let mut one = ByHand::connect(&arbiter, 1);
     one.until_vote(Granted);
-    // The arbiter repeats its vote to node 1, which does not hear that yet.
+    // The server repeats its vote to node 1, which does not receive it yet.
     let mut two = ByHand::connect(&arbiter, 2);
     two.until_vote(Granted);
 
@@ -150,9 +150,9 @@ async fn a_half_gets_the_vote_though_that_of_the_ring_before_was_still_under_way
     one.until_vote(Granted);
 }
 
-/// Scenario 22, second part: the node that would win a tie comes back, and does not reach the one that went on.
+/// The node that would win a tie returns, but cannot reach the survivor.
 #[tokio::test]
-async fn the_vote_stays_with_the_active_node_when_the_favoured_one_returns_apart() {
+async fn the_vote_stays_with_the_active_node_when_the_favoured_one_returns_partitioned() {
     if !arbiter::is_there() {
         return;
     }
@@ -170,7 +170,7 @@ async fn the_vote_stays_with_the_active_node_when_the_favoured_one_returns_apart
 }
 
 #[tokio::test]
-async fn both_nodes_survive_the_loss_of_the_arbiter_and_get_its_vote_back() {
+async fn both_nodes_survive_the_loss_of_the_server_and_get_its_vote_back() {
     if !arbiter::is_there() {
         return;
     }
@@ -192,7 +192,7 @@ async fn both_nodes_survive_the_loss_of_the_arbiter_and_get_its_vote_back() {
 }
 
 #[tokio::test]
-async fn without_arbiter_and_without_the_other_node_there_is_no_quorum() {
+async fn without_the_server_and_without_the_other_node_there_is_no_quorum() {
     if !arbiter::is_there() {
         return;
     }
@@ -208,7 +208,7 @@ async fn without_arbiter_and_without_the_other_node_there_is_no_quorum() {
 }
 
 #[tokio::test]
-async fn the_connection_is_encrypted_with_the_certificates_of_the_arbiter() {
+async fn the_connection_is_encrypted_with_the_certificates_of_the_server() {
     if !arbiter::is_there() {
         return;
     }
@@ -244,7 +244,7 @@ async fn the_certificate_of_another_cluster_is_refused() {
 }
 
 #[tokio::test]
-async fn what_keeps_a_node_from_the_arbiter_is_said() {
+async fn the_cause_of_a_failed_connection_is_reported() {
     if !arbiter::is_there() {
         return;
     }

@@ -1,4 +1,4 @@
-//! Two nodes and a real arbiter, set up with `pvecm` alone: the cluster survives the loss of either node, and of the arbiter.
+//! Two nodes and a real QNetd server, set up with `pvecm` alone: the cluster survives the loss of either node, and of the server.
 
 #[path = "../../../../services/quorum/tests/support/arbiter.rs"]
 #[allow(clippy::unwrap_used, dead_code, reason = "helpers of tests: a failure ends the test")]
@@ -15,8 +15,8 @@ use cluster_tests::{
 use playground::Node;
 use quorate_proto::quorum::v1::quorum_device::Vote;
 
-/// Has the request signed as an administrator of the arbiter does, and gives the arbiter its vote. Waits until these members are
-/// sure that their ring works with it: one that was lost before would take the change back.
+/// Signs the request as the server's administrator would, and enables the QDevice. Waits until these members have confirmed
+/// the change: losing one earlier would roll it back.
 pub(crate) async fn set_up(lab: &Lab, members: &[&Node], arbiter: &Arbiter, more: &[&str]) {
     let dir = tempfile::tempdir().expect("the directory for temporary files can be used");
     let at = |name: &str| dir.path().join(name).display().to_string();
@@ -26,7 +26,7 @@ pub(crate) async fn set_up(lab: &Lab, members: &[&Node], arbiter: &Arbiter, more
     fs::write(at("crt"), certificate).expect("writable");
     let port = arbiter.port().to_string();
     let files = ["--ca", &at("ca"), "--certificate", &at("crt"), "--port", &port];
-    // On the other node: the key is in the tree.
+    // On the other node, because the key is in the config store.
     cli::done(lab.node(2), &[&["qdevice", "setup", "127.0.0.1"], &files[..], more].concat()).await;
     for node in members {
         wait::until("the ring works with it", async || {
@@ -38,7 +38,7 @@ pub(crate) async fn set_up(lab: &Lab, members: &[&Node], arbiter: &Arbiter, more
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_nodes_survive_the_loss_of_either_and_of_the_arbiter() {
+async fn two_nodes_survive_the_loss_of_either_and_of_the_server() {
     if !arbiter::is_there() {
         return;
     }
@@ -82,7 +82,7 @@ async fn two_nodes_survive_the_loss_of_either_and_of_the_arbiter() {
     }
 }
 
-/// Kills all nodes but the first of these, which goes on alone with the arbiter's votes, and starts them again.
+/// Kills all nodes but the first of these, which continues with the QDevice's votes, and restarts them.
 async fn first_goes_on_alone(lab: &Lab, nodes: &[&Node], ids: &[u32]) {
     until_witness(nodes[0]).await;
     for node in &nodes[1..] {
@@ -104,7 +104,7 @@ async fn first_goes_on_alone(lab: &Lab, nodes: &[&Node], ids: &[u32]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_last_of_three_goes_on_and_nodes_come_and_go_without_taking_the_arbiter_away() {
+async fn the_last_of_three_continues_and_nodes_join_and_leave_without_removing_the_qdevice() {
     if !arbiter::is_there() {
         return;
     }
@@ -116,7 +116,7 @@ async fn the_last_of_three_goes_on_and_nodes_come_and_go_without_taking_the_arbi
     lab.join(third).await;
     let three = [first, second, third];
     lab.settled(&three).await;
-    // An odd number of nodes, so that it is asked for; it gives `lms`.
+    // An odd number of nodes must be forced, and selects `lms`.
     set_up(&lab, &three, &arbiter, &["--force"]).await;
     for node in three {
         until(node, &[1, 2, 3], Vote::Granted).await;
@@ -139,7 +139,7 @@ async fn the_last_of_three_goes_on_and_nodes_come_and_go_without_taking_the_arbi
         until(node, &[1, 2, 3], Vote::Granted).await;
     }
 
-    // The removed node still has the arbiter's address and certificate.
+    // The removed node still has the server's address and certificate.
     fourth.start().await.expect("it starts");
     wait::until("hp4 does not turn to the arbiter", async || {
         let log = fs::read_to_string(fourth.log("quorumd")).unwrap_or_default();
@@ -149,7 +149,7 @@ async fn the_last_of_three_goes_on_and_nodes_come_and_go_without_taking_the_arbi
     first_goes_on_alone(&lab, &three, &[1, 2, 3]).await;
     wait::votes_until(fourth, "hp4 has no quorum", |status| !status.quorate).await;
 
-    // Nobody is left to tell it again, and the arbiter would give its votes to whoever comes.
+    // No other member is left to repeat its removal, and the server would give its votes to any client.
     for node in lab.all() {
         node.kill(None).await.expect("the node runs");
     }

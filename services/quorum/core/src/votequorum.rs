@@ -1,4 +1,4 @@
-//! The machine: rings come and go, votes are recalculated, the result is published.
+//! The state machine: it follows ring changes, recalculates the votes and publishes the result.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -19,15 +19,15 @@ use crate::{
     tie_breaker::{Before, Extremes, Split},
 };
 
-/// How far the ring is.
+/// The synchronisation phase of the ring.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// None.
+    /// There is no ring.
     NoRing,
-    /// Votes are being told; nothing is decided.
+    /// Votes are being exchanged; decisions are deferred.
     Syncing {
         ring: RingId,
-        /// What is to be done when all are known.
+        /// The work that is deferred until all votes are known.
         pending: Recalculation,
     },
     /// All votes are known.
@@ -41,9 +41,9 @@ pub struct Votequorum {
     pub(crate) config: QuorumConfig,
     pub(crate) phase: Phase,
     pub(crate) nodes: Nodes,
-    /// Members of the present ring, whether they have told their votes or not.
+    /// Members of the current ring, including those that have not announced their votes.
     pub(crate) members: BTreeSet<NodeId>,
-    /// The last synchronised ring before the present one.
+    /// The last synchronised ring before the current one.
     before: Before,
     pub(crate) quorum: u32,
     pub(crate) quorate: bool,
@@ -55,12 +55,12 @@ pub struct Votequorum {
     tracking: u32,
     extremes: Option<Extremes>,
     last_man_standing: LastManStanding,
-    /// An operator has said in this ring that its members are all that is to be expected.
+    /// An operator has lowered the expected votes to those of this ring's members.
     pub(crate) is_forced: bool,
     pub(crate) device: Device,
-    /// Whether this process has told others that it is there.
+    /// Whether this process has announced itself to the other nodes.
     announced: bool,
-    /// Whether what others say in answer to that is newer than what is known here.
+    /// Whether their responses to that announcement supersede the local state.
     pub(crate) catching_up: bool,
     published: Option<Status>,
     outputs: VecDeque<Output>,
@@ -68,8 +68,8 @@ pub struct Votequorum {
 }
 
 impl Votequorum {
-    /// An engine without a ring. `ev_tracking` is what [`Output::StoreExpectedTracking`] last said, read
-    /// from disk; it counts only with `expected_votes_tracking`.
+    /// An engine without a ring. `ev_tracking` is the last value of [`Output::StoreExpectedTracking`], read
+    /// from disk; it applies only with `expected_votes_tracking`.
     #[must_use]
     pub fn new(me: NodeId, config: QuorumConfig, ev_tracking: Option<u32>) -> Self {
         let own = Record {
@@ -106,7 +106,7 @@ impl Votequorum {
         engine
     }
 
-    /// Tells the engine what happened. `now` is its only clock.
+    /// Processes one input. `now` is the engine's only clock.
     pub fn handle_input(&mut self, now: Instant, input: Input) {
         match input {
             Input::SyncStarted { ring, members, transitional } => {
@@ -133,12 +133,12 @@ impl Votequorum {
         self.publish_difference();
     }
 
-    /// What must be done next, `None` when all is said.
+    /// The next output, or `None` if there is none.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
 
-    /// When [`Input::Timer`] is wanted.
+    /// When [`Input::Timer`] is due.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Instant> {
         let window = matches!(self.phase, Phase::Active(_)).then(|| self.last_man_standing.ends()).flatten();
@@ -164,7 +164,7 @@ impl Votequorum {
     fn start_sync(&mut self, now: Instant, ring: RingId, members: Vec<NodeId>, transitional: &[NodeId]) {
         assert!(members.contains(&self.me), "a node is a member of its own ring");
         let members: BTreeSet<NodeId> = members.into_iter().collect();
-        // A ring that broke before it was synchronised was never a ring to compare with.
+        // A ring that failed before its synchronisation does not count as the previous ring.
         if matches!(self.phase, Phase::Syncing { .. }) {
             self.before.meet(&self.members);
         } else {
@@ -190,7 +190,7 @@ impl Votequorum {
         };
         self.phase = Phase::Active(ring);
         if !self.announced {
-            // What was told again after a restart may hold votes of an earlier configuration.
+            // Messages that were replayed after a restart may contain the votes of an earlier configuration.
             self.nodes.own_mut().votes = self.config.votes;
         }
         self.recalculate(pending);
@@ -202,19 +202,19 @@ impl Votequorum {
         }
     }
 
-    /// Others were quorate before this ring, but whether they still are was not theirs to say yet.
+    /// Other members reported quorum from before this ring, and had not yet recalculated it.
     fn is_kept_waiting(&self) -> bool {
         let was_quorate = |record: &Record| record.flags.has(NodeFlags::QUORATE);
         self.waiting_for_all && self.has_odd_ties() && self.nodes.members().any(|(_, it)| was_quorate(it))
     }
 
-    /// Whether a tie of an odd number of votes is possible: then who was quorate may not be any more, though
-    /// there are enough votes. A new node must ask before it believes.
+    /// Whether a tie is possible with an odd number of votes. A quorate partition may then lose quorum despite
+    /// having enough votes, so a new node must query the others first.
     pub(crate) fn has_odd_ties(&self) -> bool {
         self.config.auto_tie_breaker.is_some() && self.nodes.own().expected_votes % 2 == 1
     }
 
-    /// As after a restart of everything, but for expected votes that rose.
+    /// Resets the state as after a restart of all nodes, but keeps increased expected votes.
     fn lose_ring(&mut self) {
         self.phase = Phase::NoRing;
         self.members.clear();
@@ -248,7 +248,7 @@ impl Votequorum {
         }
     }
 
-    /// Takes the new configuration and tells the others what it changes for them. Source: corosync sends
+    /// Applies the new configuration and announces the changes to the other nodes. Source: corosync sends
     /// the same after a reload.
     fn reconfigure(&mut self, config: QuorumConfig, overridden: Option<u32>) {
         let starts_to_wait = config.wait_for_all && !self.config.wait_for_all;
@@ -307,15 +307,15 @@ impl Votequorum {
         self.config.expected_votes.max(tracked)
     }
 
-    /// Lowest value that a message may give own expected votes.
+    /// The lower bound for this node's expected votes when a message changes them.
     pub(crate) const fn tracked(&self) -> u32 {
         if self.config.expected_votes_tracking { self.tracking } else { 0 }
     }
 
-    /// From the votes of the members to quorum. Source: corosync `exec/votequorum.c`, `recalculate_quorum`.
+    /// Calculates quorum from the members' votes. Source: corosync `exec/votequorum.c`, `recalculate_quorum`.
     ///
     /// Differs: while a ring synchronises this waits until all votes are known. corosync decides after each
-    /// message, and with `wait_for_all` forgets quorum or not by the order in which they come.
+    /// message, so with `wait_for_all` the message order determines whether it loses quorum.
     pub(crate) fn recalculate(&mut self, how: Recalculation) {
         if let Phase::Syncing { pending, .. } = &mut self.phase {
             *pending = how.max(*pending);
@@ -338,7 +338,7 @@ impl Votequorum {
         self.decide(present.votes);
     }
 
-    /// The members taken together, with the votes of the quorum device if they count here.
+    /// The totals of the members, including the quorum device's votes if they apply.
     pub(crate) fn tally(&self) -> Tally {
         let present = self.nodes.tally();
         Tally { votes: present.votes.saturating_add(self.device_votes()), ..present }

@@ -1,22 +1,22 @@
-//! How a new corosync.conf comes into force: stored by every member first, used by all at one place of the order then.
+//! Two-phase activation of a new corosync.conf: every member stages it, then all activate it at the same point in the total order.
 //!
-//! **Why.** A member that uses the new file while another one does not have it yet sees another cluster than that one:
-//! with other addresses or keys they do not hear each other, and the ring breaks.
+//! **Why.** If one member activates the file before another has it, their addresses or keys can differ. They then cannot
+//! communicate, and the ring splits.
 //!
-//! **How.** Each member looks at the file that the tree has, stores it beside the one it uses, and says so in the status
-//! group: *prepared*. The group delivers what members say in one order, so all see the last of them at the same place:
-//! there each one takes the new file. Who refuses stops the change, and the lowest member takes it back in the tree.
-//! Only members of the group that the new file lists count: nobody waits for who is off or is being removed.
+//! **How.** Each member validates the config store's file, stages it beside the active one, and votes *prepared* in the status
+//! group. Votes are totally ordered, so all members receive the last one at the same point, and activate the file there.
+//! A rejection aborts the change, and the lowest member rolls it back in the config store.
+//! Only group members that the new file lists vote, so offline nodes and nodes that are being removed block nothing.
 //!
-//! **Afterwards.** A change that can break the ring is watched: if those who took the file together are not together, or
-//! not quorate, within a bound, each takes the old content back, with the next `config_version`. All make the same file
-//! of it, whether they hear each other or not, and the lowest one that may write puts it into the tree. A member that has
+//! **Afterwards.** A change that can break the ring has a trial period. If the members that activated it are partitioned or
+//! inquorate at its end, each rolls back to the old content with the next `config_version`. All derive the same file without
+//! communicating, and the lowest writable member commits it to the config store. A member that has
 //! seen a restart during the trial repeats it once first, since operators restart the ring's daemons right after a change.
 //!
-//! **Two copies.** Whether the local file or the tree's is the one to use is decided by [`winner`].
+//! **Two copies.** [`winner`] chooses between the local file and the config store's.
 //!
-//! **Contract.** Hand in one [`ConfInput`], then drain [`ConfChange::poll_output`]; what members say in the group's order,
-//! this node's own words included. [`ConfInput::Timer`] when [`ConfChange::next_deadline`] has passed.
+//! **Contract.** Pass one [`ConfInput`], then drain [`ConfChange::poll_output`]. Pass the members' messages in total order,
+//! including this node's own, and [`ConfInput::Timer`] when [`ConfChange::next_deadline`] has passed.
 //!
 //! pmxcfs sleeps for one second instead, which does not ensure that every node has the file.
 
@@ -33,34 +33,34 @@ use quorate_types::NodeId;
 pub use copies::{ConfCopy, ListedNode, LocalCopy, Objection, Winner, winner};
 pub use word::{ConfId, Phase, Word, WordError};
 
-/// What happened.
+/// An input of the state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConfInput {
-    /// The file that this node uses is this one; `None` if it has none.
+    /// The active file of this node; `None` if it has none.
     Local(Option<ConfId>),
-    /// The tree has this file, which this node can use or not.
+    /// The config store contains this file, which is not validated yet.
     Offered {
-        /// Which file.
+        /// The file.
         conf: ConfId,
         /// The nodes it lists.
         nodes: BTreeSet<NodeId>,
-        /// Whether it can break the ring, and is watched for that.
+        /// Whether it can break the ring, and therefore needs a trial.
         is_risky: bool,
     },
-    /// The file was stored, or cannot be used.
+    /// The file was staged, or rejected.
     Prepared {
-        /// Which file.
+        /// The file.
         conf: ConfId,
-        /// Why not.
+        /// The reason for a rejection.
         result: Result<(), String>,
     },
     /// The group has these members.
     Members(Vec<NodeId>),
-    /// A member said this; this node's own words come back as the others'.
+    /// A member's message was delivered. This node's own messages are delivered too.
     Said {
-        /// Who.
+        /// The sender.
         node: NodeId,
-        /// What.
+        /// The message.
         word: Word,
     },
     /// Whether this node is quorate.
@@ -69,34 +69,34 @@ pub enum ConfInput {
     Timer,
 }
 
-/// What must be done, in this order.
+/// An action for the driver, which executes them in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConfOutput {
-    /// Store this file beside the one in use and see whether it can be used.
+    /// Validate this file, and stage it beside the active one.
     Prepare(ConfId),
-    /// Say this to the group.
+    /// Multicast this message to the group.
     Say(Word),
-    /// Use this file: it was stored.
+    /// Activate this staged file.
     Activate(ConfId),
-    /// Put the file in use into the tree again, with the version after this one's, which is not used because.
+    /// Abort: write the active file back to the config store, with the version after the rejected file's.
     TakeBack {
-        /// The file that is not used.
+        /// The rejected file.
         conf: ConfId,
-        /// Why.
+        /// The reason.
         reason: String,
     },
-    /// Use the file from before this one again, with the version after this one's.
+    /// Roll back: activate the previous content, with the version after this file's.
     RollBack {
-        /// The file that is given up.
+        /// The file that failed its trial.
         conf: ConfId,
-        /// Why.
+        /// The reason.
         reason: String,
     },
-    /// A watched file works.
+    /// A file has passed its trial.
     Confirmed(ConfId),
 }
 
-/// A file that is on its way.
+/// A pending change.
 #[derive(Debug)]
 struct Offer {
     conf: ConfId,
@@ -106,7 +106,7 @@ struct Offer {
     refused: bool,
 }
 
-/// A file in use that may turn out to break the ring. The driver persists it, because the other members roll back without
+/// The trial of an active file that may break the ring. The driver persists it, because the other members roll back without
 /// this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trial {
@@ -131,7 +131,7 @@ enum Repeat {
     Used,
 }
 
-/// One member's part in changes of corosync.conf.
+/// One member's state machine for changes of corosync.conf.
 #[derive(Debug)]
 pub struct ConfChange {
     me: Option<NodeId>,
@@ -150,7 +150,7 @@ pub struct ConfChange {
 }
 
 impl ConfChange {
-    /// Nothing is on its way. `bound`: how long a ring may take to form with a new file.
+    /// An idle state machine. `bound` is the time that a ring may take to form with a new file.
     #[must_use]
     pub fn new(bound: Duration) -> Self {
         Self {
@@ -169,7 +169,7 @@ impl ConfChange {
         }
     }
 
-    /// Says which node this is; `None` while it is in no cluster.
+    /// Sets this node's ID; `None` while it is in no cluster.
     pub fn set_node(&mut self, node: Option<NodeId>) {
         self.me = node;
     }
@@ -185,7 +185,7 @@ impl ConfChange {
         self.is_overridden = is_overridden;
     }
 
-    /// Takes one input.
+    /// Processes one input.
     pub fn handle_input(&mut self, now: Instant, input: ConfInput) {
         match input {
             ConfInput::Local(local) => self.local_is(local),
@@ -207,12 +207,12 @@ impl ConfChange {
         self.decide(now);
     }
 
-    /// The next thing to do, until there is none.
+    /// The next output, or `None` if there is none.
     pub fn poll_output(&mut self) -> Option<ConfOutput> {
         self.outputs.pop_front()
     }
 
-    /// When to hand in [`ConfInput::Timer`].
+    /// When [`ConfInput::Timer`] is due.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Instant> {
         self.trial.as_ref().map(|(_, deadline)| *deadline)
@@ -230,21 +230,21 @@ impl ConfChange {
         (self.trial, self.repeat) = (Some((trial, deadline)), Repeat::Unneeded);
     }
 
-    /// The file that is on its way, and the members that have not stored it.
+    /// The pending file, and the members that have not staged it.
     #[must_use]
     pub fn waits_for(&self) -> Option<(ConfId, Vec<NodeId>)> {
         let offer = self.offer.as_ref()?;
         Some((offer.conf, self.counting(offer).filter(|node| !self.is_ready(offer, *node)).collect()))
     }
 
-    /// The file that is on its way and why it is not used, if a member cannot and none has activated it.
+    /// The pending file and the reason for its rejection, if a member has rejected it and none has activated it.
     #[must_use]
     pub fn rejection(&self) -> Option<(ConfId, String)> {
         let offer = self.offer.as_ref().filter(|offer| !self.is_decided(offer))?;
         Some((offer.conf, self.refusal(offer)?))
     }
 
-    /// The file that is on its way, if this node has refused it. Another [`ConfInput::Prepared`] withdraws the refusal.
+    /// The pending file, if this node has rejected it. Another [`ConfInput::Prepared`] withdraws the rejection.
     #[must_use]
     pub fn refused_here(&self) -> Option<ConfId> {
         let told = self.told.as_ref().filter(|word| matches!(word.phase, Phase::Refused(_)))?;
@@ -257,18 +257,18 @@ impl ConfChange {
         &self.members
     }
 
-    /// The last word of each member.
+    /// The last message of each member.
     pub fn words(&self) -> impl Iterator<Item = (NodeId, &Word)> {
         self.said.iter().map(|(node, word)| (*node, word))
     }
 
-    /// The file in use, as far as one is.
+    /// The active file, if any.
     #[must_use]
     pub fn local(&self) -> Option<ConfId> {
         self.local
     }
 
-    /// Members that use another file than this node while none is on its way, each with its file.
+    /// Members whose active file differs from this node's while no change is pending, each with its file.
     pub fn differing(&self) -> impl Iterator<Item = (NodeId, ConfId)> + '_ {
         let settled = self.offer.is_none();
         self.said.iter().filter_map(move |(node, word)| {
@@ -330,7 +330,7 @@ impl ConfChange {
         self.members.intersection(&offer.nodes).copied()
     }
 
-    /// Who uses a later file already does not follow this one, and is not waited for.
+    /// A member that has already activated a later file ignores this one, and is not awaited.
     fn is_ready(&self, offer: &Offer, node: NodeId) -> bool {
         self.said.get(&node).is_some_and(|word| match word.phase {
             Phase::Prepared => word.conf == offer.conf,
@@ -343,7 +343,7 @@ impl ConfChange {
         let Some(offer) = &self.offer else { return };
         if let Some((conf, reason)) = self.rejection() {
             let speaks = self.counting(offer).next() == self.me && self.me.is_some();
-            // Only who speaks has done it: if it leaves before the tree has it, the next one does.
+            // Only the lowest member aborts. If it leaves before its write commits, the next one does.
             if let Some(offer) = self.offer.as_mut().filter(|offer| speaks && !offer.refused)
                 && self.local.is_some()
             {
@@ -359,12 +359,12 @@ impl ConfChange {
         }
     }
 
-    /// Once a member uses a file, nobody takes it back: a returning node would replace it with its outdated one.
+    /// A file that any member has activated is never aborted: a returning node would replace it with its outdated one.
     fn is_decided(&self, offer: &Offer) -> bool {
         self.said.values().any(|word| word.conf == offer.conf && word.phase == Phase::Active)
     }
 
-    /// Why the file is not used, if a member cannot.
+    /// The reason, if a member has rejected the file.
     fn refusal(&self, offer: &Offer) -> Option<String> {
         self.counting(offer).find_map(|node| match self.said.get(&node) {
             Some(Word { conf, phase: Phase::Refused(reason) }) if *conf == offer.conf => {

@@ -1,8 +1,8 @@
-//! Local clients of process groups: who gets which event, and when.
+//! Local clients of process groups: routes events to them, and holds events back for safe delivery.
 //!
-//! A client is *joining* until its own join comes back through the ring, *member* then, and
-//! *leaving* until its own leave comes back. Own messages come back in the order in which they
-//! were sent, so a queue tells whose join or leave it is, even when a pid is used again.
+//! A client is *joining* until its own join is delivered, then a *member*, and *leaving* until its
+//! own leave is delivered. A node's own messages are delivered in FIFO order, so a queue maps each
+//! join or leave to its client, even if a pid is reused.
 //!
 //! Clients with safe delivery: an event is held back until every member of the ring has all
 //! messages up to it. At most the ring's window of messages is ever held.
@@ -17,10 +17,10 @@ use crate::{
     srp::{Guarantee, seq_le},
 };
 
-/// Local clients at most.
+/// The maximum number of local clients.
 pub const CLIENTS_MAX: usize = 1024;
 
-/// A place in the total order.
+/// A position in the total order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Position {
     pub(super) ring: RingId,
@@ -33,14 +33,14 @@ pub(super) struct Clients {
     me: NodeId,
     clients: BTreeMap<ClientId, Client>,
     by_group: BTreeMap<GroupName, BTreeSet<ClientId>>,
-    /// Joins and leaves on their way through the ring.
+    /// Joins and leaves that were sent and are not yet delivered.
     joins: VecDeque<(Process, ClientId)>,
     leaves: VecDeque<(Process, ClientId)>,
-    /// Up to here all members have everything.
+    /// All members have received every message up to this position.
     safe: Option<Position>,
     /// Between a transitional and the next regular configuration nothing is held back.
     in_transition: bool,
-    /// How many questions the ring was asked.
+    /// The number of confirmation requests passed to the ring.
     asked: u64,
 }
 
@@ -50,9 +50,9 @@ type Process = (u32, GroupName);
 struct Client {
     process: Process,
     delivery: Guarantee,
-    /// Its own join has come back.
+    /// Its own join was delivered.
     is_member: bool,
-    /// Its leave is on the way.
+    /// Its leave was sent.
     is_leaving: bool,
     held: VecDeque<(Position, GroupEvent)>,
     questions: Questions,
@@ -76,8 +76,8 @@ impl Client {
     }
 }
 
-/// What a client has asked and was not answered: at most two questions, as one that comes later takes in those that wait
-/// behind the first. So a client that asks and asks needs no memory, and still gets an answer with every rotation.
+/// A client's pending confirmation requests. There are at most two, because a new one subsumes all but the first. Memory
+/// is therefore bounded, and a client that sends requests continuously still gets a response in every token rotation.
 #[derive(Debug, Default)]
 struct Questions {
     first: Option<Question>,
@@ -86,9 +86,9 @@ struct Questions {
 
 #[derive(Debug, Clone, Copy)]
 struct Question {
-    /// Its number at the ring.
+    /// The ring's sequence number for it.
     number: u64,
-    /// Its name at the client.
+    /// The client's ID for it.
     name: u64,
 }
 
@@ -98,7 +98,7 @@ impl Questions {
         *place = Some(question);
     }
 
-    /// The latest name that is answered with the ring's questions up to `number`.
+    /// The client's latest ID that is confirmed by the ring's requests up to `number`.
     fn take(&mut self, number: u64) -> Option<u64> {
         let is_answered = |question: &mut Question| question.number <= number;
         let first = self.first.take_if(is_answered)?;
@@ -126,7 +126,7 @@ impl Clients {
         self.clients.len()
     }
 
-    /// A client wants to join; its join is to be sent if this succeeds.
+    /// Registers a joining client. On success, the caller must send its join.
     pub(super) fn join(
         &mut self,
         client: ClientId,
@@ -152,7 +152,7 @@ impl Clients {
         Ok(())
     }
 
-    /// A client wants to leave or is gone; returns whose leave is to be sent.
+    /// Handles a client's leave or disconnect; returns the process whose leave the caller must send.
     pub(super) fn leave(&mut self, client: ClientId, reason: LeaveReason) -> Option<Process> {
         let entry = self.clients.get_mut(&client)?;
         let process = entry.process.clone();
@@ -176,7 +176,7 @@ impl Clients {
             .ok_or(RefuseReason::NotJoined)
     }
 
-    /// A client asks whether the ring is whole; true if the ring is to be asked.
+    /// A client requests confirmation that the ring is intact; true if the request must be passed to the ring.
     pub(super) fn ask(&mut self, client: ClientId, name: u64) -> bool {
         let Some(entry) = self.clients.get_mut(&client) else { return false };
         self.asked += 1;
@@ -184,7 +184,7 @@ impl Clients {
         true
     }
 
-    /// The ring has answered all questions up to a number, at this place in the order.
+    /// The ring has confirmed all requests up to a number, at this position in the order.
     pub(super) fn confirmed(&mut self, at: Position, number: u64, out: &mut VecDeque<Output>) {
         let answered = self.clients.iter_mut().filter_map(|(client, entry)| {
             let question = entry.questions.take(number)?;
@@ -195,7 +195,7 @@ impl Clients {
         }
     }
 
-    /// Tells the clients of a group.
+    /// Delivers an event to the clients of a group.
     #[inline]
     pub(super) fn deliver(&mut self, at: Position, event: cpg::Event, out: &mut VecDeque<Output>) {
         match event {
@@ -209,7 +209,7 @@ impl Clients {
         }
     }
 
-    /// Tells the clients of a group what has no place in the order: it is held back for nobody.
+    /// Delivers an unordered event to the clients of a group. It is never held back.
     pub(super) fn tell_at_once(&self, group: &GroupName, event: &GroupEvent, out: &mut VecDeque<Output>) {
         let clients = self.by_group.get(group).into_iter().flatten();
         let members = clients.filter(|client| self.clients.get(client).is_some_and(|entry| entry.is_member));
@@ -234,8 +234,8 @@ impl Clients {
         }
     }
 
-    /// A configuration is synchronised: clients whose group has the same members as before are told
-    /// so, so that every client learns at which place in the order the members are certain again.
+    /// A configuration is synchronised. Clients whose group is unchanged are notified too, so that every
+    /// client learns the position in the order from which the membership is confirmed again.
     pub(super) fn confirm_members(
         &mut self,
         at: Position,
@@ -261,7 +261,7 @@ impl Clients {
         }
     }
 
-    /// A transitional configuration: clients are told, then they get what was held back.
+    /// Notifies clients of a transitional configuration, then releases the events that were held back.
     pub(super) fn transitional(&mut self, ring: RingId, members: &[NodeId], out: &mut VecDeque<Output>) {
         self.in_transition = true;
         for client in self.tell_configuration(ring, ConfigurationKind::Transitional, members, out) {
@@ -269,14 +269,14 @@ impl Clients {
         }
     }
 
-    /// A regular configuration: clients are told.
+    /// Notifies clients of a regular configuration.
     pub(super) fn regular(&mut self, ring: RingId, members: &[NodeId], out: &mut VecDeque<Output>) {
         self.in_transition = false;
         self.safe = None;
         self.tell_configuration(ring, ConfigurationKind::Regular, members, out);
     }
 
-    /// Every member has everything up to here.
+    /// Every member has received all messages up to this position.
     pub(super) fn safe_up_to(&mut self, safe: Position, out: &mut VecDeque<Output>) {
         self.safe = Some(safe);
         for (client, entry) in &mut self.clients {
@@ -312,7 +312,7 @@ impl Clients {
                 entry.tell(*client, at, is_safe, event, out);
             }
         };
-        // The last client, mostly the only one, gets the event itself.
+        // The last client, usually the only one, gets the event without a copy.
         let Some(last) = clients.last() else { return };
         clients.iter().take(clients.len() - 1).for_each(|client| tell(client, event.clone()));
         tell(last, event);
@@ -364,7 +364,7 @@ fn take_first(queue: &mut VecDeque<(Process, ClientId)>, process: &Process) -> O
     queue.remove(index).map(|(_, client)| client)
 }
 
-/// Whether `at` lies on the same ring at or before `safe`.
+/// Whether `at` is on the same ring as `safe`, and not after it.
 fn covers(safe: Position, at: Position) -> bool {
     at.ring == safe.ring && seq_le(at.seq, safe.seq)
 }

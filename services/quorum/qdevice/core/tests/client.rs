@@ -1,4 +1,4 @@
-//! The client against a scripted arbiter: what it says in which order, and what counts when.
+//! The client against a scripted QNetd server: the order of its messages, and when a vote counts.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests: a failure ends the test")]
 
@@ -128,7 +128,7 @@ fn kinds(outputs: &[Output]) -> Vec<Kind> {
 }
 
 #[test]
-fn a_node_introduces_itself_before_it_tells_of_its_ring() {
+fn the_handshake_precedes_the_membership_list() {
     let mut world = World::new(Encryption::On);
     let outputs = world.ring(4, &[1, 2]);
     assert!(outputs.contains(&Output::Connect { host: "arbiter".into(), port: 5403 }));
@@ -144,7 +144,7 @@ fn a_node_introduces_itself_before_it_tells_of_its_ring() {
 }
 
 #[test]
-fn an_arbiter_without_encryption_is_refused_where_it_is_required() {
+fn a_server_without_encryption_is_rejected_where_it_is_required() {
     let mut world = World::new(Encryption::Required);
     world.ring(4, &[1, 2]);
     world.put(Input::Connected);
@@ -155,7 +155,7 @@ fn an_arbiter_without_encryption_is_refused_where_it_is_required() {
 }
 
 #[test]
-fn a_refusal_is_in_force_before_the_arbiter_hears_that_it_is_known() {
+fn a_nack_is_applied_before_it_is_acknowledged() {
     let mut world = World::granted();
     let outputs = world.says(vote(Answer::Nack, 4));
     assert_eq!(outputs[0], Output::Vote { ring: ring(4), vote: Vote::Refused });
@@ -169,7 +169,7 @@ fn the_vote_of_a_ring_does_not_count_in_the_next_one_until_it_is_confirmed() {
     let outputs = world.ring(8, &[1]);
     assert_eq!(outputs[0], Output::Vote { ring: ring(8), vote: Vote::Undecided });
 
-    // Late words about the ring before.
+    // Late messages about the previous ring.
     world.says(vote(Answer::Ack, 4));
     world.says(membership_reply(Answer::NoChange, 4));
     assert_eq!(world.client.vote(), Vote::Undecided);
@@ -193,7 +193,7 @@ fn every_vote_is_answered_but_one_about_an_earlier_ring() {
 }
 
 #[test]
-fn no_change_confirms_the_last_word_for_the_new_ring() {
+fn no_change_confirms_the_last_vote_for_the_new_ring() {
     let mut world = World::granted();
     world.ring(8, &[1]);
     world.says(membership_reply(Answer::NoChange, 8));
@@ -211,12 +211,12 @@ fn the_vote_ends_with_the_connection_and_a_new_one_is_tried() {
 }
 
 #[test]
-fn the_vote_ends_before_a_silent_arbiter_takes_the_node_for_dead() {
+fn the_vote_ends_before_a_silent_server_times_the_node_out() {
     let mut world = World::granted();
     assert_eq!(kinds(&world.after(HEARTBEAT / 2)), [Kind::EchoRequest]);
     world.after(HEARTBEAT / 2);
     assert_eq!(world.client.vote(), Vote::Granted);
-    // One and a quarter heartbeats after the last message that was answered; the arbiter waits for one and a half.
+    // One and a quarter heartbeats after the last acknowledged message; the server waits for one and a half.
     let outputs = world.after(HEARTBEAT / 4);
     assert_eq!(outputs[0], Output::Vote { ring: ring(4), vote: Vote::Unreachable });
     assert!(outputs.contains(&Output::Close));
@@ -231,7 +231,7 @@ fn nonsense_ends_the_connection() {
 }
 
 #[test]
-fn a_changed_nodelist_is_told_on_the_same_connection() {
+fn a_changed_nodelist_is_sent_on_the_same_connection() {
     let mut world = World::granted();
     let config = Config { nodes: vec![id(1), id(2), id(3)], config_version: 2, ..config(Encryption::Off) };
     let outputs = world.put(Input::Reconfigure(config));

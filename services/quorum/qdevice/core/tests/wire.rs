@@ -1,5 +1,5 @@
-//! The wire: what `corosync-qdevice` 3.0.3 and `corosync-qnetd` 3.0.3 said to each other on 2026-11-24 reads as it was
-//! meant; whatever else is read does no harm.
+//! The wire format: messages captured between `corosync-qdevice` 3.0.3 and `corosync-qnetd` 3.0.3 on 2026-11-24 parse
+//! correctly, and malformed input causes no panic.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests: a failure ends the test")]
 
@@ -24,7 +24,7 @@ fn read(kind: u16, fields: &str) -> Message {
 const RING: RingId = RingId { rep: 1, seq: 5 };
 
 #[test]
-fn the_introduction_of_a_node_reads_as_it_was_meant() {
+fn the_captured_handshake_is_parsed() {
     let preinit = read(0, "0000 0004 00000001 0001 0004 64656d6f");
     assert_eq!(
         (preinit.kind, preinit.seq, preinit.cluster.as_deref()),
@@ -49,7 +49,7 @@ fn the_introduction_of_a_node_reads_as_it_was_meant() {
 }
 
 #[test]
-fn the_answers_of_the_arbiter_read_as_they_were_meant() {
+fn the_captured_replies_are_parsed() {
     let preinit = read(1, "0000 0004 00000001 0002 0001 00 0003 0001 01");
     assert_eq!((preinit.tls, preinit.client_certificate), (Some(TlsSupport::Unsupported), Some(true)));
     let init = read(
