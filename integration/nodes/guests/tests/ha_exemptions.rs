@@ -156,8 +156,25 @@ async fn neither_a_stopped_had_nor_a_loss_of_quorum_while_disarmed_interrupts_a_
     ha(other, &["crm-command", "arm-ha"]).await;
     status_is(node, "100", "running").await;
     shows(other, &["vm:100 (hp3, started)", "within 63 s"]).await;
-    let lease = lease(node);
-    assert!(lease.exempt.is_empty() && lease.left(since_boot()) > Duration::from_secs(30), "{lease:?}");
+    let long = lease(node);
+    assert!(long.exempt.is_empty() && long.left(since_boot()) > Duration::from_secs(30), "{long:?}");
+
+    // The guest is no longer exempt, and runs through an outage that exceeds the default takeover time of 11 s.
+    prints(other, "cfg get nodes/hp3/lrm_status", r#""guarded":["vm:100"]"#).await;
+    let qemu = pid(node, "100").await;
+    stop(node, "membershipd").await;
+    let end = since_boot() + Duration::from_secs(12);
+    wait::until("the default lease would have expired", async || {
+        assert!(can_run(node, "100"), "VM 100 is fenced: {:?}", lease(node));
+        (since_boot() > end).then_some(()).ok_or("not yet")
+    })
+    .await;
+    counted(node, "100", 3).await;
+    shows(other, &["vm:100 (hp3, "]).await;
+    restart(node);
+    lab.settled(&lab.all()).await;
+    shows(other, &["vm:100 (hp3, started)"]).await;
+    assert_eq!(pid(node, "100").await, qemu);
 }
 
 #[tokio::test(flavor = "multi_thread")]

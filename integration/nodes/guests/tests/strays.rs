@@ -36,14 +36,13 @@ pub(crate) async fn move_config(node: &Node, file: &str, from: &str, to: &str) {
 async fn assert_noticed_in_time(first: &Node, vmid: u32) {
     let conflict = format!("guest {vmid} has a process on 'hp1', but its configuration is on 'hp2'");
     let (file, mut delays) = (format!("qemu-server/{vmid}.conf"), Vec::new());
+    let reports = || fs::read_to_string(first.log("guestd")).unwrap_or_default().matches(&conflict).count();
     for attempt in 1..=3 {
+        // One conflict can be logged more than once.
+        let before = reports();
         move_config(first, &file, "hp1", "hp2").await;
         let began = Instant::now();
-        wait::until(&conflict, async || {
-            let log = fs::read_to_string(first.log("guestd")).unwrap_or_default();
-            (log.matches(&conflict).count() >= attempt).then_some(()).ok_or("not yet")
-        })
-        .await;
+        wait::until(&conflict, async || (reports() > before).then_some(()).ok_or("not yet")).await;
         let delay = began.elapsed();
         println!("guest {vmid} was reported after {delay:?}");
         if delay <= Duration::from_secs(5) {
