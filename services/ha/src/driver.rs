@@ -164,6 +164,7 @@ impl Driver {
         let mut stop_deadline: Option<Moment> = None;
         // Renewals and commands continue while the policy is looked up, and while the guests migrate.
         let (intent_sender, mut intents) = watch::channel(Intent::default());
+        let is_stopping = stop.is_cancelled();
         let shutdown = Shutdown {
             node: self.inputs.name.clone(),
             store: self.main.store.clone(),
@@ -171,8 +172,8 @@ impl Driver {
             clusters: self.inputs.clusters.clone(),
             root: self.inputs.root.clone(),
             intent: intent_sender,
+            inherited_lease: if is_stopping { self.agent.lease().left(since_boot()) } else { Duration::ZERO },
         };
-        let is_stopping = stop.is_cancelled();
         let mut policy = self.main.runtime.spawn(shutdown.run(stop));
         // A round before the policy's decision would shorten a predecessor's extended lease, and restart the guests that it has stopped.
         if is_stopping && intents.clone().wait_for(|intent| intent.leaving).await.is_err() {

@@ -29,8 +29,9 @@ use crate::{cluster::Cluster, executor::shutdown_timeout, mirror::Snapshot, stor
 pub(crate) const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(6);
 /// Time on top of the guests' shutdown timeout, for the request and a forced stop.
 const STOP_MARGIN: Duration = Duration::from_secs(40);
-/// How long a daemon that has just started waits for the guests' configs. Its predecessor's lease is running out meanwhile.
-const CONFIGS_TIMEOUT: Duration = Duration::from_secs(2);
+/// The bounds of [`configs_timeout`].
+const CONFIGS_TIMEOUT_MIN: Duration = Duration::from_secs(2);
+const CONFIGS_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 /// Interval for polling guestd's hold.
 const HOLD_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -53,6 +54,8 @@ pub(crate) struct Shutdown {
     pub(crate) clusters: watch::Receiver<Cluster>,
     pub(crate) root: Root,
     pub(crate) intent: watch::Sender<Intent>,
+    /// The remaining lease of the daemon whose shutdown this one repeats; otherwise zero.
+    pub(crate) inherited_lease: Duration,
 }
 
 impl Shutdown {
@@ -84,7 +87,9 @@ impl Shutdown {
         let power = host_power::planned().await;
         if power != HostPower::Stays {
             let _ = timeout(ANNOUNCE_TIMEOUT, self.snapshots.wait_for(|now| now.is_loaded)).await;
-            let _ = timeout(CONFIGS_TIMEOUT, self.snapshots.wait_for(|now| now.is_current)).await;
+            let _ =
+                timeout(configs_timeout(self.inherited_lease), self.snapshots.wait_for(|now| now.is_current))
+                    .await;
         }
         if power == HostPower::Stays || self.snapshots.borrow().files.resources().is_empty() {
             return (Mode::Restart, ANNOUNCE_TIMEOUT);
@@ -143,6 +148,12 @@ impl Shutdown {
     }
 }
 
+/// How long to wait for the guests' configs, without which the default `down` time applies. The usual lease runs out meanwhile,
+/// but one that a predecessor has extended leaves time, and must not be replaced by a shorter one.
+fn configs_timeout(inherited_lease: Duration) -> Duration {
+    inherited_lease.saturating_sub(STOP_MARGIN).clamp(CONFIGS_TIMEOUT_MIN, CONFIGS_TIMEOUT_MAX)
+}
+
 /// Whether a guest runs on its target while its migration has not ended. Without the source, the migration's record would stay
 /// and block the next one.
 fn is_cleaning_up(snapshot: &Snapshot, node: &str) -> bool {
@@ -153,4 +164,16 @@ fn is_cleaning_up(snapshot: &Snapshot, node: &str) -> bool {
                 .guest(sid.vmid())
                 .is_some_and(|guest| guest.migrating_to == Some(guest.node))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_extended_lease_is_spent_on_waiting_for_the_configs() {
+        for (lease, wait) in [(0, 2), (8, 2), (57, 17), (940, 30)] {
+            assert_eq!(configs_timeout(Duration::from_secs(lease)).as_secs(), wait, "a lease of {lease} s");
+        }
+    }
 }
