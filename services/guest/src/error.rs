@@ -106,7 +106,7 @@ pub(crate) enum Error {
     HaNotStarted(u32),
     /// Fencing has suspended the VM.
     #[error(
-        "VM {0} is suspended by fencing, and continues when this node's HA lease does: see 'ha-manager status'"
+        "guest {0} is suspended by fencing, and continues when this node's HA lease does: see 'ha-manager status'"
     )]
     Suspended(u32),
     /// A migration's source is online, so the target may not abort the migration.

@@ -1,21 +1,22 @@
 //! Containers under HA, with real LXC on three real nodes.
 //!
 //! The nodes share a host, where a volume that is still mounted would by itself keep a second instance from starting. So the
-//! tests check that the first instance is gone by the time at which the manager moves the config.
+//! tests check that the first instance is dead or frozen by the time at which the manager moves the config.
 
 use std::{
     fs,
     io::Write as _,
-    path::Path,
+    os::unix::fs::symlink,
+    path::{Path, PathBuf},
     process::{Command, Stdio},
     time::Instant,
 };
 
-use cluster_tests::{Lab, cli, wait};
+use cluster_tests::{Lab, cli, networks, wait};
 use guest_tests::{
     cluster_with_shared_storage,
     containers::{counted, create, file, first_process, has_lxc, image, lives, pct, refused, status_is},
-    ha, run, run_refused,
+    ha, run, run_ok, run_refused,
 };
 use nix::{
     sys::signal::{Signal, kill},
@@ -33,12 +34,78 @@ async fn cluster() -> Lab {
     lab
 }
 
+/// Like [`cluster`], with a network namespace and a bridge for each node, and a NIC for the container.
+async fn cluster_with_bridges() -> Lab {
+    let lab = Lab::cluster_apart(3).await;
+    let disks = |node: &Node| node.root().as_path().join("var/lib/vz");
+    fs::create_dir_all(disks(lab.node(3))).unwrap();
+    for node in [lab.node(1), lab.node(2)] {
+        let _ = fs::remove_dir(disks(node));
+        symlink(disks(lab.node(3)), disks(node)).unwrap();
+    }
+    for node in lab.all() {
+        let script = "ip link add vmbr0 up type bridge; ip address add 192.0.2.1/24 dev vmbr0";
+        run_ok(node, "sh", &["-ec", script]).await;
+    }
+    cli::put(lab.node(3), "storage.cfg", STORAGE).await;
+    lab.settled(&lab.all()).await;
+    create(lab.node(3), ID, &["--net0", "name=eth0,bridge=vmbr0,ip=192.0.2.5/24"]).await;
+    lab
+}
+
+async fn answers_ping(node: &Node) -> bool {
+    run(node, "busybox", &["ping", "-c", "1", "-W", "1", "192.0.2.5"]).await.ok
+}
+
+fn partition(lab: &Lab, groups: &str) {
+    lab.playground().partition(&groups.parse().expect("a partition")).expect("root may do this");
+}
+
+/// Whether the cgroup of an init is frozen, with either version of cgroups.
+fn is_frozen(init: i32) -> bool {
+    let cgroups = fs::read_to_string(format!("/proc/{init}/cgroup")).unwrap_or_default();
+    let file = |prefix: &str, root: &str, name: &str| -> Option<PathBuf> {
+        Some(Path::new(root).join(cgroups.lines().find_map(|line| line.split_once(prefix))?.1).join(name))
+    };
+    let file = file(":freezer:/", "/sys/fs/cgroup/freezer", "freezer.state")
+        .or_else(|| file("0::/", "/sys/fs/cgroup", "cgroup.events"));
+    let state = file.and_then(|file| fs::read_to_string(file).ok()).unwrap_or_default();
+    state.contains("FROZEN") || state.contains("frozen 1")
+}
+
+/// Waits until an init is frozen, and returns its count.
+async fn frozen_at(init: i32) -> String {
+    wait::until("the container is frozen", async || {
+        assert!(is_alive(init), "it was killed");
+        is_frozen(init).then_some(()).ok_or("it runs")
+    })
+    .await;
+    fs::read_to_string(format!("/proc/{init}/root/count")).unwrap()
+}
+
+/// Runs `lxc-freeze` or `lxc-unfreeze`, as an administrator could.
+fn run_freezer(node: &Node, program: &str) {
+    let (mut command, root) = (node.command(program), node.root());
+    command.args(["-n", ID, "-P"]).arg(root.as_path().join("run"));
+    assert!(
+        command.arg("--rcfile").arg(root.run_dir().join("guests/131/lxc.conf")).status().unwrap().success()
+    );
+}
+
 fn send(pid: i32, signal: Signal) {
     kill(Pid::from_raw(pid), signal).expect("it runs");
 }
 
 fn is_alive(pid: i32) -> bool {
     fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
+}
+
+/// Whether SIGKILL is pending for a process.
+fn is_killed(pid: i32) -> bool {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let pending =
+        status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("ShdPnd:")?.trim(), 16).ok());
+    pending.is_some_and(|signals| signals & (1 << (Signal::SIGKILL as u32 - 1)) != 0)
 }
 
 fn pid_in(node: &Node, file: &str) -> Option<i32> {
@@ -64,7 +131,7 @@ async fn protected(node: &Node, old: i32) -> i32 {
     init
 }
 
-/// Waits until HA has recovered the container of a lost node, whose `init` must be dead by then. Returns its new node.
+/// Waits until HA has recovered the container of a lost node, whose `init` must not run by then. Returns its new node.
 async fn recovered<'a>(lab: &'a Lab, lost: &Node, init: i32) -> &'a Node {
     let began = Instant::now();
     let others: Vec<&Node> = lab.all().into_iter().filter(|node| node.name() != lost.name()).collect();
@@ -78,8 +145,11 @@ async fn recovered<'a>(lab: &'a Lab, lost: &Node, init: i32) -> &'a Node {
         Err("it is where it was")
     })
     .await;
-    assert!(!is_alive(init), "the container was recovered while it still ran");
+    // With cgroup 1, a killed container is thawed to let it exit.
+    let is_silent = is_frozen(init) || is_killed(init) || !is_alive(init);
+    assert!(is_silent, "the container was recovered while it still ran");
     protected(node, init).await;
+    assert!(!is_alive(init), "the old copy has survived the takeover");
     println!("{} lost: its container ran on {} after {:?}", lost.name(), node.name(), began.elapsed());
     node
 }
@@ -93,11 +163,11 @@ async fn shut_down(node: &Node) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_container_is_restarted_relocated_and_fenced_by_its_guard_alone() {
-    if !has_lxc() {
+async fn a_container_is_restarted_relocated_suspended_and_fenced_by_its_guard_alone() {
+    if !has_lxc() || !networks::possible() {
         return;
     }
-    let lab = cluster().await;
+    let lab = cluster_with_bridges().await;
     let (first, node) = (lab.node(3), lab.node(2));
     cli::put(first, "storage.cfg", &format!("{STORAGE}\timage-locking 0\n")).await;
     pct(first, &["start", ID]).await;
@@ -116,7 +186,11 @@ async fn a_container_is_restarted_relocated_and_fenced_by_its_guard_alone() {
     cli::put(first, "storage.cfg", STORAGE).await;
     pct(first, &["reboot", ID]).await;
     let mut init = protected(first, 0).await;
-    status_contains(node, "cannot be suspended").await;
+    let said = run(first, "ha-manager", &["status"]).await;
+    assert!(
+        said.ok && !said.err.contains("killed instead") && !said.err.contains("neither fenced"),
+        "{said:?}"
+    );
     let doctor = cli::pvecm(node, &["doctor", "-o", "json"]).await;
     assert!(doctor.out.contains("warnings") && !doctor.out.contains("WATCHDOG_MISSING"), "{doctor:?}");
     refused(first, &["destroy", ID], "HA_MANAGED").await;
@@ -125,6 +199,14 @@ async fn a_container_is_restarted_relocated_and_fenced_by_its_guard_alone() {
     for signal in [Signal::SIGKILL, Signal::SIGPWR] {
         send(init, signal);
         init = protected(first, init).await;
+    }
+    // The master, like any node, learns of the bridges from periodic reports.
+    for observer in lab.all() {
+        wait::until("the bridges are known", async || {
+            let said = cli::pvecm(observer, &["explain", ID, "--if", "failure"]).await;
+            if said.code == Some(0) && !said.out.contains("no bridge") { Ok(()) } else { Err(said.out) }
+        })
+        .await;
     }
     pct(first, &["migrate", ID, node.name()]).await;
     init = protected(node, init).await;
@@ -136,18 +218,34 @@ async fn a_container_is_restarted_relocated_and_fenced_by_its_guard_alone() {
     init = protected(node, init).await;
     assert_eq!(pid_in(node, "guard.pid"), guard);
 
-    // Frozen, cut off, and without a daemon that could kill it.
-    let (run_dir, settings) =
-        (node.root().as_path().join("run"), node.root().run_dir().join("guests/131/lxc.conf"));
-    let mut freeze = Command::new("lxc-freeze");
-    assert!(
-        freeze.args(["-n", ID, "-P"]).arg(run_dir).arg("--rcfile").arg(settings).status().unwrap().success()
-    );
+    // It is silent during an outage of all links, whatever else is restarted or run, and then continues.
+    assert!(answers_ping(node).await);
+    partition(&lab, "hp1/hp2/hp3");
+    let count = frozen_at(init).await;
+    status_contains(node, "service ct:131 (hp2, suspended)").await;
+    status_is(node, ID, "paused").await;
+    refused(node, &["exec", ID, "--", "/bin/busybox", "true"], "HA_NO_LEASE").await;
+    for pid in [node.pid("guestd").expect("it runs"), guard.unwrap()] {
+        send(pid, Signal::SIGKILL);
+    }
+    wait::until("a new guard", async || {
+        pid_in(node, "guard.pid").filter(|new| Some(*new) != guard).ok_or("none")
+    })
+    .await;
+    assert!(!answers_ping(node).await);
+    assert_eq!(frozen_at(init).await, count);
+    lab.playground().heal().expect("root may do this");
+    assert_eq!(protected(node, 0).await, init);
+    wait::until("it answers again", async || answers_ping(node).await.then_some(()).ok_or("no answer")).await;
+
+    // Cut off, and without a daemon that could fence it. Only the storage can report the takeover.
     let stopped = ["quorate-node", "had", "guestd"].map(|name| node.pid(name).expect("it runs"));
     for pid in stopped {
         send(pid, Signal::SIGSTOP);
     }
-    lab.playground().partition(&"hp1,hp3/hp2".parse().expect("a partition")).expect("root may do this");
+    partition(&lab, "hp1/hp2/hp3");
+    let count = frozen_at(init).await;
+    partition(&lab, "hp1,hp3/hp2");
     let other = recovered(&lab, node, init).await;
 
     lab.playground().heal().expect("root may do this");
@@ -161,6 +259,8 @@ async fn a_container_is_restarted_relocated_and_fenced_by_its_guard_alone() {
     .await;
     wait::until("guestd has cleaned up", async || pid_in(node, "lxc.pid").map_or(Ok(()), Err)).await;
     assert_eq!(shut_down(other).await, 7);
+    let journal = file(other, ID, "/journal");
+    assert_eq!(journal.lines().nth_back(1), Some(format!("start {}", count.trim()).as_str()), "{journal}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -222,8 +322,24 @@ async fn long_guestd_fences_without_a_guard_and_a_mounted_volume_is_waited_for()
     ha(first, &["add", "ct:131", "--max_restart", "0", "--max_relocate", "0"]).await;
     let mut init = protected(first, 0).await;
 
+    // A container that was frozen before an outage stays frozen.
+    run_freezer(first, "lxc-freeze");
+    partition(&lab, "hp1/hp2/hp3");
+    status_is(first, ID, "paused").await;
+    lab.playground().heal().expect("root may do this");
+    status_is(first, ID, "running").await;
+    assert!(is_frozen(init));
+    run_freezer(first, "lxc-unfreeze");
+    assert_eq!(protected(first, 0).await, init);
+
+    // From here on, fencing must kill it.
+    let path = "nodes/hp3/lxc/131.conf";
+    let config = cli::pvecm(first, &["cfg", "get", path]).await.out;
+    cli::put(first, path, &format!("{config}lxc.cgroup.relative: 0\n")).await;
     pct(first, &["reboot", ID]).await;
     init = protected(first, init).await;
+    status_contains(first, "killed instead of suspended if the HA lease expires: a container with a raw")
+        .await;
     assert!(run(first, "vzdump", &[ID]).await.ok);
     let said = run(first, "vzdump", &[ID, "--mode", "stop"]).await;
     assert!(!said.ok && format!("{said:?}").contains("managed by HA"), "{said:?}");

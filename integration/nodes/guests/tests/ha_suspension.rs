@@ -316,7 +316,7 @@ async fn a_vm_that_an_absent_node_has_run_under_an_override_does_not_resume() {
     // HA starts the VM again, which replaces its guard's log.
     let mut guard_log = fs::File::open(run_file(first, "100", "guard.log")).unwrap();
     partition(&lab, "hp1,hp2/hp3");
-    logs(first, "killed by fencing: another node has taken the VM over").await;
+    logs(first, "killed by fencing: another node has taken the guest over, as ").await;
     let mut text = String::new();
     guard_log.read_to_string(&mut text).unwrap();
     assert!(!text.contains("thawing"), "{text}");

@@ -15,6 +15,8 @@ use quorate_formats::ha::{
 };
 
 const NODES: &str = "/run/failover";
+/// The volume of container 100 on the server.
+const IMAGE: &str = "/run/export/images/100/vm-100-disk-0.raw";
 /// The server's lease time, which is nfsd's default.
 const NFS_LEASE: Duration = Duration::from_secs(90);
 const WATCHDOG: Duration = Duration::from_secs(60);
@@ -33,9 +35,9 @@ fn on(node: u8, command: &str) -> Result<String, String> {
 /// In a network namespace, the server skips its grace period only if `nfsdcld` tracks its clients.
 fn share() -> (Namespace, Vec<Namespace>) {
     let server = Namespace::new("nas");
-    server.sh("mkdir -p /run/export /var/lib/nfs
-         mount -t tmpfs export /run/export
-         mkdir /run/export/unlocked
+    // Each script in a namespace has mounts of its own.
+    sh("mkdir -p /run/export; mount -t tmpfs export /run/export");
+    server.sh("mkdir -p /run/export/unlocked /var/lib/nfs
          mount -t tmpfs state /var/lib/nfs
          mkdir /var/lib/nfs/nfsdcld /var/lib/nfs/rpc_pipefs
          touch /var/lib/nfs/etab
@@ -64,15 +66,20 @@ fn share() -> (Namespace, Vec<Namespace>) {
     (server, clients)
 }
 
-/// Three nodes, of which hp1 has a watchdog.
-fn cluster() {
-    playground("up --nodes 3").expect("the nodes start");
+/// Gives hp1 a watchdog.
+fn add_watchdog(timeout: Duration) {
     sh(&format!(
         "modprobe softdog soft_margin={}
          sed -i '1i watchdog = \"/dev/watchdog\"' {NODES}/hp1/etc/quorate/node.toml",
-        WATCHDOG.as_secs()
+        timeout.as_secs()
     ));
     playground("kill hp1 had").expect("it runs");
+}
+
+/// Three nodes, of which hp1 has a watchdog.
+fn cluster() {
+    playground("up --nodes 3").expect("the nodes start");
+    add_watchdog(WATCHDOG);
     on(1, "pvecm --timeout 2m create lab").expect("hp1 is new");
     let address = playground("status | awk '$1 == \"hp1\" { print $2 }'").expect("hp1 exists");
     for node in [2, 3] {
@@ -154,62 +161,95 @@ fn long_vms_wait_for_the_locks_of_a_dead_nfs_client_and_then_start() {
     assert!(LocalLease::parse(&lease).left(uptime()) <= lifetime(2));
 }
 
-/// Creates container 100 on hp3 and the share, and waits until HA would recover it.
-fn start_container() {
+/// Creates container 100 on the share, for two nodes that are no cluster. Only its lock keeps them apart.
+fn create_container() {
     fs::write("/run/storage.cfg", "nfs: nas\n\tcontent rootdir\n").unwrap();
-    on(3, "pvecm cfg put storage.cfg /run/storage.cfg").unwrap();
+    for node in [1, 2] {
+        on(node, "pvecm cfg put storage.cfg /run/storage.cfg").unwrap();
+    }
     sh(&format!(
         "modprobe -a loop ext4; cd $(mktemp -d); mkdir bin sbin dev proc sys; cp $(command -v busybox) bin; ln -s busybox bin/sh
-         printf '#!/bin/sh\\ntrap exit PWR\\nbusybox sleep 100000 & wait\\n' >sbin/init; chmod 755 . sbin/init
-         cache={NODES}/hp3/var/lib/vz/template/cache; mkdir -p $cache; tar -cf $cache/idle.tar ."
+         printf '#!/bin/sh\\nexec busybox sleep 100000\\n' >sbin/init; chmod 755 . sbin/init
+         cache={NODES}/hp1/var/lib/vz/template/cache; mkdir -p $cache; tar -cf $cache/idle.tar ."
     ));
-    on(3, "pct create 100 local:vztmpl/idle.tar --rootfs nas:0.064 --memory 64").unwrap();
-    on(3, "ha-manager add ct:100").unwrap();
-    wait_until("it runs on hp3", || container_root(3));
+    on(1, "pct create 100 local:vztmpl/idle.tar --rootfs nas:0.064 --memory 64").unwrap();
+    sh(&format!("tune2fs -f -O ^mmp {IMAGE}"));
+    on(1, "pvecm cfg get nodes/hp1/lxc/100.conf >/run/100.conf").unwrap();
+    on(2, "pvecm cfg put --parents nodes/hp2/lxc/100.conf /run/100.conf").unwrap();
 }
 
-/// The root directory of container 100, if it runs under a guard on this node.
-fn container_root(node: u8) -> Result<String, String> {
-    let monitor = try_sh(&format!("cat {NODES}/hp{node}/run/quorate/guests/100/lxc.pid"))?;
-    let init = try_sh(&format!("cat /proc/{monitor}/task/{monitor}/children"))?;
-    let root = format!("/proc/{}/root", init.trim());
-    try_sh(&format!("test -d {root}/sbin -a ! -e {root}/etc/debian_version; cat {root}/proc/1/comm"))?;
-    let status = on(node, "pct status 100")?;
-    if runs(node, 100) && status.starts_with("status: running") { Ok(root) } else { Err(status) }
+/// The root directory of the container on a node.
+fn container_root(node: u8) -> String {
+    let monitor = sh(&format!("cat {NODES}/hp{node}/run/quorate/guests/100/lxc.pid"));
+    format!("/proc/{}/root", sh(&format!("cat /proc/{monitor}/task/{monitor}/children")).trim())
+}
+
+/// Writes the lease of hp1 as its `had` would in a cluster.
+fn write_lease(left: Duration) {
+    let guarded = ["ct:100".parse().unwrap()].into();
+    let lease =
+        LocalLease { until: uptime() + left, epoch: 1, guarded, revocable: true, ..LocalLease::default() };
+    let path = format!("{NODES}/hp1/run/quorate/{}", LocalLease::FILE);
+    fs::write(format!("{path}.test"), lease.print()).unwrap();
+    fs::rename(format!("{path}.test"), path).unwrap();
 }
 
 #[test]
 #[ignore = "takes minutes; run-tests --long"]
-fn long_the_stalled_writes_of_a_fenced_container_never_reach_its_volume() {
-    const IMAGE: &str = "/run/export/images/100/vm-100-disk-0.raw";
-    cluster();
-    let (_server, clients) = share();
-    start_container();
-    let root = wait_until("it runs", || container_root(3));
-    sh(&format!("head -c 8M /dev/urandom >/run/data; sync -f {root}; head -c 16M /dev/zero >{root}/cached"));
+fn long_a_suspended_container_resumes_only_with_its_lock_and_never_writes_without_it() {
+    const TIMEOUT: Duration = Duration::from_secs(10);
+    const LEASE: Duration = Duration::from_secs(500);
+    playground("up --nodes 2").expect("the nodes start");
+    add_watchdog(TIMEOUT);
+    let (server, clients) = share();
+    create_container();
+    on(1, "pct start 100").unwrap();
+    let (root, directory) = (container_root(1), format!("{NODES}/hp1/run/quorate/guests/100"));
+    let is_frozen = || try_sh("grep -x 1 /sys/fs/cgroup/lxc.payload.100/cgroup.freeze");
+    let is_attached = |node: u8| try_sh(&format!("grep -l /hp{node}/ /sys/block/loop*/loop/backing_file"));
+    let cut_off = || {
+        clients[0].sh("ip link set nas down");
+        write_lease(Duration::ZERO);
+        wait_until("it is frozen", is_frozen);
+    };
+    write_lease(LEASE);
+    wait_until("it has a guard", || runs(1, 100).then_some(()).ok_or("none"));
+    wait_until("the watchdog is armed", || try_sh("grep -x active /sys/class/watchdog/watchdog0/state"));
 
-    clients[2].sh("ip link set nas down");
-    playground("partition hp1,hp2/hp3").unwrap();
-    let failed = uptime();
-    wait_until("the takeover waits", || {
-        let status = on(2, "ha-manager status 2>&1")?;
-        if status.contains("cannot start until its disk is released") { Ok(()) } else { Err(status) }
-    });
-    let root = wait_until("it runs elsewhere", || container_root(1).or_else(|_| container_root(2)));
-    println!("recovered after {:?}", uptime() - failed);
-    sh(&format!("rm -f {root}/cached; cp /run/data {root}/data"));
-    let is_attached =
-        |node: &str| try_sh(&format!("grep -l '/hp{node}/' /sys/block/loop*/loop/backing_file"));
-    on(2, "ha-manager set ct:100 --state stopped").unwrap();
-    wait_until("it has stopped", || is_attached("[12]").map_or(Ok(()), Err));
+    // The storage goes with the switch, and returns after the lease.
+    sh(&format!("head -c 4M /dev/urandom | tee /run/data >{root}/data"));
+    cut_off();
+    let limit = uptime() + TIMEOUT * 3 / 2;
+    wait_until("the watchdog has spared the host", || (uptime() > limit).then_some(()).ok_or("too early"));
+    write_lease(LEASE);
+    clients[0].sh("ip link set nas up");
+    wait_until("it has resumed", || try_sh(&format!("grep thawing {directory}/guard.log")));
+    assert_eq!((container_root(1), is_frozen().is_ok()), (root.clone(), false));
+    sh(&format!("sync -f {root}; cmp /run/data {root}/data"));
+
+    // Its writes stall, and hp2 takes it over once the server has given hp1 up.
+    sh(&format!("head -c 16M /dev/zero >{root}/cached"));
+    cut_off();
+    let error = on(2, "pct start 100").unwrap_err();
+    assert!(error.contains("IMAGE_LOCKED"), "{error}");
+    server.sh("mount -t nfsd nfsd /proc/fs/nfsd
+         info=$(grep -l 10.99.1.2 /proc/fs/nfsd/clients/*/info)
+         echo expire >${info%info}ctl");
+    on(2, "pct start 100").unwrap();
+    let new_root = container_root(2);
+    sh(&format!("cmp /run/data {new_root}/data; rm -f {new_root}/cached; cp /run/data {new_root}/new"));
+    on(2, "pct stop 100").unwrap();
     let before = sh(&format!("md5sum {IMAGE}"));
 
-    is_attached("3").expect("the write-back is still stalled");
-    clients[2].sh("ip link set nas up");
-    playground("heal").unwrap();
-    wait_until("the write-back has ended", || is_attached("3").map_or(Ok(()), Err));
+    // Neither the lease, a note nor a mark shows that takeover.
+    is_attached(1).expect("it is still mounted");
+    write_lease(LEASE);
+    clients[0].sh("ip link set nas up");
+    wait_until("the write-back has ended", || is_attached(1).map_or(Ok(()), Err));
+    let log = fs::read_to_string(format!("{directory}/guard.log")).unwrap();
+    assert!(log.contains("its lock may be lost") && log.matches("thawing").count() == 1, "{log}");
     assert_eq!(sh(&format!("md5sum {IMAGE}")), before);
     sh(&format!(
-        "dmesg | grep 'I/O error, dev loop'; e2fsck -fn {IMAGE}; debugfs -R 'cat /data' {IMAGE} | cmp - /run/data"
+        "dmesg | grep 'I/O error, dev loop.*WRITE'; e2fsck -fn {IMAGE}; debugfs -R 'cat /new' {IMAGE} | cmp - /run/data"
     ));
 }

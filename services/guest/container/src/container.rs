@@ -42,6 +42,9 @@ pub(crate) struct RunState {
     /// See [`late_writes`](crate::late_writes). `None` if a release without image locks started it.
     #[serde(default)]
     pub(crate) late_write_risks: Option<Vec<String>>,
+    /// Why its guard may not [suspend](crate::suspension) it.
+    #[serde(default)]
+    pub(crate) unsuspendable_cause: Option<String>,
 }
 
 impl RunState {

@@ -30,9 +30,9 @@ use crate::{
     stage::{self, Located},
 };
 
-/// Waits up to 30 s for [`ARMED`]. Deleting the script fails it at once.
+/// Waits up to 30 s for [`ARMED`], and holds back a reboot during a suspension. Deleting the script fails it at once.
 const HOOK_SCRIPT: &str = r#"tries=0
-until [ -e "${0%/*}/guard.armed" ]; do
+until [ -e "${0%/*}/guard.armed" ] && [ ! -e "${0%/*}/guard.frozen" ]; do
     tries=$((tries + 1))
     [ "$tries" -le 600 ] && [ -e "$0" ] || exit 1
     sleep 0.05

@@ -37,6 +37,7 @@ use crate::{
     error::Error,
     guard, image_lock, late_writes, network,
     stage::{self, Located, Stage},
+    suspension,
 };
 
 /// The program.
@@ -117,6 +118,8 @@ pub async fn launch(
         None => Vec::new(),
     };
     let lockings = image_lock::plan(storages, &located).await?;
+    let risks = late_writes::risks(storages, config, &located, &lockings).await?;
+    let suspendable = suspension::plan(storages, (vmid, config), &located, &lockings, &risks).await?;
     let exclusive = located.iter().filter(|one| one.is_exclusive());
     let run_state = RunState {
         started: now(),
@@ -124,7 +127,8 @@ pub async fn launch(
         shutdown_deadline: None,
         volumes: exclusive.map(|one| (one.mount.key.clone(), one.path.clone())).collect(),
         cpus: host.cpus.clone(),
-        late_write_risks: Some(late_writes::risks(storages, config, &located, &lockings).await?),
+        late_write_risks: Some(risks),
+        unsuspendable_cause: suspendable.as_ref().err().cloned(),
     };
     let scope = open_scope(node, vmid, config).await;
     host.cgroup = scope.cgroup();
@@ -136,6 +140,9 @@ pub async fn launch(
     let (claim, began) = (Claim::default(), Instant::now());
     let starting = async {
         save_run_state(&directory, &run_state)?;
+        if let Ok(record) = &suspendable {
+            record.save(&directory).map_err(Error::file(&directory))?;
+        }
         network::prepare(vmid, config, &directory).await?;
         let (config, root, lxc_path) = (config.clone(), node.root.clone(), lxc_path(node));
         let (claim, init_systems) = (claim.clone(), containers.init_systems.clone());

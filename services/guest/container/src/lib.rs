@@ -16,7 +16,7 @@
 //! | `volumes.rs` | locating, formatting, freezing and copying volumes |
 //! | `network.rs`, `interfaces.rs` | veth devices on bridges; the interfaces inside a container |
 //! | `attach.rs` | commands and consoles |
-//! | `guard.rs` | the HA guard, and fencing |
+//! | `guard.rs`, `suspension.rs` | the HA guard, and fencing; which containers it may suspend |
 
 pub mod attach;
 mod container;
@@ -33,6 +33,7 @@ pub mod root_fs;
 pub mod stage;
 mod staging;
 mod stop;
+mod suspension;
 pub mod volumes;
 
 pub use self::{

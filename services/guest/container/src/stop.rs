@@ -53,6 +53,10 @@ impl Container {
     /// If its monitor cannot be killed.
     pub async fn terminate(&self) -> Result<(), Error> {
         self.set_shutdown_deadline(Some(now()));
+        // With cgroup 1, LXC would thaw processes that it has not killed.
+        if self.is_silenced() {
+            self.fence();
+        }
         let mut command = lxc(LXC_STOP, self.vmid, &self.lxc_path);
         command.arg("--kill");
         let killed = async {

@@ -39,10 +39,12 @@ echo
 read -r line
 "#;
 
-/// Stops a container's processes, and lets them continue when its input ends, which also happens if guestd dies.
+/// Stops a container's processes, and lets them continue when its input ends, which also happens if guestd dies. It leaves a
+/// suspended container to its guard, as [`quorate_lxc::Processes::set_paused`] does.
 const PAUSE_SCRIPT: &str = r#"
-trap 'lxc-unfreeze "$@"' EXIT
+trap 'rm -f "$PAUSED"; [ -e "$SILENCED" ] || lxc-unfreeze "$@"' EXIT
 trap exit HUP INT PIPE TERM
+: >"$PAUSED"
 lxc-freeze "$@" || exit
 echo
 read -r line
@@ -168,7 +170,12 @@ impl Containers {
             .arg("-P")
             .arg(&container.lxc_path);
         // Unlike LXC's other tools, these two fail without the container's configuration.
-        command.arg("--rcfile").arg(quorate_lxc::ContainerFiles(&container.directory).settings());
+        let files = quorate_lxc::ContainerFiles(&container.directory);
+        command
+            .arg("--rcfile")
+            .arg(files.settings())
+            .env("PAUSED", files.paused())
+            .env("SILENCED", files.silenced());
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
         let mut helper = command.spawn().map_err(|error| failed(format!("cannot run sh: {error}")))?;
         if helper.stdout.as_mut().expect("it is piped").read_u8().await.is_ok() {

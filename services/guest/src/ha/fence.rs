@@ -1,7 +1,13 @@
 //! guestd's part in fencing: it begins each suspension, and kills a guest that its guard has failed to fence. Like the guard, this
 //! waits for no other daemon and no storage.
 
-use std::{collections::BTreeMap, fs, os::unix::fs::MetadataExt as _, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    os::unix::fs::MetadataExt as _,
+    sync::Arc,
+    time::Duration,
+};
 
 use guestd_container::Container;
 use guestd_host::{
@@ -31,14 +37,12 @@ use crate::{error::Error, registry::Guests};
 /// Interval between checks while no lease is about to end, and otherwise.
 const SLOW_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const FAST_INTERVAL: Duration = Duration::from_millis(200);
-/// The time that a guard gets to freeze or kill its VM.
+/// The time that a guard gets to freeze or kill its guest.
 const GUARD_TIME: Duration = Duration::from_millis(1400);
-/// The time for replacing the guard of a frozen VM. Without one, nothing releases its image locks for a takeover.
+/// The time for replacing the guard of a frozen guest. Without one, nothing releases its image locks for a takeover.
 const UNGUARDED_MAX: Duration = Duration::from_secs(15);
 
 pub(super) const LEASE_ENDED: &str = "this node's HA lease has ended";
-/// Why a container is killed instead of suspended.
-const CONTAINER: &str = "a container's mounted file systems cannot be suspended";
 const EARLIER_PEER: &str =
     "a node of an earlier release would not wait for its writes, until that node is upgraded";
 const LEASE_LOST: &str = "this node has lost its HA lease, so another node may have taken the guest over";
@@ -47,6 +51,7 @@ const LEASE_LOST: &str = "this node has lost its HA lease, so another node may h
 pub(crate) async fn enforce_lease(guests: Arc<Guests>, shutdown: CancellationToken) {
     // When each fault of a guard was first seen.
     let mut faults = BTreeMap::new();
+    let mut suspended = BTreeSet::new();
     loop {
         // In this order, no guest is checked against a lease that is older than its epoch, or than the time.
         let with_epoch = |vmid| Some((vmid, guard::guard_epoch(&guests.guest_run_dir(vmid))?));
@@ -70,9 +75,25 @@ pub(crate) async fn enforce_lease(guests: Arc<Guests>, shutdown: CancellationTok
                 }
             }
         }
+        publish_container_suspensions(&guests, &mut suspended);
         if shutdown.run_until_cancelled(tokio::time::sleep(interval)).await.is_none() {
             return;
         }
+    }
+}
+
+/// Logs and publishes the containers that their guards have suspended or resumed since the last call, which has left `known`.
+fn publish_container_suspensions(guests: &Guests, known: &mut BTreeSet<Vmid>) {
+    let containers = guests.containers.all();
+    let current = containers.iter().map(|it| it.vmid).filter(|vmid| is_suspended(guests, *vmid)).collect();
+    let earlier = std::mem::replace(known, current);
+    for &vmid in known.symmetric_difference(&earlier) {
+        if known.contains(&vmid) {
+            tracing::warn!(vmid = vmid.get(), "fencing: the HA lease has ended; suspended the container");
+        } else if containers.iter().any(|it| it.vmid == vmid && it.process.is_active()) {
+            tracing::info!(vmid = vmid.get(), "fencing: the HA lease continues; resumed the container");
+        }
+        guests.notify_changed(vmid);
     }
 }
 
@@ -100,9 +121,11 @@ fn check(guests: &Arc<Guests>, vmid: Vmid, verdict: Verdict) -> Option<(String, 
     if verdict == Verdict::Kill {
         return Some((LEASE_LOST.to_owned(), Duration::ZERO));
     }
-    if guests.containers.get(vmid).is_some() {
-        return (verdict == Verdict::Suspend)
-            .then(|| (format!("{LEASE_ENDED}, and {CONTAINER}"), Duration::ZERO));
+    let container = guests.containers.get(vmid);
+    if verdict == Verdict::Suspend
+        && let Some(cause) = container.as_ref().and_then(|container| container.unsuspendable_cause())
+    {
+        return Some((format!("{LEASE_ENDED}, and {cause}"), Duration::ZERO));
     }
     if let Some(vm) = guests.vm(vmid).filter(|_| !lasts(verdict, PAUSE_AHEAD)) {
         suspension::begin(guests, &vm);
@@ -110,14 +133,16 @@ fn check(guests: &Arc<Guests>, vmid: Vmid, verdict: Verdict) -> Option<(String, 
     let directory = guests.guest_run_dir(vmid);
     let files = RuntimeFiles(&directory);
     let is_frozen = files.frozen().exists();
-    let has_stopped =
-        || Process::from_pid_file(&files.pid(), &files.mark()).is_some_and(|qemu| qemu.has_stopped());
+    let has_stopped = || match &container {
+        Some(container) => container.is_silenced(),
+        None => Process::from_pid_file(&files.pid(), &files.mark()).is_some_and(|qemu| qemu.has_stopped()),
+    };
     if verdict == Verdict::Suspend && !(is_frozen && has_stopped()) {
-        return Some((format!("{LEASE_ENDED}, and no guard has frozen the VM"), GUARD_TIME));
+        return Some((format!("{LEASE_ENDED}, and no guard has frozen the guest"), GUARD_TIME));
     }
-    // With a lease, the VM blocks no takeover, so it can wait for a guard to thaw it.
+    // With a lease, the guest blocks no takeover, so it can wait for a guard to thaw it.
     (is_frozen && !guard::is_guarded(&directory) && (verdict == Verdict::Suspend || !has_stopped()))
-        .then(|| ("the suspended VM's guard cannot be replaced".to_owned(), UNGUARDED_MAX))
+        .then(|| ("the suspended guest's guard cannot be replaced".to_owned(), UNGUARDED_MAX))
 }
 
 /// The lease's verdict for a guest; [`Verdict::Exempt`] if it needs no guard, or is left to its guard.
@@ -135,7 +160,7 @@ pub(crate) fn is_fenced(guests: &Guests, vmid: Vmid) -> bool {
     !lasts(verdict(guests, vmid), Duration::ZERO)
 }
 
-/// Whether fencing has paused or frozen a VM.
+/// Whether fencing has paused or frozen a guest.
 pub(crate) fn is_suspended(guests: &Guests, vmid: Vmid) -> bool {
     guests.vm(vmid).is_some_and(|vm| vm.qmp.is_held())
         || RuntimeFiles(&guests.guest_run_dir(vmid)).frozen().exists()
@@ -191,27 +216,32 @@ pub(crate) fn mount_protection(guests: &Guests, vmid: Vmid) -> Option<MountProte
 pub(crate) fn fence_kill_reason(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Option<String> {
     let guard = guard::find_guard(&guests.guest_run_dir(vmid))?;
     match guests.containers.get(vmid) {
-        Some(container) => late_write_risk(guests, &container).or_else(|| Some(CONTAINER.to_owned())),
+        Some(container) => late_write_risk(guests, &container)
+            .or_else(|| container.unsuspendable_cause())
+            .or_else(|| outdated_helper(guests, &guard).map(str::to_owned)),
         None => vm_kill_reason(guests, vmid, config, &guard).map(str::to_owned),
     }
 }
 
-fn vm_kill_reason(guests: &Guests, vmid: Vmid, config: &VmConfig, guard: &Process) -> Option<&'static str> {
+/// The process of an earlier release because of which a guest with this guard would be killed.
+fn outdated_helper(guests: &Guests, guard: &Process) -> Option<&'static str> {
+    if !guard::is_current(guard) {
+        return Some("its guard is of an earlier release");
+    }
+    // See `watchdog::SOCKET_LINK`.
     let feeder = fs::metadata(guests.root.run_dir().join(watchdog::SOCKET));
+    feeder.is_ok_and(|socket| socket.nlink() == 1).then_some("the watchdog's feeder is of an earlier release")
+}
+
+fn vm_kill_reason(guests: &Guests, vmid: Vmid, config: &VmConfig, guard: &Process) -> Option<&'static str> {
     if config.values().any(|(key, _)| key.starts_with("hostpci")) {
         Some("a passed-through PCI device cannot be suspended")
     } else if is_unmarkable(config) {
         Some(UNMARKABLE)
-    } else if !guard::is_current(guard) {
-        Some("its guard is of an earlier release")
     } else {
-        // See `watchdog::SOCKET_LINK`.
-        feeder
-            .is_ok_and(|socket| socket.nlink() == 1)
-            .then_some("the watchdog's feeder is of an earlier release")
-            .or_else(|| {
-                irrevocable_lock(guests.vm(vmid)?.qmp.version(), config, super::local_lease(guests).revocable)
-            })
+        outdated_helper(guests, guard).or_else(|| {
+            irrevocable_lock(guests.vm(vmid)?.qmp.version(), config, super::local_lease(guests).revocable)
+        })
     }
 }
 

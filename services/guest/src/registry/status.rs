@@ -84,7 +84,12 @@ impl Guests {
     fn container_status(&self, vmid: Vmid, config: &VmConfig) -> GuestStatus {
         let running = self.containers.get(vmid);
         let size = Mount::root(config).ok().and_then(|root| root.size());
-        let state = if running.is_some() { GuestState::Running } else { GuestState::Stopped };
+        let suspended = running.is_some() && fence::is_suspended(self, vmid);
+        let state = match running {
+            Some(_) if suspended => GuestState::Paused,
+            Some(_) => GuestState::Running,
+            None => GuestState::Stopped,
+        };
         GuestStatus {
             vmid: vmid.get(),
             r#type: GuestType::Container.into(),
@@ -99,6 +104,7 @@ impl Guests {
             failure: if running.is_some() { String::new() } else { self.failure(vmid) },
             migration_id: config.get(migrate::ID).unwrap_or_default().to_owned(),
             guarded: running.as_ref().is_some_and(|container| container.is_guarded()),
+            suspended,
             fence_kill_reason: running
                 .and_then(|_| fence_kill_reason(self, vmid, config))
                 .unwrap_or_default(),

@@ -1,19 +1,50 @@
-//! The guard's view of a container. It has ended once its processes are dead and its volumes are released.
+//! The guard's view of a container: suspending it, and the cases in which it must be killed instead. It has ended once its
+//! processes are dead and its volumes are released.
+//!
+//! A suspended container's cgroup is frozen and its links are down, but its file systems stay mounted and keep writing. That is
+//! harmless, because no other node mounts an image while this one can write to it: see `image_lock.rs` of guestd.
 
-use std::{io, path::Path};
+use std::{
+    collections::BTreeSet,
+    fs::{self, OpenOptions},
+    io::{self, Read as _},
+    os::unix::fs::OpenOptionsExt as _,
+    path::{Path, PathBuf},
+    thread::{self, JoinHandle},
+};
 
-use quorate_lxc::{ContainerFiles, Processes, Volumes};
+use nix::libc::O_DIRECT;
+use quorate_formats::{guest::runtime::RuntimeFiles, ha::local_lease::Moment};
+use quorate_lxc::{ContainerFiles, Processes, Suspendable, Volumes};
 
-use crate::process::Process;
+use crate::{images::Image, links, log, marks::Marks, notes::Notes, process::Process, vm::Conditions};
+
+/// The size and alignment of a direct read.
+const BLOCK: usize = 4096;
+
+/// The read that shows whether the storages respond and the locks still exist.
+enum Probe {
+    Due,
+    Running(JoinHandle<Result<(), String>>),
+    Passed,
+}
 
 /// A guarded container.
 pub(crate) struct Container {
+    vmid: u32,
+    directory: PathBuf,
     processes: Processes,
     volumes: Option<Volumes>,
+    suspendable: Option<Suspendable>,
+    /// This guard or its predecessor has begun to suspend it.
+    is_frozen: bool,
+    notes: Option<Notes>,
+    marks: Marks,
+    probe: Probe,
 }
 
 impl Container {
-    pub(crate) fn open(directory: &Path) -> io::Result<Self> {
+    pub(crate) fn open(directory: &Path, vmid: u32) -> io::Result<Self> {
         if !Path::new("/proc/thread-self/children").exists() {
             return Err(io::Error::other(
                 "cannot find the container's init: the kernel lacks CONFIG_PROC_CHILDREN",
@@ -21,9 +52,145 @@ impl Container {
         }
         let missing = || io::Error::new(io::ErrorKind::NotFound, "the container is not running");
         Ok(Self {
+            vmid,
+            directory: directory.to_owned(),
             processes: Processes::open(directory).ok_or_else(missing)?,
             volumes: Volumes::load(directory),
+            suspendable: Suspendable::load(directory),
+            is_frozen: RuntimeFiles(directory).frozen().exists(),
+            notes: None,
+            marks: Marks::load(directory, vmid),
+            probe: Probe::Due,
         })
+    }
+
+    /// Suspends the container, or checks that it still is suspended. The error is the cause for which it must be killed.
+    pub(crate) fn freeze(&mut self, now: Moment, conditions: Conditions) -> Result<(), String> {
+        if self.suspendable.is_none() {
+            return Err("the container's volumes or settings do not permit a suspension".to_owned());
+        }
+        if !conditions.peers_revoke {
+            return Err("a node of an earlier release would not wait for its writes".to_owned());
+        }
+        self.marks.cancel_check();
+        self.probe = Probe::Due;
+        if !self.is_frozen {
+            self.is_frozen = true;
+            // `silence` removes the first file unless the container is frozen already.
+            for path in [ContainerFiles(&self.directory).paused(), RuntimeFiles(&self.directory).frozen()] {
+                fs::write(path, "").map_err(|error| format!("its suspension cannot be recorded: {error}"))?;
+            }
+            log(&format!(
+                "at {} ms the lease of this node has ended; fencing: freezing the container",
+                now.as_millis()
+            ));
+        }
+        self.silence()?;
+        if self.notes.is_none() {
+            let images: Vec<Image> = self.images().cloned().map(Image::of_container).collect();
+            let started = Notes::start(&images, self.vmid);
+            self.notes = Some(started.map_err(|error| format!("its volumes cannot be watched: {error}"))?);
+        }
+        self.notes.as_ref().and_then(Notes::kill_cause).map_or(Ok(()), Err)
+    }
+
+    /// Completes or restores a suspension that has begun.
+    fn silence(&mut self) -> Result<(), String> {
+        let files = ContainerFiles(&self.directory);
+        self.processes.refresh();
+        // The next init would get a new cgroup and new links.
+        if !self.processes.has_init() {
+            return Err("the container is starting or stopping".to_owned());
+        }
+        if !self.processes.is_frozen() {
+            self.processes.set_frozen(true).map_err(|error| format!("it cannot be frozen: {error}"))?;
+            let _ = fs::remove_file(files.paused());
+        }
+        if !files.silenced().exists() {
+            self.set_links(false)?;
+            let recorded = fs::write(files.silenced(), self.error_count().to_string());
+            recorded.map_err(|error| format!("its suspension cannot be recorded: {error}"))?;
+        }
+        Ok(())
+    }
+
+    /// Resumes a suspended container once its locks and takeover marks allow that, and returns whether it runs. The error is the
+    /// cause for which it must be killed.
+    pub(crate) fn let_run(&mut self, now: Moment) -> Result<bool, String> {
+        let folders: BTreeSet<PathBuf> =
+            self.images().filter_map(|image| Some(image.parent()?.to_owned())).collect();
+        if !self.is_frozen {
+            self.marks.record(now, || Ok(folders));
+            return Ok(true);
+        }
+        self.silence()?;
+        if !self.has_locks()? {
+            return Ok(false);
+        }
+        if self.marks.check(now, || Ok(folders))? {
+            self.thaw(now)?;
+        } else if let Some(folder) = self.marks.take_hung(now) {
+            log(&format!(
+                "container {} stays frozen until its takeover mark in {} can be read: {}",
+                self.vmid,
+                folder.display(),
+                self.marks.obstacle(&folder)
+            ));
+        }
+        Ok(!self.is_frozen)
+    }
+
+    /// Advances the [`Probe`], and returns whether it has passed.
+    fn has_locks(&mut self) -> Result<bool, String> {
+        self.probe = match std::mem::replace(&mut self.probe, Probe::Due) {
+            Probe::Due => {
+                let devices = self.volumes.as_ref().map(Volumes::devices).unwrap_or_default();
+                let thread =
+                    thread::Builder::new().spawn(move || devices.iter().try_for_each(|it| read_block(it)));
+                thread.map_or(Probe::Due, Probe::Running)
+            }
+            Probe::Running(thread) if thread.is_finished() => match thread.join() {
+                Ok(read) => read.map(|()| Probe::Passed)?,
+                Err(_) => Probe::Due,
+            },
+            unchanged => unchanged,
+        };
+        Ok(matches!(self.probe, Probe::Passed))
+    }
+
+    fn thaw(&mut self, now: Moment) -> Result<(), String> {
+        let files = ContainerFiles(&self.directory);
+        let before = fs::read_to_string(files.silenced()).ok().and_then(|text| text.parse::<u64>().ok());
+        if before.is_some_and(|before| self.error_count() > before) {
+            return Err("a file system has had an error during its suspension; see the kernel log".to_owned());
+        }
+        fs::remove_file(files.silenced())
+            .map_err(|error| format!("its suspension cannot be ended: {error}"))?;
+        self.set_links(true)?;
+        if !files.paused().exists() {
+            self.processes.set_frozen(false).map_err(|error| format!("it cannot be thawed: {error}"))?;
+        }
+        (self.is_frozen, self.notes, self.probe) = (false, None, Probe::Due);
+        let _ = fs::remove_file(RuntimeFiles(&self.directory).frozen());
+        log(&format!("at {} ms the lease of this node continues; thawing the container", now.as_millis()));
+        Ok(())
+    }
+
+    /// The kernel of a frozen container would still answer ARP and TCP.
+    fn set_links(&self, is_up: bool) -> Result<(), String> {
+        for name in self.suspendable.iter().flat_map(|record| &record.links) {
+            let state = if is_up { "up" } else { "down" };
+            links::set_up(name, is_up).map_err(|error| format!("{name} cannot be set {state}: {error}"))?;
+        }
+        Ok(())
+    }
+
+    fn images(&self) -> impl Iterator<Item = &PathBuf> {
+        self.suspendable.iter().flat_map(|record| &record.images)
+    }
+
+    fn error_count(&self) -> u64 {
+        self.volumes.as_ref().map_or(0, Volumes::error_count)
     }
 
     /// Follows a reboot to the new init, and returns whether anything of the container is left. An init that has outlived its
@@ -33,26 +200,42 @@ impl Container {
         if !self.processes.has_monitor() {
             self.processes.kill();
         }
-        self.is_alive()
+        let is_alive = self.processes.is_alive() || self.volumes.as_ref().is_some_and(Volumes::is_in_use);
+        if let Some(notes) = self.notes.take_if(|_| !is_alive) {
+            notes.remove();
+        }
+        is_alive
     }
 
     pub(crate) fn kill(&mut self) {
         self.processes.kill();
         self.processes.thaw_file_systems();
     }
-
-    fn is_alive(&self) -> bool {
-        self.processes.is_alive() || self.volumes.as_ref().is_some_and(Volumes::is_in_use)
-    }
 }
 
-/// Whether the container with this run directory has a monitor, or a volume to which the kernel may still write.
-pub(crate) fn may_write(directory: &Path) -> io::Result<bool> {
+/// Reads from a volume's storage, past the page cache. NFS 4 and CephFS fail that once the lock of its image is lost.
+fn read_block(device: &Path) -> Result<(), String> {
+    let mut buffer = vec![0_u8; 2 * BLOCK];
+    let start = buffer.as_ptr().align_offset(BLOCK);
+    let file = OpenOptions::new().read(true).custom_flags(O_DIRECT).open(device);
+    file.and_then(|mut file| file.read_exact(&mut buffer[start..start + BLOCK])).map_err(|error| {
+        format!("{} cannot be read after its suspension, so its lock may be lost: {error}", device.display())
+    })
+}
+
+/// Whether the container with this run directory can run, or has a volume to which the kernel may write after a takeover.
+/// `peers_wait`: every node waits for its image locks.
+pub(crate) fn may_write(directory: &Path, peers_wait: bool) -> io::Result<bool> {
     let files = ContainerFiles(directory);
+    let is_silenced = peers_wait && files.silenced().exists();
     for mark in files.monitor_marks() {
         if Process::open(&files.pid(), &mark)?.is_some() {
-            return Ok(true);
+            return Ok(
+                !(is_silenced && Processes::open(directory).is_some_and(|processes| processes.is_frozen()))
+            );
         }
     }
-    Ok(Volumes::load(directory).is_some_and(|volumes| volumes.is_in_use()))
+    // A suspended container that was killed has neither processes nor links, and its locks outlast its write-back.
+    let is_harmless = is_silenced && RuntimeFiles(directory).kill_cause().exists();
+    Ok(!is_harmless && Volumes::load(directory).is_some_and(|volumes| volumes.is_in_use()))
 }

@@ -28,6 +28,11 @@ pub(crate) struct Image {
 }
 
 impl Image {
+    /// The locked image of a container, whose cache the kernel writes back by itself.
+    pub(crate) fn of_container(path: PathBuf) -> Self {
+        Self { path, descriptor: PathBuf::new(), is_cached: false, is_locked: true, mount_id: String::new() }
+    }
+
     /// `None` unless it is open for reading and writing.
     fn parse(path: PathBuf, descriptor: PathBuf, fdinfo: &str) -> Option<Self> {
         let values = |key| fdinfo.lines().filter_map(move |line| Some(line.strip_prefix(key)?.trim()));

@@ -1,5 +1,5 @@
-//! `quorate-guard`: fences one HA guest when the node's lease ends. It freezes a VM until the lease continues or is lost, and
-//! kills a container.
+//! `quorate-guard`: fences one HA guest when the node's lease ends. It freezes the guest until the lease continues or is
+//! lost, and kills one that cannot be suspended.
 //!
 //! Fencing depends on no daemon, network or storage. Once a second, and at the known expiry, the guard reads the lease file that
 //! had writes ([`LocalLease`]). A missing or invalid file counts as a lost lease; after a failed read, the last copy applies
@@ -16,6 +16,7 @@
 
 mod container;
 mod images;
+mod links;
 mod marks;
 mod notes;
 mod process;
@@ -162,13 +163,13 @@ fn register<T: AsRawFd>(fd: T) -> io::Result<AsyncFd<T>> {
 /// The guarded guest.
 enum Guest {
     Vm(Box<Vm>),
-    Container(Container),
+    Container(Box<Container>),
 }
 
 impl Guest {
     fn open(directory: &Path, sid: Sid) -> io::Result<Self> {
         if ContainerFiles(directory).settings().exists() {
-            Container::open(directory).map(Self::Container)
+            Container::open(directory, sid.vmid()).map(|container| Self::Container(Box::new(container)))
         } else {
             Vm::open(directory, sid.vmid()).map(|vm| Self::Vm(Box::new(vm)))
         }
@@ -220,23 +221,23 @@ impl Guard {
                 return Err("this node has lost its HA lease, so another node may have taken the guest over"
                     .to_owned());
             }
-            (Verdict::Suspend, Guest::Container(_)) => {
-                return Err(ended("a container's mounted file systems cannot be suspended"));
-            }
             (Verdict::Suspend, _) if self.mode == Mode::KillOnly => {
                 return Err(ended("its guard was started by an earlier release"));
             }
-            (Verdict::Suspend, Guest::Vm(vm)) => {
+            (Verdict::Suspend, guest) => {
                 let conditions = Conditions { has_watchdog: feeder.is_some(), peers_revoke: lease.revocable };
-                return vm.freeze(now, conditions).map(|()| FENCED_INTERVAL).map_err(|cause| ended(&cause));
+                let frozen = match guest {
+                    Guest::Vm(vm) => vm.freeze(now, conditions),
+                    Guest::Container(container) => container.freeze(now, conditions),
+                };
+                return frozen.map(|()| FENCED_INTERVAL).map_err(|cause| ended(&cause));
             }
         };
-        if let Guest::Vm(vm) = &mut self.guest
-            && !vm.let_run(now, lease)?
-        {
-            return Ok(left.min(FENCED_INTERVAL));
-        }
-        Ok(left)
+        let runs = match &mut self.guest {
+            Guest::Vm(vm) => vm.let_run(now, lease)?,
+            Guest::Container(container) => container.let_run(now)?,
+        };
+        Ok(if runs { left } else { left.min(FENCED_INTERVAL) })
     }
 }
 

@@ -124,7 +124,7 @@ impl Marks {
                     let mark = takeover::path(&folder, self.vmid);
                     let verb = if is_recorded { "has" } else { "may have" };
                     return Err(format!(
-                        "another node {verb} taken the VM over, as {} shows",
+                        "another node {verb} taken the guest over, as {} shows",
                         mark.display()
                     ));
                 }

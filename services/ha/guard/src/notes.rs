@@ -1,6 +1,6 @@
-//! Suspension notes, through which the node that takes a VM over ends the frozen copy, and so releases its image locks.
+//! Suspension notes, through which the node that takes a guest over ends the frozen copy, and so releases its image locks.
 //!
-//! The guard keeps an empty file beside each image, and a start of the VM writes into it. There is a thread per image, and
+//! The guard keeps an empty file beside each image, and a start of the guest writes into it. There is a thread per image, and
 //! freezing, thawing and killing never wait for one.
 
 use std::{

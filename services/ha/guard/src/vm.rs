@@ -26,12 +26,12 @@ use crate::{
 /// The time that QEMU gets to stop. A kill after it still precedes the takeover and the shortest watchdog timeout.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The node and cluster conditions that decide whether a VM can stay suspended.
+/// The node and cluster conditions that decide whether a guest can stay suspended.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Conditions {
     /// The node has a watchdog, which resets it for a write that is stuck in the kernel.
     pub(crate) has_watchdog: bool,
-    /// Every node that could take the VM over revokes its suspension notes.
+    /// Every node that could take the guest over revokes its suspension notes, and waits for a container's image locks.
     pub(crate) peers_revoke: bool,
 }
 

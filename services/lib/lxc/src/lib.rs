@@ -1,14 +1,17 @@
-//! What fencing needs to know about an LXC container: its [`Processes`] and its mounted [`Volumes`].
+//! What fencing needs to know about an LXC container: its [`Processes`], its mounted [`Volumes`], and whether it is
+//! [`Suspendable`].
 //!
 //! guestd, the HA guard and the watchdog's feeder share this crate. It reads only the container's run directory, `/proc` and
 //! `/sys`, so that no daemon, program of LXC or storage can delay it.
 
 mod processes;
+mod suspendable;
 mod volumes;
 
 use std::path::{Path, PathBuf};
 
 pub use processes::Processes;
+pub use suspendable::Suspendable;
 pub use volumes::Volumes;
 
 /// The files in a container's run directory, `ROOT/run/quorate/guests/VMID`.
@@ -33,6 +36,24 @@ impl ContainerFiles<'_> {
     #[must_use]
     pub fn freezer_pid(self) -> PathBuf {
         self.0.join("freezer.pid")
+    }
+
+    /// Exists while a guard keeps the container frozen and its links down. Nothing else may thaw it then. The content is
+    /// [`Volumes::error_count`] at the start of that.
+    #[must_use]
+    pub fn silenced(self) -> PathBuf {
+        self.0.join("guard.silenced")
+    }
+
+    /// While the container is [silenced](Self::silenced), this exists if it must stay frozen afterwards.
+    #[must_use]
+    pub fn paused(self) -> PathBuf {
+        self.0.join("guard.paused")
+    }
+
+    /// The record of [`Suspendable`].
+    fn suspendable(self) -> PathBuf {
+        self.0.join("guard.suspendable")
     }
 
     /// The record of [`Volumes`].

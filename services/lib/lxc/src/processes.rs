@@ -1,4 +1,4 @@
-//! Killing a container.
+//! Freezing and killing a container.
 //!
 //! The kernel ends all processes of a PID namespace with its init, which is a child of LXC's monitor. Killing only the monitor
 //! is not enough, since an init can clear its parent-death signal. Killing only the init is not enough, since the monitor starts
@@ -20,6 +20,8 @@ use crate::ContainerFiles;
 
 /// The freezer of cgroup 1, whose frozen processes ignore SIGKILL until they are thawed. Those of cgroup 2 do not.
 const FREEZER: &str = "/sys/fs/cgroup/freezer";
+/// The flag of an exiting process in its `stat`. Source: `include/linux/sched.h` of Linux.
+const PF_EXITING: u32 = 4;
 
 /// A process, held by a pidfd, so that a signal never reaches another one with its PID.
 #[derive(Debug)]
@@ -145,18 +147,60 @@ impl Processes {
             process.signal(Signal::KILL);
         }
         for cgroup in cgroups {
-            thaw(cgroup);
+            kill_and_thaw(&cgroup);
         }
     }
 
-    /// Freezes or thaws all processes of the container.
+    /// Whether it has an init that is not exiting. It has none while it boots, reboots or stops.
+    #[must_use]
+    pub fn has_init(&self) -> bool {
+        self.children.iter().any(|child| {
+            let flags = child.stat(9).and_then(|flags| flags.parse::<u32>().ok());
+            flags.is_some_and(|flags| flags & PF_EXITING == 0)
+                && freezer_control(&child.read("cgroup"), true).is_some()
+        })
+    }
+
+    /// Whether its processes are frozen. One that waits in the kernel freezes before it returns from there.
+    #[must_use]
+    pub fn is_frozen(&self) -> bool {
+        let state = self.control(true).and_then(|(path, _)| fs::read_to_string(path));
+        state.is_ok_and(|state| matches!(state.trim(), "1" | "FREEZING" | "FROZEN"))
+    }
+
+    /// Whether a guard has suspended it, and it still is frozen.
+    #[must_use]
+    pub fn is_silenced(&self) -> bool {
+        ContainerFiles(&self.directory).silenced().exists() && self.is_frozen()
+    }
+
+    /// Freezes or thaws all processes of the container. Only a guard may call this; others use [`Self::set_paused`].
     ///
     /// # Errors
     /// If its cgroup cannot be found or written.
     pub fn set_frozen(&self, frozen: bool) -> io::Result<()> {
-        let control = self.children.iter().find_map(|child| freezer_control(&child.read("cgroup"), frozen));
-        let (path, value) = control.ok_or_else(|| io::Error::other("it has no cgroup named lxc.payload"))?;
+        let (path, value) = self.control(frozen)?;
         fs::write(path, value)
+    }
+
+    /// Like [`Self::set_frozen`], but a suspended container thaws only when its guard resumes it.
+    ///
+    /// # Errors
+    /// If its cgroup or its run directory cannot be written.
+    pub fn set_paused(&self, paused: bool) -> io::Result<()> {
+        let files = ContainerFiles(&self.directory);
+        if paused {
+            let marked = fs::write(files.paused(), "");
+            return self.set_frozen(true).and(marked);
+        }
+        // In this order, and the guard in the opposite one, at least one of them thaws it.
+        let _ = fs::remove_file(files.paused());
+        if files.silenced().exists() { Ok(()) } else { self.set_frozen(false) }
+    }
+
+    fn control(&self, frozen: bool) -> io::Result<(PathBuf, &'static str)> {
+        let control = self.children.iter().find_map(|child| freezer_control(&child.read("cgroup"), frozen));
+        control.ok_or_else(|| io::Error::other("it has no cgroup named lxc.payload"))
     }
 
     /// Thaws file systems that are frozen for a copy. Until then, no process that writes to them can die, and they stay mounted.
@@ -189,14 +233,25 @@ fn freezer_control(cgroups: &str, frozen: bool) -> Option<(PathBuf, &'static str
     Some((cgroup.join("cgroup.freeze"), if frozen { "1" } else { "0" }))
 }
 
-/// Thaws a cgroup and those below it, which the container may have frozen itself.
-fn thaw(cgroup: PathBuf) {
-    let mut pending = vec![cgroup];
+/// Thaws a cgroup and those below it, which the container may have frozen itself. Their processes are killed first, as they would
+/// otherwise run until the init has exited.
+fn kill_and_thaw(top: &Path) {
+    let (mut pending, mut cgroups) = (vec![top.to_owned()], Vec::new());
     while let Some(cgroup) = pending.pop() {
-        let _ = fs::write(cgroup.join("freezer.state"), "THAWED");
+        let pids = fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default();
+        for process in pids.lines().filter_map(Process::open) {
+            // The PID may have been reused.
+            if freezer_cgroup(&process.read("cgroup")).as_deref() == Some(top) {
+                process.signal(Signal::KILL);
+            }
+        }
         let entries = fs::read_dir(&cgroup).into_iter().flatten().flatten();
         let below = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
         pending.extend(below.map(|entry| entry.path()));
+        cgroups.push(cgroup);
+    }
+    for cgroup in cgroups {
+        let _ = fs::write(cgroup.join("freezer.state"), "THAWED");
     }
 }
 

@@ -1,7 +1,10 @@
 //! The block devices of a container's own ext4 volumes. The kernel writes their caches back after the last process has died, so
 //! a container is fenced only once they are released.
 
-use std::{fs, io, path::Path};
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
 
 use crate::{ContainerFiles, Processes};
 
@@ -46,6 +49,21 @@ impl Volumes {
     #[must_use]
     pub fn is_in_use(&self) -> bool {
         self.is_in_use_according_to(Path::new("/sys"))
+    }
+
+    /// Their device nodes.
+    #[must_use]
+    pub fn devices(&self) -> Vec<PathBuf> {
+        self.0.iter().map(|(name, _)| Path::new("/dev").join(name)).collect()
+    }
+
+    /// The errors of their file systems so far. ext4 counts a failed write of file data only as a warning.
+    #[must_use]
+    pub fn error_count(&self) -> u64 {
+        let files = self.0.iter().flat_map(|(name, _)| {
+            ["errors_count", "warning_count"].map(|file| Path::new("/sys/fs/ext4").join(name).join(file))
+        });
+        files.filter_map(|file| fs::read_to_string(file).ok()?.trim().parse::<u64>().ok()).sum()
     }
 
     fn is_in_use_according_to(&self, sys: &Path) -> bool {

@@ -14,6 +14,7 @@ use super::Target;
 use crate::{
     checks::access::Access,
     error::Error,
+    ha::fence,
     registry::{self, Guests},
 };
 
@@ -46,6 +47,7 @@ pub(crate) async fn find_terminal(guests: &Guests, vmid: Vmid, access: Access) -
 async fn running_container(guests: &Guests, vmid: Vmid) -> Result<(Arc<Container>, VmConfig), Error> {
     // Not linearizable: a shell must be available without quorum.
     let config = registry::config::require_container(vmid, guests.load_config(vmid).await?)?.config;
+    fence::check_not_suspended(guests, vmid)?;
     Ok((guests.containers.get(vmid).ok_or(Error::NotRunning(vmid.get()))?, config))
 }
 

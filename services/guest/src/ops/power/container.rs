@@ -6,7 +6,7 @@ use guest_core::container::Host;
 use guestd_container::{Container, stage::Located};
 use guestd_host::guard::check_lease;
 use quorate_client::Priority;
-use quorate_formats::guest::{VmConfig, settings::apply_supported_pending};
+use quorate_formats::guest::{VmConfig, VolumeId, references, settings::apply_supported_pending};
 use quorate_types::{GuestKind, Vmid};
 
 use super::life_cycle::{self, HA_OPEN_TIMEOUT, StartOptions};
@@ -14,7 +14,7 @@ use crate::{
     boot::onboot::blame_storage,
     checks::{capacity::check_failover_capacity, firewall, settings},
     error::Error,
-    ha::{HaState, takeover},
+    ha::{HaState, fence, takeover},
     ops::{configure::change::keeping_volumes, create::container::node_defaults, disk::templates, migrate},
     registry::{Guests, LoadedConfig, config::check_lock, lease, supervisor::container::supervise},
 };
@@ -43,18 +43,38 @@ pub(crate) async fn start_container(
     let changed = is_changed.then(|| loaded.config.to_string());
     lease::acquire(guests, vmid, &loaded, changed, ha).await?;
     let prepared = async {
-        takeover::fence_previous(guests, vmid, &loaded.config, options).await?;
-        takeover::complete(guests, vmid).await;
+        let mut cause = takeover::fence_previous(guests, vmid, &loaded.config, options).await?;
+        // Only a container on image files can have a suspended copy, which reads the marks.
+        let has_only_files = references::active(&loaded.config)
+            .iter()
+            .all(|one| !one.is_attached() || one.is_read_only || one.volume().is_some_and(VolumeId::is_file));
+        if !has_only_files {
+            takeover::complete(guests, vmid).await;
+            cause = None;
+        }
         check_failover_capacity(guests, vmid, options).await?;
         let limit = if options.for_ha { HA_OPEN_TIMEOUT } else { OPEN_TIMEOUT };
-        guests.volumes.wait_for_images(vmid, &loaded.config, limit).await.map_err(Error::from)
+        guests.volumes.wait_for_images(vmid, &loaded.config, limit).await?;
+        Ok::<_, Error>(cause)
     };
-    if let Err(error) = prepared.await {
-        lease::release(guests, vmid).await;
-        return Err(error);
-    }
+    let cause = match prepared.await {
+        Ok(cause) => cause,
+        Err(error) => {
+            lease::release(guests, vmid).await;
+            return Err(error);
+        }
+    };
     match launch(guests, vmid, &loaded.config, ha.guard_epoch()).await {
-        Ok(container) => Ok(container.process.pid()),
+        Ok(container) => {
+            // A copy that has lost its lock never resumes, so the start does not depend on the mark.
+            if let Some(cause) = cause
+                && let Err(error) =
+                    takeover::mark_images(guests, vmid, &loaded.config, &StartOptions::default(), cause).await
+            {
+                tracing::warn!(vmid = vmid.get(), %error, "cannot write the takeover mark");
+            }
+            Ok(container.process.pid())
+        }
         Err(error) => {
             let error =
                 if options.for_ha { blame_storage(guests, &loaded.config, error).await } else { error };
@@ -82,6 +102,7 @@ pub(crate) async fn reboot_container(
     vmid: Vmid,
     timeout: Duration,
 ) -> Result<(), Error> {
+    fence::check_not_suspended(guests, vmid)?;
     let guest_lock = guests.lock_guest(vmid).await;
     let config = guests.load_container_config(vmid).await?.config;
     check_lock(vmid, &config, false)?;
