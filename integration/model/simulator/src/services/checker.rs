@@ -126,10 +126,10 @@ impl World {
         // A node under an override cannot know what the absent nodes have done.
         let is_overridden = self.cluster.is_overridden(self.hosts[node].id)
             || self.ledger.expired_under_override == Some(node);
-        if holds && !sid.is_container() && !is_overridden {
+        if holds && self.layout.guest(sid.vmid()).is_suspendable && !is_overridden {
             self.fail(
                 "guests",
-                "P18.1 a VM dies only if it was taken over",
+                "P18.1 a suspendable guest dies only if it was taken over",
                 format!("{sid} on {}", name(node)),
             );
         }
@@ -137,8 +137,12 @@ impl World {
 
     /// A guest boots. Drains and returns migrate VMs live.
     pub(super) fn observe_start(&mut self, sid: Sid) {
-        if !sid.is_container() && self.ledger.keeps_vms {
-            self.fail("guests", "P18.3 an outage of all links restarts no VM", format!("{sid} boots"));
+        if self.layout.guest(sid.vmid()).is_suspendable && self.ledger.keeps_vms {
+            self.fail(
+                "guests",
+                "P18.3 an outage of all links restarts no suspendable guest",
+                format!("{sid} boots"),
+            );
         }
         if !sid.is_container() && self.steps.is_some() && self.tally.faults == 0 {
             self.fail("update", "P15.5 without a fault, no VM restarts", format!("{sid} does"));

@@ -71,7 +71,9 @@ impl World {
         let is_suspended = verdict == Verdict::Suspend;
         let kills = match verdict {
             Verdict::Kill => true,
-            Verdict::Suspend => sid.is_container() || self.mutates(Mutation::KillOnExpiry),
+            Verdict::Suspend => {
+                !self.layout.guest(sid.vmid()).is_suspendable || self.mutates(Mutation::KillOnExpiry)
+            }
             Verdict::Run(_) | Verdict::Exempt => false,
         };
         if kills {

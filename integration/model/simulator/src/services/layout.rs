@@ -17,6 +17,8 @@ pub(super) struct Guest {
     pub(super) is_ha: bool,
     /// Its disk is on local storage.
     pub(super) is_pinned: bool,
+    /// Fencing suspends it instead of killing it: a VM, or a container on locked images.
+    pub(super) is_suspendable: bool,
     /// In GiB.
     pub(super) memory: u64,
     /// The node on which it is created.
@@ -75,7 +77,8 @@ impl Layout {
     /// Adds a guest; VMIDs start at 100.
     pub(super) fn add(&mut self, node: usize, kind: GuestKind, is_ha: bool, memory: u64) -> Sid {
         let sid = Sid::new(kind, Vmid::try_from(100 + self.guests.len() as u32).expect("a valid VMID"));
-        self.guests.push(Guest { sid, is_ha, is_pinned: false, memory, node });
+        let is_suspendable = kind == GuestKind::Vm;
+        self.guests.push(Guest { sid, is_ha, is_pinned: false, is_suspendable, memory, node });
         sid
     }
 

@@ -64,7 +64,9 @@ pub(super) fn run(options: Options) -> Report {
     setup.params.votes = Some(ring_votes(&setup.votes, quorum));
     setup.clock_ppm =
         setup.nodes().into_iter().map(|node| (node, rng.between(0, 10_000) as i64 - 5000)).collect();
-    let mut world = super::world(setup, layout(&mut rng, count as usize), rng, options.lines);
+    let mut layout = layout(&mut rng, count as usize);
+    layout.guests[1].is_suspendable = !options.seed.is_multiple_of(3);
+    let mut world = super::world(setup, layout, rng, options.lines);
     world.has_floating_address = false;
     let story = async move |node: Node| {
         for outage in outages {
