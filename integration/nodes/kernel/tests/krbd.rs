@@ -59,6 +59,10 @@ fn long_a_blocklisted_ceph_mapping_is_replaced_and_breaks_no_other() {
     assert!(sh("cat /sys/bus/rbd/devices/0/config_info").contains("rxbounce"));
     let marks = ceph.rbd(&["image-meta", "list", evicted.file_name()]);
     assert!(marks.contains(&sh("cat /sys/bus/rbd/devices/0/client_id")), "{marks}");
+    assert!(plugin.can_be_fenced(&evicted).unwrap());
+    let key = format!("quorate.noshare.{}", before[1].split('/').next().unwrap());
+    ceph.rbd(&["image-meta", "remove", other.file_name(), &key]);
+    assert!(!plugin.can_be_fenced(&other).unwrap());
 
     ceph.ceph(&["osd", "blocklist", "add", &before[0]]);
     assert!((0..30).any(|_| ceph.rbd(&["status", evicted.file_name()]).contains("Watchers: none")));
