@@ -34,7 +34,7 @@ async fn cluster() -> Lab {
     lab
 }
 
-/// Like [`cluster`], with a network namespace and a bridge for each node, and a NIC for the container.
+/// Like [`cluster`], with a network namespace and a bridge for each node, and two NICs for the container.
 async fn cluster_with_bridges() -> Lab {
     let lab = Lab::cluster_apart(3).await;
     let disks = |node: &Node| node.root().as_path().join("var/lib/vz");
@@ -49,7 +49,8 @@ async fn cluster_with_bridges() -> Lab {
     }
     cli::put(lab.node(3), "storage.cfg", STORAGE).await;
     lab.settled(&lab.all()).await;
-    create(lab.node(3), ID, &["--net0", "name=eth0,bridge=vmbr0,ip=192.0.2.5/24"]).await;
+    let nics = ["--net0", "name=eth0,bridge=vmbr0,ip=192.0.2.5/24", "--net1", "name=eth1,bridge=vmbr0"];
+    create(lab.node(3), ID, &nics).await;
     lab
 }
 
@@ -218,7 +219,10 @@ async fn a_container_is_restarted_relocated_suspended_and_fenced_by_its_guard_al
     init = protected(node, init).await;
     assert_eq!(pid_in(node, "guard.pid"), guard);
 
-    // It is silent during an outage of all links, whatever else is restarted or run, and then continues.
+    // It is silent during an outage of all links, whatever else is restarted or run, and then continues. A NIC that it has
+    // deleted is no obstacle.
+    pct(node, &["exec", ID, "--", "/bin/busybox", "ip", "link", "delete", "eth1"]).await;
+    assert!(!run(node, "ip", &["link", "show", "veth131i1"]).await.ok);
     assert!(answers_ping(node).await);
     partition(&lab, "hp1/hp2/hp3");
     let count = frozen_at(init).await;

@@ -35,10 +35,19 @@ pub(crate) async fn risks(
         };
         risks.extend(risk.map(|risk| format!("{} {risk}", mount.key)));
     }
-    if guest.lxc_lines().any(|(key, value)| key == "lxc.mount.entry" && is_writable_host_path(value)) {
-        risks.push("lxc.mount.entry mounts a path of the host, which is not locked".to_owned());
+    if let Some((key, _)) = guest.lxc_lines().find(|(key, value)| mounts_host_path(key, value)) {
+        risks.push(format!("{key} mounts a path of the host, which is not locked"));
     }
     Ok(risks)
+}
+
+/// Whether a raw line may give the container a writable file system besides those of its configuration.
+fn mounts_host_path(key: &str, value: &str) -> bool {
+    match key {
+        "lxc.mount.entry" => is_writable_host_path(value),
+        "lxc.mount.fstab" | "lxc.rootfs.path" => !value.is_empty(),
+        _ => false,
+    }
 }
 
 /// Whether a line in the format of fstab(5) gives access to stored data of the host.
@@ -73,7 +82,9 @@ mod tests {
             ("/dev/net/tun dev/net/tun none bind,create=file", false),
             ("tmpfs tmp tmpfs defaults", false),
         ] {
-            assert_eq!(is_writable_host_path(entry), is_risk, "{entry}");
+            assert_eq!(mounts_host_path("lxc.mount.entry", entry), is_risk, "{entry}");
         }
+        let keys = ["lxc.mount.fstab", "lxc.rootfs.path", "lxc.console.logfile"];
+        assert_eq!(keys.map(|key| mounts_host_path(key, "/mnt/nas/a")), [true, true, false]);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{process::Stdio, time::Duration};
 
-use guestd_host::Error as HostError;
+use guestd_host::{Error as HostError, guard::record_cause};
 use quorate_daemon::clock::now;
 use quorate_types::Vmid;
 use tokio::process::Command;
@@ -55,6 +55,8 @@ impl Container {
         self.set_shutdown_deadline(Some(now()));
         // With cgroup 1, LXC would thaw processes that it has not killed.
         if self.is_silenced() {
+            // Without a cause, the watchdog would reset the host for a write-back that stalls.
+            record_cause(&self.directory, "it was stopped while it was suspended");
             self.fence();
         }
         let mut command = lxc(LXC_STOP, self.vmid, &self.lxc_path);

@@ -13,7 +13,7 @@ use std::{
     thread::{self, JoinHandle},
 };
 
-use nix::libc::O_DIRECT;
+use nix::libc::{ENODEV, O_DIRECT};
 use quorate_formats::{guest::runtime::RuntimeFiles, ha::local_lease::Moment};
 use quorate_lxc::{ContainerFiles, Processes, Suspendable, Volumes};
 
@@ -76,8 +76,12 @@ impl Container {
         self.probe = Probe::Due;
         if !self.is_frozen {
             self.is_frozen = true;
-            // `silence` removes the first file unless the container is frozen already.
-            for path in [ContainerFiles(&self.directory).paused(), RuntimeFiles(&self.directory).frozen()] {
+            self.processes.refresh();
+            let frozen = RuntimeFiles(&self.directory).frozen();
+            // In this order, because a guard that overlaps with this one writes that file before it freezes the container.
+            let is_paused = self.processes.is_frozen() && !frozen.exists();
+            let paused = is_paused.then(|| ContainerFiles(&self.directory).paused());
+            for path in paused.into_iter().chain([frozen]) {
                 fs::write(path, "").map_err(|error| format!("its suspension cannot be recorded: {error}"))?;
             }
             log(&format!(
@@ -103,10 +107,16 @@ impl Container {
             return Err("the container is starting or stopping".to_owned());
         }
         if !self.processes.is_frozen() {
-            self.processes.set_frozen(true).map_err(|error| format!("it cannot be frozen: {error}"))?;
+            // First, or a successor of this guard could leave the container frozen for good.
             let _ = fs::remove_file(files.paused());
+            self.processes.set_frozen(true).map_err(|error| format!("it cannot be frozen: {error}"))?;
         }
         if !files.silenced().exists() {
+            // Without its links, a kill could not unmount that, and so might never release the image locks. With them, it
+            // would write outdated data.
+            if let Some(point) = self.processes.own_network_mount() {
+                return Err(format!("the container has mounted a network file system at {point}"));
+            }
             self.set_links(false)?;
             let recorded = fs::write(files.silenced(), self.error_count().to_string());
             recorded.map_err(|error| format!("its suspension cannot be recorded: {error}"))?;
@@ -180,7 +190,12 @@ impl Container {
     fn set_links(&self, is_up: bool) -> Result<(), String> {
         for name in self.suspendable.iter().flat_map(|record| &record.links) {
             let state = if is_up { "up" } else { "down" };
-            links::set_up(name, is_up).map_err(|error| format!("{name} cannot be set {state}: {error}"))?;
+            // A container can delete its end of the pair, which deletes this one.
+            if let Err(error) = links::set_up(name, is_up)
+                && error.raw_os_error() != Some(ENODEV)
+            {
+                return Err(format!("{name} cannot be set {state}: {error}"));
+            }
         }
         Ok(())
     }

@@ -22,6 +22,8 @@ use crate::ContainerFiles;
 const FREEZER: &str = "/sys/fs/cgroup/freezer";
 /// The flag of an exiting process in its `stat`. Source: `include/linux/sched.h` of Linux.
 const PF_EXITING: u32 = 4;
+/// File systems whose client is in the kernel, and outlives the processes of a container.
+const NETWORK_FILE_SYSTEMS: [&str; 5] = ["ceph", "cifs", "nfs", "nfs4", "smb3"];
 
 /// A process, held by a pidfd, so that a signal never reaches another one with its PID.
 #[derive(Debug)]
@@ -161,6 +163,13 @@ impl Processes {
         })
     }
 
+    /// The mount point of a network file system that it has mounted itself, and so reaches through its own NICs.
+    #[must_use]
+    pub fn own_network_mount(&self) -> Option<String> {
+        let host = self.mounts();
+        self.children.iter().find_map(|child| own_network_mount(&child.read("mountinfo"), &host))
+    }
+
     /// Whether its processes are frozen. One that waits in the kernel freezes before it returns from there.
     #[must_use]
     pub fn is_frozen(&self) -> bool {
@@ -210,6 +219,17 @@ impl Processes {
             helper.signal(Signal::TERM);
         }
     }
+}
+
+/// Compares two texts in the format of `proc_pid_mountinfo(5)`. A bind mount from the host has the device number of its source.
+fn own_network_mount(container: &str, host: &str) -> Option<String> {
+    container.lines().find_map(|line| {
+        let kind = line.split_once(" - ")?.1.split(' ').next()?;
+        let device = line.split(' ').nth(2);
+        let is_own = NETWORK_FILE_SYSTEMS.contains(&kind)
+            && host.lines().all(|other| other.split(' ').nth(2) != device);
+        line.split(' ').nth(4).filter(|_| is_own).map(str::to_owned)
+    })
 }
 
 /// The container's topmost cgroup in the freezer, given the `cgroup` file of one of its processes.
@@ -286,6 +306,16 @@ mod tests {
         let file = PathBuf::from("/sys/fs/cgroup/a.scope/lxc.payload.101/cgroup.freeze");
         assert_eq!(freezer_control("0::/a.scope/lxc.payload.101/init.scope\n", true), Some((file, "1")));
         assert_eq!(freezer_control("6:freezer:/\n0::/lxc.monitor.101\n", true), None);
+    }
+
+    #[test]
+    fn a_network_file_system_of_the_host_is_not_the_containers_own() {
+        let host = "40 22 0:51 / /mnt/pve/nas rw master:7 - nfs4 nas:/a rw,vers=4.2\n";
+        let bound = "90 80 7:0 / / rw - ext4 /dev/loop0 rw\n91 90 0:60 / /run rw - tmpfs none rw\n\
+            92 90 0:51 /iso /srv ro master:7 - nfs4 nas:/a rw,vers=4.2\n";
+        assert_eq!(own_network_mount(bound, host), None);
+        let own = format!("{bound}93 90 0:61 / /data rw shared:9 - nfs4 nas:/a rw,vers=4.2\n");
+        assert_eq!(own_network_mount(&own, host).as_deref(), Some("/data"));
     }
 
     #[test]
