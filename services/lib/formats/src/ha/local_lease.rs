@@ -46,7 +46,7 @@ pub struct LocalLease {
     pub revoked: BTreeSet<Sid>,
     /// The lease was last renewed under an override of quorum.
     pub overridden: bool,
-    /// Every member can revoke a suspended copy through the guest's storage.
+    /// Every member can revoke a suspended copy through the guest's storage, and waits for a container's image locks.
     pub revocable: bool,
 }
 

@@ -211,7 +211,7 @@ pub struct Outcome {
     pub message: String,
 }
 
-/// Whether a container's writable volumes have multiple mount protection.
+/// Whether a lock or a blocklist protects a container's writable volumes against its writes after a takeover.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MountProtection {

@@ -42,7 +42,7 @@ pub static STORAGE: SectionSchema = SectionSchema {
             Boolean,
             "whether missing directories are created",
         ),
-        implemented("image-locking", Boolean, "0: QEMU does not lock a VM's images; not a key of Proxmox VE"),
+        implemented("image-locking", Boolean, "0: a guest does not lock its images; not a key of Proxmox VE"),
         implemented(
             "min-free",
             Integer,
