@@ -5,7 +5,7 @@ use std::{
     fs, io,
     os::unix::fs::{FileTypeExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
-    process::{Command, Stdio},
+    process::Command,
     time::{Duration, Instant},
 };
 
@@ -25,18 +25,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const WARN_AFTER: Duration = Duration::from_secs(10);
 /// `CIFS_MAGIC_NUMBER` and `SMB2_MAGIC_NUMBER`. Source: statfs(2).
 const CIFS_MAGICS: [nix::libc::__fsword_t; 2] = [0xff53_4d42, 0xfe53_4d42];
-
-/// Issues `LOOP_CONFIGURE` for the device and the flags in its arguments, with its input as the backing file, and exits with the
-/// errno. `losetup` would open the image again, and so drop [its lock](crate::image_lock); from Rust, an ioctl needs `unsafe`.
-/// Source: `struct loop_config` in loop(4), whose descriptor 0 comes first, and whose `lo_flags` are at byte 60 of 304.
-const CONFIGURE_SCRIPT: &str = r#"
-my $config = pack("x60 L x240", $ARGV[1]);
-open(my $device, "+<", $ARGV[0]) or exit $!;
-ioctl($device, 0x4C0A, $config) or exit $!;
-"#;
-const LO_FLAGS_READ_ONLY: u32 = 1;
-const LO_FLAGS_AUTOCLEAR: u32 = 4;
-const LO_FLAGS_DIRECT_IO: u32 = 16;
 /// Another process can take a free device first. Each such failure is another's success.
 const ATTACH_ATTEMPTS: u32 = 256;
 
@@ -70,15 +58,12 @@ impl LoopDevice {
     /// Attaches an image. The device keeps its open file description.
     pub(crate) fn attach(image: OpenImage) -> Result<Self, String> {
         let OpenImage { file, is_read_only, is_direct } = image;
-        let flags = LO_FLAGS_AUTOCLEAR
-            | if is_read_only { LO_FLAGS_READ_ONLY } else { 0 }
-            | if is_direct { LO_FLAGS_DIRECT_IO } else { 0 };
+        let flags = guestd_loop::AUTOCLEAR
+            | if is_read_only { guestd_loop::READ_ONLY } else { 0 }
+            | if is_direct { guestd_loop::DIRECT_IO } else { 0 };
         for _ in 0..ATTACH_ATTEMPTS {
             let path = PathBuf::from(stage::run(Command::new("losetup").arg("--find"))?);
-            // Opened first, because the kernel detaches the device at its last close.
-            let attached =
-                fs::File::open(&path).and_then(|open| configure(&path, &file, flags).map(|()| open));
-            match attached {
+            match configure(&path, &file, flags) {
                 Ok(open) => return Ok(Self { path, _open: open }),
                 // The device is taken, or is being detached.
                 Err(error)
@@ -98,17 +83,12 @@ impl LoopDevice {
     }
 }
 
-/// Runs [`CONFIGURE_SCRIPT`].
-fn configure(device: &Path, image: &fs::File, flags: u32) -> io::Result<()> {
-    let mut command = Command::new("perl");
-    command.args(["-e", CONFIGURE_SCRIPT]).arg(device).arg(flags.to_string()).env("LC_ALL", "C");
-    let status = command.stdin(image.try_clone()?).stdout(Stdio::null()).status();
-    let status = status.map_err(|error| io::Error::other(format!("cannot run perl: {error}")))?;
-    match status.code() {
-        Some(0) => Ok(()),
-        Some(errno) => Err(io::Error::from_raw_os_error(errno)),
-        None => Err(io::Error::other(format!("perl has ended with {status}"))),
-    }
+/// Returns the open device, which the kernel detaches at its last close.
+fn configure(device: &Path, image: &fs::File, flags: u32) -> io::Result<fs::File> {
+    let writable = fs::OpenOptions::new().read(true).write(true).open(device)?;
+    guestd_loop::configure(&writable, image, flags)?;
+    // A kernel that forbids writes to mounted devices does not mount one that is open for writing.
+    fs::File::open(device)
 }
 
 /// CIFS loses the writes that are still cached when the device is detached. On NFS, the cache would hide another node's mount
@@ -229,11 +209,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let Some(image) = attachable_image(dir.path()) else { return };
 
-        // Only the helper has the device open.
+        // The kernel detaches it without a further call.
         let file = open_image(&image, false).unwrap().file;
         test_support::wait::blocking("a free device is configured", Duration::from_secs(60), || {
             let device = stage::run(Command::new("losetup").arg("--find")).unwrap();
-            configure(Path::new(&device), &file, LO_FLAGS_AUTOCLEAR)
+            configure(Path::new(&device), &file, guestd_loop::AUTOCLEAR).map(drop)
         });
         assert_released(&image).await;
     }
