@@ -35,11 +35,14 @@ const LOCAL_FILE_SYSTEMS: [&str; 10] =
     ["bcachefs", "btrfs", "ext2", "ext3", "ext4", "f2fs", "overlay", "tmpfs", "xfs", "zfs"];
 /// If it is `Y`, an NFS client takes a lost lock again and continues to write.
 const RECOVER_LOST_LOCKS: &str = "/sys/module/nfs/parameters/recover_lost_locks";
+const STARTED_OUTSIDE_HA: &str = "is on NFS, where only a start under HA locks it; run 'pct reboot'";
 
 /// How a writable image is locked.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Locking {
     mode: Mode,
+    /// The server drops the lock in a long outage, and all later writes fail.
+    can_be_lost: bool,
     /// Why its writes could still arrive after another node has mounted it, as the predicate of a sentence about its key.
     pub(crate) risk: Option<String>,
 }
@@ -104,7 +107,15 @@ impl Locking {
             (false, true) => Mode::Ignore,
             _ => Mode::Respect,
         };
-        Self { mode, risk }
+        Self { mode, can_be_lost: is_nfs && mode == Mode::Hold, risk }
+    }
+
+    /// For a container outside HA. No node takes it over, so it must not lose its writes in an outage.
+    pub(crate) fn forgo_if_losable(&mut self) {
+        if self.can_be_lost {
+            self.mode = Mode::Respect;
+            self.risk.get_or_insert_with(|| STARTED_OUTSIDE_HA.to_owned());
+        }
     }
 
     /// Locks an image that is open for writing, until its last descriptor and its loop device are gone.
@@ -197,6 +208,17 @@ mod tests {
             assert_eq!((locking.mode, locking.risk.is_none()), (mode, is_reliable), "{file_system}");
         }
         assert!(Locking::on(NFS4, true, true).risk.is_some());
+    }
+
+    #[test]
+    fn a_container_outside_ha_holds_no_lock_that_an_outage_can_take() {
+        for (file_system, mode, is_reliable) in
+            [(NFS4, Mode::Respect, false), ("ext4 /dev/sda rw", Mode::Hold, true)]
+        {
+            let mut locking = Locking::on(file_system, true, false);
+            locking.forgo_if_losable();
+            assert_eq!((locking.mode, locking.risk.is_none()), (mode, is_reliable), "{file_system}");
+        }
     }
 
     #[test]

@@ -117,7 +117,10 @@ pub async fn launch(
         Some(_) => guard::shared_volumes(&storages.storage_config().await?, &located),
         None => Vec::new(),
     };
-    let lockings = image_lock::plan(storages, &located).await?;
+    let mut lockings = image_lock::plan(storages, &located).await?;
+    if guard_epoch.is_none() {
+        lockings.values_mut().for_each(image_lock::Locking::forgo_if_losable);
+    }
     let risks = late_writes::risks(storages, config, &located, &lockings).await?;
     let suspendable = suspension::plan(storages, (vmid, config), &located, &lockings, &risks).await?;
     let exclusive = located.iter().filter(|one| one.is_exclusive());
