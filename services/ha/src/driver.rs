@@ -119,6 +119,8 @@ struct Driver {
     pinned: BTreeSet<u32>,
     /// The containers that are pinned too: see [`fencing::unprotected`].
     unprotected: BTreeSet<Sid>,
+    /// The guests whose start is in flight.
+    starts: BTreeSet<Sid>,
     /// Why the lease has last expired.
     expiry_cause: &'static str,
     /// The last logged cause for which the agent waits for a member's replica.
@@ -151,6 +153,7 @@ impl Driver {
             inventory: Inventory::default(),
             pinned: BTreeSet::new(),
             unprotected,
+            starts: BTreeSet::new(),
             expiry_cause: "",
             replica_objection: None,
             own_file: None,
@@ -188,7 +191,7 @@ impl Driver {
                     .processes
                     .borrow()
                     .as_ref()
-                    .is_some_and(|all| all.values().all(|it| !it.process.guarded))
+                    .is_some_and(|all| all.values().all(|it| it.process.is_none_or(|it| !it.guarded)))
             {
                 *deadline = (*deadline).min(since_boot() + ANNOUNCE_TIMEOUT);
             }
@@ -274,7 +277,11 @@ impl Driver {
                 self.pinned = self.inventory.pinned(&self.inputs.name);
             }
             let has_watchdog = !self.inputs.fence_delay.is_zero();
-            let is_held = |sid: Sid| files.lease_holder(sid) == Some(self.inputs.name.as_str());
+            // A start relies on any exemption that it finds in the local lease, possibly before its report has arrived here.
+            self.unprotected.extend(self.starts.intersection(&self.agent.lease().exempt));
+            let is_held = |sid: Sid| {
+                self.starts.contains(&sid) || files.lease_holder(sid) == Some(self.inputs.name.as_str())
+            };
             self.unprotected = fencing::unprotected(&processes, has_watchdog, &self.unprotected, is_held);
             let unprotected = self.unprotected.iter().map(|sid| sid.vmid());
             self.agent.set_pinned(unprotected.chain(self.pinned.iter().copied()).collect());
@@ -283,7 +290,8 @@ impl Driver {
                 fencing::unsuspendable(&processes, has_watchdog),
                 self.inputs.clusters.borrow().can_revoke,
             );
-            let processes = processes.iter().map(|(sid, guest)| (*sid, guest.process)).collect();
+            let processes =
+                processes.iter().filter_map(|(sid, guest)| Some((*sid, guest.process?))).collect();
             let outputs = self.agent.round(now, &files, &processes, clock::now());
             self.execute(outputs);
             self.log_fencing();
@@ -300,6 +308,9 @@ impl Driver {
                 Output::ReadLeases(sids) => self.read_leases(sids),
                 output => {
                     tracing::info!(?output, "executing HA command");
+                    if let Output::Start(sid) = &output {
+                        self.starts.insert(*sid);
+                    }
                     let (executor, completion_sender, files) =
                         (self.main.executor.clone(), self.completion_sender.clone(), self.files.clone());
                     let is_for_move = self.agent.is_stop_for_move(&output, &files);
@@ -394,6 +405,9 @@ impl Driver {
                 else {
                     return;
                 };
+                if matches!(output, Output::Start(_)) {
+                    self.starts.remove(&sid);
+                }
                 let max_restart = self.files.resources().get(&sid).map_or(0, |resource| resource.max_restart);
                 let previous_cause = self.retrying.remove(&sid);
                 let result = match outcome {

@@ -51,8 +51,8 @@ pub(crate) fn without_watchdog(
 
 /// The containers whose write-back could damage a volume after a failover, and which are therefore exempt.
 ///
-/// One of the `earlier` result stays while guestd cannot tell, as after its restart. Without a process, it stays while this node
-/// holds its guest lease (`is_held`), because its volumes may still be mounted.
+/// One of the `earlier` result stays while guestd cannot tell, as after its restart. Without a process, it stays while
+/// `is_held`: this node holds its guest lease or is starting it, so its volumes may be mounted.
 pub(crate) fn unprotected(
     guests: &BTreeMap<Sid, Guest>,
     has_watchdog: bool,
@@ -221,7 +221,7 @@ mod tests {
     use super::*;
 
     fn running(sid: Sid, protection: Option<MountProtection>) -> BTreeMap<Sid, Guest> {
-        let process = Process { guarded: true };
+        let process = Some(Process { guarded: true });
         BTreeMap::from([(
             sid,
             Guest { process, is_suspended: false, kill_reason: String::new(), protection },

@@ -14,19 +14,20 @@ use quorate_types::GuestKind;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// A guest that has a process.
+/// A guest that has a process, or a container whose start needs an exemption.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Guest {
-    pub(crate) process: Process,
+    /// `None` during that start.
+    pub(crate) process: Option<Process>,
     /// Fencing has suspended it.
     pub(crate) is_suspended: bool,
     /// Why fencing would kill it instead; otherwise empty.
     pub(crate) kill_reason: String,
-    /// `None` unless it is a container with a guard.
+    /// `None` unless it is a container with a guard, or in that start.
     pub(crate) protection: Option<MountProtection>,
 }
 
-/// All guests with a process; `None` until guestd has sent its initial state.
+/// All such guests; `None` until guestd has sent its initial state.
 pub(crate) type Processes = Option<BTreeMap<Sid, Guest>>;
 
 /// Publishes guestd's state until shutdown.
@@ -63,7 +64,7 @@ fn update(processes: &mut BTreeMap<Sid, Guest>, status: &GuestStatus) -> bool {
     let Ok(vmid) = status.vmid.try_into() else { return false };
     let kind = if status.r#type() == GuestType::Container { GuestKind::Container } else { GuestKind::Vm };
     let sid = Sid::new(kind, vmid);
-    let process = Process { guarded: status.guarded };
+    let process = (status.pid != 0).then_some(Process { guarded: status.guarded });
     let protection = match status.mount_protection() {
         api::MountProtection::Unspecified => None,
         api::MountProtection::Unchecked => Some(MountProtection::Unchecked),
@@ -72,9 +73,36 @@ fn update(processes: &mut BTreeMap<Sid, Guest>, status: &GuestStatus) -> bool {
     };
     let kill_reason = status.fence_kill_reason.clone();
     let guest = Guest { process, is_suspended: status.suspended, kill_reason, protection };
-    if status.pid == 0 {
+    if process.is_none() && protection != Some(MountProtection::Missing) {
         processes.remove(&sid).is_some()
     } else {
         processes.insert(sid, guest.clone()) != Some(guest)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::fencing::unprotected;
+
+    #[test]
+    fn a_container_is_exempt_before_it_has_a_process_only_while_its_start_reports_a_risk() {
+        let mut guests = BTreeMap::new();
+        for (protection, is_exempt) in [
+            (api::MountProtection::Enabled, false),
+            (api::MountProtection::Missing, true),
+            (api::MountProtection::Unspecified, false),
+        ] {
+            let (r#type, mount_protection) = (GuestType::Container.into(), protection.into());
+            update(
+                &mut guests,
+                &GuestStatus { vmid: 100, r#type, mount_protection, ..GuestStatus::default() },
+            );
+            assert!(guests.values().all(|guest| guest.process.is_none()));
+            let exempt = unprotected(&guests, false, &BTreeSet::new(), |_| false);
+            assert_eq!(exempt.len(), usize::from(is_exempt), "{protection:?}");
+        }
     }
 }

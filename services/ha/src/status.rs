@@ -147,7 +147,10 @@ impl StatusView {
                 let waiting =
                     files.agent(&service.node).and_then(|(agent, _)| agent.waiting.get(&service.uid));
                 let local = processes.as_ref().filter(|_| node == self.node);
-                let local = local.map(|all| Local { guest: all.get(sid), lease_has_expired });
+                let local = local.map(|all| Local {
+                    guest: all.get(sid).filter(|it| it.process.is_some()),
+                    lease_has_expired,
+                });
                 let mut shown = Service {
                     sid: sid.to_string(),
                     node,

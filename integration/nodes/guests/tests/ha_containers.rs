@@ -23,6 +23,7 @@ use nix::{
     unistd::Pid,
 };
 use playground::Node;
+use quorate_formats::ha::LocalLease;
 
 const ID: &str = "131";
 const STORAGE: &str = "dir: local\n\tpath /var/lib/vz\n\tcontent rootdir,vztmpl,backup\n\tshared 1\n";
@@ -183,6 +184,29 @@ async fn a_container_is_restarted_relocated_suspended_and_fenced_by_its_guard_al
     let doctor = cli::pvecm(node, &["doctor", "-o", "json"]).await;
     assert!(doctor.out.contains("WATCHDOG_MISSING"), "{doctor:?}");
 
+    // A stopped container is recoverable. Its start is exempt before its init exists, as a hook's copy of the lease shows.
+    counted(first, ID, 2).await;
+    assert_eq!(shut_down(first).await, 1);
+    wait::until("the lease guards it", async || {
+        let agent = cli::pvecm(node, &["cfg", "get", "nodes/hp3/lrm_status"]).await.out;
+        if agent.contains(&format!("\"guarded\":[\"{ID}\"]")) { Ok(()) } else { Err(agent) }
+    })
+    .await;
+    let (path, lease) = ("nodes/hp3/lxc/131.conf", first.root().run_dir().join(LocalLease::FILE));
+    let (config, copy) = (cli::pvecm(first, &["cfg", "get", path]).await.out, lease.with_extension("copy"));
+    let hook = format!("lxc.hook.pre-start: sh -c 'cp {} {}'\n", lease.display(), copy.display());
+    cli::put(first, path, &format!("{config}{hook}")).await;
+    let has_started_exempt = || !LocalLease::parse(&fs::read_to_string(&copy).unwrap()).exempt.is_empty();
+    pct(first, &["start", ID]).await;
+    status_is(first, ID, "running").await;
+    assert!(has_started_exempt());
+    wait::until("its init is ready", async || {
+        let journal = format!("/proc/{}/root/journal", first_process(first, ID).await);
+        let journal = fs::read_to_string(journal).unwrap_or_default();
+        if journal.matches("start").count() == 2 { Ok(()) } else { Err(journal) }
+    })
+    .await;
+
     // A lock ends the exemption.
     cli::put(first, "storage.cfg", STORAGE).await;
     pct(first, &["reboot", ID]).await;
@@ -200,7 +224,9 @@ async fn a_container_is_restarted_relocated_suspended_and_fenced_by_its_guard_al
     for signal in [Signal::SIGKILL, Signal::SIGPWR] {
         send(init, signal);
         init = protected(first, init).await;
+        assert!(!has_started_exempt());
     }
+    cli::put(first, path, &config).await;
     // The master, like any node, learns of the bridges from periodic reports.
     for observer in lab.all() {
         wait::until("the bridges are known", async || {
@@ -262,7 +288,7 @@ async fn a_container_is_restarted_relocated_suspended_and_fenced_by_its_guard_al
     })
     .await;
     wait::until("guestd has cleaned up", async || pid_in(node, "lxc.pid").map_or(Ok(()), Err)).await;
-    assert_eq!(shut_down(other).await, 7);
+    assert_eq!(shut_down(other).await, 8);
     let journal = file(other, ID, "/journal");
     assert_eq!(journal.lines().nth_back(1), Some(format!("start {}", count.trim()).as_str()), "{journal}");
 }

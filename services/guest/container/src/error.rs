@@ -40,6 +40,16 @@ pub enum Error {
         /// The volume's key.
         key: String,
     },
+    /// The HA lease does not record the exemption that a container needs for its start.
+    #[error(
+        "guest {vmid} cannot start until this node's HA lease exempts it, because {cause}; see 'ha-manager status'"
+    )]
+    NotExempt {
+        /// The guest.
+        vmid: u32,
+        /// Why its writes could arrive after a takeover.
+        cause: String,
+    },
     /// The caller gave up while the file systems were being mounted.
     #[error("the mounts of guest {0} were abandoned")]
     Abandoned(u32),
@@ -77,6 +87,7 @@ impl Error {
                 (FailedPrecondition, Reason::LxcFailed, vec![vmid(id), ("key", key.clone())])
             }
             Self::StillMounted(id) => (FailedPrecondition, Reason::RootMounted, vec![vmid(id)]),
+            Self::NotExempt { vmid: id, .. } => (FailedPrecondition, Reason::HaNoLease, vec![vmid(id)]),
             Self::Abandoned(id) => (Aborted, Reason::TaskCancelled, vec![vmid(id)]),
             Self::Host(error) => error.classify(),
         }

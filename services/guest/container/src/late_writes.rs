@@ -5,21 +5,22 @@
 
 use std::path::Path;
 
-use guestd_volumes::Storages;
 use quorate_formats::guest::{VmConfig, container::Source};
+use quorate_types::Vmid;
 
-use crate::{Container, error::Error, image_lock::Lockings, stage::Located};
+use crate::{Container, Containers, error::Error, image_lock::Lockings, stage::Located};
 
 /// The risk of a container whose run state lists none.
 const EARLIER_RELEASE: &str = "an earlier release has started it without locks, which 'pct reboot' takes";
 
 /// One sentence for each writable file system that neither a lock nor a blocklist protects.
 pub(crate) async fn risks(
-    storages: &Storages,
-    guest: &VmConfig,
+    containers: &Containers,
+    (vmid, guest): (Vmid, &VmConfig),
     located: &[Located],
     lockings: &Lockings,
 ) -> Result<Vec<String>, Error> {
+    let storages = &containers.storages;
     let (config, mut risks) = (storages.storage_config().await?, Vec::new());
     for Located { mount, .. } in located.iter().filter(|one| !one.mount.is_read_only) {
         let risk = match (lockings.get(&mount.key), &mount.source) {
@@ -28,7 +29,16 @@ pub(crate) async fn risks(
                 if config.get(volume.storage()).is_some_and(|entry| entry.kind == "rbd") =>
             {
                 let query = storages.with_plugin(volume, |plugin, volume| plugin.can_be_fenced(volume));
-                (!query.await?).then_some("has a kernel mapping that Ceph cannot be made to blocklist")
+                if query.await? {
+                    // A takeover spares the clients of such an image: see `Volumes::fence_writers`.
+                    let users = containers.volumes.volume_users().await?;
+                    let is_shared = users.check(volume, Some(vmid)).is_err();
+                    is_shared.then_some(
+                        "is an RBD image that another guest refers to, so no takeover blocklists its client",
+                    )
+                } else {
+                    Some("has a kernel mapping that Ceph cannot be made to blocklist")
+                }
             }
             (None, Source::Volume(_)) => Some("is on a storage without locks between hosts"),
             (None, _) => Some("is a directory or device of the host, which is not locked"),

@@ -98,16 +98,18 @@ fn available_cpus(has_cgroup1: bool) -> Vec<usize> {
 }
 
 /// Starts a container by its [`plan`], under a guard if it has the epoch of an HA lease. Also returns the problems of its set-up.
+/// Nothing is mounted before `admit` has accepted its [risk of late writes](Container::late_write_risk).
 ///
 /// # Errors
 /// [`Error`]; nothing is left of it then.
-pub async fn launch(
+pub async fn launch<F: Future<Output = Result<(), Error>>>(
     containers: &Containers,
     vmid: Vmid,
     config: &VmConfig,
     (located, mut host): (Vec<Located>, Host),
     defaults: setup::NodeDefaults,
     guard_epoch: Option<u64>,
+    admit: impl FnOnce(Option<String>) -> F,
 ) -> Result<(Container, Vec<String>), Error> {
     let (storages, node) = (&containers.storages, &containers.storages.node);
     stage::check_unused(storages, vmid, &located).await?;
@@ -121,8 +123,10 @@ pub async fn launch(
     if guard_epoch.is_none() {
         lockings.values_mut().for_each(image_lock::Locking::forgo_if_losable);
     }
-    let risks = late_writes::risks(storages, config, &located, &lockings).await?;
+    let risks = late_writes::risks(containers, (vmid, config), &located, &lockings).await?;
     let suspendable = suspension::plan(storages, (vmid, config), &located, &lockings, &risks).await?;
+    let risk = risks.first().cloned();
+    admit(risk).await?;
     let exclusive = located.iter().filter(|one| one.is_exclusive());
     let run_state = RunState {
         started: now(),

@@ -198,13 +198,20 @@ fn kill_for(guests: &Guests, vmid: Vmid, cause: &str) {
 
 /// Why a container's writes could arrive after a takeover, if they could.
 fn late_write_risk(guests: &Guests, container: &Container) -> Option<String> {
-    container
-        .late_write_risk()
-        .or_else(|| (!super::local_lease(guests).revocable).then(|| EARLIER_PEER.to_owned()))
+    container.late_write_risk().or_else(|| peer_risk(guests))
 }
 
-/// Whether a takeover waits for the writes of a guarded container, or has them rejected.
+/// The risk of late writes that all containers have, if there is one.
+pub(super) fn peer_risk(guests: &Guests) -> Option<String> {
+    (!super::local_lease(guests).revocable).then(|| EARLIER_PEER.to_owned())
+}
+
+/// Whether a takeover waits for the writes of a guarded or [starting](super::exemption) container, or has them rejected.
 pub(crate) fn mount_protection(guests: &Guests, vmid: Vmid) -> Option<MountProtection> {
+    // Read first, because a start removes its entry after it has registered the container.
+    if guests.starting_risks.lock().contains_key(&vmid) {
+        return Some(MountProtection::Missing);
+    }
     let container = guests.containers.get(vmid)?;
     guard::find_guard(&guests.guest_run_dir(vmid))?;
     let is_at_risk = late_write_risk(guests, &container).is_some();

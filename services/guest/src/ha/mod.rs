@@ -9,6 +9,7 @@
 //! | `claim.rs` | correcting this node's last renewal while had is down |
 //! | `instances.rs` | querying the other members for an instance before a start |
 //! | `discarded.rs` | finding a silent member's discarded renewal in the status store |
+//! | `exemption.rs` | holding back a container's start until the lease exempts it |
 //! | `fence.rs` | the second line of defense, and the causes of kills |
 //! | `suspension.rs` | pausing a VM before its guard freezes it, and resuming it |
 //! | `takeover.rs` | Ceph blocklisting and takeover marks, which stop a guest's previous instance |
@@ -16,6 +17,7 @@
 
 mod claim;
 mod discarded;
+pub(crate) mod exemption;
 pub(crate) mod fence;
 mod guards;
 mod instances;

@@ -97,6 +97,8 @@ pub(crate) struct Guests {
     pub(crate) ha_lease: Mutex<LeaseCache>,
     /// For each VM that was taken over, the version of its fenced node's status.
     pub(crate) handled_fences: Mutex<BTreeMap<Vmid, u64>>,
+    /// For each container whose start needs an [exemption](crate::ha::exemption), the cause.
+    pub(crate) starting_risks: Mutex<BTreeMap<Vmid, String>>,
     failures: Mutex<BTreeMap<Vmid, String>>,
     guest_locks: Mutex<BTreeMap<Vmid, Arc<tokio::sync::Mutex<()>>>>,
     hook_locks: Mutex<BTreeMap<Vmid, Arc<tokio::sync::Mutex<()>>>>,
@@ -135,6 +137,7 @@ impl Guests {
             vms: Arc::default(),
             ha_lease: Mutex::default(),
             handled_fences: Mutex::default(),
+            starting_risks: Mutex::default(),
             failures: Mutex::default(),
             guest_locks: Mutex::default(),
             hook_locks: Mutex::default(),

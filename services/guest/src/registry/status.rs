@@ -107,6 +107,7 @@ impl Guests {
             suspended,
             fence_kill_reason: running
                 .and_then(|_| fence_kill_reason(self, vmid, config))
+                .or_else(|| self.starting_risks.lock().get(&vmid).cloned())
                 .unwrap_or_default(),
             mount_protection: fence::mount_protection(self, vmid).unwrap_or_default().into(),
             ownership_conflict: self.conflicts.get(vmid),

@@ -14,7 +14,7 @@ use crate::{
     boot::onboot::blame_storage,
     checks::{capacity::check_failover_capacity, firewall, settings},
     error::Error,
-    ha::{HaState, fence, takeover},
+    ha::{HaState, exemption::Admission, fence, takeover},
     ops::{configure::change::keeping_volumes, create::container::node_defaults, disk::templates, migrate},
     registry::{Guests, LoadedConfig, config::check_lock, lease, supervisor::container::supervise},
 };
@@ -129,10 +129,23 @@ async fn launch(
 ) -> Result<Arc<Container>, Error> {
     guard_epoch.map_or(Ok(()), |epoch| check_lease(&guests.root, vmid, epoch))?;
     let (plan, defaults) = (plan(guests, vmid, config).await?, node_defaults(guests));
-    let (container, problems) =
-        guestd_container::launch::launch(&guests.containers, vmid, config, plan, defaults, guard_epoch)
-            .await?;
+    let admission = Admission::new(guests, vmid);
+    let admit = |risk| {
+        let admission = &admission;
+        async move { if guard_epoch.is_some() { admission.wait(risk).await } else { Ok(()) } }
+    };
+    let (container, problems) = guestd_container::launch::launch(
+        &guests.containers,
+        vmid,
+        config,
+        plan,
+        defaults,
+        guard_epoch,
+        admit,
+    )
+    .await?;
     let container = supervise(guests, container);
+    drop(admission);
     if !problems.is_empty() {
         let message = format!("guest {vmid} was not set up completely: {}", problems.join("; "));
         tracing::warn!(vmid = vmid.get(), "{message}");

@@ -1,0 +1,106 @@
+//! Holds back the HA start of a container whose writes could arrive after a takeover, until the lease exempts it.
+//!
+//! The container's status reports the risk before it has a process, and had exempts it as it would a running one. The local lease
+//! shows that only after the renewal has committed, so no manager can take over a volume that this start mounts.
+
+use std::time::Duration;
+
+use guestd_container::Error;
+use quorate_formats::ha::watchdog;
+use quorate_types::Vmid;
+use tokio::time::{Instant, sleep};
+
+use super::{fence::peer_risk, local_lease};
+use crate::registry::Guests;
+
+/// How long a start waits for the renewal. HA retries it afterwards.
+const TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// A container's start under HA. Keep it until the container is registered, or its volumes are unmounted.
+pub(crate) struct Admission<'a> {
+    guests: &'a Guests,
+    vmid: Vmid,
+}
+
+impl<'a> Admission<'a> {
+    pub(crate) fn new(guests: &'a Guests, vmid: Vmid) -> Self {
+        Self { guests, vmid }
+    }
+
+    /// Waits until a container with this risk of late writes may mount its volumes.
+    pub(crate) async fn wait(&self, risk: Option<String>) -> Result<(), Error> {
+        let (guests, vmid) = (self.guests, self.vmid);
+        let has_watchdog = guests.root.run_dir().join(watchdog::SOCKET).exists();
+        let Some(cause) = risk.or_else(|| peer_risk(guests)).filter(|_| !has_watchdog) else { return Ok(()) };
+        guests.starting_risks.lock().insert(vmid, cause.clone());
+        guests.notify_changed(vmid);
+        let deadline = Instant::now() + TIMEOUT;
+        while !local_lease(guests).exempt.contains(&vmid.into()) {
+            if Instant::now() >= deadline {
+                return Err(Error::NotExempt { vmid: vmid.get(), cause });
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Admission<'_> {
+    fn drop(&mut self) {
+        if self.guests.starting_risks.lock().remove(&self.vmid).is_some() {
+            self.guests.notify_changed(self.vmid);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, pin::pin};
+
+    use futures_util::FutureExt as _;
+    use quorate_formats::ha::LocalLease;
+    use quorate_proto::guest::v1::MountProtection;
+
+    use super::*;
+    use crate::{
+        ha::fence::mount_protection,
+        testing::{FakeStore, guests},
+    };
+
+    #[tokio::test]
+    async fn only_a_start_that_a_takeover_could_damage_waits_for_its_exemption() {
+        let (_root, guests) = guests("hp1", &FakeStore::default());
+        let (vmid, run_dir) = (Vmid::try_from(100).unwrap(), guests.root.run_dir());
+        for (case, risk, revocable, has_watchdog, waits) in [
+            ("with locks", None, true, false, false),
+            ("without locks", Some("rootfs is on NFS 3"), true, false, true),
+            ("a node of an earlier release", None, false, false, true),
+            ("a watchdog", Some("rootfs is on NFS 3"), true, true, false),
+        ] {
+            let mut lease = LocalLease { epoch: 1, revocable, ..LocalLease::default() };
+            fs::write(run_dir.join(LocalLease::FILE), lease.print()).unwrap();
+            if has_watchdog {
+                fs::write(run_dir.join(watchdog::SOCKET), "").unwrap();
+            }
+            {
+                let admission = Admission::new(&guests, vmid);
+                let mut admitted = pin!(admission.wait(risk.map(str::to_owned)));
+                let early = admitted.as_mut().now_or_never();
+                assert_eq!(early.is_none(), waits, "{case}");
+                lease.exempt.insert(vmid.into());
+                fs::write(run_dir.join(LocalLease::FILE), lease.print()).unwrap();
+                match early {
+                    Some(result) => result.unwrap(),
+                    None => admitted.await.unwrap(),
+                }
+                assert_eq!(
+                    mount_protection(&guests, vmid),
+                    waits.then_some(MountProtection::Missing),
+                    "{case}"
+                );
+            }
+            assert_eq!(mount_protection(&guests, vmid), None, "{case}");
+        }
+    }
+}
