@@ -194,6 +194,22 @@ fn write_lease(left: Duration) {
     fs::rename(format!("{path}.test"), path).unwrap();
 }
 
+/// Adds the container to HA on hp1, and starts it as `had` would in a cluster. No command sends that request.
+fn start_under_ha() {
+    // A gRPC frame of 4 bytes, with the `StartRequest` { vmid: 100, for_ha: true }.
+    fs::write("/run/request", [0, 0, 0, 0, 4, 0x08, 100, 0x28, 1]).expect("/run is writable");
+    fs::write("/run/resources.cfg", "ct: 100\n").expect("/run is writable");
+    on(1, "pvecm cfg put --parents ha/resources.cfg /run/resources.cfg").expect("the file is valid");
+    // The start enables no multiple mount protection on a volume that was not unmounted cleanly.
+    sh(&format!("debugfs -w -R 'feature needs_recovery' {IMAGE}"));
+    let headers = sh(&format!(
+        "curl -sS --http2-prior-knowledge --unix-socket {NODES}/hp1/run/quorate/guestd.sock -D - -o /dev/null \
+         -H 'content-type: application/grpc' -H 'te: trailers' --data-binary @/run/request \
+         http://localhost/quorate.guest.v1.GuestService/Start"
+    ));
+    assert!(runs(1, 100), "it has no guard: {headers}");
+}
+
 #[test]
 #[ignore = "takes minutes; run-tests --long"]
 fn long_a_suspended_container_resumes_only_with_its_lock_and_never_writes_without_it() {
@@ -203,7 +219,13 @@ fn long_a_suspended_container_resumes_only_with_its_lock_and_never_writes_withou
     add_watchdog(TIMEOUT);
     let (server, clients) = share();
     create_container();
+    let is_locked = || fs::read_to_string("/proc/locks").unwrap().contains(&format!(" {} ", 1_u64 << 62));
     on(1, "pct start 100").unwrap();
+    assert!(!is_locked(), "outside HA, it would lose its writes with the lock");
+    on(1, "pct stop 100").unwrap();
+    write_lease(LEASE);
+    start_under_ha();
+    assert!(is_locked());
     let (root, directory) = (container_root(1), format!("{NODES}/hp1/run/quorate/guests/100"));
     let is_frozen = || try_sh("grep -x 1 /sys/fs/cgroup/lxc.payload.100/cgroup.freeze");
     let is_attached = |node: u8| try_sh(&format!("grep -l /hp{node}/ /sys/block/loop*/loop/backing_file"));
@@ -212,8 +234,6 @@ fn long_a_suspended_container_resumes_only_with_its_lock_and_never_writes_withou
         write_lease(Duration::ZERO);
         wait_until("it is frozen", is_frozen);
     };
-    write_lease(LEASE);
-    wait_until("it has a guard", || runs(1, 100).then_some(()).ok_or("none"));
     wait_until("the watchdog is armed", || try_sh("grep -x active /sys/class/watchdog/watchdog0/state"));
 
     // The storage goes with the switch, and returns after the lease.
