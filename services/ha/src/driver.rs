@@ -121,6 +121,8 @@ struct Driver {
     unprotected: BTreeSet<Sid>,
     /// The guests whose start is in flight.
     starts: BTreeSet<Sid>,
+    /// The number of renewals that have failed in a row.
+    failed_renewals: u64,
     /// Why the lease has last expired.
     expiry_cause: &'static str,
     /// The last logged cause for which the agent waits for a member's replica.
@@ -154,6 +156,7 @@ impl Driver {
             pinned: BTreeSet::new(),
             unprotected,
             starts: BTreeSet::new(),
+            failed_renewals: 0,
             expiry_cause: "",
             replica_objection: None,
             own_file: None,
@@ -339,9 +342,9 @@ impl Driver {
         // The guards must see a renewal's restrictions before a manager can.
         let may_write = !self.lease_is_unpublished;
         let (store, completion_sender) = (self.store.clone(), self.completion_sender.clone());
-        let path = agent_path(&self.inputs.name);
+        let (path, attempt) = (agent_path(&self.inputs.name), self.failed_renewals + 1);
         tokio::spawn(async move {
-            let written = if may_write { write(&store, &edit).await } else { WriteResult::Unknown };
+            let written = if may_write { write(&store, &edit, attempt).await } else { WriteResult::Unknown };
             let mut own_file = None;
             if !matches!(written, WriteResult::Acknowledged(_)) {
                 own_file = store.read(&path).await.ok().flatten();
@@ -392,6 +395,8 @@ impl Driver {
         match completion {
             Completion::Renewal(written, own_file) => {
                 self.own_file = own_file;
+                let is_renewed = matches!(written, WriteResult::Acknowledged(_));
+                self.failed_renewals = if is_renewed { 0 } else { self.failed_renewals + 1 };
                 let outputs = self.agent.handle_write_result(written);
                 self.execute(outputs);
             }
@@ -444,11 +449,14 @@ impl Driver {
     }
 }
 
-async fn write(store: &Store, edit: &Edit) -> WriteResult {
+async fn write(store: &Store, edit: &Edit, attempt: u64) -> WriteResult {
     match store.transact(std::slice::from_ref(edit)).await {
         Ok(version) => WriteResult::Acknowledged(version),
         Err(error) => {
-            tracing::warn!(reason = %error, "lease renewal failed");
+            // An outage fails two renewals per second, for as long as it lasts.
+            if attempt.is_power_of_two() {
+                tracing::warn!(reason = %error, attempt, "lease renewal failed");
+            }
             if error.is_conflict() {
                 WriteResult::Conflict
             } else if error.is_lack_of_room() {
