@@ -35,7 +35,8 @@ class Power(Lab):
             host.wait_for(f"qm list | grep '{vmid} .* running'")
             self.assertNotRegex(host.journal(), r"quorate-\S+\.service: .*(timed out|Watchdog timeout)")
 
-        # had dies in a reboot before it has extended the lease. The guest's time exceeds both the lease and the unit's timeout.
+        # had dies in a reboot before it has extended the lease.
+        # The guest's time exceeds both the lease and the unit's timeout.
         second.wait_for("qm set 102 --startup down=15")
         second.write("/etc/systemd/system/quorate-had.service.d/crash.conf", CRASH)
         second.sh("systemctl daemon-reload")
