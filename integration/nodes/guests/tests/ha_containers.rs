@@ -39,10 +39,10 @@ async fn cluster() -> Lab {
 async fn cluster_with_bridges() -> Lab {
     let lab = Lab::cluster_apart(3).await;
     let disks = |node: &Node| node.root().as_path().join("var/lib/vz");
-    fs::create_dir_all(disks(lab.node(3))).unwrap();
+    fs::create_dir_all(disks(lab.node(3))).expect("the root is writable");
     for node in [lab.node(1), lab.node(2)] {
         let _ = fs::remove_dir(disks(node));
-        symlink(disks(lab.node(3)), disks(node)).unwrap();
+        symlink(disks(lab.node(3)), disks(node)).expect("the link is new");
     }
     for node in lab.all() {
         let script = "ip link add vmbr0 up type bridge; ip address add 192.0.2.1/24 dev vmbr0";
@@ -82,7 +82,7 @@ async fn frozen_at(init: i32) -> String {
         is_frozen(init).then_some(()).ok_or("it runs")
     })
     .await;
-    fs::read_to_string(format!("/proc/{init}/root/count")).unwrap()
+    fs::read_to_string(format!("/proc/{init}/root/count")).expect("the container counts")
 }
 
 /// Runs `lxc-freeze` or `lxc-unfreeze`, as an administrator could.
@@ -90,7 +90,12 @@ fn run_freezer(node: &Node, program: &str) {
     let (mut command, root) = (node.command(program), node.root());
     command.args(["-n", ID, "-P"]).arg(root.as_path().join("run"));
     assert!(
-        command.arg("--rcfile").arg(root.run_dir().join("guests/131/lxc.conf")).status().unwrap().success()
+        command
+            .arg("--rcfile")
+            .arg(root.run_dir().join("guests/131/lxc.conf"))
+            .status()
+            .expect("LXC is installed")
+            .success()
     );
 }
 

@@ -163,19 +163,20 @@ fn long_vms_wait_for_the_locks_of_a_dead_nfs_client_and_then_start() {
 
 /// Creates container 100 on the share, for two nodes that are no cluster. Only its lock keeps them apart.
 fn create_container() {
-    fs::write("/run/storage.cfg", "nfs: nas\n\tcontent rootdir\n").unwrap();
+    fs::write("/run/storage.cfg", "nfs: nas\n\tcontent rootdir\n").expect("/run is writable");
     for node in [1, 2] {
-        on(node, "pvecm cfg put storage.cfg /run/storage.cfg").unwrap();
+        on(node, "pvecm cfg put storage.cfg /run/storage.cfg").expect("the node has quorum");
     }
     sh(&format!(
         "modprobe -a loop ext4; cd $(mktemp -d); mkdir bin sbin dev proc sys; cp $(command -v busybox) bin; ln -s busybox bin/sh
          printf '#!/bin/sh\\nexec busybox sleep 100000\\n' >sbin/init; chmod 755 . sbin/init
          cache={NODES}/hp1/var/lib/vz/template/cache; mkdir -p $cache; tar -cf $cache/idle.tar ."
     ));
-    on(1, "pct create 100 local:vztmpl/idle.tar --rootfs nas:0.064 --memory 64").unwrap();
+    on(1, "pct create 100 local:vztmpl/idle.tar --rootfs nas:0.064 --memory 64")
+        .expect("the container is created");
     sh(&format!("tune2fs -f -O ^mmp {IMAGE}"));
-    on(1, "pvecm cfg get nodes/hp1/lxc/100.conf >/run/100.conf").unwrap();
-    on(2, "pvecm cfg put --parents nodes/hp2/lxc/100.conf /run/100.conf").unwrap();
+    on(1, "pvecm cfg get nodes/hp1/lxc/100.conf >/run/100.conf").expect("it has a config");
+    on(2, "pvecm cfg put --parents nodes/hp2/lxc/100.conf /run/100.conf").expect("the node has quorum");
 }
 
 /// The root directory of the container on a node.
@@ -186,12 +187,12 @@ fn container_root(node: u8) -> String {
 
 /// Writes the lease of hp1 as its `had` would in a cluster.
 fn write_lease(left: Duration) {
-    let guarded = ["ct:100".parse().unwrap()].into();
+    let guarded = ["ct:100".parse().expect("a valid ID")].into();
     let lease =
         LocalLease { until: uptime() + left, epoch: 1, guarded, revocable: true, ..LocalLease::default() };
     let path = format!("{NODES}/hp1/run/quorate/{}", LocalLease::FILE);
-    fs::write(format!("{path}.test"), lease.print()).unwrap();
-    fs::rename(format!("{path}.test"), path).unwrap();
+    fs::write(format!("{path}.test"), lease.print()).expect("the node has a run directory");
+    fs::rename(format!("{path}.test"), path).expect("the file exists");
 }
 
 /// Adds the container to HA on hp1, and starts it as `had` would in a cluster. No command sends that request.

@@ -152,6 +152,7 @@ fn exclusive() -> libc::flock {
     libc::flock { l_type, l_whence, l_start: BYTE, l_len: 1, l_pid: 0 }
 }
 
+#[expect(clippy::disallowed_methods, reason = "it runs on a blocking thread, and the wait is bounded")]
 fn wait_for_release(vmid: Vmid, key: &str, is_free: impl Fn() -> Result<bool, Error>) -> Result<(), Error> {
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     while !is_free()? {
