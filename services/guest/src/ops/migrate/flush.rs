@@ -1,6 +1,7 @@
 //! Flushes disks with `cache=unsafe` on both sides of a live migration, so that it never commits after a failed write.
 
 use std::{
+    fs::File,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -11,9 +12,10 @@ use quorate_formats::guest::{
     references::{self, Reference, Target},
 };
 use quorate_proto::guest::v1::GuestVolume;
+use quorate_types::Vmid;
 
 use crate::{
-    error::{Error, VmError},
+    error::{Error, VmError, VolumeError},
     registry::Guests,
 };
 
@@ -85,6 +87,24 @@ pub(super) async fn shared_disks(guests: &Guests, vm: &Arc<Vm>, flush: Flush) ->
     flush_all(guests, vm, shared_files(guests, &config).await?, flush).await
 }
 
+/// Like [`shared_disks`], if the source's QEMU has died in the switchover. The target still resumes the guest on those writes.
+pub(super) async fn after_exit(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
+    let config = guests.load_config(vmid).await?.config;
+    for path in shared_files(guests, &config).await? {
+        let place = guests.storages.place_of(&path).await;
+        let failed = move |error: std::io::Error, path: &Path| VolumeError::VolumeFailed {
+            volume: path.display().to_string(),
+            reason: format!("cannot flush it: {error}; repair the storage, and check the VM's file systems"),
+        };
+        place
+            .io_as(move || {
+                File::open(&path).and_then(|file| file.sync_data()).map_err(|error| failed(error, &path))
+            })
+            .await?;
+    }
+    Ok(())
+}
+
 /// Flushes the target's mirrored disks if the source's next QMP `command` ends a phase of their copy: the bulk while the guest
 /// still runs, and the rest before the commit. A mirror job flushes a disk of another cache mode at the same points.
 pub(crate) async fn before_command(guests: &Guests, vm: &Arc<Vm>, command: &str) -> Result<(), Error> {
@@ -109,8 +129,15 @@ async fn flush_all(guests: &Guests, vm: &Arc<Vm>, files: Vec<PathBuf>, flush: Fl
 
 #[cfg(test)]
 mod tests {
+    use std::collections::HashMap;
+
+    use quorate_formats::migration::{Record, State};
+
     use super::*;
-    use crate::testing::{FakeStore, guests};
+    use crate::{
+        ops::migrate::source::commit,
+        testing::{FakeStore, guests},
+    };
 
     #[tokio::test]
     async fn only_shared_disks_with_an_unsafe_cache_are_flushed() {
@@ -125,6 +152,35 @@ mod tests {
         ] {
             let config = VmConfig::parse(format!("scsi0: {line}\n").as_bytes()).unwrap();
             assert_eq!(shared_files(&guests, &config).await.ok(), expected, "{line}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_live_migration_whose_source_has_died_commits_only_after_a_flush() {
+        const ID: &str = "0123456789abcdef0123456789abcdef";
+        let file = tempfile::NamedTempFile::new().unwrap();
+        // A sync of /dev/null fails.
+        for (disk, online, commits) in [
+            (Path::new("/dev/null"), true, false),
+            (Path::new("/dev/null"), false, true),
+            (file.path(), true, true),
+        ] {
+            let configd = FakeStore::default();
+            let config = format!(
+                "lock: migrate\n{}: {ID}\nscsi0: {},cache=unsafe,shared=1\n",
+                super::super::ID,
+                disk.display()
+            );
+            configd.put("nodes/hp1/qemu-server/100.conf", config);
+            let record = serde_json::json!({
+                "id": ID, "vmid": 100, "source": "hp1", "target": "hp2", "state": State::Switching, "online": online, "started": 1,
+            });
+            configd.put(&Record::path(100), record.to_string());
+            let (_root, guests) = guests("hp1", &configd);
+
+            let result = commit(&guests, Vmid::try_from(100).unwrap(), ID, "hp2", &HashMap::new()).await;
+
+            assert_eq!(configd.text("nodes/hp2/qemu-server/100.conf").is_some(), commits, "{result:?}");
         }
     }
 

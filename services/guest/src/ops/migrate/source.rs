@@ -130,6 +130,8 @@ pub(crate) async fn commit(
     // Without the guest lock, which an abort needs if this takes too long.
     if let Some(vm) = guests.vm(vmid) {
         flush::shared_disks(guests, &vm, write_back::verify).await?;
+    } else if record(guests, vmid, id).await?.is_some_and(|(record, _)| record.online) {
+        flush::after_exit(guests, vmid).await?;
     }
     let _guest_lock = guests.lock_guest(vmid).await;
     let mut loaded = guests.load_latest_config(vmid).await?;
@@ -172,14 +174,22 @@ async fn mark_record_committed(
     id: &str,
     transaction: &mut Transaction,
 ) -> Result<(), Error> {
-    let path = Record::path(vmid.get());
-    let Some(file) = guests.store.get(&path).await? else { return Ok(()) };
-    let newer = |error: quorate_state::Newer| mismatch(vmid, error.to_string());
-    let record = Record::of_guest(vmid.get(), &file.content).map_err(newer)?.filter(|record| record.id == id);
-    if let Some(record) = record {
-        transaction.put(path, Record { state: State::Committed, ..record }.encode(), Some(file.version));
+    if let Some((record, version)) = record(guests, vmid, id).await? {
+        transaction.put(
+            Record::path(vmid.get()),
+            Record { state: State::Committed, ..record }.encode(),
+            Some(version),
+        );
     }
     Ok(())
+}
+
+/// The record of this migration, and its version.
+async fn record(guests: &Guests, vmid: Vmid, id: &str) -> Result<Option<(Record, u64)>, Error> {
+    let Some(file) = guests.store.get(&Record::path(vmid.get())).await? else { return Ok(None) };
+    let newer = |error: quorate_state::Newer| mismatch(vmid, error.to_string());
+    let record = Record::of_guest(vmid.get(), &file.content).map_err(newer)?;
+    Ok(record.filter(|record| record.id == id).map(|record| (record, file.version)))
 }
 
 /// Stops the source process of a migrated guest and deletes `volumes`. Returns whether there was a process, and the
