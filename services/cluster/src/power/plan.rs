@@ -34,13 +34,12 @@ impl Power {
         let offline =
             votes.nodes.iter().filter(|node| node.state() != State::Member && !node.name.is_empty());
         warnings.extend(offline.map(|node| format!("node '{}' is offline, and is not shut down", node.name)));
-        if crate::update::stored(&self.node)
-            .await
-            .ok()
-            .flatten()
-            .is_some_and(|update| update.state.is_active())
-        {
-            obstacles.push("a rolling update is running; pause or cancel it".to_owned());
+        match crate::update::stored(&self.node).await {
+            Ok(Some(update)) if update.state.is_active() => {
+                obstacles.push("a rolling update is running; pause or cancel it".to_owned());
+            }
+            Ok(_) => {}
+            Err(error) => warnings.push(format!("a rolling update may be running: {}", error.message())),
         }
         let checks = nodes.iter().map(|node| async move {
             self.power_off(node, true, "").await?;

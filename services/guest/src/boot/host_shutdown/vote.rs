@@ -27,6 +27,8 @@ use crate::{
 
 /// How long to wait for a node with HA guests to begin its own shutdown.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a failing query is retried.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A member that runs HA guests and has no quorum without the leaving nodes.
@@ -71,7 +73,7 @@ pub(super) async fn keep(guests: &Guests, manager: &ServiceManager) {
     let (mut wait, mut logged) = (Wait { since: Instant::now(), renewals: Vec::new() }, None);
     loop {
         manager.needs_time(2 * MARGIN);
-        let dependents = dependents(guests).await.unwrap_or_default();
+        let dependents = retried(|| dependents(guests)).await;
         let Some(Dependent { node, .. }) = dependents.iter().max_by_key(|it| it.limit) else { return };
         if wait.is_over(Instant::now(), &dependents) {
             tracing::warn!(node, "leaving, although the node's HA guests depend on this node's vote");
@@ -84,6 +86,23 @@ pub(super) async fn keep(guests: &Guests, manager: &ServiceManager) {
             logged = Some(node.clone());
         }
         tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Retries the query, since a failure does not show that the vote is no longer needed.
+async fn retried<F: Future<Output = Result<Vec<Dependent>, Error>>>(
+    mut query: impl FnMut() -> F,
+) -> Vec<Dependent> {
+    let mut failing_since = None;
+    loop {
+        match query().await {
+            Ok(dependents) => return dependents,
+            Err(error) if failing_since.get_or_insert_with(Instant::now).elapsed() >= QUERY_TIMEOUT => {
+                tracing::warn!(%error, "leaving without knowing whether HA guests depend on this node's vote");
+                return Vec::new();
+            }
+            Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
+        }
     }
 }
 
@@ -119,6 +138,13 @@ async fn dependents(guests: &Guests) -> Result<Vec<Dependent>, Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn one_failed_query_does_not_end_the_wait() {
+        let dependent = || Dependent::new("hp2", &AgentStatus::default(), 1);
+        let mut results = [Err(Error::Unavailable("timeout".to_owned())), Ok(vec![dependent()])].into_iter();
+        assert_eq!(retried(|| std::future::ready(results.next().unwrap())).await, [dependent()]);
+    }
 
     #[test]
     fn a_leaving_node_without_a_long_lease_keeps_the_vote_while_it_renews() {

@@ -177,9 +177,16 @@ async fn archive_trust(
     if access != Access::Full {
         return Ok(Trust::Nothing);
     }
-    // The reservation of the VMID reports a configuration that cannot be read.
-    let present = if force { guests.load_config(vmid).await.ok() } else { None };
-    Ok(Trust::Known(Box::new(present.map(|loaded| loaded.config).unwrap_or_default())))
+    let present = match guests.load_config(vmid).await {
+        _ if !force => VmConfig::default(),
+        Ok(loaded) => loaded.config,
+        // The reservation of the VMID reports those that are an obstacle.
+        Err(Error::GuestUnknown(_) | Error::OnOtherNode { .. } | Error::ConfigSyntax { .. }) => {
+            VmConfig::default()
+        }
+        Err(error) => return Err(error),
+    };
+    Ok(Trust::Known(Box::new(present)))
 }
 
 /// The file of an archive: a path, or `STORAGE:backup/NAME`.

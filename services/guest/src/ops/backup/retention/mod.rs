@@ -55,10 +55,10 @@ pub(super) async fn apply(
 ) -> Result<(), Error> {
     let (place, directory) = (&destination.place, destination.directory.clone());
     // Both also without a policy, for a later backup that has one.
-    mark_by_task_history(guests, place, &directory, new).await?;
+    let marked = mark_by_task_history(guests, place, &directory, new).await;
     let since = known_since(guests, new, config, start_time).await;
     let Some(keep) = destination.keep.clone() else { return Ok(()) };
-    let since = since?;
+    let since = marked.and(since)?;
     let Pruned { removed, unidentified } = place.io_as(move || prune(&directory, new, since, &keep)).await?;
     for name in removed {
         progress.log(format!("pruned old archive '{name}'"));
@@ -242,23 +242,26 @@ async fn mark_by_task_history(
     directory: &Path,
     new: Name,
 ) -> Result<(), Error> {
-    if new.kind != GuestKind::Container
-        || !creation::time(guests, new.vmid).await.is_ok_and(|time| time.is_none())
-    {
+    if new.kind != GuestKind::Container || creation::time(guests, new.vmid).await?.is_some() {
         return Ok(());
     }
     let (tasks, id) = (quorate_task::Store::new(&guests.root), new.vmid.to_string());
-    let last_creation = tokio::task::spawn_blocking(move || {
-        let mut records = tasks.names().ok()?.into_iter().filter_map(|name| tasks.read(&name).ok()?);
-        let record = records.rfind(|record| {
+    let last_creation = guestd_volumes::blocking(move || {
+        // A damaged record must not stop the pruning of all containers.
+        let mut records = tasks.names()?.into_iter().filter_map(|name| tasks.read(&name).ok()?);
+        io::Result::Ok(records.rfind(|record| {
             record.upid.kind == "vzcreate"
                 && record.upid.id == id
                 && matches!(record.outcome(), TaskOutcome::Ok | TaskOutcome::Warning)
-        })?;
-        local_time(i64::try_from(record.upid.start).ok()?, TimeZone::system())
+        }))
     });
+    let record = last_creation
+        .await
+        .map_err(|error| Error::Unavailable(format!("cannot read the task history: {error}")))?;
+    let created =
+        record.and_then(|record| local_time(i64::try_from(record.upid.start).ok()?, TimeZone::system()));
     // A creation after the backup comes from a wrong clock.
-    let Some(created) = last_creation.await.ok().flatten().filter(|created| *created <= new.begun) else {
+    let Some(created) = created.filter(|created| *created <= new.begun) else {
         return Ok(());
     };
     let directory = directory.to_owned();
