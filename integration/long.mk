@@ -1,17 +1,19 @@
 # The parts of `make test-long`, included by the top Makefile. Each can run alone, and needs an idle, disposable machine.
 
-FILE_STORAGES := dir nfs cifs
-DIRECTORY_MODELS := $(addprefix model-dir-,1 2 3 4 5)
-KERNEL_MODELS := $(addprefix model-,lvmthin zfs nfs ceph)
-LONG_PARTS := $(addprefix long-,docs seeds gray services sweep units chaos interop cluster guests upgrade block-storage \
-    storage-table storage-table-block storage-moves $(DIRECTORY_MODELS) model-librbd $(KERNEL_MODELS) kernel browser \
-    soak package host hosts debian-13 bench)
+TABLES := $(addprefix long-table-,dir nfs cifs shared_lvm lvmthin zfspool)
+RBD_TABLES := $(addprefix long-table-rbd-,1 2 3 4 5)
+DIRECTORY_MODELS := $(addprefix long-model-dir-,1 2 3 4 5)
+KERNEL_MODELS := $(foreach type,lvmthin zfs nfs ceph,$(addprefix long-model-$(type)-,1 2 3))
+LONG_PARTS := $(addprefix long-,docs seeds gray services sweep units chaos interop cluster guests upgrade block-storage) \
+    $(TABLES) $(RBD_TABLES) long-storage-moves $(DIRECTORY_MODELS) long-model-librbd $(KERNEL_MODELS) \
+    $(addprefix long-,kernel browser soak package host hosts debian-13 bench)
 # Followed by packages, and then by $(IGNORED) and name filters.
 LONG_TEST = $(PART) $(CARGO) test --locked --tests --no-fail-fast
 IGNORED := -- --ignored --test-threads 1
 LONG_KERNEL = $(PART) integration/nodes/kernel/run-tests --long
+WITH_RELEASE := QUORATE_BIN_DIR="$(abspath $(RELEASE))"
 
-.PHONY: test-long long-model-dir $(LONG_PARTS)
+.PHONY: test-long long-table long-model-dir long-model-kernel $(LONG_PARTS)
 
 test-long: deps-system ## Run every long-* part below; that takes hours
 	@$(REPORT) $(MAKE) -j1 --keep-going -o deps-system $(LONG_PARTS)
@@ -55,29 +57,33 @@ long-upgrade: deps-system build ## Rolling upgrades from each release, which it 
 long-block-storage: deps-system build ## LVM, LVM-thin and ZFS in the kernel VM
 	$(LONG_KERNEL) block_storage::
 
-long-storage-table: deps-system build ## Every guest operation on directories, NFS and CIFS
-	$(LONG_KERNEL) $(addprefix long_the_table_holds_for_,$(FILE_STORAGES))
+long-table: $(TABLES) $(RBD_TABLES) ## Every guest operation, in parts -dir, -nfs, -cifs, -shared_lvm, -lvmthin, -zfspool, and -rbd-1 to -rbd-5
 
-long-storage-table-block: deps-system build ## The same on every other storage type
-	$(LONG_KERNEL) operations::long_the_table $(addprefix --skip long_the_table_holds_for_,$(FILE_STORAGES))
+$(TABLES): long-table-%: deps-system release
+	$(WITH_RELEASE) $(LONG_KERNEL) long_the_table_holds_for_$*
+
+$(RBD_TABLES): long-table-rbd-%: deps-system release
+	$(WITH_RELEASE) QUORATE_TABLE_PART=$*/$(words $(RBD_TABLES)) $(LONG_KERNEL) long_the_table_holds_for_rbd
 
 long-storage-moves: deps-system build ## Moves, snapshots and migrations between storage types
 	$(LONG_KERNEL) operations:: --skip long_the_table --skip operations::model::
 
-long-model-dir: $(addprefix long-,$(DIRECTORY_MODELS)) ## 5,000 random guest operations on directories, in parts -1 to -5
+long-model-dir: $(DIRECTORY_MODELS) ## 5,000 random guest operations on directories, in parts -1 to -5
 
-$(addprefix long-,$(DIRECTORY_MODELS)): long-model-dir-%: deps-system build
+$(DIRECTORY_MODELS): long-model-dir-%: deps-system build
 	for seed in $* $$(($* + 5)); do \
 	    QUORATE_MODEL="--seed $$seed --steps 500" $(PART)-$$seed $(CARGO) test --locked --tests -p guest-tests \
 	        $(IGNORED) model::long_random || exit; \
 	done
 
-long-model-librbd: deps-system build ## 300 on RBD; long-model-lvmthin, -zfs, -nfs and -ceph run as many in the kernel VM
+long-model-librbd: deps-system build ## 300 with VMs on RBD
 	$(LONG_TEST) -p guest-tests $(IGNORED) model::long_no_data_is_lost_on_librbd
 
-$(addprefix long-,$(KERNEL_MODELS)): long-model-%: deps-system release
-	QUORATE_BIN_DIR="$(abspath $(RELEASE))" QUORATE_VM_TIMEOUT=$${QUORATE_VM_TIMEOUT:-43200} \
-	    $(LONG_KERNEL) operations::model::long_no_data_is_lost_on_$*
+long-model-kernel: $(KERNEL_MODELS) ## 300 each on lvmthin, zfs, nfs and ceph in the kernel VM, in parts long-model-TYPE-1 to -3
+
+$(KERNEL_MODELS): long-model-%: deps-system release
+	$(WITH_RELEASE) QUORATE_MODEL="--seed $(lastword $(subst -, ,$*)) --steps 100" QUORATE_VM_TIMEOUT=$${QUORATE_VM_TIMEOUT:-14400} \
+	    $(LONG_KERNEL) operations::model::long_no_data_is_lost_on_$(firstword $(subst -, ,$*))
 
 long-kernel: deps-system build ## Watchdog resets, NFS outages and kernel RBD
 	$(LONG_KERNEL) --skip block_storage:: --skip operations::
@@ -86,7 +92,7 @@ long-browser: deps-system build ## The web UI with a Linux guest
 	$(PART) integration/clients/web/run-tests --linux
 
 long-soak: release ## 1,000 calls of every routed method
-	QUORATE_BIN_DIR="$(abspath $(RELEASE))" $(LONG_TEST) -p cluster-tests $(IGNORED) soak::
+	$(WITH_RELEASE) $(LONG_TEST) -p cluster-tests $(IGNORED) soak::
 
 # Without test names, run-cluster-tests runs them all: test_power, test_reboots and test_tutorial.
 long-package: deps-system release ## The release package in systemd containers that reboot and lose power
