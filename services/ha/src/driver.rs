@@ -288,7 +288,7 @@ impl Driver {
             self.unprotected = fencing::unprotected(&processes, has_watchdog, &self.unprotected, is_held);
             let unprotected = self.unprotected.iter().map(|sid| sid.vmid());
             self.agent.set_pinned(unprotected.chain(self.pinned.iter().copied()).collect());
-            self.agent.set_without_watchdog(fencing::without_watchdog(&processes, has_watchdog));
+            self.agent.set_protection(fencing::protection(&processes, has_watchdog));
             self.agent.set_suspension(
                 fencing::unsuspendable(&processes, has_watchdog),
                 self.inputs.clusters.borrow().can_revoke,

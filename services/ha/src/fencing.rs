@@ -35,14 +35,20 @@ pub(crate) fn unsuspendable(
     causes
 }
 
-/// The VMIDs of the containers on a node without a watchdog, by the protection of their volumes.
-pub(crate) fn without_watchdog(
+/// The VMIDs of the containers that do not rely on the watchdog, by the protection of their volumes.
+pub(crate) fn protection(
     guests: &BTreeMap<Sid, Guest>,
     has_watchdog: bool,
 ) -> BTreeMap<MountProtection, BTreeSet<u32>> {
     let mut containers: BTreeMap<MountProtection, BTreeSet<u32>> = BTreeMap::new();
     for (sid, guest) in guests {
-        if let Some(protection) = guest.protection.filter(|_| !has_watchdog) {
+        let protection = match guest.protection {
+            Some(MountProtection::Missing) if has_watchdog => {
+                guest.process.is_none().then_some(MountProtection::Unchecked)
+            }
+            protection => protection,
+        };
+        if let Some(protection) = protection {
             containers.entry(protection).or_default().insert(sid.vmid());
         }
     }
@@ -59,10 +65,9 @@ pub(crate) fn unprotected(
     earlier: &BTreeSet<Sid>,
     is_held: impl Fn(Sid) -> bool,
 ) -> BTreeSet<Sid> {
-    if has_watchdog {
-        return BTreeSet::new();
-    }
     let running = guests.iter().filter_map(|(sid, guest)| match guest.protection {
+        // The watchdog covers a container from its guard on, and so not the mounts of its start.
+        _ if has_watchdog && guest.process.is_some() => None,
         Some(MountProtection::Missing) => Some(*sid),
         // guestd reports nothing while the guard is being replaced.
         Some(MountProtection::Unchecked) | None if earlier.contains(sid) => Some(*sid),
@@ -72,7 +77,7 @@ pub(crate) fn unprotected(
     running.chain(stopping).filter(|sid| sid.is_container()).collect()
 }
 
-/// Why a container on a node without a watchdog is exempt, if its volumes are the cause. `cause` is from [`unsuspendable`].
+/// Why a container is exempt, if its volumes are the cause. `cause` is from [`unsuspendable`].
 fn unprotected_cause(protection: MountProtection, cause: Option<&str>) -> Option<String> {
     match (protection, cause) {
         (MountProtection::Enabled, _) => None,
@@ -83,7 +88,7 @@ fn unprotected_cause(protection: MountProtection, cause: Option<&str>) -> Option
         (MountProtection::Missing, None) => {
             Some(format!("a failover could damage its volumes{WATCHDOG_REMEDY}"))
         }
-        (MountProtection::Unchecked, _) => Some("guestd has not checked its volumes yet".to_owned()),
+        (MountProtection::Unchecked, _) => Some("its volumes are being mounted without a lock".to_owned()),
     }
 }
 
@@ -154,7 +159,7 @@ pub(crate) fn describe(snapshot: &Snapshot, sid: Sid, local: Option<Local<'_>>, 
     let found =
         agent.and_then(|agent| agent.unsuspendable.iter().find(|(_, vmids)| vmids.contains(&sid.vmid())));
     let protection = agent
-        .and_then(|agent| agent.without_watchdog.iter().find(|(_, vmids)| vmids.contains(&sid.vmid())))
+        .and_then(|agent| agent.protection.iter().find(|(_, vmids)| vmids.contains(&sid.vmid())))
         .map(|(protection, _)| *protection);
     let (fencing, cause) = match agent.filter(|_| runs) {
         Some(agent) if agent.guarded.contains(&sid) => {
@@ -248,16 +253,17 @@ mod tests {
                 is_exempt,
                 "{case}"
             );
-            assert!(unprotected(&guests, true, &earlier, |_| is_held).is_empty(), "{case}, with a watchdog");
+            let with_watchdog = unprotected(&guests, true, &earlier, |_| is_held).contains(&sid);
+            assert_eq!(with_watchdog, is_exempt && process.is_none(), "{case}, with a watchdog");
         }
     }
 
     #[test]
     fn a_published_protection_of_a_later_release_counts_as_unchecked() {
-        let text = r#"{"without_watchdog":{"enabled":[100],"missing":[101],"later":[102]}}"#;
+        let text = r#"{"protection":{"enabled":[100],"missing":[101],"later":[102]}}"#;
         let agent: AgentStatus = status::parse(text).unwrap();
         let expected = [(Enabled, [100].into()), (Missing, [101].into()), (Unchecked, [102].into())];
-        assert_eq!(agent.without_watchdog, BTreeMap::from(expected));
+        assert_eq!(agent.protection, BTreeMap::from(expected));
         assert_eq!(status::parse::<AgentStatus>(&status::print(&agent)), Some(agent));
     }
 
@@ -266,7 +272,7 @@ mod tests {
         let mut guests = running("ct:100".parse().unwrap(), Some(Missing));
         "mp0 is on NFS 3".clone_into(&mut guests.values_mut().next().unwrap().kill_reason);
         let cause = |has_watchdog| {
-            let (protection, _) = without_watchdog(&guests, has_watchdog).pop_first()?;
+            let (protection, _) = protection(&guests, has_watchdog).pop_first()?;
             unprotected_cause(
                 protection,
                 unsuspendable(&guests, has_watchdog).keys().next().map(String::as_str),

@@ -68,7 +68,7 @@ pub const NAME: &str = "had";
 /// Full name of the gRPC service.
 const SERVICE: &str = "quorate.ha.v1.HaService";
 
-/// Environment variable with which a service manager repeats the shutdown step of a `had` that has died while the host shuts
+/// Environment variable with which a service manager repeats the shutdown step of a `had` that is dead while the host shuts
 /// down. If it is `1`, the daemon starts as if it had received SIGTERM.
 const STOPPING: &str = "QUORATE_STOPPING";
 

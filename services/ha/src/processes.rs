@@ -101,8 +101,10 @@ mod tests {
                 &GuestStatus { vmid: 100, r#type, mount_protection, ..GuestStatus::default() },
             );
             assert!(guests.values().all(|guest| guest.process.is_none()));
-            let exempt = unprotected(&guests, false, &BTreeSet::new(), |_| false);
-            assert_eq!(exempt.len(), usize::from(is_exempt), "{protection:?}");
+            for has_watchdog in [false, true] {
+                let exempt = unprotected(&guests, has_watchdog, &BTreeSet::new(), |_| false);
+                assert_eq!(exempt.len(), usize::from(is_exempt), "{protection:?}");
+            }
         }
     }
 }

@@ -3,7 +3,7 @@
 //! If only the daemon stops, as in an upgrade, the guests keep running under an extended lease. If the host shuts down,
 //! `ha: shutdown_policy=` in datacenter.cfg decides whether they migrate, or stop and are recovered elsewhere or wait.
 //! The lease is then extended to cover their shutdown, because the other hosts may be going down too and take quorum with them.
-//! If the daemon dies meanwhile, its service manager runs it once more, only for this step.
+//! If the daemon has died or dies meanwhile, its service manager runs it again, only for this step.
 //! During a cluster shutdown, guestd stops the guests, and they wait for their node under every policy.
 //!
 //! Source: datacenter.cfg(5).

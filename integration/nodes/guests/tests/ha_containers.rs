@@ -121,6 +121,11 @@ fn pid_in(node: &Node, file: &str) -> Option<i32> {
 
 /// Waits until the container counts on a node with another init than `old`, and HA would recover it. Returns the init.
 async fn protected(node: &Node, old: i32) -> i32 {
+    listed(node, old, "guarded").await
+}
+
+/// Like [`protected`], for a container in this list of the node's lease.
+async fn listed(node: &Node, old: i32, list: &str) -> i32 {
     let init = wait::until("the container runs under a guard", async || {
         let monitor = pid_in(node, "lxc.pid").unwrap_or_default();
         let children =
@@ -128,7 +133,7 @@ async fn protected(node: &Node, old: i32) -> i32 {
         let init = children.trim().parse().ok().filter(|init| *init != old);
         let init = init.filter(|init| Path::new(&format!("/proc/{init}/root/journal")).exists());
         let agent = cli::pvecm(node, &["cfg", "get", &format!("nodes/{}/lrm_status", node.name())]).await.out;
-        let is_guarded = agent.contains(&format!("\"guarded\":[\"{ID}\"]"))
+        let is_guarded = agent.contains(&format!("\"{list}\":[\"{ID}\"]"))
             && pid_in(node, "guard.pid").is_some_and(is_alive);
         let is_running = run(node, "pct", &["status", ID]).await.out.starts_with("status: running");
         init.filter(|_| is_guarded && is_running).ok_or_else(|| format!("children '{children}', {agent}"))
@@ -139,7 +144,7 @@ async fn protected(node: &Node, old: i32) -> i32 {
 }
 
 /// Waits until HA has recovered the container of a lost node, whose `init` must not run by then. Returns its new node.
-async fn recovered<'a>(lab: &'a Lab, lost: &Node, init: i32) -> &'a Node {
+async fn recovered<'a>(lab: &'a Lab, lost: &Node, init: i32, list: &str) -> &'a Node {
     let began = Instant::now();
     let others: Vec<&Node> = lab.all().into_iter().filter(|node| node.name() != lost.name()).collect();
     let node = wait::until("the config has moved", async || {
@@ -155,10 +160,31 @@ async fn recovered<'a>(lab: &'a Lab, lost: &Node, init: i32) -> &'a Node {
     // With cgroup 1, a killed container is thawed to let it exit.
     let is_silent = is_frozen(init) || is_killed(init) || !is_alive(init);
     assert!(is_silent, "the container was recovered while it still ran");
-    protected(node, init).await;
+    listed(node, init, list).await;
     assert!(!is_alive(init), "the old copy has survived the takeover");
     println!("{} lost: its container ran on {} after {:?}", lost.name(), node.name(), began.elapsed());
     node
+}
+
+/// Starts a second guard, as a guestd does that dies before it has ended the first. Waits until only one is left.
+async fn overlap_guards(node: &Node) {
+    let (directory, first) =
+        (node.root().run_dir().join("guests").join(ID), pid_in(node, "guard.pid").expect("it has a guard"));
+    let words = fs::read_to_string(format!("/proc/{first}/cmdline")).expect("it runs");
+    let mut command = Command::new("nsenter");
+    command.args([&format!("--target={first}"), "--mount", "--net"]);
+    let mut second =
+        command.args(words.split_terminator('\0')).stdout(Stdio::null()).spawn().expect("it is built");
+    fs::write(directory.join("guard.next.pid"), second.id().to_string()).expect("the directory exists");
+    wait::until(
+        "the first guard has ended",
+        async || if is_alive(first) { Err("two guards run") } else { Ok(()) },
+    )
+    .await;
+    wait::until("guestd has replaced the second", async || {
+        second.try_wait().expect("it is ours").ok_or("it runs")
+    })
+    .await;
 }
 
 /// Asks HA to shut the container down, and returns how often it has run.
@@ -267,6 +293,7 @@ async fn a_container_is_restarted_relocated_suspended_and_fenced_by_its_guard_al
         pid_in(node, "guard.pid").filter(|new| Some(*new) != guard).ok_or("none")
     })
     .await;
+    overlap_guards(node).await;
     assert!(!answers_ping(node).await);
     assert_eq!(frozen_at(init).await, count);
     lab.playground().heal().expect("root may do this");
@@ -281,7 +308,7 @@ async fn a_container_is_restarted_relocated_suspended_and_fenced_by_its_guard_al
     partition(&lab, "hp1/hp2/hp3");
     let count = frozen_at(init).await;
     partition(&lab, "hp1,hp3/hp2");
-    let other = recovered(&lab, node, init).await;
+    let other = recovered(&lab, node, init, "guarded").await;
 
     lab.playground().heal().expect("root may do this");
     for pid in stopped.into_iter().rev() {
@@ -300,6 +327,50 @@ async fn a_container_is_restarted_relocated_suspended_and_fenced_by_its_guard_al
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_container_survives_the_loss_of_its_node_with_its_late_writes() {
+    let link = async |image: &Path, other: &Path| fs::hard_link(image, other).unwrap();
+    lose_node_before_its_writes(link, "guarded", "another node holds the lock of rootfs").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "repeats a failover"]
+async fn long_a_node_that_cannot_see_the_lock_waits_for_the_late_writes_too() {
+    lose_node_before_its_writes(
+        FuseView::mount,
+        "exempt",
+        "node hp3 may still write to rootfs, and this node cannot see its lock",
+    )
+    .await;
+}
+
+/// An image under another path, with locks of its own, as on a share that is mounted with `nolock`.
+struct FuseView(std::process::Child, PathBuf);
+
+impl FuseView {
+    async fn mount(image: &Path, point: &Path) -> Self {
+        fs::write(point, "").expect("its directory exists");
+        let mut command = Command::new("qemu-storage-daemon");
+        command.arg(format!("--blockdev=file,node-name=a,locking=off,filename={}", image.display()));
+        command.arg(format!("--export=fuse,id=a,node-name=a,writable=on,mountpoint={}", point.display()));
+        let view = Self(command.spawn().expect("QEMU is installed"), point.to_owned());
+        wait::until("it is mounted", async || {
+            fs::metadata(point).ok().filter(|file| file.len() > 0).ok_or("it is empty")
+        })
+        .await;
+        view
+    }
+}
+
+impl Drop for FuseView {
+    fn drop(&mut self) {
+        let _ = Command::new("umount").arg("--lazy").arg(&self.1).status();
+        let _ = self.0.kill().and_then(|()| self.0.wait());
+    }
+}
+
+/// `share` makes the image appear under a path of another node, whose lease then has the container in `list`. `cause` is the
+/// reason for which the takeover must wait.
+#[expect(clippy::unwrap_used, reason = "it is the body of two tests")]
+async fn lose_node_before_its_writes<T>(share: impl AsyncFn(&Path, &Path) -> T, list: &str, cause: &str) {
     if !has_lxc() {
         return;
     }
@@ -309,10 +380,11 @@ async fn a_container_survives_the_loss_of_its_node_with_its_late_writes() {
     // another path than the loop devices of this host show.
     let tuned = Command::new("tune2fs").args(["-f", "-O", "^mmp"]).arg(image(first, ID)).output().unwrap();
     assert!(tuned.status.success(), "{tuned:?}");
+    let mut views = Vec::new();
     for other in [lab.node(1), lab.node(2)] {
         fs::remove_file(other.root().as_path().join("var/lib/vz")).unwrap();
         fs::create_dir_all(image(other, ID).parent().unwrap()).unwrap();
-        fs::hard_link(image(first, ID), image(other, ID)).unwrap();
+        views.push(share(&image(first, ID), &image(other, ID)).await);
     }
     pct(first, &["start", ID]).await;
     cli::put(first, "ha/resources.cfg", "ct: 131\n\tstate started\n\tmax_restart 0\n\tmax_relocate 0\n")
@@ -323,11 +395,11 @@ async fn a_container_survives_the_loss_of_its_node_with_its_late_writes() {
     let mut late = fs::File::create(format!("/proc/{init}/root/late")).unwrap();
 
     first.kill(None).await.expect("the node runs");
-    status_contains(lab.node(1), "another node holds the lock of rootfs").await;
+    status_contains(lab.node(1), cause).await;
     let data = "written after the takeover\n".repeat(50_000);
     late.write_all(data.as_bytes()).unwrap();
     drop(late);
-    let node = recovered(&lab, first, init).await;
+    let node = recovered(&lab, first, init, list).await;
 
     assert!(counted(node, ID, 1).await > count);
     assert_eq!(shut_down(node).await, 2);
@@ -402,7 +474,7 @@ async fn long_guestd_fences_without_a_guard_and_a_mounted_volume_is_waited_for()
         if is_alive(init) { Err("it runs") } else { Ok(()) }
     })
     .await;
-    let node = recovered(&lab, first, init).await;
+    let node = recovered(&lab, first, init, "guarded").await;
     for pid in stopped.into_iter().rev() {
         send(pid, Signal::SIGCONT);
     }

@@ -176,7 +176,8 @@ async fn vms_continue_after_an_outage_of_all_links_whatever_they_were_doing() {
     outdated.stdout.take().unwrap().read_u8().await.unwrap();
     fs::write(run_file(first, "100", "old.pid"), outdated.id().unwrap().to_string()).unwrap();
     fs::rename(run_file(first, "100", "old.pid"), run_file(first, "100", "guard.pid")).unwrap();
-    kill(Pid::from_raw(guard.unwrap()), Signal::SIGKILL).unwrap();
+    // The new guard may have ended it already.
+    let _ = kill(Pid::from_raw(guard.unwrap()), Signal::SIGKILL);
     wait::until("the outdated guard has ended", async || outdated.try_wait().unwrap().ok_or("it runs")).await;
 
     let outage = async {

@@ -76,12 +76,14 @@ pub struct Container {
     /// Held by the clients of its console.
     pub consoles: Slots,
     pub(crate) run_state: Mutex<RunState>,
+    /// The result of [`Self::scan_mounts`].
+    pub(crate) own_share: Mutex<Option<&'static str>>,
     exit_expected: AtomicBool,
 }
 
 impl Container {
     pub(crate) fn new(node: &Node, vmid: Vmid, process: Process, run_state: RunState) -> Self {
-        Self {
+        let container = Self {
             vmid,
             process,
             directory: node.guest_run_dir(vmid),
@@ -90,7 +92,10 @@ impl Container {
             consoles: Slots::default(),
             exit_expected: AtomicBool::new(run_state.shutdown_deadline.is_some()),
             run_state: Mutex::new(run_state),
-        }
+            own_share: Mutex::default(),
+        };
+        container.scan_mounts();
+        container
     }
 
     /// When it was started, in seconds since 1970.

@@ -40,6 +40,19 @@ pub enum Error {
         /// The volume's key.
         key: String,
     },
+    /// Another node relies on an image lock that this node cannot see.
+    #[error(
+        "guest {vmid} cannot start: node {node} may still write to {key}, and this node cannot see its lock; mount the storage \
+         with that node's options or, if that node is off, run e2fsck on the image"
+    )]
+    UnseenLock {
+        /// The guest.
+        vmid: u32,
+        /// The volume's key.
+        key: String,
+        /// The node that has taken the lock.
+        node: String,
+    },
     /// The HA lease does not record the exemption that a container needs for its start.
     #[error(
         "guest {vmid} cannot start until this node's HA lease exempts it, because {cause}; see 'ha-manager status'"
@@ -79,7 +92,7 @@ impl Error {
         use Code::{Aborted, FailedPrecondition};
         let vmid = |vmid: &u32| ("vmid", vmid.to_string());
         match self {
-            Self::MountedElsewhere { vmid: id, .. } => {
+            Self::MountedElsewhere { vmid: id, .. } | Self::UnseenLock { vmid: id, .. } => {
                 (FailedPrecondition, Reason::ImageLocked, vec![vmid(id)])
             }
             Self::Lxc { vmid: id, .. } => (FailedPrecondition, Reason::LxcFailed, vec![vmid(id)]),

@@ -18,7 +18,10 @@ use guestd_host::{
 };
 use guestd_volumes::{Node, Storages};
 use quorate_daemon::Root;
-use quorate_formats::{guest::container::Mount, storage::StorageConfig};
+use quorate_formats::{
+    guest::{container::Mount, runtime::RuntimeFiles},
+    storage::StorageConfig,
+};
 use quorate_lxc::{ContainerFiles, Processes, Volumes};
 use quorate_types::Vmid;
 
@@ -52,6 +55,8 @@ pub(crate) const MMP_WAIT: Duration = Duration::from_secs(10);
 const SUPERBLOCK: u64 = 1024;
 /// The bit of multiple mount protection in its `s_feature_incompat`.
 const INCOMPAT_MMP: u32 = 0x100;
+/// The bit that a mount sets there, and the last write of an unmount clears.
+const INCOMPAT_RECOVER: u32 = 0x4;
 
 /// Writes the hook, and returns the line that adds it to LXC's configuration.
 pub(crate) fn install_hook(directory: &Path) -> Result<String, Error> {
@@ -99,7 +104,6 @@ pub(crate) fn shared_volumes(storages: &StorageConfig, located: &[Located]) -> V
 fn enable_mmp(device: &Path) -> Result<(), String> {
     /// `s_magic`, and an `s_state` of "cleanly unmounted" without errors.
     const CLEAN_EXT4: u32 = 0x0001_ef53;
-    const INCOMPAT_RECOVER: u32 = 0x4;
 
     let read = |offset: u64| fs::File::open(device).and_then(|file| read_word(&file, SUPERBLOCK + offset));
     let state = read(0x38).map_err(|error| error.to_string())?;
@@ -113,6 +117,13 @@ fn enable_mmp(device: &Path) -> Result<(), String> {
     }
     // tune2fs writes a bitmap and its checksum separately, so it must outlive a start that is abandoned.
     stage::run(Command::new("tune2fs").args(["-O", "mmp"]).arg(device).process_group(0)).map(drop)
+}
+
+/// Whether an image is mounted, or was not unmounted cleanly.
+pub(crate) fn may_be_mounted(image: &Path) -> std::io::Result<bool> {
+    // Only the mark shows a file system that is frozen or has no journal.
+    Ok(read_word(&fs::File::open(image)?, SUPERBLOCK + 0x60)? & INCOMPAT_RECOVER != 0
+        || has_mount_mark(image)?)
 }
 
 fn read_word(file: &fs::File, offset: u64) -> std::io::Result<u32> {
@@ -181,6 +192,10 @@ pub(crate) async fn retire(directory: &Path) {
 /// Kills all processes of the container with this run directory.
 pub(crate) fn fence(directory: &Path) {
     if let Some(mut processes) = Processes::open(directory) {
+        // Any other kill is a user's, which no takeover follows and which must not wait for a dead share.
+        if RuntimeFiles(directory).kill_cause().exists() {
+            return processes.fence();
+        }
         processes.kill();
         processes.thaw_file_systems();
     }

@@ -43,6 +43,8 @@ pub(crate) struct Locking {
     mode: Mode,
     /// The server drops the lock in a long outage, and all later writes fail.
     can_be_lost: bool,
+    /// This node cannot see the lock of another.
+    pub(crate) is_blind: bool,
     /// Why its writes could still arrive after another node has mounted it, as the predicate of a sentence about its key.
     pub(crate) risk: Option<String>,
 }
@@ -87,18 +89,19 @@ impl Locking {
         let has = |wanted: &str| options.split(',').any(|option| option == wanted);
         let is_nfs = matches!(kind, "nfs" | "nfs4");
         let is_nfs3 = is_nfs && !options.split(',').any(|option| option.starts_with("vers=4"));
+        let is_between_hosts = match kind {
+            "nfs" | "nfs4" => has("local_lock=none") || has("local_lock=flock"),
+            "gfs2" => !has("localflocks"),
+            _ => kind == "ceph" || LOCAL_FILE_SYSTEMS.contains(&kind),
+        };
         let risk = match kind {
             _ if !is_enabled => Some("is on a storage with 'image-locking 0'".to_owned()),
             _ if is_nfs3 => Some("is on NFS 3, which accepts writes after the loss of a lock".to_owned()),
-            _ if is_nfs && !has("local_lock=none") && !has("local_lock=flock") => {
-                Some("is on NFS with local locks".to_owned())
-            }
+            _ if is_nfs && !is_between_hosts => Some("is on NFS with local locks".to_owned()),
             _ if is_nfs && recovers_lost_locks => {
                 Some("is on NFS, and the kernel has nfs.recover_lost_locks enabled".to_owned())
             }
-            "nfs" | "nfs4" | "ceph" => None,
-            "gfs2" if !has("localflocks") => None,
-            _ if LOCAL_FILE_SYSTEMS.contains(&kind) => None,
+            _ if is_between_hosts => None,
             _ => Some(format!("is on a file system without reliable locks between hosts ({kind})")),
         };
         // An NFS 3 server keeps the locks of a dead node until that node boots again, which would block every failover.
@@ -107,7 +110,12 @@ impl Locking {
             (false, true) => Mode::Ignore,
             _ => Mode::Respect,
         };
-        Self { mode, can_be_lost: is_nfs && mode == Mode::Hold, risk }
+        Self {
+            mode,
+            can_be_lost: is_nfs && mode == Mode::Hold,
+            is_blind: !is_between_hosts || mode == Mode::Ignore,
+            risk,
+        }
     }
 
     /// For a container outside HA. No node takes it over, so it must not lose its writes in an outage.
@@ -209,6 +217,20 @@ mod tests {
             assert_eq!((locking.mode, locking.risk.is_none()), (mode, is_reliable), "{file_system}");
         }
         assert!(Locking::on(NFS4, true, true).risk.is_some());
+    }
+
+    #[test]
+    fn a_node_with_local_locks_cannot_wait_for_another() {
+        for (file_system, is_enabled, is_blind) in [
+            (NFS4, false, false),
+            (NFS3, true, false),
+            (NFS3, false, true),
+            ("nfs s:/ rw,vers=3,nolock,local_lock=all", true, true),
+            ("gfs2 /dev/sdb rw,localflocks", true, true),
+            ("cifs //s/a rw,vers=3.1.1,nobrl", true, true),
+        ] {
+            assert_eq!(Locking::on(file_system, is_enabled, false).is_blind, is_blind, "{file_system}");
+        }
     }
 
     #[test]

@@ -32,7 +32,7 @@ use quorate_types::{GuestKind, Vmid};
 use tokio::process::Command;
 
 use crate::{
-    Container, Containers,
+    Container, Containers, Hazards,
     container::{RunState, load_run_state, save_run_state},
     error::Error,
     guard, image_lock, late_writes, network,
@@ -98,18 +98,19 @@ fn available_cpus(has_cgroup1: bool) -> Vec<usize> {
 }
 
 /// Starts a container by its [`plan`], under a guard if it has the epoch of an HA lease. Also returns the problems of its set-up.
-/// Nothing is mounted before `admit` has accepted its [risk of late writes](Container::late_write_risk).
+/// Under HA, nothing is mounted before `admit` has accepted the start. It returns whether the start relies on an exemption, which must last
+/// for as long as a mount hangs.
 ///
 /// # Errors
 /// [`Error`]; nothing is left of it then.
-pub async fn launch<F: Future<Output = Result<(), Error>>>(
+pub async fn launch<F: Future<Output = Result<bool, Error>>>(
     containers: &Containers,
     vmid: Vmid,
     config: &VmConfig,
     (located, mut host): (Vec<Located>, Host),
     defaults: setup::NodeDefaults,
     guard_epoch: Option<u64>,
-    admit: impl FnOnce(Option<String>) -> F,
+    admit: impl FnOnce(Hazards) -> F,
 ) -> Result<(Container, Vec<String>), Error> {
     let (storages, node) = (&containers.storages, &containers.storages.node);
     stage::check_unused(storages, vmid, &located).await?;
@@ -125,8 +126,11 @@ pub async fn launch<F: Future<Output = Result<(), Error>>>(
     }
     let risks = late_writes::risks(containers, (vmid, config), &located, &lockings).await?;
     let suspendable = suspension::plan(storages, (vmid, config), &located, &lockings, &risks).await?;
-    let risk = risks.first().cloned();
-    admit(risk).await?;
+    let is_exempt = guard_epoch.is_some() && {
+        let unseen_lock = late_writes::unseen_lock(containers, &located, &lockings).await?;
+        let hazards = Hazards { risk: risks.first().cloned(), unseen_lock };
+        admit(hazards).await?
+    };
     let exclusive = located.iter().filter(|one| one.is_exclusive());
     let run_state = RunState {
         started: now(),
@@ -175,12 +179,15 @@ pub async fn launch<F: Future<Output = Result<(), Error>>>(
         let watched = storages.watch_storages(stage::storages_of(&located), &mut starting).await;
         match watched {
             Ok(started) => started,
-            Err(hung) if claim.take() => {
+            Err(hung) if !is_exempt && claim.take() => {
                 run_dir::clean(&directory);
                 return Err(hung.into());
             }
-            // It is mounted and may write, so it must keep its lease.
-            Err(_) => starting.await,
+            // It is mounted, or is replaying a journal without a lock, so it must keep its lease.
+            Err(hung) => {
+                tracing::warn!(vmid = vmid.get(), error = %hung, "the container's start waits for its storage");
+                starting.await
+            }
         }
     };
     match started {

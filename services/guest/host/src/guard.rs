@@ -23,7 +23,7 @@ use crate::{error::Error, process::Process};
 
 /// The program.
 const GUARD: &str = "quorate-guard";
-/// The PID file of the armed guard.
+/// The PID file of the armed guard. Its successor reads it too.
 const PID_FILE: &str = "guard.pid";
 /// The PID file of a guard that is not known to be armed yet.
 const NEXT_PID_FILE: &str = "guard.next.pid";

@@ -2,15 +2,16 @@
 //!
 //! The container's status reports the risk before it has a process, and had exempts it as it would a running one. The local lease
 //! shows that only after the renewal has committed, so no manager can take over a volume that this start mounts.
+//! A watchdog knows a container only by its guard, so it needs the exemption until then.
 
 use std::time::Duration;
 
-use guestd_container::Error;
+use guestd_container::{Error, Hazards};
 use quorate_formats::ha::watchdog;
 use quorate_types::Vmid;
 use tokio::time::{Instant, sleep};
 
-use super::{fence::peer_risk, local_lease};
+use super::{fence::peer_risk, local_lease, takeover::late_writer};
 use crate::registry::Guests;
 
 /// How long a start waits for the renewal. HA retries it afterwards.
@@ -28,11 +29,21 @@ impl<'a> Admission<'a> {
         Self { guests, vmid }
     }
 
-    /// Waits until a container with this risk of late writes may mount its volumes.
-    pub(crate) async fn wait(&self, risk: Option<String>) -> Result<(), Error> {
+    /// Waits until the container may mount its volumes, and returns whether it is exempt for that.
+    pub(crate) async fn wait(&self, hazards: Hazards) -> Result<bool, Error> {
         let (guests, vmid) = (self.guests, self.vmid);
+        if let Some(key) = hazards.unseen_lock
+            && let Some(node) = late_writer(guests, vmid).await.map_err(guestd_volumes::Error::from)?
+        {
+            return Err(Error::UnseenLock { vmid: vmid.get(), key, node });
+        }
         let has_watchdog = guests.root.run_dir().join(watchdog::SOCKET).exists();
-        let Some(cause) = risk.or_else(|| peer_risk(guests)).filter(|_| !has_watchdog) else { return Ok(()) };
+        let cause = match peer_risk(guests) {
+            // This node's had may be of that release, which exempts nothing.
+            Some(_) if has_watchdog => None,
+            peer => hazards.risk.or(peer),
+        };
+        let Some(cause) = cause else { return Ok(false) };
         guests.starting_risks.lock().insert(vmid, cause.clone());
         guests.notify_changed(vmid);
         let deadline = Instant::now() + TIMEOUT;
@@ -42,7 +53,7 @@ impl<'a> Admission<'a> {
             }
             sleep(POLL_INTERVAL).await;
         }
-        Ok(())
+        Ok(true)
     }
 }
 
@@ -76,7 +87,8 @@ mod tests {
             ("with locks", None, true, false, false),
             ("without locks", Some("rootfs is on NFS 3"), true, false, true),
             ("a node of an earlier release", None, false, false, true),
-            ("a watchdog", Some("rootfs is on NFS 3"), true, true, false),
+            ("a watchdog", Some("rootfs is on NFS 3"), true, true, true),
+            ("a watchdog and an earlier release", Some("rootfs is on NFS 3"), false, true, false),
         ] {
             let mut lease = LocalLease { epoch: 1, revocable, ..LocalLease::default() };
             fs::write(run_dir.join(LocalLease::FILE), lease.print()).unwrap();
@@ -85,15 +97,17 @@ mod tests {
             }
             {
                 let admission = Admission::new(&guests, vmid);
-                let mut admitted = pin!(admission.wait(risk.map(str::to_owned)));
+                let mut admitted =
+                    pin!(admission.wait(Hazards { risk: risk.map(str::to_owned), unseen_lock: None }));
                 let early = admitted.as_mut().now_or_never();
                 assert_eq!(early.is_none(), waits, "{case}");
                 lease.exempt.insert(vmid.into());
                 fs::write(run_dir.join(LocalLease::FILE), lease.print()).unwrap();
-                match early {
+                let is_exempt = match early {
                     Some(result) => result.unwrap(),
                     None => admitted.await.unwrap(),
-                }
+                };
+                assert_eq!(is_exempt, waits, "{case}");
                 assert_eq!(
                     mount_protection(&guests, vmid),
                     waits.then_some(MountProtection::Missing),

@@ -125,7 +125,8 @@ fn check(guests: &Arc<Guests>, vmid: Vmid, verdict: Verdict) -> Option<(String, 
     if verdict == Verdict::Suspend
         && let Some(cause) = container.as_ref().and_then(|container| container.unsuspendable_cause())
     {
-        return Some((format!("{LEASE_ENDED}, and {cause}"), Duration::ZERO));
+        // The guard goes first, because it can flush the container's shares without their servers.
+        return Some((format!("{LEASE_ENDED}, and {cause}"), FAST_INTERVAL));
     }
     if let Some(vm) = guests.vm(vmid).filter(|_| !lasts(verdict, PAUSE_AHEAD)) {
         suspension::begin(guests, &vm);

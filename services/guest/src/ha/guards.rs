@@ -54,7 +54,13 @@ pub(crate) async fn supervise_guards(guests: Arc<Guests>, shutdown: Cancellation
         let mut lease = super::local_lease(&guests);
         let kill_reasons_changed = std::mem::replace(&mut was_revocable, lease.revocable) != lease.revocable;
         for vmid in guests.vmids_with_process() {
-            if check_guard(&guests, vmid, &lease, managed).await || kill_reasons_changed {
+            let has_new_guard = check_guard(&guests, vmid, &lease, managed).await;
+            let container =
+                guests.containers.get(vmid).filter(|_| guard_epoch(&guests.guest_run_dir(vmid)).is_some());
+            if container.is_some_and(|container| container.scan_mounts())
+                || has_new_guard
+                || kill_reasons_changed
+            {
                 guests.notify_changed(vmid);
                 lease = super::local_lease(&guests);
             }

@@ -1,6 +1,6 @@
 //! Fences the previous instance of a guest at the storage, in the start that follows a takeover.
 
-use std::{fs, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fs, sync::Arc, time::Duration};
 
 use quorate_client::Transaction;
 use quorate_daemon::telemetry::chain;
@@ -8,7 +8,7 @@ use quorate_formats::{
     guest::{VmConfig, references, runtime::RuntimeFiles, takeover},
     ha::{
         Sid,
-        status::{self, AgentState, AgentStatus},
+        status::{self, AgentState, AgentStatus, MountProtection},
     },
 };
 use quorate_types::{Reason, Vmid};
@@ -42,7 +42,7 @@ pub(crate) async fn declare(guests: &Guests, vmid: Vmid, transaction: &mut Trans
     Ok(())
 }
 
-async fn is_declared(guests: &Guests, vmid: Vmid) -> Result<bool, Error> {
+async fn is_declared(guests: &Guests, vmid: Vmid) -> Result<bool, quorate_client::Error> {
     Ok(guests.store.get(&declaration(vmid)).await?.is_some())
 }
 
@@ -90,9 +90,13 @@ pub(crate) async fn fence_previous(
     let has_only_files =
         references::active(config).iter().all(|one| one.volume().is_none_or(|it| it.is_file()));
     if !has_only_files && (is_declared || is_new(guests, vmid, fence)) {
-        let fenced = guests.volumes.fence_writers(vmid, config).await;
-        fenced.map_err(|error| {
-            blocked("blocklist the previous Ceph client, which needs the capability mon 'profile rbd'", error)
+        let is_required = late_writer(guests, vmid).await?.is_some();
+        guests.volumes.fence_writers(vmid, config, is_required).await.map_err(|error| match error {
+            VolumeError::ImageLocked { .. } => error.into(),
+            _ => blocked(
+                "blocklist the previous Ceph client, which needs the capability mon 'profile rbd'",
+                error,
+            ),
         })?;
     }
     guests.handled_fences.lock().extend(fence.map(|version| (vmid, version)));
@@ -169,17 +173,41 @@ fn is_new(guests: &Guests, vmid: Vmid, fence: Option<u64>) -> bool {
 
 /// The version of the newest status of a fenced node that had this guest.
 async fn last_fence(guests: &Guests, vmid: Vmid) -> Result<Option<u64>, Error> {
-    let (sid, mut newest) = (Sid::from(vmid), None::<u64>);
+    let holders = former_holders(guests, vmid).await?;
+    Ok(holders
+        .into_iter()
+        .rfind(|(_, (_, agent))| agent.state == AgentState::Fenced)
+        .map(|(version, _)| version))
+}
+
+/// The node whose kernel may still be writing this container's cache back, and which relies on a takeover to wait for its locks or
+/// to blocklist it. There is none if a watchdog has covered the container, or an operator has declared that node off.
+pub(super) async fn late_writer(
+    guests: &Guests,
+    vmid: Vmid,
+) -> Result<Option<String>, quorate_client::Error> {
+    let Some((_, (node, agent))) = former_holders(guests, vmid).await?.pop_last() else { return Ok(None) };
+    let relies =
+        agent.protection.get(&MountProtection::Enabled).is_some_and(|vmids| vmids.contains(&vmid.get()));
+    Ok((relies && !is_declared(guests, vmid).await?).then_some(node))
+}
+
+/// The other nodes whose HA status lists a guest, with that status, by its version.
+async fn former_holders(
+    guests: &Guests,
+    vmid: Vmid,
+) -> Result<BTreeMap<u64, (String, AgentStatus)>, quorate_client::Error> {
+    let (sid, mut holders) = (Sid::from(vmid), BTreeMap::new());
     for node in guests.store.names("nodes").await? {
-        let Some(file) = guests.store.get(&status::agent_path(&node)).await? else { continue };
-        let had_it = status::parse::<AgentStatus>(&file.text()).is_some_and(|agent| {
-            agent.state == AgentState::Fenced && (agent.guarded.contains(&sid) || agent.exempt.contains(&sid))
-        });
-        if had_it && node != guests.node {
-            newest = newest.max(Some(file.version));
+        if node != guests.node
+            && let Some(file) = guests.store.get(&status::agent_path(&node)).await?
+            && let Some(agent) = status::parse::<AgentStatus>(&file.text())
+            && (agent.guarded.contains(&sid) || agent.exempt.contains(&sid))
+        {
+            holders.insert(file.version, (node, agent));
         }
     }
-    Ok(newest)
+    Ok(holders)
 }
 
 #[cfg(test)]
@@ -206,6 +234,37 @@ mod tests {
             fence_previous(&guests, vmid, &config, &options).await.unwrap();
             assert!(!is_new(&guests, vmid, fence), "{text}");
         }
+    }
+
+    #[tokio::test]
+    async fn the_takeover_of_a_container_spares_no_ceph_client_for_another_guests_reference() {
+        let configd = FakeStore::default();
+        configd.put("storage.cfg", "rbd: ceph\n\tpool rbd\n");
+        configd.put(
+            "nodes/hp2/lrm_status",
+            r#"{"state":"fenced","guarded":["ct:100"],"protection":{"enabled":[100]}}"#,
+        );
+        configd.put("nodes/hp3/qemu-server/101.conf", "scsi0: ceph:vm-100-disk-0\n");
+        let (_root, guests) = guests("hp1", &configd);
+        let guest = Vmid::try_from(100).unwrap();
+        let config = VmConfig::parse(b"rootfs: ceph:vm-100-disk-0\n").unwrap();
+        let options = StartOptions { for_ha: true, ..StartOptions::default() };
+
+        // The storage is unusable, so the attempt to blocklist shows as its error.
+        let error = fence_previous(&guests, guest, &config, &options).await.unwrap_err();
+        assert!(quorate_daemon::status::has_reason(&error.into(), Reason::StorageUnusable));
+
+        configd.put("priv/lease/101", "node: hp3\nsince: 1\n");
+        let status: tonic::Status =
+            fence_previous(&guests, guest, &config, &options).await.unwrap_err().into();
+        assert!(quorate_daemon::status::has_reason(&status, Reason::ImageLocked), "{status}");
+        assert!(status.message().contains("stop guest 101"), "{status}");
+
+        configd.put("priv/quorate/jobs/takeover/100", "");
+        assert_eq!(
+            fence_previous(&guests, guest, &config, &options).await.unwrap(),
+            Some(Takeover::Declared)
+        );
     }
 
     #[tokio::test]

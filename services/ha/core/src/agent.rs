@@ -112,7 +112,7 @@ pub struct Agent {
     /// The VMIDs of the guests that no other node could take over.
     pinned: BTreeSet<u32>,
     unsuspendable: BTreeMap<String, BTreeSet<u32>>,
-    without_watchdog: BTreeMap<MountProtection, BTreeSet<u32>>,
+    protection: BTreeMap<MountProtection, BTreeSet<u32>>,
     is_revocable: bool,
     /// The last renewal was acknowledged under an override, and the absent nodes may suffice for a quorum.
     is_minority: bool,
@@ -157,7 +157,7 @@ impl Agent {
             processes: BTreeMap::new(),
             pinned: BTreeSet::new(),
             unsuspendable: BTreeMap::new(),
-            without_watchdog: BTreeMap::new(),
+            protection: BTreeMap::new(),
             is_revocable: false,
             resume_at: None,
             no_room: None,
@@ -225,9 +225,9 @@ impl Agent {
         (self.unsuspendable, self.is_revocable) = (unsuspendable, is_revocable);
     }
 
-    /// Sets [`AgentStatus::without_watchdog`](status::AgentStatus::without_watchdog).
-    pub fn set_without_watchdog(&mut self, containers: BTreeMap<MountProtection, BTreeSet<u32>>) {
-        self.without_watchdog = containers;
+    /// Sets [`AgentStatus::protection`](status::AgentStatus::protection).
+    pub fn set_protection(&mut self, containers: BTreeMap<MountProtection, BTreeSet<u32>>) {
+        self.protection = containers;
     }
 
     /// The fencing events since the last call.

@@ -57,11 +57,17 @@ impl Container {
             processes: Processes::open(directory).ok_or_else(missing)?,
             volumes: Volumes::load(directory),
             suspendable: Suspendable::load(directory),
-            is_frozen: RuntimeFiles(directory).frozen().exists(),
+            is_frozen: false,
             notes: None,
             marks: Marks::load(directory, vmid),
             probe: Probe::Due,
         })
+    }
+
+    /// Continues from the state that the previous guard has left.
+    pub(crate) fn inherit(&mut self) {
+        self.is_frozen = RuntimeFiles(&self.directory).frozen().exists();
+        self.marks = Marks::load(&self.directory, self.vmid);
     }
 
     /// Suspends the container, or checks that it still is suspended. The error is the cause for which it must be killed.
@@ -78,9 +84,7 @@ impl Container {
             self.is_frozen = true;
             self.processes.refresh();
             let frozen = RuntimeFiles(&self.directory).frozen();
-            // In this order, because a guard that overlaps with this one writes that file before it freezes the container.
-            let is_paused = self.processes.is_frozen() && !frozen.exists();
-            let paused = is_paused.then(|| ContainerFiles(&self.directory).paused());
+            let paused = self.processes.is_frozen().then(|| ContainerFiles(&self.directory).paused());
             for path in paused.into_iter().chain([frozen]) {
                 fs::write(path, "").map_err(|error| format!("its suspension cannot be recorded: {error}"))?;
             }
@@ -114,8 +118,8 @@ impl Container {
         if !files.silenced().exists() {
             // Without its links, a kill could not unmount that, and so might never release the image locks. With them, it
             // would write outdated data.
-            if let Some(point) = self.processes.own_network_mount() {
-                return Err(format!("the container has mounted a network file system at {point}"));
+            if let Some(mount) = self.processes.own_network_mount() {
+                return Err(format!("the container has mounted a network file system ({})", mount.kind));
             }
             self.set_links(false)?;
             let recorded = fs::write(files.silenced(), self.error_count().to_string());
@@ -131,6 +135,9 @@ impl Container {
             self.images().filter_map(|image| Some(image.parent()?.to_owned())).collect();
         if !self.is_frozen {
             self.marks.record(now, || Ok(folders));
+            if self.suspendable.is_none() {
+                self.processes.open_shares();
+            }
             return Ok(true);
         }
         self.silence()?;
@@ -223,8 +230,7 @@ impl Container {
     }
 
     pub(crate) fn kill(&mut self) {
-        self.processes.kill();
-        self.processes.thaw_file_systems();
+        self.processes.fence();
     }
 }
 

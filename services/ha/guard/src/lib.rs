@@ -19,6 +19,7 @@ mod images;
 mod links;
 mod marks;
 mod notes;
+mod predecessor;
 mod process;
 mod vm;
 mod watchdog;
@@ -61,6 +62,7 @@ use tokio::io::{Interest, unix::AsyncFd};
 
 use crate::{
     container::Container,
+    predecessor::Predecessor,
     vm::{Conditions, Vm},
 };
 
@@ -175,6 +177,13 @@ impl Guest {
         }
     }
 
+    fn inherit(&mut self) {
+        match self {
+            Self::Vm(vm) => vm.inherit(),
+            Self::Container(container) => container.inherit(),
+        }
+    }
+
     fn kill(&mut self) {
         match self {
             Self::Vm(vm) => vm.kill(),
@@ -253,11 +262,16 @@ async fn guard(root: &Path, directory: &Path, epoch: u64, mode: Mode) -> io::Res
         log("this node has no lease");
         return Ok(ExitCode::from(NO_LEASE));
     }
+    let predecessor = Predecessor::find(directory)?;
     harden();
     // guestd may have exited already.
     let _ = writeln!(io::stdout(), "armed");
-    // A kill is final, whatever becomes of the lease.
-    let mut is_killed = false;
+    if let Some(predecessor) = predecessor {
+        predecessor.end();
+    }
+    guard.guest.inherit();
+    // A kill is final, whatever becomes of the lease or of the guard that has decided it.
+    let mut is_killed = RuntimeFiles(directory).kill_cause().exists();
     loop {
         let (mut lease, now) = (read_lease(&mut cache, &guard.run_dir, now()?)?, now()?);
         // The guard may have been delayed after the read, and an outdated copy must not kill a guest.

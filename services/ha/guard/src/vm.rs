@@ -62,11 +62,17 @@ impl Vm {
             exit: register(qemu.descriptor.try_clone()?)?,
             qemu,
             swtpm: Process::open(&files.tpm_pid(), &files.tpm_mark())?,
-            is_frozen: files.frozen().exists(),
+            is_frozen: false,
             unverified_since: None,
             suspension: None,
             marks: Marks::load(directory, vmid),
         })
+    }
+
+    /// Continues from the state that the previous guard has left.
+    pub(crate) fn inherit(&mut self) {
+        self.is_frozen = RuntimeFiles(&self.directory).frozen().exists();
+        self.marks = Marks::load(&self.directory, self.vmid);
     }
 
     /// Freezes the VM, or checks that it still is frozen. The error is the cause for which it must be killed.

@@ -2,14 +2,17 @@
 //! [`Suspendable`].
 //!
 //! guestd, the HA guard and the watchdog's feeder share this crate. It reads only the container's run directory, `/proc` and
-//! `/sys`, so that no daemon, program of LXC or storage can delay it.
+//! `/sys`, so that no daemon, program of LXC or storage can delay it. The flush after a kill has its own thread.
 
+mod flush;
+mod mounts;
 mod processes;
 mod suspendable;
 mod volumes;
 
 use std::path::{Path, PathBuf};
 
+pub use mounts::NetworkMount;
 pub use processes::Processes;
 pub use suspendable::Suspendable;
 pub use volumes::Volumes;

@@ -16,14 +16,16 @@ use rustix::{
     process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal},
 };
 
-use crate::ContainerFiles;
+use crate::{
+    ContainerFiles, NetworkMount,
+    flush::{Flush, OpenShares},
+    mounts,
+};
 
 /// The freezer of cgroup 1, whose frozen processes ignore SIGKILL until they are thawed. Those of cgroup 2 do not.
 const FREEZER: &str = "/sys/fs/cgroup/freezer";
 /// The flag of an exiting process in its `stat`. Source: `include/linux/sched.h` of Linux.
 const PF_EXITING: u32 = 4;
-/// File systems whose client is in the kernel, and outlives the processes of a container.
-const NETWORK_FILE_SYSTEMS: [&str; 5] = ["ceph", "cifs", "nfs", "nfs4", "smb3"];
 
 /// A process, held by a pidfd, so that a signal never reaches another one with its PID.
 #[derive(Debug)]
@@ -96,6 +98,7 @@ pub struct Processes {
     monitor: Process,
     /// The init, and any hooks of LXC.
     children: Vec<Process>,
+    shares: OpenShares,
 }
 
 impl Processes {
@@ -104,7 +107,12 @@ impl Processes {
     pub fn open(directory: &Path) -> Option<Self> {
         let files = ContainerFiles(directory);
         let monitor = Process::from_pid_file(&files.pid(), &files.monitor_marks())?;
-        let mut processes = Self { directory: directory.to_owned(), monitor, children: Vec::new() };
+        let mut processes = Self {
+            directory: directory.to_owned(),
+            monitor,
+            children: Vec::new(),
+            shares: OpenShares::default(),
+        };
         processes.refresh();
         Some(processes)
     }
@@ -153,21 +161,51 @@ impl Processes {
         }
     }
 
+    /// Opens its shares in the background, so that [`Self::fence`] waits for none that has nothing to write.
+    pub fn open_shares(&mut self) {
+        if let Some(init) = self.init().map(|init| init.pid) {
+            // The flush opens what is missing.
+            let _ = self.shares.update(init);
+        }
+    }
+
+    /// Kills the container for fencing. Its root volume stays in use until its cached writes to shares and devices are done.
+    pub fn fence(&mut self) {
+        // Only the first call finds the monitor.
+        if let Some(copy) = Self::open(&self.directory)
+            && let Some(Ok(flush)) = copy.init().map(|init| Flush::prepare(init.pid, self.shares.clone()))
+        {
+            // The kill must not depend on this thread.
+            let _ = std::thread::Builder::new()
+                .name("flush".to_owned())
+                .spawn(move || flush.run(|| copy.is_alive()));
+        }
+        self.kill();
+        self.thaw_file_systems();
+    }
+
     /// Whether it has an init that is not exiting. It has none while it boots, reboots or stops.
     #[must_use]
     pub fn has_init(&self) -> bool {
-        self.children.iter().any(|child| {
+        self.init().is_some_and(|init| freezer_control(&init.read("cgroup"), true).is_some())
+    }
+
+    /// The child that is not exiting and has its own PID namespace, unlike a hook.
+    fn init(&self) -> Option<&Process> {
+        self.children.iter().find(|child| {
             let flags = child.stat(9).and_then(|flags| flags.parse::<u32>().ok());
             flags.is_some_and(|flags| flags & PF_EXITING == 0)
-                && freezer_control(&child.read("cgroup"), true).is_some()
+                && child
+                    .read("status")
+                    .lines()
+                    .any(|line| line.starts_with("NSpid:") && line.ends_with("\t1"))
         })
     }
 
-    /// The mount point of a network file system that it has mounted itself, and so reaches through its own NICs.
+    /// A network file system that it has mounted itself; a writable one if it has one.
     #[must_use]
-    pub fn own_network_mount(&self) -> Option<String> {
-        let host = self.mounts();
-        self.children.iter().find_map(|child| own_network_mount(&child.read("mountinfo"), &host))
+    pub fn own_network_mount(&self) -> Option<NetworkMount> {
+        mounts::own_network_mount(&self.init()?.read("mountinfo"), &self.mounts())
     }
 
     /// Whether its processes are frozen. One that waits in the kernel freezes before it returns from there.
@@ -219,17 +257,6 @@ impl Processes {
             helper.signal(Signal::TERM);
         }
     }
-}
-
-/// Compares two texts in the format of `proc_pid_mountinfo(5)`. A bind mount from the host has the device number of its source.
-fn own_network_mount(container: &str, host: &str) -> Option<String> {
-    container.lines().find_map(|line| {
-        let kind = line.split_once(" - ")?.1.split(' ').next()?;
-        let device = line.split(' ').nth(2);
-        let is_own = NETWORK_FILE_SYSTEMS.contains(&kind)
-            && host.lines().all(|other| other.split(' ').nth(2) != device);
-        line.split(' ').nth(4).filter(|_| is_own).map(str::to_owned)
-    })
 }
 
 /// The container's topmost cgroup in the freezer, given the `cgroup` file of one of its processes.
@@ -306,16 +333,6 @@ mod tests {
         let file = PathBuf::from("/sys/fs/cgroup/a.scope/lxc.payload.101/cgroup.freeze");
         assert_eq!(freezer_control("0::/a.scope/lxc.payload.101/init.scope\n", true), Some((file, "1")));
         assert_eq!(freezer_control("6:freezer:/\n0::/lxc.monitor.101\n", true), None);
-    }
-
-    #[test]
-    fn a_network_file_system_of_the_host_is_not_the_containers_own() {
-        let host = "40 22 0:51 / /mnt/pve/nas rw master:7 - nfs4 nas:/a rw,vers=4.2\n";
-        let bound = "90 80 7:0 / / rw - ext4 /dev/loop0 rw\n91 90 0:60 / /run rw - tmpfs none rw\n\
-            92 90 0:51 /iso /srv ro master:7 - nfs4 nas:/a rw,vers=4.2\n";
-        assert_eq!(own_network_mount(bound, host), None);
-        let own = format!("{bound}93 90 0:61 / /data rw shared:9 - nfs4 nas:/a rw,vers=4.2\n");
-        assert_eq!(own_network_mount(&own, host).as_deref(), Some("/data"));
     }
 
     #[test]

@@ -6,7 +6,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::{ContainerFiles, Processes};
+use crate::{
+    ContainerFiles, Processes,
+    mounts::{Entry, entries},
+};
 
 /// Block devices, each by its name and its sequence number, which changes when a loop device gets another file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -91,12 +94,8 @@ fn ext4_device<'a>(mounts: &'a str, point: &Path) -> Option<&'a str> {
     let mut tail: Vec<_> = point.iter().rev().take(3).collect();
     tail.reverse();
     let tail: std::path::PathBuf = tail.into_iter().collect();
-    mounts.lines().find_map(|line| {
-        let (fields, file_system) = line.split_once(" - ")?;
-        let fields: Vec<&str> = fields.split(' ').collect();
-        let is_it = file_system.starts_with("ext4 ") && Path::new(fields.get(4)?).ends_with(&tail);
-        is_it.then(|| fields[2])
-    })
+    let is_it = |entry: &Entry<'_>| entry.kind == "ext4" && Path::new(entry.point).ends_with(&tail);
+    entries(mounts).find(is_it).map(|entry| entry.device)
 }
 
 #[cfg(test)]

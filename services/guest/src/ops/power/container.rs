@@ -130,10 +130,7 @@ async fn launch(
     guard_epoch.map_or(Ok(()), |epoch| check_lease(&guests.root, vmid, epoch))?;
     let (plan, defaults) = (plan(guests, vmid, config).await?, node_defaults(guests));
     let admission = Admission::new(guests, vmid);
-    let admit = |risk| {
-        let admission = &admission;
-        async move { if guard_epoch.is_some() { admission.wait(risk).await } else { Ok(()) } }
-    };
+    let admit = |hazards| admission.wait(hazards);
     let (container, problems) = guestd_container::launch::launch(
         &guests.containers,
         vmid,

@@ -6,7 +6,7 @@
 //! first has its guard kill it.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs::{self, File, OpenOptions},
     io::{self, Write as _},
     os::unix::fs::OpenOptionsExt as _,
@@ -18,7 +18,7 @@ use std::{
 use nix::libc::{O_NOFOLLOW, O_NONBLOCK};
 use parking_lot::Mutex;
 use quorate_formats::guest::{
-    VmConfig, VolumeId, references, runtime::suspension_note, state_disk::TPM, takeover,
+    VmConfig, VolumeId, lease, references, runtime::suspension_note, state_disk::TPM, takeover,
 };
 use quorate_types::Vmid;
 use tokio_util::sync::CancellationToken;
@@ -84,8 +84,11 @@ impl Volumes {
     }
 
     /// Has Ceph reject the writes of a guest's previous instance, after a takeover. The caller holds the guest's lease.
-    /// A disk that another guest refers to is skipped, as the client may be that guest's. A failure skips no other disk.
-    pub async fn fence_writers(&self, vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
+    /// A failure skips no other disk.
+    ///
+    /// The client of a disk that another guest has attached may be that guest's, so the disk is skipped. With `is_required`, it is
+    /// fenced if that guest is stopped, and causes [`Error::ImageLocked`] otherwise.
+    pub async fn fence_writers(&self, vmid: Vmid, config: &VmConfig, is_required: bool) -> Result<(), Error> {
         let (storages, active) = (self.storages.storage_config().await?, references::active(config));
         let disks: Vec<VolumeId> = active
             .iter()
@@ -99,10 +102,11 @@ impl Volumes {
         let users = self.volume_users().await?;
         let mut result: Result<(), Error> = Ok(());
         for volume in disks {
-            if users.check(&volume, Some(vmid)).is_err() {
+            let others = users.others(&volume, vmid);
+            if !is_required && !others.is_empty() {
                 continue;
             }
-            match self.storages.with_plugin(&volume, |plugin, volume| plugin.fence_writer(volume)).await {
+            match self.fence_unless_running(vmid, &volume, others).await {
                 Ok(fenced) => {
                     for address in fenced {
                         tracing::info!(vmid = vmid.get(), %volume, %address, "blocklisted the previous Ceph client");
@@ -118,6 +122,25 @@ impl Volumes {
             }
         }
         result
+    }
+
+    /// Blocklists a volume's writers and returns their addresses, unless one of the `others` that refer to it has a guest lease.
+    async fn fence_unless_running(
+        &self,
+        vmid: Vmid,
+        volume: &VolumeId,
+        others: BTreeSet<Vmid>,
+    ) -> Result<Vec<String>, Error> {
+        for other in others {
+            if self.node.store.get(&lease::path(other)).await?.is_some() {
+                let reason = format!(
+                    "its former node may still write to {volume}, and a blocklist could hit another guest that uses it; \
+                     stop guest {other}, or remove the volume from it"
+                );
+                return Err(Error::ImageLocked { vmid: vmid.get(), reason });
+            }
+        }
+        self.storages.with_plugin(volume, |plugin, volume| plugin.fence_writer(volume)).await
     }
 
     /// A VM's writable disks that carry a takeover mark in their metadata: those on shared LVM and RBD.

@@ -166,6 +166,13 @@ impl VolumeUsers {
         self.check_those(volume, |user| !(user.is_on_this_node && Some(user.vmid) == except))
     }
 
+    /// The guests besides `vmid` that have a volume attached.
+    pub(crate) fn others(&self, volume: &VolumeId, vmid: Vmid) -> BTreeSet<Vmid> {
+        let users = self.file(volume).and_then(|file| self.by_file.get(&file)).into_iter().flatten();
+        let is_attached = |user: &User| !user.label.contains('.') && !user.label.starts_with("unused");
+        users.filter(|user| user.vmid != vmid && is_attached(user)).map(|user| user.vmid).collect()
+    }
+
     /// Whether a guest may use a volume by its path instead of its ID.
     pub fn has_host_path(&self, volume: &VolumeId) -> bool {
         self.host_paths.iter().flatten().any(|part| part == volume.file_name())

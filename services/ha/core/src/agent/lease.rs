@@ -155,7 +155,7 @@ impl Agent {
             disarmed: files.disarm().is_some() && exempt.is_subset(&self.lease.exempt),
             exempt,
             unsuspendable: self.unsuspendable.clone(),
-            without_watchdog: self.without_watchdog.clone(),
+            protection: self.protection.clone(),
             killed: self.expiry.killed.clone(),
             results: self.results.clone(),
             waiting: self.waiting.clone(),
@@ -204,7 +204,8 @@ impl Agent {
         let Some((count, _)) = self.no_room else { return };
         status.waiting.clear();
         status.unsuspendable.clear();
-        status.without_watchdog.clear();
+        status.protection =
+            files.agent(&self.name).map(|(stored, _)| stored.protection.clone()).unwrap_or_default();
         status.killed.clear();
         status.results.values_mut().for_each(|result| result.message.clear());
         if let Some((stored, _)) = files.agent(&self.name).filter(|_| count > 1) {

@@ -219,7 +219,7 @@ pub enum MountProtection {
     Enabled,
     /// One lacks it.
     Missing,
-    /// guestd has not read them all yet. Also stands for a value of a later release.
+    /// They are being mounted, which no watchdog covers. Also stands for a value of a later release.
     #[serde(other)]
     Unchecked,
 }
@@ -255,9 +255,10 @@ pub struct AgentStatus {
     /// The VMIDs of guests that an expiry would kill instead of suspending them, by cause. Informational.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unsuspendable: BTreeMap<String, BTreeSet<u32>>,
-    /// The VMIDs of its guarded and exempt containers if the node has no watchdog. Informational.
+    /// The VMIDs of its guarded and exempt containers, except those that rely on a watchdog. A node that takes one over learns here
+    /// that it must respect its locks.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub without_watchdog: BTreeMap<MountProtection, BTreeSet<u32>>,
+    pub protection: BTreeMap<MountProtection, BTreeSet<u32>>,
     /// Guests that the last expiry has killed although no node took them over. Informational.
     #[serde(default, serialize_with = "serialize_sids", skip_serializing_if = "BTreeSet::is_empty")]
     pub killed: BTreeSet<Sid>,

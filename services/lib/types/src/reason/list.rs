@@ -318,7 +318,7 @@ reasons! {
         HaGuardFailed = "HA_GUARD_FAILED": "The guest cannot be placed under the fencing guard.",
         HaManaged = "HA_MANAGED": "The guest is managed by HA; use `HaService`.",
         HaMoveRejected = "HA_MOVE_REJECTED": "The HA resource is busy, or the target node cannot take it.",
-        HaNoLease = "HA_NO_LEASE": "The node holds no HA lease: it has no quorum, or `had` is not running.",
+        HaNoLease = "HA_NO_LEASE": "The node's HA lease does not permit the guest to run: the node has no quorum, `had` is not running, or a container's exemption is not recorded yet.",
         HaResourceExists = "HA_RESOURCE_EXISTS": "The HA resource already exists.",
         HaResourceUnknown = "HA_RESOURCE_UNKNOWN": "There is no such HA resource.",
         HaRuleConflict = "HA_RULE_CONFLICT": "The HA rule would contradict another rule.",

@@ -2,6 +2,8 @@
 //!
 //! Each node mounts the share from a network namespace and under a host name of its own, so the server sees separate clients.
 
+mod containers;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
@@ -15,8 +17,6 @@ use quorate_formats::ha::{
 };
 
 const NODES: &str = "/run/failover";
-/// The volume of container 100 on the server.
-const IMAGE: &str = "/run/export/images/100/vm-100-disk-0.raw";
 /// The server's lease time, which is nfsd's default.
 const NFS_LEASE: Duration = Duration::from_secs(90);
 const WATCHDOG: Duration = Duration::from_secs(60);
@@ -159,118 +159,4 @@ fn long_vms_wait_for_the_locks_of_a_dead_nfs_client_and_then_start() {
     assert_eq!(lifetime(1), lifetime(2) + 2 * WATCHDOG);
     let lease = fs::read_to_string(format!("{NODES}/hp1/run/quorate/ha-lease")).unwrap();
     assert!(LocalLease::parse(&lease).left(uptime()) <= lifetime(2));
-}
-
-/// Creates container 100 on the share, for two nodes that are no cluster. Only its lock keeps them apart.
-fn create_container() {
-    fs::write("/run/storage.cfg", "nfs: nas\n\tcontent rootdir\n").expect("/run is writable");
-    for node in [1, 2] {
-        on(node, "pvecm cfg put storage.cfg /run/storage.cfg").expect("the node has quorum");
-    }
-    sh(&format!(
-        "modprobe -a loop ext4; cd $(mktemp -d); mkdir bin sbin dev proc sys; cp $(command -v busybox) bin; ln -s busybox bin/sh
-         printf '#!/bin/sh\\nexec busybox sleep 100000\\n' >sbin/init; chmod 755 . sbin/init
-         cache={NODES}/hp1/var/lib/vz/template/cache; mkdir -p $cache; tar -cf $cache/idle.tar ."
-    ));
-    on(1, "pct create 100 local:vztmpl/idle.tar --rootfs nas:0.064 --memory 64")
-        .expect("the container is created");
-    sh(&format!("tune2fs -f -O ^mmp {IMAGE}"));
-    on(1, "pvecm cfg get nodes/hp1/lxc/100.conf >/run/100.conf").expect("it has a config");
-    on(2, "pvecm cfg put --parents nodes/hp2/lxc/100.conf /run/100.conf").expect("the node has quorum");
-}
-
-/// The root directory of the container on a node.
-fn container_root(node: u8) -> String {
-    let monitor = sh(&format!("cat {NODES}/hp{node}/run/quorate/guests/100/lxc.pid"));
-    format!("/proc/{}/root", sh(&format!("cat /proc/{monitor}/task/{monitor}/children")).trim())
-}
-
-/// Writes the lease of hp1 as its `had` would in a cluster.
-fn write_lease(left: Duration) {
-    let guarded = ["ct:100".parse().expect("a valid ID")].into();
-    let lease =
-        LocalLease { until: uptime() + left, epoch: 1, guarded, revocable: true, ..LocalLease::default() };
-    let path = format!("{NODES}/hp1/run/quorate/{}", LocalLease::FILE);
-    fs::write(format!("{path}.test"), lease.print()).expect("the node has a run directory");
-    fs::rename(format!("{path}.test"), path).expect("the file exists");
-}
-
-/// Adds the container to HA on hp1, and starts it as `had` would in a cluster. No command sends that request.
-fn start_under_ha() {
-    // A gRPC frame of 4 bytes, with the `StartRequest` { vmid: 100, for_ha: true }.
-    fs::write("/run/request", [0, 0, 0, 0, 4, 0x08, 100, 0x28, 1]).expect("/run is writable");
-    fs::write("/run/resources.cfg", "ct: 100\n").expect("/run is writable");
-    on(1, "pvecm cfg put --parents ha/resources.cfg /run/resources.cfg").expect("the file is valid");
-    // The start enables no multiple mount protection on a volume that was not unmounted cleanly.
-    sh(&format!("debugfs -w -R 'feature needs_recovery' {IMAGE}"));
-    let headers = sh(&format!(
-        "curl -sS --http2-prior-knowledge --unix-socket {NODES}/hp1/run/quorate/guestd.sock -D - -o /dev/null \
-         -H 'content-type: application/grpc' -H 'te: trailers' --data-binary @/run/request \
-         http://localhost/quorate.guest.v1.GuestService/Start"
-    ));
-    assert!(runs(1, 100), "it has no guard: {headers}");
-}
-
-#[test]
-#[ignore = "takes minutes; run-tests --long"]
-fn long_a_suspended_container_resumes_only_with_its_lock_and_never_writes_without_it() {
-    const TIMEOUT: Duration = Duration::from_secs(10);
-    const LEASE: Duration = Duration::from_secs(500);
-    playground("up --nodes 2").expect("the nodes start");
-    add_watchdog(TIMEOUT);
-    let (server, clients) = share();
-    create_container();
-    let is_locked = || fs::read_to_string("/proc/locks").unwrap().contains(&format!(" {} ", 1_u64 << 62));
-    on(1, "pct start 100").unwrap();
-    assert!(!is_locked(), "outside HA, it would lose its writes with the lock");
-    on(1, "pct stop 100").unwrap();
-    write_lease(LEASE);
-    start_under_ha();
-    assert!(is_locked());
-    let (root, directory) = (container_root(1), format!("{NODES}/hp1/run/quorate/guests/100"));
-    let is_frozen = || try_sh("grep -x 1 /sys/fs/cgroup/lxc.payload.100/cgroup.freeze");
-    let is_attached = |node: u8| try_sh(&format!("grep -l /hp{node}/ /sys/block/loop*/loop/backing_file"));
-    let cut_off = || {
-        clients[0].sh("ip link set nas down");
-        write_lease(Duration::ZERO);
-        wait_until("it is frozen", is_frozen);
-    };
-    wait_until("the watchdog is armed", || try_sh("grep -x active /sys/class/watchdog/watchdog0/state"));
-
-    // The storage goes with the switch, and returns after the lease.
-    sh(&format!("head -c 4M /dev/urandom | tee /run/data >{root}/data"));
-    cut_off();
-    let limit = uptime() + TIMEOUT * 3 / 2;
-    wait_until("the watchdog has spared the host", || (uptime() > limit).then_some(()).ok_or("too early"));
-    write_lease(LEASE);
-    clients[0].sh("ip link set nas up");
-    wait_until("it has resumed", || try_sh(&format!("grep thawing {directory}/guard.log")));
-    assert_eq!((container_root(1), is_frozen().is_ok()), (root.clone(), false));
-    sh(&format!("sync -f {root}; cmp /run/data {root}/data"));
-
-    // Its writes stall, and hp2 takes it over once the server has given hp1 up.
-    sh(&format!("head -c 16M /dev/zero >{root}/cached"));
-    cut_off();
-    let error = on(2, "pct start 100").unwrap_err();
-    assert!(error.contains("IMAGE_LOCKED"), "{error}");
-    server.sh("mount -t nfsd nfsd /proc/fs/nfsd
-         info=$(grep -l 10.99.1.2 /proc/fs/nfsd/clients/*/info)
-         echo expire >${info%info}ctl");
-    on(2, "pct start 100").unwrap();
-    let new_root = container_root(2);
-    sh(&format!("cmp /run/data {new_root}/data; rm -f {new_root}/cached; cp /run/data {new_root}/new"));
-    on(2, "pct stop 100").unwrap();
-    let before = sh(&format!("md5sum {IMAGE}"));
-
-    // Neither the lease, a note nor a mark shows that takeover.
-    is_attached(1).expect("it is still mounted");
-    write_lease(LEASE);
-    clients[0].sh("ip link set nas up");
-    wait_until("the write-back has ended", || is_attached(1).map_or(Ok(()), Err));
-    let log = fs::read_to_string(format!("{directory}/guard.log")).unwrap();
-    assert!(log.contains("its lock may be lost") && log.matches("thawing").count() == 1, "{log}");
-    assert_eq!(sh(&format!("md5sum {IMAGE}")), before);
-    sh(&format!(
-        "dmesg | grep 'I/O error, dev loop.*WRITE'; e2fsck -fn {IMAGE}; debugfs -R 'cat /new' {IMAGE} | cmp - /run/data"
-    ));
 }
