@@ -18,20 +18,21 @@ ip address add 192.0.2.11/32 dev lo
 
 step "the package installs, and starts nothing before this node is configured"
 dpkg --install /quorate.deb || fail "dpkg --install"
-UNITS="$(dpkg --listfiles quorate | sed -n 's|^.*/lib/systemd/system/\(.*\)\.service$|\1|p')"
+# The units of the daemons.
+UNITS="$(dpkg --listfiles quorate | sed -n 's|^.*/lib/systemd/system/\(.*d\)\.service$|\1|p')"
 [ "$(echo "$UNITS" | wc -l)" -ge 4 ] || fail "services are missing: $UNITS"
 systemctl start quorate.target
 for unit in $UNITS; do is $unit ActiveState inactive; is $unit UnitFileState enabled; done
 pvecm --version
 [ "$(command -v membershipd)" = /usr/sbin/membershipd ]
-for unit in quorate.target $(for unit in $UNITS; do echo "$unit.service"; done); do set -- "$@" "$unit"; done
+for unit in quorate.target quorate-ha-shutdown.service $(for unit in $UNITS; do echo "$unit.service"; done); do set -- "$@" "$unit"; done
 systemd-analyze verify --man=no "$@" || fail "systemd-analyze verify"
 for target in poweroff reboot; do is $target.target JobTimeoutUSec '1d 1h'; done
 
 step "configured, all services start, and say when they are ready"
 printf 'name = "hp1"\naddress = "192.0.2.11"\n' >/etc/quorate/node.toml
 systemctl start quorate.target
-for unit in $UNITS; do until_true systemctl is-active $unit; done
+for unit in $UNITS quorate-ha-shutdown; do until_true systemctl is-active $unit; done
 until_true pvecm create lab
 until_true pvecm status
 systemctl is-active corosync pve-cluster

@@ -3,7 +3,8 @@
 from hosts import Container, Lab
 from wait import until
 
-CRASH = "[Service]\nKillSignal=SIGKILL\nTimeoutStopSec=10s\n"
+CRASH = "[Service]\nKillSignal=SIGKILL\nRestartSec=1min\n"
+SHORT_TIMEOUT = "[Service]\nTimeoutStopSec=10s\n"
 
 
 class Power(Lab):
@@ -35,13 +36,23 @@ class Power(Lab):
             host.wait_for(f"qm list | grep '{vmid} .* running'")
             self.assertNotRegex(host.journal(), r"quorate-\S+\.service: .*(timed out|Watchdog timeout)")
 
-        # had dies in a reboot before it has extended the lease.
+        self.assertNotIn("repeating the shutdown", second.journal())
+
+        # had dies in a reboot before it has extended the lease, and then just before a reboot.
         # The guest's time exceeds both the lease and the unit's timeout.
         second.wait_for("qm set 102 --startup down=15")
         second.write("/etc/systemd/system/quorate-had.service.d/crash.conf", CRASH)
+        second.write("/etc/systemd/system/quorate-ha-shutdown.service.d/short.conf", SHORT_TIMEOUT)
         second.sh("systemctl daemon-reload")
-        second.attempt("systemctl reboot")
-        until("the second reboot", lambda: second.reboots == 2)
-        journal = second.journal()
-        self.assertRegex(journal, r"(?s)repeating the shutdown.*finished handling HA guests for shutdown.*in_time=true")
-        self.assertNotRegex(journal, r"by fencing|quorate-had\.service: .*timed out")
+        for count in (1, 2):
+            second.wait_for("ha-manager status | grep 'vm:102 (hp2, started)' && qm status 102 | grep running")
+            if count == 2:
+                second.sh("kill -KILL $(systemctl show --value -p MainPID quorate-had)")
+                second.wait_for("systemctl show -p SubState quorate-had | grep auto-restart")
+            second.attempt("systemctl reboot")
+            until("the next reboot", lambda count=count: second.reboots == 1 + count)
+            journal = second.journal()
+            self.assertNotRegex(journal, r"by fencing|quorate-ha\S+\.service: .*timed out")
+            repetitions = journal.split("repeating the shutdown")[1:]
+            self.assertEqual(len(repetitions), count)
+            self.assertRegex(repetitions[-1], r"finished handling HA guests for shutdown.*in_time=true")

@@ -32,8 +32,10 @@ const GRACE_OF_GUESTS: Duration = Duration::from_secs(1800);
 /// The same for had, whose guests have 15 minutes to migrate before it requests more. Source: `TimeoutStopSec` of quorate-had.service.
 const GRACE_OF_HA: Duration = Duration::from_secs(1080);
 
-/// Environment variable that makes had run only its shutdown step. Source: `ExecStopPost` of quorate-had.service.
+/// Environment variable that makes had run only its shutdown step. Source: quorate-ha-shutdown.service.
 const STOPPING: &str = "QUORATE_STOPPING";
+/// How often that step is attempted.
+const STOPPING_ATTEMPTS: usize = 3;
 
 /// How long a killed daemon may take to exit.
 const KILL_WAIT: Duration = Duration::from_secs(3);
@@ -104,17 +106,23 @@ impl Daemon {
         }
     }
 
-    /// Runs a failed had once more if the host is shutting down. Without its lease, the HA guests would be killed in their shutdown.
+    /// Runs a failed had again if the host is shutting down. Without its lease, the HA guests would be killed in their shutdown.
     async fn repeat_shutdown(&self, socket: Option<&NotifySocket>) {
         if self.name != "had" || host_power::planned().await == HostPower::Stays {
             return;
         }
         tracing::warn!(daemon = self.name, "failed during the host's shutdown; repeating its shutdown step");
-        match self.start(socket, &[(STOPPING, "1")]) {
-            Ok(mut run) => _ = self.wait_for_stop(&mut run.child, socket).await,
-            Err(error) => {
-                let error = quorate_daemon::telemetry::chain(&error);
-                tracing::error!(daemon = self.name, error, "failed to start");
+        for _ in 0..STOPPING_ATTEMPTS {
+            match self.start(socket, &[(STOPPING, "1")]) {
+                Ok(mut run) => {
+                    if self.wait_for_stop(&mut run.child, socket).await {
+                        return;
+                    }
+                }
+                Err(error) => {
+                    let error = quorate_daemon::telemetry::chain(&error);
+                    tracing::error!(daemon = self.name, error, "failed to start");
+                }
             }
         }
     }

@@ -35,6 +35,22 @@ fn guestd_survives_an_oom_kill_and_stops_between_had_and_lxcfs() {
 }
 
 #[test]
+fn a_repeated_shutdown_step_has_the_sandbox_and_the_dependencies_of_had() {
+    let (had, fallback) = (read("systemd/quorate-had.service"), read("systemd/quorate-ha-shutdown.service"));
+    let sandbox = had
+        .lines()
+        .skip_while(|line| !line.starts_with("TimeoutStopSec"))
+        .take_while(|line| *line != "[Install]");
+    for line in sandbox
+        .chain(had.lines().filter(|line| line.starts_with("After=")))
+        .filter(|line| !line.starts_with('#'))
+    {
+        assert!(fallback.lines().any(|other| other == line), "{line}");
+    }
+    assert!(has("had", "Wants", "quorate-ha-shutdown.service"));
+}
+
+#[test]
 fn the_package_recommends_bridge_support_but_no_network_manager() {
     let control = read("debian/control");
     let list = control.lines().find_map(|line| line.strip_prefix("Recommends: ")).unwrap();
