@@ -8,7 +8,7 @@ use quorate_formats::{
     guest::{VmConfig, references, runtime::RuntimeFiles, takeover},
     ha::{
         Sid,
-        status::{self, AgentState, AgentStatus, MountProtection},
+        status::{self, AgentState, AgentStatus},
     },
 };
 use quorate_types::{Reason, Vmid};
@@ -27,7 +27,7 @@ const MARK_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Has an empty file for each guest that `--node-is-off` has taken over, until a start has fenced its previous instance. That
 /// start may be a later one, or HA's on another node. Like the state of jobs, it is no user's change and in no config backup.
-fn declarations() -> String {
+pub(super) fn declarations() -> String {
     format!("{}/takeover", quorate_formats::jobs::record::DIRECTORY)
 }
 
@@ -42,7 +42,7 @@ pub(crate) async fn declare(guests: &Guests, vmid: Vmid, transaction: &mut Trans
     Ok(())
 }
 
-async fn is_declared(guests: &Guests, vmid: Vmid) -> Result<bool, quorate_client::Error> {
+pub(super) async fn is_declared(guests: &Guests, vmid: Vmid) -> Result<bool, Error> {
     Ok(guests.store.get(&declaration(vmid)).await?.is_some())
 }
 
@@ -84,14 +84,14 @@ pub(crate) async fn fence_previous(
     vmid: Vmid,
     config: &VmConfig,
     options: &StartOptions,
+    has_late_writer: bool,
 ) -> Result<Option<Takeover>, Error> {
     let fence = if options.for_ha { last_fence(guests, vmid).await? } else { None };
     let is_declared = is_declared(guests, vmid).await?;
     let has_only_files =
         references::active(config).iter().all(|one| one.volume().is_none_or(|it| it.is_file()));
-    if !has_only_files && (is_declared || is_new(guests, vmid, fence)) {
-        let is_required = late_writer(guests, vmid).await?.is_some();
-        guests.volumes.fence_writers(vmid, config, is_required).await.map_err(|error| match error {
+    if !has_only_files && (is_declared || has_late_writer || is_new(guests, vmid, fence)) {
+        guests.volumes.fence_writers(vmid, config, has_late_writer).await.map_err(|error| match error {
             VolumeError::ImageLocked { .. } => error.into(),
             _ => blocked(
                 "blocklist the previous Ceph client, which needs the capability mon 'profile rbd'",
@@ -173,35 +173,20 @@ fn is_new(guests: &Guests, vmid: Vmid, fence: Option<u64>) -> bool {
 
 /// The version of the newest status of a fenced node that had this guest.
 async fn last_fence(guests: &Guests, vmid: Vmid) -> Result<Option<u64>, Error> {
-    let holders = former_holders(guests, vmid).await?;
-    Ok(holders
-        .into_iter()
-        .rfind(|(_, (_, agent))| agent.state == AgentState::Fenced)
-        .map(|(version, _)| version))
+    Ok(fenced_holders(guests, vmid).await?.into_keys().next_back())
 }
 
-/// The node whose kernel may still be writing this container's cache back, and which relies on a takeover to wait for its locks or
-/// to blocklist it. There is none if a watchdog has covered the container, or an operator has declared that node off.
-pub(super) async fn late_writer(
+/// The other nodes that were fenced with this guest, and their statuses, by version.
+pub(super) async fn fenced_holders(
     guests: &Guests,
     vmid: Vmid,
-) -> Result<Option<String>, quorate_client::Error> {
-    let Some((_, (node, agent))) = former_holders(guests, vmid).await?.pop_last() else { return Ok(None) };
-    let relies =
-        agent.protection.get(&MountProtection::Enabled).is_some_and(|vmids| vmids.contains(&vmid.get()));
-    Ok((relies && !is_declared(guests, vmid).await?).then_some(node))
-}
-
-/// The other nodes whose HA status lists a guest, with that status, by its version.
-async fn former_holders(
-    guests: &Guests,
-    vmid: Vmid,
-) -> Result<BTreeMap<u64, (String, AgentStatus)>, quorate_client::Error> {
+) -> Result<BTreeMap<u64, (String, AgentStatus)>, Error> {
     let (sid, mut holders) = (Sid::from(vmid), BTreeMap::new());
     for node in guests.store.names("nodes").await? {
         if node != guests.node
             && let Some(file) = guests.store.get(&status::agent_path(&node)).await?
             && let Some(agent) = status::parse::<AgentStatus>(&file.text())
+            && agent.state == AgentState::Fenced
             && (agent.guarded.contains(&sid) || agent.exempt.contains(&sid))
         {
             holders.insert(file.version, (node, agent));
@@ -231,7 +216,7 @@ mod tests {
             configd.put("nodes/hp2/lrm_status", text);
             let fence = last_fence(&guests, vmid).await.unwrap();
             assert_eq!(is_new(&guests, vmid, fence), is_takeover, "{text}");
-            fence_previous(&guests, vmid, &config, &options).await.unwrap();
+            fence_previous(&guests, vmid, &config, &options, false).await.unwrap();
             assert!(!is_new(&guests, vmid, fence), "{text}");
         }
     }
@@ -251,18 +236,18 @@ mod tests {
         let options = StartOptions { for_ha: true, ..StartOptions::default() };
 
         // The storage is unusable, so the attempt to blocklist shows as its error.
-        let error = fence_previous(&guests, guest, &config, &options).await.unwrap_err();
+        let error = fence_previous(&guests, guest, &config, &options, true).await.unwrap_err();
         assert!(quorate_daemon::status::has_reason(&error.into(), Reason::StorageUnusable));
 
         configd.put("priv/lease/101", "node: hp3\nsince: 1\n");
         let status: tonic::Status =
-            fence_previous(&guests, guest, &config, &options).await.unwrap_err().into();
+            fence_previous(&guests, guest, &config, &options, true).await.unwrap_err().into();
         assert!(quorate_daemon::status::has_reason(&status, Reason::ImageLocked), "{status}");
         assert!(status.message().contains("stop guest 101"), "{status}");
 
         configd.put("priv/quorate/jobs/takeover/100", "");
         assert_eq!(
-            fence_previous(&guests, guest, &config, &options).await.unwrap(),
+            fence_previous(&guests, guest, &config, &options, false).await.unwrap(),
             Some(Takeover::Declared)
         );
     }
@@ -295,7 +280,7 @@ mod tests {
 
         // The Ceph storage is unusable. One mark permits the start, and the declaration stays until all are written.
         configd.put("priv/quorate/jobs/takeover/100", "");
-        let error = fence_previous(&guests, vmid, &config, &options).await.unwrap_err();
+        let error = fence_previous(&guests, vmid, &config, &options, false).await.unwrap_err();
         assert!(quorate_daemon::status::has_reason(&error.into(), Reason::StorageUnusable));
         let parse = |text: &str| VmConfig::parse(text.as_bytes()).unwrap();
         for (config, starts, stays) in [

@@ -13,11 +13,12 @@ use std::{
     time::Duration,
 };
 
-use rustix::fs::{Mode, OFlags, ResolveFlags, open, openat2, sync, syncfs};
+use rustix::fs::{Mode, OFlags, ResolveFlags, fstat, major, minor, open, openat2, sync, syncfs};
 
 use crate::mounts::{self, Share};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
 /// The host's shares of a container by device, opened in advance. An open needs the server, but a flush does so only if there are
 /// cached writes.
@@ -30,32 +31,61 @@ impl OpenShares {
         for (device, share) in shares(init)? {
             // A descriptor would keep the container from unmounting its own.
             if share.is_of_host && !self.0.contains_key(&device) {
-                let (root, slot) = (open_root(init)?, self.0.entry(device).or_default().clone());
-                thread::Builder::new()
-                    .spawn(move || open_share(&root, &share.point).map(|directory| slot.set(directory)))?;
+                let slot = self.0.entry(device.clone()).or_default().clone();
+                thread::Builder::new().spawn(move || {
+                    open_in_advance(init, &device, &share.point).map(|directory| slot.set(directory))
+                })?;
             }
         }
         Ok(())
     }
 }
 
-/// The file systems of a container that is about to be killed.
-pub(crate) struct Flush {
-    namespace: fs::File,
+/// Unlike [`View::open`], this does not keep the root volume mounted while it hangs.
+fn open_in_advance(init: u32, device: &str, point: &Path) -> Option<OwnedFd> {
+    let directory = open(format!("/proc/{init}/root{}", point.display()), DIRECTORY, Mode::empty()).ok()?;
+    // The container may have redirected the path.
+    let found = fstat(&directory).ok()?.st_dev;
+    (format!("{}:{}", major(found), minor(found)) == device).then_some(directory)
+}
+
+/// The mounts of an init, which outlive it.
+struct View {
+    _namespace: fs::File,
     root: OwnedFd,
     shares: BTreeMap<String, Share>,
+}
+
+impl View {
+    fn of(init: u32) -> io::Result<Self> {
+        let root = open(format!("/proc/{init}/root"), OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+        Ok(Self { _namespace: namespace(init)?, root, shares: shares(init)? })
+    }
+
+    fn open(&self, share: &Share) -> rustix::io::Result<OwnedFd> {
+        openat2(
+            &self.root,
+            &share.point,
+            DIRECTORY,
+            Mode::empty(),
+            ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS,
+        )
+    }
+}
+
+/// The file systems of a container that is about to be killed.
+pub(crate) struct Flush {
+    /// The monitor's mount namespace, which has the container's own volumes.
+    volumes: fs::File,
+    /// `None` while it stops or reboots.
+    view: Option<View>,
     open: OpenShares,
 }
 
 impl Flush {
-    /// Holds the mounts of this init. It accesses no storage.
-    pub(crate) fn prepare(init: u32, open: OpenShares) -> io::Result<Self> {
-        Ok(Self {
-            namespace: fs::File::open(format!("/proc/{init}/ns/mnt"))?,
-            root: open_root(init)?,
-            shares: shares(init)?,
-            open,
-        })
+    /// Holds the mounts of these processes. It accesses no storage.
+    pub(crate) fn prepare(monitor: u32, init: Option<u32>, open: OpenShares) -> io::Result<Self> {
+        Ok(Self { volumes: namespace(monitor)?, view: init.and_then(|init| View::of(init).ok()), open })
     }
 
     /// Waits for the last process, flushes the shares, and releases the root volume last. This blocks for as long as a storage does.
@@ -67,34 +97,28 @@ impl Flush {
         while is_alive() {
             thread::sleep(POLL_INTERVAL);
         }
-        // A directory may be unreadable, as under `root_squash`.
-        if !self.shares.iter().all(|(device, share)| self.flush(device, share).is_ok()) {
-            sync();
+        let open: BTreeMap<_, _> =
+            self.open.0.iter().filter_map(|(device, slot)| Some((device, slot.get()?))).collect();
+        for directory in open.values() {
+            // A write that has failed cannot arrive late.
+            let _ = syncfs(directory);
         }
-        drop(self.namespace);
-        drop(self.root);
+        if let Some(view) = self.view {
+            let mut others = view.shares.iter().filter(|(device, _)| !open.contains_key(device));
+            // A directory may be unreadable, as under `root_squash`.
+            if !others.all(|(_, share)| view.open(share).map(syncfs).is_ok()) {
+                sync();
+            }
+        }
+        drop(self.volumes);
     }
+}
 
-    fn flush(&self, device: &str, share: &Share) -> io::Result<()> {
-        // A write that has failed cannot arrive late.
-        let _ = match self.open.0.get(device).and_then(|slot| slot.get()) {
-            Some(directory) => syncfs(directory),
-            None => syncfs(open_share(&self.root, &share.point)?),
-        };
-        Ok(())
-    }
+fn namespace(pid: u32) -> io::Result<fs::File> {
+    fs::File::open(format!("/proc/{pid}/ns/mnt"))
 }
 
 fn shares(init: u32) -> io::Result<BTreeMap<String, Share>> {
     let (container, host) = (fs::read(format!("/proc/{init}/mountinfo"))?, fs::read("/proc/self/mountinfo")?);
     Ok(mounts::shares(&String::from_utf8_lossy(&container), &String::from_utf8_lossy(&host)))
-}
-
-fn open_root(init: u32) -> io::Result<OwnedFd> {
-    Ok(open(format!("/proc/{init}/root"), OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?)
-}
-
-fn open_share(root: &OwnedFd, point: &Path) -> io::Result<OwnedFd> {
-    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    Ok(openat2(root, point, flags, Mode::empty(), ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS)?)
 }

@@ -74,13 +74,13 @@ pub(crate) fn shares(container: &str, host: &str) -> BTreeMap<String, Share> {
     if own_root == root(host) {
         return shares;
     }
-    for entry in entries(container).filter(|entry| entry.is_writable && Some(entry.device) != own_root) {
+    for entry in entries(container).filter(|entry| entry.is_writable) {
         let is_of_host = of_host.contains(entry.device);
         let is_share = match entry.kind {
             kind if NETWORK_FILE_SYSTEMS.contains(&kind) => true,
             "fuse.lxcfs" => false,
             kind if is_of_host => matches!(kind.split('.').next(), Some("9p" | "fuse" | "virtiofs")),
-            _ => !entry.device.starts_with("0:"),
+            _ => !entry.device.starts_with("0:") && Some(entry.device) != own_root,
         };
         if is_share {
             shares

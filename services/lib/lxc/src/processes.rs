@@ -173,7 +173,8 @@ impl Processes {
     pub fn fence(&mut self) {
         // Only the first call finds the monitor.
         if let Some(copy) = Self::open(&self.directory)
-            && let Some(Ok(flush)) = copy.init().map(|init| Flush::prepare(init.pid, self.shares.clone()))
+            && let Ok(flush) =
+                Flush::prepare(copy.monitor.pid, copy.init().map(|init| init.pid), self.shares.clone())
         {
             // The kill must not depend on this thread.
             let _ = std::thread::Builder::new()

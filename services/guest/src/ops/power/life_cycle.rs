@@ -148,7 +148,7 @@ pub(crate) async fn start_holding_lock(
     // The wait holds the guest's lease, so that the HA manager does not take the guest for stopped meanwhile.
     let limit = if options.for_ha { HA_OPEN_TIMEOUT } else { START_TIMEOUT };
     let launched = async {
-        let takeover = ha::takeover::fence_previous(guests, vmid, config, &options).await?;
+        let takeover = ha::takeover::fence_previous(guests, vmid, config, &options, false).await?;
         check_failover_capacity(guests, vmid, &options).await?;
         if has_hooks {
             hookscript::run_hook(guests, vmid, config, Phase::PreStart).await?;
