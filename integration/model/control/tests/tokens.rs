@@ -1,9 +1,7 @@
 //! Tokens: used once, within their time, at the cluster that issued them.
 
-use std::time::SystemTime;
-
 use quorate_daemon::client::DaemonChannel;
-use quorate_pki::token::{JoinToken, Secret, TokenRecord, unix_seconds};
+use quorate_pki::token::{JoinToken, Secret, TokenRecord};
 use quorate_proto::gateway::v1::{
     AdmitNodeRequest, AdmitNodeResponse, CreateTokenRequest, ListTokensRequest, RevokeTokenRequest,
     cluster_service_client::ClusterServiceClient,
@@ -80,7 +78,7 @@ async fn an_expired_token_is_refused_and_cleared_away_by_the_next_one() {
     let (world, n1) = founded().await;
     let n2 = TestNode::start(&world, "n2", false).await;
     let mut token: JoinToken = n1.token().await.parse().unwrap();
-    token.expires = unix_seconds(SystemTime::now()) - 1;
+    token.expires = quorate_daemon::clock::now() - 1;
     let record = TokenRecord::of(&token, "", "n1").to_json();
     world.cluster_store.put(&token.id.path(), record);
 

@@ -52,3 +52,8 @@ pub const TARGETS: [(&str, Check); 15] = [
     ("corosync_conf", corosync_conf::check),
     ("join_token", join_token::check),
 ];
+
+// `token.rs` calls `quorate_daemon::clock`. The rest of that crate would add gRPC to the instrumented build.
+extern crate self as quorate_daemon;
+#[path = "../../../../services/lib/daemon/src/clock.rs"]
+pub mod clock;

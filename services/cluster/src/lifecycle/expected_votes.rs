@@ -9,7 +9,6 @@ use std::{
 };
 
 use quorate_daemon::client::deadline;
-use quorate_pki::token::unix_seconds;
 use quorate_proto::{
     gateway::v1::{OverrideVotesRequest, OverrideVotesResponse},
     quorum::v1::{QuorumStatus, SetExpectedRequest, quorum_device::Vote, quorum_node::State},
@@ -215,7 +214,7 @@ pub(super) async fn audit(node: &LocalNode, note: &str) -> bool {
 async fn add(node: &LocalNode, note: &str) -> Result<()> {
     let present = node.store.get(AUDIT_FILE).await?;
     let (text, version) = present.map_or((String::new(), 0), |file| (file.text(), file.version));
-    let line = format!("{} {note}", unix_seconds(SystemTime::now()));
+    let line = format!("{} {note}", quorate_daemon::clock::now());
     let lines: Vec<&str> = text.lines().chain([line.as_str()]).collect();
     let kept = &lines[lines.len().saturating_sub(AUDIT_LINES_MAX)..];
     node.store.put(AUDIT_FILE, kept.join("\n") + "\n", Some(version)).await?;

@@ -29,10 +29,7 @@ use quorate_daemon::{
     interfaces,
     telemetry::chain,
 };
-use quorate_pki::{
-    peer, tls,
-    token::{JoinToken, unix_seconds},
-};
+use quorate_pki::{peer, tls, token::JoinToken};
 use quorate_proto::gateway::v1::{
     AdmitNodeRequest, AdmitNodeResponse, CheckNodeRequest, CheckNodeResponse, JoinClusterRequest,
     JoinClusterResponse, ProtocolVersions, cluster_service_client::ClusterServiceClient,
@@ -164,7 +161,7 @@ struct JoinFailure {
 /// Archives the config store, which the join replaces, and returns the path.
 async fn back_up(node: &LocalNode) -> Result<PathBuf> {
     // `pvecm add` of release 0.1 has just written its own archive under the current time.
-    let mut seconds = unix_seconds(SystemTime::now());
+    let mut seconds = quorate_daemon::clock::now();
     let path = |seconds| node.root.state_dir(&format!("before-join-{seconds}.tar"));
     while path(seconds).exists() {
         seconds += 1;

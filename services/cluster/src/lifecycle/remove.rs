@@ -7,12 +7,12 @@
 pub mod record;
 pub(crate) mod references;
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use corosync_conf::{ClusterConf, Node};
 use futures_util::future::join_all;
 use quorate_client::Transaction;
-use quorate_pki::{ca, fingerprint::Fingerprint, paths, token::unix_seconds};
+use quorate_pki::{ca, fingerprint::Fingerprint, paths};
 use quorate_proto::{
     gateway::v1::{RemoveNodeRequest, RemoveNodeResponse},
     quorum::v1::{QuorumStatus, quorum_device::Vote, quorum_node::State},
@@ -107,7 +107,7 @@ async fn plan_removal(node: &LocalNode, what: &str, request: &RemoveNodeRequest)
         node_id: target.id.get(),
         addresses: with_resolved(addresses).await,
         config_version: present.next_version(),
-        removed: unix_seconds(SystemTime::now()),
+        removed: quorate_daemon::clock::now(),
         removed_by: node.name.to_string(),
         certificate: certificate(node, name).await?,
         key_due: key.as_ref().is_err_and(RotationBlocker::is_temporary),

@@ -4,13 +4,11 @@
 //! keys and the ring key. The votes are never taken away, so an interrupted join leaves only an offline member, and can be
 //! repeated. The replication protocol discounts the votes of an empty replica until it is in sync.
 
-use std::time::SystemTime;
-
 use corosync_conf::{ClusterConf, Node};
 use quorate_client::Transaction;
 use quorate_daemon::scoped::{self, ScopedIp};
 use quorate_formats::ssh_keys::{self, KEY_FILES};
-use quorate_pki::{fingerprint::Fingerprint, paths, token::unix_seconds};
+use quorate_pki::{fingerprint::Fingerprint, paths};
 use quorate_types::{NodeId, Reason};
 use tonic::Code;
 
@@ -185,7 +183,7 @@ async fn add_record(
         node_id: known.id.get(),
         addresses: Vec::new(),
         config_version: current.next_version(),
-        removed: unix_seconds(SystemTime::now()),
+        removed: quorate_daemon::clock::now(),
         removed_by: node.name.to_string(),
         certificate: remove::certificate(node, known.name.as_str()).await?,
         key_due,

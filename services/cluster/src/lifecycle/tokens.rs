@@ -6,7 +6,6 @@ use quorate_client::ConfigStore;
 use quorate_daemon::telemetry::chain;
 use quorate_pki::token::{
     ADDRESSES_MAX, JoinToken, LIFETIME_DEFAULT, LIFETIME_MAX, Secret, TOKEN_DIRECTORY, TokenId, TokenRecord,
-    unix_seconds,
 };
 use quorate_proto::gateway::v1::{
     CreateTokenRequest, CreateTokenResponse, ListTokensResponse, RevokeTokenRequest, Token,
@@ -78,7 +77,7 @@ pub async fn create(node: &LocalNode, request: CreateTokenRequest) -> Result<Cre
         fingerprint,
         id: TokenId::random(),
         secret: Secret::random(),
-        expires: unix_seconds(expires),
+        expires: quorate_daemon::clock::unix_seconds(expires),
     };
     let record = TokenRecord::of(&token, &request.node_name, node.name.as_str());
     let stored = node.store.put(&token.id.path(), record.to_json(), Some(0)).await;

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fs, io, os::unix::fs::MetadataExt as _, time::D
 
 use futures_util::future::join_all;
 use quorate_client::unavailable;
-use quorate_daemon::{NodeConfig, Root, client::deadline, last_error, node_update::UpdateReboot};
+use quorate_daemon::{NodeConfig, Root, client::deadline, clock, last_error, node_update::UpdateReboot};
 use quorate_formats::guest::lease;
 use quorate_proto::{
     cluster::v1::{
@@ -47,8 +47,7 @@ pub(super) type Responses = BTreeMap<String, Result<Readiness, String>>;
 
 /// Whether the system asks for a reboot, or a kernel was installed since the boot, which Debian does not flag by itself.
 pub(super) fn needs_reboot(root: &Root) -> bool {
-    let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
-    let booted = stat.lines().find_map(|line| line.strip_prefix("btime ")?.parse().ok()).unwrap_or(i64::MAX);
+    let booted = clock::since_epoch().saturating_sub(clock::since_boot()).as_secs().cast_signed();
     let listing = fs::read_dir(root.as_path().join("boot")).inspect_err(|error| {
         if error.kind() != io::ErrorKind::NotFound {
             tracing::warn!(%error, "cannot list /boot, so a new kernel does not cause a reboot");

@@ -1,9 +1,6 @@
 //! Requests that change an open file or an entry's attributes.
 
-use std::{
-    sync::Arc,
-    time::{SystemTime, UNIX_EPOCH},
-};
+use std::{sync::Arc, time::SystemTime};
 
 use config_store_core::{ConfigPath, Operation};
 use fuser::{FileType, OpenFlags, TimeOrNow};
@@ -216,13 +213,13 @@ fn seconds(time: TimeOrNow) -> u32 {
 }
 
 fn since_epoch(time: SystemTime) -> u32 {
-    let seconds = time.duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs());
+    let seconds = quorate_daemon::clock::unix_seconds(time);
     u32::try_from(seconds).unwrap_or(u32::MAX)
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
+    use std::time::{Duration, UNIX_EPOCH};
 
     use super::*;
 

@@ -3,14 +3,13 @@
 //! Both are in `priv/quorate/sessions`, which no session can read. The file is written on logout and revocation. Validation
 //! reads only the local replica, so it works without quorum; while configd is unavailable it uses the last content read.
 
-use std::{collections::BTreeMap, sync::Arc, time::SystemTime};
+use std::{collections::BTreeMap, sync::Arc};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_client::{ConfigStore, File};
 use quorate_formats::{access::Permissions, users::ROOT};
-use quorate_pki::token::unix_seconds;
 use quorate_state::Format;
 use serde::{Deserialize, Serialize};
 
@@ -168,7 +167,7 @@ impl Sessions {
     /// # Errors
     /// UNAVAILABLE if configd has not responded since this daemon started.
     pub async fn verify(&self, text: &str, purpose: Purpose) -> Result<Option<(Ticket, Permissions)>, Error> {
-        let (snapshot, now) = (self.snapshot().await?, unix_seconds(SystemTime::now()));
+        let (snapshot, now) = (self.snapshot().await?, quorate_daemon::clock::now());
         let Some(record) = Record::parse(&snapshot.record)? else { return Ok(None) };
         let ticket = record.key().and_then(|key| Ticket::verify(text, &key, purpose));
         let Some(ticket) = ticket.filter(|ticket| !ticket.is_expired(now)) else { return Ok(None) };
@@ -194,7 +193,7 @@ impl Sessions {
         // Creates the record if necessary.
         self.key().await?;
         let generation = self.record().await?.map_or(0, |record| record.generation(user));
-        Ok(Ticket::new(user.to_owned(), role, generation, unix_seconds(SystemTime::now())))
+        Ok(Ticket::new(user.to_owned(), role, generation, quorate_daemon::clock::now()))
     }
 
     /// The signing key. It is generated on first use, which requires a writable config store.
@@ -218,7 +217,7 @@ impl Sessions {
             record
         });
         let written = changed.await;
-        let now = unix_seconds(SystemTime::now());
+        let now = quorate_daemon::clock::now();
         self.cache().ended.retain(|_, until| *until > now);
         if let Err(error) = &written {
             tracing::warn!(
@@ -243,7 +242,7 @@ impl Sessions {
     }
 
     async fn update(&self, update: impl Fn(Record) -> Record) -> Result<Record, Error> {
-        let now = unix_seconds(SystemTime::now());
+        let now = quorate_daemon::clock::now();
         let mut attempts = 0;
         loop {
             let file = self.store.get(SESSIONS).await?;

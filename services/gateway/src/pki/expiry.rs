@@ -1,9 +1,6 @@
 //! The metric `gateway_certificate_expiry_seconds`.
 
-use std::{
-    sync::Arc,
-    time::{SystemTime, UNIX_EPOCH},
-};
+use std::sync::Arc;
 
 use prometheus_client::{
     collector::Collector,
@@ -29,7 +26,8 @@ impl std::fmt::Debug for Expiry {
 
 impl Collector for Expiry {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
-        let gauge = ConstGauge::new(unix_seconds(self.0.current().facts.not_after));
+        let gauge =
+            ConstGauge::new(quorate_daemon::clock::unix_seconds(self.0.current().facts.not_after) as f64);
         let kind = gauge.metric_type();
         gauge.encode(encoder.encode_descriptor(
             "gateway_certificate_expiry",
@@ -38,10 +36,6 @@ impl Collector for Expiry {
             kind,
         )?)
     }
-}
-
-fn unix_seconds(time: SystemTime) -> f64 {
-    time.duration_since(UNIX_EPOCH).map_or(0.0, |since| since.as_secs_f64())
 }
 
 #[cfg(test)]
@@ -54,10 +48,11 @@ mod tests {
     fn the_metric_says_when_the_certificate_ends() {
         let directory = tempfile::tempdir().unwrap();
         let subject = Subject { name: "n1".parse().unwrap(), addresses: Vec::new() };
-        let store = IdentityStore::open(directory.path().to_owned(), &subject, SystemTime::now()).unwrap();
+        let store =
+            IdentityStore::open(directory.path().to_owned(), &subject, std::time::SystemTime::now()).unwrap();
         let (store, metrics) = (Arc::new(store), Metrics::new());
         register(&metrics, store.clone());
-        let expected = unix_seconds(store.current().facts.not_after);
+        let expected = quorate_daemon::clock::unix_seconds(store.current().facts.not_after) as f64;
         let page = metrics.encode();
         let value = page.lines().find_map(|line| line.strip_prefix("gateway_certificate_expiry_seconds "));
         assert_eq!(value.unwrap().parse::<f64>().unwrap(), expected, "{page}");

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, path::Path};
 
-use procfs_core::{FromRead as _, Meminfo, Uptime};
+use procfs_core::{FromRead as _, LoadAverage, Meminfo, Uptime};
 use quorate_daemon::host_memory::HostMemory;
 use quorate_proto::usage::v1::{GetNodeStatusResponse, NodeUsage};
 
@@ -59,7 +59,7 @@ impl NodeSample {
             cpus: stat.lines().skip(1).take_while(|line| line.starts_with("cpu")).count().max(1) as u32,
             cpu,
             io_wait,
-            load_averages: read("/proc/loadavg").split(' ').map_while(|word| word.parse().ok()).collect(),
+            load_averages: load_averages(&read("/proc/loadavg")),
             memory_bytes: memory.total_bytes,
             memory_used_bytes: memory.total_bytes - memory.available_bytes,
             memory_free_bytes,
@@ -74,6 +74,13 @@ impl NodeSample {
         };
         Self { usage, pressure: counters::pressure(|name| Path::new("/proc/pressure").join(name)), ticks }
     }
+}
+
+/// Rounded to the kernel's two decimals, which an `f32` lacks.
+fn load_averages(text: &str) -> Vec<f64> {
+    let loads =
+        LoadAverage::from_read(text.as_bytes()).into_iter().flat_map(|it| [it.one, it.five, it.fifteen]);
+    loads.map(|load| (f64::from(load) * 100.0).round() / 100.0).collect()
 }
 
 /// Whether an interface is a NIC, by the names that the kernel and udev give them, or by its device.
@@ -119,6 +126,11 @@ pub(crate) fn status(usage: NodeUsage) -> GetNodeStatusResponse {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn load_averages_keep_their_digits() {
+        assert_eq!(load_averages("0.07 1.10 123.45 2/345 6789\n"), [0.07, 1.1, 123.45]);
+    }
 
     #[test]
     fn the_time_of_guests_is_not_counted_twice_and_waiting_is_not_busy() {

@@ -1,6 +1,6 @@
 //! This machine's clocks.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use nix::time::ClockId;
 
@@ -24,4 +24,10 @@ pub fn since_epoch() -> Duration {
 #[must_use]
 pub fn now() -> u64 {
     since_epoch().as_secs()
+}
+
+/// A time as Unix time in seconds; zero if it is before 1970.
+#[must_use]
+pub fn unix_seconds(time: SystemTime) -> u64 {
+    time.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }

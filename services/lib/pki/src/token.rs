@@ -7,7 +7,7 @@
 use std::{
     fmt,
     str::FromStr,
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime},
 };
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
@@ -107,14 +107,8 @@ impl JoinToken {
     /// Whether it has expired at `now`.
     #[must_use]
     pub fn is_expired(&self, now: SystemTime) -> bool {
-        unix_seconds(now) >= self.expires
+        quorate_daemon::clock::unix_seconds(now) >= self.expires
     }
-}
-
-/// Seconds since 1970; 0 for a clock before that.
-#[must_use]
-pub fn unix_seconds(time: SystemTime) -> u64 {
-    time.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
 impl TokenRecord {
@@ -138,7 +132,7 @@ impl TokenRecord {
     /// Whether it has expired at `now`.
     #[must_use]
     pub fn is_expired(&self, now: SystemTime) -> bool {
-        unix_seconds(now) >= self.expires
+        quorate_daemon::clock::unix_seconds(now) >= self.expires
     }
 
     /// Reads a file of [`TOKEN_DIRECTORY`].
@@ -321,7 +315,7 @@ mod tests {
     }
 
     fn at(seconds: u64) -> SystemTime {
-        UNIX_EPOCH + Duration::from_secs(seconds)
+        SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
     }
 
     #[test]

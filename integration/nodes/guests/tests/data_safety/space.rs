@@ -7,7 +7,6 @@ use std::{
     time::Duration,
 };
 
-use cluster_tests::wait;
 use guest_tests::{
     containers::{SYSTEM, has_lxc, install_system, sh},
     has_qemu, pid, qm, status,
@@ -115,13 +114,14 @@ async fn no_copy_takes_the_reserve_of_a_storage_or_outlives_lost_writes() {
         qm(target, &["monitor", "101", r#"qemu-io -d virtio0/virtio-backend "write -P 2 0 1M""#]).await;
     assert!(write.ok, "{write:?}");
     assert!(fs::write(fixture.path("nas/ballast"), vec![1; 40 << 20]).is_err());
-    assert_failed(&attempt(target, "qm delsnapshot 101 cold").await, "No space left");
+    assert_failed(&attempt(target, "qm delsnapshot 101 cold").await, "free 1 MiB and retry");
+    assert!(ok(target, "qm listsnapshot 101").await.contains("cold"));
+    assert!(!ok(target, "qm config 101").await.contains("lock"));
+    // As if the storage had filled up after that check.
+    ok(target, "qm delsnapshot 101 cold --force").await;
     fs::remove_file(fixture.path("nas/ballast")).unwrap();
-    wait::until("the deletion is completed", async || {
-        let list = ok(target, "qm listsnapshot 101").await;
-        (!list.contains("cold")).then_some(()).ok_or(list)
-    })
-    .await;
+    ok(target, "qm snapshot 101 cold").await;
+    ok(target, "qm delsnapshot 101 cold").await;
     let snapshots = Disk::of(target, "101", "virtio0").await.info()["snapshots"].take();
     assert!(snapshots[0]["name"] == "kept" && snapshots[1].is_null(), "{snapshots}");
     let log = ok(target, "pvecm log").await;

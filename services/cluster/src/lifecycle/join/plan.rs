@@ -3,11 +3,7 @@
 use std::time::SystemTime;
 
 use quorate_daemon::scoped::ScopedIp;
-use quorate_pki::{
-    fingerprint::Fingerprint,
-    peer,
-    token::{JoinToken, unix_seconds},
-};
+use quorate_pki::{fingerprint::Fingerprint, peer, token::JoinToken};
 use quorate_proto::gateway::v1::JoinClusterRequest;
 use quorate_types::Reason;
 use tonic::Code;
@@ -118,7 +114,7 @@ fn read_token(text: &str) -> Result<JoinToken> {
 
 fn check_expiry(token: &JoinToken, now: SystemTime, checks: &mut Checks) {
     if token.is_expired(now) {
-        let ago = unix_seconds(now) - token.expires;
+        let ago = quorate_daemon::clock::unix_seconds(now) - token.expires;
         let why = format!(
             "join token {} expired {} ago by this node's clock; issue a new one on a member",
             token.id,

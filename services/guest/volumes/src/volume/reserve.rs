@@ -1,13 +1,14 @@
 //! Stops a bulk writer before it fills a storage, which would pause the VMs there and fail the writes of containers.
 
 use std::{
-    fs,
     future::pending,
+    io::{self, Write as _},
     sync::atomic::{AtomicU64, Ordering},
     time::{Duration, Instant},
 };
 
-use quorate_formats::storage::Storage as Entry;
+use procfs_core::{FromRead as _, Meminfo};
+use quorate_formats::{guest::VolumeId, storage::Storage as Entry};
 use quorate_storage::Space;
 use tokio::time::sleep;
 
@@ -94,6 +95,24 @@ pub async fn check(volumes: &Volumes, name: &str, subject: &str, bytes: u64) -> 
     Err(limit.error(volumes, name, &format!("{subject} ({} MiB)", bytes.div_ceil(1 << 20))))
 }
 
+/// Whether an image file cannot grow by 1 MiB. The free space does not show that, since root may have a reserve.
+pub async fn is_full(volumes: &Volumes, image: &VolumeId) -> Result<bool, Error> {
+    let storage = volumes.storages.storage(image.storage()).await?;
+    if measure(&storage).await?.free_bytes >= DEFAULT_FLOOR_BYTES {
+        return Ok(false);
+    }
+    let directory = volumes.volume_path(image).await?.with_file_name("");
+    let write = move || {
+        let mut file = tempfile::tempfile_in(directory)?;
+        // The file system may compress.
+        let mut data = vec![0_u8; 1 << 20];
+        rand::fill(&mut data[..]);
+        file.write_all(&data).and_then(|()| file.sync_data())
+    };
+    let error = storage.io(move || Ok(write().err().map(|error| error.kind()))).await?;
+    Ok(matches!(error, Some(io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)))
+}
+
 /// Returns once a writer has to stop. The writer itself reports a storage that fails or hangs.
 pub async fn watch(volumes: &Volumes, name: &str, progress: impl Fn() -> Progress) -> Error {
     let Ok(storage) = volumes.storages.storage(name).await else { return pending().await };
@@ -128,10 +147,7 @@ pub async fn watch(volumes: &Volumes, name: &str, progress: impl Fn() -> Progres
 
 /// The bytes in this host's page cache that are not written yet. A server does not know of them.
 fn dirty_bytes() -> u64 {
-    let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let values =
-        text.lines().filter_map(|line| line.strip_prefix("Dirty:").or(line.strip_prefix("Writeback:")));
-    values.filter_map(|value| value.split_whitespace().next()?.parse::<u64>().ok()).sum::<u64>() << 10
+    Meminfo::from_file("/proc/meminfo").map_or(0, |memory| memory.dirty + memory.writeback)
 }
 
 async fn measure(storage: &OnlineStorage) -> Result<Space, Error> {

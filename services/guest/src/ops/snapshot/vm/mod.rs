@@ -12,7 +12,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use engine_core::Phase;
 use guest_core::command_line::Running;
 use guestd_qemu::{agent, vm::Vm};
-use guestd_volumes::{has_native_snapshots, state_file};
+use guestd_volumes::{has_native_snapshots, reserve, state_file};
 use quorate_client::Priority;
 use quorate_daemon::telemetry::chain;
 use quorate_formats::guest::{
@@ -281,6 +281,9 @@ async fn delete_from_image(
         written.contains(&one.key) && one.volume().map(VolumeId::without_base) == Some(volume.without_base())
     };
     let open = references::disks(now, is_open).unwrap_or_default();
+    if is_dry_run && !open.is_empty() {
+        check_room_for_list(guests, volume, count).await?;
+    }
     for _ in (0..count).filter(|_| !is_dry_run) {
         match vm.as_ref().zip(open.first()) {
             Some((vm, disk)) => delete_from_open_image(guests, vm, disk, name).await?,
@@ -288,6 +291,18 @@ async fn delete_from_image(
         }
     }
     Ok(true)
+}
+
+/// Fails if QEMU could not write the list of the snapshots that remain, which would leak the space of the `deleted` ones.
+async fn check_room_for_list(guests: &Guests, volume: &VolumeId, deleted: usize) -> Result<(), Error> {
+    if reserve::is_full(&guests.volumes, volume).await?
+        && guests.storages.with_plugin(volume, |plugin, volume| plugin.snapshots(volume)).await?.len()
+            > deleted
+    {
+        let reason = format!("{volume} needs room for its new list of snapshots; free 1 MiB and retry");
+        return Err(VolumeError::StorageFull { name: volume.storage().to_owned(), reason }.into());
+    }
+    Ok(())
 }
 
 /// Has QEMU delete a snapshot that the image's file lists.
