@@ -97,8 +97,8 @@ pub struct Vm {
     pub consoles: Slots,
     /// Held during a call of the guest agent, whose port serves one client.
     pub agent: tokio::sync::Mutex<()>,
-    /// Held during a sync of one of its files.
-    pub(crate) syncing: Mutex<()>,
+    /// Held during a sync of one of its files. Has the descriptors of [`crate::write_back::watch`].
+    pub(crate) syncing: Mutex<BTreeMap<PathBuf, std::fs::File>>,
     hardware: Mutex<Option<Hardware>>,
     run_state: Mutex<RunState>,
     status: Mutex<String>,
@@ -126,7 +126,7 @@ impl Vm {
             cleaned_up: CancellationToken::new(),
             consoles: Slots::default(),
             agent: tokio::sync::Mutex::new(()),
-            syncing: Mutex::new(()),
+            syncing: Mutex::default(),
             hardware: Mutex::new(Hardware::load(&directory)),
             run_state: Mutex::new(run_state),
             status: Mutex::default(),

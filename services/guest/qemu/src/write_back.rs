@@ -23,15 +23,30 @@ use crate::{error::Error, vm::Vm};
 /// The cause that is on record while QEMU's descriptor is synced.
 const UNKNOWN: &str = "presumably, because a check for write errors did not finish";
 
+/// Opens a file of an incoming VM before its copy begins, so that [`verify`] gets every error without tracing QEMU. Blocking.
+pub fn watch(vm: &Vm, path: &Path) -> Result<(), Error> {
+    let file = File::open(path).map_err(Error::file(path))?;
+    vm.syncing.lock().entry(path.to_owned()).or_insert(file);
+    Ok(())
+}
+
 /// Syncs a file of a VM, and fails if writes to it are known to be lost. Blocking.
 pub fn sync(vm: &Vm, path: &Path) -> Result<(), Error> {
     sync_with(vm, path, |_| Ok(Vec::new()))
 }
 
-/// Like [`sync`], and also finds errors that another program has seen, if guestd may trace QEMU. The guest must no longer write.
+/// Like [`sync`], and also finds errors that another program has seen. The guest must no longer write.
+///
+/// For an incoming VM this fails if it cannot tell, because the source is about to delete the intact disk.
 pub fn verify(vm: &Vm, path: &Path) -> Result<(), Error> {
+    let (watched, pid) = (vm.syncing.lock().remove(path), vm.process.pid());
     sync_with(vm, path, |file| {
-        reachable_duplicates(vm.process.pid(), path, file).map_err(|error| {
+        let files = match watched {
+            Some(watched) => Ok(vec![watched]),
+            None if vm.run_state().incoming.is_some() => duplicates(pid, path, file),
+            None => reachable_duplicates(pid, path, file),
+        };
+        files.map_err(|error| {
             let reason = format!(
                 "cannot check for write errors on QEMU's descriptor: {error}; retry, or migrate the VM offline"
             );
@@ -43,7 +58,7 @@ pub fn verify(vm: &Vm, path: &Path) -> Result<(), Error> {
 fn sync_with(
     vm: &Vm,
     path: &Path,
-    qemu_files: impl FnOnce(&File) -> Result<Vec<File>, Error>,
+    old_files: impl FnOnce(&File) -> Result<Vec<File>, Error>,
 ) -> Result<(), Error> {
     // A concurrent call could take the error, and record it only after this one has returned.
     let _syncing = vm.syncing.lock();
@@ -52,7 +67,7 @@ fn sync_with(
     let file = File::open(path).map_err(Error::file(path))?;
     let mut synced = file.sync_data();
     if synced.is_ok() {
-        let files = qemu_files(&file)?;
+        let files = old_files(&file)?;
         if files.is_empty() {
             return Ok(());
         }

@@ -217,13 +217,19 @@ async fn execute(
         Ok(arguments) if execute == LIMIT_WRITES => limit_writes(guests, vm.clone(), arguments, ended).await,
         Ok(arguments) if execute == WATCH_SPACE => watch_space(&guests, &vm, &arguments, &ended).await,
         Ok(arguments) if execute == GETFD => pass_socket(&vm, arguments, timeout).await,
-        Ok(arguments) => match flush::before_command(&guests, &vm, &execute).await {
-            Ok(()) => connection.execute(&execute, arguments, oob, timeout).await,
-            Err(error) => {
+        Ok(arguments) => {
+            let reject = |error| {
                 let source = CommandError { class: "GenericError".into(), description: chain(&error) };
-                Err(QmpError::Rejected { command: execute, source })
-            }
-        },
+                QmpError::Rejected { command: execute.clone(), source }
+            };
+            let run = async {
+                flush::before_command(&guests, &vm, &execute).await.map_err(reject)?;
+                let value = connection.execute(&execute, arguments, oob, timeout).await?;
+                flush::after_command(&guests, &vm, &execute).await.map_err(reject)?;
+                Ok(value)
+            };
+            run.await
+        }
         Err(_) => {
             return drop(
                 responses.send(Err(quorate_daemon::status::invalid_field("arguments", "invalid JSON"))).await,

@@ -23,7 +23,7 @@ use crate::{
 type Flush = fn(&Vm, &Path) -> Result<(), VmError>;
 
 /// The writable disks whose last writes stay in this node's cache: QEMU does not flush them at the switchover.
-fn unflushed_disks(config: &VmConfig) -> Result<Vec<Reference>, Error> {
+pub(crate) fn unflushed_disks(config: &VmConfig) -> Result<Vec<Reference>, Error> {
     let mut drives = drive::drives(config)?;
     drives.retain(|drive| !drive.is_read_only && drive.options.get("cache") == Some("unsafe"));
     let mut disks = references::active(&config.without_sections());
@@ -117,6 +117,14 @@ pub(crate) async fn before_command(guests: &Guests, vm: &Arc<Vm>, command: &str)
         return Ok(());
     }
     flush_all(guests, vm, write_back::unflushed_exports(vm).await?, flush).await
+}
+
+/// Watches the target's mirrored disks for write errors, from the QMP `command` that exports them.
+pub(crate) async fn after_command(guests: &Guests, vm: &Arc<Vm>, command: &str) -> Result<(), Error> {
+    if command != "block-export-add" || vm.run_state().incoming.is_none() {
+        return Ok(());
+    }
+    flush_all(guests, vm, write_back::unflushed_exports(vm).await?, write_back::watch).await
 }
 
 async fn flush_all(guests: &Guests, vm: &Arc<Vm>, files: Vec<PathBuf>, flush: Flush) -> Result<(), Error> {
