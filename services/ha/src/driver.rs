@@ -275,11 +275,11 @@ impl Driver {
             self.store = self.store.for_lease(lifetime);
             self.agent.set_quorum(now, quorum);
             self.agent.set_unsynced(unsynced);
+            let has_watchdog = !self.inputs.fence_delay.is_zero();
             if snapshot.is_current && self.inventory != snapshot.inventory {
                 self.inventory = snapshot.inventory.clone();
-                self.pinned = self.inventory.pinned(&self.inputs.name);
+                self.pinned = self.inventory.pinned(&self.inputs.name, has_watchdog);
             }
-            let has_watchdog = !self.inputs.fence_delay.is_zero();
             // A start relies on any exemption that it finds in the local lease, possibly before its report has arrived here.
             self.unprotected.extend(self.starts.intersection(&self.agent.lease().exempt));
             let is_held = |sid: Sid| {

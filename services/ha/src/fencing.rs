@@ -1,4 +1,4 @@
-//! How fencing appears in the log and in the status of a resource, and which containers it cannot make safe.
+//! How fencing appears in the log and in the status of a resource, and which guests it cannot make safe.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ use crate::{cluster::Cluster, mirror::Snapshot, processes::Guest};
 
 /// The most guests that one line of the log names.
 const NAMES_MAX: usize = 20;
-/// Ends the cause for which a container is exempt on a node without a watchdog.
+/// Ends the cause for which a guest is exempt on a node without a watchdog.
 const WATCHDOG_REMEDY: &str = "; for automatic failover, set up a watchdog on its node";
 
 /// The VMIDs of the guests that an expiry would kill, by cause.
@@ -97,12 +97,9 @@ fn unprotected_cause(protection: MountProtection, cause: Option<&str>) -> Option
 pub(crate) fn unlocked_warning(sid: Sid, config: &VmConfig, storages: &StorageConfig) -> Option<String> {
     let is_unlocked = |entry: &Storage| {
         let mut options = entry.settings.get("options").map_or("", String::as_str).split(',');
-        let is_local = |option: &str| {
-            matches!(option, "nolock" | "local_lock=all" | "local_lock=posix" | "vers=3" | "nfsvers=3")
-        };
-        matches!(entry.kind.as_str(), "cifs" | "lvm")
+        entry.has_only_local_locks()
             || entry.flag("image-locking", true) == Ok(false)
-            || (entry.kind == "nfs" && options.any(is_local))
+            || (entry.kind == "nfs" && options.any(|option| matches!(option, "vers=3" | "nfsvers=3")))
     };
     let mount =
         Mount::all(config).ok()?.into_iter().filter(|mount| !mount.is_read_only).find(|mount| match mount
@@ -112,10 +109,14 @@ pub(crate) fn unlocked_warning(sid: Sid, config: &VmConfig, storages: &StorageCo
             Some(entry) => (entry.is_shared() || mount.is_shared) && is_unlocked(entry),
             None => mount.is_shared,
         })?;
-    Some(format!(
-        "HA does not recover {sid} from a node without a watchdog, because {} has no lock between hosts{WATCHDOG_REMEDY}",
-        mount.key
-    ))
+    Some(watchdog_warning(sid, &mount.key))
+}
+
+/// The warning for a guest whose volume `key` has no lock.
+pub(crate) fn watchdog_warning(sid: Sid, key: &str) -> String {
+    format!(
+        "HA does not recover {sid} from a node without a watchdog, because {key} has no lock between hosts{WATCHDOG_REMEDY}"
+    )
 }
 
 /// Why a lease that has just expired was not renewed.
@@ -161,6 +162,8 @@ pub(crate) fn describe(snapshot: &Snapshot, sid: Sid, local: Option<Local<'_>>, 
     let protection = agent
         .and_then(|agent| agent.protection.iter().find(|(_, vmids)| vmids.contains(&sid.vmid())))
         .map(|(protection, _)| *protection);
+    let is_armed = files.disarm().is_none() && agent.is_some_and(|agent| agent.mode != Mode::Restart);
+    let unlocked = snapshot.inventory.unlocked_disk(sid.vmid()).filter(|_| is_armed);
     let (fencing, cause) = match agent.filter(|_| runs) {
         Some(agent) if agent.guarded.contains(&sid) => {
             found.map_or(("suspend", String::new()), |(cause, _)| ("kill", cause.clone()))
@@ -168,6 +171,8 @@ pub(crate) fn describe(snapshot: &Snapshot, sid: Sid, local: Option<Local<'_>>, 
         Some(agent) if agent.exempt.contains(&sid) => {
             let other = if agent.mode == Mode::Restart {
                 "had is stopped on its node".to_owned()
+            } else if let Some(key) = unlocked {
+                format!("a failover could damage its disks: {key} has no lock between hosts{WATCHDOG_REMEDY}")
             } else {
                 protection
                     .and_then(|protection| {
@@ -181,7 +186,7 @@ pub(crate) fn describe(snapshot: &Snapshot, sid: Sid, local: Option<Local<'_>>, 
     };
     (service.fencing, service.fencing_cause) = (fencing.to_owned(), cause);
     service.needs_watchdog = fencing == "exempt"
-        && protection == Some(MountProtection::Missing)
+        && (protection == Some(MountProtection::Missing) || unlocked.is_some())
         && snapshot.inventory.pin(sid.vmid()).is_none();
     service.was_killed = agent.is_some_and(|agent| agent.killed.contains(&sid));
     let is_fenced = is_started && matches!(fencing, "suspend" | "kill");

@@ -64,6 +64,9 @@ impl Service {
     /// See [`fencing::unlocked_warning`].
     async fn unlocked_warning(&self, sid: Sid) -> Option<String> {
         let (snapshot, vmid) = (self.views.borrow().snapshot.clone(), sid.vmid().try_into().ok()?);
+        if let Some(key) = snapshot.inventory.unlocked_disk(sid.vmid()) {
+            return Some(fencing::watchdog_warning(sid, key));
+        }
         let guest =
             snapshot.inventory.guest(sid.vmid()).filter(|guest| guest.kind == GuestKind::Container)?;
         let path = guest_config(guest.node, guest.kind, vmid);

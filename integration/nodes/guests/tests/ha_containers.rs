@@ -27,6 +27,7 @@ use quorate_formats::ha::LocalLease;
 
 const ID: &str = "131";
 const STORAGE: &str = "dir: local\n\tpath /var/lib/vz\n\tcontent rootdir,vztmpl,backup\n\tshared 1\n";
+const UNSEEN_LOCK: &str = "node hp3 may still write to rootfs, and this node cannot see its lock";
 
 /// A cluster with a shared storage, and a stopped container on the third node.
 async fn cluster() -> Lab {
@@ -328,18 +329,59 @@ async fn a_container_is_restarted_relocated_suspended_and_fenced_by_its_guard_al
 #[tokio::test(flavor = "multi_thread")]
 async fn a_container_survives_the_loss_of_its_node_with_its_late_writes() {
     let link = async |image: &Path, other: &Path| fs::hard_link(image, other).unwrap();
-    lose_node_before_its_writes(link, "guarded", "another node holds the lock of rootfs").await;
+    lose_node_before_its_writes(link, false, "guarded", "another node holds the lock of rootfs").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "repeats a failover"]
 async fn long_a_node_that_cannot_see_the_lock_waits_for_the_late_writes_too() {
-    lose_node_before_its_writes(
-        FuseView::mount,
-        "exempt",
-        "node hp3 may still write to rootfs, and this node cannot see its lock",
+    lose_node_before_its_writes(FuseView::mount, false, "exempt", UNSEEN_LOCK).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "repeats a failover"]
+async fn long_a_node_that_rejoins_before_the_takeover_is_awaited_too() {
+    lose_node_before_its_writes(FuseView::mount, true, "exempt", UNSEEN_LOCK).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_container_is_exempt_while_it_has_storage_that_its_volumes_do_not_show() {
+    if !has_lxc() {
+        return;
+    }
+    let lab = cluster().await;
+    let node = lab.node(3);
+    ha(node, &["add", ID]).await;
+    let init = protected(node, 0).await;
+
+    // A device that only a nested mount namespace has. The script's process joins the container's cgroups after the mount.
+    let script = format!(
+        r#"truncate -s 8M "$0"; mkfs.ext4 -q "$0"; device=$(losetup --find --show "$0"); exec 3<"$device"; losetup -d "$device"
+           cp -a "$device" /proc/{init}/root/dev/san
+           cgroups=$(sed -n 's|.*:freezer:|/sys/fs/cgroup/freezer|p; s|^0::|/sys/fs/cgroup|p' /proc/{init}/cgroup)
+           exec 4>"$(echo "$cgroups" | head -n 1)/cgroup.procs"
+           exec nsenter --target {init} --mount /bin/busybox unshare -m /bin/busybox sh -ec \
+               '/bin/busybox mount -t ext4 /dev/san /sbin; echo $$ >&4; read -r line'"#
+    );
+    let mut command = Command::new("sh");
+    command.args(["-ec", &script]).arg(node.root().as_path().join("san"));
+    let mut nested = command.stdin(Stdio::piped()).spawn().unwrap();
+    status_contains(
+        lab.node(1),
+        "a failover could damage its volumes: it has mounted ext4 besides its volumes",
     )
     .await;
+    // This closes its input.
+    nested.wait().unwrap();
+    assert_eq!(protected(node, 0).await, init);
+
+    let path = "nodes/hp3/lxc/131.conf";
+    let config = cli::pvecm(node, &["cfg", "get", path]).await.out;
+    cli::put(node, path, &format!("{config}lxc.hook.mount: /bin/true\n")).await;
+    pct(node, &["reboot", ID]).await;
+    listed(node, init, "exempt").await;
+    status_contains(lab.node(1), "lxc.hook.mount may give it a path or device of the host").await;
+    assert_eq!(shut_down(node).await, 2);
 }
 
 /// An image under another path, with locks of its own, as on a share that is mounted with `nolock`.
@@ -368,9 +410,14 @@ impl Drop for FuseView {
 }
 
 /// `share` makes the image appear under a path of another node, whose lease then has the container in `list`. `cause` is the
-/// reason for which the takeover must wait.
-#[expect(clippy::unwrap_used, reason = "it is the body of two tests")]
-async fn lose_node_before_its_writes<T>(share: impl AsyncFn(&Path, &Path) -> T, list: &str, cause: &str) {
+/// reason for which the takeover must wait. If the node `rejoins`, it does so before the first attempt of the takeover.
+#[expect(clippy::unwrap_used, reason = "it is the body of several tests")]
+async fn lose_node_before_its_writes<T>(
+    share: impl AsyncFn(&Path, &Path) -> T,
+    rejoins: bool,
+    list: &str,
+    cause: &str,
+) {
     if !has_lxc() {
         return;
     }
@@ -395,7 +442,28 @@ async fn lose_node_before_its_writes<T>(share: impl AsyncFn(&Path, &Path) -> T, 
     let mut late = fs::File::create(format!("/proc/{init}/root/late")).unwrap();
 
     first.kill(None).await.expect("the node runs");
+    if rejoins {
+        status_contains(lab.node(1), "service ct:131 (hp3, fence)").await;
+        let paused = [1, 2].map(|number| lab.node(number).pid("guestd").expect("it runs"));
+        paused.iter().for_each(|pid| send(*pid, Signal::SIGSTOP));
+        status_contains(lab.node(1), "service ct:131 (hp1").await;
+        // What its had writes when it rejoins.
+        cli::put(lab.node(1), "nodes/hp3/lrm_status", r#"{"state":"wait_for_agent_lock","containers":true}"#)
+            .await;
+        paused.iter().for_each(|pid| send(*pid, Signal::SIGCONT));
+    }
     status_contains(lab.node(1), cause).await;
+    if rejoins {
+        ha(lab.node(1), &["remove", "ct:131"]).await;
+        wait::until("the manager has dropped it", async || {
+            let status = cli::pvecm(lab.node(1), &["cfg", "get", "ha/manager_status"]).await.out;
+            if status.contains("ct:131") { Err(status) } else { Ok(()) }
+        })
+        .await;
+        refused(lab.node(1), &["start", ID], "IMAGE_LOCKED").await;
+        cli::put(lab.node(1), "ha/resources.cfg", "ct: 131\n").await;
+        status_contains(lab.node(1), cause).await;
+    }
     let data = "written after the takeover\n".repeat(50_000);
     late.write_all(data.as_bytes()).unwrap();
     drop(late);

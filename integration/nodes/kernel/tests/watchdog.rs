@@ -308,3 +308,35 @@ fn long_a_vm_that_hangs_on_nfs_is_frozen_without_a_reset_and_continues() {
     assert!(logged_at("softdog: Triggered").is_err());
     end(had, "KILL");
 }
+
+#[test]
+#[ignore = "lets the watchdog expire; run-tests --long"]
+fn long_the_watchdog_expires_for_cached_writes_to_a_stalled_device() {
+    require_vm();
+    sh(&format!(
+        "modprobe softdog soft_noboot=1 soft_margin={}; modprobe -a dm-mod dm-zero
+         dmsetup create san --table '0 2048 zero'",
+        TIMEOUT.as_secs()
+    ));
+    let node = Node::new();
+    let had = node.start_had("watchdog armed");
+    let (qemu, _guard) = node.start_guest_with("-blockdev host_device,node-name=a,filename=/dev/dm-0");
+    let write = || sh("dd if=/dev/urandom of=/dev/dm-0 bs=64k count=1");
+    write();
+    wait_past(node.lease(SECOND) + TIMEOUT + MARGIN);
+    assert!(logged_at("softdog: Triggered").is_err(), "a finished write-back is harmless");
+    node.lease(Duration::from_secs(500));
+    wait_until("it has resumed", || (!thread_states(qemu).contains('T')).then_some(()).ok_or("it is frozen"));
+
+    sh("dmsetup suspend --nolockfs --noflush san");
+    write();
+    let ended = node.lease(SECOND);
+    wait_past(ended + GUARD_TIME);
+    // No process shows those writes.
+    signal("KILL", qemu);
+    wait_past(ended + TIMEOUT + MARGIN);
+    let expired = logged_at("softdog: Triggered");
+    sh("dmsetup resume san");
+    end(had, "KILL");
+    expired.expect("the writes would arrive after a takeover");
+}

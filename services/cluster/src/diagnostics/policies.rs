@@ -34,7 +34,7 @@ pub(super) fn of_ha(status: ha::GetStatusResponse) -> Vec<Finding> {
     errors.into_iter().map(|reason| finding(Reason::HaConfigNotInForce, "", reason, way_out)).collect()
 }
 
-/// One warning for each node with HA containers that are exempt because it has no watchdog.
+/// One warning for each node with HA guests that are exempt because it has no watchdog.
 pub(super) fn of_watchdogs(status: &ha::GetStatusResponse) -> Vec<Finding> {
     let mut nodes: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for service in &status.services {
@@ -42,7 +42,7 @@ pub(super) fn of_watchdogs(status: &ha::GetStatusResponse) -> Vec<Finding> {
             nodes.entry(&service.node).or_default().push(&service.sid);
         }
     }
-    let risk = "not recovered automatically, because cached writes could damage a volume after a failover (see 'ha-manager status')";
+    let risk = "not recovered automatically, because late writes could damage a volume after a failover (see 'ha-manager status')";
     let remedy = "load a watchdog driver such as softdog, set 'watchdog' in /etc/quorate/node.toml, and restart quorate-had";
     // The text report prints only the reason of a warning, so that includes the remedy.
     nodes

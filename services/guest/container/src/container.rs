@@ -76,8 +76,8 @@ pub struct Container {
     /// Held by the clients of its console.
     pub consoles: Slots,
     pub(crate) run_state: Mutex<RunState>,
-    /// The result of [`Self::scan_mounts`].
-    pub(crate) own_share: Mutex<Option<&'static str>>,
+    /// The last result of [`quorate_lxc::Processes::extra_share`].
+    pub(crate) extra_share: Mutex<Option<String>>,
     exit_expected: AtomicBool,
 }
 
@@ -92,7 +92,7 @@ impl Container {
             consoles: Slots::default(),
             exit_expected: AtomicBool::new(run_state.shutdown_deadline.is_some()),
             run_state: Mutex::new(run_state),
-            own_share: Mutex::default(),
+            extra_share: Mutex::default(),
         };
         container.scan_mounts();
         container

@@ -194,7 +194,10 @@ pub(crate) fn fence(directory: &Path) {
     if let Some(mut processes) = Processes::open(directory) {
         // Any other kill is a user's, which no takeover follows and which must not wait for a dead share.
         if RuntimeFiles(directory).kill_cause().exists() {
-            return processes.fence();
+            if let Err(error) = processes.fence() {
+                tracing::warn!(directory = %directory.display(), %error, "cannot wait for a container's cached writes to shares");
+            }
+            return;
         }
         processes.kill();
         processes.thaw_file_systems();

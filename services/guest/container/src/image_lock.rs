@@ -33,8 +33,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// All users of these file systems share one kernel, and so its locks and its cache.
 const LOCAL_FILE_SYSTEMS: [&str; 10] =
     ["bcachefs", "btrfs", "ext2", "ext3", "ext4", "f2fs", "overlay", "tmpfs", "xfs", "zfs"];
-/// If it is `Y`, an NFS client takes a lost lock again and continues to write.
-const RECOVER_LOST_LOCKS: &str = "/sys/module/nfs/parameters/recover_lost_locks";
 const STARTED_OUTSIDE_HA: &str = "is on NFS, where only a start under HA locks it; run 'pct reboot'";
 
 /// How a writable image is locked.
@@ -77,7 +75,7 @@ pub(crate) async fn plan(storages: &Storages, located: &[Located]) -> Result<Loc
 
 impl Locking {
     fn of(image: &Path, is_enabled: bool) -> Self {
-        let recovers = fs::read_to_string(RECOVER_LOST_LOCKS).is_ok_and(|value| value.trim() == "Y");
+        let recovers = quorate_lxc::nfs_recovers_lost_locks();
         // The mount reports an image that cannot be opened.
         Self::on(&file_system(image).unwrap_or_else(|_| "unknown".to_owned()), is_enabled, recovers)
     }

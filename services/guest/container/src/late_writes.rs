@@ -17,16 +17,7 @@ use crate::{
 /// The risk of a container whose run state lists none.
 const EARLIER_RELEASE: &str = "an earlier release has started it without locks, which 'pct reboot' takes";
 
-/// What HA must accept before a start mounts anything.
-#[derive(Debug, Clone, Default)]
-pub struct Hazards {
-    /// Why this start's writes could arrive after a takeover.
-    pub risk: Option<String>,
-    /// The key of an image that another node may still have mounted, and whose lock this node cannot see.
-    pub unseen_lock: Option<String>,
-}
-
-/// See [`Hazards::unseen_lock`].
+/// The key of an image that another node may still have mounted, and whose lock this node cannot see.
 pub(crate) async fn unseen_lock(
     containers: &Containers,
     located: &[Located],
@@ -76,18 +67,31 @@ pub(crate) async fn risks(
         };
         risks.extend(risk.map(|risk| format!("{} {risk}", mount.key)));
     }
-    if let Some((key, _)) = guest.lxc_lines().find(|(key, value)| mounts_host_path(key, value)) {
-        risks.push(format!("{key} mounts a path of the host, which is not locked"));
+    if let Some((key, _)) = guest.lxc_lines().find(|(key, value)| exposes_host_storage(key, value)) {
+        risks.push(format!("{key} may give it a path or device of the host, which is not locked"));
     }
     Ok(risks)
 }
 
-/// Whether a raw line may give the container a writable file system besides those of its configuration.
-fn mounts_host_path(key: &str, value: &str) -> bool {
+/// Whether a raw line may give the container writable storage besides that of its configuration.
+fn exposes_host_storage(key: &str, value: &str) -> bool {
     match key {
         "lxc.mount.entry" => is_writable_host_path(value),
-        "lxc.mount.fstab" | "lxc.rootfs.path" => !value.is_empty(),
+        "lxc.mount.fstab" | "lxc.rootfs.path" | "lxc.hook.pre-mount" | "lxc.hook.mount" => !value.is_empty(),
+        "lxc.include" => !Path::new(value).starts_with("/usr/share/lxc/config"),
+        "lxc.cgroup.devices.allow" | "lxc.cgroup2.devices.allow" => permits_disk_writes(value),
+        // An empty value clears the default rules.
+        "lxc.cgroup.devices.deny" | "lxc.cgroup2.devices.deny" => value.is_empty(),
         _ => false,
+    }
+}
+
+/// Whether a device rule permits writes to a block device. A loop device (major number 7) counts only while it is mounted.
+fn permits_disk_writes(rule: &str) -> bool {
+    match rule.split_whitespace().collect::<Vec<_>>()[..] {
+        ["b", number, access] => access.contains('w') && !number.starts_with("7:"),
+        [] | ["c", ..] => false,
+        _ => true,
     }
 }
 
@@ -106,19 +110,20 @@ impl Container {
     pub fn late_write_risk(&self) -> Option<String> {
         match &self.run_state.lock().late_write_risks {
             Some(risks) => risks.first().cloned().or_else(|| {
-                self.own_share.lock().map(|kind| format!("it has mounted {kind} itself, which is not locked"))
+                let kind = self.extra_share.lock().clone()?;
+                Some(format!("it has mounted {kind} besides its volumes, which is not locked"))
             }),
             None => Some(EARLIER_RELEASE.to_owned()),
         }
     }
 
-    /// Looks for a writable network file system that it has mounted itself, and returns whether the result has changed.
+    /// Looks for a share or device that it or a hook has mounted, and returns whether the result has changed.
     pub fn scan_mounts(&self) -> bool {
         let Some(processes) = Processes::open(&self.directory) else { return false };
-        let found = processes.own_network_mount().filter(|mount| mount.is_writable).map(|mount| mount.kind);
+        let found = processes.extra_share();
         // Without an init, the share may be writing back.
         (found.is_some() || processes.has_init())
-            && std::mem::replace(&mut *self.own_share.lock(), found) != found
+            && std::mem::replace(&mut *self.extra_share.lock(), found.clone()) != found
     }
 }
 
@@ -135,9 +140,27 @@ mod tests {
             ("/dev/net/tun dev/net/tun none bind,create=file", false),
             ("tmpfs tmp tmpfs defaults", false),
         ] {
-            assert_eq!(mounts_host_path("lxc.mount.entry", entry), is_risk, "{entry}");
+            assert_eq!(exposes_host_storage("lxc.mount.entry", entry), is_risk, "{entry}");
         }
         let keys = ["lxc.mount.fstab", "lxc.rootfs.path", "lxc.console.logfile"];
-        assert_eq!(keys.map(|key| mounts_host_path(key, "/mnt/nas/a")), [true, true, false]);
+        assert_eq!(keys.map(|key| exposes_host_storage(key, "/mnt/nas/a")), [true, true, false]);
+    }
+
+    #[test]
+    fn a_mount_hook_or_access_to_a_disk_is_a_risk() {
+        for (key, value, is_risk) in [
+            ("lxc.hook.mount", "/root/mount-san", true),
+            ("lxc.hook.post-stop", "/root/notify", false),
+            ("lxc.include", "/root/san.conf", true),
+            ("lxc.include", "/usr/share/lxc/config/nesting.conf", false),
+            ("lxc.cgroup2.devices.allow", "a", true),
+            ("lxc.cgroup.devices.allow", "b  8:16 rwm", true),
+            ("lxc.cgroup2.devices.allow", "b 8:* rm", false),
+            ("lxc.cgroup2.devices.allow", "b 7:* rwm", false),
+            ("lxc.cgroup2.devices.allow", "c 10:200 rwm", false),
+            ("lxc.cgroup2.devices.deny", "", true),
+        ] {
+            assert_eq!(exposes_host_storage(key, value), is_risk, "{key}: {value}");
+        }
     }
 }

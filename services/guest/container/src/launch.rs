@@ -32,7 +32,7 @@ use quorate_types::{GuestKind, Vmid};
 use tokio::process::Command;
 
 use crate::{
-    Container, Containers, Hazards,
+    Container, Containers,
     container::{RunState, load_run_state, save_run_state},
     error::Error,
     guard, image_lock, late_writes, network,
@@ -98,8 +98,8 @@ fn available_cpus(has_cgroup1: bool) -> Vec<usize> {
 }
 
 /// Starts a container by its [`plan`], under a guard if it has the epoch of an HA lease. Also returns the problems of its set-up.
-/// Under HA, nothing is mounted before `admit` has accepted the start. It returns whether the start relies on an exemption, which must last
-/// for as long as a mount hangs.
+/// Under HA, nothing is mounted before `admit` has accepted the start's risk of late writes. It returns whether the start relies on an exemption, which must last
+/// for as long as a mount hangs. `late_writer` is a fenced node that relies on its image locks.
 ///
 /// # Errors
 /// [`Error`]; nothing is left of it then.
@@ -109,8 +109,8 @@ pub async fn launch<F: Future<Output = Result<bool, Error>>>(
     config: &VmConfig,
     (located, mut host): (Vec<Located>, Host),
     defaults: setup::NodeDefaults,
-    guard_epoch: Option<u64>,
-    admit: impl FnOnce(Hazards) -> F,
+    (guard_epoch, late_writer): (Option<u64>, Option<&str>),
+    admit: impl FnOnce(Option<String>) -> F,
 ) -> Result<(Container, Vec<String>), Error> {
     let (storages, node) = (&containers.storages, &containers.storages.node);
     stage::check_unused(storages, vmid, &located).await?;
@@ -126,11 +126,12 @@ pub async fn launch<F: Future<Output = Result<bool, Error>>>(
     }
     let risks = late_writes::risks(containers, (vmid, config), &located, &lockings).await?;
     let suspendable = suspension::plan(storages, (vmid, config), &located, &lockings, &risks).await?;
-    let is_exempt = guard_epoch.is_some() && {
-        let unseen_lock = late_writes::unseen_lock(containers, &located, &lockings).await?;
-        let hazards = Hazards { risk: risks.first().cloned(), unseen_lock };
-        admit(hazards).await?
-    };
+    if let Some(writer) = late_writer
+        && let Some(key) = late_writes::unseen_lock(containers, &located, &lockings).await?
+    {
+        return Err(Error::UnseenLock { vmid: vmid.get(), key, node: writer.to_owned() });
+    }
+    let is_exempt = guard_epoch.is_some() && admit(risks.first().cloned()).await?;
     let exclusive = located.iter().filter(|one| one.is_exclusive());
     let run_state = RunState {
         started: now(),

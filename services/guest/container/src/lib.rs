@@ -40,5 +40,4 @@ pub use self::{
     container::{Container, RUN_STATE_FILE},
     containers::{Containers, InitSystems},
     error::Error,
-    late_writes::Hazards,
 };

@@ -90,7 +90,7 @@ pub(crate) fn directory(node: &Node) -> PathBuf {
     node.root.as_path().join("run/quorate-rootfs")
 }
 
-/// The place in a stage at which one file system is mounted alone.
+/// The place in a stage at which one file system is mounted alone. `quorate_lxc` recognizes volumes by this path.
 pub(crate) fn volume_directory(stage: &Path, key: &str) -> PathBuf {
     stage.join("volumes").join(key)
 }

@@ -6,12 +6,12 @@
 
 use std::time::Duration;
 
-use guestd_container::{Error, Hazards};
+use guestd_container::Error;
 use quorate_formats::ha::watchdog;
 use quorate_types::Vmid;
 use tokio::time::{Instant, sleep};
 
-use super::{fence::peer_risk, late_writer::LateWriter, local_lease};
+use super::{fence::peer_risk, local_lease};
 use crate::registry::Guests;
 
 /// How long a start waits for the renewal. HA retries it afterwards.
@@ -30,18 +30,13 @@ impl<'a> Admission<'a> {
     }
 
     /// Waits until the container may mount its volumes, and returns whether it is exempt for that.
-    pub(crate) async fn wait(&self, hazards: Hazards, writer: Option<&LateWriter>) -> Result<bool, Error> {
+    pub(crate) async fn wait(&self, risk: Option<String>) -> Result<bool, Error> {
         let (guests, vmid) = (self.guests, self.vmid);
-        if let Some(key) = hazards.unseen_lock
-            && let Some(node) = writer.and_then(LateWriter::live_node)
-        {
-            return Err(Error::UnseenLock { vmid: vmid.get(), key, node: node.to_owned() });
-        }
         let has_watchdog = guests.root.run_dir().join(watchdog::SOCKET).exists();
         let cause = match peer_risk(guests) {
             // This node's had may be of that release, which exempts nothing.
             Some(_) if has_watchdog => None,
-            peer => hazards.risk.or(peer),
+            peer => risk.or(peer),
         };
         let Some(cause) = cause else { return Ok(false) };
         guests.starting_risks.lock().insert(vmid, cause.clone());
@@ -97,8 +92,7 @@ mod tests {
             }
             {
                 let admission = Admission::new(&guests, vmid);
-                let mut admitted =
-                    pin!(admission.wait(Hazards { risk: risk.map(str::to_owned), unseen_lock: None }, None));
+                let mut admitted = pin!(admission.wait(risk.map(str::to_owned)));
                 let early = admitted.as_mut().now_or_never();
                 assert_eq!(early.is_none(), waits, "{case}");
                 lease.exempt.insert(vmid.into());

@@ -13,7 +13,6 @@
 //! | `fence.rs` | the second line of defense, and the causes of kills |
 //! | `suspension.rs` | pausing a VM before its guard freezes it, and resuming it |
 //! | `takeover.rs` | Ceph blocklisting and takeover marks, which stop a guest's previous instance |
-//! | `late_writer.rs` | the fenced node for whose writes the takeover of a container must wait |
 //! | `volume_marks.rs` | reading the marks on block volumes for the guard |
 
 mod claim;
@@ -22,7 +21,6 @@ pub(crate) mod exemption;
 pub(crate) mod fence;
 mod guards;
 mod instances;
-pub(crate) mod late_writer;
 pub(crate) mod suspension;
 pub(crate) mod takeover;
 mod volume_marks;

@@ -4,7 +4,7 @@
 //! clock, and spares the next node the wait for image locks. All other QMP commands are held back meanwhile, so an operation in
 //! progress sees only a slow QEMU, and cannot resume it.
 
-use std::{sync::Arc, time::Duration};
+use std::{fs, io, sync::Arc, time::Duration};
 
 use guestd_host::guard::lasts;
 use guestd_qemu::{
@@ -21,6 +21,7 @@ use tokio::time::{Instant, sleep};
 use super::fence::{self, FAST_INTERVAL};
 use crate::{
     error::{Error, VmError},
+    ops::migrate::flush::unflushed_disks,
     registry::Guests,
 };
 
@@ -135,7 +136,17 @@ async fn pause(guests: &Guests, vm: &Vm) -> Result<(), Error> {
     };
     vm.set_suspended_from(Some(from))?;
     execute(vm, "stop", Value::Null).await?;
+    if flushes_all_disks(guests, vm).await {
+        // Without the file, the guard's own write-back decides.
+        let _ = fs::write(RuntimeFiles(&vm.directory).flushed(), "");
+    }
     if may_run(guests, vm) { Ok(()) } else { set_active(vm, false).await }
+}
+
+/// Whether no disk has `cache=unsafe`. QEMU is not asked, because its response may need the storage.
+async fn flushes_all_disks(guests: &Guests, vm: &Vm) -> bool {
+    let loaded = tokio::time::timeout(PAUSE_AHEAD / 4, guests.load_config(vm.vmid)).await;
+    matches!(loaded, Ok(Ok(loaded)) if unflushed_disks(&loaded.config).is_ok_and(|disks| disks.is_empty()))
 }
 
 /// Whether anything but the guest uses its images. QEMU aborts on a write to an inactive one, so such a VM is only frozen.
@@ -179,6 +190,12 @@ async fn resume(guests: &Guests, vm: &Vm) -> Result<(), Error> {
         sleep(FAST_INTERVAL).await;
     }
     let Some(from) = suspended_from else { return Ok(()) };
+    let flushed = RuntimeFiles(&vm.directory).flushed();
+    if let Err(error) = fs::remove_file(&flushed)
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        return Err(Error::file(flushed)(error));
+    }
     set_active(vm, true).await?;
     if from == SuspendedFrom::Running && execute(vm, "query-status", Value::Null).await?["status"] == "paused"
     {

@@ -8,7 +8,7 @@ use quorate_formats::{
     guest::{VmConfig, references, runtime::RuntimeFiles, takeover},
     ha::{
         Sid,
-        status::{self, AgentState, AgentStatus},
+        status::{self, AgentState, AgentStatus, Fence, ManagerStatus},
     },
 };
 use quorate_types::{Reason, Vmid};
@@ -27,7 +27,7 @@ const MARK_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Has an empty file for each guest that `--node-is-off` has taken over, until a start has fenced its previous instance. That
 /// start may be a later one, or HA's on another node. Like the state of jobs, it is no user's change and in no config backup.
-pub(super) fn declarations() -> String {
+fn declarations() -> String {
     format!("{}/takeover", quorate_formats::jobs::record::DIRECTORY)
 }
 
@@ -42,7 +42,7 @@ pub(crate) async fn declare(guests: &Guests, vmid: Vmid, transaction: &mut Trans
     Ok(())
 }
 
-pub(super) async fn is_declared(guests: &Guests, vmid: Vmid) -> Result<bool, Error> {
+async fn is_declared(guests: &Guests, vmid: Vmid) -> Result<bool, Error> {
     Ok(guests.store.get(&declaration(vmid)).await?.is_some())
 }
 
@@ -86,7 +86,11 @@ pub(crate) async fn fence_previous(
     options: &StartOptions,
     has_late_writer: bool,
 ) -> Result<Option<Takeover>, Error> {
-    let fence = if options.for_ha { last_fence(guests, vmid).await? } else { None };
+    let fence = if options.for_ha {
+        last_fence(guests, vmid).await?
+    } else {
+        last_recorded_fence(guests, vmid).await?
+    };
     let is_declared = is_declared(guests, vmid).await?;
     let has_only_files =
         references::active(config).iter().all(|one| one.volume().is_none_or(|it| it.is_file()));
@@ -171,17 +175,11 @@ fn is_new(guests: &Guests, vmid: Vmid, fence: Option<u64>) -> bool {
     fence.is_some() && fence != guests.handled_fences.lock().get(&vmid).copied()
 }
 
-/// The version of the newest status of a fenced node that had this guest.
+/// The version of the newest status of a node that was fenced with this guest.
 async fn last_fence(guests: &Guests, vmid: Vmid) -> Result<Option<u64>, Error> {
-    Ok(fenced_holders(guests, vmid).await?.into_keys().next_back())
-}
-
-/// The other nodes that were fenced with this guest, and their statuses, by version.
-pub(super) async fn fenced_holders(
-    guests: &Guests,
-    vmid: Vmid,
-) -> Result<BTreeMap<u64, (String, AgentStatus)>, Error> {
-    let (sid, mut holders) = (Sid::from(vmid), BTreeMap::new());
+    let sid = Sid::from(vmid);
+    let mut newest = last_recorded_fence(guests, vmid).await?;
+    // A manager of release 0.2.0 records none.
     for node in guests.store.names("nodes").await? {
         if node != guests.node
             && let Some(file) = guests.store.get(&status::agent_path(&node)).await?
@@ -189,10 +187,48 @@ pub(super) async fn fenced_holders(
             && agent.state == AgentState::Fenced
             && (agent.guarded.contains(&sid) || agent.exempt.contains(&sid))
         {
-            holders.insert(file.version, (node, agent));
+            newest = newest.max(Some(file.version));
         }
     }
-    Ok(holders)
+    Ok(newest)
+}
+
+/// The manager's status and its version, if it has a record of fences.
+async fn status_with_fences(guests: &Guests) -> Result<Option<(ManagerStatus, u64)>, Error> {
+    let Some(file) = guests.store.get(status::MANAGER).await? else { return Ok(None) };
+    // It has an entry for each HA guest, so an ordinary start does not parse it.
+    let text = Some(file.text()).filter(|text| text.contains("\"fenced\""));
+    Ok(text.and_then(|text| status::parse(&text)).map(|manager| (manager, file.version)))
+}
+
+/// Removes a guest's record of fences after its deletion or a start outside HA. One that remains only makes the next start fence again.
+pub(crate) async fn forget_fences(guests: &Guests, vmid: Vmid) {
+    if let Ok(Some((mut manager, version))) = status_with_fences(guests).await
+        && manager.fenced.remove(&vmid.get()).is_some()
+        && let Err(error) = guests.store.put(status::MANAGER, status::print(&manager), Some(version)).await
+    {
+        tracing::warn!(vmid = vmid.get(), %error, "cannot record that the takeover is complete");
+    }
+}
+
+async fn last_recorded_fence(guests: &Guests, vmid: Vmid) -> Result<Option<u64>, Error> {
+    Ok(recorded_fences(guests, vmid).await?.values().map(|fence| fence.version).max())
+}
+
+/// The other nodes that were fenced with this guest since its last start.
+async fn recorded_fences(guests: &Guests, vmid: Vmid) -> Result<BTreeMap<String, Fence>, Error> {
+    let manager = status_with_fences(guests).await?;
+    let mut fences = manager.and_then(|(mut it, _)| it.fenced.remove(&vmid.get())).unwrap_or_default();
+    fences.remove(&guests.node);
+    Ok(fences)
+}
+
+/// A fenced node whose kernel may still write a container's cache back, and which relies on the takeover to wait for its image
+/// locks or to blocklist it. Call this with the guest's lease held.
+pub(crate) async fn late_writer(guests: &Guests, vmid: Vmid) -> Result<Option<String>, Error> {
+    let writer = recorded_fences(guests, vmid).await?.into_iter().find(|(_, fence)| fence.may_write);
+    let Some((node, _)) = writer else { return Ok(None) };
+    Ok((!is_declared(guests, vmid).await?).then_some(node))
 }
 
 #[cfg(test)]
@@ -222,6 +258,30 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_node_that_has_rejoined_is_still_fenced_at_the_storage() {
+        let configd = FakeStore::default();
+        configd.put("nodes/hp2/lrm_status", r#"{"state":"active"}"#);
+        configd.put(status::MANAGER, include_str!("../../tests/data/manager-status-fenced.json"));
+        let (_root, guests) = guests("hp1", &configd);
+        let [container, vm, returned] = [100, 101, 102].map(|vmid| Vmid::try_from(vmid).unwrap());
+        for (vmid, fence, writer) in
+            [(container, Some(9), Some("hp3")), (vm, Some(9), None), (returned, None, None)]
+        {
+            assert_eq!(last_fence(&guests, vmid).await.unwrap(), fence, "{vmid}");
+            assert_eq!(late_writer(&guests, vmid).await.unwrap().as_deref(), writer, "{vmid}");
+        }
+        configd.put("priv/quorate/jobs/takeover/100", "");
+        assert_eq!(late_writer(&guests, container).await.unwrap(), None, "it is declared off");
+
+        let (config, outside_ha) = (VmConfig::default(), StartOptions::default());
+        for expected in [Some(Takeover::Failover), None] {
+            assert_eq!(fence_previous(&guests, vm, &config, &outside_ha, false).await.unwrap(), expected);
+            forget_fences(&guests, vm).await;
+        }
+        assert_eq!(last_fence(&guests, container).await.unwrap(), Some(9));
+    }
+
+    #[tokio::test]
     async fn the_takeover_of_a_container_spares_no_ceph_client_for_another_guests_reference() {
         let configd = FakeStore::default();
         configd.put("storage.cfg", "rbd: ceph\n\tpool rbd\n");
@@ -236,8 +296,10 @@ mod tests {
         let options = StartOptions { for_ha: true, ..StartOptions::default() };
 
         // The storage is unusable, so the attempt to blocklist shows as its error.
-        let error = fence_previous(&guests, guest, &config, &options, true).await.unwrap_err();
-        assert!(quorate_daemon::status::has_reason(&error.into(), Reason::StorageUnusable));
+        for has_late_writer in [true, false] {
+            let error = fence_previous(&guests, guest, &config, &options, has_late_writer).await.unwrap_err();
+            assert!(quorate_daemon::status::has_reason(&error.into(), Reason::StorageUnusable));
+        }
 
         configd.put("priv/lease/101", "node: hp3\nsince: 1\n");
         let status: tonic::Status =

@@ -96,7 +96,7 @@ impl Container {
         self.silence()?;
         if self.notes.is_none() {
             let images: Vec<Image> = self.images().cloned().map(Image::of_container).collect();
-            let started = Notes::start(&images, self.vmid);
+            let started = Notes::start(&images, self.vmid, |_| None);
             self.notes = Some(started.map_err(|error| format!("its volumes cannot be watched: {error}"))?);
         }
         self.notes.as_ref().and_then(Notes::kill_cause).map_or(Ok(()), Err)
@@ -118,8 +118,11 @@ impl Container {
         if !files.silenced().exists() {
             // Without its links, a kill could not unmount that, and so might never release the image locks. With them, it
             // would write outdated data.
-            if let Some(mount) = self.processes.own_network_mount() {
-                return Err(format!("the container has mounted a network file system ({})", mount.kind));
+            if let Some(kind) = self.processes.own_network_mount() {
+                return Err(format!("the container has mounted a network file system ({kind})"));
+            }
+            if let Some(kind) = self.processes.extra_share() {
+                return Err(format!("the container has a writable file system ({kind}) besides its volumes"));
             }
             self.set_links(false)?;
             let recorded = fs::write(files.silenced(), self.error_count().to_string());
@@ -230,7 +233,9 @@ impl Container {
     }
 
     pub(crate) fn kill(&mut self) {
-        self.processes.fence();
+        if let Err(error) = self.processes.fence() {
+            log(&format!("cannot wait for the container's cached writes to shares: {error}"));
+        }
     }
 }
 

@@ -60,7 +60,10 @@ impl Image {
     pub(crate) fn is_locked_on_server(&self, mountinfo: &str) -> bool {
         let mount = mountinfo.lines().find(|line| line.split(' ').next() == Some(&self.mount_id));
         let file_system = mount.and_then(|line| line.split_once(" - ")).map_or("", |(_, rest)| rest);
-        self.is_locked && file_system.starts_with("nfs") && file_system.contains(",local_lock=none")
+        self.is_locked
+            && file_system.starts_with("nfs")
+            && file_system.contains(",local_lock=none")
+            && !quorate_lxc::nfs_recovers_lost_locks()
     }
 }
 

@@ -23,6 +23,7 @@ mod predecessor;
 mod process;
 mod vm;
 mod watchdog;
+mod write_back;
 
 use std::{
     fs,

@@ -16,7 +16,7 @@ use std::{
 use nix::libc::{O_NOFOLLOW, O_NONBLOCK};
 use quorate_formats::guest::runtime::suspension_note;
 
-use crate::images::Image;
+use crate::{images::Image, write_back};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long an exiting guard waits for the removal of its notes.
@@ -31,17 +31,21 @@ pub(crate) struct Notes {
 
 impl Notes {
     /// Writes back the images' page cache, as the exit of QEMU would, and then maintains their notes.
-    pub(crate) fn start(images: &[Image], vmid: u32) -> io::Result<Self> {
+    ///
+    /// The file that `announce` returns for an image stays open until its write-back has ended.
+    pub(crate) fn start(
+        images: &[Image],
+        vmid: u32,
+        announce: impl Fn(&Image) -> Option<File>,
+    ) -> io::Result<Self> {
         let (report, kill_causes) = mpsc::channel();
         let mut threads = Vec::new();
         for image in images.iter().cloned() {
             let ((thread, ended), report) = (mpsc::channel(), report.clone());
             threads.push(thread);
+            let announcement = announce(&image);
             thread::Builder::new().spawn(move || {
-                if image.is_cached {
-                    // QEMU gets any error at its own next flush.
-                    let _ = File::open(&image.descriptor).and_then(|file| file.sync_data());
-                }
+                write_back::run(&image, announcement);
                 if image.is_volume() {
                     let note = suspension_note(&image.path, vmid);
                     if let Some(cause) = watch(&image, &note, &ended) {

@@ -15,12 +15,12 @@ use rustix::process::{Pid, Signal};
 use tokio::io::unix::AsyncFd;
 
 use crate::{
-    images::{OpenFiles, volume_folders},
+    images::{Image, OpenFiles, volume_folders},
     log,
     marks::{Marks, awaits_volumes},
     notes::Notes,
     process::{Activity, Process, proc_dir},
-    register,
+    register, write_back,
 };
 
 /// The time that QEMU gets to stop. A kill after it still precedes the takeover and the shortest watchdog timeout.
@@ -44,6 +44,7 @@ pub(crate) struct Vm {
     exit: AsyncFd<OwnedFd>,
     /// This guard or its predecessor has frozen it.
     is_frozen: bool,
+    is_killed: bool,
     /// Since when it should be frozen, and is not verified to be.
     unverified_since: Option<Moment>,
     /// Exists once QEMU can open and lock no more files.
@@ -63,6 +64,7 @@ impl Vm {
             qemu,
             swtpm: Process::open(&files.tpm_pid(), &files.tpm_mark())?,
             is_frozen: false,
+            is_killed: false,
             unverified_since: None,
             suspension: None,
             marks: Marks::load(directory, vmid),
@@ -94,12 +96,28 @@ impl Vm {
         }
         if self.suspension.is_none() && activity != Activity::Running {
             self.freeze_scope(true);
-            let started = OpenFiles::of(self.qemu.pid, &self.directory)
-                .and_then(|files| Notes::start(&files.images, self.vmid).map(|notes| (files, notes)));
+            let started = OpenFiles::of(self.qemu.pid, &self.directory).and_then(|files| {
+                Notes::start(&files.images, self.vmid, |image| self.announce(image))
+                    .map(|notes| (files, notes))
+            });
             self.suspension = Some(started.map_err(|error| format!("its disks cannot be watched: {error}"))?);
         }
         self.verify(now, activity, conditions)?;
         self.kill_cause(conditions).map_or(Ok(()), Err)
+    }
+
+    /// Has the watchdog wait for an image's write-back, unless it is clean or its server rejects late writes.
+    fn announce(&self, image: &Image) -> Option<fs::File> {
+        let mountinfo = fs::read_to_string(proc_dir(self.qemu.pid).join("mountinfo")).unwrap_or_default();
+        if !image.is_cached
+            || RuntimeFiles(&self.directory).flushed().exists()
+            || image.is_locked_on_server(&mountinfo)
+        {
+            return None;
+        }
+        let report =
+            |error: &io::Error| log(&format!("cannot tell the watchdog about the write-back: {error}"));
+        write_back::announce(&self.directory).inspect_err(report).ok()
     }
 
     fn verify(&mut self, now: Moment, activity: Activity, conditions: Conditions) -> Result<(), String> {
@@ -167,9 +185,21 @@ impl Vm {
     }
 
     /// Kills swtpm first, because it saves its state when QEMU disconnects.
-    pub(crate) fn kill(&self) {
+    pub(crate) fn kill(&mut self) {
+        // A suspension has begun the write-back already.
+        let writes_back = !std::mem::replace(&mut self.is_killed, true) && self.suspension.is_none();
+        let files = writes_back.then(|| OpenFiles::of(self.qemu.pid, &self.directory).ok()).flatten();
+        let images = files.unwrap_or_default().images.into_iter();
+        let announced: Vec<_> = images.filter_map(|image| Some((self.announce(&image)?, image))).collect();
         self.signal_swtpm(Signal::KILL);
         self.qemu.signal(Signal::KILL);
+        for (announcement, image) in announced {
+            if let Err(error) =
+                std::thread::Builder::new().spawn(move || write_back::run(&image, Some(announcement)))
+            {
+                log(&format!("cannot wait for the VM's cached writes: {error}"));
+            }
+        }
     }
 
     /// Waits for the exit of QEMU, and cleans up after a suspension.

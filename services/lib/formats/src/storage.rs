@@ -252,6 +252,17 @@ impl Storage {
         content.filter(|content| has_files || matches!(*content, "images" | "rootdir")).collect()
     }
 
+    /// Whether its type or its mount options keep the lock of a volume in one kernel.
+    #[must_use]
+    pub fn has_only_local_locks(&self) -> bool {
+        let mut options = self.settings.get("options").map_or("", String::as_str).split(',');
+        match self.kind.as_str() {
+            "nfs" => options
+                .any(|option| matches!(option.trim(), "nolock" | "local_lock=all" | "local_lock=posix")),
+            kind => matches!(kind, "cifs" | "lvm"),
+        }
+    }
+
     /// Whether all nodes see the same volumes.
     #[must_use]
     pub fn is_shared(&self) -> bool {

@@ -27,8 +27,8 @@ pub(crate) struct OpenShares(BTreeMap<String, Arc<OnceLock<OwnedFd>>>);
 
 impl OpenShares {
     /// Opens each new share of this init on a thread of its own.
-    pub(crate) fn update(&mut self, init: u32) -> io::Result<()> {
-        for (device, share) in shares(init)? {
+    pub(crate) fn update(&mut self, monitor: u32, init: u32) -> io::Result<()> {
+        for (device, share) in shares(monitor, init)? {
             // A descriptor would keep the container from unmounting its own.
             if share.is_of_host && !self.0.contains_key(&device) {
                 let slot = self.0.entry(device.clone()).or_default().clone();
@@ -57,9 +57,9 @@ struct View {
 }
 
 impl View {
-    fn of(init: u32) -> io::Result<Self> {
+    fn of(monitor: u32, init: u32) -> io::Result<Self> {
         let root = open(format!("/proc/{init}/root"), OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-        Ok(Self { _namespace: namespace(init)?, root, shares: shares(init)? })
+        Ok(Self { _namespace: namespace(init)?, root, shares: shares(monitor, init)? })
     }
 
     fn open(&self, share: &Share) -> rustix::io::Result<OwnedFd> {
@@ -85,7 +85,11 @@ pub(crate) struct Flush {
 impl Flush {
     /// Holds the mounts of these processes. It accesses no storage.
     pub(crate) fn prepare(monitor: u32, init: Option<u32>, open: OpenShares) -> io::Result<Self> {
-        Ok(Self { volumes: namespace(monitor)?, view: init.and_then(|init| View::of(init).ok()), open })
+        Ok(Self {
+            volumes: namespace(monitor)?,
+            view: init.and_then(|init| View::of(monitor, init).ok()),
+            open,
+        })
     }
 
     /// Waits for the last process, flushes the shares, and releases the root volume last. This blocks for as long as a storage does.
@@ -118,7 +122,6 @@ fn namespace(pid: u32) -> io::Result<fs::File> {
     fs::File::open(format!("/proc/{pid}/ns/mnt"))
 }
 
-fn shares(init: u32) -> io::Result<BTreeMap<String, Share>> {
-    let (container, host) = (fs::read(format!("/proc/{init}/mountinfo"))?, fs::read("/proc/self/mountinfo")?);
-    Ok(mounts::shares(&String::from_utf8_lossy(&container), &String::from_utf8_lossy(&host)))
+fn shares(monitor: u32, init: u32) -> io::Result<BTreeMap<String, Share>> {
+    Ok(mounts::shares(&mounts::read(init)?, &mounts::read(monitor)?, &mounts::read("self")?))
 }

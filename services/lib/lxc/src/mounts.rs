@@ -2,25 +2,34 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::PathBuf,
+    fmt::Display,
+    fs, io,
+    path::{Path, PathBuf},
 };
 
 /// File systems whose client is in the kernel, and outlives the processes of a container.
 const NETWORK_FILE_SYSTEMS: [&str; 5] = ["ceph", "cifs", "nfs", "nfs4", "smb3"];
 
-/// A network file system that a container has mounted itself, and so reaches through its own NICs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct NetworkMount {
-    /// Its type, such as `nfs4`.
-    pub kind: &'static str,
-    /// Whether it is mounted for writing.
-    pub is_writable: bool,
+/// The end of the directory in which the monitor has one mount for each volume.
+const VOLUMES: &str = "quorate-rootfs/volumes";
+
+/// Whether this host's NFS client takes a lost lock again and continues to write, so that the lock protects nothing.
+#[must_use]
+pub fn nfs_recovers_lost_locks() -> bool {
+    fs::read_to_string("/sys/module/nfs/parameters/recover_lost_locks").is_ok_and(|value| value.trim() == "Y")
+}
+
+/// The `mountinfo` of a PID or of `self`.
+pub(crate) fn read(process: impl Display) -> io::Result<String> {
+    Ok(String::from_utf8_lossy(&fs::read(format!("/proc/{process}/mountinfo"))?).into_owned())
 }
 
 /// A line of `mountinfo`.
 pub(crate) struct Entry<'a> {
     /// `MAJOR:MINOR`. A bind mount has that of its source.
     pub(crate) device: &'a str,
+    /// The mounted directory of the file system.
+    root: &'a str,
     /// With octal escapes.
     pub(crate) point: &'a str,
     pub(crate) kind: &'a str,
@@ -30,11 +39,12 @@ pub(crate) struct Entry<'a> {
 pub(crate) fn entries(mountinfo: &str) -> impl Iterator<Item = Entry<'_>> {
     mountinfo.lines().filter_map(|line| {
         let (fields, file_system) = line.split_once(" - ")?;
-        let [_, _, device, _, point, options, ..] = fields.split(' ').collect::<Vec<_>>()[..] else {
+        let [_, _, device, root, point, options, ..] = fields.split(' ').collect::<Vec<_>>()[..] else {
             return None;
         };
         Some(Entry {
             device,
+            root,
             point,
             kind: file_system.split(' ').next()?,
             is_writable: options.starts_with("rw"),
@@ -46,14 +56,33 @@ fn devices(mountinfo: &str) -> BTreeSet<&str> {
     entries(mountinfo).map(|entry| entry.device).collect()
 }
 
-/// A network file system that `container` has and `host` lacks; a writable one if there is one.
-pub(crate) fn own_network_mount(container: &str, host: &str) -> Option<NetworkMount> {
-    let host = devices(host);
-    let own = entries(container).filter(|entry| !host.contains(entry.device)).filter_map(|entry| {
-        let kind = NETWORK_FILE_SYSTEMS.into_iter().find(|kind| *kind == entry.kind)?;
-        Some(NetworkMount { kind, is_writable: entry.is_writable })
-    });
-    own.max_by_key(|mount| mount.is_writable)
+/// The devices of a container's volumes, given the `mountinfo` of its monitor.
+fn volumes(monitor: &str) -> BTreeSet<&str> {
+    let is_staged =
+        |entry: &Entry<'_>| Path::new(entry.point).parent().is_some_and(|it| it.ends_with(VOLUMES));
+    entries(monitor).filter(is_staged).map(|entry| entry.device).collect()
+}
+
+/// Whether a process still sees the host's mounts, as an init does until it has changed its root, or one that is being attached.
+fn has_root_of(container: &str, host: &str) -> bool {
+    let roots =
+        |mountinfo| entries(mountinfo).filter(|entry| entry.point == "/").map(|it| (it.device, it.root));
+    roots(container).any(|own| roots(host).any(|root| root == own))
+}
+
+/// The type of a network file system that a container has mounted itself, and so reaches through its own NICs.
+pub(crate) fn own_network_mount<'a>(container: &'a str, monitor: &str) -> Option<&'a str> {
+    let of_host = devices(monitor);
+    let is_own =
+        |entry: &Entry<'_>| NETWORK_FILE_SYSTEMS.contains(&entry.kind) && !of_host.contains(entry.device);
+    entries(container).find(is_own).filter(|_| !has_root_of(container, monitor)).map(|entry| entry.kind)
+}
+
+/// The type of one of a container's [`shares`] that is none of its volumes.
+pub(crate) fn extra_share<'a>(container: &'a str, monitor: &str, host: &str) -> Option<&'a str> {
+    let (shares, volumes) = (shares(container, monitor, host), volumes(monitor));
+    let is_extra = |entry: &Entry<'_>| shares.contains_key(entry.device) && !volumes.contains(entry.device);
+    entries(container).find(is_extra).map(|entry| entry.kind)
 }
 
 /// A writable file system of a container that another node may reach too.
@@ -66,12 +95,12 @@ pub(crate) struct Share {
 }
 
 /// The shares of a container by device: file systems on the network, those of the host with a server, and those on a block device
-/// that the host has not mounted, except the root. Cluster file systems keep their own caches coherent.
-pub(crate) fn shares(container: &str, host: &str) -> BTreeMap<String, Share> {
-    let root = |mountinfo| entries(mountinfo).find(|entry| entry.point == "/").map(|entry| entry.device);
-    let (own_root, of_host, mut shares) = (root(container), devices(host), BTreeMap::new());
-    // Until it has changed its root, an init sees all mounts of the host.
-    if own_root == root(host) {
+/// that the host has not mounted, except the root volume. Cluster file systems keep their own caches coherent.
+pub(crate) fn shares(container: &str, monitor: &str, host: &str) -> BTreeMap<String, Share> {
+    let root = entries(container).find(|entry| entry.point == "/").map(|entry| entry.device);
+    let root_volume = root.filter(|device| volumes(monitor).contains(device));
+    let (of_host, mut shares) = (devices(host), BTreeMap::new());
+    if has_root_of(container, host) {
         return shares;
     }
     for entry in entries(container).filter(|entry| entry.is_writable) {
@@ -80,7 +109,9 @@ pub(crate) fn shares(container: &str, host: &str) -> BTreeMap<String, Share> {
             kind if NETWORK_FILE_SYSTEMS.contains(&kind) => true,
             "fuse.lxcfs" => false,
             kind if is_of_host => matches!(kind.split('.').next(), Some("9p" | "fuse" | "virtiofs")),
-            _ => !entry.device.starts_with("0:") && Some(entry.device) != own_root,
+            // These have no device number of their own.
+            "btrfs" | "zfs" => Some(entry.device) != root_volume,
+            _ => !entry.device.starts_with("0:") && Some(entry.device) != root_volume,
         };
         if is_share {
             shares
@@ -102,6 +133,8 @@ mod tests {
 
     const HOST: &str = "22 1 8:1 / / rw - ext4 /dev/sda1 rw\n\
         40 22 0:51 / /mnt/pve/nas rw master:7 - nfs4 nas:/a rw,vers=4.2\n";
+    const MONITOR: &str = "70 60 7:0 / /run/quorate-rootfs/volumes/rootfs rw - ext4 /dev/loop0 rw\n\
+        71 60 7:1 / /run/quorate-rootfs/volumes/mp0 rw - ext4 /dev/loop1 rw\n";
     const BOUND: &str = "90 80 7:0 / / rw - ext4 /dev/loop0 rw\n91 90 0:60 / /run rw - tmpfs none rw\n\
         92 90 0:51 /iso /srv ro master:7 - nfs4 nas:/a rw,vers=4.2\n";
 
@@ -109,9 +142,26 @@ mod tests {
     fn a_network_file_system_of_the_host_is_not_the_containers_own() {
         assert_eq!(own_network_mount(BOUND, HOST), None);
         let reads = format!("{BOUND}94 90 0:62 / /media ro - cifs //nas/b ro\n");
-        assert_eq!(own_network_mount(&reads, HOST), Some(NetworkMount { kind: "cifs", is_writable: false }));
-        let writes = format!("93 90 0:61 / /data rw shared:9 - nfs4 nas:/a rw,vers=4.2\n{reads}");
-        assert_eq!(own_network_mount(&writes, HOST), Some(NetworkMount { kind: "nfs4", is_writable: true }));
+        assert_eq!(own_network_mount(&reads, HOST), Some("cifs"));
+    }
+
+    #[test]
+    fn any_writable_share_besides_the_volumes_is_found() {
+        for (case, line, expected) in [
+            ("read-only", "0:62 / /a ro - cifs //nas/b ro", None),
+            ("a volume", "7:1 / /a rw - ext4 /dev/loop1 rw", None),
+            ("local to the host", "8:1 /srv /a rw - ext4 /dev/sda1 rw", None),
+            ("its own share", "0:61 / /a rw shared:9 - nfs4 nas:/a rw", Some("nfs4")),
+            ("a share of the host", "0:51 /b /a rw - nfs4 nas:/a rw", Some("nfs4")),
+            ("a device", "8:16 / /a rw - xfs /dev/sdb rw", Some("xfs")),
+            ("a device with btrfs", "0:70 / /a rw - btrfs /dev/sdb rw", Some("btrfs")),
+        ] {
+            assert_eq!(extra_share(&format!("{BOUND}93 90 {line}\n"), MONITOR, HOST), expected, "{case}");
+        }
+        // `lxc.rootfs.path` names a device, or a directory.
+        assert_eq!(extra_share("90 80 8:16 / / rw - xfs /dev/sdb rw\n", MONITOR, HOST), Some("xfs"));
+        let directory = HOST.replace("8:1 / /", "8:1 /srv /");
+        assert_eq!(extra_share(&directory, MONITOR, HOST), Some("nfs4"));
     }
 
     #[test]
@@ -125,9 +175,9 @@ mod tests {
         let (container, host) = (container + fuse, format!("{HOST}{fuse}"));
         let expected = [("/my data\\040", true), ("/ceph", true), ("/san", false)];
         assert_eq!(
-            Vec::from_iter(shares(&container, &host).into_values()),
+            Vec::from_iter(shares(&container, MONITOR, &host).into_values()),
             expected.map(|(point, is_of_host)| Share { point: point.into(), is_of_host })
         );
-        assert!(shares(&host, &host).is_empty());
+        assert!(shares(&host, MONITOR, &host).is_empty());
     }
 }

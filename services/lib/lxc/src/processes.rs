@@ -17,7 +17,7 @@ use rustix::{
 };
 
 use crate::{
-    ContainerFiles, NetworkMount,
+    ContainerFiles,
     flush::{Flush, OpenShares},
     mounts,
 };
@@ -165,24 +165,34 @@ impl Processes {
     pub fn open_shares(&mut self) {
         if let Some(init) = self.init().map(|init| init.pid) {
             // The flush opens what is missing.
-            let _ = self.shares.update(init);
+            let _ = self.shares.update(self.monitor.pid, init);
         }
     }
 
     /// Kills the container for fencing. Its root volume stays in use until its cached writes to shares and devices are done.
-    pub fn fence(&mut self) {
-        // Only the first call finds the monitor.
-        if let Some(copy) = Self::open(&self.directory)
-            && let Ok(flush) =
-                Flush::prepare(copy.monitor.pid, copy.init().map(|init| init.pid), self.shares.clone())
-        {
-            // The kill must not depend on this thread.
-            let _ = std::thread::Builder::new()
-                .name("flush".to_owned())
-                .spawn(move || flush.run(|| copy.is_alive()));
-        }
+    ///
+    /// # Errors
+    /// If nothing waits for those writes. The container is killed all the same.
+    pub fn fence(&mut self) -> io::Result<()> {
+        let flushing = self.begin_flush();
         self.kill();
         self.thaw_file_systems();
+        flushing
+    }
+
+    fn begin_flush(&self) -> io::Result<()> {
+        // Only the first call finds the monitor.
+        let Some(copy) = Self::open(&self.directory) else { return Ok(()) };
+        let flush =
+            match Flush::prepare(copy.monitor.pid, copy.init().map(|init| init.pid), self.shares.clone()) {
+                // The monitor is exiting.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+                prepared => prepared?,
+            };
+        std::thread::Builder::new()
+            .name("flush".to_owned())
+            .spawn(move || flush.run(|| copy.is_alive()))
+            .map(drop)
     }
 
     /// Whether it has an init that is not exiting. It has none while it boots, reboots or stops.
@@ -203,10 +213,43 @@ impl Processes {
         })
     }
 
-    /// A network file system that it has mounted itself; a writable one if it has one.
+    /// The type of a network file system that it has mounted itself, even read-only.
     #[must_use]
-    pub fn own_network_mount(&self) -> Option<NetworkMount> {
-        mounts::own_network_mount(&self.init()?.read("mountinfo"), &self.mounts())
+    pub fn own_network_mount(&self) -> Option<String> {
+        let monitor = self.mounts();
+        self.mount_tables()
+            .iter()
+            .find_map(|table| mounts::own_network_mount(table, &monitor))
+            .map(str::to_owned)
+    }
+
+    /// The type of a writable file system besides its volumes that another node may reach, whoever has mounted it.
+    #[must_use]
+    pub fn extra_share(&self) -> Option<String> {
+        let (monitor, host) = (self.mounts(), mounts::read("self").ok()?);
+        let tables = if monitor.is_empty() { Vec::new() } else { self.mount_tables() };
+        tables.iter().find_map(|table| mounts::extra_share(table, &monitor, &host)).map(str::to_owned)
+    }
+
+    /// The `mountinfo` of its init, and of each nested mount namespace that can have further shares.
+    fn mount_tables(&self) -> Vec<String> {
+        let Some(init) = self.init() else { return Vec::new() };
+        let namespace = |pid: &str, kind: &str| fs::read_link(format!("/proc/{pid}/ns/{kind}")).ok();
+        let (pid, mut tables) = (init.pid.to_string(), vec![init.read("mountinfo")]);
+        // In a user namespace, neither a device nor a share can be mounted.
+        if namespace(&pid, "user") != namespace("self", "user") {
+            return tables;
+        }
+        // A table omits the mounts outside its process's root.
+        let view = |pid: &str| namespace(pid, "mnt").zip(fs::read_link(format!("/proc/{pid}/root")).ok());
+        let mut seen = BTreeSet::from([view(&pid), None]);
+        let control = freezer_control(&init.read("cgroup"), true);
+        for cgroup in control.iter().filter_map(|(file, _)| file.parent()).flat_map(cgroup_tree) {
+            let pids = fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default();
+            let first = pids.lines().filter(|pid| seen.insert(view(pid)));
+            tables.extend(first.filter_map(|pid| mounts::read(pid).ok()));
+        }
+        tables
     }
 
     /// Whether its processes are frozen. One that waits in the kernel freezes before it returns from there.
@@ -281,11 +324,23 @@ fn freezer_control(cgroups: &str, frozen: bool) -> Option<(PathBuf, &'static str
     Some((cgroup.join("cgroup.freeze"), if frozen { "1" } else { "0" }))
 }
 
+/// A cgroup and those below it, parents first.
+fn cgroup_tree(top: &Path) -> Vec<PathBuf> {
+    let (mut pending, mut cgroups) = (vec![top.to_owned()], Vec::new());
+    while let Some(cgroup) = pending.pop() {
+        let entries = fs::read_dir(&cgroup).into_iter().flatten().flatten();
+        let below = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+        pending.extend(below.map(|entry| entry.path()));
+        cgroups.push(cgroup);
+    }
+    cgroups
+}
+
 /// Thaws a cgroup and those below it, which the container may have frozen itself. Their processes are killed first, as they would
 /// otherwise run until the init has exited.
 fn kill_and_thaw(top: &Path) {
-    let (mut pending, mut cgroups) = (vec![top.to_owned()], Vec::new());
-    while let Some(cgroup) = pending.pop() {
+    let cgroups = cgroup_tree(top);
+    for cgroup in &cgroups {
         let pids = fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default();
         for process in pids.lines().filter_map(Process::open) {
             // The PID may have been reused.
@@ -293,10 +348,6 @@ fn kill_and_thaw(top: &Path) {
                 process.signal(Signal::KILL);
             }
         }
-        let entries = fs::read_dir(&cgroup).into_iter().flatten().flatten();
-        let below = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-        pending.extend(below.map(|entry| entry.path()));
-        cgroups.push(cgroup);
     }
     for cgroup in cgroups {
         let _ = fs::write(cgroup.join("freezer.state"), "THAWED");

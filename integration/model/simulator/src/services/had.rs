@@ -261,7 +261,7 @@ async fn run_agent(node: Node) {
                 agent.set_lifetime(agent.extended_lifetime(lifetime, intent.lease_min, quorum));
                 agent.set_quorum(now, quorum);
                 agent.set_unsynced(members.unsynced());
-                agent.set_pinned(mirror.inventory.pinned(&node.name()));
+                agent.set_pinned(mirror.inventory.pinned(&node.name(), false));
                 outputs.extend(agent.round(
                     now,
                     &mirror.files,

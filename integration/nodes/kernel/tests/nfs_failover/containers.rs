@@ -194,9 +194,9 @@ fn long_a_container_reports_its_own_share_and_keeps_its_volume_until_its_shares_
     sh(&format!(
         "{inside} mkdir /own; {inside} mount -t nfs4 -o vers=4.2,addr=10.99.2.1,nosharecache 10.99.2.1:/ /own"
     ));
-    wait_until("the share is reported", || reports("it has mounted nfs4 itself"));
+    wait_until("the share is reported", || reports("it has mounted nfs4 besides its volumes"));
     sh(&format!("{inside} umount /own"));
-    wait_until("the report ends", || reports("itself").err().ok_or("it is reported"));
+    wait_until("the report ends", || reports("besides").err().ok_or("it is reported"));
     sh(&format!("kill -KILL {}", init.replace("/proc/", "")));
     wait_until("it has stopped", || on(1, "pct status 100 | grep stopped"));
 

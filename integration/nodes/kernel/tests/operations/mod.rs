@@ -53,6 +53,14 @@ fn cluster(nodes: u8) -> Cluster {
     cluster
 }
 
+/// Starts Ceph for the storage `s`.
+fn start_ceph(cluster: &Cluster) -> Option<Ceph> {
+    let ceph = Ceph::start(Ipv4Addr::LOCALHOST)?;
+    sh(concat!("cp '", env!("CARGO_MANIFEST_DIR"), "/cached-ceph' /usr/sbin/ceph"));
+    cluster.put("priv/ceph/s.keyring", &ceph.keyring());
+    Some(ceph)
+}
+
 fn walk_all(cluster: &Cluster, section: &str, used: &dyn Fn() -> u64) {
     cluster.put("storage.cfg", &format!("{LOCAL}{section}"));
     let kind = section.split(':').next().expect("a type");
@@ -189,8 +197,7 @@ fn long_the_table_holds_for_zfspool() {
 #[ignore = "takes minutes; run-tests --long"]
 fn long_the_table_holds_for_rbd() {
     let cluster = cluster(3);
-    let Some(ceph) = Ceph::start(Ipv4Addr::LOCALHOST) else { return };
-    cluster.put("priv/ceph/s.keyring", &ceph.keyring());
+    let Some(ceph) = start_ceph(&cluster) else { return };
     walk_all(&cluster, &ceph.section("s"), &|| table::rbd_usage(&ceph));
 }
 

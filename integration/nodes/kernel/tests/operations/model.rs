@@ -1,15 +1,14 @@
 //! Random sequences of operations on each type of storage: see `integration/nodes/guests/disk_model`.
 
-use std::{net::Ipv4Addr, process::Command};
+use std::process::Command;
 
-use ceph_fixture::Ceph;
 use kernel_tests::{
     pools::{thin_pool, zfs_pool},
     sh,
     shares::nfs_section,
 };
 
-use super::{Cluster, LOCAL, THIN, ZFS, cluster};
+use super::{Cluster, LOCAL, THIN, ZFS, cluster, start_ceph};
 
 fn run_model(cluster: &Cluster, section: &str) {
     cluster.put("storage.cfg", &format!("{LOCAL}{section}"));
@@ -53,7 +52,6 @@ fn long_no_data_is_lost_on_nfs() {
 #[ignore = "takes hours; run-tests --long"]
 fn long_no_data_is_lost_on_ceph() {
     let cluster = cluster(2);
-    let Some(ceph) = Ceph::start(Ipv4Addr::LOCALHOST) else { return };
-    cluster.put("priv/ceph/s.keyring", &ceph.keyring());
+    let Some(ceph) = start_ceph(&cluster) else { return };
     run_model(&cluster, &ceph.section("s"));
 }

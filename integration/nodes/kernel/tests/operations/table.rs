@@ -371,6 +371,18 @@ impl Walk<'_> {
             };
             if lists("\"guarded\"") || lists("\"exempt\"") { Ok(()) } else { Err(status) }
         });
+        if matches!(self.subject.kind, "cifs" | "lvm") {
+            let needs_watchdog = |expected: bool| {
+                eventually("the status shows whether the VM needs a watchdog", || {
+                    let status = self.cluster.try_on(2, "ha-manager status 2>&1")?;
+                    let cause = if expected { "scsi0 has no lock between hosts" } else { "neither fenced" };
+                    if status.contains(cause) == expected { Ok(()) } else { Err(status) }
+                });
+            };
+            needs_watchdog(true);
+            self.cluster.on(1, "pvesm set s --image-locking 0");
+            needs_watchdog(false);
+        }
         self.cluster.playground("kill hp1").expect("the node runs");
         let survivor = eventually("HA has decided", || {
             let status = self.cluster.try_on(2, "ha-manager status 2>&1")?;

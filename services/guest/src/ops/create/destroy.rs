@@ -74,6 +74,7 @@ pub(crate) async fn destroy(
     let next = operation.record().committed(&VmConfig::default(), &volumes);
     engine::transact(guests, &operation, next, transaction, Permissions::Drop).await?;
     takeover::complete(guests, vmid).await;
+    takeover::forget_fences(guests, vmid).await;
     let Report { deleted, kept, error, .. } =
         engine::settle(guests, &operation, GuestLock::Held(guest_lock)).await;
     let reasons = kept.iter().map(|(volume, error)| format!("{volume}: {}", chain(error)));

@@ -14,7 +14,7 @@ use crate::{
     boot::onboot::blame_storage,
     checks::{capacity::check_failover_capacity, firewall, settings},
     error::Error,
-    ha::{HaState, exemption::Admission, fence, late_writer::LateWriter, takeover},
+    ha::{HaState, exemption::Admission, fence, takeover},
     ops::{configure::change::keeping_volumes, create::container::node_defaults, disk::templates, migrate},
     registry::{Guests, LoadedConfig, config::check_lock, lease, supervisor::container::supervise},
 };
@@ -43,9 +43,9 @@ pub(crate) async fn start_container(
     let changed = is_changed.then(|| loaded.config.to_string());
     lease::acquire(guests, vmid, &loaded, changed, ha).await?;
     let prepared = async {
-        let writer = if ha.is_managed { LateWriter::find(guests, vmid).await? } else { None };
-        let has_writer = writer.as_ref().and_then(LateWriter::live_node).is_some();
-        let mut cause = takeover::fence_previous(guests, vmid, &loaded.config, options, has_writer).await?;
+        let writer = takeover::late_writer(guests, vmid).await?;
+        let mut cause =
+            takeover::fence_previous(guests, vmid, &loaded.config, options, writer.is_some()).await?;
         // Only a container on image files can have a suspended copy, which reads the marks.
         let has_only_files = references::active(&loaded.config)
             .iter()
@@ -66,10 +66,10 @@ pub(crate) async fn start_container(
             return Err(error);
         }
     };
-    match launch(guests, vmid, &loaded.config, ha.guard_epoch(), writer.as_ref()).await {
+    match launch(guests, vmid, &loaded.config, ha.guard_epoch(), writer.as_deref()).await {
         Ok(container) => {
-            if let Some(writer) = writer {
-                writer.settle(guests, vmid).await;
+            if !options.for_ha {
+                takeover::forget_fences(guests, vmid).await;
             }
             // A copy that has lost its lock never resumes, so the start does not depend on the mark.
             if let Some(cause) = cause
@@ -131,19 +131,19 @@ async fn launch(
     vmid: Vmid,
     config: &VmConfig,
     guard_epoch: Option<u64>,
-    writer: Option<&LateWriter>,
+    writer: Option<&str>,
 ) -> Result<Arc<Container>, Error> {
     guard_epoch.map_or(Ok(()), |epoch| check_lease(&guests.root, vmid, epoch))?;
     let (plan, defaults) = (plan(guests, vmid, config).await?, node_defaults(guests));
     let admission = Admission::new(guests, vmid);
-    let admit = |hazards| admission.wait(hazards, writer);
+    let admit = |risk| admission.wait(risk);
     let (container, problems) = guestd_container::launch::launch(
         &guests.containers,
         vmid,
         config,
         plan,
         defaults,
-        guard_epoch,
+        (guard_epoch, writer),
         admit,
     )
     .await?;

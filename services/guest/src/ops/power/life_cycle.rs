@@ -183,6 +183,9 @@ pub(crate) async fn start_holding_lock(
         vm.set_paused_by_daemon(false)?;
         vm.query_status().await.map_err(Error::qmp(vmid))?;
     }
+    if takeover.is_some() && !options.for_ha {
+        ha::takeover::forget_fences(guests, vmid).await;
+    }
     record_start(guests, vmid, vm.process.pid(), began, findings);
     if has_hooks {
         hookscript::run_hook(guests, vmid, config, Phase::PostStart).await?;

@@ -86,8 +86,8 @@ impl Volumes {
     /// Has Ceph reject the writes of a guest's previous instance, after a takeover. The caller holds the guest's lease.
     /// A failure skips no other disk.
     ///
-    /// The client of a disk that another guest has attached may be that guest's, so the disk is skipped. With `is_required`, it is
-    /// fenced if that guest is stopped, and causes [`Error::ImageLocked`] otherwise.
+    /// The client of a disk that another running guest has attached may be that guest's. Such a disk is skipped or, with
+    /// `is_required`, causes [`Error::ImageLocked`].
     pub async fn fence_writers(&self, vmid: Vmid, config: &VmConfig, is_required: bool) -> Result<(), Error> {
         let (storages, active) = (self.storages.storage_config().await?, references::active(config));
         let disks: Vec<VolumeId> = active
@@ -103,15 +103,13 @@ impl Volumes {
         let mut result: Result<(), Error> = Ok(());
         for volume in disks {
             let others = users.others(&volume, vmid);
-            if !is_required && !others.is_empty() {
-                continue;
-            }
             match self.fence_unless_running(vmid, &volume, others).await {
                 Ok(fenced) => {
                     for address in fenced {
                         tracing::info!(vmid = vmid.get(), %volume, %address, "blocklisted the previous Ceph client");
                     }
                 }
+                Err(Error::ImageLocked { .. }) if !is_required => {}
                 // The start reports a missing disk.
                 Err(Error::VolumeUnknown(_)) => {}
                 // The caller reports the first one.

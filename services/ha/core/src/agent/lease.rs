@@ -162,6 +162,11 @@ impl Agent {
             containers: files.resources().keys().any(|sid| sid.is_container()),
             other: files.agent(&self.name).map(|(old, _)| old.other.clone()).unwrap_or_default(),
         };
+        // The node may be cut off between a start and the next renewal.
+        let has_guard = |sid| self.processes.get(sid).is_some_and(|process| process.guarded);
+        for sid in status.guarded.iter().filter(|sid| sid.is_container() && !has_guard(*sid)) {
+            status.protection.entry(status::MountProtection::Enabled).or_default().insert(sid.vmid());
+        }
         // A stop for the host's shutdown has no command ID. It starts nothing, and may outlast the last renewal.
         let commands = self.in_flight.iter().filter(|(_, uid)| !uid.is_empty()).map(|(sid, _)| sid);
         self.peer.publish(&mut status, self.merge.quorum(), self.processes.keys().chain(commands).copied());

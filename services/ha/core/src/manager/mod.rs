@@ -24,6 +24,7 @@ use health::{Outage, Readmission, Split};
 pub(crate) use placement::CANNOT_LEAVE;
 use placement::Need;
 use quorate_formats::ha::Disarm;
+use quorate_types::Vmid;
 pub use request::{MoveRequest, Rejection};
 pub(crate) use service::MIGRATION_TO;
 
@@ -33,7 +34,7 @@ use crate::{
     model::Inputs,
     resources::RequestedState,
     sid::Sid,
-    status::{self, AgentState, AgentStatus, ManagerStatus, NodeState, Service, State},
+    status::{self, AgentState, AgentStatus, ManagerStatus, MountProtection, NodeState, Service, State},
     times::{GRACE, IDLE_TIMEOUT, MANAGER_HEARTBEAT, MANAGER_TIMEOUT, Moment, RESTART, takeover},
 };
 
@@ -389,6 +390,16 @@ impl Round<'_> {
     /// transaction fails; otherwise its next renewal does.
     fn fence(&mut self, node: &str) {
         let Some((agent, expected)) = self.files.agent(node) else { return };
+        let protected = agent.protection.get(&MountProtection::Enabled);
+        for sid in agent.guarded.iter().chain(&agent.exempt) {
+            // With `two_node`, a merge may have discarded the lease of a running guest.
+            if self.files.lease_holder(*sid) == Some(node) || self.manager.is_whole_pair {
+                let fence =
+                    self.new.fenced.entry(sid.vmid()).or_default().entry(node.to_owned()).or_default();
+                fence.version = expected;
+                fence.may_write |= protected.is_some_and(|vmids| vmids.contains(&sid.vmid()));
+            }
+        }
         let path = status::agent_path(node);
         // With `two_node`, another timestamp would invalidate the list of running guests.
         let timestamp = self.files.timestamp(&path);
@@ -402,6 +413,12 @@ impl Round<'_> {
             |sid: &Sid| resources.get_key_value(sid).is_some_and(|(id, _)| id.kind() == sid.kind());
         self.new.service_status.retain(|sid, _| is_listed(sid));
         self.manager.restart_failures.retain(|sid, _| is_listed(sid));
+        // A snapshot that was read during a move may lack the config of a resource.
+        let exists = |vmid: u32| {
+            self.cluster.inputs.inventory.guest(vmid).is_some()
+                || Vmid::try_from(vmid).is_ok_and(|vmid| resources.contains_key(&vmid.into()))
+        };
+        self.new.fenced.retain(|vmid, _| exists(*vmid));
         let admits_containers = self.files.blocks_containers(&self.cluster.members).is_none();
         for (sid, resource) in resources.iter().filter(|(sid, _)| admits_containers || !sid.is_container()) {
             let known = self.new.service_status.get(sid).cloned();

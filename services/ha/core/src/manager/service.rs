@@ -148,6 +148,7 @@ impl Round<'_> {
                 }
                 Some(_) => {
                     service.has_run = true;
+                    self.new.fenced.remove(&sid.vmid());
                     let failed = std::mem::take(&mut service.failed_nodes);
                     // Failback would otherwise restart it for ever. A VM survives a failed migration.
                     service.avoided_nodes.extend(failed.into_iter().filter(|_| sid.is_container()));

@@ -380,3 +380,39 @@ fn status_files_of_a_newer_release_are_neither_used_nor_replaced() {
         assert_eq!(lab.files.newer().map(|newer| newer.file.clone()).collect::<Vec<_>>(), [path]);
     }
 }
+
+#[test]
+fn a_fence_stays_on_record_until_the_next_start_although_its_node_rejoins() {
+    for (has_run, is_protected, expected) in
+        [(true, true, vec![("hp2", true)]), (true, false, vec![("hp2", false)]), (false, true, vec![])]
+    {
+        let mut lab = Lab::new("vm: 100\n");
+        if has_run {
+            lab.write("priv/lease/100", "node: hp2\nsince: 1\n");
+        }
+        let protection = is_protected.then(|| (MountProtection::Enabled, [100].into()));
+        lab.agent("hp2", |status| status.protection.extend(protection));
+        lab.round();
+        lab.cluster.members.remove("hp2");
+        lab.now += LEASE + MARGIN;
+        lab.agents_renew();
+        lab.round();
+        lab.round();
+        assert_eq!(lab.is(), on(State::Started, "hp1"));
+
+        lab.cluster.members.insert("hp2".to_owned());
+        lab.agents_renew();
+        lab.result(1);
+        lab.round();
+        for resources in ["", "vm: 100\n"] {
+            lab.write("ha/resources.cfg", resources);
+            lab.round();
+        }
+        let fenced = lab.files.manager().fenced.get(&100).cloned().unwrap_or_default();
+        let found = Vec::from_iter(fenced.iter().map(|(node, fence)| (node.as_str(), fence.may_write)));
+        assert_eq!(found, expected, "after a failed start, and its removal from HA");
+        lab.result(0);
+        lab.round();
+        assert!(lab.files.manager().fenced.is_empty());
+    }
+}

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use placement_core::Needs;
 use quorate_formats::{
     datacenter::DatacenterConfig,
-    guest::{Lease, VmConfig},
+    guest::{Lease, VmConfig, references},
     migration::{Record, State},
     paths::{DATACENTER_CFG, GuestPath, STORAGE_CFG},
     storage::StorageConfig,
@@ -39,6 +39,8 @@ struct Config {
     lock: Option<String>,
     is_template: bool,
     starts_on_boot: bool,
+    /// The keys of a VM's writable disks, with their storages; `None` for a device of the host.
+    written: Vec<(String, Option<String>)>,
     needs: Arc<Needs>,
 }
 
@@ -88,6 +90,15 @@ impl Default for Inventory {
 /// The guest whose migration record is at this path.
 fn migration_of(path: &str) -> Option<u32> {
     path.strip_prefix(MIGRATIONS)?.strip_prefix('/')?.strip_suffix(".json")?.parse().ok()
+}
+
+/// See [`Config::written`].
+fn written_disks(config: &VmConfig) -> Vec<(String, Option<String>)> {
+    let disks = references::active(config)
+        .into_iter()
+        .filter(|it| it.is_attached() && !it.is_read_only && !it.is_cdrom);
+    let known = disks.filter(|it| it.storage().is_some() || it.text.starts_with("/dev/"));
+    known.map(|it| (it.key.clone(), it.storage().map(str::to_owned))).collect()
 }
 
 /// Sets or removes an entry. The map is copied only if that changes it.
@@ -154,6 +165,7 @@ impl Inventory {
                 kind,
                 lock,
                 is_template,
+                written: if kind == GuestKind::Vm { written_disks(&config) } else { Vec::new() },
                 starts_on_boot: config.flag("onboot"),
                 needs: Needs::of(kind, text).into(),
             })
@@ -181,11 +193,28 @@ impl Inventory {
             .or_else(|| needs.host_devices.first().map(|key| format!("{key} belongs to its host")))
     }
 
-    /// The guests of a node that have a [pin](Self::pin).
+    /// The key of a VM's disk on which only a watchdog's reset can stop a stalled write from arriving after a takeover.
+    /// With `image-locking 0`, the administrator has accepted a second writer.
     #[must_use]
-    pub fn pinned(&self, node: &str) -> std::collections::BTreeSet<u32> {
-        let local = self.guests().filter(|guest| guest.node == node);
-        local.map(|guest| guest.vmid).filter(|vmid| self.pin(*vmid).is_some()).collect()
+    pub fn unlocked_disk(&self, vmid: u32) -> Option<&str> {
+        let is_unlocked = |name: &str| {
+            let entry = self.storages.as_ref().and_then(|storages| storages.get(name));
+            entry.is_some_and(|it| it.has_only_local_locks() && it.flag("image-locking", true) != Ok(false))
+        };
+        let mut disks = self.configs.get(&vmid)?.written.iter();
+        let (key, _) = disks.find(|(_, storage)| storage.as_deref().is_none_or(is_unlocked))?;
+        self.pin(vmid).is_none().then_some(key)
+    }
+
+    /// The guests of a node that have a [pin](Self::pin). Without a watchdog, also the VMs of any node with an
+    /// [unlocked disk](Self::unlocked_disk), which must be exempt before they migrate here.
+    #[must_use]
+    pub fn pinned(&self, node: &str, has_watchdog: bool) -> std::collections::BTreeSet<u32> {
+        let is_exempt = |guest: &GuestState<'_>| {
+            (guest.node == node && self.pin(guest.vmid).is_some())
+                || (!has_watchdog && self.unlocked_disk(guest.vmid).is_some())
+        };
+        self.guests().filter(is_exempt).map(|guest| guest.vmid).collect()
     }
 
     /// One guest.

@@ -184,3 +184,33 @@ fn an_edit_without_effect_on_placement_changes_nothing() {
     lab.write("nodes/hp1/qemu-server/100.conf", "memory: 65\n");
     assert_ne!(lab.inputs, before);
 }
+
+#[test]
+fn a_vm_that_writes_without_a_lock_between_hosts_needs_a_watchdog() {
+    let mut lab = Lab::new();
+    lab.write(
+        "storage.cfg",
+        "nfs: nas\n\nnfs: blind\n\toptions soft,nolock\n\ncifs: smb\n\nrbd: ceph\n\nlvm: san\n\tvgname a\n\tshared 1\n\n\
+         lvm: accepted\n\tvgname b\n\tshared 1\n\timage-locking 0\n",
+    );
+    for (disk, needs_watchdog) in [
+        ("nas:100/vm-100-disk-0.raw", false),
+        ("ceph:vm-100-disk-0", false),
+        ("blind:100/vm-100-disk-0.raw", true),
+        ("smb:100/vm-100-disk-0.raw", true),
+        ("smb:100/vm-100-disk-0.raw,ro=1", false),
+        ("smb:iso/a.iso,media=cdrom", false),
+        ("san:vm-100-disk-0", true),
+        ("accepted:vm-100-disk-0", false),
+        ("/dev/sdb,shared=1", true),
+    ] {
+        lab.write("nodes/hp1/qemu-server/100.conf", &format!("scsi0: {disk}\nunused0: san:vm-100-disk-1\n"));
+        let is_exempt = |has_watchdog| lab.inputs.inventory.pinned("hp1", has_watchdog).contains(&100);
+        assert_eq!([false, true].map(is_exempt), [needs_watchdog, false], "{disk}");
+        assert_eq!(
+            lab.inputs.inventory.pinned("hp2", false).contains(&100),
+            needs_watchdog,
+            "{disk}, incoming"
+        );
+    }
+}

@@ -14,7 +14,7 @@ use crate::{
     container,
     images::OpenFiles,
     process::{Activity, has_argument, live_threads, present, read_pid},
-    sid_of,
+    sid_of, write_back,
 };
 
 /// The search, which costs nothing while the lease is valid.
@@ -59,6 +59,13 @@ impl Survivors {
                 return Some(sid.vmid().to_string());
             }
         }
+        let pending = write_back::pending(&self.guests);
+        is_clean &= pending.as_ref().is_ok_and(Vec::is_empty);
+        for (sid, epoch) in pending.unwrap_or_default() {
+            if matches!(lease.verdict(sid, epoch, now), Verdict::Suspend | Verdict::Kill) {
+                return Some(sid.vmid().to_string());
+            }
+        }
         self.clean_epoch = is_clean.then_some(lease.epoch);
         None
     }
@@ -98,6 +105,24 @@ mod tests {
         fs::remove_dir(unreadable).unwrap();
         survivors.find(&lease, Moment::ZERO);
         assert_eq!(survivors.clean_epoch, Some(lease.epoch));
+    }
+
+    #[test]
+    fn a_write_back_counts_without_its_vm_unless_the_lease_continues() {
+        let run_dir = tempfile::tempdir().unwrap();
+        let mut survivors = Survivors::new(run_dir.path());
+        let directory = survivors.guests.join("100");
+        fs::create_dir_all(&directory).unwrap();
+        fs::write(RuntimeFiles(&directory).guard_epoch(), "1").unwrap();
+        let announcement = write_back::announce(&directory).unwrap();
+        fs::remove_dir_all(directory).unwrap();
+        let mut finds = |epoch, seconds| {
+            let lease = LocalLease { epoch, until: Moment::from_secs(seconds), ..LocalLease::default() };
+            survivors.find(&lease, Moment::ZERO).is_some()
+        };
+        assert_eq!([finds(1, 0), finds(1, 10), finds(2, 10)], [true, false, true]);
+        announcement.unlock().unwrap();
+        assert!(!finds(1, 0));
     }
 
     #[test]

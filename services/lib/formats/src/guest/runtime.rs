@@ -73,6 +73,12 @@ impl RuntimeFiles<'_> {
         self.0.join("guard.frozen")
     }
 
+    /// Exists while guestd keeps the VM paused for its suspension, if that has flushed all its disks.
+    #[must_use]
+    pub fn flushed(&self) -> PathBuf {
+        self.0.join("guard.flushed")
+    }
+
     /// The cause for which fencing has killed the guest, as text. It is written before the signal.
     #[must_use]
     pub fn kill_cause(&self) -> PathBuf {

@@ -122,6 +122,16 @@ pub struct Service {
     pub other: Map<String, Value>,
 }
 
+/// An entry of [`ManagerStatus::fenced`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fence {
+    /// The version of the agent's status whose lease expired.
+    pub version: u64,
+    /// The guest is a container with [`MountProtection::Enabled`], so the takeover must wait for its locks or blocklist it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_write: bool,
+}
+
 impl Service {
     /// Whether it is being migrated offline, to copy its local volumes: it is stopped, or is stopped for that.
     #[must_use]
@@ -165,6 +175,10 @@ pub struct ManagerStatus {
     /// All resources.
     #[serde(default)]
     pub service_status: BTreeMap<Sid, Service>,
+    /// By VMID, the nodes that were fenced while they may have run the guest. Their own statuses show that only until they rejoin,
+    /// and their cached writes can arrive later. An entry lasts until the guest's next start, even if it leaves HA.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub fenced: BTreeMap<u32, BTreeMap<String, Fence>>,
     /// Unknown keys.
     #[serde(flatten)]
     pub other: Map<String, Value>,
@@ -255,8 +269,8 @@ pub struct AgentStatus {
     /// The VMIDs of guests that an expiry would kill instead of suspending them, by cause. Informational.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unsuspendable: BTreeMap<String, BTreeSet<u32>>,
-    /// The VMIDs of its guarded and exempt containers, except those that rely on a watchdog. A node that takes one over learns here
-    /// that it must respect its locks.
+    /// The VMIDs of its guarded and exempt containers, except those that rely on a watchdog. One without a guard yet counts as
+    /// protected, because a start without that protection waits for a renewal.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub protection: BTreeMap<MountProtection, BTreeSet<u32>>,
     /// Guests that the last expiry has killed although no node took them over. Informational.

@@ -42,7 +42,11 @@ pub static STORAGE: SectionSchema = SectionSchema {
             Boolean,
             "whether missing directories are created",
         ),
-        implemented("image-locking", Boolean, "0: a guest does not lock its images; not a key of Proxmox VE"),
+        implemented(
+            "image-locking",
+            Boolean,
+            "0: a guest does not lock its image files, and HA recovers VMs without a watchdog; not a key of Proxmox VE",
+        ),
         implemented(
             "min-free",
             Integer,

@@ -27,7 +27,7 @@ const TYPES: [(&str, &str, &str); 10] = [
     (
         "lvm",
         "vgname",
-        "shared base tagged_only saferemove saferemove-stepsize saferemove_throughput snapshot-as-volume-chain",
+        "shared base tagged_only saferemove saferemove-stepsize saferemove_throughput snapshot-as-volume-chain image-locking",
     ),
     ("lvmthin", "vgname thinpool", "min-free"),
     ("zfspool", "pool", "sparse blocksize mountpoint min-free"),

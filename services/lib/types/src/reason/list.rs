@@ -375,7 +375,7 @@ reasons! {
         UserCfgInvalid = "USER_CFG_INVALID": "user.cfg has invalid lines.",
         VersionDiffers = "VERSION_DIFFERS": "The nodes run different releases.",
         VolumeUnreferenced = "VOLUME_UNREFERENCED": "No guest configuration names a volume, or the volumes could not be checked; a warning.",
-        WatchdogMissing = "WATCHDOG_MISSING": "A node needs a watchdog for its HA containers to fail over; a warning.",
+        WatchdogMissing = "WATCHDOG_MISSING": "A node needs a watchdog for its HA guests to fail over; a warning.",
     }
     "Commands" {
         Archive = "ARCHIVE": "A config store archive cannot be read or written.",
