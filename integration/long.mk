@@ -1,7 +1,7 @@
 # The parts of `make test-long`, included by the top Makefile. Each can run alone, and needs an idle, disposable machine.
 
 TABLES := $(addprefix long-table-,dir nfs cifs shared_lvm lvmthin zfspool)
-RBD_TABLES := $(addprefix long-table-rbd-,1 2 3 4 5)
+RBD_TABLES := $(addprefix long-table-rbd-,TPM container)
 DIRECTORY_MODELS := $(addprefix long-model-dir-,1 2 3 4 5)
 KERNEL_MODELS := $(foreach type,lvmthin zfs nfs ceph,$(addprefix long-model-$(type)-,1 2 3))
 LONG_PARTS := $(addprefix long-,docs seeds gray services sweep units chaos interop cluster guests upgrade block-storage) \
@@ -57,13 +57,14 @@ long-upgrade: deps-system build ## Rolling upgrades from each release, which it 
 long-block-storage: deps-system build ## LVM, LVM-thin and ZFS in the kernel VM
 	$(LONG_KERNEL) block_storage::
 
-long-table: $(TABLES) $(RBD_TABLES) ## Every guest operation, in parts -dir, -nfs, -cifs, -shared_lvm, -lvmthin, -zfspool, and -rbd-1 to -rbd-5
+long-table: $(TABLES) $(RBD_TABLES) ## Every guest operation, in parts -dir, -nfs, -cifs, -shared_lvm, -lvmthin, -zfspool, -rbd-TPM and -rbd-container
 
 $(TABLES): long-table-%: deps-system release
 	$(WITH_RELEASE) $(LONG_KERNEL) long_the_table_holds_for_$*
 
+# The rows that need the kernel's driver. long-guests has the others, without emulation.
 $(RBD_TABLES): long-table-rbd-%: deps-system release
-	$(WITH_RELEASE) QUORATE_TABLE_PART=$*/$(words $(RBD_TABLES)) $(LONG_KERNEL) long_the_table_holds_for_rbd
+	$(WITH_RELEASE) QUORATE_TABLE_ROWS=$* $(LONG_KERNEL) long_the_table_holds_for_rbd
 
 long-storage-moves: deps-system build ## Moves, snapshots and migrations between storage types
 	$(LONG_KERNEL) operations:: --skip long_the_table --skip operations::model::

@@ -7,7 +7,6 @@ mod model;
 mod table;
 
 use std::{
-    cell::Cell,
     fs,
     io::{self, Write as _},
     net::{Ipv4Addr, Shutdown},
@@ -64,21 +63,7 @@ fn start_ceph(cluster: &Cluster) -> Option<Ceph> {
 fn walk_all(cluster: &Cluster, section: &str, used: &dyn Fn() -> u64) {
     cluster.put("storage.cfg", &format!("{LOCAL}{section}"));
     let kind = section.split(':').next().expect("a type");
-    let row = Cell::new(0);
-    let wanted = |operation: &str| is_in_part(row.replace(row.get() + 1)) && is_wanted(operation);
-    walk(cluster, &Subject { kind, has_files: matches!(kind, "dir" | "nfs" | "cifs"), used }, wanted);
-}
-
-/// Whether `QUORATE_TABLE_PART` selects the row with this index.
-fn is_in_part(row: usize) -> bool {
-    let Ok(text) = std::env::var("QUORATE_TABLE_PART") else { return true };
-    let numbers = text
-        .split_once('/')
-        .and_then(|(part, parts)| part.parse::<usize>().ok().zip(parts.parse::<usize>().ok()));
-    let (part, parts) = numbers
-        .filter(|(part, parts)| (1..=*parts).contains(part))
-        .expect("QUORATE_TABLE_PART is K/N, as in 2/5");
-    row % parts + 1 == part
+    walk(cluster, &Subject { kind, has_files: matches!(kind, "dir" | "nfs" | "cifs"), used }, is_wanted);
 }
 
 /// Whether `QUORATE_TABLE_ROWS` selects this operation.
