@@ -126,7 +126,8 @@ fn check(guests: &Arc<Guests>, vmid: Vmid, verdict: Verdict) -> Option<(String, 
         && let Some(cause) = container.as_ref().and_then(|container| container.unsuspendable_cause())
     {
         // The guard goes first, because it can flush the container's shares without their servers.
-        return Some((format!("{LEASE_ENDED}, and {cause}"), FAST_INTERVAL));
+        let delay = if guard::is_guarded(&guests.guest_run_dir(vmid)) { GUARD_TIME } else { Duration::ZERO };
+        return Some((format!("{LEASE_ENDED}, and {cause}"), delay));
     }
     if let Some(vm) = guests.vm(vmid).filter(|_| !lasts(verdict, PAUSE_AHEAD)) {
         suspension::begin(guests, &vm);

@@ -1,6 +1,11 @@
 //! The cached writes of a container whose node loses its lease or its NFS server.
 
-use std::{fs, io::Write as _, time::Duration};
+use std::{
+    fs,
+    io::Write as _,
+    process::{Command, Stdio},
+    time::Duration,
+};
 
 use kernel_tests::{sh, try_sh, uptime, wait_until};
 use quorate_formats::ha::LocalLease;
@@ -203,24 +208,35 @@ fn long_a_container_reports_its_own_share_and_keeps_its_volume_until_its_shares_
     // Only the share of its bind mount stalls, and not that of its root volume.
     let directory = format!("{NODES}/hp3/mnt/pve/nas/unlocked");
     on(1, &format!("pct set 100 --mp0 {directory},mp=/data,shared=1")).unwrap();
-    exempt();
-    start_under_ha();
-    let guard = sh(&format!("cat {NODES}/hp1/run/quorate/guests/100/guard.pid"));
-    wait_until("the guard has opened the share", || {
-        try_sh(&format!("readlink /proc/{guard}/fd/* | grep -x /data"))
-    });
+    let start = || {
+        exempt();
+        start_under_ha();
+        let guard = sh(&format!("cat {NODES}/hp1/run/quorate/guests/100/guard.pid"));
+        wait_until("the guard has opened the share", || {
+            try_sh(&format!("readlink /proc/{guard}/fd/* | grep -x /data"))
+        });
+    };
+    start();
     clients[2].sh("ip link set nas down");
     write_lease(Duration::ZERO);
     wait_until("an idle share delays nothing", || on(1, "pct status 100 | grep stopped"));
     clients[2].sh("ip link set nas up");
 
-    exempt();
-    start_under_ha();
+    start();
     let root = container_root(1);
     // A process flushes its files when it exits, but not under a delegation or after `mmap`. This file stands for those.
-    let mut cached = fs::File::create(format!("{directory}/cached")).unwrap();
-    cached.write_all(&[7; 8192]).unwrap();
+    // Another process holds it, because each child of this one would close a copy, which flushes it.
+    let file = fs::File::create(format!("{directory}/cached")).unwrap();
+    let mut writer = Command::new("cat").stdin(Stdio::piped()).stdout(file).spawn().unwrap();
+    let mut write_up_to = |end: usize| {
+        writer.stdin.as_mut().unwrap().write_all(&[7; 4096]).unwrap();
+        wait_until("it is cached", || {
+            try_sh(&format!("grep -x 'pos:.{end}' /proc/{}/fdinfo/1", writer.id()))
+        });
+    };
+    write_up_to(4096);
     clients[2].sh("ip link set nas down");
+    write_up_to(8192);
     write_lease(Duration::ZERO);
     wait_until("it is killed", || fs::metadata(&root).err().ok_or("it runs"));
     holds_for(15, "the lock and the watchdog wait for the share", || {
@@ -229,4 +245,5 @@ fn long_a_container_reports_its_own_share_and_keeps_its_volume_until_its_shares_
     clients[2].sh("ip link set nas up");
     wait_until("its volume is released", || is_attached(1).map_or(Ok(()), Err));
     assert!(fs::read("/run/export/unlocked/cached").unwrap() == [7; 8192]);
+    writer.wait().unwrap();
 }
