@@ -3,7 +3,7 @@
 TABLES := $(addprefix long-table-,dir nfs cifs shared_lvm lvmthin zfspool)
 RBD_TABLES := $(addprefix long-table-rbd-,TPM container)
 DIRECTORY_MODELS := $(addprefix long-model-dir-,1 2 3 4 5)
-KERNEL_MODELS := $(foreach type,lvmthin zfs nfs ceph,$(addprefix long-model-$(type)-,1 2 3))
+KERNEL_MODELS := $(foreach type,lvmthin zfs nfs ceph,$(addprefix long-model-$(type)-,1 2 3 4 5 6))
 LONG_PARTS := $(addprefix long-,docs seeds gray services sweep units chaos interop cluster guests upgrade block-storage) \
     $(TABLES) $(RBD_TABLES) long-storage-moves $(DIRECTORY_MODELS) long-model-librbd $(KERNEL_MODELS) \
     $(addprefix long-,kernel browser soak package host hosts debian-13 bench)
@@ -80,10 +80,10 @@ $(DIRECTORY_MODELS): long-model-dir-%: deps-system build
 long-model-librbd: deps-system build ## 300 with VMs on RBD
 	$(LONG_TEST) -p guest-tests $(IGNORED) model::long_no_data_is_lost_on_librbd
 
-long-model-kernel: $(KERNEL_MODELS) ## 300 each on lvmthin, zfs, nfs and ceph in the kernel VM, in parts long-model-TYPE-1 to -3
+long-model-kernel: $(KERNEL_MODELS) ## 300 each on lvmthin, zfs, nfs and ceph in the kernel VM, in parts long-model-TYPE-1 to -6
 
 $(KERNEL_MODELS): long-model-%: deps-system release
-	$(WITH_RELEASE) QUORATE_MODEL="--seed $(lastword $(subst -, ,$*)) --steps 100" QUORATE_VM_TIMEOUT=$${QUORATE_VM_TIMEOUT:-14400} \
+	$(WITH_RELEASE) QUORATE_MODEL="--seed $(lastword $(subst -, ,$*)) --steps 50" QUORATE_VM_TIMEOUT=$${QUORATE_VM_TIMEOUT:-14400} \
 	    $(LONG_KERNEL) operations::model::long_no_data_is_lost_on_$(firstword $(subst -, ,$*))
 
 long-kernel: deps-system build ## Watchdog resets, NFS outages and kernel RBD
