@@ -63,6 +63,9 @@ pub struct RunState {
     /// By path: the error with which the host has failed to [write back](crate::write_back) a disk.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub lost_writes: BTreeMap<String, String>,
+    /// By disk: the first request that failed and was not retried.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub io_errors: BTreeMap<String, String>,
 }
 
 /// By key: the value whose device is being added, if the change has reached that step.
@@ -223,6 +226,22 @@ impl Vm {
         };
         // A sync on a hung storage can outlast the process, whose directory then belongs to the next one.
         if self.cleaned_up.is_cancelled() { Ok(()) } else { save_run_state(&self.directory, &run_state) }
+    }
+
+    /// Records the data of a `BLOCK_IO_ERROR` event in [`RunState::io_errors`].
+    pub fn note_io_error(&self, event: &Value) {
+        let text = |key: &str| event[key].as_str().unwrap_or_default();
+        let (disk, mut run_state) = (text("node-name").trim_start_matches("drive-"), self.run_state.lock());
+        // QEMU retries a request that has paused the VM. A drive without a medium has no node.
+        if text("action") == "stop" || disk.is_empty() || run_state.io_errors.contains_key(disk) {
+            return;
+        }
+        let cause = format!("{} failed: {}", text("operation"), text("reason"));
+        tracing::error!(vmid = self.vmid.get(), disk, cause, "disk I/O error");
+        run_state.io_errors.insert(disk.to_owned(), cause);
+        if let Err(error) = save_run_state(&self.directory, &run_state) {
+            tracing::warn!(vmid = self.vmid.get(), %error, "cannot persist a disk I/O error");
+        }
     }
 
     /// Persists that a NIC no longer has a rejected option.

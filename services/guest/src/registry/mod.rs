@@ -5,6 +5,7 @@
 //! | `config.rs`, `pools.rs` | configurations; pool membership and ACLs |
 //! | `lease.rs`, `vmid.rs`, `members.rs` | guest leases; the next free VMID; the nodes |
 //! | `creation.rs` | when each VMID was last given to a new guest |
+//! | `outages.rs` | the guests that should run and do not |
 //! | `supervisor/`, `stray/` | the guests' processes; those that run without their configuration or lease |
 //! | `status.rs`, `usage.rs` | the state of guests, for the API and for the usage monitor |
 
@@ -12,6 +13,7 @@ pub(crate) mod config;
 pub(crate) mod creation;
 pub(crate) mod lease;
 pub(crate) mod members;
+pub(crate) mod outages;
 mod pools;
 mod status;
 pub(crate) mod stray;
@@ -36,7 +38,7 @@ use quorate_formats::{guest::VmConfig, ha::local_lease::LeaseCache};
 use quorate_types::{GuestKind, Vmid};
 use tokio::sync::{Notify, OwnedMutexGuard, broadcast};
 
-use self::{stray::Conflicts, supervisor::tool::Orphans};
+use self::{outages::Outages, stray::Conflicts, supervisor::tool::Orphans};
 use crate::{
     boot::{hold::Hold, onboot::Onboot},
     error::Error,
@@ -71,6 +73,8 @@ pub(crate) struct Guests {
     pub(crate) lease_sweep_needed: Notify,
     /// The guests that run here without their configuration or lease.
     pub(crate) conflicts: Conflicts,
+    /// The guests that should run and do not.
+    pub(crate) outages: Outages,
     /// The storage tools of an earlier guestd.
     pub(crate) orphans: Orphans,
     /// Long-running tasks.
@@ -124,6 +128,7 @@ impl Guests {
             changes: broadcast::Sender::new(CHANGES_MAX),
             lease_sweep_needed: Notify::new(),
             conflicts: Conflicts::default(),
+            outages: Outages::new(volumes.storages.node.run_dir().join("down")),
             orphans: Orphans::default(),
             tasks: Tasks::new(daemon),
             recorder: quorate_task::Recorder::new(&daemon.root, daemon.node.name.as_str(), crate::NAME),
@@ -226,6 +231,7 @@ impl Guests {
             Some(failure) => {
                 tracing::error!(vmid = vmid.get(), failure, "guest process failed");
                 self.metrics.failures.inc();
+                self.outages.begin(vmid, &failure);
                 failures.insert(vmid, failure);
             }
             None => drop(failures.remove(&vmid)),
