@@ -117,7 +117,7 @@ struct Driver {
     inventory: Inventory,
     /// The VMIDs that it pins.
     pinned: BTreeSet<u32>,
-    /// The containers that are pinned too: see [`fencing::unprotected`].
+    /// The guests that are pinned too: see [`fencing::unprotected`].
     unprotected: BTreeSet<Sid>,
     /// The guests whose start is in flight.
     starts: BTreeSet<Sid>,
@@ -267,7 +267,7 @@ impl Driver {
         let now = since_boot();
         self.agent.compare_snapshots(now, &before, &self.files);
         // A standalone node never renews its lease, although its store is writable. The guards then fence their guests.
-        if let (true, Some(lifetime), Some(processes)) = (snapshot.is_loaded, lifetime, processes)
+        if let (true, Some(lifetime), Some(mut processes)) = (snapshot.is_loaded, lifetime, processes)
             && self.inputs.root.corosync_conf().exists()
         {
             let extended = self.agent.extended_lifetime(lifetime, lease_min, quorum);
@@ -280,6 +280,7 @@ impl Driver {
                 self.inventory = snapshot.inventory.clone();
                 self.pinned = self.inventory.pinned(&self.inputs.name, has_watchdog);
             }
+            fencing::drop_accepted_risks(&mut processes, &self.inventory);
             // A start relies on any exemption that it finds in the local lease, possibly before its report has arrived here.
             self.unprotected.extend(self.starts.intersection(&self.agent.lease().exempt));
             let is_held = |sid: Sid| {

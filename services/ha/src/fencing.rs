@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ha_core::{
     Sid,
     agent::{Fencing, REPLICA_REMEDY},
+    model::Inventory,
     status::{Mode, MountProtection, State},
 };
 use quorate_formats::{
@@ -21,6 +22,18 @@ const NAMES_MAX: usize = 20;
 /// Ends the cause for which a guest is exempt on a node without a watchdog.
 const WATCHDOG_REMEDY: &str = "; for automatic failover, set up a watchdog on its node";
 
+/// Drops guestd's report about the locks of a running VM that has got `image-locking 0` since its start.
+pub(crate) fn drop_accepted_risks(guests: &mut BTreeMap<Sid, Guest>, inventory: &Inventory) {
+    for (sid, guest) in guests {
+        if guest.protection.is_some()
+            && guest.process.is_some()
+            && inventory.accepts_second_writer(sid.vmid())
+        {
+            (guest.protection, guest.kill_reason) = (None, String::new());
+        }
+    }
+}
+
 /// The VMIDs of the guests that an expiry would kill, by cause.
 pub(crate) fn unsuspendable(
     guests: &BTreeMap<Sid, Guest>,
@@ -35,7 +48,7 @@ pub(crate) fn unsuspendable(
     causes
 }
 
-/// The VMIDs of the containers that do not rely on the watchdog, by the protection of their volumes.
+/// The VMIDs of the guests that do not rely on the watchdog, by the protection of their volumes.
 pub(crate) fn protection(
     guests: &BTreeMap<Sid, Guest>,
     has_watchdog: bool,
@@ -55,7 +68,7 @@ pub(crate) fn protection(
     containers
 }
 
-/// The containers whose write-back could damage a volume after a failover, and which are therefore exempt.
+/// The guests whose write-back could damage a volume after a failover, and which are therefore exempt.
 ///
 /// One of the `earlier` result stays while guestd cannot tell, as after its restart. Without a process, it stays while
 /// `is_held`: this node holds its guest lease or is starting it, so its volumes may be mounted.
@@ -69,15 +82,15 @@ pub(crate) fn unprotected(
         // The watchdog covers a container from its guard on, and so not the mounts of its start.
         _ if has_watchdog && guest.process.is_some() => None,
         Some(MountProtection::Missing) => Some(*sid),
-        // guestd reports nothing while the guard is being replaced.
-        Some(MountProtection::Unchecked) | None if earlier.contains(sid) => Some(*sid),
+        // guestd reports nothing while a container's guard is being replaced.
+        Some(MountProtection::Unchecked) | None if sid.is_container() && earlier.contains(sid) => Some(*sid),
         _ => None,
     });
     let stopping = earlier.iter().copied().filter(|sid| !guests.contains_key(sid) && is_held(*sid));
-    running.chain(stopping).filter(|sid| sid.is_container()).collect()
+    running.chain(stopping).collect()
 }
 
-/// Why a container is exempt, if its volumes are the cause. `cause` is from [`unsuspendable`].
+/// Why a guest is exempt, if its volumes are the cause. `cause` is from [`unsuspendable`].
 fn unprotected_cause(protection: MountProtection, cause: Option<&str>) -> Option<String> {
     match (protection, cause) {
         (MountProtection::Enabled, _) => None,
@@ -248,6 +261,7 @@ mod tests {
             ("without a guard", "ct:100", Some(None), true, true, true),
             ("stopping", "ct:100", None, true, true, true),
             ("stopped or migrated", "ct:100", None, true, false, false),
+            ("a VM without locks", "vm:100", Some(Some(Missing)), false, true, true),
             ("a VM after a restart of had", "vm:100", Some(None), true, true, false),
         ] {
             let sid: Sid = sid.parse().unwrap();

@@ -14,7 +14,7 @@ use quorate_types::GuestKind;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// A guest that has a process, or a container whose start needs an exemption.
+/// A guest that has a process, or whose start needs an exemption.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Guest {
     /// `None` during that start.
@@ -23,7 +23,7 @@ pub(crate) struct Guest {
     pub(crate) is_suspended: bool,
     /// Why fencing would kill it instead; otherwise empty.
     pub(crate) kill_reason: String,
-    /// `None` unless it is a container with a guard, or in that start.
+    /// `None` unless it is a container with a guard, a VM without locks, or in that start.
     pub(crate) protection: Option<MountProtection>,
 }
 

@@ -25,6 +25,8 @@ use nix::{
 use playground::Node;
 use quorate_formats::ha::LocalLease;
 
+use crate::fuse_view::FuseView;
+
 const ID: &str = "131";
 const STORAGE: &str = "dir: local\n\tpath /var/lib/vz\n\tcontent rootdir,vztmpl,backup\n\tshared 1\n";
 const UNSEEN_LOCK: &str = "node hp3 may still write to rootfs, and this node cannot see its lock";
@@ -382,31 +384,6 @@ async fn a_container_is_exempt_while_it_has_storage_that_its_volumes_do_not_show
     listed(node, init, "exempt").await;
     status_contains(lab.node(1), "lxc.hook.mount may give it a path or device of the host").await;
     assert_eq!(shut_down(node).await, 2);
-}
-
-/// An image under another path, with locks of its own, as on a share that is mounted with `nolock`.
-struct FuseView(std::process::Child, PathBuf);
-
-impl FuseView {
-    async fn mount(image: &Path, point: &Path) -> Self {
-        fs::write(point, "").expect("its directory exists");
-        let mut command = Command::new("qemu-storage-daemon");
-        command.arg(format!("--blockdev=file,node-name=a,locking=off,filename={}", image.display()));
-        command.arg(format!("--export=fuse,id=a,node-name=a,writable=on,mountpoint={}", point.display()));
-        let view = Self(command.spawn().expect("QEMU is installed"), point.to_owned());
-        wait::until("it is mounted", async || {
-            fs::metadata(point).ok().filter(|file| file.len() > 0).ok_or("it is empty")
-        })
-        .await;
-        view
-    }
-}
-
-impl Drop for FuseView {
-    fn drop(&mut self) {
-        let _ = Command::new("umount").arg("--lazy").arg(&self.1).status();
-        let _ = self.0.kill().and_then(|()| self.0.wait());
-    }
 }
 
 /// `share` makes the image appear under a path of another node, whose lease then has the container in `list`. `cause` is the

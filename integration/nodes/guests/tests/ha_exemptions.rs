@@ -15,7 +15,10 @@ use playground::Node;
 use quorate_daemon::clock::since_boot;
 use quorate_formats::ha::LocalLease;
 
-use crate::strays::{move_config, prints};
+use crate::{
+    fuse_view::FuseView,
+    strays::{move_config, prints},
+};
 
 const SHARED: &str = "dir: local\n\tpath /var/lib/vz\n\tcontent images\n\tshared 1\n";
 const SMALL: &str = "--memory 16 --vga none --kvm 0 --startup down=1";
@@ -318,4 +321,88 @@ async fn a_vm_with_only_shared_host_paths_is_killed_as_the_status_has_announced(
     status_is(node, "100", "stopped").await;
     restart(node);
     shows(node, &["vm:100: killed when the HA lease last expired"]).await;
+}
+
+/// Allocates a volume of VM 100 on a file system without locks between hosts.
+async fn unlocked_volume(node: &Node) -> (FuseView, &'static str) {
+    let (root, name) = (node.root(), "var/lib/vz/images/100/vm-100-disk-1.raw");
+    let image = root.as_path().join("behind.raw");
+    fs::write(&image, vec![0; 1 << 20]).expect("the root is writable");
+    (FuseView::mount(&image, &root.as_path().join(name)).await, "local:100/vm-100-disk-1.raw,cache=writeback")
+}
+
+fn can_mount_views() -> bool {
+    let is_root = nix::unistd::geteuid().is_root();
+    if !is_root {
+        test_support::skip::not_tested("FUSE is mounted as root");
+    }
+    is_root && has_qemu()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_vm_is_exempt_while_a_shared_directory_has_no_locks_between_hosts() {
+    const CAUSE: &str = "is on a file system without reliable locks between hosts (fuse)";
+    if !can_mount_views() {
+        return;
+    }
+    let lab = cluster_with_shared_storage(SHARED).await;
+    let (other, node) = (lab.node(1), lab.node(3));
+    protect(node).await;
+    assert!(lease(node).exempt.is_empty());
+    let (_view, volume) = unlocked_volume(node).await;
+    done(node, &["set", "100", "--virtio1", volume]).await;
+    assert_eq!(lease(node).exempt.len(), 1);
+    shows(other, &["vm:100: neither fenced nor recovered automatically", CAUSE, "set up a watchdog"]).await;
+
+    // The target's lease exempts it before it has a QEMU.
+    let migrate = ha(other, &["migrate", "100", "hp1"]);
+    let arrive = async {
+        let pid_file = other.root().run_dir().join("guests/100/pid");
+        wait::until("the target has a QEMU", async || fs::metadata(&pid_file)).await;
+        assert_eq!(lease(other).exempt.len(), 1);
+    };
+    tokio::join!(migrate, arrive);
+    shows(node, &["vm:100 (hp1, started)", &format!("virtio1 {CAUSE}")]).await;
+
+    run_ok(other, "pvesm", &["set", "local", "--image-locking", "0"]).await;
+    wait::until("the risk is accepted", async || {
+        lease(other).exempt.is_empty().then_some(()).ok_or("it is exempt")
+    })
+    .await;
+    counted(other, "100", 3).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn guestd_announces_the_write_back_of_a_vm_that_it_kills_in_place_of_its_guard() {
+    if !can_mount_views() {
+        return;
+    }
+    let lab = Lab::cluster(1).await;
+    let node = lab.node(1);
+    let qemu = protect(node).await;
+    let (view, volume) = unlocked_volume(node).await;
+    done(node, &["set", "100", "--virtio1", volume]).await;
+    let run_dir = node.root().run_dir();
+    stop(node, "had").await;
+    view.signal(Signal::SIGSTOP);
+
+    // guestd continues after the lease is lost, so it cannot replace the guard.
+    signal(node, "guestd", Signal::SIGSTOP);
+    let guard = fs::read_to_string(run_dir.join("guests/100/guard.pid")).unwrap();
+    kill(Pid::from_raw(guard.parse().unwrap()), Signal::SIGKILL).unwrap();
+    fs::remove_file(run_dir.join(LocalLease::FILE)).unwrap();
+    signal(node, "guestd", Signal::SIGCONT);
+    wait::until("QEMU is killed", async || {
+        fs::read(format!("/proc/{qemu}/cmdline"))
+            .unwrap_or_default()
+            .is_empty()
+            .then_some(())
+            .ok_or("it runs")
+    })
+    .await;
+    let announcement = fs::File::open(run_dir.join("ha-write-back/100")).unwrap();
+    assert!(announcement.try_lock().is_err(), "the storage is stalled");
+    view.signal(Signal::SIGCONT);
+    wait::until("the write-back has ended", async || announcement.try_lock()).await;
+    restart(node);
 }

@@ -15,6 +15,7 @@ mod evacuate;
 mod firewall;
 mod firmware;
 mod front_ends;
+mod fuse_view;
 mod gray;
 mod ha;
 mod ha_containers;

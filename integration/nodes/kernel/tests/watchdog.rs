@@ -340,3 +340,48 @@ fn long_the_watchdog_expires_for_cached_writes_to_a_stalled_device() {
     end(had, "KILL");
     expired.expect("the writes would arrive after a takeover");
 }
+
+/// Lets the lease end while a device holds an asynchronous write back, which no thread of QEMU waits for.
+fn expire_for_a_write_in_flight(has_crashed: bool) {
+    require_vm();
+    sh(&format!(
+        "modprobe softdog soft_noboot=1 soft_margin={}; modprobe -a dm-mod dm-zero
+         dmsetup create san --table '0 2048 zero'; dmsetup create lv --table '0 2048 linear /dev/dm-0 0'",
+        TIMEOUT.as_secs()
+    ));
+    let node = Node::new();
+    let had = node.start_had("watchdog armed");
+    let disk = "-drive if=none,id=a,format=raw,file=/dev/dm-1,cache=none,aio=native,auto-read-only=off";
+    let (qemu, _guard) = node.start_guest_with(disk);
+    sh("dmsetup suspend --nolockfs --noflush san");
+    wait_past(node.lease(SECOND) + TIMEOUT + MARGIN);
+    assert!(logged_at("softdog: Triggered").is_err(), "an idle disk is harmless");
+    node.lease(Duration::from_secs(500));
+    wait_until("it has resumed", || (!thread_states(qemu).contains('T')).then_some(()).ok_or("it is frozen"));
+
+    let mut qmp = UnixStream::connect(RuntimeFiles(&node.guest()).qmp()).expect("QEMU listens");
+    let commands = r#"{"execute":"qmp_capabilities"}
+        {"execute":"human-monitor-command","arguments":{"command-line":"qemu-io a \"aio_write 0 64k\""}}"#;
+    qmp.write_all(commands.as_bytes()).expect("QEMU reads");
+    wait_until("the write is in flight", || try_sh("grep ' 1$' /sys/class/block/dm-1/inflight"));
+    if has_crashed {
+        signal("KILL", qemu);
+    }
+    wait_past(node.lease(SECOND) + TIMEOUT + MARGIN);
+    let expired = logged_at("softdog: Triggered");
+    sh("dmsetup resume san");
+    end(had, "KILL");
+    expired.expect("the write would arrive after a takeover");
+}
+
+#[test]
+#[ignore = "lets the watchdog expire; run-tests --long"]
+fn long_the_watchdog_expires_for_a_direct_write_of_a_frozen_vm() {
+    expire_for_a_write_in_flight(false);
+}
+
+#[test]
+#[ignore = "lets the watchdog expire; run-tests --long"]
+fn long_the_watchdog_expires_for_a_direct_write_of_a_crashed_vm() {
+    expire_for_a_write_in_flight(true);
+}

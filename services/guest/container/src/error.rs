@@ -55,7 +55,7 @@ pub enum Error {
     },
     /// The HA lease does not record the exemption that a container needs for its start.
     #[error(
-        "guest {vmid} cannot start until this node's HA lease exempts it, because {cause}; see 'ha-manager status'"
+        "guest {vmid} cannot use its volumes until this node's HA lease exempts it, because {cause}; see 'ha-manager status'"
     )]
     NotExempt {
         /// The guest.

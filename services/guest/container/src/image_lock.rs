@@ -7,9 +7,7 @@
 
 use std::{
     collections::BTreeMap,
-    fs::{self, File, OpenOptions},
-    io,
-    os::{fd::AsRawFd as _, unix::fs::OpenOptionsExt as _},
+    fs::File,
     path::Path,
     time::{Duration, Instant},
 };
@@ -20,6 +18,7 @@ use nix::{
     fcntl::{FcntlArg, fcntl},
     libc,
 };
+use quorate_open_images::FileSystem;
 use quorate_types::Vmid;
 
 use crate::{error::Error, loop_device::is_device, stage::Located};
@@ -30,9 +29,6 @@ const BYTE: libc::off_t = 1 << 62;
 /// The kernel releases the lock shortly after it has removed the loop device from sysfs.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// All users of these file systems share one kernel, and so its locks and its cache.
-const LOCAL_FILE_SYSTEMS: [&str; 10] =
-    ["bcachefs", "btrfs", "ext2", "ext3", "ext4", "f2fs", "overlay", "tmpfs", "xfs", "zfs"];
 const STARTED_OUTSIDE_HA: &str = "is on NFS, where only a start under HA locks it; run 'pct reboot'";
 
 /// How a writable image is locked.
@@ -75,32 +71,16 @@ pub(crate) async fn plan(storages: &Storages, located: &[Located]) -> Result<Loc
 
 impl Locking {
     fn of(image: &Path, is_enabled: bool) -> Self {
-        let recovers = quorate_lxc::nfs_recovers_lost_locks();
         // The mount reports an image that cannot be opened.
-        Self::on(&file_system(image).unwrap_or_else(|_| "unknown".to_owned()), is_enabled, recovers)
+        Self::on(&FileSystem::of(image).unwrap_or_else(|_| FileSystem::new("unknown", false)), is_enabled)
     }
 
-    /// `file_system` is its type, source and options, as in `proc_pid_mountinfo(5)`.
-    fn on(file_system: &str, is_enabled: bool, recovers_lost_locks: bool) -> Self {
-        let kind = file_system.split(' ').next().unwrap_or_default();
-        let options = file_system.rsplit(' ').next().unwrap_or_default();
-        let has = |wanted: &str| options.split(',').any(|option| option == wanted);
-        let is_nfs = matches!(kind, "nfs" | "nfs4");
-        let is_nfs3 = is_nfs && !options.split(',').any(|option| option.starts_with("vers=4"));
-        let is_between_hosts = match kind {
-            "nfs" | "nfs4" => has("local_lock=none") || has("local_lock=flock"),
-            "gfs2" => !has("localflocks"),
-            _ => kind == "ceph" || LOCAL_FILE_SYSTEMS.contains(&kind),
-        };
-        let risk = match kind {
-            _ if !is_enabled => Some("is on a storage with 'image-locking 0'".to_owned()),
-            _ if is_nfs3 => Some("is on NFS 3, which accepts writes after the loss of a lock".to_owned()),
-            _ if is_nfs && !is_between_hosts => Some("is on NFS with local locks".to_owned()),
-            _ if is_nfs && recovers_lost_locks => {
-                Some("is on NFS, and the kernel has nfs.recover_lost_locks enabled".to_owned())
-            }
-            _ if is_between_hosts => None,
-            _ => Some(format!("is on a file system without reliable locks between hosts ({kind})")),
+    fn on(file_system: &FileSystem, is_enabled: bool) -> Self {
+        let is_nfs3 = file_system.is_nfs3();
+        let risk = match (is_enabled, is_nfs3) {
+            (false, _) => Some("is on a storage with 'image-locking 0'".to_owned()),
+            (true, true) => Some("is on NFS 3, which accepts writes after the loss of a lock".to_owned()),
+            (true, false) => file_system.lock_risk(),
         };
         // An NFS 3 server keeps the locks of a dead node until that node boots again, which would block every failover.
         let mode = match (is_enabled, is_nfs3) {
@@ -110,8 +90,8 @@ impl Locking {
         };
         Self {
             mode,
-            can_be_lost: is_nfs && mode == Mode::Hold,
-            is_blind: !is_between_hosts || mode == Mode::Ignore,
+            can_be_lost: file_system.is_nfs() && mode == Mode::Hold,
+            is_blind: !file_system.shares_locks() || mode == Mode::Ignore,
             risk,
         }
     }
@@ -171,21 +151,12 @@ fn wait_for_release(vmid: Vmid, key: &str, is_free: impl Fn() -> Result<bool, Er
     Ok(())
 }
 
-/// The type, source and options of the file system that holds a file.
-fn file_system(path: &Path) -> io::Result<String> {
-    // Unlike a real open, this waits for no delegation of another NFS client.
-    let file = OpenOptions::new().read(true).custom_flags(libc::O_PATH).open(path)?;
-    let info = fs::read_to_string(format!("/proc/thread-self/fdinfo/{}", file.as_raw_fd()))?;
-    let id = info.lines().find_map(|line| line.strip_prefix("mnt_id:")).map(str::trim);
-    let mounts = String::from_utf8_lossy(&fs::read("/proc/thread-self/mountinfo")?).into_owned();
-    let mount =
-        mounts.lines().find(|line| line.split(' ').next() == id).and_then(|line| line.split_once(" - "));
-    mount.map(|(_, rest)| rest.to_owned()).ok_or_else(|| io::ErrorKind::NotFound.into())
-}
-
 #[cfg(test)]
 mod tests {
-    use std::process::Command;
+    use std::{
+        fs::{self, OpenOptions},
+        process::Command,
+    };
 
     use quorate_types::Reason;
 
@@ -211,10 +182,10 @@ mod tests {
             ("ext4 /dev/sda rw", true, Mode::Hold, true),
             ("unknown", true, Mode::Hold, false),
         ] {
-            let locking = Locking::on(file_system, is_enabled, false);
+            let locking = Locking::on(&FileSystem::new(file_system, false), is_enabled);
             assert_eq!((locking.mode, locking.risk.is_none()), (mode, is_reliable), "{file_system}");
         }
-        assert!(Locking::on(NFS4, true, true).risk.is_some());
+        assert!(Locking::on(&FileSystem::new(NFS4, true), true).risk.is_some());
     }
 
     #[test]
@@ -227,7 +198,11 @@ mod tests {
             ("gfs2 /dev/sdb rw,localflocks", true, true),
             ("cifs //s/a rw,vers=3.1.1,nobrl", true, true),
         ] {
-            assert_eq!(Locking::on(file_system, is_enabled, false).is_blind, is_blind, "{file_system}");
+            assert_eq!(
+                Locking::on(&FileSystem::new(file_system, false), is_enabled).is_blind,
+                is_blind,
+                "{file_system}"
+            );
         }
     }
 
@@ -236,7 +211,7 @@ mod tests {
         for (file_system, mode, is_reliable) in
             [(NFS4, Mode::Respect, false), ("ext4 /dev/sda rw", Mode::Hold, true)]
         {
-            let mut locking = Locking::on(file_system, true, false);
+            let mut locking = Locking::on(&FileSystem::new(file_system, false), true);
             locking.forgo_if_losable();
             assert_eq!((locking.mode, locking.risk.is_none()), (mode, is_reliable), "{file_system}");
         }

@@ -11,12 +11,18 @@ use std::{
 };
 
 use guest_core::command_line::Running;
-use guestd_host::{console::Slots, guard::record_cause, process::Process};
+use guestd_host::{
+    console::Slots,
+    guard::{is_guarded, record_cause},
+    process::Process,
+};
 use parking_lot::Mutex;
 use quorate_daemon::atomic_file::AtomicWrite;
 use quorate_formats::guest::runtime::RuntimeFiles;
+use quorate_open_images::{OpenFiles, write_back};
 use quorate_state::Format;
 use quorate_types::Vmid;
+use rustix::process::Pid;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
@@ -340,12 +346,20 @@ pub fn load_run_state(directory: &std::path::Path) -> RunState {
 /// Kills a VM so that it writes nothing more, and records the cause for the log.
 pub fn kill_vm(directory: &Path, cause: &str) {
     let files = RuntimeFiles(directory);
-    // swtpm first, because it saves its state when QEMU disconnects.
-    for (pid_file, mark) in [(files.tpm_pid(), files.tpm_mark()), (files.pid(), files.mark())] {
-        if let Some(process) = Process::from_pid_file(&pid_file, &mark) {
+    let qemu = Process::from_pid_file(&files.pid(), &files.mark());
+    let kill = || {
+        // swtpm first, because it saves its state when QEMU disconnects.
+        for process in Process::from_pid_file(&files.tpm_pid(), &files.tpm_mark()).iter().chain(&qemu) {
             record_cause(directory, cause);
             let _ = process.kill();
         }
+    };
+    // A guard that has frozen it has begun the write-back. Another would hang if the storage has stalled since.
+    let is_covered = files.frozen().exists() && is_guarded(directory);
+    let guarded = qemu.as_ref().filter(|_| files.guard_epoch().exists() && !is_covered);
+    let Some(pid) = guarded.and_then(|qemu| Pid::from_raw(qemu.pid().cast_signed())) else { return kill() };
+    if let Err(error) = write_back::around_kill(pid, directory, OpenFiles::of(pid, directory), kill) {
+        tracing::warn!(directory = %directory.display(), %error, "cannot tell the watchdog about the VM's write-back");
     }
 }
 

@@ -1,24 +1,23 @@
-//! Holds back the HA start of a container whose writes could arrive after a takeover, until the lease exempts it.
+//! Holds back the HA start of a guest whose writes could arrive after a takeover, until the lease exempts it.
 //!
-//! The container's status reports the risk before it has a process, and had exempts it as it would a running one. The local lease
+//! The guest's status reports the risk before it has a process, and had exempts it as it would a running one. The local lease
 //! shows that only after the renewal has committed, so no manager can take over a volume that this start mounts.
 //! A watchdog knows a container only by its guard, so it needs the exemption until then.
 
 use std::time::Duration;
 
 use guestd_container::Error;
-use quorate_formats::ha::watchdog;
 use quorate_types::Vmid;
 use tokio::time::{Instant, sleep};
 
-use super::{fence::peer_risk, local_lease};
+use super::{fence::peer_risk, has_watchdog, local_lease};
 use crate::registry::Guests;
 
 /// How long a start waits for the renewal. HA retries it afterwards.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A container's start under HA. Keep it until the container is registered, or its volumes are unmounted.
+/// A guest's start under HA. Keep it until the guest is registered, or its volumes are unmounted.
 pub(crate) struct Admission<'a> {
     guests: &'a Guests,
     vmid: Vmid,
@@ -31,14 +30,23 @@ impl<'a> Admission<'a> {
 
     /// Waits until the container may mount its volumes, and returns whether it is exempt for that.
     pub(crate) async fn wait(&self, risk: Option<String>) -> Result<bool, Error> {
-        let (guests, vmid) = (self.guests, self.vmid);
-        let has_watchdog = guests.root.run_dir().join(watchdog::SOCKET).exists();
-        let cause = match peer_risk(guests) {
+        let cause = match peer_risk(self.guests) {
             // This node's had may be of that release, which exempts nothing.
-            Some(_) if has_watchdog => None,
+            Some(_) if has_watchdog(self.guests) => None,
             peer => risk.or(peer),
         };
         let Some(cause) = cause else { return Ok(false) };
+        self.wait_for_exemption(cause).await.map(|()| true)
+    }
+
+    /// Waits until a VM may start. It writes nothing before it has a guard, so a watchdog covers it throughout.
+    pub(crate) async fn wait_as_vm(&self, risk: Option<&String>) -> Result<(), Error> {
+        let Some(cause) = risk.filter(|_| !has_watchdog(self.guests)) else { return Ok(()) };
+        self.wait_for_exemption(cause.clone()).await
+    }
+
+    async fn wait_for_exemption(&self, cause: String) -> Result<(), Error> {
+        let (guests, vmid) = (self.guests, self.vmid);
         guests.starting_risks.lock().insert(vmid, cause.clone());
         guests.notify_changed(vmid);
         let deadline = Instant::now() + TIMEOUT;
@@ -48,7 +56,7 @@ impl<'a> Admission<'a> {
             }
             sleep(POLL_INTERVAL).await;
         }
-        Ok(true)
+        Ok(())
     }
 }
 
@@ -65,7 +73,7 @@ mod tests {
     use std::{fs, pin::pin};
 
     use futures_util::FutureExt as _;
-    use quorate_formats::ha::LocalLease;
+    use quorate_formats::ha::{LocalLease, watchdog};
     use quorate_proto::guest::v1::MountProtection;
 
     use super::*;

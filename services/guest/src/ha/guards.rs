@@ -1,6 +1,6 @@
 //! Starts the guards of HA guests, and replaces dead, stopped and outdated ones.
 
-use std::{fs, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, fs, sync::Arc, time::Duration};
 
 use guestd_host::{
     guard::{self, MIN_LEASE_LEFT, arm, find_guard, guard_epoch, is_current, lasts},
@@ -18,17 +18,24 @@ use quorate_formats::{
 use quorate_types::Vmid;
 use tokio_util::sync::CancellationToken;
 
-use super::{managed_resources, volume_marks::prepare_guard};
+use super::{
+    late_writes::{examine_running, open_risk},
+    managed_resources,
+    volume_marks::prepare_guard,
+};
 use crate::{error::Error, registry::Guests};
 
 /// Interval between checks of the guards.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A VM's open files are listed at one check in this many, and at each change of its status.
+const CHECKS_PER_LISTING: u32 = 5;
 
 /// Checks all guards periodically, until shutdown.
 pub(crate) async fn supervise_guards(guests: Arc<Guests>, shutdown: CancellationToken) {
     // The file as last parsed, and its resources. Parsing thousands of them takes far longer than reading the file.
     let mut parsed = (None, Some(Vec::new()));
     let mut was_revocable = false;
+    let (mut turn, mut at_risk) = (0, BTreeSet::new());
     let mut ticks = tokio::time::interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     while shutdown.run_until_cancelled(ticks.tick()).await.is_some() {
@@ -53,12 +60,20 @@ pub(crate) async fn supervise_guards(guests: Arc<Guests>, shutdown: Cancellation
         };
         let mut lease = super::local_lease(&guests);
         let kill_reasons_changed = std::mem::replace(&mut was_revocable, lease.revocable) != lease.revocable;
+        turn = (turn + 1) % CHECKS_PER_LISTING;
         for vmid in guests.vmids_with_process() {
+            let has_new_risk = vmid.get() % CHECKS_PER_LISTING == turn
+                && if open_risk(&guests, vmid).is_some() {
+                    at_risk.insert(vmid)
+                } else {
+                    at_risk.remove(&vmid)
+                };
             let has_new_guard = check_guard(&guests, vmid, &lease, managed).await;
             let container =
                 guests.containers.get(vmid).filter(|_| guard_epoch(&guests.guest_run_dir(vmid)).is_some());
             if container.is_some_and(|container| container.scan_mounts())
                 || has_new_guard
+                || has_new_risk
                 || kill_reasons_changed
             {
                 guests.notify_changed(vmid);
@@ -80,7 +95,7 @@ pub(super) fn is_written_within(guests: &Guests, time: Duration) -> bool {
 }
 
 /// Returns whether it has started or ended a guard.
-async fn check_guard(guests: &Guests, vmid: Vmid, lease: &LocalLease, managed: Option<&[Sid]>) -> bool {
+async fn check_guard(guests: &Arc<Guests>, vmid: Vmid, lease: &LocalLease, managed: Option<&[Sid]>) -> bool {
     let (sid, directory) = (Sid::from(vmid), guests.guest_run_dir(vmid));
     let files = RuntimeFiles(&directory);
     let epoch = guard_epoch(&directory);
@@ -114,6 +129,9 @@ async fn check_guard(guests: &Guests, vmid: Vmid, lease: &LocalLease, managed: O
         && let Err(error) = prepare_guard(guests, vmid).await
     {
         tracing::warn!(vmid = vmid.get(), error = chain(&error), "cannot record the takeover marks");
+    }
+    if is_first && guests.containers.get(vmid).is_none() {
+        tokio::spawn(examine_running(guests.clone(), vmid));
     }
     let armed = match guests.containers.get(vmid) {
         Some(container) => container.start_guard(&guests.storages.node, new_epoch).await.map_err(Error::from),

@@ -9,7 +9,8 @@
 //! | `claim.rs` | correcting this node's last renewal while had is down |
 //! | `instances.rs` | querying the other members for an instance before a start |
 //! | `discarded.rs` | finding a silent member's discarded renewal in the status store |
-//! | `exemption.rs` | holding back a container's start until the lease exempts it |
+//! | `exemption.rs` | holding back a start until the lease exempts the guest |
+//! | `late_writes.rs` | finding a VM's files that have no lock between hosts |
 //! | `fence.rs` | the second line of defense, and the causes of kills |
 //! | `suspension.rs` | pausing a VM before its guard freezes it, and resuming it |
 //! | `takeover.rs` | Ceph blocklisting and takeover marks, which stop a guest's previous instance |
@@ -21,6 +22,7 @@ pub(crate) mod exemption;
 pub(crate) mod fence;
 mod guards;
 mod instances;
+pub(crate) mod late_writes;
 pub(crate) mod suspension;
 pub(crate) mod takeover;
 mod volume_marks;
@@ -69,6 +71,11 @@ impl HaState {
 /// This node's HA lease, as published by its agent.
 pub(crate) fn local_lease(guests: &Guests) -> LocalLease {
     read_lease(guests).0.unwrap_or_default()
+}
+
+/// Whether a feeder has armed this node's watchdog.
+pub(crate) fn has_watchdog(guests: &Guests) -> bool {
+    guests.root.run_dir().join(quorate_formats::ha::watchdog::SOCKET).exists()
 }
 
 /// The lease, unless it has never been readable, and whether this read has failed.

@@ -203,10 +203,15 @@ async fn status_with_fences(guests: &Guests) -> Result<Option<(ManagerStatus, u6
 
 /// Removes a guest's record of fences after its deletion or a start outside HA. One that remains only makes the next start fence again.
 pub(crate) async fn forget_fences(guests: &Guests, vmid: Vmid) {
-    if let Ok(Some((mut manager, version))) = status_with_fences(guests).await
-        && manager.fenced.remove(&vmid.get()).is_some()
-        && let Err(error) = guests.store.put(status::MANAGER, status::print(&manager), Some(version)).await
-    {
+    let forget = async {
+        if let Some((mut manager, version)) = status_with_fences(guests).await?
+            && manager.fenced.remove(&vmid.get()).is_some()
+        {
+            guests.store.put(status::MANAGER, status::print(&manager), Some(version)).await?;
+        }
+        Ok::<_, Error>(())
+    };
+    if let Err(error) = forget.await {
         tracing::warn!(vmid = vmid.get(), %error, "cannot record that the takeover is complete");
     }
 }

@@ -97,7 +97,7 @@ pub(crate) struct Guests {
     pub(crate) ha_lease: Mutex<LeaseCache>,
     /// For each VM that was taken over, the version of its fenced node's status.
     pub(crate) handled_fences: Mutex<BTreeMap<Vmid, u64>>,
-    /// For each container whose start needs an [exemption](crate::ha::exemption), the cause.
+    /// For each guest whose start needs an [exemption](crate::ha::exemption), the cause.
     pub(crate) starting_risks: Mutex<BTreeMap<Vmid, String>>,
     failures: Mutex<BTreeMap<Vmid, String>>,
     guest_locks: Mutex<BTreeMap<Vmid, Arc<tokio::sync::Mutex<()>>>>,

@@ -16,7 +16,10 @@ use super::Guests;
 use crate::{
     checks::advice,
     error::Error,
-    ha::fence::{self, fence_kill_reason},
+    ha::{
+        self,
+        fence::{self, fence_kill_reason},
+    },
     ops::migrate,
 };
 
@@ -39,6 +42,9 @@ impl Guests {
             Err(_) if self.vm(vmid).is_some() || self.hung(vmid).is_some() => {
                 Ok(self.vm_status(vmid, &VmConfig::default()))
             }
+            Err(Error::OnOtherNode { .. }) if self.starting_risks.lock().contains_key(&vmid) => {
+                Ok(self.vm_status(vmid, &VmConfig::default()))
+            }
             Err(error) => Err(error),
         }
     }
@@ -47,6 +53,7 @@ impl Guests {
     pub(crate) async fn statuses(&self) -> Result<Vec<GuestStatus>, Error> {
         let mut vmids = self.own_vmids().await?;
         vmids.extend(self.vmids_with_process());
+        vmids.extend(self.starting_risks.lock().keys());
         vmids.sort_unstable();
         vmids.dedup();
         let mut statuses = Vec::new();
@@ -116,6 +123,7 @@ impl Guests {
     }
 
     fn vm_status(&self, vmid: Vmid, config: &VmConfig) -> GuestStatus {
+        let risk = ha::late_writes::risk(self, vmid, config);
         let vm = self.vm(vmid);
         let run_state = vm.as_ref().map(|vm| vm.run_state()).unwrap_or_default();
         let drives = drive::drives(config).unwrap_or_default();
@@ -152,8 +160,14 @@ impl Guests {
             migration_id: migration.to_owned(),
             guarded: pid.is_some() && guard::is_guarded(&self.guest_run_dir(vmid)),
             suspended,
-            fence_kill_reason: pid.and_then(|_| fence_kill_reason(self, vmid, config)).unwrap_or_default(),
-            mount_protection: MountProtection::Unspecified.into(),
+            mount_protection: risk
+                .as_ref()
+                .map_or(MountProtection::Unspecified, |_| MountProtection::Missing)
+                .into(),
+            fence_kill_reason: risk
+                .filter(|_| !ha::has_watchdog(self))
+                .or_else(|| pid.and_then(|_| fence_kill_reason(self, vmid, config)))
+                .unwrap_or_default(),
             r#type: GuestType::VirtualMachine.into(),
             ownership_conflict: self.conflicts.get(vmid),
             // An empty configuration stands for one that is unreadable or on another node.

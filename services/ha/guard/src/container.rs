@@ -16,8 +16,9 @@ use std::{
 use nix::libc::{ENODEV, O_DIRECT};
 use quorate_formats::{guest::runtime::RuntimeFiles, ha::local_lease::Moment};
 use quorate_lxc::{ContainerFiles, Processes, Suspendable, Volumes};
+use quorate_open_images::Image;
 
-use crate::{images::Image, links, log, marks::Marks, notes::Notes, process::Process, vm::Conditions};
+use crate::{links, log, marks::Marks, notes::Notes, process::Process, vm::Conditions};
 
 /// The size and alignment of a direct read.
 const BLOCK: usize = 4096;

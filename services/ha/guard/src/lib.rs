@@ -15,7 +15,6 @@
 //! lease.
 
 mod container;
-mod images;
 mod links;
 mod marks;
 mod notes;
@@ -23,7 +22,6 @@ mod predecessor;
 mod process;
 mod vm;
 mod watchdog;
-mod write_back;
 
 use std::{
     fs,

@@ -15,8 +15,7 @@ use std::{
 
 use nix::libc::{O_NOFOLLOW, O_NONBLOCK};
 use quorate_formats::guest::runtime::suspension_note;
-
-use crate::{images::Image, write_back};
+use quorate_open_images::{Image, write_back};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long an exiting guard waits for the removal of its notes.

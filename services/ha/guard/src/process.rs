@@ -1,11 +1,8 @@
 //! Stopping a process, and verifying that it has stopped. Sources: proc(5), and `kernel/signal.c` of Linux.
 
-use std::{
-    fs, io,
-    os::fd::OwnedFd,
-    path::{Path, PathBuf},
-};
+use std::{fs, io, os::fd::OwnedFd, path::Path};
 
+pub(crate) use quorate_open_images::{present, proc_dir};
 use rustix::{
     io::Errno,
     process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open, pidfd_send_signal},
@@ -14,26 +11,10 @@ use rustix::{
 /// The flag of a thread that is exiting and never returns to user space. Source: `include/linux/sched.h`.
 const PF_EXITING: u64 = 0x4;
 
-/// `None` if the file or its process is gone. Any other error proves nothing about the process.
-pub(crate) fn present<T>(read: io::Result<T>) -> io::Result<Option<T>> {
-    match read {
-        Ok(value) => Ok(Some(value)),
-        Err(error) => match Errno::from_io_error(&error) {
-            Some(Errno::NOENT | Errno::NOTDIR | Errno::SRCH) => Ok(None),
-            _ => Err(error),
-        },
-    }
-}
-
 /// The PID in a PID file.
 pub(crate) fn read_pid(file: &Path) -> io::Result<Option<Pid>> {
     let number = present(fs::read_to_string(file))?.and_then(|text| text.trim().parse().ok());
     Ok(number.filter(|number| *number > 0).and_then(Pid::from_raw))
-}
-
-/// The directory of a process or thread.
-pub(crate) fn proc_dir(pid: Pid) -> PathBuf {
-    format!("/proc/{}", pid.as_raw_nonzero()).into()
 }
 
 /// Whether the command line of a process or thread has this argument, which rules out a reused PID.

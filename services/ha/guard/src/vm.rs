@@ -11,16 +11,16 @@ use quorate_formats::{
     guest::runtime::RuntimeFiles,
     ha::local_lease::{LocalLease, Moment},
 };
+use quorate_open_images::{Image, OpenFiles, is_exiting, volume_folders, write_back};
 use rustix::process::{Pid, Signal};
 use tokio::io::unix::AsyncFd;
 
 use crate::{
-    images::{Image, OpenFiles, volume_folders},
     log,
     marks::{Marks, awaits_volumes},
     notes::Notes,
     process::{Activity, Process, proc_dir},
-    register, write_back,
+    register,
 };
 
 /// The time that QEMU gets to stop. A kill after it still precedes the takeover and the shortest watchdog timeout.
@@ -50,6 +50,8 @@ pub(crate) struct Vm {
     /// Exists once QEMU can open and lock no more files.
     suspension: Option<(OpenFiles, Notes)>,
     marks: Marks,
+    /// The last listing of its files while it was alive.
+    known_files: OpenFiles,
 }
 
 impl Vm {
@@ -67,6 +69,7 @@ impl Vm {
             is_killed: false,
             unverified_since: None,
             suspension: None,
+            known_files: OpenFiles::default(),
             marks: Marks::load(directory, vmid),
         })
     }
@@ -96,7 +99,7 @@ impl Vm {
         }
         if self.suspension.is_none() && activity != Activity::Running {
             self.freeze_scope(true);
-            let started = OpenFiles::of(self.qemu.pid, &self.directory).and_then(|files| {
+            let started = self.open_files().and_then(|files| {
                 Notes::start(&files.images, self.vmid, |image| self.announce(image))
                     .map(|notes| (files, notes))
             });
@@ -106,18 +109,19 @@ impl Vm {
         self.kill_cause(conditions).map_or(Ok(()), Err)
     }
 
-    /// Has the watchdog wait for an image's write-back, unless it is clean or its server rejects late writes.
-    fn announce(&self, image: &Image) -> Option<fs::File> {
-        let mountinfo = fs::read_to_string(proc_dir(self.qemu.pid).join("mountinfo")).unwrap_or_default();
-        if !image.is_cached
-            || RuntimeFiles(&self.directory).flushed().exists()
-            || image.is_locked_on_server(&mountinfo)
-        {
-            return None;
+    /// Also works for a QEMU that has crashed or was killed, and whose exit waits for a storage.
+    fn open_files(&mut self) -> io::Result<OpenFiles> {
+        let files = OpenFiles::of(self.qemu.pid, &self.directory);
+        if !is_exiting(self.qemu.pid) {
+            self.known_files = files?;
         }
-        let report =
-            |error: &io::Error| log(&format!("cannot tell the watchdog about the write-back: {error}"));
-        write_back::announce(&self.directory).inspect_err(report).ok()
+        Ok(self.known_files.clone())
+    }
+
+    fn announce(&self, image: &Image) -> Option<fs::File> {
+        write_back::announce_image(self.qemu.pid, &self.directory, image)
+            .inspect_err(report_write_back)
+            .ok()?
     }
 
     fn verify(&mut self, now: Moment, activity: Activity, conditions: Conditions) -> Result<(), String> {
@@ -155,6 +159,8 @@ impl Vm {
     /// Thaws a frozen VM once its takeover marks allow that, and returns whether it runs. The error is the cause for which it must
     /// be killed.
     pub(crate) fn let_run(&mut self, now: Moment, lease: &LocalLease) -> Result<bool, String> {
+        // After an error, the previous listing stays.
+        let _ = self.open_files();
         let (pid, directory) = (self.qemu.pid, &self.directory);
         let unrecorded = || volume_folders(pid, directory);
         if !self.is_frozen {
@@ -188,17 +194,15 @@ impl Vm {
     pub(crate) fn kill(&mut self) {
         // A suspension has begun the write-back already.
         let writes_back = !std::mem::replace(&mut self.is_killed, true) && self.suspension.is_none();
-        let files = writes_back.then(|| OpenFiles::of(self.qemu.pid, &self.directory).ok()).flatten();
-        let images = files.unwrap_or_default().images.into_iter();
-        let announced: Vec<_> = images.filter_map(|image| Some((self.announce(&image)?, image))).collect();
-        self.signal_swtpm(Signal::KILL);
-        self.qemu.signal(Signal::KILL);
-        for (announcement, image) in announced {
-            if let Err(error) =
-                std::thread::Builder::new().spawn(move || write_back::run(&image, Some(announcement)))
-            {
-                log(&format!("cannot wait for the VM's cached writes: {error}"));
-            }
+        let files = self.open_files();
+        let kill = || {
+            self.signal_swtpm(Signal::KILL);
+            self.qemu.signal(Signal::KILL);
+        };
+        if !writes_back {
+            kill();
+        } else if let Err(error) = write_back::around_kill(self.qemu.pid, &self.directory, files, kill) {
+            report_write_back(&error);
         }
     }
 
@@ -227,6 +231,10 @@ impl Vm {
             log(&format!("cannot write {}: {error}", freezer.display()));
         }
     }
+}
+
+fn report_write_back(error: &io::Error) {
+    log(&format!("cannot tell the watchdog about the write-back: {error}"));
 }
 
 /// The freezer of cgroup 2, if the VM has its own systemd scope.

@@ -12,7 +12,6 @@ mod volumes;
 
 use std::path::{Path, PathBuf};
 
-pub use mounts::nfs_recovers_lost_locks;
 pub use processes::Processes;
 pub use suspendable::Suspendable;
 pub use volumes::Volumes;

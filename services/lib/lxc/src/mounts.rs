@@ -13,12 +13,6 @@ const NETWORK_FILE_SYSTEMS: [&str; 5] = ["ceph", "cifs", "nfs", "nfs4", "smb3"];
 /// The end of the directory in which the monitor has one mount for each volume.
 const VOLUMES: &str = "quorate-rootfs/volumes";
 
-/// Whether this host's NFS client takes a lost lock again and continues to write, so that the lock protects nothing.
-#[must_use]
-pub fn nfs_recovers_lost_locks() -> bool {
-    fs::read_to_string("/sys/module/nfs/parameters/recover_lost_locks").is_ok_and(|value| value.trim() == "Y")
-}
-
 /// The `mountinfo` of a PID or of `self`.
 pub(crate) fn read(process: impl Display) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&fs::read(format!("/proc/{process}/mountinfo"))?).into_owned())

@@ -2,18 +2,20 @@
 
 use std::{
     fs,
+    os::fd::AsRawFd as _,
     path::{Path, PathBuf},
     process::Command,
     time::Duration,
 };
 
+use cluster_tests::wait;
 use guest_tests::{
     containers::{SYSTEM, has_lxc, install_system, sh},
     has_qemu, pid, qm, status,
 };
 use nix::{
     fcntl::posix_fallocate,
-    mount::{MntFlags, umount2},
+    mount::{MntFlags, MsFlags, mount, umount2},
     sys::statvfs::statvfs,
 };
 use playground::Node;
@@ -117,9 +119,21 @@ async fn no_copy_takes_the_reserve_of_a_storage_or_outlives_lost_writes() {
     assert_failed(&attempt(target, "qm delsnapshot 101 cold").await, "free 1 MiB and retry");
     assert!(ok(target, "qm listsnapshot 101").await.contains("cold"));
     assert!(!ok(target, "qm config 101").await.contains("lock"));
-    // As if the storage had filled up after that check.
-    ok(target, "qm delsnapshot 101 cold --force").await;
+    // As if the storage had filled up after that check: the directory has room, and the image has none.
+    let (folder, name) = (fixture.path("nas/images/101"), "vm-101-disk-0.qcow2");
+    let open = fs::File::open(folder.join(name)).unwrap();
+    let cover = SmallDisk::mount(folder.clone());
+    fs::write(folder.join(name), "").unwrap();
+    let link = format!("/proc/self/fd/{}", open.as_raw_fd());
+    mount(Some(link.as_str()), &folder.join(name), None::<&str>, MsFlags::MS_BIND, None::<&str>).unwrap();
+    assert_failed(&attempt(target, "qm delsnapshot 101 cold").await, "No space left");
+    drop((cover, open));
     fs::remove_file(fixture.path("nas/ballast")).unwrap();
+    wait::until("the deletion is completed", async || {
+        let list = ok(target, "qm listsnapshot 101").await;
+        (!list.contains("cold")).then_some(()).ok_or(list)
+    })
+    .await;
     ok(target, "qm snapshot 101 cold").await;
     ok(target, "qm delsnapshot 101 cold").await;
     let snapshots = Disk::of(target, "101", "virtio0").await.info()["snapshots"].take();

@@ -273,7 +273,10 @@ async fn addition(
 }
 
 async fn plug(guests: &Guests, vm: &Vm, next: &VmConfig, key: &str) -> Result<(), String> {
-    hot_plug::plug(vm, next, key, addition(guests, vm, next, key, true).await.map_err(text)?).await
+    let addition = addition(guests, vm, next, key, true).await.map_err(text)?;
+    let value = next.get(key).unwrap_or_default();
+    let _admission = crate::ha::late_writes::admit(guests, vm.vmid, key, value).await.map_err(text)?;
+    hot_plug::plug(vm, next, key, addition).await
 }
 
 /// Like [`hot_plug::text`], for any error.

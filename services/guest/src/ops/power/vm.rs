@@ -13,6 +13,7 @@ use quorate_types::{GuestKind, Vmid};
 use crate::{
     checks::{self, firewall},
     error::Error,
+    ha::{exemption::Admission, late_writes},
     ops::{
         cloud_init::{cloud_init_data, future_cloud_init_image, generate_cloud_init},
         configure::change::apply_supported_pending,
@@ -45,11 +46,16 @@ pub(crate) async fn launch(guests: &Arc<Guests>, options: LaunchOptions<'_>) -> 
     if incoming.is_none() {
         generate_cloud_init(guests, vmid, config).await?;
     }
+    let risks =
+        if guard_epoch.is_some() { late_writes::examine(guests, config).await? } else { Default::default() };
+    let admission = Admission::new(guests, vmid);
+    admission.wait_as_vm(risks.values().next()).await?;
     let node = &guests.storages.node;
     let launched =
         guestd_qemu::launch::launch(node, &guests.vms, plan, config, incoming, guard_epoch, timeout);
     let vm = Arc::new(launched.await?);
     if guard_epoch.is_some() {
+        late_writes::record(guests, vmid, &risks);
         crate::ha::record_first_marks(guests, vmid, config).await;
     }
     supervisor::vm::supervise(guests, vm.clone());

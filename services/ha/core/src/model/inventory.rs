@@ -41,6 +41,7 @@ struct Config {
     starts_on_boot: bool,
     /// The keys of a VM's writable disks, with their storages; `None` for a device of the host.
     written: Vec<(String, Option<String>)>,
+    has_host_path: bool,
     needs: Arc<Needs>,
 }
 
@@ -166,6 +167,9 @@ impl Inventory {
                 lock,
                 is_template,
                 written: if kind == GuestKind::Vm { written_disks(&config) } else { Vec::new() },
+                has_host_path: references::active(&config)
+                    .iter()
+                    .any(|it| it.target == references::Target::HostPath && !it.is_read_only),
                 starts_on_boot: config.flag("onboot"),
                 needs: Needs::of(kind, text).into(),
             })
@@ -204,6 +208,20 @@ impl Inventory {
         let mut disks = self.configs.get(&vmid)?.written.iter();
         let (key, _) = disks.find(|(_, storage)| storage.as_deref().is_none_or(is_unlocked))?;
         self.pin(vmid).is_none().then_some(key)
+    }
+
+    /// Whether all writable disks of a VM are on storages with `image-locking 0`.
+    #[must_use]
+    pub fn accepts_second_writer(&self, vmid: u32) -> bool {
+        let accepts = |name: &str| {
+            let entry = self.storages.as_ref().and_then(|storages| storages.get(name));
+            entry.is_some_and(|it| it.flag("image-locking", true) == Ok(false))
+        };
+        self.configs.get(&vmid).is_some_and(|config| {
+            !config.has_host_path
+                && !config.written.is_empty()
+                && config.written.iter().all(|(_, storage)| storage.as_deref().is_some_and(accepts))
+        })
     }
 
     /// The guests of a node that have a [pin](Self::pin). Without a watchdog, also the VMs of any node with an

@@ -9,12 +9,12 @@ use quorate_formats::{
     guest::runtime::RuntimeFiles,
     ha::local_lease::{LocalLease, Moment, Verdict},
 };
+use quorate_open_images::{OpenFiles, write_back};
 
 use crate::{
     container,
-    images::OpenFiles,
     process::{Activity, has_argument, live_threads, present, read_pid},
-    sid_of, write_back,
+    sid_of,
 };
 
 /// The search, which costs nothing while the lease is valid.

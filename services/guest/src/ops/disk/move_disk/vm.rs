@@ -104,6 +104,7 @@ pub(super) async fn copy(
             if bytes > old_bytes {
                 grow_disk(guests, Some(vm), &disk.block_node(), &disk.volume, bytes).await?;
             }
+            let _admission = crate::ha::late_writes::admit(guests, vmid, key, &volume.to_string()).await?;
             mirror::add_target(&guests.volumes, vm, &volume, bytes).await?;
             live_copy::copy(guests, task, vm, key, request.bytes_per_second).await?;
             guests.volumes.check_copy(&volume).await?;

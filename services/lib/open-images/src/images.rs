@@ -7,18 +7,18 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use nix::libc::{O_ACCMODE, O_DIRECT, O_RDWR};
-use rustix::process::Pid;
+use rustix::{fs::OFlags, process::Pid};
 
-use crate::process::{present, proc_dir};
+use crate::{FileSystem, present, proc_dir};
 
 /// The byte that QEMU locks while it may write to an image.
 const WRITE_LOCK: u64 = 101;
 
 /// An open file or device.
 #[derive(Debug, Clone)]
-pub(crate) struct Image {
-    pub(crate) path: PathBuf,
+pub struct Image {
+    /// Its path.
+    pub path: PathBuf,
     /// Its link in `/proc`.
     pub(crate) descriptor: PathBuf,
     /// Writes go through the host's page cache.
@@ -29,42 +29,65 @@ pub(crate) struct Image {
 
 impl Image {
     /// The locked image of a container, whose cache the kernel writes back by itself.
-    pub(crate) fn of_container(path: PathBuf) -> Self {
+    pub fn of_container(path: PathBuf) -> Self {
         Self { path, descriptor: PathBuf::new(), is_cached: false, is_locked: true, mount_id: String::new() }
     }
 
     /// `None` unless it is open for reading and writing.
     fn parse(path: PathBuf, descriptor: PathBuf, fdinfo: &str) -> Option<Self> {
         let values = |key| fdinfo.lines().filter_map(move |line| Some(line.strip_prefix(key)?.trim()));
-        let flags = i32::from_str_radix(values("flags:").next()?, 8).ok()?;
+        let flags = OFlags::from_bits_retain(u32::from_str_radix(values("flags:").next()?, 8).ok()?);
         let is_locked = values("lock:").any(|lock| {
             let mut bytes = lock.rsplit(' ').map(|byte| byte.parse().unwrap_or(u64::MAX));
             bytes.next().zip(bytes.next()).is_some_and(|(last, first)| (first..=last).contains(&WRITE_LOCK))
         });
         let mount_id = values("mnt_id:").next()?.to_owned();
-        let is_cached = flags & O_DIRECT == 0;
-        (flags & O_ACCMODE == O_RDWR).then_some(Self { path, descriptor, is_cached, is_locked, mount_id })
+        let is_cached = !flags.contains(OFlags::DIRECT);
+        (flags & OFlags::RWMODE == OFlags::RDWR).then_some(Self {
+            path,
+            descriptor,
+            is_cached,
+            is_locked,
+            mount_id,
+        })
     }
 
     /// Whether its lock may keep another host from opening it. That of a device stays in one kernel.
-    pub(crate) fn blocks_takeover(&self) -> bool {
+    pub fn blocks_takeover(&self) -> bool {
         self.is_locked && !self.path.starts_with("/dev")
     }
 
     /// Whether it is a file in a guest's directory on a storage, where a start looks for a suspension note.
-    pub(crate) fn is_volume(&self) -> bool {
+    pub fn is_volume(&self) -> bool {
         is_in_guest_folder(&self.path)
     }
 
-    /// Whether an NFS server holds its lock. That server admits no other QEMU before it rejects this one's writes.
-    pub(crate) fn is_locked_on_server(&self, mountinfo: &str) -> bool {
-        let mount = mountinfo.lines().find(|line| line.split(' ').next() == Some(&self.mount_id));
-        let file_system = mount.and_then(|line| line.split_once(" - ")).map_or("", |(_, rest)| rest);
-        self.is_locked
-            && file_system.starts_with("nfs")
-            && file_system.contains(",local_lock=none")
-            && !quorate_lxc::nfs_recovers_lost_locks()
+    /// Whether writes that no thread waits for can arrive after a takeover: cached ones, and those of asynchronous I/O.
+    pub(crate) fn may_write_late(&self, mountinfo: &str) -> bool {
+        match self.device() {
+            _ if self.is_cached => !self.is_locked_on_server(mountinfo),
+            // A takeover blocklists the client.
+            Some(name) => !name.starts_with("rbd"),
+            None => FileSystem::of_mount(mountinfo, &self.mount_id).lock_risk().is_some(),
+        }
     }
+
+    /// The kernel's name of a block device.
+    pub(crate) fn device(&self) -> Option<&str> {
+        self.path.file_name()?.to_str().filter(|_| self.path.starts_with("/dev"))
+    }
+
+    /// Whether an NFS server holds its lock. That server admits no other QEMU before it rejects this one's writes.
+    fn is_locked_on_server(&self, mountinfo: &str) -> bool {
+        let file_system = FileSystem::of_mount(mountinfo, &self.mount_id);
+        self.is_locked && file_system.is_nfs() && file_system.lock_risk().is_none()
+    }
+}
+
+/// The mounts of a process, or ours if it is exiting.
+pub(crate) fn mountinfo(pid: Pid) -> io::Result<String> {
+    let text = fs::read(proc_dir(pid).join("mountinfo")).or_else(|_| fs::read("/proc/self/mountinfo"))?;
+    Ok(String::from_utf8_lossy(&text).into_owned())
 }
 
 fn is_in_guest_folder(path: &Path) -> bool {
@@ -73,7 +96,7 @@ fn is_in_guest_folder(path: &Path) -> bool {
 }
 
 /// The directories of a QEMU's volumes. Read-only ones count, because QEMU may reopen an inactive image that way.
-pub(crate) fn volume_folders(pid: Pid, directory: &Path) -> io::Result<BTreeSet<PathBuf>> {
+pub fn volume_folders(pid: Pid, directory: &Path) -> io::Result<BTreeSet<PathBuf>> {
     let (directory, mut folders) = (directory.canonicalize()?, BTreeSet::new());
     for entry in fs::read_dir(proc_dir(pid).join("fd"))? {
         if let Some(path) = present(fs::read_link(entry?.path()))?
@@ -87,16 +110,17 @@ pub(crate) fn volume_folders(pid: Pid, directory: &Path) -> io::Result<BTreeSet<
 }
 
 /// The writable files and devices of a QEMU.
-#[derive(Debug, Default)]
-pub(crate) struct OpenFiles {
-    pub(crate) images: Vec<Image>,
+#[derive(Debug, Clone, Default)]
+pub struct OpenFiles {
+    /// The files and block devices.
+    pub images: Vec<Image>,
     /// It has a PCI device of the host, which keeps working while the process is frozen.
-    pub(crate) has_passthrough: bool,
+    pub has_passthrough: bool,
 }
 
 impl OpenFiles {
     /// Leaves out deleted files and those in the VM's run directory, which no other host opens.
-    pub(crate) fn of(pid: Pid, directory: &Path) -> io::Result<Self> {
+    pub fn of(pid: Pid, directory: &Path) -> io::Result<Self> {
         let (process, directory, mut files) = (proc_dir(pid), directory.canonicalize()?, Self::default());
         for entry in fs::read_dir(process.join("fd"))? {
             let entry = entry?;
@@ -117,9 +141,18 @@ impl OpenFiles {
         Ok(files)
     }
 
+    /// Why the lock of one of its files keeps no other host out.
+    pub fn lock_risk(&self, pid: Pid) -> io::Result<Option<String>> {
+        let mountinfo = mountinfo(pid)?;
+        Ok(self.images.iter().filter(|image| image.blocks_takeover()).find_map(|image| {
+            let risk = FileSystem::of_mount(&mountinfo, &image.mount_id).lock_risk()?;
+            Some(format!("an image {risk}"))
+        }))
+    }
+
     /// Whether a write that is stuck in the kernel cannot reach an image after another host has opened it.
-    pub(crate) fn are_locked_on_servers(&self, pid: Pid) -> bool {
-        let mountinfo = fs::read_to_string(proc_dir(pid).join("mountinfo")).unwrap_or_default();
+    pub fn are_locked_on_servers(&self, pid: Pid) -> bool {
+        let mountinfo = mountinfo(pid).unwrap_or_default();
         !self.images.is_empty() && self.images.iter().all(|image| image.is_locked_on_server(&mountinfo))
     }
 }
@@ -142,6 +175,24 @@ mod tests {
         assert!(!blocks("/nas/images/100/a.qcow2", "100 100"), "it is inactive");
         assert!(!blocks("/dev/dm-3", "100 101"));
         assert!(image("/nas/a.iso", "02100000", "100 100").is_none());
+    }
+
+    #[test]
+    fn direct_writes_arrive_late_only_without_a_lock_or_a_blocklist() {
+        let direct = format!("{:o}", (OFlags::DIRECT | OFlags::RDWR).bits());
+        for (path, file_system, expected) in [
+            ("/dev/dm-3", "devtmpfs udev rw", true),
+            ("/dev/rbd0", "devtmpfs udev rw", false),
+            ("/nas/a.raw", "cifs //s/a rw,nobrl", true),
+            ("/nas/a.raw", "nfs4 s:/ rw,local_lock=none", false),
+        ] {
+            let mountinfo = format!("32 1 0:8 / /a rw - {file_system}");
+            assert_eq!(
+                image(path, &direct, "100 101").unwrap().may_write_late(&mountinfo),
+                expected,
+                "{path} {file_system}"
+            );
+        }
     }
 
     #[test]

@@ -1,0 +1,44 @@
+//! An image on a file system without locks between hosts.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+use cluster_tests::wait;
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+
+/// An image under another path, with locks of its own, as on a share that is mounted with `nolock`.
+pub(crate) struct FuseView(std::process::Child, PathBuf);
+
+impl FuseView {
+    pub(crate) async fn mount(image: &Path, point: &Path) -> Self {
+        fs::write(point, "").expect("its directory exists");
+        let mut command = Command::new("qemu-storage-daemon");
+        command.arg(format!("--blockdev=file,node-name=a,locking=off,filename={}", image.display()));
+        command.arg(format!("--export=fuse,id=a,node-name=a,writable=on,mountpoint={}", point.display()));
+        let view = Self(command.spawn().expect("QEMU is installed"), point.to_owned());
+        wait::until("it is mounted", async || {
+            fs::metadata(point).ok().filter(|file| file.len() > 0).ok_or("it is empty")
+        })
+        .await;
+        view
+    }
+
+    /// Signals its server.
+    pub(crate) fn signal(&self, signal: Signal) {
+        kill(Pid::from_raw(self.0.id().cast_signed()), signal).expect("it runs");
+    }
+}
+
+impl Drop for FuseView {
+    fn drop(&mut self) {
+        self.signal(Signal::SIGCONT);
+        let _ = Command::new("umount").arg("--lazy").arg(&self.1).status();
+        let _ = self.0.kill().and_then(|()| self.0.wait());
+    }
+}
