@@ -16,6 +16,7 @@ mod findings;
 mod firewall;
 mod firmware;
 mod front_ends;
+mod fuse_view;
 mod gray;
 mod ha;
 mod ha_containers;
