@@ -6,6 +6,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use clusterd_notify::Notifier;
 use corosync_conf::{ClusterConf, Node};
 use quorate_client::{ConfigStore, unavailable};
 use quorate_daemon::{
@@ -106,6 +107,8 @@ pub struct LocalNode {
     pub daemons: Daemons,
     /// The config store.
     pub store: ConfigStore,
+    /// Queues and delivers notifications.
+    pub notifier: Notifier,
     /// The TLS identity. The gateway uses a new certificate from its next handshake on.
     pub identity: IdentityStore,
     /// Timeouts.
@@ -151,6 +154,7 @@ impl LocalNode {
             address,
             gateway_port: daemon.node.gateway_port,
             daemons,
+            notifier: Notifier::open(daemon, store.clone()),
             store,
             identity,
             timeouts: settings.timeouts,
