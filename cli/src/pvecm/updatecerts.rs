@@ -21,8 +21,10 @@ use crate::{
 
 /// Update this node's certificate and SSH keys in the config store.
 ///
-/// The certificate is renewed if it expires within 30 days, or with --force; the node also checks this every hour and after each
-/// change. The public SSH keys of root and of this host are merged into priv/authorized_keys and priv/known_hosts, and duplicates
+/// The certificate is reissued if it is not valid, expires within 30 days or lacks the full host name, or with --force. If the
+/// cluster CA's certificate and key were deleted, --force creates a new CA, and all nodes switch to it.
+///
+/// The public SSH keys of root and of this host are merged into priv/authorized_keys and priv/known_hosts, and duplicates
 /// and this node's outdated keys are removed; a key is generated for root if there is none. Quorate itself does not use SSH. Needs
 /// quorum.
 #[derive(Debug, clap::Args)]
@@ -32,7 +34,7 @@ Examples:
   pvecm updatecerts --force               renew the certificate now
   pvecm updatecerts --link-ssh            make SSH on this node use the shared files")]
 pub(crate) struct Args {
-    /// Renew the certificate even if it is not about to expire
+    /// Reissue even a valid certificate, and replace a deleted CA
     #[arg(
         long,
         action = ArgAction::Set,
@@ -64,6 +66,8 @@ struct Updated {
     expires: Option<String>,
     /// Whether it was renewed.
     renewed: bool,
+    /// Whether a new cluster CA was created.
+    authority_created: bool,
 }
 
 pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
@@ -76,11 +80,24 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
         }
         Err(status) => return Err(client.failure()(status)),
     };
+    if answer.authority_created {
+        remark(
+            "warning",
+            "the cluster has a new CA: give pve-root-ca.pem to your clients, and issue new join tokens",
+        );
+    }
+    for node in &answer.pending_nodes {
+        remark("warning", &format!("node '{node}' switches to the new CA once it is online and in sync"));
+    }
     match update_ssh_keys(args, client).await {
         Err(error) if args.silent => remark("warning", &format!("SSH keys are not up to date: {error}")),
         result => result?,
     }
-    let updated = Updated { expires: view::rfc3339(answer.expires.as_ref()), renewed: answer.renewed };
+    let updated = Updated {
+        expires: view::rfc3339(answer.expires.as_ref()),
+        renewed: answer.renewed,
+        authority_created: answer.authority_created,
+    };
     let text = || match timestamp(answer.expires.as_ref()) {
         Some(_) if args.silent => String::new(),
         Some(end) if answer.renewed => {

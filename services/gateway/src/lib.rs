@@ -175,7 +175,7 @@ impl Gateway {
         });
         let local = serve::local_calls(self.router, self.socket, shutdown.clone());
         tasks.spawn("socket-calls", local);
-        tasks.spawn("browser-certificate", self.tls.follow_browser_certificate(shutdown.clone()));
+        tasks.spawn("custom-certificates", self.tls.follow_custom_certificates(shutdown.clone()));
         tasks.spawn("prune-tasks", tasks::prune(self.daemon.clone()));
         expiry::register(&self.daemon.metrics, self.node.identity.clone());
         tasks.spawn(

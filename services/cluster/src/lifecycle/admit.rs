@@ -161,7 +161,9 @@ async fn sign(
     let certificate = node.store.get(CA_CERTIFICATE).await.context(what)?;
     let key = node.store.get(CA_KEY).await.context(what)?;
     let (Some(certificate), Some(key)) = (certificate, key) else {
-        let message = format!("{what}: {CA_CERTIFICATE} or {CA_KEY} is missing from the config store");
+        let message = format!(
+            "{what}: {CA_CERTIFICATE} or {CA_KEY} is missing from the config store; 'pvecm doctor' on a member shows the remedy"
+        );
         return Err(Error::new(Code::FailedPrecondition, Reason::CaMissing, message));
     };
     let ca = ClusterCa::from_pem(&certificate.text(), &key.text()).context(what)?;

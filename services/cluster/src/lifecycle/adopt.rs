@@ -63,7 +63,7 @@ pub async fn adopt(node: &LocalNode, caller: &str) -> Result<AdoptRingResponse> 
 }
 
 /// An interrupted join or separation also leaves a ring without full membership, but must not be adopted.
-fn check_nothing_pending(node: &LocalNode) -> Result<()> {
+pub(super) fn check_nothing_pending(node: &LocalNode) -> Result<()> {
     let mut checks = Checks::default();
     if JoinJournal::read(&node.root)?.is_some() {
         let why = "a join is in progress on this node; wait until it completes or is rolled back";

@@ -375,7 +375,7 @@ fn certify(node: &LocalNode, ca: &ClusterCa, links: &[NewLink], now: SystemTime)
         }
     }
     let request = node.identity.current().key.request(&node.name)?;
-    ca.sign(&request, &subject, now)
+    ca.sign_with_names(&request, &subject, &quorate_pki::host::full_names(&node.name), now)
 }
 
 async fn put(node: &LocalNode, path: String, content: Bytes, undo_log: &mut Vec<UndoEntry>) -> Result<()> {

@@ -130,7 +130,8 @@ async fn join_with_token(
     let backup = back_up(node).await.context(&what)?;
     match enter(node, &plan, (member, channel), &what, progress).await {
         Ok(admission) => {
-            let AdmitNodeResponse { node_id, warnings, .. } = admission.answer;
+            let AdmitNodeResponse { node_id, mut warnings, .. } = admission.answer;
+            warnings.extend(super::maintenance::add_full_name(node).await);
             Ok(JoinClusterResponse {
                 message: format!("node '{}' is a member of cluster '{}'", node.name, plan.token.cluster),
                 done: true,

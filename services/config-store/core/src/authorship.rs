@@ -13,11 +13,15 @@ use crate::{
 
 const HA_MANAGER_STATUS: &str = "ha/manager_status";
 const LEASES: &str = "priv/lease";
+/// Written together with a custom certificate that was renewed unattended.
+const CERTIFICATE_RENEWAL: &str = "priv/quorate/certificate-renewal";
 /// Files and directories that hold only the daemons' state.
-const AUTOMATIC: [&str; 12] = [
+const AUTOMATIC: [&str; 14] = [
+    CERTIFICATE_RENEWAL,
     LOCK_DIRECTORY,
     LEASES,
     HA_MANAGER_STATUS,
+    "floating-acme-order.json",
     "ha/crm_commands",
     "ha/maintenance.json",
     "migrations",
@@ -29,7 +33,7 @@ const AUTOMATIC: [&str; 12] = [
     "priv/quorate/update.json",
 ];
 /// The same below `nodes/NODE`.
-const AUTOMATIC_PER_NODE: [&str; 3] = ["lrm_status", "gateway", "pve-ssl.pem"];
+const AUTOMATIC_PER_NODE: [&str; 4] = ["acme-order.json", "lrm_status", "gateway", "pve-ssl.pem"];
 
 /// Whether a path holds only state that the daemons write on their own, such as leases and HA status.
 #[must_use]
@@ -49,6 +53,14 @@ fn is_within(path: &str, base: &str) -> bool {
 pub(crate) fn is_user_change(changes: &[&Change], steps: &[Step]) -> bool {
     let writes =
         |base| changes.iter().any(|it| it.kind != ChangeKind::Deleted && is_within(it.path.as_str(), base));
+    // A restore may write the marker too, so it covers only the files of a renewal.
+    let is_renewed = |path: &str| {
+        let is_custom = [".pem", ".key"]
+            .iter()
+            .filter_map(|ending| path.strip_suffix(ending))
+            .any(|stem| stem.ends_with("-ssl"));
+        is_custom && writes(CERTIFICATE_RENEWAL)
+    };
     changes.iter().enumerate().any(|(index, change)| {
         if change.from.iter().chain([&change.path]).all(|path| is_automatic(path.as_str())) {
             return false;
@@ -65,7 +77,7 @@ pub(crate) fn is_user_change(changes: &[&Change], steps: &[Step]) -> bool {
             ChangeKind::Written if is_guest() => {
                 !(writes(HA_MANAGER_STATUS) || writes(LEASES) || step.is_some_and(changes_only_the_lock))
             }
-            _ => true,
+            _ => !is_renewed(change.path.as_str()),
         }
     })
 }
@@ -142,6 +154,16 @@ mod tests {
             (vec![moved(), put("priv/lease/100", "x")], true),
             (vec![Operation::Delete { path: VM.parse().unwrap(), expect: Expect::Any }], true),
             (vec![put("ha/resources.cfg", "x"), put(HA_MANAGER_STATUS, "x")], true),
+            (vec![put("nodes/a/pveproxy-ssl.pem", "x")], true),
+            (
+                vec![
+                    mkdir("priv/quorate"),
+                    put("nodes/a/pveproxy-ssl.pem", "x"),
+                    put(CERTIFICATE_RENEWAL, "x"),
+                ],
+                false,
+            ),
+            (vec![mkdir("priv/quorate"), put("nodes/a/config", "x"), put(CERTIFICATE_RENEWAL, "x")], true),
             (vec![put("priv/leases", "x")], true),
             (vec![put("nodes/a/config", "x")], true),
         ] {

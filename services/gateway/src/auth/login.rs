@@ -9,7 +9,10 @@ use std::{
 use parking_lot::Mutex;
 use quorate_daemon::client::deadline;
 use quorate_formats::{access::Permissions, users::ROOT};
-use quorate_pki::fingerprint::Fingerprint;
+use quorate_pki::{
+    custom::{Custom, Slot},
+    fingerprint::Fingerprint,
+};
 use quorate_proto::gateway::v1::{
     CreateLoginLinkRequest, CreateLoginLinkResponse, CreateTokenRequest, RequestJoinTokenRequest,
     RequestJoinTokenResponse, Role as WireRole, Session, cluster_service_client::ClusterServiceClient,
@@ -345,7 +348,12 @@ impl Logins {
         self.sessions.key().await?;
         let secret =
             self.links.create(role(request.role()).unwrap_or(Role::Administrator), lifetime, Instant::now());
-        let certificate = Fingerprint::of(&self.node.identity.current().chain[0]);
+        // The certificate that a browser gets.
+        let custom = Slot::Node.read(&self.node.store, self.node.name.as_str()).await.ok().flatten();
+        let certificate = match custom.and_then(|[chain, key]| Custom::parse(&chain, &key).ok()) {
+            Some(custom) => Fingerprint::of(&custom.certified.cert[0]),
+            None => Fingerprint::of(&self.node.identity.current().chain[0]),
+        };
         Ok(CreateLoginLinkResponse {
             // Browsers do not send the fragment, so the secret appears in no access log.
             url: format!("https://{}/#login={secret}", self.node.address),

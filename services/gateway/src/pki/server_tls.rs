@@ -1,17 +1,19 @@
-//! The TLS configuration of the gateway's port, which follows the node's identity and the certificate for browsers.
+//! The TLS configuration of the gateway's port, which follows the node's identity and the custom certificates.
 
-use std::sync::Arc;
+use std::{net::IpAddr, sync::Arc};
 
 use parking_lot::Mutex;
-use quorate_daemon::telemetry::chain;
+use quorate_client::Event;
+use quorate_daemon::{backoff::Backoff, telemetry::chain};
 use quorate_pki::{
+    custom::{Custom, Slot},
     identity::Identity,
     tls::{self, TlsError},
 };
-use rustls::{ServerConfig, sign::CertifiedKey};
+use rustls::ServerConfig;
 use tokio_util::sync::CancellationToken;
 
-use super::browser_certificate;
+use super::selection::{Customs, Selection};
 use crate::node::LocalNode;
 
 /// Provides the configuration for each handshake.
@@ -24,7 +26,7 @@ struct State {
     /// The identity that `config` was last built for.
     identity: Arc<Identity>,
     config: Arc<ServerConfig>,
-    for_browsers: Option<Arc<CertifiedKey>>,
+    customs: Arc<Customs>,
 }
 
 impl ServerTls {
@@ -35,12 +37,13 @@ impl ServerTls {
     pub fn new(node: Arc<LocalNode>) -> Result<Self, TlsError> {
         let identity = node.identity.current();
         let config = tls::server_config(&identity)?;
-        Ok(Self { node, state: Mutex::new(State { identity, config, for_browsers: None }) })
+        Ok(Self { node, state: Mutex::new(State { identity, config, customs: Arc::default() }) })
     }
 
     /// The configuration for the identity that is on disk now, so clusterd need not notify the gateway of a change.
+    /// `address` is the local address of the connection.
     #[must_use]
-    pub fn current(&self) -> Arc<ServerConfig> {
+    pub fn current(&self, address: Option<IpAddr>) -> Arc<ServerConfig> {
         let identity = self.node.identity.current();
         let mut state = self.state.lock();
         if !Arc::ptr_eq(&identity, &state.identity) {
@@ -55,33 +58,48 @@ impl ServerTls {
             }
             state.identity = identity;
         }
-        match &state.for_browsers {
-            Some(key) => browser_certificate::with(&state.config, key.clone()),
-            None => state.config.clone(),
+        if state.customs.node.is_none() && state.customs.floating.is_none() {
+            return state.config.clone();
+        }
+        let mut config = ServerConfig::clone(&state.config);
+        let (customs, identity, fallback) =
+            (state.customs.clone(), state.identity.clone(), config.cert_resolver.clone());
+        config.cert_resolver = Arc::new(Selection { customs, identity, address, fallback });
+        Arc::new(config)
+    }
+
+    /// Reloads the custom certificates whenever their files change. While configd is unavailable, they stay in use.
+    pub async fn follow_custom_certificates(self: Arc<Self>, shutdown: CancellationToken) {
+        let paths = [Slot::Node, Slot::Floating].map(|slot| slot.paths(self.node.name.as_str())).concat();
+        let mut watch = self.node.store.watch(paths);
+        while let Some(event) = shutdown.run_until_cancelled(watch.next()).await {
+            if matches!(event, Event::Message(it) if it.resync || !it.changes.is_empty()) {
+                shutdown.run_until_cancelled(self.reload()).await;
+            }
         }
     }
 
-    /// Reloads the certificate for browsers periodically and after a change of the identity. Each problem is logged once.
-    pub async fn follow_browser_certificate(self: Arc<Self>, shutdown: CancellationToken) {
-        let mut identity = self.node.identity.subscribe();
-        let mut last_problem = None;
-        loop {
-            let current = self.state.lock().for_browsers.clone();
-            let found = browser_certificate::find(&self.node.store, self.node.name.as_str(), current).await;
-            let problem = found.as_ref().err().cloned();
-            if problem.is_some() && problem != last_problem {
-                tracing::warn!(
-                    reason = problem.as_deref(),
-                    "invalid custom certificate: serving the node certificate to browsers"
-                );
+    async fn reload(&self) {
+        let previous = Customs::clone(&self.state.lock().customs);
+        let node = self.load(Slot::Node, previous.node).await;
+        let floating = self.load(Slot::Floating, previous.floating).await;
+        self.state.lock().customs = Arc::new(Customs { node, floating });
+    }
+
+    /// An unusable pair leaves `previous` in use, since an operator replaces the two files one after the other.
+    async fn load(&self, slot: Slot, previous: Option<Custom>) -> Option<Custom> {
+        let (name, mut backoff) = (self.node.name.as_str(), Backoff::new());
+        let [certificates, key] = loop {
+            match slot.read(&self.node.store, name).await {
+                Ok(files) => break files?,
+                Err(_) => backoff.sleep().await,
             }
-            last_problem = problem;
-            self.state.lock().for_browsers = found.ok().flatten();
-            tokio::select! {
-                            changed = identity.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(browser_certificate::RELOAD_INTERVAL) => {}
-                            () = shutdown.cancelled() => return,
-                        }
-        }
+        };
+        let [path, _] = slot.paths(name);
+        let parsed = Custom::parse(&certificates, &key);
+        parsed
+            .inspect_err(|error| tracing::warn!(path, %error, "cannot load a custom certificate"))
+            .ok()
+            .or(previous)
     }
 }

@@ -102,7 +102,7 @@ pub async fn tls_calls(
     shutdown: CancellationToken,
 ) {
     let serve = |stream: TcpStream, connection: Arc<Connection>| -> Boxed<()> {
-        let acceptor = TlsAcceptor::from(config.current());
+        let acceptor = TlsAcceptor::from(config.current(stream.local_addr().ok().map(|local| local.ip())));
         let (router, shutdown) = (router.clone(), shutdown.clone());
         Box::pin(async move {
             let peer = stream.peer_addr().ok();

@@ -8,6 +8,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use data_encoding::{BASE64, HEXLOWER};
 use quorate_types::NodeName;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, CertifiedIssuer, DistinguishedName,
@@ -16,13 +17,15 @@ use rcgen::{
 use rustls_pki_types::{CertificateDer, pem::PemObject as _};
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
 
+use crate::fingerprint::Fingerprint;
+
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// Validity of the CA, as in Proxmox VE.
 const CA_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// Longest validity of a node certificate, as in Proxmox VE.
 const NODE_LIFETIME: Duration = Duration::from_secs(2 * 365 * 24 * 3600);
 /// A node certificate expires at least this long before the CA.
-const CA_MARGIN: Duration = Duration::from_secs(2 * 24 * 3600);
+pub const CA_MARGIN: Duration = Duration::from_secs(2 * 24 * 3600);
 /// A CA with less validity left does not sign.
 const CA_REMAINING_MIN: Duration = Duration::from_secs(14 * 24 * 3600);
 /// Certificates are backdated to tolerate clock skew.
@@ -128,14 +131,19 @@ impl NodeKey {
         request.pem().map_err(make)
     }
 
-    /// The self-signed certificate of a standalone node.
+    /// The self-signed certificate of a standalone node, with further DNS `names`.
     ///
     /// # Errors
     /// [`CaError::Make`] if a name cannot stand in a certificate.
-    pub fn self_signed(&self, subject: &Subject, now: SystemTime) -> Result<String, CaError> {
+    pub fn self_signed(
+        &self,
+        subject: &Subject,
+        names: &[String],
+        now: SystemTime,
+    ) -> Result<String, CaError> {
         let what = "self-signed certificate";
-        let params =
-            leaf(subject, now, now + NODE_LIFETIME).map_err(|source| CaError::Make { what, source })?;
+        let params = leaf(subject, names, now, now + NODE_LIFETIME)
+            .map_err(|source| CaError::Make { what, source })?;
         let certificate = params.self_signed(&self.0).map_err(|source| CaError::Make { what, source })?;
         Ok(certificate.pem())
     }
@@ -153,11 +161,26 @@ impl ClusterCa {
     /// # Errors
     /// [`CaError::Key`] or [`CaError::Make`].
     pub fn create(cluster: &str, now: SystemTime) -> Result<Self, CaError> {
+        Self::generate(cluster, None, now)
+    }
+
+    /// Generates a CA with the same [`cluster_id`] as `previous`, a CA certificate in DER.
+    ///
+    /// # Errors
+    /// As [`ClusterCa::create`].
+    pub fn successor(cluster: &str, previous: &[u8], now: SystemTime) -> Result<Self, CaError> {
+        Self::generate(cluster, Some(cluster_id(previous)), now)
+    }
+
+    fn generate(cluster: &str, id: Option<Fingerprint>, now: SystemTime) -> Result<Self, CaError> {
         let key = KeyPair::generate().map_err(|source| CaError::Key { what: "cluster CA's key", source })?;
         let mut params = CertificateParams::default();
         let unique: u32 = rand::random();
         params.distinguished_name = common_name(&format!("{CLUSTER_CA}{unique:08x}"));
         params.distinguished_name.push(DnType::OrganizationName, cluster);
+        if let Some(id) = id {
+            params.distinguished_name.push(DnType::OrganizationalUnitName, HEXLOWER.encode(&id.0));
+        }
         params.not_before = (now - BACKDATED).into();
         params.not_after = (now + CA_LIFETIME).into();
         params.serial_number = Some(serial());
@@ -231,17 +254,33 @@ impl ClusterCa {
         let mut request = CertificateSigningRequestParams::from_pem(request_pem).map_err(CaError::Request)?;
         let what = "node's certificate";
         let end = (now + NODE_LIFETIME).min(ca.not_after - CA_MARGIN);
-        request.params = leaf(subject, now, end).map_err(|source| CaError::Make { what, source })?;
-        for name in names {
-            let name = name.as_str().try_into().map_err(|source| CaError::Make { what, source })?;
-            request.params.subject_alt_names.push(SanType::DnsName(name));
-        }
+        request.params = leaf(subject, names, now, end).map_err(|source| CaError::Make { what, source })?;
         request.params.use_authority_key_identifier_extension = true;
         let issuer = Issuer::from_ca_cert_pem(&self.certificate_pem, &self.key)
             .map_err(|source| CaError::Make { what, source })?;
         let certificate = request.signed_by(&issuer).map_err(|source| CaError::Make { what, source })?;
         Ok(certificate.pem())
     }
+}
+
+/// Identifies the cluster of a CA certificate in DER: the fingerprint of the cluster's first CA, which each successor has as its
+/// organizational unit. It guards against mistakes, and authenticates nothing.
+#[must_use]
+pub fn cluster_id(ca: &[u8]) -> Fingerprint {
+    let inherited = || {
+        let (_, certificate) = X509Certificate::from_der(ca).ok()?;
+        let unit =
+            HEXLOWER.decode(certificate.subject().iter_organizational_unit().next()?.as_slice()).ok()?;
+        unit.try_into().ok().map(Fingerprint)
+    };
+    inherited().unwrap_or_else(|| Fingerprint::of(ca))
+}
+
+/// A PEM section with this label, such as `CERTIFICATE`.
+#[must_use]
+pub fn to_pem(label: &str, der: &[u8]) -> String {
+    let lines: String = der.chunks(48).map(|line| BASE64.encode(line) + "\n").collect();
+    format!("-----BEGIN {label}-----\n{lines}-----END {label}-----\n")
 }
 
 fn common_name(name: &str) -> DistinguishedName {
@@ -257,7 +296,12 @@ fn serial() -> SerialNumber {
 }
 
 /// Both roles in one certificate: a gateway is a server to its clients and a client of other gateways.
-fn leaf(subject: &Subject, now: SystemTime, end: SystemTime) -> Result<CertificateParams, rcgen::Error> {
+fn leaf(
+    subject: &Subject,
+    names: &[String],
+    now: SystemTime,
+    end: SystemTime,
+) -> Result<CertificateParams, rcgen::Error> {
     let mut params = CertificateParams::default();
     params.distinguished_name = common_name(subject.name.as_str());
     params.not_before = (now - BACKDATED).into();
@@ -275,6 +319,9 @@ fn leaf(subject: &Subject, now: SystemTime, end: SystemTime) -> Result<Certifica
     params.subject_alt_names.push(SanType::DnsName(subject.name.as_str().try_into()?));
     params.subject_alt_names.push(SanType::DnsName("localhost".try_into()?));
     params.subject_alt_names.extend(addresses.into_iter().map(SanType::IpAddress));
+    for name in names {
+        params.subject_alt_names.push(SanType::DnsName(name.as_str().try_into()?));
+    }
     Ok(params)
 }
 
@@ -283,6 +330,8 @@ fn leaf(subject: &Subject, now: SystemTime, end: SystemTime) -> Result<Certifica
 pub struct CertificateFacts {
     /// The common name of its subject; empty if it has none. A node's name, in what we sign.
     pub common_name: String,
+    /// Start of its validity.
+    pub not_before: SystemTime,
     /// Not valid from then on.
     pub not_after: SystemTime,
     /// Whether subject and issuer are the same.
@@ -294,6 +343,18 @@ pub struct CertificateFacts {
 }
 
 impl CertificateFacts {
+    /// Whether it is issued for a DNS name or IP address (RFC 6125, 6.4). The common name counts only without alternative names.
+    #[must_use]
+    pub fn covers(&self, name: &str) -> bool {
+        let name = name.trim_end_matches('.');
+        let matches = |pattern: &String| match pattern.strip_prefix("*.") {
+            Some(domain) => name.split_once('.').is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(domain)),
+            None => pattern.eq_ignore_ascii_case(name),
+        };
+        self.alternative_names.iter().any(matches)
+            || (self.alternative_names.is_empty() && matches(&self.common_name))
+    }
+
     /// Whether both certificates are for the same key, as a certificate and its renewal are.
     #[must_use]
     pub fn has_same_key(&self, other: &Self) -> bool {
@@ -313,14 +374,18 @@ impl CertificateFacts {
             .next()
             .and_then(|name| name.as_str().ok())
             .unwrap_or_default();
-        let not_after = certificate.validity().not_after.timestamp();
+        let [not_before, not_after] = [certificate.validity().not_before, certificate.validity().not_after]
+            .map(|time| {
+                SystemTime::UNIX_EPOCH
+                    + Duration::from_secs(u64::try_from(time.timestamp()).unwrap_or_default())
+            });
         let names = certificate.subject_alternative_name().ok().flatten();
         let names = names.iter().flat_map(|extension| &extension.value.general_names);
         Ok(Self {
             alternative_names: names.filter_map(name_text).collect(),
             common_name: common_name.to_owned(),
-            not_after: SystemTime::UNIX_EPOCH
-                + Duration::from_secs(u64::try_from(not_after).unwrap_or_default()),
+            not_before,
+            not_after,
             self_issued: certificate.subject() == certificate.issuer(),
             public_key: certificate.public_key().subject_public_key.data.to_vec(),
         })
@@ -411,6 +476,17 @@ mod tests {
     }
 
     #[test]
+    fn every_successor_keeps_the_first_cas_fingerprint_as_the_cluster_id() {
+        let der =
+            |ca: Result<ClusterCa, CaError>| certificates(ca.unwrap().certificate_pem()).unwrap().remove(0);
+        let first = der(ClusterCa::create("demo", now()));
+        let second = der(ClusterCa::successor("demo", &first, now()));
+        let third = der(ClusterCa::successor("demo", &second, now()));
+        assert_eq!([&first, &second, &third].map(|ca| cluster_id(ca)), [Fingerprint::of(&first); 3]);
+        assert_ne!(cluster_id(&der(ClusterCa::create("demo", now()))), cluster_id(&first));
+    }
+
+    #[test]
     fn a_request_that_is_none_is_refused() {
         let ca = ClusterCa::create("demo", now()).unwrap();
         for bad in
@@ -424,7 +500,7 @@ mod tests {
     fn a_node_key_survives_its_pem() {
         let key = NodeKey::generate().unwrap();
         let read = NodeKey::from_pem(&key.to_pem()).unwrap();
-        let facts = CertificateFacts::from_pem(&read.self_signed(&subject(), now()).unwrap()).unwrap();
+        let facts = CertificateFacts::from_pem(&read.self_signed(&subject(), &[], now()).unwrap()).unwrap();
         assert!(key.fits(&facts));
         assert!(facts.self_issued);
     }

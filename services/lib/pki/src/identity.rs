@@ -22,6 +22,7 @@ use tokio::sync::watch;
 use crate::{
     ca::{self, CaError, CertificateFacts, NodeKey, Subject},
     fingerprint::Fingerprint,
+    host,
 };
 
 const KEY_FILE: &str = "node.key";
@@ -106,25 +107,36 @@ impl Identity {
     pub fn ca_fingerprint(&self) -> Option<Fingerprint> {
         self.ca().map(|der| Fingerprint::of(der))
     }
+
+    /// The ID of this node's cluster, which outlasts a replacement of the CA.
+    #[must_use]
+    pub fn cluster_id(&self) -> Option<Fingerprint> {
+        self.ca().map(|der| ca::cluster_id(der))
+    }
 }
 
 impl IdentityStore {
-    /// Loads the identity. On the first start it generates a key and a self-signed certificate for `subject`.
+    /// Loads the identity. A missing key is generated, and a missing or unusable certificate is replaced with a self-signed one
+    /// for `subject`.
     ///
     /// # Errors
-    /// [`IdentityError`] if the files are unusable or cannot be written.
+    /// [`IdentityError`] if the key is damaged, or a file cannot be read or written.
     pub fn open(directory: PathBuf, subject: &Subject, now: SystemTime) -> Result<Self, IdentityError> {
         // gatewayd and clusterd start concurrently, and must not each generate a key.
-        let lock = fs::create_dir_all(&directory)
-            .and_then(|()| File::open(&directory))
-            .map_err(failed("open", &directory))?;
-        lock.lock().map_err(failed("lock", &directory))?;
+        let _lock = lock(&directory)?;
         let path = directory.join(KEY_FILE);
         let pem = read_or_create(&path, KEY_MODE, || Ok(NodeKey::generate()?.to_pem()))?;
         let key =
             Arc::new(NodeKey::from_pem(&pem).map_err(|source| IdentityError::Content { path, source })?);
-        let pem = read_or_create(&directory.join(CERTIFICATE_FILE), CERTIFICATE_MODE, || {
-            key.self_signed(subject, now)
+        let path = directory.join(CERTIFICATE_FILE);
+        if let Ok(content) = fs::read(&path)
+            && let Err(error) = parse(&directory, key.clone(), str::from_utf8(&content).unwrap_or_default())
+        {
+            tracing::error!(error = chain(&error), "discarding this node's certificate");
+            fs::remove_file(&path).map_err(failed("remove", &path))?;
+        }
+        let pem = read_or_create(&path, CERTIFICATE_MODE, || {
+            key.self_signed(subject, &host::full_names(&subject.name), now)
         })?;
         let identity = parse(&directory, key, &pem)?;
         Ok(Self { directory, pem: Mutex::new(pem), current: watch::Sender::new(Arc::new(identity)) })
@@ -137,7 +149,8 @@ impl IdentityStore {
         if let Ok(pem) = fs::read_to_string(self.directory.join(CERTIFICATE_FILE))
             && pem != *known
         {
-            match parse(&self.directory, self.key(), &pem) {
+            // Another process may have replaced a lost key.
+            match parse(&self.directory, self.key(), &pem).or_else(|_| Identity::load(&self.directory)) {
                 Ok(identity) => drop(self.current.send_replace(Arc::new(identity))),
                 Err(error) => tracing::error!(error = chain(&error), "keeping the previous certificate"),
             }
@@ -167,8 +180,25 @@ impl IdentityStore {
     pub fn leave_cluster(&self, subject: &Subject, now: SystemTime) -> Result<(), IdentityError> {
         let path = self.directory.join(CERTIFICATE_FILE);
         self.replace(
-            self.key().self_signed(subject, now).map_err(|source| IdentityError::Content { path, source })?,
+            self.key()
+                .self_signed(subject, &host::full_names(&subject.name), now)
+                .map_err(|source| IdentityError::Content { path, source })?,
         )
+    }
+
+    /// Writes the active identity back if its files are missing or unusable.
+    ///
+    /// # Errors
+    /// [`IdentityError::File`].
+    pub fn repair(&self) -> Result<(), IdentityError> {
+        let _lock = lock(&self.directory)?;
+        let mut known = self.pem.lock();
+        let Err(error) = Identity::load(&self.directory) else { return Ok(()) };
+        tracing::warn!(error = chain(&error), "restoring this node's key and certificate from memory");
+        let identity = self.current.borrow().clone();
+        *known = identity.chain.iter().map(|der| ca::to_pem("CERTIFICATE", der)).collect();
+        write(&self.directory.join(KEY_FILE), &identity.key.to_pem(), KEY_MODE)?;
+        write(&self.directory.join(CERTIFICATE_FILE), &known, CERTIFICATE_MODE)
     }
 
     fn key(&self) -> Arc<NodeKey> {
@@ -183,6 +213,14 @@ impl IdentityStore {
         self.current.send_replace(Arc::new(identity));
         Ok(())
     }
+}
+
+fn lock(directory: &Path) -> Result<File, IdentityError> {
+    let file = fs::create_dir_all(directory)
+        .and_then(|()| File::open(directory))
+        .map_err(failed("open", directory))?;
+    file.lock().map_err(failed("lock", directory))?;
+    Ok(file)
 }
 
 fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> IdentityError {
@@ -294,6 +332,22 @@ mod tests {
         assert_eq!(gateway.current().chain, clusterd.current().chain);
         fs::write(directory.path().join(CERTIFICATE_FILE), "rubbish").unwrap();
         assert!(gateway.current().ca().is_some(), "a damaged file does not replace a valid identity");
+    }
+
+    #[test]
+    fn a_lost_key_is_restored_from_memory_or_replaced_for_all_processes() {
+        let directory = tempfile::tempdir().unwrap();
+        let running = open(&directory).unwrap();
+        let before = running.current().chain.clone();
+
+        fs::remove_file(directory.path().join(KEY_FILE)).unwrap();
+        running.repair().unwrap();
+        assert_eq!(open(&directory).unwrap().current().chain, before);
+
+        fs::remove_file(directory.path().join(KEY_FILE)).unwrap();
+        let restarted = open(&directory).unwrap().current();
+        assert_ne!(restarted.chain, before);
+        assert_eq!(running.current().chain, restarted.chain);
     }
 
     #[test]

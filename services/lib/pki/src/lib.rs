@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`ca`] | the cluster CA, node keys and certificates |
 //! | [`identity`] | this node's key and certificate on disk |
+//! | [`custom`], [`host`] | custom certificates; the host's full names |
 //! | [`token`] | join tokens and their stored records |
 //! | [`fingerprint`], [`tls`] | certificate pinning, and the TLS configuration of both sides |
 //! | [`nodes`], [`peer`] | finding another node's gateway, and connecting to it |
@@ -11,7 +12,9 @@
 //! | [`paths`] | where the config store keeps certificates and gateway addresses |
 
 pub mod ca;
+pub mod custom;
 pub mod fingerprint;
+pub mod host;
 pub mod identity;
 pub mod nodes;
 pub mod paths;

@@ -19,7 +19,7 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
 
-use crate::{fingerprint::Fingerprint, identity::Identity};
+use crate::{ca::CertificateFacts, fingerprint::Fingerprint, identity::Identity};
 
 /// A key and certificates that TLS cannot work with.
 #[derive(Debug, thiserror::Error)]
@@ -107,6 +107,30 @@ pub fn fingerprint_mismatch(error: &std::io::Error) -> Option<FingerprintMismatc
         return None;
     };
     other.downcast_ref::<FingerprintMismatch>().cloned()
+}
+
+/// Whether `ca` has signed a server's certificate, regardless of the current time.
+#[must_use]
+pub fn is_issued_by(certificate: &CertificateDer<'_>, ca: &CertificateDer<'_>) -> bool {
+    let verify = || {
+        let start = CertificateFacts::from_der(certificate)
+            .ok()?
+            .not_before
+            .duration_since(std::time::UNIX_EPOCH)
+            .ok()?;
+        let (parsed, roots) =
+            (ParsedCertificate::try_from(certificate).ok()?, only_root(&ca.clone().into_owned()).ok()?);
+        let algorithms = ring::default_provider().signature_verification_algorithms.all;
+        verify_server_cert_signed_by_trust_anchor(
+            &parsed,
+            &roots,
+            &[],
+            UnixTime::since_unix_epoch(start),
+            algorithms,
+        )
+        .ok()
+    };
+    verify().is_some()
 }
 
 fn private_key(identity: &Identity) -> PrivateKeyDer<'static> {

@@ -29,8 +29,11 @@ const HIGH_AVAILABILITY: &str = "ha";
 /// Secrets that the old cluster knows and a new one would use: the ring key, the QDevice credentials and join tokens.
 const SECRETS: [&str; 4] = [RING_KEY_PATH, DEVICE_CREDENTIALS_PATH, "priv/qdevice.key", "priv/quorate"];
 /// Other cluster-wide files. All nodes know Proxmox VE's ticket keys; it regenerates them.
-const SHARED: [&str; 12] = [
+const SHARED: [&str; 15] = [
     floating_address::PATH,
+    "floating-acme-order.json",
+    "floating-ssl.pem",
+    "priv/floating-ssl.key",
     CA_CERTIFICATE,
     CA_KEY,
     "priv/pve-root-ca.srl",
