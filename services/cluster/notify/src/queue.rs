@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     config::{Config, Sources},
-    notification::Notification,
+    notification::{Notification, line},
     spool::Spool,
     target::mail,
 };
@@ -24,6 +24,7 @@ pub(crate) const DIRECT: &str = "(mailto)";
 const UNROUTED: &str = "(unrouted)";
 pub(crate) const PER_TARGET_MAX: usize = 256;
 const TOTAL_MAX: usize = 1024;
+const MAILTO_MAX: usize = 64;
 const KEYS_MAX: usize = 256;
 pub(crate) const DAY_SECONDS: u64 = 24 * 3600;
 const AGE_DAYS_MAX: u64 = 3;
@@ -113,8 +114,13 @@ impl Queue {
         if key.as_ref().is_some_and(|key| self.ledger.keys.contains(key)) {
             return;
         }
+        if mailto.len() > MAILTO_MAX {
+            let cause = format!("only the first {MAILTO_MAX} recipients of 'mailto' are used");
+            self.count_drop(DIRECT, notification, &cause, notification.timestamp);
+        }
+        let mailto: Vec<_> = mailto.iter().take(MAILTO_MAX).map(|item| line(item)).collect();
         let before = self.last_id;
-        self.route(notification, mailto, notification.timestamp);
+        self.route(notification, &mailto, notification.timestamp);
         // After the messages: a crash in between repeats them instead of losing them.
         if let Some(key) = key.filter(|_| self.last_id != before) {
             self.ledger.keys.push_back(key);
@@ -129,14 +135,17 @@ impl Queue {
         let config = self.config.clone();
         let targets = match &config {
             None => [UNROUTED].into(),
-            Some(config) if mailto.is_empty() => config.route(notification, &TimeZone::system()),
             Some(config) => {
                 let errors: Vec<_> =
                     mailto.iter().filter_map(|it| mail::recipient(it, &config.sources).err()).collect();
                 if let Some(cause) = errors.first() {
                     self.count_drop(DIRECT, notification, cause, now);
                 }
-                (errors.len() < mailto.len()).then_some(DIRECT).into_iter().collect()
+                if errors.len() < mailto.len() {
+                    [DIRECT].into()
+                } else {
+                    config.route(notification, &TimeZone::system())
+                }
             }
         };
         for target in targets {

@@ -52,6 +52,17 @@ fn the_oldest_message_is_dropped_when_the_queue_is_full_or_it_expires() {
 }
 
 #[test]
+fn the_matchers_get_a_message_without_a_valid_recipient() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut queue = Queue::open(directory.path().into());
+    queue.configure(sources(CONFIG, ""), 0);
+    queue.submit(&sample(), &["root@pam".to_owned()], None);
+    assert!(queue.status("a").0 == 1 && reasons(&mut queue, 0).contains("no valid address"));
+    queue.submit(&sample(), &vec!["root".to_owned(); 65], None);
+    assert!(queue.heads()[0].1.mailto.len() == 64 && reasons(&mut queue, 0).contains("first 64"));
+}
+
+#[test]
 fn messages_outlast_a_disk_error_a_missing_configuration_and_a_syntax_error() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("queue");
