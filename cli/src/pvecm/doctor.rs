@@ -5,12 +5,17 @@ pub(super) mod proxmox;
 
 use std::{path::PathBuf, time::Duration};
 
-use quorate_proto::gateway::v1::{ExamineClusterRequest, ExamineClusterResponse, Finding, NodeFacts};
+use quorate_proto::gateway::v1::{
+    ExamineClusterRequest, ExamineClusterResponse, Finding, NodeFacts, Severity,
+};
 use quorate_types::Reason;
 use serde::Serialize;
 use tonic::{Request, Status};
 
-use super::view::{is_clusterd_down, rfc3339};
+use super::{
+    health::Found,
+    view::{is_clusterd_down, rfc3339},
+};
 use crate::{
     client::Client,
     error::Error,
@@ -22,11 +27,10 @@ use crate::{
 /// How long all nodes together may take: each has ten seconds, and five to be reached.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Check the health of all nodes: clocks, versions, names, addresses, links, disks, certificates, diverging files and unsupported
-/// settings.
+/// Check the health of all nodes: daemons, clocks, links, disks, storages, certificates, guests, backups and settings.
 ///
 /// Read-only and safe to run at any time, even without quorum. Each finding has a stable code, a cause and a remedy. The exit
-/// status is 0 without findings and 2 otherwise. Warnings, such as ignored settings, do not affect it.
+/// status is 0 without findings and 2 otherwise. Warnings, notes and findings muted with 'pvecm health' do not affect it.
 ///
 /// With PATH, check instead which guests of a Proxmox VE cluster will run here, and which key or storage stops the others. That
 /// needs no cluster and no daemon. The exit status is 0 if all will run and 2 otherwise.
@@ -56,8 +60,9 @@ struct Document {
     /// The nodes that answered, by name.
     nodes: Vec<Node>,
     findings: Vec<Found>,
-    /// Harmless remarks, such as ignored settings.
     warnings: Vec<Found>,
+    notes: Vec<Found>,
+    muted: Vec<Found>,
 }
 
 /// A node that answered.
@@ -74,16 +79,6 @@ struct Node {
     sync_ms: Option<u64>,
     certificate_ends: Option<String>,
     authority_ends: Option<String>,
-}
-
-/// Something that is wrong.
-#[derive(Debug, Serialize)]
-struct Found {
-    id: String,
-    /// The node; `null` if it is about all.
-    node: Option<String>,
-    reason: String,
-    way_out: String,
 }
 
 impl From<NodeFacts> for Node {
@@ -103,18 +98,19 @@ impl From<NodeFacts> for Node {
     }
 }
 
-impl From<Finding> for Found {
-    fn from(finding: Finding) -> Self {
-        let Finding { id, node, reason, way_out } = finding;
-        Self { id, node: Some(node).filter(|node| !node.is_empty()), reason, way_out }
-    }
-}
-
 impl From<ExamineClusterResponse> for Document {
-    fn from(answer: ExamineClusterResponse) -> Self {
+    fn from(mut answer: ExamineClusterResponse) -> Self {
+        // Earlier releases send no severity.
+        answer.warnings.iter_mut().for_each(|warning| warning.set_severity(Severity::Warning));
         let nodes = answer.nodes.into_iter().map(Node::from).collect();
         let found = |list: Vec<Finding>| list.into_iter().map(Found::from).collect();
-        Self { nodes, findings: found(answer.findings), warnings: found(answer.warnings) }
+        Self {
+            nodes,
+            findings: found(answer.findings),
+            warnings: found(answer.warnings),
+            notes: found(answer.notes),
+            muted: found(answer.muted),
+        }
     }
 }
 
@@ -145,6 +141,8 @@ fn clusterd_down(status: &Status) -> Option<ExamineClusterResponse> {
         node: String::new(),
         reason: format!("no node was examined: {}", status.message()),
         way_out: "restart clusterd, or run 'pvecm doctor' on another node".to_owned(),
+        object: "daemon:clusterd".to_owned(),
+        ..Finding::default()
     };
     is_clusterd_down(status)
         .then(|| ExamineClusterResponse { findings: vec![finding], ..ExamineClusterResponse::default() })
@@ -163,11 +161,20 @@ fn text(document: &Document) -> String {
     let rows: Vec<Vec<String>> =
         std::iter::once(header.map(str::to_owned).to_vec()).chain(document.nodes.iter().map(row)).collect();
     let mut text = columns(&rows);
-    if !document.warnings.is_empty() {
-        text.push('\n');
-    }
-    for warning in &document.warnings {
-        text += &format!("warning[{}]: {}\n", warning.id, printable(&warning.reason));
+    for (kind, list) in
+        [("muted", &document.muted), ("note", &document.notes), ("warning", &document.warnings)]
+    {
+        if !list.is_empty() {
+            text.push('\n');
+        }
+        for found in list {
+            let node = found.node.as_ref().filter(|node| !found.reason.contains(*node));
+            let node = node.map(|node| format!(" (on {})", printable(node))).unwrap_or_default();
+            text += &format!("{kind}[{}]: {}{node}\n", found.id, printable(&found.reason));
+            if kind != "muted" && !found.reason.contains(&found.way_out) {
+                text += &format!("  {}\n", printable(&found.way_out));
+            }
+        }
     }
     for finding in &document.findings {
         let node = finding.node.as_deref().map_or_else(String::new, |node| format!(" {node}"));
@@ -176,6 +183,9 @@ fn text(document: &Document) -> String {
     }
     let counted = |count: usize, noun: &str| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
     text += &match (document.findings.len(), document.warnings.len()) {
+        (0, 0) if !document.muted.is_empty() => {
+            format!("\n{}\n", counted(document.muted.len(), "muted finding"))
+        }
         (0, 0) => "\nno problems found\n".to_owned(),
         (findings, 0) => format!("\n{}\n", counted(findings, "finding")),
         (findings, warnings) => {
@@ -192,7 +202,7 @@ mod tests {
     fn document(findings: Vec<Finding>) -> Document {
         let facts =
             NodeFacts { name: "hp1".into(), version: "1.0".into(), quorate: true, ..NodeFacts::default() };
-        Document::from(ExamineClusterResponse { nodes: vec![facts], findings, warnings: Vec::new() })
+        Document::from(ExamineClusterResponse { nodes: vec![facts], findings, ..Default::default() })
     }
 
     #[test]
@@ -202,6 +212,7 @@ mod tests {
             node: "hp1".into(),
             reason: "3 MiB are free".into(),
             way_out: "make room".into(),
+            ..Finding::default()
         };
         let text = text(&document(vec![finding]));
         assert!(text.contains("\nDISK_FULL hp1: 3 MiB are free\n  make room\n\n1 finding\n"), "{text}");

@@ -525,3 +525,18 @@ tests:
           - exp_labels: {severity: critical, cluster: lab}
             exp_annotations:
               summary: "No node of lab holds the floating address; see `pvecm floating-address show`"
+
+  - name: errors raise one alert for the cluster, and warnings none
+    interval: 1m
+    input_series:
+      - {series: 'quorate_health_findings{cluster="lab", node="hp1", severity="warning"}', values: "3x20"}
+      - {series: 'quorate_health_findings{cluster="lab", node="hp1", severity="error"}', values: "0x9 2x10"}
+      - {series: 'quorate_health_findings{cluster="lab", node="hp2", severity="error"}', values: "0x9 2x10"}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: QuorateHealthErrors, exp_alerts: []}
+      - eval_time: 18m
+        alertname: QuorateHealthErrors
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: lab}
+            exp_annotations:
+              summary: "lab has 2 error(s); see `pvecm health list`"

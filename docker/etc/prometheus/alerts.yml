@@ -370,3 +370,10 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.daemon }} on {{ $labels.node }} is not responding"
+
+      - alert: QuorateHealthErrors
+        expr: max by (cluster) (quorate_health_findings{severity="error"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.cluster }} has {{ $value }} error(s); see `pvecm health list`"

@@ -6,6 +6,7 @@
 mod compare;
 mod crowd;
 mod disks;
+mod doctor;
 mod etcd;
 mod files;
 mod guests;
@@ -136,6 +137,12 @@ enum What {
         #[arg(long, default_value_t = 25, value_parser = clap::value_parser!(u32).range(1..))]
         rounds: u32,
     },
+    /// The time of `pvecm doctor`. It kills one of three nodes in network namespaces, and fails if a run then takes over 2 s.
+    Doctor {
+        /// How often it is measured.
+        #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
+        rounds: u32,
+    },
     /// The placement engine's plans for a large cluster.
     Placement {
         /// Nodes in all.
@@ -237,6 +244,7 @@ async fn main() -> anyhow::Result<()> {
         }
         What::Guests { rounds } => guests::run(&playground()?, rounds).await,
         What::Resources { guests, rounds } => resources::run(&playground()?, guests, rounds).await,
+        What::Doctor { rounds } => doctor::run(&playground()?, rounds).await,
         What::Crowd { guests, nodes, rounds, hold } => {
             crowd::run(&playground()?, crowd::Crowd { guests, nodes }, rounds, hold).await
         }

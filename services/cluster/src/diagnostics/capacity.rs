@@ -5,18 +5,46 @@ use std::time::Duration;
 use quorate_daemon::client::{DaemonChannel, deadline};
 use quorate_proto::{
     gateway::v1::Finding,
-    ha::v1::{GetCapacityRequest, NodeCapacity, placement_service_client::PlacementServiceClient},
+    ha::v1::{
+        GetCapacityRequest, GetStatusResponse, NodeCapacity, placement_service_client::PlacementServiceClient,
+    },
 };
 use quorate_types::Reason;
 
-use super::evaluate::finding;
+use super::{
+    check::{CLUSTER, Depth, Memo, digest_of},
+    evaluate::finding,
+};
+use crate::{LocalNode, error::Result};
 
-/// Timeout of the call.
-const LIMIT: Duration = Duration::from_secs(8);
+/// The plans are reused for this long, unless the votes or the HA guests change.
+const LIFETIME: Duration = Duration::from_secs(60);
 
-/// One finding for each node whose failure would leave an HA guest without a place.
-pub(super) async fn findings(had: DaemonChannel) -> Result<Vec<Finding>, tonic::Status> {
-    let request = deadline(GetCapacityRequest::default(), LIMIT);
+pub(super) struct Capacity(Memo<Vec<Finding>>);
+
+impl Capacity {
+    pub(super) fn new() -> Self {
+        Self(Memo::new(LIFETIME, |found| !found.is_empty()))
+    }
+
+    /// One finding for each node whose failure would leave an HA guest without a place.
+    pub(super) async fn findings(
+        &self,
+        node: &LocalNode,
+        ha: &GetStatusResponse,
+        depth: Depth,
+    ) -> Result<Vec<Finding>> {
+        if depth == Depth::Periodic && ha.services.is_empty() {
+            return Ok(Vec::new());
+        }
+        let guests: Vec<_> = ha.services.iter().map(|it| (&it.sid, &it.node, &it.state)).collect();
+        let votes = node.daemons.quorum_status().await?.total_votes;
+        self.0.get(depth, digest_of((guests, votes)), plan(node.daemons.channel("had"))).await
+    }
+}
+
+async fn plan(had: DaemonChannel) -> Result<Vec<Finding>> {
+    let request = deadline(GetCapacityRequest::default(), CLUSTER);
     let response = PlacementServiceClient::new(had).get_capacity(request).await;
     Ok(response?.into_inner().nodes.iter().filter_map(of_node).collect())
 }

@@ -1,80 +1,225 @@
 //! Queries every node of the cluster for its facts.
 
-use std::time::{Duration, SystemTime};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant, SystemTime},
+};
 
 use corosync_conf::Node;
 use futures_util::future::join_all;
-use quorate_daemon::client::deadline;
-use quorate_pki::validity;
-use quorate_proto::gateway::v1::{
-    ExamineNodeRequest, NodeFacts, diagnostics_service_client::DiagnosticsServiceClient,
+use parking_lot::Mutex;
+use quorate_daemon::{
+    client::{DaemonChannel, deadline},
+    findings::checked,
 };
+use quorate_pki::validity;
+use quorate_proto::{
+    gateway::v1::{ExamineNodeRequest, NodeFacts, diagnostics_service_client::DiagnosticsServiceClient},
+    quorum::v1::{QuorumStatus, quorum_node::State},
+};
+use tokio::time::sleep;
 
 use super::{
+    check::{Depth, digest_of},
     evaluate::{Clock, NodeFailure, NodeReport, NodeResponse},
-    facts,
+    facts::{Collector, FIREWALL},
     policies::firewall_status,
+    store, strays,
 };
 use crate::{LocalNode, error::Error};
 
 /// Timeout for one node.
 const LIMIT: Duration = Duration::from_secs(10);
+/// Time for a node outside the ring to accept a connection.
+const ABSENT_LIMIT: Duration = Duration::from_secs(1);
+const RING_POLL: Duration = Duration::from_millis(200);
+/// A connection is replaced after this time, since only a handshake reveals a bad certificate.
+const CONNECTION_AGE_MAX: Duration = Duration::from_secs(300);
+/// An earlier release runs all its checks for each query, so the other nodes together query it only this often.
+const LEGACY_INTERVAL: Duration = Duration::from_secs(20);
 
-/// The reports of all configured nodes; only this node's if it is standalone.
-pub(super) async fn all(node: &LocalNode, proposed: &str) -> Vec<NodeReport> {
-    let members = node.cluster_conf().await.map(|conf| conf.nodes).unwrap_or_default();
-    let addresses = |member: &Node| member.addresses.values().cloned().collect();
-    let local = async {
-        let (facts, firewall) =
-            tokio::join!(facts::collect(node, proposed), firewall_status(node.daemons.channel("filterd")));
-        let own = members.iter().find(|member| member.name == node.name);
-        NodeReport {
+/// The connections to the other nodes, by name.
+#[derive(Default)]
+pub(super) struct Peers(Mutex<BTreeMap<String, Peer>>);
+
+#[derive(Clone)]
+struct Peer {
+    channel: DaemonChannel,
+    connected: Instant,
+    /// Digest of the ring's members and of the version of corosync.conf at that time.
+    cluster: u64,
+    /// The response of a node that has no monitor.
+    legacy: Option<NodeResponse>,
+}
+
+impl Peers {
+    /// The reports of all configured nodes, sorted by name; only this node's if it is standalone.
+    pub(super) async fn reports(
+        &self,
+        node: &LocalNode,
+        local: &Collector,
+        depth: Depth,
+        proposed: &str,
+    ) -> Vec<NodeReport> {
+        let request =
+            ExamineNodeRequest { corosync_conf: proposed.to_owned(), cached: depth == Depth::Periodic };
+        let (facts, (own, mut reports)) =
+            tokio::join!(local.collect(depth, proposed), self.others(node, &request));
+        reports.push(NodeReport {
             name: node.name.to_string(),
-            id: own.map(|member| member.id.get()),
-            addresses: own.map(addresses).unwrap_or_default(),
-            answer: Ok(NodeResponse { facts, clock: None, firewall }),
-        }
-    };
-    let remote = members.iter().filter(|member| member.name != node.name).map(|member| async move {
-        let answer = match query(node, member, proposed).await {
-            Err(failure @ NodeFailure::Unreachable(_)) => {
-                Err(diagnose(node, member).await.unwrap_or(failure))
-            }
-            answer => answer,
+            id: own.as_ref().map(|member| member.id.get()),
+            addresses: own.map(|member| member.addresses.into_values().collect()).unwrap_or_default(),
+            is_absent: false,
+            answer: Ok(NodeResponse { facts, clock: None }),
+        });
+        reports.sort_by(|a, b| a.name.cmp(&b.name));
+        reports
+    }
+
+    /// This node's entry in corosync.conf, and the reports of the others.
+    async fn others(
+        &self,
+        node: &LocalNode,
+        request: &ExamineNodeRequest,
+    ) -> (Option<Node>, Vec<NodeReport>) {
+        let (conf, votes) = tokio::join!(node.cluster_conf(), node.daemons.quorum_status());
+        let (Some(conf), votes) = (conf, votes.unwrap_or_default()) else {
+            self.0.lock().clear();
+            return (None, Vec::new());
         };
-        NodeReport {
-            name: member.name.to_string(),
-            id: Some(member.id.get()),
-            addresses: addresses(member),
-            answer,
+        let absent: Vec<bool> = conf.nodes.iter().map(|member| is_absent(&votes, member)).collect();
+        let cluster = digest_of((&absent, conf.totem.config_version));
+        self.0.lock().retain(|_, peer| {
+            let age_max = if peer.legacy.is_some() {
+                LEGACY_INTERVAL * conf.nodes.len() as u32
+            } else {
+                CONNECTION_AGE_MAX
+            };
+            request.cached && peer.cluster == cluster && peer.connected.elapsed() < age_max
+        });
+        let mut reports = Vec::new();
+        for (member, is_absent) in
+            conf.nodes.iter().zip(absent).filter(|(member, _)| member.name != node.name)
+        {
+            reports.push(async move {
+                NodeReport {
+                    name: member.name.to_string(),
+                    id: Some(member.id.get()),
+                    addresses: member.addresses.values().cloned().collect(),
+                    is_absent,
+                    answer: self.answer(node, member, request, cluster).await,
+                }
+            });
         }
-    });
-    let (local, mut reports) = tokio::join!(local, join_all(remote));
-    reports.push(local);
-    reports
+        let reports = join_all(reports).await;
+        (conf.node_named(node.name.as_str()).cloned(), reports)
+    }
+
+    async fn answer(
+        &self,
+        node: &LocalNode,
+        member: &Node,
+        request: &ExamineNodeRequest,
+        cluster: u64,
+    ) -> Result<NodeResponse, NodeFailure> {
+        let name = member.name.as_str();
+        let kept = self.0.lock().get(name).filter(|_| request.cached).cloned();
+        if let Some(peer) = kept {
+            if let Some(response) = peer.legacy {
+                return Ok(response);
+            }
+            // On any failure, a new connection determines the cause.
+            let reused = tokio::time::timeout(ABSENT_LIMIT, query(name, peer.channel, request)).await;
+            if let Ok(Ok(response)) = reused {
+                return Ok(response);
+            }
+            self.0.lock().remove(name);
+        }
+        let channel = tokio::select! {
+            biased;
+            channel = connect(node, member) => channel?,
+            () = absence(node, member) => {
+                let cause = format!("no connection within {} s", ABSENT_LIMIT.as_secs());
+                return Err(NodeFailure::Unreachable(cause));
+            }
+        };
+        let response = match query(name, channel.clone(), request).await {
+            Err(NodeFailure::Unreachable(cause)) => return Err(diagnose(node, member, cause).await),
+            response => response?,
+        };
+        if request.corosync_conf.is_empty() {
+            let legacy = (!response.facts.monitored).then(|| response.clone());
+            self.0
+                .lock()
+                .insert(name.to_owned(), Peer { channel, connected: Instant::now(), cluster, legacy });
+        }
+        Ok(response)
+    }
 }
 
-/// A wrong clock, if that is why a member cannot be reached.
-async fn diagnose(node: &LocalNode, member: &Node) -> Option<NodeFailure> {
-    let address = node.gateway_of(member.name.as_str()).await?;
-    validity::diagnose_member(&node.identity.current(), &address).await.map(NodeFailure::Validity)
+/// Whether this node has a ring that lacks the member.
+fn is_absent(votes: &QuorumStatus, member: &Node) -> bool {
+    votes.ring_present
+        && !votes.nodes.iter().any(|it| it.node_id == member.id.get() && it.state() == State::Member)
 }
 
-async fn query(node: &LocalNode, member: &Node, proposed: &str) -> Result<NodeResponse, NodeFailure> {
-    let channel = node.connect(member).await.map_err(NodeFailure::Unreachable)?;
-    let request = ExamineNodeRequest { corosync_conf: proposed.to_owned() };
+/// Ends once the member is outside the ring, but not before [`ABSENT_LIMIT`].
+async fn absence(node: &LocalNode, member: &Node) {
+    sleep(ABSENT_LIMIT).await;
+    while !node.daemons.quorum_status().await.is_ok_and(|votes| is_absent(&votes, member)) {
+        sleep(RING_POLL).await;
+    }
+}
+
+async fn connect(node: &LocalNode, member: &Node) -> Result<DaemonChannel, NodeFailure> {
+    match node.connect(member).await {
+        Ok(channel) => Ok(channel),
+        Err(cause) => Err(diagnose(node, member, cause).await),
+    }
+}
+
+/// A wrong clock, if that is why a member cannot be reached; otherwise `cause`.
+async fn diagnose(node: &LocalNode, member: &Node, cause: String) -> NodeFailure {
+    let fault = match node.gateway_of(member.name.as_str()).await {
+        Some(address) => validity::diagnose_member(&node.identity.current(), &address).await,
+        None => None,
+    };
+    fault.map_or(NodeFailure::Unreachable(cause), NodeFailure::Validity)
+}
+
+async fn query(
+    name: &str,
+    channel: DaemonChannel,
+    request: &ExamineNodeRequest,
+) -> Result<NodeResponse, NodeFailure> {
     let mut client = DiagnosticsServiceClient::new(channel.clone());
-    let timed =
-        async { (SystemTime::now(), client.examine_node(deadline(request, LIMIT)).await, SystemTime::now()) };
-    let ((sent, response, arrived), firewall) = tokio::join!(timed, firewall_status(channel));
+    let sent = SystemTime::now();
+    let response = client.examine_node(deadline(request.clone(), LIMIT)).await;
     let response =
         response.map_err(Error::from).map_err(|error| match error.metadata("daemon").as_deref() {
             Some(crate::NAME) => NodeFailure::ClusterdDown(error.to_string()),
             _ => NodeFailure::Unreachable(error.to_string()),
         })?;
-    let facts = response.into_inner().facts.unwrap_or_default();
-    let clock = clock(&facts, sent, arrived);
-    Ok(NodeResponse { facts, clock, firewall })
+    let mut facts = response.into_inner().facts.unwrap_or_default();
+    let clock = clock(&facts, sent, SystemTime::now());
+    if !facts.monitored {
+        complete(name, channel, &mut facts).await;
+    }
+    Ok(NodeResponse { facts, clock })
+}
+
+/// Fetches what an earlier release does not include in its facts.
+async fn complete(name: &str, channel: DaemonChannel, facts: &mut NodeFacts) {
+    let (firewall, strays, conflicts) = tokio::join!(
+        firewall_status(channel.clone()),
+        strays::findings(channel.clone()),
+        store::conflicts(name, channel)
+    );
+    facts.findings = [checked(name, "guestd", strays), checked(name, store::CONFLICTS, conflicts)].concat();
+    match firewall {
+        Ok(status) => facts.firewall = Some(status),
+        Err(error) => facts.findings.extend(checked(name, FIREWALL, Err(error))),
+    }
 }
 
 /// The remote clock's offset, computed as in NTP; `None` if the response has no timestamps.

@@ -5,14 +5,20 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use quorate_daemon::findings::{error, info};
 use quorate_pki::validity::ValidityFault;
-use quorate_proto::{
-    firewall::v1 as firewall,
-    gateway::v1::{Finding, NodeFacts},
-};
+use quorate_proto::gateway::v1::{Finding, NodeFacts};
 use quorate_types::Reason;
 
-use super::policies;
+use super::{
+    check::under,
+    facts::{CONF, DISK, LINKS, VOLUMES},
+    policies,
+};
+use crate::error::Error;
+
+/// The check that compares the nodes.
+const COMPARISON: &str = "comparison";
 
 /// Tolerated clock skew in seconds.
 const SKEW_MAX: f64 = 1.0;
@@ -21,7 +27,7 @@ const LATENCY_MAX: Duration = Duration::from_millis(2);
 /// Up to this round-trip time, a node keeps its guests with the default token timeout and HA lease, also if the delay is sudden.
 const LATENCY_SLOW: Duration = Duration::from_millis(130);
 /// Tolerated fsync latency.
-const SYNC_MAX: Duration = Duration::from_millis(100);
+pub(super) const SYNC_MAX: Duration = Duration::from_millis(100);
 /// Recommended free space in bytes: four times what a join needs.
 const FREE_MIN: u64 = 256 << 20;
 /// Renewal starts 30 days before expiry, so less validity than this means that it failed.
@@ -38,6 +44,8 @@ pub(super) struct NodeReport {
     pub(super) id: Option<u32>,
     /// Its link addresses in corosync.conf.
     pub(super) addresses: Vec<String>,
+    /// Whether the examining node has a ring without it.
+    pub(super) is_absent: bool,
     /// Its response.
     pub(super) answer: Result<NodeResponse, NodeFailure>,
 }
@@ -60,8 +68,6 @@ pub(super) struct NodeResponse {
     pub(super) facts: NodeFacts,
     /// Its clock relative to the local one; `None` for the local node.
     pub(super) clock: Option<Clock>,
-    /// The status of its firewall; `None` if filterd did not respond.
-    pub(super) firewall: Option<firewall::GetStatusResponse>,
 }
 
 /// A clock offset, in seconds.
@@ -86,7 +92,7 @@ pub(super) fn evaluate(reports: &[NodeReport], now: SystemTime) -> Vec<Finding> 
                 found.push(finding(
                     Reason::NodeUnreachable,
                     &node.name,
-                    format!("all its links are down, and its gateway did not respond: {why}"),
+                    format!("it is not in the ring, and its gateway did not respond: {why}"),
                     "check that the node is running and that its network works; 'pvecm doctor' on it names its own faults",
                 ));
             }
@@ -106,18 +112,16 @@ pub(super) fn evaluate(reports: &[NodeReport], now: SystemTime) -> Vec<Finding> 
                 };
                 found.push(finding(reason, &node.name, format!("it was not examined: {fault}"), remedy));
             }
-            Err(NodeFailure::ClusterdDown(why)) => found.push(finding(
-                Reason::DaemonNotServing,
-                &node.name,
-                format!("clusterd is not serving, so the node was not examined: {why}"),
-                SEE_LOG,
-            )),
+            Err(NodeFailure::ClusterdDown(why)) => {
+                let reason = format!("clusterd is not serving, so the node was not examined: {why}");
+                found.push(not_serving(&node.name, crate::NAME, reason));
+            }
         }
     }
-    between(&heard, &mut found);
+    found.extend(under(COMPARISON, between(&heard)));
     let firewalls = reports
         .iter()
-        .filter_map(|node| Some((node.name.as_str(), node.answer.as_ref().ok()?.firewall.as_ref()?)));
+        .filter_map(|node| Some((node.name.as_str(), node.answer.as_ref().ok()?.facts.firewall.as_ref()?)));
     found.extend(policies::of_firewalls(&firewalls.collect::<Vec<_>>()));
     found
 }
@@ -130,13 +134,65 @@ fn lost_nodes(reports: &[NodeReport], heard: &[&NodeFacts]) -> Vec<u32> {
         links.peek().is_some() && links.all(|link| !link.connected)
     };
     let silent = reports.iter().filter(|node| matches!(node.answer, Err(NodeFailure::Unreachable(_))));
-    silent.filter_map(|node| node.id).filter(is_cut_off).collect()
+    // The other nodes' facts may be older than the loss.
+    silent.filter_map(|node| node.id.filter(|id| node.is_absent || is_cut_off(id))).collect()
 }
 
-const SEE_LOG: &str = "see its log in the journal or in var/log/quorate";
+/// The paths of the checks without a result: a node did not respond, or did not scan all volumes.
+pub(super) fn skipped(reports: &[NodeReport]) -> Vec<String> {
+    let mut paths = Vec::new();
+    for silent in reports.iter().filter(|node| node.answer.is_err()) {
+        paths.extend([format!("nodes/{}/", silent.name), format!("{COMPARISON}/")]);
+        let id = silent.id.unwrap_or_default();
+        paths.extend(reports.iter().map(|node| format!("nodes/{}/{LINKS}/{id}/", node.name)));
+    }
+    for node in reports {
+        let facts = node.answer.as_ref().ok().map(|answer| &answer.facts);
+        if facts.is_none_or(|facts| facts.firewall.is_none()) {
+            paths.push("settings/firewall/".to_owned());
+        }
+        let scan = facts.and_then(|facts| facts.volumes.as_ref());
+        if scan.is_some_and(|scan| !scan.problems.is_empty()) {
+            paths.push(format!("nodes/{}/{VOLUMES}/", node.name));
+        }
+    }
+    paths
+}
 
+/// A note if several nodes depend on one link.
+pub(super) fn redundancy(reports: &[NodeReport]) -> Option<Finding> {
+    let reason = "the ring has one link, so one failed cable or switch can cut off nodes";
+    let remedy = "unless the link is a bond over two switches, add a second network with 'pvecm link add'";
+    (reports.len() > 1 && reports.iter().any(|node| node.addresses.len() == 1))
+        .then(|| info(Reason::RingNotRedundant, "", "", reason, remedy))
+}
+
+/// An error of a node or, without one, of the cluster as a whole.
 pub(super) fn finding(id: Reason, node: &str, reason: String, remedy: &str) -> Finding {
-    Finding { id: id.into(), node: node.to_owned(), reason, way_out: remedy.to_owned() }
+    error(id, node, "", reason, remedy)
+}
+
+/// A finding from an error whose message ends with the remedy.
+pub(super) fn of_error(id: Reason, error: &Error) -> Finding {
+    let (cause, remedy) = error.message().rsplit_once("; ").unwrap_or((error.message(), ""));
+    finding(id, "", cause.to_owned(), remedy)
+}
+
+/// An object for one of several faults that only their text distinguishes. A mute then cannot pass to another fault.
+pub(super) fn part_of(object: &str, text: &str) -> String {
+    format!("{object}#{:.8}", super::facts::digest(text))
+}
+
+/// Marks a finding as the result of a check on its node.
+pub(super) fn from_check(check: &str, finding: Finding) -> Finding {
+    Finding { check: format!("nodes/{}/{check}/", finding.node), ..finding }
+}
+
+fn not_serving(node: &str, daemon: &str, reason: String) -> Finding {
+    let remedy = format!(
+        "see its log in the journal or in var/log/quorate; if it has stopped, run 'systemctl start quorate-{daemon}'"
+    );
+    error(Reason::DaemonNotServing, node, &format!("daemon:{daemon}"), reason, &remedy)
 }
 
 fn of_node(
@@ -147,12 +203,25 @@ fn of_node(
     found: &mut Vec<Finding>,
 ) {
     let facts = &answer.facts;
-    let mut add =
-        |id: Reason, reason: String, way_out: &str| found.push(finding(id, &node.name, reason, way_out));
     for daemon in facts.daemons.iter().filter(|daemon| !daemon.serving) {
+        // membershipd and quorumd have nothing to serve on a standalone node.
+        if node.id.is_none()
+            && facts.local_conf.is_empty()
+            && daemon.reason.ends_with("not part of a cluster")
+        {
+            continue;
+        }
         let reason = format!("{} is not serving: {}", daemon.name, daemon.reason);
-        add(Reason::DaemonNotServing, reason, SEE_LOG);
+        found.push(from_check("daemons", not_serving(&node.name, &daemon.name, reason)));
     }
+    let mut add = |id: Reason, reason: String, way_out: &str| {
+        let check = match id {
+            Reason::AddressDiffers | Reason::ConfNotUsable | Reason::ConfDiffers => CONF,
+            Reason::DiskFull => DISK,
+            _ => "facts",
+        };
+        found.push(from_check(check, finding(id, &node.name, reason, way_out)));
+    };
     if !node.addresses.is_empty() && !facts.quorate {
         add(
             Reason::NotQuorate,
@@ -198,14 +267,20 @@ fn of_node(
             "give the copy that is right the highest config_version; it then replaces all others",
         );
     }
-    for storage in &facts.offline_storages {
+    of_host(facts, now, &mut add);
+    let mut add = |check: &str, id: Reason, object: &str, reason: String, way_out: &str| {
+        found.push(from_check(check, error(id, &node.name, object, reason, way_out)));
+    };
+    // On a node with a monitor, guestd reports them.
+    for storage in facts.offline_storages.iter().filter(|_| !facts.monitored) {
         add(
+            "guestd",
             Reason::StorageOffline,
+            &format!("storage:{}", storage.name),
             format!("storage '{}': {}", storage.name, storage.problem),
             "bring it back; if this node does not need it, set 'nodes' or 'disable' with 'pvesm set'",
         );
     }
-    of_host(facts, now, &mut add);
     of_links(facts, lost, &mut add);
 }
 
@@ -234,6 +309,10 @@ fn of_host(facts: &NodeFacts, now: SystemTime, add: &mut impl FnMut(Reason, Stri
         }
         Some(_) => {}
     }
+    // A node with a monitor checks its own certificates.
+    if facts.monitored {
+        return;
+    }
     let ends = [
         (
             Reason::CertificateExpires,
@@ -259,13 +338,17 @@ fn of_host(facts: &NodeFacts, now: SystemTime, add: &mut impl FnMut(Reason, Stri
     }
 }
 
-fn of_links(facts: &NodeFacts, lost: &[u32], add: &mut impl FnMut(Reason, String, &str)) {
+fn of_links(facts: &NodeFacts, lost: &[u32], add: &mut impl FnMut(&str, Reason, &str, String, &str)) {
     let mut mtus: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
     for link in facts.links.iter().filter(|link| !lost.contains(&link.node_id)) {
         let to = format!("link {} to node {}", link.link, link.node_id);
+        let check = format!("{LINKS}/{}", link.node_id);
+        let object = format!("link:{}/{}", link.link, link.node_id);
         if !link.connected {
             add(
+                &check,
                 Reason::LinkDown,
+                &object,
                 format!("{to} is down"),
                 "check cable, switch, address and firewall (UDP 5405)",
             );
@@ -282,7 +365,7 @@ fn of_links(facts: &NodeFacts, lost: &[u32], add: &mut impl FnMut(Reason, String
             } else {
                 "use a dedicated cluster network; 'pvecm netcheck' measures it"
             };
-            add(Reason::LatencyHigh, reason, remedy);
+            add(&check, Reason::LatencyHigh, &object, reason, remedy);
         }
         if link.mtu > 0 {
             mtus.entry(link.link).or_default().push(link.mtu);
@@ -293,13 +376,20 @@ fn of_links(facts: &NodeFacts, lost: &[u32], add: &mut impl FnMut(Reason, String
             && least != most
         {
             let reason = format!("the MTU of link {link} is {least} to {most} bytes, depending on the peer");
-            add(Reason::MtuDiffers, reason, "set the same MTU on all NICs and switch ports of the link");
+            add(
+                LINKS,
+                Reason::MtuDiffers,
+                &format!("link:{link}"),
+                reason,
+                "set the same MTU on all NICs and switch ports of the link",
+            );
         }
     }
 }
 
 /// Differences between nodes.
-fn between(nodes: &[&NodeFacts], found: &mut Vec<Finding>) {
+fn between(nodes: &[&NodeFacts]) -> Vec<Finding> {
+    let mut found = Vec::new();
     let versions = groups(nodes.iter().map(|node| (node.version.as_str(), node.name.as_str())));
     if versions.len() > 1 {
         let way_out = "upgrade the nodes to the same version, one at a time";
@@ -326,6 +416,7 @@ fn between(nodes: &[&NodeFacts], found: &mut Vec<Finding>) {
             found.push(finding(Reason::TreeDiffers, "", reason, way_out));
         }
     }
+    found
 }
 
 /// Groups node names by value.
@@ -374,7 +465,8 @@ mod tests {
             name: name.to_owned(),
             id: name[1..].parse().ok(),
             addresses,
-            answer: Ok(NodeResponse { facts, clock: None, firewall: None }),
+            is_absent: false,
+            answer: Ok(NodeResponse { facts, clock: None }),
         }
     }
 
@@ -460,6 +552,14 @@ mod tests {
         };
         assert_eq!(found([false, false]), ["NODE_UNREACHABLE n3"]);
         assert_eq!(found([true, false]), ["LINK_DOWN n2", "NODE_UNREACHABLE n3"]);
+    }
+
+    #[test]
+    fn one_link_between_several_nodes_is_a_note() {
+        let mut nodes = [healthy("n1"), healthy("n2")];
+        assert!(redundancy(&nodes).is_some() && redundancy(&nodes[..1]).is_none());
+        nodes.iter_mut().for_each(|node| node.addresses.push("10.0.1.1".into()));
+        assert_eq!(redundancy(&nodes), None);
     }
 
     #[test]

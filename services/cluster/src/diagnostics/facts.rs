@@ -4,27 +4,40 @@ use std::{
     fs::File,
     io::{self, Write as _},
     path::{Path, PathBuf},
+    sync::Arc,
     time::{Duration, Instant, SystemTime},
 };
 
 use corosync_conf::ClusterConf;
+use futures_util::future::{BoxFuture, join_all};
 use nix::sys::statvfs::statvfs;
-use quorate_daemon::client::deadline;
+use parking_lot::Mutex;
+use quorate_daemon::{
+    client::deadline,
+    findings::{Finding, checked},
+};
 use quorate_pki::ca::CertificateFacts;
 use quorate_proto::{
     config::v1::get_status_response::State,
     gateway::v1::{LinkFacts, NodeFacts},
+    guest::v1::RescanVolumesResponse,
     membership::v1::{CheckConfigurationRequest, ListLinksRequest},
 };
 use sha2::{Digest as _, Sha256};
 use tonic::Code;
 
-use super::{hardware, storages};
+use super::{
+    check::{Depth, LOCAL, Memo, digest_of, within},
+    daemons, hardware,
+    monitor::INTERVAL,
+    policies, storages, store,
+};
 use crate::{
     LocalNode,
     corosync::COROSYNC_CONF,
     daemons::READ,
-    lifecycle::{STATE_DIR, address, overview},
+    error::{Error, Result},
+    lifecycle::{STATE_DIR, address},
 };
 
 /// Samples of the disk latency.
@@ -32,59 +45,212 @@ const TRIES: usize = 5;
 /// Payload of each sample: one file system block.
 const BLOCK: [u8; 4096] = [0; 4096];
 
-/// Collects all facts that can be determined. `proposed`, unless empty, is validated in place of the cluster's corosync.conf.
-pub(super) async fn collect(node: &LocalNode, proposed: &str) -> NodeFacts {
-    let received = SystemTime::now();
-    let state_dir = node.root.state_dir(STATE_DIR);
-    let (votes, tree, conf, links, daemons, sync_time, offline_storages, volumes, kvm) = tokio::join!(
-        node.daemons.quorum_status(),
-        node.daemons.store_status(),
-        node.store.get(COROSYNC_CONF),
-        links(node),
-        overview::node(node),
-        sync_time(state_dir.clone()),
-        storages::offline(node),
-        storages::volumes(node),
-        hardware::has_kvm(node),
-    );
-    let tree = tree.unwrap_or_default();
-    let tree_synchronised = tree.state() == State::Synchronised;
-    let conf = conf.ok().flatten().map(|file| file.text()).unwrap_or_default();
-    let local = node.local_conf();
-    // Without a ring, the file that matters is the one that it fails with.
-    let has_ring = votes.as_ref().is_ok_and(|votes| votes.ring_present);
-    let current = local.as_deref().filter(|_| !has_ring).unwrap_or(&conf);
-    let evaluated = if proposed.is_empty() { current } else { proposed };
-    let (missing_addresses, conf_problem) = tokio::join!(missing(node, evaluated), problem(node, evaluated));
-    let copies = tree.conf_state.unwrap_or_default();
-    let difference = copies.differences.into_iter().find(|difference| difference.node == node.name.as_str());
-    let identity = node.identity.current();
-    let authority = identity.ca().and_then(|ca| CertificateFacts::from_der(ca).ok());
-    NodeFacts {
-        name: node.name.to_string(),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-        received: Some(received.into()),
-        address: node.address.to_string(),
-        local_conf: local.as_deref().map(digest).unwrap_or_default(),
-        cluster_conf: if conf.is_empty() { String::new() } else { digest(&conf) },
-        tree_synchronised,
-        tree_version: tree.version,
-        tree_checksum: tree.checksum,
-        free_bytes: free_bytes(&state_dir),
-        sync_time: sync_time.and_then(|time| time.try_into().ok()),
-        certificate_ends: Some(identity.facts.not_after.into()),
-        authority_ends: authority.map(|authority| authority.not_after.into()),
-        daemons: daemons.daemons,
-        links,
-        quorate: votes.is_ok_and(|votes| votes.quorate),
-        missing_addresses,
-        conf_problem,
-        conf_rollback: copies.rollback.map(|rollback| rollback.description).unwrap_or_default(),
-        conf_difference: difference.map(|difference| difference.description).unwrap_or_default(),
-        offline_storages: offline_storages.unwrap_or_default(),
-        volumes,
-        kvm,
-        answered: Some(SystemTime::now().into()),
+/// The checks that yield facts. The findings that follow from those facts have the same path.
+pub(super) const LINKS: &str = "membershipd/links";
+pub(super) const CONF: &str = "corosync.conf";
+pub(super) const DISK: &str = "disk";
+pub(super) const FIREWALL: &str = "filterd/status";
+pub(super) const VOLUMES: &str = "guestd/volumes";
+pub(super) const KVM: &str = "guestd/kvm";
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+type AddedCheck = Box<dyn Fn(Arc<LocalNode>) -> BoxFuture<'static, Result<Vec<Finding>>> + Send + Sync>;
+
+/// Examines this node.
+pub(super) struct Collector {
+    node: Arc<LocalNode>,
+    added: Mutex<Vec<(&'static str, AddedCheck)>>,
+    /// The last facts, and when they were complete.
+    last: Mutex<Option<(Instant, NodeFacts)>>,
+    /// Makes the other nodes share one examination if `last` is too old.
+    renewal: tokio::sync::Mutex<()>,
+    sync_time: Memo<Option<Duration>>,
+    volumes: Memo<RescanVolumesResponse>,
+    kvm: Memo<bool>,
+    conflicts: Memo<Vec<Finding>>,
+    conf_problem: Memo<String>,
+}
+
+/// The findings of one node.
+struct Found<'a> {
+    node: &'a str,
+    list: Vec<Finding>,
+}
+
+impl Found<'_> {
+    /// The fact, or else a finding that it is unknown.
+    fn fact<T>(&mut self, check: &str, result: Result<T>) -> Option<T> {
+        result.map_err(|error| self.list.extend(checked(self.node, check, Err(error)))).ok()
+    }
+}
+
+impl Collector {
+    pub(super) fn new(node: Arc<LocalNode>) -> Self {
+        Self {
+            node,
+            added: Mutex::default(),
+            last: Mutex::default(),
+            renewal: tokio::sync::Mutex::default(),
+            sync_time: Memo::new(10 * MINUTE, |time| {
+                time.is_none_or(|time| time > super::evaluate::SYNC_MAX)
+            }),
+            volumes: Memo::new(60 * MINUTE, |scan| !scan.strays.is_empty() || !scan.problems.is_empty()),
+            kvm: Memo::new(10 * MINUTE, |_| false),
+            conflicts: Memo::new(60 * MINUTE, |found| !found.is_empty()),
+            conf_problem: Memo::new(MINUTE, |problem| !problem.is_empty()),
+        }
+    }
+
+    pub(super) fn add_check(&self, name: &'static str, check: AddedCheck) {
+        self.added.lock().push((name, check));
+    }
+
+    /// Runs the added checks.
+    pub(super) async fn added_findings(&self) -> Vec<Finding> {
+        let mut checks = Vec::new();
+        for (name, check) in self.added.lock().iter() {
+            let (name, check) = (*name, check(self.node.clone()));
+            checks.push(async move { checked(self.node.name.as_str(), name, within(LOCAL, check).await) });
+        }
+        join_all(checks).await.concat()
+    }
+
+    /// The facts of the last examination, unless the next one is overdue, with the current time.
+    pub(super) async fn recent(&self) -> NodeFacts {
+        let received = Some(SystemTime::now().into());
+        let _renewal = self.renewal.lock().await;
+        let last = self.last.lock().clone();
+        let facts = match last {
+            Some((time, facts)) if time.elapsed() < INTERVAL + LOCAL => facts,
+            _ => self.collect(Depth::Periodic, "").await,
+        };
+        NodeFacts { received, answered: Some(SystemTime::now().into()), ..facts }
+    }
+
+    /// Collects all facts. `proposed`, unless empty, is validated in place of the cluster's corosync.conf.
+    pub(super) fn collect<'a>(&'a self, depth: Depth, proposed: &'a str) -> BoxFuture<'a, NodeFacts> {
+        Box::pin(async move {
+            let facts = self.gather(depth, proposed).await;
+            if proposed.is_empty() {
+                *self.last.lock() = Some((Instant::now(), facts.clone()));
+            }
+            facts
+        })
+    }
+
+    async fn gather(&self, depth: Depth, proposed: &str) -> NodeFacts {
+        let (node, received) = (&*self.node, SystemTime::now());
+        let state_dir = node.root.state_dir(STATE_DIR);
+        let timed_sync = async {
+            Ok(tokio::time::timeout(LOCAL, sync_time(state_dir.clone())).await.unwrap_or(Some(LOCAL)))
+        };
+        let reported = async {
+            // Listing the storages probes them, and guestd reports the result of the last probe.
+            let offline = match depth {
+                Depth::Full => within(LOCAL, storages::offline(node)).await,
+                Depth::Periodic => Ok(Vec::new()),
+            };
+            (offline, daemons::reported(node).await)
+        };
+        let (
+            mut facts,
+            (daemons, masked),
+            (offline, reported),
+            added,
+            links,
+            firewall,
+            sync_time,
+            volumes,
+            kvm,
+        ) = tokio::join!(
+            self.of_configuration(depth, proposed),
+            daemons::states(node),
+            reported,
+            self.added_findings(),
+            links(node),
+            policies::firewall_status(node.daemons.channel("filterd")),
+            self.sync_time.get(depth, 0, timed_sync),
+            self.volumes.get(depth, 0, storages::volumes(node)),
+            self.kvm.get(depth, 0, hardware::has_kvm(node)),
+        );
+        let list = [std::mem::take(&mut facts.findings), masked, reported, added].concat();
+        let mut found = Found { node: node.name.as_str(), list };
+        let identity = node.identity.current();
+        let authority = identity.ca().and_then(|ca| CertificateFacts::from_der(ca).ok());
+        NodeFacts {
+            name: node.name.to_string(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            received: Some(received.into()),
+            address: node.address.to_string(),
+            free_bytes: found.fact(DISK, free_bytes(&state_dir)),
+            sync_time: found.fact(DISK, sync_time).flatten().and_then(|time| time.try_into().ok()),
+            certificate_ends: Some(identity.facts.not_after.into()),
+            authority_ends: authority.map(|authority| authority.not_after.into()),
+            daemons,
+            links: found.fact(LINKS, links).unwrap_or_default(),
+            offline_storages: found.fact("guestd/probe", offline).unwrap_or_default(),
+            volumes: found.fact(VOLUMES, volumes),
+            kvm: found.fact(KVM, kvm),
+            firewall: found.fact(FIREWALL, firewall),
+            monitored: true,
+            findings: found.list,
+            answered: Some(SystemTime::now().into()),
+            ..facts
+        }
+    }
+
+    /// The facts about quorum, the config store and corosync.conf.
+    async fn of_configuration(&self, depth: Depth, proposed: &str) -> NodeFacts {
+        let node = &*self.node;
+        let mut found = Found { node: node.name.as_str(), list: Vec::new() };
+        let (votes, tree, conf) = tokio::join!(
+            node.daemons.quorum_status(),
+            node.daemons.store_status(),
+            node.store.get(COROSYNC_CONF)
+        );
+        let votes = found.fact("quorumd", votes).unwrap_or_default();
+        let tree = found.fact("configd", tree).unwrap_or_default();
+        let conf =
+            found.fact(CONF, conf.map_err(Error::from)).flatten().map(|file| file.text()).unwrap_or_default();
+        let local = node.local_conf();
+        // Without a ring, the file that matters is the one that it fails with.
+        let current = local.as_deref().filter(|_| !votes.ring_present).unwrap_or(&conf);
+        let evaluated = if proposed.is_empty() { current } else { proposed };
+        let conflicts = async {
+            match tree.conflict_copies {
+                0 => Ok(Vec::new()),
+                _ => store::conflicts(node.name.as_str(), node.daemons.channel("configd")).await,
+            }
+        };
+        let (missing, problem, conflicts) = tokio::join!(
+            within(LOCAL, async { Ok(missing(node, evaluated).await) }),
+            self.conf_problem.get(
+                depth,
+                digest_of((evaluated, votes.ring_present)),
+                check_conf(node, evaluated)
+            ),
+            self.conflicts.get(depth, digest_of((tree.conflict_copies, tree.epoch)), conflicts),
+        );
+        found.list.extend(checked(found.node, store::CONFLICTS, conflicts));
+        let tree_synchronised = tree.state() == State::Synchronised;
+        let copies = tree.conf_state.unwrap_or_default();
+        let difference =
+            copies.differences.into_iter().find(|difference| difference.node == node.name.as_str());
+        NodeFacts {
+            local_conf: local.as_deref().map(digest).unwrap_or_default(),
+            cluster_conf: if conf.is_empty() { String::new() } else { digest(&conf) },
+            tree_synchronised,
+            tree_version: tree.version,
+            tree_checksum: tree.checksum,
+            quorate: votes.quorate,
+            missing_addresses: found.fact(CONF, missing).unwrap_or_default(),
+            conf_problem: found.fact(CONF, problem).unwrap_or_default(),
+            conf_rollback: copies.rollback.map(|rollback| rollback.description).unwrap_or_default(),
+            conf_difference: difference.map(|difference| difference.description).unwrap_or_default(),
+            findings: found.list,
+            ..NodeFacts::default()
+        }
     }
 }
 
@@ -104,18 +270,23 @@ async fn missing(node: &LocalNode, conf: &str) -> Vec<String> {
 
 /// Why membershipd cannot use `conf`; empty if it can, or if it is down.
 pub(crate) async fn problem(node: &LocalNode, conf: &str) -> String {
+    check_conf(node, conf).await.unwrap_or_default()
+}
+
+async fn check_conf(node: &LocalNode, conf: &str) -> Result<String> {
     if conf.is_empty() {
-        return String::new();
+        return Ok(String::new());
     }
     let request = CheckConfigurationRequest { corosync_conf: conf.to_owned() };
     match node.daemons.membership().check_configuration(deadline(request, READ)).await {
-        Err(error) if error.code() == Code::FailedPrecondition => error.message().to_owned(),
-        _ => String::new(),
+        Err(error) if error.code() == Code::FailedPrecondition => Ok(error.message().to_owned()),
+        Err(error) => Err(error.into()),
+        Ok(_) => Ok(String::new()),
     }
 }
 
 /// SHA-256 of a configuration, ignoring indentation and blank lines.
-fn digest(text: &str) -> String {
+pub(super) fn digest(text: &str) -> String {
     let mut hash = Sha256::new();
     for line in text.lines().map(str::trim).filter(|line| !line.is_empty()) {
         hash.update(line.as_bytes());
@@ -124,9 +295,9 @@ fn digest(text: &str) -> String {
     data_encoding::HEXLOWER.encode(&hash.finalize())
 }
 
-async fn links(node: &LocalNode) -> Vec<LinkFacts> {
+async fn links(node: &LocalNode) -> Result<Vec<LinkFacts>> {
     let answer = node.daemons.membership().list_links(deadline(ListLinksRequest {}, READ)).await;
-    let links = answer.map(|answer| answer.into_inner().links).unwrap_or_default();
+    let links = answer?.into_inner().links;
     let facts = links.into_iter().map(|link| LinkFacts {
         node_id: link.node_id,
         link: link.link,
@@ -134,12 +305,12 @@ async fn links(node: &LocalNode) -> Vec<LinkFacts> {
         latency: link.latency,
         mtu: link.mtu,
     });
-    facts.collect()
+    Ok(facts.collect())
 }
 
-fn free_bytes(place: &Path) -> Option<u64> {
-    let disk = statvfs(place).ok()?;
-    Some(disk.blocks_available().saturating_mul(disk.fragment_size()))
+fn free_bytes(place: &Path) -> Result<u64> {
+    let disk = statvfs(place).map_err(|error| Error::internal(format!("{}: {error}", place.display())))?;
+    Ok(disk.blocks_available().saturating_mul(disk.fragment_size()))
 }
 
 /// Median latency of a write and fsync; `None` if the write fails.

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_daemon::client::deadline;
+use quorate_daemon::{client::deadline, findings};
 use quorate_formats::{
     guest::{
         VmConfig,
@@ -19,15 +19,33 @@ use quorate_proto::{
 };
 use quorate_types::{Reason, Vmid};
 
-use super::evaluate::{NodeReport, finding};
-use crate::LocalNode;
+use super::{
+    evaluate::{NodeReport, from_check},
+    facts::KVM,
+};
+use crate::{LocalNode, error::Result};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// `None` if guestd does not respond, which has a finding of its own.
-pub(super) async fn has_kvm(node: &LocalNode) -> Option<bool> {
+pub(super) async fn has_kvm(node: &LocalNode) -> Result<bool> {
     let mut guestd = MigrationSupportServiceClient::new(node.daemons.channel("guestd"));
-    Some(guestd.get_host(deadline(GetHostRequest::default(), TIMEOUT)).await.ok()?.into_inner().kvm)
+    Ok(guestd.get_host(deadline(GetHostRequest::default(), TIMEOUT)).await?.into_inner().kvm)
+}
+
+/// What one VM needs.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct VmNeeds {
+    kvm: bool,
+    firmware_2m: bool,
+}
+
+impl VmNeeds {
+    pub(super) fn of(config: &VmConfig) -> Self {
+        Self {
+            kvm: advice::wants_kvm(config) && !config.flag("template"),
+            firmware_2m: advice::needs_2m_firmware(config),
+        }
+    }
 }
 
 /// The VMs with each need, by node.
@@ -38,11 +56,11 @@ pub(super) struct Needs {
 }
 
 impl Needs {
-    pub(super) fn add(&mut self, vm: GuestPath<'_>, config: &VmConfig) {
-        if advice::wants_kvm(config) && !config.flag("template") {
+    pub(super) fn add(&mut self, vm: GuestPath<'_>, needs: VmNeeds) {
+        if needs.kvm {
             self.kvm.entry(vm.node.to_owned()).or_default().insert(vm.vmid);
         }
-        if advice::needs_2m_firmware(config) {
+        if needs.firmware_2m {
             self.firmware_2m.entry(vm.node.to_owned()).or_default().insert(vm.vmid);
         }
     }
@@ -57,7 +75,7 @@ impl Needs {
             .iter()
             .map(|(node, vms)| warning(Reason::EfiTypeObsolete, EFI_TYPE_OBSOLETE, node, vms));
         emulated
-            .map(|(node, vms)| warning(Reason::KvmMissing, KVM_MISSING, node, vms))
+            .map(|(node, vms)| from_check(KVM, warning(Reason::KvmMissing, KVM_MISSING, node, vms)))
             .chain(obsolete)
             .collect()
     }
@@ -65,6 +83,5 @@ impl Needs {
 
 fn warning(id: Reason, advice: Advice, node: &str, vms: &BTreeSet<Vmid>) -> Finding {
     let vmids: Vec<String> = vms.iter().map(ToString::to_string).collect();
-    // The text report prints only the reason of a warning, so that includes the remedy.
-    finding(id, node, format!("VM {}: {advice}", vmids.join(", ")), advice.remedy)
+    findings::warning(id, node, "", format!("VM {}: {advice}", vmids.join(", ")), advice.remedy)
 }

@@ -1,6 +1,6 @@
 //! Findings about accounts: users who are locked out by a restriction that cannot be enforced, and invalid lines of `user.cfg`.
 
-use quorate_daemon::client::deadline;
+use quorate_daemon::{client::deadline, findings::warning};
 use quorate_formats::{
     paths::USER_CFG,
     users::{Line, UserConfig},
@@ -9,23 +9,23 @@ use quorate_proto::gateway::v1::{Finding, ListUsersRequest, access_service_clien
 use quorate_types::Reason;
 
 use super::evaluate::finding;
-use crate::{LocalNode, daemons::READ};
+use crate::{LocalNode, daemons::READ, error::Result};
 
 /// Most users or lines that one finding names.
 const NAMED_MAX: usize = 10;
 
-/// The findings, and a warning if the restrictions could not be checked. An unreadable store has a finding of its own.
-pub(super) async fn findings(node: &LocalNode) -> (Vec<Finding>, Option<Finding>) {
-    let Ok(Some(file)) = node.store.get(USER_CFG).await else { return (Vec::new(), None) };
+/// The findings, and a warning if the restrictions could not be checked.
+pub(super) async fn findings(node: &LocalNode) -> Result<Vec<Finding>> {
+    let Some(file) = node.store.get(USER_CFG).await? else { return Ok(Vec::new()) };
     let config = UserConfig::parse(&file.content);
     let invalid = config.lines().enumerate().filter(|(_, line)| matches!(line, Line::Invalid(_)));
     let invalid = invalid.map(|(index, _)| (index + 1).to_string()).collect();
     // The gateway decides about logins, so it is the authority on restrictions.
     let mut gateway = AccessServiceClient::new(node.daemons.channel("gatewayd"));
     let users = gateway.list_users(deadline(ListUsersRequest {}, READ)).await;
-    let warning = users.as_ref().err().map(|status| {
+    let not_checked = users.as_ref().err().map(|status| {
         let reason = format!("login restrictions were not checked: gatewayd: {}", status.message());
-        finding(Reason::SettingsNotChecked, "", reason, "run 'pvecm doctor' again")
+        warning(Reason::SettingsNotChecked, "", "check:logins", reason, "run 'pvecm doctor' again")
     });
     let users = users.map(|response| response.into_inner().users).unwrap_or_default();
     let findings = [
@@ -42,7 +42,7 @@ pub(super) async fn findings(node: &LocalNode) -> (Vec<Finding>, Option<Finding>
             "repair or remove them; until then, users and groups that they name are denied login",
         ),
     ];
-    (findings.into_iter().flatten().collect(), warning)
+    Ok(findings.into_iter().flatten().chain(not_checked).collect())
 }
 
 fn listing(id: Reason, what: &str, mut items: Vec<String>, remedy: &str) -> Option<Finding> {

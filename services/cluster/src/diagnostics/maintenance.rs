@@ -1,15 +1,17 @@
 //! Findings about nodes in maintenance.
 
 use quorate_client::ConfigStore;
+use quorate_daemon::findings::warning;
 use quorate_formats::ha::maintenance::{Maintenance, PATH, Phase, State};
 use quorate_proto::gateway::v1::Finding;
 use quorate_types::Reason;
 
 use super::evaluate::finding;
+use crate::error::Result;
 
-/// The findings and the warnings. A config store that does not respond has a finding of its own.
-pub(super) async fn examine(store: &ConfigStore) -> (Vec<Finding>, Vec<Finding>) {
-    of_file(&store.get(PATH).await.ok().flatten().map(|file| file.text()).unwrap_or_default())
+pub(super) async fn findings(store: &ConfigStore) -> Result<Vec<Finding>> {
+    let (errors, warnings) = of_file(&store.get(PATH).await?.map(|file| file.text()).unwrap_or_default());
+    Ok([errors, warnings].concat())
 }
 
 fn of_file(text: &str) -> (Vec<Finding>, Vec<Finding>) {
@@ -33,12 +35,13 @@ fn of_file(text: &str) -> (Vec<Finding>, Vec<Finding>) {
         } else if node.enabled {
             let reason = format!("it is in maintenance ({}) and takes no guests", node.phase.word());
             let remedy = format!("when the work is done, run 'pvecm maintenance disable {name}'");
-            warnings.push(finding(Reason::MaintenanceEnabled, name, reason, &remedy));
+            warnings.push(warning(Reason::MaintenanceEnabled, name, "", reason, &remedy));
         } else {
             let reason = "its guests are returning after maintenance".to_owned();
-            warnings.push(finding(
+            warnings.push(warning(
                 Reason::MaintenanceEnabled,
                 name,
+                "",
                 reason,
                 "see 'pvecm maintenance status'",
             ));

@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use quorate_daemon::client::{DaemonChannel, deadline};
+use quorate_daemon::{
+    client::{DaemonChannel, deadline},
+    findings::{error, warning},
+};
 use quorate_proto::{
     firewall::v1::{self as firewall, State, firewall_service_client::FirewallServiceClient},
     gateway::v1::Finding,
@@ -10,15 +13,19 @@ use quorate_proto::{
 };
 use quorate_types::Reason;
 
-use super::evaluate::finding;
+use super::{
+    evaluate::{finding, from_check, part_of},
+    facts::FIREWALL,
+};
+use crate::error::Result;
 
 /// Timeout of a status call.
 const LIMIT: Duration = Duration::from_secs(8);
 
 /// The status of the firewall behind a channel: to filterd, or to another node's gateway.
-pub(super) async fn firewall_status(channel: DaemonChannel) -> Option<firewall::GetStatusResponse> {
+pub(super) async fn firewall_status(channel: DaemonChannel) -> Result<firewall::GetStatusResponse> {
     let request = deadline(firewall::GetStatusRequest {}, LIMIT);
-    FirewallServiceClient::new(channel).get_status(request).await.ok().map(tonic::Response::into_inner)
+    Ok(FirewallServiceClient::new(channel).get_status(request).await?.into_inner())
 }
 
 /// The HA status. All nodes have the same files.
@@ -31,7 +38,10 @@ pub(super) async fn ha_status(had: DaemonChannel) -> Result<ha::GetStatusRespons
 pub(super) fn of_ha(status: ha::GetStatusResponse) -> Vec<Finding> {
     let errors = status.mistakes;
     let way_out = "correct or remove the entries; 'ha-manager status' shows what is managed";
-    errors.into_iter().map(|reason| finding(Reason::HaConfigNotInForce, "", reason, way_out)).collect()
+    errors
+        .into_iter()
+        .map(|reason| error(Reason::HaConfigNotInForce, "", &part_of("config:ha", &reason), reason, way_out))
+        .collect()
 }
 
 /// One warning for each node with HA guests that are exempt because it has no watchdog.
@@ -44,20 +54,18 @@ pub(super) fn of_watchdogs(status: &ha::GetStatusResponse) -> Vec<Finding> {
     }
     let risk = "not recovered automatically, because late writes could damage a volume after a failover (see 'ha-manager status')";
     let remedy = "load a watchdog driver such as softdog, set 'watchdog' in /etc/quorate/node.toml, and restart quorate-had";
-    // The text report prints only the reason of a warning, so that includes the remedy.
     nodes
         .into_iter()
         .map(|(node, sids)| {
-            finding(Reason::WatchdogMissing, node, format!("{}: {risk}; {remedy}", sids.join(", ")), remedy)
+            warning(
+                Reason::WatchdogMissing,
+                node,
+                "",
+                format!("{}: {risk}; {remedy}", sids.join(", ")),
+                remedy,
+            )
         })
         .collect()
-}
-
-/// The warning for a check that had did not finish in time. A had that is down or has no quorum has a finding of its own.
-pub(super) fn not_checked(what: &str, status: &tonic::Status) -> Option<Finding> {
-    let reason = format!("{what} was not checked: had did not respond in time");
-    matches!(status.code(), tonic::Code::DeadlineExceeded | tonic::Code::Cancelled)
-        .then(|| finding(Reason::SettingsNotChecked, "", reason, "run 'pvecm doctor' again"))
 }
 
 /// The findings of each node's firewall. An error that all nodes report is listed once.
@@ -91,13 +99,19 @@ pub(super) fn of_firewalls(nodes: &[(&str, &firewall::GetStatusResponse)]) -> Ve
             errors.entry((&problem.file, problem.line, &problem.text)).or_default().push(node);
         }
     }
+    let mut found: Vec<_> = found.into_iter().map(|found| from_check(FIREWALL, found)).collect();
     for ((file, line, text), reporters) in errors {
         let reason = located(file, line, text);
-        let reporters = if reporters.len() == nodes.len() { vec![""] } else { reporters };
         let way_out = "correct the file; 'pve-firewall status' shows which rules apply until then";
-        found.extend(
-            reporters.iter().map(|node| finding(Reason::FirewallFileInvalid, node, reason.clone(), way_out)),
-        );
+        let object = format!("file:{file}:{line}");
+        let of = |node: &str| {
+            from_check(FIREWALL, error(Reason::FirewallFileInvalid, node, &object, reason.clone(), way_out))
+        };
+        if reporters.len() == nodes.len() {
+            found.push(Finding { node: String::new(), ..of(reporters[0]) });
+        } else {
+            found.extend(reporters.into_iter().map(of));
+        }
     }
     found
 }

@@ -1,17 +1,21 @@
 //! Checks the files of the config store against the support table: rejected settings are findings, ignored ones warnings.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use corosync_conf::ClusterConf;
 use futures_util::{StreamExt as _, stream};
 use quorate_client::ConfigStore;
+use quorate_daemon::findings::{error, warning};
 use quorate_formats::{guest::VmConfig, paths::GuestPath, settings as table};
-use quorate_proto::gateway::v1::Finding;
+use quorate_proto::{config::v1::Entry, gateway::v1::Finding};
 use quorate_types::{GuestKind, Reason};
 
 use super::{
-    evaluate::{NodeReport, finding},
-    hardware::Needs,
+    evaluate::{NodeReport, finding, part_of},
+    hardware::{Needs, VmNeeds},
 };
 use crate::{
     corosync::COROSYNC_CONF,
@@ -49,101 +53,179 @@ impl Bounded {
 
     fn finish(mut self, id: Reason) -> Vec<Finding> {
         let reason = format!("{} more are not listed; the limit is {LISTED_MAX}", self.omitted);
-        self.listed.extend((self.omitted > 0).then(|| finding(id, "", reason, REMOVE)));
+        let severity = self.listed.last().map_or(0, |found| found.severity);
+        self.listed
+            .extend((self.omitted > 0).then(|| Finding { severity, ..finding(id, "", reason, REMOVE) }));
         self.listed
     }
 }
 
-/// Checks all files. `proposed` replaces the cluster's corosync.conf unless it is empty.
-pub(super) async fn examine(store: &ConfigStore, proposed: &str) -> Report {
-    let mut report = Report::default();
-    let reason = match tokio::time::timeout(LIMIT, report.add_tree(store, proposed)).await {
-        Ok(Ok(())) => return report,
-        Ok(Err(error)) => error.message().to_owned(),
-        Err(_) => format!("it takes more than {} s", LIMIT.as_secs()),
-    };
-    let reason = format!("not all files were checked for unsupported settings: {reason}");
-    report
-        .warnings
-        .listed
-        .insert(0, finding(Reason::SettingsNotChecked, "", reason, "run 'pvecm doctor' again"));
-    report
+/// Keeps the result of each file, and reads only those that may have changed.
+#[derive(Default)]
+pub(super) struct Scanner(tokio::sync::Mutex<Scan>);
+
+#[derive(Default)]
+struct Scan {
+    /// Version and checksum of the config store before the last complete scan.
+    store: Option<(u64, String)>,
+    conf: String,
+    files: BTreeMap<String, CheckedFile>,
+}
+
+struct CheckedFile {
+    /// `None` for the few files outside `nodes/`, which are read after any change of the store.
+    entry: Option<Entry>,
+    found: Vec<table::Finding>,
+    vm: Option<VmNeeds>,
+}
+
+impl Scanner {
+    /// Checks all files. `proposed` replaces the cluster's corosync.conf unless it is empty. If the scan fails, the earlier
+    /// results stand, and the next scan continues it.
+    pub(super) async fn examine(&self, store: &ConfigStore, proposed: &str) -> Report {
+        let end = tokio::time::Instant::now() + LIMIT;
+        let (mut scan, mut report) = (self.0.lock().await, Report::default());
+        let failure = match tokio::time::timeout_at(end, scan.update(store)).await {
+            Ok(result) => result.err().map(|error| error.message().to_owned()),
+            Err(_) => Some(format!("it takes more than {} s", LIMIT.as_secs())),
+        };
+        if let Some(cause) = failure {
+            let reason = format!("not all files were checked for unsupported settings: {cause}");
+            report.warnings.push(warning(
+                Reason::SettingsNotChecked,
+                "",
+                "check:settings",
+                reason,
+                "run 'pvecm doctor' again",
+            ));
+        }
+        report.add_conf(if proposed.is_empty() { &scan.conf } else { proposed });
+        // The cluster's files first, so that the limit does not cut them off.
+        let (shared, of_nodes): (Vec<_>, Vec<_>) =
+            scan.files.iter().partition(|(_, file)| file.entry.is_none());
+        for (path, file) in shared.into_iter().chain(of_nodes) {
+            if let Some((guest, needs)) = GuestPath::parse(path).zip(file.vm) {
+                report.hardware.add(guest, needs);
+            }
+            file.found.iter().for_each(|one| report.add(path, one));
+        }
+        report
+    }
+}
+
+impl Scan {
+    async fn update(&mut self, store: &ConfigStore) -> Result<()> {
+        let status = store.status().await?;
+        let state = Some((status.version, status.checksum));
+        if self.store == state {
+            return Ok(());
+        }
+        self.conf = store.get(COROSYNC_CONF).await?.map(|file| file.text()).unwrap_or_default();
+        let mut wanted: BTreeMap<_, _> = table::checked_files().map(|path| (path.to_owned(), None)).collect();
+        for entry in store.list_recursive("nodes").await? {
+            if GuestPath::parse(&entry.path).is_some() || quorate_formats::node_options::is_path(&entry.path)
+            {
+                wanted.insert(entry.path.clone(), Some(entry));
+            }
+        }
+        self.files.retain(|path, _| wanted.contains_key(path));
+        wanted.retain(|path, entry| {
+            entry.is_none() || self.files.get(path).is_none_or(|file| file.entry != *entry)
+        });
+        let mut files = stream::iter(wanted)
+            .map(|(path, entry)| read_and_check(store, path, entry))
+            .buffered(CONCURRENCY);
+        while let Some(file) = files.next().await {
+            self.files.extend([file?]);
+        }
+        self.store = state;
+        Ok(())
+    }
 }
 
 impl Report {
-    async fn add_tree(&mut self, store: &ConfigStore, proposed: &str) -> Result<()> {
-        let conf = match proposed {
-            "" => store.get(COROSYNC_CONF).await?.map(|file| file.text()).unwrap_or_default(),
-            proposed => proposed.to_owned(),
-        };
+    fn add_conf(&mut self, conf: &str) {
         // Its errors are findings of the nodes.
-        for warning in ClusterConf::parse(&conf).map(|conf| conf.warnings).unwrap_or_default() {
-            let reason = format!("{COROSYNC_CONF}: {warning}");
-            self.warnings.push(finding(Reason::CorosyncConfWarning, "", reason, "correct or remove the key"));
+        for text in ClusterConf::parse(conf).map(|conf| conf.warnings).unwrap_or_default() {
+            let reason = format!("{COROSYNC_CONF}: {text}");
+            self.warnings.push(warning(
+                Reason::CorosyncConfWarning,
+                "",
+                &part_of("file:corosync.conf", &reason),
+                reason,
+                "correct or remove the key",
+            ));
         }
         if let Some(found) =
             table::check_line_ends(COROSYNC_CONF, conf.as_bytes()).filter(table::Finding::is_rejected)
         {
             self.add(COROSYNC_CONF, &found);
         }
-        let mut paths: Vec<String> = table::checked_files().map(str::to_owned).collect();
-        let entries = store.list_recursive("nodes").await?;
-        paths.extend(
-            entries.into_iter().map(|entry| entry.path).filter(|path| {
-                GuestPath::parse(path).is_some() || quorate_formats::node_options::is_path(path)
-            }),
-        );
-        let mut files = stream::iter(paths).map(|path| read_and_check(store, path)).buffered(CONCURRENCY);
-        while let Some(file) = files.next().await {
-            let (path, found, vm) = file?;
-            if let Some((guest, config)) = GuestPath::parse(&path).zip(vm) {
-                self.hardware.add(guest, &config);
-            }
-            found.iter().for_each(|one| self.add(&path, one));
-        }
-        Ok(())
     }
 
     fn add(&mut self, path: &str, found: &table::Finding) {
         let node = GuestPath::parse(path).map(|guest| guest.node);
         let reason = if found.key == path { found.to_string() } else { format!("{path}: {found}") };
+        let object = format!("file:{path}:{}", found.key);
         if found.is_rejected() {
             let remedy = if node.is_some() { REMOVE_FROM_GUEST } else { REMOVE };
-            self.findings.push(finding(Reason::SettingUnsupported, node.unwrap_or_default(), reason, remedy));
+            self.findings.push(error(
+                Reason::SettingUnsupported,
+                node.unwrap_or_default(),
+                &object,
+                reason,
+                remedy,
+            ));
         } else {
-            self.warnings.push(finding(Reason::SettingIgnored, node.unwrap_or_default(), reason, REMOVE));
+            self.warnings.push(warning(
+                Reason::SettingIgnored,
+                node.unwrap_or_default(),
+                &object,
+                reason,
+                REMOVE,
+            ));
         }
     }
 
     /// Adds the warnings of all firewalls, each once.
     pub(super) fn add_firewalls(&mut self, reports: &[NodeReport]) {
-        let firewalls = reports.iter().filter_map(|node| node.answer.as_ref().ok()?.firewall.as_ref());
+        let firewalls = reports.iter().filter_map(|node| node.answer.as_ref().ok()?.facts.firewall.as_ref());
         let warnings = firewalls.flat_map(|error| &error.problems).filter(|problem| problem.warning);
         let distinct: BTreeSet<_> =
             warnings.map(|one| (one.file.as_str(), one.line, one.text.as_str())).collect();
         for (file, line, text) in distinct {
             let reason = super::policies::located(file, line, text);
-            self.warnings.push(finding(Reason::FirewallWarning, "", reason, "see 'pve-firewall status'"));
+            let found = warning(
+                Reason::FirewallWarning,
+                "",
+                &format!("file:{file}:{line}"),
+                reason,
+                "see 'pve-firewall status'",
+            );
+            self.warnings.push(Finding { check: "firewall/".to_owned(), ..found });
         }
     }
 
     /// The findings and the warnings.
-    pub(super) fn finish(self) -> (Vec<Finding>, Vec<Finding>) {
-        (self.findings.finish(Reason::SettingUnsupported), self.warnings.finish(Reason::SettingIgnored))
+    pub(super) fn finish(self) -> Vec<Finding> {
+        [self.findings.finish(Reason::SettingUnsupported), self.warnings.finish(Reason::SettingIgnored)]
+            .concat()
     }
 }
 
-/// Returns the path, the findings, and the configuration if it is a VM's.
 async fn read_and_check(
     store: &ConfigStore,
     path: String,
-) -> Result<(String, Vec<table::Finding>, Option<VmConfig>)> {
-    let Some(file) = store.get(&path).await? else { return Ok((path, Vec::new(), None)) };
+    entry: Option<Entry>,
+) -> Result<(String, CheckedFile)> {
+    let Some(file) = store.get(&path).await? else {
+        return Ok((path, CheckedFile { entry: None, found: Vec::new(), vm: None }));
+    };
     let checked = tokio::task::spawn_blocking(move || {
         let found = table::check_file(&path, &file.content);
         let vm = GuestPath::parse(&path).filter(|guest| guest.kind == GuestKind::Vm);
         let config = vm.and_then(|_| VmConfig::parse(&file.content).ok());
-        (path, found, config)
+        (path, CheckedFile { entry, found, vm: config.as_ref().map(VmNeeds::of) })
     });
     checked.await.map_err(|error| Error::internal(error.to_string()))
 }
@@ -157,7 +239,10 @@ mod tests {
         let mut report = Report::default();
         let found = table::Finding::new("bios", table::Support::Rejected, "no");
         (0..LISTED_MAX + 7).for_each(|_| report.add("nodes/a/qemu-server/100.conf", &found));
-        let (findings, warnings) = report.finish();
+        let (findings, warnings): (Vec<_>, Vec<_>) = report
+            .finish()
+            .into_iter()
+            .partition(|found| found.severity() == quorate_daemon::findings::Severity::Error);
         assert_eq!((findings.len(), warnings.len(), findings[0].node.as_str()), (LISTED_MAX + 1, 0, "a"));
         assert!(findings[LISTED_MAX].reason.starts_with("7 more"));
     }

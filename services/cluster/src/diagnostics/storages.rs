@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_daemon::client::deadline;
+use quorate_daemon::{client::deadline, findings::warning};
 use quorate_formats::{
     paths,
     settings::STORAGE,
@@ -21,37 +21,44 @@ use quorate_proto::{
 use quorate_types::Reason;
 use tonic::Code;
 
-use super::evaluate::{NodeReport, finding};
-use crate::LocalNode;
+use super::{
+    evaluate::{NodeReport, from_check},
+    facts::VOLUMES,
+};
+use crate::{
+    LocalNode,
+    error::{Error, Result},
+};
 
 /// guestd responds within half a second, even with a hung storage.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// `None` if guestd is down or `storage.cfg` is invalid. Both have findings of their own, as unsupported types do.
-pub(super) async fn offline(node: &LocalNode) -> Option<Vec<OfflineStorage>> {
-    let config = match node.store.get(paths::STORAGE_CFG).await.ok()? {
-        Some(file) => StorageConfig::parse(&file.content).ok()?,
+/// Probes all storages. Unsupported types have findings of their own.
+pub(super) async fn offline(node: &LocalNode) -> Result<Vec<OfflineStorage>> {
+    let config = match node.store.get(paths::STORAGE_CFG).await? {
+        Some(file) => StorageConfig::parse(&file.content)
+            .map_err(|error| Error::internal(format!("{}: {error}", paths::STORAGE_CFG)))?,
         None => StorageConfig::default(),
     };
     let mut guestd = StorageServiceClient::new(node.daemons.channel("guestd"));
-    let listed = guestd.list_storages(deadline(ListStoragesRequest::default(), TIMEOUT)).await.ok()?;
+    let listed = guestd.list_storages(deadline(ListStoragesRequest::default(), TIMEOUT)).await?;
     let is_expected = |entry: &Storage| entry.is_for(node.name.as_str()) && STORAGE.implements(&entry.kind);
     let storages = listed.into_inner().storages.into_iter();
     let offline = storages.filter(|one| !one.active && config.get(&one.name).is_some_and(is_expected));
-    Some(offline.map(|one| OfflineStorage { name: one.name, problem: one.problem }).collect())
+    Ok(offline.map(|one| OfflineStorage { name: one.name, problem: one.problem }).collect())
 }
 
-/// A dry run of a rescan; `None` if guestd is down.
-pub(super) async fn volumes(node: &LocalNode) -> Option<RescanVolumesResponse> {
+/// A dry run of a rescan.
+pub(super) async fn volumes(node: &LocalNode) -> Result<RescanVolumesResponse> {
     let mut guestd = GuestServiceClient::new(node.daemons.channel("guestd"));
     let request = RescanVolumesRequest { dry_run: true, ..Default::default() };
     match guestd.rescan_volumes(deadline(request, TIMEOUT)).await {
-        Ok(response) => Some(response.into_inner()),
+        Ok(response) => Ok(response.into_inner()),
         Err(status) if matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled) => {
             let problem = format!("the scan took more than {} s", TIMEOUT.as_secs());
-            Some(RescanVolumesResponse { problems: vec![problem], ..Default::default() })
+            Ok(RescanVolumesResponse { problems: vec![problem], ..Default::default() })
         }
-        Err(_) => None,
+        Err(status) => Err(status.into()),
     }
 }
 
@@ -62,9 +69,11 @@ pub(super) fn warnings(reports: &[NodeReport]) -> Vec<Finding> {
     // A node that destroys a guest deletes the volumes last, which the others cannot know.
     let busy: BTreeSet<u32> = scans.iter().flat_map(|(_, scan)| scan.busy_vmids.iter().copied()).collect();
     let (mut named, mut warnings) = (BTreeSet::new(), Vec::new());
-    let mut warn = |id, node: &str, fault: String, remedy: &str| {
-        // The text report prints only the reason of a warning.
-        warnings.push(finding(id, node, format!("node {node}: {fault}; {remedy}"), remedy));
+    let mut warn = |id, node: &str, object: &str, fault: String, remedy: &str| {
+        warnings.push(from_check(
+            VOLUMES,
+            warning(id, node, object, format!("node {node}: {fault}; {remedy}"), remedy),
+        ));
     };
     for (is_pending, id, fault, remedy) in [
         (true, Reason::DeletionPending, "it has yet to delete", "it retries until the storage allows that"),
@@ -87,14 +96,21 @@ pub(super) fn warnings(reports: &[NodeReport]) -> Vec<Finding> {
             }
         }
         for (node, volumes) in by_node {
-            warn(id, node, format!("{fault} {}", volumes.join(", ")), remedy);
+            warn(id, node, "", format!("{fault} {}", volumes.join(", ")), remedy);
         }
     }
     // Offline storages and a lack of quorum have findings of their own.
     for (node, scan) in scans.iter().filter(|(node, _)| node.quorate && node.offline_storages.is_empty()) {
-        if let Some(problem) = scan.problems.first() {
+        let is_offline = node.findings.iter().any(|found| Reason::StorageOffline.is(&found.id));
+        if let Some(problem) = scan.problems.first().filter(|_| !is_offline) {
             let fault = format!("not all volumes were checked: {problem}");
-            warn(Reason::VolumeUnreferenced, &node.name, fault, "run 'qm rescan --dryrun' there");
+            warn(
+                Reason::VolumeUnreferenced,
+                &node.name,
+                "check:volumes",
+                fault,
+                "run 'qm rescan --dryrun' there",
+            );
         }
     }
     warnings

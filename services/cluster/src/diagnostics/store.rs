@@ -1,93 +1,86 @@
 //! Reports a full config store, a held import, and undone changes on any node.
 
-use std::{collections::BTreeMap, time::Duration};
-
-use futures_util::future::join_all;
 use quorate_config_backup::paths::IMPORT_HOLD;
-use quorate_daemon::client::deadline;
-use quorate_proto::{
-    config::v1::{Conflict, ListConflictsRequest, history_service_client::HistoryServiceClient},
-    gateway::v1::{Finding, NodeFacts},
+use quorate_daemon::{
+    client::{DaemonChannel, deadline},
+    findings::{Finding, error, warning},
+};
+use quorate_proto::config::v1::{
+    Conflict, ListConflictsRequest, history_service_client::HistoryServiceClient,
 };
 use quorate_types::Reason;
 
-use super::evaluate::finding;
-use crate::{LocalNode, error::Result, restore::Hold};
+use super::{
+    check::LOCAL,
+    evaluate::{finding, of_error},
+};
+use crate::{
+    LocalNode,
+    error::{Context as _, Result},
+    restore::Hold,
+};
 
-const TIMEOUT: Duration = Duration::from_secs(5);
+/// The check of a node's conflict copies.
+pub(super) const CONFLICTS: &str = "configd/conflicts";
 /// Held settings that the finding names.
 const NAMED_MAX: usize = 10;
 
-/// Returns findings and warnings. `nodes` are those that responded; an unreachable node or configd has a finding of its own.
-pub(super) async fn examine(node: &LocalNode, nodes: &[NodeFacts]) -> (Vec<Finding>, Vec<Finding>) {
-    let (mut findings, mut warnings) = (Vec::from_iter(held_import(node).await), Vec::new());
-    if let Some(status) = node.store.status().await.ok().filter(|status| !status.capacity_note.is_empty()) {
+/// The fill level, and a held import.
+pub(super) async fn findings(node: &LocalNode) -> Result<Vec<Finding>> {
+    let mut findings =
+        Vec::from_iter(node.store.get(IMPORT_HOLD).await?.map(|file| held_import(&file.content)));
+    let status = node.store.status().await?;
+    if !status.capacity_note.is_empty() {
         let remedy = "delete files from /etc/pve, or raise 'total' or 'entries' in /etc/pve/limits.cfg";
-        let list = if status.full { &mut findings } else { &mut warnings };
-        list.push(finding(Reason::TreeFull, "", status.capacity_note, remedy));
+        let graded = if status.full { error } else { warning };
+        findings.push(graded(Reason::TreeFull, "", "", status.capacity_note, remedy));
     }
-    let mut undone = BTreeMap::new();
-    let names = nodes.iter().filter(|facts| !facts.tree_checksum.is_empty()).map(|facts| facts.name.as_str());
-    for (name, copies) in names.clone().zip(join_all(names.map(|name| copies(node, name))).await) {
-        let unknown = |cause: String| {
-            finding(Reason::ChangesUndone, name, cause, "run 'pvecm cfg conflicts' on that node")
-        };
-        match copies {
-            Err(error) => {
-                warnings.push(unknown(format!("the conflict copies were not checked: {}", error.message())))
-            }
-            Ok(copies) if copies.iter().any(|copy| copy.id.is_empty()) => {
-                warnings.push(unknown(
-                    "the node has conflict copies, which its release cannot evaluate".to_owned(),
-                ));
-            }
-            Ok(copies) => {
-                for copy in copies.iter().filter(|copy| copy.undone_files > 0 && !copy.resolved) {
-                    undone.entry(copy.id.clone()).or_insert_with(|| undone_changes(name, copy));
-                }
-            }
-        }
-    }
-    findings.extend(undone.into_values());
-    (findings, warnings)
+    Ok(findings)
 }
 
-async fn copies(node: &LocalNode, name: &str) -> Result<Vec<Conflict>> {
-    let is_local = name == node.name.as_str();
-    let mut client = if is_local {
-        node.store.history_client()
-    } else {
-        HistoryServiceClient::new(node.peer(name).await?)
-    };
-    Ok(client.list_conflicts(deadline(ListConflictsRequest {}, TIMEOUT)).await?.into_inner().conflicts)
+/// The unresolved conflict copies behind a channel: to configd, or to another node's gateway.
+pub(super) async fn conflicts(name: &str, channel: DaemonChannel) -> Result<Vec<Finding>> {
+    let listed =
+        HistoryServiceClient::new(channel).list_conflicts(deadline(ListConflictsRequest {}, LOCAL)).await;
+    let copies = listed.context("the conflict copies were not checked")?.into_inner().conflicts;
+    if copies.iter().any(|copy| copy.id.is_empty()) {
+        let cause = "the node has conflict copies, which its release cannot evaluate";
+        return Ok(vec![warning(
+            Reason::ChangesUndone,
+            name,
+            "",
+            cause,
+            "run 'pvecm cfg conflicts' on that node",
+        )]);
+    }
+    let mut ids = std::collections::BTreeSet::new();
+    let undone = copies.iter().filter(|copy| copy.undone_files > 0 && !copy.resolved && ids.insert(&copy.id));
+    Ok(undone.map(|copy| undone_changes(name, copy)).collect())
 }
 
-fn undone_changes(name: &str, Conflict { number, undone_files, .. }: &Conflict) -> Finding {
+fn undone_changes(name: &str, Conflict { id, number, undone_files, .. }: &Conflict) -> Finding {
     let cause = format!(
         "changes to {undone_files} file(s) were undone when two histories met; conflict copy {number} has them"
     );
     let command = |action| format!("'pvecm cfg conflicts {action} {number} --at {name}'");
     let remedy = format!("run {} (try --dry-run first) or {}", command("restore"), command("dismiss"));
-    finding(Reason::ChangesUndone, name, cause, &remedy)
+    error(Reason::ChangesUndone, name, &format!("conflict:{id}"), cause, &remedy)
 }
 
-async fn held_import(node: &LocalNode) -> Option<Finding> {
-    let mut items = match Hold::parse(&node.store.get(IMPORT_HOLD).await.ok()??.content) {
+fn held_import(content: &[u8]) -> Finding {
+    let mut items = match Hold::parse(content) {
         Ok(hold) => hold.items(),
-        Err(error) => {
-            let (cause, remedy) = error.message().rsplit_once("; ").unwrap_or((error.message(), ""));
-            return Some(finding(Reason::ImportHeld, "", cause.to_owned(), remedy));
-        }
+        Err(error) => return of_error(Reason::ImportHeld, &error),
     };
     if items.len() > NAMED_MAX {
         let more = items.split_off(NAMED_MAX).len();
         items.push(format!("and {more} more"));
     }
     let cause = format!("imported settings are held: {}", items.join(", "));
-    Some(finding(
+    finding(
         Reason::ImportHeld,
         "",
         cause,
         "once the guests are off in the other cluster, run 'pvecm cfg activate'",
-    ))
+    )
 }

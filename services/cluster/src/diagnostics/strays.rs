@@ -1,23 +1,23 @@
-//! Findings about guests that have a process on a node without their configuration or lease.
+//! Guests that have a process on a node without their configuration or lease, for releases whose guestd does not report them.
 
-use std::time::Duration;
-
-use futures_util::future::join_all;
-use quorate_proto::{gateway::v1::Finding, quorum::v1::quorum_node::State};
+use quorate_daemon::{
+    client::{DaemonChannel, deadline},
+    findings::{Finding, error},
+};
+use quorate_proto::guest::v1::{ListRequest, guest_service_client::GuestServiceClient};
 use quorate_types::Reason;
 
-use super::evaluate::finding;
-use crate::LocalNode;
+use super::check::LOCAL;
+use crate::error::Result;
 
-const TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The conflicts that the members' guestd report.
-pub(super) async fn findings(node: &LocalNode) -> Vec<Finding> {
-    let (own, votes) = (node.name.as_str(), node.daemons.quorum_status().await.unwrap_or_default());
-    let others = votes.nodes.iter().filter(|it| it.state() == State::Member && it.name != own);
-    let names: Vec<&str> = others.map(|it| it.name.as_str()).chain([own]).collect();
-    let lists = join_all(names.into_iter().map(|name| node.guests_of(name, TIMEOUT))).await;
-    let strays = lists.into_iter().flatten().flatten().filter(|guest| !guest.ownership_conflict.is_empty());
+/// The conflicts in the list of guests behind a node's gateway.
+pub(super) async fn findings(gateway: DaemonChannel) -> Result<Vec<Finding>> {
+    let listed = GuestServiceClient::new(gateway).list(deadline(ListRequest {}, LOCAL)).await?;
+    let strays = listed.into_inner().guests.into_iter().filter(|guest| !guest.ownership_conflict.is_empty());
     let remedy = "bring the guest's process, configuration and lease to one node; see docs/guide/recovery.md";
-    strays.map(|guest| finding(Reason::GuestStray, &guest.node, guest.ownership_conflict, remedy)).collect()
+    let findings = strays.map(|guest| {
+        let object = format!("guest:{}", guest.vmid);
+        error(Reason::GuestStray, &guest.node, &object, guest.ownership_conflict, remedy)
+    });
+    Ok(findings.collect())
 }

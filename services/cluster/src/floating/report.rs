@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use floating_core::{Fitness, Offer, RENEWAL, Readiness, WAIT};
+use quorate_daemon::findings::{error, warning};
 use quorate_formats::floating_address::{Fields, FloatingAddress, PATH};
 use quorate_proto::{
     cluster::v1::{
@@ -132,30 +133,23 @@ async fn failover_time(node: &LocalNode, votes: &QuorumStatus) -> Option<Duratio
     Some(wait + RENEWAL)
 }
 
-/// The findings and the warnings. An unreadable store, a missing quorum and an offline node have findings of their own.
-pub(crate) async fn examine(node: &LocalNode) -> (Vec<Finding>, Vec<Finding>) {
+/// The findings and the warnings. A missing quorum and an offline node have findings of their own.
+pub(crate) async fn examine(node: &LocalNode) -> Result<Vec<Finding>> {
     let mut client = api::floating_address_service_client::FloatingAddressServiceClient::new(
         node.daemons.channel(crate::NAME),
     );
     let request = quorate_daemon::client::deadline(api::GetFloatingAddressRequest {}, crate::daemons::READ);
-    let Ok(status) = client.get_floating_address(request).await.map(tonic::Response::into_inner) else {
-        return Default::default();
-    };
-    let finding = |id: Reason, node: &str, reason: String, remedy: &str| Finding {
-        id: id.into(),
-        node: node.to_owned(),
-        reason,
-        way_out: remedy.to_owned(),
-    };
+    let status = client.get_floating_address(request).await?.into_inner();
     let problem = Some(&status.problem).filter(|problem| !problem.is_empty()).map(|problem| {
         if status.address.is_none() {
             let remedy =
                 "restore the file with 'pvecm cfg rollback', or replace it with 'pvecm floating-address set'";
-            return finding(Reason::FloatingAddressInvalid, "", problem.clone(), remedy);
+            return error(Reason::FloatingAddressInvalid, "", "", problem.clone(), remedy);
         }
         let reason = format!("no node holds the floating address: {problem}");
-        finding(
+        error(
             Reason::FloatingAddressUnheld,
+            "",
             "",
             reason,
             "'pvecm floating-address show' has the cause for each node",
@@ -167,12 +161,13 @@ pub(crate) async fn examine(node: &LocalNode) -> (Vec<Finding>, Vec<Finding>) {
         .filter(|it| it.state() == State::Ineligible && ![OFFLINE, BLOCKED].contains(&&*it.reason));
     let warnings = ineligible.filter(|_| status.address.is_some()).map(|it| {
         let reason = format!("{} cannot take the floating address: {}", it.name, it.reason);
-        finding(
+        warning(
             Reason::FloatingAddressNoStandby,
             &it.name,
+            "",
             reason,
             "correct that; see docs/guide/floating-address.md",
         )
     });
-    (problem.into_iter().collect(), warnings.collect())
+    Ok(problem.into_iter().chain(warnings).collect())
 }

@@ -22,17 +22,21 @@ pub struct FileOverride {
 
 impl FileOverride {
     /// `None` once the file has changed again, or no node is missing.
-    pub async fn current(node: &LocalNode) -> Option<Self> {
-        let versions = node.store.list_versions(COROSYNC_CONF, 0, 2).await.ok()?;
-        let [newest, previous] = &versions[..] else { return None };
+    ///
+    /// # Errors
+    /// If configd or quorumd is down.
+    pub async fn current(node: &LocalNode) -> crate::error::Result<Option<Self>> {
+        let versions = node.store.list_versions(COROSYNC_CONF, 0, 2).await?;
+        let [newest, previous] = &versions[..] else { return Ok(None) };
         if newest.caller != WRITER {
-            return None;
+            return Ok(None);
         }
-        let config_version = conf_at(node, newest.version).await?.totem.config_version;
-        let online = online(&node.daemons.quorum_status().await.ok()?);
-        let mut missing = conf_at(node, previous.version).await?.nodes;
+        let confs = conf_at(node, newest.version).await.zip(conf_at(node, previous.version).await);
+        let Some((newest, previous)) = confs else { return Ok(None) };
+        let online = online(&node.daemons.quorum_status().await?);
+        let (config_version, mut missing) = (newest.totem.config_version, previous.nodes);
         missing.retain(|member| !online.contains(&member.id.get()));
-        (!missing.is_empty()).then_some(Self { config_version, missing })
+        Ok((!missing.is_empty()).then_some(Self { config_version, missing }))
     }
 
     /// What has happened, for the logs and `pvecm doctor`.
@@ -84,7 +88,7 @@ pub async fn log_until_shutdown(node: &LocalNode) {
 }
 
 async fn record(node: &LocalNode) {
-    let Some(found) = FileOverride::current(node).await else { return };
+    let Ok(Some(found)) = FileOverride::current(node).await else { return };
     let note = found.describe();
     // Another member, or this one before a restart, may have recorded it.
     let audited = node.store.get(expected_votes::AUDIT_FILE).await.ok().flatten();

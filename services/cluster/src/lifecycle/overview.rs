@@ -90,12 +90,12 @@ pub async fn node(node: &LocalNode) -> GetNodeResponse {
     }
 }
 
-fn state(name: &str, serving: Result<(), String>) -> DaemonState {
+pub(crate) fn state(name: &str, serving: Result<(), String>) -> DaemonState {
     let reason = serving.err();
     DaemonState { name: name.to_owned(), serving: reason.is_none(), reason: reason.unwrap_or_default() }
 }
 
-fn unreachable(node: &LocalNode, daemon: &str, error: &Error) -> String {
+pub(crate) fn unreachable(node: &LocalNode, daemon: &str, error: &Error) -> String {
     let cause = unavailable::broken_conf(&node.root).or_else(|| last_error::read(&node.root.socket(daemon)));
     format!("not responding ({}){}", error.message(), cause.map(|it| format!(": {it}")).unwrap_or_default())
 }

@@ -30,6 +30,7 @@
 //! | `node.rs`, `node_edit.rs` | [`NodeConfig`]: `etc/quorate/node.toml`; changes to it |
 //! | `restart.rs` | restarts a daemon after such a change |
 //! | `server.rs`, `listen.rs`, `health.rs`, `reflection.rs` | [`Server`]: gRPC, reflection, health and `/metrics` on one Unix socket |
+//! | `findings.rs` | the problems that a daemon reports to clusterd |
 //! | `client.rs` | [`client::daemon_channel`]: a channel to another daemon of this node |
 //! | `transport.rs`, `local_stream.rs` | HTTP/2 settings and the Unix stream of servers and clients |
 //! | `coalesce.rs` | [`coalesce::Coalesced`]: one write for the frames of a small call |
@@ -68,6 +69,7 @@ pub mod clock;
 pub mod coalesce;
 mod conf_wait;
 mod export;
+pub mod findings;
 pub mod gateway_listen;
 pub mod health;
 pub mod host_memory;

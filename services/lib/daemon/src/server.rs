@@ -11,6 +11,7 @@ use std::{
 
 use axum::{Router, http::header::CONTENT_TYPE, routing::get};
 use http::Request as HttpRequest;
+use quorate_proto::gateway::v1::finding_service_server::{self, FindingServiceServer};
 use tokio::net::{UnixListener, unix::UCred};
 use tokio_stream::{StreamExt as _, wrappers::UnixListenerStream};
 use tokio_util::sync::CancellationToken;
@@ -25,6 +26,7 @@ use tonic_health::{pb::health_server::HealthServer, server::HealthService};
 
 use crate::{
     coalesce::{Coalesced, Writes},
+    findings::{Finding, Reporter},
     health::Health,
     listen::{ListenError, listen},
     local_stream::LocalStream,
@@ -78,6 +80,16 @@ impl Server {
         self.health.declare(S::NAME);
         self.services.push(S::NAME);
         self.routes.add_service(service);
+        self
+    }
+
+    /// Serves the daemon's [findings](crate::findings). clusterd calls `report` every ten seconds, so it must be cheap.
+    pub fn findings<F>(mut self, report: impl Fn() -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Vec<Finding>> + Send + 'static,
+    {
+        self.services.push(finding_service_server::SERVICE_NAME);
+        self.routes.add_service(FindingServiceServer::new(Reporter(Box::new(move || Box::pin(report())))));
         self
     }
 

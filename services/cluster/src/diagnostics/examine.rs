@@ -1,0 +1,102 @@
+//! One examination of the cluster: the reports of all nodes, and the checks of what they share.
+
+use std::{sync::Arc, time::SystemTime};
+
+use futures_util::future::{BoxFuture, join_all};
+use quorate_daemon::findings::{Finding, checked};
+use quorate_proto::gateway::v1::NodeFacts;
+
+use super::{
+    capacity::Capacity,
+    check::{CLUSTER, Depth, under, within},
+    collect::Peers,
+    evaluate,
+    facts::Collector,
+    logins, maintenance,
+    merge::Results,
+    overrides, policies, renames, rollbacks,
+    settings::Scanner,
+    storages, store, updates,
+};
+use crate::{LocalNode, error::Result};
+
+/// Runs the checks, and keeps what makes the next run cheap.
+pub(super) struct Examiner {
+    node: Arc<LocalNode>,
+    pub(super) local: Collector,
+    peers: Peers,
+    settings: Scanner,
+    capacity: Capacity,
+}
+
+/// The outcome of an examination.
+pub(super) struct Examination {
+    /// The nodes that responded, sorted by name.
+    pub(super) nodes: Vec<NodeFacts>,
+    /// Those of them that are in this node's ring and have a monitor.
+    pub(super) monitors: Vec<String>,
+    pub(super) results: Results,
+}
+
+type Check<'a> = BoxFuture<'a, Result<Vec<Finding>>>;
+
+impl Examiner {
+    pub(super) fn new(node: Arc<LocalNode>) -> Self {
+        Self {
+            local: Collector::new(node.clone()),
+            node,
+            peers: Peers::default(),
+            settings: Scanner::default(),
+            capacity: Capacity::new(),
+        }
+    }
+
+    /// `proposed`, unless empty, is validated in place of the cluster's corosync.conf.
+    pub(super) async fn examine(&self, depth: Depth, proposed: &str) -> Examination {
+        let node = &*self.node;
+        let shared = join_all([
+            self.run("had", Box::pin(self.ha(depth))),
+            self.run("logins", Box::pin(logins::findings(node))),
+            self.run("override", Box::pin(overrides::findings(node))),
+            self.run("maintenance", Box::pin(maintenance::findings(&node.store))),
+            self.run("rolling-update", Box::pin(updates::findings(node))),
+            self.run("floating-address", Box::pin(crate::floating::examine(node))),
+            self.run("renames", Box::pin(renames::findings(&node.store))),
+            self.run("store", Box::pin(store::findings(node))),
+        ]);
+        let (reports, mut settings, shared) = tokio::join!(
+            self.peers.reports(node, &self.local, depth, proposed),
+            self.settings.examine(&node.store, proposed),
+            shared
+        );
+        let mut findings = evaluate::evaluate(&reports, SystemTime::now());
+        findings.extend(evaluate::redundancy(&reports));
+        findings.extend(shared.concat());
+        findings.extend(storages::warnings(&reports));
+        settings.add_firewalls(&reports);
+        findings.extend(settings.hardware.warnings(&reports));
+        findings.extend(under("settings", settings.finish()));
+        let skipped = evaluate::skipped(&reports);
+        let (mut nodes, mut monitors) = (Vec::new(), Vec::new());
+        for report in reports {
+            let Ok(mut answer) = report.answer else { continue };
+            let reported = std::mem::take(&mut answer.facts.findings);
+            findings.extend(under(&format!("nodes/{}", report.name), reported));
+            monitors.extend((answer.facts.monitored && !report.is_absent).then_some(report.name));
+            nodes.push(answer.facts);
+        }
+        findings.extend(self.run("rollback", Box::pin(rollbacks::warnings(&node.store, &nodes))).await);
+        Examination { nodes, monitors, results: Results::new(findings, skipped) }
+    }
+
+    async fn run(&self, name: &str, check: Check<'_>) -> Vec<Finding> {
+        checked(self.node.name.as_str(), name, within(CLUSTER, check).await)
+    }
+
+    async fn ha(&self, depth: Depth) -> Result<Vec<Finding>> {
+        let status = policies::ha_status(self.node.daemons.channel("had")).await?;
+        let capacity = self.capacity.findings(&self.node, &status, depth).await;
+        let capacity = checked(self.node.name.as_str(), "capacity", capacity);
+        Ok([policies::of_watchdogs(&status), policies::of_ha(status), capacity].concat())
+    }
+}
