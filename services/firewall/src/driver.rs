@@ -49,6 +49,8 @@ pub(crate) struct Signals {
     pub(crate) guest_changed: mpsc::Sender<String>,
     /// Whether this node has quorum; `None`: not known.
     pub(crate) quorate: watch::Sender<Option<bool>>,
+    /// From the driver: the installed rules are of files that could not be read again.
+    pub(crate) is_stale: watch::Sender<bool>,
 }
 
 /// The state of this node's firewall.
@@ -163,6 +165,7 @@ impl Driver {
             node: node.as_str().into(),
             changed: Arc::new(Notify::new()),
             quorate: watch::Sender::new(None),
+            is_stale: watch::Sender::new(false),
         };
         let forbidden = namespace::forbidden(&daemon.root);
         if let Some(rules) = state.rules().filter(|_| forbidden.is_none() && !state.is_stopped()) {
@@ -318,6 +321,7 @@ impl Driver {
         self.log(&compiled.problems);
         let errors = compiled.problems.iter().filter(|problem| !problem.is_warning).count();
         self.metrics.update(&firewall, errors);
+        self.signals.is_stale.send_replace(!is_current && firewall == FirewallState::Enabled);
         let network = node_network(&self.collector, &self.node);
         let changed = self.state.changed().filter(|_| firewall == FirewallState::Enabled);
         View { firewall, compiled: Arc::new(compiled), nft, facts: Some(facts), network, changed, is_current }

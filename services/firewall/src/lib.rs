@@ -14,6 +14,7 @@
 //! | `files.rs`, `nics.rs`, `facts.rs` | the file cache; the NICs to filter; the cluster's members and networks |
 //! | `nft.rs`, `namespace.rs` | calls of `nft`; whether this node may change the kernel's rules |
 //! | `rejected.rs`, `gate.rs` | finds the rules that nft rejects; whether a guest may start |
+//! | `findings.rs` | outdated rules, for `pvecm doctor` |
 //! | `state.rs` | persistent state |
 //! | `grpc.rs`, `error.rs`, `metrics.rs` | the gRPC service, its errors, the metrics |
 
@@ -21,6 +22,7 @@ pub mod driver;
 mod error;
 mod facts;
 mod files;
+mod findings;
 mod gate;
 mod grpc;
 mod metrics;
@@ -60,6 +62,8 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
         handle,
         quorate_client::ConfigStore::local(&daemon.root),
     ));
+    let reported = driver.signals();
+    let server = server.findings(move || std::future::ready(findings::report(&reported)));
     let server = server.service(service).bind(&daemon.socket())?;
     let signals = driver.signals();
     let mut tasks = Tasks::new(shutdown.clone());

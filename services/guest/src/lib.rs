@@ -22,12 +22,14 @@
 //! | `ha/` | guards, fencing and suspension |
 //! | `boot/` | guests at the host's boot and shutdown, and in a cluster shutdown |
 //! | `jobs/` | scheduled backups |
+//! | `findings/` | faults of guests and storages, for `pvecm doctor` |
 //! | `error.rs`, `metrics.rs` | errors and metrics |
 
 mod boot;
 mod checks;
 mod engine;
 mod error;
+mod findings;
 mod grpc;
 mod ha;
 mod jobs;
@@ -52,6 +54,7 @@ use quorate_proto::{
         storage_config_service_server::StorageConfigServiceServer,
         storage_service_server::StorageServiceServer,
     },
+    system::v1::system_service_server::SystemServiceServer,
     usage::v1::usage_service_server::UsageServiceServer,
 };
 use tokio_util::sync::CancellationToken;
@@ -76,7 +79,8 @@ use crate::{
 pub const NAME: &str = "guestd";
 
 /// Its services, by their full names.
-const SERVICES: [&str; 11] = [
+const SERVICES: [&str; 12] = [
+    "quorate.system.v1.SystemService",
     "quorate.usage.v1.UsageService",
     "quorate.guest.v1.BackupJobService",
     "quorate.guest.v1.BackupService",
@@ -119,7 +123,10 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     let content = grpc::content::Service { guests: guests.clone() };
     let jobs = grpc::jobs::Service { guests: guests.clone() };
     let console = grpc::console::Service { guests: guests.clone(), shutdown: ended.clone() };
+    let system = quorate_system::System::new(&daemon.root, daemon.node.name.as_str());
+    let checks = findings::Checks::new(guests.clone(), system.clone());
     let server = server
+        .findings(move || checks.clone().run())
         .service(recorder.wrap(methods.clone(), GuestServiceServer::new(guest)))
         .service(recorder.wrap(methods.clone(), BackupServiceServer::new(backup)))
         .service(recorder.wrap(methods.clone(), ContainerServiceServer::new(container)))
@@ -129,6 +136,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
         .service(recorder.wrap(methods.clone(), ContentServiceServer::new(content)))
         .service(recorder.wrap(methods.clone(), BackupJobServiceServer::new(jobs)))
         .service(recorder.wrap(methods.clone(), ConsoleServiceServer::new(console)))
+        .service(SystemServiceServer::new(system))
         .service(HoldServiceServer::new(hold::Service(guests.clone())))
         .service(UsageServiceServer::new(guestd_usage::Service::new(monitor.clone(), ended.clone())))
         .bind(&daemon.socket())?;

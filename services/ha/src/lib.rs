@@ -23,6 +23,7 @@
 //! | `shutdown.rs` | the shutdown policy |
 //! | `grpc.rs`, `edit.rs`, `status.rs` | the API: configuration changes and status |
 //! | `maintenance/` | maintenance, evacuation and rebalancing: runs the mover, and serves its API |
+//! | `findings.rs` | guests that HA cannot start or recover, for `pvecm doctor` |
 //! | `tasks.rs` | requests as tasks; the user behind an action |
 //! | `error.rs`, `metrics.rs` | the error type and its gRPC mapping; metrics |
 
@@ -33,6 +34,7 @@ mod edit;
 mod error;
 mod executor;
 mod fencing;
+mod findings;
 mod grpc;
 mod lease_file;
 mod maintenance;
@@ -103,6 +105,8 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     );
     let placement = placement::Service::new(&daemon.root, models.clone());
     let server = Server::new(&daemon).service(PlacementServiceServer::new(placement.clone()));
+    let check = findings::Check::new(daemon.node.name.to_string(), views.clone());
+    let server = server.findings(move || check.clone().run());
     let health = server.health();
     let service = grpc::Service::new(
         store.clone(),

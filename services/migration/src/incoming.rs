@@ -15,7 +15,7 @@ use std::{
     fs,
     path::{Path, PathBuf},
     sync::Arc,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use parking_lot::Mutex;
@@ -91,6 +91,8 @@ pub(crate) struct Journal {
     entries: Mutex<BTreeMap<String, Entry>>,
     /// Per-migration locks that serialize prepare, discard and resume.
     locks: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
+    /// By migration: since when its reconciliation fails, and the latest error.
+    failures: Mutex<BTreeMap<String, (Instant, String)>>,
 }
 
 impl Journal {
@@ -116,7 +118,12 @@ impl Journal {
                 }
             }
         }
-        Ok(Self { directory, entries: Mutex::new(entries), locks: Mutex::default() })
+        Ok(Self {
+            directory,
+            entries: Mutex::new(entries),
+            locks: Mutex::default(),
+            failures: Mutex::default(),
+        })
     }
 
     /// Locks a migration, so that an allocation cannot race with a discard.
@@ -163,7 +170,23 @@ impl Journal {
         self.lock().len()
     }
 
+    /// The guests that could be neither resumed nor discarded for this long, each with the latest error.
+    pub(crate) fn failing_for(&self, time: Duration) -> Vec<(u32, String)> {
+        let failures = self.failures.lock().clone();
+        let lasting = failures.into_iter().filter(|(_, (since, _))| since.elapsed() >= time);
+        lasting.filter_map(|(id, (_, cause))| Some((self.get(&id)?.vmid, cause))).collect()
+    }
+
+    fn note_attempt(&self, id: &str, result: &Result<()>) {
+        let mut failures = self.failures.lock();
+        let since = failures.remove(id).map_or_else(Instant::now, |(since, _)| since);
+        if let Err(error) = result {
+            failures.insert(id.to_owned(), (since, error.message()));
+        }
+    }
+
     fn remove(&self, id: &str) {
+        self.failures.lock().remove(id);
         if self.lock().remove(id).is_none() {
             return;
         }
@@ -183,7 +206,9 @@ pub(crate) async fn reconcile_loop(node: Arc<Node>, shutdown: CancellationToken)
         let waiting: Vec<Entry> = node.incoming.lock().values().cloned().collect();
         // Skip locked migrations so that they do not delay the others.
         for entry in waiting.into_iter().filter(|entry| !node.incoming.is_busy(&entry.id)) {
-            if let Err(error) = reconcile(&node, &entry).await {
+            let result = reconcile(&node, &entry).await;
+            node.incoming.note_attempt(&entry.id, &result);
+            if let Err(error) = result {
                 tracing::info!(
                     vmid = entry.vmid,
                     error = error.message(),

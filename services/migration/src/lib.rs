@@ -17,6 +17,7 @@
 //! | `incoming.rs` | target side: the journal, and the decision to resume or discard |
 //! | `recovery.rs` | migrations interrupted by a daemon restart or the loss of the source |
 //! | `records.rs`, `events.rs` | migration records in the config store; progress events |
+//! | `findings.rs` | stuck migrations, for `pvecm doctor` |
 //! | `tasks.rs` | the task of a migration |
 //! | `local.rs`, `peer.rs`, `tls.rs` | clients of local daemons and of other nodes |
 //! | `error.rs`, `metrics.rs` | the error type and its gRPC mapping; metrics |
@@ -24,6 +25,7 @@
 mod error;
 mod events;
 mod fd_passing;
+mod findings;
 mod grpc;
 mod ha;
 mod incoming;
@@ -100,7 +102,9 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     let volumes = MigrationPeerServiceServer::new(peer_grpc::Service::new(node.clone()));
     let _ = node.volumes.set(Server::new(&daemon).service(volumes).into_router().into());
     let (recorder, methods) = (&node.recorder, Arc::new(tasks::LongMethods(node.clone())));
+    let reported = node.clone();
     let server = Server::new(&daemon)
+        .findings(move || std::future::ready(findings::report(&reported)))
         .service(
             recorder.wrap(methods.clone(), MigrationServiceServer::new(grpc::Service::new(node.clone()))),
         )

@@ -118,6 +118,15 @@ impl ActiveMigrations {
         (handles.len(), idle)
     }
 
+    /// The guests whose migration has made no progress for this long.
+    pub(crate) fn idle_for(&self, time: Duration) -> Vec<u32> {
+        self.lock()
+            .iter()
+            .filter(|(_, handle)| handle.publisher.idle() >= time)
+            .map(|(vmid, _)| *vmid)
+            .collect()
+    }
+
     /// The result of a recent migration.
     pub(crate) fn result_of(&self, id: &str) -> Option<MigrateResponse> {
         self.results.get(id)

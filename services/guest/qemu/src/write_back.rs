@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use crate::{error::Error, vm::Vm};
 
 /// The cause that is on record while QEMU's descriptor is synced.
-const UNKNOWN: &str = "presumably, because a check for write errors did not finish";
+pub const UNKNOWN: &str = "presumably, because a check for write errors did not finish";
 
 /// Opens a file of an incoming VM before its copy begins, so that [`verify`] gets every error without tracing QEMU. Blocking.
 pub fn watch(vm: &Vm, path: &Path) -> Result<(), Error> {

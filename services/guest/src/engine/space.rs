@@ -82,7 +82,7 @@ pub(crate) async fn watch_fleecing(guests: &Guests, directories: &BTreeSet<PathB
 /// a nearly full storage can still be backed up.
 pub(crate) async fn temporary_limit(guests: &Guests, path: &Path, free: u64) -> Limit {
     let configured = guests.storages.storage_holding(path).await.as_ref().and_then(reserve::configured);
-    let space = Space { total_bytes: free, free_bytes: free };
+    let space = Space::new(free, free);
     Limit::new(configured.map(|bytes| bytes.min(free / 10)), space, Timing::LOCAL)
 }
 

@@ -6,12 +6,14 @@
 //! | `view.rs` | reading the jobs, the guests and their records; writing records |
 //! | `attempt.rs` | one backup |
 //! | `report.rs` | the cluster log and the metrics |
+//! | `findings.rs` | jobs that fail or cannot run, for `pvecm doctor` |
 //! | `list.rs` | `pvesm jobs` |
 //! | `edit.rs` | changes of `jobs.cfg` |
 //! | `one_time.rs` | a job that runs once, on request |
 
 mod attempt;
 pub(crate) mod edit;
+mod findings;
 pub(crate) mod list;
 pub(crate) mod one_time;
 mod report;
@@ -37,7 +39,7 @@ use self::{
 };
 use crate::{error::Error, registry::Guests};
 
-pub(crate) use self::report::JobMetrics;
+pub(crate) use self::{findings::JobCheck, report::JobMetrics};
 
 /// The longest pause between two rounds. It bounds how late the other nodes' results and absences are noticed.
 const INTERVAL: Duration = Duration::from_secs(30);

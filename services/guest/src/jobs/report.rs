@@ -86,6 +86,11 @@ impl JobMetrics {
         self.set_counts(valid.len(), invalid.len() + usize::from(view.definitions.is_err()), &results);
     }
 
+    /// Whether the scheduler's rounds have failed for [`STALL_TIME`].
+    pub(super) fn is_stalled(&self) -> bool {
+        self.stalled.get() != 0
+    }
+
     fn set_counts(&self, valid: usize, invalid: usize, results: &[RunResult]) {
         for (state, count) in [("valid", valid), ("invalid", invalid)] {
             self.jobs.get_or_create(&[("state", state)]).set(count as u64);
@@ -179,7 +184,7 @@ impl Reporter {
 }
 
 /// `guest 100`, `guests 100, 101`, or the first ones `and 7 more`.
-fn name_guests(vmids: &[impl ToString]) -> String {
+pub(super) fn name_guests(vmids: &[impl ToString]) -> String {
     let named: Vec<String> = vmids.iter().take(NAMED_MAX).map(ToString::to_string).collect();
     match vmids.len() {
         1 => format!("guest {}", named[0]),

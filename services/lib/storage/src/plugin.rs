@@ -141,6 +141,16 @@ pub struct Space {
     pub total_bytes: u64,
     /// The space available for new data.
     pub free_bytes: u64,
+    /// The used part of a thin pool's metadata, rounded down; 0 for other storages.
+    pub metadata_percent: u8,
+}
+
+impl Space {
+    /// The capacity of a storage without separate space for metadata.
+    #[must_use]
+    pub const fn new(total_bytes: u64, free_bytes: u64) -> Self {
+        Self { total_bytes, free_bytes, metadata_percent: 0 }
+    }
 }
 
 /// The place and sizes of a volume.

@@ -201,6 +201,13 @@ async fn start_all(guests: &Arc<Guests>, health: &Health) {
     task.finish(result.as_ref().copied()).await;
 }
 
+/// Records why a guest has not started, unless a user has started or stopped it meanwhile.
+fn note_outage(guests: &Guests, vmid: Vmid, cause: &str) {
+    if guests.onboot.queue.contains(vmid) && !guests.is_running(vmid) {
+        guests.outages.begin(vmid, cause);
+    }
+}
+
 /// Sleeps, unless the task is cancelled.
 async fn pause(delay: Duration) -> Result<(), tonic::Status> {
     quorate_task::cancellation().run_until_cancelled(sleep(delay)).await.ok_or_else(quorate_task::cancelled)
@@ -329,6 +336,7 @@ impl Run<'_> {
             cause = offline.check(guests, &config).await;
             if cause.is_none() {
                 tracing::error!(vmid = vmid.get(), error, "onboot start failed");
+                note_outage(guests, vmid, &format!("it failed to start at boot: {error}"));
                 guests
                     .cluster_log(Priority::Error, format!("guest {vmid} failed to start at boot: {error}"))
                     .await;
@@ -336,6 +344,11 @@ impl Run<'_> {
         }
         let Some(cause) = cause else { return Ok(Turn::Skipped) };
         if self.reported.insert(vmid) {
+            note_outage(
+                guests,
+                vmid,
+                &format!("it starts when its storage is available: {}", cause.message()),
+            );
             let message = format!("guest {vmid} starts when its storage is available: {}", cause.message());
             tracing::warn!("{message}");
             guests.cluster_log(Priority::Warning, message).await;

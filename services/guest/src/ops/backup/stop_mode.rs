@@ -89,6 +89,7 @@ pub(crate) async fn start_again(
 
 /// Records the result of an operation's own start, which stays due only if a later attempt may succeed.
 pub(crate) fn record_restart<T>(guests: &Guests, vmid: Vmid, result: Result<T, Error>) -> Result<T, Error> {
+    let result = result.inspect_err(|error| note_failed_restart(guests, vmid, error));
     let is_offline =
         |error: &Error| matches!(error.reason(), Reason::StorageNotResponding | Reason::StorageUnusable);
     if !result.as_ref().is_err_and(|error| error.is_retryable() || is_offline(error)) {
@@ -97,13 +98,20 @@ pub(crate) fn record_restart<T>(guests: &Guests, vmid: Vmid, result: Result<T, E
     result
 }
 
+fn note_failed_restart(guests: &Guests, vmid: Vmid, error: &Error) {
+    if guests.tasks.should_run(vmid) && !guests.is_running(vmid) {
+        guests.outages.begin(vmid, &format!("it failed to restart: {}", chain(error)));
+    }
+}
+
 /// Starts the guest of an interrupted operation, or resumes it if a backup has started it paused. The caller holds the guest lock.
 pub(crate) async fn restart(guests: &Arc<Guests>, vmid: Vmid) -> Result<(), Error> {
     if let Some(vm) = guests.vm(vmid) {
         vm.execute("cont", serde_json::Value::Null).await?;
         vm.query_status().await.map_err(Error::qmp(vmid))?;
     } else if !guests.is_running(vmid) {
-        life_cycle::start_holding_lock(guests, vmid, start_options()).await?;
+        let started = life_cycle::start_holding_lock(guests, vmid, start_options()).await;
+        started.inspect_err(|error| note_failed_restart(guests, vmid, error))?;
     }
     Ok(())
 }

@@ -73,6 +73,7 @@ pub(crate) async fn destroy(
     let operation = guests.volumes.journal.begin(vmid);
     let next = operation.record().committed(&VmConfig::default(), &volumes);
     engine::transact(guests, &operation, next, transaction, Permissions::Drop).await?;
+    guests.outages.end(vmid);
     takeover::complete(guests, vmid).await;
     takeover::forget_fences(guests, vmid).await;
     let Report { deleted, kept, error, .. } =

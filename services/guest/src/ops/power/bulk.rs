@@ -56,6 +56,7 @@ impl Bulk {
         queued.retain(|vmid| {
             let is_restarting = self.guests.tasks.should_run(*vmid);
             self.guests.tasks.note_stop(*vmid);
+            self.guests.outages.end(*vmid);
             self.guests.onboot.queue.cancel(*vmid) || is_restarting
         });
         // An automatic start that is under way holds the lock until its guest runs.

@@ -242,6 +242,7 @@ pub(crate) async fn shut_down(
         check_lock(vmid, &config, skip_lock)?;
     }
     guests.onboot.queue.cancel(vmid);
+    guests.outages.end(vmid);
     // The shutdown of a stop-mode backup skips its own lock.
     if !skip_lock {
         guests.tasks.note_stop(vmid);
@@ -410,6 +411,7 @@ pub(crate) async fn stop(guests: &Guests, vmid: Vmid, skip_lock: bool, for_ha: b
     let _guest_lock = guests.lock_guest(vmid).await;
     check_stop(guests, vmid, skip_lock, for_ha).await?;
     guests.onboot.queue.cancel(vmid);
+    guests.outages.end(vmid);
     guests.tasks.note_stop(vmid);
     if let Some(container) = guests.containers.get(vmid) {
         await_exit(guests, vmid, container.terminate()).await?;

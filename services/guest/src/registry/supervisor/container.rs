@@ -16,6 +16,7 @@ pub(crate) fn supervise(guests: &Arc<Guests>, container: Container) -> Arc<Conta
     let container = Arc::new(container);
     guests.containers.register(container.clone());
     guests.set_failure(container.vmid, None);
+    guests.outages.end(container.vmid);
     guests.update_running_gauge();
     guests.notify_changed(container.vmid);
     tokio::spawn(watch_monitor(guests.clone(), container.clone()));

@@ -39,6 +39,7 @@ const STATUS_EVENTS: [&str; 11] = [
 pub(crate) fn supervise(guests: &Arc<Guests>, vm: Arc<Vm>) {
     guests.vms.register(vm.clone());
     guests.set_failure(vm.vmid, None);
+    guests.outages.end(vm.vmid);
     guests.update_running_gauge();
     guests.notify_changed(vm.vmid);
     tokio::spawn(watch_process(guests.clone(), vm));
@@ -143,6 +144,9 @@ async fn handle_event(guests: &Arc<Guests>, vm: &Arc<Vm>, event: &guest_core::qm
     }
     if event.name == "DEVICE_DELETED" {
         tokio::spawn(live_change::finish(guests.clone(), vm.clone()));
+    }
+    if event.name == "BLOCK_IO_ERROR" {
+        vm.note_io_error(&event.data);
     }
     if STATUS_EVENTS.contains(&event.name.as_str()) {
         refresh_status(guests, vm).await;

@@ -121,6 +121,11 @@ impl Gate {
         health.unwrap_or_else(|| Err("it has not responded yet".to_owned()))
     }
 
+    /// The result of the latest probe that has returned, unless a later one hangs.
+    pub(super) fn last_health(&self) -> Option<Health> {
+        if self.is_hung() { Some(Err(self.silence())) } else { self.state.borrow().health.clone() }
+    }
+
     fn is_hung(&self) -> bool {
         let state = self.state.borrow();
         state.is_probing && state.probed.is_some_and(|probed| probed.elapsed() >= self.deadline)
@@ -250,7 +255,7 @@ mod tests {
 
     use super::*;
 
-    const SPACE: Space = Space { total_bytes: 2, free_bytes: 1 };
+    const SPACE: Space = Space::new(2, 1);
     /// Long enough for a thread to start on a loaded host.
     const SHORT: Duration = Duration::from_secs(2);
 

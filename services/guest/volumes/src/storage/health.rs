@@ -68,6 +68,15 @@ impl Storages {
         Ok(self.describe(&self.storage_entry(name).await?, DEADLINE).await)
     }
 
+    /// The capacity that the latest probe found, or why the storage is offline. Only a new storage is probed for this.
+    pub async fn last_space(&self, entry: &Entry) -> Result<Result<Space, String>, Error> {
+        let gate = self.gate(entry).await?;
+        Ok(match gate.last_health() {
+            Some(health) => health,
+            None => gate.health(LISTING_TIMEOUT).await,
+        })
+    }
+
     async fn describe(&self, entry: &Entry, limit: Duration) -> Storage {
         let health = match self.gate(entry).await {
             Ok(gate) => gate.health(limit).await,
@@ -86,7 +95,7 @@ impl Storages {
             ..Storage::default()
         };
         match health {
-            Ok(Space { total_bytes, free_bytes }) => {
+            Ok(Space { total_bytes, free_bytes, .. }) => {
                 (storage.active, storage.total_bytes, storage.free_bytes) = (true, total_bytes, free_bytes);
             }
             Err(problem) => storage.problem = problem,

@@ -219,7 +219,7 @@ impl Gates {
         let gate = Gate::new(&directory.to_string_lossy(), DEADLINE, move || {
             // Any response will do. Its errors are for the work to report.
             let _ = statvfs(&probed);
-            Ok(Space { total_bytes: 0, free_bytes: 0 })
+            Ok(Space::new(0, 0))
         });
         gates.insert(directory.to_owned(), Arc::downgrade(&gate));
         gate

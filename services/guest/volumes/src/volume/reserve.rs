@@ -263,7 +263,7 @@ mod tests {
     use super::*;
 
     fn limit(configured: Option<u64>, free: u64) -> Limit {
-        let space = Space { total_bytes: 1 << 40, free_bytes: free << 20 };
+        let space = Space::new(1 << 40, free << 20);
         Limit::new(configured.map(|mib| mib << 20), space, Timing::LOCAL)
     }
 

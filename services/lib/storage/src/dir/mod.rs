@@ -100,10 +100,10 @@ impl Plugin for Directory {
         // The file system on which the directory is, or will be created.
         let existing = self.path.ancestors().find(|path| path.is_dir()).unwrap_or(&self.path);
         let space = statvfs(existing).map_err(io::Error::from).map_err(Error::file(existing))?;
-        Ok(Space {
-            total_bytes: space.blocks() * space.fragment_size(),
-            free_bytes: space.blocks_available() * space.fragment_size(),
-        })
+        Ok(Space::new(
+            space.blocks() * space.fragment_size(),
+            space.blocks_available() * space.fragment_size(),
+        ))
     }
 
     fn list(&self, vmid: Option<Vmid>) -> Result<Vec<VolumeId>, Error> {

@@ -10,7 +10,7 @@ use crate::Space;
 pub(super) const OPTIONS: [&str; 5] = ["--reportformat", "json", "--units", "b", "--nosuffix"];
 /// The fields that [`volumes`] reads.
 pub(super) const VOLUME_FIELDS: &str =
-    "lv_name,lv_attr,lv_size,vg_extent_size,pool_lv,origin,data_percent,lv_tags";
+    "lv_name,lv_attr,lv_size,vg_extent_size,pool_lv,origin,data_percent,metadata_percent,lv_tags";
 /// The fields that [`space`] reads.
 pub(super) const SPACE_FIELDS: &str = "vg_size,vg_free";
 
@@ -26,6 +26,8 @@ pub(super) struct LogicalVolume {
     pub(super) extent_bytes: u64,
     /// The provisioned part of a thin LV or pool, to 0.01 % of its size; 0 while it is inactive.
     pub(super) used_bytes: u64,
+    /// The used part of an active thin pool's metadata, rounded down; otherwise 0.
+    pub(super) metadata_percent: u8,
     /// The pool of a thin LV.
     pub(super) pool: String,
     /// The LV of which it is a snapshot, while that exists.
@@ -86,6 +88,7 @@ impl LogicalVolume {
             bytes,
             extent_bytes: text("vg_extent_size")?.parse().ok().filter(|bytes| *bytes > 0)?,
             used_bytes: (u128::from(bytes) * hundredths / 10_000).try_into().ok()?,
+            metadata_percent: text("metadata_percent")?.split('.').next()?.parse().unwrap_or(0),
             pool: text("pool_lv")?.to_owned(),
             origin: text("origin")?.to_owned(),
             tags: text("lv_tags")?.split_terminator(',').map(str::to_owned).collect(),
@@ -105,7 +108,7 @@ pub(super) fn volumes(json: &str) -> Option<Volumes> {
 pub(super) fn space(json: &str) -> Option<Space> {
     let report: Value = serde_json::from_str(json).ok()?;
     let bytes = |field: &str| report["report"][0]["vg"][0][field].as_str()?.parse().ok();
-    Some(Space { total_bytes: bytes("vg_size")?, free_bytes: bytes("vg_free")? })
+    Some(Space::new(bytes("vg_size")?, bytes("vg_free")?))
 }
 
 /// The errors in a report's command log, one per line. LVM 2.03.31 writes them there instead of to standard error.
@@ -125,7 +128,7 @@ mod tests {
     fn report(attributes: &str, bytes: &str, percent: &str) -> Option<LogicalVolume> {
         let row = json!({
             "lv_name": "data", "lv_attr": attributes, "lv_size": bytes, "vg_extent_size": "4194304",
-            "pool_lv": "", "origin": "", "data_percent": percent, "lv_tags": "",
+            "pool_lv": "", "origin": "", "data_percent": percent, "metadata_percent": "10.94", "lv_tags": "",
         });
         volumes(&json!({ "report": [{ "lv": [row] }] }).to_string())?.remove("data")
     }
@@ -134,7 +137,7 @@ mod tests {
     fn a_pool_reports_its_usage_and_what_is_exhausted() {
         let pool = report("twi-aotz--", "40000", "12.50").unwrap();
         assert!(pool.is_thin_pool() && pool.is_active() && pool.zeroes_chunks() && pool.tags.is_empty());
-        assert_eq!((pool.used_bytes, pool.exhausted()), (5000, None));
+        assert_eq!((pool.used_bytes, pool.metadata_percent, pool.exhausted()), (5000, 10, None));
         assert_eq!(report("twi-aotz--", "40000", "100.00").unwrap().exhausted(), Some("data"));
         assert_eq!(report("twi-cotzM-", "40000", "1.00").unwrap().exhausted(), Some("metadata"));
         assert_eq!(report("twi", "40000", ""), None);

@@ -181,7 +181,9 @@ impl Plugin for Thin {
     fn status(&self) -> Result<Space, Error> {
         let volumes = self.group.volumes()?;
         let pool = self.pool_in(&volumes)?;
-        Ok(Space { total_bytes: pool.bytes, free_bytes: pool.bytes - pool.used_bytes })
+        // The kernel stops using the metadata before all of it is allocated.
+        let metadata_percent = if pool.exhausted() == Some("metadata") { 100 } else { pool.metadata_percent };
+        Ok(Space { total_bytes: pool.bytes, free_bytes: pool.bytes - pool.used_bytes, metadata_percent })
     }
 
     fn list(&self, vmid: Option<Vmid>) -> Result<Vec<VolumeId>, Error> {

@@ -84,7 +84,7 @@ impl Rbd {
         let [stored, available, quota] =
             ["stored", "max_avail", "quota_bytes"].map(|key| stats[key].as_u64().unwrap_or(0));
         let free_bytes = if quota == 0 { available } else { available.min(quota.saturating_sub(stored)) };
-        Ok(Space { total_bytes: stored.saturating_add(free_bytes), free_bytes })
+        Ok(Space::new(stored.saturating_add(free_bytes), free_bytes))
     }
 
     /// Fails if a pool is full. Ceph would not reject a write to it, but block it until there is room.

@@ -115,7 +115,7 @@ impl Pool {
         let numbers = text.trim().split_once('\t');
         let numbers = numbers.and_then(|(used, free)| used.parse::<u64>().ok().zip(free.parse().ok()));
         let (used, free_bytes) = numbers.ok_or_else(|| self.invalid_output())?;
-        Ok(Space { total_bytes: used.saturating_add(free_bytes), free_bytes })
+        Ok(Space::new(used.saturating_add(free_bytes), free_bytes))
     }
 
     /// The direct children, by their short names.

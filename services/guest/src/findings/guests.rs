@@ -1,0 +1,131 @@
+//! Findings about guests that should run and do not, stray guests, and the disk errors of running VMs.
+
+use guestd_qemu::{vm::RunState, write_back};
+use quorate_daemon::findings::{Finding, error};
+use quorate_types::{GuestKind, Reason, Vmid};
+
+use crate::{
+    error::Error,
+    ha::{self, fence},
+    registry::Guests,
+};
+
+/// The guests with an [outage](crate::registry::outages). Forgets those that this node is no longer to start.
+pub(super) async fn down(guests: &Guests) -> Result<Vec<Finding>, Error> {
+    let mut findings = Vec::new();
+    for (vmid, outage) in guests.outages.all() {
+        let Some(kind) = kind_if_startable(guests, vmid).await? else {
+            guests.outages.end(vmid);
+            continue;
+        };
+        let program = if kind == GuestKind::Vm { "qm" } else { "pct" };
+        let reason = format!("guest {vmid} is not running: {}", outage.cause);
+        let remedy = format!(
+            "remove the cause, then run '{program} start {vmid}' on its node; if it should stay off, run '{program} stop {vmid}'"
+        );
+        let finding = error(Reason::GuestDown, &guests.node, &format!("guest:{vmid}"), reason, &remedy);
+        findings.push(Finding { since: Some(outage.since.into()), ..finding });
+    }
+    Ok(findings)
+}
+
+/// `None` for a guest that has left this node or become a template, and for an HA guest, which had restarts or reports.
+async fn kind_if_startable(guests: &Guests, vmid: Vmid) -> Result<Option<GuestKind>, Error> {
+    if ha::state_of(guests, vmid).await?.is_managed {
+        return Ok(None);
+    }
+    match guests.load_config(vmid).await {
+        Ok(loaded) => Ok((!loaded.config.flag("template")).then_some(loaded.kind)),
+        Err(Error::GuestUnknown(_) | Error::OnOtherNode { .. }) => Ok(None),
+        Err(Error::ConfigSyntax { .. }) => {
+            let is_vm = guests.store.get(&guests.vm_config_path(vmid)).await?.is_some();
+            Ok(Some(if is_vm { GuestKind::Vm } else { GuestKind::Container }))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// The findings of the guests that have a process.
+pub(super) fn of_processes(guests: &Guests) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for vmid in guests.vmids_with_process() {
+        let mut add = |id, fault: &str, remedy: &str| {
+            let (object, reason) = (format!("guest:{vmid}"), format!("guest {vmid} {fault}"));
+            findings.push(error(id, &guests.node, &object, reason, remedy));
+        };
+        let restart = format!("run 'qm stop {vmid}' and 'qm start {vmid}' on its node");
+        let vm = guests.vm(vmid).filter(|vm| vm.stuck_on.get().is_none());
+        match vm.as_ref().map(|vm| vm.status()).as_deref() {
+            _ if fence::is_suspended(guests, vmid) => add(
+                Reason::GuestSuspended,
+                "is suspended by fencing, because the HA lease of its node expired",
+                "restore the node's quorum, its had and the guest's storages; 'ha-manager status' there shows what it waits for",
+            ),
+            Some("io-error") => add(
+                Reason::GuestPaused,
+                "is paused after a disk I/O error",
+                &format!("free space on its storage or repair that, then run 'qm resume {vmid}' on its node"),
+            ),
+            Some(state @ ("guest-panicked" | "internal-error" | "watchdog")) => {
+                add(Reason::GuestPaused, &format!("is paused in the QEMU state '{state}'"), &restart);
+            }
+            None if guests.hung(vmid).is_some() => add(
+                Reason::GuestPaused,
+                "has a QEMU process that does not respond",
+                &format!("check its storages; if they are online, {restart}"),
+            ),
+            _ => {}
+        }
+        if let Some(errors) = vm.and_then(|vm| disk_errors(&vm.run_state())) {
+            let remedy = format!(
+                "repair the storage, {restart}, then check its file systems; only a restart renews an NFS lock that was lost"
+            );
+            add(Reason::GuestIoError, &format!("has had disk I/O errors: {errors}"), &remedy);
+        }
+        let conflict = guests.conflicts.get(vmid);
+        if !conflict.is_empty() {
+            let remedy =
+                "bring the guest's process, configuration and lease to one node; see docs/guide/recovery.md";
+            findings.push(error(
+                Reason::GuestStray,
+                &guests.node,
+                &format!("guest:{vmid}"),
+                conflict,
+                remedy,
+            ));
+        }
+    }
+    findings
+}
+
+fn disk_errors(state: &RunState) -> Option<String> {
+    let lost = state.lost_writes.iter().filter(|(_, cause)| *cause != write_back::UNKNOWN);
+    let errors: Vec<String> =
+        state.io_errors.iter().chain(lost).map(|(disk, error)| format!("{disk}: {error}")).collect();
+    (!errors.is_empty()).then(|| errors.join("; "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{FakeStore, guests};
+
+    #[tokio::test]
+    async fn only_a_guest_that_an_operator_must_start_here_is_down() {
+        let configd = FakeStore::default();
+        configd.put("nodes/hp1/lxc/100.conf", "memory: 16\n");
+        configd.put("nodes/hp2/qemu-server/101.conf", "memory: 16\n");
+        configd.put("nodes/hp1/qemu-server/102.conf", "template: 1\n");
+        configd.put("nodes/hp1/qemu-server/103.conf", "memory: 16\n");
+        configd.put("ha/resources.cfg", "vm: 103\n\tstate started\n");
+        let (_root, guests) = guests("hp1", &configd);
+        for vmid in 100..=104 {
+            guests.set_failure(Vmid::try_from(vmid).unwrap(), Some("killed".to_owned()));
+        }
+
+        let found = down(&guests).await.unwrap();
+
+        assert_eq!((found.len(), guests.outages.all().len()), (1, 1), "{found:?}");
+        assert!(found[0].way_out.contains("'pct start 100'"), "{found:?}");
+    }
+}
