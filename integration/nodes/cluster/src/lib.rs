@@ -13,6 +13,7 @@
 //! | `replicas.rs` | what the replicas of the tree say of themselves |
 //! | `writer.rs` | a stream of `pvecm cfg put`, and what became of each |
 //! | `metrics.rs` | the page of metrics of a node |
+//! | `findings.rs` | tables of faults, their findings and remedies |
 //! | `floating.rs` | a client of the floating address, and a monitor of its holders |
 //! | `pair.rs` | two nodes with a QDevice or `two_node` |
 //! | `qdevice.rs` | waits and assertions for clusters with a QDevice |
@@ -22,6 +23,7 @@
 //! A function here panics when what it promises does not hold: it is the assertion of a test.
 
 pub mod cli;
+pub mod findings;
 pub mod floating;
 mod lab;
 pub mod metrics;
