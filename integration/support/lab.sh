@@ -1,6 +1,9 @@
 # shellcheck shell=sh
 # A playground in network namespaces, for suites whose tests run inside one of them.
 
+# A suite may redefine this to export variables that depend on $LAB to its nodes.
+lab_environment() { :; }
+
 # lab_up SUITE OPTION...: runs `playground up --netns OPTION...` in $LAB/nodes. The playground is removed when the script
 # exits; after a failure, its logs are kept.
 lab_up() {
@@ -10,6 +13,7 @@ lab_up() {
     export LAB QUORATE_PLAYGROUND="$LAB/nodes"
     trap lab_down EXIT
     trap 'exit 130' HUP INT TERM
+    lab_environment
     playground up --netns "$@" >/dev/null
 }
 

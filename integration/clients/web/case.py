@@ -9,6 +9,9 @@ from browser import Browser
 from cluster import PASSWORD, on
 from webdriver import chromium
 
+MARKUP = "<img src=x onerror=alert(1)><mark-up>x</mark-up>"
+INJECTED = "document.querySelectorAll('img[src=x], mark-up').length"
+
 
 @functools.cache
 def shared_browser() -> Browser:

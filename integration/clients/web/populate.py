@@ -5,6 +5,7 @@ import tarfile
 from pathlib import Path
 
 from cluster import CLUSTER, ECHO_IMAGE, LAB, on, shared_directory
+from host import prepare_hosts
 
 INIT = """\
 #!/bin/busybox sh
@@ -56,6 +57,7 @@ def create_guests() -> None:
 
 
 if __name__ == "__main__":
+    prepare_hosts()
     form_cluster()
     fill_storage()
     create_guests()

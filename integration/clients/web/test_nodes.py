@@ -22,7 +22,8 @@ class Nodes(Case):
         page.sees("Quorate 2 of 3 votes", "Missing: hp3 (lost", "If one more node fails")
         page.picture("node-lost")
         page.click("Health", "link")
-        page.sees("Examined nodes")
+        page.sees("Examined nodes", "NODE_UNREACHABLE")
+        page.settle()
         # A busy host also has findings about the latency of the survivors.
         findings = [text for text in page.run(FINDINGS) if re.search("hp3|node 3|LINK_DOWN|UNREACHABLE", text)]
         self.assertEqual(len(findings), 1, findings)

@@ -1,10 +1,7 @@
 """Markup in names, notes, comments, files and logs stays text."""
 
-from case import Case
+from case import INJECTED, MARKUP, Case
 from cluster import on
-
-MARKUP = "<img src=x onerror=alert(1)><mark-up>x</mark-up>"
-INJECTED = "document.querySelectorAll('img[src=x], mark-up').length"
 
 
 class Text(Case):

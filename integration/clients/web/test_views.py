@@ -29,6 +29,8 @@ DIALOGS = [
     ("/cluster/nodes", "Add node"),
     ("/cluster/access", "Add user"),
     ("/cluster/storage", "Add storage"),
+    ("/cluster/notifications", "Add matcher"),
+    ("/node/hp2/certificates", "Upload certificate"),
     ("/guest/100/tasks", "Migrate"),
     ("/guest/100/tasks", "More", "Clone"),
     ("/guest/100/tasks", "More", "Back up now"),

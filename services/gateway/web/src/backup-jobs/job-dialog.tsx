@@ -36,6 +36,15 @@ const RETENTIONS = [
   { value: "storage", label: "Use the storage's policy" },
   { value: "all", label: "Keep all backups" },
 ];
+const NOTIFICATION_MODES = [
+  { value: "auto", label: "Mail if set, else matchers" },
+  { value: "legacy-sendmail", label: "Mail only" },
+  { value: "notification-system", label: "Matchers only" },
+];
+const MAIL_WHEN = [
+  { value: "always", label: "After every run" },
+  { value: "failure", label: "After a failure" },
+];
 const NEW_JOB: Settings = {
   schedule: "2:30",
   compress: "zstd",
@@ -122,7 +131,7 @@ export function JobDialog({ job, saved, close }: { job?: BackupJob; saved: () =>
     },
     fields: ({ reason, message }) =>
       ({ JOB_EXISTS: "id", STORAGE_UNKNOWN: "storage", POOL_UNKNOWN: "pool" })[reason] ??
-      (message.includes("invalid schedule") ? "schedule" : undefined),
+      (message.includes("invalid schedule") ? "schedule" : message.includes("mailto") ? "mailto" : undefined),
     submit: async (values) => {
       const entries = job
         ? changedEntries(stored, values)
@@ -133,6 +142,7 @@ export function JobDialog({ job, saved, close }: { job?: BackupJob; saved: () =>
     },
   });
   const { selection, excluded, retention } = form.values;
+  const mails = form.values.notificationMode !== "notification-system";
   const picked = selection === "all" ? "excluded" : "vmids";
   const named = (all: { name: string }[], none: string) => [
     { value: "", label: none },
@@ -212,6 +222,25 @@ export function JobDialog({ job, saved, close }: { job?: BackupJob; saved: () =>
             ))}
           </div>
         )}
+      </FieldGroup>
+      <FieldGroup title="Notification">
+        <FieldRow>
+          <SelectField form={form} name="notificationMode" label="Notify by" options={NOTIFICATION_MODES} />
+          <TextField
+            form={form}
+            name="mailto"
+            label="Mail to"
+            hint="Addresses or users, separated by commas"
+            disabled={!mails}
+          />
+          <SelectField
+            form={form}
+            name="mailWhen"
+            label="Send mail"
+            options={MAIL_WHEN}
+            disabled={!mails || !form.values.mailto}
+          />
+        </FieldRow>
       </FieldGroup>
       <Advanced>
         <FieldRow>

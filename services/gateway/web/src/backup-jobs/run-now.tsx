@@ -25,13 +25,14 @@ export function runNow(job: BackupJob): void {
     bytesPerSecond: BigInt(Number(values.bwlimit) * 1024 || 0),
     stopTimeoutMs: BigInt(Number(settings.stopwait) * 60_000 || 0),
   };
+  const hints = job.entries.filter(({ key }) => ["mailto", "mailnotification", "notification-mode"].includes(key));
   // A node leaves this set once its task has started, so that a retry does not repeat it.
   const waiting = new Set(job.guests.map(({ node }) => node));
   const start = async (node: string) => {
     const vmids = job.guests.filter((guest) => guest.node === node).map(({ vmid }) => vmid);
     await startTask(
       `Backup job ${job.id} on ${node}`,
-      (call) => client(BackupJobService, node).runBackupJob({ vmids, options }, call),
+      (call) => client(BackupJobService, node).runBackupJob({ vmids, options, hints }, call),
       { errors: { JOB_ERRORS: "Some backups failed. The log has the causes." } },
     );
     waiting.delete(node);

@@ -24,6 +24,11 @@ export type JobValues = Counts & {
   protected: boolean;
   repeatMissed: boolean;
   comment: string;
+  mailto: string;
+  /** `always` or `failure`. */
+  mailWhen: string;
+  /** `auto`, `legacy-sendmail` or `notification-system`. */
+  notificationMode: string;
 };
 
 /** A job's settings by key. */
@@ -64,6 +69,9 @@ export function valuesOf(settings: Settings): JobValues {
     excluded: items(exclude),
     retention: !policy ? "storage" : Object.values(counts).some(Boolean) ? "counts" : "all",
     notes: settings["notes-template"] ?? "",
+    mailto: settings.mailto ?? "",
+    mailWhen: settings.mailnotification ?? "always",
+    notificationMode: settings["notification-mode"] ?? "auto",
     protected: flag(settings.protected),
     repeatMissed: flag(settings["repeat-missed"]),
   };
@@ -93,6 +101,9 @@ export function settingsOf(values: JobValues): Settings {
     pool: selection === "pool" ? values.pool : "",
     "prune-backups": policyOf(values),
     "notes-template": values.notes.trim(),
+    mailto: items(values.mailto).join(","),
+    mailnotification: values.mailWhen === "always" ? "" : values.mailWhen,
+    "notification-mode": values.notificationMode === "auto" ? "" : values.notificationMode,
     protected: values.protected ? "1" : "",
     "repeat-missed": values.repeatMissed ? "1" : "",
   };

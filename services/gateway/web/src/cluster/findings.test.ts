@@ -17,6 +17,11 @@ test("one lost node is one finding, also before the diagnostics notice it", () =
   assert.deepEqual(outline([finding("NOT_QUORATE", "n1")], [N3], false), ["NODE_OFFLINE n3"]);
 });
 
+test("a lost node keeps the identity and the mute of its reported finding", () => {
+  const reported = { ...finding("NODE_UNREACHABLE", "n3"), mute: { reason: "in repair" } };
+  assert.equal(foldFindings([finding("NODE_UNREACHABLE", "n2"), reported], [N3], true)[0].reported, reported);
+});
+
 test("a lost node hides no other fault", () => {
   const others = [
     down("n1", 30),

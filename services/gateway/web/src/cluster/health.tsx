@@ -1,9 +1,10 @@
-// The diagnostics of all nodes, as `pvecm doctor` runs them.
+// The cluster's list of findings, which `pvecm doctor` also prints.
 import "./cluster.css";
 
-import { DiagnosticsService, type NodeFacts } from "../../gen/quorate/gateway/v1/diagnostics_pb.js";
+import { DiagnosticsService, type NodeFacts, Severity } from "../../gen/quorate/gateway/v1/diagnostics_pb.js";
 import { QuorumNode_State as State } from "../../gen/quorate/quorum/v1/quorum_pb.js";
 import { client } from "../api/client.js";
+import { silentSince } from "../state/connection.js";
 import { missing, votes } from "../state/quorum.js";
 import { href } from "../state/router.js";
 import {
@@ -14,7 +15,7 @@ import {
   count,
   day,
   ErrorState,
-  Icon,
+  Loaded,
   Loading,
   latency,
   millis,
@@ -22,13 +23,15 @@ import {
   Status,
   span,
   Table,
-  type Tone,
+  Time,
   useQuery,
   when,
 } from "../ui/index.js";
-import { type Finding, foldFindings, groupFindings } from "./findings.js";
+import { FindingList } from "./finding-list.js";
+import { foldFindings, groupFindings } from "./findings.js";
+import { Mutes } from "./mutes.js";
 
-/** Examines the cluster periodically, and whenever a node leaves or returns. */
+/** Reads the findings periodically, and whenever a node leaves or returns. */
 function useHealth() {
   const status = votes.value;
   const lost = (status ? missing(status) : []).map(({ name, nodeId, state, since }) => ({
@@ -40,121 +43,68 @@ function useHealth() {
   }));
   const membership = lost.map(({ name }) => name).join();
   const query = useQuery(
-    (signal) => client(DiagnosticsService).examineCluster({}, { signal, timeoutMs: 30_000 }),
+    (signal) => client(DiagnosticsService).listFindings({}, { signal, timeoutMs: 30_000 }),
     [membership],
-    { every: 30_000 },
+    { every: 5000 },
   );
   const nameOf = (text: string, id: string) => status?.nodes.find(({ nodeId }) => nodeId === Number(id))?.name || text;
-  const findings = foldFindings(query.data?.findings ?? [], lost, status?.quorate ?? true);
+  const all = foldFindings(query.data?.findings ?? [], lost, status?.quorate ?? true).map((one) => ({
+    ...one,
+    reason: one.reason.replace(/(?<=to )node (\d+)/, nameOf),
+  }));
+  const open = all.filter(({ reported }) => !reported?.mute);
   return {
     query,
-    findings: findings.map((one) => ({ ...one, reason: one.reason.replace(/(?<=to )node (\d+)/, nameOf) })),
+    membership,
+    problems: open.filter(({ severity }) => severity !== Severity.INFO),
+    notes: open.filter(({ severity }) => severity === Severity.INFO),
+    muted: all.filter(({ reported }) => reported?.mute),
+    unverified: foldFindings(query.data?.unverified ?? [], [], true),
   };
 }
 
-function Headline({ finding, tone }: { finding: Finding; tone: Tone }) {
+/** What the list means if it is empty or not current. */
+function Verdict({ query, problems, muted, unverified }: ReturnType<typeof useHealth>) {
+  const isStale = Boolean(query.error || silentSince.value);
+  if (!isStale && problems.length > 0) return null;
+  if (!isStale && !query.data) return <Loading />;
+  const isUnknown =
+    isStale || unverified.some(({ severity, reported }) => severity !== Severity.INFO && !reported?.mute);
+  const good = muted.length ? `No problems except ${count(muted.length, "muted finding")}` : "No problems found";
   return (
-    <Status tone={finding.id === "NODE_OFFLINE" ? "bad" : tone}>
-      <span>
-        {finding.node && (
-          <strong>
-            <NodeLink name={finding.node} />:{" "}
-          </strong>
-        )}
-        {finding.reason}
-      </span>
-    </Status>
-  );
-}
-
-function FindingList({
-  groups,
-  tone = "warn",
-  brief,
-}: {
-  groups: ReturnType<typeof groupFindings>;
-  tone?: Tone;
-  brief?: boolean;
-}) {
-  return (
-    <ul class="cluster-findings">
-      {groups.map(([first, ...similar]) => (
-        <li key={first.id + first.node}>
-          <Headline finding={first} tone={tone} />
-          {brief ? (
-            <p class="muted">
-              {similar.length > 0 && `And ${count(similar.length, "similar finding")}. `}
-              {first.wayOut}
-            </p>
-          ) : (
-            <>
-              {similar.length > 0 && (
-                <details open={similar.length < 4}>
-                  <summary>{count(similar.length, "similar finding")}</summary>
-                  {similar.map((finding) => (
-                    <p key={finding.node + finding.reason}>
-                      <Headline finding={finding} tone={tone} />
-                      {finding.wayOut !== first.wayOut && <span class="muted"> {finding.wayOut}</span>}
-                    </p>
-                  ))}
-                </details>
-              )}
-              <p class="muted">
-                {first.wayOut} <code>{first.id}</code>
-              </p>
-            </>
-          )}
-        </li>
-      ))}
-    </ul>
-  );
-}
-
-/** What the absence of findings means. */
-const CHECKS = [
-  "All nodes respond",
-  "Daemons are serving",
-  "Links are up",
-  "Configuration agrees",
-  "Clocks and versions agree",
-  "Storages are online",
-  "Disks have space",
-  "Certificates are valid",
-];
-
-function Verdict({ query, findings }: ReturnType<typeof useHealth>) {
-  if (query.error) return <ErrorState error={query.error} retry={query.reload} />;
-  if (findings.length > 0) return null;
-  if (!query.data) return <Loading />;
-  return (
-    <>
+    <div>
       <p class="cluster-verdict">
-        <Status tone="good">No problems found</Status>
+        <Status tone={isUnknown ? "warn" : "good"}>{isUnknown ? "Health is unknown" : good}</Status>
       </p>
-      <ul class="cluster-checks">
-        {CHECKS.map((check) => (
-          <li key={check}>
-            <Icon name="check" /> {check}
-          </li>
-        ))}
-      </ul>
-    </>
+      {query.error !== undefined && <ErrorState error={query.error} retry={query.reload} />}
+    </div>
+  );
+}
+
+/** The verdict, the problems and the age of the list. */
+function Problems({ health, brief }: { health: ReturnType<typeof useHealth>; brief?: boolean }) {
+  const { data, reload } = health.query;
+  const groups = groupFindings(health.problems);
+  return (
+    <div class="stack">
+      <Verdict {...health} />
+      <FindingList groups={brief ? groups.slice(0, 3) : groups} brief={brief} changed={reload} />
+      {data && (
+        <small class="muted">
+          Last checked: <Time ms={millis(data.examined)} />
+        </small>
+      )}
+    </div>
   );
 }
 
 /** The first findings, for the overview. */
 export function HealthCard() {
   const health = useHealth();
-  const groups = groupFindings(health.findings);
+  const more = groupFindings(health.problems).length > 3 ? `All ${health.problems.length} findings` : "Details";
   return (
-    <Card
-      title="Health"
-      actions={
-        <a href={href.cluster("health")}>{groups.length > 3 ? `All ${health.findings.length} findings` : "Details"}</a>
-      }
-    >
-      <FindingList groups={groups.slice(0, 3)} brief />
-      <Verdict {...health} />
+    <Card title="Health" actions={<a href={href.cluster("health")}>{more}</a>}>
+      <Problems health={health} brief />
     </Card>
   );
 }
@@ -202,27 +152,40 @@ const FACTS: Column<NodeFacts>[] = [
 export function Health() {
   const health = useHealth();
   const { data, reload } = health.query;
+  // An examination is expensive, so it is not polled. It also refreshes the list.
+  const facts = useQuery(
+    (signal) => client(DiagnosticsService).examineCluster({}, { signal, timeoutMs: 30_000 }).finally(reload),
+    [health.membership],
+  );
+  const others = [
+    ["Earlier findings that cannot be checked now", health.unverified],
+    ["Notes", health.notes],
+    ["Muted findings", health.muted],
+  ] as const;
   const again = (
-    <Button icon="refresh" onClick={reload}>
+    <Button icon="refresh" onClick={facts.reload}>
       Check again
     </Button>
   );
   return (
     <div class="stack">
       <Card title="Findings" actions={again}>
-        <FindingList groups={groupFindings(health.findings)} />
-        <Verdict {...health} />
+        <Problems health={health} />
       </Card>
-      {data && data.warnings.length > 0 && (
-        <Card title="Remarks">
-          <FindingList groups={groupFindings(foldFindings(data.warnings, [], true))} tone="off" />
-        </Card>
+      {others.map(
+        ([title, findings]) =>
+          findings.length > 0 && (
+            <Card key={title} title={title}>
+              <FindingList groups={groupFindings(findings)} changed={reload} />
+            </Card>
+          ),
       )}
-      {data && (
-        <Card title="Examined nodes" flush>
-          <Table label="Examined nodes" rows={data.nodes} rowKey={({ name }) => name} columns={FACTS} />
-        </Card>
-      )}
+      {data && data.mutes.length > 0 && <Mutes mutes={data.mutes} changed={reload} />}
+      <Card title="Examined nodes" flush>
+        <Loaded query={facts}>
+          {({ nodes }) => <Table label="Examined nodes" rows={nodes} rowKey={({ name }) => name} columns={FACTS} />}
+        </Loaded>
+      </Card>
     </div>
   );
 }

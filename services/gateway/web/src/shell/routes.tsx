@@ -107,6 +107,12 @@ export const CLUSTER_TABS: Tab<object>[] = [
     view: lazy(() => import("../cluster/health.js").then((m) => m.Health)),
     show: audits,
   },
+  {
+    id: "notifications",
+    label: "Notifications",
+    view: lazy(() => import("../notifications/notifications.js").then((m) => m.Notifications)),
+    show: () => canAny("/mapping/notifications", "Mapping.Audit", "Mapping.Modify"),
+  },
 ];
 
 /** A guest's console, which is also a page of its own. */
@@ -187,6 +193,36 @@ export const NODE_TABS: Tab<NodeProps>[] = [
     id: "firewall",
     label: "Firewall",
     view: lazy(() => import("../firewall/firewall.js").then((m) => m.NodeFirewall)),
+    show: auditsNode,
+  },
+  {
+    id: "services",
+    label: "Services",
+    view: lazy(() => import("../host/services.js").then((m) => m.NodeServices)),
+    show: auditsNode,
+  },
+  {
+    id: "journal",
+    label: "Journal",
+    view: lazy(() => import("../host/journal.js").then((m) => m.NodeJournal)),
+    show: ({ node }) => can(`/nodes/${node.name}`, "Sys.Syslog"),
+  },
+  {
+    id: "disks",
+    label: "Disks",
+    view: lazy(() => import("../host/disks.js").then((m) => m.NodeDisks)),
+    show: auditsNode,
+  },
+  {
+    id: "updates",
+    label: "Updates",
+    view: lazy(() => import("../host/updates.js").then((m) => m.NodeUpdates)),
+    show: auditsNode,
+  },
+  {
+    id: "certificates",
+    label: "Certificates",
+    view: lazy(() => import("../certificates/certificates.js").then((m) => m.NodeCertificates)),
     show: auditsNode,
   },
   { id: "tasks", label: "Tasks", view: ({ node }) => <TaskList node={node.name} fill />, fill: true },

@@ -56,6 +56,12 @@ const TITLES = new Map(
     clusterseparate: "Leave the cluster",
     clusterupdate: "Rolling update",
     "cluster-shutdown": "Shut the cluster down",
+    acmeregister: "Register ACME account $",
+    acmeupdate: "Update ACME account $",
+    acmedeactivate: "Deactivate ACME account $",
+    acmenewcert: "Order the $ certificate",
+    acmerenew: "Renew the $ certificate",
+    acmerevoke: "Revoke the $ certificate",
     evacuation: "Drain a node",
   }),
 );

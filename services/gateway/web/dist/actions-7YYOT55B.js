@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-HIX77OVB.js";import"./chunk-BZXWSDXW.js";import"./chunk-AGDOBRQ6.js";import"./chunk-M4WH6O6W.js";import"./chunk-IOW437MB.js";import"./chunk-EGYI3FZI.js";export{c as NodeActions,b as nodeMenu,a as startMaintenance};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-FSGVSRCW.js";import"./chunk-HCNMQARZ.js";import"./chunk-AGDOBRQ6.js";import"./chunk-M4WH6O6W.js";import"./chunk-IOW437MB.js";import"./chunk-EGYI3FZI.js";export{a as BULK,b as BulkActions};

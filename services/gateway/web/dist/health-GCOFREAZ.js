@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-C7MBI6LR.js";import"./chunk-LFWYUNFX.js";import"./chunk-76G53LUQ.js";import"./chunk-GOHT64CU.js";import"./chunk-AGDOBRQ6.js";import"./chunk-M4WH6O6W.js";import"./chunk-IOW437MB.js";import"./chunk-EGYI3FZI.js";export{b as Health,a as HealthCard};

@@ -1,1 +1,0 @@
-import{a,b,c,d,e}from"./chunk-O7WNLRG6.js";import"./chunk-RJY7TMVI.js";import"./chunk-FAJ53PJR.js";import"./chunk-AAXN24QM.js";import"./chunk-5LEOKXCS.js";import"./chunk-GOHT64CU.js";import"./chunk-AGDOBRQ6.js";import"./chunk-M4WH6O6W.js";import"./chunk-IOW437MB.js";import"./chunk-EGYI3FZI.js";export{e as guestMenu,d as moreItems,a as open,b as powerActions,c as powerItem};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-7EISV4ZA.js";import"./chunk-HIX77OVB.js";import"./chunk-BZXWSDXW.js";import"./chunk-DW2KEAJ2.js";import"./chunk-TPKKQYM4.js";import"./chunk-76G53LUQ.js";import"./chunk-AGDOBRQ6.js";import"./chunk-M4WH6O6W.js";import"./chunk-IOW437MB.js";import"./chunk-EGYI3FZI.js";export{a as NodeTable,b as Nodes};

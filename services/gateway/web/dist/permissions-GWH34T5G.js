@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-R2RMC7UY.js";import"./chunk-U5EUU6FZ.js";import"./chunk-AGDOBRQ6.js";import"./chunk-M4WH6O6W.js";import"./chunk-IOW437MB.js";import"./chunk-EGYI3FZI.js";export{b as Permissions,a as mayGrant};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-YDLLC5ZS.js";import"./chunk-R2RMC7UY.js";import"./chunk-U5EUU6FZ.js";import"./chunk-AGDOBRQ6.js";import"./chunk-M4WH6O6W.js";import"./chunk-IOW437MB.js";import"./chunk-EGYI3FZI.js";export{a as PoolMembers,b as Pools};

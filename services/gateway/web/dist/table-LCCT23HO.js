@@ -1,1 +1,0 @@
-import{a}from"./chunk-R3VMUVIC.js";import"./chunk-JMYX4FY3.js";import"./chunk-WUBREGQP.js";import"./chunk-FAJ53PJR.js";import"./chunk-AAXN24QM.js";import"./chunk-M4WH6O6W.js";import"./chunk-IOW437MB.js";import"./chunk-EGYI3FZI.js";export{a as TaskTable};

@@ -1,0 +1,42 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+
+import { areHeaders, changedSettings, type Values, valuesOf } from "./settings.js";
+
+function sent(lists: Record<string, string[]>, edits: Partial<Values>) {
+  const stored = Object.fromEntries(Object.entries(lists).map(([key, values]) => [key, { values }]));
+  const changed = changedSettings(stored, { ...valuesOf("", stored), ...edits });
+  return Object.fromEntries(Object.entries(changed).map(([key, { values }]) => [key, values]));
+}
+
+test("an edit sends only what changed", () => {
+  const stored = {
+    mailto: ["a@x", "b@x"],
+    username: ["a"],
+    secret: ["name=key"],
+    body: ["{not base64}"],
+    author: ["A"],
+  };
+  assert.deepEqual(sent(stored, { author: " ", enabled: false }), { author: [], disable: ["1"] });
+  assert.deepEqual(sent(stored, { mailto: " c@x;d@x, " }), { mailto: ["c@x", "d@x"] });
+});
+
+test("a secret is kept, replaced or removed", () => {
+  const secret = [
+    { name: "a", value: "" },
+    { name: "b", value: "x" },
+  ];
+  assert.deepEqual(sent({ secret: ["name=a", "name=b", "name=c"] }, { secret }), {
+    secret: ["name=a", "name=b,value=eA=="],
+  });
+  assert.deepEqual(sent({ username: ["a"] }, { password: " p " }), { password: [" p "] });
+  assert.deepEqual(sent({ username: ["a"] }, { username: "" }), { username: [], password: [] });
+});
+
+test("headers, bodies and conditions keep their punctuation", () => {
+  for (const text of ["a", "a: b", "x,value=y", '{"ü": "🙂"}', "a==;"]) {
+    const values = { ...valuesOf("", {}), header: `A: ${text}\nB: 1`, body: ` ${text}\n`, "match-field": `${text}\nb` };
+    assert.deepEqual(valuesOf("", changedSettings({}, values)), values);
+  }
+  assert.deepEqual(["", " A : b\r\n\r\nC:d", "A", "A,value=x: y"].map(areHeaders), [true, true, false, false]);
+});
