@@ -76,6 +76,15 @@ pub(super) struct Cli {
         hide_default_value = true
     )]
     protected: bool,
+    /// Addresses or users that get the result through sendmail, separated by commas
+    #[arg(long, value_name = "RECIPIENTS")]
+    mailto: Option<String>,
+    /// When --mailto gets the result [default: always]
+    #[arg(long, value_name = "WHEN", value_parser = ["always", "failure"])]
+    mailnotification: Option<String>,
+    /// Whether the result goes to --mailto or to the matchers [default: auto, which is --mailto if that is set]
+    #[arg(long, value_name = "MODE", value_parser = ["auto", "legacy-sendmail", "notification-system"])]
+    notification_mode: Option<String>,
 }
 
 /// An archive, as `-o json` prints it.
@@ -156,6 +165,13 @@ fn wanted(cli: &Cli, vmid: u32) -> Result<api::BackupRequest, Error> {
         "lzo" | "1" => Compression::Lzo,
         _ => Compression::Unspecified,
     };
+    let notification = [
+        ("mailto", &cli.mailto),
+        ("mailnotification", &cli.mailnotification),
+        ("notification-mode", &cli.notification_mode),
+    ]
+    .into_iter()
+    .filter_map(|(key, value)| Some(api::ConfigEntry { key: key.to_owned(), value: value.clone()? }));
     Ok(api::BackupRequest {
         vmid,
         mode: mode.into(),
@@ -167,6 +183,7 @@ fn wanted(cli: &Cli, vmid: u32) -> Result<api::BackupRequest, Error> {
         notes: cli.notes_template.clone(),
         stop_timeout_ms: cli.stopwait.saturating_mul(60_000),
         protected: cli.protected,
+        notification: notification.collect(),
     })
 }
 

@@ -188,10 +188,11 @@ class StoragesBackupsAndHa(unittest.TestCase):
         vzdump = "POST /nodes/hp2/vzdump"
         for selection in ({"vmid": "100,101"}, {"all": 1}):
             self.fails("VM.Backup", vzdump, 403, who="user", **selection)
-        upid = self.call(
-            vzdump, who="user", pool="web", all=0, **{"notes-template": "{{guestname}}", "notification-mode": "auto"}
-        )
-        self.assertIn("'notification-mode' is ignored", self.finish(upid, "vzdump"))
+        options = {"notes-template": "{{guestname}}", "notification-mode": "auto", "ionice": 7}
+        upid = self.call(vzdump, who="user", pool="web", all=0, **options)
+        log = self.finish(upid, "vzdump")
+        self.assertIn("'ionice' is ignored", log)
+        self.assertNotIn("notification-mode", log)
         self.assertIn(":user@pve!t:", upid)
         self.assertEqual([one["notes"] for one in self.call(f"GET {LOCAL}/content", content="backup")], ["vm100"])
         self.finish(self.call(vzdump, vmid="102"), "vzdump")

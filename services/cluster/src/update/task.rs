@@ -19,7 +19,8 @@ const INTERVAL: Duration = Duration::from_millis(500);
 impl Updates {
     /// Begins a task for the update with this ID.
     pub(super) async fn begin(&self, id: &str, user: &str) -> Task {
-        self.recorder.begin(Spec { resume_key: id.to_owned(), ..Spec::new(TYPE, "") }, user).await
+        let notify = Some(Default::default());
+        self.recorder.begin(Spec { resume_key: id.to_owned(), notify, ..Spec::new(TYPE, "") }, user).await
     }
 
     /// Copies the lines after `logged` into the task's log, until the update ends or fails. `None` continues after a restart.

@@ -13,6 +13,7 @@ use super::ResponseStream;
 use crate::{
     checks::access::Access,
     error::Error,
+    jobs::one_time::check_notification,
     ops::{
         backup::{self, archives},
         clone,
@@ -72,6 +73,7 @@ impl BackupService for Service {
         request: Request<api::BackupRequest>,
     ) -> Result<Response<Self::BackupStream>, Status> {
         Access::of(&request).check_backup(request.get_ref())?;
+        check_notification(&request.get_ref().notification)?;
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = vmid(request.vmid)?;
         let event = |event| api::BackupResponse { event: Some(event), archive: None };

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_formats::guest::advice;
+use quorate_formats::{guest::advice, jobs::NOTIFICATION_KEYS};
 use quorate_proto::guest::v1::{self as api, GuestType};
 use quorate_task::{Methods, Spec, Style, Task};
 use quorate_types::{GuestKind, Vmid};
@@ -89,6 +89,12 @@ fn summary(method: &str, request: &Bytes) -> Option<String> {
     })
 }
 
+/// Marks a backup's task for a notification of its result.
+fn notifying(spec: Spec, settings: Vec<api::ConfigEntry>) -> Spec {
+    let settings = settings.into_iter().filter(|entry| NOTIFICATION_KEYS.contains(&entry.key.as_str()));
+    Spec { notify: Some(settings.map(|entry| (entry.key, entry.value)).collect()), ..spec }
+}
+
 impl LongMethods {
     /// A request need not state the type of an existing guest, so it is looked up.
     async fn is_container(&self, vmid: u32) -> Option<bool> {
@@ -145,10 +151,16 @@ impl Methods for LongMethods {
                 Spec { summary: format!("deleting {volume}"), ..Spec::new("imgdel", storage) }
             }
             "BackupJobService/RunBackupJob" => {
-                match decode::<api::RunBackupJobRequest>(&request)?.vmids[..] {
+                let job: api::RunBackupJobRequest = decode(&request)?;
+                let spec = match job.vmids[..] {
                     [vmid] => Spec::new("vzdump", vmid),
                     _ => Spec::new("vzdump", ""),
-                }
+                };
+                notifying(spec, [job.hints, job.options.unwrap_or_default().notification].concat())
+            }
+            "BackupService/Backup" => {
+                let settings = decode::<api::BackupRequest>(&request)?.notification;
+                notifying(self.describe_guest(method, request).await?, settings)
             }
             _ => return self.describe_guest(method, request).await,
         })

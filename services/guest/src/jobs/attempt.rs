@@ -44,6 +44,8 @@ pub(super) fn request(vmid: Vmid, options: &BackupOptions) -> BackupRequest {
         notes: options.notes.clone(),
         stop_timeout_ms: u64::from(options.stop_wait_minutes) * 60_000,
         protected: options.is_protected,
+        // A scheduled run is reported from its job's record.
+        notification: Vec::new(),
     }
 }
 

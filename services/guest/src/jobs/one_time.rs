@@ -3,7 +3,10 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use quorate_daemon::telemetry::chain;
-use quorate_formats::settings::{JOBS, Support, excerpt};
+use quorate_formats::{
+    jobs::NOTIFICATION_KEYS,
+    settings::{JOBS, Support, excerpt},
+};
 use quorate_proto::guest::v1::{Archive, BackupRequest, ConfigEntry, RunBackupJobRequest};
 use quorate_types::Vmid;
 
@@ -24,6 +27,7 @@ pub(crate) async fn run(
     let remarks = request.hints.iter().map(check_hint).collect::<Result<Vec<_>, _>>()?;
     let (local, skipped) = select(guests, &request).await?;
     let options = request.options.unwrap_or_default();
+    check_notification(&options.notification)?;
     if options.vmid != 0 {
         return Err(Error::InvalidField {
             field: "options.vmid",
@@ -85,9 +89,27 @@ async fn select(guests: &Guests, request: &RunBackupJobRequest) -> Result<(BTree
     Ok((selected, skipped))
 }
 
+/// Validates the notification settings of a request.
+pub(crate) fn check_notification(settings: &[ConfigEntry]) -> Result<(), Error> {
+    let is_valid = |ConfigEntry { key, value }: &ConfigEntry| {
+        NOTIFICATION_KEYS.contains(&key.as_str())
+            && JOBS.keys.row(key, value).is_some_and(|row| row.support != Support::Ignored)
+    };
+    let Some(ConfigEntry { key, value }) = settings.iter().find(|entry| !is_valid(entry)) else {
+        return Ok(());
+    };
+    let reason = format!(
+        "'{}={}': expected mailto, mailnotification or notification-mode with a value as in 'vzdump --help'",
+        excerpt(key),
+        excerpt(value)
+    );
+    Err(Error::InvalidField { field: "notification", reason })
+}
+
 /// The log line for a setting that has no effect; `None` if it asks for what happens anyway.
 fn check_hint(ConfigEntry { key, value }: &ConfigEntry) -> Result<Option<String>, Error> {
-    let is_hint = JOBS.keys.rows.iter().any(|row| row.support == Support::Ignored && row.has_name(key));
+    let is_hint = NOTIFICATION_KEYS.contains(&key.as_str())
+        || JOBS.keys.rows.iter().any(|row| row.support == Support::Ignored && row.has_name(key));
     let Some(row) = JOBS.keys.row(key, value).filter(|_| is_hint) else {
         let reason = format!("'{}' is not supported in a one-time job", excerpt(key));
         return Err(Error::InvalidField { field: "hints", reason });

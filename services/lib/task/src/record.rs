@@ -1,5 +1,7 @@
 //! The stored form of a task, and its conversion for the API.
 
+use std::collections::BTreeMap;
+
 use prost_types::Timestamp;
 use quorate_proto::task::v1::{self as api, TaskOutcome, TaskState};
 use serde::{Deserialize, Serialize};
@@ -13,6 +15,9 @@ pub struct Record {
     pub upid: Upid,
     /// Hidden from everybody but root and cluster members.
     pub root_only: bool,
+    /// See [`crate::Spec::notify`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub notify: Option<BTreeMap<String, String>>,
     /// The daemon that writes the record.
     pub(crate) daemon: String,
     /// See [`crate::Spec::resume_key`].

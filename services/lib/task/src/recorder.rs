@@ -1,7 +1,7 @@
 //! The writing side: a daemon begins tasks, logs to them and ends them. A background loop per task does the I/O, so an operation
 //! never blocks on its log.
 
-use std::{fmt, io, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt, io, sync::Arc, time::Duration};
 
 use parking_lot::{Mutex, MutexGuard};
 use quorate_client::{ConfigStore, Priority};
@@ -58,6 +58,8 @@ pub struct Spec {
     pub root_only: bool,
     /// Write the start to the cluster log too, before the operation runs.
     pub announce: bool,
+    /// If set, clusterd sends a notification of the result, with these settings, such as `mailto`.
+    pub notify: Option<BTreeMap<String, String>>,
     /// Cancelling this token cancels the task.
     pub parent: CancellationToken,
 }
@@ -136,6 +138,7 @@ impl Recorder {
         let record = Record {
             upid: Upid::new(&self.0.node, &spec.kind, &spec.id, user),
             root_only: spec.root_only,
+            notify: spec.notify,
             daemon: self.0.daemon.to_owned(),
             resume_key: spec.resume_key,
             warnings: 0,

@@ -31,6 +31,8 @@ use crate::{
     },
 };
 
+/// The keys that select the recipients of a backup's result.
+pub const NOTIFICATION_KEYS: [&str; 3] = ["mailto", "mailnotification", "notification-mode"];
 /// The section type of a backup job.
 const KIND: &str = "vzdump";
 /// The longest job ID, in bytes.

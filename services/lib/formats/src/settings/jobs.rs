@@ -52,11 +52,16 @@ pub static JOBS: SectionSchema = SectionSchema {
             ignored("exclude-path", Any, "these files of containers are backed up, too"),
             implemented("stdexcludes", OneOf("1"), "the default"),
             ignored("stdexcludes", Other, "the temporary files of containers are omitted"),
-            ignored(
-                "mailto mailnotification notification-mode notification-policy notification-target",
-                Any,
-                "no mail is sent; results are in the cluster log and the metrics",
+            implemented("mailto", Any, "addresses or users that get the result through sendmail"),
+            implemented("mailnotification", OneOf("always failure"), "when mailto gets the result"),
+            ignored("mailnotification", Other, "mailto gets every result"),
+            implemented(
+                "notification-mode",
+                OneOf("auto legacy-sendmail notification-system"),
+                "whether the result goes to mailto or to the matchers; auto: to mailto if it is set",
             ),
+            ignored("notification-mode", Other, "the mode is auto"),
+            ignored("notification-policy notification-target", Any, "use a matcher in notifications.cfg"),
             implemented("fleecing", OneOf("0 enabled=0"), "the default"),
             ignored(
                 "fleecing",

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use quorate_formats::{
-    jobs::retention::KEEP_ALL,
+    jobs::{NOTIFICATION_KEYS, retention::KEEP_ALL},
     settings::{JOBS, excerpt},
     syntax::property,
 };
@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// The parameters of `vzdump` that have no effect.
-const HINTS: &str = "exclude-path fleecing ionice mailnotification mailto notification-mode pbs-change-detection-mode \
+const HINTS: &str = "exclude-path fleecing ionice pbs-change-detection-mode \
     performance pigz quiet stdexcludes zstd";
 
 pub(super) fn routes() -> Vec<Route> {
@@ -45,6 +45,9 @@ pub(super) fn routes() -> Vec<Route> {
             Param::string("prune-backups"),
             Param::boolean("remove").describe("0: prune nothing."),
             Param::boolean("protected"),
+            Param::string("mailto").describe("Addresses or users that get the result through sendmail."),
+            Param::string("mailnotification").describe("When mailto gets it: always or failure."),
+            Param::string("notification-mode").describe("auto, legacy-sendmail or notification-system."),
         ])
         .params(hints),
         Route::get("/cluster/backup", "List the backup jobs.", list),
@@ -105,6 +108,8 @@ async fn run(c: Context) -> Result<Value> {
         notes: notes.join("\\"),
         stop_timeout_ms: c.uint::<u64>("stopwait")?.unwrap_or(0).saturating_mul(60_000),
         protected: c.flag("protected"),
+        // They are passed as hints, so that an older node logs that it ignores them.
+        notification: Vec::new(),
     };
     let hint = |key: &str| Some(ConfigEntry { key: key.to_owned(), value: c.str(key)?.to_owned() });
     let exclude = vmids(&c, "exclude")?;
@@ -114,12 +119,12 @@ async fn run(c: Context) -> Result<Value> {
         all: c.flag("all") || !exclude.is_empty(),
         exclude,
         options: Some(options),
-        hints: HINTS.split(' ').filter_map(hint).collect(),
+        hints: HINTS.split(' ').chain(NOTIFICATION_KEYS).filter_map(hint).collect(),
     };
     c.task(c.channel(), "quorate.guest.v1.BackupJobService/RunBackupJob", &request).await
 }
 
-async fn jobs(c: &Context) -> Result<api::ListBackupJobsResponse> {
+pub(super) async fn jobs(c: &Context) -> Result<api::ListBackupJobsResponse> {
     let mut client = BackupJobServiceClient::new(c.local()).max_decoding_message_size(MESSAGE_MAX);
     Ok(client.list_backup_jobs(api::ListBackupJobsRequest {}).await?.into_inner())
 }

@@ -1,0 +1,72 @@
+//! Runs the planner. The boards travel through the status store, which needs no quorum and keeps the values of absent nodes.
+
+use std::time::{Duration, Instant};
+
+use events_core::{Board, Boards, Observation, Planner, State, TICK};
+use futures_util::future::join_all;
+use quorate_daemon::client::deadline;
+use quorate_proto::config::v1::{FetchRequest, PublishRequest};
+use quorate_state::Format;
+
+use super::{
+    observe::observe,
+    stored::{Stored, encode},
+};
+use crate::{LocalNode, diagnostics::Monitor};
+
+/// The key of a node's board in the status store.
+const KEY: &str = "quorate-events";
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// The interval of the check that a restart of configd has not lost the board.
+const VERIFY_INTERVAL: Duration = Duration::from_secs(20);
+
+pub(super) async fn run(node: &LocalNode, monitor: &Monitor) {
+    let mut stored = Stored::<State>::open(node, "conditions.json");
+    let mut planner = Planner::new(node.name.as_str(), stored.value.clone().unwrap_or_default());
+    let (started, snapshots) = (Instant::now(), monitor.subscribe());
+    let steps = async {
+        let (mut published, mut verified) = (None, started);
+        loop {
+            let snapshot = snapshots.borrow().clone();
+            let seen = observe(node, snapshot.as_deref(), started, !planner.is_idle()).await;
+            let boards = if planner.is_idle() { Boards::new() } else { fetch_others(node, &seen).await };
+            // The planner advances only once its messages are queued, so a shutdown in between publishes none as sent.
+            let mut next = planner.clone();
+            for message in next.step(&seen, &boards) {
+                super::send(node, message).await;
+            }
+            planner = next;
+            if verified.elapsed() >= VERIFY_INTERVAL {
+                (published, verified) = (fetch(node, "").await, Instant::now());
+            }
+            let board = planner.board();
+            if published.as_ref() != Some(&board) {
+                published = publish(node, &board).await.then_some(board);
+            }
+            stored.set(planner.state()).await;
+            tokio::time::sleep(TICK).await;
+        }
+    };
+    node.shutdown.run_until_cancelled(steps).await;
+    let mut board = planner.board();
+    board.stopped = true;
+    publish(node, &board).await;
+}
+
+async fn publish(node: &LocalNode, board: &Board) -> bool {
+    let request = PublishRequest { key: KEY.to_owned(), value: encode(board).into() };
+    node.store.status_client().publish(deadline(request, TIMEOUT)).await.is_ok()
+}
+
+async fn fetch(node: &LocalNode, name: &str) -> Option<Board> {
+    let request = FetchRequest { key: KEY.to_owned(), node: name.to_owned() };
+    let response = node.store.status_client().fetch(deadline(request, TIMEOUT)).await.ok()?;
+    Format::V1.parse(KEY, &response.into_inner().value).ok()
+}
+
+async fn fetch_others(node: &LocalNode, seen: &Observation) -> Boards {
+    let names: Vec<String> = seen.nodes.keys().filter(|name| *name != node.name.as_str()).cloned().collect();
+    let fetches: Vec<_> = names.iter().map(|name| fetch(node, name)).collect();
+    let boards = join_all(fetches).await;
+    names.into_iter().zip(boards).filter_map(|(name, board)| Some((name, board?))).collect()
+}
