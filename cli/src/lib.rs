@@ -24,6 +24,7 @@
 //! - `pvecm/`: one module per command; the probe engine of `netcheck` is the crate in `cli/netcheck`
 //! - `qm/`, `pct/`, `pveam.rs`: VMs, containers and their templates
 //! - `pvenode.rs`: tasks
+//! - `pvereport.rs`: the support report
 //! - `pvesh/`: the routes of the REST API
 //! - `pvesm/`: storages, their content, and backup jobs
 //! - `pveum/`: users, API tokens and permissions
@@ -35,6 +36,7 @@
 
 pub mod archive;
 pub mod args;
+mod ask;
 pub mod client;
 pub mod error;
 pub mod exit;
@@ -51,6 +53,7 @@ mod program;
 pub mod pveam;
 pub mod pvecm;
 pub mod pvenode;
+pub mod pvereport;
 pub mod pvesh;
 pub mod pvesm;
 pub mod pveum;

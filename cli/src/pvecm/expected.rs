@@ -9,8 +9,9 @@ use std::{
 use quorate_proto::gateway::v1::{OverrideVotesRequest, OverrideVotesResponse};
 use serde::Serialize;
 
-use super::{ask::ask, view};
+use super::view;
 use crate::{
+    ask::ask,
     client::Client,
     error::Error,
     exit::Exit,

@@ -5,7 +5,6 @@
 mod add;
 mod adopt;
 mod apiver;
-mod ask;
 mod capacity;
 pub(crate) mod cfg;
 mod completion;
@@ -18,6 +17,7 @@ mod explain;
 mod floating_address;
 mod groups;
 mod guests;
+mod health;
 mod help;
 mod keygen;
 mod link;
@@ -28,6 +28,7 @@ mod man;
 mod netcheck;
 mod nodes;
 mod notices;
+mod notification;
 mod procedure;
 mod programs;
 mod qdevice;
@@ -111,9 +112,11 @@ pub(crate) enum Command {
     Maintenance(maintenance::Args),
     Rebalance(rebalance::Args),
     Doctor(doctor::Args),
+    Health(health::Args),
     Qdevice(qdevice::Args),
     Link(link::Args),
     FloatingAddress(floating_address::Args),
+    Notification(notification::Args),
     Procedure(procedure::Args),
     Groups(groups::Args),
     Netcheck(netcheck::Args),

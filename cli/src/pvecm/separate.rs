@@ -7,8 +7,9 @@ use quorate_daemon::client::deadline;
 use quorate_proto::gateway::v1::{SeparateNodeRequest, SeparateNodeResponse};
 use serde::Serialize;
 
-use super::{ask::ask, cfg};
+use super::cfg;
 use crate::{
+    ask::ask,
     client::Client,
     error::Error,
     exit::Exit,

@@ -9,8 +9,8 @@ use quorate_proto::cluster::v1::{
 };
 use serde_json::json;
 
-use super::ask::ask;
 use crate::{
+    ask::ask,
     client::Client,
     error::Error,
     exit::Exit,

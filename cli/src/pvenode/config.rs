@@ -24,7 +24,7 @@ pub(super) enum Action {
     },
     /// Change the node's options.
     #[command(arg_required_else_help = true)]
-    Set(Set),
+    Set(Box<Set>),
 }
 
 #[derive(Debug, clap::Args)]
@@ -35,6 +35,27 @@ pub(super) struct Set {
     /// Time to wait before the onboot guests start, from 0 to 300
     #[arg(long, value_name = "SECONDS")]
     startall_onboot_delay: Option<String>,
+    /// ACME account, and domains to validate over HTTP: account=NAME,domains=DOMAIN;...
+    #[arg(long, value_name = "OPTIONS")]
+    acme: Option<String>,
+    /// A domain of the ACME certificate: DOMAIN, optionally with plugin=ID and alias=DOMAIN. Likewise up to --acmedomain5
+    #[arg(long, value_name = "OPTIONS")]
+    acmedomain0: Option<String>,
+    /// A further domain
+    #[arg(long, hide = true)]
+    acmedomain1: Option<String>,
+    /// A further domain
+    #[arg(long, hide = true)]
+    acmedomain2: Option<String>,
+    /// A further domain
+    #[arg(long, hide = true)]
+    acmedomain3: Option<String>,
+    /// A further domain
+    #[arg(long, hide = true)]
+    acmedomain4: Option<String>,
+    /// A further domain
+    #[arg(long, hide = true)]
+    acmedomain5: Option<String>,
     /// Options to remove, separated by commas
     #[arg(long, value_name = "KEYS", value_delimiter = ',')]
     delete: Vec<String>,
@@ -45,18 +66,35 @@ pub(super) struct Set {
 
 impl Set {
     fn request(self) -> Result<SetNodeOptionsRequest, Error> {
-        let given = [("description", self.description), (ONBOOT_DELAY, self.startall_onboot_delay)];
-        let mut options: HashMap<_, _> =
-            given.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect();
-        for key in self.delete {
-            if options.insert(key.clone(), String::new()).is_some_and(|value| !value.is_empty()) {
-                return Err(Error::Parameters(vec![format!(
-                    "cannot set and delete '{key}' at the same time"
-                )]));
-            }
-        }
+        let given = [
+            ("description", self.description),
+            (ONBOOT_DELAY, self.startall_onboot_delay),
+            ("acme", self.acme),
+            ("acmedomain0", self.acmedomain0),
+            ("acmedomain1", self.acmedomain1),
+            ("acmedomain2", self.acmedomain2),
+            ("acmedomain3", self.acmedomain3),
+            ("acmedomain4", self.acmedomain4),
+            ("acmedomain5", self.acmedomain5),
+        ];
+        let options = changes(given, self.delete)?;
         Ok(SetNodeOptionsRequest { options, digest: self.digest.unwrap_or_default() })
     }
+}
+
+/// The given values by key, and an empty value for each key to delete.
+pub(super) fn changes(
+    given: impl IntoIterator<Item = (&'static str, Option<String>)>,
+    delete: Vec<String>,
+) -> Result<HashMap<String, String>, Error> {
+    let mut options: HashMap<_, _> =
+        given.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect();
+    for key in delete {
+        if options.insert(key.clone(), String::new()).is_some_and(|value| !value.is_empty()) {
+            return Err(Error::Parameters(vec![format!("cannot set and delete '{key}' at the same time")]));
+        }
+    }
+    Ok(options)
 }
 
 impl Action {

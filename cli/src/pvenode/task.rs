@@ -252,7 +252,12 @@ impl List {
 }
 
 /// Prints a task's log until the task ends, also across a restart of a gateway.
-async fn follow(client: &Client, upid: String, mut start: u32, out: &mut Output<'_>) -> Result<(), Error> {
+pub(super) async fn follow(
+    client: &Client,
+    upid: String,
+    mut start: u32,
+    out: &mut Output<'_>,
+) -> Result<(), Error> {
     let mut broken_since: Option<Instant> = None;
     loop {
         let failure = match tasks(client)

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use quorate_daemon::caller;
 use quorate_formats::{
+    acme::OrderConfig,
     node_options::{NodeOptions, path},
     settings::NODE,
 };
@@ -19,13 +20,13 @@ use crate::{
 };
 
 /// Retries of a change while others write the file.
-const RETRIES: usize = 16;
+pub(crate) const RETRIES: usize = 16;
 
 /// Implements `NodeOptionsService`.
 pub struct Service(pub Arc<LocalNode>);
 
 /// 40 hex digits, the length that clients of Proxmox VE expect.
-fn digest(text: &str) -> String {
+pub(crate) fn digest(text: &str) -> String {
     Sha256::digest(text)[..20].iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat()
 }
 
@@ -45,6 +46,9 @@ impl Service {
             sorted.into_iter().filter_map(|(key, value)| options.set(key, value).err()).collect();
         if !problems.is_empty() {
             return Err(Error::invalid_parameters(problems));
+        }
+        if request.options.iter().any(|(key, value)| key.starts_with("acme") && !value.is_empty()) {
+            OrderConfig::of_node(&options.entries()).map_err(|why| Error::invalid_parameters(vec![why]))?;
         }
         if version == 0 {
             self.0.store.create_dir_all(&format!("nodes/{}", self.0.name)).await?;

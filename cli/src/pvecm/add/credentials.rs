@@ -10,7 +10,7 @@ use std::{
 use quorate_pki::token::JoinToken;
 use quorate_proto::gateway::v1::{GetNodeRequest, GetPeerFingerprintRequest, JoinClusterRequest};
 
-use crate::{client::Client, error::Error, output::remark, pvecm::ask::ask};
+use crate::{ask::ask, client::Client, error::Error, output::remark};
 
 /// Adds the member's root password and its confirmed fingerprint to the request. A token is accepted in place of the password.
 /// Without a terminal, the fingerprint must be given, and the password is the first line of standard input.

@@ -16,8 +16,9 @@ use quorate_proto::cluster::v1::{
 use tokio::sync::Notify;
 use tonic::Status;
 
-use super::{super::ask::ask, backup::SNAPSHOT_TIMEOUT, upload::Upload};
+use super::{backup::SNAPSHOT_TIMEOUT, upload::Upload};
 use crate::{
+    ask::ask,
     client::Client,
     error::Error,
     exit::Exit,

@@ -69,9 +69,14 @@ impl Floating {
         this
     }
 
+    /// Whether this node holds the address.
+    pub(crate) fn is_held(&self) -> bool {
+        self.held.get() > 0
+    }
+
     /// Whether this node holds the address although another is fit to. A node that has just returned waits before it takes over.
     pub(crate) fn is_handing_over(&self) -> bool {
-        self.held.get() > 0
+        self.is_held()
             && self
                 .offers
                 .borrow()

@@ -127,7 +127,7 @@ fn interface(name: &str) -> Result<String, Error> {
     Err(Error::Invalid(format!("'{}' is not an interface name, such as vmbr0", name.escape_debug())))
 }
 
-fn dns_name(text: &str) -> Result<String, Error> {
+pub(crate) fn dns_name(text: &str) -> Result<String, Error> {
     let name = text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase();
     let is_label = |label: &str| {
         (1..=63).contains(&label.len())

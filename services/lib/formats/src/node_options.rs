@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 
 use crate::{
     guest::config::DESCRIPTION,
-    settings::{NODE, excerpt},
+    settings::{NODE, Support, excerpt},
     syntax::{
         key_value::{self, KeyValueFile, Line},
         text,
@@ -78,7 +78,7 @@ impl NodeOptions {
     pub fn set(&mut self, key: &str, value: &str) -> Result<(), String> {
         if !(NODE.knows(key) || value.is_empty() && self.file.get(key).is_some()) {
             return Err(format!(
-                "{}: unknown option; expected {DESCRIPTION} or {ONBOOT_DELAY}",
+                "{}: unknown option; expected acme, acmedomain0 to acmedomain5, {DESCRIPTION} or {ONBOOT_DELAY}",
                 excerpt(key)
             ));
         }
@@ -91,8 +91,8 @@ impl NodeOptions {
         } else if value.is_empty() {
             self.file.remove(key);
         } else if let Some(finding) = NODE.check(key, value).first() {
-            let unsupported =
-                NODE.row(key, value.trim()).map(|row| format!("{key}: not supported: {}", row.note));
+            let row = NODE.row(key, value.trim()).filter(|row| row.support != Support::Implemented);
+            let unsupported = row.map(|row| format!("{key}: not supported: {}", row.note));
             return Err(unsupported.unwrap_or_else(|| finding.to_string()));
         } else {
             self.file.set(key, value);
@@ -124,6 +124,7 @@ mod tests {
         for (key, value, cause) in [
             (ONBOOT_DELAY, "301", "expected 0 to 300"),
             (ONBOOT_DELAY, "1\nacme: x", "invalid value"),
+            ("acmedomain0", "a b", "expected a DNS name"),
             ("wakeonlan", "02:00:00:00:00:01", "not supported"),
             ("later", "", "unknown option"),
         ] {

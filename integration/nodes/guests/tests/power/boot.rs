@@ -130,12 +130,12 @@ async fn long_an_ordered_guest_delays_the_others_for_a_minute() {
 async fn node_options_are_validated_and_none_is_ignored_silently() {
     let lab = Lab::cluster(1).await;
     let node = lab.node(1);
-    cli::put(node, "nodes/hp1/config", "#rack 4\nacme: account=a\n").await;
+    cli::put(node, "nodes/hp1/config", "#rack 4\nwakeonlan: 02:00:00:00:00:01\n").await;
     for said in [
         guest_tests::run(node, "pvenode", &["config", "get"]).await,
         guest_tests::run(node, "pvecm", &["doctor"]).await,
     ] {
-        assert!(format!("{}{}", said.out, said.err).contains("acme: ignored"), "{said:?}");
+        assert!(format!("{}{}", said.out, said.err).contains("wakeonlan: ignored"), "{said:?}");
     }
     fails(node, "pvenode config set --startall-onboot-delay 301", "0 to 300").await;
     fails(node, "pvesh set /nodes/hp1/config --wakeonlan 02:00:00:00:00:01", "not supported").await;
@@ -145,8 +145,10 @@ async fn node_options_are_validated_and_none_is_ignored_silently() {
             .expect("JSON");
     assert_eq!((&options["startall-onboot-delay"], &options["description"]), (&30.into(), &"rack 4".into()));
 
-    let change =
-        format!("pvenode config set --delete acme --digest {}", options["digest"].as_str().expect("text"));
+    let change = format!(
+        "pvenode config set --delete wakeonlan --digest {}",
+        options["digest"].as_str().expect("text")
+    );
     sh(node, &change).await;
     fails(node, &change, "DIGEST_MISMATCH").await;
     assert_eq!(sh(node, "pvenode config get --property description").await, "description: rack 4\n");

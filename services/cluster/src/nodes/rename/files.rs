@@ -18,7 +18,7 @@ use super::checks;
 use crate::{LocalNode, checks::Checks, error::Result, procedure::Store};
 
 /// Section configs with `nodes` lists.
-const NODE_LISTS: [&str; 3] = [STORAGE_CFG, HA_GROUPS, HA_RULES];
+const NODE_LISTS: [&str; 4] = [STORAGE_CFG, HA_GROUPS, HA_RULES, quorate_formats::acme::PLUGINS_CFG];
 /// Files that are valid only for the name under which they were written.
 const NOT_COPIED: [&str; 4] = ["pve-ssl.pem", "lrm_status", "joining", "renaming"];
 

@@ -14,16 +14,17 @@ use crate::{Context, Error, Param, Result, reply::flag};
 pub(super) fn params(schema: &Schema, is_update: bool) -> Vec<Param> {
     let mut rows = BTreeMap::new();
     for row in schema.rows {
-        for (name, _) in row.patterns() {
-            rows.entry(name).or_insert(row);
+        for (name, count) in row.patterns() {
+            rows.entry(name).or_insert((row, count));
         }
     }
-    let param = |(name, row): (&str, &Row)| {
+    let param = |(name, (row, count)): (&str, (&Row, Option<u32>))| {
         let param = match name {
             "vmid" | "exclude" | "nodes" | "content" => Param::list(name),
             _ if is_boolean(row) => Param::boolean(name),
             _ => Param::string(name),
         };
+        let param = if let Some(count) = count { param.indexed(count as usize) } else { param };
         param.describe(row.note)
     };
     let mut params: Vec<Param> = rows.into_iter().map(param).collect();

@@ -8,7 +8,7 @@ use crate::error::Error;
 ///
 /// # Errors
 /// [`Error::NotConfirmed`] if nobody can be asked, [`Error::ReadInput`].
-pub(super) fn ask(question: &str) -> Result<String, Error> {
+pub(crate) fn ask(question: &str) -> Result<String, Error> {
     let stdin = io::stdin();
     if !stdin.is_terminal() {
         return Err(Error::NotConfirmed);
