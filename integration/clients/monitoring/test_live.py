@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import socket
 import subprocess
@@ -13,7 +14,7 @@ import urllib.request
 
 import rules
 import wait
-from nodes import Cluster
+from nodes import Cluster, run
 
 CLUSTER = "lab"
 METRICS_PORT = 9100
@@ -25,6 +26,10 @@ IMPATIENCE_SECONDS = 2
 EVERY_SECONDS = 0.5
 # These describe the host that runs the test, which may well be busy or nearly full.
 OF_THE_HOST = {"QuorateNodeCpuHigh", "QuorateNodeMemoryLow", "QuorateNodeRootFull", "QuorateStorageFull"}
+# So do the findings about latency and slow disks.
+OF_THE_HOST.add("QuorateHealthErrors")
+# The reference parser of OpenMetrics, for Debian's Python.
+STRICT = "import sys, prometheus_client.openmetrics.parser as p; list(p.text_fd_to_metric_families(sys.stdin))"
 
 
 class Prometheus:
@@ -131,6 +136,27 @@ class Live(unittest.TestCase):
         # Told only while a node that was removed is heard; cluster-tests' removed.rs removes one.
         read = [(alert, selector) for alert, selector in read if "removed_node_transmitting" not in selector]
         until("alerts without data", lambda: self.silent(read))
+
+    def page(self, path, accept):
+        url = f"http://{self.cluster.address('hp1')}:{METRICS_PORT}{path}"
+        with urllib.request.urlopen(urllib.request.Request(url, headers={"Accept": accept}), timeout=20) as answer:
+            return answer.read().decode()
+
+    def test_2_every_page_is_valid_in_both_formats(self):
+        self.work()
+        merged = self.page("/metrics", "*/*")
+        self.assertIn("membership_link_round_trip_seconds_bucket{", merged)
+        daemons = re.findall(r'quorate_daemon_up{daemon="(\w+)"} 1', merged)
+        self.assertEqual(len(daemons), 9)
+        for path in ["/metrics", *(f"/metrics/{daemon}" for daemon in daemons)]:
+            with self.subTest(path):
+                run("/usr/bin/python3", "-c", STRICT, stdin=self.page(path, "application/openmetrics-text"))
+                text = self.page(path, "text/plain")
+                # promtool skips a family without samples, so each gets one.
+                for name, kind in re.findall(r"^# TYPE (\w+) (\w+)$", text, re.MULTILINE):
+                    if f"\n{name}" not in text:
+                        text += f"{name}_count 0\n" if kind == "histogram" else f"{name} 0\n"
+                run("promtool", "check", "metrics", stdin=text)
 
     def test_3_alerts_fire_when_nodes_are_lost_and_end_when_they_are_back(self):
         def missing(*wanted):

@@ -252,7 +252,7 @@ fn round_trips(encoder: &mut DescriptorEncoder<'_>, links: &[LinkView]) -> Encod
         MetricType::Histogram,
     )?;
     for (link, pings) in links.iter().filter_map(|link| Some((link, link.pings?))) {
-        let bounds = LATENCY_BOUNDS_US.map(|bound| f64::from(bound) / 1e6).into_iter().chain([f64::MAX]);
+        let bounds = LATENCY_BOUNDS_US.map(|bound| f64::from(bound) / 1e6).into_iter().chain([f64::INFINITY]);
         let buckets: Vec<(f64, u64)> = bounds.zip(pings.ranges).collect();
         let (sum, count) = (pings.total.as_secs_f64(), pings.ranges.iter().sum());
         let labels = labels(link);

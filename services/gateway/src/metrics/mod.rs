@@ -1,5 +1,6 @@
 //! One metrics page for the whole node.
 
+mod format;
 mod merge;
 pub mod removed_nodes;
 pub mod scrape;

@@ -1,4 +1,4 @@
-//! `GET /metrics` (all daemons, merged) and `GET /metrics/<daemon>` (one daemon, unchanged).
+//! `GET /metrics` (all daemons, merged) and `GET /metrics/<daemon>` (one daemon).
 
 use std::{
     sync::Arc,
@@ -12,13 +12,13 @@ use axum::{
     routing::get,
 };
 use futures_util::future::join_all;
-use http::{Request, StatusCode, header::CONTENT_TYPE};
+use http::{HeaderMap, Request, StatusCode};
 use http_body_util::{BodyExt as _, Limited};
-use quorate_daemon::{Metrics, metrics::CONTENT_TYPE as OPENMETRICS};
+use quorate_daemon::Metrics;
 use tonic::body::Body;
 use tower::ServiceExt as _;
 
-use super::{Part, merge};
+use super::{Part, format, merge};
 use crate::{
     NAME,
     proxy::daemons::{CORE_DAEMONS, Daemons, OPTIONAL_DAEMONS},
@@ -64,23 +64,27 @@ impl Scraper {
     }
 }
 
-async fn merged(State(scraper): State<Arc<Scraper>>) -> Response {
+async fn merged(State(scraper): State<Arc<Scraper>>, headers: HeaderMap) -> Response {
     let started = SystemTime::now();
     let daemons = scraper.targets();
     let texts = join_all(daemons.iter().map(|daemon| scraper.scrape(daemon))).await;
     let parts: Vec<Part<'_>> =
         daemons.iter().zip(&texts).map(|(daemon, text)| Part { daemon, text: text.as_deref() }).collect();
-    ([(CONTENT_TYPE, OPENMETRICS)], merge(&parts, started)).into_response()
+    format::respond(&headers, merge(&parts, started))
 }
 
-async fn single(State(scraper): State<Arc<Scraper>>, Path(daemon): Path<String>) -> Response {
+async fn single(
+    State(scraper): State<Arc<Scraper>>,
+    Path(daemon): Path<String>,
+    headers: HeaderMap,
+) -> Response {
     let targets = scraper.targets();
     if !targets.contains(&daemon.as_str()) {
         let message = format!("unknown daemon '{daemon}': expected one of {}\n", targets.join(", "));
         return (StatusCode::NOT_FOUND, message).into_response();
     }
     match scraper.scrape(&daemon).await {
-        Some(text) => ([(CONTENT_TYPE, OPENMETRICS)], text).into_response(),
+        Some(text) => format::respond(&headers, text),
         None => (StatusCode::SERVICE_UNAVAILABLE, format!("{daemon} is not responding\n")).into_response(),
     }
 }
