@@ -13,9 +13,6 @@ pub(super) fn routes() -> Vec<Route> {
         Route::get("/nodes/{node}/subscription", "Get the subscription; there is none.", |c| {
             of_node(c, json!({ "status": "notfound" }))
         }),
-        Route::get("/nodes/{node}/apt/update", "List package updates; they are not tracked.", |c| {
-            of_node(c, json!([]))
-        }),
         Route::get("/nodes/{node}/replication", "List storage replication jobs; there are none.", |c| {
             of_node(c, json!([]))
         })

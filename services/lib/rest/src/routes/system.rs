@@ -1,0 +1,157 @@
+//! A node's services, disks, package updates and support report.
+
+use std::time::Duration;
+
+use quorate_daemon::client::deadline;
+use quorate_proto::system::v1::{self as api, SmartHealth, system_service_client::SystemServiceClient};
+use quorate_types::Reason;
+use serde_json::{Value, json};
+
+use crate::{
+    Channel, Context, Error, MESSAGE_MAX, Param, Result, Route,
+    reply::{flag, object},
+};
+
+/// The deadline of calls that wait for disks or for apt.
+const SLOW: Duration = Duration::from_secs(60);
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::get("/nodes/{node}/services", "List the node's services.", services),
+        Route::get("/nodes/{node}/services/{service}/state", "Get the state of a service.", services),
+        Route::get("/nodes/{node}/disks/list", "List the node's disks with their health.", disks).params([
+            Param::boolean("include-partitions"),
+            Param::boolean("skipsmart"),
+            Param::choice("type", &["unused"]),
+        ]),
+        Route::get("/nodes/{node}/disks/smart", "Get the SMART data of a disk.", smart)
+            .params([Param::string("disk").required(), Param::boolean("healthonly")]),
+        Route::get(
+            "/nodes/{node}/apt/update",
+            "List the updates that the last 'apt-get update' found.",
+            updates,
+        ),
+        Route::get("/nodes/{node}/report", "Get the node's support report.", report),
+    ]
+}
+
+pub(super) fn client(c: &Context) -> SystemServiceClient<Channel> {
+    SystemServiceClient::new(c.channel()).max_decoding_message_size(MESSAGE_MAX)
+}
+
+/// The unit that does the work of a service of Proxmox VE.
+pub(super) fn unit(service: &str) -> &str {
+    match service.strip_suffix(".service").unwrap_or(service) {
+        "corosync" => "quorate-membershipd",
+        "pve-cluster" => "quorate-configd",
+        "pve-firewall" => "quorate-filterd",
+        "pve-ha-crm" | "pve-ha-lrm" => "quorate-had",
+        "pvedaemon" | "pveproxy" => "quorate-gatewayd",
+        "pvescheduler" | "pvestatd" => "quorate-guestd",
+        "sshd" => "ssh",
+        "syslog" => "rsyslog",
+        other => other,
+    }
+}
+
+fn known(text: &str) -> Option<&str> {
+    Some(text).filter(|text| !text.is_empty())
+}
+
+async fn services(c: Context) -> Result<Value> {
+    let services = client(&c).list_services(api::ListServicesRequest {}).await?.into_inner().services;
+    let entry = |one: &api::HostService| {
+        json!({
+            "service": one.name, "name": one.name, "desc": one.description,
+            "state": one.state, "active-state": one.active_state, "unit-state": one.unit_state,
+        })
+    };
+    let Some(name) = c.str("service") else { return Ok(services.iter().map(entry).collect()) };
+    let found = services.iter().find(|one| one.name == unit(name));
+    found.map(entry).ok_or_else(|| Error::param("service", "the node does not list this service"))
+}
+
+fn health(smart: &api::Smart) -> &'static str {
+    match smart.health() {
+        SmartHealth::Passed => "PASSED",
+        SmartHealth::Failed => "FAILED",
+        SmartHealth::Unspecified | SmartHealth::Standby | SmartHealth::Unsupported => {
+            Reason::Unknown.as_str()
+        }
+    }
+}
+
+async fn disks(c: Context) -> Result<Value> {
+    let request = api::ListDisksRequest {
+        skip_smart: c.flag("skipsmart"),
+        include_partitions: c.flag("include-partitions"),
+    };
+    let disks = client(&c).list_disks(deadline(request, SLOW)).await?.into_inner().disks;
+    let entry = |disk: api::HostDisk| {
+        let smart = disk.smart.unwrap_or_default();
+        object(json!({
+            "devpath": disk.path,
+            "type": disk.r#type,
+            "size": disk.size_bytes,
+            "vendor": known(&disk.vendor).unwrap_or("unknown"),
+            "model": known(&disk.model).unwrap_or("unknown"),
+            "serial": known(&disk.serial).unwrap_or("unknown"),
+            "wwn": known(&disk.wwn).unwrap_or("unknown"),
+            "used": known(&disk.usage),
+            "gpt": flag(disk.gpt),
+            "mounted": flag(disk.mounted),
+            "parent": known(&disk.parent),
+            "health": health(&smart),
+            "problem": known(&smart.detail),
+            "wearout": smart.life_left_percent.map_or(json!("N/A"), Value::from),
+        }))
+    };
+    Ok(disks.into_iter().filter(|disk| !c.has("type") || disk.usage.is_empty()).map(entry).collect())
+}
+
+async fn smart(c: Context) -> Result<Value> {
+    let request = deadline(api::GetSmartRequest { disk: c.text("disk") }, SLOW);
+    let smart = client(&c).get_smart(request).await?.into_inner().smart.unwrap_or_default();
+    let mut reply = object(json!({ "health": health(&smart), "problem": known(&smart.detail) }));
+    if c.flag("healthonly") {
+        return Ok(reply);
+    }
+    if smart.attributes.iter().any(|one| one.id > 0) {
+        reply["type"] = "ata".into();
+        reply["attributes"] = smart.attributes.iter().map(attribute).collect();
+    } else {
+        let text: String =
+            smart.attributes.iter().map(|one| format!("{}: {}\n", one.name, one.raw)).collect();
+        reply["type"] = "text".into();
+        reply["text"] = text.into();
+    }
+    Ok(reply)
+}
+
+fn attribute(one: &api::SmartAttribute) -> Value {
+    let fail = match one.when_failed.as_str() {
+        "now" => "NOW",
+        "past" => "Past",
+        _ => "-",
+    };
+    json!({
+        "id": one.id.to_string(), "name": one.name, "raw": one.raw, "flags": one.flags, "fail": fail,
+        "value": one.value, "normalized": one.value, "worst": one.worst, "threshold": one.threshold,
+    })
+}
+
+async fn updates(c: Context) -> Result<Value> {
+    let response = client(&c).list_package_updates(deadline(api::ListPackageUpdatesRequest {}, SLOW)).await?;
+    let entry = |one: &api::PackageUpdate| {
+        object(json!({
+            "Package": one.package, "Version": one.version, "OldVersion": known(&one.old_version),
+            "Arch": one.architecture, "Origin": one.origin, "Title": one.title, "Description": one.description,
+            "Section": one.section, "Priority": one.priority, "Held": one.held.then_some(1),
+        }))
+    };
+    Ok(response.get_ref().updates.iter().map(entry).collect())
+}
+
+async fn report(c: Context) -> Result<Value> {
+    Ok(client(&c).get_report(deadline(api::GetReportRequest {}, SLOW)).await?.into_inner().text.into())
+}
