@@ -2,15 +2,16 @@
 
 use clap::CommandFactory as _;
 
-use crate::{archive, firewall, ha, pct, pveam, pvenode, pvesh, pvesm, pveum, qm};
+use crate::{archive, firewall, ha, pct, pveam, pvenode, pvereport, pvesh, pvesm, pveum, qm};
 
 /// The names of all programs, in the order of [`all`].
-pub(super) const NAMES: [&str; 12] = [
+pub(super) const NAMES: [&str; 13] = [
     "pvecm",
     "qm",
     "pct",
     "pveam",
     "pvenode",
+    "pvereport",
     "pvesh",
     "pvesm",
     "pveum",
@@ -28,6 +29,7 @@ pub(super) fn all() -> impl Iterator<Item = clap::Command> {
         pct::Cli::command(),
         pveam::Cli::command(),
         pvenode::Cli::command(),
+        pvereport::Cli::command(),
         pvesh::Cli::command(),
         pvesm::Cli::command(),
         pveum::Cli::command(),

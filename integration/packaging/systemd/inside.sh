@@ -55,6 +55,35 @@ for unit in $UNITS; do
     tar -tf /tmp/bundle.tar | grep -q "^log/${unit#quorate-}.log\$" || fail "no log of $unit in the bundle"
 done
 
+step "the API has the units, the journal, the disks and the pending updates"
+api() { path="$1"; shift; pvesh get "/nodes/hp1/$path" "$@" --output-format json 2>&1 || true; }
+has "$(api services/corosync/state)" '"state":"running".*"unit-state":"enabled"'
+has "$(api services)" '"name":"systemd-journald"'
+has "$(api syslog --service pve-cluster --since 2020-01-01 --until 2100-01-01)" 'starting configd'
+! api syslog --service pve-cluster | grep 'starting guestd' || fail "the log of another service"
+cursor="$(api journal --lastentries 1 | cut -d '"' -f 2)"
+printf 'binary \377\n' | systemd-cat --identifier marker
+has_marker() { api journal "$@" | grep -q 'hp1 marker.*: binary'; }
+until_true has_marker --startcursor "$cursor"
+! has_marker --endcursor "$cursor" || fail "an entry after the cursor"
+has "$(api journal --endcursor "$cursor" --until "$(date +%s)")" 'starting configd'
+# The container has no device files.
+has "$(api disks/list)" '^\[\(.*"health":"UNKNOWN".*\)\?\]$'
+has "$(api apt/update)" 'apt has no package lists'
+mkdir /srv/updates
+printf 'Package: zstd\nVersion: 99\nArchitecture: all\nFilename: x.deb\nSize: 1\nDescription: new\n' >/srv/updates/Packages
+echo 'deb [trusted=yes] file:/srv/updates ./' >/etc/apt/sources.list
+apt-get --quiet=2 update
+has "$(api apt/update)" '"Package":"zstd".*"Version":"99"'
+apt-mark hold zstd
+has "$(api apt/update)" '"Held":1'
+
+step "pvereport can read every source, and has a manual page"
+pvereport >/tmp/report.txt
+! grep -B 1 '^# unavailable' /tmp/report.txt || fail "the report is incomplete"
+api report | grep -q 'starting membershipd' || fail "no journal in the report of the API"
+has "$(dpkg --listfiles quorate)" 'man1/pvereport.1.gz'
+
 step "/etc/pve is mounted for everybody"
 until_true grep -q 'cluster_name: lab' /etc/pve/corosync.conf
 
@@ -73,6 +102,8 @@ systemctl stop pve-cluster
 systemctl is-active quorate-membershipd >/dev/null || fail "stopping pve-cluster stopped the ring"
 systemctl stop corosync
 ! systemctl is-active quorate-membershipd >/dev/null || fail "membershipd runs on"
+has "$(api services/corosync/state)" '"active-state":"inactive"'
+pvereport | grep -q '^quorate-configd: dead' || fail "no report without configd"
 systemctl start pve-cluster
 until_true pvecm status
 until_true grep -q 'cluster_name: lab' /etc/pve/corosync.conf
@@ -129,7 +160,7 @@ step "every service may open more than 1,024 files"
 for unit in $UNITS; do is $unit LimitNOFILESoft 65536; done
 
 step "the package has completions for every command, the protos and the handbook"
-for name in pvecm qm pct pveam pvenode pvesh pvesm pveum ha-manager pve-firewall vzdump qmrestore playground; do
+for name in pvecm qm pct pveam pvenode pvereport pvesh pvesm pveum ha-manager pve-firewall vzdump qmrestore playground; do
     has "$("$name" --version)" "^$name "
     has "$(bash -c ". /usr/share/bash-completion/completions/$name && complete -p $name")" " $name\$"
     [ -s "/usr/share/zsh/vendor-completions/_$name" ] && [ -s "/usr/share/fish/vendor_completions.d/$name.fish" ] ||

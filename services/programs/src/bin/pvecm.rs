@@ -2,7 +2,7 @@
 
 use std::{env, ffi::CString, path::PathBuf, process::ExitCode};
 
-use quorate_cli::{archive, firewall, ha, pct, pveam, pvecm, pvenode, pvesh, pvesm, pveum, qm};
+use quorate_cli::{archive, firewall, ha, pct, pveam, pvecm, pvenode, pvereport, pvesh, pvesm, pveum, qm};
 
 fn main() -> ExitCode {
     let invoked_as = PathBuf::from(env::args_os().next().unwrap_or_default());
@@ -12,6 +12,7 @@ fn main() -> ExitCode {
         "pct" => pct::main,
         "pveam" => pveam::main,
         "pvenode" => pvenode::main,
+        "pvereport" => pvereport::main,
         "pvesh" => pvesh::main,
         "pvesm" => pvesm::main,
         "pveum" => pveum::main,

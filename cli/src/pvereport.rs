@@ -1,0 +1,71 @@
+//! `pvereport`: the support report of a node.
+
+use std::{ffi::OsString, process::ExitCode, time::Duration};
+
+use clap::Parser;
+use quorate_daemon::client::deadline;
+use quorate_proto::system::v1::{GetReportRequest, system_service_client::SystemServiceClient};
+
+use crate::{
+    client::Client,
+    error::Error,
+    exit::Exit,
+    global::Global,
+    output::Output,
+    program::{self, Program},
+};
+
+/// The deadline for another node's report, whose sources have 25 s.
+const TIMEOUT: Duration = Duration::from_secs(40);
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
+
+/// Runs `pvereport` with these arguments, the program's name first.
+pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
+    program::main::<Cli>(arguments)
+}
+
+/// Print a support report of this node: versions, hardware, services, findings, configuration and logs.
+///
+/// It omits keys, passwords, tokens, commands and notes, but has host names, addresses and user names. It changes nothing and
+/// needs no daemon, except with --at. A section that cannot be read states the cause.
+#[derive(Debug, Parser)]
+#[command(
+    name = "pvereport",
+    version,
+    max_term_width = 100,
+    after_long_help = "\
+Examples:
+  pvereport > report.txt
+  pvereport --at hp2 > hp2.txt
+
+Exit status: 0 success, 255 any failure."
+)]
+pub(crate) struct Cli {
+    #[command(flatten)]
+    global: Global,
+}
+
+impl Program for Cli {
+    fn global(&self) -> &Global {
+        &self.global
+    }
+
+    fn may_change(&self) -> bool {
+        false
+    }
+
+    async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+        let text = if self.global.at.is_some() {
+            let mut system =
+                SystemServiceClient::new(client.channel()).max_decoding_message_size(RESPONSE_BYTES_MAX);
+            let response = system.get_report(deadline(GetReportRequest {}, client.timeout_or(TIMEOUT))).await;
+            response.map_err(client.failure())?.into_inner().text
+        } else {
+            let path = self.global.root;
+            std::fs::read_dir(&path).map_err(|source| Error::ReadInput { path, source })?;
+            quorate_system::report::text(&client.root()).await
+        };
+        out.answer(&serde_json::json!({ "report": text }), || text.clone())?;
+        Ok(Exit::Success)
+    }
+}
