@@ -46,11 +46,15 @@ everybody:
     migration.Migration List
     ha.Ha GetStatus ListResources
 Admin Auditor SysAdmin:
+    system.System ListServices ListDisks GetSmart ListPackageUpdates
     gateway.Cluster ListTokens ListRemovedNodes GetNode
-    gateway.Diagnostics ExamineNode ExamineCluster
+    gateway.Diagnostics ExamineNode ExamineCluster ListFindings
+    gateway.Finding ReportFindings
     cluster.Procedure ListProcedures GetProcedure WatchProcedure
     cluster.Link ListLinks
     cluster.NodeOptions GetNodeOptions
+    cluster.Certificate ListCertificates
+    cluster.Acme ListAcmeAccounts ListAcmePlugins
     cluster.FloatingAddress GetFloatingAddress
     cluster.Update GetRollingUpdate
     quorum.Quorum GetStatus Watch
@@ -65,6 +69,7 @@ Admin Auditor SysAdmin:
 Admin Auditor:
     cluster.Update PlanRollingUpdate
 Admin SysAdmin:
+    system.System ReadJournal
     ha.Ha SetResource RemoveResource SetGroup RemoveGroup SetRule RemoveRule Command Disarm Arm
 Admin Auditor:
     ha.Maintenance GetMaintenanceStatus Rebalance
@@ -96,6 +101,7 @@ Admin DatastoreAdmin:
     guest.StorageConfig UpdateStorage RemoveStorage
     guest.Content UploadContent DeleteContent
 Admin:
+    system.System GetReport
     guest.Backup Backup Restore CloneGuest MoveDisk
     guest.BackupJob RunBackupJob
     guest.Container CloneContainer RestoreContainer
@@ -107,14 +113,25 @@ Admin UserAdmin:
     gateway.Access EndSessions DeleteUser
     access.User CreateUser UpdateUser DeleteUser CreateToken UpdateToken DeleteToken UnlockFactors
     access.User CreateGroup UpdateGroup DeleteGroup
+Admin Auditor MappingAdmin MappingUser:
+    cluster.Notification ListNotificationEntries
+Admin MappingAdmin MappingUser:
+    cluster.Notification TestNotificationTarget
+MappingAdmin:
+    cluster.Notification DeleteNotificationEntry
 Admin PoolAdmin:
     access.Permission CreatePool UpdatePool DeletePool
 :
     gateway.Access SetUser
     gateway.Cluster RevokeToken RemoveNode
+    gateway.Diagnostics MuteFinding UnmuteFinding
     access.Permission CreateRole UpdateRole DeleteRole UpdateAcl
     cluster.Procedure CancelProcedure
     cluster.NodeOptions SetNodeOptions
+    cluster.Notification CreateNotificationEntry UpdateNotificationEntry
+    cluster.Certificate SetCustomCertificate DeleteCustomCertificate SetFloatingCertificate DeleteFloatingCertificate
+    cluster.Acme GetAcmeDirectory RegisterAcmeAccount UpdateAcmeAccount DeactivateAcmeAccount
+    cluster.Acme SetAcmePlugin DeleteAcmePlugin OrderAcmeCertificate RevokeAcmeCertificate
     cluster.Power SetNodePower ShutDownCluster CancelClusterShutdown
     cluster.FloatingAddress SetFloatingAddress RemoveFloatingAddress
     cluster.Update StartRollingUpdate PauseRollingUpdate ResumeRollingUpdate CancelRollingUpdate
@@ -129,6 +146,7 @@ nobody:
     gateway.Cluster CreateCluster JoinCluster GetPeerFingerprint AdoptRing SeparateNode OverrideVotes UpdateCertificates
     gateway.Cluster VerifyMembership CreateToken AdmitNode CheckNode ProbeLinks ConfirmNode WithdrawNode
     cluster.Link ChangeLink
+    cluster.Notification SendNotification
     cluster.Node RenameNode ChangeAddress GetConf InstallConf
     cluster.Qdevice CreateQdeviceCsr SetUpQdevice RemoveQdevice
     cluster.SshKey UpdateSshKeys
