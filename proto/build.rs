@@ -42,8 +42,12 @@ const FILES: &[&str] = &[
     "quorate/cluster/v1/floating_address.proto",
     "quorate/config/v1/replication.proto",
     "quorate/task/v1/task.proto",
+    "quorate/system/v1/system.proto",
     "quorate/cluster/v1/host.proto",
+    "quorate/cluster/v1/certificate.proto",
+    "quorate/cluster/v1/acme.proto",
     "quorate/guest/v1/hold.proto",
+    "quorate/cluster/v1/notification.proto",
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -1,6 +1,8 @@
 //! `pvenode`: a node's tasks and options, and bulk actions on its guests.
 
+mod acme;
 mod bulk;
+mod cert;
 mod config;
 mod task;
 
@@ -58,6 +60,12 @@ enum Command {
     /// Show and change the node's options.
     #[command(subcommand)]
     Config(config::Action),
+    /// Show the certificates, and install or delete a custom one.
+    #[command(subcommand)]
+    Cert(cert::Action),
+    /// Get certificates from Let's Encrypt or another ACME server.
+    #[command(subcommand)]
+    Acme(acme::Action),
     Startall(bulk::Start),
     Stopall(bulk::Stop),
 }
@@ -69,8 +77,10 @@ impl Program for Cli {
 
     fn may_change(&self) -> bool {
         match &self.command {
+            Command::Acme(action) => action.may_change(),
             Command::Task(action) => matches!(action, task::Action::Stop { .. }),
             Command::Config(action) => matches!(action, config::Action::Set(_)),
+            Command::Cert(action) => !matches!(action, cert::Action::Info),
             Command::Startall(_) | Command::Stopall(_) => true,
         }
     }
@@ -79,6 +89,8 @@ impl Program for Cli {
         match self.command {
             Command::Task(action) => action.run(client, out).await?,
             Command::Config(action) => action.run(client, out).await?,
+            Command::Cert(action) => action.run(client, out).await?,
+            Command::Acme(action) => action.run(client, out).await?,
             Command::Startall(args) => args.run(client, out).await?,
             Command::Stopall(args) => args.run(client, out).await?,
         }

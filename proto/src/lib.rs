@@ -88,6 +88,14 @@ pub mod usage {
     }
 }
 
+/// guestd: the host's services, journal, disks and package updates.
+pub mod system {
+    /// Version 1.
+    pub mod v1 {
+        tonic::include_proto!("quorate.system.v1");
+    }
+}
+
 /// migrationd: guest migration.
 pub mod migration {
     /// Version 1.

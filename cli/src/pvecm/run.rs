@@ -10,9 +10,9 @@ use clap::{CommandFactory as _, Parser as _};
 
 use super::{
     Cli, Command, add, adopt, apiver, capacity, cfg, completion, create, delnode, doctor, evacuate, expected,
-    explain, floating_address, groups, guests, help, keygen, link, log, maintenance, man, netcheck, nodes,
-    procedure, qdevice, readdress, rebalance, rename, rolling_update, separate, shutdown, status, token,
-    updatecerts, user, web,
+    explain, floating_address, groups, guests, health, help, keygen, link, log, maintenance, man, netcheck,
+    nodes, notification, procedure, qdevice, readdress, rebalance, rename, rolling_update, separate,
+    shutdown, status, token, updatecerts, user, web,
 };
 use crate::{
     client::{self, Client},
@@ -66,6 +66,7 @@ const fn may_change(command: &Command) -> bool {
         | Command::Rename(_)
         | Command::Readdress(_)
         | Command::Delnode(_) => true,
+        Command::Health(args) => args.may_change(),
         Command::Token(args) => args.may_change(),
         Command::Separate(args) => args.may_change(),
         Command::User(args) => args.may_change(),
@@ -76,6 +77,7 @@ const fn may_change(command: &Command) -> bool {
         Command::Qdevice(args) => args.may_change(),
         Command::Link(args) => args.may_change(),
         Command::FloatingAddress(args) => args.may_change(),
+        Command::Notification(args) => args.may_change(),
         Command::Procedure(args) => args.may_change(),
         Command::RollingUpdate(args) => args.may_change(),
         Command::Cfg(args) => args.may_change(),
@@ -120,12 +122,14 @@ const fn name(command: &Command) -> &'static str {
         Command::Maintenance(args) => args.name(),
         Command::Rebalance(_) => "pvecm rebalance",
         Command::Doctor(_) => "pvecm doctor",
+        Command::Health(args) => args.name(),
         Command::Token(args) => args.name(),
         Command::Web(_) => "pvecm web",
         Command::User(args) => args.name(),
         Command::Qdevice(args) => args.name(),
         Command::Link(args) => args.name(),
         Command::FloatingAddress(args) => args.name(),
+        Command::Notification(args) => args.name(),
         Command::Procedure(args) => args.name(),
         Command::RollingUpdate(args) => args.name(),
         Command::Cfg(args) => args.name(),
@@ -159,12 +163,14 @@ async fn call(command: Command, client: &Client, out: &mut Output<'_>) -> Result
         Command::Maintenance(args) => maintenance::run(args, client, out).await,
         Command::Rebalance(args) => rebalance::run(&args, client, out).await,
         Command::Doctor(args) => doctor::run(&args, client, out).await,
+        Command::Health(args) => health::run(&args, client, out).await,
         Command::Token(args) => token::run(args, client, out).await,
         Command::Web(args) => web::run(&args, client, out).await,
         Command::User(args) => user::run(args, client, out).await,
         Command::Qdevice(args) => qdevice::run(args, client, out).await,
         Command::Link(args) => link::run(args, client, out).await,
         Command::FloatingAddress(args) => floating_address::run(args, client, out).await,
+        Command::Notification(args) => notification::run(args, client, out).await,
         Command::Procedure(args) => procedure::run(args, client, out).await,
         Command::RollingUpdate(args) => rolling_update::run(args, client, out).await,
         Command::Cfg(args) => cfg::run(args, client, out).await,

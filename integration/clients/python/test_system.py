@@ -86,7 +86,8 @@ class System(unittest.TestCase):
 
     def test_1_pending_updates_follow_apt(self):
         def install(**versions):
-            status = lambda name: f"Status: {'hold' if name == 'held' else 'install'} ok installed"
+            def status(name):
+                return f"Status: {'hold' if name == 'held' else 'install'} ok installed"
             write(self.dir / "status", "".join(package(name, at, status(name)) for name, at in versions.items()))
 
         def pending():
@@ -117,7 +118,8 @@ class System(unittest.TestCase):
             self.fails(403, "Sys.Syslog", path, role="PVEAuditor")
 
     def test_3_a_hung_daemon_is_not_running(self):
-        states = lambda: [one["state"] for one in self.get("services", role="PVEAuditor")]
+        def states():
+            return [one["state"] for one in self.get("services", role="PVEAuditor")]
         until("all daemons run", lambda: states() == ["running"] * 9, seen=states)
         pid = int((self.root / "run/quorate/filterd.pid").read_text())
         os.kill(pid, signal.SIGSTOP)
@@ -127,7 +129,8 @@ class System(unittest.TestCase):
     def test_4_the_log_is_read_by_cursor_time_and_service(self):
         with open(self.root / "var/log/quorate/had.log", "a", encoding="utf-8") as log:
             log.writelines(f"2001-09-09T01:46:4{second}.5Z  WARN line {second}\n" for second in range(6))
-        numbers = lambda lines: "".join(line.split("hp2 had: WARN line ")[1] for line in lines)
+        def numbers(lines):
+            return "".join(line.split("hp2 had: WARN line ")[1] for line in lines)
         first, *lines, last = self.get("journal", until=1_000_000_003, lastentries=2)
         self.assertEqual(numbers(lines), "23")
         self.assertEqual(numbers(self.get("journal", endcursor=first, until=1_000_000_003)[1:-1]), "01")
@@ -150,7 +153,8 @@ class System(unittest.TestCase):
         self.assertIn("no usr/sbin/smartctl", self.get("disks/list")[0]["problem"])
         write(self.root / "usr/sbin/smartctl", f'#!/bin/sh\necho "$*" >>{calls}\ncat {disk}\nexit 4\n', 0o755)
         self.addCleanup(shutil.rmtree, self.root / "usr/sbin")
-        findings = lambda: set(re.findall(r"SMART_[A-Z]+", self.doctor()))
+        def findings():
+            return set(re.findall(r"SMART_[A-Z]+", self.doctor()))
         until("the scan that no client has asked for", lambda: findings() == {"SMART_UNKNOWN"}, seen=self.doctor)
 
         def becomes(data, health, *expected):
@@ -192,7 +196,8 @@ class System(unittest.TestCase):
         }.items():
             with open(self.root / path, "a", encoding="utf-8") as file:
                 file.write(text)
-        stored = lambda path: self.cluster.pvecm("hp2", "cfg", "get", path)
+        def stored(path):
+            return self.cluster.pvecm("hp2", "cfg", "get", path)
         ring_key = (self.root / "etc/corosync/authkey").read_bytes()[:24]
         return [
             SECRET,
@@ -214,7 +219,8 @@ class System(unittest.TestCase):
             expected += ("cluster_name: python", "starting guestd", "cannot fetch https://127.0.0.1/", "MemTotal")
             self.assertEqual([text for text in expected if text not in report], [])
 
-        pvereport = lambda: run(os.path.join(BIN, "pvereport"), "--root", self.root)
+        def pvereport():
+            return run(os.path.join(BIN, "pvereport"), "--root", self.root)
         self.doctor("--bundle", self.dir / "bundle.tar")
         bundle = (self.dir / "bundle.tar").read_text()
         for report in (pvereport(), self.cluster.on("hp1", "pvereport --at hp2"), self.get("report"), bundle):

@@ -1,6 +1,7 @@
 """Usage: receivers.py http|insecure|starttls|tls USER PASSWORD
 
-Serves on loopback until stdin closes. Prints its port, and appends each message to the file `received` as a line of JSON.
+Serves on loopback until stdin closes.
+Prints its port, and appends each message to the file `received` as a line of JSON.
 """
 
 import asyncio
@@ -63,8 +64,8 @@ def smtp_server(mode, user, password):
     from aiosmtpd.smtp import SMTP, AuthResult
 
     command = (
-        "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key.pem -out ca.pem -subj /CN=smtp"
-        " -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE -config /dev/null"
+        "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key.pem -out ca.pem"
+        " -subj /CN=smtp -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE -config /dev/null"
     )
     subprocess.run(command.split(), check=True, capture_output=True)
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

@@ -6,7 +6,8 @@
 //! | module | holds |
 //! |---|---|
 //! | `lifecycle/` | `ClusterService`: create, join, remove, separate, adopt, tokens, certificates |
-//! | `diagnostics/` | `DiagnosticsService`: `pvecm doctor` |
+//! | `diagnostics/` | `DiagnosticsService`: the health monitor, `pvecm doctor`, muting |
+//! | `events/` | the events that become notifications |
 //! | `procedure/` | the journaled runner of the following modules, and `ProcedureService` |
 //! | `links/`, `qdevice/`, `ssh_keys/` | `LinkService`, `QdeviceService`, `SshKeyService` |
 //! | `nodes/` | `NodeService`: renames a node, or changes its addresses |
@@ -14,6 +15,8 @@
 //! | `power/`, `node_options.rs` | `PowerService`: reboot, power-off, cluster shutdown; `NodeOptionsService` |
 //! | `update/` | `UpdateService`: the rolling update |
 //! | `floating/` | `FloatingAddressService`, and the lease on the address |
+//! | `certificates/` | `CertificateService`: custom certificates; the checks of the node certificate and the CA |
+//! | `acme/` | `AcmeService`, and the renewal of its certificates |
 //! | `name_probe/` | detection of another cluster with the same name |
 //! | `corosync.rs`, `copies.rs` | compare-and-swap updates of corosync.conf; the check that its copies agree |
 //! | `node.rs`, `daemons.rs`, `files.rs` | [`LocalNode`], the context of every operation |
@@ -22,7 +25,9 @@
 //!
 //! Source: pvecm(1).
 
+pub mod acme;
 pub mod caller;
+pub mod certificates;
 pub mod checks;
 pub mod copies;
 pub mod corosync;
@@ -30,6 +35,7 @@ pub mod daemons;
 pub mod diagnostics;
 pub mod error;
 pub mod evacuate;
+mod events;
 pub mod files;
 pub mod floating;
 pub mod lifecycle;
@@ -49,16 +55,17 @@ use std::{collections::BTreeSet, process::ExitCode, sync::Arc};
 
 use quorate_daemon::{BoundServer, Daemon, Failure, Health, Server, Tasks, tasks::TaskError};
 use quorate_proto::cluster::v1::{
-    evacuation_service_server::EvacuationServiceServer,
+    certificate_service_server::CertificateServiceServer, evacuation_service_server::EvacuationServiceServer,
     floating_address_service_server::FloatingAddressServiceServer, link_service_server::LinkServiceServer,
     node_options_service_server::NodeOptionsServiceServer, node_service_server::NodeServiceServer,
-    power_service_server::PowerServiceServer, procedure_service_server::ProcedureServiceServer,
-    qdevice_service_server::QdeviceServiceServer, restore_service_server::RestoreServiceServer,
-    ssh_key_service_server::SshKeyServiceServer, update_service_server::UpdateServiceServer,
+    notification_service_server::NotificationServiceServer, power_service_server::PowerServiceServer,
+    procedure_service_server::ProcedureServiceServer, qdevice_service_server::QdeviceServiceServer,
+    restore_service_server::RestoreServiceServer, ssh_key_service_server::SshKeyServiceServer,
+    update_service_server::UpdateServiceServer,
 };
 use quorate_proto::gateway::v1::{
     cluster_service_server::{self, ClusterServiceServer},
-    diagnostics_service_server::{self, DiagnosticsServiceServer},
+    diagnostics_service_server,
 };
 use quorate_task::Recorder;
 
@@ -87,6 +94,8 @@ pub struct Clusterd {
     recorder: Recorder,
     updates: update::Updates,
     floating: floating::Floating,
+    acme: acme::Acme,
+    monitor: diagnostics::Monitor,
     server: BoundServer,
     health: Health,
 }
@@ -101,14 +110,28 @@ impl Clusterd {
         let procedures = ProcedureServices::open(daemon, &node)?;
         let recorder = Recorder::new(&node.root, node.name.as_str(), NAME);
         let server = procedures.add_to(services(daemon, &node, &recorder));
+        let monitor = diagnostics::Monitor::new(node.clone(), &daemon.metrics);
+        let server = diagnostics::serve(server, &monitor);
+        monitor.add_check("notifications", |node: Arc<LocalNode>| async move {
+            Ok(node.notifier.findings().await)
+        });
+        monitor.add_check("certificates", |node: Arc<LocalNode>| async move {
+            certificates::findings(&node).await
+        });
         let floating = floating::Floating::new(node.clone(), &daemon.metrics);
+        let acme = acme::Acme::new(node.clone(), floating.clone(), recorder.clone());
+        let (server, examined) = (server.service(acme.server()), acme.clone());
+        monitor.add_check("acme", move |_| examined.clone().findings());
         let updates = update::Updates::new(daemon, node.clone(), recorder.clone(), floating.clone());
+        let server = server.service(NotificationServiceServer::new(node.notifier.clone()));
         let server = server.service(UpdateServiceServer::new(updates.clone()));
         let server = server.service(FloatingAddressServiceServer::new(floating.clone()));
         Ok(Self {
             node,
             updates,
             floating,
+            acme,
+            monitor,
             procedures,
             recorder,
             health: server.health(),
@@ -127,7 +150,7 @@ impl Clusterd {
     /// # Errors
     /// The task that failed.
     pub async fn run(self) -> Result<(), TaskError> {
-        let Self { node, procedures, recorder, updates, floating, server, health } = self;
+        let Self { acme, node, procedures, recorder, updates, floating, monitor, server, health } = self;
         let (of_life_cycle, of_procedures): (Vec<_>, Vec<_>) =
             updates.recover(recorder.recover()).into_iter().partition(lifecycle::tasks::is_journaled);
         procedures.runner.record_tasks(recorder.clone(), of_procedures);
@@ -142,8 +165,12 @@ impl Clusterd {
         if !node.timeouts.probe.is_zero() {
             tasks.spawn("name-probe", name_probe::respond(node.clone(), node.shutdown.clone()));
         }
+        tasks.spawn("notifications", node.notifier.clone().run(node.shutdown.clone()));
         tasks.spawn("update", updates.run());
         tasks.spawn("floating-address", floating.run());
+        tasks.spawn("health", monitor.clone().run());
+        tasks.spawn("events", events::run(node.clone(), monitor.clone()));
+        tasks.spawn("acme", acme.run());
         tasks.spawn("catch-up", nodes::catch_up::run(node.clone()));
         tasks.spawn("maintenance", {
             let node = node.clone();
@@ -178,8 +205,8 @@ fn services(daemon: &Daemon, node: &Arc<LocalNode>, recorder: &Recorder) -> Serv
     let cluster = ClusterServiceServer::new(lifecycle::Service::new(node.clone()));
     Server::new(daemon)
         .service(recorder.wrap(Arc::new(lifecycle::tasks::LongMethods), cluster))
+        .service(CertificateServiceServer::new(certificates::Service(node.clone())))
         .service(NodeOptionsServiceServer::new(node_options::Service(node.clone())))
-        .service(DiagnosticsServiceServer::new(diagnostics::Service::new(node.clone())))
 }
 
 /// The services whose operations are journaled procedures.
@@ -198,7 +225,7 @@ impl ProcedureServices {
     fn open(daemon: &Daemon, node: &Arc<LocalNode>) -> Result<Self, Failure> {
         let directory = node.state_dir().join("procedures");
         let identity = node.identity.subscribe();
-        let cluster = move || identity.borrow().ca_fingerprint().map(|ca| ca.to_string());
+        let cluster = move || identity.borrow().cluster_id().map(|id| id.to_string());
         let runner = procedure::Runner::open_in_cluster(directory.clone(), node.shutdown.clone(), cluster);
         let runner = runner.map_err(|error| {
             std::io::Error::other(format!("cannot read the journal in {}: {error}", directory.display()))

@@ -81,8 +81,11 @@ async fn a_session_cannot_have_a_corosync_conf_of_its_own_examined() {
     for node in ["n1", "n2"] {
         let mut client = DiagnosticsServiceClient::new(page.channel.clone().at(&node.parse().unwrap()));
         client.examine_node(page.request(ExamineNodeRequest::default())).await.unwrap();
-        let one =
-            client.examine_node(page.request(ExamineNodeRequest { corosync_conf: corosync_conf() })).await;
+        let one = client
+            .examine_node(
+                page.request(ExamineNodeRequest { corosync_conf: corosync_conf(), ..Default::default() }),
+            )
+            .await;
         let all = client
             .examine_cluster(page.request(ExamineClusterRequest { corosync_conf: corosync_conf() }))
             .await;

@@ -1,7 +1,9 @@
 //! The integration tests of `cluster-tests`, linked into one executable.
 
+mod acme;
 mod bad_input;
 mod causes;
+mod certificates;
 mod changing_rule;
 mod checks;
 mod conf_change;
@@ -12,6 +14,7 @@ mod firewall;
 mod floating;
 mod handbook;
 mod heals;
+mod health;
 mod joins;
 mod layout;
 mod learners;

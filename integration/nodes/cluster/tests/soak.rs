@@ -125,7 +125,9 @@ impl Method {
             return !["Start", "Destroy", "Backup", "CloneGuest", "ConvertToTemplate", "Console"]
                 .contains(&self.name.as_str());
         }
-        matches!(self.rule, Rule::Read | Rule::AnyAuthenticated)
+        // These run the host's programs, or read logs that grow during the test.
+        !["GetReport", "ListPackageUpdates", "ReadJournal"].contains(&self.name.as_str())
+            && matches!(self.rule, Rule::Read | Rule::AnyAuthenticated)
     }
 
     fn request(&self, vmid: u32) -> Vec<u8> {
@@ -247,6 +249,13 @@ async fn assert_flat(lab: &Lab, before: &BTreeMap<String, Usage>) {
     }
 }
 
+/// gatewayd caches the task history, which would otherwise grow to its limit of thousands after the warm-up.
+fn prune_tasks(node: &Node) {
+    for entry in fs::read_dir(node.root().state_dir("tasks").join("finished")).into_iter().flatten() {
+        fs::remove_file(entry.unwrap().path()).unwrap();
+    }
+}
+
 /// Drains a stream, and fails if it has ended.
 async fn assert_open<T>(stream: &mut Streaming<T>) {
     while let Ok(message) = tokio::time::timeout(Duration::from_millis(5), stream.message()).await {
@@ -320,6 +329,7 @@ async fn soak(rounds: usize, stride: usize) {
         let [a, b, c, d] =
             routes.each_ref().map(|route| route.round(number, &methods, number.is_multiple_of(stride)));
         tokio::join!(a, b, c, d);
+        lab.all().into_iter().for_each(prune_tasks);
     }
 
     for (guest, files) in &mut watches {

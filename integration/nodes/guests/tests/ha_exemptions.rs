@@ -383,12 +383,14 @@ async fn guestd_announces_the_write_back_of_a_vm_that_it_kills_in_place_of_its_g
     let (view, volume) = unlocked_volume(node).await;
     done(node, &["set", "100", "--virtio1", volume]).await;
     let run_dir = node.root().run_dir();
+    let guard =
+        wait::until("it has a guard", async || fs::read_to_string(run_dir.join("guests/100/guard.pid")))
+            .await;
     stop(node, "had").await;
     view.signal(Signal::SIGSTOP);
 
     // guestd continues after the lease is lost, so it cannot replace the guard.
     signal(node, "guestd", Signal::SIGSTOP);
-    let guard = fs::read_to_string(run_dir.join("guests/100/guard.pid")).unwrap();
     kill(Pid::from_raw(guard.parse().unwrap()), Signal::SIGKILL).unwrap();
     fs::remove_file(run_dir.join(LocalLease::FILE)).unwrap();
     signal(node, "guestd", Signal::SIGCONT);

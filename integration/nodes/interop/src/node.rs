@@ -98,6 +98,15 @@ impl Node {
     /// # Errors
     /// As [`Node::start`].
     pub async fn start_for_pvecm(&mut self) -> anyhow::Result<()> {
+        // Doctor expects every daemon that is not masked.
+        let units = self.root().as_path().join("etc/systemd/system");
+        std::fs::create_dir_all(&units)?;
+        for daemon in ["filterd", "guestd", "migrationd", "had"] {
+            let unit = units.join(format!("quorate-{daemon}.service"));
+            if !unit.is_symlink() {
+                std::os::unix::fs::symlink("/dev/null", unit)?;
+            }
+        }
         for daemon in DAEMONS.into_iter().chain(["configd", "clusterd", "gatewayd"]) {
             self.start_daemon(daemon).await?;
         }

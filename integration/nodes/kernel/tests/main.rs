@@ -5,6 +5,7 @@ mod bridge_conntrack;
 mod cgroup;
 mod containers;
 mod device_mapper;
+mod findings;
 mod fragments;
 mod krbd;
 mod nfs;

@@ -3,9 +3,9 @@
 use std::{collections::HashMap, sync::LazyLock};
 
 use quorate_formats::access::Privilege::{
-    SysAccessNetwork, SysAudit, SysConsole, SysModify, SysPowerMgmt, VmAllocate, VmAudit, VmBackup,
-    VmConfigCloudinit, VmConfigDisk, VmConfigOptions, VmConsole, VmMigrate, VmPowerMgmt, VmSnapshot,
-    VmSnapshotRollback,
+    DatastoreAudit, MappingAudit, MappingModify, MappingUse, SysAccessNetwork, SysAudit, SysConsole,
+    SysModify, SysPowerMgmt, SysSyslog, VmAllocate, VmAudit, VmBackup, VmConfigCloudinit, VmConfigDisk,
+    VmConfigOptions, VmConsole, VmMigrate, VmPowerMgmt, VmSnapshot, VmSnapshotRollback,
 };
 use quorate_formats::paths::STORAGE_CFG;
 use quorate_proto::{
@@ -30,7 +30,8 @@ type Services = Vec<(&'static str, Methods)>;
 
 /// By full service name and method.
 pub(super) static TABLE: LazyLock<HashMap<&str, HashMap<&str, Method>>> = LazyLock::new(|| {
-    let services = [access(), membership(), config_store(), guest_services(), storages(), placement()];
+    let services =
+        [access(), membership(), config_store(), guest_services(), storages(), placement(), notifications()];
     services.into_iter().flatten().map(|(name, methods)| (name, methods.into_iter().collect())).collect()
 });
 
@@ -111,12 +112,53 @@ fn access() -> Services {
     ]
 }
 
+fn notifications() -> Services {
+    const PATH: &str = "/mapping/notifications";
+    const LIST: &str = "`Mapping.Audit` or `Mapping.Modify` on `/mapping/notifications`";
+    const TEST: &str = "`Mapping.Use` or `Mapping.Modify` on `/mapping/notifications`";
+    const DELETE: &str = "`Mapping.Modify` on `/mapping/notifications`";
+    const EDIT: &str = "`Mapping.Modify` on `/mapping/notifications`; for a target also `Sys.AccessNetwork` or `Sys.Modify` on `/`";
+    vec![service(
+        "quorate.cluster.v1.NotificationService",
+        [
+            each("ListNotificationEntries", || {
+                by(Read, LIST, |(): (), needs| needs.on(PATH, &[MappingAudit, MappingModify]))
+            }),
+            each("TestNotificationTarget", || {
+                by(Manage, TEST, |(): (), needs| needs.on(PATH, &[MappingUse, MappingModify]))
+            }),
+            each("DeleteNotificationEntry", || {
+                by(Manage, DELETE, |(): (), needs| needs.on(PATH, &[MappingModify]))
+            }),
+            each("CreateNotificationEntry UpdateNotificationEntry", || {
+                // Both requests start with the same fields.
+                by(Manage, EDIT, |request: clusterd::CreateNotificationEntryRequest, needs| {
+                    needs.on(PATH, &[MappingModify]);
+                    if request.kind != "matcher" {
+                        needs.on("/", &[SysAccessNetwork, SysModify]);
+                    }
+                })
+            }),
+            each("SendNotification", || only(Local)),
+        ],
+    )]
+}
+
 fn audit() -> Method {
     cluster(Read, &[SysAudit])
 }
 
 fn audit_node() -> Method {
     node(Read, &[SysAudit])
+}
+
+/// The first field of both requests is `floating`.
+fn acme_certificate() -> Method {
+    let requirement = "`Sys.Modify` on the node, or on `/` for the floating address";
+    by(Manage, requirement, |request: clusterd::RevokeAcmeCertificateRequest, needs| {
+        let path = if request.floating { "/".to_owned() } else { super::needs::node_path(&needs.node) };
+        needs.on(path, &[SysModify]);
+    })
 }
 
 fn audit_guest() -> Method {
@@ -141,7 +183,14 @@ fn membership() -> Services {
                 each("GetNode", audit_node),
             ],
         ),
-        service("quorate.gateway.v1.DiagnosticsService", [each("ExamineNode ExamineCluster", audit)]),
+        service(
+            "quorate.gateway.v1.DiagnosticsService",
+            [
+                each("ExamineNode ExamineCluster ListFindings", audit),
+                each("MuteFinding UnmuteFinding", || cluster(Manage, &[SysModify])),
+            ],
+        ),
+        service("quorate.gateway.v1.FindingService", [each("ReportFindings", audit)]),
         service(
             "quorate.cluster.v1.ProcedureService",
             [
@@ -210,6 +259,24 @@ fn membership() -> Services {
         service(
             "quorate.cluster.v1.NodeOptionsService",
             [each("GetNodeOptions", audit_node), each("SetNodeOptions", || node(Manage, &[SysModify]))],
+        ),
+        service(
+            "quorate.cluster.v1.AcmeService",
+            [
+                each("ListAcmeAccounts ListAcmePlugins", audit),
+                each("RegisterAcmeAccount UpdateAcmeAccount", || cluster(Manage, &[SysModify])),
+                each("DeactivateAcmeAccount GetAcmeDirectory", || cluster(Manage, &[SysModify])),
+                each("SetAcmePlugin DeleteAcmePlugin", || cluster(Manage, &[SysModify])),
+                each("OrderAcmeCertificate RevokeAcmeCertificate", acme_certificate),
+            ],
+        ),
+        service(
+            "quorate.cluster.v1.CertificateService",
+            [
+                each("ListCertificates", audit_node),
+                each("SetCustomCertificate DeleteCustomCertificate", || node(Manage, &[SysModify])),
+                each("SetFloatingCertificate DeleteFloatingCertificate", || cluster(Manage, &[SysModify])),
+            ],
         ),
         service("quorate.cluster.v1.SshKeyService", [each("UpdateSshKeys", || only(Local))]),
         service(
@@ -458,6 +525,25 @@ fn guest_services() -> Services {
             [
                 each("GetHost BeginMigration EndMigration StartIncoming StopIncoming", || only(Local)),
                 each("Commit GetOwner Resume ReleaseSource Qmp", || only(Local)),
+            ],
+        ),
+        service(
+            "quorate.system.v1.SystemService",
+            [
+                each("ListServices ListDisks GetSmart", audit_node),
+                each("ReadJournal", || node(Read, &[SysSyslog])),
+                each("ListPackageUpdates", || node(Read, &[SysAudit, SysModify])),
+                each("GetReport", || {
+                    const REPORT: &str = "`Sys.Audit` and `Sys.Syslog` on `/` and on the node; `VM.Audit` on `/vms`; `Datastore.Audit` on `/storage`";
+                    by(Read, REPORT, |(): (), needs| {
+                        for path in ["/".to_owned(), format!("/nodes/{}", needs.node)] {
+                            needs.on(path.clone(), &[SysAudit]);
+                            needs.on(path, &[SysSyslog]);
+                        }
+                        needs.on("/vms", &[VmAudit]);
+                        needs.on("/storage", &[DatastoreAudit]);
+                    })
+                }),
             ],
         ),
         service(

@@ -102,6 +102,7 @@ pub fn daemon_of(service: &str) -> Option<&'static str> {
         | "quorate.guest.v1.ContainerService"
         | "quorate.guest.v1.ContentService"
         | "quorate.guest.v1.HoldService"
+        | "quorate.system.v1.SystemService"
         | "quorate.usage.v1.UsageService"
         | "quorate.guest.v1.StorageConfigService"
         | "quorate.guest.v1.MigrationSupportService"
@@ -110,7 +111,9 @@ pub fn daemon_of(service: &str) -> Option<&'static str> {
         | "quorate.ha.v1.MaintenanceService"
         | "quorate.ha.v1.MoverService"
         | "quorate.ha.v1.PlacementService" => Some("had"),
-        "quorate.gateway.v1.ClusterService" | "quorate.gateway.v1.DiagnosticsService" => Some("clusterd"),
+        "quorate.gateway.v1.ClusterService"
+        | "quorate.gateway.v1.DiagnosticsService"
+        | "quorate.gateway.v1.FindingService" => Some("clusterd"),
         _ if service.starts_with("quorate.cluster.v1.") => Some("clusterd"),
         _ => None,
     }

@@ -54,7 +54,6 @@ pub(crate) struct Tasks {
 }
 
 /// Where a task is.
-#[expect(clippy::large_enum_variant, reason = "a temporary of one call")]
 enum Place {
     Here(Record),
     There(Client),

@@ -14,6 +14,7 @@
 //! | [`jobs`] | `jobs.cfg`, calendar events, the state of backup jobs |
 //! | [`datacenter`] | `datacenter.cfg` |
 //! | [`node_options`] | `nodes/NODE/config` |
+//! | [`acme`] | a node's ACME domains, `priv/acme/plugins.cfg` |
 //! | [`users`], [`access`] | `user.cfg`; privileges, roles and their evaluation |
 //! | [`credentials`] | `priv/shadow.cfg`, `priv/tfa.cfg`, `priv/token.cfg`, `domains.cfg` |
 //! | [`ssh_keys`] | `priv/authorized_keys`, `priv/known_hosts` |
@@ -28,6 +29,7 @@
 //! | [`cidr`], [`version`] | networks; versions of Quorate, QEMU and machine types |
 
 pub mod access;
+pub mod acme;
 pub mod cidr;
 pub mod content;
 pub mod cpu;

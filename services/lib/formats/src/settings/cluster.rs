@@ -134,8 +134,9 @@ pub static DATACENTER: Schema = lenient(&[
     ignored("replication", Any, "there is no storage replication"),
     ignored("max_workers", Any, "it does not limit parallel tasks"),
     options("next-id", None, &NEXT_ID),
-    implemented("http_proxy", Any, "the proxy for downloads to a storage"),
-    ignored("email_from notify", Any, "no mail is sent"),
+    implemented("http_proxy", Any, "the proxy for downloads, notifications and ACME"),
+    implemented("email_from", Any, "the default sender of sendmail targets"),
+    ignored("notify", Any, "the matchers of notifications.cfg select what is sent"),
     ignored("u2f webauthn", Any, "these second factors are not available"),
     ignored("user-tag-access registered-tags", Any, "every administrator can set every tag"),
     ignored("keyboard language console tag-style consent-text location", Any, "the web UI does not use it"),
@@ -289,13 +290,15 @@ const fn data(paths: &'static str, note: &'static str) -> DataFile {
 /// The files that are read and have no table of keys.
 pub static DATA: &[DataFile] = &[
     data("priv/shadow.cfg", "password hashes; an invalid or repeated line draws a warning"),
+    data("priv/acme/ACCOUNT priv/acme/plugins.cfg", "ACME accounts and plugins; an order validates them"),
     data("priv/token.cfg", "secrets of API tokens, for the VerifyToken call only"),
     data("priv/authorized_keys priv/known_hosts", "SSH keys; their options are kept for sshd and ssh"),
     data(
         "pve-root-ca.pem priv/pve-root-ca.key nodes/NODE/pve-ssl.pem",
         "the cluster CA and node certificates",
     ),
-    data("nodes/NODE/pveproxy-ssl.pem nodes/NODE/pveproxy-ssl.key", "a certificate for browsers"),
+    data("nodes/NODE/pveproxy-ssl.pem nodes/NODE/pveproxy-ssl.key", "a node's custom certificate"),
+    data("floating-ssl.pem priv/floating-ssl.key", "the custom certificate of the floating address"),
     data(
         "priv/corosync.key priv/qdevice.pem priv/qdevice.key",
         "the next ring key; the QDevice's credentials",
@@ -315,6 +318,12 @@ pub static DATA: &[DataFile] = &[
     data("priv/quorate/update.json", "state of the rolling update"),
     data("ha/manager_status ha/crm_commands ha/disarm nodes/NODE/lrm_status", "state of HA"),
     data("ha/maintenance.json", "state of maintenance and rebalancing"),
+    data("mutes.json", "muted findings"),
+    data("notifications.cfg priv/notifications.cfg", "notification targets and matchers, and their secrets"),
+    data(
+        "nodes/NODE/acme-order.json floating-acme-order.json priv/quorate/certificate-renewal",
+        "state of certificate renewals",
+    ),
     data("floating-address.json", "the floating address"),
     data("priv/lease priv/lock migrations/VMID.json migrations/left", "leases, locks and migration records"),
 ];
@@ -334,6 +343,5 @@ pub static UNREAD: &[UnreadFile] = &[
     ),
     unread("ha/fence.cfg", Support::Ignored, "a node fences itself; fence devices are not used"),
     unread("status.cfg", Support::Ignored, "no metrics are sent to these servers"),
-    unread("notifications.cfg", Support::Ignored, "no notifications are sent"),
     unread("sdn/zones.cfg", Support::Ignored, "no SDN zones are created, and no bridges for sdn/vnets.cfg"),
 ];

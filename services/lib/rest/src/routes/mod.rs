@@ -1,16 +1,22 @@
 //! The routes, one module per area.
 
 mod access;
+mod acme;
 mod backup;
+mod certificates;
 mod cluster;
 mod content;
 mod guest;
 mod ha;
+mod health;
+mod journal;
 mod nodes;
+mod notifications;
 mod resources;
 mod rrddata;
 mod section;
 mod storage;
+mod system;
 mod tasks;
 mod version;
 // modules
@@ -23,8 +29,10 @@ pub(crate) fn all() -> Vec<Route> {
         backup::routes(),
         content::routes(),
         ha::routes(),
+        health::routes(),
         storage::routes(),
         nodes::routes(),
+        notifications::routes(),
         resources::routes(),
         rrddata::routes(),
         guest::routes(),
@@ -32,6 +40,10 @@ pub(crate) fn all() -> Vec<Route> {
         cluster::routes(),
         tasks::routes(),
         version::routes(),
+        certificates::routes(),
+        system::routes(),
+        journal::routes(),
+        acme::routes(),
         // tables
     ];
     tables.into_iter().flatten().collect()
