@@ -12,7 +12,7 @@ use quorate_types::Reason;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    config::{Config, Sources},
+    config::{Config, Entry, Sources},
     notification::{Notification, line},
     spool::Spool,
     target::mail,
@@ -86,7 +86,10 @@ impl Queue {
         self.syntax_error = parsed.as_ref().err().cloned();
         let Ok(config) = parsed.map(Arc::new) else { return false };
         let is_changed = self.config.replace(config.clone()).is_none_or(|old| old.sources != config.sources);
-        let exists = |target: &str| [DIRECT, UNROUTED].contains(&target) || config.accepts(target);
+        // A target that has lost its recipients keeps its backlog.
+        let exists = |target: &str| {
+            [DIRECT, UNROUTED].contains(&target) || config.target(target).is_some_and(Entry::is_enabled)
+        };
         for (id, message) in self.messages.clone() {
             if message.target == UNROUTED {
                 self.route(&message.notification, &message.mailto, now);
@@ -160,7 +163,11 @@ impl Queue {
             // The longest backlog gives way, so that a dead target cannot displace the messages of a working one.
             let longest = self.backlogs().into_values().max_by_key(Vec::len).unwrap_or_default();
             if longest.len() > PER_TARGET_MAX || self.messages.len() > TOTAL_MAX {
-                self.discard(longest[0], "the queue was full", now);
+                let is_backup = |id: &u64| {
+                    self.messages[id].notification.fields.get("type").is_some_and(|it| it == "vzdump")
+                };
+                let evicted = longest.iter().copied().find(is_backup).unwrap_or(longest[0]);
+                self.discard(evicted, "the queue was full", now);
             }
         }
     }

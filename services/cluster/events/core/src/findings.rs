@@ -137,7 +137,7 @@ impl Planner {
             {
                 continue;
             }
-            let age = self.timers.age(format!("present {key} {}", entry.time));
+            let age = self.timers.age_across_gaps(format!("present {key} {}", entry.time));
             if age >= SETTLE / 2 {
                 // Another node goes first, because the fault may keep this one from delivering.
                 let delay =

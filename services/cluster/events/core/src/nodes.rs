@@ -83,6 +83,7 @@ impl Planner {
         if !seen.quorate {
             return self.plan_quorum_loss(seen, boards).into_iter().collect();
         }
+        self.quorate_entry = self.state.entry(&key(&self.node));
         let exists =
             |key: &str| key.strip_prefix(KEY_PREFIX).is_none_or(|node| seen.nodes.contains_key(node));
         self.state.ledger.retain(|key, _| exists(key));
@@ -94,7 +95,8 @@ impl Planner {
     }
 
     fn plan_quorum_loss(&mut self, seen: &Observation, boards: &Boards) -> Option<Due> {
-        if seen.nodes.is_empty() || self.state.entry(&key(&self.node)).is_open() {
+        let own = self.state.entry(&key(&self.node));
+        if seen.nodes.is_empty() || (own.is_open() && own != self.quorate_entry) {
             return None;
         }
         let (absent, members): (Vec<&str>, Vec<&str>) =

@@ -14,6 +14,8 @@ use crate::{
 pub const TICK: Duration = Duration::from_secs(2);
 /// The seconds after which the claim of a crashed or hung daemon is ignored.
 const CLAIM_TIMEOUT: u64 = 12;
+/// The seconds for which a node with a failing target leaves a message to the other members.
+const CLAIM_DELAY: u64 = 12;
 /// The seconds after the start of the daemon, or the return of a node, in which findings are still settling.
 pub(crate) const WARM_UP: u64 = 30;
 
@@ -56,6 +58,8 @@ pub struct Planner {
     pub(crate) previous_ha: Option<Ha>,
     /// The uptime at which each node was last absent.
     pub(crate) last_absent: BTreeMap<String, u64>,
+    /// This node's entry when it last had quorum. Even if open, it does not cover a later loss of quorum.
+    pub(crate) quorate_entry: Entry,
     claim: Option<u64>,
     is_idle: bool,
 }
@@ -103,12 +107,20 @@ impl Planner {
             return Vec::new();
         }
         if !has_claimed {
-            self.claim = Some(seen.time);
+            if !self.should_defer(seen) || self.timers.age("deferred".to_owned()) >= CLAIM_DELAY {
+                self.claim = Some(seen.time);
+            }
             return Vec::new();
         }
         let messages = due.into_iter().map(|due| self.commit(due, seen.time)).collect();
         self.remember_subjects(seen);
         messages
+    }
+
+    fn should_defer(&self, seen: &Observation) -> bool {
+        let mut findings = seen.findings.iter().flatten();
+        findings.any(|it| it.id == "NOTIFICATION_TARGET_FAILED" && it.node == self.node)
+            && seen.nodes.keys().any(|node| *node != self.node && !seen.is_absent(node))
     }
 
     fn first_claimant<'a>(&mut self, seen: &Observation, boards: &'a Boards) -> Option<&'a String> {

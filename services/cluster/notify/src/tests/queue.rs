@@ -81,3 +81,28 @@ fn messages_outlast_a_disk_error_a_missing_configuration_and_a_syntax_error() {
     queue.configure(Sources::default(), 0);
     assert!(queue.heads().is_empty() && reasons(&mut queue, 0).is_empty());
 }
+
+#[test]
+fn a_full_queue_drops_backup_results_first() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut queue = Queue::open(directory.path().into());
+    queue.configure(sources(CONFIG, ""), 0);
+    queue.submit(&sample(), &[], None);
+    let mut backup = sample();
+    backup.fields.insert("type".to_owned(), "vzdump".to_owned());
+    for _ in 0..PER_TARGET_MAX {
+        queue.submit(&backup, &[], None);
+    }
+    assert_eq!((queue.heads()[0].0, queue.status("a").0), (1, PER_TARGET_MAX));
+}
+
+#[test]
+fn a_backlog_outlasts_the_address_of_root() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut queue = Queue::open(directory.path().into());
+    let emails = BTreeMap::from([("root@pam".to_owned(), "root@example.org".to_owned())]);
+    queue.configure(Sources { emails, ..Sources::default() }, 0);
+    queue.submit(&sample(), &[], None);
+    queue.configure(Sources::default(), 0);
+    assert_eq!(queue.status("mail-to-root").0, 1);
+}

@@ -186,6 +186,38 @@ proptest! {
     }
 
     #[test]
+    fn a_loss_of_quorum_is_reported_even_before_the_return_is(mut world in world()) {
+        world.nodes[0].partition = 1;
+        world.expect(40, &["No quorum on n0", "Node n0 is down"]);
+        world.nodes[0].partition = 0;
+        world.run(20);
+        (1..5).for_each(|index| world.power_off(index));
+        world.expect(200, &["No quorum on n0"]);
+    }
+
+    #[test]
+    fn a_node_with_a_failing_target_sends_late(mut world in world()) {
+        let id = "NOTIFICATION_TARGET_FAILED".to_owned();
+        world.findings = vec![Finding { id, ..finding("n1", FindingState::Muted) }];
+        (2..5).for_each(|index| world.crash_daemon(index));
+        world.run(20);
+        world.power_off(0);
+        world.expect(30, &[]);
+        world.expect(10, &["Node n0 is down"]);
+    }
+
+    #[test]
+    fn an_intermittent_finding_is_reported(mut world in world()) {
+        for _ in 0..5 {
+            world.findings = vec![finding("", FindingState::Error)];
+            world.run(20);
+            world.findings.clear();
+            world.run(10);
+        }
+        world.expect(0, &["Error: FULL"]);
+    }
+
+    #[test]
     fn findings_that_appear_together_share_a_message(mut world in world()) {
         for node in ["n1", "n2", "n3"] {
             world.findings.push(finding(node, FindingState::Error));
