@@ -12,7 +12,7 @@ use quorate_proto::{
 use quorate_types::Reason;
 
 use super::{
-    check::{CLUSTER, Depth, Memo, digest_of},
+    check::{CLUSTER, Depth, LOCAL, Memo, digest_of},
     evaluate::finding,
 };
 use crate::{LocalNode, error::Result};
@@ -20,11 +20,14 @@ use crate::{LocalNode, error::Result};
 /// The plans are reused for this long, unless the votes or the HA guests change.
 const LIFETIME: Duration = Duration::from_secs(60);
 
-pub(super) struct Capacity(Memo<Vec<Finding>>);
+/// Errors are kept too, so that retries back off.
+type Outcome = std::result::Result<Vec<Finding>, tonic::Status>;
+
+pub(super) struct Capacity(Memo<Outcome>);
 
 impl Capacity {
     pub(super) fn new() -> Self {
-        Self(Memo::new(LIFETIME, |found| !found.is_empty()))
+        Self(Memo::new(LIFETIME, |outcome: &Outcome| !outcome.as_ref().is_ok_and(Vec::is_empty)))
     }
 
     /// One finding for each node whose failure would leave an HA guest without a place.
@@ -39,12 +42,16 @@ impl Capacity {
         }
         let guests: Vec<_> = ha.services.iter().map(|it| (&it.sid, &it.node, &it.state)).collect();
         let votes = node.daemons.quorum_status().await?.total_votes;
-        self.0.get(depth, digest_of((guests, votes)), plan(node.daemons.channel("had"))).await
+        let check = async { Ok(plan(node.daemons.channel("had"), depth).await) };
+        Ok(self.0.get(depth, digest_of((guests, votes)), check).await??)
     }
 }
 
-async fn plan(had: DaemonChannel) -> Result<Vec<Finding>> {
-    let request = deadline(GetCapacityRequest::default(), CLUSTER);
+async fn plan(had: DaemonChannel, depth: Depth) -> Outcome {
+    let summary_only = depth == Depth::Periodic;
+    // A timeout is kept only if it occurs before the whole check is cancelled.
+    let limit = if summary_only { CLUSTER.saturating_sub(LOCAL / 2) } else { CLUSTER };
+    let request = deadline(GetCapacityRequest { summary_only, ..Default::default() }, limit);
     let response = PlacementServiceClient::new(had).get_capacity(request).await;
     Ok(response?.into_inner().nodes.iter().filter_map(of_node).collect())
 }
@@ -55,10 +62,14 @@ fn of_node(node: &NodeCapacity) -> Option<Finding> {
         let remedy = "bring the offline nodes back, or add a node or a QDevice";
         return Some(finding(Reason::FailoverCapacityLow, &node.node, reason, remedy));
     }
-    let first = node.plan.as_ref()?.unplaced.first()?;
-    let (count, vmid) = (node.unplaced_guests, first.guest.as_ref()?.vmid);
+    let count = node.unplaced_guests;
+    if count == 0 {
+        return None;
+    }
+    let first = node.plan.as_ref().and_then(|plan| plan.unplaced.first());
+    let example = first.and_then(|it| Some(format!(", such as {}: {}", it.guest.as_ref()?.vmid, it.reason)));
     let reason =
-        format!("if it fails, {count} HA guest(s) fit on no other node, such as {vmid}: {}", first.reason);
+        format!("if it fails, {count} HA guest(s) fit on no other node{}", example.unwrap_or_default());
     let remedy =
         "free memory, add a node, or change the guest's disks or rules; 'pvecm capacity' shows the plans";
     Some(finding(Reason::FailoverCapacityLow, &node.node, reason, remedy))

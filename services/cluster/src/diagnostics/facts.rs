@@ -66,6 +66,8 @@ pub(super) struct Collector {
     /// Makes the other nodes share one examination if `last` is too old.
     renewal: tokio::sync::Mutex<()>,
     sync_time: Memo<Option<Duration>>,
+    /// Held by the thread that tests the disk, so that a hung disk blocks only one.
+    disk_test: Arc<tokio::sync::Mutex<()>>,
     volumes: Memo<RescanVolumesResponse>,
     kvm: Memo<bool>,
     conflicts: Memo<Vec<Finding>>,
@@ -95,7 +97,8 @@ impl Collector {
             sync_time: Memo::new(10 * MINUTE, |time| {
                 time.is_none_or(|time| time > super::evaluate::SYNC_MAX)
             }),
-            volumes: Memo::new(60 * MINUTE, |scan| !scan.strays.is_empty() || !scan.problems.is_empty()),
+            disk_test: Arc::default(),
+            volumes: Memo::new(60 * MINUTE, storages::needs_recheck),
             kvm: Memo::new(10 * MINUTE, |_| false),
             conflicts: Memo::new(60 * MINUTE, |found| !found.is_empty()),
             conf_problem: Memo::new(MINUTE, |problem| !problem.is_empty()),
@@ -143,7 +146,8 @@ impl Collector {
         let (node, received) = (&*self.node, SystemTime::now());
         let state_dir = node.root.state_dir(STATE_DIR);
         let timed_sync = async {
-            Ok(tokio::time::timeout(LOCAL, sync_time(state_dir.clone())).await.unwrap_or(Some(LOCAL)))
+            let test = sync_time(state_dir.clone(), self.disk_test.clone());
+            Ok(tokio::time::timeout(LOCAL, test).await.unwrap_or(Some(LOCAL)))
         };
         let reported = async {
             // Listing the storages probes them, and guestd reports the result of the last probe.
@@ -314,9 +318,11 @@ fn free_bytes(place: &Path) -> Result<u64> {
 }
 
 /// Median latency of a write and fsync; `None` if the write fails.
-async fn sync_time(place: PathBuf) -> Option<Duration> {
+async fn sync_time(place: PathBuf, in_flight: Arc<tokio::sync::Mutex<()>>) -> Option<Duration> {
+    let guard = in_flight.lock_owned().await;
     let path = place.join("disk-check");
     let tried = tokio::task::spawn_blocking(move || {
+        let _guard = guard;
         let mut times = (0..TRIES).map(|_| sync_once(&path)).collect::<io::Result<Vec<Duration>>>();
         let _ = std::fs::remove_file(&path);
         if let Ok(times) = &mut times {
@@ -348,8 +354,16 @@ mod tests {
     #[tokio::test]
     async fn the_disk_is_tried_and_nothing_stays_on_it() {
         let place = tempfile::tempdir().unwrap();
-        assert!(sync_time(place.path().to_owned()).await.is_some());
+        assert!(sync_time(place.path().to_owned(), Arc::default()).await.is_some());
         assert_eq!(std::fs::read_dir(place.path()).unwrap().count(), 0);
-        assert_eq!(sync_time(place.path().join("nowhere")).await, None);
+        assert_eq!(sync_time(place.path().join("nowhere"), Arc::default()).await, None);
+    }
+
+    #[tokio::test]
+    async fn a_disk_test_waits_for_the_previous_one() {
+        let (place, in_flight) = (tempfile::tempdir().unwrap(), Arc::new(tokio::sync::Mutex::new(())));
+        let _hung = in_flight.lock().await;
+        let next = sync_time(place.path().join("nowhere"), in_flight.clone());
+        assert!(tokio::time::timeout(Duration::from_millis(100), next).await.is_err());
     }
 }

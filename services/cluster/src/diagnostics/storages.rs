@@ -32,6 +32,7 @@ use crate::{
 
 /// guestd responds within half a second, even with a hung storage.
 const TIMEOUT: Duration = Duration::from_secs(3);
+const TOO_SLOW: &str = "the scan took more than";
 
 /// Probes all storages. Unsupported types have findings of their own.
 pub(super) async fn offline(node: &LocalNode) -> Result<Vec<OfflineStorage>> {
@@ -55,11 +56,16 @@ pub(super) async fn volumes(node: &LocalNode) -> Result<RescanVolumesResponse> {
     match guestd.rescan_volumes(deadline(request, TIMEOUT)).await {
         Ok(response) => Ok(response.into_inner()),
         Err(status) if matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled) => {
-            let problem = format!("the scan took more than {} s", TIMEOUT.as_secs());
+            let problem = format!("{TOO_SLOW} {} s", TIMEOUT.as_secs());
             Ok(RescanVolumesResponse { problems: vec![problem], ..Default::default() })
         }
         Err(status) => Err(status.into()),
     }
+}
+
+/// Whether to repeat a scan early. One that timed out is expensive, and may still be running.
+pub(super) fn needs_recheck(scan: &RescanVolumesResponse) -> bool {
+    !scan.strays.is_empty() || scan.problems.iter().any(|problem| !problem.starts_with(TOO_SLOW))
 }
 
 /// At most one warning of each kind per node. A volume on a shared storage is named once.

@@ -2,6 +2,10 @@
 
 use guestd_qemu::{vm::RunState, write_back};
 use quorate_daemon::findings::{Finding, error};
+use quorate_formats::ha::{
+    Sid,
+    resources::{self, RequestedState, Resources},
+};
 use quorate_types::{GuestKind, Reason, Vmid};
 
 use crate::{
@@ -13,8 +17,18 @@ use crate::{
 /// The guests with an [outage](crate::registry::outages). Forgets those that this node is no longer to start.
 pub(super) async fn down(guests: &Guests) -> Result<Vec<Finding>, Error> {
     let mut findings = Vec::new();
-    for (vmid, outage) in guests.outages.all() {
-        let Some(kind) = kind_if_startable(guests, vmid).await? else {
+    let outages = guests.outages.all();
+    if outages.is_empty() {
+        return Ok(findings);
+    }
+    let text = guests.store.get(resources::PATH).await?.map(|file| file.text()).unwrap_or_default();
+    let listed = Resources::parse(&text).ok().map(|parsed| parsed.all());
+    for (vmid, outage) in outages {
+        let sid: Sid = vmid.into();
+        let may_be_managed = listed
+            .as_ref()
+            .is_none_or(|all| all.get(&sid).is_some_and(|it| it.wanted != RequestedState::Ignored));
+        let Some(kind) = kind_if_startable(guests, vmid, may_be_managed).await? else {
             guests.outages.end(vmid);
             continue;
         };
@@ -30,8 +44,12 @@ pub(super) async fn down(guests: &Guests) -> Result<Vec<Finding>, Error> {
 }
 
 /// `None` for a guest that has left this node or become a template, and for an HA guest, which had restarts or reports.
-async fn kind_if_startable(guests: &Guests, vmid: Vmid) -> Result<Option<GuestKind>, Error> {
-    if ha::state_of(guests, vmid).await?.is_managed {
+async fn kind_if_startable(
+    guests: &Guests,
+    vmid: Vmid,
+    may_be_managed: bool,
+) -> Result<Option<GuestKind>, Error> {
+    if may_be_managed && ha::state_of(guests, vmid).await?.is_managed {
         return Ok(None);
     }
     match guests.load_config(vmid).await {

@@ -8,6 +8,8 @@ use std::{
     fs,
     os::unix::fs::MetadataExt as _,
     path::PathBuf,
+    sync::Arc,
+    time::Duration,
 };
 
 use guestd_volumes::VolumeUsers;
@@ -24,6 +26,10 @@ use quorate_proto::guest::v1::{
 };
 use quorate_storage::Plugin;
 use quorate_types::{GuestKind, Vmid};
+use tokio::{
+    sync::{Semaphore, SemaphorePermit},
+    time::timeout,
+};
 
 use crate::{
     engine,
@@ -31,6 +37,11 @@ use crate::{
     ops::snapshot::container::native::TEMPORARY,
     registry::Guests,
 };
+
+/// Limits the dry runs for all guests, which the health monitor repeats. On a hung storage, each occupies a thread.
+static DRY_RUNS: Semaphore = Semaphore::const_new(4);
+/// How long such a dry run waits for a permit.
+const PERMIT_WAIT: Duration = Duration::from_secs(2);
 
 /// The same for all IDs of one volume: storages can overlap, also through links and mounts.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,6 +67,15 @@ pub(crate) async fn rescan(
     if let Some(vmid) = only {
         guests.load_config(vmid).await?;
     }
+    let permit = if request.dry_run && only.is_none() {
+        let Ok(Ok(permit)) = timeout(PERMIT_WAIT, DRY_RUNS.acquire()).await else {
+            let problem = "earlier scans are still running; check this node's storages".to_owned();
+            return Ok(RescanVolumesResponse { problems: vec![problem], ..Default::default() });
+        };
+        Some(Arc::new(permit))
+    } else {
+        None
+    };
     let (users, mut response) = (guests.volumes.volume_users().await?, RescanVolumesResponse::default());
     let mut by_owner: BTreeMap<Vmid, Vec<Listed>> = BTreeMap::new();
     for entry in guests.storages.storage_config().await?.all() {
@@ -63,7 +83,7 @@ pub(crate) async fn rescan(
         if !holds_guests || !STORAGE.implements(&entry.kind) || !guests.storages.is_meant_to_use(entry) {
             continue;
         }
-        match list(guests, &users, &entry.name, only).await {
+        match list(guests, &users, &entry.name, only, permit.clone()).await {
             Ok(found) => {
                 found.into_iter().for_each(|(owner, one)| by_owner.entry(owner).or_default().push(one))
             }
@@ -119,9 +139,12 @@ async fn list(
     users: &VolumeUsers,
     name: &str,
     only: Option<Vmid>,
+    permit: Option<Arc<SemaphorePermit<'static>>>,
 ) -> Result<Vec<(Vmid, Listed)>, Error> {
     let storage = guests.storages.storage(name).await?;
     let read = move |plugin: &dyn Plugin| {
+        // A hung listing outlives its scan.
+        let _permit = permit;
         let found = plugin.inventory(only)?.into_iter();
         Ok(found
             .map(|(id, usage)| (id, usage.virtual_bytes, fs::metadata(usage.path).ok()))
