@@ -66,7 +66,10 @@ async fn findings(node: &Node, expected: &[&str]) {
         let report = document(node, "pvecm doctor").await;
         let own = report["warnings"].as_array().unwrap().iter().filter(|it| it["node"] == node.name());
         let found: Vec<_> = own.filter_map(|it| it["id"].as_str()?.strip_prefix("ACME_")).collect();
-        if found == expected { Ok(()) } else { Err(report.to_string()) }
+        // On a loaded host, the node or its check may time out.
+        let was_checked = report["nodes"].as_array().unwrap().iter().any(|it| it["name"] == node.name())
+            && !report.to_string().contains("the check 'acme'");
+        if was_checked && found == expected { Ok(()) } else { Err(report.to_string()) }
     })
     .await;
 }
