@@ -219,6 +219,11 @@ async fn unusable_certificates_are_rejected_or_reported(node: &Node) {
 }
 
 async fn an_invalid_node_certificate_is_replaced(lab: &Lab) {
+    let clock_wait = Duration::from_secs(300);
+    cluster_tests::wait::within("clusterd trusts the host's clock", clock_wait, async || {
+        (quorate_daemon::clock::since_boot() > clock_wait).then_some(()).ok_or("the host has just booted")
+    })
+    .await;
     let (node, now) = (lab.node(2), SystemTime::now());
     let directory = identity::directory(node.root());
     let key = Identity::load(&directory).unwrap().key;

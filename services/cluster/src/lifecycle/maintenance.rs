@@ -32,6 +32,8 @@ use crate::{
 const CHECK_INTERVAL: Duration = Duration::from_secs(15);
 /// The start of 2025 in Unix seconds. An earlier clock has not been set yet.
 const CLOCK_MIN: u64 = 1_735_689_600;
+/// The time after boot in which NTP may still correct a clock by which the certificate is not valid yet.
+const CLOCK_WAIT: Duration = Duration::from_secs(300);
 /// Interval after a successful pass.
 const INTERVAL: Duration = Duration::from_secs(3600);
 /// Bounds of the retry backoff. Retries never stop, since a cluster may lack quorum for a long time.
@@ -120,7 +122,7 @@ pub async fn update(node: &LocalNode, force: bool) -> Result<UpdateCertificatesR
 }
 
 /// Whether this node has completed its create, join or adoption, whatever certificate it has now.
-async fn is_member(node: &LocalNode) -> bool {
+pub(super) async fn is_member(node: &LocalNode) -> bool {
     node.local_conf().is_some()
         && adopt::check_nothing_pending(node).is_ok()
         && node.gateway_of(node.name.as_str()).await.is_some()
@@ -150,6 +152,9 @@ async fn reconcile(node: &LocalNode) -> Result<bool> {
     // Not during a create or join, and only on a replica of the cluster's store.
     let Some(_busy) = node.begin_pass() else { return Ok(false) };
     let identity = node.identity.current();
+    if SystemTime::now() < identity.facts.not_before && quorate_daemon::clock::since_boot() < CLOCK_WAIT {
+        return Ok(false);
+    }
     if identity.ca().is_none() && !is_member(node).await {
         if let Some(fault) = wanted(node, false).fault(&identity.chain[0], None)
             && quorate_daemon::clock::now() > CLOCK_MIN

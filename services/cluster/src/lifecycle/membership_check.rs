@@ -66,7 +66,11 @@ pub async fn verify(node: &LocalNode) -> VerifyMembershipResponse {
     let is_listed = conf.node_named(node.name.as_str()).is_some();
     let as_member = if is_listed { version } else { version.saturating_sub(1) };
     let path = node.root.state_dir(STATE_DIR).join(FILE);
-    if let Some(denial) = Denial::read(&path).filter(|denial| denial.holds(&certificate, as_member)) {
+    // The self-signed certificate that replaces a lost one is no new membership.
+    let is_lost = node.identity.current().ca().is_none() && super::maintenance::is_member(node).await;
+    let holds =
+        |denial: &Denial| denial.holds(if is_lost { &denial.certificate } else { &certificate }, as_member);
+    if let Some(denial) = Denial::read(&path).filter(holds) {
         return VerifyMembershipResponse { denied_by: denial.by };
     }
     let denied = if is_listed { ask_all(node, &conf).await } else { Some((node.name.to_string(), version)) };
