@@ -14,16 +14,18 @@ import subprocess
 import sys
 import threading
 import warnings
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 
-def record(message):
+def record(message: dict[str, Any]) -> None:
     with open("received", "a") as file:
         file.write(json.dumps(message) + "\n")
 
 
 class HttpHandler(http.server.BaseHTTPRequestHandler):
-    def respond(self):
+    def respond(self) -> None:
         body = self.rfile.read(int(self.headers.get("content-length", 0))).decode()
         headers = {name.lower(): value for name, value in self.headers.items()}
         status = int(Path("status").read_text())
@@ -36,18 +38,18 @@ class HttpHandler(http.server.BaseHTTPRequestHandler):
 
     do_GET = do_POST = do_PUT = respond
 
-    def log_message(self, *_):
+    def log_message(self, format: str, *args: Any) -> None:
         pass
 
 
 class SmtpHandler:
-    async def handle_RCPT(self, _server, _session, envelope, address, _options):
+    async def handle_RCPT(self, _server: Any, _session: Any, envelope: Any, address: str, _options: Any) -> str:
         if address.startswith("unknown@"):
             return "550 no such user"
         envelope.rcpt_tos.append(address)
         return "250 OK"
 
-    async def handle_DATA(self, _server, _session, envelope):
+    async def handle_DATA(self, _server: Any, _session: Any, envelope: Any) -> str:
         mail = email.message_from_bytes(envelope.content, policy=email.policy.default)
         body = mail.get_content().replace("\r\n", "\n")
         addresses = {"from": envelope.mail_from, "to": envelope.rcpt_tos}
@@ -55,13 +57,13 @@ class SmtpHandler:
         return "250 OK"
 
 
-def http_server():
+def http_server() -> tuple[int, Callable[[], None]]:
     server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), HttpHandler)
     return server.server_port, server.serve_forever
 
 
-def smtp_server(mode, user, password):
-    from aiosmtpd.smtp import SMTP, AuthResult
+def smtp_server(mode: str, user: str, password: str) -> tuple[int, Callable[[], None]]:
+    from aiosmtpd.smtp import SMTP, AuthResult  # type: ignore[import-not-found]
 
     command = (
         "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key.pem -out ca.pem"
@@ -71,10 +73,10 @@ def smtp_server(mode, user, password):
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain("ca.pem", "key.pem")
 
-    def authenticate(_server, _session, _envelope, _mechanism, data):
+    def authenticate(_server: Any, _session: Any, _envelope: Any, _mechanism: str, data: Any) -> Any:
         return AuthResult(success=(data.login.decode(), data.password.decode()) == (user, password), handled=False)
 
-    def session():
+    def session() -> Any:
         options = {"tls_context": tls, "require_starttls": True} if mode == "starttls" else {"auth_require_tls": False}
         return SMTP(SmtpHandler(), hostname="smtp", authenticator=authenticate, auth_required=True, **options)
 

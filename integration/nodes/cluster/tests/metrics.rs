@@ -66,9 +66,11 @@ async fn scenarios_without_faults() {
 }
 
 async fn the_page_has_the_documented_names_and_no_others(lab: &Lab) {
-    let page = wait::until("had has computed the failover capacity", async || {
+    let page = wait::until("the failover capacity and the findings are known", async || {
         let page = page(lab.node(1)).await;
-        let is_computed = page.names().any(|name| family(name) == "ha_failover_unplaced_guests");
+        let is_computed = ["ha_failover_unplaced_guests", "quorate_health_findings_by_id"]
+            .iter()
+            .all(|late| page.names().any(|name| family(name) == *late));
         is_computed.then_some(page).ok_or("the metric is missing")
     })
     .await;

@@ -6,6 +6,8 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use quorate_types::Reason;
+
 use crate::{
     Board, Boards, Finding, Ha, Message, Presence, State, ledger::Entry, message::digest, timers::Timers,
 };
@@ -119,7 +121,7 @@ impl Planner {
 
     fn should_defer(&self, seen: &Observation) -> bool {
         let mut findings = seen.findings.iter().flatten();
-        findings.any(|it| it.id == "NOTIFICATION_TARGET_FAILED" && it.node == self.node)
+        findings.any(|it| it.id == Reason::NotificationTargetFailed.as_str() && it.node == self.node)
             && seen.nodes.keys().any(|node| *node != self.node && !seen.is_absent(node))
     }
 
