@@ -89,6 +89,12 @@ impl Watchdog {
         if let Some(Feeder { device, timeout, .. }) = &feeder {
             let (device, seconds) = (device.display(), timeout.as_secs());
             tracing::info!(%device, seconds, "watchdog armed; it resets this node if HA guests outlive the lease");
+        } else {
+            // guestd and the guards would take the socket of a killed feeder for an armed watchdog.
+            match std::fs::remove_file(root.run_dir().join(SOCKET)) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
+                _ => {}
+            }
         }
         Ok(Self { root, feeder })
     }
@@ -232,7 +238,21 @@ impl Feeder {
 
 #[cfg(test)]
 mod tests {
+    use quorate_daemon::NodeConfig;
+
     use super::*;
+
+    #[tokio::test]
+    async fn a_node_without_a_watchdog_keeps_no_socket_of_a_dead_feeder() {
+        let directory = tempfile::tempdir().unwrap();
+        let daemon =
+            Daemon::new("had", Root::new(directory.path()), NodeConfig::named("n1".parse().unwrap()));
+        std::fs::create_dir_all(daemon.root.run_dir()).unwrap();
+        let socket = daemon.root.run_dir().join(SOCKET);
+        drop(std::os::unix::net::UnixListener::bind(&socket).unwrap());
+        assert_eq!(Watchdog::attach(&daemon).await.unwrap().fence_delay(), Duration::ZERO);
+        assert!(!socket.exists());
+    }
 
     #[tokio::test]
     async fn the_fence_delay_covers_a_feeder_that_is_killed_just_before_the_reset() {

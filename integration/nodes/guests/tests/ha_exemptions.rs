@@ -373,6 +373,30 @@ async fn a_vm_is_exempt_while_a_shared_directory_has_no_locks_between_hosts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_vm_that_started_without_image_locks_is_exempt_once_its_storage_requires_them() {
+    if !has_qemu() {
+        return;
+    }
+    let lab = Lab::cluster(1).await;
+    let node = lab.node(1);
+    cli::put(node, "storage.cfg", &format!("{SHARED}\timage-locking 0\n")).await;
+    let qemu = protect(node).await;
+    let is_covered = async || lease(node).exempt.is_empty().then_some(()).ok_or("it is exempt");
+    assert!(is_covered().await.is_ok());
+
+    run_ok(node, "pvesm", &["set", "local", "--image-locking", "1"]).await;
+    shows(node, &["vm:100: neither fenced nor recovered automatically", "was opened without a lock"]).await;
+    assert_eq!(pid(node, "100").await, qemu);
+
+    for (command, state) in [("stop", "stopped"), ("start", "running")] {
+        done(node, &[command, "100"]).await;
+        status_is(node, "100", state).await;
+    }
+    counted(node, "100", 18).await;
+    wait::until("the restart has locked its disk", is_covered).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn guestd_announces_the_write_back_of_a_vm_that_it_kills_in_place_of_its_guard() {
     if !can_mount_views() {
         return;

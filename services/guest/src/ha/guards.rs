@@ -19,7 +19,7 @@ use quorate_types::Vmid;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    late_writes::{examine_running, open_risk},
+    late_writes::{Examiner, open_risk},
     managed_resources,
     volume_marks::prepare_guard,
 };
@@ -36,13 +36,16 @@ pub(crate) async fn supervise_guards(guests: Arc<Guests>, shutdown: Cancellation
     let mut parsed = (None, Some(Vec::new()));
     let mut was_revocable = false;
     let (mut turn, mut at_risk) = (0, BTreeSet::new());
+    let mut examiner = Examiner::default();
     let mut ticks = tokio::time::interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     while shutdown.run_until_cancelled(ticks.tick()).await.is_some() {
         if guests.vmids_with_process().is_empty() {
             continue;
         }
+        let mut storages = None;
         let read = async {
+            storages = guests.storages.storage_config().await.ok();
             Ok::<_, Error>((guests.store.get(resources::PATH).await?, super::ignores_all(&guests).await?))
         };
         // If the files cannot be read, no guard is removed, and dead ones are still replaced.
@@ -80,6 +83,7 @@ pub(crate) async fn supervise_guards(guests: Arc<Guests>, shutdown: Cancellation
                 lease = super::local_lease(&guests);
             }
         }
+        examiner.check(&guests, storages.as_ref());
     }
 }
 
@@ -129,9 +133,6 @@ async fn check_guard(guests: &Arc<Guests>, vmid: Vmid, lease: &LocalLease, manag
         && let Err(error) = prepare_guard(guests, vmid).await
     {
         tracing::warn!(vmid = vmid.get(), error = chain(&error), "cannot record the takeover marks");
-    }
-    if is_first && guests.containers.get(vmid).is_none() {
-        tokio::spawn(examine_running(guests.clone(), vmid));
     }
     let armed = match guests.containers.get(vmid) {
         Some(container) => container.start_guard(&guests.storages.node, new_epoch).await.map_err(Error::from),

@@ -3,30 +3,40 @@
 //! A start examines the configured files, because an incoming QEMU locks them only at the switchover. The files that QEMU has open
 //! show the rest, such as a hot-plugged disk or the target of a move.
 
-use std::{collections::BTreeMap, fs, path::PathBuf, sync::Arc};
+use std::{collections::BTreeMap, fs, path::PathBuf, sync::Arc, time::Duration};
 
 use quorate_formats::guest::{
     VmConfig,
     references::{self, Target},
     runtime::RuntimeFiles,
 };
+use quorate_formats::storage::StorageConfig;
 use quorate_open_images::{FileSystem, OpenFiles, is_exiting};
 use quorate_types::Vmid;
 use rustix::process::Pid;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::exemption::Admission;
 use crate::{error::Error, registry::Guests};
 
-/// The [`Risks`] of the VM's start, in its run directory.
+/// The VM's [`Risks`], in its run directory.
 const FILE: &str = "guard.risks";
 /// The last result of [`open_risk`], which applies while QEMU's exit waits for a storage.
 const OPEN_RISK_FILE: &str = "guard.open-risk";
+const UNLOCKED: &str = "was opened without a lock, as under 'image-locking 0' (restart or migrate the VM)";
+/// Interval between examinations of a VM, until their result is final.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// For each volume or path that is at risk, the cause.
 pub(crate) type Risks = BTreeMap<String, String>;
 
 /// Examines the file systems of a VM's writable files. With `image-locking 0`, the administrator has accepted the risk.
 pub(crate) async fn examine(guests: &Guests, config: &VmConfig) -> Result<Risks, Error> {
+    examine_with(guests, config, &OpenFiles::default()).await
+}
+
+/// Also finds the disks that are `open` without a lock: QEMU keeps the locking mode with which it has opened a file.
+async fn examine_with(guests: &Guests, config: &VmConfig, open: &OpenFiles) -> Result<Risks, Error> {
     let mut risks = Risks::new();
     for disk in references::active(config).into_iter().filter(|it| it.is_attached() && !it.is_read_only) {
         let path = match disk.volume() {
@@ -41,8 +51,14 @@ pub(crate) async fn examine(guests: &Guests, config: &VmConfig) -> Result<Risks,
             _ => continue,
         };
         let place = guests.storages.place_of(&path).await;
-        let file_system = place.io_as(move || FileSystem::of(&path).map_err(Error::file(&path))).await?;
-        if let Some(risk) = file_system.lock_risk() {
+        let inspect = move || {
+            let found = FileSystem::of(&path).and_then(|it| Ok((it, path.canonicalize()?)));
+            found.map_err(Error::file(&path))
+        };
+        let (file_system, path) = place.io_as(inspect).await?;
+        if let Some(risk) =
+            file_system.lock_risk().or_else(|| open.is_unlocked(&path).then(|| UNLOCKED.into()))
+        {
             risks.insert(disk.text, format!("{} {risk}", disk.key));
         }
     }
@@ -64,26 +80,86 @@ pub(crate) async fn admit<'a>(
     Ok(admission)
 }
 
-/// Examines a VM that got its first guard while running. QEMU's files do not include the TPM state.
-pub(super) async fn examine_running(guests: Arc<Guests>, vmid: Vmid) {
-    match async { examine(&guests, &guests.load_config(vmid).await?.config).await }.await {
-        Ok(risks) if risks.is_empty() => {}
-        Ok(risks) => {
-            record(&guests, vmid, &risks);
-            guests.notify_changed(vmid);
+/// Examines each VM when it gets its first guard, and again when `image-locking` changes on any storage.
+#[derive(Default)]
+pub(super) struct Examiner {
+    /// The storages with `image-locking 0`.
+    accepted: Vec<String>,
+    examinations: BTreeMap<Vmid, (Pid, AbortOnDropHandle<()>)>,
+}
+
+impl Examiner {
+    /// `storages` is `None` if storage.cfg cannot be read.
+    pub(super) fn check(&mut self, guests: &Arc<Guests>, storages: Option<&StorageConfig>) {
+        if let Some(storages) = storages {
+            let accepted = storages.all().iter().filter(|it| it.flag("image-locking", true) == Ok(false));
+            let accepted: Vec<String> = accepted.map(|it| it.name.clone()).collect();
+            if accepted != self.accepted {
+                *self = Self { accepted, ..Self::default() };
+            }
         }
-        Err(error) => tracing::warn!(vmid = vmid.get(), %error, "cannot examine the locks of the VM's disks"),
+        let mut earlier = std::mem::take(&mut self.examinations);
+        for vmid in guests.vmids_with_process() {
+            let Some(qemu) = guarded_qemu(guests, vmid) else { continue };
+            let start =
+                || (qemu, AbortOnDropHandle::new(tokio::spawn(examine_running(guests.clone(), vmid, qemu))));
+            self.examinations
+                .insert(vmid, earlier.remove(&vmid).filter(|it| it.0 == qemu).unwrap_or_else(start));
+        }
     }
 }
 
-/// Keeps the result of [`examine`] for as long as the VM runs.
-pub(crate) fn record(guests: &Guests, vmid: Vmid, risks: &Risks) {
-    let lines = risks.iter().map(|(disk, cause)| format!("{cause}\t{disk}")).collect::<Vec<_>>();
-    if !lines.is_empty()
-        && let Err(error) = fs::write(guests.guest_run_dir(vmid).join(FILE), lines.join("\n"))
-    {
+/// Retries after an error, and while the VM is paused or has an unlocked disk.
+async fn examine_running(guests: Arc<Guests>, vmid: Vmid, qemu: Pid) {
+    let (mut has_result, mut has_warned) = (false, false);
+    let directory = guests.guest_run_dir(vmid);
+    while guarded_qemu(&guests, vmid) == Some(qemu) {
+        // A migration and a suspension release the locks.
+        let is_running = guests.vm(vmid).is_some_and(|vm| vm.status() == "running");
+        let examination = async {
+            let open = match is_running {
+                true => OpenFiles::of(qemu, &directory).map_err(Error::file(&directory))?,
+                false => OpenFiles::default(),
+            };
+            examine_with(&guests, &guests.load_config(vmid).await?.config, &open).await
+        };
+        if is_running || !has_result {
+            match examination.await {
+                // The record of an exiting QEMU applies until its files are closed.
+                Ok(_) if is_exiting(qemu) => return,
+                Ok(risks) => {
+                    if (is_running || !risks.is_empty()) && record(&guests, vmid, &risks) {
+                        guests.notify_changed(vmid);
+                    }
+                    if is_running && !risks.values().any(|cause| cause.ends_with(UNLOCKED)) {
+                        return;
+                    }
+                    has_result = true;
+                }
+                // The configuration of an incoming VM is still on another node.
+                Err(_) if has_warned || !is_running => {}
+                Err(error) => {
+                    tracing::warn!(vmid = vmid.get(), %error, "cannot examine the locks of the VM's disks; retrying");
+                    has_warned = true;
+                }
+            }
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Keeps the result of [`examine`] for as long as the VM runs, and returns whether it has changed.
+pub(crate) fn record(guests: &Guests, vmid: Vmid, risks: &Risks) -> bool {
+    let text: String =
+        risks.iter().flat_map(|(disk, cause)| [cause.as_str(), "\t", disk.as_str(), "\n"]).collect();
+    let path = guests.guest_run_dir(vmid).join(FILE);
+    let has_changed = fs::read_to_string(&path).unwrap_or_default() != text;
+    // A reader must never find it empty.
+    let staged = path.with_extension("new-risks");
+    if has_changed && let Err(error) = fs::write(&staged, text).and_then(|()| fs::rename(&staged, &path)) {
         tracing::warn!(vmid = vmid.get(), %error, "cannot record which disks have no lock between hosts");
     }
+    has_changed
 }
 
 /// Why the writes of a VM under HA could arrive after a takeover. `config` is empty while it is on another node.

@@ -150,6 +150,12 @@ impl OpenFiles {
         }))
     }
 
+    /// Whether it has this file open, but holds no lock on it.
+    pub fn is_unlocked(&self, path: &Path) -> bool {
+        let mut opened = self.images.iter().filter(|image| image.path == path).peekable();
+        opened.peek().is_some() && opened.all(|image| !image.is_locked)
+    }
+
     /// Whether a write that is stuck in the kernel cannot reach an image after another host has opened it.
     pub fn are_locked_on_servers(&self, pid: Pid) -> bool {
         let mountinfo = mountinfo(pid).unwrap_or_default();

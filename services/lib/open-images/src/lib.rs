@@ -1,4 +1,4 @@
-//! What fencing needs to know about a guest's images: which ones a QEMU has open, whether their locks keep another host out, and
+//! Inspects a guest's images for fencing: which ones a QEMU has open, whether their locks keep another host out, and
 //! whether their cache is still being written back.
 //!
 //! guestd, the HA guard and the watchdog's feeder share this crate.
