@@ -161,3 +161,41 @@ async fn the_last_of_three_continues_and_nodes_join_and_leave_without_removing_t
     .await;
     assert_eq!((status.quorate, status.total_votes), (false, 1), "{status:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_removed_last_writer_gets_no_vote_although_the_ca_was_replaced_or_its_key_is_lost() {
+    if !arbiter::is_there() {
+        return;
+    }
+    let arbiter = Arbiter::start("req");
+    let lab = Lab::cluster(2).await;
+    let (member, removed) = (lab.node(1), lab.node(2));
+    set_up(&lab, &lab.all(), &arbiter, &[]).await;
+    until_witness(removed).await;
+    member.kill(None).await.expect("the node runs");
+    until(removed, &[2], Vote::Granted).await;
+    cli::put(removed, "last", "written alone\n").await;
+    removed.kill(None).await.expect("the node runs");
+
+    member.start().await.expect("it starts");
+    wait::votes_until(member, "hp1 is alone", |status| status.ring_present).await;
+    cli::done(member, &["expected", "1", "--yes"]).await;
+    lab.settled(&[member]).await;
+    cli::done(member, &["qdevice", "remove"]).await;
+    cli::done(member, &["delnode", "hp2"]).await;
+    for file in ["pve-root-ca.pem", "priv/pve-root-ca.key"] {
+        cli::done(member, &["cfg", "rm", file]).await;
+    }
+    cli::done(member, &["updatecerts", "--force"]).await;
+
+    for _ in ["with its key", "without it"] {
+        removed.start().await.expect("it starts");
+        wait::votes_until(removed, "hp2 stays away from the server", |status| {
+            assert!(!status.quorate, "{status:?}");
+            status.device.as_ref().is_some_and(|device| device.error.contains("no certificate of the CA"))
+        })
+        .await;
+        removed.kill(None).await.expect("the node runs");
+        fs::remove_file(removed.root().state_dir("gatewayd").join("node.key")).expect("it has a key");
+    }
+}

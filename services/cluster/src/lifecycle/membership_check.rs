@@ -8,13 +8,18 @@ use std::{path::Path, time::Duration};
 use corosync_conf::{ClusterConf, Node};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use quorate_daemon::{client::deadline, telemetry::chain};
-use quorate_pki::fingerprint::Fingerprint;
+use quorate_pki::{
+    ca::{self, CertificateFacts},
+    fingerprint::Fingerprint,
+    paths, peer,
+};
 use quorate_proto::gateway::v1::{
     GetClusterRequest, VerifyMembershipResponse, cluster_service_client::ClusterServiceClient,
 };
 use quorate_state::Format;
 use quorate_types::Reason;
 use serde::{Deserialize, Serialize};
+use tonic::Code;
 
 use super::STATE_DIR;
 use crate::{LocalNode, error::Error, files};
@@ -58,9 +63,12 @@ impl Denial {
 }
 
 /// Returns the peer that denies, or has denied, this node's membership.
-pub async fn verify(node: &LocalNode) -> VerifyMembershipResponse {
+///
+/// # Errors
+/// If a peer responds, but this node has no certificate with which to ask it.
+pub async fn verify(node: &LocalNode) -> Result<VerifyMembershipResponse, Error> {
     let certificate = Fingerprint::of(&node.identity.current().chain[0]).to_string();
-    let Some(conf) = node.cluster_conf().await else { return VerifyMembershipResponse::default() };
+    let Some(conf) = node.cluster_conf().await else { return Ok(VerifyMembershipResponse::default()) };
     let version = conf.totem.config_version;
     // A node that was removed while online already has the version that omits it.
     let is_listed = conf.node_named(node.name.as_str()).is_some();
@@ -71,38 +79,75 @@ pub async fn verify(node: &LocalNode) -> VerifyMembershipResponse {
     let holds =
         |denial: &Denial| denial.holds(if is_lost { &denial.certificate } else { &certificate }, as_member);
     if let Some(denial) = Denial::read(&path).filter(holds) {
-        return VerifyMembershipResponse { denied_by: denial.by };
+        return Ok(VerifyMembershipResponse { denied_by: denial.by });
     }
-    let denied = if is_listed { ask_all(node, &conf).await } else { Some((node.name.to_string(), version)) };
-    let Some((by, config_version)) = denied else { return VerifyMembershipResponse::default() };
+    let denied = if is_listed { ask_all(node, &conf).await? } else { Some((node.name.to_string(), version)) };
+    let Some((by, config_version)) = denied else { return Ok(VerifyMembershipResponse::default()) };
     tracing::warn!(by, "this node was removed from the cluster; run 'pvecm separate' or reinstall it");
     let denial = Denial { by, config_version, certificate };
     denial.store(&path);
-    VerifyMembershipResponse { denied_by: denial.by }
+    Ok(VerifyMembershipResponse { denied_by: denial.by })
 }
 
 /// The first denying peer and its version. An acceptance proves nothing: it may come from another removed node.
-async fn ask_all(node: &LocalNode, conf: &ClusterConf) -> Option<(String, u64)> {
+async fn ask_all(node: &LocalNode, conf: &ClusterConf) -> Result<Option<(String, u64)>, Error> {
     let others = conf.nodes.iter().filter(|other| other.name != node.name);
     let mut asked: FuturesUnordered<_> =
         others.map(|other| ask(node, other, conf.totem.config_version)).collect();
-    let denied = async {
-        while let Some(denied) = asked.next().await {
-            if denied.is_some() {
-                return denied;
+    let mut result = Ok(None);
+    let collect = async {
+        while let Some(response) = asked.next().await {
+            match response {
+                Ok(None) => {}
+                Err(_) => result = response,
+                Ok(Some(_)) => {
+                    result = response;
+                    break;
+                }
             }
         }
-        None
     };
-    tokio::time::timeout(TIMEOUT, denied).await.unwrap_or_default()
+    _ = tokio::time::timeout(TIMEOUT, collect).await;
+    result
 }
 
-async fn ask(node: &LocalNode, other: &Node, own_version: u64) -> Option<(String, u64)> {
+async fn ask(node: &LocalNode, other: &Node, own_version: u64) -> Result<Option<(String, u64)>, Error> {
     let name = other.name.as_str();
-    let channel = node.connect(other).await.ok()?;
+    let Ok(channel) = node.connect(other).await else {
+        if is_locked_out(node, other).await != Some(true) {
+            return Ok(None);
+        }
+        let message = format!(
+            "this node has no certificate of the CA that '{name}' uses; a member gets one when it rejoins the ring, and a \
+             removed node needs 'pvecm separate'"
+        );
+        return Err(Error::without_reason(Code::FailedPrecondition, message));
+    };
     let answer =
         ClusterServiceClient::new(channel).get_cluster(deadline(GetClusterRequest {}, TIMEOUT)).await;
-    Some((name.to_owned(), denying_version(&answer.err()?.into(), own_version)?))
+    let version = answer.err().and_then(|status| denying_version(&status.into(), own_version));
+    Ok(version.map(|version| (name.to_owned(), version)))
+}
+
+/// Whether a peer outside of this node's ring has replaced the CA, or still has it while this node has lost its key.
+/// The peer is not authenticated, so this is never recorded, and ends no connection to a QNetd server.
+async fn is_locked_out(node: &LocalNode, other: &Node) -> Option<bool> {
+    let link = other.addresses.values().next().map(String::as_str);
+    let address = peer::member_address(node.gateway_of(other.name.as_str()).await, link)?;
+    let theirs = peer::presented_ca(&address, TIMEOUT).await?;
+    let created = |der: &[u8]| CertificateFacts::from_der(der).ok().map(|facts| facts.not_before);
+    let trusted = node.identity.current().ca().cloned();
+    let ours = match trusted {
+        Some(ours) if created(&ours) >= created(&theirs) => return Some(false),
+        Some(ours) => Some(ours),
+        None => {
+            let stored = node.store.get(paths::CA_CERTIFICATE).await.ok().flatten();
+            stored.and_then(|file| ca::certificates(&file.text()).ok()?.into_iter().next())
+        }
+    };
+    let is_in_ring =
+        node.daemons.quorum_status().await.is_ok_and(|votes| super::online(&votes).contains(&other.id.get()));
+    Some(!is_in_ring && ours.is_none_or(|ours| ca::cluster_id(&ours) == ca::cluster_id(&theirs)))
 }
 
 /// The peer's `config_version`, if the error is a denial. It must be newer than ours: a lagging peer knows neither new

@@ -256,6 +256,6 @@ impl ClusterService for Service {
         &self,
         _request: Request<VerifyMembershipRequest>,
     ) -> Result<Response<VerifyMembershipResponse>, Status> {
-        Ok(Response::new(membership_check::verify(&self.node).await))
+        Ok(Response::new(membership_check::verify(&self.node).await?))
     }
 }

@@ -191,6 +191,10 @@ impl IdentityStore {
     /// # Errors
     /// [`IdentityError::File`].
     pub fn repair(&self) -> Result<(), IdentityError> {
+        // The periodic check must not wait for the lock, which a hung daemon may hold.
+        if Identity::load(&self.directory).is_ok() {
+            return Ok(());
+        }
         let _lock = lock(&self.directory)?;
         let mut known = self.pem.lock();
         let Err(error) = Identity::load(&self.directory) else { return Ok(()) };

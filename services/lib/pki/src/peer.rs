@@ -13,12 +13,13 @@ use quorate_daemon::{
 };
 use quorate_types::Reason;
 use rustls::ClientConfig;
-use rustls_pki_types::ServerName;
+use rustls_pki_types::{CertificateDer, ServerName};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tonic::transport::Uri;
 
 use crate::{
+    fingerprint::Fingerprint,
     identity::Identity,
     tls::{self, FingerprintMismatch},
 };
@@ -131,12 +132,25 @@ pub async fn connect_to_member(
     link: Option<&str>,
     limit: Duration,
 ) -> Result<DaemonChannel, String> {
-    // The zone in corosync.conf is an interface of the member, not of this node.
-    let link = link.and_then(|link| link.split('%').next());
-    let address = published.or_else(|| link.map(with_port)).ok_or("it has no address in corosync.conf")?;
+    let address = member_address(published, link).ok_or("it has no address in corosync.conf")?;
     let ca = identity.ca_fingerprint().ok_or("this node has no certificate of the cluster")?;
     let config = tls::client_config(ca, Some(identity)).map_err(|error| chain(&error))?;
     connect(&address, config, limit).await.map_err(|error| chain(&error))
+}
+
+/// The gateway address that a member has `published`, or else its first `link` address.
+#[must_use]
+pub fn member_address(published: Option<String>, link: Option<&str>) -> Option<String> {
+    // The zone in corosync.conf is an interface of the member, not of this node.
+    published.or_else(|| link?.split('%').next().map(with_port))
+}
+
+/// The CA of the gateway at `address`, if it responds and has one. This authenticates nothing.
+pub async fn presented_ca(address: &str, limit: Duration) -> Option<CertificateDer<'static>> {
+    let probe = dial(address, tls::client_config(Fingerprint::of(&[]), None).ok()?, limit).await;
+    let Err(DialError::OtherCluster { mismatch, .. }) = probe else { return None };
+    let stream = dial(address, tls::client_config(mismatch.server, None).ok()?, limit).await.ok()?;
+    stream.get_ref().1.peer_certificates()?.get(1).cloned()
 }
 
 /// Connects to a gateway. The channel reconnects when the connection is lost.
