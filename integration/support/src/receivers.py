@@ -29,6 +29,8 @@ class HttpHandler(http.server.BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers.get("content-length", 0))).decode()
         headers = {name.lower(): value for name, value in self.headers.items()}
         status = int(Path("status").read_text())
+        if self.path == "/small" and len(body) > 2000:
+            status = 413
         if status < 300:
             record({"method": self.command, "path": self.path, "headers": headers, "body": body})
         self.send_response(status)
@@ -46,6 +48,8 @@ class SmtpHandler:
     async def handle_RCPT(self, _server: Any, _session: Any, envelope: Any, address: str, _options: Any) -> str:
         if address.startswith("unknown@"):
             return "550 no such user"
+        if address.startswith("full@"):
+            return "452 mailbox full"
         envelope.rcpt_tos.append(address)
         return "250 OK"
 

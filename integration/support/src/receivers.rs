@@ -65,7 +65,7 @@ pub struct Mail {
     pub header_names: Vec<String>,
 }
 
-/// An SMTP server that requires authentication, and rejects the recipient `unknown` of any domain.
+/// An SMTP server that requires authentication, rejects the recipient `unknown` of any domain, and defers `full`.
 pub struct Smtp {
     /// Its port on 127.0.0.1.
     pub port: u16,
@@ -122,7 +122,7 @@ pub struct HttpRequest {
     pub body: String,
 }
 
-/// An HTTP server.
+/// An HTTP server. At `/small`, it rejects a body of more than 2,000 characters.
 pub struct Http {
     /// `http://127.0.0.1:PORT`.
     pub url: String,

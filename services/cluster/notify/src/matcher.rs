@@ -54,12 +54,19 @@ impl Matcher {
         })
     }
 
+    /// A message about several nodes matches if it would for any one of them.
     pub(crate) fn matches(&self, notification: &Notification, zone: &TimeZone) -> bool {
+        let hosts = notification.fields.get("hostname").map_or("", String::as_str);
+        hosts.split(',').any(|host| self.matches_for(host, notification, zone))
+    }
+
+    fn matches_for(&self, host: &str, notification: &Notification, zone: &TimeZone) -> bool {
+        let value = |field: &str| {
+            notification.fields.get(field).map(|it| if field == "hostname" { host } else { it })
+        };
         let holds = |rule: &Rule| match rule {
-            Rule::Exact(field, values) => {
-                notification.fields.get(field).is_some_and(|it| values.contains(it))
-            }
-            Rule::Regex(field, regex) => notification.fields.get(field).is_some_and(|it| regex.is_match(it)),
+            Rule::Exact(field, values) => values.iter().any(|it| Some(it.as_str()) == value(field)),
+            Rule::Regex(field, regex) => value(field).is_some_and(|it| regex.is_match(it)),
             Rule::Severity(names) => names.contains(&notification.severity),
             Rule::Calendar(days, minutes) => {
                 let time = zone

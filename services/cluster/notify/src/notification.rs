@@ -12,6 +12,7 @@ pub(crate) const SEVERITIES: [&str; 5] = ["unknown", "info", "notice", "warning"
 const LINE_MAX: usize = 256;
 const MESSAGE_MAX: usize = 32 << 10;
 const FIELDS_MAX: usize = 32;
+const HOSTS_MAX: usize = 64;
 
 /// Its field names are also the variables of a template.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,6 +30,15 @@ pub(crate) fn line(text: &str) -> String {
     text[..text.floor_char_boundary(LINE_MAX)].replace(char::is_control, " ").trim().to_owned()
 }
 
+/// Omits the middle of a text that exceeds `max` bytes. A log has its error at the end.
+pub(crate) fn shorten(mut text: String, max: usize) -> String {
+    if text.len() > max {
+        let cut = text.floor_char_boundary(max / 2)..text.ceil_char_boundary(text.len() - max / 2);
+        text.replace_range(cut.clone(), &format!("\n[{} bytes omitted]\n", cut.len()));
+    }
+    text
+}
+
 impl Notification {
     pub(crate) fn new(request: &SendNotificationRequest, node: &str, timestamp: u64) -> Result<Self, Status> {
         let title = line(&request.title);
@@ -39,14 +49,14 @@ impl Notification {
             return Err(invalid_field("fields", format!("expected at most {FIELDS_MAX} fields")));
         }
         let mut fields = BTreeMap::from([("hostname".to_owned(), node.to_owned())]);
-        fields.extend(request.fields.iter().map(|(name, value)| (line(name), line(value))));
-        let mut message = request.message.replace(|it: char| it.is_control() && !"\n\t".contains(it), "");
-        if message.len() > MESSAGE_MAX {
-            // A log has its error at the end.
-            let cut = message.floor_char_boundary(MESSAGE_MAX / 2)
-                ..message.ceil_char_boundary(message.len() - MESSAGE_MAX / 2);
-            message.replace_range(cut.clone(), &format!("\n[{} bytes omitted]\n", cut.len()));
-        }
+        fields.extend(request.fields.iter().map(|(name, value)| match name.as_str() {
+            "hostname" => {
+                (line(name), value.split(',').take(HOSTS_MAX).map(line).collect::<Vec<_>>().join(","))
+            }
+            _ => (line(name), line(value)),
+        }));
+        let message = request.message.replace(|it: char| it.is_control() && !"\n\t".contains(it), "");
+        let message = shorten(message, MESSAGE_MAX);
         Ok(Self {
             severity: SEVERITIES[request.severity() as usize].to_owned(),
             title,

@@ -74,6 +74,9 @@ impl Notifier {
         let shared = self.0.clone();
         self.with_queue(move |queue| {
             queue.submit(&notification, &request.mailto, key);
+            if queue.has_deferred() {
+                shared.retry.send_replace(());
+            }
             shared.queued.notify_one();
         })
         .await;
@@ -191,6 +194,9 @@ impl Notifier {
                 Err(Failure::Rejected(cause)) => {
                     self.with_queue(move |queue| queue.discard(id, &cause, clock::now())).await
                 }
+                Err(Failure::Deferred(_, recipients)) => {
+                    self.with_queue(move |queue| queue.defer(id, recipients)).await;
+                }
                 Err(Failure::Retryable(cause)) => {
                     if pause == PAUSE_MIN {
                         tracing::warn!(name = target, cause, "cannot deliver a notification; retrying");
@@ -224,6 +230,6 @@ impl Notifier {
                 .ok_or_else(|| "the target does not exist".to_owned())?
                 .as_target()?
         };
-        target.deliver(&message.notification, &self.0.host, &config.sources).await
+        target.deliver(&message.notification, &message.deferred, &self.0.host, &config.sources).await
     }
 }

@@ -29,11 +29,14 @@ const KEYS_MAX: usize = 256;
 pub(crate) const DAY_SECONDS: u64 = 24 * 3600;
 const AGE_DAYS_MAX: u64 = 3;
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Message {
     pub(crate) target: String,
     pub(crate) mailto: Vec<String>,
     pub(crate) notification: Notification,
+    /// The recipients that are left after a partial delivery.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) deferred: Vec<String>,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -156,6 +159,7 @@ impl Queue {
                 target: target.to_owned(),
                 mailto: mailto.to_vec(),
                 notification: notification.clone(),
+                deferred: Vec::new(),
             };
             self.last_id += 1;
             self.spool.write(&self.last_id.to_string(), &message);
@@ -181,10 +185,24 @@ impl Queue {
         backlogs
     }
 
-    /// The next message of each target.
+    /// The next message of each target. A deferred one lets the others pass.
     pub(crate) fn heads(&self) -> Vec<(u64, Arc<Message>)> {
         let routed = self.backlogs().into_iter().filter(|(target, _)| *target != UNROUTED);
-        routed.map(|(_, ids)| (ids[0], self.messages[&ids[0]].clone())).collect()
+        let next = routed
+            .filter_map(|(_, ids)| ids.into_iter().min_by_key(|id| !self.messages[id].deferred.is_empty()));
+        next.map(|id| (id, self.messages[&id].clone())).collect()
+    }
+
+    /// Restricts a message to the recipients that have not received it.
+    pub(crate) fn defer(&mut self, id: u64, recipients: Vec<String>) {
+        if let Some(message) = self.messages.get_mut(&id) {
+            Arc::make_mut(message).deferred = recipients;
+            self.spool.write(&id.to_string(), &**message);
+        }
+    }
+
+    pub(crate) fn has_deferred(&self) -> bool {
+        self.messages.values().any(|message| !message.deferred.is_empty())
     }
 
     /// The number of a target's messages, and its last error.

@@ -138,9 +138,14 @@ impl NotificationService for Notifier {
         };
         let target =
             config.target(&name).ok_or_else(|| not_found("target", &name))?.as_target().map_err(failed)?;
-        let result =
-            target.deliver(&Notification::test(&name, &host.name, clock::now()), host, &config.sources).await;
-        result.map_err(|(Failure::Retryable(cause) | Failure::Rejected(cause))| failed(cause))?;
+        let result = target
+            .deliver(&Notification::test(&name, &host.name, clock::now()), &[], host, &config.sources)
+            .await;
+        result.map_err(
+            |(Failure::Retryable(cause) | Failure::Rejected(cause) | Failure::Deferred(cause, _))| {
+                failed(cause)
+            },
+        )?;
         self.with_queue(move |queue| queue.tested(&name)).await;
         self.0.retry.send_replace(());
         Ok(Response::new(api::TestNotificationTargetResponse {}))

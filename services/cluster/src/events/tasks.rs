@@ -109,6 +109,7 @@ fn convert(store: &Store, record: &Record) -> Option<Task> {
         failed: record.outcome() == TaskOutcome::Error,
         cancelled: Reason::TaskCancelled.is(&task.error_reason),
         status: task.exit_status,
-        log: log[log.len().saturating_sub(LOG_LINES)..].join("\n"),
+        // The output of a hook script or an update command may contain credentials.
+        log: quorate_system::report::scrub(&log[log.len().saturating_sub(LOG_LINES)..].join("\n")),
     })
 }

@@ -188,7 +188,13 @@ impl Planner {
         };
         let body: String = changes.iter().flat_map(|change| [change.text.as_str(), "\n\n"]).collect();
         let message = Message::new("health", severity, title, body + "'pvecm doctor' lists all findings.")
-            .with("hostname", changes.iter().map(|change| change.subject.node.as_str()));
+            .with(
+                "hostname",
+                changes.iter().map(|change| match change.subject.node.as_str() {
+                    "" => self.node.as_str(),
+                    node => node,
+                }),
+            );
         let entries =
             changes.iter().map(|it| (it.key.clone(), self.state.entry(&it.key).next(it.level, time)));
         Some(Due { message, entries: entries.collect() })

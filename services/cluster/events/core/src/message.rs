@@ -1,6 +1,6 @@
 //! A notification, with the metadata fields of Proxmox VE.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The urgency of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,13 +38,10 @@ impl Message {
         Self { severity, title, body, fields, mailto: Vec::new(), key: String::new() }
     }
 
-    /// Sets a field if all values are equal and not empty.
+    /// Sets a field to the distinct values, separated by commas.
     pub(crate) fn with<'a>(mut self, field: &'static str, values: impl IntoIterator<Item = &'a str>) -> Self {
-        let mut values = values.into_iter();
-        if let Some(first) = values.next().filter(|first| !first.is_empty() && values.all(|it| it == *first))
-        {
-            self.fields.insert(field, first.to_owned());
-        }
+        let values: BTreeSet<&str> = values.into_iter().collect();
+        self.fields.insert(field, Vec::from_iter(values).join(","));
         self
     }
 }

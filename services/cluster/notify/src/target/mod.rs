@@ -29,6 +29,8 @@ pub(crate) enum Failure {
     Retryable(String),
     /// The target rejects this message, which must not block the later ones.
     Rejected(String),
+    /// The mail has reached some recipients. These others, such as one with a full mailbox, need a retry.
+    Deferred(String, Vec<String>),
 }
 
 impl From<String> for Failure {
@@ -59,9 +61,11 @@ impl Target {
         matches!(self, Self::Sendmail(mail) | Self::Smtp(mail, _) if mail.to.is_empty())
     }
 
+    /// Unless `deferred` is empty, a mail goes only to those recipients.
     pub(crate) async fn deliver(
         &self,
         notification: &Notification,
+        deferred: &[String],
         host: &Host,
         sources: &Sources,
     ) -> Result<(), Failure> {
@@ -75,7 +79,7 @@ impl Target {
         let attempt = Box::pin(async {
             match self {
                 Self::Sendmail(mail) => sendmail::send(mail, notification, host).await,
-                Self::Smtp(mail, relay) => relay.send(mail, notification).await,
+                Self::Smtp(mail, relay) => relay.send(mail, notification, deferred).await,
                 Self::Web(endpoint) => endpoint.send(notification, sources.http_proxy.as_deref()).await,
             }
         });

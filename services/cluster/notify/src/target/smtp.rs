@@ -98,29 +98,52 @@ impl Relay {
         Ok(connection)
     }
 
-    pub(super) async fn send(&self, mail: &Addressing, notification: &Notification) -> Result<(), Failure> {
+    pub(super) async fn send(
+        &self,
+        mail: &Addressing,
+        notification: &Notification,
+        only: &[String],
+    ) -> Result<(), Failure> {
+        let recipients: Vec<_> =
+            mail.to.iter().filter(|to| only.is_empty() || only.contains(&to.to_string())).collect();
+        if recipients.is_empty() {
+            return Ok(());
+        }
         let text = mail.compose(notification)?;
         let mut connection = self.connect().await?;
         let sender = Mail::new(Some(mail.from.clone()), Vec::new());
         connection.command(sender).await.map_err(|error| self.describe("MAIL FROM", &error))?;
-        // One deleted mailbox must not keep the mail from the other recipients.
-        let mut rejections = Vec::new();
-        for to in &mail.to {
-            if let Err(error) = connection.command(Rcpt::new(to.clone(), Vec::new())).await {
-                let cause = self.describe(&format!("RCPT TO {to}"), &error);
-                if !error.is_permanent() || rejections.len() + 1 == mail.to.len() {
-                    return Err(cause.into());
-                }
-                rejections.push(cause);
+        // One deleted or full mailbox must not keep the mail from the other recipients.
+        let (mut unserved, mut last_cause, mut is_deferred) = (Vec::new(), None, false);
+        for &to in &recipients {
+            let Err(error) = connection.command(Rcpt::new(to.clone(), Vec::new())).await else { continue };
+            let cause = self.describe(&format!("RCPT TO {to}"), &error);
+            if error.is_transient() {
+                is_deferred = true;
+            } else if !error.is_permanent() {
+                return Err(cause.into());
             }
+            unserved.push(to.to_string());
+            if unserved.len() == recipients.len() {
+                let is_final = !only.is_empty() && !is_deferred;
+                return Err(if is_final { Failure::Rejected(cause) } else { cause.into() });
+            }
+            last_cause = Some(cause);
         }
         connection.command(Data).await.map_err(|error| self.describe("DATA", &error))?;
         match connection.message(text.as_bytes()).await {
             Ok(_) => {}
-            Err(error) if error.is_permanent() => rejections.push(self.describe("DATA", &error)),
+            Err(error) if error.is_permanent() => {
+                return Err(Failure::Rejected(self.describe("DATA", &error)));
+            }
             Err(error) => return Err(self.describe("DATA", &error).into()),
         }
         let _ = tokio::time::timeout(QUIT_TIMEOUT, connection.quit()).await;
-        rejections.pop().map_or(Ok(()), |cause| Err(Failure::Rejected(cause)))
+        match last_cause {
+            None => Ok(()),
+            Some(cause) if !is_deferred => Err(Failure::Rejected(cause)),
+            // The retry includes the rejected recipients, so that they are reported in the end.
+            Some(cause) => Err(Failure::Deferred(cause, unserved)),
+        }
     }
 }

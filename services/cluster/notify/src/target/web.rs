@@ -8,11 +8,13 @@ use quorate_formats::syntax::{property, section::Section};
 
 use super::Failure;
 use crate::{
-    notification::Notification,
+    notification::{Notification, shorten},
     schema::{choice, required, values},
     template::{Escape, Secrets, render},
 };
 
+/// Bytes of a message after the server has rejected a longer one. Chat services accept 2,000 characters or more.
+const SHORT_MAX: usize = 1000;
 const GOTIFY_BODY: &str = r#"{"title": {{json title}}, "message": "{{#if message}}{{message}}{{else}}{{title}}{{/if}}", "priority":
 {{#if (eq severity "error")}}9{{else if (eq severity "warning")}}5{{else if (eq severity "info")}}1{{else}}3{{/if}} }"#;
 
@@ -104,6 +106,16 @@ impl Endpoint {
     }
 
     pub(super) async fn send(&self, notification: &Notification, proxy: Option<&str>) -> Result<(), Failure> {
+        match self.send_once(notification, proxy).await {
+            Err(Failure::Rejected(_)) if notification.message.len() > SHORT_MAX => {
+                let message = shorten(notification.message.clone(), SHORT_MAX);
+                self.send_once(&Notification { message, ..notification.clone() }, proxy).await
+            }
+            result => result,
+        }
+    }
+
+    async fn send_once(&self, notification: &Notification, proxy: Option<&str>) -> Result<(), Failure> {
         let request = self.request(notification).map_err(Failure::Rejected)?;
         let response = async { Client::new(proxy)?.send(request).await }.await;
         let status = response.map_err(|error| error.to_string())?.status();

@@ -136,6 +136,44 @@ async fn smtp_authenticates_in_each_mode_and_never_falls_back_to_plain_text() {
 }
 
 #[tokio::test]
+async fn a_full_mailbox_neither_delays_nor_repeats_the_mail_of_other_recipients() {
+    if !Smtp::is_installed() {
+        return;
+    }
+    let (node, smtp) = (Node::start(), Smtp::start("insecure"));
+    let server = format!("server 127.0.0.1|port {}|mode insecure|username {}", smtp.port, Smtp::USER);
+    let mail = "from-address n1@example.org|mailto full@example.org,zoe@example.org";
+    node.create("smtp", "s", &format!("{server}|{mail}|password {}", Smtp::PASSWORD)).await;
+    node.create("matcher", "m", "target s").await;
+    node.send("1", &[]).await;
+    node.send("2", &[]).await;
+    node.finding("'s' (2 queued)", true).await;
+    node.update("smtp", "s", "mailto zoe@example.org", "").await.unwrap();
+    node.finding("'s'", false).await;
+    let mails: Vec<_> = smtp.mails().iter().map(|it| format!("{} {}", it.subject, it.to.join(","))).collect();
+    assert_eq!(mails, ["1 zoe@example.org", "2 zoe@example.org"]);
+}
+
+#[tokio::test]
+async fn a_long_message_about_several_nodes_reaches_the_webhook_of_one_in_short() {
+    let (node, hook) = (Node::start(), Http::start());
+    node.create("webhook", "w", &format!("url {}/small|body {}", hook.url, base64("{{message}}"))).await;
+    node.create("matcher", "m", "target w|match-field exact:hostname=n3").await;
+    for hosts in ["n1,n2", "n2,n3"] {
+        let request = api::SendNotificationRequest {
+            title: hosts.into(),
+            message: "log ".repeat(2000) + hosts,
+            fields: [("hostname".to_owned(), hosts.to_owned())].into(),
+            ..Default::default()
+        };
+        node.notifier.send(request).await.unwrap();
+    }
+    until("a request", || !hook.requests().is_empty()).await;
+    let body = hook.requests().remove(0).body;
+    assert!(body.contains("bytes omitted") && body.ends_with("n2,n3"), "{body}");
+}
+
+#[tokio::test]
 async fn webhook_and_gotify_keep_text_as_text_and_return_no_secret() {
     let (node, hook, gotify) = (Node::start(), Http::start(), Http::start());
     let [header, body, secret] =
