@@ -128,7 +128,7 @@ fn show(answer: api::GetStatusResponse, out: &mut Output<'_>) -> Result<Exit, Er
 }
 
 pub(super) async fn status(client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    let request = client.request(api::GetStatusRequest {});
+    let request = client.request(api::GetStatusRequest::default());
     show(client.firewall().get_status(request).await.map_err(client.failure())?.into_inner(), out)
 }
 

@@ -90,6 +90,8 @@ pub(crate) struct NodeNetwork {
 /// A request to the driver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RequestKind {
+    /// Report the result of the last reconciliation.
+    Cached,
     /// Reconcile and report the state.
     Status,
     /// The same, after checking that the kernel still has the rules.
@@ -149,6 +151,8 @@ pub struct Driver {
     logged: Vec<Problem>,
     /// The last files that could be read.
     files: Option<Files>,
+    /// The result of the last reconciliation with files.
+    last: Option<View>,
     node: String,
 }
 
@@ -191,6 +195,7 @@ impl Driver {
             rejected: None,
             logged: Vec::new(),
             files: None,
+            last: None,
             node,
         };
         (driver, Handle(sender))
@@ -260,6 +265,10 @@ impl Driver {
 
     async fn handle(&mut self, kind: RequestKind) -> Result<View, Error> {
         match kind {
+            RequestKind::Cached => match &self.last {
+                Some(view) => Ok(view.clone()),
+                None => Ok(self.reconcile(false).await),
+            },
             RequestKind::Status => Ok(self.reconcile(false).await),
             RequestKind::Verify => Ok(self.reconcile(true).await),
             RequestKind::Start => {
@@ -324,7 +333,8 @@ impl Driver {
         self.signals.is_stale.send_replace(!is_current && firewall == FirewallState::Enabled);
         let network = node_network(&self.collector, &self.node);
         let changed = self.state.changed().filter(|_| firewall == FirewallState::Enabled);
-        View { firewall, compiled: Arc::new(compiled), nft, facts: Some(facts), network, changed, is_current }
+        let (compiled, facts) = (Arc::new(compiled), Some(facts));
+        self.last.insert(View { firewall, compiled, nft, facts, network, changed, is_current }).clone()
     }
 
     /// Installs the rules. If nft rejects them, replaces the parts that cause it and installs the rest.

@@ -17,6 +17,7 @@ use tonic::{Request, Response, Status};
 
 use crate::{
     driver::{FirewallState, Handle, RequestKind, View},
+    editor::Editor,
     error::Error,
     gate,
 };
@@ -33,15 +34,16 @@ const CONTENT_MAX: usize = 1 << 20;
 pub(crate) struct Service {
     driver: Handle,
     store: ConfigStore,
+    editor: Editor,
 }
 
 impl Service {
     pub(crate) fn new(driver: Handle, store: ConfigStore) -> Self {
-        Self { driver, store }
+        Self { editor: Editor::new(driver.clone(), store.clone()), driver, store }
     }
 }
 
-fn problems(problems: &[Problem]) -> Vec<api::Problem> {
+pub(crate) fn problems(problems: &[Problem]) -> Vec<api::Problem> {
     let convert = |problem: &Problem| api::Problem {
         file: problem.file.clone(),
         line: u32::try_from(problem.line).unwrap_or(u32::MAX),
@@ -128,9 +130,10 @@ fn end(field: &'static str, place: Option<api::Place>) -> Result<Place, Error> {
 impl FirewallService for Service {
     async fn get_status(
         &self,
-        _request: Request<api::GetStatusRequest>,
+        request: Request<api::GetStatusRequest>,
     ) -> Result<Response<api::GetStatusResponse>, Status> {
-        Ok(Response::new(status(&self.driver.request(RequestKind::Status).await?)))
+        let kind = if request.get_ref().cached { RequestKind::Cached } else { RequestKind::Status };
+        Ok(Response::new(status(&self.driver.request(kind).await?)))
     }
 
     async fn compile(
@@ -155,15 +158,35 @@ impl FirewallService for Service {
         let cluster = cluster.map(|file| decode(&file.content)).unwrap_or_default();
         let found = tokio::task::spawn_blocking(move || validate(&path, &decode(&content), &cluster, &facts));
         let found = found.await.map_err(|error| Status::internal(format!("cannot validate: {error}")))?;
-        let found = found.ok_or_else(|| Error::Field {
-            field: "path",
-            reason: "expected firewall/cluster.fw, nodes/NODE/host.fw or firewall/VMID.fw".to_owned(),
-        })?;
+        let found = found.ok_or_else(Error::path)?;
         Ok(Response::new(api::ValidateResponse {
             problems: problems(&found.problems),
             macros: macros::names().map(str::to_owned).collect(),
             cluster_enabled: found.is_enabled,
         }))
+    }
+
+    async fn get_rules(
+        &self,
+        request: Request<api::GetRulesRequest>,
+    ) -> Result<Response<api::GetRulesResponse>, Status> {
+        self.editor.get(request.into_inner().path).await.map(Response::new)
+    }
+
+    async fn edit_rules(
+        &self,
+        request: Request<api::EditRulesRequest>,
+    ) -> Result<Response<api::EditRulesResponse>, Status> {
+        let caller = quorate_daemon::caller::of(&request);
+        self.editor.edit(request.into_inner(), &caller).await?;
+        Ok(Response::new(api::EditRulesResponse {}))
+    }
+
+    async fn list_security_groups(
+        &self,
+        _request: Request<api::ListSecurityGroupsRequest>,
+    ) -> Result<Response<api::ListSecurityGroupsResponse>, Status> {
+        Ok(Response::new(api::ListSecurityGroupsResponse { groups: self.editor.groups().await? }))
     }
 
     async fn simulate(

@@ -16,7 +16,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Addresses, Facts, Problem, Ruleset,
-    compile::{self, Cluster, Outcome, budget::Pool},
+    compile::{
+        self, Cluster, Outcome,
+        budget::{GUARANTEED, Pool},
+    },
     facts::Guest,
     file::{File, Kind},
     guard::{Advice, Guard},
@@ -129,6 +132,10 @@ impl Run<'_> {
         compile::guest(&self.cluster(&pair.cluster), &own, guest, &mut self.pool)
     }
 
+    fn demand(&mut self, pair: &Pair, nics: usize) -> usize {
+        compile::demand(&self.cluster(&pair.cluster), &File::parse(Kind::Guest, "", &pair.own), nics)
+    }
+
     /// Reports the problems of a file. Their effects are shown only if the file applies.
     fn report(&mut self, problems: Vec<Problem>, applies: bool) {
         let show = |problem: Problem| if applies { problem } else { problem.with_effect("") };
@@ -199,8 +206,16 @@ impl Keeper {
         let (mut nics, mut blocked) = (Vec::new(), BTreeSet::new());
         let guests: BTreeMap<u32, &Guest> = facts.guests.iter().map(|guest| (guest.vmid, guest)).collect();
         self.guests.retain(|vmid, _| guests.contains_key(vmid) && texts.guests.contains_key(vmid));
-        for (vmid, own) in &texts.guests {
-            let newest = Pair { cluster: texts.cluster.clone(), own: own.clone() };
+        let pair = |own: &Arc<str>| Pair { cluster: texts.cluster.clone(), own: own.clone() };
+        let mut order: Vec<_> = texts.guests.iter().map(|(vmid, own)| (vmid, pair(own))).collect();
+        order.sort_by_cached_key(|(vmid, newest)| {
+            let Some(guest) = guests.get(*vmid) else { return usize::MAX };
+            // After an error, the last valid pair draws on the pool too.
+            let is_same = |last: &Pair| Arc::ptr_eq(&last.cluster, &newest.cluster) && last.own == newest.own;
+            let pairs = self.guests.get(*vmid).filter(|last| !is_same(last)).into_iter().chain([newest]);
+            pairs.map(|pair| run.demand(pair, guest.nics.len())).fold(GUARANTEED, usize::max)
+        });
+        for (vmid, newest) in order {
             let Some(guest) = guests.get(vmid) else {
                 // The errors are worth knowing before a NIC gets `firewall=1`.
                 let problems = run.guest(&Guest { vmid: *vmid, nics: Vec::new() }, &newest).problems;
@@ -212,6 +227,7 @@ impl Keeper {
             blocked.extend((outcome.is_blocked && !outcome.rules.is_empty()).then_some(*vmid));
             nics.extend(outcome.rules);
         }
+        nics.sort_by_key(|nic| nic.vmid);
         let newest = run.cluster(&texts.cluster);
         run.report(newest.problems.list(), run.is_newest_used);
         let in_force = self.host.as_ref().map_or(newest, |pair| run.cluster(&pair.cluster));

@@ -15,11 +15,13 @@
 //! | `compile/` | from files and facts to rules |
 //! | `ruleset/` | [`ruleset::Ruleset`]: the rules, their nft script and the packet simulator |
 //! | `validate.rs` | the problems of a proposed file |
+//! | `edit/` | edits of a file that keep its other lines |
 //! | `keeper.rs`, `guard.rs` | which rules are active; the rollback after a loss of quorum |
 //!
 //! Source: nft(8).
 
 pub mod compile;
+pub mod edit;
 pub mod facts;
 pub mod guard;
 pub mod keeper;

@@ -18,29 +18,61 @@ pub struct Validation {
     pub is_enabled: bool,
 }
 
+/// The owner of a firewall file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Owner<'a> {
+    /// `firewall/cluster.fw`.
+    Cluster,
+    /// `nodes/NODE/host.fw`.
+    Node(&'a str),
+    /// `firewall/VMID.fw`.
+    Guest(u32),
+}
+
+impl<'a> Owner<'a> {
+    /// `None` if the path is no firewall file.
+    #[must_use]
+    pub fn of(path: &'a str) -> Option<Self> {
+        match path.split('/').collect::<Vec<_>>()[..] {
+            _ if path == CLUSTER_FILE => Some(Self::Cluster),
+            ["nodes", node, "host.fw"] => Some(Self::Node(node)),
+            ["firewall", name] => {
+                let vmid = name.strip_suffix(".fw")?.parse().ok()?;
+                (name == format!("{vmid}.fw")).then_some(Self::Guest(vmid))
+            }
+            _ => None,
+        }
+    }
+}
+
 /// Checks `text` as the new content of `path`; `cluster` is the current `cluster.fw`. `None` if the path is no firewall file.
 #[must_use]
 pub fn validate(path: &str, text: &str, cluster: &str, facts: &Facts) -> Option<Validation> {
-    let cluster = if path == CLUSTER_FILE { text } else { cluster };
-    let cluster = Cluster::new(&File::parse(Kind::Cluster, CLUSTER_FILE, cluster), facts);
-    let problems = match path.split('/').collect::<Vec<_>>()[..] {
-        _ if path == CLUSTER_FILE => cluster.problems.list(),
-        ["nodes", _, "host.fw"] => {
-            compile::host(&cluster, &File::parse(Kind::Host, path, text), facts).problems
-        }
-        ["firewall", name] => {
-            let vmid = name.strip_suffix(".fw")?.parse().ok()?;
+    let cluster = resolve(if path == CLUSTER_FILE { text } else { cluster }, facts);
+    Some(Validation { problems: problems(path, text, &cluster, facts)?, is_enabled: cluster.options.enable })
+}
+
+/// Parses and resolves `cluster.fw`.
+pub(crate) fn resolve(cluster: &str, facts: &Facts) -> Cluster {
+    Cluster::new(&File::parse(Kind::Cluster, CLUSTER_FILE, cluster), facts)
+}
+
+/// The problems of one file under a resolved `cluster.fw`.
+pub(crate) fn problems(path: &str, text: &str, cluster: &Cluster, facts: &Facts) -> Option<Vec<Problem>> {
+    let problems = match Owner::of(path)? {
+        Owner::Cluster => cluster.problems.list(),
+        Owner::Node(_) => compile::host(cluster, &File::parse(Kind::Host, path, text), facts).problems,
+        Owner::Guest(vmid) => {
             let without_nics = Guest { vmid, nics: Vec::new() };
             let guest = facts.guests.iter().find(|guest| guest.vmid == vmid).unwrap_or(&without_nics);
-            compile::guest(&cluster, &File::parse(Kind::Guest, path, text), guest, &mut Pool::default())
+            compile::guest(cluster, &File::parse(Kind::Guest, path, text), guest, &mut Pool::default())
                 .problems
         }
-        _ => return None,
     };
     let own = problems.into_iter().filter(|problem| problem.file == path);
     let mut problems = own.map(|problem| problem.with_effect("")).collect();
     problem::tidy(&mut problems);
-    Some(Validation { problems, is_enabled: cluster.options.enable })
+    Some(problems)
 }
 
 #[cfg(test)]

@@ -110,6 +110,17 @@ fn many_guests_cannot_multiply_a_large_group() {
 }
 
 #[test]
+fn large_rulesets_of_other_guests_do_not_displace_a_smaller_one() {
+    let cluster = format!("{ON}[GROUP g]\n{}", "IN DROP\n".repeat(999));
+    let rules = |thousands| Arc::from(format!("{ON}[RULES]\n{}", "GROUP g\n".repeat(thousands)));
+    let guests = [(100, rules(100)), (101, rules(100)), (102, rules(7))].into();
+    let texts = Texts { cluster: cluster.into(), host: "".into(), guests };
+    let compiled = Keeper::new("hp1", &Memory::default()).compile(&texts, &many_guests(3), Instant::now());
+    assert_eq!(compiled.blocked, [101].into());
+    assert!(compiled.rules.nics.is_sorted_by_key(|nic| nic.vmid));
+}
+
+#[test]
 fn garbage_gives_a_short_printable_report() {
     for garbage in ["x\n".repeat(100_000), format!("\u{1b}[2J{}: 1\n", "x".repeat(1_000_000))] {
         let compiled = compile(&format!("{ON}{garbage}"), ON, &many_guests(1));

@@ -23,6 +23,19 @@ impl Budget {
         Self { limit, used: 0 }
     }
 
+    /// A budget that only counts. Lists are not merged under it, so the cost is linear in the file's size.
+    pub(super) const fn dry_run() -> Self {
+        Self::new(usize::MAX)
+    }
+
+    pub(super) const fn is_dry_run(self) -> bool {
+        self.limit == usize::MAX
+    }
+
+    pub(super) const fn used(self) -> usize {
+        self.used
+    }
+
     /// Fails, and counts nothing, if this many more rules exceed the limit.
     pub(super) fn charge(&mut self, rules: usize) -> Result<(), Reason> {
         let used = self.used.saturating_add(rules);
@@ -34,7 +47,7 @@ impl Budget {
     }
 }
 
-/// What is left of [`SHARED`]. Guests draw on it in the order of their VMIDs, so every node reaches the same result.
+/// What is left of [`SHARED`]. Guests draw on it in the order of their demand, so a larger ruleset never displaces a smaller one.
 #[derive(Debug)]
 pub struct Pool(usize);
 

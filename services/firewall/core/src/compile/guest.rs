@@ -8,7 +8,7 @@ use quorate_formats::guest::network::parse_mac;
 
 use super::{
     Cluster, NEIGHBOURS, Outcome,
-    budget::Pool,
+    budget::{Budget, Pool},
     dhcp, established,
     expand::Expand,
     host::policy,
@@ -19,7 +19,7 @@ use crate::{
     address::{Addresses, Family},
     facts,
     file::{Direction, File, GuestOptions, Policy},
-    problem::Problem,
+    problem::{Problem, Problems},
     ruleset::{Chain, Nic, Rule, Test},
 };
 
@@ -57,6 +57,16 @@ pub fn guest(cluster: &Cluster, own: &File, guest: &facts::Guest, pool: &mut Poo
         is_blocked: list.is_none(),
         problems: problems.list(),
     }
+}
+
+/// The number of rules that a guest's file expands to for this many NICs.
+#[must_use]
+pub fn demand(cluster: &Cluster, own: &File, nics: usize) -> usize {
+    let (mut problems, mut budget) = (Problems::default(), Budget::dry_run());
+    let scope = Scope::of_guest(own, &cluster.scope, &mut problems);
+    let names = Names { cluster: &cluster.scope, guest: Some(&scope) };
+    let list = names.rules((own, &own.rules), &cluster.groups, &mut budget, &mut problems);
+    list.map_or(usize::MAX, |list| list.weight.saturating_mul(nics).saturating_add(budget.used()))
 }
 
 /// What the chains of a guest's NICs are made from.

@@ -9,7 +9,7 @@ mod guest;
 mod host;
 mod resolve;
 
-pub use guest::guest;
+pub use guest::{demand, guest};
 pub use host::{host, policies_only, warnings};
 
 use std::sync::Arc;

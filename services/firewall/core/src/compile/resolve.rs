@@ -152,6 +152,9 @@ impl Names<'_> {
             return Ok(parts.pop());
         }
         budget.charge(parts.iter().map(|part| part.ranges()).sum::<usize>() / RANGES_PER_RULE)?;
+        if budget.is_dry_run() {
+            return Ok(None);
+        }
         Ok(Some(Arc::new(parts.iter().map(|part| Addresses::clone(part)).collect())))
     }
 

@@ -18,3 +18,5 @@ pub use file::{decode, is_guest_enabled};
 
 /// Path of the cluster-wide firewall file in the config store.
 pub const CLUSTER_FILE: &str = "firewall/cluster.fw";
+/// The size in bytes up to which a guest's user can grow its firewall file.
+pub const GUEST_FILE_MAX: usize = 32 << 10;

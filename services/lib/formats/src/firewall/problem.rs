@@ -3,7 +3,7 @@
 use std::fmt;
 
 /// Errors, and separately warnings, that are listed for one file. The rest are counted.
-const PER_FILE_MAX: usize = 100;
+pub const PER_FILE_MAX: usize = 100;
 /// Problems that are listed for all files together. The rest are counted.
 const TOTAL_MAX: usize = 1000;
 /// Characters of one message. Messages quote the input, which may be a megabyte long.

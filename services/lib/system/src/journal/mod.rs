@@ -1,6 +1,7 @@
 //! The node's log: systemd's journal, or the files that quorate-node writes.
 
 pub(crate) mod files;
+pub(crate) mod firewall;
 mod systemd;
 
 use prost::Message as _;
@@ -21,7 +22,7 @@ pub(crate) async fn read(root: &Root, request: ReadJournalRequest) -> Result<Rea
     let is_backward = request.after_cursor.is_empty();
     // Both sources return the entries in the direction of reading.
     let ReadJournalResponse { mut entries, truncated } = if has_units(root) {
-        systemd::read(&request, limit).await?
+        systemd::read(&request, limit, &[]).await?
     } else {
         let root = root.clone();
         tokio::task::spawn_blocking(move || files::read(&root, &request)).await??

@@ -7,7 +7,11 @@ use super::{cursor, seconds, shortened, timestamp};
 use crate::{Error, Result, tool::Tool};
 
 /// `--lines` and `--after-cursor` are not used: their meaning in combination with filters depends on the version.
-pub(super) async fn read(request: &ReadJournalRequest, limit: usize) -> Result<ReadJournalResponse> {
+pub(super) async fn read(
+    request: &ReadJournalRequest,
+    limit: usize,
+    filters: &[&str],
+) -> Result<ReadJournalResponse> {
     let start = cursor(request).cloned();
     let mut journalctl = Tool::new("journalctl", "systemd")
         .args([
@@ -16,6 +20,7 @@ pub(super) async fn read(request: &ReadJournalRequest, limit: usize) -> Result<R
             "--output=json",
             "--output-fields=MESSAGE,PRIORITY,SYSLOG_IDENTIFIER,_COMM,_PID",
         ])
+        .args(filters)
         .args(request.after_cursor.is_empty().then_some("--reverse"))
         .args(start.as_ref().map(|cursor| format!("--cursor={cursor}")))
         .args((!request.service.is_empty()).then(|| format!("--unit={}", request.service)))
@@ -23,7 +28,9 @@ pub(super) async fn read(request: &ReadJournalRequest, limit: usize) -> Result<R
         .args(request.until.map(|time| format!("--until=@{}.999999", time.seconds.max(0))));
     // One more for the entry at the cursor, and one to tell whether the limit leaves any out.
     let output = journalctl.run(limit + 2).await?;
-    if let Some(failure) = output.failure {
+    // With `--grep`, journalctl fails without a message if nothing matches.
+    let is_unmatched = !filters.is_empty() && output.stdout.is_empty() && output.stderr.is_empty();
+    if let Some(failure) = output.failure.filter(|_| !is_unmatched) {
         return Err(failure);
     }
     if output.stdout.is_empty() && output.stderr.contains("No journal files") {

@@ -21,9 +21,9 @@ mod text;
 use std::collections::BTreeMap;
 
 pub use options::{ClusterOptions, GuestOptions, HostOptions, LogLevel, Options, Policy, RateLimit};
-pub use read::{SKIPPED, SKIPPED_RESTRICTION};
+pub use read::{SKIPPED, SKIPPED_RESTRICTION, is_header};
 pub use rule::{Action, AddressWord, Direction, Group, Place, Rule, RuleKind};
-pub use text::decode;
+pub use text::{content, decode};
 
 use crate::firewall::address::{AddressError, Addresses};
 use crate::firewall::problem::{Problem, Problems};
@@ -38,6 +38,14 @@ pub enum Kind {
     Host,
     /// `firewall/VMID.fw`.
     Guest,
+}
+
+impl Kind {
+    /// The support table of its options.
+    #[must_use]
+    pub fn schema(self) -> &'static crate::settings::Schema {
+        Options::new(self).schema()
+    }
 }
 
 /// Why a line is invalid.

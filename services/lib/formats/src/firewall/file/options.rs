@@ -220,7 +220,7 @@ impl Options {
     }
 
     /// The support table of this kind of file.
-    fn schema(&self) -> &'static Schema {
+    pub(super) fn schema(&self) -> &'static Schema {
         match self.kind {
             Kind::Cluster => &FIREWALL_CLUSTER,
             Kind::Host => &FIREWALL_HOST,

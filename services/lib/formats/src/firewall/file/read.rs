@@ -52,8 +52,9 @@ pub(super) fn read(kind: Kind, file: &mut File, text: &str) {
     }
 }
 
-/// With one bracket missing it is still a header: what follows must not join the section before it.
-fn is_header(line: &str) -> bool {
+/// Whether a line is a section header, even with one bracket missing: what follows must not join the section before it.
+#[must_use]
+pub fn is_header(line: &str) -> bool {
     line.starts_with('[') || line.ends_with(']')
 }
 

@@ -15,7 +15,8 @@ pub fn decode(bytes: &[u8]) -> String {
 }
 
 /// A line without its comment, byte order marks and surrounding blanks.
-pub(super) fn content(line: &str) -> &str {
+#[must_use]
+pub fn content(line: &str) -> &str {
     let is_blank = |letter: char| letter.is_whitespace() || matches!(letter, '\u{feff}' | '\u{200b}');
     line.split('#').next().unwrap_or_default().trim_matches(is_blank)
 }
