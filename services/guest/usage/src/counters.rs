@@ -94,6 +94,15 @@ impl Counters {
     }
 }
 
+/// The swap space that the container of this monitor uses, in bytes.
+pub(crate) fn container_swap(monitor: u32) -> Option<u64> {
+    let cgroups = read(format!("/proc/{}/cgroup", init_of(monitor)?));
+    let cgroup = Cgroup { root: Path::new(CGROUP_ROOT), cgroups: &cgroups, name: "lxc.payload" };
+    cgroup
+        .value("", "memory.swap.current")
+        .or_else(|| number(&cgroup.read("memory", "memory.stat")?, "total_swap"))
+}
+
 /// The first process of a container, which is the only child of its monitor.
 pub(crate) fn init_of(monitor: u32) -> Option<u32> {
     read(format!("/proc/{monitor}/task/{monitor}/children")).split_ascii_whitespace().next()?.parse().ok()

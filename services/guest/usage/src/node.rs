@@ -1,12 +1,15 @@
 //! The usage and hardware of the host. Source: proc(5).
 
-use std::{collections::BTreeSet, path::Path};
+use std::{collections::BTreeSet, fs, path::Path, sync::LazyLock};
 
 use procfs_core::{FromRead as _, LoadAverage, Meminfo, Uptime};
 use quorate_daemon::host_memory::HostMemory;
 use quorate_proto::usage::v1::{GetNodeStatusResponse, NodeUsage};
 
 use crate::counters::{self, Interfaces, Pressure, read};
+
+/// The UEFI variable: four bytes of attributes, then the value.
+const SECURE_BOOT: &str = "/sys/firmware/efi/efivars/SecureBoot-8be4df61-93ca-11d2-aa0d-00e098032b8c";
 
 /// One sample of the host.
 #[derive(Debug, Clone)]
@@ -105,6 +108,9 @@ pub(crate) fn space(path: &Path) -> Option<[u64; 3]> {
 
 /// Adds the host's hardware and versions to its usage.
 pub(crate) fn status(usage: NodeUsage) -> GetNodeStatusResponse {
+    // Each read is a call into the firmware.
+    static IS_SECURE: LazyLock<bool> =
+        LazyLock::new(|| fs::read(SECURE_BOOT).is_ok_and(|bytes| bytes.get(4) == Some(&1)));
     let cpuinfo = read("/proc/cpuinfo");
     let values = |key: &str| -> Vec<&str> {
         let pairs = cpuinfo.lines().filter_map(|line| line.split_once(':'));
@@ -119,6 +125,9 @@ pub(crate) fn status(usage: NodeUsage) -> GetNodeStatusResponse {
         kernel_release: read("/proc/sys/kernel/osrelease").trim().to_owned(),
         kernel_version: read("/proc/sys/kernel/version").trim().to_owned(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
+        machine: std::env::consts::ARCH.to_owned(),
+        efi: Path::new("/sys/firmware/efi").exists(),
+        secure_boot: *IS_SECURE,
         usage: Some(usage),
     }
 }

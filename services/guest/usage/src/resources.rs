@@ -20,7 +20,7 @@ use quorate_proto::usage::v1::{
     GetGuestUsageResponse, GuestResource, ListResourcesRequest, ListResourcesResponse, NodeResource,
     PoolResource, Report, ResourceType, StorageResource, guest_resource, node_resource,
 };
-use quorate_types::Vmid;
+use quorate_types::{GuestKind, Vmid};
 use tonic::Status;
 
 use crate::{Monitor, configured::describe, error::Error};
@@ -167,7 +167,16 @@ impl Monitor {
             ha_state: ha.guests.get(&vmid.get()).copied().unwrap_or_default().to_owned(),
             ..describe(vmid.get(), kind, config.values(), host_cpus)
         };
+        let (swap_mib, swap_used_bytes) = match kind {
+            GuestKind::Vm => (0, None),
+            GuestKind::Container => (
+                config.number("swap", guest_core::container::MEMORY),
+                usage.and_then(|usage| crate::counters::container_swap(usage.pid)),
+            ),
+        };
         Ok(GetGuestUsageResponse {
+            swap_bytes: swap_mib.saturating_mul(1 << 20),
+            swap_used_bytes: swap_used_bytes.unwrap_or(0),
             qmp_status: self
                 .vms
                 .get(vmid)

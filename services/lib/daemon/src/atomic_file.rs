@@ -3,7 +3,7 @@
 use std::{
     fs::{self, File, OpenOptions},
     io::{self, Write as _},
-    os::unix::fs::OpenOptionsExt as _,
+    os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _},
     path::Path,
 };
 
@@ -14,6 +14,7 @@ use std::{
 #[must_use]
 pub struct AtomicWrite {
     mode: u32,
+    ignore_umask: bool,
     create_parents: bool,
     sync: bool,
 }
@@ -21,12 +22,17 @@ pub struct AtomicWrite {
 impl AtomicWrite {
     /// A durable write into an existing directory, with mode 0666 less the umask.
     pub const fn new() -> Self {
-        Self { mode: 0o666, create_parents: false, sync: true }
+        Self { mode: 0o666, ignore_umask: false, create_parents: false, sync: true }
     }
 
     /// Sets the permissions, less the umask. They apply before any content is written.
     pub const fn mode(self, mode: u32) -> Self {
         Self { mode, ..self }
+    }
+
+    /// Sets the permissions regardless of the umask, for a file that other users must be able to read.
+    pub const fn exact_mode(self, mode: u32) -> Self {
+        Self { mode, ignore_umask: true, ..self }
     }
 
     /// Creates missing parent directories.
@@ -62,6 +68,9 @@ impl AtomicWrite {
 
     fn create(self, path: &Path, content: &[u8]) -> io::Result<()> {
         let mut file = OpenOptions::new().write(true).create_new(true).mode(self.mode).open(path)?;
+        if self.ignore_umask {
+            file.set_permissions(fs::Permissions::from_mode(self.mode))?;
+        }
         file.write_all(content)?;
         if self.sync { file.sync_all() } else { Ok(()) }
     }

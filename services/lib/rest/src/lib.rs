@@ -8,6 +8,7 @@
 //! | `server/`, `credentials.rs` | HTTP requests and responses; tickets and tokens in headers |
 //! | `route.rs`, `table.rs`, `routes/` | a route, the lookup by path, and the routes of each area |
 //! | `param.rs`, `decode.rs`, `multipart.rs` | parameter schemas; forms, JSON and uploads |
+//! | `unimplemented.rs` | the parameters that have no effect or are rejected |
 //! | `context.rs`, `channel.rs`, `reply.rs` | what a handler works with |
 //! | `error.rs`, `wording.rs` | HTTP statuses, and the error texts that clients match |
 //! | `console/` | the WebSocket of a display or a terminal |
@@ -27,6 +28,7 @@ mod route;
 mod routes;
 mod server;
 mod table;
+mod unimplemented;
 mod wording;
 
 pub use channel::Backend;
@@ -42,4 +44,4 @@ pub use server::{Authenticate, serve, upgrade::Tunnel};
 pub use table::{call, children, routes_at};
 
 /// The version of Proxmox VE whose API is implemented. Clients choose their calls by it.
-const API_VERSION: &str = "9.2.0";
+pub const API_VERSION: &str = "9.2.0";

@@ -1,6 +1,6 @@
 //! The schema of a parameter, and the validation of its value.
 
-use quorate_formats::syntax::property;
+use quorate_formats::{settings::Support, syntax::property};
 use quorate_types::Vmid;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,6 +27,7 @@ pub struct Param {
     /// The name is a prefix of this many numbered keys.
     pub(crate) count: Option<usize>,
     pub(crate) description: String,
+    pub(crate) support: Support,
 }
 
 /// A validated value.
@@ -51,7 +52,16 @@ pub(crate) fn split(text: &str) -> impl Iterator<Item = &str> {
 
 impl Param {
     fn new(name: String, kind: Kind) -> Self {
-        Self { name, kind, is_required: false, min: None, max: None, count: None, description: String::new() }
+        Self {
+            name,
+            kind,
+            is_required: false,
+            min: None,
+            max: None,
+            count: None,
+            description: String::new(),
+            support: Support::Implemented,
+        }
     }
 
     pub(crate) fn string(name: impl Into<String>) -> Self {

@@ -5,7 +5,7 @@ use quorate_daemon::server::Boxed;
 use quorate_types::NodeName;
 use serde_json::Value;
 
-use crate::{Backend, Context, Error, Param, Reply, Result, Upload, decode::Raw, wording};
+use crate::{Backend, Context, Error, Param, Reply, Result, Upload, decode::Raw, unimplemented, wording};
 
 type Handler = Box<dyn Fn(Context) -> Boxed<Result<Value>> + Send + Sync>;
 
@@ -90,6 +90,7 @@ impl Route {
         upload: Option<Upload>,
     ) -> Result<Reply> {
         let mut arguments = raw.validate(&self.params, self.path_params.iter().zip(captured).collect())?;
+        unimplemented::remove(&self.params, &mut arguments)?;
         let path: Vec<String> = self.path_params.iter().map(|param| param.name.clone()).collect();
         if let Some(node) = arguments.get_mut("node").filter(|_| path.iter().any(|name| name == "node")) {
             if node.text == "localhost" {

@@ -5,10 +5,12 @@ use std::{collections::BTreeMap, sync::LazyLock};
 use http::Method;
 use serde_json::{Value, json};
 
-use crate::{Backend, Error, Reply, Result, Route, Upload, decode::Raw, route::variable, routes};
+use crate::{
+    Backend, Error, Reply, Result, Route, Upload, decode::Raw, route::variable, routes, unimplemented,
+};
 
 /// Every route.
-pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(routes::all);
+pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| unimplemented::declare(routes::all()));
 static ROOT: LazyLock<Directory> = LazyLock::new(|| {
     let mut root = Directory::default();
     for route in ROUTES.iter() {
@@ -67,7 +69,10 @@ pub(crate) fn find(method: &Method, path: &str) -> Result<Target> {
             return Ok(Target::Route(route, captured));
         }
         if *method == Method::GET && !directory.literals.is_empty() {
-            let entries = directory.literals.keys().map(|name| json!({ "name": name, "subdir": name }));
+            let entries = directory.literals.keys().map(|name| match segments(path).last() {
+                Some("ha" | "apt") => json!({ "id": name, "name": name, "subdir": name }),
+                _ => json!({ "name": name, "subdir": name }),
+            });
             return Ok(Target::Index(entries.collect()));
         }
     }

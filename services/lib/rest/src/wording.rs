@@ -5,7 +5,7 @@ use quorate_types::Reason;
 use crate::{Context, Error};
 
 /// gRPC fields, and the parameters that they come from.
-const PARAMETERS: [(&str, &str); 9] = [
+const PARAMETERS: [(&str, &str); 12] = [
     ("user", "userid"),
     ("user", "username"),
     ("id", "groupid"),
@@ -15,6 +15,9 @@ const PARAMETERS: [(&str, &str); 9] = [
     ("name", "snapname"),
     ("privileges", "privs"),
     ("guests", "vms"),
+    ("text", "data"),
+    ("time_zone", "timezone"),
+    ("volume_id", "volume"),
 ];
 
 /// The guest that a failed call or task is about.

@@ -10,6 +10,7 @@ use tonic::{Request, Response, Status};
 use crate::{
     Error,
     disks::{self, monitor::Monitor, smart},
+    etc::{self, dns, hosts, time},
     journal,
     packages::Packages,
     report, services,
@@ -70,6 +71,13 @@ impl SystemService for System {
         Ok(Response::new(journal::read(&self.root, request.into_inner()).await?))
     }
 
+    async fn read_firewall_log(
+        &self,
+        request: Request<api::ReadFirewallLogRequest>,
+    ) -> Reply<api::ReadFirewallLogResponse> {
+        Ok(Response::new(journal::firewall::read(&self.root, request.into_inner()).await?))
+    }
+
     async fn list_disks(&self, request: Request<api::ListDisksRequest>) -> Reply<api::ListDisksResponse> {
         let _turn = self.disk_calls.acquire().await;
         let disks = self.disks.scan(&self.root, request.into_inner()).await?;
@@ -98,6 +106,36 @@ impl SystemService for System {
         _: Request<api::ListPackageUpdatesRequest>,
     ) -> Reply<api::ListPackageUpdatesResponse> {
         Ok(Response::new(self.packages.updates(&self.root).await?))
+    }
+
+    async fn get_time(&self, _: Request<api::GetTimeRequest>) -> Reply<api::GetTimeResponse> {
+        Ok(Response::new(etc::access(&self.root, time::get).await?))
+    }
+
+    async fn set_time_zone(
+        &self,
+        request: Request<api::SetTimeZoneRequest>,
+    ) -> Reply<api::SetTimeZoneResponse> {
+        etc::change(&self.root, request, time::set).await?;
+        Ok(Response::new(api::SetTimeZoneResponse {}))
+    }
+
+    async fn get_dns(&self, _: Request<api::GetDnsRequest>) -> Reply<api::GetDnsResponse> {
+        Ok(Response::new(etc::access(&self.root, dns::get).await?))
+    }
+
+    async fn set_dns(&self, request: Request<api::SetDnsRequest>) -> Reply<api::SetDnsResponse> {
+        etc::change(&self.root, request, dns::set).await?;
+        Ok(Response::new(api::SetDnsResponse {}))
+    }
+
+    async fn get_hosts(&self, _: Request<api::GetHostsRequest>) -> Reply<api::GetHostsResponse> {
+        Ok(Response::new(etc::access(&self.root, hosts::get).await?))
+    }
+
+    async fn set_hosts(&self, request: Request<api::SetHostsRequest>) -> Reply<api::SetHostsResponse> {
+        etc::change(&self.root, request, hosts::set).await?;
+        Ok(Response::new(api::SetHostsResponse {}))
     }
 
     async fn get_report(&self, _: Request<api::GetReportRequest>) -> Reply<api::GetReportResponse> {

@@ -1,4 +1,4 @@
-//! Read-only queries of a node's operating system, and the support report.
+//! Queries and settings of a node's operating system, and the support report.
 //!
 //! guestd serves them, because only its unit may open disks. `pvereport` links them, so that it works without a daemon.
 //! A source that cannot be read is an error or an unknown state, never an empty list.
@@ -10,10 +10,12 @@
 //! | `journal/` | systemd's journal, or the log files of quorate-node |
 //! | `disks/` | the disks, their SMART data and their findings |
 //! | `packages.rs` | pending updates |
+//! | `etc/` | the time zone and name resolution; nothing else changes the host |
 //! | `report/` | the support report, and its allow lists |
 //! | `tool.rs` | runs a program within limits |
 
 mod disks;
+mod etc;
 mod grpc;
 mod journal;
 mod packages;
@@ -29,12 +31,18 @@ use tonic::{Code, Status};
 
 pub use crate::grpc::System;
 
-/// Why a query has no result.
+/// Why a call has failed.
 #[derive(Debug, Clone, thiserror::Error)]
 enum Error {
     /// The source cannot be read.
     #[error("{0}")]
     Failed(String),
+    /// A file cannot be changed.
+    #[error("cannot change /{0}: {1}")]
+    Unchanged(&'static str, String),
+    /// A file no longer has the expected digest.
+    #[error("/{0} has changed since it was read (digest mismatch); read it again")]
+    Stale(&'static str),
     /// A field of the request, and what is wrong with it.
     #[error("{0}: {1}")]
     Invalid(&'static str, String),
@@ -52,6 +60,10 @@ impl From<Error> for Status {
     fn from(error: Error) -> Self {
         match error {
             Error::Failed(cause) => status::plain(Code::FailedPrecondition, Reason::HostQueryFailed, cause),
+            Error::Unchanged(..) => {
+                status::plain(Code::FailedPrecondition, Reason::HostChangeFailed, error.to_string())
+            }
+            Error::Stale(_) => status::plain(Code::Aborted, Reason::DigestMismatch, error.to_string()),
             Error::Invalid(field, problem) => status::invalid_field(field, problem),
         }
     }

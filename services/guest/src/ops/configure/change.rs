@@ -100,14 +100,15 @@ pub(crate) async fn set_config(
     engine::run(guests, &operation, changed).await
 }
 
-/// Removes the entries that repeat a container's volume lines, as clients do that send a whole configuration. Such a line
-/// would be rejected as a change.
+/// Removes the entries that repeat a container's volume lines or fixed keys, as clients do that send a whole configuration.
+/// Such a line would be rejected as a change.
 pub(crate) async fn drop_repeated_mounts(
     guests: &Guests,
     vmid: Vmid,
     entries: &mut Vec<ConfigEntry>,
 ) -> Result<(), Error> {
-    if !entries.iter().any(|entry| Mount::is_key(&entry.key)) {
+    let is_fixed = |key: &str| Mount::is_key(key) || matches!(key, "arch" | "unprivileged");
+    if !entries.iter().any(|entry| is_fixed(&entry.key)) {
         return Ok(());
     }
     let LoadedConfig { kind, config, .. } = guests.load_latest_config(vmid).await?;
@@ -117,9 +118,13 @@ pub(crate) async fn drop_repeated_mounts(
     };
     let pending = config.pending_keys();
     entries.retain(|ConfigEntry { key, value }| {
-        let is_settled = kind == GuestKind::Container && Mount::is_key(key) && !pending.contains(key);
-        let (Some(old), Some(new)) =
-            (config.get(key).filter(|_| is_settled).and_then(options), options(value))
+        let is_settled = kind == GuestKind::Container && is_fixed(key) && !pending.contains(key);
+        let current = config.get(key).or(match key.as_str() {
+            "arch" => Some("amd64"),
+            "unprivileged" => Some("0"),
+            _ => None,
+        });
+        let (Some(old), Some(new)) = (current.filter(|_| is_settled).and_then(options), options(value))
         else {
             return true;
         };
@@ -177,6 +182,7 @@ pub(crate) async fn change_config(
     }
     cloud_init::complete(vmid, &mut loaded.config, entries)?;
     let mut warnings = checks::settings::warnings_of(loaded.kind, entries);
+    warnings.extend(checks::settings::boot_warnings(&loaded.config, entries));
     warnings.extend(boot_disk::preserve(&before, &mut loaded.config, &allocated));
     quorate_formats::guest::cloud_init::pending::record(&before, &mut loaded.config);
     let pending = loaded.config.pending_keys();

@@ -21,7 +21,7 @@ pub(super) fn routes() -> Vec<Route> {
         [
             Param::choice("content", &["iso", "vztmpl", "import", "snippets"])
                 .required()
-                .describe("Templates and snippets are reserved for root on a node."),
+                .describe("A user or token can add a template only from a trusted server."),
             Param::string("checksum").describe("The expected checksum, in hex."),
             Param::choice("checksum-algorithm", &["md5", "sha1", "sha224", "sha256", "sha384", "sha512"]),
         ]
@@ -43,6 +43,8 @@ pub(super) fn routes() -> Vec<Route> {
             Param::choice("format", &["raw", "qcow2", "subvol"]),
         ]),
         Route::get(&volume, "Read the attributes of a volume or file.", read),
+        Route::put(&volume, "Change the notes or the protection of a backup.", update)
+            .params([Param::string("notes").describe("At most 2 KiB."), Param::boolean("protected")]),
         Route::delete(&volume, "Delete a volume or file.", delete).params([Param::integer("delay")
             .min(1)
             .max(30)
@@ -114,6 +116,13 @@ async fn read(c: Context) -> Result<Value> {
     let mut described = describe(&content);
     described["path"] = json!(content.path);
     Ok(described)
+}
+
+async fn update(c: Context) -> Result<Value> {
+    let (notes, protected) = (c.str("notes").map(str::to_owned), c.bool("protected"));
+    let request = api::UpdateContentRequest { volume_id: volume_id(&c)?, notes, protected };
+    ContentServiceClient::new(c.channel()).update_content(request).await?;
+    Ok(Value::Null)
 }
 
 async fn allocate(c: Context) -> Result<Value> {

@@ -10,7 +10,7 @@ use crate::{Context, Error, Param, Result, Route};
 
 const ENTRIES_MAX: u32 = 50_000;
 const LOCAL_TIME: &str = "YYYY-MM-DD, optionally with HH:MM or HH:MM:SS";
-const TRUNCATED: &str = "-- earlier entries are omitted; select them with 'until' --";
+pub(super) const TRUNCATED: &str = "-- earlier entries are omitted; select them with 'until' --";
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -36,7 +36,7 @@ pub(super) fn routes() -> Vec<Route> {
     ]
 }
 
-fn timestamp(seconds: i64) -> Timestamp {
+pub(super) fn timestamp(seconds: i64) -> Timestamp {
     Timestamp { seconds, nanos: 0 }
 }
 
@@ -49,7 +49,7 @@ fn local_time(c: &Context, name: &str) -> Result<Option<Timestamp>> {
 }
 
 /// An entry as one line, so that a message cannot pose as another entry.
-fn line(c: &Context, entry: &JournalEntry) -> String {
+pub(super) fn line(c: &Context, entry: &JournalEntry) -> String {
     let time = jiff::Timestamp::from_second(entry.time.unwrap_or_default().seconds).unwrap_or_default();
     let time = time.to_zoned_datetime(TimeZone::system());
     let pid = if entry.pid == 0 { String::new() } else { format!("[{}]", entry.pid) };

@@ -6,7 +6,7 @@ use quorate_proto::cluster::v1::{
     node_options_service_client::NodeOptionsServiceClient, power_service_client::PowerServiceClient,
 };
 use quorate_proto::usage::v1::{
-    GetNodeStatusRequest, ListNetworkInterfacesRequest, NetworkInterface,
+    GetNodeStatusRequest, ListBridgesRequest, ListNetworkInterfacesRequest, NetworkInterface,
     usage_service_client::UsageServiceClient,
 };
 use serde_json::{Value, json};
@@ -32,6 +32,7 @@ const TYPES: &[&str] = &[
     "vnet",
     "any_bridge",
     "any_local_bridge",
+    "include_sdn",
 ];
 
 pub(super) fn routes() -> Vec<Route> {
@@ -83,13 +84,24 @@ async fn status(c: Context) -> Result<Value> {
         UsageServiceClient::new(c.channel()).get_node_status(GetNodeStatusRequest {}).await?.into_inner();
     let usage = status.usage.unwrap_or_default();
     let load: Vec<String> = usage.load_averages.iter().map(|load| format!("{load:.2}")).collect();
-    Ok(json!({
+    // An older node reports neither its architecture nor its firmware.
+    let machine = Some(&status.machine).filter(|machine| !machine.is_empty());
+    let boot = machine.map(|_| match status.efi {
+        true => json!({ "mode": "efi", "secureboot": flag(status.secure_boot) }),
+        false => json!({ "mode": "legacy-bios" }),
+    });
+    Ok(object(json!({
+        "boot-info": boot,
+        // Clients require an integer, which is always 0 in Proxmox VE.
+        "idle": 0,
         "uptime": usage.uptime_seconds,
         "cpu": usage.cpu,
         "wait": usage.io_wait,
         "loadavg": load,
         "kversion": format!("Linux {} {}", status.kernel_release, status.kernel_version),
-        "current-kernel": { "sysname": "Linux", "release": status.kernel_release, "version": status.kernel_version },
+        "current-kernel": object(json!({
+            "sysname": "Linux", "release": status.kernel_release, "version": status.kernel_version, "machine": machine,
+        })),
         "pveversion": format!("pve-manager/{}/quorate-{}", crate::API_VERSION, status.version),
         "cpuinfo": { "cpus": usage.cpus, "cores": status.cpu_cores, "sockets": status.cpu_sockets, "model": status.cpu_model },
         "memory": {
@@ -109,23 +121,32 @@ async fn status(c: Context) -> Result<Value> {
             "free": usage.root_bytes.saturating_sub(usage.root_used_bytes),
             "avail": usage.root_available_bytes,
         },
-    }))
+    })))
+}
+
+/// All interfaces; for a caller that may not audit the node, the bridges that it may use.
+async fn interfaces(c: &Context) -> Result<Vec<Value>> {
+    let mut client = UsageServiceClient::new(c.channel());
+    match client.list_network_interfaces(ListNetworkInterfacesRequest {}).await {
+        Err(status) if status.code() == tonic::Code::PermissionDenied => {}
+        listed => return Ok(listed?.get_ref().interfaces.iter().map(interface).collect()),
+    }
+    let bridges = client.list_bridges(ListBridgesRequest {}).await?.into_inner().bridges.into_iter();
+    let entries = bridges.map(|bridge| {
+        json!({ "iface": bridge.name, "type": "bridge", "bridge_vlan_aware": bridge.vlan_aware.then_some(1) })
+    });
+    Ok(entries.map(object).collect())
 }
 
 async fn network(c: Context) -> Result<Value> {
-    let response =
-        UsageServiceClient::new(c.channel()).list_network_interfaces(ListNetworkInterfacesRequest {}).await?;
-    let interfaces = response.into_inner().interfaces;
+    let mut interfaces = interfaces(&c).await?.into_iter();
     if let Some(name) = c.str("iface") {
-        let found = interfaces.iter().find(|interface| interface.name == name);
-        return found.map(interface).ok_or_else(|| Error::param("iface", "interface does not exist"));
+        let found = interfaces.find(|interface| interface["iface"] == name);
+        return found.ok_or_else(|| Error::param("iface", "interface does not exist"));
     }
-    let wanted = c.str("type").map(|wanted| if wanted.starts_with("any_") { "bridge" } else { wanted });
-    Ok(interfaces
-        .iter()
-        .filter(|one| wanted.is_none_or(|wanted| one.r#type == wanted))
-        .map(interface)
-        .collect())
+    let wanted = c.str("type").filter(|wanted| *wanted != "include_sdn");
+    let wanted = wanted.map(|wanted| if wanted.starts_with("any_") { "bridge" } else { wanted });
+    Ok(interfaces.filter(|one| wanted.is_none_or(|wanted| one["type"] == wanted)).collect())
 }
 
 fn interface(interface: &NetworkInterface) -> Value {

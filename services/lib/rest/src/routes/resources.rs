@@ -29,7 +29,11 @@ pub(super) fn routes() -> Vec<Route> {
     ]
 }
 
-async fn fetch(channel: Channel, types: &[ResourceType], node: &str) -> Result<ListResourcesResponse> {
+pub(super) async fn fetch(
+    channel: Channel,
+    types: &[ResourceType],
+    node: &str,
+) -> Result<ListResourcesResponse> {
     let types = types.iter().map(|&r#type| r#type.into()).collect();
     let request = ListResourcesRequest { types, node: node.to_owned(), ..ListResourcesRequest::default() };
     let mut client = UsageServiceClient::new(channel).max_decoding_message_size(MESSAGE_MAX);
@@ -54,6 +58,9 @@ async fn guest_status(c: Context, r#type: &'static str) -> Result<Value> {
     let mut status = node_guest(&guest);
     if r#type == "qemu" {
         status["qmpstatus"] = text(&response.qmp_status).unwrap_or(qmp_status(&guest)).into();
+    } else {
+        status["swap"] = response.swap_used_bytes.into();
+        status["maxswap"] = response.swap_bytes.into();
     }
     if response.agent {
         status["agent"] = 1.into();

@@ -34,6 +34,8 @@ pub(super) fn routes() -> Vec<Route> {
             Param::list("content").describe("Only storages that allow one of these content types."),
             Param::boolean("enabled").describe("Only storages that are enabled on the node."),
             Param::string("storage").describe("Only this storage."),
+            Param::string("target").describe("Only storages whose content this node also sees."),
+            Param::boolean("format").describe("Also list the formats of new volumes."),
         ]),
         Route::get("/nodes/{node}/storage/{storage}/status", "Read the state of a storage.", state),
     ]
@@ -145,12 +147,39 @@ async fn states(c: Context) -> Result<Value> {
         StorageConfigServiceClient::new(c.channel()).get_storage_status(request).await?.into_inner();
     let api::NodeStorages { storages, disabled, .. } = reply.nodes.pop().unwrap_or_default();
     let content = c.list("content");
+    let target = c.str("target").filter(|target| *target != c.node());
+    let defined = if target.is_some() || c.flag("format") { definitions(&c).await?.0 } else { Vec::new() };
+    let definition = |storage: &api::Storage| defined.iter().find(|one| one.name == storage.name);
     let wanted = storages.iter().filter(|storage| {
         c.str("storage").is_none_or(|name| name == storage.name)
             && (content.is_empty() || content.iter().any(|kind| storage.content.contains(kind)))
+            && target.is_none_or(|target| {
+                definition(storage)
+                    .is_some_and(|one| one.is_shared() && one.is_for(target) && one.is_for(c.node()))
+            })
             && !(c.flag("enabled") && disabled.contains(&storage.name))
     });
-    Ok(wanted.map(|storage| describe_state(storage, !disabled.contains(&storage.name))).collect())
+    let entry = |storage: &api::Storage| {
+        let mut entry = describe_state(storage, !disabled.contains(&storage.name));
+        if let Some((supported, default)) = definition(storage).filter(|_| c.flag("format")).map(formats) {
+            entry["formats"] = json!({ "supported": supported, "default": default });
+            // The form of Proxmox VE 8.
+            entry["format"] = json!([Value::from_iter(supported.iter().map(|name| (*name, 1))), default]);
+        }
+        entry
+    };
+    Ok(wanted.map(entry).collect())
+}
+
+/// The formats of new volumes, and the default one.
+fn formats(definition: &Definition) -> (&'static [&'static str], &'static str) {
+    let can = definition.capabilities();
+    match definition.settings.get("format").map(String::as_str) {
+        Some("qcow2") if can.has_files => (&["qcow2", "raw"], "qcow2"),
+        _ if can.has_files => (&["qcow2", "raw"], "raw"),
+        _ if can.has_subvolumes => (&["raw", "subvol"], "raw"),
+        _ => (&["raw"], "raw"),
+    }
 }
 
 async fn state(c: Context) -> Result<Value> {

@@ -1,5 +1,7 @@
 //! Tasks: lists, status, logs and cancellation.
 
+use std::time::{Duration, Instant};
+
 use prost_types::Timestamp;
 use quorate_proto::task::v1::{
     GetTaskRequest, ListTasksRequest, ReadTaskLogRequest, StopTaskRequest, Task, TaskOutcome, TaskState,
@@ -17,6 +19,7 @@ use crate::{
 
 /// The default of `limit`.
 const LIMIT: u32 = 50;
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) fn routes() -> Vec<Route> {
     let range = || {
@@ -150,6 +153,22 @@ async fn list(c: Context) -> Result<Value> {
     }
     let entry = |task: &Task| describe(task, Some(exit_status(task).as_deref().unwrap_or("RUNNING")), None);
     Ok(tasks.iter().take(end as usize).skip(start as usize).map(entry).collect())
+}
+
+/// Null or an error if the task ends within `limit`; otherwise its UPID.
+pub(super) async fn wait(c: &Context, upid: Value, limit: Duration) -> Result<Value> {
+    let began = Instant::now();
+    while began.elapsed() < limit {
+        let request = GetTaskRequest { upid: upid.as_str().unwrap_or_default().to_owned() };
+        // The task continues although it cannot be queried.
+        let Ok(response) = client(c.local()).get_task(request).await else { break };
+        match exit_status(&response.into_inner().task.unwrap_or_default()) {
+            None => tokio::time::sleep(POLL_INTERVAL).await,
+            Some(text) if text == "OK" || text.starts_with("WARNINGS: ") => return Ok(Value::Null),
+            Some(text) => return Err(Error::failed(text)),
+        }
+    }
+    Ok(upid)
 }
 
 async fn status(c: Context) -> Result<Value> {

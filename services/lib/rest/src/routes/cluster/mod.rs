@@ -1,6 +1,7 @@
-//! The cluster as a whole: its status and log, free VMIDs, its membership and its options.
+//! The cluster as a whole: its status, log and metrics, free VMIDs, its membership and its options.
 
 mod config;
+mod metrics;
 mod options;
 
 use std::net::SocketAddr;
@@ -26,6 +27,7 @@ use crate::{
 
 pub(super) fn routes() -> Vec<Route> {
     let own = [
+        metrics::route(),
         Route::get("/cluster/status", "Get the status of the cluster and its nodes.", status),
         Route::get("/cluster/log", "Read the cluster log, newest first.", log).params([Param::integer(
             "max",

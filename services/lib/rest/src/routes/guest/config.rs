@@ -1,12 +1,12 @@
 //! Reading and changing a guest's configuration.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use quorate_proto::guest::v1::{GetConfigRequest, GetConfigResponse, SetConfigRequest, VolumeDeletion};
 use serde_json::{Value, json};
 
 use super::{Kind, VM, digest, guests, keys, skiplock, task};
-use crate::{Context, Error, Param, Result, Route};
+use crate::{Context, Error, Param, Result, Route, routes::tasks};
 
 pub(super) fn routes(kind: Kind) -> Vec<Route> {
     let changes = || {
@@ -37,7 +37,12 @@ pub(super) fn routes(kind: Kind) -> Vec<Route> {
             .params(changes()),
     ];
     if kind == VM {
-        routes.push(Route::post(&path, "Change the configuration in a task.", post).params(changes()));
+        let delay = Param::integer("background_delay").min(1).max(30);
+        let delay =
+            delay.describe("Seconds to wait for the task; the reply is null if it succeeds in that time.");
+        routes.push(
+            Route::post(&path, "Change the configuration in a task.", post).params(changes()).params([delay]),
+        );
     }
     routes
 }
@@ -51,7 +56,8 @@ async fn read(c: &Context, kind: Kind, current: bool) -> Result<GetConfigRespons
 
 async fn get(c: Context, kind: Kind) -> Result<Value> {
     let config = read(&c, kind, c.flag("current")).await?;
-    let mut reply = json!({});
+    // Proxmox VE stores every container's `arch`, so a provider would plan to add a missing one.
+    let mut reply = if kind == VM { json!({}) } else { json!({ "arch": "amd64" }) };
     for entry in &config.entries {
         reply[&entry.key] = keys::to_json(kind, &entry.key, &entry.value);
     }
@@ -113,5 +119,7 @@ async fn put(c: Context, kind: Kind) -> Result<Value> {
 }
 
 async fn post(c: Context) -> Result<Value> {
-    task(&c, "GuestService/SetConfig", change(&c, VM)?).await
+    let upid = task(&c, "GuestService/SetConfig", change(&c, VM)?).await?;
+    let Some(seconds) = c.uint("background_delay")? else { return Ok(upid) };
+    tasks::wait(&c, upid, Duration::from_secs(seconds)).await
 }

@@ -4,7 +4,7 @@ use quorate_formats::guest::references::is_volume_key;
 use quorate_proto::guest::v1::{MoveDiskRequest, ResizeDiskRequest, SetConfigRequest, VolumeDeletion};
 use serde_json::Value;
 
-use super::{Kind, VM, bwlimit, bytes_per_second, digest, guests, refuse, skiplock, task};
+use super::{Kind, VM, bwlimit, bytes_per_second, digest, guests, skiplock, task};
 use crate::{Context, Error, Param, Result, Route};
 
 pub(super) fn routes(kind: Kind) -> Vec<Route> {
@@ -25,8 +25,6 @@ pub(super) fn routes(kind: Kind) -> Vec<Route> {
             Param::string(noun).required().describe("Its key."),
             Param::string("storage"),
             Param::boolean("delete").describe("Delete the old volume instead of keeping it as unused."),
-            Param::vmid("target-vmid").describe("Not implemented."),
-            Param::string(format!("target-{noun}")).describe("Not implemented."),
             digest(),
             bwlimit(),
         ])
@@ -60,9 +58,6 @@ async fn resize(c: Context, kind: Kind) -> Result<Value> {
 }
 
 async fn move_disk(c: Context, kind: Kind) -> Result<Value> {
-    for name in ["target-vmid", "target-disk", "target-volume"] {
-        refuse(&c, name, "a disk cannot be reassigned; import it into the other guest")?;
-    }
     let storage =
         c.str("storage").ok_or_else(|| Error::param("storage", "the target storage is required"))?;
     let request = MoveDiskRequest {

@@ -1,35 +1,13 @@
-//! What reaches into a guest: the QEMU guest agent, cloud-init, the keyboard, and the interfaces of a container.
+//! What reaches into a guest: cloud-init, the keyboard, and the interfaces of a container.
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quorate_proto::guest::v1::{
-    CallAgentRequest, CloudInitKey, ContainerInterface, DumpCloudInitRequest, ListCloudInitKeysRequest,
-    ListInterfacesRequest, SendKeyRequest, UpdateCloudInitRequest,
-    container_service_client::ContainerServiceClient,
+    CloudInitKey, ContainerInterface, DumpCloudInitRequest, ListCloudInitKeysRequest, ListInterfacesRequest,
+    SendKeyRequest, UpdateCloudInitRequest, container_service_client::ContainerServiceClient,
 };
 use serde_json::{Value, json};
 
 use super::{Kind, VM, guests, skiplock};
-use crate::{
-    Context, Error, Param, Result, Route,
-    reply::{flag, object},
-};
-
-/// Agent commands without arguments that only read, without their prefix `guest-`.
-const QUERIES: [&str; 10] = [
-    "info",
-    "get-fsinfo",
-    "get-host-name",
-    "get-memory-block-info",
-    "get-memory-blocks",
-    "get-osinfo",
-    "get-time",
-    "get-timezone",
-    "get-users",
-    "network-get-interfaces",
-];
-/// Those that are called with POST.
-const ACTIONS: [&str; 6] =
-    ["ping", "fsfreeze-freeze", "fsfreeze-status", "fsfreeze-thaw", "fstrim", "shutdown"];
+use crate::{Context, Param, Result, Route, reply::object};
 
 pub(super) fn routes(kind: Kind) -> Vec<Route> {
     if kind != VM {
@@ -39,15 +17,7 @@ pub(super) fn routes(kind: Kind) -> Vec<Route> {
             interfaces,
         )];
     }
-    let path = |command: &str| kind.path(&format!("/agent/{command}"));
-    let summary = |command: &str| format!("Send guest-{command} to the guest agent.");
-    let mut routes = vec![
-        Route::post(path("exec"), "Start a program through the guest agent.", exec).params([
-            Param::array("command").required().describe("The program and its arguments."),
-            Param::string("input-data").describe("Its standard input."),
-        ]),
-        Route::get(path("exec-status"), "Get the state and the output of a program.", exec_status)
-            .params([Param::integer("pid").required()]),
+    vec![
         Route::get(
             kind.path("/cloudinit"),
             "List the cloud-init keys with their pending changes.",
@@ -60,56 +30,7 @@ pub(super) fn routes(kind: Kind) -> Vec<Route> {
             Param::string("key").required().describe("QEMU's key names, joined by '-'."),
             skiplock(),
         ]),
-    ];
-    routes.extend(
-        QUERIES.map(|command| Route::get(path(command), summary(command), move |c| simple(c, command))),
-    );
-    routes.extend(
-        ACTIONS.map(|command| Route::post(path(command), summary(command), move |c| simple(c, command))),
-    );
-    routes
-}
-
-async fn call_agent(c: &Context, command: &str, arguments: Value) -> Result<Value> {
-    let request = CallAgentRequest {
-        vmid: c.vmid(),
-        command: format!("guest-{command}"),
-        arguments: arguments.to_string(),
-    };
-    let result = guests(c).call_agent(request).await?.into_inner().result;
-    serde_json::from_str(&result).map_err(|_| Error::failed("the reply of the guest agent is malformed"))
-}
-
-async fn simple(c: Context, command: &'static str) -> Result<Value> {
-    let result = call_agent(&c, command, json!({})).await?;
-    Ok(json!({ "result": result }))
-}
-
-async fn exec(c: Context) -> Result<Value> {
-    let words = c.list("command");
-    let (program, rest) = words.split_first().ok_or_else(|| Error::param("command", "expected a program"))?;
-    let input = c.str("input-data").map(|text| STANDARD.encode(text));
-    let arguments =
-        object(json!({ "path": program, "arg": rest, "input-data": input, "capture-output": true }));
-    let started = call_agent(&c, "exec", arguments).await?;
-    Ok(json!({ "pid": started["pid"].as_i64() }))
-}
-
-async fn exec_status(c: Context) -> Result<Value> {
-    let arguments = json!({ "pid": c.int("pid") });
-    let status = call_agent(&c, "exec-status", arguments).await?;
-    let text =
-        |key: &str| Some(String::from_utf8_lossy(&STANDARD.decode(status[key].as_str()?).ok()?).into_owned());
-    let is = |key: &str| status[key].as_bool().map(flag);
-    Ok(object(json!({
-        "exited": is("exited").unwrap_or(0),
-        "exitcode": status["exitcode"].as_i64(),
-        "signal": status["signal"].as_i64(),
-        "out-data": text("out-data"),
-        "err-data": text("err-data"),
-        "out-truncated": is("out-truncated"),
-        "err-truncated": is("err-truncated"),
-    })))
+    ]
 }
 
 async fn cloud_init_keys(c: Context) -> Result<Value> {

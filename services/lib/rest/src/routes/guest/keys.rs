@@ -108,6 +108,9 @@ pub(super) fn to_json(kind: Kind, key: &str, value: &str) -> Value {
     let integer = || value.parse::<i64>().ok().map(Value::from);
     let typed = match settings::schema(kind.0).first_row(key).map(type_of) {
         _ if key == "snaptime" => integer(),
+        // Telmate's provider requires a string, and bpg's compares the description with its final line feed.
+        _ if kind != VM && key == "cpulimit" => None,
+        _ if kind != VM && key == "description" => Some(format!("{value}\n").into()),
         Some(Type::Boolean) => property::boolean(value).map(|value| flag(value).into()),
         Some(Type::Integer) => integer(),
         Some(Type::Number) => {
@@ -137,6 +140,9 @@ mod tests {
             (VM, "numa0", "cpus=0", json!("cpus=0")),
             (VM, "cpulimit", "1.5", json!(1.5)),
             (VM, "cpulimit", "NaN", json!("NaN")),
+            (CONTAINER, "cpulimit", "0", json!("0")),
+            (CONTAINER, "description", "a", json!("a\n")),
+            (VM, "description", "a", json!("a")),
             (VM, "name", "100", json!("100")),
             (VM, "unknown", "1", json!("1")),
         ] {

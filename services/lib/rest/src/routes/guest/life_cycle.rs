@@ -2,13 +2,16 @@
 
 use quorate_proto::guest::v1::{
     CloneContainerRequest, CloneGuestRequest, CloneMode, ConfigEntry, ContainerCredentials,
-    ConvertToTemplateRequest, CreateRequest, DestroyRequest, RestoreContainerRequest, RestoreRequest,
+    ConvertToTemplateRequest, CreateRequest, DestroyRequest, GetFeaturesRequest, GuestSetup,
+    RestoreContainerRequest, RestoreRequest,
 };
 use quorate_types::Reason;
 use serde_json::Value;
 
 use super::{CONTAINER, Kind, VM, bwlimit, bytes_per_second, guests, keys, refuse, skiplock, task};
 use crate::{Context, Error, Param, Result, Route};
+
+const ADD_TO_HA: &str = "add the guest to /cluster/ha/resources after its restore";
 
 pub(super) fn routes(kind: Kind) -> Vec<Route> {
     let pool = || Param::string("pool").describe("The pool that the new guest joins.");
@@ -29,6 +32,7 @@ pub(super) fn routes(kind: Kind) -> Vec<Route> {
         Param::string("storage")
             .describe("The storage for restored disks and for those given as a bare size."),
         Param::boolean("start").describe("Start the guest afterwards."),
+        Param::boolean("ha-managed").describe("Add a new guest to HA; not with a restore."),
         Param::boolean("force").describe("Let a restore replace the guest with this VMID."),
         Param::boolean("unique").describe("Give a restored guest new MAC addresses."),
         bwlimit(),
@@ -62,13 +66,27 @@ pub(super) fn routes(kind: Kind) -> Vec<Route> {
     vec![create, clone, destroy, template]
 }
 
+async fn create(c: &Context, mut request: CreateRequest) -> Result<Value> {
+    if c.flag("ha-managed") {
+        match guests(c).get_features(GetFeaturesRequest { vmid: 0 }).await {
+            Ok(features) if features.get_ref().setup => {}
+            Err(status) if status.code() != tonic::Code::Unimplemented => return Err(status.into()),
+            _ => refuse(c, "ha-managed", "the node runs an older release; upgrade it")?,
+        }
+        let start = std::mem::take(&mut request.start);
+        request.setup = Some(GuestSetup { ha: true, start, ..Default::default() });
+    }
+    task(c, "GuestService/Create", request).await
+}
+
 async fn create_vm(c: Context) -> Result<Value> {
     let (vmid, start, pool, entries) =
         (c.vmid(), c.flag("start"), c.text("pool"), keys::given(&c, VM)?.entries);
     if !c.has("archive") {
         let request = CreateRequest { vmid, entries, start, pool, r#type: VM.proto(), ..Default::default() };
-        return task(&c, "GuestService/Create", request).await;
+        return create(&c, request).await;
     }
+    refuse(&c, "ha-managed", ADD_TO_HA)?;
     let request = RestoreRequest {
         vmid,
         archive: c.text("archive"),
@@ -89,6 +107,7 @@ async fn create_container(c: Context) -> Result<Value> {
     let (vmid, start, pool) = (c.vmid(), c.flag("start"), c.text("pool"));
     let mut entries = keys::given(&c, CONTAINER)?.entries;
     if c.flag("restore") {
+        refuse(&c, "ha-managed", ADD_TO_HA)?;
         for name in ["password", "ssh-public-keys"] {
             refuse(&c, name, "a restored container keeps its credentials")?;
         }
@@ -125,7 +144,7 @@ async fn create_container(c: Context) -> Result<Value> {
         pool,
         setup: None,
     };
-    task(&c, "GuestService/Create", request).await.map_err(|error| match error.reason() {
+    create(&c, request).await.map_err(|error| match error.reason() {
         Some(Reason::GuestExists) if c.flag("force") => Error::unsupported(format!(
             "CT {vmid} already exists, and only a restore can replace it; destroy it first"
         )),

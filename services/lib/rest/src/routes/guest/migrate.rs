@@ -24,8 +24,6 @@ pub(super) fn routes(kind: Kind) -> Vec<Route> {
     let own = if kind == VM {
         vec![
             Param::boolean("with-local-disks").describe("Copy local disks while the VM is running."),
-            Param::boolean("with-conntrack-state")
-                .describe("Accepted for compatibility; tracked connections stay behind."),
             Param::choice("migration_type", &["secure", "insecure"]),
             Param::string("migration_network").describe("The network for the migration, as a CIDR."),
         ]
@@ -157,7 +155,10 @@ async fn check(c: Context, kind: Kind) -> Result<Value> {
         "not_allowed_nodes": others,
         "local_disks": mobility.local_volumes.iter().map(disk).collect::<Value>(),
         "local_resources": mobility.local_resources,
+        // Quorate has no resource mappings, and does not migrate tracked connections.
         "mapped-resources": [],
+        "mapped-resource-info": {},
+        "has-dbus-vmstate": 0,
         "dependent-ha-resources": explanation.partners,
     }))
 }

@@ -7,8 +7,10 @@
 //! | `power.rs`, `migrate.rs` | start and stop, also of all guests; migration |
 //! | `disks.rs`, `snapshots.rs` | resizing, moving and unlinking disks; snapshots |
 //! | `console.rs` | tickets and WebSockets of consoles |
-//! | `inside.rs` | the guest agent, cloud-init, the keyboard and a container's interfaces |
+//! | `agent.rs` | the QEMU guest agent |
+//! | `inside.rs` | cloud-init, the keyboard and a container's interfaces |
 
+mod agent;
 mod config;
 mod console;
 mod disks;
@@ -63,6 +65,7 @@ pub(super) fn routes() -> Vec<Route> {
         .into_iter()
         .flat_map(|area| [area(VM), area(CONTAINER)])
         .flatten()
+        .chain(agent::routes())
         .chain(power::node_routes())
         .chain([migrate::node_route()])
         .collect()
@@ -115,6 +118,6 @@ fn vmids(c: &Context) -> Result<Vec<u32>> {
 fn refuse(c: &Context, name: &str, cause: &str) -> Result<()> {
     match c.str(name) {
         None | Some("" | "0") => Ok(()),
-        Some(_) => Err(Error::unsupported(format!("parameter '{name}' is not implemented: {cause}"))),
+        Some(_) => Err(crate::unimplemented::error(name, cause)),
     }
 }

@@ -6,7 +6,7 @@ use quorate_proto::guest::v1::{
 };
 use serde_json::Value;
 
-use super::{Kind, VM, refuse, skiplock, task, timeout, timeout_ms, vmids};
+use super::{Kind, VM, skiplock, task, timeout, timeout_ms, vmids};
 use crate::{Context, Param, Result, Route};
 
 pub(super) fn routes(kind: Kind) -> Vec<Route> {
@@ -19,12 +19,8 @@ pub(super) fn routes(kind: Kind) -> Vec<Route> {
     let mut routes = vec![
         Route::post(path("start"), "Start the guest.", move |c| start(c, kind))
             .params([skiplock(), start_timeout]),
-        Route::post(path("stop"), "Stop the guest immediately.", move |c| stop(c, kind)).params([
-            skiplock(),
-            no_timeout(),
-            Param::boolean("overrule-shutdown")
-                .describe("Accepted for compatibility; a stop never waits for a shutdown."),
-        ]),
+        Route::post(path("stop"), "Stop the guest immediately.", move |c| stop(c, kind))
+            .params([skiplock(), no_timeout()]),
         Route::post(path("shutdown"), "Shut the guest down.", move |c| shutdown(c, kind)).params([
             skiplock(),
             timeout(),
@@ -38,11 +34,7 @@ pub(super) fn routes(kind: Kind) -> Vec<Route> {
     if kind == VM {
         routes.extend([
             Route::post(path("reset"), "Reset the VM.", reset).params([skiplock()]),
-            Route::post(path("suspend"), "Pause the VM.", suspend).params([
-                skiplock(),
-                no_timeout(),
-                Param::boolean("todisk").describe("Must be 0."),
-            ]),
+            Route::post(path("suspend"), "Pause the VM.", suspend).params([skiplock(), no_timeout()]),
             Route::post(path("resume"), "Resume the paused VM.", resume).params([skiplock()]),
         ]);
     }
@@ -112,7 +104,6 @@ async fn reset(c: Context) -> Result<Value> {
 }
 
 async fn suspend(c: Context) -> Result<Value> {
-    refuse(&c, "todisk", "a VM cannot hibernate; take a snapshot with vmstate=1")?;
     task(
         &c,
         "GuestService/SuspendGuest",
