@@ -172,12 +172,17 @@ class GuestRoutes(unittest.TestCase):
         listener = self.enterContext(socket.socket(socket.AF_UNIX))
         listener.bind(str(path))
         listener.listen()
-        threading.Thread(target=serve_agent, args=(listener, calls, 3), daemon=True).start()
+        threading.Thread(target=serve_agent, args=(listener, calls, 5), daemon=True).start()
         self.assertEqual(vm.agent("get-host-name").get(), {"result": {"host-name": "inside"}})
         self.assertEqual(vm.agent.exec.post(command=["sh", "-c", "cat; exit 3"], **{"input-data": "in"}), {"pid": 7})
         sent = {"path": "sh", "arg": ["-c", "cat; exit 3"], "input-data": "aW4=", "capture-output": True}
         self.assertEqual(calls["guest-exec"], sent)
         self.assertEqual(vm.agent("exec-status").get(pid=7), {"exited": 1, "exitcode": 3, "out-data": "done\n"})
+        self.assertEqual(vm.agent.post(command="get-host-name"), {"result": {"host-name": "inside"}})
+        password = remember("password in 7200", os.urandom(8).hex())
+        encoded = remember("encoded password in 7200", base64.b64encode(password.encode()).decode())
+        vm.agent("set-user-password").post(username="web", password=password)
+        self.assertEqual(calls["guest-set-user-password"], {"username": "web", "password": encoded, "crypted": False})
 
     def test_all_guests_start_and_stop_and_one_failure_spares_the_others(self):
         def running():

@@ -37,6 +37,19 @@ class Files(http.server.BaseHTTPRequestHandler):
         pass
 
 
+class Mirror(Files):
+    """Serves `IMAGE` as the only template of the catalog, and under every other name."""
+
+    def do_GET(self):
+        lists = {
+            "index-system": b"alpine;3.22;amd64;default;20260101_13:00;/images/alpine/\n",
+            "SHA256SUMS": f"{hashlib.sha256(IMAGE).hexdigest()}  rootfs.tar.xz\n".encode(),
+        }
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write(lists.get(os.path.basename(self.path), IMAGE))
+
+
 class StoragesBackupsAndHa(unittest.TestCase):
     """`admin` is an Administrator; `user` may back up the pool `web` to the storage `local`."""
 
@@ -114,8 +127,8 @@ class StoragesBackupsAndHa(unittest.TestCase):
                 request.page_token = page.next_page_token
             return pages
 
-    def stored(self, name):
-        with open(os.path.join(self.cluster.dir, "hp2/var/lib/vz/template/iso", name), "rb") as file:
+    def stored(self, name, directory="iso"):
+        with open(os.path.join(self.cluster.dir, "hp2/var/lib/vz/template", directory, name), "rb") as file:
             return file.read()
 
     def test_root_defines_a_storage_and_each_node_reports_it(self):
@@ -181,6 +194,27 @@ class StoragesBackupsAndHa(unittest.TestCase):
         )
         self.assertEqual(self.stored("down.iso"), IMAGE)
 
+    def test_a_token_downloads_templates_only_from_the_catalog_and_trusted_servers(self):
+        server = self.enterContext(http.server.HTTPServer(("127.0.0.1", 0), Mirror))
+        threading.Thread(target=server.serve_forever).start()
+        self.addCleanup(server.shutdown)
+        url, name = f"http://127.0.0.1:{server.server_port}", "alpine-3.22-default_latest_amd64.tar.xz"
+        for key in ("catalog_mirror", "template_servers"):
+            self.call("PUT /cluster/options", 403, **{key: url})
+        self.pvesh(f"set /cluster/options --catalog_mirror {url}/mirror --template_servers {url}/ours")
+        self.cluster.catch_up("hp2")
+        self.assertIn(name, [one["template"] for one in self.call("GET /nodes/hp2/aplinfo", who="user")])
+        self.call("POST /nodes/hp2/aplinfo", 403, who="user", storage="local", template=name)
+        log = self.finish(self.call("POST /nodes/hp2/aplinfo", storage="local", template=name), "download")
+        self.assertIn(hashlib.sha256(IMAGE).hexdigest(), log)
+        download, file = f"POST {LOCAL}/download-url", {"content": "vztmpl", "filename": "own.tar"}
+        self.fails("template_servers", download, 403, url=f"{url}/theirs/a.tar", **file)
+        self.call(download, 403, url=f"{url}/ours/a.tar", **file, **{"verify-certificates": 0})
+        self.finish(self.call(download, url=f"{url}/ours/a.tar", **file), "download")
+        for stored in (name, "own.tar"):
+            self.assertEqual(self.stored(stored, "cache"), IMAGE)
+            self.finish(self.call(f"DELETE {LOCAL}/content/local:vztmpl/{stored}"), "imgdel")
+
     def test_a_backup_of_several_guests_is_one_task(self):
         def archives(**options):
             return [one["vmid"] for one in self.call(f"GET {LOCAL}/content", content="backup", **options)]
@@ -197,7 +231,7 @@ class StoragesBackupsAndHa(unittest.TestCase):
         self.assertEqual([one["notes"] for one in self.call(f"GET {LOCAL}/content", content="backup")], ["vm100"])
         self.finish(self.call(vzdump, vmid="102"), "vzdump")
         self.cluster.qm("hp2", "set", "100", "--lock", "clone")
-        self.assertIn("guest 100 failed", self.finish(self.call(vzdump, all=1), "vzdump", "job errors"))
+        self.assertIn("VM 100 failed - ", self.finish(self.call(vzdump, all=1), "vzdump", "job errors"))
         self.cluster.qm("hp2", "unlock", "100")
         self.assertEqual((archives(), archives(who="user")), ([100, 101], [100]))
         for method, field, more in (
@@ -206,6 +240,19 @@ class StoragesBackupsAndHa(unittest.TestCase):
         ):
             self.assertEqual(self.pages(f"quorate.guest.v1.{method}", field, storage="local", **more), [[100], [101]])
         self.fails("exactly one", vzdump, 400, vmid="100", all=1)
+        self.fails("only root", vzdump, 403, vmid="100", script="/bin/true")
+
+        prune, policy = f"{LOCAL}/prunebackups", {"prune-backups": "keep-last=1"}
+        self.finish(self.call(vzdump, vmid="100"), "vzdump")
+        marked = self.call(f"GET {prune}", who="user", **policy)
+        self.assertEqual([(one["vmid"], one["mark"]) for one in marked], [(100, "remove"), (100, "keep")])
+        self.fails("Datastore.Allocate", f"DELETE {prune}", 403, who="user", **policy)
+        self.fails("VM.Backup", f"DELETE {prune}", 403, who="user", vmid=101, **policy)
+        self.finish(self.call(f"DELETE {prune}", who="user", vmid=100, **policy), "prunebackups")
+        own, other = (one["volid"] for one in self.call(f"GET {LOCAL}/content", content="backup"))
+        extract = "GET /nodes/hp2/vzdump/extractconfig"
+        self.assertIn("name: vm100\n", self.call(extract, who="user", volume=own))
+        self.fails("VM.Backup", extract, 403, who="user", volume=other)
 
     def test_a_restore_needs_the_bridges_in_its_archive(self):
         self.pvesh("create /nodes/hp2/qemu --vmid 110 --memory 16 --pool web --net0 virtio,bridge=vmbr1,tag=5")
