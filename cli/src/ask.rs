@@ -2,7 +2,7 @@
 
 use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
 
-use crate::error::Error;
+use crate::{error::Error, output::printable_lines};
 
 /// Asks on standard error, and gives the line that was typed.
 ///
@@ -14,7 +14,7 @@ pub(crate) fn ask(question: &str) -> Result<String, Error> {
         return Err(Error::NotConfirmed);
     }
     let mut stderr = io::stderr().lock();
-    write!(stderr, "{question}")?;
+    write!(stderr, "{}", printable_lines(question))?;
     stderr.flush()?;
     let mut line = String::new();
     let read = stdin.lock().read_line(&mut line);

@@ -14,6 +14,8 @@ use quorate_types::Reason;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
+use crate::output::printable_lines;
+
 /// What can be done about a node without a ring.
 const NEXT_NO_RING: &str = "next: if this persists, fix the cause; the daemons recover without a restart";
 /// What is known of a write when nobody answered in time.
@@ -349,8 +351,8 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "error[{}]: {}", self.reason, self.message)?;
-        self.details.iter().try_for_each(|detail| write!(f, "\n  {detail}"))
+        write!(f, "error[{}]: {}", self.reason, printable_lines(&self.message))?;
+        self.details.iter().try_for_each(|detail| write!(f, "\n  {}", printable_lines(detail)))
     }
 }
 

@@ -2,10 +2,12 @@
 //!
 //! `println!` panics when the reader of a pipe is gone; everything here reports it as an error instead, and
 //! [`crate::error`] treats a broken pipe as success.
+//!
+//! Text may come from any user or guest, so control characters are escaped here. Only [`Output::raw`] passes them to a terminal.
 
 use std::{
     borrow::Cow,
-    io::{self, Write},
+    io::{self, IsTerminal as _, Write},
 };
 
 use serde::Serialize;
@@ -38,15 +40,15 @@ impl<'a> Output<'a> {
         self.format == Format::Json
     }
 
-    /// Prints an answer: the text as it stands, or the document, pretty.
+    /// Prints an answer: the text, or the document, pretty.
     ///
     /// # Errors
     /// When the stream refuses.
     pub fn answer(&mut self, document: &impl Serialize, text: impl FnOnce() -> String) -> io::Result<()> {
         match self.format {
-            Format::Text => self.out.write_all(text().as_bytes())?,
+            Format::Text => self.out.write_all(printable_lines(&text()).as_bytes())?,
             Format::Json => {
-                serde_json::to_writer_pretty(&mut *self.out, document)?;
+                self.out.write_all(printable_json(&serde_json::to_string_pretty(document)?).as_bytes())?;
                 self.out.write_all(b"\n")?;
             }
         }
@@ -59,11 +61,24 @@ impl<'a> Output<'a> {
     /// When the stream refuses.
     pub fn line(&mut self, document: &impl Serialize, text: impl FnOnce() -> String) -> io::Result<()> {
         match self.format {
-            Format::Text => self.out.write_all(text().as_bytes())?,
-            Format::Json => serde_json::to_writer(&mut *self.out, document)?,
+            Format::Text => self.out.write_all(printable_lines(&text()).as_bytes())?,
+            Format::Json => {
+                self.out.write_all(printable_json(&serde_json::to_string(document)?).as_bytes())?
+            }
         }
         self.out.write_all(b"\n")?;
         self.out.flush()
+    }
+
+    /// Prints the content of a file: as it is, unless standard output is a terminal.
+    ///
+    /// # Errors
+    /// When the stream refuses.
+    pub fn file(&mut self, bytes: &[u8]) -> io::Result<()> {
+        if io::stdout().is_terminal() {
+            return self.raw(printable_lines(&String::from_utf8_lossy(bytes)).as_bytes());
+        }
+        self.raw(bytes)
     }
 
     /// Prints bytes as they are, whatever the format.
@@ -78,18 +93,40 @@ impl<'a> Output<'a> {
 
 /// Prints remarks to standard error, one per line; remarks that cannot be printed are lost.
 pub fn remark(kind: &str, text: &str) {
-    let _ = writeln!(io::stderr().lock(), "{kind}: {text}");
+    let _ = io::stderr().write_all(printable_lines(&format!("{kind}: {text}\n")).as_bytes());
 }
 
 /// A name as it may be shown on a terminal: control characters become escapes, such as `\n`.
 #[must_use]
 pub fn printable(name: &str) -> Cow<'_, str> {
-    if !name.contains(char::is_control) {
-        return Cow::Borrowed(name);
+    replace_controls(name, |letter, _| Some(letter.escape_default().to_string()))
+}
+
+/// Like [`printable`], but keeps tabs and line ends.
+#[must_use]
+pub fn printable_lines(text: &str) -> Cow<'_, str> {
+    replace_controls(text, |letter, rest| {
+        let is_layout = matches!(letter, '\n' | '\t') || rest.starts_with("\r\n");
+        (!is_layout).then(|| letter.escape_default().to_string())
+    })
+}
+
+/// The same JSON without DEL and the C1 controls, which its strings may contain unescaped.
+#[must_use]
+pub fn printable_json(json: &str) -> Cow<'_, str> {
+    replace_controls(json, |letter, _| (letter != '\n').then(|| format!("\\u{:04x}", u32::from(letter))))
+}
+
+/// `escape` gets each control character and the text from there on, and returns `None` to keep it.
+fn replace_controls(text: &str, escape: fn(char, &str) -> Option<String>) -> Cow<'_, str> {
+    let (mut shown, mut copied) = (String::new(), 0);
+    for (at, letter) in text.char_indices().filter(|(_, letter)| letter.is_control()) {
+        if let Some(escaped) = escape(letter, &text[at..]) {
+            shown.extend([&text[copied..at], escaped.as_str()]);
+            copied = at + letter.len_utf8();
+        }
     }
-    let shown =
-        |letter: char| if letter.is_control() { letter.escape_default().to_string() } else { letter.into() };
-    Cow::Owned(name.chars().map(shown).collect())
+    if copied == 0 { Cow::Borrowed(text) } else { Cow::Owned(shown + &text[copied..]) }
 }
 
 /// Lays rows out in columns: left-aligned, two spaces between, nothing behind the last.
@@ -137,6 +174,17 @@ mod tests {
     fn a_name_never_controls_the_terminal() {
         assert_eq!(printable("nodes/hp1 ü"), "nodes/hp1 ü");
         assert_eq!(printable("a\nb\t\u{1b}[31m"), r"a\nb\t\u{1b}[31m");
+    }
+
+    #[test]
+    fn no_answer_controls_the_terminal_but_raw_data_is_unchanged() {
+        let text = "a\tb\r\n\u{1b}[2J\r\u{9b}\u{7f}ü\n";
+        let answer = |out: &mut Output<'_>| out.answer(&text, || text.to_owned());
+        assert_eq!(printed(Format::Text, answer), "a\tb\r\n\\u{1b}[2J\\r\\u{9b}\\u{7f}ü\n");
+        let json = printed(Format::Json, answer);
+        assert!(!json.trim_end().contains(char::is_control), "{json:?}");
+        assert_eq!(serde_json::from_str::<String>(&json).unwrap(), text);
+        assert_eq!(printed(Format::Text, |out| out.raw(text.as_bytes())), text);
     }
 
     #[test]

@@ -104,10 +104,12 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         result = run(&cli, client, parameters).await;
         Ok(Exit::Success)
     });
+    let escape =
+        if cli.output_format == Format::Text { output::printable_lines } else { output::printable_json };
     match (ran, result) {
         (Err(error), _) => fail(&error.report()),
         (_, Err(error)) => fail(&error),
-        (_, Ok(text)) => match io::stdout().lock().write_all(text.as_bytes()) {
+        (_, Ok(text)) => match io::stdout().lock().write_all(escape(&text).as_bytes()) {
             Err(error) if error.kind() != io::ErrorKind::BrokenPipe => fail(&error),
             _ => Exit::Success.into(),
         },

@@ -230,7 +230,7 @@ async fn show(
             Some(Part::Item(item)) => {
                 let entry = Entry::of(item.entry)?;
                 if path.as_ref() == Some(&entry.path) {
-                    out.raw(&item.content)?;
+                    out.file(&item.content)?;
                     return Ok(Exit::Success);
                 }
                 shown.entries.push(entry);

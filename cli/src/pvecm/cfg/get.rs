@@ -49,7 +49,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
     let request = client.request(GetRequest { path: args.path, linearizable: args.linearizable });
     let answer = client.config().get(request).await.map_err(client.failure())?.into_inner();
     if !out.is_json() {
-        out.raw(&answer.content)?;
+        out.file(&answer.content)?;
         return Ok(Exit::Success);
     }
     let (content, content_bytes) = match String::from_utf8(answer.content.into()) {
