@@ -34,19 +34,22 @@ everybody:
     gateway.Access LogIn ListUsers
     gateway.Cluster GetCluster
     access.Ticket CreateTicket ListRealms
+    access.Realm GetRealm BeginOpenIdLogin FinishOpenIdLogin
     access.User ListUsers ListGroups
     access.Permission ListRoles ListAcl GetPermissions ListPools
     task.Task ListTasks WatchTasks
     config.Config List Watch
     config.Status ReadLog ListGuests GetNextVmid
     guest.Guest List Watch
+    guest.Catalog ListCatalog
     guest.Storage ListStorages
     guest.StorageConfig GetStorageStatus GetStorageConfig
     usage.Usage ListResources WatchResources ListBridges
     migration.Migration List
+    firewall.Firewall ListSecurityGroups
     ha.Ha GetStatus ListResources
 Admin Auditor SysAdmin:
-    system.System ListServices ListDisks GetSmart ListPackageUpdates
+    system.System GetTime GetDns GetHosts ListServices ListDisks GetSmart ListPackageUpdates
     gateway.Cluster ListTokens ListRemovedNodes GetNode
     gateway.Diagnostics ExamineNode ExamineCluster ListFindings
     gateway.Finding ReportFindings
@@ -59,7 +62,7 @@ Admin Auditor SysAdmin:
     cluster.Update GetRollingUpdate
     quorum.Quorum GetStatus Watch
     membership.Membership GetStatus ListMembers ListLinks ListGroups WatchConfigurations
-    firewall.Firewall GetStatus GetNetwork Compile Simulate Validate
+    firewall.Firewall GetStatus GetNetwork Compile Simulate Validate GetRules
     config.Config Get GetStatus
     config.History ListVersions GetVersion ListConflicts
     guest.BackupJob ListBackupJobs
@@ -75,7 +78,7 @@ Admin Auditor:
     ha.Maintenance GetMaintenanceStatus Rebalance
     ha.Placement ExplainGuest CheckStart PlanDrain GetCapacity
 Admin Auditor VMAdmin VMUser TemplateUser:
-    guest.Guest GetFeatures GetConfig GetStatus ListSnapshots ListCloudInitKeys
+    guest.Guest GetFeatures GetConfig GetStatus ListSnapshots ListCloudInitKeys DumpCloudInit
     guest.Container ListInterfaces
     usage.Usage GetGuestUsage GetGuestHistory
     migration.Migration Watch
@@ -83,7 +86,8 @@ Admin Auditor VMAdmin VMUser:
     guest.Guest CallAgent
 Admin VMAdmin VMUser:
     guest.Guest Start Shutdown Stop Reset Reboot SuspendGuest ResumeGuest StartAll StopAll SendKey
-    guest.Guest SetConfig DumpCloudInit UpdateCloudInit Console
+    guest.Guest SetConfig UpdateCloudInit Console
+    system.System ReadFirewallLog
     guest.Console OpenConsole CheckConsole
     access.ConsoleTicket CreateConsoleTicket VerifyConsoleTicket
     guest.Backup CancelTask
@@ -94,10 +98,14 @@ Admin Auditor DatastoreAdmin DatastoreUser:
     guest.Storage ListVolumes GetVolume
     guest.Content ListContent GetContent
     guest.Backup ListArchives
+    guest.Archive PlanPrune
     guest.Container ListTemplates
     usage.Usage GetStorageHistory
 Admin DatastoreAdmin:
+    guest.Catalog DownloadImage
     guest.Storage AllocateVolume
+    guest.Archive GetArchiveConfig PruneArchives
+    guest.Content UpdateContent
     guest.StorageConfig UpdateStorage RemoveStorage
     guest.Content UploadContent DeleteContent
 Admin:
@@ -113,6 +121,7 @@ Admin UserAdmin:
     gateway.Access EndSessions DeleteUser
     access.User CreateUser UpdateUser DeleteUser CreateToken UpdateToken DeleteToken UnlockFactors
     access.User CreateGroup UpdateGroup DeleteGroup
+    access.Realm SyncRealm
 Admin Auditor MappingAdmin MappingUser:
     cluster.Notification ListNotificationEntries
 Admin MappingAdmin MappingUser:
@@ -125,6 +134,7 @@ Admin PoolAdmin:
     gateway.Access SetUser
     gateway.Cluster RevokeToken RemoveNode
     gateway.Diagnostics MuteFinding UnmuteFinding
+    access.Realm CreateRealm UpdateRealm DeleteRealm
     access.Permission CreateRole UpdateRole DeleteRole UpdateAcl
     cluster.Procedure CancelProcedure
     cluster.NodeOptions SetNodeOptions
@@ -136,10 +146,13 @@ Admin PoolAdmin:
     cluster.FloatingAddress SetFloatingAddress RemoveFloatingAddress
     cluster.Update StartRollingUpdate PauseRollingUpdate ResumeRollingUpdate CancelRollingUpdate
     config.Config Put Mkdir Rename Delete Touch Transact
+    firewall.Firewall EditRules
     guest.Guest Unlock
     guest.BackupJob SetBackupJob DeleteBackupJob
+    guest.Catalog UpdateCatalog
     guest.Content DownloadContent QueryUrl
     task.Task StopTask
+    system.System SetTimeZone
 nobody:
     gateway.Access RequestJoinToken GetSession LogOut CreateLoginLink
     access.User SetPassword AddTotp CreateRecoveryKeys DeleteFactor
@@ -163,12 +176,14 @@ nobody:
     config.Replication FetchSnapshot
     guest.Guest GetCommandLine Monitor RescanVolumes
     guest.Backup ImportDisk
-    guest.Container Attach
+    guest.Archive DumpGuest RestoreStream
+    guest.Container Attach MountContainer UnmountContainer ListFileSystems TrimFileSystems CheckFileSystem
     guest.MigrationSupport GetHost BeginMigration EndMigration StartIncoming StopIncoming Commit GetOwner Resume
     guest.MigrationSupport ReleaseSource Qmp
     guest.Storage FreeVolume ReadVolume WriteVolume
     guest.StorageConfig AddStorage
     ha.Mover Evacuate
+    system.System SetDns SetHosts
     migration.MigrationPeer Inspect Receive WriteVolume Discard Resume
 ";
 

@@ -7,6 +7,7 @@ use quorate_formats::{
         DatastoreAllocate, DatastoreAudit, SysAudit, SysConsole, SysModify, VmAudit, VmConfigCloudinit,
         VmConfigNetwork,
     },
+    firewall::GUEST_FILE_MAX,
     users::USER_CFG,
 };
 use quorate_proto::config::v1::{TransactRequest, transact_operation::Operation};
@@ -79,6 +80,14 @@ pub(super) fn write(path: &str, needs: &mut Needs) {
     });
 }
 
+pub(super) fn put(path: &str, content: &[u8], needs: &mut Needs) {
+    write(path, needs);
+    needs.room();
+    if matches!(Object::of(path), Object::GuestFirewall(_)) && content.len() > GUEST_FILE_MAX {
+        needs.add(Need::Override(format!("a guest's firewall file is limited to {GUEST_FILE_MAX} bytes")));
+    }
+}
+
 pub(super) fn rename(from: &str, to: &str, needs: &mut Needs) {
     write(from, needs);
     write(to, needs);
@@ -87,7 +96,7 @@ pub(super) fn rename(from: &str, to: &str, needs: &mut Needs) {
 pub(super) fn transact(request: TransactRequest, needs: &mut Needs) {
     for operation in request.operations {
         match operation.operation {
-            Some(Operation::Put(put)) => write(&put.path, needs),
+            Some(Operation::Put(file)) => put(&file.path, &file.content, needs),
             Some(Operation::Mkdir(mkdir)) => write(&mkdir.path, needs),
             Some(Operation::Delete(delete)) => write(&delete.path, needs),
             Some(Operation::Rename(moved)) => rename(&moved.from, &moved.to, needs),

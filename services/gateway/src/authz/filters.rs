@@ -160,6 +160,11 @@ pub(super) fn contents(response: &mut guest::ListContentResponse, viewer: &Viewe
     true
 }
 
+pub(super) fn marked_archives(response: &mut guest::PlanPruneResponse, viewer: &Viewer) -> bool {
+    response.archives.retain(|archive| viewer.volume(&archive.volume_id, archive.vmid));
+    true
+}
+
 pub(super) fn archives(response: &mut guest::ListArchivesResponse, viewer: &Viewer) -> bool {
     response.archives.retain(|archive| viewer.volume(&archive.volume_id, archive.vmid));
     true

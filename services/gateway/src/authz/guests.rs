@@ -15,7 +15,7 @@ use quorate_types::GuestKind;
 use super::{
     keys::{self, CONFIGURE, Subject},
     needs::{Needs, pool_path, storage_path},
-    volumes,
+    tags, volumes,
 };
 
 /// The storage that guestd uses for a backup or a container's root file system if the request names none.
@@ -54,6 +54,7 @@ fn allocate(guest: Subject<'_>, needs: &mut Needs) {
         needs.on(pool_path(guest.pool), &[VmAllocate, PoolAllocate]);
     }
     guest.require(&[VmAllocate], needs);
+    needs.room();
 }
 
 pub(super) fn create(request: api::CreateRequest, needs: &mut Needs) {
@@ -99,8 +100,17 @@ pub(super) fn set_config(request: api::SetConfigRequest, needs: &mut Needs) {
     needs.by_config(request.vmid, move |kind, config, needs| {
         let (guest, pending) = (Subject { vmid: request.vmid, kind, pool: "" }, config.pending());
         let old_values = |key: &str| [config.get(key), pending.get(key)].map(|old| old.map(str::to_owned));
+        if request.delete.iter().any(|key| key == tags::KEY) {
+            needs.tags(Some(request.vmid), "");
+        }
         for entry in &request.entries {
-            guest.set(&entry.key, &entry.value, needs);
+            if entry.value.len() > config.get(&entry.key).map_or(0, str::len) {
+                needs.room();
+            }
+            // Clients repeat the snippets that a clone got from its template.
+            if entry.key != keys::CICUSTOM || config.get(&entry.key) != Some(entry.value.trim()) {
+                guest.set(&entry.key, &entry.value, needs);
+            }
             // A CD must not replace a disk without the privilege for disks.
             old_values(&entry.key).iter().flatten().for_each(|old| guest.change(&entry.key, old, needs));
         }
@@ -191,8 +201,11 @@ fn restore<'a>(
         allocate(new, needs);
     }
     volumes::archive(archive, needs);
-    // Only guestd reads the archive, which names the original storages.
-    needs.space(if storage.is_empty() { "*" } else { storage });
+    // Otherwise guestd checks the original storages, as only it reads the archive.
+    if !storage.is_empty() {
+        needs.space(storage);
+    }
+    needs.room();
     new
 }
 
@@ -214,13 +227,15 @@ pub(super) fn restore_container(request: api::RestoreContainerRequest, needs: &m
     }
 }
 
+pub(super) fn snapshot(request: api::CreateSnapshotRequest, needs: &mut Needs) {
+    needs.guest(request.vmid, &[Privilege::VmSnapshot]);
+    needs.room();
+}
+
+/// guestd looks for unreferenced disks only on the storages that the caller may allocate on.
 pub(super) fn destroy(request: api::DestroyRequest, needs: &mut Needs) {
     needs.guest(request.vmid, &[VmAllocate]);
     needs.if_overriding(request.skip_lock);
-    // Anybody who may create a guest can choose its VMID, and with it the volumes that this deletes.
-    if request.unreferenced_disks {
-        needs.space_everywhere();
-    }
 }
 
 fn backup_target(options: &api::BackupRequest, needs: &mut Needs) {

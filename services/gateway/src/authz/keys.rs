@@ -2,8 +2,8 @@
 
 use quorate_formats::{
     access::Privilege::{
-        self, SdnUse, SysAccessNetwork, VmAllocate, VmConfigCdrom, VmConfigCloudinit, VmConfigCpu,
-        VmConfigDisk, VmConfigHwType, VmConfigMemory, VmConfigNetwork, VmConfigOptions,
+        self, DatastoreAllocate, SdnUse, SysAccessNetwork, VmAllocate, VmConfigCdrom, VmConfigCloudinit,
+        VmConfigCpu, VmConfigDisk, VmConfigHwType, VmConfigMemory, VmConfigNetwork, VmConfigOptions,
     },
     guest::{VolumeId, cloud_init, drive::Slot, import, keys, network, references, settings::schema, volume},
     syntax::property,
@@ -12,7 +12,7 @@ use quorate_types::GuestKind;
 
 use super::{
     needs::{Need, Needs, guest_path, pool_path, storage_path},
-    volumes,
+    tags, volumes,
 };
 
 /// Every privilege that allows a change to a guest's settings.
@@ -21,6 +21,8 @@ pub(super) const CONFIGURE: &[Privilege] = &[
     VmConfigOptions, VmConfigDisk, VmConfigCdrom, VmConfigCpu, VmConfigMemory, VmConfigNetwork, VmConfigHwType,
     VmConfigCloudinit, VmAllocate,
 ];
+/// The key that names snippets.
+pub(super) const CICUSTOM: &str = "cicustom";
 /// The ACL path of the bridges.
 pub(super) const BRIDGES: &str = "/sdn/zones/localnetwork";
 
@@ -55,12 +57,17 @@ impl Subject<'_> {
     /// Setting a key to this value.
     pub(super) fn set(self, key: &str, value: &str, needs: &mut Needs) {
         self.change(key, value, needs);
-        if network::number_of(key).is_some() {
+        if key == tags::KEY {
+            // With a pool, the caller may have no privilege on the guest that has this VMID now.
+            needs.tags(self.pool.is_empty().then_some(self.vmid), value);
+        } else if key == CICUSTOM {
+            property::parts(value).for_each(|part| volumes::read(part.value, needs));
+        } else if network::number_of(key).is_some() {
             nic(value, needs);
         } else if references::is_volume_key(key) {
             for part in property::parts(value) {
                 match part.key {
-                    None | Some("file" | "volume") => medium(part.value, needs),
+                    None | Some("file" | "volume") => medium(self.vmid, part.value, needs),
                     Some(import::OPTION) => volumes::read(part.value, needs),
                     Some(_) => {}
                 }
@@ -69,11 +76,17 @@ impl Subject<'_> {
     }
 }
 
-/// The volume of a drive or mount point. guestd rejects host paths and the volumes of other guests.
-fn medium(file: &str, needs: &mut Needs) {
+/// The volume of a drive or mount point. guestd rejects host paths and the volumes that other guests use.
+fn medium(vmid: u32, file: &str, needs: &mut Needs) {
     match (file.parse::<VolumeId>(), volume::storage_of(file)) {
         (Ok(volume), _) if volume.is_iso() => volumes::read(file, needs),
-        (Ok(volume), _) => needs.on(storage_path(volume.storage()), volumes::USE_STORAGE),
+        (Ok(volume), _) => match volume.owner().filter(|owner| owner.get() != vmid) {
+            Some(owner) => {
+                needs.on(storage_path(volume.storage()), &[DatastoreAllocate]);
+                needs.guest(owner.get(), &[VmConfigDisk]);
+            }
+            None => needs.on(storage_path(volume.storage()), volumes::USE_STORAGE),
+        },
         (Err(_), Some(storage)) => needs.space(storage),
         (Err(_), None) => {}
     }

@@ -10,6 +10,8 @@
 //! | `rule.rs` | kinds of credentials |
 //! | `needs.rs` | the privileges that one call needs |
 //! | `guests.rs`, `keys.rs`, `volumes.rs`, `files.rs` | the needs of guest operations, guest settings, volumes and config store paths |
+//! | `tags.rs` | the tag policy |
+//! | `text_limits.rs` | the lengths of the strings in a request |
 //! | `filters.rs` | the entries of a response that a caller sees |
 
 mod files;
@@ -20,6 +22,8 @@ mod method;
 mod needs;
 mod rule;
 mod table;
+mod tags;
+pub(crate) mod text_limits;
 mod volumes;
 
 pub use method::Method;

@@ -7,11 +7,11 @@ use quorate_formats::{
     access::{Permissions, Privilege, Privileges},
     guest::VmConfig,
     paths,
-    storage::StorageConfig,
 };
 use quorate_proto::config::v1::Guest;
 use quorate_types::{GuestKind, Vmid};
 
+use super::tags;
 use crate::{auth::Caller, error::Error};
 
 /// The ACL path of a guest.
@@ -41,6 +41,8 @@ pub(super) enum Need {
     Any(Vec<(String, &'static [Privilege])>),
     /// Every privilege on every path.
     Administrator,
+    /// `Sys.Modify` on `/`, because of this restriction.
+    Override(String),
 }
 
 impl Need {
@@ -61,6 +63,7 @@ impl Need {
     pub(super) fn is_met(&self, permissions: &Permissions) -> bool {
         match self {
             Self::Administrator => permissions.everywhere() == Privileges::ALL,
+            Self::Override(_) => permissions.has("/", Privilege::SysModify),
             Self::Any(choices) => choices.iter().any(|(path, privileges)| {
                 let held = permissions.on(path);
                 privileges.iter().any(|privilege| held.contains(*privilege))
@@ -72,6 +75,7 @@ impl Need {
     fn describe(&self) -> (String, String) {
         match self {
             Self::Administrator => ("/".to_owned(), "Administrator".to_owned()),
+            Self::Override(_) => ("/".to_owned(), Privilege::SysModify.to_string()),
             Self::Any(choices) => {
                 let (path, privileges) = &choices[0];
                 let names: Vec<&str> = privileges.iter().map(|privilege| privilege.name()).collect();
@@ -87,8 +91,6 @@ type ConfigLookup = Box<dyn FnOnce(GuestKind, &VmConfig, &mut Needs) + Send + Sy
 enum Lookup {
     /// On the configuration of a guest.
     Config(u32, ConfigLookup),
-    /// Space on every storage that holds guests' volumes.
-    GuestStorages,
     /// One of the privileges on each guest of a node, except the listed ones.
     Guests { node: String, except: Vec<u32>, privileges: &'static [Privilege] },
 }
@@ -100,6 +102,8 @@ pub(crate) struct Needs {
     permissions: Permissions,
     all: Vec<Need>,
     lookups: Vec<Lookup>,
+    grows_store: bool,
+    tags: Option<(Option<u32>, String)>,
 }
 
 impl Needs {
@@ -110,6 +114,8 @@ impl Needs {
             permissions: caller.permissions(),
             all: Vec::new(),
             lookups: Vec::new(),
+            grows_store: false,
+            tags: None,
         }
     }
 
@@ -159,9 +165,14 @@ impl Needs {
         self.lookups.push(Lookup::Guests { node, except, privileges });
     }
 
-    /// Requires the right to create and delete volumes on every storage that holds those of guests.
-    pub(super) fn space_everywhere(&mut self) {
-        self.lookups.push(Lookup::GuestStorages);
+    /// Marks a call that adds to the config store, whose last tenth is reserved for administrators.
+    pub(super) fn room(&mut self) {
+        self.grows_store = true;
+    }
+
+    /// Applies the tag policy to the tags that a guest gets; `vmid` is `None` for a new one. The last call counts, as in guestd.
+    pub(super) fn tags(&mut self, vmid: Option<u32>, list: &str) {
+        self.tags = Some((vmid, list.to_owned()));
     }
 
     /// Whether a guest is in a pool.
@@ -189,19 +200,6 @@ impl Needs {
                     let (kind, config) = config_of(store, vmid).await?;
                     add(kind, &config, self);
                 }
-                Lookup::GuestStorages => {
-                    let file =
-                        store.get(paths::STORAGE_CFG).await?.map(|file| file.content).unwrap_or_default();
-                    let Ok(config) = StorageConfig::parse(&file) else {
-                        self.space("*");
-                        continue;
-                    };
-                    for storage in config.all() {
-                        if storage.content().iter().any(|content| matches!(*content, "images" | "rootdir")) {
-                            self.space(&storage.name);
-                        }
-                    }
-                }
                 Lookup::Guests { node, except, privileges } => {
                     for guest in store.guests().await? {
                         if guest.node == node && except.binary_search(&guest.vmid).is_err() {
@@ -210,6 +208,21 @@ impl Needs {
                     }
                 }
             }
+        }
+        if self.permissions.has("/", Privilege::SysModify) {
+            return Ok(());
+        }
+        if let Some((vmid, new)) = self.tags.take() {
+            let config = match vmid {
+                Some(vmid) => config_of(store, vmid).await?.1,
+                None => VmConfig::default(),
+            };
+            let old = config.get(tags::KEY).unwrap_or_default();
+            let need = tags::change(store, &self.permissions, old, &new).await?;
+            self.all.extend(need);
+        }
+        if self.grows_store && !store.status().await?.capacity_note.is_empty() {
+            self.add(Need::Override("the config store is nearly full, and the rest is reserved".to_owned()));
         }
         Ok(())
     }
@@ -222,7 +235,9 @@ impl Needs {
         let permissions = caller.permissions();
         let Some(need) = self.all.iter().find(|need| !need.is_met(&permissions)) else { return Ok(()) };
         let (path, privilege) = need.describe();
-        Err(Error::PrivilegeMissing { method: method.to_owned(), path, privilege, caller: caller.describe() })
+        let error =
+            Error::PrivilegeMissing { method: method.to_owned(), path, privilege, caller: caller.describe() };
+        Err(if let Need::Override(cause) = need { error.context(cause) } else { error })
     }
 }
 

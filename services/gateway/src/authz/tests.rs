@@ -22,6 +22,7 @@ role:Allocator:VM.Allocate:
 acl:1:/vms/400:al@pve:Allocator:
 acl:1:/storage/audited:al@pve:PVEAuditor:
 acl:1:/storage/dev:al@pve:PVEDatastoreUser:
+acl:1:/storage/own:al@pve:PVEDatastoreAdmin:
 acl:1:/sdn/zones/localnetwork/vmbr0:al@pve:PVESDNUser:
 acl:1:/sdn/zones/localnetwork/vmbr1/10:al@pve:PVESDNUser:
 ";
@@ -157,13 +158,13 @@ impl Judge {
         let root = Root::new(directory.path());
         let vm = |vmid: u32, storage: &str, bridge: &str| {
             let config = format!(
-                "ide2: none,media=cdrom\nnet0: virtio,bridge={bridge}\nscsi0: {storage}:{vmid}/vm-{vmid}-disk-0.raw\n"
+                "ide2: none,media=cdrom\nnet0: virtio,bridge={bridge}\nscsi0: {storage}:{vmid}/vm-{vmid}-disk-0.raw\ntags: t{vmid}\n"
             );
             store.put(&format!("nodes/n1/qemu-server/{vmid}.conf"), config);
         };
         store.put(
-            "storage.cfg",
-            "dir: local\n\tpath /a\n\tcontent iso\n\ndir: prod\n\tpath /b\n\tcontent images\n",
+            "datacenter.cfg",
+            "registered-tags: t102\nuser-tag-access: user-allow=existing,user-allow-list=web\n",
         );
         vm(100, "dev", "vmbr0");
         vm(102, "prod", "vmbr1");
@@ -182,6 +183,7 @@ impl Judge {
             Err(Error::PrivilegeMissing { path, privilege, .. }) => {
                 format!("{path} {}", privilege.split('|').next().unwrap())
             }
+            Err(Error::Context { operation, .. }) => operation,
             Err(other) => panic!("{other}"),
         };
         assert_eq!(verdict, expected, "{name} {request:?}");
@@ -267,6 +269,11 @@ async fn a_change_needs_the_privilege_of_each_key_and_of_what_it_replaces() {
         (300, "balloon:0", "", "/vms/300 VM.Config.Memory"),
         (300, "serial0:socket", "", "/vms/300 VM.Config.HWType"),
         (300, "", "net0", "/vms/300 VM.Config.Network"),
+        (100, "tags:web;t300", "", ""),
+        (100, "tags:t200", "", "datacenter.cfg restricts the tag 't200'"),
+        (100, "tags:web tags:T102", "", "datacenter.cfg restricts the tag 't102'"),
+        (102, "tags:web;t102", "", ""),
+        (102, "", "tags", "datacenter.cfg restricts the tag 't102'"),
         (300, "tags:a", "", "/vms/300 VM.Config.Options"),
     ] {
         let delete = deleted.split_whitespace().map(str::to_owned).collect();
@@ -427,9 +434,15 @@ async fn overrides_agent_commands_and_files_have_their_own_privileges() {
 #[tokio::test]
 async fn a_vmid_alone_gives_no_access_to_volumes() {
     let judge = Judge::new();
-    for (unreferenced_disks, expected) in [(false, ""), (true, "/storage/prod Datastore.AllocateSpace")] {
-        let request = api::DestroyRequest { vmid: 100, unreferenced_disks, ..Default::default() };
-        judge.expect("GuestService/Destroy", request, expected).await;
+    for (settings, expected) in [
+        ("scsi1:dev:vm-102-pvc", "/storage/dev Datastore.Allocate"),
+        ("scsi1:own:vm-102-pvc", ""),
+        ("scsi1:own:vm-200-pvc", "/vms/200 VM.Config.Disk"),
+        ("cicustom:user=own:snippets/a.yml", ""),
+        ("cicustom:user=own:snippets/a.yml,meta=dev:snippets/b.yml", "/storage/dev Datastore.Allocate"),
+    ] {
+        let request = api::SetConfigRequest { vmid: 100, entries: entries(settings), ..Default::default() };
+        judge.expect("GuestService/SetConfig", request, expected).await;
     }
     for (vmid, expected) in [(100, ""), (200, "/vms/200 VM.Config.Disk")] {
         let request = api::AllocateVolumeRequest { vmid, storage: "dev".into(), ..Default::default() };

@@ -45,7 +45,8 @@ pub(super) fn inspect(volume_id: &str, needs: &mut Needs) {
     }
 }
 
-/// Reading the data of an ISO image, a template, an image for import, or a guest's disk.
+/// Reading the data of an ISO image, a template, an image for import, or a guest's disk. Any other file, such as a snippet,
+/// may hold another tenant's secrets.
 pub(super) fn read(volume_id: &str, needs: &mut Needs) {
     let storage = storage_path_of(volume_id);
     let shared = [FileType::Iso, FileType::Template, FileType::Import];
@@ -66,6 +67,25 @@ pub(super) fn archive(volume_id: &str, needs: &mut Needs) {
     needs.add(Need::on(guest_path(owner), &[VmBackup]).or(storage, &[DatastoreAllocate]));
 }
 
+pub(super) fn archive_config(request: api::GetArchiveConfigRequest, needs: &mut Needs) {
+    archive(&request.archive, needs);
+}
+
+pub(super) fn plan_prune(request: api::PlanPruneRequest, needs: &mut Needs) {
+    needs.on(storage_path(&request.options.unwrap_or_default().storage), USE_STORAGE);
+}
+
+/// The same as for deleting each of the archives.
+pub(super) fn prune(request: api::PruneArchivesRequest, needs: &mut Needs) {
+    let options = request.options.unwrap_or_default();
+    let storage = storage_path(&options.storage);
+    if options.vmid == 0 {
+        return needs.on(storage, &[DatastoreAllocate]);
+    }
+    needs.on(storage.clone(), &[DatastoreAllocateSpace, DatastoreAllocate]);
+    needs.add(Need::on(guest_path(options.vmid), &[VmBackup]).or(storage, &[DatastoreAllocate]));
+}
+
 pub(super) fn delete(request: api::DeleteContentRequest, needs: &mut Needs) {
     archive(&request.volume_id, needs);
     if request.force {
@@ -80,7 +100,12 @@ pub(super) fn allocate(request: api::AllocateVolumeRequest, needs: &mut Needs) {
 }
 
 fn new_file(file: Option<api::NewFile>, needs: &mut Needs) {
-    needs.on(storage_path(&file.unwrap_or_default().storage), &[DatastoreAllocateTemplate]);
+    let file = file.unwrap_or_default();
+    needs.on(storage_path(&file.storage), &[DatastoreAllocateTemplate]);
+    // A snippet runs as root in every guest that uses it.
+    if file.content == FileType::Snippet.name() {
+        needs.on(storage_path(&file.storage), &[DatastoreAllocate]);
+    }
 }
 
 pub(super) fn upload(request: api::UploadContentRequest, needs: &mut Needs) {

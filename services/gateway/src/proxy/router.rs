@@ -259,14 +259,21 @@ impl ProxyState {
         node: &NodeName,
         caller: &Caller,
     ) -> Result<AxumBody, Error> {
+        let path = call.parts.uri.path();
         // An administrator's stream may outlive the role, and then it matters what the call really needs.
-        if !local::is_stream(call.parts.uri.path()) && caller.permissions().everywhere() == Privileges::ALL {
-            let _ = call.needs.set(Needs::administrator(caller));
-            return Ok(body);
+        let is_exempt = !local::is_stream(path) && caller.permissions().everywhere() == Privileges::ALL;
+        // The config store has its own limits, and takes larger requests.
+        let stores_text = call.rule == Rule::Manage && !path.starts_with("/quorate.config.");
+        let reads = stores_text || (call.method.reads_request() && !is_exempt);
+        let (request, body) = if reads { messages::first(body).await? } else { (Bytes::new(), body) };
+        if stores_text {
+            authz::text_limits::check(path, &request)?;
         }
-        let (request, body) =
-            if call.method.reads_request() { messages::first(body).await? } else { (Bytes::new(), body) };
-        let mut needs = call.method.needs(request, node.as_str(), caller)?;
+        let mut needs = if is_exempt {
+            Needs::administrator(caller)
+        } else {
+            call.method.needs(request, node.as_str(), caller)?
+        };
         // A caller that fails here causes no reads, and learns nothing from them.
         needs.check(caller, call.name())?;
         needs.look_up(&self.store).await?;

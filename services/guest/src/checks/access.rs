@@ -1,12 +1,13 @@
-//! Authorization of requests from web sessions. The allow-list is in [`quorate_formats::guest::session`]; root and other daemons are not restricted.
+//! Authorization of requests from web sessions. The allow-list is in [`quorate_formats::guest::session`]; root and other daemons
+//! are subject only to the limits on text.
 
 use quorate_daemon::caller;
 use quorate_formats::{
-    content::FileType,
+    content::{DATA_SNIPPETS, FileId, FileType, is_data_snippet},
     guest::{
         VmConfig, VolumeId, container, import,
         keys::{self, KeyError},
-        references, session,
+        references, session, text_limits,
     },
     syntax::property::{self, Properties},
 };
@@ -16,6 +17,7 @@ use tonic::Request;
 
 use crate::{
     error::Error,
+    ops::disk::borrowed,
     registry::{Guests, LoadedConfig},
 };
 
@@ -46,6 +48,7 @@ impl Access {
 
     /// Checks the keys of a new guest.
     pub(crate) fn check_create(self, request: &api::CreateRequest) -> Result<(), Error> {
+        check_text(&request.entries, &VmConfig::default())?;
         if self == Self::Full {
             return Ok(());
         }
@@ -101,7 +104,7 @@ impl Access {
         guests: &Guests,
         request: &api::SetConfigRequest,
     ) -> Result<(), Error> {
-        if self == Self::Full {
+        if self == Self::Full && check_text(&request.entries, &VmConfig::default()).is_ok() {
             return Ok(());
         }
         let loaded = guests.load_latest_config(Vmid::try_from(request.vmid)?).await?;
@@ -115,6 +118,7 @@ impl Access {
         request: &api::SetConfigRequest,
         loaded: &LoadedConfig,
     ) -> Result<(), Error> {
+        check_text(&request.entries, &loaded.config)?;
         if self == Self::Full {
             return Ok(());
         }
@@ -125,7 +129,17 @@ impl Access {
             .into_iter()
             .filter(|key| request.revert.contains(key))
             .filter_map(|key| Some(ConfigEntry { value: loaded.config.get(&key)?.to_owned(), key }));
-        let mut entries: Vec<ConfigEntry> = request.entries.iter().cloned().chain(restored).collect();
+        let mut entries: Vec<ConfigEntry> = restored.collect();
+        for entry in &request.entries {
+            if let Some((volume, owner)) = borrowed::in_entry(vmid, entry) {
+                check_entries(loaded.kind, owner, std::slice::from_ref(entry))?;
+                if let Some(reason) = borrowed::obstacle(guests, vmid, &volume, owner).await? {
+                    self.require_root(&entry.key, &reason)?;
+                }
+            } else if entry.key != "cicustom" || loaded.config.get(&entry.key) != Some(entry.value.trim()) {
+                entries.push(entry.clone());
+            }
+        }
         for ConfigEntry { key, value } in entries.iter_mut().filter(|_| loaded.kind == GuestKind::Container) {
             if let Some(options) = session::without_kept_volume(vmid, &loaded.config, key, value) {
                 *value = options;
@@ -184,24 +198,37 @@ impl Access {
         archive: &str,
         entries: &[ConfigEntry],
     ) -> Result<(), Error> {
+        check_text(entries, &VmConfig::default())?;
         if archive.starts_with('/') {
             self.require_root("archive", "a login cannot choose a host path, only STORAGE:backup/NAME")?;
         }
         if self == Self::Full { Ok(()) } else { check_entries(kind, vmid, entries) }
     }
 
-    /// Checks the type of a file that is uploaded or deleted.
-    pub(crate) fn check_file(self, kind: FileType) -> Result<(), session::Denied> {
-        let reason = match kind {
+    /// Checks a file that is uploaded or downloaded.
+    pub(crate) fn check_file(self, id: &FileId) -> Result<(), session::Denied> {
+        let reason = match id.kind() {
             _ if self == Self::Full => return Ok(()),
             // Even a file that is not executable: Python, for one, imports modules from the directory of its script.
-            FileType::Snippet => "a web login cannot change snippets, as hookscripts run as root",
+            FileType::Snippet if !is_data_snippet(id.name()) => {
+                format!("a login can only change snippets named {DATA_SNIPPETS}, as others may run as root")
+            }
             FileType::Template => {
                 "a web login cannot change templates, as root may create a privileged container from one"
+                    .to_owned()
             }
-            FileType::Backup | FileType::Import | FileType::Iso => return Ok(()),
+            FileType::Snippet | FileType::Backup | FileType::Import | FileType::Iso => return Ok(()),
         };
-        Err(session::Denied { key: kind.name().to_owned(), reason: reason.to_owned() })
+        Err(session::Denied { key: id.kind().name().to_owned(), reason })
+    }
+
+    /// Checks a file that is deleted.
+    pub(crate) fn check_deletion(self, id: &FileId) -> Result<(), Error> {
+        if id.kind() == FileType::Template {
+            Ok(())
+        } else {
+            self.check_file(id).map_err(Error::OperatorOnly)
+        }
     }
 
     /// Checks the destination of a backup.
@@ -211,6 +238,10 @@ impl Access {
         }
         self.require_root("directory", "a web login cannot choose a host path, only a storage")
     }
+}
+
+fn check_text(entries: &[ConfigEntry], stored: &VmConfig) -> Result<(), KeyError> {
+    entries.iter().try_for_each(|entry| text_limits::check(&entry.key, &entry.value, stored.get(&entry.key)))
 }
 
 fn check_entries(kind: GuestKind, vmid: Vmid, entries: &[ConfigEntry]) -> Result<(), Error> {

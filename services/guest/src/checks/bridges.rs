@@ -1,17 +1,13 @@
 //! The privileges for the NICs in an archive. The gateway checks those in a request by the same rule, but does not read archives.
 
-use quorate_daemon::status;
 use quorate_formats::{
-    access::{AccessControl, Privilege},
+    access::Privilege,
     guest::{VmConfig, network},
     syntax::property,
-    users::USER_CFG,
 };
 use quorate_proto::guest::v1::ConfigEntry;
-use quorate_types::Reason;
-use tonic::Code;
 
-use super::access::Access;
+use super::{access::Access, privileges};
 use crate::{error::Error, registry::Guests};
 
 /// The ACL path of the bridges.
@@ -27,22 +23,15 @@ pub(crate) async fn check_archived(
     if access == Access::Full {
         return Ok(());
     }
-    let file = guests.store.get(USER_CFG).await?.map(|file| file.content).unwrap_or_default();
-    let user = quorate_task::user();
-    let permissions = AccessControl::parse(&file).permissions(&user);
+    let permissions = privileges::current(guests).await?;
     for (key, value) in archived.values() {
         if network::number_of(key).is_none() || replaced.iter().any(|entry| entry.key == key) {
             continue;
         }
         let missing = needs(value).into_iter().find(|(path, privilege)| !permissions.has(path, *privilege));
         if let Some((path, privilege)) = missing {
-            let message = format!(
-                "permission denied: {key} in the archive needs {privilege} on {path}, which {user} lacks; set {key} in the request to replace it"
-            );
-            let metadata = [("method", "Restore"), ("path", path.as_str()), ("privilege", privilege.name())];
-            return Err(
-                status::error(Code::PermissionDenied, Reason::PermissionDenied, message, metadata).into()
-            );
+            let remedy = format!("set {key} in the request to replace it");
+            return Err(privileges::missing(&format!("{key} in the archive"), &path, privilege, &remedy));
         }
     }
     Ok(())

@@ -7,6 +7,9 @@ use crate::{guest::volume::is_storage_name, settings::excerpt, syntax::key_value
 /// The longest name of a new file, in bytes.
 const NAME_MAX: usize = 200;
 
+/// The names for which [`is_data_snippet`] holds, for messages.
+pub const DATA_SNIPPETS: &str = "*.yaml, *.yml or *.ign";
+
 /// A content type whose volumes are plain files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FileType {
@@ -123,6 +126,12 @@ impl FileType {
             _ => extension,
         })
     }
+}
+
+/// Whether a snippet's name or ID marks it as data for guests. Users may store and read those, so none is ever executed.
+#[must_use]
+pub fn is_data_snippet(name: &str) -> bool {
+    extension_of(&name.to_ascii_lowercase(), "yaml yml ign").is_some()
 }
 
 fn extension_of(name: &str, extensions: &'static str) -> Option<&'static str> {

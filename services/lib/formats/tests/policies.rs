@@ -46,7 +46,14 @@ fn users_set_virtual_hardware_but_claim_no_hardware_of_the_host() {
         ("keephugepages", "0", true),
         ("hugepages", "2", false),
         ("numa0", "cpus=0-1,memory=512", true),
-        ("numa0", "cpus=0,hostnodes=0,policy=bind", false),
+        ("numa0", "cpus=0,hostnodes=0,policy=bind", true),
+        ("arch", "x86_64", true),
+        ("vmstatestorage", "local", true),
+        ("machine", "q35,viommu=intel", true),
+        ("vga", "std,clipboard=vnc", true),
+        ("cpu", "host,phys-bits=host", true),
+        ("cicustom", "user=local:snippets/a.yaml", true),
+        ("cicustom", "user=local:snippets/a.yaml,meta=local:snippets/hook.sh", false),
         ("rng0", "/dev/urandom,max_bytes=1024", true),
         ("rng0", "source=/dev/hwrng", false),
     ] {
@@ -57,10 +64,26 @@ fn users_set_virtual_hardware_but_claim_no_hardware_of_the_host() {
 }
 
 #[test]
+fn users_can_spell_out_the_defaults_of_a_containers_reserved_options() {
+    for (key, value, is_allowed) in [
+        ("features", "nesting=1,keyctl=0,fuse=0,mknod=0,force_rw_sys=0", true),
+        ("features", "keyctl=1", false),
+        ("features", "force_rw_sys=1", false),
+        ("rootfs", "local:1,acl=0,quota=0,replicate=1,shared=0,mountoptions=noatime", true),
+        ("mp0", "local:1,mp=/a,acl=1,replicate=0,shared=0", true),
+        ("mp0", "local:1,mp=/a,shared=1", false),
+        ("net0", "name=eth0,bridge=vmbr0,host-managed=0", true),
+    ] {
+        let verdict = session::check_entry(GuestKind::Container, 100.try_into().unwrap(), key, value);
+        assert_eq!(verdict.is_ok(), is_allowed, "{key}: {value}");
+    }
+}
+
+#[test]
 fn the_help_lists_the_keys_that_can_be_set() {
     let text = help(&VM);
     assert!(text.contains("  --memory [default: 512]\n      16 to 4194304 MiB\n"), "{text}");
-    assert!(text.contains("--net[0-31]") && !text.contains("--snaptime") && !text.contains("--virtiofs"));
+    assert!(text.contains("--net[0-31]") && !text.contains("--snaptime") && !text.contains("--ivshmem"));
 }
 
 #[test]

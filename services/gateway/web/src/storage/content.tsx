@@ -49,7 +49,7 @@ const HINTS: Record<string, string> = {
   rootdir: "Volumes appear here when a container is created on this storage.",
   vztmpl: "Upload a template or download it from a URL, then create a container from it.",
   backup: "Back up a guest from its Backups tab, or schedule a backup job.",
-  snippets: "A snippet can run code as root, so it is added on a node, with pvesm upload.",
+  snippets: "Add a snippet with pvesm upload, or cloud-init data also through the API.",
 };
 
 const nameOf = ({ volumeId }: Content) => volumeId.replace(/^.*[:/]/, "");

@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, str::FromStr};
 
-use quorate_formats::guest::volume::is_storage_name;
+use quorate_formats::content::{FileId, FileType};
 
 /// Endings, and what `tar` is told of each.
 const ENDINGS: [(&str, Option<&str>); 5] = [
@@ -43,13 +43,11 @@ impl FromStr for Template {
     type Err = TemplateError;
 
     fn from_str(text: &str) -> Result<Self, TemplateError> {
-        let plain =
-            |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'+' | b'~');
         let read = || {
-            let (storage, name) = text.split_once(":vztmpl/")?;
+            let id = text.parse::<FileId>().ok().filter(|id| id.kind() == FileType::Template)?;
+            let name = id.name().to_ascii_lowercase();
             let (_, packed) = ENDINGS.into_iter().find(|(ending, _)| name.ends_with(ending))?;
-            let fits = is_storage_name(storage) && !name.starts_with('.') && name.bytes().all(plain);
-            fits.then(|| Self { storage: storage.to_owned(), name: name.to_owned(), packed })
+            Some(Self { storage: id.storage().to_owned(), name: id.name().to_owned(), packed })
         };
         read().ok_or_else(|| TemplateError(text.to_owned()))
     }
@@ -66,6 +64,7 @@ mod tests {
         let path = "template/cache/debian-12-standard_12.7-1_amd64.tar.zst";
         assert_eq!(template.relative_path(), PathBuf::from(path));
         assert_eq!("local:vztmpl/a.tar".parse::<Template>().unwrap().packed, None);
+        assert_eq!("local:vztmpl/a (1).TAR.GZ".parse::<Template>().unwrap().packed, Some("--gzip"));
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use guest_core::container::copy::portable;
 use quorate_client::Priority;
-use quorate_formats::guest::{VmConfig, container::keys as container_keys, keys};
+use quorate_formats::guest::{VmConfig, container::keys as container_keys, keys, text_limits};
 use quorate_proto::guest::v1::{CloneGuestRequest, CloneMode};
 use quorate_types::{GuestKind, Vmid};
 use tokio::sync::OwnedMutexGuard;
@@ -56,6 +56,7 @@ pub(super) async fn clone_guest(
     let vmid = Vmid::try_from(request.vmid)?;
     requested_format(&request.format)?;
     for (key, value) in requested_settings(kind, request) {
+        text_limits::check(key, value, None)?;
         match kind {
             GuestKind::Vm => keys::check(key, value)?,
             GuestKind::Container => container_keys::check(key, value)?,

@@ -4,14 +4,17 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use quorate_client::{Priority, Transaction};
 use quorate_daemon::telemetry::chain;
-use quorate_formats::guest::{
-    VmConfig, VolumeId, purge,
-    references::{self, Target},
+use quorate_formats::{
+    access::Privilege::DatastoreAllocateSpace,
+    guest::{
+        VmConfig, VolumeId, purge,
+        references::{self, Target},
+    },
 };
 use quorate_types::Vmid;
 
 use crate::{
-    checks::firewall,
+    checks::{firewall, privileges},
     engine::{self, GuestLock, Permissions, Report},
     error::Error,
     ha::{check_not_ha_resource, takeover},
@@ -55,7 +58,10 @@ pub(crate) async fn destroy(
     let named: Vec<VolumeId> = volumes.iter().cloned().collect();
     volumes.extend(templates::with_renamed(guests, &loaded.config, named).await);
     if unreferenced {
-        volumes.extend(guests.volumes.unreferenced(vmid).await?);
+        // Anybody who may create a guest can choose its VMID, and with it the volumes that this deletes.
+        let held = privileges::current(guests).await?;
+        let may_use = |storage: &str| held.has(&privileges::storage_path(storage), DatastoreAllocateSpace);
+        volumes.extend(guests.volumes.unreferenced(vmid, &may_use).await?);
     }
     let volumes: Vec<VolumeId> = volumes.into_iter().collect();
     guests.volumes.check_removable(vmid, &volumes).await?;

@@ -22,7 +22,7 @@ pub(crate) async fn delete_content(
 ) -> Result<(), Error> {
     if FileId::is_meant(volume_id) {
         let id: FileId = volume_id.parse().map_err(VolumeError::from)?;
-        access.check_file(id.kind()).map_err(Error::OperatorOnly)?;
+        access.check_deletion(&id)?;
         return Ok(guests.contents.delete_file(id, force).await?);
     }
     let volume: VolumeId = volume_id.parse()?;

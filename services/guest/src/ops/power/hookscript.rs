@@ -4,7 +4,7 @@ use std::{
     fs::{self, File},
     io,
     os::unix::fs::PermissionsExt as _,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::Stdio,
     time::Duration,
 };
@@ -12,7 +12,10 @@ use std::{
 use guestd_volumes::OnlineStorage;
 use quorate_client::Priority;
 use quorate_daemon::telemetry::chain;
-use quorate_formats::guest::{VmConfig, keys::KeyError};
+use quorate_formats::{
+    content::{DATA_SNIPPETS, is_data_snippet},
+    guest::{VmConfig, keys::KeyError},
+};
 use quorate_types::Vmid;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::{process::Command, sync::OwnedMutexGuard};
@@ -106,11 +109,25 @@ pub(crate) async fn script_path(guests: &Guests, script: &str) -> Result<(Online
     let failed = |error: Error| KeyError::new(KEY, chain(&error));
     let (storage, path) = guests.storages.snippet(script).await.map_err(|cause| KeyError::new(KEY, cause))?;
     let file = path.clone();
-    let metadata = storage.io_as(move || fs::metadata(&file).map_err(Error::file(file))).await;
-    if metadata.map_err(failed)?.permissions().mode() & 0o111 != 0 {
+    let examined = storage
+        .io_as(move || Ok((check_not_writable(&file), fs::metadata(&file).map_err(Error::file(file))?)))
+        .await;
+    let (verdict, metadata) = examined.map_err(failed)?;
+    verdict.map_err(|cause| KeyError::new(KEY, cause))?;
+    if metadata.permissions().mode() & 0o111 != 0 {
         return Ok((storage, path));
     }
     Err(KeyError::new(KEY, format!("'{script}' is not executable; run chmod +x {}", path.display())))
+}
+
+/// Rejects a script that users could replace through the API, also by way of a link. On some shares, every file is executable.
+pub(crate) fn check_not_writable(script: &Path) -> Result<(), String> {
+    /// The most links that Linux follows.
+    const LINKS_MAX: usize = 40;
+    let target = |link: &PathBuf| Some(link.parent()?.join(fs::read_link(link).ok()?));
+    let mut names = std::iter::successors(Some(script.to_owned()), target).take(LINKS_MAX + 1);
+    let Some(path) = names.find(|path| is_data_snippet(&path.to_string_lossy())) else { return Ok(()) };
+    Err(format!("{} is not run, as users can upload files named {DATA_SNIPPETS}; rename it", path.display()))
 }
 
 async fn run_script(guests: &Guests, vmid: Vmid, script: &str, phase: Phase) -> Result<(), String> {

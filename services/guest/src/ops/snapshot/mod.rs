@@ -19,6 +19,7 @@ use quorate_formats::guest::{
     VmConfig, VolumeId,
     config::ROLLBACK_LOCK,
     references::{self, Disk},
+    text_limits,
 };
 use quorate_proto::guest::v1 as api;
 use quorate_types::{GuestKind, Vmid};
@@ -77,6 +78,7 @@ async fn create_holding_lock(
         return Err(Error::InvalidField { field: "with_memory", reason });
     }
     check_name(name)?;
+    text_limits::check("description", &request.description, None)?;
     let mut loaded = engine::load(guests, vmid, kind).await?;
     check_lock(vmid, &loaded.config, false)?;
     if loaded.config.snapshot(name).is_some() {

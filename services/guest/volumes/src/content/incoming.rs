@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_client::Priority;
-use quorate_formats::content::{FileId, FileType};
+use quorate_formats::content::{DATA_SNIPPETS, FileId, FileType, is_data_snippet};
 use quorate_proto::guest::v1::{Content, NewFile};
 use quorate_storage::content::{self, Algorithm, Checksum, PartialFile};
 use tokio::sync::OwnedSemaphorePermit;
@@ -50,12 +50,12 @@ impl Incoming {
     ) -> Result<(Self, Verifier), Error> {
         let id = FileId::for_new_file(&new.storage, &new.content, &new.filename)?;
         let verifier = Verifier::new(&id, new)?;
-        authorize(id.kind()).map_err(Error::OperatorOnly)?;
+        authorize(&id).map_err(Error::OperatorOnly)?;
         let is_executable = new.executable;
-        if is_executable && id.kind() != FileType::Snippet {
+        if is_executable && (id.kind() != FileType::Snippet || is_data_snippet(id.name())) {
             return Err(Error::InvalidField {
                 field: "executable",
-                reason: "only a snippet can be executable".to_owned(),
+                reason: format!("only a snippet can be executable, and none that is named {DATA_SNIPPETS}"),
             });
         }
         let slot = contents.admit()?;

@@ -543,11 +543,18 @@ impl Volumes {
         }
     }
 
-    /// A guest's volumes on this node's storages that no configuration refers to. Fails if that is uncertain for one.
-    pub async fn unreferenced(&self, vmid: Vmid) -> Result<Vec<VolumeId>, Error> {
+    /// A guest's volumes on the searched storages that no configuration refers to. Fails if that is uncertain for one.
+    pub async fn unreferenced(
+        &self,
+        vmid: Vmid,
+        is_searched: &(dyn Fn(&str) -> bool + Sync),
+    ) -> Result<Vec<VolumeId>, Error> {
         let mut users = VolumeUsers { is_strict: true, ..self.volume_users().await? };
         let mut found = Vec::new();
         for entry in users.storages.all() {
+            if !is_searched(&entry.name) {
+                continue;
+            }
             let holds_guests = entry.content().iter().any(|content| matches!(*content, "images" | "rootdir"));
             match self.storages.storage(&entry.name).await {
                 Ok(storage) => found.extend(storage.call(move |plugin| plugin.list(Some(vmid))).await?),
@@ -616,7 +623,7 @@ mod tests {
             assert!(error.to_string().contains("is also used by guest 101 (scsi0)"), "{error}");
         }
         volumes.discard(&used).await;
-        assert_eq!(volumes.unreferenced(vmid).await.unwrap(), [on("b")]);
+        assert_eq!(volumes.unreferenced(vmid, &|_| true).await.unwrap(), [on("b")]);
         assert!(volumes.free_requested(&on("b")).await.unwrap());
         assert!(path("a").exists());
 
@@ -644,7 +651,7 @@ mod tests {
             let error = volumes.free_for_operator(volume, false).await.unwrap_err();
             assert!(error.to_string().contains("is also used by guest 100 (scsi0)"), "{error}");
         }
-        assert_eq!(volumes.unreferenced(Vmid::try_from(100).unwrap()).await.unwrap(), []);
+        assert_eq!(volumes.unreferenced(Vmid::try_from(100).unwrap(), &|_| true).await.unwrap(), []);
 
         // Beside the volume that the template names, it is a leftover.
         fs::write(directory.join("vm-100-disk-0.raw"), [0; 512]).unwrap();
@@ -704,7 +711,7 @@ mod tests {
         }
         // A local volume is kept only from an operator's deletion.
         for error in [
-            volumes.unreferenced(vmid).await.unwrap_err(),
+            volumes.unreferenced(vmid, &|_| true).await.unwrap_err(),
             volumes.free_for_operator(&on("own"), false).await.unwrap_err(),
             volumes.free_for_operator(&on("own"), true).await.unwrap_err(),
         ] {
@@ -714,7 +721,7 @@ mod tests {
         assert!(volumes.free_requested(&on("own")).await.unwrap());
 
         configd.put("storage.cfg", storages);
-        assert_eq!(volumes.unreferenced(vmid).await.unwrap(), doubtful);
+        assert_eq!(volumes.unreferenced(vmid, &|_| true).await.unwrap(), doubtful);
         assert!(volumes.free_for_operator(&doubtful[0], false).await.unwrap());
         assert!(path("b").exists());
     }

@@ -19,10 +19,10 @@ pub fn gives_host_access(key: &str) -> bool {
     has_policy(key, |policy| policy.access == Access::Host) || is_passthrough(key)
 }
 
-/// Whether a key passes a PCI or USB device of the node through.
+/// Whether a key passes a PCI device, a USB device or a directory of the node through.
 #[must_use]
 pub fn is_passthrough(key: &str) -> bool {
-    matches!(key.trim_end_matches(|letter: char| letter.is_ascii_digit()), "hostpci" | "usb")
+    matches!(key.trim_end_matches(|letter: char| letter.is_ascii_digit()), "hostpci" | "usb" | "virtiofs")
 }
 
 /// Whether a line is a USB port for a SPICE client, which is ignored.
@@ -33,7 +33,7 @@ pub fn is_spice_port(key: &str, value: &str) -> bool {
         && Properties::parse(value, Some("host")).is_ok_and(|options| options.get("host") == Some("spice"))
 }
 
-/// Whether a line needs a PCI or USB device of the node.
+/// Whether a line needs a device or a directory of the node.
 #[must_use]
 pub fn needs_host_device(key: &str, value: &str) -> bool {
     is_passthrough(key) && !is_spice_port(key, value)

@@ -7,6 +7,7 @@
 //! | [`settings`] | the ignored and the rejected settings of a config |
 //! | [`advice`] | warnings about valid settings that work badly on some hosts |
 //! | [`session`] | the allow-list for web sessions |
+//! | [`text_limits`], [`tags`] | the lengths of new values; tags and their policy |
 //! | [`drive`], [`network`], [`container`] | disk, NIC and root file system lines |
 //! | [`state_disk`], [`values`] | the UEFI and TPM disks; machine types, device addresses and other values |
 //! | [`volume`], [`references`] | volume IDs; every volume that a config refers to |
@@ -34,7 +35,9 @@ pub mod settings;
 pub mod start_timeout;
 pub mod startup;
 pub mod state_disk;
+pub mod tags;
 pub mod takeover;
+pub mod text_limits;
 pub mod values;
 pub mod volume;
 

@@ -12,22 +12,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_types::{GuestKind, Vmid};
 
 use crate::{
+    content::{DATA_SNIPPETS, is_data_snippet},
     guest::{
         Drive, VmConfig, VolumeId, cloud_init,
         container::{self, Mount},
         drive::{Medium, Slot},
         keys, settings,
         state_disk::{EFI, StateDisk, TPM, TPM_COPY},
+        text_limits,
     },
     settings::{Access, Schema, Values},
     syntax::{
-        property::{Properties, boolean},
+        property::{self, Properties, boolean},
         text,
     },
 };
 
 const UNPRIVILEGED: &str = "unprivileged";
 const FEATURES: &str = "features";
+const CICUSTOM: &str = "cicustom";
 const ROOTFS: &str = "rootfs";
 
 /// Why a change is reserved for root.
@@ -91,6 +94,10 @@ pub fn check_entry(kind: GuestKind, vmid: Vmid, key: &str, value: &str) -> Resul
     let value = value.trim();
     let denied = |reason: String| Err(Denied::new(key, reason));
     check_access(settings::schema(kind), key, value, "the key").or_else(denied)?;
+    // The guest reads its snippets, and root's scripts may contain secrets.
+    if key == CICUSTOM && !property::parts(value).all(|part| is_data_snippet(part.value)) {
+        return denied(format!("a login can only use snippets that are named {DATA_SNIPPETS}"));
+    }
     if Mount::is_key(key) && Mount::parse(key, value).is_ok_and(|mount| mount.volume().is_some()) {
         return denied(
             "a web login cannot mount an existing volume, only a new one (STORAGE:GIB)".to_owned(),
@@ -175,7 +182,8 @@ fn privileged_features() -> Denied {
 /// # Errors
 /// [`Denied`].
 pub fn check_clone(vmid: Vmid, original: &VmConfig) -> Result<(), Denied> {
-    let mut copied = original.values().filter(|(key, _)| !is_bookkeeping(key));
+    // Whoever may copy the disks may have the snippets that set them up.
+    let mut copied = original.values().filter(|(key, _)| !is_bookkeeping(key) && *key != CICUSTOM);
     copied.try_for_each(|(key, value)| check_entry(GuestKind::Vm, vmid, key, value))
 }
 
@@ -233,6 +241,10 @@ pub fn check_file(kind: GuestKind, vmid: Vmid, before: &[u8], after: &[u8]) -> R
     let new = VmConfig::parse(after).map_err(|why| Denied::new("file", why.to_string()))?;
     // Nothing of root's can be kept from a file that no daemon can read.
     let old = VmConfig::parse(before).ok().filter(|_| !before.is_empty());
+    for (key, value) in new.entries() {
+        let stored = old.as_ref().and_then(|old| old.get(&key));
+        text_limits::check(&key, &value, stored).map_err(|why| Denied::new(&key, why.reason))?;
+    }
     let reserved = |state: &VmConfig| Reserved::of(kind, vmid, state);
     let old_current = old.as_ref().map(reserved);
     let old_next = old.as_ref().map(|old| reserved(&next_start(old)));

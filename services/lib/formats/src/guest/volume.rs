@@ -214,7 +214,7 @@ impl FromStr for VolumeId {
         let (storage, name) = text.split_once(':').ok_or_else(|| VolumeError(text.to_owned()))?;
         let is_image = |folder: &str, file| is_vmid(folder) && is_file(file, ["raw", "qcow2"]);
         let fits = match name.splitn(5, '/').collect::<Vec<_>>()[..] {
-            ["iso", file] => is_file(file, ["iso", "img"]),
+            ["iso", file] => is_iso_file(file),
             [name] => is_block_volume(name),
             [base, name] if base.starts_with("base") => is_block_volume(base) && is_block_volume(name),
             [folder, file] => is_image(folder, file),
@@ -247,6 +247,15 @@ pub fn snippet(text: &str) -> Option<(&str, &str)> {
 fn is_file(file: &str, extensions: [&str; 2]) -> bool {
     let fits = file.rsplit_once('.').is_some_and(|(_, extension)| extensions.contains(&extension));
     fits && !file.starts_with('.') && is_plain(file)
+}
+
+/// Whether a drive's line can name this ISO image. Those that were copied to a storage keep their vendors' names.
+fn is_iso_file(file: &str) -> bool {
+    let extension = file.rsplit_once('.').map(|(_, extension)| extension.to_ascii_lowercase());
+    matches!(extension.as_deref(), Some("iso" | "img"))
+        && file.len() <= 255
+        && !file.starts_with('.')
+        && !file.contains(|one: char| one.is_control() || matches!(one, ',' | '=' | '"' | '\\'))
 }
 
 /// Whether this is `PREFIX-VMID-NAME`.
@@ -293,6 +302,7 @@ mod tests {
         let iso: VolumeId = "local:iso/debian-12.iso".parse().unwrap();
         assert_eq!((iso.owner(), iso.is_iso()), (None, true));
         assert_eq!(iso.relative_path(), PathBuf::from("template/iso/debian-12.iso"));
+        assert!("local:iso/Setup 2 (x64).ISO".parse::<VolumeId>().unwrap().is_iso());
     }
 
     #[test]
@@ -349,6 +359,8 @@ mod tests {
             "/etc/passwd",
             "local:100/x.vmdk",
             "local:iso/x.raw",
+            "local:iso/a,media=disk.iso",
+            "local:iso/../a.iso",
             "local:100/x,y.raw",
             "lvm:root",
             "lvm:--force",
