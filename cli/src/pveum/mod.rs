@@ -4,13 +4,14 @@
 //! |---|---|
 //! | `user.rs` | `user`, `passwd` |
 //! | `token.rs`, `tfa.rs` | `user token`, `user tfa` |
-//! | `group.rs`, `role.rs`, `pool.rs` | `group`, `role`, `pool` |
+//! | `group.rs`, `role.rs`, `pool.rs`, `realm.rs` | `group`, `role`, `pool`, `realm` |
 //! | `acl.rs` | `acl`, and the effective permissions |
 //! | `table.rs` | lists as text or JSON, with the keys of Proxmox VE |
 
 mod acl;
 mod group;
 mod pool;
+mod realm;
 mod role;
 mod table;
 mod tfa;
@@ -23,10 +24,8 @@ use clap::{Parser, Subcommand};
 use quorate_daemon::client::DaemonChannel;
 use quorate_formats::syntax::text;
 use quorate_proto::access::v1::{
-    ListRealmsRequest, permission_service_client::PermissionServiceClient,
-    ticket_service_client::TicketServiceClient, user_service_client::UserServiceClient,
+    permission_service_client::PermissionServiceClient, user_service_client::UserServiceClient,
 };
-use serde_json::json;
 use tonic::{Response, Status};
 
 use crate::{
@@ -93,17 +92,11 @@ enum Command {
     /// Manage pools of guests and storages
     #[command(subcommand)]
     Pool(pool::Command),
-    /// Show the authentication realms
+    /// Manage the realms that authenticate users
     #[command(subcommand)]
-    Realm(Realm),
+    Realm(realm::Command),
     #[command(flatten)]
     Alias(Alias),
-}
-
-#[derive(Debug, Subcommand)]
-enum Realm {
-    /// List the realms whose users can log in
-    List,
 }
 
 /// The older names of commands.
@@ -169,7 +162,7 @@ impl Program for Cli {
                 | Command::Role(role::Command::List)
                 | Command::Acl(acl::Command::List)
                 | Command::Pool(pool::Command::List { .. })
-                | Command::Realm(_)
+                | Command::Realm(realm::Command::List | realm::Command::Sync { dry_run: true, .. })
         )
     }
 
@@ -187,16 +180,7 @@ impl Program for Cli {
                 Command::Role(command) => role::run(command, client, out).await?,
                 Command::Acl(command) => acl::run(command, client, out).await?,
                 Command::Pool(command) => pool::run(command, client, out).await?,
-                Command::Realm(Realm::List) => {
-                    let response = TicketServiceClient::new(client.channel())
-                        .list_realms(client.request(ListRealmsRequest {}))
-                        .await;
-                    let realms = reply(client, response)?.realms.into_iter();
-                    let rows = realms.map(
-                        |realm| json!({ "realm": realm.id, "type": realm.r#type, "comment": realm.comment }),
-                    );
-                    table::print(out, "realm type comment", rows.collect())?;
-                }
+                Command::Realm(command) => realm::run(command, client, out).await?,
             }
             return Ok(Exit::Success);
         }
@@ -239,6 +223,9 @@ mod tests {
             "pveum acl modify /vms -token a@pve!t -group g --roles A,B",
             "pveum user token add a@pve t --privsep=0 --output-format json",
             "pveum user token remove a@pve t",
+            "pveum realm add corp -type ldap --base_dn dc=a --verify 0 --password --check-connection 1",
+            "pveum realm add sso --type openid --issuer-url https://a --autocreate --default 1",
+            "pveum realm sync corp --dry-run 0 --enable-new=0 --remove-vanished acl;entry",
             "pveum roleadd R -privs VM.Audit",
             "pveum pool modify p --vms 100,101 --allow-move 1",
             "pveum user mod a@pve -group g -append 1",

@@ -131,9 +131,17 @@ pub(super) async fn run(command: Command, client: &Client, out: &mut Output<'_>)
                 password.unwrap_or_default()
             };
             let request =
-                api::CreateUserRequest { user: id.userid, settings: Some(profile.into()), password };
-            reply(client, users(client).create_user(client.with_new_deadline().request(request)).await)
-                .map(drop)
+                api::CreateUserRequest { user: id.userid.clone(), settings: Some(profile.into()), password };
+            reply(client, users(client).create_user(client.with_new_deadline().request(request)).await)?;
+            if let Some(name) = id.userid.strip_suffix("@pam") {
+                remark(
+                    "note",
+                    &format!(
+                        "to log in through PAM, '{name}' needs an account on the node's host; an API token needs none"
+                    ),
+                );
+            }
+            Ok(())
         }
         Command::Modify(Modify { id, profile, append }) => {
             let request = api::UpdateUserRequest {
@@ -164,7 +172,7 @@ async fn list(enabled: Option<bool>, full: bool, client: &Client, out: &mut Outp
         let mut row = json!({
             "userid": user.id, "enable": u8::from(user.enabled), "expire": table::seconds(user.expires),
             "firstname": user.first_name, "lastname": user.last_name, "email": user.email, "comment": user.comment,
-            "groups": user.groups.join(","), "realm-type": user.id.rsplit('@').next(),
+            "groups": user.groups.join(","), "realm-type": if user.realm_type.is_empty() { user.id.rsplit('@').next() } else { Some(user.realm_type.as_str()) },
         });
         if full {
             row["tokens"] = user.tokens.iter().map(token::row).collect();

@@ -1,11 +1,13 @@
-"""Login links, passwords and TOTP, and what happens to typed input when a session ends or a form is rejected."""
+"""Login links, passwords, OpenID and TOTP, and typed input after an ended session or a rejected form."""
 
 import base64
+import contextlib
 import hmac
 import time
 
-from case import Case, login_link
-from cluster import PASSWORD, add_user, on
+from case import Case, login_link, url_of
+from cluster import CLUSTER, LAB, PASSWORD, add_user, on
+from providers import CLIENT_KEY, OpenId, query
 
 
 def totp(secret, steps_ahead=0):
@@ -49,6 +51,48 @@ class Login(Case):
         page.fill("TOTP code or recovery key", totp(secret, steps_ahead=1))
         page.click("Log in")
         page.sees("tara@pve", within="header")
+
+    def test_an_openid_login_ends_in_the_tab_that_began_it_and_takes_a_second_factor(self):
+        page, url = self.page, url_of("hp1")
+        self.tolerated.append("favicon.ico")
+        undo = self.enterContext(contextlib.ExitStack())
+        provider = OpenId(undo, LAB / "openid", [url.rstrip("/"), f"{url}?realm=sso"], CLUSTER.address("desk"))
+        provider.put_user("olga", "ops")
+        client = f"--issuer-url {provider.issuer} --client-id quorate --client-key {CLIENT_KEY}"
+        claims = "--username-claim username --autocreate 1 --groups-claim groups"
+        for realm in ("first", "sso"):
+            on("hp1", f"pveum realm add {realm} --type openid {client} {claims} --default 1")
+            self.addCleanup(on, "hp1", f"pveum realm delete {realm}")
+        on("hp1", "pveum group add ops-sso")
+        on("hp1", "pveum acl modify / --groups ops-sso --roles PVEAuditor")
+
+        def authorize():
+            page.click("Continue to the provider")
+            at_provider = page.wait("the provider", "document.title === 'Provider' && location.href")
+            return provider.authorize("olga", query(at_provider)["callback_url"])
+
+        page.open(f"{url}#/account")
+        response = authorize()
+        page.open(response)
+        page.sees("olga@sso", "ops-sso", within="main")
+        self.assertNotIn("code=", page.run("location.href"))
+        page.click("Add TOTP")
+        secret = page.wait("the secret", "probe.text('[role=dialog]').match(/[A-Z2-7]{26,}/)?.[0]")
+        page.sees("within five minutes")
+        page.fill("Code", totp(secret))
+        page.click("Add")
+        page.sees("Logins of olga@sso now need a code")
+        page.menu("olga@sso", "Log out")
+        page.sees("Continue to the provider")
+
+        page.open(response)
+        page.sees("not begun in this tab")
+        page.open(authorize().replace("realm=sso&", ""))
+        page.sees("begun elsewhere")
+        page.open(authorize())
+        page.fill("TOTP code or recovery key", totp(secret, steps_ahead=1))
+        page.click("Log in")
+        page.sees("olga@sso", within="header")
 
     def test_neither_a_rejection_nor_an_ended_session_loses_input(self):
         page = self.page

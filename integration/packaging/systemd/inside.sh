@@ -84,6 +84,20 @@ pvereport >/tmp/report.txt
 api report | grep -q 'starting membershipd' || fail "no journal in the report of the API"
 has "$(dpkg --listfiles quorate)" 'man1/pvereport.1.gz'
 
+step "host accounts log in through PAM, whose modules run outside the sandbox"
+log_in() { pvesh create /access/ticket --username "$1@pam" --password "$2" --output-format json 2>&1 || true; }
+useradd carl
+printf 'carl:his secret\nroot:another secret\n' | chpasswd
+pveum user add carl@pam
+has "$(log_in carl 'his secret')" '"ticket":"PVE:carl@pam'
+has "$(log_in carl 'another secret')" 'authentication fail'
+usermod --expiredate 1 carl
+has "$(log_in carl 'his secret')" 'authentication fail'
+printf '@include other\naccount required pam_exec.so /usr/bin/touch /home/pam-ran\n' >/etc/pam.d/quorate
+has "$(log_in root 'another secret')" '"ticket":"PVE:root@pam'
+rm /home/pam-ran /etc/pam.d/quorate
+has "$(pveum realm add corp --type ad --domain a.invalid --server1 127.0.0.1 --check-connection 1 2>&1 || true)" 'Connection refused'
+
 step "/etc/pve is mounted for everybody"
 until_true grep -q 'cluster_name: lab' /etc/pve/corosync.conf
 
@@ -160,7 +174,7 @@ step "every service may open more than 1,024 files"
 for unit in $UNITS; do is $unit LimitNOFILESoft 65536; done
 
 step "the package has completions for every command, the protos and the handbook"
-for name in pvecm qm pct pveam pvenode pvereport pvesh pvesm pveum ha-manager pve-firewall vzdump qmrestore playground; do
+for name in pvecm qm pct pveam pvenode pvereport pvesh pvesm pveum pveversion ha-manager pve-firewall vzdump qmrestore playground; do
     has "$("$name" --version)" "^$name "
     has "$(bash -c ". /usr/share/bash-completion/completions/$name && complete -p $name")" " $name\$"
     [ -s "/usr/share/zsh/vendor-completions/_$name" ] && [ -s "/usr/share/fish/vendor_completions.d/$name.fish" ] ||

@@ -94,6 +94,10 @@ pub enum Error {
     /// Returned only after the password was verified.
     #[error("authentication failed: {0}")]
     SecondFactorRejected(&'static str),
+    #[error("the OpenID login failed: {0}")]
+    OpenIdRejected(String),
+    #[error("cannot use realm '{realm}': {cause}")]
+    RealmUnavailable { realm: String, cause: String },
     #[error("no such user ('{0}'): the user does not exist; 'pveum user list' shows all users")]
     UserUnknown(String),
     #[error("no such token '{name}' for user '{user}'")]
@@ -245,6 +249,7 @@ impl Error {
             }
             Self::LoginFailed
             | Self::SecondFactorRejected(_)
+            | Self::OpenIdRejected(_)
             | Self::LoginLinkInvalid
             | Self::RootPasswordRejected { .. }
             | Self::RootPasswordDisabled
@@ -252,6 +257,9 @@ impl Error {
             Self::LoginDenied { user, .. } => with(Unauthenticated, Reason::LoginRefused, &[("user", user)]),
             Self::TooManyAttempts { seconds } | Self::TooManyRootPasswords { seconds, .. } => {
                 with(ResourceExhausted, Reason::TooManyAttempts, &[("seconds", seconds)])
+            }
+            Self::RealmUnavailable { realm, .. } => {
+                with(FailedPrecondition, Reason::RealmUnavailable, &[("realm", realm)])
             }
             Self::UserUnknown(user) => with(NotFound, Reason::UserUnknown, &[("user", user)]),
             Self::SessionsNewer(_) => {

@@ -9,9 +9,13 @@ use quorate_formats::{
 use tonic::Request;
 
 use crate::{
-    auth::{Caller, accounts::Accounts, login::Logins, service::peer},
+    auth::{Caller, accounts::Accounts, login::Logins, now, service::peer},
     error::Error,
+    realms::{Kind, realm_of},
 };
+
+/// Seconds for which an OpenID login stands in for the password that its user lacks.
+const RECENT: u64 = 300;
 
 /// The ACL path above all groups.
 pub(super) const GROUPS: &str = "/access/groups";
@@ -26,14 +30,18 @@ pub(crate) struct Actor {
     caller: Caller,
     pub(super) permissions: Permissions,
     method: &'static str,
-    from: Option<IpAddr>,
+    pub(crate) from: Option<IpAddr>,
+    /// The caller is a web session that began within [`RECENT`]. Unlike an API ticket, it cannot renew that time.
+    is_recent: bool,
 }
 
 impl Actor {
     /// The caller that the router has authenticated.
     pub(crate) fn of<T>(request: &Request<T>, method: &'static str) -> Result<Self, Error> {
         let caller = request.extensions().get::<Caller>().cloned().ok_or(Error::SessionRequired)?;
-        Ok(Self { permissions: caller.permissions(), caller, method, from: peer(request) })
+        let is_recent = !request.metadata().contains_key("authorization")
+            && matches!(&caller, Caller::User { session: Some(ticket), .. } if now() < ticket.began + RECENT);
+        Ok(Self { permissions: caller.permissions(), caller, method, from: peer(request), is_recent })
     }
 
     /// The user or API token; `None` for root on a node.
@@ -138,8 +146,7 @@ impl Actor {
     }
 
     pub(super) fn require_allocation(&self, user: &str) -> Result<(), Error> {
-        let realm = user.rsplit('@').next().unwrap_or_default();
-        self.require(&format!("/access/realm/{realm}"), Privilege::RealmAllocateUser)
+        self.require(&super::realms::realm_path(realm_of(user)), Privilege::RealmAllocateUser)
     }
 
     pub(super) fn require_no_token(&self) -> Result<(), Error> {
@@ -152,8 +159,15 @@ impl Actor {
     /// Verifies the caller's own password before it changes how `name` logs in. `root@pam` needs it only for its own account.
     pub(super) async fn confirm(&self, logins: &Logins, name: &str, password: &str) -> Result<(), Error> {
         self.require_no_token()?;
-        let user = self.controlled(&logins.sessions.accounts().await?.access, name)?;
+        let accounts = logins.sessions.accounts().await?;
+        let user = self.controlled(&accounts.access, name)?;
         let Some(own) = self.id().filter(|own| *own != ROOT || user == ROOT) else { return Ok(()) };
+        if accounts.realms.kind_of(own) == Some(Kind::OpenId) {
+            return self
+                .is_recent
+                .then_some(())
+                .ok_or_else(|| self.denied("a web login within the last five minutes"));
+        }
         let wrong = || Error::invalid_field("current_password", "must be the caller's current password");
         if password.is_empty() {
             return Err(wrong());

@@ -1,4 +1,4 @@
-//! One transaction on `user.cfg` and the files of passwords, token secrets and second factors.
+//! One transaction on `user.cfg` and the files of passwords, token secrets, second factors and realms.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -21,6 +21,7 @@ use crate::{
         sessions::content,
     },
     error::Error,
+    realms::{Realms, SECRETS},
 };
 
 /// Attempts of an edit that conflicts with other writers: other nodes, and guestd for pools.
@@ -34,6 +35,11 @@ pub(crate) struct Edit {
     shadow: Bytes,
     pub(super) secrets: Bytes,
     tfa: Bytes,
+    /// `domains.cfg` before the edit.
+    pub(super) realms: Realms,
+    pub(super) domains: Bytes,
+    /// The path of a realm's secret, and its new content; `None` removes it.
+    pub(super) realm_secret: Option<(String, Option<String>)>,
     /// Users, tokens and `@groups` that must gain no privilege that the caller lacks.
     pub(super) affected: Vec<String>,
     /// The user whose sessions and tickets end with the edit.
@@ -56,9 +62,13 @@ impl Edit {
     }
 
     pub(crate) fn set_factors(&mut self, user: &str, factors: UserFactors) -> Result<(), Error> {
+        self.edit_factors(|file| file.set(user, factors))
+    }
+
+    fn edit_factors(&mut self, change: impl FnOnce(&mut FactorFile)) -> Result<(), Error> {
         let before = FactorFile::parse(&self.tfa).ok_or(Error::TfaCfgInvalid)?;
         let mut after = before.clone();
-        after.set(user, factors);
+        change(&mut after);
         if after != before {
             self.tfa = after.print().into();
         }
@@ -67,11 +77,19 @@ impl Edit {
 
     /// Removes every trace of a user, and logs it out.
     pub(super) fn purge(&mut self, user: &str) {
-        self.config.remove(user);
+        let subjects = [user.to_owned()].into();
+        self.remove_entries(&subjects);
+        self.config.remove_acl(&subjects);
         self.set_hash(user, None);
-        self.secrets = tokens::without(&self.secrets, |id| owner(id) == user).into();
+    }
+
+    /// Removes `@groups`, and users with their tokens and second factors.
+    pub(super) fn remove_entries(&mut self, subjects: &BTreeSet<String>) {
+        self.config.remove_entries(subjects);
+        self.secrets = tokens::without(&self.secrets, |id| subjects.contains(owner(id))).into();
         // A file that cannot be edited keeps denying the login.
-        let _ = self.set_factors(user, UserFactors::default());
+        let _ =
+            self.edit_factors(|file| subjects.iter().for_each(|user| file.set(user, UserFactors::default())));
     }
 
     /// The permissions before and after the edit of users, tokens and the members of `@groups`.
@@ -111,21 +129,41 @@ pub(crate) async fn edit(
         let files = logins.sessions.files().await?;
         let versions = files.each_ref().map(|file| file.as_ref().map_or(0, |file| file.version));
         let before = files.map(content);
-        let [users, shadow, secrets, tfa, _] = before.clone();
+        let [users, shadow, secrets, tfa, domains] = before.clone();
         let config = UserConfig::parse(&users);
         let access = AccessControl::of(&config);
-        let mut edit = Edit { access, config, shadow, secrets, tfa, affected: Vec::new(), logged_out: None };
+        let mut edit = Edit {
+            access,
+            config,
+            shadow,
+            secrets,
+            tfa,
+            realms: Realms::parse(&domains),
+            domains,
+            realm_secret: None,
+            affected: Vec::new(),
+            logged_out: None,
+        };
         let message = change(&mut edit)?;
         actor.map_or(Ok(()), |actor| edit.check_gains(actor))?;
         let mut transaction = Transaction::default();
-        for (index, after) in
-            [edit.config.print().into(), edit.shadow, edit.secrets, edit.tfa].into_iter().enumerate()
+        for (index, after) in [edit.config.print().into(), edit.shadow, edit.secrets, edit.tfa, edit.domains]
+            .into_iter()
+            .enumerate()
         {
             if after == before[index] {
                 transaction.check(FILES[index], versions[index]);
             } else {
                 transaction.put(FILES[index], after, Some(versions[index]));
             }
+        }
+        match edit.realm_secret {
+            Some((path, Some(secret))) => {
+                store.ensure_dir(SECRETS).await?;
+                transaction.put(path, secret, None);
+            }
+            Some((path, None)) if store.get(&path).await?.is_some() => transaction.delete(path, None),
+            _ => {}
         }
         store.ensure_dir("priv").await?;
         attempt += 1;

@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 
 use prost_types::Timestamp;
-use quorate_formats::{access::AccessControl, users::is_plain};
+use quorate_formats::{
+    access::AccessControl,
+    users::{REALM, is_plain},
+};
 
 use crate::{
     auth::{
@@ -20,6 +23,21 @@ pub(super) const TEXT_MAX: usize = 256;
 
 pub(super) fn user(access: &AccessControl, name: &str) -> Result<String, Error> {
     access.resolve(name).map_err(|error| Error::invalid_field("user", error.to_string()))
+}
+
+/// Validates that a new user does not capture the logins of `alice@example.org@pve`, who may omit the realm.
+pub(super) fn unambiguous(access: &AccessControl, user: &str) -> Result<(), String> {
+    let other = format!("{user}@{REALM}");
+    if access.users.contains_key(&other) && access.resolve(user).is_ok_and(|resolved| resolved == other) {
+        return Err(format!("it is the short name of {other}"));
+    }
+    Ok(())
+}
+
+/// Whether `user.cfg` can hold this e-mail address.
+pub(super) fn is_address(text: &str) -> bool {
+    text.split_once('@').is_some_and(|(local, domain)| !local.is_empty() && !domain.is_empty())
+        && text.chars().all(|c| c.is_ascii_graphic() && !matches!(c, ':' | '%'))
 }
 
 /// Validates the name of a new token, group or role.

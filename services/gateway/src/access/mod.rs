@@ -1,4 +1,4 @@
-//! UserService and PermissionService: the management of `user.cfg` and of the users' credentials.
+//! UserService, PermissionService and RealmService: the management of `user.cfg`, credentials and realms.
 //!
 //! The router only requires a login for these calls. The handlers check privileges themselves, because those depend on the
 //! version of the file that they edit.
@@ -10,6 +10,8 @@
 //! | `input.rs` | validation of names, text and times |
 //! | `users.rs`, `tokens.rs`, `factors.rs`, `groups.rs` | UserService |
 //! | `roles.rs`, `acl.rs`, `pools.rs` | PermissionService |
+//! | `realms.rs`, `sync.rs` | RealmService |
+//! | `provision.rs` | the users and groups that a realm's provider may change |
 //! | `simple.rs` | the users of AccessService, who have one of two roles |
 
 mod acl;
@@ -19,8 +21,11 @@ mod factors;
 mod groups;
 mod input;
 mod pools;
+pub(crate) mod provision;
+mod realms;
 mod roles;
 pub(crate) mod simple;
+mod sync;
 mod tokens;
 mod users;
 
@@ -32,12 +37,13 @@ use quorate_proto::access::v1::{
     self as api,
     console_ticket_service_server::ConsoleTicketServiceServer,
     permission_service_server::{PermissionService, PermissionServiceServer},
+    realm_service_server::{RealmService, RealmServiceServer},
     ticket_service_server::TicketServiceServer,
     user_service_server::{UserService, UserServiceServer},
 };
 use tonic::{Request, Response, Status, service::Routes};
 
-use crate::auth::{api_login::Tickets, console_tickets::ConsoleTickets, login::Logins};
+use crate::auth::{api_login::Tickets, console_tickets::ConsoleTickets, login::Logins, openid_login};
 
 /// Adds the services of `quorate.access.v1`.
 #[must_use]
@@ -45,6 +51,7 @@ pub fn add_services(routes: Routes, logins: &Arc<Logins>) -> Routes {
     routes
         .add_service(TicketServiceServer::new(Tickets(logins.clone())))
         .add_service(ConsoleTicketServiceServer::new(ConsoleTickets(logins.clone())))
+        .add_service(RealmServiceServer::new(Handlers(logins.clone())))
         .add_service(UserServiceServer::new(Handlers(logins.clone())))
         .add_service(PermissionServiceServer::new(Handlers(logins.clone())))
 }
@@ -98,4 +105,15 @@ serve! {
     create_pool(CreatePoolRequest) -> CreatePoolResponse = pools::create;
     update_pool(UpdatePoolRequest) -> UpdatePoolResponse = pools::update;
     delete_pool(DeletePoolRequest) -> DeletePoolResponse = pools::delete;
+}
+
+serve! {
+    RealmService:
+    get_realm(GetRealmRequest) -> GetRealmResponse = realms::get;
+    create_realm(CreateRealmRequest) -> CreateRealmResponse = realms::create;
+    update_realm(UpdateRealmRequest) -> UpdateRealmResponse = realms::update;
+    delete_realm(DeleteRealmRequest) -> DeleteRealmResponse = realms::delete;
+    sync_realm(SyncRealmRequest) -> SyncRealmResponse = sync::run;
+    begin_open_id_login(BeginOpenIdLoginRequest) -> BeginOpenIdLoginResponse = openid_login::begin;
+    finish_open_id_login(FinishOpenIdLoginRequest) -> FinishOpenIdLoginResponse = openid_login::finish;
 }

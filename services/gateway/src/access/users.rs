@@ -19,6 +19,7 @@ use super::{
 use crate::{
     auth::{login::Logins, now},
     error::Error,
+    realms::Kind,
 };
 
 pub(super) async fn list(
@@ -49,6 +50,7 @@ pub(super) async fn list(
             has_password: accounts.has_password(name),
             has_second_factor: accounts.factors.of(name).is_usable(),
             restriction: accounts.restriction(name, now()),
+            realm_type: accounts.realms.kind_of(name).map_or("", Kind::word).to_owned(),
         }
     };
     Ok(api::ListUsersResponse { users: names.into_iter().map(user).collect(), next_page_token })
@@ -61,11 +63,7 @@ fn put(edit: &mut Edit, user: &str, settings: &api::UserSettings) -> Result<(), 
     input::text("last_name", last_name.as_deref(), TEXT_MAX)?;
     input::text("email", email.as_deref(), TEXT_MAX)?;
     input::text("comment", comment.as_deref(), COMMENT_MAX)?;
-    let is_address = |text: &str| {
-        text.split_once('@').is_some_and(|(local, domain)| !local.is_empty() && !domain.is_empty())
-            && text.chars().all(|c| c.is_ascii_graphic() && !matches!(c, ':' | '%'))
-    };
-    if email.as_deref().is_some_and(|email| !email.is_empty() && !is_address(email)) {
+    if email.as_deref().is_some_and(|email| !email.is_empty() && !input::is_address(email)) {
         return Err(Error::invalid_field("email", "expected an address such as alice@example.org"));
     }
     let expires = input::expiry(expires)?;
@@ -87,8 +85,9 @@ fn set_member(edit: &mut Edit, actor: &Actor, group: &str, user: &str, is_member
 }
 
 fn require_password_realm(user: &str) -> Result<(), Error> {
-    let message =
-        format!("only {ROOT} and users of the realm '{REALM}' can have one; give '{user}' an API token");
+    let message = format!(
+        "only {ROOT} and users of the realm '{REALM}' can have one; that of '{user}' is set on its host or at its realm's provider"
+    );
     shadow::name_of(user).map(drop).ok_or_else(|| Error::invalid_field("password", message))
 }
 
@@ -99,15 +98,20 @@ pub(super) async fn create(
 ) -> Result<api::CreateUserResponse, Error> {
     let settings = request.settings.unwrap_or_default();
     let groups = settings.groups.clone().unwrap_or_default().names;
-    let user = input::user(&logins.sessions.accounts().await?.access, &request.user)?;
+    let accounts = logins.sessions.accounts().await?;
+    // A provider's names have fewer restrictions, and its realm can look like a mail domain.
+    let of_provider = request.user.rsplit_once('@').and_then(|(name, realm)| {
+        accounts.realms.get(realm).filter(|realm| !realm.kind.is_built_in())?.user(name)
+    });
+    let user = of_provider.map_or_else(|| input::user(&accounts.access, &request.user), Ok)?;
     actor.require_allocation(&user)?;
     if groups.is_empty() {
         actor.require(GROUPS, Privilege::UserModify)?;
     }
-    if !matches!(user.rsplit('@').next(), Some(REALM | "pam")) {
+    if accounts.realms.kind_of(&user).is_none() {
         return Err(Error::invalid_field(
             "user",
-            format!("the realm of '{user}' must be '{REALM}' or 'pam'"),
+            format!("the realm of '{user}' does not exist; 'pveum realm list' shows all realms"),
         ));
     }
     if !request.password.is_empty() {
@@ -118,6 +122,7 @@ pub(super) async fn create(
         if user == ROOT || edit.access.users.contains_key(&user) {
             return Err(Error::EntryExists { kind: "user", id: user.clone() });
         }
+        input::unambiguous(&edit.access, &user).map_err(|cause| Error::invalid_field("user", cause))?;
         // A user of this name may have been removed by hand.
         edit.purge(&user);
         edit.set_hash(&user, hash.as_deref());

@@ -13,6 +13,7 @@ use quorate_formats::{
 use sha2::{Digest as _, Sha256};
 
 use super::factors::Factors;
+use crate::realms::{Realms, realm_of};
 
 /// Why a user or API token is not accepted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -20,6 +21,9 @@ pub enum Denial {
     /// It has no entry.
     #[error("it is not in {USER_CFG}")]
     Unknown,
+    /// Its realm does not exist.
+    #[error("its realm is not in {DOMAINS_CFG}")]
+    RealmUnknown,
     /// The account is disabled.
     #[error("the account is disabled")]
     Disabled,
@@ -47,7 +51,7 @@ pub enum Restriction {
     SecondFactor(&'static str),
     /// The realm requires one.
     #[error(
-        "domains.cfg requires a second factor for the realm 'pve', and this user has none; add one with 'pveum user tfa add'"
+        "domains.cfg requires a second factor for this user's realm, and the user has none; add one with 'pveum user tfa add'"
     )]
     RealmSecondFactor,
     /// The file of second factors cannot be parsed.
@@ -72,6 +76,7 @@ pub struct Accounts {
     pub access: AccessControl,
     /// The second factors.
     pub factors: Factors,
+    pub(crate) realms: Realms,
     shadow: String,
     with_password: BTreeSet<String>,
     /// The SHA-256 of each line of `priv/token.cfg`, so that the time of a lookup reveals nothing about a secret.
@@ -92,11 +97,31 @@ impl Accounts {
         Self {
             access: AccessControl::parse(users),
             factors: Factors::parse(tfa, domains),
+            realms: Realms::parse(domains),
             with_password: shadow::names(&shadow).into_iter().map(str::to_owned).collect(),
             shadow,
             secrets: tokens.split(|byte| *byte == b'\n').map(|line| Sha256::digest(line).into()).collect(),
             permissions: Mutex::default(),
         }
+    }
+
+    /// The full name for what a person typed at a login. In a realm that ignores case, it has the spelling of `user.cfg`.
+    pub(super) fn login_name(&self, typed: &str) -> Option<String> {
+        let (typed, realm) = (typed.trim(), realm_of(typed.trim()));
+        let resolved = self.access.resolve(typed).ok();
+        let ignores_case = self
+            .realms
+            .get(realm)
+            .is_some_and(|realm| realm.kind.is_directory() && !realm.flag("case-sensitive", true));
+        if !ignores_case || resolved.as_ref().is_some_and(|user| self.access.users.contains_key(user)) {
+            return resolved;
+        }
+        self.access
+            .users
+            .keys()
+            .find(|user| realm_of(user) == realm && user.eq_ignore_ascii_case(typed))
+            .cloned()
+            .or(resolved)
     }
 
     /// The password hash of a user.
@@ -135,6 +160,7 @@ impl Accounts {
             return Err(Restriction::InvalidLine(line).into());
         }
         if name == id {
+            self.realms.kind_of(name).ok_or(Denial::RealmUnknown)?;
             self.factors.is_required(name, user.is_some_and(|user| user.has_keys))?;
         } else if is_past(self.access.tokens.get(id).ok_or(Denial::Unknown)?.expires, now) {
             return Err(Denial::TokenExpired);
@@ -153,10 +179,10 @@ impl Accounts {
             .ok_or(Denial::NoRole)
     }
 
-    /// Why an otherwise active user cannot log in; empty if nothing prevents it, or if the user can have no password anyway.
+    /// Why an otherwise active user cannot log in; empty if nothing prevents it, and for root without a stored password.
     #[must_use]
     pub fn restriction(&self, user: &str, now: u64) -> String {
-        let logs_in = shadow::name_of(user).is_some() && (user != ROOT || self.has_password(user));
+        let logs_in = user != ROOT || self.has_password(user);
         match self.admit(user, now) {
             Err(Denial::Restricted(restriction)) if logs_in => restriction.to_string(),
             _ => String::new(),

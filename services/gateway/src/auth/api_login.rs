@@ -2,7 +2,7 @@
 
 use std::{net::IpAddr, sync::Arc};
 
-use quorate_formats::{access::Permissions, users::REALM};
+use quorate_formats::access::Permissions;
 use quorate_proto::access::v1::{
     CreateTicketRequest, CreateTicketResponse, ListRealmsRequest, ListRealmsResponse, Realm,
     ticket_service_server::TicketService,
@@ -19,6 +19,37 @@ use super::{
 };
 use crate::error::Error;
 
+/// A ticket that is not signed yet, with its user's permissions.
+type Grant = (Ticket, Permissions, Purpose);
+
+impl Logins {
+    /// The ticket with which a user can only send its second factor.
+    pub(super) async fn challenge(&self, user: &str) -> Result<Grant, Error> {
+        let ticket = self.sessions.create(user, Role::Administrator).await?;
+        Ok((
+            Ticket { expires: now() + CHALLENGE.as_secs(), ..ticket },
+            Permissions::none(),
+            Purpose::Challenge,
+        ))
+    }
+
+    pub(super) async fn sign(
+        &self,
+        (ticket, permissions, purpose): Grant,
+    ) -> Result<CreateTicketResponse, Error> {
+        let key = self.sessions.key().await?;
+        Ok(CreateTicketResponse {
+            ticket: ticket.sign(&key, purpose),
+            csrf_token: key.csrf_token(&ticket.user, now()),
+            expires: Some(timestamp(ticket.expires)),
+            needs_second_factor: purpose == Purpose::Challenge,
+            cluster: self.members.conf().await.map(|conf| conf.totem.cluster_name).unwrap_or_default(),
+            privileges: permissions.anywhere().names(),
+            user: ticket.user,
+        })
+    }
+}
+
 /// The implementation of TicketService.
 #[derive(Clone)]
 pub struct Tickets(pub Arc<Logins>);
@@ -31,15 +62,11 @@ impl Tickets {
         text: &str,
         purpose: Purpose,
     ) -> Result<Option<(Ticket, Permissions)>, Error> {
-        let user = self.0.sessions.accounts().await?.access.resolve(name.trim()).unwrap_or_default();
+        let user = self.0.sessions.accounts().await?.login_name(name).unwrap_or_default();
         Ok(self.0.sessions.verify(text, purpose).await?.filter(|(ticket, _)| ticket.user == user))
     }
 
-    async fn log_in(
-        &self,
-        request: CreateTicketRequest,
-        from: Option<IpAddr>,
-    ) -> Result<(Ticket, Permissions, Purpose), Error> {
+    async fn log_in(&self, request: CreateTicketRequest, from: Option<IpAddr>) -> Result<Grant, Error> {
         let logins = &self.0;
         let (user, permissions) = if !request.challenge.is_empty() {
             let challenge = self.verify(&request.user, &request.challenge, Purpose::Challenge).await?;
@@ -62,9 +89,7 @@ impl Tickets {
                 logins.by_password(&request.user, request.password, from, Accounts::admit).await?;
             if logins.needs_second_factor(&user).await? {
                 if request.second_factor.is_empty() {
-                    let ticket = logins.sessions.create(&user, Role::Administrator).await?;
-                    let challenge = Ticket { expires: now() + CHALLENGE.as_secs(), ..ticket };
-                    return Ok((challenge, Permissions::none(), Purpose::Challenge));
+                    return logins.challenge(&user).await;
                 }
                 logins.by_second_factor(&user, &request.second_factor, from).await?;
             }
@@ -81,26 +106,16 @@ impl TicketService for Tickets {
         request: Request<CreateTicketRequest>,
     ) -> Result<Response<CreateTicketResponse>, Status> {
         let from = peer(&request);
-        let (ticket, permissions, purpose) = self.log_in(request.into_inner(), from).await?;
-        let key = self.0.sessions.key().await?;
-        Ok(Response::new(CreateTicketResponse {
-            ticket: ticket.sign(&key, purpose),
-            csrf_token: key.csrf_token(&ticket.user, now()),
-            expires: Some(timestamp(ticket.expires)),
-            needs_second_factor: purpose == Purpose::Challenge,
-            cluster: self.0.members.conf().await.map(|conf| conf.totem.cluster_name).unwrap_or_default(),
-            privileges: permissions.anywhere().names(),
-            user: ticket.user,
-        }))
+        Ok(Response::new(self.0.sign(self.log_in(request.into_inner(), from).await?).await?))
     }
 
     async fn list_realms(
         &self,
         _: Request<ListRealmsRequest>,
     ) -> Result<Response<ListRealmsResponse>, Status> {
-        let realms = [("pam", "root@pam, with the cluster's own password"), (REALM, "Users of this cluster")];
-        let realms =
-            realms.map(|(id, comment)| Realm { id: id.into(), r#type: id.into(), comment: comment.into() });
-        Ok(Response::new(ListRealmsResponse { realms: realms.into() }))
+        let all = &self.0.sessions.accounts().await?.realms;
+        let mut realms: Vec<Realm> = all.iter().map(|realm| all.wire(realm)).collect();
+        realms.sort_by(|one, other| one.id.cmp(&other.id));
+        Ok(Response::new(ListRealmsResponse { realms }))
     }
 }

@@ -10,7 +10,12 @@ use quorate_proto::{
 use rand::distr::{Alphanumeric, SampleString as _};
 use tonic::{Request, Response, Status};
 
-use super::{Caller, login::Logins, now, ticket::Key};
+use super::{
+    Caller,
+    login::Logins,
+    now,
+    ticket::{Key, Purpose},
+};
 use crate::error::Error;
 
 /// Seconds for which a ticket is valid. The same span before its time allows for the clocks of other nodes.
@@ -47,7 +52,7 @@ impl Scope {
 
     fn sign(&self, key: &Key, password: &str, now: u64) -> String {
         let head = format!("{password}:PVEVNC:{now:08X}");
-        format!("{head}::{}", key.console_mac(&self.signed_text(&head)))
+        format!("{head}::{}", key.sign(Purpose::Console, &self.signed_text(&head)))
     }
 
     /// The password of a valid ticket.
@@ -55,7 +60,7 @@ impl Scope {
         let (head, mac) = ticket.split_once("::")?;
         let (password, time) = head.split_once(":PVEVNC:")?;
         let is_recent = u64::from_str_radix(time, 16).ok()?.abs_diff(now) <= LIFETIME;
-        (is_recent && key.is_console_mac(&self.signed_text(head), mac)).then_some(password)
+        (is_recent && key.is_signature(Purpose::Console, &self.signed_text(head), mac)).then_some(password)
     }
 }
 

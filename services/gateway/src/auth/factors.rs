@@ -9,17 +9,19 @@ use quorate_formats::{
         tfa,
     },
     paths::{TFA_CFG, USER_CFG},
-    users::REALM,
+    users::ROOT,
 };
 
 use super::accounts::Restriction;
+use crate::realms::{Realms, realm_of};
 
 /// The second-factor settings of both files.
 pub struct Factors {
     /// `None` if the file is invalid.
     users: Option<BTreeSet<String>>,
     file: FactorFile,
-    is_required_by_realm: bool,
+    /// The realms that require a factor.
+    pub(super) strict_realms: BTreeSet<String>,
 }
 
 impl Factors {
@@ -29,7 +31,11 @@ impl Factors {
         Self {
             users: tfa::users_with_factor(tfa),
             file: FactorFile::parse(tfa).unwrap_or_default(),
-            is_required_by_realm: domains::requires_factor(domains),
+            strict_realms: Realms::parse(domains)
+                .iter()
+                .map(|realm| realm.name.clone())
+                .filter(|realm| domains::requires_factor(domains, realm))
+                .collect(),
         }
     }
 
@@ -48,7 +54,8 @@ impl Factors {
             Some(users) if users.contains(user) => {
                 self.of(user).is_usable().then_some(true).ok_or(Restriction::SecondFactor(TFA_CFG))
             }
-            _ if self.is_required_by_realm && user.rsplit('@').next() == Some(REALM) => {
+            // For root, the realm's rule applies only to the host's password.
+            _ if user != ROOT && self.strict_realms.contains(realm_of(user)) => {
                 Err(Restriction::RealmSecondFactor)
             }
             None => Err(Restriction::UnreadableFactors),

@@ -1,14 +1,18 @@
 //! Logging in and out.
 
 use std::{
+    collections::BTreeMap,
     net::IpAddr,
     sync::Arc,
     time::{Duration, Instant, SystemTime},
 };
 
-use parking_lot::Mutex;
-use quorate_daemon::client::deadline;
-use quorate_formats::{access::Permissions, users::ROOT};
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use quorate_daemon::{Daemon, client::deadline};
+use quorate_formats::{
+    access::Permissions,
+    users::{REALM, ROOT},
+};
 use quorate_pki::{
     custom::{Custom, Slot},
     fingerprint::Fingerprint,
@@ -18,11 +22,12 @@ use quorate_proto::gateway::v1::{
     RequestJoinTokenResponse, Role as WireRole, Session, cluster_service_client::ClusterServiceClient,
     log_in_request::Proof,
 };
+use quorate_task::Recorder;
 use quorate_types::NodeName;
 
 use super::{
     Role,
-    accounts::{Accounts, Denial},
+    accounts::{Accounts, Denial, Restriction},
     hashing::HashQueue,
     links::{self, LoginLinks},
     members::Members,
@@ -32,7 +37,7 @@ use super::{
     throttle::LoginThrottle,
     ticket::{HANDOVER, Purpose, Ticket},
 };
-use crate::{error::Error, node::LocalNode};
+use crate::{error::Error, node::LocalNode, realms::Providers};
 
 /// Lifetime of a join token that was issued for the root password. The joining node uses it at once.
 const JOIN_TOKEN_LIFETIME: Duration = Duration::from_secs(300);
@@ -47,7 +52,11 @@ pub struct Logins {
     pub(crate) sessions: Sessions,
     pub(super) members: Members,
     links: LoginLinks,
-    attempts: Mutex<LoginThrottle>,
+    /// By realm, so that the failures of a provider block no other login. What the cluster verifies itself, and root, count for `pve`.
+    attempts: Mutex<BTreeMap<String, LoginThrottle>>,
+    pub(crate) providers: Providers,
+    /// Records the synchronizations of realms.
+    pub(crate) recorder: Recorder,
     pub(crate) hashes: HashQueue,
     /// Wrong second factors. Held while one is verified.
     pub(crate) failures: tokio::sync::Mutex<Failures>,
@@ -98,9 +107,13 @@ fn rhost(from: Option<IpAddr>) -> String {
 impl Logins {
     /// Logins at this node.
     #[must_use]
-    pub fn new(node: Arc<LocalNode>, members: Members, sessions: Sessions) -> Self {
+    pub fn new(daemon: &Daemon, node: Arc<LocalNode>, members: Members, sessions: Sessions) -> Self {
         let hashes = HashQueue::default();
+        let recorder = Recorder::new(&daemon.root, node.name.as_str(), crate::NAME);
+        drop(recorder.recover());
         Self {
+            providers: Providers::new(daemon, node.store.clone()),
+            recorder,
             node,
             sessions,
             members,
@@ -161,14 +174,18 @@ impl Logins {
         Ok(ticket)
     }
 
-    /// Counts an attempt as failed, until [`Self::succeeded`].
-    pub(super) fn attempt(&self, user: &str, from: Option<IpAddr>) -> Result<(), Error> {
-        let begun = self.attempts.lock().begin(from, user, Instant::now());
+    fn throttle(&self, realm: &str) -> MappedMutexGuard<'_, LoginThrottle> {
+        MutexGuard::map(self.attempts.lock(), |all| all.entry(realm.to_owned()).or_default())
+    }
+
+    /// Counts an attempt in an existing realm as failed, until [`Self::succeeded`].
+    pub(super) fn attempt(&self, realm: &str, user: &str, from: Option<IpAddr>) -> Result<(), Error> {
+        let begun = self.throttle(realm).begin(from, user, Instant::now());
         begun.map_err(|wait| Error::TooManyAttempts { seconds: wait.as_secs() + 1 })
     }
 
-    pub(super) fn succeeded(&self, user: &str, from: Option<IpAddr>) {
-        self.attempts.lock().succeeded(from, user);
+    pub(super) fn succeeded(&self, realm: &str, user: &str, from: Option<IpAddr>) {
+        self.throttle(realm).succeeded(from, user);
     }
 
     pub(super) async fn log_failure(&self, user: &str, from: Option<IpAddr>) {
@@ -184,17 +201,31 @@ impl Logins {
         admit: fn(&Accounts, &str, u64) -> Result<Permissions, Denial>,
     ) -> Result<(String, Permissions), Error> {
         let accounts = self.sessions.accounts().await?;
-        let user = accounts.access.resolve(name.trim()).map_err(|_| Error::LoginFailed)?;
-        self.attempt(&user, from)?;
-        let hash = accounts.hash(&user).map(str::to_owned);
-        let verified = hash.clone();
-        let is_valid = self.hashes.run(move || passwords::verify(&password, verified.as_deref())).await;
-        // The password may have changed meanwhile.
-        let accounts = self.sessions.accounts().await?;
-        let is_valid = is_valid.unwrap_or(false) && accounts.hash(&user) == hash.as_deref();
-        match admit(&accounts, &user, now()) {
+        let user = accounts.login_name(name).ok_or(Error::LoginFailed)?;
+        let provider = self.provider_of(&accounts, &user);
+        let realm = provider.filter(|_| user != ROOT).map_or(REALM, |realm| realm.name.as_str());
+        self.attempt(realm, &user, from)?;
+        let is_valid = if let Some(provider) = provider {
+            self.by_provider(&accounts, provider, &user, password, from).await?
+        } else {
+            let hash = accounts.hash(&user).map(str::to_owned);
+            self.hashes.run(move || passwords::verify(&password, hash.as_deref())).await.unwrap_or(false)
+        };
+        // The password or the realm may have changed meanwhile.
+        let current = self.sessions.accounts().await?;
+        let is_valid = is_valid
+            && current.hash(&user) == accounts.hash(&user)
+            && self.provider_of(&current, &user) == provider;
+        let lacks_factor = provider.is_some_and(|realm| current.factors.strict_realms.contains(&realm.name))
+            && !current.factors.of(&user).is_usable();
+        let verdict = if lacks_factor {
+            Err(Restriction::RealmSecondFactor.into())
+        } else {
+            admit(&current, &user, now())
+        };
+        match verdict {
             Ok(permissions) if is_valid => {
-                self.succeeded(&user, from);
+                self.succeeded(realm, &user, from);
                 Ok((user, permissions))
             }
             verdict => {
@@ -217,7 +248,7 @@ impl Logins {
         purpose: &str,
         instead: &'static str,
     ) -> Result<(), Error> {
-        let begun = self.attempts.lock().begin(from, ROOT, Instant::now());
+        let begun = self.throttle(REALM).begin(from, ROOT, Instant::now());
         begun.map_err(|wait| Error::TooManyRootPasswords { seconds: wait.as_secs() + 1, instead })?;
         let root = self.node.daemons.root().clone();
         let verdict = self.hashes.run(move || root_password::verify(&root, &password, now())).await;
@@ -227,7 +258,7 @@ impl Logins {
             self.node.log(user, &format!("authentication failure for {purpose}; rhost={host}")).await;
             return Err(Error::RootPasswordRejected { instead });
         }
-        self.succeeded(ROOT, from);
+        self.succeeded(REALM, ROOT, from);
         Ok(())
     }
 

@@ -9,6 +9,7 @@
 //! | `members.rs`, `busy_callers.rs` | node certificates, checked against the membership |
 //! | `service.rs`, `login.rs` | AccessService: logins of browsers |
 //! | `api_login.rs` | TicketService: logins of API clients |
+//! | `provider_login.rs`, `openid_login.rs` | logins by PAM or a directory; by OpenID Connect |
 //! | `console_tickets.rs` | ConsoleTicketService: tickets for the WebSockets of consoles |
 //! | `ticket.rs`, `sessions.rs` | signed tickets; the key, the revocation list and the cache of the accounts |
 //! | `links.rs`, `throttle.rs` | login links; limits on failed logins |
@@ -33,7 +34,9 @@ pub mod hashing;
 pub mod links;
 pub mod login;
 pub mod members;
+pub(crate) mod openid_login;
 pub mod passwords;
+mod provider_login;
 mod root_password;
 pub(crate) mod second_factor;
 pub mod service;

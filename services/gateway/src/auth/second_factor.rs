@@ -5,7 +5,10 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use quorate_formats::credentials::{factors::UserFactors, totp::Totp};
+use quorate_formats::{
+    credentials::{factors::UserFactors, totp::Totp},
+    users::REALM,
+};
 
 use super::{codes, login::Logins, now};
 use crate::{access::edit, error::Error};
@@ -80,7 +83,7 @@ impl Logins {
         if response.is_empty() {
             return Err(Error::SecondFactorRequired);
         }
-        self.attempt(user, from)?;
+        self.attempt(REALM, user, from)?;
         let mut failures = self.failures.lock().await;
         let before = failures.get(user).copied().unwrap_or_default();
         let (mut count, mut rejection) = (before, None);
@@ -96,7 +99,7 @@ impl Logins {
         failures.insert(user.to_owned(), count);
         drop(failures);
         let Some(rejection) = rejection else {
-            self.succeeded(user, from);
+            self.succeeded(REALM, user, from);
             return Ok(());
         };
         tracing::warn!(user, ?from, rejection, "login rejected");

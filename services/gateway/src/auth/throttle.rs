@@ -45,7 +45,8 @@ fn network(address: IpAddr) -> IpAddr {
 
 fn counters(address: Option<IpAddr>, user: &str) -> impl Iterator<Item = (Subject, u32)> {
     let address = address.map(|address| (Subject::Address(network(address)), ADDRESS_MAX));
-    address.into_iter().chain([(Subject::User(user.to_owned()), USER_MAX)])
+    // An OpenID login has no user until it succeeds.
+    address.into_iter().chain((!user.is_empty()).then(|| (Subject::User(user.to_owned()), USER_MAX)))
 }
 
 impl LoginThrottle {

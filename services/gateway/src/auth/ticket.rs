@@ -48,6 +48,8 @@ pub enum Purpose {
     Csrf,
     /// Opening the WebSocket of a console.
     Console,
+    /// The state, nonce and PKCE verifier of an OpenID login.
+    OpenId,
 }
 
 /// The signed content of a session.
@@ -77,6 +79,7 @@ impl Purpose {
             Self::Challenge => b"challenge:",
             Self::Csrf => b"csrf:",
             Self::Console => b"console:",
+            Self::OpenId => b"openid:",
         }
     }
 }
@@ -112,18 +115,16 @@ impl Key {
         is_recent && URL_SAFE_NO_PAD.decode(mac).is_ok_and(is_signed)
     }
 
-    /// The signature of a console ticket.
+    /// The signature of a text, in base64url.
     #[must_use]
-    pub fn console_mac(&self, text: &str) -> String {
-        URL_SAFE_NO_PAD.encode(self.mac(Purpose::Console, text).finalize().into_bytes())
+    pub fn sign(&self, purpose: Purpose, text: &str) -> String {
+        URL_SAFE_NO_PAD.encode(self.mac(purpose, text).finalize().into_bytes())
     }
 
-    /// Whether `mac` is the signature of a console ticket.
+    /// Whether `mac` is the signature of a text.
     #[must_use]
-    pub fn is_console_mac(&self, text: &str, mac: &str) -> bool {
-        URL_SAFE_NO_PAD
-            .decode(mac)
-            .is_ok_and(|mac| self.mac(Purpose::Console, text).verify_slice(&mac).is_ok())
+    pub fn is_signature(&self, purpose: Purpose, text: &str, mac: &str) -> bool {
+        URL_SAFE_NO_PAD.decode(mac).is_ok_and(|mac| self.mac(purpose, text).verify_slice(&mac).is_ok())
     }
 
     fn mac(&self, purpose: Purpose, body: &str) -> Hmac<Sha256> {

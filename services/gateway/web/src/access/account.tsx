@@ -29,7 +29,7 @@ export function Account() {
         return (
           <div class="stack">
             {!user.hasPassword && id === ROOT && (
-              <Notice title="root@pam has no password.">
+              <Notice title="root@pam has no password for the whole cluster.">
                 For everyday logins, add a user with the role Administrator under Access, or run{" "}
                 <code>pveum passwd root@pam</code> on a node.
               </Notice>
@@ -45,7 +45,7 @@ export function Account() {
                 ]}
               />
             </Card>
-            {user.hasPassword && <Factors user={id} />}
+            <Factors user={id} />
             <Tokens user={id} />
             <Card title="Effective permissions" flush>
               <EffectivePermissions subject={id} />

@@ -53,6 +53,14 @@ export function mayManage({ groups }: { groups: string[] }): boolean {
 /** Whether changing the credentials of `user` takes the caller's own password. */
 export const needsOwnPassword = (user: string) => session.value?.user !== ROOT || user === ROOT;
 
+/** What verifies the logins of a user who has no stored password, by the type of its realm. */
+export const PROVIDERS: Record<string, string> = {
+  pam: "Host password",
+  ldap: "LDAP",
+  ad: "Active Directory",
+  openid: "OpenID",
+};
+
 /** An expiry time as the value of a date input; empty for never. */
 export function dateOf(expires: Timestamp | undefined): string {
   return millis(expires) ? day(millis(expires)) : "";

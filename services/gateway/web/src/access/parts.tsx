@@ -5,8 +5,8 @@ import type { ComponentChildren } from "preact";
 
 import { readOnly } from "../state/quorum.js";
 import { session } from "../state/session.js";
-import { Button, confirm, type FormState, type MenuItem, openDialog, TextField } from "../ui/index.js";
-import { change, needsOwnPassword } from "./data.js";
+import { Button, confirm, type FormState, type MenuItem, Notice, openDialog, TextField } from "../ui/index.js";
+import { change, needsOwnPassword, useAccess, userApi } from "./data.js";
 
 type Render = (close: () => void) => ComponentChildren;
 
@@ -55,8 +55,10 @@ export function OwnPassword<V extends { currentPassword: string }>({
   form: FormState<V>;
   user: string;
 }) {
-  if (!needsOwnPassword(user)) return null;
   const own = session.value?.user;
+  const account = useAccess((options) => userApi.listUsers({ id: own }, options), [own]).data?.users[0];
+  if (!needsOwnPassword(user)) return null;
+  if (account?.realmType === "openid") return <Notice>This works within five minutes of your login.</Notice>;
   return (
     <TextField
       form={form}

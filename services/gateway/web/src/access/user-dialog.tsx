@@ -94,7 +94,7 @@ export function UserDialog({ user, close }: { user?: User; close: () => void }) 
             form={form}
             name="user"
             label="User name"
-            hint="Such as alice, who then logs in to the realm pve."
+            hint="Such as alice for the realm pve, or alice@REALM."
             required
             disabled={created}
           />
@@ -104,7 +104,7 @@ export function UserDialog({ user, close }: { user?: User; close: () => void }) 
               name="password"
               label="Password"
               type="password"
-              hint="Without one, only API tokens work."
+              hint="For the realm pve. Without one, only API tokens work."
               disabled={created}
             />
             <TextField form={form} name="repeatPassword" label="Repeat password" type="password" disabled={created} />

@@ -24,18 +24,19 @@ import {
   type Tone,
   toast,
 } from "../ui/index.js";
-import { dateOf, hasExpired, mayManage, ROOT, useAccess, userApi } from "./data.js";
+import { dateOf, hasExpired, mayManage, PROVIDERS, ROOT, useAccess, userApi } from "./data.js";
 import { EffectivePermissions } from "./effective.js";
 import { Factors } from "./factors.js";
 import { AddButton, deleteItem, editItem } from "./parts.js";
 import { PasswordDialog, UserDialog } from "./user-dialog.js";
 
-function loginState({ id, enabled, expires, restriction, hasPassword, hasSecondFactor }: User): [Tone, string] {
+function loginState({ enabled, expires, restriction, hasPassword, hasSecondFactor, realmType }: User): [Tone, string] {
   if (!enabled) return ["off", "Disabled"];
   if (hasExpired(expires)) return ["off", "Expired"];
   if (restriction) return ["bad", `Denied: ${sentence(restriction)}`];
-  if (!hasPassword) return ["off", id === ROOT ? "Login links only" : "No password"];
-  return ["good", hasSecondFactor ? "Password and second factor" : "Password"];
+  const method = hasPassword ? "Password" : PROVIDERS[realmType];
+  if (!method) return ["off", realmType ? "No password" : "Unknown realm"];
+  return ["good", hasSecondFactor ? `${method} and second factor` : method];
 }
 
 const fullName = ({ firstName, lastName }: User) => `${firstName} ${lastName}`.trim();
@@ -97,12 +98,11 @@ function menu(user: User): MenuItem[] {
         disabled: readOnly.value,
         run: () => openDialog((close) => <PasswordDialog user={id} close={close} />),
       },
-    hasPasswordRealm &&
-      (isSelf || isManaged) && {
-        label: "Second factors",
-        icon: "shield",
-        run: show(`Login of ${id}`, <Factors user={id} />),
-      },
+    (isSelf || (isManaged && id !== ROOT)) && {
+      label: "Second factors",
+      icon: "shield",
+      run: show(`Login of ${id}`, <Factors user={id} />),
+    },
     (isSelf || can("/access", "Sys.Audit")) && {
       label: "Effective permissions",
       icon: "list",
@@ -136,7 +136,7 @@ export function Users() {
           End all sessions
         </Button>
       )}
-      {can("/access/realm/pve", "Realm.AllocateUser") && canSomewhere("/access/groups", "User.Modify") && (
+      {canSomewhere("/access/realm", "Realm.AllocateUser") && canSomewhere("/access/groups", "User.Modify") && (
         <AddButton dialog={(close) => <UserDialog close={close} />}>Add user</AddButton>
       )}
     </>

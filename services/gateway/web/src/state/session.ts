@@ -108,5 +108,6 @@ export async function beginSession(): Promise<void> {
       loginNotice.value = errorText(error, { LOGIN_REFUSED: "This link has expired or has been used." });
     }
   }
+  if (new URLSearchParams(location.search).has("state")) await (await import("../login/openid.js")).resume();
   await renew();
 }

@@ -1,6 +1,6 @@
 //! Changes to `user.cfg`. Each rewrites only the fields that it concerns. Callers validate names; free text is encoded here.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Line, MEMBERS, PATHS, ROLES, SUBJECTS, UserConfig, list, owner};
 use crate::syntax::{
@@ -45,10 +45,15 @@ pub struct TokenChange {
     pub comment: Option<String>,
 }
 
-fn is(line: &Record, kind: &str, is_meant: impl Fn(&str) -> bool) -> bool {
+fn name_of(line: &Record, kind: &str) -> Option<String> {
     let text = line.text();
     let mut fields = record::fields(&text);
-    fields.next() == Some(kind) && fields.next().is_some_and(is_meant)
+    fields.next().filter(|found| *found == kind)?;
+    fields.next().map(str::to_owned)
+}
+
+fn is(line: &Record, kind: &str, is_meant: impl Fn(&str) -> bool) -> bool {
+    name_of(line, kind).is_some_and(|name| is_meant(&name))
 }
 
 fn items(line: &Record, index: usize) -> Vec<String> {
@@ -62,14 +67,20 @@ fn digit(flag: bool) -> String {
 impl UserConfig {
     /// Sets fields, counted from the one after the name. A missing record is first added with `defaults`.
     fn put(&mut self, kind: &str, name: &str, defaults: &[&str], fields: &[Option<String>]) {
-        if !self.lines.iter().any(|line| is(line, kind, |found| found == name)) {
-            let earlier = &ORDER[..=ORDER.iter().position(|other| *other == kind).unwrap_or(0)];
-            let after =
-                self.lines.iter().rposition(|line| earlier.iter().any(|kind| is(line, kind, |_| true)));
-            self.lines.insert(after.map_or(0, |at| at + 1), Record::new(&[&[kind, name], defaults].concat()));
-        }
-        for line in self.lines.iter_mut().filter(|line| is(line, kind, |found| found == name)) {
-            for (index, value) in (2..).zip(fields) {
+        self.put_all(kind, defaults, &[(name, fields.to_vec())].into());
+    }
+
+    /// [`Self::put`] for many records, in one pass.
+    fn put_all(&mut self, kind: &str, defaults: &[&str], records: &BTreeMap<&str, Vec<Option<String>>>) {
+        let known: BTreeSet<String> = self.lines.iter().filter_map(|line| name_of(line, kind)).collect();
+        let earlier = &ORDER[..=ORDER.iter().position(|other| *other == kind).unwrap_or(0)];
+        let after = self.lines.iter().rposition(|line| earlier.iter().any(|kind| is(line, kind, |_| true)));
+        let at = after.map_or(0, |at| at + 1);
+        let missing = records.keys().filter(|name| !known.contains(**name));
+        self.lines.splice(at..at, missing.map(|name| Record::new(&[&[kind, *name], defaults].concat())));
+        for line in &mut self.lines {
+            let fields = name_of(line, kind).and_then(|name| records.get(name.as_str()));
+            for (index, value) in (2..).zip(fields.into_iter().flatten()) {
                 if let Some(value) = value {
                     *line = line.with_field(index, value);
                 }
@@ -113,17 +124,47 @@ impl UserConfig {
 
     /// Adds or changes a user. A new one is enabled.
     pub fn put_user(&mut self, name: &str, change: &UserChange) {
+        self.put_users(&[(name.to_owned(), change.clone())].into());
+    }
+
+    /// [`Self::put_user`] for many users, in one pass.
+    pub fn put_users(&mut self, changes: &BTreeMap<String, UserChange>) {
         let text = |text: &Option<String>| text.as_deref().map(percent_encode);
-        let fields = [
-            change.enabled.map(digit),
-            change.expires.map(|at| at.to_string()),
-            text(&change.first_name),
-            text(&change.last_name),
-            text(&change.email),
-            text(&change.comment),
-            change.has_keys.map(|has| if has { "x" } else { "" }.to_owned()),
-        ];
-        self.put("user", name, &["1", "0", "", "", "", ""], &fields);
+        let fields = |change: &UserChange| {
+            vec![
+                change.enabled.map(digit),
+                change.expires.map(|at| at.to_string()),
+                text(&change.first_name),
+                text(&change.last_name),
+                text(&change.email),
+                text(&change.comment),
+                change.has_keys.map(|has| if has { "x" } else { "" }.to_owned()),
+            ]
+        };
+        let records = changes.iter().map(|(name, change)| (name.as_str(), fields(change))).collect();
+        self.put_all("user", &["1", "0", "", "", "", ""], &records);
+    }
+
+    /// Replaces the members of these groups, and adds those that are missing.
+    pub fn put_members(&mut self, groups: &BTreeMap<String, Vec<String>>) {
+        let records = groups.iter().map(|(name, members)| (name.as_str(), vec![Some(members.join(","))]));
+        self.put_all("group", &["", ""], &records.collect());
+    }
+
+    /// Removes `@groups`, and users with their tokens and memberships. Only the tokens lose their ACL entries.
+    pub fn remove_entries(&mut self, subjects: &BTreeSet<String>) {
+        self.lines.retain(|line| {
+            !is(line, "user", |name| subjects.contains(name))
+                && !is(line, "token", |id| subjects.contains(owner(id)))
+                && !is(line, "group", |name| subjects.contains(&format!("@{name}")))
+        });
+        self.withdraw(&|_| true, &|id| owner(id) != id && subjects.contains(owner(id)), &|_| true);
+        self.unlist(("group", MEMBERS), &|_| true, &Vec::from_iter(subjects.iter().cloned()));
+    }
+
+    /// Removes the ACL entries of `@groups`, and of users and their tokens.
+    pub fn remove_acl(&mut self, subjects: &BTreeSet<String>) {
+        self.withdraw(&|_| true, &|id| subjects.contains(owner(id)), &|_| true);
     }
 
     /// Adds the user if it is missing, and replaces its own roles on `/` with the role of this name. Its entries on other paths stay.
@@ -136,10 +177,9 @@ impl UserConfig {
 
     /// Removes the user, its tokens, their ACL entries and its group memberships.
     pub fn remove(&mut self, name: &str) {
-        let is_own = |id: &str| owner(id) == name;
-        self.lines.retain(|line| !is(line, "user", |found| found == name) && !is(line, "token", is_own));
-        self.withdraw(&|_| true, &is_own, &|_| true);
-        self.unlist(("group", MEMBERS), &|_| true, &[name.to_owned()]);
+        let subjects = [name.to_owned()].into();
+        self.remove_entries(&subjects);
+        self.remove_acl(&subjects);
     }
 
     /// Adds or changes a token. A new one separates privileges.

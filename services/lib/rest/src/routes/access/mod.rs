@@ -4,13 +4,15 @@ mod factors;
 mod groups;
 mod permissions;
 mod pools;
+mod realms;
 mod ticket;
 mod tokens;
 mod users;
 
 use prost_types::Timestamp;
 use quorate_proto::access::v1::{
-    permission_service_client::PermissionServiceClient, user_service_client::UserServiceClient,
+    permission_service_client::PermissionServiceClient, realm_service_client::RealmServiceClient,
+    user_service_client::UserServiceClient,
 };
 
 use crate::{Channel, Context, Error, MESSAGE_MAX, Param, Result, Route};
@@ -18,6 +20,7 @@ use crate::{Channel, Context, Error, MESSAGE_MAX, Param, Result, Route};
 pub(super) fn routes() -> Vec<Route> {
     let tables = [
         ticket::routes(),
+        realms::routes(),
         users::routes(),
         tokens::routes(),
         factors::routes(),
@@ -34,6 +37,10 @@ fn user_service(c: &Context) -> UserServiceClient<Channel> {
 
 fn permission_service(c: &Context) -> PermissionServiceClient<Channel> {
     PermissionServiceClient::new(c.local()).max_decoding_message_size(MESSAGE_MAX)
+}
+
+fn realm_service(c: &Context) -> RealmServiceClient<Channel> {
+    RealmServiceClient::new(c.local()).max_decoding_message_size(MESSAGE_MAX)
 }
 
 fn optional(c: &Context, name: &str) -> Option<String> {

@@ -1,12 +1,13 @@
-//! Logins and realms.
+//! Logins.
 
 use quorate_proto::access::v1::{
-    CreateTicketRequest, ListRealmsRequest, Realm, ticket_service_client::TicketServiceClient,
+    BeginOpenIdLoginRequest, CreateTicketRequest, CreateTicketResponse, FinishOpenIdLoginRequest,
+    ticket_service_client::TicketServiceClient,
 };
 use serde_json::{Value, json};
 
-use super::text;
-use crate::{Context, Error, Param, Result, Route, reply::object};
+use super::{realm_service, text};
+use crate::{Context, Param, Result, Route, reply::object};
 
 /// The areas of `cap` in the reply to a login, with the prefixes of their privileges.
 const AREAS: [(&str, &[&str]); 7] = [
@@ -31,8 +32,12 @@ pub(super) fn routes() -> Vec<Route> {
             Param::string("tfa-challenge").describe("The ticket of a reply with NeedTFA."),
             Param::boolean("new-format").describe("Has no effect; there is only one format."),
         ]),
-        Route::get("/access/domains", "List the realms.", list_realms).public(),
-        Route::get("/access/domains/{realm}", "Get a realm.", get_realm),
+        Route::post("/access/openid/auth-url", "Get the URL of an OpenID provider's login.", begin_openid)
+            .public()
+            .params(["realm", "redirect-url"].map(|name| Param::string(name).required())),
+        Route::post("/access/openid/login", "Log in with an OpenID provider's code.", finish_openid)
+            .public()
+            .params(["code", "state", "redirect-url"].map(|name| Param::string(name).required())),
     ]
 }
 
@@ -49,36 +54,36 @@ async fn log_in(c: Context) -> Result<Value> {
         second_factor: c.text("otp"),
         challenge: c.text("tfa-challenge"),
     };
-    let login = TicketServiceClient::new(c.local()).create_ticket(request).await?.into_inner();
+    Ok(reply(&TicketServiceClient::new(c.local()).create_ticket(request).await?.into_inner()))
+}
+
+fn reply(login: &CreateTicketResponse) -> Value {
     let area = |(name, prefixes): (&str, &[&str])| {
         let held =
             login.privileges.iter().filter(|held| prefixes.iter().any(|prefix| held.starts_with(prefix)));
         (name.to_owned(), Value::Object(held.map(|held| (held.clone(), json!(1))).collect()))
     };
-    Ok(object(json!({
+    object(json!({
         "username": login.user,
         "ticket": login.ticket,
         "CSRFPreventionToken": login.csrf_token,
         "cap": Value::Object(AREAS.into_iter().map(area).collect()),
         "clustername": text(&login.cluster),
         "NeedTFA": login.needs_second_factor.then_some(1),
-    })))
+    }))
 }
 
-async fn realms(c: &Context) -> Result<Vec<Realm>> {
-    Ok(TicketServiceClient::new(c.local()).list_realms(ListRealmsRequest {}).await?.into_inner().realms)
+async fn begin_openid(c: Context) -> Result<Value> {
+    let request = BeginOpenIdLoginRequest {
+        realm: c.text("realm"),
+        redirect_url: c.text("redirect-url"),
+        ..Default::default()
+    };
+    Ok(realm_service(&c).begin_open_id_login(request).await?.into_inner().url.into())
 }
 
-fn entry(realm: &Realm) -> Value {
-    object(json!({ "realm": realm.id, "type": realm.r#type, "comment": text(&realm.comment) }))
-}
-
-async fn list_realms(c: Context) -> Result<Value> {
-    Ok(realms(&c).await?.iter().map(entry).collect())
-}
-
-async fn get_realm(c: Context) -> Result<Value> {
-    let id = c.text("realm");
-    let found = realms(&c).await?.iter().find(|realm| realm.id == id).map(entry);
-    found.ok_or_else(|| Error::failed(format!("domain '{id}' does not exist")))
+async fn finish_openid(c: Context) -> Result<Value> {
+    let [state, code, redirect_url] = ["state", "code", "redirect-url"].map(|name| c.text(name));
+    let request = FinishOpenIdLoginRequest { state, code, redirect_url, ..Default::default() };
+    Ok(reply(&realm_service(&c).finish_open_id_login(request).await?.into_inner().login.unwrap_or_default()))
 }

@@ -56,7 +56,8 @@ async fn list(c: Context) -> Result<Value> {
     let entries = listed.map(|user| {
         let mut entry = entry(user);
         entry["userid"] = user.id.as_str().into();
-        entry["realm-type"] = user.id.rsplit('@').next().unwrap_or_default().into();
+        entry["realm-type"] =
+            super::text(&user.realm_type).or(user.id.rsplit('@').next()).unwrap_or_default().into();
         entry["groups"] = user.groups.join(",").into();
         if c.flag("full") {
             entry["tokens"] = user.tokens.iter().map(tokens::list_entry).collect();
