@@ -26,6 +26,8 @@ pub(super) enum NetworkService {
     /// The network scripts of Red Hat, or NetworkManager reading their files.
     Ifcfg,
     NetworkManager,
+    /// The service of SUSE.
+    Wicked,
 }
 
 /// A container's distribution.
@@ -43,7 +45,7 @@ impl Distribution {
     /// Reads os-release. The distribution's usual network service is chosen if it is installed, and otherwise another that is.
     #[must_use]
     pub fn detect(root: &dyn RootFs) -> Self {
-        use NetworkService::{Ifcfg, Ifupdown, NetworkManager, Networkd};
+        use NetworkService::{Ifcfg, Ifupdown, NetworkManager, Networkd, Wicked};
         let read = |path: &str| root.read(path).ok().flatten();
         let release = read("/etc/os-release").or_else(|| read("/usr/lib/os-release")).unwrap_or_default();
         let value = |key: &str| {
@@ -61,6 +63,8 @@ impl Distribution {
             "ubuntu" if is_before((17, 10)) => &[Ifupdown],
             "centos" if is_before((10, 0)) => &[Ifcfg, NetworkManager, Networkd],
             "centos" => &[NetworkManager, Networkd],
+            // Its `ifup` belongs to wicked.
+            "opensuse" => &[Networkd, NetworkManager, Wicked],
             _ => &[Networkd, NetworkManager, Ifupdown],
         };
         let has = |path: &str| root.exists(path) || root.exists(&format!("/usr{path}"));
@@ -72,6 +76,7 @@ impl Distribution {
                     && (has("/sbin/ifup") || has("/sbin/NetworkManager"))
             }
             NetworkManager => has("/sbin/NetworkManager"),
+            Wicked => has("/sbin/wicked"),
         };
         Self { ostype, version, network: candidates.iter().copied().find(is_installed) }
     }

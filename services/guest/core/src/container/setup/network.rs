@@ -1,10 +1,11 @@
-//! The files of a container's network service. Sources: systemd.network(5), nm-settings-keyfile(5), nm-settings-ifcfg-rh(5).
+//! The files of a container's network service. Sources: systemd.network(5), nm-settings-keyfile(5), nm-settings-ifcfg-rh(5),
+//! and ifcfg(5) and ifroute(5) of wicked.
 
 use std::net::{IpAddr, Ipv4Addr};
 
 use quorate_formats::guest::container::{Addressing, Interface};
 
-use super::{Distribution, Files, distribution::NetworkService, ifupdown, joined, names::Dns};
+use super::{Distribution, Files, distribution::NetworkService, ifupdown, joined, names::Dns, with_block};
 
 pub(super) fn write(
     files: &mut Files<'_>,
@@ -33,6 +34,7 @@ pub(super) fn write(
             files.symlink("/etc/systemd/system/multi-user.target.wants/systemd-networkd.service", unit)
         }
         NetworkService::Ifcfg => nics.iter().try_for_each(|nic| write_ifcfg(files, nic, dns)),
+        NetworkService::Wicked => nics.iter().try_for_each(|nic| write_wicked(files, nic)),
         NetworkService::NetworkManager => nics.iter().try_for_each(|nic| {
             let path = format!("/etc/NetworkManager/system-connections/{}.nmconnection", nic.name());
             files.write(&path, &keyfile(nic, dns), 0o600)
@@ -137,6 +139,34 @@ fn write_routes(
     }
     let own = gateway.into_iter().flat_map(|gateway| routes(&gateway.to_string()));
     files.write(path, &(joined(own) + &joined(lines)), 0o644)
+}
+
+/// wicked sets static addresses beside those of any `BOOTPROTO`. The administrator's routes stay.
+fn write_wicked(files: &mut Files<'_>, nic: &Interface) -> Result<(), String> {
+    let name = nic.name();
+    let (mut lines, mut protocols, mut routes) = (vec!["STARTMODE=auto".to_owned()], Vec::new(), Vec::new());
+    for ((family, key), addressing) in [(4, "IPADDR"), (6, "IPADDR_6")].into_iter().zip(nic.addressing()) {
+        match addressing {
+            Some(Addressing::Static { address, prefix, gateway }) => {
+                lines.push(format!("{key}={address}/{prefix}"));
+                let Some(gateway) = gateway else { continue };
+                routes.extend(is_off_link(address, prefix, gateway).then(|| format!("{gateway} - - {name}")));
+                routes.push(format!("default {gateway} - {name}"));
+            }
+            Some(Addressing::Dhcp) => protocols.push(format!("dhcp{family}")),
+            // The kernel follows router advertisements.
+            Some(Addressing::Auto | Addressing::Manual) | None => {}
+        }
+    }
+    lines.push(match &protocols[..] {
+        [] => "BOOTPROTO=static".to_owned(),
+        [protocol] => format!("BOOTPROTO={protocol}"),
+        _ => "BOOTPROTO=dhcp".to_owned(),
+    });
+    files.write(&format!("/etc/sysconfig/network/ifcfg-{name}"), &joined(lines), 0o644)?;
+    let path = format!("/etc/sysconfig/network/ifroute-{name}");
+    let text = with_block(&files.read(&path)?, &routes);
+    files.write(&path, &text, 0o644)
 }
 
 /// NetworkManager adds the host route to a gateway itself.

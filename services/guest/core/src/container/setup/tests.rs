@@ -98,6 +98,24 @@ fn debian_keeps_what_its_administrator_wrote() {
 }
 
 #[test]
+fn opensuse_gets_the_files_of_wicked_and_keeps_other_routes() {
+    let path = |name: &str| format!("/etc/sysconfig/network/{name}");
+    let (routes, own) = (path("ifroute-eth0"), "10.1.0.0/16 10.0.0.2 - -\n");
+    let files = [("/sbin/ifup", ""), ("/usr/sbin/wicked", ""), (&*routes, own)];
+    let mut root = Memory::new("ID=\"opensuse-leap\"\nID_LIKE=\"suse opensuse\"\n", &files);
+    assert_eq!(root.start(CONFIG), Outcome { has_network_files: true, problems: Vec::new() });
+    assert_eq!(root.0[&path("ifcfg-eth0")], "STARTMODE=auto\nIPADDR=10.0.0.5/24\nBOOTPROTO=static\n");
+    assert_eq!(root.0[&routes], own.to_owned() + &block("default 10.0.0.1 - eth0\n"));
+    assert_eq!(root.0[&path("ifcfg-eth1")], "STARTMODE=auto\nIPADDR_6=fd00::5/64\nBOOTPROTO=dhcp4\n");
+    assert_eq!(root.0[&path("ifroute-eth1")], block("fd01::1 - - eth1\ndefault fd01::1 - eth1\n"));
+    assert!(!root.exists("/etc/network"));
+
+    root.start("net0: name=eth0,ip=dhcp,ip6=dhcp\n");
+    assert_eq!(root.0[&path("ifcfg-eth0")], "STARTMODE=auto\nBOOTPROTO=dhcp\n");
+    assert_eq!(root.0[&routes], own.to_owned() + &block(""));
+}
+
+#[test]
 fn each_family_gets_the_files_of_its_network_service() {
     let ifcfg = "/etc/sysconfig/network-scripts/ifcfg-eth0";
     let unit = "/etc/systemd/network/eth0.network";
