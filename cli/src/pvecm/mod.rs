@@ -8,6 +8,7 @@ mod apiver;
 mod capacity;
 pub(crate) mod cfg;
 mod completion;
+pub mod corosync;
 mod create;
 mod delnode;
 mod doctor;

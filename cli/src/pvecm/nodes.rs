@@ -53,20 +53,44 @@ async fn certificates(client: &Client) -> Result<(), Error> {
     Ok(())
 }
 
+/// The variants of the table of members.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Columns {
+    /// Node IDs in hex.
+    pub(super) hex: bool,
+    /// Addresses instead of names.
+    pub(super) addresses: bool,
+    /// The column Qdevice, even without a device.
+    pub(super) qdevice: bool,
+}
+
+impl Columns {
+    pub(super) fn node_id(self, id: u32) -> String {
+        if self.hex { format!("{id:#010x}") } else { id.to_string() }
+    }
+}
+
 /// The table, with an empty line before it.
 fn text(members: &[Member], device: Option<&DeviceBlock>) -> String {
-    let column = |text: &str| if device.is_some() { format!("{text:>10} ") } else { String::new() };
+    format!("\n{}", table(members, device, Columns::default()))
+}
+
+/// The block "Membership information".
+pub(super) fn table(members: &[Member], device: Option<&DeviceBlock>, columns: Columns) -> String {
+    let column =
+        |text: &str| if device.is_some() || columns.qdevice { format!("{text:>10} ") } else { String::new() };
     let mut text = format!(
-        "\nMembership information\n----------------------\n    Nodeid      Votes {}Name\n",
+        "Membership information\n----------------------\n    Nodeid      Votes {}Name\n",
         column("Qdevice")
     );
-    for member in members {
-        let local = if member.local { " (local)" } else { "" };
-        let name = if member.name.is_empty() { &member.address } else { &member.name };
-        let device = column(&member.qdevice);
-        text.push_str(&format!("{:>10} {:>10} {device}{name}{local}\n", member.node_id, member.votes));
+    for Member { node_id, name, address, votes, local, qdevice, .. } in members {
+        let local = if *local { " (local)" } else { "" };
+        let name = if name.is_empty() || (columns.addresses && !address.is_empty()) { address } else { name };
+        // NR: not registered.
+        let qdevice = column(if device.is_some() { qdevice } else { "NR" });
+        text.push_str(&format!("{:>10} {votes:>10} {qdevice}{name}{local}\n", columns.node_id(*node_id)));
     }
-    text + &device.map_or_else(String::new, |device| format!("{:>10} {}", 0, device.line()))
+    text + &device.map_or_else(String::new, |device| format!("{:>10} {}", columns.node_id(0), device.line()))
 }
 
 #[cfg(test)]

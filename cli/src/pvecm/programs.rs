@@ -2,10 +2,10 @@
 
 use clap::CommandFactory as _;
 
-use crate::{archive, firewall, ha, pct, pveam, pvenode, pvereport, pvesh, pvesm, pveum, qm};
+use crate::{archive, firewall, ha, pct, pveam, pvenode, pvereport, pvesh, pvesm, pveum, pveversion, qm};
 
 /// The names of all programs, in the order of [`all`].
-pub(super) const NAMES: [&str; 13] = [
+pub(super) const NAMES: [&str; 14] = [
     "pvecm",
     "qm",
     "pct",
@@ -15,6 +15,7 @@ pub(super) const NAMES: [&str; 13] = [
     "pvesh",
     "pvesm",
     "pveum",
+    "pveversion",
     "ha-manager",
     "pve-firewall",
     "vzdump",
@@ -33,6 +34,7 @@ pub(super) fn all() -> impl Iterator<Item = clap::Command> {
         pvesh::Cli::command(),
         pvesm::Cli::command(),
         pveum::Cli::command(),
+        pveversion::Cli::command(),
         ha::Cli::command(),
         firewall::Cli::command(),
     ]

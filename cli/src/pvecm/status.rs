@@ -20,6 +20,7 @@ use quorate_proto::{
 use serde::Serialize;
 
 use super::{
+    nodes::{self, Columns},
     notices::{self, Transmitting},
     view::{self, ClusterBlock, DeviceBlock, Member, Missing, RingBlock},
 };
@@ -130,7 +131,7 @@ impl Args {
     /// Fails; but the text still tells which cluster this is, as the original's does.
     fn fail(&self, cluster: Option<ClusterBlock>, error: Error, out: &mut Output<'_>) -> Result<Exit, Error> {
         if let Some(cluster) = cluster.filter(|_| !out.is_json() && self.layout == Layout::Current) {
-            out.raw(cluster_text(&cluster).as_bytes())?;
+            out.file(cluster_text(&cluster).as_bytes())?;
         }
         Err(error)
     }
@@ -250,10 +251,12 @@ impl Status {
             Layout::Current => cluster_text(&self.cluster) + "\n",
             Layout::Legacy => String::new(),
         };
-        [cluster, self.quorum_text(layout), self.votequorum_text(), self.members_text()].concat()
+        let columns = Columns { hex: true, addresses: true, qdevice: false };
+        let members = nodes::table(&self.members, self.qdevice.as_ref(), columns);
+        [cluster, self.quorum_text(layout, columns), self.votequorum_text(), members].concat()
     }
 
-    fn quorum_text(&self, layout: Layout) -> String {
+    fn quorum_text(&self, layout: Layout, columns: Columns) -> String {
         let quorum = &self.quorum;
         let ring = RingId { rep: quorum.ring_id.rep, seq: quorum.ring_id.seq };
         let ring = match layout {
@@ -264,7 +267,7 @@ impl Status {
         field(&mut text, "Date:", &quorum.date);
         field(&mut text, "Quorum provider:", quorum.provider);
         field(&mut text, "Nodes:", &quorum.nodes.to_string());
-        field(&mut text, "Node ID:", &format!("{:#010x}", quorum.node_id));
+        field(&mut text, "Node ID:", &columns.node_id(quorum.node_id));
         field(&mut text, "Ring ID:", &ring);
         field(&mut text, "Quorate:", if quorum.quorate { "Yes" } else { "No" });
         text.push('\n');
@@ -284,32 +287,12 @@ impl Status {
         text.push('\n');
         text
     }
+}
 
-    fn members_text(&self) -> String {
-        let mut text = heading("Membership information");
-        if let Some(device) = &self.qdevice {
-            return text + &self.members_and_device(device);
-        }
-        text.push_str("    Nodeid      Votes Name\n");
-        for member in &self.members {
-            let local = if member.local { " (local)" } else { "" };
-            let name = if member.address.is_empty() { &member.name } else { &member.address };
-            let _ = writeln!(text, "{:#010x} {:>10} {name}{local}", member.node_id, member.votes);
-        }
-        text
-    }
-
-    fn members_and_device(&self, device: &DeviceBlock) -> String {
-        let mut text = String::from("    Nodeid      Votes    Qdevice Name\n");
-        for member in &self.members {
-            let Member { node_id, votes, qdevice, .. } = member;
-            let local = if member.local { " (local)" } else { "" };
-            let name = if member.address.is_empty() { &member.name } else { &member.address };
-            let _ = writeln!(text, "{node_id:#010x} {votes:>10} {qdevice:>10} {name}{local}");
-        }
-        let _ = write!(text, "{:#010x} {}", 0, device.line());
-        text
-    }
+/// The blocks "Quorum information" and "Votequorum information".
+pub(super) fn votes_text(votes: QuorumStatus, columns: Columns) -> String {
+    let status = Status::new(&Ring::default(), votes, &ZonedDateTime::now());
+    status.quorum_text(Layout::Current, columns) + &status.votequorum_text()
 }
 
 fn cluster_text(cluster: &ClusterBlock) -> String {

@@ -103,6 +103,8 @@ pub struct PingView {
     pub latency: Duration,
     /// The shortest since the link is known.
     pub latency_min: Duration,
+    /// The shortest of the last eight.
+    pub latency_recent_min: Duration,
     /// The longest since the link is known.
     pub latency_max: Duration,
     /// Mean difference between two answers' times in a row.
@@ -117,6 +119,8 @@ pub struct PingView {
     pub answered: u64,
     /// Bytes of the largest packet that the path carries, with IP header.
     pub mtu: u32,
+    /// Bytes of data in such a packet.
+    pub data_mtu: u32,
     /// Times the link came up.
     pub ups: u64,
     /// Times it went down.

@@ -190,6 +190,23 @@ impl Node {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr))
     }
 
+    /// Runs a tool of corosync or, on a Quorate node, its replacement. Returns its exit status and standard output.
+    ///
+    /// # Errors
+    /// It cannot be run.
+    pub fn tool(&self, name: &str, arguments: &[&str]) -> anyhow::Result<(Option<i32>, String)> {
+        let mut program = PathBuf::from(name);
+        if self.kind == Kind::Quorate {
+            program = self.root.as_path().join(name);
+            if !program.is_symlink() {
+                std::os::unix::fs::symlink(requirements::daemon("pvecm")?, &program)?;
+            }
+        }
+        let output =
+            self.command(program).env("QUORATE_ROOT", self.root.as_path()).args(arguments).output()?;
+        Ok((output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned()))
+    }
+
     /// Runs `pvecm` on a Quorate node, to its end; its gatewayd and clusterd must run.
     ///
     /// # Errors

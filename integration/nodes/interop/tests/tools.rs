@@ -5,7 +5,7 @@ use interop_tests::{
     GroupMember,
     Kind::{self, Corosync, Quorate},
     Node, PATIENCE, Ring, Timers, Votes,
-    Wire::{Knet, KnetTwoLinks},
+    Wire::{self, Knet, KnetTwoLinks},
     until,
 };
 use serde_json::{Value, json};
@@ -235,4 +235,83 @@ async fn pvecm_shows_the_links_and_processes_of_their_nodes_and_that_one_is_gone
     ring[4].kill()?;
 
     pvecm_shows(&ring, &joined[..3]).await
+}
+
+/// The exit status and the output of each status query on a node, without the date and the ring ID.
+fn status_queries(node: &Node) -> anyhow::Result<String> {
+    let mut all = String::new();
+    for (tool, options) in [("corosync-quorumtool", "-s -l -sp -siH -lon"), ("corosync-cfgtool", "-s -n -sb")]
+    {
+        for option in options.split(' ') {
+            let (status, text) = node.tool(tool, &[option])?;
+            all += &format!("$ {tool} {option}: {status:?}\n");
+            let is_changing = |line: &str| line.starts_with("Date:") || line.starts_with("Ring ID:");
+            all.extend(
+                text.split_inclusive('\n').map(|line| if is_changing(line) { &line[..18] } else { line }),
+            );
+        }
+    }
+    Ok(all)
+}
+
+/// Waits until the queries on a node give a result that `is_expected` accepts.
+async fn queried(node: &Node, what: &str, is_expected: impl Fn(&str) -> bool) -> anyhow::Result<String> {
+    until(what, PATIENCE, || async {
+        let shown = status_queries(node).map_err(|error| error.to_string())?;
+        if is_expected(&shown) { Ok(shown) } else { Err(shown) }
+    })
+    .await
+}
+
+/// Node 2 runs corosync and then Quorate: with quorum, without it, and stopped. Node 3 is missing. `mtu` is the final one of a link.
+/// `ours` turns a line of corosync into the expected one.
+async fn compare_tools(wire: Wire, mtu: &str, ours: fn(&str) -> String) -> anyhow::Result<()> {
+    let Some(mut ring) = Ring::formed(&[Corosync; 3], Timers::SHORT.over(wire)).await? else { return Ok(()) };
+    ring[3].kill()?;
+    ring.agree(&[1, 2]).await?;
+    let is_settled = |shown: &str| {
+        !shown.contains("3:\tconnected")
+            && !shown.contains("1:\tdisconnected")
+            && shown.lines().all(|line| !line.contains("mtu:") || line.ends_with(mtu))
+    };
+    let quorate = queried(&ring[2], "corosync has measured its links", is_settled).await?;
+    ring[1].kill()?;
+    ring.agree(&[2]).await?;
+    let alone =
+        queried(&ring[2], "corosync has lost its links", |shown| !shown.contains("\tconnected")).await?;
+    ring[2].stop().await?;
+    let stopped = status_queries(&ring[2])?;
+    for (shown, status) in [(&quorate, 0), (&alone, 2), (&stopped, 1)] {
+        assert!(shown.starts_with(&format!("$ corosync-quorumtool -s: Some({status})")), "{shown}");
+    }
+
+    let [alone, quorate]: [String; 2] =
+        [alone, quorate].map(|shown| shown.split_inclusive('\n').map(ours).collect());
+    ring[2].move_over().await?;
+    queried(&ring[2], &alone, |shown| shown == alone).await?;
+    ring[1].start().await?;
+    queried(&ring[2], &quorate, |shown| shown == quorate).await?;
+    let (rep, seq) = ring.agree(&[1, 2]).await?.ring;
+    assert!(ring[2].tool("corosync-quorumtool", &[])?.1.contains(&format!(" {rep:x}.{seq:x}\n")));
+    assert_eq!(ring[2].tool("corosync-quorumtool", &["-e", "1"])?, (Some(1), String::new()));
+    ring[2].kill()?;
+    assert_eq!(status_queries(&ring[2])?, stopped);
+    Ok(())
+}
+
+#[tokio::test]
+async fn our_status_tools_print_and_exit_like_those_of_corosync() -> anyhow::Result<()> {
+    compare_tools(KnetTwoLinks, "1397", str::to_owned).await
+}
+
+#[tokio::test]
+#[ignore = "long: the same over udpu"]
+async fn long_our_status_tools_print_and_exit_like_those_of_corosync_over_udpu() -> anyhow::Result<()> {
+    // corosync 3.1.7 prints a peer's address as the local one, and a configured size where Quorate has measured no MTU.
+    let ours = |line: &str| match line.split_once("mtu: ") {
+        Some((link, _)) => format!("{link}mtu: 0\n"),
+        None if line.starts_with("\taddr") => "\taddr\t= 10.77.0.2\n".to_owned(),
+        None => line.to_owned(),
+    };
+    compare_tools(Wire::Udpu, "", ours).await
 }

@@ -106,8 +106,10 @@ pub(super) fn link(view: LinkView) -> Link {
     if let Some(pings) = view.pings {
         link.latency = pings.latency.try_into().ok();
         link.latency_min = pings.latency_min.try_into().ok();
+        link.latency_recent_min = pings.latency_recent_min.try_into().ok();
         link.latency_max = pings.latency_max.try_into().ok();
         link.mtu = pings.mtu;
+        link.data_mtu = pings.data_mtu;
         link.ups = pings.ups;
         link.downs = pings.downs;
     }

@@ -466,6 +466,7 @@ impl Knet {
                     pings: Some(PingView {
                         latency: stats.latency.average,
                         latency_min: stats.latency.min,
+                        latency_recent_min: stats.latency.recent_min(),
                         latency_max: stats.latency.max,
                         total: stats.latency.total,
                         ranges: stats.latency.ranges,
@@ -473,6 +474,7 @@ impl Knet {
                         sent: tx.ping.packets,
                         answered: rx.pong.packets,
                         mtu: status.mtu.unwrap_or(0).into(),
+                        data_mtu: status.data_mtu.and_then(|bytes| bytes.try_into().ok()).unwrap_or(0),
                         ups: stats.up_count,
                         downs: stats.down_count,
                     }),

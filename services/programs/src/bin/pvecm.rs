@@ -2,7 +2,9 @@
 
 use std::{env, ffi::CString, path::PathBuf, process::ExitCode};
 
-use quorate_cli::{archive, firewall, ha, pct, pveam, pvecm, pvenode, pvereport, pvesh, pvesm, pveum, qm};
+use quorate_cli::{
+    archive, firewall, ha, pct, pveam, pvecm, pvenode, pvereport, pvesh, pvesm, pveum, pveversion, qm,
+};
 
 fn main() -> ExitCode {
     let invoked_as = PathBuf::from(env::args_os().next().unwrap_or_default());
@@ -16,6 +18,9 @@ fn main() -> ExitCode {
         "pvesh" => pvesh::main,
         "pvesm" => pvesm::main,
         "pveum" => pveum::main,
+        "pveversion" => pveversion::main,
+        "corosync-cfgtool" => pvecm::corosync::cfgtool,
+        "corosync-quorumtool" => pvecm::corosync::quorumtool,
         "ha-manager" => ha::main,
         "pve-firewall" => firewall::main,
         "vzdump" => archive::vzdump,

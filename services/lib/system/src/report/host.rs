@@ -1,6 +1,6 @@
 //! The sections of the report that need no daemon.
 
-use std::path::PathBuf;
+use std::{collections::BTreeMap, path::PathBuf};
 
 use quorate_daemon::Root;
 use quorate_proto::system::v1::{HostDisk, ListDisksRequest, ReadJournalRequest};
@@ -67,6 +67,16 @@ async fn packages() -> Result<String> {
         .split_inclusive('\n')
         .filter(|line| PACKAGES.split(' ').any(|name| line.starts_with(name)))
         .collect())
+}
+
+/// The version of each installed package that matters to a node.
+///
+/// # Errors
+/// A message, if dpkg cannot be queried.
+pub async fn installed_packages() -> std::result::Result<BTreeMap<String, String>, String> {
+    let listed = packages().await.map_err(|error| error.to_string())?;
+    let installed = listed.lines().filter_map(|line| line.strip_suffix(" installed")?.split_once(' '));
+    Ok(installed.map(|(name, version)| (name.to_owned(), version.to_owned())).collect())
 }
 
 async fn services(root: &Root) -> Result<String> {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, join_all};
 use quorate_daemon::Root;
 
-pub use self::scrub::scrub;
+pub use self::{host::installed_packages, scrub::scrub};
 use crate::{Error, Result};
 
 /// The limit of each section in [`text`].

@@ -137,6 +137,8 @@ pub struct LinkStatus {
     /// Its MTU in bytes, IP and UDP headers included, down to whole blocks of the cipher; `None` when not even the least size
     /// arrives.
     pub mtu: Option<u16>,
+    /// The bytes of data that fit a packet of that size.
+    pub data_mtu: Option<usize>,
     /// Average time from a ping to its pong; zero before the first.
     pub latency: Duration,
 }

@@ -235,6 +235,7 @@ impl Links {
                 connected: link.is_up(),
                 active: self.routes.is_active(node, number),
                 mtu: link.mtu().map(|size| mtu::filled(size, &link.remote, self.crypto.overhead())),
+                data_mtu: link.mtu().map(|size| mtu::data_mtu(size, &link.remote, self.crypto.overhead())),
                 latency: link.stats.latency.average,
             }
         })

@@ -1,0 +1,89 @@
+//! `pveversion`: the compatible version of Proxmox VE, in the form that scripts check, and that of Quorate.
+
+use std::{collections::BTreeMap, ffi::OsString, fs, process::ExitCode};
+
+use clap::Parser;
+use quorate_rest::API_VERSION;
+use serde_json::json;
+
+use crate::{
+    client::Client,
+    error::Error,
+    exit::Exit,
+    global::Global,
+    output::{Output, remark},
+    program::{self, Program},
+};
+
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+const KERNEL_RELEASE: &str = "/proc/sys/kernel/osrelease";
+
+/// Runs `pveversion` with these arguments, the program's name first.
+pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
+    program::main::<Cli>(arguments)
+}
+
+/// Print the version of Proxmox VE whose commands and API Quorate follows, and the versions of Quorate and the kernel.
+///
+/// It needs no daemon.
+#[derive(Debug, Parser)]
+#[command(
+    name = "pveversion",
+    version,
+    max_term_width = 100,
+    after_long_help = "\
+Examples:
+  pveversion
+  pveversion -v
+
+Exit status: 0 success, 255 any failure."
+)]
+pub(crate) struct Cli {
+    /// Also list the versions of QEMU, LXC and other installed packages
+    #[arg(short, long)]
+    verbose: bool,
+    #[command(flatten)]
+    global: Global,
+}
+
+impl Program for Cli {
+    fn global(&self) -> &Global {
+        &self.global
+    }
+
+    fn may_change(&self) -> bool {
+        false
+    }
+
+    async fn call(self, _: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+        if let Some(node) = &self.global.at {
+            let problem =
+                format!("at: pveversion describes only this node; use 'pvesh get /nodes/{node}/status'");
+            return Err(Error::Parameters(vec![problem]));
+        }
+        let release = fs::read_to_string(KERNEL_RELEASE)
+            .map_err(|source| Error::ReadInput { path: KERNEL_RELEASE.into(), source })?;
+        let (kernel, running) = (release.trim(), format!("{API_VERSION}/quorate-{VERSION}"));
+        let mut packages = BTreeMap::new();
+        if self.verbose {
+            match quorate_system::report::installed_packages().await {
+                Ok(installed) => packages = installed,
+                Err(problem) => remark("warning", &problem),
+            }
+            packages.entry("quorate".to_owned()).or_insert_with(|| VERSION.to_owned());
+        }
+        let document =
+            json!({ "proxmox_ve": API_VERSION, "quorate": VERSION, "kernel": kernel, "packages": packages });
+        out.answer(&document, || {
+            if !self.verbose {
+                return format!("pve-manager/{running} (running kernel: {kernel})\n");
+            }
+            let head = format!(
+                "proxmox-ve: {API_VERSION} (running kernel: {kernel})\n\
+                 pve-manager: {API_VERSION} (running version: {running})\n"
+            );
+            packages.iter().fold(head, |text, (name, version)| format!("{text}{name}: {version}\n"))
+        })?;
+        Ok(Exit::Success)
+    }
+}
