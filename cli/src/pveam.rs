@@ -1,9 +1,17 @@
-//! `pveam`: the container templates on a storage.
+//! `pveam`: the catalog of container templates and cloud images, and the templates on a storage.
 
-use std::{ffi::OsString, process::ExitCode};
+use std::{
+    ffi::OsString,
+    io::{self, IsTerminal as _},
+    process::ExitCode,
+};
 
 use clap::{Parser, Subcommand};
-use quorate_proto::guest::v1::ListTemplatesRequest;
+use quorate_formats::content::{FileId, FileType};
+use quorate_proto::guest::v1::{
+    CatalogImage, DownloadImageRequest, ListCatalogRequest, ListTemplatesRequest, UpdateCatalogRequest,
+    catalog_service_client::CatalogServiceClient,
+};
 use serde::Serialize;
 
 use crate::{
@@ -11,8 +19,9 @@ use crate::{
     error::Error,
     exit::Exit,
     global::Global,
-    output::Output,
+    output::{Output, printable, remark},
     program::{self, Program},
+    pvesm,
 };
 
 /// Runs `pveam` with these arguments, the program's name first.
@@ -20,9 +29,9 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     program::main::<Cli>(arguments)
 }
 
-/// List the container templates on this node.
+/// Download container templates and cloud images by name, with verified checksums.
 ///
-/// A template is a tar archive in a storage's template/cache directory. Add one with 'pvesm download' or 'pvesm upload'.
+/// Only 'update' and 'download' contact a server. Add other files with 'pvesm download' or 'pvesm upload'.
 #[derive(Debug, Parser)]
 #[command(
     name = "pveam",
@@ -33,7 +42,10 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     max_term_width = 100,
     after_long_help = "\
 Examples:
+  pveam available
+  pveam download local debian-13-standard_latest_amd64.tar.zst
   pveam list local
+  pveam available --section cloud
 
 Exit status: 0 success, 255 any failure."
 )]
@@ -51,6 +63,29 @@ enum Command {
         /// Storage ID
         storage: String,
     },
+    /// Fetch the current list of container templates for this node.
+    Update,
+    /// List the container templates or the cloud images that can be downloaded.
+    Available {
+        /// system: container templates; cloud: disk images for VMs. The other sections of Proxmox VE are empty
+        #[arg(long, default_value = "system", value_parser = ["system", "cloud", "mail", "turnkeylinux"])]
+        section: String,
+    },
+    /// Download the newest build of a template or a cloud image, and verify its checksum.
+    Download {
+        /// Storage ID
+        storage: String,
+        /// A name from 'pveam available'
+        template: String,
+        /// Replace a file of this name, instead of keeping it
+        #[arg(long)]
+        overwrite: bool,
+    },
+    /// Delete a template or a cloud image. Guests that were created from it do not need it.
+    Remove {
+        /// Its volume ID, such as local:vztmpl/NAME
+        template: String,
+    },
 }
 
 /// A template, as `-o json` prints it.
@@ -66,24 +101,79 @@ impl Program for Cli {
     }
 
     fn may_change(&self) -> bool {
-        false
+        matches!(self.command, Command::Download { .. } | Command::Remove { .. })
     }
 
     async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-        let Command::List { storage } = self.command;
-        let response = client
-            .containers()
-            .list_templates(client.storage_request(ListTemplatesRequest { storage }))
-            .await;
-        let listed = response.map_err(client.failure())?.into_inner().templates.into_iter();
-        let templates: Vec<Template> =
-            listed.map(|one| Template { volume_id: one.volume_id, file_bytes: one.file_bytes }).collect();
-        out.answer(&templates, || {
-            let row = |one: &Template| {
-                format!("{:<60} {:.2}MB\n", one.volume_id, one.file_bytes as f64 / f64::from(1 << 20))
-            };
-            std::iter::once(format!("{:<60} SIZE\n", "NAME")).chain(templates.iter().map(row)).collect()
-        })?;
+        match self.command {
+            Command::List { storage } => list(storage, client, out).await,
+            Command::Update => update(client, out).await,
+            Command::Available { section } => available(&section, client, out).await,
+            Command::Download { storage, template: name, overwrite } => {
+                pvesm::download_image(DownloadImageRequest { storage, name, overwrite }, client, out).await
+            }
+            Command::Remove { template } => remove(&template, client, out).await,
+        }?;
         Ok(Exit::Success)
     }
+}
+
+async fn list(storage: String, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
+    let response =
+        client.containers().list_templates(client.storage_request(ListTemplatesRequest { storage })).await;
+    let listed = response.map_err(client.failure())?.into_inner().templates.into_iter();
+    let templates: Vec<Template> =
+        listed.map(|one| Template { volume_id: one.volume_id, file_bytes: one.file_bytes }).collect();
+    out.answer(&templates, || {
+        let row = |one: &Template| {
+            format!("{:<60} {:.2}MB\n", one.volume_id, one.file_bytes as f64 / f64::from(1 << 20))
+        };
+        std::iter::once(format!("{:<60} SIZE\n", "NAME")).chain(templates.iter().map(row)).collect()
+    })?;
+    Ok(())
+}
+
+async fn update(client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
+    let request = client.storage_request(UpdateCatalogRequest {});
+    CatalogServiceClient::new(client.channel()).update_catalog(request).await.map_err(client.failure())?;
+    Ok(out.answer(&serde_json::json!({}), || "update successful\n".to_owned())?)
+}
+
+/// Cloud images are listed only on request, as scripts search the output for a template.
+async fn available(section: &str, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
+    let listed =
+        CatalogServiceClient::new(client.channel()).list_catalog(client.request(ListCatalogRequest {})).await;
+    let mut listed = listed.map_err(client.failure())?.into_inner();
+    listed.images.retain(|image| image.section == section);
+    listed.images.sort_by(|one, other| one.name.cmp(&other.name));
+    let document = |CatalogImage { name, section, content, os, title, server, cpu }: &CatalogImage| {
+        serde_json::json!({
+            "name": name, "section": section, "content": content, "os": os, "title": title, "server": server, "cpu": cpu,
+        })
+    };
+    let row = |image: &CatalogImage| format!("{section:<15} {}\n", image.name);
+    out.answer(&listed.images.iter().map(document).collect::<Vec<_>>(), || {
+        listed.images.iter().map(row).collect()
+    })?;
+    if listed.images.is_empty() {
+        remark(
+            "warning",
+            &format!("the section '{section}' is empty; fetch a template with 'pvesm download'"),
+        );
+    } else if section == "system" && !out.is_json() && io::stdout().is_terminal() {
+        let update = if listed.updated.is_none() { "'pveam update' finds newer releases; " } else { "" };
+        remark("note", &format!("{update}'--section cloud' lists the images for VMs"));
+    }
+    Ok(())
+}
+
+async fn remove(template: &str, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
+    if !template.parse::<FileId>().is_ok_and(|id| matches!(id.kind(), FileType::Template | FileType::Import))
+    {
+        return Err(Error::Parameters(vec![format!(
+            "template: invalid ID '{}': expected STORAGE:vztmpl/NAME or STORAGE:import/NAME",
+            printable(template)
+        )]));
+    }
+    pvesm::delete(template, false, client, out).await
 }

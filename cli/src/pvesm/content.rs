@@ -57,6 +57,9 @@ pub(super) struct AllocArgs {
 pub(super) struct FreeArgs {
     /// Volume ID, such as local:iso/debian.iso
     volume: String,
+    /// Its storage, which the ID may then omit
+    #[arg(long)]
+    storage: Option<String>,
     /// Delete a file although a guest refers to it, or a volume although its stopped owner does
     #[arg(long)]
     force: bool,
@@ -168,12 +171,29 @@ pub(super) async fn alloc(args: AllocArgs, client: &Client, out: &mut Output<'_>
 }
 
 pub(super) async fn free(args: FreeArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
-    let request = DeleteContentRequest { volume_id: args.volume.clone(), force: args.force };
+    let named = args.volume.split_once(':').map(|(storage, _)| storage).filter(|name| !name.contains('/'));
+    let volume = match (&args.storage, named) {
+        (Some(storage), None) => format!("{storage}:{}", args.volume),
+        (Some(storage), Some(named)) if storage != named => {
+            let problem = format!("storage: '{}' is not on '{storage}'; omit --storage", args.volume);
+            return Err(Error::Parameters(vec![printable(&problem).into_owned()]));
+        }
+        _ => args.volume,
+    };
+    delete(&volume, args.force, client, out).await
+}
+
+/// Deletes a volume or a file.
+pub(crate) async fn delete(
+    volume: &str,
+    force: bool,
+    client: &Client,
+    out: &mut Output<'_>,
+) -> Result<(), Error> {
+    let request = DeleteContentRequest { volume_id: volume.to_owned(), force };
     let request = deadline(request, client.timeout_or(OVERWRITE_TIMEOUT));
     service(client).delete_content(request).await.map_err(client.failure())?;
-    Ok(out.answer(&serde_json::json!({ "volume_id": args.volume }), || {
-        format!("Removed volume '{}'\n", args.volume)
-    })?)
+    Ok(out.answer(&serde_json::json!({ "volume_id": volume }), || format!("Removed volume '{volume}'\n"))?)
 }
 
 pub(super) async fn path(args: PathArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {

@@ -6,8 +6,10 @@
 //! | `config.rs` | `add`, `set`, `remove`, `config` |
 //! | `content.rs` | `list`, `alloc`, `free`, `path` |
 //! | `transfer.rs`, `progress.rs` | `upload`, `download`; their progress bar |
+//! | `archives.rs` | `prune-backups`, `extractconfig` |
 //! | `jobs.rs` | `jobs` |
 
+mod archives;
 mod config;
 mod content;
 mod jobs;
@@ -19,6 +21,7 @@ use std::{ffi::OsString, process::ExitCode};
 
 use clap::{Parser, Subcommand};
 
+pub(crate) use self::{content::delete, transfer::download_image};
 use crate::{
     client::Client,
     error::Error,
@@ -79,6 +82,8 @@ enum Command {
     Upload(transfer::UploadArgs),
     Download(transfer::DownloadArgs),
     Jobs(jobs::JobsArgs),
+    PruneBackups(archives::PruneArgs),
+    Extractconfig(archives::ExtractConfigArgs),
 }
 
 impl Program for Cli {
@@ -89,7 +94,12 @@ impl Program for Cli {
     fn may_change(&self) -> bool {
         !matches!(
             self.command,
-            Command::Status(_) | Command::Config(_) | Command::List(_) | Command::Path(_) | Command::Jobs(_)
+            Command::Status(_)
+                | Command::Config(_)
+                | Command::List(_)
+                | Command::Path(_)
+                | Command::Jobs(_)
+                | Command::Extractconfig(_)
         )
     }
 
@@ -107,6 +117,8 @@ impl Program for Cli {
             Command::Upload(args) => transfer::upload(args, client, out).await,
             Command::Download(args) => transfer::download(args, client, out).await,
             Command::Jobs(_) => jobs::list(client, out).await,
+            Command::PruneBackups(args) => return archives::prune(args, client, out).await,
+            Command::Extractconfig(args) => return archives::extract_config(args, client, out).await,
         }?;
         Ok(Exit::Success)
     }
@@ -127,6 +139,8 @@ mod tests {
             "pvesm add dir usb --path /mnt/usb --is_mountpoint yes --shared --prune-backups keep-last=2",
             "pvesm set nas --disable 1 --delete nodes,bwlimit",
             "pvesm alloc local 100 vm-100-disk-1.qcow2 4G --format qcow2",
+            "pvesm status -content images,rootdir --target hp2 --format 1",
+            "pvesm free iso/a.iso --storage local --delay 5",
             "pvesm list local --vmid 100 -o json",
             "pvesm upload local - --filename a.iso --checksum 00 --checksum-algorithm md5",
             "pvesm download local http://host/a.img.xz --filename a.img --content import --compression xz --verify-certificates 0",

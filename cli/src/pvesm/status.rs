@@ -22,9 +22,12 @@ pub(super) struct StatusArgs {
     /// Show only this storage
     #[arg(long)]
     storage: Option<String>,
-    /// Show only the storages that allow this content type
-    #[arg(long, value_parser = super::content::TYPES)]
-    content: Option<String>,
+    /// Show only the storages that allow one of these content types. If none has rootdir, images stands for it
+    #[arg(long, value_parser = super::content::TYPES, value_delimiter = ',')]
+    content: Vec<String>,
+    /// Show only the storages that are shared with NODE
+    #[arg(long, value_name = "NODE")]
+    target: Option<String>,
     /// Omit the storages that are disabled or not meant for the node
     #[arg(long)]
     enabled: bool,
@@ -57,12 +60,20 @@ struct Unreachable {
     problem: String,
 }
 
-pub(super) async fn status(args: &StatusArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
-    let request = client.request(GetStorageStatusRequest { all_nodes: args.all });
+async fn query(all_nodes: bool, client: &Client) -> Result<Report, Error> {
+    let request = client.request(GetStorageStatusRequest { all_nodes });
     let mut service =
         StorageConfigServiceClient::new(client.channel()).max_decoding_message_size(super::RESPONSE_MAX);
-    let mut report =
-        Report::of(service.get_storage_status(request).await.map_err(client.failure())?.into_inner().nodes);
+    Ok(Report::of(service.get_storage_status(request).await.map_err(client.failure())?.into_inner().nodes))
+}
+
+pub(super) async fn status(args: &StatusArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
+    let mut report = query(args.all, client).await?;
+    // Containers can also use a storage for `images`, such as the built-in one, and scripts look for theirs by `rootdir`.
+    let (mut wanted, rootdir) = (args.content.clone(), "rootdir".to_owned());
+    if wanted.contains(&rootdir) && !report.storages.iter().any(|row| row.content.contains(&rootdir)) {
+        wanted.push("images".to_owned());
+    }
     if let Some(name) = &args.storage {
         report.storages.retain(|row| row.name == *name);
         if report.storages.is_empty() {
@@ -72,8 +83,19 @@ pub(super) async fn status(args: &StatusArgs, client: &Client, out: &mut Output<
             )]));
         }
     }
+    if let Some(target) = &args.target {
+        let mut there = query(true, client).await?.storages;
+        there.retain(|row| row.node == *target);
+        if there.is_empty() {
+            let problem =
+                format!("target: node '{}' is unknown or offline; see 'pvecm nodes'", printable(target));
+            return Err(Error::Parameters(vec![problem]));
+        }
+        there.retain(|row| row.shared && row.status != "disabled");
+        report.storages.retain(|row| row.node == *target || there.iter().any(|other| other.name == row.name));
+    }
     report.storages.retain(|row| {
-        args.content.as_ref().is_none_or(|content| row.content.contains(content))
+        (wanted.is_empty() || wanted.iter().any(|content| row.content.contains(content)))
             && !(args.enabled && row.status == "disabled")
     });
     if !out.is_json() {

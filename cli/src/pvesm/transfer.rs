@@ -1,4 +1,4 @@
-//! `pvesm upload` and `pvesm download`. Ctrl-C ends the call, and the node then deletes the partial file.
+//! `pvesm upload`, `pvesm download` and `pveam download`. Ctrl-C ends the call, and the node then deletes the partial file.
 
 use std::{
     fs::File,
@@ -12,7 +12,10 @@ use std::{
 };
 
 use quorate_formats::content::{FileId, FileType};
-use quorate_proto::guest::v1::{self as api, DownloadContentRequest, NewFile, UploadContentRequest};
+use quorate_proto::guest::v1::{
+    self as api, DownloadContentRequest, NewFile, UploadContentRequest,
+    catalog_service_client::CatalogServiceClient,
+};
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{mpsc, oneshot};
@@ -215,6 +218,35 @@ pub(super) async fn download(args: DownloadArgs, client: &Client, out: &mut Outp
             return report(content, &algorithm, &response.checksum, out);
         }
         progress.update(response.done_bytes, response.total_bytes, out)?;
+    }
+    Err(Error::Incomplete("the download"))
+}
+
+/// Downloads an image of the catalog.
+pub(crate) async fn download_image(
+    request: api::DownloadImageRequest,
+    client: &Client,
+    out: &mut Output<'_>,
+) -> Result<(), Error> {
+    let responses = CatalogServiceClient::new(client.channel()).download_image(request).await;
+    let (mut responses, mut progress) =
+        (responses.map_err(client.failure())?.into_inner(), Progress::new(out));
+    while let Some(response) = responses.message().await.map_err(client.failure())? {
+        let download = response.download.unwrap_or_default();
+        let Some(content) = download.content else {
+            progress.update(download.done_bytes, download.total_bytes, out)?;
+            continue;
+        };
+        drop(progress);
+        let (event, checksum_algorithm) =
+            (if response.kept { "kept" } else { "stored" }, &response.checksum_algorithm);
+        let stored =
+            Stored { event, content: content.into(), checksum_algorithm, checksum: &download.checksum };
+        let remark = match response.kept {
+            true => "it already exists; --overwrite replaces it with the newest build".to_owned(),
+            false => format!("the download has the published {checksum_algorithm} checksum"),
+        };
+        return Ok(out.line(&stored, || format!("{event} '{}': {remark}", stored.content.volume_id))?);
     }
     Err(Error::Incomplete("the download"))
 }

@@ -36,7 +36,7 @@ fn path(node: &Node, name: &str) -> PathBuf {
 }
 
 /// Runs a script in the node's root directory, and returns the first word of its output.
-async fn shell(node: &Node, script: &str) -> String {
+pub(crate) async fn shell(node: &Node, script: &str) -> String {
     let script = format!("set -e; cd \"$QUORATE_ROOT\"; {script}");
     run_ok(node, "sh", &["-c", &script]).await.split_whitespace().next().unwrap_or_default().to_owned()
 }
@@ -101,7 +101,7 @@ async fn respond(stream: TcpStream, directory: PathBuf) -> std::io::Result<()> {
 }
 
 /// Serves the files of a directory on loopback, also as a proxy for itself, and returns its URL.
-async fn serve(directory: PathBuf) -> String {
+pub(crate) async fn serve(directory: PathBuf) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     tokio::spawn(async move {
@@ -127,6 +127,9 @@ async fn storages_are_managed_and_listed_for_all_nodes_while_one_hangs() {
     assert!(error.contains("not added") && !pvesm(node, "config").await.contains("usb"), "{error}");
     lab.settled(&lab.all()).await;
 
+    assert!(pvesm(other, "status --target hp2").await.contains("\ndata "));
+    assert_eq!(pvesm(other, "status --target hp1").await.lines().count(), 1, "no storage is shared");
+
     let created = pvesm(node, "--at hp2 alloc data 100 vm-100-disk-7.qcow2 8M").await;
     assert_eq!(created, "successfully created 'data:100/vm-100-disk-7.qcow2'\n");
     rejected(other, "alloc data 100 vm-100-disk-7.qcow2 8M", "VOLUME_EXISTS").await;
@@ -144,7 +147,8 @@ async fn storages_are_managed_and_listed_for_all_nodes_while_one_hangs() {
     assert_eq!(Path::new(file.trim_end()), path(other, "data/images/101/vm-101-disk-0.raw"));
     qm_line(other, "create 100 --scsi0 data:100/vm-100-disk-7.qcow2").await;
     rejected(other, "free data:100/vm-100-disk-7.qcow2", "VOLUME_REFERENCED").await;
-    pvesm(other, "free data:101/vm-101-disk-0.raw").await;
+    assert!(!run(other, "pvesm", &["free", "data:101/vm-101-disk-0.raw", "--storage", "local"]).await.ok);
+    pvesm(other, "free 101/vm-101-disk-0.raw --storage data --delay 1").await;
     rejected(other, "free data:101/vm-101-disk-0.raw", "VOLUME_UNKNOWN").await;
 
     // A Ceph monitor that accepts connections and never responds.

@@ -123,13 +123,15 @@ impl Methods for LongMethods {
     fn style(&self, method: &str) -> Option<Style> {
         match method {
             // The commands document that Ctrl-C cancels these, and all it does is close the connection.
-            "GuestService/Create" | "GuestService/SetConfig" | "ContentService/DownloadContent" => {
-                Some(Style::CancelledWithCaller)
-            }
+            "GuestService/Create"
+            | "GuestService/SetConfig"
+            | "CatalogService/DownloadImage"
+            | "ContentService/DownloadContent" => Some(Style::CancelledWithCaller),
             "GuestService/Shutdown" => Some(Style::Abortable),
             "ContentService/UploadContent" => Some(Style::Upload),
             "GuestService/StartAll"
             | "GuestService/StopAll"
+            | "ArchiveService/PruneArchives"
             | "BackupJobService/RunBackupJob"
             | "ContentService/DeleteContent" => Some(Style::Detached),
             _ => types(method).map(|_| Style::Detached),
@@ -145,10 +147,17 @@ impl Methods for LongMethods {
                 "download",
                 decode::<api::DownloadContentRequest>(&request)?.file.unwrap_or_default().filename,
             ),
+            "CatalogService/DownloadImage" => {
+                Spec::new("download", decode::<api::DownloadImageRequest>(&request)?.name)
+            }
             "ContentService/DeleteContent" => {
                 let volume = decode::<api::DeleteContentRequest>(&request)?.volume_id;
                 let storage = volume.split(':').next().unwrap_or_default();
                 Spec { summary: format!("deleting {volume}"), ..Spec::new("imgdel", storage) }
+            }
+            "ArchiveService/PruneArchives" => {
+                let options = decode::<api::PruneArchivesRequest>(&request)?.options;
+                Spec::new("prunebackups", options.unwrap_or_default().storage)
             }
             "BackupJobService/RunBackupJob" => {
                 let job: api::RunBackupJobRequest = decode(&request)?;

@@ -1,6 +1,8 @@
 //! The gRPC services. They validate and convert requests, and make no decisions.
 
+pub(crate) mod archive;
 pub(crate) mod backup;
+pub(crate) mod catalog;
 pub(crate) mod console;
 pub(crate) mod container;
 pub(crate) mod content;

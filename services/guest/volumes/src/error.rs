@@ -33,6 +33,14 @@ pub enum Error {
     /// A server did not describe the file at a URL.
     #[error("cannot query the URL: {0}")]
     UrlFailed(String),
+    /// A server of the catalog did not deliver a list of builds or checksums.
+    #[error("cannot use {location}: {reason}")]
+    CatalogFailed {
+        /// The list's host and path.
+        location: String,
+        /// The cause and the remedy.
+        reason: String,
+    },
     /// The content type, name or ID of a file is invalid.
     #[error(transparent)]
     Content(#[from] quorate_formats::content::ContentError),
@@ -63,7 +71,7 @@ pub enum Error {
     )]
     TooManyTransfers,
     /// There is no such storage.
-    #[error("storage '{0}' does not exist in storage.cfg")]
+    #[error("storage '{0}' does not exist in storage.cfg; 'pvesm status' lists the storages")]
     StorageUnknown(String),
     /// The storage cannot be used here.
     #[error("storage '{name}' cannot be used on this node: {reason}")]
@@ -223,7 +231,9 @@ impl Error {
             Self::StorageInvalid { name, .. } => {
                 (InvalidArgument, Reason::StorageInvalid, vec![("storage", name.clone())])
             }
-            Self::UrlFailed(_) => (FailedPrecondition, Reason::TransferFailed, vec![]),
+            Self::UrlFailed(_) | Self::CatalogFailed { .. } => {
+                (FailedPrecondition, Reason::TransferFailed, vec![])
+            }
             Self::Content(_) => (InvalidArgument, Reason::VolumeInvalid, vec![]),
             Self::TransferFailed { volume, .. } => {
                 (FailedPrecondition, Reason::TransferFailed, vec![("volume", volume.clone())])

@@ -16,6 +16,7 @@ use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
     process::{Child, ChildStderr, ChildStdin, ChildStdout, Command},
     task::JoinHandle,
+    time::Duration,
 };
 
 /// `--disable` must come first. A transfer that stalls for a minute fails.
@@ -26,7 +27,11 @@ const ENVIRONMENT: [&str; 4] = ["PATH", "CURL_CA_BUNDLE", "SSL_CERT_FILE", "SSL_
 /// The longest URL, in bytes.
 const URL_MAX: usize = 8 << 10;
 /// The most bytes of response headers, over all redirects.
-pub(super) const HEADERS_MAX: u64 = 1 << 20;
+const HEADERS_MAX: u64 = 1 << 20;
+/// The most bytes that [`text`] returns.
+const TEXT_MAX: u64 = 1 << 20;
+/// The time for [`text`], with all redirects.
+const TEXT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The HTTP status of a response that has the whole file.
 const OK: u16 = 200;
 
@@ -82,6 +87,20 @@ pub(super) fn check_url(url: &str) -> Result<(), String> {
         ));
     }
     Ok(())
+}
+
+/// Fetches a short response into memory.
+pub(super) async fn text(fetch: &Fetch<'_>) -> Result<String, String> {
+    let response = async {
+        let (mut curl, mut body) = (Curl::start(fetch).await?, Vec::new());
+        let read = (&mut curl.body).take(TEXT_MAX + 1).read_to_end(&mut body).await;
+        if read.map_err(|error| format!("cannot read from curl: {error}"))? as u64 > TEXT_MAX {
+            return Err(format!("the response is larger than {} MiB", TEXT_MAX >> 20));
+        }
+        curl.wait().await.map(|()| String::from_utf8_lossy(&body).into_owned())
+    };
+    let late = |_| Err(format!("no complete response within {} s", TEXT_TIMEOUT.as_secs()));
+    tokio::time::timeout(TEXT_TIMEOUT, response).await.unwrap_or_else(late)
 }
 
 /// Starts a stage of a download with three pipes. Dropping the child kills it.

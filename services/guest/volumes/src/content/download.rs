@@ -1,13 +1,18 @@
-//! A download: from curl, through a checksum and an optional decompressor, into a partial file.
+//! A download: from curl, through a checksum and optional filters, into a partial file.
 
 use std::sync::Arc;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use quorate_formats::{datacenter::DatacenterConfig, paths, settings::excerpt};
-use quorate_proto::guest::v1::{DownloadContentRequest, DownloadContentResponse};
+use futures_util::future::join_all;
+use quorate_formats::{
+    content::{FileId, FileType},
+    guest::session::Denied,
+    settings::excerpt,
+};
+use quorate_proto::guest::v1::{DownloadContentRequest, DownloadContentResponse, NewFile};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _},
-    process::Command,
+    process::{Child, ChildStderr, Command},
     time::{Duration, Instant},
 };
 
@@ -15,17 +20,32 @@ use super::{
     Authorize,
     curl::{self, Curl, Fetch},
     incoming::{CHUNK_BYTES, Incoming, Verifier},
+    servers::Servers,
 };
 use crate::{Contents, Error};
 
 /// Each value of `compression`, and its program.
 const DECOMPRESSORS: [(&str, &str); 5] =
     [("gz", "gzip"), ("zst", "zstd"), ("xz", "xz"), ("bz2", "bzip2"), ("lzo", "lzop")];
+/// Changes the compression of an archive.
+pub(super) const XZ_TO_ZSTD: &[Filter] = &[("xz", "decompress"), ("zstd", "compress")];
+/// The cause of a cancelled download's failure.
+pub(super) const CANCELLED: &str = "the download was cancelled";
 /// The interval between progress reports.
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Receives the bytes so far and the total, and must not block.
 pub type Report<'a> = &'a (dyn Fn(u64, u64) + Send + Sync);
+
+/// A compression program, and the name of its option that selects the direction.
+type Filter = (&'static str, &'static str);
+
+/// The origin of a file's data.
+pub(super) struct Source<'a> {
+    pub(super) fetch: Fetch<'a>,
+    /// They apply after the checksum.
+    pub(super) filters: &'a [Filter],
+}
 
 /// The body of a response.
 struct Body<'a> {
@@ -48,25 +68,42 @@ pub async fn download(
     curl::check_url(&request.url).map_err(|reason| Error::InvalidField { field: "url", reason })?;
     let decompressor = decompressor(&request.compression)?;
     let new = request.file.unwrap_or_default();
-    let proxy = proxy(contents).await?;
-    let fetch = Fetch {
-        url: &request.url,
-        proxy: proxy.as_deref(),
-        is_insecure: request.insecure,
-        may_downgrade: !new.checksum.is_empty(),
-        is_head: false,
-    };
-    let (mut incoming, verifier) = Incoming::begin(contents, &new, authorize).await?;
+    let servers = Servers::load(contents).await?;
+    let id = FileId::for_new_file(&new.storage, &new.content, &new.filename)?;
+    // Root may create a privileged container from any template, so other callers must not control the content of one.
+    let is_restricted = id.kind() == FileType::Template && authorize(&id).is_err();
+    if is_restricted && (request.insecure || !servers.has_trusted_templates(&request.url)) {
+        let reason = "the URL is not on a server of the catalog or of template_servers in datacenter.cfg, or \
+            certificates are not verified";
+        return Err(Error::OperatorOnly(Denied { key: new.content, reason: reason.to_owned() }));
+    }
+    let may_downgrade = !new.checksum.is_empty() && !is_restricted;
+    let fetch = Fetch { is_insecure: request.insecure, may_downgrade, ..servers.fetch(&request.url) };
+    let authorize = |id: &FileId| if is_restricted { Ok(()) } else { authorize(id) };
+    store(contents, Source { fetch, filters: decompressor.as_slice() }, &new, &authorize, report, cancelled)
+        .await
+}
+
+/// The same for a validated source.
+pub(super) async fn store(
+    contents: &Arc<Contents>,
+    Source { fetch, filters }: Source<'_>,
+    new: &NewFile,
+    authorize: Authorize<'_>,
+    report: Report<'_>,
+    cancelled: impl Future<Output = ()>,
+) -> Result<DownloadContentResponse, Error> {
+    let (mut incoming, verifier) = Incoming::begin(contents, new, authorize).await?;
     let shortage = incoming.watch_space();
     quorate_task::log(format!("downloading to {}", incoming.id()));
-    let gone = incoming.failed("the download was cancelled");
+    let gone = incoming.failed(CANCELLED);
     let mut bytes = 0;
     let transfer = async {
         let curl = Curl::start(&fetch).await.map_err(|reason| incoming.failed(reason))?;
         let mut body =
             Body { curl, verifier, volume: incoming.id().to_string(), bytes: 0, report, reported: None };
-        match decompressor {
-            Some(program) => decompress(&mut body, program, &mut incoming).await?,
+        match filters.split_first() {
+            Some((first, rest)) => filter(&mut body, *first, rest, &mut incoming).await?,
             None => copy(&mut body, &mut incoming).await?,
         }
         bytes = body.bytes;
@@ -81,21 +118,14 @@ pub async fn download(
     Ok(DownloadContentResponse { done_bytes: bytes, total_bytes: bytes, content: Some(content), checksum })
 }
 
-/// The HTTP proxy of `datacenter.cfg`.
-pub(super) async fn proxy(contents: &Contents) -> Result<Option<String>, Error> {
-    let text =
-        contents.node.store.get(paths::DATACENTER_CFG).await?.map(|file| file.text()).unwrap_or_default();
-    Ok(DatacenterConfig::parse(&text).get("http_proxy").map(str::to_owned))
-}
-
-fn decompressor(compression: &str) -> Result<Option<&'static str>, Error> {
+fn decompressor(compression: &str) -> Result<Option<Filter>, Error> {
     let found = DECOMPRESSORS.into_iter().find(|(name, _)| *name == compression);
     if found.is_none() && !compression.is_empty() {
         let known = DECOMPRESSORS.map(|(name, _)| name).join(", ");
         let reason = format!("invalid value '{}': expected one of {known}", excerpt(compression));
         return Err(Error::InvalidField { field: "compression", reason });
     }
-    Ok(found.map(|(_, program)| program))
+    Ok(found.map(|(_, program)| (program, "decompress")))
 }
 
 async fn copy(body: &mut Body<'_>, incoming: &mut Incoming) -> Result<(), Error> {
@@ -109,9 +139,28 @@ async fn copy(body: &mut Body<'_>, incoming: &mut Incoming) -> Result<(), Error>
     Ok(())
 }
 
-async fn decompress(body: &mut Body<'_>, program: &str, incoming: &mut Incoming) -> Result<(), Error> {
-    let (mut child, mut input, mut output, errors) = curl::spawn_piped(Command::new(program).arg("-dc"))
+/// Passes the body through a pipeline of programs.
+async fn filter(
+    body: &mut Body<'_>,
+    first: Filter,
+    rest: &[Filter],
+    incoming: &mut Incoming,
+) -> Result<(), Error> {
+    let (mut stages, mut pipes) = (Vec::new(), Vec::new());
+    let mut spawn = |(program, action): Filter| {
+        let (child, input, output, errors) = curl::spawn_piped(
+            Command::new(program).arg(format!("--{action}")).arg("-c"),
+        )
         .map_err(|error| incoming.failed(format!("cannot run {program}: {error}; is it installed?")))?;
+        stages.push(failure((program, action), child, errors));
+        Ok::<_, Error>((input, output))
+    };
+    let (mut input, mut output) = spawn(first)?;
+    for next in rest {
+        let (mut to, next) = spawn(*next)?;
+        let mut from = std::mem::replace(&mut output, next);
+        pipes.push(async move { tokio::io::copy(&mut from, &mut to).await.is_ok() });
+    }
     let feed = async move {
         while let Some(chunk) = body.next().await? {
             if input.write_all(&chunk).await.is_err() {
@@ -128,16 +177,23 @@ async fn decompress(body: &mut Body<'_>, program: &str, incoming: &mut Incoming)
         }
         Ok::<_, Error>(())
     };
-    let message = async move {
-        let mut message = Vec::new();
-        let _ = errors.take(4096).read_to_end(&mut message).await;
-        Ok::<_, Error>(String::from_utf8_lossy(&message).split_whitespace().collect::<Vec<_>>().join(" "))
-    };
-    let (has_read_all, (), message) = tokio::try_join!(feed, drain, message)?;
-    if has_read_all && child.wait().await.is_ok_and(|status| status.success()) {
-        return Ok(());
+    let ends = async { Ok::<_, Error>(tokio::join!(join_all(pipes), join_all(stages))) };
+    let (has_read_all, (), (piped, failures)) = tokio::try_join!(feed, drain, ends)?;
+    // A program that fails breaks the pipes of those before it.
+    match failures.into_iter().flatten().next_back() {
+        Some(failure) => Err(incoming.failed(failure)),
+        None if has_read_all && !piped.contains(&false) => Ok(()),
+        None => Err(incoming.failed(format!("{} did not read all of the data", first.0))),
     }
-    Err(incoming.failed(format!("{program} cannot decompress the data: {message}")))
+}
+
+/// Waits for a filter, and returns its error.
+async fn failure((program, action): Filter, mut child: Child, errors: ChildStderr) -> Option<String> {
+    let mut message = Vec::new();
+    let _ = errors.take(4096).read_to_end(&mut message).await;
+    let message = String::from_utf8_lossy(&message).split_whitespace().collect::<Vec<_>>().join(" ");
+    let has_succeeded = child.wait().await.is_ok_and(|status| status.success());
+    (!has_succeeded).then(|| format!("{program} cannot {action} the data: {message}"))
 }
 
 impl Body<'_> {

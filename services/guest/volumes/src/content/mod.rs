@@ -4,18 +4,24 @@
 //! |---|---|
 //! | `mod.rs` | listing |
 //! | `delete.rs` | deleting a file |
+//! | `update.rs` | the notes and protection of a backup |
 //! | `incoming.rs` | a new file: validation, writing, publishing |
 //! | `scratch.rs` | temporary files |
 //! | `upload.rs`, `download.rs` | the two sources of a new file |
 //! | `query.rs` | the name and size of the file at a URL |
+//! | `catalog/` | the templates and cloud images that can be downloaded by name |
+//! | `servers.rs` | the proxy, the mirror and the trusted servers |
 //! | `curl.rs` | the process that fetches a URL |
 
+pub mod catalog;
 mod curl;
 mod delete;
 pub mod download;
 mod incoming;
 pub mod query;
 pub(crate) mod scratch;
+mod servers;
+mod update;
 pub mod upload;
 
 use std::{collections::BTreeSet, sync::Arc};
@@ -38,8 +44,8 @@ pub(crate) const TRANSFERS_MAX: usize = 16;
 /// The content types of guests' volumes.
 const VOLUME_TYPES: [&str; 2] = ["images", "rootdir"];
 
-/// Decides whether the caller may store a file of this type.
-pub type Authorize<'a> = &'a (dyn Fn(FileType) -> Result<(), Denied> + Send + Sync);
+/// Decides whether the caller may store this file.
+pub type Authorize<'a> = &'a (dyn Fn(&FileId) -> Result<(), Denied> + Send + Sync);
 
 /// The content of this node's storages.
 pub struct Contents {

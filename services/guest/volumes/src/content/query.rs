@@ -1,39 +1,25 @@
 //! What a server says about the file at a URL.
 
 use quorate_proto::guest::v1::{QueryUrlRequest, QueryUrlResponse};
-use tokio::{io::AsyncReadExt as _, time::Duration};
 
 use super::{
-    curl::{self, Curl, Fetch, HEADERS_MAX},
-    download::proxy,
+    curl::{self, Fetch},
+    servers::Servers,
 };
 use crate::{Contents, Error};
-
-/// The time for the request and its redirects.
-const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Sends a HEAD request.
 pub async fn query(contents: &Contents, request: &QueryUrlRequest) -> Result<QueryUrlResponse, Error> {
     curl::check_url(&request.url).map_err(|reason| Error::InvalidField { field: "url", reason })?;
     let _slot = contents.admit()?;
-    let proxy = proxy(contents).await?;
+    let servers = Servers::load(contents).await?;
     let fetch = Fetch {
-        url: &request.url,
-        proxy: proxy.as_deref(),
         is_insecure: request.insecure,
         may_downgrade: true,
         is_head: true,
+        ..servers.fetch(&request.url)
     };
-    let headers = async {
-        let (mut curl, mut headers) = (Curl::start(&fetch).await?, Vec::new());
-        let read = (&mut curl.body).take(HEADERS_MAX).read_to_end(&mut headers).await;
-        read.map_err(|error| format!("cannot read from curl: {error}"))?;
-        curl.wait().await.map(|()| headers)
-    };
-    let late = |_| Err(format!("no complete response within {} s", TIMEOUT.as_secs()));
-    let headers =
-        tokio::time::timeout(TIMEOUT, headers).await.unwrap_or_else(late).map_err(Error::UrlFailed)?;
-    Ok(describe(&request.url, &String::from_utf8_lossy(&headers)))
+    Ok(describe(&request.url, &curl::text(&fetch).await.map_err(Error::UrlFailed)?))
 }
 
 /// Evaluates the last of the responses in `headers`.

@@ -1,0 +1,149 @@
+//! The catalog of container templates and cloud images. Only an update and a download contact a server.
+//!
+//! Servers replace their builds within days, so a name stands for a release, and each download looks up its build and checksum.
+
+mod images;
+
+use std::{fs, io, path::PathBuf, pin::pin, sync::Arc};
+
+use quorate_daemon::atomic_file::AtomicWrite;
+use quorate_formats::{
+    content::{FileId, FileType},
+    settings::excerpt,
+};
+use quorate_proto::guest::v1::{
+    DownloadContentResponse, DownloadImageRequest, DownloadImageResponse, ListCatalogResponse, NewFile,
+};
+
+use self::images::{Image, LXC_INDEX};
+use super::{
+    curl, describe_file,
+    download::{self, Report, Source, XZ_TO_ZSTD},
+    servers::Servers,
+};
+use crate::{Contents, Error, blocking};
+
+/// The copy of [`LXC_INDEX`] from the last update.
+fn index_path(contents: &Contents) -> PathBuf {
+    contents.node.root.state_dir("guestd").join("lxc-index")
+}
+
+/// The images that this node knows.
+pub async fn list(contents: &Contents) -> ListCatalogResponse {
+    let path = index_path(contents);
+    let read = move || {
+        Ok::<_, io::Error>((images::templates(&fs::read_to_string(&path)?), fs::metadata(&path)?.modified()?))
+    };
+    let (templates, updated) = match blocking(read).await {
+        Ok((templates, time)) if !templates.is_empty() => (templates, Some(time.into())),
+        _ => (images::built_in_templates(), None),
+    };
+    let images = templates.into_iter().chain(images::cloud_images()).map(|image| image.listed).collect();
+    ListCatalogResponse { images, updated }
+}
+
+/// Fetches the list of templates.
+pub async fn update(contents: &Contents) -> Result<(), Error> {
+    update_from(contents, &Servers::load(contents).await?).await.map(drop)
+}
+
+async fn update_from(contents: &Contents, servers: &Servers) -> Result<Vec<Image>, Error> {
+    let index = fetch(contents, servers, LXC_INDEX).await?;
+    let templates = images::templates(&index);
+    if templates.is_empty() {
+        return Err(servers.failed(LXC_INDEX, "it lists no template for amd64"));
+    }
+    let path = index_path(contents);
+    blocking(move || AtomicWrite::new().create_parents().write(&path, index).map_err(Error::file(&path)))
+        .await?;
+    Ok(templates)
+}
+
+/// Fetches a list. Only TLS authenticates it, so no redirect may leave HTTPS.
+async fn fetch(contents: &Contents, servers: &Servers, location: &str) -> Result<String, Error> {
+    let (_slot, url) = (contents.admit()?, servers.url(location)?);
+    curl::text(&servers.fetch(&url)).await.map_err(|reason| servers.failed(location, &reason))
+}
+
+/// Stores the newest build of an image, unless `cancelled` completes first.
+pub async fn download(
+    contents: &Arc<Contents>,
+    request: DownloadImageRequest,
+    report: Report<'_>,
+    cancelled: impl Future<Output = ()>,
+) -> Result<DownloadImageResponse, Error> {
+    let DownloadImageRequest { storage, name, overwrite } = request;
+    let known = list(contents).await.images;
+    let Some(listed) = known.iter().find(|image| image.name == name) else {
+        let similar = known.iter().find(|image| image.name.split('_').next() == name.split('_').next());
+        return Err(unknown(&name, similar.map(|image| image.name.as_str())));
+    };
+    let id = FileId::for_new_file(&storage, &listed.content, &name)?;
+    let online = contents.storages.storage(&storage).await?;
+    if !overwrite && let Ok(content) = describe_file(&online, id.clone()).await {
+        quorate_task::log(format!("{id} already exists and was kept"));
+        let download = Some(DownloadContentResponse { content: Some(content), ..Default::default() });
+        return Ok(DownloadImageResponse { download, kept: true, ..Default::default() });
+    }
+    let (servers, mut cancelled) = (Servers::load(contents).await?, pin!(cancelled));
+    let (location, algorithm, checksum) = tokio::select! {
+        found = look_up(contents, &servers, &id) => found?,
+        () = &mut cancelled => {
+            return Err(Error::TransferFailed { volume: id.to_string(), reason: download::CANCELLED.to_owned() });
+        }
+    };
+    quorate_task::log(format!("source: {location}, {algorithm} {checksum}"));
+    let url = servers.url(&location)?;
+    let source = Source {
+        // Some servers redirect to mirrors without TLS, which the checksum makes safe.
+        fetch: curl::Fetch { may_downgrade: true, ..servers.fetch(&url) },
+        filters: if name.ends_with(".zst") { XZ_TO_ZSTD } else { &[] },
+    };
+    let new = NewFile {
+        storage,
+        content: listed.content.clone(),
+        filename: name,
+        overwrite,
+        checksum_algorithm: algorithm.to_owned(),
+        checksum,
+        ..NewFile::default()
+    };
+    // The caller chooses none of the content, so a template needs no more than the gateway has checked.
+    let stored = download::store(contents, source, &new, &|_| Ok(()), report, cancelled).await?;
+    Ok(DownloadImageResponse {
+        download: Some(stored),
+        checksum_algorithm: new.checksum_algorithm,
+        kept: false,
+    })
+}
+
+/// The location of an image's newest build, and the algorithm and value of its checksum.
+async fn look_up(
+    contents: &Contents,
+    servers: &Servers,
+    id: &FileId,
+) -> Result<(String, &'static str, String), Error> {
+    let offered = match id.kind() {
+        FileType::Template => update_from(contents, servers).await?,
+        _ => images::cloud_images(),
+    };
+    let image = offered.into_iter().find(|image| image.listed.name == id.name());
+    let Image { directory, file, checksums, .. } = image.ok_or_else(|| unknown(id.name(), None))?;
+    let location = format!("{directory}/{checksums}");
+    let list = fetch(contents, servers, &location).await?;
+    let (algorithm, checksum) = images::checksum(&list, &file).ok_or_else(|| {
+        servers.failed(&location, &format!("it has no SHA-256 or SHA-512 checksum of {file}"))
+    })?;
+    Ok((format!("{directory}/{file}"), algorithm, checksum.to_owned()))
+}
+
+fn unknown(name: &str, similar: Option<&str>) -> Error {
+    let remedy = similar.map_or_else(
+        || "run 'pveam update', and choose one from 'pveam available'".to_owned(),
+        |similar| format!("that release is named '{similar}'"),
+    );
+    Error::InvalidField {
+        field: "name",
+        reason: format!("the catalog has no image '{}'; {remedy}", excerpt(name)),
+    }
+}
