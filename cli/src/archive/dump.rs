@@ -1,17 +1,38 @@
-//! `vzdump`: machines become archives.
+//! `vzdump`: selects guests, and has their nodes back them up one after another.
 
-use quorate_proto::guest::v1::{self as api, BackupMode, Compression};
+use std::{
+    cell::Cell,
+    collections::{BTreeMap, BTreeSet},
+};
+
+use quorate_daemon::status::has_reason;
+use quorate_formats::{paths::USER_CFG, syntax::text, users::UserConfig};
+use quorate_proto::{
+    gateway::v1::GetNodeRequest,
+    guest::v1::{self as api, archive_service_client::ArchiveServiceClient},
+};
+use quorate_types::Reason;
 use serde::Serialize;
-use tonic::Request;
+use tonic::Code;
 
-use super::follow;
-use crate::{client::Client, error::Error, exit::Exit, global::Global, output::Output};
+use super::{
+    follow,
+    options::{Options, for_older_node},
+    outdated, stream,
+};
+use crate::{
+    client::Client,
+    error::Error,
+    exit::Exit,
+    global::Global,
+    output::{Format, Output, remark},
+};
 
 /// Back up VMs and containers, including running ones.
 ///
 /// A running VM pauses for a few milliseconds, and the archive contains all its disks as of that moment. A running container cannot
 /// write while its volumes are copied to temporary files. A guest on another node is
-/// backed up by that node, to its own storage. Ctrl-C cancels the backup.
+/// backed up by that node, to its own storage, with the defaults in its /etc/vzdump.conf. Ctrl-C cancels the backup.
 #[derive(Debug, clap::Parser)]
 #[command(
     name = "vzdump",
@@ -23,69 +44,52 @@ Examples:
   vzdump 100 --compress zstd
   vzdump 100 101 --storage backups --mode stop
   vzdump --all --dumpdir /mnt/usb --compress zstd --prune-backups keep-last=3,keep-weekly=4
+  vzdump 100 --stdout --compress 0 | ssh other qmrestore - 100
 
 Exit status: 0 success, 255 any failure; if one VM fails, the remaining VMs are still backed up."
 )]
 pub(super) struct Cli {
+    /// IDs of the guests to back up, separated by blanks or commas
+    #[arg(required_unless_present_any = ["all", "exclude", "pool", "vmid"], value_parser = parse_vmids)]
+    vmids: Vec<Vmids>,
+    /// The same as an option
+    #[arg(long, value_name = "VMIDS", value_parser = parse_vmids)]
+    vmid: Vec<Vmids>,
+    /// Back up all guests on this node
+    #[arg(long, conflicts_with_all = ["vmids", "vmid"])]
+    all: bool,
+    /// Back up all guests on this node but these
+    #[arg(long, value_name = "VMIDS", value_parser = parse_vmids, conflicts_with_all = ["vmids", "vmid"])]
+    exclude: Vec<Vmids>,
+    /// Back up the guests of this pool that are on this node
+    #[arg(long, conflicts_with_all = ["vmids", "vmid", "all"])]
+    pool: Option<String>,
+    /// Do nothing unless this is the name of this node
+    #[arg(long)]
+    node: Option<String>,
+    /// Write the archive of one guest to standard output; --timeout limits a stall of its reader [default: 5m]
+    #[arg(long, conflicts_with_all = ["all", "exclude", "pool"])]
+    stdout: bool,
+    /// Print only warnings and errors
+    #[arg(long)]
+    quiet: bool,
+    #[command(flatten)]
+    options: Options,
     #[command(flatten)]
     pub(super) global: Global,
-    /// IDs of the guests to back up
-    #[arg(required_unless_present = "all")]
-    vmids: Vec<u32>,
-    /// Back up all guests on this node
-    #[arg(long, conflicts_with = "vmids", num_args = 0..=1, default_missing_value = "1", value_parser = ["0", "1"])]
-    all: Option<String>,
-    /// With --all: skip these VMs
-    #[arg(long, value_name = "VMIDS", value_delimiter = ',', requires = "all")]
-    exclude: Vec<u32>,
-    /// Backup mode for a running VM: snapshot and suspend keep it running; stop shuts it down and restarts it
-    #[arg(long, value_parser = ["snapshot", "suspend", "stop"], default_value = "snapshot")]
-    mode: String,
-    /// Minutes to wait for the VM to shut down in stop mode
-    #[arg(long, value_name = "MINUTES", default_value_t = 10)]
-    stopwait: u64,
-    /// Storage for the archives [default: local]
-    #[arg(long, default_value = "", hide_default_value = true, conflicts_with = "dumpdir")]
-    storage: String,
-    /// Directory to write the archives to
-    #[arg(long, value_name = "DIR")]
-    dumpdir: Option<std::path::PathBuf>,
-    /// Compression; 0 means none, 1 means lzo
-    #[arg(long, value_parser = ["0", "1", "gzip", "lzo", "zstd"], default_value = "0")]
-    compress: String,
-    /// Read bandwidth limit in KiB/s; 0 means unlimited
-    #[arg(long, value_name = "KIB", default_value_t = 0)]
-    bwlimit: u64,
-    /// Retention of the VM's older archives, such as keep-last=3,keep-daily=7 [default: from storage.cfg, or keep all]
-    #[arg(long, value_name = "KEEP", default_value = "", hide_default_value = true)]
-    prune_backups: String,
-    /// Notes to store with the archive; {{cluster}}, {{guestname}}, {{node}} and {{vmid}} are substituted
-    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
-    notes_template: String,
-    /// Protect the archives from pruning and deletion
-    #[arg(
-        long,
-        value_name = "0|1",
-        action = clap::ArgAction::Set,
-        num_args = 0..=1,
-        require_equals = true,
-        default_value = "false",
-        default_missing_value = "true",
-        value_parser = clap::builder::BoolishValueParser::new(),
-        hide_possible_values = true,
-        hide_default_value = true
-    )]
-    protected: bool,
-    /// Addresses or users that get the result through sendmail, separated by commas
-    #[arg(long, value_name = "RECIPIENTS")]
-    mailto: Option<String>,
-    /// When --mailto gets the result [default: always]
-    #[arg(long, value_name = "WHEN", value_parser = ["always", "failure"])]
-    mailnotification: Option<String>,
-    /// Whether the result goes to --mailto or to the matchers [default: auto, which is --mailto if that is set]
-    #[arg(long, value_name = "MODE", value_parser = ["auto", "legacy-sendmail", "notification-system"])]
-    notification_mode: Option<String>,
 }
+
+/// The VMIDs in one argument.
+type Vmids = Vec<u32>;
+
+fn parse_vmids(list: &str) -> Result<Vmids, &'static str> {
+    let vmids: Option<Vmids> = text::list(list).map(|vmid| vmid.parse().ok()).collect();
+    vmids.filter(|vmids| !vmids.is_empty()).ok_or("expected VMIDs, such as 100,101")
+}
+
+/// The options that only a stored archive has.
+const STORAGE_KEYS: [&str; 6] =
+    ["storage", "dumpdir", "prune-backups", "maxfiles", "notes-template", "protected"];
 
 /// An archive, as `-o json` prints it.
 #[derive(Debug, Serialize)]
@@ -98,36 +102,171 @@ struct Archive {
     file_bytes: u64,
 }
 
+/// What the responses have shown so far.
+#[derive(Default)]
+struct Seen {
+    /// The job has started on the node of the present guest.
+    job_start: Cell<bool>,
+    /// A line of any guest's log.
+    log: Cell<bool>,
+}
+
 pub(super) async fn dump(cli: Cli, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    let vmids = match cli.all.as_deref() {
-        Some("1") => {
-            let request = client.request(api::ListRequest {});
-            let guests = client.guests().list(request).await.map_err(client.failure())?.into_inner().guests;
-            guests.iter().map(|guest| guest.vmid).filter(|vmid| !cli.exclude.contains(vmid)).collect()
+    let settings = cli.options.settings()?;
+    if let Some(node) = &cli.node {
+        let response = client.cluster().get_node(client.request(GetNodeRequest {})).await;
+        let own = response.map_err(client.failure())?.into_inner().node_name;
+        if own != *node {
+            let problem = format!("nothing is backed up: --node is '{node}', and this is node '{own}'");
+            // A line that all nodes run is meant for one of them, but a name that none has is a mistake.
+            if cli.stdout || !is_node(client, node).await? {
+                return Err(Error::Parameters(vec![problem]));
+            }
+            if !cli.quiet {
+                remark("note", &problem);
+            }
+            return Ok(Exit::Success);
         }
-        _ => cli.vmids.clone(),
+    }
+    let vmids = select(&cli, client).await?;
+    if cli.stdout {
+        let [vmid] = vmids[..] else {
+            return Err(Error::Parameters(vec!["--stdout takes exactly one guest".to_owned()]));
+        };
+        for entry in settings.iter().filter(|entry| STORAGE_KEYS.contains(&entry.key.as_str())) {
+            remark("warning", &format!("--{} is ignored: --stdout stores and prunes nothing", entry.key));
+        }
+        stream::dump(client, api::DumpGuestRequest { vmid, settings, ..Default::default() }, cli.quiet)
+            .await?;
+    } else if cli.quiet && !out.is_json() {
+        run(&cli, &vmids, &settings, client, &mut Output::new(Format::Text, &mut std::io::sink())).await?;
+    } else {
+        run(&cli, &vmids, &settings, client, out).await?;
+    }
+    Ok(Exit::Success)
+}
+
+async fn is_node(client: &Client, name: &str) -> Result<bool, Error> {
+    let entries =
+        client.store().list("nodes").await.map_err(|error| client.failure()(error.into_status()))?;
+    Ok(entries.iter().any(|entry| entry.path.rsplit('/').next() == Some(name)))
+}
+
+async fn select(cli: &Cli, client: &Client) -> Result<Vec<u32>, Error> {
+    let (mut vmids, mut skipped) =
+        ([cli.vmids.concat(), cli.vmid.concat()].concat(), BTreeSet::from_iter(cli.exclude.concat()));
+    if vmids.is_empty() {
+        let response = client.guests().list(client.request(api::ListRequest {})).await;
+        vmids.extend(response.map_err(client.failure())?.into_inner().guests.iter().map(|guest| guest.vmid));
+    }
+    if let Some(pool) = &cli.pool {
+        let file =
+            client.store().get(USER_CFG).await.map_err(|error| client.failure()(error.into_status()))?;
+        let members = UserConfig::parse(&file.map(|file| file.content).unwrap_or_default()).pool(pool);
+        let unknown = format!("pool '{pool}' does not exist; 'pveum pool list' lists the pools");
+        let members = members.ok_or(Error::Parameters(vec![unknown]))?;
+        vmids.retain(|vmid| members.contains(&vmid.to_string()));
+    }
+    // A second backup of a guest would displace an older archive.
+    vmids.retain(|vmid| skipped.insert(*vmid));
+    if vmids.is_empty() && !cli.quiet {
+        remark("note", "no guest of this node is selected");
+    }
+    Ok(vmids)
+}
+
+/// The node of each guest. If that is unknown, the backup reports the cause.
+async fn owners(client: &Client) -> BTreeMap<u32, String> {
+    let guests = client.store().guests().await.unwrap_or_default();
+    guests.into_iter().map(|guest| (guest.vmid, guest.node)).collect()
+}
+
+/// Backs up the guests. Each node's hook script sees those of that node as one job.
+async fn run(
+    cli: &Cli,
+    vmids: &[u32],
+    settings: &[api::ConfigEntry],
+    client: &Client,
+    out: &mut Output<'_>,
+) -> Result<(), Error> {
+    let (mut open, mut failed, seen) = (BTreeSet::new(), None, Seen::default());
+    // Scripts search the log for the wording of these lines.
+    let log = |out: &mut Output<'_>, line: String| {
+        if seen.log.get() && !out.is_json() { out.line(&(), || line) } else { Ok(()) }
     };
-    let mut failed = None;
-    for vmid in vmids {
-        let Err(error) = one(&cli, vmid, client, out).await else { continue };
+    // Node by node, so that an interruption leaves no job open on another one.
+    let (placed, given, mut vmids) = (owners(client).await, vmids, vmids.to_vec());
+    vmids.sort_by_cached_key(|vmid| given.iter().position(|other| placed.get(other) == placed.get(vmid)));
+    for (index, vmid) in vmids.iter().copied().enumerate() {
+        let owners = owners(client).await;
+        let node = owners.get(&vmid);
+        let keeps_job_open = vmids[index + 1..].iter().any(|next| owners.get(next) == node);
+        let continues_job = open.remove(&node.cloned());
+        seen.job_start.set(continues_job);
+        let request = api::DumpGuestRequest {
+            vmid,
+            settings: settings.to_vec(),
+            continues_job,
+            keeps_job_open,
+            ..Default::default()
+        };
+        let result = one(cli, request, &seen, client, out).await;
+        if seen.job_start.get() && keeps_job_open {
+            open.insert(node.cloned());
+        }
+        let Err(error) = result else { continue };
         if error.is_broken_pipe() {
             return Err(error);
         }
+        // A broken pipe must not hide the failure.
+        let _ = log(out, format!("ERROR: Backup of VM {vmid} failed - {error}"));
+        let is_cancelled = matches!(&error, Error::Call(status) if has_reason(status, Reason::TaskCancelled));
         // The last one is reported at the end.
         if let Some(earlier) = failed.replace(error) {
-            crate::output::remark("error", &earlier.to_string());
+            remark("error", &earlier.to_string());
+        }
+        if is_cancelled {
+            break;
         }
     }
-    failed.map_or(Ok(Exit::Success), Err)
+    let outcome = if failed.is_some() { "with errors" } else { "successfully" };
+    let logged = log(out, format!("INFO: Backup job finished {outcome}"));
+    failed.map_or_else(|| Ok(logged?), Err)
 }
 
-async fn one(cli: &Cli, vmid: u32, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
-    let request = Request::new(wanted(cli, vmid)?);
-    let answers = client.archives().backup(request).await.map_err(client.failure())?.into_inner();
-    let read = |answer: api::BackupResponse| (answer.event, answer.archive);
-    let archive = follow(client, vmid, answers, read, out).await?;
+async fn one(
+    cli: &Cli,
+    request: api::DumpGuestRequest,
+    seen: &Seen,
+    client: &Client,
+    out: &mut Output<'_>,
+) -> Result<(), Error> {
+    let vmid = request.vmid;
+    let note = |event: Option<api::TaskEvent>| event.inspect(|_| seen.log.set(true));
+    let archive = match ArchiveServiceClient::new(client.channel()).dump_guest(request.clone()).await {
+        Err(status) if status.code() == Code::Unimplemented && cli.options.script.is_none() => {
+            let (request, lacking) = for_older_node(vmid, &request.settings)?;
+            for key in lacking {
+                remark(
+                    "warning",
+                    &format!("--{key} is ignored for guest {vmid}: its node runs an older release"),
+                );
+            }
+            let responses = client.archives().backup(request).await.map_err(client.failure())?.into_inner();
+            let read = |response: api::BackupResponse| (note(response.event), response.archive);
+            follow(client, vmid, responses, read, out).await?
+        }
+        response => {
+            let read = |response: api::DumpGuestResponse| {
+                seen.job_start.update(|started| started || response.job_started);
+                (note(response.event), response.archive)
+            };
+            follow(client, vmid, response.map_err(outdated(client, "--script"))?.into_inner(), read, out)
+                .await?
+        }
+    };
     if let Some(warning) = missing_protection(cli, &archive) {
-        crate::output::remark("warning", &warning);
+        remark("warning", &warning);
     }
     let api::Archive { path, volume_id, file_bytes, node, .. } = archive;
     let text = format!("INFO: finished backup of VM {vmid}: {path} on node {node}");
@@ -138,52 +277,10 @@ async fn one(cli: &Cli, vmid: u32, client: &Client, out: &mut Output<'_>) -> Res
 /// The warning for a node that has ignored `--protected`.
 fn missing_protection(cli: &Cli, archive: &api::Archive) -> Option<String> {
     let api::Archive { node, path, protected, .. } = archive;
-    (cli.protected && !protected).then(|| {
+    (cli.options.protected == Some(true) && !protected).then(|| {
         format!(
             "the archive is not protected, as node {node} runs release 0.1.0; create {path}.protected there"
         )
-    })
-}
-
-fn wanted(cli: &Cli, vmid: u32) -> Result<api::BackupRequest, Error> {
-    let directory = match &cli.dumpdir {
-        None => String::new(),
-        Some(directory) => {
-            let whole = std::path::absolute(directory);
-            let whole = whole.map_err(|source| Error::ReadInput { path: directory.clone(), source })?;
-            whole.to_string_lossy().into_owned()
-        }
-    };
-    let mode = match cli.mode.as_str() {
-        "stop" => BackupMode::Stop,
-        "suspend" => BackupMode::Suspend,
-        _ => BackupMode::Snapshot,
-    };
-    let compression = match cli.compress.as_str() {
-        "gzip" => Compression::Gzip,
-        "zstd" => Compression::Zstd,
-        "lzo" | "1" => Compression::Lzo,
-        _ => Compression::Unspecified,
-    };
-    let notification = [
-        ("mailto", &cli.mailto),
-        ("mailnotification", &cli.mailnotification),
-        ("notification-mode", &cli.notification_mode),
-    ]
-    .into_iter()
-    .filter_map(|(key, value)| Some(api::ConfigEntry { key: key.to_owned(), value: value.clone()? }));
-    Ok(api::BackupRequest {
-        vmid,
-        mode: mode.into(),
-        storage: cli.storage.clone(),
-        directory,
-        compression: compression.into(),
-        bytes_per_second: cli.bwlimit.saturating_mul(1024),
-        prune_backups: cli.prune_backups.clone(),
-        notes: cli.notes_template.clone(),
-        stop_timeout_ms: cli.stopwait.saturating_mul(60_000),
-        protected: cli.protected,
-        notification: notification.collect(),
     })
 }
 
@@ -203,19 +300,33 @@ mod tests {
         assert_eq!([warning("vzdump 100 --protected", true), warning("vzdump 100", false)], [None, None]);
     }
 
+    fn parse(line: &str) -> Result<Cli, clap::Error> {
+        Cli::try_parse_from(crate::program::normalised::<Cli>(line.split(' ').map(Into::into))?)
+    }
+
+    fn older_request(line: &str) -> api::BackupRequest {
+        for_older_node(100, &parse(line).unwrap().options.settings().unwrap()).unwrap().0
+    }
+
     #[test]
     fn the_options_of_the_original_are_understood() {
-        let line = "vzdump 100 101 --mode stop --compress zstd --storage nfs --bwlimit 100 --prune-backups keep-last=2";
-        let cli = Cli::try_parse_from(line.split(' ')).unwrap();
-        assert_eq!(cli.vmids, [100, 101]);
-        let wanted = wanted(&cli, 100).unwrap();
-        assert_eq!((wanted.mode(), wanted.compression()), (BackupMode::Stop, Compression::Zstd));
+        let line = "vzdump 100 101,102 --mode stop --compress zstd --storage nfs --bwlimit 100 --prune-backups keep-last=2";
+        assert_eq!(parse(line).unwrap().vmids.concat(), [100, 101, 102]);
+        let wanted = older_request(line);
+        assert_eq!((wanted.mode(), wanted.compression()), (api::BackupMode::Stop, api::Compression::Zstd));
         assert_eq!((wanted.bytes_per_second, wanted.prune_backups.as_str()), (102_400, "keep-last=2"));
-        assert!(Cli::try_parse_from(["vzdump", "--all", "1", "--exclude", "100,101"]).is_ok());
+        assert!(parse("vzdump --all 1 --exclude 100,101").is_ok());
+        assert_eq!(parse("vzdump --quiet 1 --all 0 100 --stdout 0").unwrap().vmids.concat(), [100]);
         for bad in
-            ["vzdump", "vzdump --all 1 100", "vzdump 100 --storage a --dumpdir /b", "vzdump 100 --mode fast"]
+            ["", " ,", " --all 1 100", " 100 --storage a --dumpdir /b", " 100 --mode fast", " --all --stdout"]
         {
-            assert!(Cli::try_parse_from(bad.split(' ')).is_err(), "{bad}");
+            assert!(parse(&format!("vzdump{bad}")).is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn an_older_node_prunes_no_more_than_the_options_allow() {
+        assert_eq!(older_request("vzdump 100 --maxfiles 7").prune_backups, "keep-last=7");
+        assert_eq!(older_request("vzdump 100 --maxfiles 1 --remove 0").prune_backups, "keep-all=1");
     }
 }

@@ -80,13 +80,19 @@ pub(crate) async fn follow_with<T, E>(
             return Ok(end);
         }
         match event.and_then(|event| event.event) {
-            Some(Event::Message(message)) => {
-                out.line(&Line::Message { message: &message }, || format!("INFO: {message}"))?
-            }
+            Some(Event::Message(message)) => match warning(&message) {
+                Some(text) => crate::output::remark("warning", text),
+                None => out.line(&Line::Message { message: &message }, || format!("INFO: {message}"))?,
+            },
             Some(Event::Progress(progress)) => tell(&progress, &mut told, out)?,
             None => {}
         }
     }
+}
+
+/// The text of a message that is a warning.
+pub(super) fn warning(message: &str) -> Option<&str> {
+    message.strip_prefix("WARN: ")
 }
 
 async fn cancel(client: &Client, vmid: u32) -> Result<(), Status> {

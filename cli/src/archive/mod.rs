@@ -2,11 +2,16 @@
 
 mod dump;
 mod follow;
+mod options;
 mod restore;
+pub(crate) mod stream;
 
 use std::{ffi::OsString, process::ExitCode};
 
 use clap::CommandFactory as _;
+use quorate_daemon::status;
+use quorate_types::Reason;
+use tonic::{Code, Status};
 
 pub(crate) use follow::{follow, follow_with};
 pub(crate) use restore::{archive, check_trust_supported};
@@ -25,14 +30,35 @@ pub(crate) fn commands() -> [clap::Command; 2] {
     [dump::Cli::command(), restore::Cli::command()]
 }
 
+/// Like [`Client::failure`], for a call that a node of an older release lacks.
+pub(crate) fn outdated(client: &Client, feature: &str) -> impl Fn(Status) -> Error {
+    move |status| {
+        if status.code() != Code::Unimplemented {
+            return client.failure()(status);
+        }
+        let message =
+            format!("the node runs an older release, which lacks {feature}; upgrade it; nothing was changed");
+        status::plain(Code::FailedPrecondition, Reason::NodeOutdated, message).into()
+    }
+}
+
+/// Reads the single argument `help` as `--help`.
+fn with_help(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
+    let mut arguments = Vec::from_iter(arguments);
+    if arguments.len() == 2 && arguments[1] == "help" {
+        arguments[1] = "--help".into();
+    }
+    arguments
+}
+
 /// Runs `vzdump` with these arguments, the program's name first.
 pub fn vzdump(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
-    program::main::<dump::Cli>(arguments)
+    program::main::<dump::Cli>(with_help(arguments))
 }
 
 /// Runs `qmrestore` with these arguments, the program's name first.
 pub fn qmrestore(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
-    program::main::<restore::Cli>(arguments)
+    program::main::<restore::Cli>(with_help(arguments))
 }
 
 impl Program for dump::Cli {

@@ -6,7 +6,7 @@ use quorate_types::Reason;
 use serde_json::json;
 use tonic::{Code, Request};
 
-use super::follow;
+use super::{follow, stream};
 use crate::{client::Client, error::Error, exit::Exit, global::Global, output::Output};
 
 /// Restore a VM from a vzdump archive, including one made by Proxmox VE.
@@ -23,13 +23,14 @@ Examples:
   qmrestore /var/lib/vz/dump/vzdump-qemu-100-2026_12_17-18_00_00.vma.zst 7100
   qmrestore local:backup/vzdump-qemu-100-2026_12_17-18_00_00.vma.zst 101 --unique
   qmrestore vzdump-qemu-100-2026_12_17-18_00_00.vma.zst 100 --force --storage fast
+  ssh pve vzdump 100 --stdout | qmrestore - 100
 
 Exit status: 0 success, 255 any failure."
 )]
 pub(super) struct Cli {
     #[command(flatten)]
     pub(super) global: Global,
-    /// Archive to restore: a file path or STORAGE:backup/NAME
+    /// Archive to restore: a file path, STORAGE:backup/NAME, or - for standard input
     archive: String,
     /// ID of the restored VM
     vmid: u32,
@@ -70,13 +71,17 @@ pub(super) async fn restore(cli: Cli, client: &Client, out: &mut Output<'_>) -> 
         entries: Vec::new(),
         trust_archive: cli.trust_archive,
     };
-    if request.trust_archive {
-        check_trust_supported(client).await?;
+    if cli.archive == stream::STDIN {
+        stream::restore(client, api::GuestType::VirtualMachine, request, out).await?;
+    } else {
+        if request.trust_archive {
+            check_trust_supported(client).await?;
+        }
+        let answers =
+            client.archives().restore(Request::new(request)).await.map_err(client.failure())?.into_inner();
+        let read = |answer: api::RestoreResponse| (answer.event, Some(answer.vmid).filter(|vmid| *vmid != 0));
+        follow(client, vmid, answers, read, out).await?;
     }
-    let answers =
-        client.archives().restore(Request::new(request)).await.map_err(client.failure())?.into_inner();
-    let read = |answer: api::RestoreResponse| (answer.event, Some(answer.vmid).filter(|vmid| *vmid != 0));
-    follow(client, vmid, answers, read, out).await?;
     out.line(&json!({ "event": "restored", "vmid": vmid }), || format!("INFO: restored VM {vmid}"))?;
     Ok(Exit::Success)
 }

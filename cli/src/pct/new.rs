@@ -3,13 +3,16 @@
 use std::{io, time::Duration};
 
 use quorate_daemon::client::deadline;
-use quorate_formats::guest::container::{Mount, ROOTFS};
+use quorate_formats::{
+    guest::container::{Mount, ROOTFS},
+    settings,
+};
 use quorate_proto::guest::v1::{self as api, ConfigEntry};
 use serde_json::json;
 
 use super::commands::CONTAINER;
 use crate::{
-    archive::{archive, check_trust_supported, follow},
+    archive::{archive, check_trust_supported, follow, stream},
     client::Client,
     error::Error,
     exit::Exit,
@@ -24,8 +27,8 @@ const UNPACK: Duration = Duration::from_secs(30 * 60);
 ///
 /// The root file system is a new volume, specified as --rootfs STORAGE:SIZE in GiB (default: 4 GiB on --storage).
 #[derive(Debug, clap::Args)]
-#[command(after_long_help = "\
-Options besides the configuration keys, which 'pct set --help' lists:
+#[command(after_long_help = settings::help(&settings::CONTAINER) + "
+Options besides the configuration keys:
   --storage STORAGE        Storage for volumes that name none (default: local)
   --password [PASSWORD]    Password of root; prompts if it is omitted
   --ssh-public-keys FILE   Public SSH keys of root, one per line
@@ -62,11 +65,12 @@ Options besides the configuration keys:
 
 Examples:
   pct restore 101 local:backup/vzdump-lxc-101-2026_12_17-18_00_00.tar.zst --force
-  pct restore 102 vzdump-lxc-101-2026_12_17-18_00_00.tar.zst --storage fast --rootfs 16 --unique")]
+  pct restore 102 vzdump-lxc-101-2026_12_17-18_00_00.tar.zst --storage fast --rootfs 16 --unique
+  ssh pve vzdump 101 --stdout | pct restore 101 -")]
 pub(crate) struct RestoreArgs {
     /// ID of the restored container
     vmid: u32,
-    /// Archive to restore: a file path or STORAGE:backup/NAME
+    /// Archive to restore: a file path, STORAGE:backup/NAME, or - for standard input
     archive: String,
     /// Settings that replace those of the archive, as --KEY VALUE; also --storage, --unique, --force and --start
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "OPTIONS")]
@@ -212,13 +216,32 @@ pub(super) async fn restore(args: RestoreArgs, client: &Client, out: &mut Output
         start: options.start,
         entries: options.entries,
     };
-    if request.trust_archive {
-        check_trust_supported(client).await?;
+    if args.archive == stream::STDIN {
+        let api::RestoreContainerRequest {
+            storage, unique, force, start, entries, pool, trust_archive, ..
+        } = request;
+        let options = api::RestoreRequest {
+            vmid,
+            storage,
+            unique,
+            force,
+            start,
+            entries,
+            pool,
+            trust_archive,
+            ..Default::default()
+        };
+        stream::restore(client, CONTAINER, options, out).await?;
+    } else {
+        if request.trust_archive {
+            check_trust_supported(client).await?;
+        }
+        let responses =
+            client.containers().restore_container(request).await.map_err(client.failure())?.into_inner();
+        let read =
+            |response: api::RestoreContainerResponse| (response.event, (response.vmid != 0).then_some(()));
+        follow(client, vmid, responses, read, out).await?;
     }
-    let responses =
-        client.containers().restore_container(request).await.map_err(client.failure())?.into_inner();
-    let read = |response: api::RestoreContainerResponse| (response.event, (response.vmid != 0).then_some(()));
-    follow(client, vmid, responses, read, out).await?;
     out.line(&json!({ "event": "restored", "vmid": vmid }), || format!("INFO: restored container {vmid}"))?;
     Ok(Exit::Success)
 }

@@ -63,6 +63,8 @@ pub(crate) struct Task {
 pub(crate) struct ProgressSink {
     send: Arc<dyn Fn(TaskEvent) + Send + Sync>,
     recorded: Option<quorate_task::Task>,
+    /// Precedes each ordinary line in the recorded task.
+    level: &'static str,
 }
 
 /// The progress of a copy.
@@ -245,7 +247,28 @@ impl Drop for Task {
 impl ProgressSink {
     /// Passes events to `send`, which must not block.
     pub(crate) fn new(send: impl Fn(TaskEvent) + Send + Sync + 'static) -> Self {
-        Self { send: Arc::new(send), recorded: quorate_task::current() }
+        Self { send: Arc::new(send), recorded: quorate_task::current(), level: "" }
+    }
+
+    /// Starts the recorded lines with their level, as in the log of vzdump.
+    pub(crate) fn with_levels(self) -> Self {
+        Self { level: "INFO: ", ..self }
+    }
+
+    /// Writes a line to the recorded task only.
+    pub(crate) fn record(&self, message: &str) {
+        self.recorded.iter().for_each(|task| task.log(&format!("{}{message}", self.level)));
+    }
+
+    /// Like [`Self::record`], for an error.
+    pub(crate) fn record_error(&self, message: &str) {
+        self.recorded.iter().for_each(|task| task.log(&format!("ERROR: {message}")));
+    }
+
+    /// Sends a warning, which the task's exit status counts.
+    pub(crate) fn warn(&self, message: &str) {
+        self.recorded.iter().for_each(|task| task.warn(message));
+        self.send(TaskEvent { event: Some(Event::Message(format!("WARN: {message}"))) });
     }
 
     /// Sends an event to the caller only.
@@ -256,9 +279,7 @@ impl ProgressSink {
     /// Sends a line of task output.
     pub(crate) fn log(&self, message: impl Into<String>) {
         let message = message.into();
-        if let Some(task) = &self.recorded {
-            task.log(&message);
-        }
+        self.record(&message);
         self.send(TaskEvent { event: Some(Event::Message(message)) });
     }
 }

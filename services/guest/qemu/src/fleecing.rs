@@ -10,16 +10,10 @@
 //!
 //! After a crash of guestd, its successor finds leftover nodes by name and removes them.
 
-use std::{
-    collections::BTreeSet,
-    fs,
-    os::unix::fs::OpenOptionsExt as _,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{collections::BTreeSet, fs, os::unix::fs::OpenOptionsExt as _, path::PathBuf, sync::Arc};
 
 use guestd_volumes::Volumes;
-use quorate_formats::guest::{references::Disk, state_disk::EFI};
+use quorate_formats::guest::state_disk::EFI;
 use serde_json::{Value, json};
 
 use crate::{error::Error, vm::Vm};
@@ -42,30 +36,38 @@ pub struct Export {
     pub directory: PathBuf,
 }
 
+/// A disk to export.
+#[derive(Debug, Clone)]
+pub struct Disk {
+    /// Its key.
+    pub key: String,
+    /// Its size.
+    pub bytes: u64,
+    /// The directory for its fleecing image.
+    pub directory: PathBuf,
+}
+
 /// Inserts the filters and exports these disks. On failure, the VM is left unchanged.
-///
-/// The directory `scratch` takes the fleecing images of disks that are not files.
-pub async fn start(
-    volumes: &Volumes,
-    vm: &Arc<Vm>,
-    disks: &[Disk],
-    scratch: &Path,
-) -> Result<Vec<Export>, Error> {
-    let started = try_start(volumes, vm, disks, scratch).await;
+pub async fn start(volumes: &Volumes, vm: &Arc<Vm>, disks: &[Disk]) -> Result<Vec<Export>, Error> {
+    let started = try_start(volumes, vm, disks).await;
     if started.is_err() {
         teardown(vm).await?;
     }
     started
 }
 
-async fn try_start(volumes: &Volumes, vm: &Vm, disks: &[Disk], scratch: &Path) -> Result<Vec<Export>, Error> {
+async fn try_start(volumes: &Volumes, vm: &Vm, disks: &[Disk]) -> Result<Vec<Export>, Error> {
     let (socket, mut exports) = (vm.directory.join("disks.sock"), Vec::new());
     for disk in disks {
-        let directory = add_fleecing_image(volumes, vm, disk, scratch).await?;
-        exports.push(Export { key: disk.key.clone(), socket: socket.clone(), directory });
+        add_fleecing_image(volumes, vm, disk).await?;
+        exports.push(Export {
+            key: disk.key.clone(),
+            socket: socket.clone(),
+            directory: disk.directory.clone(),
+        });
         let slot = &disk.key;
         let filter = json!({
-            "driver": "copy-before-write", "node-name": format!("{FILTER_NODE}{slot}"), "file": disk.block_node(),
+            "driver": "copy-before-write", "node-name": format!("{FILTER_NODE}{slot}"), "file": format!("drive-{slot}"),
             "target": format!("{FLEECING_NODE}{slot}"), "on-cbw-error": "break-snapshot", "cbw-timeout": CBW_TIMEOUT_SECONDS,
         });
         vm.execute("blockdev-add", filter).await?;
@@ -98,26 +100,18 @@ async fn try_start(volumes: &Volumes, vm: &Vm, disks: &[Disk], scratch: &Path) -
     Ok(exports)
 }
 
-/// Adds a sparse fleecing image next to the disk's file, where speed and free space are the same, or else in `scratch`.
-/// Returns its directory.
-async fn add_fleecing_image(
-    volumes: &Volumes,
-    vm: &Vm,
-    disk: &Disk,
-    scratch: &Path,
-) -> Result<PathBuf, Error> {
-    let image = volumes.check_volume(&disk.volume).await?;
+/// Adds a sparse fleecing image.
+async fn add_fleecing_image(volumes: &Volumes, vm: &Vm, disk: &Disk) -> Result<(), Error> {
     // Not a valid name of a volume or an archive, so it is never listed before it is unlinked.
     let name = format!(".{FLEECING_NODE}{}-{}", vm.vmid, disk.key);
-    let directory = image.path.parent().filter(|_| disk.volume.is_file()).unwrap_or(scratch).to_owned();
-    let path = directory.join(name);
+    let (path, bytes) = (disk.directory.join(name), disk.bytes);
     let (place, file) = (volumes.storages.place_of(&path).await, path.clone());
     let create = move || {
         // Replace an existing file or symbolic link instead of following it.
         let _ = fs::remove_file(&file);
         let mut options = fs::OpenOptions::new();
         let made = options.write(true).create_new(true).mode(0o600).open(&file);
-        made.and_then(|made| made.set_len(image.virtual_bytes)).map_err(Error::file(&file))
+        made.and_then(|made| made.set_len(bytes)).map_err(Error::file(&file))
     };
     let node = json!({
         "driver": "file", "node-name": format!("{FLEECING_NODE}{}", disk.key), "filename": path, "discard": "unmap",
@@ -128,7 +122,7 @@ async fn add_fleecing_image(
         failed => failed,
     };
     let removed = place.io_as(move || fs::remove_file(&path).map_err(Error::file(&path))).await;
-    opened.and(removed).map(|()| directory)
+    opened.and(removed)
 }
 
 /// Points a device's `drive` property at a block node. QEMU aborts if it already points there, which is the case when guestd

@@ -1,74 +1,62 @@
-//! One attempt of a scheduled backup: the same task as that of `vzdump`.
+//! The tasks of a scheduled job: one for each attempt on a guest, and one for the last phase of its hook script.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
-use guest_core::schedule::Ending;
+use guest_core::schedule::{Ending, RunId};
+use parking_lot::Mutex;
 use quorate_daemon::telemetry::chain;
-use quorate_formats::jobs::BackupOptions;
-use quorate_proto::guest::v1::{BackupMode, BackupRequest, Compression};
+use quorate_formats::jobs::NOTIFICATION_KEYS;
 use quorate_task::{ROOT, Spec};
-use quorate_types::Vmid;
 use tracing::Instrument as _;
 
 use crate::{
+    checks::access::Access,
     error::Error,
-    ops::backup,
+    ops::backup::{
+        job::{Job, is_blocked},
+        plan::Plan,
+    },
     registry::Guests,
-    task::{ProgressSink, Task},
+    task::ProgressSink,
 };
 
 /// The most characters of an error that are stored.
 const DETAIL_MAX: usize = 500;
 
-/// The request for one guest of a job.
-pub(super) fn request(vmid: Vmid, options: &BackupOptions) -> BackupRequest {
-    let mode = match options.mode.as_str() {
-        "stop" => BackupMode::Stop,
-        "suspend" => BackupMode::Suspend,
-        _ => BackupMode::Snapshot,
-    };
-    let compression = match options.compress.as_str() {
-        "gzip" => Compression::Gzip,
-        "zstd" => Compression::Zstd,
-        "lzo" | "1" => Compression::Lzo,
-        _ => Compression::Unspecified,
-    };
-    BackupRequest {
-        vmid: vmid.get(),
-        mode: mode.into(),
-        storage: options.storage.clone(),
-        directory: options.directory.clone(),
-        compression: compression.into(),
-        bytes_per_second: u64::from(options.kib_per_second) << 10,
-        prune_backups: options.prune_backups.clone(),
-        notes: options.notes.clone(),
-        stop_timeout_ms: u64::from(options.stop_wait_minutes) * 60_000,
-        protected: options.is_protected,
-        // A scheduled run is reported from its job's record.
-        notification: Vec::new(),
-    }
-}
+/// The jobs whose hook script has seen their start but not their end, by ID and scheduled time.
+pub(super) type OpenJobs = Arc<Mutex<BTreeMap<(String, i64), Plan>>>;
 
-/// Backs up the guest.
-pub(super) async fn run(guests: Arc<Guests>, request: BackupRequest) -> Ending {
+/// Backs up the guest with the settings of its job.
+pub(super) async fn run(
+    guests: Arc<Guests>,
+    id: RunId,
+    settings: Vec<(String, String)>,
+    open: OpenJobs,
+) -> Ending {
+    let (vmid, key) = (id.vmid, (id.job, id.event));
     let backup = async {
-        let mut task = Task::begin(&guests, Vmid::try_from(request.vmid)?, ProgressSink::new(|_| ()))?;
-        backup::run::backup(&guests, &mut task, &request).await
+        let plan = Plan::new(&guests, settings, Access::Full).await?;
+        let mut job = Job::new(&guests, plan.clone(), vec![vmid], ProgressSink::new(|_| ()));
+        if plan.script().is_some() && !open.lock().contains_key(&key) {
+            job.start().await?;
+            open.lock().insert(key, plan);
+        }
+        let result = job.backup(vmid).await;
+        if let Some(error) = result.as_ref().err().filter(|error| !is_blocked(error)) {
+            job.announce();
+            job.log_failure(vmid, error);
+        }
+        job.conclude(result, Ok(()))
     };
     let detail = |error: &Error| chain(error).chars().take(DETAIL_MAX).collect();
-    let span = tracing::info_span!("backup.scheduled", vmid = request.vmid);
-    let recorded = guests.recorder.begin(Spec::new("vzdump", request.vmid), ROOT).await;
+    let span = tracing::info_span!("backup.scheduled", vmid = vmid.get());
+    // A scheduled run is reported from its job's record.
+    let recorded = guests.recorder.begin(Spec::new("vzdump", vmid), ROOT).await;
     let result = recorded.scope(backup).instrument(span).await;
     let ending = match &result {
         Ok(archive) if archive.volume_id.is_empty() => Ending::Succeeded(archive.path.clone()),
         Ok(archive) => Ending::Succeeded(archive.volume_id.clone()),
-        // These come before the guest is locked or touched.
-        Err(
-            error @ (Error::Locked { .. }
-            | Error::TaskRunning(_)
-            | Error::OnOtherNode { .. }
-            | Error::GuestUnknown(_)),
-        ) => Ending::Blocked(detail(error)),
+        Err(error) if is_blocked(error) => Ending::Blocked(detail(error)),
         Err(error) => Ending::Failed(detail(error)),
     };
     match result {
@@ -76,4 +64,19 @@ pub(super) async fn run(guests: Arc<Guests>, request: BackupRequest) -> Ending {
         Err(error) => drop(recorded.fail(error.into()).await),
     }
     ending
+}
+
+/// Runs the hook phase `job-end`.
+pub(super) async fn close(guests: Arc<Guests>, id: String, plan: Plan) {
+    let notify =
+        NOTIFICATION_KEYS.into_iter().filter_map(|key| Some((key.to_owned(), plan.get(key)?.to_owned())));
+    // The backups have been reported already.
+    let notify = Some(notify.chain([("only-failure".to_owned(), "1".to_owned())]).collect());
+    let summary = format!("INFO: ending backup job '{id}'");
+    let recorded = guests.recorder.begin(Spec { summary, notify, ..Spec::new("vzdump", "") }, ROOT).await;
+    let end = async { Job::new(&guests, plan, Vec::new(), ProgressSink::new(|_| ())).end().await };
+    match recorded.scope(end).await {
+        Ok(()) => recorded.finish(Ok(())).await,
+        Err(error) => drop(recorded.fail(error.into()).await),
+    }
 }

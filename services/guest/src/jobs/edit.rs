@@ -15,14 +15,17 @@ use quorate_proto::guest::v1::{ConfigEntry, SetBackupJobRequest, SetBackupJobRes
 use quorate_types::Vmid;
 
 use super::view::pool_members;
-use crate::{checks::access::Access, error::Error, ops::configure::change::digest, registry::Guests};
+use crate::{
+    checks::access::Access,
+    error::Error,
+    ops::{backup::plan::ROOT_KEYS, configure::change::digest},
+    registry::Guests,
+};
 
 /// Attempts of a change that conflicts with another one.
 const ATTEMPTS: usize = 8;
 /// The section type of a backup job.
 const KIND: &str = "vzdump";
-/// The keys that name host paths.
-const RESERVED: [&str; 3] = ["dumpdir", "tmpdir", "script"];
 /// The keys of each way to select guests.
 const SELECTORS: [&[&str]; 3] = [&["vmid"], &["pool"], &["all", "exclude"]];
 
@@ -149,7 +152,7 @@ fn set(text: &str, request: &SetBackupJobRequest, access: Access) -> Result<Stri
         }
         section.set(key, value);
     }
-    if let Some(key) = RESERVED.into_iter().find(|key| section.get(key).is_some()) {
+    if let Some(key) = ROOT_KEYS.into_iter().find(|key| section.get(key).is_some()) {
         access.require_root(key, "only root can change a backup job that names a host path")?;
     }
     let text = file.to_string();

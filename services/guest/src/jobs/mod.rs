@@ -10,6 +10,7 @@
 //! | `list.rs` | `pvesm jobs` |
 //! | `edit.rs` | changes of `jobs.cfg` |
 //! | `one_time.rs` | a job that runs once, on request |
+//! | `single.rs` | the same for one guest |
 
 mod attempt;
 pub(crate) mod edit;
@@ -17,6 +18,7 @@ mod findings;
 pub(crate) mod list;
 pub(crate) mod one_time;
 mod report;
+pub(crate) mod single;
 mod view;
 
 use std::{
@@ -39,7 +41,10 @@ use self::{
 };
 use crate::{error::Error, registry::Guests};
 
-pub(crate) use self::{findings::JobCheck, report::JobMetrics};
+pub(crate) use self::{
+    findings::{JobCheck, note_manual_backup},
+    report::JobMetrics,
+};
 
 /// The longest pause between two rounds. It bounds how late the other nodes' results and absences are noticed.
 const INTERVAL: Duration = Duration::from_secs(30);
@@ -61,6 +66,9 @@ struct Driver {
     records: Records,
     reporter: Reporter,
     active: Option<Active>,
+    open: attempt::OpenJobs,
+    /// The end of an open job, for which the next backup waits.
+    closing: Option<JoinHandle<()>>,
     has_jobs: bool,
 }
 
@@ -72,6 +80,8 @@ pub(crate) async fn run(guests: Arc<Guests>, stopping: CancellationToken, ended:
         records: Records::default(),
         reporter: Reporter::default(),
         active: None,
+        open: attempt::OpenJobs::default(),
+        closing: None,
         has_jobs: false,
         guests,
     };
@@ -134,7 +144,10 @@ impl Driver {
 
         let mut is_settled = self.record_ending().await?;
         is_settled &= self.review(&view).await?;
-        if may_start && self.active.is_none() {
+        if self.active.is_none() && self.closing.is_none() {
+            self.close_next(&view);
+        }
+        if may_start && self.active.is_none() && self.closing.is_none() {
             is_settled &= self.start_next(&view).await?;
         }
         guests.metrics.jobs.set(&view, &self.records);
@@ -148,8 +161,13 @@ impl Driver {
         Ok(next.map_or(INTERVAL, until).min(if is_settled { INTERVAL } else { RETRY_DELAY }))
     }
 
-    /// Returns when the running backup ends. Cancel-safe.
+    /// Returns when the running backup or hook script ends. Cancel-safe.
     async fn backup_ended(&mut self) {
+        if let Some(closing) = &mut self.closing {
+            let _ = closing.await;
+            self.closing = None;
+            return;
+        }
         let Some(Active::Running(id, task)) = &mut self.active else { return std::future::pending().await };
         let ending = task.await.unwrap_or_else(|error| Ending::Failed(format!("internal error: {error}")));
         self.active = Some(Active::Ended(id.clone(), ending));
@@ -188,17 +206,30 @@ impl Driver {
         Ok(is_settled)
     }
 
+    /// Ends an open job for which no guest of this node is queued.
+    fn close_next(&mut self, view: &View) {
+        let is_over = |(job, event): &(String, i64)| {
+            let own = self.records.of(view).filter(|(guest, _)| guest.node == self.guests.node);
+            let mut runs = own.filter_map(|(_, record)| record.jobs.get(job)?.run.as_ref());
+            self.scheduler.job(job).is_none() || !runs.any(|run| run.event == *event)
+        };
+        let over = self.open.lock().extract_if(.., |key, _| is_over(key)).next();
+        self.closing =
+            over.map(|((job, _), plan)| tokio::spawn(attempt::close(self.guests.clone(), job, plan)));
+    }
+
     async fn start_next(&mut self, view: &View) -> Result<bool, Error> {
         let Some(id) = self.scheduler.next_run(self.records.of(view)) else { return Ok(true) };
-        let (Some(job), Some(record)) = (self.scheduler.job(&id.job), self.records.get(id.vmid)) else {
+        let job = view.definitions.iter().flatten().find(|job| job.id == id.job);
+        let (Some(job), Some(record)) = (job, self.records.get(id.vmid)) else {
             return Ok(true);
         };
-        let (request, claimed) = (attempt::request(id.vmid, &job.options), self.scheduler.claim(record, &id));
+        let (settings, claimed) = (job.settings.clone(), self.scheduler.claim(record, &id));
         match self.records.write(&self.guests, id.vmid, claimed).await {
             Ok(true) => {
                 tracing::info!(job = id.job, vmid = id.vmid.get(), "starting a scheduled backup");
-                self.active =
-                    Some(Active::Running(id, tokio::spawn(attempt::run(self.guests.clone(), request))));
+                let attempt = attempt::run(self.guests.clone(), id.clone(), settings, self.open.clone());
+                self.active = Some(Active::Running(id, tokio::spawn(attempt)));
                 Ok(true)
             }
             Ok(false) => Ok(false),

@@ -2,29 +2,33 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use quorate_daemon::telemetry::chain;
 use quorate_formats::{
     jobs::NOTIFICATION_KEYS,
     settings::{JOBS, Support, excerpt},
 };
-use quorate_proto::guest::v1::{Archive, BackupRequest, ConfigEntry, RunBackupJobRequest};
+use quorate_proto::guest::v1::{Archive, ConfigEntry, RunBackupJobRequest, TaskEvent, task_event::Event};
 use quorate_types::Vmid;
 
 use super::view::pool_members;
 use crate::{
+    checks::access::Access,
     error::Error,
-    ops::backup,
+    ops::backup::{
+        job::Job,
+        plan::{Plan, check_settings},
+    },
     registry::Guests,
-    task::{ProgressSink, Task},
+    task::ProgressSink,
 };
 
 /// Backs up the selected guests of this node.
 pub(crate) async fn run(
     guests: &Arc<Guests>,
     request: RunBackupJobRequest,
+    access: Access,
     progress: ProgressSink,
 ) -> Result<Vec<Archive>, Error> {
-    let remarks = request.hints.iter().map(check_hint).collect::<Result<Vec<_>, _>>()?;
+    let further = further_settings(&request, access)?;
     let (local, skipped) = select(guests, &request).await?;
     let options = request.options.unwrap_or_default();
     check_notification(&options.notification)?;
@@ -34,28 +38,38 @@ pub(crate) async fn run(
             reason: "expected 0; use vmids".to_owned(),
         });
     }
-    progress.log(format!("starting a backup job for {} guest(s) on node {}", local.len(), guests.node));
+    let plan = Plan::of_request(guests, &options, further, access).await?;
+    let mut job = Job::new(guests, plan, local.iter().copied().collect(), progress);
+    job.announce();
     if skipped > 0 {
-        progress.log(format!("skipping {skipped} guest(s) of other nodes"));
+        job.progress.log(format!("skipping {skipped} guest(s) of other nodes"));
     }
-    remarks.into_iter().flatten().for_each(|remark| progress.log(remark));
+    if local.is_empty() {
+        job.progress.log(format!("no guest of node {} is selected", guests.node));
+        return Ok(Vec::new());
+    }
+    job.start().await?;
+    let result = back_up_all(&mut job, local).await;
+    let ended = job.end().await;
+    job.conclude(result, ended)
+}
+
+async fn back_up_all(job: &mut Job, vmids: BTreeSet<Vmid>) -> Result<Vec<Archive>, Error> {
     let (mut archives, mut has_failed) = (Vec::new(), false);
     let cancellation = quorate_task::cancellation();
-    for vmid in local {
+    for vmid in vmids {
         if cancellation.is_cancelled() {
             return Err(Error::Cancelled(vmid.get()));
         }
-        let request = BackupRequest { vmid: vmid.get(), ..options.clone() };
-        let backup = async {
-            let mut task = Task::begin(guests, vmid, progress.clone())?;
-            backup::run::backup(guests, &mut task, &request).await
-        };
-        match backup.await {
+        match job.manual_backup(vmid).await {
             Ok(archive) => archives.push(archive),
-            Err(error) if cancellation.is_cancelled() => return Err(error),
             Err(error) => {
+                let line = job.log_failure(vmid, &error);
+                if cancellation.is_cancelled() {
+                    return Err(error);
+                }
                 has_failed = true;
-                progress.log(format!("ERROR: the backup of guest {vmid} failed: {}", chain(&error)));
+                job.progress.send(TaskEvent { event: Some(Event::Message(format!("ERROR: {line}"))) });
             }
         }
     }
@@ -106,13 +120,21 @@ pub(crate) fn check_notification(settings: &[ConfigEntry]) -> Result<(), Error> 
     Err(Error::InvalidField { field: "notification", reason })
 }
 
-/// The log line for a setting that has no effect; `None` if it asks for what happens anyway.
-fn check_hint(ConfigEntry { key, value }: &ConfigEntry) -> Result<Option<String>, Error> {
-    let is_hint = NOTIFICATION_KEYS.contains(&key.as_str())
-        || JOBS.keys.rows.iter().any(|row| row.support == Support::Ignored && row.has_name(key));
-    let Some(row) = JOBS.keys.row(key, value).filter(|_| is_hint) else {
-        let reason = format!("'{}' is not supported in a one-time job", excerpt(key));
-        return Err(Error::InvalidField { field: "hints", reason });
+/// Validates the hints and the overrides. The gateway does not inspect them, so none may select a storage or a policy.
+fn further_settings(request: &RunBackupJobRequest, access: Access) -> Result<Vec<(String, String)>, Error> {
+    let is_hint = |key: &str| {
+        NOTIFICATION_KEYS.contains(&key)
+            || ["script", "exclude-path"].contains(&key)
+            || JOBS.keys.rows.iter().any(|row| row.support == Support::Ignored && row.has_name(key))
     };
-    Ok((row.support == Support::Ignored).then(|| format!("'{key}' is ignored: {}", row.note)))
+    let is_override = |key: &str| ["bwlimit", "compress", "protected", "remove"].contains(&key);
+    let check = |field, entries: &[ConfigEntry], is_allowed: fn(&str) -> bool| {
+        if let Some(entry) = entries.iter().find(|entry| !is_allowed(&entry.key)) {
+            let reason = format!("'{}' is not supported in a one-time job", excerpt(&entry.key));
+            return Err(Error::InvalidField { field, reason });
+        }
+        check_settings(field, entries.to_vec(), access)
+    };
+    Ok([check("hints", &request.hints, is_hint)?, check("overrides", &request.overrides, is_override)?]
+        .concat())
 }

@@ -68,6 +68,12 @@ pub fn to_archive(config: &VmConfig, disks: &[Disk]) -> String {
     text
 }
 
+/// The line that maps a disk of the host, which has no storage, to its data in an archive.
+#[must_use]
+pub fn host_disk_line(key: &str) -> String {
+    format!("{MAP}{key}:drive-{key}::raw:\n")
+}
+
 /// A disk as an archive knows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ArchivedDisk {

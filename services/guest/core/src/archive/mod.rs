@@ -7,6 +7,7 @@
 //! | `tracker.rs` | [`ClusterTracker`]: checks that each cluster occurs once |
 //! | `config.rs` | the guest's configuration on its way into an archive and out of it |
 //! | `trust.rs` | [`Trust`]: which of its lines a restore keeps |
+//! | `defaults.rs` | `/etc/vzdump.conf` |
 //! | `name.rs` | [`Name`]: `vzdump-qemu-100-2026_12_17-18_00_00.vma.zst` |
 //! | `retention.rs` | [`Retention`]: which archives a prune keeps |
 //!
@@ -16,6 +17,7 @@
 //! Sources: `vma_spec.txt` of Proxmox's QEMU; names and options as vzdump(1) describes them.
 
 pub mod config;
+pub mod defaults;
 pub mod extent;
 pub mod header;
 pub mod name;

@@ -13,6 +13,7 @@ use quorate_proto::guest::v1 as api;
 use quorate_storage::content::is_protected;
 use quorate_types::Vmid;
 
+use super::plan::Plan;
 use crate::{error::Error, registry::Guests};
 
 /// Maximum size of an archive's notes, in bytes.
@@ -31,23 +32,32 @@ pub(crate) struct Destination {
     pub(crate) storage: Option<String>,
     /// The retention policy; `None` keeps all archives.
     pub(crate) keep: Option<Retention>,
+    /// `vzdump.conf` has selected the directory or the policy.
+    pub(crate) is_from_defaults: bool,
 }
 
-/// Resolves the destination of a backup request.
-pub(crate) async fn destination(guests: &Guests, request: &api::BackupRequest) -> Result<Destination, Error> {
-    let keep = |text: &str| {
-        text.parse::<Retention>()
-            .map_err(|why| Error::InvalidField { field: "prune_backups", reason: why.to_string() })
-    };
-    let requested =
-        Some(request.prune_backups.as_str()).filter(|text| !text.is_empty()).map(keep).transpose()?;
-    let (directory, storage, keep) = if request.directory.is_empty() {
-        let storage = Some(request.storage.as_str()).filter(|name| !name.is_empty()).unwrap_or("local");
+/// Parses a retention policy.
+pub(super) fn parse_retention(text: &str) -> Result<Retention, Error> {
+    text.parse::<Retention>()
+        .map_err(|why| Error::InvalidField { field: "prune_backups", reason: why.to_string() })
+}
+
+/// Resolves the destination of a backup.
+pub(super) async fn destination(guests: &Guests, plan: &Plan) -> Result<Destination, Error> {
+    let (request, mut default) = (&plan.request, plan.default_retention.as_deref());
+    let requested = Some(request.prune_backups.as_str())
+        .filter(|text| !text.is_empty())
+        .map(parse_retention)
+        .transpose()?;
+    let (directory, storage, keep) = if let Some(storage) = plan.storage() {
         let online = guests.storages.backup_storage(storage).await?;
+        let settings = &online.entry.settings;
         let keep = match requested {
-            None => online.entry.settings.get("prune-backups").map(|text| keep(text)).transpose()?,
+            None => settings.get("prune-backups").map(|text| parse_retention(text)).transpose()?,
             requested => requested,
         };
+        // A storage's `maxfiles` is not applied, but may promise more archives than the default keeps.
+        default = default.filter(|_| !settings.contains_key("maxfiles"));
         (online.prepare(DUMP).await?, Some(storage.to_owned()), keep)
     } else {
         let directory = PathBuf::from(&request.directory);
@@ -65,7 +75,15 @@ pub(crate) async fn destination(guests: &Guests, request: &api::BackupRequest) -
         }
         (directory, None, requested)
     };
-    Ok(Destination { place: guests.storages.place(&directory).await, directory, storage, keep })
+    let default = default.filter(|_| keep.is_none()).map(parse_retention).transpose()?;
+    let (is_from_defaults, keep) = (plan.has_default_destination || default.is_some(), keep.or(default));
+    Ok(Destination {
+        place: guests.storages.place(&directory).await,
+        directory,
+        storage,
+        keep,
+        is_from_defaults,
+    })
 }
 
 /// Opens a file of a backup. Others may write to its directory, so a symbolic link is not followed, nor a FIFO waited for.
@@ -109,7 +127,8 @@ pub(crate) async fn list(
     Ok(found)
 }
 
-fn read_notes(path: &Path) -> io::Result<String> {
+/// The start of a text file beside an archive.
+pub(super) fn read_notes(path: &Path) -> io::Result<String> {
     let mut notes = Vec::new();
     open(OpenOptions::new().read(true), path)?.take(NOTES_MAX as u64).read_to_end(&mut notes)?;
     Ok(String::from_utf8_lossy(&notes).into_owned())

@@ -12,6 +12,17 @@ use quorate_storage::write_cache;
 /// Buffer size.
 const CHUNK_BYTES: usize = 1 << 20;
 
+/// The bytes that identify a compression.
+pub(super) const MAGIC_BYTES: usize = 16;
+
+/// Where an archive is written.
+pub(crate) enum Sink {
+    /// An empty file.
+    File(File),
+    /// The writing end of a pipe.
+    Pipe(File),
+}
+
 /// A child process that is killed on drop.
 struct Program {
     name: &'static str,
@@ -21,8 +32,8 @@ struct Program {
 /// Compresses a stream into a file.
 pub(crate) struct Compressor {
     out: Output,
-    /// Read-only: see [`write_cache`].
-    file: File,
+    /// Read-only: see [`write_cache`]. `None` for a pipe.
+    file: Option<File>,
 }
 
 enum Output {
@@ -82,14 +93,19 @@ impl Drop for Program {
 }
 
 impl Compressor {
-    /// Compresses into an empty file. Fails if the program cannot be started.
-    pub(crate) fn new(file: File, compression: Compression) -> io::Result<Self> {
+    /// Fails if the program cannot be started.
+    pub(crate) fn new(sink: Sink, compression: Compression) -> io::Result<Self> {
+        let (read_only, writable) = match sink {
+            Sink::File(file) => (Some(write_cache::read_only(&file)?), file),
+            Sink::Pipe(pipe) => (None, pipe),
+        };
         let program = match compression.program() {
             Some(name) => Some((name, &["-q", "-c"][..])),
             // Only a child process may have cached writes to such a file.
-            None => write_cache::flushes_on_close(&file)?.then_some(("cat", &[][..])),
+            None => {
+                (read_only.is_some() && write_cache::flushes_on_close(&writable)?).then_some(("cat", &[][..]))
+            }
         };
-        let (read_only, writable) = (write_cache::read_only(&file)?, file);
         let out = match program {
             None => Output::Plain(BufWriter::with_capacity(CHUNK_BYTES, writable)),
             Some((name, arguments)) => {
@@ -113,7 +129,7 @@ impl Compressor {
                 flushed?;
             }
         }
-        self.file.sync_all()
+        self.file.map_or(Ok(()), |file| file.sync_all())
     }
 
     /// Replaces a broken pipe with the compressor's own error.
@@ -147,9 +163,14 @@ impl Decompressor {
     /// Detects the compression from the magic bytes. Fails if the file cannot be read or the program cannot be started.
     pub(crate) fn new(mut file: File) -> io::Result<Self> {
         let mut begin = Vec::new();
-        Read::by_ref(&mut file).take(16).read_to_end(&mut begin)?;
+        Read::by_ref(&mut file).take(MAGIC_BYTES as u64).read_to_end(&mut begin)?;
         file.seek(SeekFrom::Start(0))?;
-        let Some(name) = Compression::of_bytes(&begin).program() else {
+        Self::with(file, Compression::of_bytes(&begin))
+    }
+
+    /// Decompresses a file or a pipe whose compression is known.
+    pub(super) fn with(file: File, compression: Compression) -> io::Result<Self> {
+        let Some(name) = compression.program() else {
             return Ok(Self::Plain(BufReader::with_capacity(CHUNK_BYTES, file)));
         };
         let mut program = Program::start(name, &["-q", "-d", "-c"], file.into(), Stdio::piped())?;
@@ -186,7 +207,8 @@ mod tests {
             (0..3_000_000_u32).map(|number| (number.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
         for compression in [Compression::None, Compression::Gzip] {
             let path = dir.path().join("packed");
-            let mut compressor = Compressor::new(File::create(&path).unwrap(), compression).unwrap();
+            let mut compressor =
+                Compressor::new(Sink::File(File::create(&path).unwrap()), compression).unwrap();
             compressor.write_all(&content).unwrap();
             compressor.finish().unwrap();
             let mut read = Vec::new();

@@ -10,13 +10,16 @@ use guestd_container::{
     volumes::{self, Destination},
 };
 use guestd_volumes::{Held, ScratchFile};
-use quorate_formats::guest::container::Mount;
+use quorate_formats::{
+    guest::container::{Mount, ROOTFS},
+    syntax::property,
+};
 use quorate_types::Vmid;
 
 use super::{
     compression::Compressor,
     relay::{self, Chunks, Relay},
-    run::{Dump, create_partial},
+    run::Dump,
     stop_mode, tar,
     vma_writer::CopyError,
 };
@@ -29,32 +32,62 @@ use crate::{
 };
 
 pub(super) async fn write(guests: &Arc<Guests>, task: &Task, dump: Dump<'_>) -> Result<(), Error> {
-    let Dump { vmid, config, firewall_rules, part, compression, mut throttle, shutdown_timeout } = dump;
+    let Dump {
+        vmid,
+        config,
+        firewall_rules,
+        sink,
+        part,
+        compression,
+        mut throttle,
+        shutdown_timeout,
+        exclusions,
+        hook,
+    } = dump;
+    let (mut mounts, mut archived) = (Mount::all(config).map_err(Error::setting(vmid))?, portable(config));
+    // A restore must not delete a volume of which the archive has no file.
+    for mount in mounts.iter_mut().filter(|mount| mount.key != ROOTFS && exclusions.covers(&mount.target)) {
+        let line = config.get(&mount.key).unwrap_or_default();
+        archived.set(
+            &mount.key,
+            &property::replace_values(line, |part| (part.key == Some("backup")).then(|| "0".to_owned())),
+        );
+        mount.is_backed_up = false;
+    }
     let (included, omitted): (Vec<Mount>, Vec<Mount>) =
-        Mount::all(config).map_err(Error::setting(vmid))?.into_iter().partition(|mount| mount.is_backed_up);
+        mounts.into_iter().partition(|mount| mount.is_backed_up);
     for mount in omitted {
         task.progress.log(format!("{} (/{}) is not included in the archive", mount.key, mount.target));
     }
+    for pattern in &exclusions.patterns {
+        task.progress
+            .log(format!("files that match '{}' are not included in the archive", pattern.escape_debug()));
+    }
     let mut located = guests.containers.locate_mounts(vmid, included).await?;
     let ids = IdMap::of(config).map_err(Error::setting(vmid))?;
-    let text = portable(config).to_string();
-    let (rules, path) = (firewall_rules.unwrap_or_default(), part.to_owned());
+    let text = archived.to_string();
+    let rules = firewall_rules.unwrap_or_default();
     let start = move || {
-        let compressor = Compressor::new(create_partial(&path)?, compression);
+        let compressor = Compressor::new(sink.into_inner(), compression);
         compressor.map(Held::new).map_err(|error| Error::copy(vmid)(CopyError::Archive(error)))
     };
     let place = guests.storages.place_of(part).await;
     let compressor = place.io_as(start).await?;
     let produce = move |mut relay: Relay| async move {
         let write = move |stage: &stage::Stage| {
-            tar::create(stage, (text.as_bytes(), &rules), &mut relay, &mut throttle)
+            tar::create(stage, (text.as_bytes(), &rules), &exclusions, &mut relay, &mut throttle)
                 .map_err(Error::copy(vmid))
         };
+        if guests.is_running(vmid) {
+            hook.run("pre-stop").await?;
+        }
         if !guests.is_running(vmid) {
             return stage::with_mounted(&guests.storages, vmid, &located, ids, write).await;
         }
         let Some(timeout) = shutdown_timeout else {
             let copies = switch_to_copies(guests, task, vmid, &mut located, part).await?;
+            hook.run_cleanup("pre-restart").await;
+            hook.run_cleanup("post-restart").await;
             let written = stage::with_mounted(&guests.storages, vmid, &located, ids, write).await;
             for copy in copies {
                 copy.delete().await;
@@ -64,8 +97,11 @@ pub(super) async fn write(guests: &Arc<Guests>, task: &Task, dump: Dump<'_>) -> 
         check_container_start(guests, vmid, config).await?;
         stop_mode::shut_down(guests, task, vmid, timeout).await?;
         let written = stage::with_mounted(&guests.storages, vmid, &located, ids, write).await;
+        hook.run_cleanup("pre-restart").await;
         let restarted = stop_mode::start_again(guests, task, vmid, stop_mode::start_options()).await;
-        stop_mode::record_restart(guests, vmid, restarted).and(written)
+        stop_mode::record_restart(guests, vmid, restarted)?;
+        hook.run_cleanup("post-restart").await;
+        written
     };
     let store = move |mut chunks: Chunks| async move {
         // The chunks come back, so that the producer does not fail before the cause is known.

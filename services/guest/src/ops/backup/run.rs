@@ -3,20 +3,22 @@
 //! 1. Set `lock: backup`.
 //! 2. Write `NAME.part` in the guest's archive format, sync it and rename it. The engine removes the lock.
 //! 3. Write the notes and the log, and prune.
+//!
+//! A streamed backup sends the archive instead, and stores nothing.
 
 use std::{
     fs::{self, File, OpenOptions},
     io::{self, Write as _},
     os::unix::fs::OpenOptionsExt as _,
-    path::Path,
-    sync::Arc,
+    path::{Path, PathBuf},
+    sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use engine_core::PartialFile;
 use guest_core::archive::{Name, name::Compression};
-use guestd_volumes::Place;
+use guestd_volumes::{Held, Place};
 use parking_lot::Mutex;
 use quorate_client::Priority;
 use quorate_daemon::{atomic_file, clock::now};
@@ -25,14 +27,19 @@ use quorate_proto::guest::v1::{self as api, BackupMode, task_event::Event};
 use quorate_types::{GuestKind, Reason, Vmid};
 
 use super::{
-    archives::{NOTES_MAX, describe, destination, open},
+    archives::{Destination, NOTES_MAX, describe, destination, open},
+    compression::Sink,
     container,
-    retention::{self, wall_clock},
+    hook::Hook,
+    job::{Job, local_time},
+    retention::{self, DEFAULTS_LINE, wall_clock},
+    stream::{Outlet, outgoing_pipe},
+    tar::Exclusions,
     vm,
     vma_writer::Throttle,
 };
 use crate::{
-    checks::firewall,
+    checks::{access::Access, firewall},
     engine,
     error::Error,
     registry::Guests,
@@ -43,6 +50,9 @@ use crate::{
 const LOCK: &str = "backup";
 /// Default shutdown timeout in stop mode.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(600);
+/// The limit of a user's notes in bytes, so that no tenant can break a storage's listing.
+const USER_NOTES_MAX: usize = 2048;
+const MIB: f64 = 1_048_576.0;
 
 /// The input of an archive's writer.
 pub(super) struct Dump<'a> {
@@ -50,97 +60,241 @@ pub(super) struct Dump<'a> {
     /// The locked configuration.
     pub(super) config: &'a VmConfig,
     pub(super) firewall_rules: Option<Bytes>,
+    pub(super) sink: Held<Sink>,
+    /// The sink's file, or an unused name for a pipe. Temporary data may be stored beside it.
     pub(super) part: &'a Path,
     pub(super) compression: Compression,
     pub(super) throttle: Throttle,
     /// In stop mode, the time that the guest has to shut down.
     pub(super) shutdown_timeout: Option<Duration>,
+    pub(super) exclusions: Exclusions,
+    pub(super) hook: &'a Hook,
+}
+
+/// One backup.
+struct Backup<'a> {
+    job: &'a mut Job,
+    task: &'a Task,
+    vmid: Vmid,
+    kind: GuestKind,
+    hook: Hook,
+    started: Instant,
+    /// The hook has seen the start, but not the end.
+    is_open: bool,
+    /// The log for the file beside the archive.
+    lines: Arc<Mutex<String>>,
 }
 
 /// Backs up a guest.
-pub(crate) async fn backup(
-    guests: &Arc<Guests>,
-    task: &mut Task,
-    request: &api::BackupRequest,
-) -> Result<api::Archive, Error> {
-    let (started, start_time) = (Instant::now(), now());
-    let vmid = Vmid::try_from(request.vmid)?;
-    let destination = destination(guests, request).await?;
-    if request.notes.len() > NOTES_MAX {
-        return Err(Error::InvalidField {
-            field: "notes",
-            reason: format!("too long: the limit is {NOTES_MAX} bytes"),
-        });
-    }
+pub(super) async fn backup(job: &mut Job, task: &mut Task, vmid: Vmid) -> Result<api::Archive, Error> {
+    let (guests, lines, mut hook) = (job.guests.clone(), Arc::default(), job.hook());
     let kind = guests.load_config(vmid).await?.kind;
-    let named = || Name {
-        kind,
-        vmid,
-        begun: wall_clock(&jiff::ZonedDateTime::now()),
-        compression: compression(request.compression()),
+    task.progress = tee(&lines, &task.progress).with_levels();
+    (hook.progress, hook.cancelled) = (task.progress.clone(), task.cancelled.clone());
+    hook.arguments = vec![job.plan.mode().to_owned(), vmid.to_string()];
+    let (stops, outlet, task) = (guests.tasks.stop_count(vmid), job.outlet.clone(), &*task);
+    let mut backup = Backup { job, task, vmid, kind, hook, started: Instant::now(), is_open: false, lines };
+    let result = match outlet {
+        Some(outlet) => backup.stream(&outlet).await,
+        None => backup.store().await,
     };
-    let name = unused_name(&destination.place, &destination.directory, named).await?;
-    let path = destination.directory.join(name.to_string());
-    let part = destination.directory.join(format!("{name}.part"));
-    let log = destination.directory.join(format!("{}.log", name.stem()));
-    let lines = Arc::default();
-    task.progress = tee(&lines, &task.progress);
-    let (task, place, published) = (&*task, &destination.place, path.clone());
-    let write_beside = |extension: &str, text: String| {
-        let file = destination.directory.join(format!("{name}.{extension}"));
-        place.io_as(move || {
-            let opened = open(OpenOptions::new().write(true).create(true).truncate(true), &file);
-            opened.and_then(|mut file| file.write_all(text.as_bytes())).map_err(Error::file(file))
-        })
-    };
-    let stops = guests.tasks.stop_count(vmid);
-    let work = async {
-        let file =
-            PartialFile { storage: destination.storage.clone().unwrap_or_default(), path: part.clone() };
-        let config = engine::lock_to_read(guests, &task.operation, kind, LOCK, Some(file)).await?;
-        let noun = if kind == GuestKind::Vm { "VM" } else { "container" };
-        task.progress.log(format!("starting backup of {noun} {vmid} on node {}", guests.node));
-        task.progress.log(format!("creating vzdump archive '{}'", path.display()));
+    if result.as_ref().is_err_and(|error| error.reason() == Reason::ShutdownTimeout) {
+        super::stop_mode::restart_after_late_shutdown(&guests, task, vmid, stops).await;
+    }
+    if backup.is_open {
+        backup.hook.run_cleanup("backup-abort").await;
+    }
+    result.map_err(|error| match error {
+        Error::ConfigStore(status)
+            if status.code() == tonic::Code::Cancelled && task.cancelled.is_cancelled() =>
+        {
+            Error::Cancelled(vmid.get())
+        }
+        error => error,
+    })
+}
+
+impl Backup<'_> {
+    /// Writes the archive to its destination, and prunes that.
+    async fn store(&mut self) -> Result<api::Archive, Error> {
+        let (guests, request, start_time) = (&self.job.guests.clone(), self.job.plan.request.clone(), now());
+        let Self { task, vmid, kind, .. } = *self;
+        let destination = destination(guests, &self.job.plan).await?;
+        let notes_max = if self.job.plan.access == Access::Full { NOTES_MAX } else { USER_NOTES_MAX };
+        if request.notes.len() > notes_max {
+            let reason = format!("too long: the limit is {notes_max} bytes");
+            return Err(Error::InvalidField { field: "notes", reason });
+        }
+        let compression = compression(request.compression());
+        let named = || Name { kind, vmid, begun: wall_clock(&jiff::ZonedDateTime::now()), compression };
+        let Destination { place, directory, storage, .. } = &destination;
+        let name = unused_name(place, directory, named, |name| format!("{}.log", name.stem())).await?;
+        let (path, log) = (directory.join(name.to_string()), directory.join(format!("{}.log", name.stem())));
+        for (variable, value) in
+            [("DUMPDIR", directory), ("TARGET", &path), ("TARFILE", &path), ("LOGFILE", &log)]
+        {
+            self.hook.set(variable, value);
+        }
+        let (config, bytes) = task.run(self.write_file(&destination, &path)).await?;
+        let mut notes = notes(&request.notes, guests, vmid, &config).await;
+        if notes.len() > notes_max {
+            notes.truncate(notes.floor_char_boundary(notes_max));
+            task.progress.log(format!("the notes are cut off at {notes_max} bytes"));
+        }
+        if !notes.is_empty() {
+            write_beside(place, &path, "notes", notes.clone()).await?;
+        }
+        task.progress.log(format!("archive file size: {:.2}MB", bytes as f64 / MIB));
+        let finished = async {
+            retention::apply(guests, &task.progress, &destination, name, &config, start_time).await?;
+            self.finish(&path.to_string_lossy()).await
+        };
+        let (finished, lines) = (finished.await, self.lines.clone());
+        // The archive is complete without its log.
+        let _ = place.io(move || Ok(append_log(&log, &lines))).await;
+        finished?;
+        self.hook.run_cleanup("log-end").await;
+        let archive = describe(guests, storage.as_deref(), &path, name, bytes, notes);
+        Ok(api::Archive { protected: request.protected, ..archive })
+    }
+
+    /// Returns the archived configuration and the size of the file.
+    async fn write_file(&mut self, destination: &Destination, path: &Path) -> Result<(VmConfig, u64), Error> {
+        let (place, part) = (&destination.place, path.with_added_extension("part"));
+        let storage = destination.storage.clone().unwrap_or_default();
+        let config = self.lock(Some(PartialFile { storage, path: part.clone() })).await?;
+        if destination.is_from_defaults {
+            self.task.progress.log(DEFAULTS_LINE);
+        }
+        self.hook.run("backup-start").await?;
+        self.task.progress.log(format!("creating vzdump archive '{}'", path.display()));
+        let (created, published) = (part.clone(), path.to_owned());
+        let sink = place.io_as(move || create_partial(&created).map(Sink::File).map(Held::new)).await?;
+        self.write(&config, sink, &part).await?;
+        // First, so that no crash leaves the archive unprotected.
+        if self.job.plan.request.protected {
+            write_beside(place, path, "protected", String::new()).await?;
+        }
+        Ok((config, place.io_as(move || publish(&part, &published)).await?))
+    }
+
+    /// Sends the archive to the caller.
+    async fn stream(&mut self, outlet: &Outlet) -> Result<api::Archive, Error> {
+        let (task, vmid, guests) = (self.task, self.vmid.get(), self.job.guests.clone());
+        let part = scratch_directory(&guests, self.job.plan.get("tmpdir")).await?.join("stream");
+        let work = async {
+            let config = self.lock(None).await?;
+            self.hook.run("backup-start").await?;
+            let ((writer, pipe), given_up) = (outgoing_pipe()?, task.cancelled.child_token());
+            let write = async {
+                self.write(&config, Held::new(Sink::Pipe(writer)), &part)
+                    .await
+                    .inspect_err(|_| given_up.cancel())
+            };
+            let forward = async {
+                let forwarded = given_up.run_until_cancelled(outlet.forward(pipe)).await;
+                forwarded.transpose().inspect_err(|_| task.cancelled.cancel())
+            };
+            let (written, forwarded) = tokio::join!(write, forward);
+            let forwarded = forwarded?;
+            task.check_cancelled()?;
+            written.and(forwarded.ok_or(Error::Cancelled(vmid)))
+        };
+        let (tail, file_bytes) = task.run(work).await?;
+        task.cancelled.run_until_cancelled(outlet.send(tail)).await.ok_or(Error::Cancelled(vmid))??;
+        self.finish("a stream").await?;
+        Ok(api::Archive { vmid, file_bytes, node: guests.node.clone(), ..api::Archive::default() })
+    }
+
+    /// Locks the guest, and begins its log.
+    async fn lock(&mut self, file: Option<PartialFile>) -> Result<VmConfig, Error> {
+        let Self { task, vmid, kind, .. } = *self;
+        let config = engine::lock_to_read(&self.job.guests, &task.operation, kind, LOCK, file).await?;
+        let (kind, noun, key) =
+            if kind == GuestKind::Vm { ("qemu", "VM", "name") } else { ("lxc", "CT", "hostname") };
+        self.job.announce();
+        task.progress.log(format!("Starting Backup of VM {vmid} ({kind})"));
+        task.progress.log(format!("Backup started at {}", local_time()));
+        if let Some(name) = config.get(key) {
+            task.progress.log(format!("{noun} Name: {name}"));
+        }
+        // A restored name may be any text, and scripts pass it to shells.
+        let is_unsafe = |letter: char| !letter.is_ascii_alphanumeric() && !"-.".contains(letter);
+        self.hook.set("HOSTNAME", config.get(key).unwrap_or_default().replace(is_unsafe, "_"));
+        self.hook.set("VMTYPE", kind);
+        self.is_open = true;
+        Ok(config)
+    }
+
+    /// Writes the archive of the locked guest.
+    async fn write(&self, config: &VmConfig, sink: Held<Sink>, part: &Path) -> Result<(), Error> {
+        let (guests, request, task, began) =
+            (&self.job.guests, &self.job.plan.request, self.task, Instant::now());
         let is_stop_mode = request.mode() == BackupMode::Stop;
         let dump = Dump {
-            vmid,
-            config: &config,
-            firewall_rules: guests.store.get(&firewall::path(vmid)).await?.map(|file| file.content),
-            part: &part,
-            compression: name.compression,
+            vmid: self.vmid,
+            config,
+            firewall_rules: guests.store.get(&firewall::path(self.vmid)).await?.map(|file| file.content),
+            sink,
+            part,
+            compression: compression(request.compression()),
             throttle: Throttle::new(task.cancelled.clone(), task.counters.clone(), request.bytes_per_second),
             shutdown_timeout: is_stop_mode.then(|| shutdown_timeout(request)),
+            exclusions: self.job.plan.exclusions(),
+            hook: &self.hook,
         };
-        match kind {
-            GuestKind::Vm => vm::write(guests, task, dump).await?,
+        let place = guests.storages.place_of(part).await;
+        match self.kind {
+            GuestKind::Vm => Box::pin(vm::write(guests, task, dump)).await?,
             // Only the writer restarts a container that it has shut down, so it keeps its own deadline.
-            GuestKind::Container if is_stop_mode => container::write(guests, task, dump).await?,
-            GuestKind::Container => place.watch(container::write(guests, task, dump)).await??,
+            GuestKind::Container if is_stop_mode => Box::pin(container::write(guests, task, dump)).await?,
+            GuestKind::Container => place.watch(Box::pin(container::write(guests, task, dump))).await??,
         }
-        // First, so that no crash leaves the archive unprotected.
-        if request.protected {
-            write_beside("protected", String::new()).await?;
-        }
-        Ok::<_, Error>((config, place.io_as(move || publish(&part, &published)).await?))
+        let (bytes, seconds) = (task.counters.done.load(Ordering::Relaxed), began.elapsed().as_secs().max(1));
+        let (size, rate) = (bytes as f64 / MIB, bytes as f64 / MIB / seconds as f64);
+        task.progress.log(match self.kind {
+            GuestKind::Vm => format!("transferred {size:.2} MiB in {seconds} seconds ({rate:.1} MiB/s)"),
+            GuestKind::Container => format!("Total bytes written: {bytes} ({size:.1}MiB, {rate:.1}MiB/s)"),
+        });
+        Ok(())
+    }
+
+    /// Ends a backup whose archive is complete.
+    async fn finish(&mut self, target: &str) -> Result<(), Error> {
+        self.hook.run("backup-end").await?;
+        self.is_open = false;
+        let (vmid, took) = (self.vmid, self.started.elapsed().as_secs());
+        self.job.guests.cluster_log(Priority::Info, format!("guest {vmid} was backed up to {target}")).await;
+        let (hours, minutes, seconds) = (took / 3600, took / 60 % 60, took % 60);
+        self.task
+            .progress
+            .log(format!("Finished Backup of VM {vmid} ({hours:02}:{minutes:02}:{seconds:02})"));
+        self.task.progress.log(format!("Backup finished at {}", local_time()));
+        Ok(())
+    }
+}
+
+/// The directory for the temporary data of a streamed backup.
+async fn scratch_directory(guests: &Guests, tmpdir: Option<&str>) -> Result<PathBuf, Error> {
+    let Some(directory) = tmpdir.map(PathBuf::from) else {
+        let directory = guests.root.as_path().join("var/lib/vz");
+        return fs::create_dir_all(&directory).map_err(Error::file(&directory)).map(|()| directory);
     };
-    let result = task.run(work).await;
-    if result.as_ref().is_err_and(|error| error.reason() == Reason::ShutdownTimeout) {
-        super::stop_mode::restart_after_late_shutdown(guests, task, vmid, stops).await;
-    }
-    let (config, bytes) = result?;
-    let notes = notes(&request.notes, guests, vmid, &config).await;
-    if !notes.is_empty() {
-        write_beside("notes", notes.clone()).await?;
-    }
-    let took = started.elapsed().as_secs_f32();
-    task.progress.log(format!("archive file size: {:.2} MB, in {took:.1} s", bytes as f64 / 1e6));
-    let pruned = retention::apply(guests, &task.progress, &destination, name, &config, start_time).await;
-    // The archive is complete without its log.
-    let _ = place.io(move || Ok(append_log(&log, &lines))).await;
-    pruned?;
-    guests.cluster_log(Priority::Info, format!("guest {vmid} was backed up to {}", path.display())).await;
-    let archive = describe(guests, destination.storage.as_deref(), &path, name, bytes, notes);
-    Ok(api::Archive { protected: request.protected, ..archive })
+    let reason =
+        format!("'{}' is not a directory on this node; expected an absolute path", directory.display());
+    let place = guests.storages.place(&directory).await;
+    let found =
+        place.io(move || Ok((directory.is_absolute() && directory.is_dir()).then_some(directory))).await?;
+    found.ok_or(Error::InvalidField { field: "tmpdir", reason })
+}
+
+async fn write_beside(place: &Place, archive: &Path, extension: &str, text: String) -> Result<(), Error> {
+    let file = archive.with_added_extension(extension);
+    let write = move || {
+        let opened = open(OpenOptions::new().write(true).create(true).truncate(true), &file);
+        opened.and_then(|mut file| file.write_all(text.as_bytes())).map_err(Error::file(file))
+    };
+    place.io_as(write).await
 }
 
 fn shutdown_timeout(request: &api::BackupRequest) -> Duration {
@@ -155,8 +309,8 @@ fn tee(lines: &Arc<Mutex<String>>, progress: &ProgressSink) -> ProgressSink {
     let (lines, progress) = (lines.clone(), progress.clone());
     ProgressSink::new(move |event| {
         if let Some(Event::Message(message)) = &event.event {
-            let now = jiff::ZonedDateTime::now().strftime("%Y-%m-%d %H:%M:%S").to_string();
-            lines.lock().push_str(&format!("{now} INFO: {message}\n"));
+            let level = if message.starts_with("WARN: ") { "" } else { "INFO: " };
+            lines.lock().push_str(&format!("{} {level}{message}\n", local_time()));
         }
         progress.send(event);
     })
@@ -168,22 +322,23 @@ fn append_log(path: &Path, lines: &Mutex<String>) -> io::Result<()> {
 }
 
 /// Creates the file of an archive that is being written.
-pub(super) fn create_partial(path: &Path) -> Result<File, Error> {
+fn create_partial(path: &Path) -> Result<File, Error> {
     open(OpenOptions::new().write(true).create(true).truncate(true).mode(0o600), path)
         .map_err(Error::file(path))
 }
 
-/// The first of the names, one for each second, that no archive in the directory has.
+/// The first of the names, one for each second, that no archive in the directory has, and whose `log` is free.
 async fn unused_name<N: std::fmt::Display>(
     place: &Place,
     directory: &Path,
     mut named: impl FnMut() -> N,
+    log: fn(&N) -> String,
 ) -> Result<N, Error> {
     const ATTEMPTS: usize = 5;
     for _ in 0..ATTEMPTS {
         let name = named();
-        let path = directory.join(name.to_string());
-        if !place.io(move || Ok(fs::symlink_metadata(path).is_ok())).await? {
+        let paths = [name.to_string(), log(&name)].map(|file| directory.join(file));
+        if !place.io(move || Ok(paths.iter().any(|path| fs::symlink_metadata(path).is_ok()))).await? {
             return Ok(name);
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -228,6 +383,8 @@ mod tests {
         let (root, guests) = testing::guests("hp1", &configd);
         fs::write(root.path().join("0"), "").unwrap();
         let (place, mut seconds) = (guests.storages.place(root.path()).await, 0..9_u8);
-        assert_eq!(unused_name(&place, root.path(), || seconds.next().unwrap()).await.unwrap(), 1);
+        fs::write(root.path().join("1.log"), "").unwrap();
+        let name = unused_name(&place, root.path(), || seconds.next().unwrap(), |name| format!("{name}.log"));
+        assert_eq!(name.await.unwrap(), 2);
     }
 }

@@ -34,6 +34,35 @@ const CHUNK_BYTES: usize = 1 << 20;
 const END_MARKER_BYTES: usize = 1024;
 /// The file in the stage that receives tar's messages.
 const LOG: &str = "tar.log";
+/// The file in the stage in which tar states what has ended its input.
+const END: &str = "tar.end";
+
+/// The files of a container that are not archived.
+pub(crate) struct Exclusions {
+    /// Shell patterns. One that starts with `/` is anchored at the container's root.
+    pub(crate) patterns: Vec<String>,
+    /// Also temporary files.
+    pub(crate) omits_temporary: bool,
+}
+
+impl Exclusions {
+    /// Whether a pattern names this directory, one above it, or the whole content of either.
+    pub(crate) fn covers(&self, directory: &str) -> bool {
+        let path = format!("/{directory}/");
+        self.patterns.iter().any(|pattern| {
+            let named = match pattern.strip_suffix("/?*") {
+                Some(parent) => format!("{parent}/"),
+                None if pattern.ends_with('*') => pattern.trim_end_matches('*').to_owned(),
+                None => format!("{pattern}/"),
+            };
+            if named.starts_with('/') {
+                path.starts_with(&named)
+            } else {
+                path.contains(&format!("/{named}"))
+            }
+        })
+    }
+}
 
 /// An uncompressed archive that fails at its end unless it has the end-of-archive marker. tar accepts an archive that is cut off
 /// between two members.
@@ -45,6 +74,10 @@ pub(crate) struct Terminated<R> {
 impl<R> Terminated<R> {
     pub(crate) fn new(archive: R) -> Self {
         Self { archive, trailing_zeros: 0 }
+    }
+
+    pub(crate) fn into_inner(self) -> R {
+        self.archive
     }
 }
 
@@ -70,7 +103,8 @@ pub(crate) fn extract(
     throttle: &mut Throttle,
 ) -> Result<(), CopyError> {
     let mut command = tar(stage).map_err(CopyError::Archive)?;
-    command.args(["--extract", "--preserve-permissions"]).args(packed);
+    command.args(["--extract", "--preserve-permissions", "--block-number"]).args(packed);
+    command.env("LANGUAGE", "C").stdout(File::create(stage.directory.join(END)).map_err(CopyError::Archive)?);
     exclude(&mut command, stage, &NOT_EXTRACTED);
     let mut child = spawn(command.current_dir(stage.root()).stdin(Stdio::piped()))?;
     let copied = match pump(archive, &mut child.stdin.take().expect("it is piped"), throttle) {
@@ -81,10 +115,19 @@ pub(crate) fn extract(
     finish(stage, child, copied)
 }
 
+/// Fails unless [`extract`] has reached the end-of-archive marker. [`Terminated`] would take the zeros at the end of a file for it.
+pub(crate) fn check_complete(stage: &Stage) -> io::Result<()> {
+    match fs::read(stage.directory.join(END))?.ends_with(b"** Block of NULs **\n") {
+        true => Ok(()),
+        false => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "it is truncated or damaged")),
+    }
+}
+
 /// Archives the container, after its configuration and its firewall file.
 pub(crate) fn create(
     stage: &Stage,
     (config, firewall): (&[u8], &[u8]),
+    exclusions: &Exclusions,
     archive: &mut dyn Write,
     throttle: &mut Throttle,
 ) -> Result<(), CopyError> {
@@ -98,13 +141,19 @@ pub(crate) fn create(
     });
     let mut command = prepared.map_err(CopyError::Archive)?;
     command.args(["--create", "--warning=no-file-ignored"]);
-    for directory in TEMPORARY {
+    for directory in TEMPORARY.into_iter().filter(|_| exclusions.omits_temporary) {
         if !stage.mounts.iter().any(|mount| Path::new(&mount.target).starts_with(directory)) {
             command.arg(format!("--exclude=./{directory}/?*"));
         }
     }
-    exclude(&mut command, stage, &NOT_ARCHIVED);
-    command.args([CONFIG, FIREWALL, "--directory=root", "."]);
+    exclude(&mut command, stage, if exclusions.omits_temporary { &NOT_ARCHIVED } else { &[] });
+    command.args([CONFIG, FIREWALL]);
+    // An exclusion applies only to the names after it.
+    for pattern in &exclusions.patterns {
+        let root = if pattern.starts_with('/') { "." } else { "*/" };
+        command.args(["--wildcards", &format!("--exclude={root}{pattern}")]);
+    }
+    command.args(["--directory=root", "."]);
     let mut child = spawn(command.current_dir(&stage.directory).stdout(Stdio::piped()))?;
     let copied = pump(&mut child.stdout.take().expect("it is piped"), archive, throttle);
     finish(stage, child, copied)
@@ -160,4 +209,21 @@ fn finish(stage: &Stage, mut child: Child, copied: Result<(), CopyError>) -> Res
     let log = fs::read(stage.directory.join(LOG)).unwrap_or_default();
     let lines: Vec<String> = String::from_utf8_lossy(&log).lines().take(3).map(str::to_owned).collect();
     Err(CopyError::Archive(io::Error::other(lines.join("; "))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_pattern_for_all_files_covers_a_mount_point() {
+        let covers = |pattern: &str| {
+            Exclusions { patterns: vec![pattern.into()], omits_temporary: true }.covers("mnt/data")
+        };
+        assert_eq!(["/mnt", "/mnt/data", "/mnt/*", "/mnt/data/?*", "/mnt/d*", "data"].map(covers), [true; 6]);
+        assert_eq!(
+            ["/data", "/mnt/dat", "/mnt/data/a", "/mnt/data/?", "*.log", "ata"].map(covers),
+            [false; 6]
+        );
+    }
 }

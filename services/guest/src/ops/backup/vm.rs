@@ -14,11 +14,11 @@ use guest_core::archive::{
     config::{self, FIREWALL},
 };
 use guestd_qemu::{agent, fleecing, isolation, vm::Vm};
-use guestd_volumes::{Held, state_file};
+use guestd_volumes::state_file;
 use quorate_daemon::clock::now;
 use quorate_formats::guest::{
     VmConfig,
-    references::{self, Disk},
+    references::{self, Disk, Reference},
     settings,
     state_disk::{EFI, TPM},
     volume::Format,
@@ -26,7 +26,8 @@ use quorate_formats::guest::{
 use quorate_types::{GuestKind, Vmid};
 
 use super::{
-    run::{Dump, create_partial},
+    host_disk::{self, HostDisk},
+    run::Dump,
     stop_mode,
     vma_writer::{CopyError, Source, device, write_archive},
 };
@@ -39,27 +40,42 @@ use crate::{
 };
 
 pub(super) async fn write(guests: &Arc<Guests>, task: &Task, dump: Dump<'_>) -> Result<(), Error> {
-    let Dump { vmid, config, firewall_rules, part, compression, throttle, shutdown_timeout } = dump;
-    let disks = guests.storages.disks(config, |one| one.is_backed_up, "exclude it with backup=0").await?;
-    log_omitted(&task.progress, config, &disks, "the archive");
+    let Dump {
+        vmid, config, firewall_rules, sink, part, compression, throttle, shutdown_timeout, hook, ..
+    } = dump;
+    let wanted = |one: &Reference| one.is_backed_up && !host_disk::is_host_disk(one);
+    let disks = guests.storages.disks(config, wanted, "exclude it with backup=0").await?;
+    let host_disks = host_disk::find(guests, config).await?;
+    let keys: Vec<&String> =
+        disks.iter().map(|disk| &disk.key).chain(host_disks.iter().map(|disk| &disk.key)).collect();
+    log_all_but(&task.progress, config, &keys, "the archive");
     let mut header = Header { id: rand::random(), time: now(), ..Header::default() };
-    header.files.push((config::FILE.to_owned(), config::to_archive(config, &disks).into_bytes()));
-    header.files.extend(firewall_rules.map(|rules| (FIREWALL.to_owned(), rules.to_vec())));
+    let mut text = config::to_archive(config, &disks);
     for (index, disk) in disks.iter().enumerate() {
         let bytes = disk_bytes(guests, disk).await?;
         header.devices.push(device(index, disk.block_node(), bytes)?);
     }
+    for HostDisk { key, path, bytes } in &host_disks {
+        let (path, size) = (path.display(), bytes >> 20);
+        task.progress
+            .log(format!("{key} ({path}, {size} MiB) is a disk of the host; backup=0 would exclude it"));
+        header.devices.push(device(header.devices.len(), format!("drive-{key}"), *bytes)?);
+        text += &config::host_disk_line(key);
+    }
+    header.files.push((config::FILE.to_owned(), text.into_bytes()));
+    header.files.extend(firewall_rules.map(|rules| (FIREWALL.to_owned(), rules.to_vec())));
     task.check_cancelled()?;
-    let path = part.to_owned();
-    let file =
-        guests.storages.place_of(part).await.io_as(move || create_partial(&path).map(Held::new)).await?;
-    let work = move |sources| write_archive(&header, sources, file.into_inner(), compression, throttle);
+    let work = move |sources| write_archive(&header, sources, sink.into_inner(), compression, throttle);
+    let mut later_phases: &[&str] = &[];
+    if guests.is_running(vmid) {
+        hook.run("pre-stop").await?;
+        later_phases = &["pre-restart", "post-restart"];
+    }
     // The shutdown comes last, so that no failing step can leave the VM stopped.
     let vm = match (guests.vm(vmid), shutdown_timeout) {
         (Some(_), Some(timeout)) => {
             // The restarted QEMU exports the disks, so it must open those that the archive's configuration names.
-            let keeps_pending =
-                config.pending_keys().iter().any(|key| disks.iter().any(|disk| disk.key == *key));
+            let keeps_pending = config.pending_keys().iter().any(|key| keys.contains(&key));
             let current = config.without_sections();
             let config = if keeps_pending { &current } else { config };
             check_restart(guests, vmid, config).await?;
@@ -71,13 +87,21 @@ pub(super) async fn write(guests: &Arc<Guests>, task: &Task, dump: Dump<'_>) -> 
                 task.progress.log(format!("the VM restarts without a rejected setting: {finding}"));
             }
             stop_mode::shut_down(guests, task, vmid, timeout).await?;
+            hook.run_cleanup("pre-restart").await;
+            later_phases = &["post-restart"];
             let restarted = restart_paused(guests, task, vmid, keeps_pending).await;
             stop_mode::record_restart(guests, vmid, restarted)?
         }
         (vm, _) => vm,
     };
     let output = Output { directory: part.parent().unwrap_or(part), storages: BTreeSet::new() };
-    let read = read_disks(guests, task, vmid, vm.clone(), &disks, output, work).await;
+    let captured = async {
+        for phase in later_phases {
+            hook.run_cleanup(phase).await;
+        }
+    };
+    let input = Input { vmid, vm: vm.clone(), disks: &disks, host_disks: &host_disks };
+    let read = read(guests, task, input, output, captured, work).await;
     match vm.filter(|vm| read.is_err() && vm.run_state().paused_by_daemon) {
         // Resumes it.
         Some(vm) => read.and(fleecing::teardown(&vm).await.map_err(Error::from)),
@@ -87,8 +111,12 @@ pub(super) async fn write(guests: &Arc<Guests>, task: &Task, dump: Dump<'_>) -> 
 
 /// Names each volume of the current configuration that is not among the copied disks.
 pub(crate) fn log_omitted(progress: &ProgressSink, config: &VmConfig, disks: &[Disk], copy: &str) {
+    log_all_but(progress, config, &Vec::from_iter(disks.iter().map(|disk| &disk.key)), copy);
+}
+
+fn log_all_but(progress: &ProgressSink, config: &VmConfig, keys: &[&String], copy: &str) {
     for reference in references::active(config) {
-        let is_copied = reference.is_attached() && disks.iter().any(|disk| disk.key == reference.key);
+        let is_copied = reference.is_attached() && keys.contains(&&reference.key);
         if !is_copied && reference.target != references::Target::Iso && !reference.is_cloudinit() {
             progress.log(format!("{reference} is not included in {copy}"));
         }
@@ -130,19 +158,43 @@ pub(crate) async fn read_disks(
     vmid: Vmid,
     vm: Option<Arc<Vm>>,
     disks: &[Disk],
+    output: Output<'_>,
+    work: impl FnOnce(Vec<(String, Source)>) -> Result<(), CopyError> + Send + 'static,
+) -> Result<(), Error> {
+    read(guests, task, Input { vmid, vm, disks, host_disks: &[] }, output, std::future::ready(()), work).await
+}
+
+/// The disks to read, and the VM if it runs.
+struct Input<'a> {
+    vmid: Vmid,
+    vm: Option<Arc<Vm>>,
+    disks: &'a [Disk],
+    host_disks: &'a [HostDisk],
+}
+
+/// Like [`read_disks`]; `captured` runs once the view exists.
+async fn read(
+    guests: &Guests,
+    task: &Task,
+    Input { vmid, vm, disks, host_disks }: Input<'_>,
     Output { directory, mut storages }: Output<'_>,
+    captured: impl Future<Output = ()>,
     work: impl FnOnce(Vec<(String, Source)>) -> Result<(), CopyError> + Send + 'static,
 ) -> Result<(), Error> {
     fs::create_dir_all(guests.run_dir()).map_err(Error::file(guests.run_dir()))?;
     // QEMU does not present the whole of a raw state disk, so it is copied instead of exported.
     let is_copied =
         |disk: &Disk| matches!(disk.key.as_str(), EFI | TPM) && disk.volume.format() == Format::Raw;
-    let (mut sources, mut scratch) = (Vec::new(), Scratch::default());
+    let (mut sources, mut live, mut scratch) = (Vec::new(), Vec::new(), Scratch::default());
     for disk in disks {
         let socket = guests.run_dir().join(format!("{vmid}-{}.sock", disk.key));
         let (mut path, bytes) =
             (guests.volumes.check_volume(&disk.volume).await?.path, disk_bytes(guests, disk).await?);
-        if is_copied(disk) && (bytes <= state_file::COPY_MAX || !disk.volume.is_file()) {
+        if !is_copied(disk) {
+            // Beside the disk's file, speed and free space are the same.
+            let directory = path.parent().filter(|_| disk.volume.is_file()).unwrap_or(directory).to_owned();
+            live.push(fleecing::Disk { key: disk.key.clone(), bytes, directory });
+        } else if bytes <= state_file::COPY_MAX || !disk.volume.is_file() {
             let copy = socket.with_extension("raw");
             scratch.0.push(copy.clone());
             guests.volumes.copy_state(&disk.volume, &copy, bytes).await?;
@@ -150,16 +202,20 @@ pub(crate) async fn read_disks(
         }
         sources.push((disk.key.clone(), Source::File(path, disk.volume.format(), socket)));
     }
+    for HostDisk { key, path, bytes } in host_disks {
+        let socket = guests.run_dir().join(format!("{vmid}-{key}.sock"));
+        live.push(fleecing::Disk { key: key.clone(), bytes: *bytes, directory: directory.to_owned() });
+        sources.push((key.clone(), Source::File(path.clone(), Format::Raw, socket)));
+    }
     let mut growing = BTreeSet::new();
     if let Some(vm) = &vm {
         // The others do not change while the VM runs, and are read from their files.
         let written = vm.written_disks().await?;
-        let live: Vec<Disk> =
-            disks.iter().filter(|disk| written.contains(&disk.key) && !is_copied(disk)).cloned().collect();
+        live.retain(|disk| written.contains(&disk.key));
         if !live.is_empty() {
             agent::freeze(vm).await.into_iter().for_each(|message| task.progress.log(message));
             let began = Instant::now();
-            let exports = fleecing::start(&guests.volumes, vm, &live, directory).await;
+            let exports = fleecing::start(&guests.volumes, vm, &live).await;
             let took = began.elapsed().as_millis();
             agent::thaw(vm).await;
             let exports = exports?;
@@ -179,7 +235,10 @@ pub(crate) async fn read_disks(
     storages.extend(disks.iter().map(|disk| disk.volume.storage().to_owned()));
     let place = guests.storages.place(directory).await;
     let copy = place.io_as(move || work(sources).map_err(Error::copy(vmid)));
-    let mut copy = pin!(async { guests.storages.watch_storages(storages, copy).await? });
+    let mut copy = pin!(async {
+        captured.await;
+        guests.storages.watch_storages(storages, copy).await?
+    });
     let ended = tokio::select! {
         copied = &mut copy => Ok(copied),
         shortage = space::watch_fleecing(guests, &growing) => Err(shortage),

@@ -1,7 +1,6 @@
 //! Reads disks and writes them into a VMA archive. Blocking: run it on a thread of its own.
 
 use std::{
-    fs::File,
     io::{self, Write},
     path::PathBuf,
     sync::{Arc, atomic::Ordering},
@@ -18,7 +17,7 @@ use guestd_volumes::block::{
 use quorate_formats::guest::volume::Format;
 use tokio_util::sync::CancellationToken;
 
-use super::compression::Compressor;
+use super::compression::{Compressor, Sink};
 use crate::{error::Error, task::ByteCounters};
 
 /// Where a disk's bytes come from.
@@ -107,13 +106,13 @@ impl Throttle {
 pub(crate) fn write_archive(
     header: &Header,
     sources: Vec<(String, Source)>,
-    file: File,
+    sink: Sink,
     compression: Compression,
     mut throttle: Throttle,
 ) -> Result<(), CopyError> {
     let total = header.devices.iter().map(|device| device.bytes).sum();
     throttle.set_total(total);
-    let mut compressor = Compressor::new(file, compression).map_err(CopyError::Archive)?;
+    let mut compressor = Compressor::new(sink, compression).map_err(CopyError::Archive)?;
     let written = write(header, sources, &mut compressor, &mut throttle);
     if let Err(CopyError::Archive(error)) = written {
         return Err(CopyError::Archive(compressor.explain(error)));

@@ -65,7 +65,7 @@ fn entries(mut config: VmConfig) -> Vec<ConfigEntry> {
 }
 
 /// A file with the password masked in every section.
-fn masked(file: Bytes) -> Bytes {
+pub(crate) fn masked(file: Bytes) -> Bytes {
     let content = String::from_utf8_lossy(&file);
     if !content.contains(PASSWORD) {
         return file.clone();

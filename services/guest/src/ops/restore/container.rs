@@ -15,6 +15,7 @@ use guestd_container::{
     stage::{self, Located},
     volumes,
 };
+use guestd_volumes::Held;
 use quorate_formats::{
     guest::{
         VmConfig,
@@ -28,7 +29,7 @@ use quorate_types::{GuestKind, Vmid};
 
 use super::{DEFAULT_STORAGE, Restorer, Unpacked, replaced_volumes};
 use crate::{
-    checks::bridges,
+    checks::{bridges, privileges},
     engine::Reservation,
     error::{Error, VolumeError},
     ops::{
@@ -54,14 +55,26 @@ pub(super) struct Archive {
     /// The same with the settings of the request.
     config: VmConfig,
     rules: Vec<u8>,
+    content: Content,
 }
 
+/// The whole archive: the part that has been read, and the rest.
+type Content = Held<io::Chain<io::Cursor<Vec<u8>>, Decompressor>>;
+
 /// Reads the configuration in the archive, and applies the request to it.
-pub(super) async fn open(restorer: &Restorer<'_>, trust: &Trust) -> Result<Archive, Error> {
+pub(super) async fn open(
+    restorer: &Restorer<'_>,
+    input: Held<Decompressor>,
+    trust: &Trust,
+) -> Result<Archive, Error> {
     let Restorer { guests, task, request, access, vmid, path, place, .. } = *restorer;
-    let file = path.to_owned();
-    let head = place.io(move || Ok(read_head(File::open(&file).map_err(VolumeError::file(file))?))).await?;
-    let (text, rules) =
+    let read = move || {
+        let (mut rest, mut head) = (input.into_inner(), Vec::new());
+        rest.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
+        io::Result::Ok((parse_head(&head[..])?, Held::new(io::Cursor::new(head).chain(rest))))
+    };
+    let head = place.io(move || Ok(read())).await?;
+    let ((text, rules), content) =
         head.map_err(|error| Error::Archive { path: path.to_owned(), source: CopyError::Archive(error) })?;
     let (archived, remarks) = copy::from_archive(&text, trust)
         .map_err(|source| Error::ConfigSyntax { vmid: vmid.get(), source })?;
@@ -75,7 +88,7 @@ pub(super) async fn open(restorer: &Restorer<'_>, trust: &Trust) -> Result<Archi
     if !config.flag("unprivileged") {
         task.progress.log("the container is privileged: its root user is root on the host");
     }
-    Ok(Archive { archived, config, rules })
+    Ok(Archive { archived, config, rules, content })
 }
 
 /// Extracts the files into new volumes.
@@ -85,14 +98,14 @@ pub(super) async fn unpack(
     archive: Archive,
 ) -> Result<Unpacked, Error> {
     let Restorer { guests, task, request, access, vmid, path, place, .. } = *restorer;
-    let Archive { archived, mut config, rules } = archive;
+    let Archive { archived, mut config, rules, content } = archive;
     let located = allocate_restored(guests, task, reservation, request, &mut config).await?;
     // Now that its volumes are its own, and before anything is extracted.
     access.check_container_clone(vmid, &config)?;
     let (old, mounts) = (reservation.old.as_ref(), Mount::all(&config).map_err(Error::setting(vmid))?);
     let keys = old.map(|old| replaced_keys(&archived, old, &mounts)).unwrap_or_default();
     let replaced = replaced_volumes(guests, vmid, old, &keys).await?;
-    place.watch(extract_backup(guests, task, vmid, path, &config, &located)).await??;
+    place.watch(extract_backup(guests, task, vmid, (path, content), &config, &located)).await??;
     Ok(Unpacked { config, replaced, rules: (!rules.is_empty()).then_some(rules) })
 }
 
@@ -115,7 +128,11 @@ async fn allocate_restored(
             continue;
         } else {
             let (mount, former, bytes) = archived_mount(&key, &line).map_err(Error::setting(vmid))?;
-            (mount, restore_storage(guests, &request.storage, former).await, bytes)
+            let storage = restore_storage(guests, &request.storage, former).await;
+            if request.storage.is_empty() {
+                privileges::check_space(guests, &storage).await?;
+            }
+            (mount, storage, bytes)
         };
         let new = reservation.allocate(config, &mount, &storage, bytes).await?;
         task.progress.log(format!("{key}: {bytes} bytes to {}", new.path.display()));
@@ -161,7 +178,7 @@ async fn extract_backup(
     guests: &Guests,
     task: &Task,
     vmid: Vmid,
-    path: &Path,
+    (path, content): (&Path, Content),
     config: &VmConfig,
     located: &[Located],
 ) -> Result<(), Error> {
@@ -169,13 +186,12 @@ async fn extract_backup(
     let path = path.to_owned();
     let mut throttle = Throttle::new(task.cancelled.clone(), task.counters.clone(), 0);
     let extract = move |stage: &stage::Stage| {
-        let file = File::open(&path).map_err(Error::file(&path))?;
-        let extracted = Decompressor::new(file).map_err(CopyError::Archive).and_then(|mut archive| {
-            let mut members = Terminated::new(&mut archive);
-            tar::extract(stage, &mut members, None, &mut throttle)?;
+        let mut content = Terminated::new(content.into_inner());
+        let extracted = tar::extract(stage, &mut content, None, &mut throttle).and_then(|()| {
+            tar::check_complete(stage).map_err(CopyError::Archive)?;
             // The decompressor verifies its checksum at the end.
-            io::copy(&mut members, &mut io::sink()).map_err(CopyError::Archive)?;
-            archive.finish().map_err(CopyError::Archive)
+            io::copy(&mut content, &mut io::sink()).map_err(CopyError::Archive)?;
+            content.into_inner().into_inner().1.finish().map_err(CopyError::Archive)
         });
         extracted.map_err(|source| match source {
             CopyError::Cancelled => Error::Cancelled(vmid.get()),
@@ -203,7 +219,11 @@ fn archived_mount(key: &str, line: &str) -> Result<(Mount, String, u64), KeyErro
 
 /// The configuration and the firewall file of an archive.
 pub(crate) fn read_head(file: File) -> io::Result<(Vec<u8>, Vec<u8>)> {
-    let mut archive = ::tar::Archive::new(Decompressor::new(file)?.take(HEAD_BYTES));
+    parse_head(Decompressor::new(file)?.take(HEAD_BYTES))
+}
+
+fn parse_head(head: impl io::Read) -> io::Result<(Vec<u8>, Vec<u8>)> {
+    let mut archive = ::tar::Archive::new(head);
     let (mut config, mut rules) = (None, Vec::new());
     for mut entry in archive.entries()?.take(2).map_while(Result::ok) {
         let (name, mut content) = (entry.path()?.into_owned(), Vec::new());

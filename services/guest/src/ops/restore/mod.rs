@@ -5,21 +5,27 @@
 //! replaces are deleted: every other one stays, as `unusedN`.
 
 pub(crate) mod container;
+pub(crate) mod inspect;
 pub(crate) mod vm;
 pub(crate) mod vma_reader;
 
 use std::{
     collections::BTreeSet,
+    fs::File,
     path::{Path, PathBuf},
+    pin::pin,
     sync::Arc,
 };
 
-use guest_core::archive::{Name, Trust};
-use guestd_volumes::Place;
+use guest_core::archive::Trust;
+use guestd_volumes::{Held, Place};
 use quorate_client::Priority;
-use quorate_formats::guest::{
-    VmConfig, VolumeId,
-    references::{self, Reference},
+use quorate_formats::{
+    content::{FileId, FileType},
+    guest::{
+        VmConfig, VolumeId,
+        references::{self, Reference},
+    },
 };
 use quorate_proto::guest::v1::{RestoreContainerRequest, RestoreRequest};
 use quorate_types::{GuestKind, Vmid};
@@ -29,7 +35,9 @@ use crate::{
     engine::Reservation,
     error::{Error, VolumeError},
     ops::{
-        backup::{archives::DUMP, retention},
+        backup::{
+            archives::DUMP, compression::Decompressor, retention, stream::Inlet, vma_writer::CopyError,
+        },
         disk::templates,
         power::life_cycle::{self, StartOptions},
         snapshot::{native, vm::memory},
@@ -79,6 +87,40 @@ pub(crate) async fn restore(
     request: &RestoreRequest,
     access: Access,
 ) -> Result<(), Error> {
+    restore_from(guests, task, kind, request, access, None).await
+}
+
+/// Restores a guest from an archive that root sends.
+pub(crate) async fn restore_stream(
+    guests: &Arc<Guests>,
+    task: &Task,
+    kind: GuestKind,
+    request: &RestoreRequest,
+    inlet: Inlet,
+) -> Result<(), Error> {
+    let cancelled = || Error::Cancelled(request.vmid);
+    let (stream, feed) = task.cancelled.run_until_cancelled(inlet.open()).await.ok_or_else(cancelled)??;
+    let mut restore = pin!(restore_from(guests, task, kind, request, Access::Full, Some(Held::new(stream))));
+    let fed = tokio::select! {
+        result = &mut restore => return result,
+        fed = task.cancelled.run_until_cancelled(feed) => fed,
+    };
+    // The pipe is closed. If that was early, the restore finds the archive truncated, and undoes itself.
+    restore.await.map_err(|error| match (fed, error) {
+        (None, Error::Archive { .. }) => cancelled(),
+        (Some(Err(cause)), Error::Archive { .. }) => cause,
+        (_, error) => error,
+    })
+}
+
+async fn restore_from(
+    guests: &Arc<Guests>,
+    task: &Task,
+    kind: GuestKind,
+    request: &RestoreRequest,
+    access: Access,
+    stream: Option<Held<Decompressor>>,
+) -> Result<(), Error> {
     let vmid = Vmid::try_from(request.vmid)?;
     access.check_restore(kind, vmid, &request.archive, &request.entries)?;
     let trust = archive_trust(guests, vmid, request.force, request.trust_archive, access).await?;
@@ -86,14 +128,20 @@ pub(crate) async fn restore(
         vm::check_entries(&request.entries)?;
     }
     access.check_vmid(guests, vmid).await?;
-    let path = find(guests, &request.archive).await?;
-    let place = guests.storages.place_of(&path).await;
+    let (path, place, input) = match stream {
+        Some(stream) => {
+            ("the streamed archive".into(), guests.storages.place(&guests.root.run_dir()).await, stream)
+        }
+        None => open(guests, &request.archive).await?,
+    };
     let is_own_archive = retention::is_own(guests, &path, kind, vmid).await;
     let restorer =
         Restorer { guests, task, request, access, vmid, path: &path, place: &place, is_own_archive };
     let archive = match kind {
-        GuestKind::Vm => Archive::Vm(Box::new(vm::open(&restorer, &trust).await?)),
-        GuestKind::Container => Archive::Container(Box::new(container::open(&restorer, &trust).await?)),
+        GuestKind::Vm => Archive::Vm(Box::new(vm::open(&restorer, input, &trust).await?)),
+        GuestKind::Container => {
+            Archive::Container(Box::new(container::open(&restorer, input, &trust).await?))
+        }
     };
     task.run(restorer.replace(kind, archive)).await?;
     let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -189,20 +237,30 @@ async fn archive_trust(
     Ok(Trust::Known(Box::new(present)))
 }
 
+/// Finds and opens an archive.
+async fn open(guests: &Guests, archive: &str) -> Result<(PathBuf, Place, Held<Decompressor>), Error> {
+    let found = find(guests, archive).await?;
+    let (place, path) = (guests.storages.place_of(&found).await, found.clone());
+    let open = move || match Decompressor::new(File::open(&path).map_err(Error::file(&path))?) {
+        Ok(input) => Ok(Held::new(input)),
+        Err(error) => Err(Error::Archive { path, source: CopyError::Archive(error) }),
+    };
+    let input = place.io_as(open).await?;
+    Ok((found, place, input))
+}
+
 /// The file of an archive: a path, or `STORAGE:backup/NAME`.
 async fn find(guests: &Guests, archive: &str) -> Result<PathBuf, Error> {
     if archive.starts_with('/') {
         return Ok(archive.into());
     }
-    let parts = archive
-        .split_once(":backup/")
-        .and_then(|(storage, name)| Some((storage, name.parse::<Name>().ok()?)));
-    let (storage, name) = parts.ok_or_else(|| {
-        let reason = format!("'{archive}' is neither an absolute path nor STORAGE:backup/NAME");
-        Error::InvalidField { field: "archive", reason }
-    })?;
-    let storage = guests.storages.backup_storage(storage).await?;
-    let path = storage.directory()?.join(DUMP).join(name.to_string());
+    let file =
+        archive.parse::<FileId>().ok().filter(|file| file.kind() == FileType::Backup).ok_or_else(|| {
+            let reason = format!("'{archive}' is neither an absolute path nor STORAGE:backup/NAME");
+            Error::InvalidField { field: "archive", reason }
+        })?;
+    let storage = guests.storages.backup_storage(file.storage()).await?;
+    let path = storage.directory()?.join(DUMP).join(file.name());
     match storage.check_file(&path).await {
         // Opening it reports that.
         Ok(()) | Err(VolumeError::VolumeUnknown(_)) => Ok(path),

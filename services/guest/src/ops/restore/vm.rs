@@ -2,7 +2,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::File,
     path::Path,
 };
 
@@ -25,11 +24,14 @@ use quorate_types::{GuestKind, Vmid};
 
 use super::{DEFAULT_STORAGE, Restorer, Unpacked, replaced_volumes, vma_reader::VmaReader};
 use crate::{
-    checks::{access::Access, bridges},
+    checks::{access::Access, bridges, privileges},
     engine::Reservation,
-    error::{Error, HostError, VolumeError},
+    error::{Error, HostError},
     ops::{
-        backup::vma_writer::{CopyError, Throttle},
+        backup::{
+            compression::Decompressor,
+            vma_writer::{CopyError, Throttle},
+        },
         cloud_init::{self, restore_cloud_init_drive},
         configure::vm::{mac_prefix, resolve_value},
     },
@@ -60,11 +62,13 @@ pub(super) fn check_entries(entries: &[api::ConfigEntry]) -> Result<(), Error> {
 }
 
 /// Reads the configuration in the archive, and checks that the caller may have it.
-pub(super) async fn open(restorer: &Restorer<'_>, trust: &Trust) -> Result<Archive, Error> {
+pub(super) async fn open(
+    restorer: &Restorer<'_>,
+    input: Held<Decompressor>,
+    trust: &Trust,
+) -> Result<Archive, Error> {
     let Restorer { guests, task, request, access, vmid, path, place, .. } = *restorer;
-    let file = path.to_owned();
-    let opened = place
-        .io(move || Ok(VmaReader::open(File::open(&file).map_err(VolumeError::file(file))?).map(Held::new)));
+    let opened = place.io(move || Ok(VmaReader::new(input.into_inner()).map(Held::new)));
     let reader = opened.await?.map_err(|source| Error::Archive { path: path.to_owned(), source })?;
     let archived = read_config(&reader.header, vmid, trust).map_err(|why| match why {
         Some(error) => error,
@@ -241,9 +245,12 @@ async fn restore_disks(
 pub(crate) async fn storage_for(guests: &Guests, requested: &str, former: &str) -> Result<String, Error> {
     // An offline storage fails later: its disks must not silently go elsewhere.
     if requested.is_empty() && guests.storages.takes_images(former).await? {
-        return Ok(former.to_owned());
+        return privileges::check_space(guests, former).await.map(|()| former.to_owned());
     }
     let storage = if requested.is_empty() { DEFAULT_STORAGE } else { requested };
+    if requested.is_empty() {
+        privileges::check_space(guests, storage).await?;
+    }
     guests.storages.check_content(storage, GuestKind::Vm).await?;
     Ok(storage.to_owned())
 }

@@ -36,7 +36,11 @@ pub(crate) struct VmaReader {
 impl VmaReader {
     /// Reads and validates the header.
     pub(crate) fn open(file: File) -> Result<Self, CopyError> {
-        let mut rest = Decompressor::new(file).map_err(CopyError::Archive)?;
+        Self::new(Decompressor::new(file).map_err(CopyError::Archive)?)
+    }
+
+    /// The same for an archive that is open.
+    pub(crate) fn new(mut rest: Decompressor) -> Result<Self, CopyError> {
         let mut bytes = Vec::new();
         let read = rest.by_ref().take(60).read_to_end(&mut bytes);
         // `Header::length` rejects input that is too short.

@@ -33,6 +33,8 @@ use crate::{
 
 /// The keys that select the recipients of a backup's result.
 pub const NOTIFICATION_KEYS: [&str; 3] = ["mailto", "mailnotification", "notification-mode"];
+/// A node's defaults for its backups, below its root.
+pub const DEFAULTS_FILE: &str = "etc/vzdump.conf";
 /// The section type of a backup job.
 const KIND: &str = "vzdump";
 /// The longest job ID, in bytes.
@@ -192,7 +194,11 @@ impl Selection {
 }
 
 impl BackupOptions {
-    fn of(section: &Section) -> Result<Self, String> {
+    /// The options in a section whose values are valid.
+    ///
+    /// # Errors
+    /// They contradict each other.
+    pub fn of(section: &Section) -> Result<Self, String> {
         let text = |key| section.get(key).unwrap_or_default().to_owned();
         if section.get("storage").is_some() && section.get("dumpdir").is_some() {
             return Err("'storage' and 'dumpdir' exclude each other".to_owned());
@@ -275,7 +281,7 @@ mod tests {
             ("schedule daily;all 1;exclude 100,web", "invalid value 'exclude=100,web'"),
             ("schedule daily;all 1;prune-backups keep-lats=1", "invalid value 'prune-backups="),
             ("schedule daily;all 1;storage a;dumpdir /b", "exclude each other"),
-            ("schedule daily;all 1;script /a", "'script' is not supported"),
+            ("schedule daily;all 1;script a", "invalid value 'script=a'"),
         ] {
             let error = job(lines).unwrap_err();
             assert!(error.contains(expected), "{lines}: {error}");

@@ -3,7 +3,7 @@
 use super::schema::{
     Schema, SectionSchema, Support,
     Values::{Any, Boolean, False, Form, Integer, OneOf, Other, Prefix},
-    ignored, implemented, rejected,
+    ignored, implemented,
 };
 use crate::jobs::{self, calendar::CalendarEvent, retention::KeepCounts};
 
@@ -48,16 +48,17 @@ pub static JOBS: SectionSchema = SectionSchema {
             implemented("remove", Boolean, "0: nothing is pruned"),
             implemented("protected", Boolean, "the archives are never pruned"),
             implemented("notes-template", Any, "the notes of the archives"),
-            rejected("script", Any, "the job does not run, as it may depend on its hook script"),
-            ignored("exclude-path", Any, "these files of containers are backed up, too"),
-            implemented("stdexcludes", OneOf("1"), "the default"),
+            implemented("script", Prefix("/"), "the hook script; reserved for root"),
+            implemented("exclude-path", Any, "a pattern for files of containers to omit; may be repeated"),
+            implemented("stdexcludes", OneOf("1"), "the temporary files of containers are omitted"),
+            implemented("stdexcludes", Boolean, "0: they are backed up"),
             ignored("stdexcludes", Other, "the temporary files of containers are omitted"),
             implemented("mailto", Any, "addresses or users that get the result through sendmail"),
             implemented("mailnotification", OneOf("always failure"), "when mailto gets the result"),
             ignored("mailnotification", Other, "mailto gets every result"),
             implemented(
                 "notification-mode",
-                OneOf("auto legacy-sendmail notification-system"),
+                OneOf("auto legacy-sendmail notification-system none"),
                 "whether the result goes to mailto or to the matchers; auto: to mailto if it is set",
             ),
             ignored("notification-mode", Other, "the mode is auto"),
@@ -68,8 +69,9 @@ pub static JOBS: SectionSchema = SectionSchema {
                 Other,
                 "a running VM's old blocks are always copied to the storage of its disk",
             ),
+            ignored("tmpdir", Any, "temporary data is stored beside the volumes or the archive"),
             ignored(
-                "ionice zstd pigz performance tmpdir pbs-change-detection-mode quiet",
+                "ionice zstd pigz performance pbs-change-detection-mode quiet",
                 Any,
                 "this tuning has no effect",
             ),

@@ -1,4 +1,4 @@
-//! `/nodes/{node}/vzdump` and `/cluster/backup`: one-time and scheduled backups.
+//! `/nodes/{node}/vzdump` and `/cluster/backup`: one-time and scheduled backups, and the pruning of their archives.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,8 @@ use quorate_formats::{
     syntax::property,
 };
 use quorate_proto::guest::v1::{
-    self as api, BackupMode, Compression, ConfigEntry, backup_job_service_client::BackupJobServiceClient,
+    self as api, BackupMode, Compression, ConfigEntry, GuestType, PruneMark,
+    archive_service_client::ArchiveServiceClient, backup_job_service_client::BackupJobServiceClient,
 };
 use serde_json::{Value, json};
 
@@ -19,11 +20,14 @@ use crate::{
 };
 
 /// The parameters of `vzdump` that have no effect.
-const HINTS: &str = "exclude-path fleecing ionice pbs-change-detection-mode \
-    performance pigz quiet stdexcludes zstd";
+const HINTS: &str = "fleecing ionice pbs-change-detection-mode performance pigz quiet tmpdir zstd";
 
 pub(super) fn routes() -> Vec<Route> {
     let hints = HINTS.split(' ').map(|name| Param::string(name).describe("No effect; the task log says so."));
+    let pruning = || {
+        let policy = Param::string("prune-backups").describe("Default: the policy of the storage.");
+        [policy, Param::choice("type", &["qemu", "lxc"]), Param::vmid("vmid")]
+    };
     vec![
         Route::post(
             "/nodes/{node}/vzdump",
@@ -35,7 +39,7 @@ pub(super) fn routes() -> Vec<Route> {
             Param::string("pool"),
             Param::boolean("all"),
             Param::list("exclude").describe("Selects all guests but these."),
-            Param::string("storage").describe("Default: local."),
+            Param::string("storage").describe("Default: from /etc/vzdump.conf, or local."),
             Param::string("dumpdir").describe("Reserved for root on a node."),
             Param::choice("mode", &["snapshot", "suspend", "stop"]),
             Param::choice("compress", &["0", "1", "gzip", "lzo", "zstd"]),
@@ -43,13 +47,28 @@ pub(super) fn routes() -> Vec<Route> {
             Param::integer("stopwait").min(0).describe("In minutes."),
             Param::string("notes-template"),
             Param::string("prune-backups"),
+            Param::integer("maxfiles").min(0).describe("The older form of keep-last."),
+            Param::string("exclude-path").describe("Patterns for files of containers to omit, one per line."),
+            Param::string("stdexcludes").describe("0: also back up the temporary files of containers."),
+            Param::string("script").describe("The hook script. Reserved for root on a node."),
             Param::boolean("remove").describe("0: prune nothing."),
             Param::boolean("protected"),
             Param::string("mailto").describe("Addresses or users that get the result through sendmail."),
             Param::string("mailnotification").describe("When mailto gets it: always or failure."),
-            Param::string("notification-mode").describe("auto, legacy-sendmail or notification-system."),
+            Param::string("notification-mode")
+                .describe("auto, legacy-sendmail, notification-system or none."),
         ])
         .params(hints),
+        Route::get(
+            "/nodes/{node}/vzdump/extractconfig",
+            "Read the configuration in an archive.",
+            extract_config,
+        )
+        .params([Param::string("volume").required()]),
+        Route::get("/nodes/{node}/storage/{storage}/prunebackups", "Preview a prune.", plan_prune)
+            .params(pruning()),
+        Route::delete("/nodes/{node}/storage/{storage}/prunebackups", "Prune archives.", prune)
+            .params(pruning()),
         Route::get("/cluster/backup", "List the backup jobs.", list),
         Route::post("/cluster/backup", "Create a backup job.", |c| set(c, true))
             .params([Param::string("id").describe("Generated if it is omitted.")])
@@ -79,7 +98,8 @@ async fn run(c: Context) -> Result<Value> {
     let mode = match c.str("mode") {
         Some("stop") => BackupMode::Stop,
         Some("suspend") => BackupMode::Suspend,
-        _ => BackupMode::Snapshot,
+        Some(_) => BackupMode::Snapshot,
+        None => BackupMode::Unspecified,
     };
     let compression = match c.str("compress") {
         Some("gzip") => Compression::Gzip,
@@ -100,10 +120,10 @@ async fn run(c: Context) -> Result<Value> {
         directory: c.text("dumpdir"),
         compression: compression.into(),
         bytes_per_second: c.uint::<u64>("bwlimit")?.unwrap_or(0).saturating_mul(1024),
-        prune_backups: if c.bool("remove") == Some(false) {
-            KEEP_ALL.to_owned()
-        } else {
-            c.text("prune-backups")
+        prune_backups: match (c.text("prune-backups"), c.int("maxfiles")) {
+            _ if c.bool("remove") == Some(false) => KEEP_ALL.to_owned(),
+            (policy, Some(count)) if policy.is_empty() => format!("keep-last={count}"),
+            (policy, _) => policy,
         },
         notes: notes.join("\\"),
         stop_timeout_ms: c.uint::<u64>("stopwait")?.unwrap_or(0).saturating_mul(60_000),
@@ -112,6 +132,12 @@ async fn run(c: Context) -> Result<Value> {
         notification: Vec::new(),
     };
     let hint = |key: &str| Some(ConfigEntry { key: key.to_owned(), value: c.str(key)?.to_owned() });
+    let hints = HINTS.split(' ').chain(NOTIFICATION_KEYS).chain(["script", "stdexcludes"]).filter_map(hint);
+    let patterns =
+        c.str("exclude-path").unwrap_or_default().split(['\n', '\0']).filter(|line| !line.is_empty());
+    let patterns =
+        patterns.map(|line| ConfigEntry { key: "exclude-path".to_owned(), value: line.to_owned() });
+    let unlimited = hint("bwlimit").filter(|_| options.bytes_per_second == 0);
     let exclude = vmids(&c, "exclude")?;
     let request = api::RunBackupJobRequest {
         vmids: vmids(&c, "vmid")?,
@@ -119,9 +145,52 @@ async fn run(c: Context) -> Result<Value> {
         all: c.flag("all") || !exclude.is_empty(),
         exclude,
         options: Some(options),
-        hints: HINTS.split(' ').chain(NOTIFICATION_KEYS).filter_map(hint).collect(),
+        hints: hints.chain(patterns).collect(),
+        overrides: ["compress", "protected", "remove"]
+            .into_iter()
+            .filter_map(hint)
+            .chain(unlimited)
+            .collect(),
     };
     c.task(c.channel(), "quorate.guest.v1.BackupJobService/RunBackupJob", &request).await
+}
+
+async fn extract_config(c: Context) -> Result<Value> {
+    let mut client = ArchiveServiceClient::new(c.channel()).max_decoding_message_size(MESSAGE_MAX);
+    let request = api::GetArchiveConfigRequest { archive: c.text("volume") };
+    Ok(client.get_archive_config(request).await?.into_inner().text.into())
+}
+
+fn prune_options(c: &Context) -> Result<api::PruneOptions> {
+    let kind = c
+        .str("type")
+        .map(|kind| if kind == "lxc" { GuestType::Container } else { GuestType::VirtualMachine });
+    Ok(api::PruneOptions {
+        storage: c.text("storage"),
+        prune_backups: c.text("prune-backups"),
+        vmid: c.uint("vmid")?.unwrap_or(0),
+        r#type: kind.unwrap_or_default().into(),
+    })
+}
+
+async fn plan_prune(c: Context) -> Result<Value> {
+    let mut client = ArchiveServiceClient::new(c.channel()).max_decoding_message_size(MESSAGE_MAX);
+    let request = api::PlanPruneRequest { options: Some(prune_options(&c)?) };
+    let describe = |one: api::MarkedArchive| {
+        let kind = if one.r#type() == GuestType::Container { "lxc" } else { "qemu" };
+        let mark = match one.mark() {
+            PruneMark::Remove => "remove",
+            PruneMark::Protected => "protected",
+            _ => "keep",
+        };
+        json!({"volid": one.volume_id, "vmid": one.vmid, "type": kind, "ctime": one.start_seconds, "mark": mark})
+    };
+    Ok(client.plan_prune(request).await?.into_inner().archives.into_iter().map(describe).collect())
+}
+
+async fn prune(c: Context) -> Result<Value> {
+    let request = api::PruneArchivesRequest { options: Some(prune_options(&c)?) };
+    c.task(c.channel(), "quorate.guest.v1.ArchiveService/PruneArchives", &request).await
 }
 
 pub(super) async fn jobs(c: &Context) -> Result<api::ListBackupJobsResponse> {

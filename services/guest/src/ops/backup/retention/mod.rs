@@ -1,5 +1,6 @@
 //! Prunes a guest's archives, and tells them from those of an earlier guest with its VMID.
 
+pub(crate) mod manual;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -10,7 +11,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use guest_core::archive::{Name, Retention, config, name::Timestamp};
+use guest_core::archive::{Name, Retention, name::Timestamp};
 use guestd_volumes::Place;
 use jiff::tz::TimeZone;
 use quorate_formats::{guest::VmConfig, syntax::property};
@@ -18,13 +19,17 @@ use quorate_proto::task::v1::TaskOutcome;
 use quorate_storage::content::is_protected;
 use quorate_types::{GuestKind, Vmid};
 
-use super::archives::{DUMP, Destination, names, open};
+use super::archives::{DUMP, Destination, names, open, read_notes};
 use crate::{
     error::Error,
-    ops::restore::{container::read_head, vma_reader::VmaReader},
+    ops::restore::inspect::read_config,
     registry::{Guests, creation},
     task::ProgressSink,
 };
+
+/// The log line of an archive whose place or policy `vzdump.conf` has selected. Such a backup prunes only archives with this
+/// line, so a forgotten file, which earlier releases did not read, deletes none that was made without it. It must not change.
+pub(super) const DEFAULTS_LINE: &str = "the destination or the retention comes from /etc/vzdump.conf";
 
 /// Since when the guest is known to have had its VMID.
 #[derive(Clone, Copy)]
@@ -42,6 +47,8 @@ pub(crate) struct Pruned {
     pub(crate) removed: Vec<String>,
     /// The number of archives that were kept because their guest is unknown.
     unidentified: usize,
+    /// The number of those that were kept because they lack the [`DEFAULTS_LINE`].
+    exempt: usize,
 }
 
 /// Applies the retention policy after the backup `new`, which was requested at `start_time`.
@@ -59,7 +66,14 @@ pub(super) async fn apply(
     let since = known_since(guests, new, config, start_time).await;
     let Some(keep) = destination.keep.clone() else { return Ok(()) };
     let since = marked.and(since)?;
-    let Pruned { removed, unidentified } = place.io_as(move || prune(&directory, new, since, &keep)).await?;
+    let prune = if destination.is_from_defaults { prune_by_defaults } else { prune };
+    let Pruned { removed, unidentified, exempt } =
+        place.io_as(move || prune(&directory, new, since, &keep)).await?;
+    if exempt > 0 {
+        progress.log(format!(
+            "archives that were made without /etc/vzdump.conf are not pruned: {exempt}; delete them if you do not need them"
+        ));
+    }
     for name in removed {
         progress.log(format!("pruned old archive '{name}'"));
     }
@@ -100,11 +114,7 @@ impl Identity {
     /// Reads the configuration at the start of an archive; `None` if that fails.
     fn read(directory: &Path, name: Name) -> Option<Self> {
         let file = open(OpenOptions::new().read(true), &directory.join(name.to_string())).ok()?;
-        let text = match name.kind {
-            GuestKind::Vm => VmaReader::open(file).ok()?.header.file(config::FILE)?.to_vec(),
-            GuestKind::Container => read_head(file).ok()?.0,
-        };
-        let config = VmConfig::parse(&text).ok()?;
+        let config = VmConfig::parse(&read_config(file, name.kind).ok()?).ok()?;
         let is_mac = |value: &&str| value.len() == 17 && value.split(':').all(|pair| pair.len() == 2);
         let nics = config.values().filter(|(key, _)| key.starts_with("net"));
         let values = nics.flat_map(|(_, line)| property::parts(line)).map(|part| part.value);
@@ -149,7 +159,32 @@ impl Identity {
 /// [marked](mark_inherited), or those with another [`Identity`]: they are of an earlier guest. Without a creation time,
 /// those from before the first backup must have the same identity. An unreadable archive is kept, and displaces none.
 pub(crate) fn prune(directory: &Path, new: Name, since: Since, keep: &Retention) -> Result<Pruned, Error> {
-    let mut names = names(directory)?;
+    prune_where(directory, new, since, keep, |_| true)
+}
+
+/// Like [`prune`], but deletes only archives with the [`DEFAULTS_LINE`].
+fn prune_by_defaults(directory: &Path, new: Name, since: Since, keep: &Retention) -> Result<Pruned, Error> {
+    prune_where(directory, new, since, keep, |name| {
+        read_notes(&directory.join(format!("{}.log", name.stem())))
+            .is_ok_and(|log| log.contains(DEFAULTS_LINE))
+    })
+}
+
+fn prune_where(
+    directory: &Path,
+    new: Name,
+    since: Since,
+    keep: &Retention,
+    may_delete: impl Fn(&Name) -> bool,
+) -> Result<Pruned, Error> {
+    let (own, unidentified) = own_archives(directory, names(directory)?, new, since);
+    let (removed, exempt): (Vec<Name>, Vec<Name>) = superfluous(&own, keep).into_iter().partition(may_delete);
+    removed.iter().try_for_each(|name| delete(directory, *name))?;
+    Ok(Pruned { removed: removed.iter().map(Name::to_string).collect(), unidentified, exempt: exempt.len() })
+}
+
+/// The archives that count for the policy of `new`'s guest, and the number of those whose guest is unknown.
+fn own_archives(directory: &Path, mut names: Vec<Name>, new: Name, since: Since) -> (Vec<Name>, usize) {
     names.retain(|name| {
         (name.kind, name.vmid) == (new.kind, new.vmid)
             && name.begun <= new.begun
@@ -174,18 +209,21 @@ pub(crate) fn prune(directory: &Path, new: Name, since: Since, keep: &Retention)
     });
     // Of several archives from the same second, the first counts as the newest.
     names.sort_by_key(|name| *name != new);
+    (names, unidentified)
+}
+
+fn superfluous(names: &[Name], keep: &Retention) -> Vec<Name> {
     let moments: Vec<Timestamp> = names.iter().map(|name| name.begun).collect();
-    let mut removed = Vec::new();
-    for index in keep.superfluous(&moments) {
-        let name = names[index];
-        let path = directory.join(name.to_string());
-        fs::remove_file(&path).map_err(Error::file(path))?;
-        for beside in [format!("{name}.notes"), format!("{}.log", name.stem())] {
-            let _ = fs::remove_file(directory.join(beside));
-        }
-        removed.push(name.to_string());
+    keep.superfluous(&moments).into_iter().map(|index| names[index]).collect()
+}
+
+fn delete(directory: &Path, name: Name) -> Result<(), Error> {
+    let path = directory.join(name.to_string());
+    fs::remove_file(&path).map_err(Error::file(path))?;
+    for beside in [format!("{name}.notes"), format!("{}.log", name.stem())] {
+        let _ = fs::remove_file(directory.join(beside));
     }
-    Ok(Pruned { removed, unidentified })
+    Ok(())
 }
 
 /// Keeps the backups of a new guest from pruning an archive that an earlier guest with its VMID has left.

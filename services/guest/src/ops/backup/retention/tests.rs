@@ -28,7 +28,7 @@ pub(crate) fn write_archive(file: &Path, text: &str) {
         archive.append(&header, text.as_bytes()).unwrap();
         archive.into_inner().unwrap()
     } else {
-        let files = vec![(config::FILE.to_owned(), text.as_bytes().to_vec())];
+        let files = vec![(guest_core::archive::config::FILE.to_owned(), text.as_bytes().to_vec())];
         guest_core::archive::Header { files, ..Default::default() }.print().unwrap()
     };
     fs::write(file, bytes).unwrap();

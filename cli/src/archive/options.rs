@@ -1,0 +1,143 @@
+//! The options of `vzdump` that are also keys of a job. One that is not given is left to the node's `/etc/vzdump.conf`.
+
+use std::path::PathBuf;
+
+use clap::builder::BoolishValueParser;
+use quorate_formats::{
+    jobs::{BackupOptions, NOTIFICATION_KEYS},
+    syntax::section::Section,
+};
+use quorate_proto::guest::v1::{BackupMode, BackupRequest, Compression, ConfigEntry};
+
+use crate::error::Error;
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Options {
+    /// Backup mode for a running guest: snapshot and suspend keep it running; stop shuts it down and restarts it [default: snapshot]
+    #[arg(long, value_parser = ["snapshot", "suspend", "stop"])]
+    mode: Option<String>,
+    /// Minutes to wait for the guest to shut down in stop mode [default: 10]
+    #[arg(long, value_name = "MINUTES")]
+    stopwait: Option<u64>,
+    /// Storage for the archives [default: local]
+    #[arg(long, conflicts_with = "dumpdir")]
+    storage: Option<String>,
+    /// Directory to write the archives to
+    #[arg(long, value_name = "DIR")]
+    dumpdir: Option<PathBuf>,
+    /// With --stdout: directory for temporary data that cannot be stored beside its volume [default: /var/lib/vz]
+    #[arg(long, value_name = "DIR")]
+    tmpdir: Option<PathBuf>,
+    /// Compression; 0 means none, 1 means lzo [default: 0]
+    #[arg(long, value_parser = ["0", "1", "gzip", "lzo", "zstd"])]
+    compress: Option<String>,
+    /// Read bandwidth limit in KiB/s; 0 means unlimited
+    #[arg(long, value_name = "KIB")]
+    bwlimit: Option<u64>,
+    /// Retention of the guest's older archives, such as keep-last=3,keep-daily=7 [default: from storage.cfg, or keep all]
+    #[arg(long, value_name = "KEEP")]
+    prune_backups: Option<String>,
+    /// The older form of --prune-backups keep-last=N; 0 keeps all
+    #[arg(long, value_name = "N")]
+    maxfiles: Option<u32>,
+    /// 0: prune nothing
+    #[arg(long, value_name = "0|1", num_args = 0..=1, require_equals = true, default_missing_value = "1")]
+    #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    remove: Option<bool>,
+    /// Notes to store with the archive; {{cluster}}, {{guestname}}, {{node}} and {{vmid}} are substituted
+    #[arg(long, value_name = "TEXT")]
+    notes_template: Option<String>,
+    /// Protect the archives from pruning and deletion
+    #[arg(long, value_name = "0|1", num_args = 0..=1, require_equals = true, default_missing_value = "1")]
+    #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    pub(super) protected: Option<bool>,
+    /// Omit the files of containers that match this shell pattern; a leading / anchors it; may be repeated
+    #[arg(long, value_name = "PATTERN")]
+    exclude_path: Vec<String>,
+    /// 0: also back up the temporary files of containers
+    #[arg(long, value_name = "0|1", num_args = 0..=1, require_equals = true, default_missing_value = "1")]
+    #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    stdexcludes: Option<bool>,
+    /// Hook script on the guest's node, which is called at each phase of the backup
+    #[arg(long, value_name = "FILE")]
+    pub(super) script: Option<PathBuf>,
+    /// Addresses or users that get the result through sendmail, separated by commas
+    #[arg(long, value_name = "RECIPIENTS")]
+    mailto: Vec<String>,
+    /// When --mailto gets the result [default: always]
+    #[arg(long, value_name = "WHEN", value_parser = ["always", "failure"])]
+    mailnotification: Option<String>,
+    /// Whether the result goes to --mailto or to the matchers [default: auto, which is --mailto if that is set]
+    #[arg(long, value_name = "MODE", value_parser = ["auto", "legacy-sendmail", "notification-system", "none"])]
+    notification_mode: Option<String>,
+}
+
+impl Options {
+    /// Those that are given, in the syntax of `jobs.cfg`.
+    pub(super) fn settings(&self) -> Result<Vec<ConfigEntry>, Error> {
+        let flag = |flag: Option<bool>| flag.map(|on| u8::from(on).to_string());
+        let number = |number: Option<u64>| number.map(|number| number.min(u32::MAX.into()).to_string());
+        let mut settings = vec![
+            ("mode", self.mode.clone()),
+            ("stopwait", number(self.stopwait)),
+            ("storage", self.storage.clone().filter(|name| !name.is_empty())),
+            ("compress", self.compress.clone()),
+            ("bwlimit", number(self.bwlimit)),
+            ("prune-backups", self.prune_backups.clone().filter(|policy| !policy.is_empty())),
+            ("maxfiles", number(self.maxfiles.map(u64::from))),
+            ("remove", flag(self.remove)),
+            ("notes-template", self.notes_template.clone()),
+            ("protected", flag(self.protected)),
+            ("stdexcludes", flag(self.stdexcludes)),
+            ("mailto", (!self.mailto.is_empty()).then(|| self.mailto.join(","))),
+            ("mailnotification", self.mailnotification.clone()),
+            ("notification-mode", self.notification_mode.clone()),
+        ];
+        settings.extend(self.exclude_path.iter().map(|pattern| ("exclude-path", Some(pattern.clone()))));
+        for (key, path) in [("dumpdir", &self.dumpdir), ("tmpdir", &self.tmpdir), ("script", &self.script)] {
+            let Some(path) = path else { continue };
+            let whole = std::path::absolute(path)
+                .map_err(|source| Error::ReadInput { path: path.clone(), source })?;
+            settings.push((key, Some(whole.to_string_lossy().into_owned())));
+        }
+        let entry =
+            |(key, value): (&str, Option<String>)| Some(ConfigEntry { key: key.to_owned(), value: value? });
+        Ok(settings.into_iter().filter_map(entry).collect())
+    }
+}
+
+/// The request for a node of release 0.2.0 or earlier, and the keys that it cannot apply.
+pub(super) fn for_older_node(
+    vmid: u32,
+    settings: &[ConfigEntry],
+) -> Result<(BackupRequest, Vec<&'static str>), Error> {
+    let mut section = Section::default();
+    section.settings.extend(settings.iter().map(|entry| (entry.key.clone(), entry.value.clone())));
+    let options = BackupOptions::of(&section).map_err(|problem| Error::Parameters(vec![problem]))?;
+    let mode = match options.mode.as_str() {
+        "stop" => BackupMode::Stop,
+        "suspend" => BackupMode::Suspend,
+        _ => BackupMode::Snapshot,
+    };
+    let compression = match options.compress.as_str() {
+        "gzip" => Compression::Gzip,
+        "zstd" => Compression::Zstd,
+        "lzo" | "1" => Compression::Lzo,
+        _ => Compression::Unspecified,
+    };
+    let request = BackupRequest {
+        vmid,
+        mode: mode.into(),
+        storage: options.storage,
+        directory: options.directory,
+        compression: compression.into(),
+        bytes_per_second: u64::from(options.kib_per_second) << 10,
+        prune_backups: options.prune_backups,
+        notes: options.notes,
+        stop_timeout_ms: u64::from(options.stop_wait_minutes) * 60_000,
+        protected: options.is_protected,
+        notification: Vec::new(),
+    };
+    let lacking = ["exclude-path", "stdexcludes", "tmpdir"].into_iter().chain(NOTIFICATION_KEYS);
+    Ok((request, lacking.filter(|key| section.get(key).is_some()).collect()))
+}

@@ -1,0 +1,172 @@
+//! `vzdump` as scripts use it: pipes, hook scripts, `/etc/vzdump.conf` and pruning.
+
+#![allow(clippy::unwrap_used, reason = "a helper of a test may fail the test")]
+
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt as _,
+    path::PathBuf,
+    process::Stdio,
+    time::{SystemTime, UNIX_EPOCH},
+};
+
+use cluster_tests::{Lab, cli, wait};
+use guest_tests::{Said, containers, counted, create, has_qemu, pid, run};
+use playground::Node;
+
+/// Logs its arguments, and fails in the phase for which a file exists.
+const HOOK: &str = "#!/bin/sh\ncd \"$QUORATE_ROOT\"\necho $1$3 >>phases\n\
+    [ $1 != backup-end ] || echo \"$2 $VMTYPE $STOREID $(head -c 3 \"$TARGET\")\"\n[ ! -e fail-$1 ]\n";
+
+fn path(node: &Node, name: &str) -> PathBuf {
+    node.root().as_path().join(name)
+}
+
+/// Runs shell commands in the node's root directory.
+async fn attempt(node: &Node, script: &str) -> Said {
+    run(node, "bash", &["-eo", "pipefail", "-c", &format!("cd \"$QUORATE_ROOT\"; {script}")]).await
+}
+
+async fn sh(node: &Node, script: &str) -> String {
+    let said = attempt(node, script).await;
+    assert!(said.ok, "{script}: {said:?}");
+    said.out
+}
+
+async fn fails(node: &Node, script: &str, expected: &str) {
+    let said = attempt(node, script).await;
+    assert!(!said.ok && said.err.contains(expected), "{script}: {said:?}");
+}
+
+async fn prints(node: &Node, script: &str, expected: &str) {
+    wait::until(&format!("'{script}' prints '{expected}'"), async || {
+        let said = attempt(node, script).await;
+        if said.out.contains(expected) { Ok(()) } else { Err(format!("{said:?}")) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pipes_hooks_and_defaults_work_and_their_failures_harm_nothing() {
+    if !has_qemu() {
+        return;
+    }
+    let lab = Lab::cluster(1).await;
+    let node = lab.node(1);
+    tokio::join!(vm_streams(node), container_streams(node));
+    assert_eq!(sh(node, "find var/lib/vz -name 'vzdump-*' -o -name '.scratch*' -o -name '.kept*'").await, "");
+    defaults(node).await;
+    hooks(node).await;
+}
+
+async fn vm_streams(node: &Node) {
+    // Larger than all buffers on the way.
+    sh(node, "head -c 24M /dev/urandom >host.raw").await;
+    create(node, "100", &["--virtio1", path(node, "host.raw").to_str().unwrap()]).await;
+    sh(node, "qm start 100").await;
+    let process = pid(node, "100").await;
+    sh(node, "vzdump 100 --stdout --compress zstd | tee vm.zst | qmrestore - 101").await;
+    let state =
+        "qm config 101; cd var/lib/vz/images/101; ls; cmp vm-101-disk-1.raw \"$QUORATE_ROOT/host.raw\"";
+    let before = sh(node, state).await;
+    fails(node, "head -c 2M vm.zst | qmrestore - 101 --force", "ARCHIVE_UNUSABLE").await;
+    fails(node, "true | qmrestore - 101 --force", "contains no archive").await;
+    assert_eq!(sh(node, state).await, before);
+
+    fails(node, "vzdump 100 --stdout | head -c 1", "Broken pipe").await;
+    prints(node, "pvenode task list -o json", "its reader has disconnected").await;
+    let mut stalled = tokio::process::Command::from(node.command("vzdump"));
+    stalled
+        .args(["100", "--stdout", "--quiet", "--timeout", "300ms"])
+        .stdout(Stdio::piped())
+        .kill_on_drop(true);
+    let stalled = stalled.spawn().unwrap();
+    prints(node, "pvenode task list -o json", "no data for 300ms").await;
+    assert!(!sh(node, "qm config 100").await.contains("lock"));
+    assert!(!stalled.wait_with_output().await.unwrap().status.success());
+    counted(node, "100", 3).await;
+    assert_eq!(pid(node, "100").await, process);
+    sh(node, "qm stop 100").await;
+}
+
+async fn container_streams(node: &Node) {
+    if !containers::has_lxc() {
+        return;
+    }
+    containers::create(node, "200", &["--unprivileged", "0", "--mp0", "local:0.008,mp=/data,backup=1"]).await;
+    let excluded = "--exclude-path '*.conf' --exclude-path init --exclude-path '/data/*'";
+    sh(node, &format!("vzdump 200 --stdout {excluded} | tee ct.tar | pct restore 201 -")).await;
+    let names = sh(node, "tar -tf ct.tar").await;
+    assert!(names.contains("./bin/busybox") && !names.contains("./sbin/init"), "{names}");
+    assert!(sh(node, "pvesm extractconfig ct.tar").await.contains("hostname: counter\n"));
+
+    // The cut comes after a file whose zeros look like the end of an archive.
+    let state = "pct config 200; ls var/lib/vz/images/200";
+    let before = sh(node, state).await;
+    sh(node, "head -c 4096 /dev/zero >zeros; cp ct.tar cut.tar; tar -b1 -rf cut.tar zeros").await;
+    let cut = "head -c $(($(tar -tRf cut.tar | tail -1 | tr -dc 0-9) * 512)) cut.tar";
+    fails(node, &format!("{cut} | pct restore 200 - --force"), "truncated").await;
+    assert_eq!(sh(node, state).await, before);
+    let log = sh(node, "pct restore 200 - --force <ct.tar").await;
+    assert!(log.contains("is kept as unused0"), "the excluded volume: {log}");
+}
+
+async fn hooks(node: &Node) {
+    let script = path(node, "hook");
+    fs::write(&script, HOOK).unwrap();
+    fs::set_permissions(&script, fs::Permissions::from_mode(0o777)).unwrap();
+    sh(node, "for id in 110 111; do qm create $id --memory 16 --vga none --kvm 0; done; qm start 110").await;
+    fails(node, "vzdump 110 --script hook", "writable only by root").await;
+    let phases = async || sh(node, "xargs <phases; rm -f phases fail-*").await;
+    let whole = "job-init job-start backup-start110 pre-stop110 pre-restart110 post-restart110 backup-end110 log-end110 \
+        backup-start111 backup-end111 log-end111 job-end\n";
+    let log = sh(node, "chmod 755 hook; vzdump 110,111 --script hook").await;
+    assert_eq!(phases().await, whole);
+    for line in
+        ["Starting Backup of VM 110 (qemu)\n", "snapshot qemu local VMA\n", "Finished Backup of VM 111 (00:"]
+    {
+        assert!(log.contains(&format!("\nINFO: {line}")), "{log}");
+    }
+    assert!(log.ends_with("INFO: Backup job finished successfully\n"), "{log}");
+
+    fails(node, "touch fail-job-start; vzdump 110 --script hook", "HOOK_FAILED").await;
+    assert_eq!(phases().await, "job-init job-start job-abort\n");
+    fails(node, "touch fail-pre-stop; vzdump 110 --script hook --mode stop", "phase pre-stop").await;
+    assert_eq!(phases().await, "job-init job-start backup-start110 pre-stop110 backup-abort110 job-end\n");
+
+    // A loaded host may miss the first time; the next comes ten seconds later.
+    let second = (SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + 2) % 10;
+    let job =
+        format!("vzdump: a\n\tschedule *:*:{second}/10\n\tvmid 110,111\n\tscript {}\n", script.display());
+    cli::put(node, "jobs.cfg", &job).await;
+    prints(node, "xargs <phases", whole.trim_end()).await;
+    sh(node, "pvesh delete /cluster/backup/a").await;
+}
+
+async fn defaults(node: &Node) {
+    sh(
+        node,
+        "qm create 120 --memory 16; pvesm add dir two --path /two --content backup; vzdump 120 --storage two",
+    )
+    .await;
+    let archives = async || sh(node, "ls two/dump | grep -o 'vma.*' | xargs").await;
+    fs::write(path(node, "etc/vzdump.conf"), "storage: two\r\nmaxfiles: 1\r\n").unwrap();
+    assert_eq!(
+        sh(node, "vzdump 120 --quiet 1; pvesh create /nodes/hp1/vzdump --vmid 120 --compress gzip >log")
+            .await,
+        ""
+    );
+    assert_eq!(archives().await, "vma vma.gz\n", "the archive from before the file is kept");
+    fs::remove_file(path(node, "etc/vzdump.conf")).unwrap();
+
+    let prune = "pvesm prune-backups two --keep-last 1";
+    assert_eq!(
+        sh(node, &format!("{prune} --dry-run | awk '{{ print $3 }}' | xargs")).await,
+        "Prune-Mark remove keep\n"
+    );
+    fails(node, "pvesm prune-backups two", "no retention policy").await;
+    sh(node, &format!("{prune} --type lxc; {prune} --vmid 121")).await;
+    assert_eq!(archives().await, "vma vma.gz\n");
+    sh(node, prune).await;
+    assert_eq!(archives().await, "vma.gz\n");
+}

@@ -1,0 +1,76 @@
+//! The requested backup of one guest: as a job of its own, or as a part of the job that `vzdump` drives.
+
+use std::sync::Arc;
+
+use quorate_proto::guest::v1::{Archive, BackupRequest, DumpGuestRequest, DumpGuestResponse};
+use quorate_types::{Reason, Vmid};
+
+use crate::{
+    checks::access::Access,
+    error::Error,
+    ops::backup::{
+        job::{Job, is_blocked},
+        plan::Plan,
+        stream::Outlet,
+    },
+    registry::Guests,
+    task::ProgressSink,
+};
+
+/// Runs a whole job.
+pub(crate) async fn run(
+    guests: &Arc<Guests>,
+    request: &BackupRequest,
+    access: Access,
+    progress: ProgressSink,
+) -> Result<Archive, Error> {
+    let vmid = Vmid::try_from(request.vmid)?;
+    // This request cannot leave them open.
+    let explicit = ["compress", "protected"].map(|key| (key.to_owned(), "0".to_owned()));
+    let plan = Plan::of_request(guests, request, explicit.into(), access).await?;
+    let mut job = Job::new(guests, plan, vec![vmid], progress);
+    job.start().await?;
+    let result = job.manual_backup(vmid).await.inspect_err(|error| drop(job.log_failure(vmid, error)));
+    job.conclude(result, job.end().await)
+}
+
+/// Runs a part of a job, which is aborted by a cancellation, or if the caller has gone before its last part.
+pub(crate) async fn run_part(
+    guests: &Arc<Guests>,
+    plan: Plan,
+    request: &DumpGuestRequest,
+    caller: Outlet,
+    progress: ProgressSink,
+) -> Result<Archive, Error> {
+    let (vmid, responses) = (Vmid::try_from(request.vmid)?, caller.responses.clone());
+    let has_script = plan.script().is_some();
+    let mut job =
+        Job::new(guests, plan, vec![vmid], progress).with_outlet(request.streamed.then_some(caller));
+    // A VMID that no node has belongs to no node's job.
+    if matches!(guests.load_config(vmid).await, Err(Error::GuestUnknown(_))) {
+        return Err(Error::GuestUnknown(vmid.get()));
+    }
+    if !request.continues_job {
+        job.start().await?;
+        let started = DumpGuestResponse { job_started: true, ..DumpGuestResponse::default() };
+        // During the hook, there was no backup that Ctrl-C could cancel.
+        if responses.send(Ok(started)).await.is_err() && has_script {
+            job.abort().await;
+            return Err(Error::Cancelled(vmid.get()));
+        }
+    }
+    let result = job.manual_backup(vmid).await;
+    if let Err(error) = &result {
+        if !is_blocked(error) && !matches!(error.reason(), Reason::FieldInvalid | Reason::StorageUnknown) {
+            job.announce();
+        }
+        job.log_failure(vmid, error);
+    }
+    let is_cancelled = matches!(result, Err(Error::Cancelled(_)));
+    if is_cancelled || request.keeps_job_open && responses.is_closed() {
+        job.abort().await;
+        return job.conclude(result, Ok(()));
+    }
+    let ended = if request.keeps_job_open { Ok(()) } else { job.end().await };
+    job.conclude(result, ended)
+}

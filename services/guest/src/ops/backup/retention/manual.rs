@@ -1,0 +1,127 @@
+//! `pvesm prune-backups`: applies a policy to the archives on a storage, without a new backup.
+
+use std::path::Path;
+
+use guest_core::archive::{Name, Retention, name::Timestamp};
+use jiff::{civil::DateTime, tz::TimeZone};
+use quorate_proto::guest::v1::{GuestType, MarkedArchive, PruneMark, PruneOptions};
+use quorate_storage::content::is_protected;
+use quorate_types::GuestKind;
+
+use super::{Identity, Since, delete, is_unmarked, own_archives, recorded_creation, superfluous, wall_clock};
+use crate::{
+    error::Error,
+    ops::{
+        backup::archives::{DUMP, names, parse_retention},
+        kind_of,
+    },
+    registry::Guests,
+};
+
+/// Marks the selected archives and, unless this is a dry run, deletes those that are marked for it.
+pub(crate) async fn prune(
+    guests: &Guests,
+    options: PruneOptions,
+    is_dry_run: bool,
+) -> Result<Vec<MarkedArchive>, Error> {
+    let storage = guests.storages.backup_storage(&options.storage).await?;
+    let requested = Some(&options.prune_backups).filter(|policy| !policy.is_empty());
+    let keep =
+        parse_retention(requested.or(storage.entry.settings.get("prune-backups")).ok_or_else(|| {
+            let reason = format!(
+                "storage '{}' has no retention policy; give one, such as keep-last=3",
+                options.storage
+            );
+            Error::InvalidField { field: "prune_backups", reason }
+        })?)?;
+    let directory = storage.directory()?.join(DUMP);
+    let listed = directory.clone();
+    let mut selected = storage.io_as(move || names(&listed)).await?;
+    selected.retain(|name| {
+        [0, name.vmid.get()].contains(&options.vmid)
+            && (options.r#type == 0
+                || options.r#type() != GuestType::Unspecified && kind_of(options.r#type()) == name.kind)
+    });
+    selected.sort_by_key(|name| (name.vmid, name.kind, name.begun, name.compression.ending()));
+    let groups = selected.chunk_by(|a, b| (a.vmid, a.kind) == (b.vmid, b.kind)).map(<[Name]>::to_vec);
+    let groups: Vec<Vec<Name>> = groups.collect();
+    let mut marked = Vec::new();
+    for group in groups {
+        let created = recorded_creation(guests, group[0].vmid).await?;
+        let (read, keep) = (directory.clone(), keep.clone());
+        for (name, mark) in storage.io(move || Ok(mark(&read, group, created, &keep))).await? {
+            if quorate_task::cancellation().is_cancelled() {
+                return Err(quorate_task::cancelled().into());
+            }
+            if mark == PruneMark::Remove && !is_dry_run {
+                let directory = directory.clone();
+                storage.io_as(move || delete(&directory, name)).await?;
+                quorate_task::log(format!("pruned old archive '{name}'"));
+            }
+            marked.push(describe(&options.storage, name, mark));
+        }
+    }
+    Ok(marked)
+}
+
+/// Decides on the archives of one VMID, sorted by time. The newest readable one identifies the guest.
+fn mark(
+    directory: &Path,
+    names: Vec<Name>,
+    created: Option<Timestamp>,
+    keep: &Retention,
+) -> Vec<(Name, PruneMark)> {
+    let now = wall_clock(&jiff::ZonedDateTime::now());
+    let newest = names.iter().copied().rfind(|name| {
+        name.begun <= now && is_unmarked(directory, *name) && Identity::read(directory, *name).is_some()
+    });
+    let since = created.map_or(Since::Meta(names[0].begun), Since::Creation);
+    let own =
+        newest.map(|newest| own_archives(directory, names.clone(), newest, since).0).unwrap_or_default();
+    let removed = superfluous(&own, keep);
+    let mark = |name: Name| match name {
+        _ if is_protected(&directory.join(name.to_string())) => PruneMark::Protected,
+        _ if removed.contains(&name) => PruneMark::Remove,
+        _ if own.contains(&name) => PruneMark::Keep,
+        _ => PruneMark::Skipped,
+    };
+    names.into_iter().map(|name| (name, mark(name))).collect()
+}
+
+fn describe(storage: &str, name: Name, mark: PruneMark) -> MarkedArchive {
+    let kind = if name.kind == GuestKind::Vm { GuestType::VirtualMachine } else { GuestType::Container };
+    let Timestamp { year, month, day, hour, minute, second } = name.begun;
+    let [month, day, hour, minute, second] = [month, day, hour, minute, second].map(u8::cast_signed);
+    let begun = DateTime::new(year.cast_signed(), month, day, hour, minute, second, 0);
+    let begun = begun.and_then(|time| TimeZone::system().to_timestamp(time));
+    MarkedArchive {
+        volume_id: format!("{storage}:backup/{name}"),
+        vmid: name.vmid.get(),
+        r#type: kind.into(),
+        start_seconds: begun.map_or(0, |time| time.as_second()),
+        mark: mark.into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::{super::tests::write_archive, *};
+
+    #[test]
+    fn an_archive_that_is_damaged_foreign_or_from_the_future_displaces_none() {
+        use PruneMark::{Keep, Protected, Remove, Skipped};
+        let dir = tempfile::tempdir().unwrap();
+        let text = |year: u16| format!("vzdump-qemu-100-{year}_01_01-00_00_00.vma");
+        let names = [2001, 2002, 2003, 2004, 2005, 9000].map(|year| {
+            write_archive(&dir.path().join(text(year)), &format!("smbios1: uuid={}\n", year.min(2002)));
+            text(year).parse::<Name>().unwrap()
+        });
+        fs::write(dir.path().join(text(2002) + ".protected"), "").unwrap();
+        fs::write(dir.path().join(text(2005)), "").unwrap();
+        let marked = mark(dir.path(), names.to_vec(), None, &"keep-last=1".parse().unwrap());
+        let marks = Vec::from_iter(marked.into_iter().map(|(_, mark)| mark));
+        assert_eq!(marks, [Skipped, Protected, Remove, Keep, Skipped, Skipped]);
+    }
+}
