@@ -6,14 +6,14 @@ import { can, canGuest } from "../state/permissions.js";
 import { type GuestProps, type NodeProps, guestFile, onlineNodes } from "../state/resources.js";
 import { href, route } from "../state/router.js";
 import { Button, Card, Empty, Loaded, Notice, Tabs, useQuery } from "../ui/index.js";
-import { type Edit, getOption } from "./file.js";
+import { type Edit, RULES, SectionKind, getOption } from "./file.js";
 import "./firewall.css";
 import { Aliases, NamedSections } from "./names.js";
 import { Options } from "./options.js";
 import { AddButton } from "./parts.js";
 import { RuleTable, editRule } from "./rules.js";
 import { NodeFaults, Switch } from "./status.js";
-import { CLUSTER_FILE, type Firewall, readChecked, readFile, saveEdit } from "./store.js";
+import { CLUSTER_FILE, type Firewall, readFile, saveEdits } from "./store.js";
 
 const TABS = { rules: "Rules", options: "Options", aliases: "Aliases", ipsets: "IP sets", groups: "Security groups" };
 const TABS_OF: Record<Firewall["kind"], (keyof typeof TABS)[]> = {
@@ -21,9 +21,17 @@ const TABS_OF: Record<Firewall["kind"], (keyof typeof TABS)[]> = {
   node: ["rules", "options"],
   guest: ["rules", "options", "aliases", "ipsets"],
 };
+/** The sections whose entries a tab lists. */
+const TABLES = {
+  rules: SectionKind.RULES,
+  options: undefined,
+  aliases: SectionKind.ALIASES,
+  ipsets: SectionKind.IP_SET,
+  groups: SectionKind.GROUP,
+};
 
 function Rules({ firewall }: { firewall: Firewall }) {
-  const policies = firewall.kind === "node" ? firewall.cluster : firewall.file;
+  const { policies } = firewall;
   const policy = (key: string, fallback: string) => policies && (getOption(policies, key) ?? fallback).toUpperCase();
   return (
     <>
@@ -31,14 +39,14 @@ function Rules({ firewall }: { firewall: Firewall }) {
         title="Rules"
         flush
         actions={
-          <AddButton firewall={firewall} primary open={() => editRule(firewall, "rules")}>
+          <AddButton firewall={firewall} primary open={() => editRule(firewall, RULES)}>
             Add rule
           </AddButton>
         }
       >
         <RuleTable
           firewall={firewall}
-          section="rules"
+          section={RULES}
           label="Rules"
           empty={
             <Empty title="No rules" icon="shield">
@@ -58,16 +66,19 @@ function Rules({ firewall }: { firewall: Firewall }) {
 
 /** The findings that the table on the current tab does not show. */
 function OtherProblems({
-  firewall: { file, problems, mayEdit },
+  firewall: {
+    file: { sections, problems },
+    mayEdit,
+  },
   path,
   shown,
 }: {
   firewall: Firewall;
   path: string;
-  shown: string;
+  shown: SectionKind | undefined;
 }) {
   const inTable = new Set(
-    file.entries.filter(({ section }) => section.split(" ")[0] === shown).map(({ index }) => index + 1),
+    sections.filter(({ kind }) => kind === shown).flatMap(({ entries }) => entries.map(({ line }) => line)),
   );
   const others = problems.filter(({ line }) => !inTable.has(line));
   const hasErrors = problems.some(({ warning }) => !warning);
@@ -85,11 +96,7 @@ function OtherProblems({
         "Until they are corrected, changes may have no effect: the last valid rules stay active. Without such rules, the lines are skipped."}
       {others.map(({ line, text }) => (
         <div key={`${line} ${text}`}>
-          {line > 0 && (
-            <>
-              Line {line}, <code>{file.lines[line - 1]?.trim().slice(0, 80)}</code>:{" "}
-            </>
-          )}
+          {line > 0 && `Line ${line}: `}
           {text}
         </div>
       ))}
@@ -109,13 +116,13 @@ interface ViewProps {
 function View({ kind, path, mayEdit, nodes, nics = [] }: ViewProps) {
   const load = async (signal: AbortSignal) => {
     const [own, cluster] = await Promise.all([
-      readChecked(path, signal),
-      kind !== "cluster" && can("/", "Sys.Audit") ? readFile(CLUSTER_FILE, signal) : undefined,
+      readFile(path, signal),
+      kind === "node" && can("/", "Sys.Audit") ? readFile(CLUSTER_FILE, signal) : undefined,
     ]);
-    return { ...own, cluster: kind === "cluster" ? own.file : cluster };
+    return { file: own, policies: kind === "node" ? cluster : own };
   };
   const query = useQuery(load, [path], { watch: [path, CLUSTER_FILE] });
-  const save = (edit: Edit) => saveEdit(path, edit).finally(query.reload);
+  const save = (...edits: Edit[]) => saveEdits(path, edits).finally(query.reload);
   const tab = TABS_OF[kind].find((tab) => tab === route.value.rest[0]) ?? "rules";
   return (
     <Loaded query={query}>
@@ -127,12 +134,10 @@ function View({ kind, path, mayEdit, nodes, nics = [] }: ViewProps) {
               firewall={firewall}
               unfiltered={nics.filter(({ isFiltered }) => !isFiltered).map(({ name }) => name)}
             />
-            {data.clusterEnabled && <NodeFaults nodes={nodes.filter((node) => onlineNodes.value.includes(node))} />}
-            <OtherProblems
-              path={path}
-              firewall={firewall}
-              shown={{ rules: "rules", options: "none", aliases: "aliases", ipsets: "ipset", groups: "group" }[tab]}
-            />
+            {data.file.clusterEnabled && (
+              <NodeFaults nodes={nodes.filter((node) => onlineNodes.value.includes(node))} />
+            )}
+            <OtherProblems path={path} firewall={firewall} shown={TABLES[tab]} />
             <Tabs
               label="Firewall"
               tabs={TABS_OF[kind].map((name) => ({ label: TABS[name], href: href.sub(name), current: name === tab }))}
@@ -140,8 +145,8 @@ function View({ kind, path, mayEdit, nodes, nics = [] }: ViewProps) {
             {tab === "rules" && <Rules firewall={firewall} />}
             {tab === "options" && <Options firewall={firewall} />}
             {tab === "aliases" && <Aliases firewall={firewall} />}
-            {tab === "ipsets" && <NamedSections firewall={firewall} kind="ipset" />}
-            {tab === "groups" && <NamedSections firewall={firewall} kind="group" />}
+            {tab === "ipsets" && <NamedSections firewall={firewall} kind={SectionKind.IP_SET} />}
+            {tab === "groups" && <NamedSections firewall={firewall} kind={SectionKind.GROUP} />}
           </div>
         );
       }}

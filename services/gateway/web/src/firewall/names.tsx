@@ -7,7 +7,6 @@ import {
   CheckField,
   type Column,
   Empty,
-  FieldError,
   FormDialog,
   type MenuItem,
   Table,
@@ -18,22 +17,23 @@ import {
 } from "../ui/index.js";
 import {
   type Entry,
+  type SectionId,
+  SectionKind,
   addEntry,
   addSection,
   entriesOf,
-  formatLine,
-  namedSections,
+  findSection,
   removeSection,
-  replaceEntry,
+  updateEntry,
 } from "./file.js";
 import { AddButton, Remarks, deleteItem, nameProblem } from "./parts.js";
 import { RuleTable, editRule } from "./rules.js";
-import { type Firewall, Rejected } from "./store.js";
+import { FORM_ERRORS, type Firewall } from "./store.js";
 
-const ALIASES = "aliases";
+const ALIASES: SectionId = { kind: SectionKind.ALIASES, name: "" };
 const KINDS = {
-  ipset: { what: "IP set", help: 'An IP set is a list of addresses that a rule names as "+name".' },
-  group: {
+  [SectionKind.IP_SET]: { what: "IP set", help: 'An IP set is a list of addresses that a rule names as "+name".' },
+  [SectionKind.GROUP]: {
     what: "security group",
     help: "A security group is a list of rules that the cluster, nodes and guests can insert into their own.",
   },
@@ -44,15 +44,6 @@ const SPECIAL_SETS = {
   node: "",
 };
 
-const usageWarning = ({ kind }: Firewall) =>
-  kind === "cluster" ? "Rules of nodes and guests that still use it become invalid." : "";
-
-/** The parts of an alias or of a member of an IP set. */
-function fieldsOf({ section, content }: Entry) {
-  const [name = "", ...address] = section === ALIASES ? content.split(/\s+/) : ["", content.replace(/^!\s*/, "")];
-  return { name, address: address.join(" "), except: content.startsWith("!") };
-}
-
 function AddressDialog({
   firewall,
   section,
@@ -60,27 +51,19 @@ function AddressDialog({
   close,
 }: {
   firewall: Firewall;
-  section: string;
+  section: SectionId;
   entry?: Entry;
   close: () => void;
 }) {
   const isAlias = section === ALIASES;
+  const { name = "", cidr = "", nomatch, comment = "" } = entry?.fields ?? {};
   const form = useForm({
-    initial: { ...(entry ? fieldsOf(entry) : { name: "", address: "", except: false }), comment: entry?.comment ?? "" },
-    validate: ({ name, address }) => ({
-      name: isAlias && nameProblem(name),
-      address: /[^\w.:/+-]/.test(address.trim()) && "Enter one address, network or range.",
-    }),
-    submit: async ({ name, address, except, comment }) => {
-      const line = formatLine((isAlias ? `${name} ` : except ? "!" : "") + address.trim(), comment);
-      try {
-        await firewall.save(entry ? replaceEntry(entry, line) : addEntry(section, line));
-      } catch (error) {
-        if (!(error instanceof Rejected) || error.line !== line) throw error;
-        throw error.problem.startsWith("duplicate")
-          ? new FieldError("name", "An alias with this name already exists.")
-          : new FieldError("address", error.problem);
-      }
+    ...FORM_ERRORS,
+    initial: { name, cidr, except: nomatch === "1", comment },
+    validate: ({ name }) => ({ name: isAlias && nameProblem(name) }),
+    submit: ({ name, except, ...common }) => {
+      const fields = isAlias ? { ...common, name } : { ...common, nomatch: except ? "1" : "" };
+      return firewall.save(entry ? updateEntry(entry, fields) : addEntry(section, fields));
     },
   });
   return (
@@ -90,19 +73,10 @@ function AddressDialog({
       close={close}
       action={entry ? "Save" : "Add"}
     >
-      {isAlias && (
-        <TextField
-          form={form}
-          name="name"
-          label="Name"
-          hint={entry && usageWarning(firewall) && "Rules of nodes and guests do not follow a new name."}
-          required
-          autoFocus
-        />
-      )}
+      {isAlias && <TextField form={form} name="name" label="Name" required autoFocus />}
       <TextField
         form={form}
-        name="address"
+        name="cidr"
         label="Address"
         placeholder="192.0.2.0/24"
         hint={isAlias ? "An address, network or range" : "An address, network, range or alias"}
@@ -115,27 +89,27 @@ function AddressDialog({
   );
 }
 
-const editAddress = (firewall: Firewall, section: string, entry?: Entry) =>
+const editAddress = (firewall: Firewall, section: SectionId, entry?: Entry) =>
   void openDialog((close) => <AddressDialog firewall={firewall} section={section} entry={entry} close={close} />);
 
-function AddressTable({ firewall, section, label }: { firewall: Firewall; section: string; label: string }) {
+function AddressTable({ firewall, section, label }: { firewall: Firewall; section: SectionId; label: string }) {
   const isAlias = section === ALIASES;
   const columns: Column<Entry>[] = [
     {
       title: "Address",
       cell: (entry) => (
         <>
-          <code>{fieldsOf(entry).address}</code> {fieldsOf(entry).except && <Badge tone="warn">Excluded</Badge>}
+          <code>{entry.fields.cidr}</code> {entry.fields.nomatch && <Badge tone="warn">Excluded</Badge>}
         </>
       ),
     },
     { title: "Comment", cell: (entry) => <Remarks firewall={firewall} entry={entry} /> },
   ];
-  if (isAlias) columns.unshift({ title: "Name", cell: (entry) => fieldsOf(entry).name });
+  if (isAlias) columns.unshift({ title: "Name", cell: (entry) => entry.fields.name ?? entry.text });
   const edit = (entry: Entry) => editAddress(firewall, section, entry);
   const menu = (entry: Entry): MenuItem[] => [
     { label: "Edit", icon: "edit", disabled: readOnly.value, run: () => edit(entry) },
-    isAlias ? deleteItem(firewall, entry, "alias", usageWarning(firewall)) : deleteItem(firewall, entry, "address"),
+    deleteItem(firewall, entry, isAlias ? "alias" : "address"),
   ];
   const empty = isAlias ? (
     <Empty title="No aliases" icon="tag">
@@ -148,7 +122,7 @@ function AddressTable({ firewall, section, label }: { firewall: Firewall; sectio
     <Table
       label={label}
       rows={entriesOf(firewall.file, section)}
-      rowKey={({ content, index }) => `${content}, line ${index + 1}`}
+      rowKey={({ text, line }) => `${text}, line ${line}`}
       columns={columns}
       empty={empty}
       wrap
@@ -178,12 +152,9 @@ function SectionDialog({ firewall, kind, close }: { firewall: Firewall; kind: ke
   const form = useForm({
     initial: { name: "", comment: "" },
     validate: ({ name }) => ({
-      name:
-        nameProblem(name) ||
-        (namedSections(firewall.file, kind).some((other) => other.name === name.toLowerCase()) &&
-          "This name is already in use."),
+      name: nameProblem(name) || (findSection(firewall.file, { kind, name }) && "This name is already in use."),
     }),
-    submit: ({ name, comment }) => firewall.save(addSection(`${kind} ${name.toLowerCase()}`, comment)),
+    submit: ({ name, comment }) => firewall.save(addSection({ kind, name }, comment)),
   });
   return (
     <FormDialog title={`Create ${KINDS[kind].what}`} form={form} close={close} action="Create">
@@ -196,8 +167,9 @@ function SectionDialog({ firewall, kind, close }: { firewall: Firewall; kind: ke
 /** The IP sets or the security groups of a file, each with its entries. */
 export function NamedSections({ firewall, kind }: { firewall: Firewall; kind: keyof typeof KINDS }) {
   const { what, help } = KINDS[kind];
-  const sections = namedSections(firewall.file, kind);
-  const explanation = help + (kind === "ipset" ? SPECIAL_SETS[firewall.kind] : "");
+  const sections = firewall.file.sections.filter((section) => section.kind === kind);
+  const isSet = kind === SectionKind.IP_SET;
+  const explanation = help + (isSet ? SPECIAL_SETS[firewall.kind] : "");
   const create = (
     <AddButton
       firewall={firewall}
@@ -215,19 +187,20 @@ export function NamedSections({ firewall, kind }: { firewall: Firewall; kind: ke
         </Empty>
       </Card>
     );
-  const actions = (name: string, section: string) => {
+  const actions = (name: string) => {
+    const section = { kind, name };
     const remove = () =>
       void confirm({
         title: `Delete ${what} ${name}?`,
-        body: `Its entries are deleted too. ${usageWarning(firewall)}`,
+        body: "Its entries are deleted too.",
         action: "Delete",
         danger: true,
         run: () => firewall.save(removeSection(section)),
       });
     return (
       <>
-        <AddButton firewall={firewall} open={() => (kind === "ipset" ? editAddress : editRule)(firewall, section)}>
-          Add {kind === "ipset" ? "address" : "rule"}
+        <AddButton firewall={firewall} open={() => (isSet ? editAddress : editRule)(firewall, section)}>
+          Add {isSet ? "address" : "rule"}
           <span class="sr-only"> to {name}</span>
         </AddButton>
         <Button kind="ghost" icon="trash" label={`Delete ${what} ${name}`} disabled={readOnly.value} onClick={remove} />
@@ -241,19 +214,19 @@ export function NamedSections({ firewall, kind }: { firewall: Firewall; kind: ke
         <span class="spacer" />
         {create}
       </div>
-      {sections.map(({ name, section, comment }) => (
+      {sections.map(({ name, comment }) => (
         <Card
           key={name}
           title={comment ? `${name}: ${comment}` : name}
           flush
-          actions={firewall.mayEdit && actions(name, section)}
+          actions={firewall.mayEdit && actions(name)}
         >
-          {kind === "ipset" ? (
-            <AddressTable firewall={firewall} section={section} label={`Addresses of ${name}`} />
+          {isSet ? (
+            <AddressTable firewall={firewall} section={{ kind, name }} label={`Addresses of ${name}`} />
           ) : (
             <RuleTable
               firewall={firewall}
-              section={section}
+              section={{ kind, name }}
               label={`Rules of ${name}`}
               empty={<Empty title="No rules">An empty group has no effect.</Empty>}
             />

@@ -4,7 +4,6 @@ import {
   Button,
   Card,
   CheckField,
-  FieldError,
   FormDialog,
   KeyValues,
   SelectField,
@@ -14,7 +13,7 @@ import {
 } from "../ui/index.js";
 import { getOption, parseSwitch, setOptions } from "./file.js";
 import { LOG_LEVELS } from "./parts.js";
-import { type Firewall, Rejected } from "./store.js";
+import { FORM_ERRORS, type Firewall } from "./store.js";
 
 /** An option: its key, label, default (a boolean for a switch) and, for a choice, its values. */
 type Option = [key: string, label: string, fallback: string | boolean, values?: string[]];
@@ -76,22 +75,18 @@ function OptionsDialog({ firewall, close }: { firewall: Firewall; close: () => v
     options.map((option) => [option[0], effective(firewall, option)]),
   );
   const form = useForm({
+    ...FORM_ERRORS,
     initial,
     submit: async (values) => {
       const changed = Object.entries(values).filter(([key, value]) => value !== initial[key]);
       if (!changed.length) return;
-      try {
-        await firewall.save(
-          setOptions(
-            Object.fromEntries(
-              changed.map(([key, value]) => [key, typeof value === "boolean" ? String(Number(value)) : value.trim()]),
-            ),
+      await firewall.save(
+        setOptions(
+          Object.fromEntries(
+            changed.map(([key, value]) => [key, typeof value === "boolean" ? String(Number(value)) : value.trim()]),
           ),
-        );
-      } catch (error) {
-        const key = error instanceof Rejected && changed.find(([key]) => error.problem.startsWith(`${key}: `))?.[0];
-        throw key ? new FieldError(key, error.problem.slice(key.length + 2)) : error;
-      }
+        ),
+      );
     },
   });
   const field = ([key, label, , values]: Option) => {

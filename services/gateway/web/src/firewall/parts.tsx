@@ -15,10 +15,10 @@ export const nameProblem = (name: string) =>
 
 /** The comment of an entry, and what filterd says about its line. */
 export function Remarks({ firewall, entry }: { firewall: Firewall; entry: Entry }) {
-  const problems = firewall.problems.filter(({ line }) => line === entry.index + 1);
+  const problems = firewall.file.problems.filter(({ line }) => line === entry.line);
   return (
     <div class="firewall-remarks">
-      {entry.comment && <span class="muted">{entry.comment}</span>}
+      {entry.fields.comment && <span class="muted">{entry.fields.comment}</span>}
       {problems.map(({ text, warning }) => (
         <Status key={text} tone={warning ? "warn" : "bad"}>
           {warning ? text : `Rejected: ${text}`}
@@ -49,13 +49,8 @@ export function AddButton({
 }
 
 /** The menu item that deletes an entry. */
-export function deleteItem(firewall: Firewall, entry: Entry, what: string, warning = ""): MenuItem {
-  const body = (
-    <>
-      <pre class="code">{entry.content}</pre>
-      {warning && <p>{warning}</p>}
-    </>
-  );
+export function deleteItem(firewall: Firewall, entry: Entry, what: string): MenuItem {
+  const body = <pre class="code">{entry.text}</pre>;
   const run = () =>
     void confirm({
       title: `Delete this ${what}?`,

@@ -1,53 +1,39 @@
 // Adding and editing a rule.
-import {
-  Advanced,
-  CheckField,
-  FieldError,
-  FieldRow,
-  FormDialog,
-  SelectField,
-  TextField,
-  useForm,
-} from "../ui/index.js";
-import { type Entry, type FirewallFile, addEntry, entriesOf, formatLine, namedSections, replaceEntry } from "./file.js";
+import { Advanced, CheckField, FieldRow, FormDialog, SelectField, TextField, useForm } from "../ui/index.js";
+import { type Entry, type SectionId, SectionKind, addEntry, updateEntry } from "./file.js";
 import { LOG_LEVELS } from "./parts.js";
-import { NEW_RULE, RULE_OPTIONS, type Rule, fieldOfProblem, formatRule, parseRule, wordProblem } from "./rule.js";
-import { type Firewall, Rejected } from "./store.js";
+import { FORM_ERRORS, type Firewall } from "./store.js";
 
 interface Props {
   firewall: Firewall;
-  section: string;
+  section: SectionId;
   /** The rule to edit; without one, a rule is added. */
   entry?: Entry;
   close: () => void;
 }
 
-const DIRECTIONS = { IN: "In", OUT: "Out", FORWARD: "Forward", GROUP: "Insert a security group" };
+const DIRECTIONS = { in: "In", out: "Out", forward: "Forward", group: "Insert a security group" };
 const PROTOCOLS = ["tcp", "udp", "icmp", "icmpv6", "sctp", "gre", "esp"];
 const POSITIONS = [
   { value: "last", label: "Last" },
   { value: "first", label: "First" },
 ];
 
-function namesIn(file: FirewallFile | undefined): string[] {
-  if (!file) return [];
-  return [
-    ...namedSections(file, "ipset").map(({ name }) => `+${name}`),
-    ...entriesOf(file, "aliases").map(({ content }) => content.split(/\s/)[0] ?? ""),
-  ];
-}
+/** The fields that a reference to a security group does not have. */
+const NO_MATCH = { macro: "", source: "", dest: "", proto: "", sport: "", dport: "", "icmp-type": "", log: "" };
+const NEW_RULE = { ...NO_MATCH, enable: "1", type: "in", action: "ACCEPT", iface: "", comment: "" };
 
 /** Edits a line that the fields cannot represent. */
 function LineDialog({ firewall, entry, close }: Props & { entry: Entry }) {
   const form = useForm({
-    initial: { line: entry.content, comment: entry.comment },
-    submit: ({ line, comment }) => firewall.save(replaceEntry(entry, formatLine(line, comment))),
+    initial: { text: entry.text, comment: entry.fields.comment ?? "" },
+    submit: (fields) => firewall.save(updateEntry(entry, fields)),
   });
   return (
     <FormDialog title="Edit rule" form={form} close={close} action="Save" wide>
       <TextField
         form={form}
-        name="line"
+        name="text"
         label="Rule"
         hint="The form cannot represent this line. A rule looks like: IN ACCEPT -p tcp -dport 22"
         mono
@@ -59,64 +45,51 @@ function LineDialog({ firewall, entry, close }: Props & { entry: Entry }) {
   );
 }
 
-function FieldsDialog({ firewall, section, entry, rule, close }: Props & { rule: Rule }) {
-  const groups = firewall.cluster && namedSections(firewall.cluster, "group").map(({ name }) => name);
-  const wasGroup = rule.direction === "GROUP";
+function FieldsDialog({ firewall, section, entry, close }: Props) {
+  const named = (kind: SectionKind) =>
+    firewall.file.references.filter((one) => one.kind === kind).map(({ name }) => name);
+  const groups = named(SectionKind.GROUP);
+  const rule = { ...NEW_RULE, ...entry?.fields };
+  const wasGroup = rule.type === "group";
   const form = useForm({
+    ...FORM_ERRORS,
+    // The action is a choice, so only a group's name can be wrong in its place.
+    fields: ({ metadata: { field } }) => (field === "action" ? "group" : field),
     initial: {
       ...rule,
+      enable: rule.enable === "1",
       log: rule.log === "nolog" ? "" : rule.log,
       action: wasGroup ? "ACCEPT" : rule.action,
       group: wasGroup ? rule.action : "",
-      comment: entry?.comment ?? "",
       position: "last",
     },
-    validate: (values) =>
-      Object.fromEntries(
-        (values.direction === "GROUP" ? (["group", "i"] as const) : (["macro", ...RULE_OPTIONS] as const)).map(
-          (name) => [name, wordProblem(values[name])],
-        ),
-      ),
-    submit: async (values) => {
-      const { enabled, direction, group, i, comment, position } = values;
-      const line = formatLine(
-        formatRule(direction === "GROUP" ? { ...NEW_RULE, enabled, direction, action: group, i } : values),
-        comment,
+    submit: ({ enable, group, position, ...values }) => {
+      const fields = {
+        ...values,
+        ...(values.type === "group" && { ...NO_MATCH, action: group }),
+        enable: enable ? "1" : "0",
+      };
+      return firewall.save(
+        entry ? updateEntry(entry, fields) : addEntry(section, fields, position === "first" ? 0 : undefined),
       );
-      try {
-        await firewall.save(
-          entry ? replaceEntry(entry, line) : addEntry(section, line, position === "first" ? "first" : "last"),
-        );
-      } catch (error) {
-        if (!(error instanceof Rejected) || error.line !== line) throw error;
-        const field =
-          direction === "GROUP" && !error.problem.includes("interface")
-            ? "group"
-            : fieldOfProblem(values, error.problem);
-        const text = error.problem
-          .replace("add -p tcp or -p udp", "choose tcp or udp")
-          .replace("-p icmp or -p icmpv6", "the protocol icmp or icmpv6")
-          .replace(/; add it to .*/, "");
-        throw field ? new FieldError(field, `${text.charAt(0).toUpperCase()}${text.slice(1)}.`) : error;
-      }
     },
   });
-  const { direction, p } = form.values;
+  const { type, proto } = form.values;
   const directions = Object.entries(DIRECTIONS).filter(
-    ([value]) => !(value === "FORWARD" && firewall.kind === "guest") && !(value === "GROUP" && section !== "rules"),
+    ([value]) => !(value === "forward" && firewall.kind === "guest") && !(value === "group" && section.name),
   );
-  const names = [...new Set([...namesIn(firewall.file), ...namesIn(firewall.cluster)])];
+  const names = [...new Set([...named(SectionKind.IP_SET).map((name) => `+${name}`), ...named(SectionKind.ALIASES)])];
   const addressHint = "Addresses, networks, aliases or +ipset";
   return (
     <FormDialog title={entry ? "Edit rule" : "Add rule"} form={form} close={close} action={entry ? "Save" : "Add"} wide>
       <FieldRow>
         <SelectField
           form={form}
-          name="direction"
+          name="type"
           label="Direction"
           options={directions.map(([value, label]) => ({ value, label }))}
         />
-        {direction === "GROUP" ? (
+        {type === "group" ? (
           <TextField form={form} name="group" label="Security group" suggestions={groups} required />
         ) : (
           <SelectField form={form} name="action" label="Action" options={["ACCEPT", "DROP", "REJECT"]} />
@@ -124,15 +97,15 @@ function FieldsDialog({ firewall, section, entry, rule, close }: Props & { rule:
         {firewall.kind === "guest" ? (
           <SelectField
             form={form}
-            name="i"
+            name="iface"
             label="Interface"
             options={["", ...firewall.nics].map((value) => ({ value, label: value || "Any" }))}
           />
         ) : (
-          <TextField form={form} name="i" label="Interface" placeholder="Any" />
+          <TextField form={form} name="iface" label="Interface" placeholder="Any" />
         )}
       </FieldRow>
-      {direction !== "GROUP" && (
+      {type !== "group" && (
         <>
           <FieldRow>
             <TextField
@@ -141,10 +114,10 @@ function FieldsDialog({ firewall, section, entry, rule, close }: Props & { rule:
               label="Service"
               placeholder="Any"
               hint="A macro, such as SSH or Web"
-              suggestions={firewall.macros}
+              suggestions={firewall.file.macros}
               autoFocus
             />
-            <TextField form={form} name="p" label="Protocol" placeholder="Any" suggestions={PROTOCOLS} />
+            <TextField form={form} name="proto" label="Protocol" placeholder="Any" suggestions={PROTOCOLS} />
             <TextField
               form={form}
               name="dport"
@@ -152,7 +125,7 @@ function FieldsDialog({ firewall, section, entry, rule, close }: Props & { rule:
               placeholder="Any"
               hint="Such as 80,443 or 8000:8100"
             />
-            {(/icmp|^(1|58)$/i.test(p) || form.values["icmp-type"]) && (
+            {(/icmp|^(1|58)$/i.test(proto) || form.values["icmp-type"]) && (
               <TextField
                 form={form}
                 name="icmp-type"
@@ -205,17 +178,13 @@ function FieldsDialog({ firewall, section, entry, rule, close }: Props & { rule:
           />
         )}
       </FieldRow>
-      <CheckField form={form} name="enabled" label="Enabled" />
+      <CheckField form={form} name="enable" label="Enabled" />
     </FormDialog>
   );
 }
 
 /** Edits a rule as fields if they can hold it, and as text otherwise. */
 export function RuleDialog(props: Props) {
-  const rule = props.entry ? parseRule(props.entry.content) : NEW_RULE;
-  return !rule && props.entry ? (
-    <LineDialog {...props} entry={props.entry} />
-  ) : (
-    <FieldsDialog {...props} rule={rule ?? NEW_RULE} />
-  );
+  const { entry } = props;
+  return entry && !entry.fields.type ? <LineDialog {...props} entry={entry} /> : <FieldsDialog {...props} />;
 }

@@ -3,10 +3,9 @@ import type { ComponentChildren } from "preact";
 
 import { readOnly } from "../state/quorum.js";
 import { Badge, Button, type Column, type MenuItem, Status, Table, openDialog } from "../ui/index.js";
-import { type Entry, enableRule, entriesOf, moveEntry } from "./file.js";
+import { type Entry, type SectionId, entriesOf, moveEntry, updateEntry } from "./file.js";
 import { Remarks, deleteItem } from "./parts.js";
 import { RuleDialog } from "./rule-dialog.js";
-import { type Rule, parseRule } from "./rule.js";
 import type { Firewall } from "./store.js";
 
 interface Row {
@@ -14,29 +13,25 @@ interface Row {
   at: number;
   /** Stays the same when the rule is moved or toggled, so that its buttons keep the focus. */
   key: string;
-  rule: Rule | undefined;
 }
 
 /** Opens the dialog for a rule, or for a new one. */
-export function editRule(firewall: Firewall, section: string, entry?: Entry): void {
+export function editRule(firewall: Firewall, section: SectionId, entry?: Entry): void {
   openDialog((close) => <RuleDialog firewall={firewall} section={section} entry={entry} close={close} />);
 }
 
-function summary({ rule, entry }: Row): ComponentChildren {
-  if (!rule) return <code>{entry.content}</code>;
-  const { direction, action, macro, p, dport, sport, i, log } = rule;
-  const service = [macro, p, dport && `port ${dport}`, sport && `from port ${sport}`, rule["icmp-type"]]
+function summary({ entry }: Row): ComponentChildren {
+  const rule = entry.fields;
+  if (!rule.type) return <code>{entry.text}</code>;
+  const { type, action, macro, proto, dport, sport, iface, log } = rule;
+  const service = [macro, proto, dport && `port ${dport}`, sport && `from port ${sport}`, rule["icmp-type"]]
     .filter(Boolean)
     .join(" ");
   return (
     <span class="firewall-rule">
-      <span class="muted">{direction.toLowerCase()}</span>
-      {direction === "GROUP" ? (
-        <Badge>{action}</Badge>
-      ) : (
-        <Badge tone={action === "ACCEPT" ? "good" : "bad"}>{action}</Badge>
-      )}
-      {direction !== "GROUP" && <span>{service || "all traffic"}</span>}
+      <span class="muted">{type}</span>
+      {type === "group" ? <Badge>{action}</Badge> : <Badge tone={action === "ACCEPT" ? "good" : "bad"}>{action}</Badge>}
+      {type !== "group" && <span>{service || "all traffic"}</span>}
       {rule.source && (
         <span>
           from <code>{rule.source}</code>
@@ -47,9 +42,9 @@ function summary({ rule, entry }: Row): ComponentChildren {
           to <code>{rule.dest}</code>
         </span>
       )}
-      {i && (
+      {iface && (
         <span>
-          on <code>{i}</code>
+          on <code>{iface}</code>
         </span>
       )}
       {log && log !== "nolog" && <span class="muted">log {log}</span>}
@@ -65,35 +60,38 @@ export function RuleTable({
   empty,
 }: {
   firewall: Firewall;
-  section: string;
+  section: SectionId;
   label: string;
   empty: ComponentChildren;
 }) {
   const entries = entriesOf(firewall.file, section);
   const seen = new Map<string, number>();
   const rows = entries.map((entry, at): Row => {
-    const text = entry.content.replace(/^\|/, "");
+    const text = entry.text.replace(/^\|/, "");
     seen.set(text, (seen.get(text) ?? 0) + 1);
     return {
       entry,
       at,
       key: seen.get(text) === 1 ? text : `${text} #${seen.get(text)}`,
-      rule: parseRule(entry.content),
     };
   });
   const move = ({ entry, at }: Row, to: number) => {
     const target = entries[to];
     return {
       disabled: readOnly.value || !target || to === at,
-      run: () => target && firewall.save(moveEntry(entry, target)),
+      run: () => target && firewall.save(moveEntry(entry, to)),
     };
   };
   const toggle = ({ entry, at }: Row) => {
-    const isOn = !entry.content.startsWith("|");
+    const isOn = !entry.text.startsWith("|");
     const status = <Status tone={isOn ? "good" : "off"}>{isOn ? "On" : "Off"}</Status>;
-    if (!firewall.mayEdit) return status;
+    if (!firewall.mayEdit || !entry.fields.type) return status;
     return (
-      <Button small disabled={readOnly.value} onClick={() => firewall.save(enableRule(entry, !isOn))}>
+      <Button
+        small
+        disabled={readOnly.value}
+        onClick={() => firewall.save(updateEntry(entry, { enable: isOn ? "0" : "1" }))}
+      >
         {status}
         <span class="sr-only">{`: ${isOn ? "disable" : "enable"} rule ${at + 1}`}</span>
       </Button>

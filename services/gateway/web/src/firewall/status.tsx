@@ -7,7 +7,6 @@ import { readOnly } from "../state/quorum.js";
 import { href } from "../state/router.js";
 import {
   Button,
-  FieldError,
   FormDialog,
   Notice,
   TextField,
@@ -19,35 +18,30 @@ import {
   useQuery,
 } from "../ui/index.js";
 import {
-  type Edit,
+  SectionKind,
   addEntry,
-  applyEdit,
+  addSection,
   entriesOf,
-  formatLine,
+  findSection,
   getOption,
-  parseFile,
   parseSwitch,
   setOptions,
 } from "./file.js";
-import { type Firewall, Rejected } from "./store.js";
+import { FORM_ERRORS, type Firewall } from "./store.js";
 
-const MANAGEMENT = "ipset management";
+const MANAGEMENT = { kind: SectionKind.IP_SET, name: "management" };
 
 /** Enabling the cluster's firewall can lock this browser out, so the dialog offers to admit it in the same write. */
 function EnableClusterDialog({ firewall, close }: { firewall: Firewall; close: () => void }) {
   const network = useQuery((signal) => client(FirewallService).getNetwork({}, { signal }), []).data?.localNetwork;
-  const admitted = entriesOf(firewall.file, MANAGEMENT).map(({ content }) => content);
+  const admitted = entriesOf(firewall.file, MANAGEMENT).map(({ text }) => text);
   const form = useForm({
-    initial: { address: "" },
-    submit: async ({ address }) => {
-      const admit: Edit = address.trim() ? addEntry(MANAGEMENT, formatLine(address)) : ({ lines }) => lines;
-      try {
-        await firewall.save((file) => setOptions({ enable: "1" })(parseFile(applyEdit(file, admit))));
-      } catch (error) {
-        throw error instanceof Rejected && error.line === address.trim()
-          ? new FieldError("address", error.problem)
-          : error;
-      }
+    ...FORM_ERRORS,
+    initial: { cidr: "" },
+    submit: ({ cidr }) => {
+      const create = findSection(firewall.file, MANAGEMENT) ? [] : [addSection(MANAGEMENT)];
+      const isNew = cidr.trim() && !admitted.includes(cidr.trim());
+      return firewall.save(...(isNew ? [...create, addEntry(MANAGEMENT, { cidr })] : []), setOptions({ enable: "1" }));
     },
   });
   return (
@@ -59,7 +53,7 @@ function EnableClusterDialog({ firewall, close }: { firewall: Firewall; close: (
       </Notice>
       <TextField
         form={form}
-        name="address"
+        name="cidr"
         label='Add to "management"'
         placeholder="198.51.100.0/24"
         hint="Your address or network, if it is not among those."
@@ -70,7 +64,7 @@ function EnableClusterDialog({ firewall, close }: { firewall: Firewall; close: (
 }
 
 function describe(
-  { kind, clusterEnabled, nics }: Firewall,
+  { kind, file: { clusterEnabled }, nics }: Firewall,
   isOn: boolean,
   unfiltered: string[],
 ): [Tone, string, string] {
@@ -107,7 +101,8 @@ function describe(
 
 /** The state that the files ask for, with the switch. `unfiltered` names a guest's NICs without `firewall=1`. */
 export function Switch({ firewall, unfiltered }: { firewall: Firewall; unfiltered: string[] }) {
-  const { kind, file, mayEdit, clusterEnabled } = firewall;
+  const { kind, file, mayEdit } = firewall;
+  const { clusterEnabled } = file;
   const value = getOption(file, "enable");
   // As in filterd, an unreadable value enables the firewall.
   const isOn =

@@ -23,6 +23,7 @@ import {
   Tag,
 } from "../ui/index.js";
 import { createItems } from "./create.js";
+import { GuestAddress } from "./guest-address.js";
 import { guestFilter } from "./guest-filter.js";
 import { guestIcon, guestMenu } from "./guest-menu.js";
 
@@ -60,6 +61,7 @@ const COLUMNS: Column<GuestResource>[] = [
     sort: (guest) => guestStatus(guest).text,
     cell: (guest) => <Status tone={guestStatus(guest).tone}>{guestStatus(guest).text}</Status>,
   },
+  { title: "Address", width: 144, optional: true, cell: (guest) => <GuestAddress guest={guest} /> },
   { title: "Node", width: 96, optional: true, sort: (guest) => guest.node, cell: (guest) => guest.node },
   { title: "Pool", width: 84, optional: true, sort: (guest) => guest.pool, cell: (guest) => guest.pool },
   {

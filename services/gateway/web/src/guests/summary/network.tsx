@@ -1,11 +1,7 @@
 /** The addresses of a guest. */
-import { ContainerService } from "../../../gen/quorate/guest/v1/container_pb.js";
-import { GuestService } from "../../../gen/quorate/guest/v1/guest_pb.js";
 import { GuestResource_State } from "../../../gen/quorate/usage/v1/usage_pb.js";
-import { client } from "../../api/client.js";
 import { errorText } from "../../api/errors.js";
 import { isOn } from "../../api/properties.js";
-import { canAny } from "../../state/permissions.js";
 import { isContainer } from "../../state/resources.js";
 import { href } from "../../state/router.js";
 import { Card, KeyValues, useQuery } from "../../ui/index.js";
@@ -13,22 +9,14 @@ import { keysOf, propertiesOf } from "../config/model.js";
 import { isNic, showAddresses, showNic } from "../config/nics.js";
 import { joined } from "../config/settings.js";
 import type { Subject } from "../config/store.js";
-import { parseInterfaces, reachable } from "./agent.js";
+import { mayQueryAgent, readInterfaces } from "./interfaces.js";
 
 const NO_AGENT = "The guest agent does not respond. The VM reports its addresses once qemu-guest-agent runs in it.";
 
 function Reported({ guest }: Subject) {
-  const { vmid } = guest;
-  const load = async (signal: AbortSignal) => {
-    if (isContainer(guest))
-      return reachable((await client(ContainerService).listInterfaces({ vmid }, { signal })).interfaces);
-    const { result } = await client(GuestService).callAgent(
-      { vmid, command: "guest-network-get-interfaces" },
-      { signal },
-    );
-    return reachable(parseInterfaces(result));
-  };
-  const { data, error } = useQuery(load, [vmid, guest.node], { every: 15_000 });
+  const { data, error } = useQuery((signal) => readInterfaces(guest, signal), [guest.vmid, guest.node], {
+    every: 15_000,
+  });
   if (error !== undefined) return <p class="muted">{errorText(error, { AGENT_FAILED: NO_AGENT })}</p>;
   if (!data) return <p class="muted">Reading the addresses…</p>;
   if (data.length === 0) return <p class="muted">The guest has no address yet.</p>;
@@ -53,8 +41,7 @@ function Addresses(subject: Subject) {
       </p>
     );
   }
-  const allowed = canAny(`/vms/${guest.vmid}`, "VM.GuestAgent.Audit", "VM.GuestAgent.Unrestricted");
-  return allowed ? <Reported {...subject} /> : null;
+  return mayQueryAgent(guest) ? <Reported {...subject} /> : null;
 }
 
 /** The addresses that a running guest reports, and its configured NICs. */
