@@ -9,7 +9,7 @@ const DELAY = 300;
 /** Shown while a row that returns to the screen is queried again. */
 const known = new Map<string, Addresses>();
 
-/** A guest's first address, and the number of its others. */
+/** A guest's first address, with all of them as its tooltip. */
 export function GuestAddress({ guest }: GuestProps) {
   const key = `${guest.vmid} ${guest.name} ${guest.state}`;
   const load = async (signal: AbortSignal) => {
@@ -32,7 +32,6 @@ export function GuestAddress({ guest }: GuestProps) {
       title={`${isReported ? "Reported" : "Configured"}: ${all.join(", ")}`}
     >
       {all[0]}
-      {all.length > 1 && <span class="muted"> +{all.length - 1}</span>}
     </span>
   );
 }

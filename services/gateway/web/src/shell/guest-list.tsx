@@ -2,6 +2,7 @@
 import { useEffect, useMemo, useState } from "preact/hooks";
 
 import type { GuestResource } from "../../gen/quorate/usage/v1/usage_pb.js";
+import { wide } from "../state/preferences.js";
 import { guestKind, guestStatus, guests, isRunning } from "../state/resources.js";
 import { href, navigate, route } from "../state/router.js";
 import {
@@ -61,7 +62,7 @@ const COLUMNS: Column<GuestResource>[] = [
     sort: (guest) => guestStatus(guest).text,
     cell: (guest) => <Status tone={guestStatus(guest).tone}>{guestStatus(guest).text}</Status>,
   },
-  { title: "Address", width: 144, optional: true, cell: (guest) => <GuestAddress guest={guest} /> },
+  { title: "Address", width: 148, optional: true, cell: (guest) => <GuestAddress guest={guest} /> },
   { title: "Node", width: 96, optional: true, sort: (guest) => guest.node, cell: (guest) => guest.node },
   { title: "Pool", width: 84, optional: true, sort: (guest) => guest.pool, cell: (guest) => guest.pool },
   {
@@ -123,7 +124,8 @@ export function GuestList({ node, pool }: { node?: string; pool?: string }) {
   // An action never reaches a guest that the filter hides.
   const selected = useMemo(() => rows.filter((guest) => selection.has(guest.vmid)), [rows, selection]);
   const hasPools = useMemo(() => !pool && own.some((guest) => guest.pool), [own, pool]);
-  const columns = COLUMNS.filter(({ title }) => !(title === "Node" && node) && !(title === "Pool" && !hasPools));
+  const hidden = [node && "Node", !(hasPools && wide.value) && "Pool", !node && !wide.value && "Uptime"];
+  const columns = COLUMNS.filter(({ title }) => !hidden.includes(title));
 
   if (own.length === 0) {
     const create = createItems({ node, pool }).map(({ label, icon, disabled, run }, index) => (

@@ -20,3 +20,5 @@ export function media(query: string): Signal<boolean> {
 
 /** Whether the window is as narrow as a phone. */
 export const narrow = media("(max-width: 760px)");
+/** Whether the window has room for all columns of a guest list. */
+export const wide = media("(min-width: 1440px)");
