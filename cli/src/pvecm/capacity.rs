@@ -123,7 +123,8 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         out.answer(&start, || start_text(&start))?;
         return Ok(exit(keeps_capacity));
     }
-    let request = GetCapacityRequest { summary_only: args.summary, node: args.node.unwrap_or_default() };
+    let request =
+        GetCapacityRequest { summary_only: args.summary, node: args.node.unwrap_or_default(), cached: false };
     let response = placement.get_capacity(client.request(request)).await;
     let GetCapacityResponse { sufficient, nodes, required, warnings } =
         response.map_err(client.failure())?.into_inner();

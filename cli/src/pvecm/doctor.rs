@@ -3,7 +3,7 @@
 mod bundle;
 pub(super) mod proxmox;
 
-use std::{path::PathBuf, time::Duration};
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use quorate_proto::gateway::v1::{
     ExamineClusterRequest, ExamineClusterResponse, Finding, NodeFacts, Severity,
@@ -26,6 +26,8 @@ use crate::{
 
 /// How long all nodes together may take: each has ten seconds, and five to be reached.
 const PATIENCE: Duration = Duration::from_secs(20);
+/// This many nodes with the same finding share one line.
+const MERGED_MIN: usize = 3;
 
 /// Check the health of all nodes: daemons, clocks, links, disks, storages, certificates, guests, backups and settings.
 ///
@@ -167,19 +169,23 @@ fn text(document: &Document) -> String {
         if !list.is_empty() {
             text.push('\n');
         }
-        for found in list {
-            let node = found.node.as_ref().filter(|node| !found.reason.contains(*node));
-            let node = node.map(|node| format!(" (on {})", printable(node))).unwrap_or_default();
-            text += &format!("{kind}[{}]: {}{node}\n", found.id, printable(&found.reason));
-            if kind != "muted" && !found.reason.contains(&found.way_out) {
-                text += &format!("  {}\n", printable(&found.way_out));
+        for group in groups(list) {
+            for (nodes, reason) in lines(&group) {
+                let nodes = if reason.contains(&nodes) { String::new() } else { format!(" (on {nodes})") };
+                text += &format!("{kind}[{}]: {}{}\n", group[0].id, printable(reason), printable(&nodes));
+            }
+            if kind != "muted" && !group[0].reason.contains(&group[0].way_out) {
+                text += &format!("  {}\n", printable(&group[0].way_out));
             }
         }
     }
-    for finding in &document.findings {
-        let node = finding.node.as_deref().map_or_else(String::new, |node| format!(" {node}"));
-        let (reason, way_out) = (printable(&finding.reason), printable(&finding.way_out));
-        text += &format!("\n{}{}: {reason}\n  {way_out}\n", finding.id, printable(&node));
+    for group in groups(&document.findings) {
+        text.push('\n');
+        for (nodes, reason) in lines(&group) {
+            let subject = format!("{} {nodes}", group[0].id);
+            text += &format!("{}: {}\n", printable(subject.trim_end()), printable(reason));
+        }
+        text += &format!("  {}\n", printable(&group[0].way_out));
     }
     let counted = |count: usize, noun: &str| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
     text += &match (document.findings.len(), document.warnings.len()) {
@@ -193,6 +199,37 @@ fn text(document: &Document) -> String {
         }
     };
     text
+}
+
+/// The findings that share an ID and a remedy.
+fn groups(list: &[Found]) -> Vec<Vec<&Found>> {
+    group_by(list, |found| (&found.id, &found.way_out))
+}
+
+/// The nodes and the reason of each line of a group.
+fn lines<'a>(group: &[&'a Found]) -> Vec<(String, &'a str)> {
+    let mut lines = Vec::new();
+    for same in group_by(group.iter().copied(), |found| &found.reason) {
+        let nodes: Vec<&str> = same.iter().map(|found| found.node.as_deref().unwrap_or_default()).collect();
+        let per_line = if nodes.len() >= MERGED_MIN && !nodes.contains(&"") { nodes.len() } else { 1 };
+        let reason: &'a str = &same[0].reason;
+        lines.extend(nodes.chunks(per_line).map(|nodes| (nodes.join(", "), reason)));
+    }
+    lines
+}
+
+/// Keeps the order in which the keys first occur.
+fn group_by<'a, K: Ord>(
+    list: impl IntoIterator<Item = &'a Found>,
+    key: impl Fn(&'a Found) -> K,
+) -> Vec<Vec<&'a Found>> {
+    let (mut positions, mut groups) = (BTreeMap::new(), Vec::new());
+    for found in list {
+        let position = *positions.entry(key(found)).or_insert(groups.len());
+        groups.resize_with(positions.len(), Vec::new);
+        groups[position].push(found);
+    }
+    groups
 }
 
 #[cfg(test)]
@@ -233,5 +270,20 @@ mod tests {
         assert_eq!(json["findings"][0]["node"], serde_json::Value::Null);
         assert_eq!(json["nodes"][0]["name"], "hp1");
         assert!(text(&document(Vec::new())).ends_with("\nno problems found\n"));
+    }
+
+    #[test]
+    fn findings_with_one_cause_share_a_line_and_a_remedy() {
+        let findings =
+            [("a", "nas"), ("a", "usb"), ("b", "nas"), ("c", "nas")].map(|(node, reason)| Finding {
+                id: "STORAGE_OFFLINE".into(),
+                node: node.into(),
+                reason: reason.into(),
+                way_out: "mount it".into(),
+                ..Finding::default()
+            });
+        let text = text(&document(findings.to_vec()));
+        let expected = "\n\nSTORAGE_OFFLINE a, b, c: nas\nSTORAGE_OFFLINE a: usb\n  mount it\n\n4 findings\n";
+        assert!(text.ends_with(expected), "{text}");
     }
 }

@@ -9,6 +9,31 @@ const LIST: &str = "services/lib/types/src/reason/list.rs";
 /// Spells the names of the gRPC codes, which stand in for the reason of a status that has none.
 const CODE_NAMES: &str = "services/lib/daemon/src/status.rs";
 
+/// Parts of the paths of the sources that create findings.
+const FINDING_SOURCES: [&str; 8] = [
+    "/diagnostics/",
+    "/src/findings",
+    "/jobs/findings",
+    "/acme/report",
+    "/certificates/report",
+    "/floating/report",
+    "/notify/src/queue",
+    "/disks/monitor",
+];
+/// The reasons in those sources that are only errors of requests.
+const NOT_FINDINGS: [Reason; 4] =
+    [Reason::MutesFull, Reason::MuteUnknown, Reason::NotFound, Reason::OperatorOnly];
+/// The findings that no row can cause, each with the file that tests it instead.
+const WITHOUT_ROW: [(Reason, &str); 4] = [
+    // These need an ACME server.
+    (Reason::AcmeNotOrdered, "integration/nodes/cluster/tests/acme/mod.rs"),
+    (Reason::AcmeRenewalFailed, "integration/nodes/cluster/tests/acme/mod.rs"),
+    // It needs a kernel with thin pools.
+    (Reason::ThinMetadataNearlyFull, "integration/nodes/kernel/tests/findings.rs"),
+    // Only a bug makes synchronized replicas differ.
+    (Reason::TreeDiffers, "services/cluster/src/diagnostics/evaluate.rs"),
+];
+
 const HEAD: &str = "# Error reasons
 
 <!-- Generated from services/lib/types/src/reason/list.rs: UPDATE_DOCS=1 cargo nextest run -p style-tests reasons -->
@@ -98,6 +123,29 @@ fn every_listed_reason_is_used() {
     }
     let unused: Vec<_> = Reason::ALL.iter().filter(|reason| !used.contains(&format!("{reason:?}"))).collect();
     assert!(unused.is_empty(), "listed in {LIST}, but never used: {unused:?}");
+}
+
+#[test]
+fn every_finding_has_a_test_in_which_it_appears_and_clears() {
+    let area = Reason::AREAS.iter().find(|(title, _)| title.starts_with("Findings")).expect("their area");
+    let mut untested: BTreeSet<Reason> = area.1.iter().copied().collect();
+    for file in product().iter().filter(|file| FINDING_SOURCES.iter().any(|part| file.path.contains(part))) {
+        let paths = code_lines(&file.text).flat_map(|(_, line)| line.split("Reason::").skip(1));
+        let names: BTreeSet<&str> =
+            paths.filter_map(|path| path.split(|c: char| !c.is_alphanumeric()).next()).collect();
+        untested.extend(Reason::ALL.iter().filter(|reason| names.contains(format!("{reason:?}").as_str())));
+    }
+    let mut tested = NOT_FINDINGS.to_vec();
+    for file in sources(".rs").expect("the sources can be read") {
+        if file.path.starts_with("integration/nodes/") {
+            let rows = file.text.lines().filter(|line| line.contains(" id: ") || line.contains(" clears("));
+            tested.extend(rows.flat_map(literals));
+        }
+        let expected = WITHOUT_ROW.iter().filter(|(_, path)| file.path == *path).map(|(id, _)| *id);
+        tested.extend(expected.filter(|id| file.text.contains(id.as_str().trim_start_matches("ACME_"))));
+    }
+    untested.retain(|id| !tested.contains(id));
+    assert!(untested.is_empty(), "add a row (cluster_tests::findings::Row) for: {untested:?}");
 }
 
 #[test]

@@ -716,6 +716,7 @@ impl Driver {
             cluster_level: replica.cluster_level().get().into(),
             level_note: refusal::level_note(replica, self.votes.as_ref()),
             catch_up: replica.catch_up_progress().map(convert::catch_up),
+            last_sync_time: self.parts.metrics.last_batch().try_into().ok(),
             // The gRPC handler fills in the remaining fields.
             conf_state: None,
             mount: String::new(),

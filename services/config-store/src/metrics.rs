@@ -1,8 +1,12 @@
 //! The replica's numbers for Prometheus.
 
-use std::{sync::atomic::AtomicU64, time::Duration};
+use std::{
+    sync::{Arc, atomic::AtomicU64},
+    time::Duration,
+};
 
 use config_store_core::{Replica, State};
+use parking_lot::Mutex;
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{counter::Counter, family::Family, gauge::Gauge, histogram::Histogram},
@@ -35,6 +39,7 @@ pub(crate) struct StoreMetrics {
     cluster_level: Gauge,
     operations: Family<OperationLabels, Counter>,
     batch: Histogram,
+    last_batch: Arc<Mutex<Duration>>,
 }
 
 impl StoreMetrics {
@@ -52,6 +57,7 @@ impl StoreMetrics {
             cluster_level: Gauge::default(),
             operations: Family::default(),
             batch: Histogram::new(BATCH_SECONDS),
+            last_batch: Arc::default(),
         };
         metrics.register(|registry| {
             registry.register("store_writable", "1 while the config store is writable; 0 means no quorum, a synchronization, or a failed disk", new.writable.clone());
@@ -77,6 +83,11 @@ impl StoreMetrics {
 
     pub(crate) fn batch_written(&self, took: Duration) {
         self.batch.observe(took.as_secs_f64());
+        *self.last_batch.lock() = took;
+    }
+
+    pub(crate) fn last_batch(&self) -> Duration {
+        *self.last_batch.lock()
     }
 
     pub(crate) fn publish(&self, replica: &Replica) {

@@ -50,6 +50,22 @@ pub async fn sh(node: &Node, script: &str) {
 
 /// Runs the rows concurrently, so they must be independent; their scripts run one at a time. Node 1 observes.
 pub async fn run(lab: &Lab, rows: &[Row<'_>]) {
+    run_rows(lab, rows, true).await;
+}
+
+/// Like [`run`], but without `pvecm doctor`, which would renew the cached results that the other rows wait for.
+pub async fn run_periodic(lab: &Lab, rows: &[Row<'_>]) {
+    run_rows(lab, rows, false).await;
+}
+
+/// Like [`run_periodic`], but one row after the other.
+pub async fn run_each(lab: &Lab, rows: &[Row<'_>]) {
+    for row in rows {
+        run_periodic(lab, &[*row]).await;
+    }
+}
+
+async fn run_rows(lab: &Lab, rows: &[Row<'_>], with_doctor: bool) {
     let (observer, turn) = (lab.node(1), &Mutex::new(()));
     let before = examined(observer).await;
     join_all(rows.iter().map(|row| {
@@ -58,7 +74,11 @@ pub async fn run(lab: &Lab, rows: &[Row<'_>]) {
             let (node, held) = (lab.node(row.node), turn.lock().await);
             sh(node, row.fault).await;
             drop(held);
-            let finding = appears(observer, row.id, row.reason).await;
+            let finding = if with_doctor {
+                appears(observer, row.id, row.reason).await
+            } else {
+                is_listed(observer, row.id, row.reason).await
+            };
             let held = turn.lock().await;
             apply(node, &finding, row.remedy).await;
             drop(held);
@@ -68,15 +88,19 @@ pub async fn run(lab: &Lab, rows: &[Row<'_>]) {
     .await;
 }
 
-/// Waits for a finding, and returns it.
-pub async fn appears(observer: &Node, id: &str, reason: &str) -> Value {
-    let find = |all: Vec<Value>| {
-        all.iter().find(|found| is_match(found, id, reason)).cloned().ok_or(Value::from(all))
-    };
-    let finding =
-        wait::within(&format!("{id} with '{reason}'"), LIMIT, async || find(listed(observer).await?)).await;
+/// Waits for a finding in the periodic list, and returns it.
+pub async fn is_listed(observer: &Node, id: &str, reason: &str) -> Value {
+    let what = format!("{id} with '{reason}'");
+    let finding = wait::within(&what, LIMIT, async || find(listed(observer).await?, id, reason)).await;
     assert!(!finding["since"].is_null() && finding["way_out"] != "", "{finding}");
-    wait::until(&format!("doctor reports {finding}"), async || find(examined(observer).await)).await;
+    finding
+}
+
+/// Like [`is_listed`], and then waits until doctor reports it too.
+pub async fn appears(observer: &Node, id: &str, reason: &str) -> Value {
+    let finding = is_listed(observer, id, reason).await;
+    wait::until(&format!("doctor reports {finding}"), async || find(examined(observer).await, id, reason))
+        .await;
     finding
 }
 
@@ -119,6 +143,10 @@ async fn query(observer: &Node, arguments: &[&str], lists: [&str; 2]) -> Result<
     let report: Value = serde_json::from_str(&said.out).unwrap_or_default();
     let lists: Option<Vec<Vec<Value>>> = lists.iter().map(|list| report[*list].as_array().cloned()).collect();
     lists.map(|lists| lists.concat()).ok_or_else(|| format!("{said:?}").into())
+}
+
+fn find(all: Vec<Value>, id: &str, reason: &str) -> Result<Value, Value> {
+    all.iter().find(|found| is_match(found, id, reason)).cloned().ok_or(Value::from(all))
 }
 
 fn is_match(finding: &Value, id: &str, reason: &str) -> bool {

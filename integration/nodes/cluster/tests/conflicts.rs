@@ -1,6 +1,10 @@
 //! Undone changes stay a finding on every node until one command restores or dismisses them.
 
-use cluster_tests::{Lab, cli, replicas, wait};
+use cluster_tests::{
+    Lab, cli,
+    findings::{Step::Printed, apply, clears, is_listed},
+    replicas, wait,
+};
 use playground::Node;
 use quorate_proto::config::v1::get_status_response::State;
 use serde_json::Value;
@@ -95,4 +99,16 @@ async fn undone_changes_are_reported_until_they_are_restored_or_dismissed() {
     let listed = conflicts("list").await.out;
     let states: Vec<_> = listed.lines().filter_map(|line| line.rsplit(' ').next()).collect();
     assert_eq!(states, ["STATE", "resolved", "harmless", "resolved"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for periodic examinations"]
+async fn long_the_monitor_reports_undone_changes_until_the_printed_command_restores_them() {
+    let lab = Lab::cluster(3).await;
+    let node = lab.node(3);
+    fork(&lab, async |loser| cli::put(loser, "note", "lost").await).await;
+    let finding = is_listed(node, "CHANGES_UNDONE", "1 file(s)").await;
+    apply(node, &finding, &[Printed("conflicts restore")]).await;
+    clears(node, "CHANGES_UNDONE", "").await;
+    assert_eq!(cli::done(node, &["cfg", "get", "note"]).await, "lost");
 }

@@ -11,7 +11,7 @@ use playground::Node;
 use serde_json::Value;
 
 /// What depends on how busy the machine of the test is.
-const OF_THE_MACHINE: [&str; 3] = ["LATENCY_HIGH", "DISK_SLOW", "DISK_FULL"];
+const OF_THE_MACHINE: [&str; 2] = ["DISK_SLOW", "DISK_FULL"];
 
 /// The findings, each with its node.
 async fn findings(node: &Node) -> Vec<(String, String)> {

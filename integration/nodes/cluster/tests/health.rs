@@ -58,11 +58,8 @@ const ROWS: &[Row<'_>] = &[
 async fn expect(node: &Node, expected: &[&str]) {
     wait::until(&format!("exactly {expected:?}"), async || {
         let mut found = examined(node).await;
-        found.retain(|it| {
-            !["LATENCY_HIGH", "DISK_SLOW", "DISK_FULL", "STORAGE_NEARLY_FULL"]
-                .iter()
-                .any(|id| it["id"] == *id)
-        });
+        found
+            .retain(|it| !["DISK_SLOW", "DISK_FULL", "STORAGE_NEARLY_FULL"].iter().any(|id| it["id"] == *id));
         let name = |it: &Value| ["id", "node", "object"].map(|key| it[key].as_str().unwrap_or("-")).join(" ");
         if found.iter().map(name).collect::<Vec<_>>() == expected { Ok(()) } else { Err(Value::from(found)) }
     })

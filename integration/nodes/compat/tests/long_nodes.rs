@@ -2,7 +2,11 @@
 
 use std::fs;
 
-use cluster_tests::{Lab, cli, wait};
+use cluster_tests::{
+    Lab, cli,
+    findings::{clears, is_listed},
+    wait,
+};
 use compat_tests::release::{Release, current_programs};
 use playground::{Node, Setup};
 use quorate_proto::{
@@ -76,4 +80,20 @@ async fn an_upgraded_node_is_reinstalled_renamed_and_moved_beside_an_old_member(
 async fn ca_of(member: &Node) -> String {
     let cluster = ClusterServiceClient::new(member.gateway()).get_cluster(GetClusterRequest {}).await;
     cluster.expect("the gateway responds").into_inner().ca_fingerprint
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: builds the programs of 709f926"]
+async fn an_old_member_is_a_finding_until_it_is_upgraded() {
+    let lab = Lab::stopped(&Setup { nodes: 2, ..Setup::default() }, &Release::first().programs()).await;
+    let [observer, upgraded] = [2, 1].map(|number| lab.node(number).with_bin_dir(&current_programs()));
+    for node in [lab.node(1), &observer] {
+        node.start().await.expect("the daemons start");
+    }
+    cli::done(lab.node(1), &["create", "lab"]).await;
+    lab.join(&observer).await;
+    is_listed(&observer, "VERSION_DIFFERS", "(hp1)").await;
+    lab.node(1).stop().await.expect("the node runs");
+    upgraded.start().await.expect("the daemons start");
+    clears(&observer, "VERSION_DIFFERS", "").await;
 }

@@ -17,7 +17,8 @@ const PROGRAMS: [&str; 3] = ["ip", "nft", "mount"];
 const CLOCK: &str = "clock";
 
 /// The path of libfaketime, which makes a process's clock jump.
-fn faketime() -> Option<PathBuf> {
+#[must_use]
+pub fn faketime() -> Option<PathBuf> {
     let libraries = fs::read_dir("/usr/lib").into_iter().flatten().flatten();
     libraries.map(|folder| folder.path().join("faketime/libfaketimeMT.so.1")).find(|library| library.exists())
 }

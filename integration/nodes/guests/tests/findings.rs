@@ -1,5 +1,9 @@
 //! The findings of guests, storages, backups, HA and the firewall: each appears after its fault, and clears with its printed remedy.
 
+mod cluster;
+mod guests;
+mod host;
+
 use cluster_tests::{
     Lab,
     findings::{
@@ -130,7 +134,7 @@ const ROWS: &[Row<'static>] = &[
 async fn is_healthy(node: &Node) {
     wait::until("a healthy cluster", async || {
         let mut found = examined(node).await;
-        found.retain(|finding| finding["id"] != "DISK_SLOW" && finding["id"] != "LATENCY_HIGH");
+        found.retain(|finding| finding["id"] != "DISK_SLOW");
         if found.is_empty() { Ok(()) } else { Err(Value::from(found)) }
     })
     .await;

@@ -4,7 +4,7 @@
 
 mod clients;
 mod cluster;
-mod disk;
+pub(crate) mod disk;
 mod fault;
 
 use std::{fs, time::Duration};

@@ -7,7 +7,11 @@ use std::{
     time::Duration,
 };
 
-use cluster_tests::{Lab, cli, networks, wait};
+use cluster_tests::{
+    Lab, cli,
+    findings::{clears, is_listed},
+    networks, wait,
+};
 use guest_tests::{counted, create, ha, has_qemu, pid, run_ok, status_is};
 use playground::{Mode, Node, Setup};
 use quorate_proto::membership::v1::{GetStatusRequest, membership_service_client::MembershipServiceClient};
@@ -169,4 +173,16 @@ async fn long_a_join_that_fails_for_latency_says_so() {
     assert!(error.contains("latency is too high (the round trip to node 'hp"), "{error}");
     assert!(!error.contains("no packets arrive"), "{error}");
     lab.settled(&[lab.node(1), lab.node(2)]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for periodic examinations"]
+async fn long_a_slow_link_is_a_warning_until_it_is_fast_again() {
+    let Some((lab, mut uplink)) = start(0).await else { return };
+    let observer = lab.node(1);
+    lab.join(lab.node(3)).await;
+    uplink.set_round_trip(30);
+    assert_eq!(is_listed(observer, "LATENCY_HIGH", "link 0").await["severity"], "warning");
+    uplink.set_round_trip(0);
+    clears(observer, "LATENCY_HIGH", "").await;
 }

@@ -1,7 +1,5 @@
 //! Findings about the failover capacity.
 
-use std::time::Duration;
-
 use quorate_daemon::client::{DaemonChannel, deadline};
 use quorate_proto::{
     gateway::v1::Finding,
@@ -12,46 +10,24 @@ use quorate_proto::{
 use quorate_types::Reason;
 
 use super::{
-    check::{CLUSTER, Depth, LOCAL, Memo, digest_of},
+    check::{CLUSTER, Depth, LOCAL},
     evaluate::finding,
 };
-use crate::{LocalNode, error::Result};
+use crate::error::Result;
 
-/// The plans are reused for this long, unless the votes or the HA guests change.
-const LIFETIME: Duration = Duration::from_secs(60);
-
-/// Errors are kept too, so that retries back off.
-type Outcome = std::result::Result<Vec<Finding>, tonic::Status>;
-
-pub(super) struct Capacity(Memo<Outcome>);
-
-impl Capacity {
-    pub(super) fn new() -> Self {
-        Self(Memo::new(LIFETIME, |outcome: &Outcome| !outcome.as_ref().is_ok_and(Vec::is_empty)))
+/// One finding for each node whose failure would leave an HA guest without a place. had keeps its summary until an input changes.
+pub(super) async fn findings(
+    had: DaemonChannel,
+    ha: &GetStatusResponse,
+    depth: Depth,
+) -> Result<Vec<Finding>> {
+    let cached = depth == Depth::Periodic;
+    if cached && ha.services.is_empty() {
+        return Ok(Vec::new());
     }
-
-    /// One finding for each node whose failure would leave an HA guest without a place.
-    pub(super) async fn findings(
-        &self,
-        node: &LocalNode,
-        ha: &GetStatusResponse,
-        depth: Depth,
-    ) -> Result<Vec<Finding>> {
-        if depth == Depth::Periodic && ha.services.is_empty() {
-            return Ok(Vec::new());
-        }
-        let guests: Vec<_> = ha.services.iter().map(|it| (&it.sid, &it.node, &it.state)).collect();
-        let votes = node.daemons.quorum_status().await?.total_votes;
-        let check = async { Ok(plan(node.daemons.channel("had"), depth).await) };
-        Ok(self.0.get(depth, digest_of((guests, votes)), check).await??)
-    }
-}
-
-async fn plan(had: DaemonChannel, depth: Depth) -> Outcome {
-    let summary_only = depth == Depth::Periodic;
-    // A timeout is kept only if it occurs before the whole check is cancelled.
-    let limit = if summary_only { CLUSTER.saturating_sub(LOCAL / 2) } else { CLUSTER };
-    let request = deadline(GetCapacityRequest { summary_only, ..Default::default() }, limit);
+    // A timeout must not cancel the other checks of HA.
+    let limit = if cached { CLUSTER.saturating_sub(LOCAL / 2) } else { CLUSTER };
+    let request = deadline(GetCapacityRequest { summary_only: cached, cached, ..Default::default() }, limit);
     let response = PlacementServiceClient::new(had).get_capacity(request).await;
     Ok(response?.into_inner().nodes.iter().filter_map(of_node).collect())
 }

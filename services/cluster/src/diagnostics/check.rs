@@ -20,6 +20,9 @@ pub(super) const CLUSTER: Duration = Duration::from_secs(8);
 const RECHECK_MIN: Duration = Duration::from_secs(4);
 const RECHECK_MAX: Duration = Duration::from_secs(300);
 
+/// Changed inputs repeat a check only after this multiple of its last duration, which limits it to 5% of the time.
+const COOLDOWN_FACTOR: u32 = 20;
+
 /// How much an examination may cost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Depth {
@@ -46,6 +49,7 @@ pub(super) fn under(check: &str, findings: Vec<Finding>) -> Vec<Finding> {
 pub(super) struct Memo<T> {
     lifetime: Duration,
     is_bad: fn(&T) -> bool,
+    cooldown_factor: u32,
     last: Mutex<Option<Kept<T>>>,
 }
 
@@ -53,11 +57,13 @@ struct Kept<T> {
     value: T,
     inputs: u64,
     time: Instant,
+    /// Changed inputs are ignored for this long.
+    cooldown: Duration,
     /// Replaces the lifetime if the value is bad.
     recheck: Option<Duration>,
 }
 
-/// A digest of what a result depends on.
+/// A digest of a check's inputs.
 pub(super) fn digest_of(inputs: impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
     inputs.hash(&mut hasher);
@@ -66,7 +72,12 @@ pub(super) fn digest_of(inputs: impl Hash) -> u64 {
 
 impl<T: Clone> Memo<T> {
     pub(super) fn new(lifetime: Duration, is_bad: fn(&T) -> bool) -> Self {
-        Self { lifetime, is_bad, last: Mutex::new(None) }
+        Self { lifetime, is_bad, cooldown_factor: 0, last: Mutex::new(None) }
+    }
+
+    /// For a scan whose inputs may change constantly.
+    pub(super) fn rate_limited(self) -> Self {
+        Self { cooldown_factor: COOLDOWN_FACTOR, ..self }
     }
 
     /// The kept result, unless it is too old, has other `inputs`, or the examination is a full one.
@@ -83,13 +94,18 @@ impl<T: Clone> Memo<T> {
                 }
                 kept.recheck.map_or(RECHECK_MIN, |last| (last * 2).min(RECHECK_MAX).min(self.lifetime))
             }
+            Some(kept) if depth == Depth::Periodic && kept.time.elapsed() < kept.cooldown => {
+                return Ok(kept.value.clone());
+            }
             _ => RECHECK_MIN,
         };
+        let started = Instant::now();
         let result = check.await;
         *self.last.lock() = result.as_ref().ok().map(|value| Kept {
             value: value.clone(),
             inputs,
             time: Instant::now(),
+            cooldown: started.elapsed() * self.cooldown_factor,
             recheck: (self.is_bad)(value).then_some(recheck),
         });
         result
@@ -119,5 +135,18 @@ mod tests {
         }
         assert!(memo.get(full, 1, within(Duration::ZERO, std::future::pending())).await.is_err());
         assert_eq!(memo.get(periodic, 1, async { Ok(9) }).await.unwrap(), 9);
+    }
+
+    #[tokio::test]
+    async fn a_change_repeats_a_slow_scan_only_after_its_cooldown() {
+        let memo = Memo::new(Duration::MAX, |_: &i32| false).rate_limited();
+        let slow = async {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            Ok(1)
+        };
+        memo.get(Depth::Periodic, 0, slow).await.unwrap();
+        assert_eq!(memo.get(Depth::Periodic, 1, async { Ok(2) }).await.unwrap(), 1);
+        memo.last.lock().iter_mut().for_each(|kept| kept.time -= kept.cooldown);
+        assert_eq!(memo.get(Depth::Periodic, 1, async { Ok(3) }).await.unwrap(), 3);
     }
 }

@@ -5,9 +5,9 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use quorate_daemon::findings::{error, info};
+use quorate_daemon::findings::{error, info, warning};
 use quorate_pki::validity::ValidityFault;
-use quorate_proto::gateway::v1::{Finding, NodeFacts};
+use quorate_proto::gateway::v1::{Finding, LinkFacts, NodeFacts};
 use quorate_types::Reason;
 
 use super::{
@@ -22,8 +22,9 @@ const COMPARISON: &str = "comparison";
 
 /// Tolerated clock skew in seconds.
 const SKEW_MAX: f64 = 1.0;
-/// Tolerated round-trip time on a link.
-const LATENCY_MAX: Duration = Duration::from_millis(2);
+/// The round-trip times from which a link is a note, and a warning.
+const LATENCY_NOTE: Duration = Duration::from_millis(2);
+const LATENCY_WARNING: Duration = Duration::from_millis(10);
 /// Up to this round-trip time, a node keeps its guests with the default token timeout and HA lease, also if the delay is sudden.
 const LATENCY_SLOW: Duration = Duration::from_millis(130);
 /// Tolerated fsync latency.
@@ -282,6 +283,32 @@ fn of_node(
         );
     }
     of_links(facts, lost, &mut add);
+    let connected = facts.links.iter().filter(|link| link.connected && !lost.contains(&link.node_id));
+    found.extend(connected.filter_map(|link| of_latency(&node.name, link)));
+}
+
+/// Earlier releases report only the average, which includes the scheduling delays of a busy host.
+fn of_latency(node: &str, link: &LinkFacts) -> Option<Finding> {
+    let latency = Duration::try_from(link.latency_recent_min.or(link.latency)?).ok()?;
+    if latency < LATENCY_NOTE {
+        return None;
+    }
+    let (id, number, peer) = (Reason::LatencyHigh, link.link, link.node_id);
+    let object = format!("link:{number}/{peer}");
+    let reason = format!(
+        "link {number} to node {peer} has a round trip of {:.1} ms, limit 2 ms",
+        latency.as_secs_f64() * 1e3
+    );
+    let found = if latency > LATENCY_SLOW {
+        let remedy = "a sudden or further rise can exclude a node and fence its HA guests; use a faster link, or raise 'ha: lease=' \
+                      in datacenter.cfg; above 1.8 s, or without fast detection, also set 'totem.token' in corosync.conf to over \
+                      twice the round trip";
+        error(id, node, &object, reason, remedy)
+    } else {
+        let graded = if latency < LATENCY_WARNING { info } else { warning };
+        graded(id, node, &object, reason, "use a dedicated cluster network; 'pvecm netcheck' measures it")
+    };
+    Some(from_check(&format!("{LINKS}/{peer}"), found))
 }
 
 fn of_host(facts: &NodeFacts, now: SystemTime, add: &mut impl FnMut(Reason, String, &str)) {
@@ -297,7 +324,7 @@ fn of_host(facts: &NodeFacts, now: SystemTime, add: &mut impl FnMut(Reason, Stri
         None => add(
             Reason::DiskFailed,
             "a test write to its disk failed".to_owned(),
-            "free up disk space, or replace the disk",
+            "free up disk space, repair a read-only file system, or replace the disk",
         ),
         Some(time) if time > SYNC_MAX => {
             let reason = format!(
@@ -353,19 +380,6 @@ fn of_links(facts: &NodeFacts, lost: &[u32], add: &mut impl FnMut(&str, Reason, 
                 "check cable, switch, address and firewall (UDP 5405)",
             );
             continue;
-        }
-        let latency = link.latency.and_then(|time| Duration::try_from(time).ok());
-        if let Some(latency) = latency.filter(|latency| *latency >= LATENCY_MAX) {
-            let reason =
-                format!("{to} has a round trip of {:.1} ms, limit 2 ms", latency.as_secs_f64() * 1e3);
-            let remedy = if latency > LATENCY_SLOW {
-                "a sudden or further rise can exclude a node and fence its HA guests; use a faster link, or raise 'ha: lease=' in \
-                 datacenter.cfg; above 1.8 s, or without fast detection, also set 'totem.token' in corosync.conf to over \
-                 twice the round trip"
-            } else {
-                "use a dedicated cluster network; 'pvecm netcheck' measures it"
-            };
-            add(&check, Reason::LatencyHigh, &object, reason, remedy);
         }
         if link.mtu > 0 {
             mtus.entry(link.link).or_default().push(link.mtu);
@@ -434,7 +448,7 @@ fn listed(what: &str, groups: &BTreeMap<&str, Vec<&str>>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use quorate_proto::gateway::v1::{DaemonState, LinkFacts};
+    use quorate_proto::gateway::v1::{DaemonState, Severity};
 
     use super::*;
 
@@ -585,5 +599,16 @@ mod tests {
         assert_eq!(ids(&nodes), ["CLOCK_SKEW"]);
         nodes[1].answer = Err(NodeFailure::ClusterdDown("connection refused".to_owned()));
         assert_eq!(ids(&nodes), ["DAEMON_NOT_SERVING"]);
+    }
+
+    #[test]
+    fn a_link_is_graded_by_its_recent_minimum_whatever_its_average() {
+        let time = |milliseconds| Duration::from_millis(milliseconds).try_into().ok();
+        let severities = [1, 2, 10, 131].map(|recent| {
+            let link =
+                LinkFacts { latency: time(50), latency_recent_min: time(recent), ..LinkFacts::default() };
+            of_latency("n1", &link).map(|found| found.severity())
+        });
+        assert_eq!(severities, [None, Some(Severity::Info), Some(Severity::Warning), Some(Severity::Error)]);
     }
 }

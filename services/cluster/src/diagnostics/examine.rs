@@ -7,7 +7,7 @@ use quorate_daemon::findings::{Finding, checked};
 use quorate_proto::gateway::v1::NodeFacts;
 
 use super::{
-    capacity::Capacity,
+    capacity,
     check::{CLUSTER, Depth, under, within},
     collect::Peers,
     evaluate,
@@ -20,13 +20,12 @@ use super::{
 };
 use crate::{LocalNode, error::Result};
 
-/// Runs the checks, and keeps what makes the next run cheap.
+/// Runs the checks, and caches their expensive results.
 pub(super) struct Examiner {
     node: Arc<LocalNode>,
     pub(super) local: Collector,
     peers: Peers,
     settings: Scanner,
-    capacity: Capacity,
 }
 
 /// The outcome of an examination.
@@ -47,7 +46,6 @@ impl Examiner {
             node,
             peers: Peers::default(),
             settings: Scanner::default(),
-            capacity: Capacity::new(),
         }
     }
 
@@ -95,7 +93,7 @@ impl Examiner {
 
     async fn ha(&self, depth: Depth) -> Result<Vec<Finding>> {
         let status = policies::ha_status(self.node.daemons.channel("had")).await?;
-        let capacity = self.capacity.findings(&self.node, &status, depth).await;
+        let capacity = capacity::findings(self.node.daemons.channel("had"), &status, depth).await;
         let capacity = checked(self.node.name.as_str(), "capacity", capacity);
         Ok([policies::of_watchdogs(&status), policies::of_ha(status), capacity].concat())
     }

@@ -1,16 +1,12 @@
 //! Collects the facts about this node.
 
 use std::{
-    fs::File,
-    io::{self, Write as _},
-    path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, Instant, SystemTime},
 };
 
 use corosync_conf::ClusterConf;
 use futures_util::future::{BoxFuture, join_all};
-use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 use quorate_daemon::{
     client::deadline,
@@ -28,7 +24,7 @@ use tonic::Code;
 
 use super::{
     check::{Depth, LOCAL, Memo, digest_of, within},
-    daemons, hardware,
+    daemons, disk, hardware,
     monitor::INTERVAL,
     policies, storages, store,
 };
@@ -39,11 +35,6 @@ use crate::{
     error::{Error, Result},
     lifecycle::{STATE_DIR, address},
 };
-
-/// Samples of the disk latency.
-const TRIES: usize = 5;
-/// Payload of each sample: one file system block.
-const BLOCK: [u8; 4096] = [0; 4096];
 
 /// The checks that yield facts. The findings that follow from those facts have the same path.
 pub(super) const LINKS: &str = "membershipd/links";
@@ -98,7 +89,7 @@ impl Collector {
                 time.is_none_or(|time| time > super::evaluate::SYNC_MAX)
             }),
             disk_test: Arc::default(),
-            volumes: Memo::new(60 * MINUTE, storages::needs_recheck),
+            volumes: Memo::new(60 * MINUTE, storages::needs_recheck).rate_limited(),
             kvm: Memo::new(10 * MINUTE, |_| false),
             conflicts: Memo::new(60 * MINUTE, |found| !found.is_empty()),
             conf_problem: Memo::new(MINUTE, |problem| !problem.is_empty()),
@@ -146,8 +137,16 @@ impl Collector {
         let (node, received) = (&*self.node, SystemTime::now());
         let state_dir = node.root.state_dir(STATE_DIR);
         let timed_sync = async {
-            let test = sync_time(state_dir.clone(), self.disk_test.clone());
+            let test = disk::sync_time(state_dir.clone(), self.disk_test.clone());
             Ok(tokio::time::timeout(LOCAL, test).await.unwrap_or(Some(LOCAL)))
+        };
+        let sync_time = async {
+            let store = node.daemons.store_status().await.unwrap_or_default();
+            self.sync_time.get(depth, disk::symptoms(&state_dir, &store), timed_sync).await
+        };
+        let volumes = async {
+            let inputs = within(LOCAL, storages::scan_inputs(node)).await?;
+            self.volumes.get(depth, inputs, storages::volumes(node)).await
         };
         let reported = async {
             // Listing the storages probes them, and guestd reports the result of the last probe.
@@ -174,9 +173,9 @@ impl Collector {
             self.added_findings(),
             links(node),
             policies::firewall_status(node.daemons.channel("filterd")),
-            self.sync_time.get(depth, 0, timed_sync),
-            self.volumes.get(depth, 0, storages::volumes(node)),
-            self.kvm.get(depth, 0, hardware::has_kvm(node)),
+            sync_time,
+            volumes,
+            self.kvm.get(depth, hardware::is_kvm_loaded().into(), hardware::has_kvm(node)),
         );
         let list = [std::mem::take(&mut facts.findings), masked, reported, added].concat();
         let mut found = Found { node: node.name.as_str(), list };
@@ -187,7 +186,7 @@ impl Collector {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             received: Some(received.into()),
             address: node.address.to_string(),
-            free_bytes: found.fact(DISK, free_bytes(&state_dir)),
+            free_bytes: found.fact(DISK, disk::free_bytes(&state_dir)),
             sync_time: found.fact(DISK, sync_time).flatten().and_then(|time| time.try_into().ok()),
             certificate_ends: Some(identity.facts.not_after.into()),
             authority_ends: authority.map(|authority| authority.not_after.into()),
@@ -221,20 +220,24 @@ impl Collector {
         // Without a ring, the file that matters is the one that it fails with.
         let current = local.as_deref().filter(|_| !votes.ring_present).unwrap_or(&conf);
         let evaluated = if proposed.is_empty() { current } else { proposed };
+        let key_changed = node.root.authkey().metadata().and_then(|key| key.modified()).ok();
         let conflicts = async {
-            match tree.conflict_copies {
-                0 => Ok(Vec::new()),
-                _ => store::conflicts(node.name.as_str(), node.daemons.channel("configd")).await,
+            if tree.conflict_copies == 0 {
+                return Ok(Vec::new());
             }
+            let resolved = node.store.list(store::RESOLVED).await?;
+            let versions: Vec<u64> = resolved.iter().map(|entry| entry.version).collect();
+            let check = store::conflicts(node.name.as_str(), node.daemons.channel("configd"));
+            self.conflicts.get(depth, digest_of((tree.conflict_copies, tree.epoch, versions)), check).await
         };
         let (missing, problem, conflicts) = tokio::join!(
             within(LOCAL, async { Ok(missing(node, evaluated).await) }),
             self.conf_problem.get(
                 depth,
-                digest_of((evaluated, votes.ring_present)),
+                digest_of((evaluated, votes.ring_present, key_changed)),
                 check_conf(node, evaluated)
             ),
-            self.conflicts.get(depth, digest_of((tree.conflict_copies, tree.epoch)), conflicts),
+            conflicts,
         );
         found.list.extend(checked(found.node, store::CONFLICTS, conflicts));
         let tree_synchronised = tree.state() == State::Synchronised;
@@ -307,38 +310,10 @@ async fn links(node: &LocalNode) -> Result<Vec<LinkFacts>> {
         link: link.link,
         connected: link.connected,
         latency: link.latency,
+        latency_recent_min: link.latency_recent_min,
         mtu: link.mtu,
     });
     Ok(facts.collect())
-}
-
-fn free_bytes(place: &Path) -> Result<u64> {
-    let disk = statvfs(place).map_err(|error| Error::internal(format!("{}: {error}", place.display())))?;
-    Ok(disk.blocks_available().saturating_mul(disk.fragment_size()))
-}
-
-/// Median latency of a write and fsync; `None` if the write fails.
-async fn sync_time(place: PathBuf, in_flight: Arc<tokio::sync::Mutex<()>>) -> Option<Duration> {
-    let guard = in_flight.lock_owned().await;
-    let path = place.join("disk-check");
-    let tried = tokio::task::spawn_blocking(move || {
-        let _guard = guard;
-        let mut times = (0..TRIES).map(|_| sync_once(&path)).collect::<io::Result<Vec<Duration>>>();
-        let _ = std::fs::remove_file(&path);
-        if let Ok(times) = &mut times {
-            times.sort_unstable();
-        }
-        times
-    });
-    tried.await.ok()?.ok()?.get(TRIES / 2).copied()
-}
-
-fn sync_once(path: &Path) -> io::Result<Duration> {
-    let begun = Instant::now();
-    let mut file = File::create(path)?;
-    file.write_all(&BLOCK)?;
-    file.sync_all()?;
-    Ok(begun.elapsed())
 }
 
 #[cfg(test)]
@@ -349,21 +324,5 @@ mod tests {
     fn how_a_configuration_is_indented_does_not_matter() {
         assert_eq!(digest("totem {\n  version: 2\n}\n"), digest("totem {\nversion: 2\n\n}"));
         assert_ne!(digest("totem {\n  version: 2\n}\n"), digest("totem {\n  version: 3\n}\n"));
-    }
-
-    #[tokio::test]
-    async fn the_disk_is_tried_and_nothing_stays_on_it() {
-        let place = tempfile::tempdir().unwrap();
-        assert!(sync_time(place.path().to_owned(), Arc::default()).await.is_some());
-        assert_eq!(std::fs::read_dir(place.path()).unwrap().count(), 0);
-        assert_eq!(sync_time(place.path().join("nowhere"), Arc::default()).await, None);
-    }
-
-    #[tokio::test]
-    async fn a_disk_test_waits_for_the_previous_one() {
-        let (place, in_flight) = (tempfile::tempdir().unwrap(), Arc::new(tokio::sync::Mutex::new(())));
-        let _hung = in_flight.lock().await;
-        let next = sync_time(place.path().join("nowhere"), in_flight.clone());
-        assert!(tokio::time::timeout(Duration::from_millis(100), next).await.is_err());
     }
 }

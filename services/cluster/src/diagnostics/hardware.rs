@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    path::Path,
     time::Duration,
 };
 
@@ -27,12 +28,17 @@ use crate::{LocalNode, error::Result};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Changes with [`has_kvm`], which reads all of `/proc/cpuinfo`. clusterd's private `/dev` never has the device.
+pub(super) fn is_kvm_loaded() -> bool {
+    Path::new("/sys/class/misc/kvm").exists()
+}
+
 pub(super) async fn has_kvm(node: &LocalNode) -> Result<bool> {
     let mut guestd = MigrationSupportServiceClient::new(node.daemons.channel("guestd"));
     Ok(guestd.get_host(deadline(GetHostRequest::default(), TIMEOUT)).await?.into_inner().kvm)
 }
 
-/// What one VM needs.
+/// The host requirements of one VM.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct VmNeeds {
     kvm: bool,

@@ -9,7 +9,8 @@
 //! | `monitor`, `saved`, `mutes`, `metrics` | the list, its file, its mutes and its gauges |
 //! | `examine`, `check`, `merge` | one examination; time limits and reuse of results; merging them, without I/O |
 //! | `daemons` | the daemons' state and their own findings |
-//! | `facts` | what this node determines about itself |
+//! | `facts` | this node's facts |
+//! | `disk` | the free space and the sync latency of the state directory |
 //! | `collect` | querying all nodes, and measuring their clocks |
 //! | `evaluate` | findings from the facts, without I/O |
 //! | `capacity` | HA guests that would have no place after a node failure |
@@ -29,6 +30,7 @@ mod capacity;
 mod check;
 mod collect;
 mod daemons;
+mod disk;
 mod evaluate;
 mod examine;
 pub(crate) mod facts;

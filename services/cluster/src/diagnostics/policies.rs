@@ -24,7 +24,7 @@ const LIMIT: Duration = Duration::from_secs(8);
 
 /// The status of the firewall behind a channel: to filterd, or to another node's gateway.
 pub(super) async fn firewall_status(channel: DaemonChannel) -> Result<firewall::GetStatusResponse> {
-    let request = deadline(firewall::GetStatusRequest {}, LIMIT);
+    let request = deadline(firewall::GetStatusRequest { cached: true }, LIMIT);
     Ok(FirewallServiceClient::new(channel).get_status(request).await?.into_inner())
 }
 
@@ -53,7 +53,7 @@ pub(super) fn of_watchdogs(status: &ha::GetStatusResponse) -> Vec<Finding> {
         }
     }
     let risk = "not recovered automatically, because late writes could damage a volume after a failover (see 'ha-manager status')";
-    let remedy = "load a watchdog driver such as softdog, set 'watchdog' in /etc/quorate/node.toml, and restart quorate-had";
+    let remedy = "load a watchdog driver such as softdog, set 'watchdog' in /etc/quorate/node.toml, and restart quorate-had; or use a storage with locks";
     nodes
         .into_iter()
         .map(|(node, sids)| {

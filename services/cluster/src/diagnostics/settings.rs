@@ -36,7 +36,7 @@ const REMOVE_FROM_GUEST: &str = "remove or change the setting with 'qm set' or '
 pub(super) struct Report {
     findings: Bounded,
     warnings: Bounded,
-    /// What the VMs among the files need of their nodes.
+    /// The host requirements of the VMs.
     pub(super) hardware: Needs,
 }
 

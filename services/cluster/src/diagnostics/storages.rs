@@ -22,6 +22,7 @@ use quorate_types::Reason;
 use tonic::Code;
 
 use super::{
+    check::digest_of,
     evaluate::{NodeReport, from_check},
     facts::VOLUMES,
 };
@@ -47,6 +48,16 @@ pub(super) async fn offline(node: &LocalNode) -> Result<Vec<OfflineStorage>> {
     let storages = listed.into_inner().storages.into_iter();
     let offline = storages.filter(|one| !one.active && config.get(&one.name).is_some_and(is_expected));
     Ok(offline.map(|one| OfflineStorage { name: one.name, problem: one.problem }).collect())
+}
+
+/// A digest of the events that can leave or remove an unreferenced volume: a change of the storages or of this node's guests, and
+/// the end of a task.
+pub(super) async fn scan_inputs(node: &LocalNode) -> Result<u64> {
+    let (guests, storages) = tokio::try_join!(node.store.guests(), node.store.get(paths::STORAGE_CFG))?;
+    let own = guests.iter().filter(|guest| guest.node == node.name.as_str());
+    let versions: Vec<_> = own.map(|guest| (guest.vmid, guest.version)).collect();
+    let tasks = quorate_task::Store::new(&node.root).finished_modified();
+    Ok(digest_of((versions, storages.map(|file| file.version), tasks)))
 }
 
 /// A dry run of a rescan.

@@ -22,6 +22,8 @@ use crate::{
 
 /// The check of a node's conflict copies.
 pub(super) const CONFLICTS: &str = "configd/conflicts";
+/// The directory in which configd marks the restored and dismissed copies.
+pub(super) const RESOLVED: &str = "priv/quorate/conflicts";
 /// Held settings that the finding names.
 const NAMED_MAX: usize = 10;
 

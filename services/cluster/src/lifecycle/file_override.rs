@@ -6,6 +6,7 @@
 use corosync_conf::{ClusterConf, Node};
 use futures_util::future::join_all;
 use quorate_client::{ConfigStore, Event};
+use tonic::Code;
 
 use super::{expected_votes, online};
 use crate::{LocalNode, corosync::COROSYNC_CONF};
@@ -31,7 +32,7 @@ impl FileOverride {
         if newest.caller != WRITER {
             return Ok(None);
         }
-        let confs = conf_at(node, newest.version).await.zip(conf_at(node, previous.version).await);
+        let confs = conf_at(node, newest.version).await?.zip(conf_at(node, previous.version).await?);
         let Some((newest, previous)) = confs else { return Ok(None) };
         let online = online(&node.daemons.quorum_status().await?);
         let (config_version, mut missing) = (newest.totem.config_version, previous.nodes);
@@ -39,7 +40,7 @@ impl FileOverride {
         Ok((!missing.is_empty()).then_some(Self { config_version, missing }))
     }
 
-    /// What has happened, for the logs and `pvecm doctor`.
+    /// A description for the logs and `pvecm doctor`.
     #[must_use]
     pub fn describe(&self) -> String {
         let missing: Vec<&str> = self.missing.iter().map(|member| member.name.as_str()).collect();
@@ -64,9 +65,12 @@ impl FileOverride {
     }
 }
 
-async fn conf_at(node: &LocalNode, version: u64) -> Option<ClusterConf> {
-    let content = node.store.get_version(COROSYNC_CONF, version).await.ok()?;
-    ClusterConf::parse(&String::from_utf8_lossy(&content)).ok()
+/// `None` if that version is a deletion, is invalid, or has left the history.
+async fn conf_at(node: &LocalNode, version: u64) -> crate::error::Result<Option<ClusterConf>> {
+    match node.store.get_version(COROSYNC_CONF, version).await {
+        Err(error) if matches!(error.status().code(), Code::NotFound | Code::OutOfRange) => Ok(None),
+        content => Ok(ClusterConf::parse(&String::from_utf8_lossy(&content?)).ok()),
+    }
 }
 
 async fn is_writable(node: &LocalNode, member: &Node) -> bool {

@@ -18,7 +18,7 @@ use quorate_types::Vmid;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
-use crate::{error::Error, guard, launch, loop_device};
+use crate::{error::Error, guard, launch, loop_device, stage};
 
 /// The file with `RunState` in a container's run directory.
 pub const RUN_STATE_FILE: &str = "container.json";
@@ -71,6 +71,8 @@ pub struct Container {
     pub(crate) directory: PathBuf,
     /// What LXC knows its node by.
     pub(crate) lxc_path: PathBuf,
+    /// See [`stage::directory`].
+    stage: PathBuf,
     /// Cancelled when it is over and all of it is cleared away.
     pub cleaned_up: CancellationToken,
     /// Held by the clients of its console.
@@ -88,6 +90,7 @@ impl Container {
             process,
             directory: node.guest_run_dir(vmid),
             lxc_path: launch::lxc_path(node),
+            stage: stage::directory(node),
             cleaned_up: CancellationToken::new(),
             consoles: Slots::default(),
             exit_expected: AtomicBool::new(run_state.shutdown_deadline.is_some()),
@@ -113,6 +116,15 @@ impl Container {
     pub fn images(&self) -> Vec<PathBuf> {
         let run_state = self.run_state.lock();
         run_state.volumes.values().chain([&run_state.image]).cloned().collect()
+    }
+
+    /// The keys and images of the volumes with file system errors, such as the aborted journal that turns one read-only.
+    pub fn damaged_volumes(&self) -> Vec<(String, PathBuf)> {
+        let volumes = self.run_state.lock().volumes.clone();
+        let points: Vec<PathBuf> =
+            volumes.keys().map(|key| stage::volume_directory(&self.stage, key)).collect();
+        let errors = Volumes::recorded_errors(&self.directory, &points);
+        volumes.into_iter().zip(errors).filter_map(|(volume, count)| (count > 0).then_some(volume)).collect()
     }
 
     /// The key under which it has an image mounted, if it has.

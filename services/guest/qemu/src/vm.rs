@@ -393,4 +393,15 @@ mod tests {
         assert!(state.paused_by_daemon && state.isolated_nics.is_empty());
         assert_eq!(serde_json::to_string(&state).unwrap(), text);
     }
+
+    #[test]
+    fn disk_errors_are_read_and_written_in_format_1() {
+        let text = concat!(
+            r#"{"format_version":1,"started":7,"incoming":null,"starting":false,"stands_still_for_us":false,"#,
+            r#""lost_writes":{"/nas/a.raw":"Stale file handle"},"io_errors":{"scsi0":"read failed: Input/output error"}}"#
+        );
+        let state: RunState = serde_json::from_str(text).unwrap();
+        assert_eq!(state.io_errors["scsi0"], "read failed: Input/output error");
+        assert_eq!(serde_json::to_string(&Format::V1.marked(&state)).unwrap(), text);
+    }
 }

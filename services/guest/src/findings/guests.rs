@@ -1,4 +1,4 @@
-//! Findings about guests that should run and do not, stray guests, and the disk errors of running VMs.
+//! Findings about guests that should run and do not, stray guests, and the disk errors of running guests.
 
 use guestd_qemu::{vm::RunState, write_back};
 use quorate_daemon::findings::{Finding, error};
@@ -99,6 +99,16 @@ pub(super) fn of_processes(guests: &Guests) -> Vec<Finding> {
                 "repair the storage, {restart}, then check its file systems; only a restart renews an NFS lock that was lost"
             );
             add(Reason::GuestIoError, &format!("has had disk I/O errors: {errors}"), &remedy);
+        }
+        for (key, image) in guests.containers.get(vmid).map(|it| it.damaged_volumes()).unwrap_or_default() {
+            let remedy = format!(
+                "repair the storage, and run 'pct stop {vmid}' on its node; once it has stopped, run 'e2fsck -fp {image:?}' and 'pct start {vmid}'"
+            );
+            add(
+                Reason::GuestIoError,
+                &format!("has file system errors on {key}, which may have become read-only"),
+                &remedy,
+            );
         }
         let conflict = guests.conflicts.get(vmid);
         if !conflict.is_empty() {

@@ -3,14 +3,16 @@
 //! | file | holds |
 //! |---|---|
 //! | `guests.rs` | guests that should run and do not; stray guests; disk errors |
+//! | `hung.rs` | QEMU processes that do not respond |
 //! | `storages.rs` | storages that are offline or nearly full |
 //!
 //! Those of backup jobs are in [`crate::jobs`].
 
 mod guests;
+mod hung;
 mod storages;
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use quorate_daemon::{
     findings::{Finding, checked},
@@ -18,20 +20,32 @@ use quorate_daemon::{
 };
 use quorate_system::System;
 
-use self::storages::StorageCheck;
+use self::{hung::HangCheck, storages::StorageCheck};
 use crate::{jobs::JobCheck, registry::Guests};
 
-/// The checks, with what they keep between runs.
+/// The time from a check to the pings that it schedules. clusterd checks every 10 s, so the next check already sees a hang.
+const PING_DELAY: Duration = Duration::from_secs(3);
+/// A ping without a response for this long is a warning.
+const SILENCE_MAX: Duration = Duration::from_secs(5);
+
+/// The checks and their state.
 pub(crate) struct Checks {
     guests: Arc<Guests>,
     system: System,
     storages: StorageCheck,
+    hangs: HangCheck,
     jobs: JobCheck,
 }
 
 impl Checks {
     pub(crate) fn new(guests: Arc<Guests>, system: System) -> Arc<Self> {
-        Arc::new(Self { guests, system, storages: StorageCheck::default(), jobs: JobCheck::default() })
+        Arc::new(Self {
+            guests,
+            system,
+            storages: StorageCheck::default(),
+            hangs: HangCheck::default(),
+            jobs: JobCheck::default(),
+        })
     }
 
     pub(crate) async fn run(self: Arc<Self>) -> Vec<Finding> {
@@ -39,7 +53,14 @@ impl Checks {
         let (down, storages, jobs) =
             tokio::join!(guests::down(guests), self.storages.run(guests), self.jobs.run(guests));
         let mut findings = guests::of_processes(guests);
+        findings.extend(self.hangs.run(guests));
         findings.extend(self.system.findings());
+        let system = self.system.clone();
+        tokio::spawn(async move {
+            // If a disk disappears until then, its scan is complete by the next check.
+            tokio::time::sleep(PING_DELAY).await;
+            drop(system.findings());
+        });
         for (check, result) in [("stopped-guests", down), ("storages", storages), ("backup-jobs", jobs)] {
             findings.extend(checked(&guests.node, check, result.map_err(|error| chain(&error))));
         }

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use futures_util::future::try_join_all;
 use guestd_volumes::reserve;
 use parking_lot::Mutex;
-use quorate_daemon::findings::{Finding, error, warning};
+use quorate_daemon::findings::{Finding, Severity, error, warning};
 use quorate_formats::{settings::STORAGE, storage::Storage};
 use quorate_storage::Space;
 use quorate_types::Reason;
 
+use super::{PING_DELAY, SILENCE_MAX};
 use crate::{error::Error, registry::Guests};
 
 /// A directory shares its disk with other data, which is often well filled. This much suffices there, or 1% if that is more.
@@ -35,12 +36,19 @@ impl StorageCheck {
             .collect();
         let probes: Vec<_> = own.iter().map(|entry| guests.storages.last_space(entry)).collect();
         let spaces = try_join_all(probes).await?;
+        let pings: Vec<_> = own.iter().map(|entry| guests.storages.ping(entry, PING_DELAY)).collect();
+        let silences = try_join_all(pings).await?;
         let mut reported = self.0.lock();
         let mut previous = std::mem::take(&mut *reported);
         let mut findings = Vec::new();
-        for (entry, space) in own.into_iter().zip(spaces) {
+        for ((entry, space), silence) in own.into_iter().zip(spaces).zip(silences) {
             let mut low = previous.remove(&entry.name).unwrap_or_default();
             match space {
+                Ok(_) if silence >= SILENCE_MAX => {
+                    let problem = format!("it has not responded for {} s", silence.as_secs());
+                    let severity = Severity::Warning.into();
+                    findings.push(Finding { severity, ..offline(&guests.node, &entry.name, &problem) });
+                }
                 Ok(space) => {
                     let node = if entry.is_shared() { "" } else { guests.node.as_str() };
                     let was_low = low.iter().any(|finding| Reason::StorageNearlyFull.is(&finding.id));
@@ -114,7 +122,7 @@ fn thin_pool(entry: &Storage) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use quorate_daemon::findings::Severity::{self, Warning};
+    use quorate_daemon::findings::Severity::Warning;
     use quorate_formats::storage::StorageConfig;
 
     use super::*;

@@ -4,15 +4,22 @@
 
 use std::collections::BTreeSet;
 
-use guest_core::schedule::{Guest, next_after, selects};
+use guest_core::{
+    archive::defaults::Defaults,
+    schedule::{Guest, next_after, selects},
+};
 use jiff::{Timestamp, tz::TimeZone};
-use quorate_daemon::findings::{Finding, error, warning};
+use quorate_daemon::{
+    findings::{Finding, error, warning},
+    telemetry::chain,
+};
 use quorate_formats::{
-    jobs::{self, Job, record::RunResult},
+    jobs::{self, DEFAULTS_FILE, Job, record::RunResult},
     paths::JOBS_CFG,
     settings::excerpt,
     storage::StorageConfig,
 };
+use quorate_proto::guest::v1::BackupRequest;
 use quorate_types::{Reason, Vmid};
 use tokio::sync::Mutex;
 
@@ -20,7 +27,7 @@ use super::{
     report::name_guests,
     view::{Records, View},
 };
-use crate::{error::Error, registry::Guests};
+use crate::{error::Error, ops::backup::plan::read_defaults, registry::Guests};
 
 /// Caches the records. The scheduler's copy is up to half a minute old, and older without quorum.
 #[derive(Default)]
@@ -34,7 +41,12 @@ impl JobCheck {
             .into_iter()
             .filter_map(|one| (one.is_enabled && one.job.is_ok()).then_some(one.id))
             .collect();
-        let mut findings = Vec::new();
+        let defaults = read_defaults(guests).await;
+        let mut findings = Vec::from_iter(defaults.faults.first().map(|fault| {
+            let (object, reason) = (format!("file:/{DEFAULTS_FILE}"), format!("/{DEFAULTS_FILE}: {fault}"));
+            let remedy = "correct the file; until then, only a backup with its own retention prunes";
+            warning(Reason::SettingIgnored, &guests.node, &object, reason, remedy)
+        }));
         if valid.is_empty() {
             return Ok(findings);
         }
@@ -52,9 +64,20 @@ impl JobCheck {
                 Ok(job) => {
                     let selected: Vec<Guest<'_>> =
                         view.guests().filter(|guest| selects(job, *guest)).collect();
-                    findings.extend(of_storage(id, job, &selected, &storages));
+                    // Only a guest's own node knows its default destination.
+                    let is_named = Destination::named(job).is_some();
+                    let known: Vec<_> = selected
+                        .iter()
+                        .copied()
+                        .filter(|guest| is_named || guest.node == guests.node)
+                        .collect();
+                    if let Destination::Storage(name) = Destination::of(job, &defaults)
+                        && (is_named || !known.is_empty())
+                    {
+                        findings.extend(of_storage(id, name, &known, &storages));
+                    }
                     findings.extend(of_coverage(id, job, &selected, &view.unknown_vmids(job)));
-                    findings.extend(of_runs(id, &selected, &records));
+                    findings.extend(of_runs(id, job, &selected, &records));
                 }
                 Err(cause) => {
                     findings.push(blocked(id, cause, "create or correct the pool, or change the job"))
@@ -71,11 +94,7 @@ fn blocked(id: &str, cause: &str, remedy: &str) -> Finding {
 }
 
 /// A storage that is only offline has a finding of its own.
-fn of_storage(id: &str, job: &Job, selected: &[Guest<'_>], storages: &StorageConfig) -> Option<Finding> {
-    if !job.options.directory.is_empty() {
-        return None;
-    }
-    let name = Some(job.options.storage.as_str()).filter(|name| !name.is_empty()).unwrap_or("local");
+fn of_storage(id: &str, name: &str, selected: &[Guest<'_>], storages: &StorageConfig) -> Option<Finding> {
     let (fault, remedy) = match storages.get(name) {
         None => ("does not exist".to_owned(), "add it with 'pvesm add'".to_owned()),
         Some(entry) if !entry.capabilities().has_files => {
@@ -120,13 +139,12 @@ fn of_coverage(id: &str, job: &Job, selected: &[Guest<'_>], unknown: &[u32]) -> 
     Some(warning(Reason::BackupJobIncomplete, "", &format!("job:{id}"), reason, &remedy))
 }
 
-fn of_runs(id: &str, selected: &[Guest<'_>], records: &Records) -> Option<Finding> {
+fn of_runs(id: &str, job: &Job, selected: &[Guest<'_>], records: &Records) -> Option<Finding> {
     let failed: Vec<_> = selected
         .iter()
         .filter_map(|guest| {
             let state = records.get(guest.vmid)?.jobs.get(id)?;
-            let last = state.last.as_ref().filter(|last| last.result != RunResult::Succeeded)?;
-            Some((guest.vmid, last, state.last_success))
+            Some((guest.vmid, state.failure()?, state.last_success))
         })
         .collect();
     // The guest that has been without a backup for longest.
@@ -143,8 +161,83 @@ fn of_runs(id: &str, selected: &[Guest<'_>], records: &Records) -> Option<Findin
         last.node,
         last.detail
     );
-    let remedy = "remove the cause, which 'pvesm jobs' shows for each guest; the next scheduled run that succeeds clears this";
-    Some(error(Reason::BackupFailed, "", &format!("job:{id}"), reason, remedy))
+    let option = match Destination::named(job) {
+        Some(Destination::Storage(name)) => format!(" --storage {name}"),
+        Some(Destination::Directory(path)) => format!(" --dumpdir {path:?}"),
+        None => String::new(),
+    };
+    // Without `keep-all`, the storage's retention could delete backups that the job keeps.
+    let remedy = format!(
+        "remove the cause, which 'pvesm jobs' shows for each guest; then wait for the next run, or back up each guest on its node, \
+         as with 'vzdump {vmid}{option} --prune-backups keep-all=1'"
+    );
+    Some(error(Reason::BackupFailed, "", &format!("job:{id}"), reason, &remedy))
+}
+
+/// The place of a backup's archive.
+#[derive(Clone, Copy, PartialEq)]
+enum Destination<'a> {
+    Storage(&'a str),
+    Directory(&'a str),
+}
+
+const LOCAL: Destination<'_> = Destination::Storage("local");
+
+impl<'a> Destination<'a> {
+    fn new(storage: &'a str, directory: &'a str) -> Option<Self> {
+        match (storage, directory) {
+            ("", "") => None,
+            (_, "") => Some(Self::Storage(storage)),
+            _ => Some(Self::Directory(directory)),
+        }
+    }
+
+    fn named(job: &'a Job) -> Option<Self> {
+        Self::new(&job.options.storage, &job.options.directory)
+    }
+
+    /// On the node with these defaults.
+    fn of(job: &'a Job, defaults: &'a Defaults) -> Self {
+        let [storage, directory] =
+            ["storage", "dumpdir"].map(|key| defaults.settings.get(key).unwrap_or_default());
+        Self::named(job).or(Self::new(storage, directory)).unwrap_or(LOCAL)
+    }
+}
+
+/// Records that a successful manual backup replaces the guest's failed runs of jobs with the same destination.
+pub(crate) async fn note_manual_backup(guests: &Guests, request: &BackupRequest) {
+    if let Err(error) = replace_failed_runs(guests, request).await {
+        tracing::warn!(
+            vmid = request.vmid,
+            error = chain(&error),
+            "cannot record the backup for the guest's failed jobs"
+        );
+    }
+}
+
+async fn replace_failed_runs(guests: &Guests, request: &BackupRequest) -> Result<(), Error> {
+    let Some(file) = guests.store.get(JOBS_CFG).await? else { return Ok(()) };
+    let (vmid, used) = (
+        Vmid::try_from(request.vmid)?,
+        Destination::new(&request.storage, &request.directory).unwrap_or(LOCAL),
+    );
+    let defaults = read_defaults(guests).await;
+    let mut matching = jobs::parse(&file.content).map_err(Error::JobConfig)?;
+    matching.retain(|one| one.job.as_ref().is_ok_and(|job| Destination::of(job, &defaults) == used));
+    let mut records = Records::default();
+    // Repeats only if a scheduler has changed the record meanwhile.
+    while let Some(before) = records.read_latest(guests, vmid).await? {
+        let mut record = before.clone();
+        for (id, state) in &mut record.jobs {
+            if matching.iter().any(|one| one.id == *id) {
+                state.replaced = state.failure().map(|failed| failed.event).or(state.replaced);
+            }
+        }
+        if record == before || records.write(guests, vmid, record).await? {
+            break;
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -180,6 +273,13 @@ mod tests {
             let found = JobCheck::default().run(&guests).await.unwrap();
             assert_eq!(found.len(), usize::from(expected.is_some()), "{job}: {found:?}");
             assert!(expected.is_none_or(|part| found[0].reason.contains(part)), "{job}: {found:?}");
+        }
+
+        configd.put("jobs.cfg", "vzdump: late\n\tschedule daily\n\tall 1\n");
+        for (storage, remaining) in [("usb", 1), ("local", 0)] {
+            let request = BackupRequest { vmid: 100, storage: storage.to_owned(), ..Default::default() };
+            note_manual_backup(&guests, &request).await;
+            assert_eq!(JobCheck::default().run(&guests).await.unwrap().len(), remaining, "{storage}");
         }
     }
 }

@@ -21,7 +21,7 @@ pub(crate) struct Tool {
     timeout: Duration,
 }
 
-/// What a program has printed.
+/// The captured output of a program.
 pub(crate) struct Output {
     pub(crate) stdout: String,
     pub(crate) stderr: String,

@@ -51,6 +51,14 @@ async fn format_1_is_read_and_written_and_a_newer_one_is_left_alone() {
     assert_eq!(store.log(&record).unwrap(), ["TASK ERROR: the task of guest 100 was cancelled"]);
     store.write(&record).unwrap();
     assert_eq!(fs::read_to_string(file("finished")).unwrap(), fixture);
+    assert_eq!(record.notify, None);
+
+    let fixture = include_str!("../tests/data/record-v1-notify.json").trim_end();
+    fs::write(file("active"), fixture).unwrap();
+    let record = store.read(name).unwrap().unwrap();
+    assert_eq!(record.notify.as_ref().unwrap()["mailto"], "ops@example.org");
+    store.write(&record).unwrap();
+    assert_eq!(fs::read_to_string(file("finished")).unwrap(), fixture);
 }
 
 #[tokio::test]

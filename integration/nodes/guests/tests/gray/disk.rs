@@ -11,10 +11,10 @@ const DELAY_FILE: &str = "sync-delay";
 const COUNT_FILE: &str = "sync-count";
 
 /// The compiled library. It must outlive the nodes.
-pub(super) struct SyncShim(TempDir);
+pub(crate) struct SyncShim(TempDir);
 
 impl SyncShim {
-    pub(super) fn build() -> Self {
+    pub(crate) fn build() -> Self {
         let dir = tempfile::tempdir().expect("a temporary directory");
         fs::write(dir.path().join("slow_sync.c"), include_str!("slow_sync.c")).expect("it is writable");
         let mut cc = Command::new("cc");
@@ -25,7 +25,7 @@ impl SyncShim {
     }
 
     /// The environment that loads the library into a playground's nodes.
-    pub(super) fn environment(&self) -> BTreeMap<String, String> {
+    pub(crate) fn environment(&self) -> BTreeMap<String, String> {
         BTreeMap::from([
             ("LD_PRELOAD".to_owned(), self.0.path().join("slow_sync.so").display().to_string()),
             ("SYNC_DELAY_FILE".to_owned(), format!("{{root}}/{DELAY_FILE}")),

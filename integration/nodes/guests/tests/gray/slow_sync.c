@@ -1,5 +1,6 @@
 /* A slow disk, for LD_PRELOAD. While the file named by SYNC_DELAY_FILE exists, configd's fsync and fdatasync wait for the number of
- * milliseconds in it. Removing the file releases them. Each delayed call appends a byte to SYNC_COUNT_FILE. */
+ * milliseconds in it. Removing the file releases them. Each delayed call appends a byte to SYNC_COUNT_FILE.
+ * With SYNC_DELAY_ALL, this applies to every program. */
 
 #define _GNU_SOURCE
 #include <errno.h>
@@ -41,7 +42,8 @@ static void count(void) {
 
 static void delay(void) {
     long start = now_ms();
-    if (strcmp(program_invocation_short_name, "configd") != 0 || delay_ms() == 0)
+    int is_affected = getenv("SYNC_DELAY_ALL") || strcmp(program_invocation_short_name, "configd") == 0;
+    if (!is_affected || delay_ms() == 0)
         return;
     count();
     while (now_ms() - start < delay_ms())

@@ -15,7 +15,7 @@ mod files;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use prost_types::Any;
-use quorate_client::ConfigStore;
+use quorate_client::{ConfigStore, ErrorKind};
 use quorate_daemon::NodeConfig;
 use quorate_pki::paths;
 use quorate_proto::cluster::v1::{RenameNodeRequest, RenameNodeResponse, RenameResult};
@@ -99,8 +99,10 @@ pub(super) async fn start(
 pub(crate) async fn markers(store: &ConfigStore) -> Result<BTreeMap<String, String>> {
     let mut markers = BTreeMap::new();
     for new in store.names("nodes").await? {
-        if let Ok(Some(file)) = store.get(&paths::renaming(&new)).await {
-            markers.insert(new, file.text().trim().to_owned());
+        match store.get(&paths::renaming(&new)).await {
+            // `nodes/` may contain files.
+            Err(error) if matches!(error.kind(), ErrorKind::NotADirectory | ErrorKind::IsADirectory) => {}
+            file => markers.extend(file?.map(|file| (new, file.text().trim().to_owned()))),
         }
     }
     Ok(markers)

@@ -126,9 +126,14 @@ impl Gate {
         if self.is_hung() { Some(Err(self.silence())) } else { self.state.borrow().health.clone() }
     }
 
-    fn is_hung(&self) -> bool {
+    /// For how long the current probe has been running; zero if there is none.
+    pub(super) fn probe_age(&self) -> Duration {
         let state = self.state.borrow();
-        state.is_probing && state.probed.is_some_and(|probed| probed.elapsed() >= self.deadline)
+        state.probed.filter(|_| state.is_probing).map_or(Duration::ZERO, |probed| probed.elapsed())
+    }
+
+    fn is_hung(&self) -> bool {
+        self.probe_age() >= self.deadline
     }
 
     fn hung(&self) -> Error {

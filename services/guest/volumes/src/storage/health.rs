@@ -77,6 +77,21 @@ impl Storages {
         })
     }
 
+    /// For how long a probe has been waiting for the storage. An online directory or share, whose probe starts no program, is
+    /// probed again after `delay`.
+    pub async fn ping(self: &Arc<Self>, entry: &Entry, delay: Duration) -> Result<Duration, Error> {
+        let gate = self.gate(entry).await?;
+        if location(entry).is_some() && matches!(gate.last_health(), Some(Ok(_))) {
+            let (storages, name) = (self.clone(), entry.name.clone());
+            tokio::spawn(async move {
+                tokio::time::sleep(delay).await;
+                // By name: a probe mounts its share, which may have been removed meanwhile.
+                let _ = storages.storage_status(&name).await;
+            });
+        }
+        Ok(gate.probe_age())
+    }
+
     async fn describe(&self, entry: &Entry, limit: Duration) -> Storage {
         let health = match self.gate(entry).await {
             Ok(gate) => gate.health(limit).await,

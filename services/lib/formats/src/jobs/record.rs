@@ -34,6 +34,19 @@ pub struct JobState {
     pub last: Option<Outcome>,
     /// The end of the last successful run.
     pub last_success: Option<i64>,
+    /// The event of the last failed or missed run that a manual backup has replaced. Release 0.2.0 drops it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaced: Option<i64>,
+}
+
+impl JobState {
+    /// The latest outcome, if it has left the guest without a current backup.
+    #[must_use]
+    pub fn failure(&self) -> Option<&Outcome> {
+        self.last
+            .as_ref()
+            .filter(|last| last.result != RunResult::Succeeded && self.replaced != Some(last.event))
+    }
 }
 
 /// A run that has not ended.
@@ -143,5 +156,15 @@ mod tests {
         let newer = VERSION_1.replace("version\":1", "version\":2");
         assert!(matches!(Record::parse(vmid, newer.as_bytes()), Err(quorate_state::Error::Newer(_))));
         assert_eq!(Record::vmid_of("priv/quorate/jobs/100.json"), Some(vmid));
+    }
+
+    #[test]
+    fn a_manual_backup_replaces_only_the_run_before_it() {
+        for (event, has_failure) in [(100, false), (50, true)] {
+            let text = VERSION_1.replace(":7}", &format!(":7,\"replaced\":{event}}}"));
+            let record = Record::parse(Vmid::try_from(100).unwrap(), text.as_bytes()).unwrap();
+            assert_eq!(record.jobs["nightly"].failure().is_some(), has_failure);
+            assert_eq!(record.encode(), text.as_bytes());
+        }
     }
 }

@@ -1,5 +1,6 @@
 //! The host's physical disks. Source: lsblk(8).
 
+mod inventory;
 pub(crate) mod monitor;
 pub(crate) mod smart;
 

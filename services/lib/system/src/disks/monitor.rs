@@ -1,6 +1,9 @@
-//! Findings about the disks. They are scanned once per hour, and whenever a client lists them.
+//! Findings about the disks. They are scanned once per hour, when one appears or disappears, and whenever a client lists them.
 
 use std::{
+    collections::BTreeSet,
+    fs,
+    path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -13,12 +16,16 @@ use quorate_daemon::{
 use quorate_proto::system::v1::{HostDisk, ListDisksRequest, SmartHealth};
 use quorate_types::Reason;
 
-use super::smart;
+use super::{
+    inventory::{self, Known},
+    smart,
+};
 use crate::{Error, Result};
 
 const INTERVAL: Duration = Duration::from_secs(3600);
 /// The interval after lsblk has failed, or a disk's health has become unknown.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+const WRITE_WAIT: Duration = Duration::from_secs(5);
 const CHECK: &str = "disks";
 
 /// The result of the last scan.
@@ -31,6 +38,10 @@ struct State {
     disks: Option<Vec<HostDisk>>,
     failure: Option<Error>,
     has_new_unknown: bool,
+    /// The [`devices`] at the start of the last periodic scan.
+    devices: BTreeSet<PathBuf>,
+    /// The missing disks, or why the inventory is unusable.
+    missing: Option<std::result::Result<Vec<Known>, String>>,
 }
 
 impl Monitor {
@@ -38,6 +49,9 @@ impl Monitor {
     pub(crate) async fn scan(&self, root: &Root, request: ListDisksRequest) -> Result<Vec<HostDisk>> {
         let result = super::list(root, request).await;
         if !request.skip_smart {
+            if let Ok(disks) = &result {
+                self.update_inventory(inventory::path(root), disks.clone()).await;
+            }
             let mut state = self.0.lock();
             state.failure = result.as_ref().err().cloned();
             if let Ok(disks) = &result {
@@ -53,22 +67,52 @@ impl Monitor {
         result
     }
 
+    async fn update_inventory(&self, file: PathBuf, disks: Vec<HostDisk>) {
+        static WRITER: Mutex<()> = Mutex::new(());
+        let state = self.0.clone();
+        let update = move || {
+            let _writer = WRITER.lock();
+            let missing = inventory::update(&file, &disks);
+            state.lock().missing = Some(missing.map_err(|error| format!("{}: {error}", file.display())));
+        };
+        // The file may be on the disk that fails.
+        let _ = tokio::time::timeout(WRITE_WAIT, tokio::task::spawn_blocking(update)).await;
+    }
+
     /// Returns at once, and starts a scan if one is due.
     pub(crate) fn findings(&self, root: &Root, node: &str) -> Vec<Finding> {
         if smart::program(root).is_none() {
             return Vec::new();
         }
+        let (devices, file) = (devices(root), inventory::path(root));
         let mut state = self.0.lock();
-        let interval =
-            if state.failure.is_some() || state.has_new_unknown { RETRY_INTERVAL } else { INTERVAL };
-        if state.started.is_none_or(|started| started.elapsed() >= interval) {
-            state.started = Some(Instant::now());
+        let missing = state.missing.clone().unwrap_or(Ok(Vec::new()));
+        let is_reset = missing.as_ref().is_ok_and(|disks| !disks.is_empty()) && !file.exists();
+        if is_reset {
+            state.missing = None;
+        }
+        let interval = if state.failure.is_some() || missing.is_err() || state.has_new_unknown {
+            RETRY_INTERVAL
+        } else {
+            INTERVAL
+        };
+        if is_reset
+            || state.devices != devices
+            || state.started.is_none_or(|started| started.elapsed() >= interval)
+        {
+            (state.started, state.devices) = (Some(Instant::now()), devices);
             let (monitor, root) = (self.clone(), root.clone());
             tokio::spawn(async move { monitor.scan(&root, ListDisksRequest::default()).await });
         }
         let result = match (&state.failure, &state.disks) {
             (Some(failure), _) => Err(failure),
-            (None, Some(disks)) => Ok(disks.iter().filter_map(|disk| finding(node, disk)).collect()),
+            (None, Some(disks)) => {
+                let missing = missing.map(|all| {
+                    all.iter().filter(|_| !is_reset).map(|disk| of_missing(node, disk, &file)).collect()
+                });
+                let missing = findings::checked(node, "inventory", missing);
+                Ok(disks.iter().filter_map(|disk| finding(node, disk)).chain(missing).collect())
+            }
             (None, None) => {
                 // No fault, but a failure from before guestd's restart must not count as cleared.
                 let mut pending = findings::checked(node, CHECK, Err("the first scan has not finished"));
@@ -80,7 +124,24 @@ impl Monitor {
     }
 }
 
-fn is(disk: &HostDisk, health: SmartHealth) -> bool {
+/// The block devices with hardware behind them. Loop devices and volumes have no `device`.
+fn devices(root: &Root) -> BTreeSet<PathBuf> {
+    let all = fs::read_dir(root.as_path().join("sys/block")).into_iter().flatten().flatten();
+    let disks = all.filter(|entry| !super::is_named(&entry.file_name().to_string_lossy(), &super::NOT_DISKS));
+    disks.map(|entry| entry.path().join("device")).filter(|device| device.exists()).collect()
+}
+
+fn of_missing(node: &str, Known { path, model, serial }: &Known, file: &Path) -> Finding {
+    let reason = format!("disk {path} (model '{model}', serial number '{serial}') has disappeared");
+    let remedy = format!(
+        "reconnect or replace it; once no missing disk is expected back, run 'rm {}' on its node",
+        file.display()
+    );
+    let name = if serial.is_empty() { path } else { serial };
+    findings::error(Reason::DiskMissing, node, &format!("disk:{name}"), reason, &remedy)
+}
+
+pub(super) fn is(disk: &HostDisk, health: SmartHealth) -> bool {
     disk.smart.as_ref().is_some_and(|smart| smart.health() == health)
 }
 

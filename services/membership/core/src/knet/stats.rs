@@ -185,6 +185,8 @@ pub struct Latency {
     pub jitter: Duration,
     /// The last one.
     pub last: Duration,
+    /// The last eight, newest first.
+    pub recent: [Duration; 8],
     /// How many the average is taken over.
     pub samples: u32,
     /// All of them together.
@@ -194,12 +196,20 @@ pub struct Latency {
 }
 
 impl Latency {
+    /// The shortest of the recent ones. Unlike the average, it ignores scheduling delays and follows a change within seconds.
+    #[must_use]
+    pub fn recent_min(&self) -> Duration {
+        self.recent.into_iter().min().unwrap_or_default()
+    }
+
     pub(super) fn add(&mut self, latency: Duration, precision: u32) {
         if self.samples > 0 {
             self.jitter =
                 self.jitter - self.jitter / JITTER_SAMPLES + latency.abs_diff(self.last) / JITTER_SAMPLES;
         }
         self.last = latency;
+        self.recent.rotate_right(1);
+        self.recent[0] = latency;
         self.total += latency;
         let bounds = LATENCY_BOUNDS_US.map(|bound| Duration::from_micros(bound.into()));
         self.ranges[bounds.partition_point(|bound| *bound < latency)] += 1;
@@ -271,5 +281,15 @@ mod tests {
         }
         assert_eq!(latency.samples, 10);
         assert!(latency.average > millis(49) && latency.average <= millis(50));
+    }
+
+    #[test]
+    fn the_recent_minimum_rises_after_eight_slow_pings_and_falls_after_one_fast_one() {
+        let mut latency = Latency::default();
+        let seen = [1, 9, 9, 9, 9, 9, 9, 9, 9, 2].map(|millis| {
+            latency.add(Duration::from_millis(millis), 2048);
+            latency.recent_min().as_millis()
+        });
+        assert_eq!(seen[7..], [1, 9, 2]);
     }
 }
