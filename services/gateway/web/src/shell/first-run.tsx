@@ -58,7 +58,7 @@ export function FirstRun() {
         {target && (
           <Step
             title="Add an image"
-            text="Upload an installer ISO or a cloud image, or have a node download it from a URL."
+            text="Optional: the forms below download common Linux systems. For others, upload an ISO or a disk image."
           >
             <Button href={href.storage(target.node, target.name, "content")} icon="upload">
               Open storage {target.name}

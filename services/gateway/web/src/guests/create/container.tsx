@@ -1,9 +1,19 @@
 /** The form that creates a container. */
 import { readOnly } from "../../state/quorum.js";
-import { Advanced, CheckField, FieldRow, FormDialog, Notice, TextField, useForm } from "../../ui/index.js";
+import {
+  Advanced,
+  CheckField,
+  FieldRow,
+  FormDialog,
+  type FormState,
+  Notice,
+  TextField,
+  useForm,
+} from "../../ui/index.js";
 import { mayUpload, useImages } from "../config/sources.js";
 import { MEMORY } from "../config/system.js";
 import { UploadButton } from "../config/upload.js";
+import { DOWNLOADING, type Offer, useOffers, withDownload } from "./catalog.js";
 import { Access, Extras, Identity, ImageSelect, Launch, Placement, Resources } from "./fields.js";
 import { type CreateProps, draftOf, RUNNING, useOutcome } from "./outcome.js";
 import { CONTAINER, problemsOf } from "./plan.js";
@@ -12,14 +22,14 @@ import { CREATE_ERRORS, createContainer, fieldOf } from "./submit.js";
 /** One form for an unprivileged container from a template. */
 export function CreateContainer(props: CreateProps) {
   const finish = useOutcome();
-  const form = useForm({
+  const form: FormState<typeof CONTAINER> = useForm({
     initial: { ...CONTAINER, node: props.node ?? "", pool: props.pool ?? "" },
     draft: draftOf("container", props),
     validate: (values) => ({
       ...problemsOf(values, true),
       password: values.password !== "" && values.password.length < 5 && "Use at least 5 characters.",
     }),
-    submit: (values) => finish(createContainer(values)),
+    submit: (values) => finish(withDownload(values, offer).then(createContainer)),
     errors: CREATE_ERRORS,
     fields: fieldOf,
   });
@@ -28,7 +38,9 @@ export function CreateContainer(props: CreateProps) {
   const { images, failures } = found.data ?? {};
   const uploaded = (volume: string) => found.reload().then(() => form.set("image", volume));
   const noTemplate = `There is no container template on your storages yet. ${mayUpload(node, "vztmpl") ? "Upload one; this form keeps your input." : "Ask an administrator to upload one."}`;
-  const hosts = images?.find((image) => image.volume === form.values.image)?.nodes;
+  const offers = useOffers("vztmpl");
+  const offer: Offer | undefined = offers?.find(({ value }) => value === form.values.image);
+  const hosts = (offer ?? images?.find((image) => image.volume === form.values.image))?.nodes;
   return (
     <FormDialog title="Create container" form={form} close={props.close} action="Create" wide disabled={readOnly.value}>
       <Identity form={form} label="Host name" />
@@ -37,11 +49,12 @@ export function CreateContainer(props: CreateProps) {
           form={form}
           label="Template"
           images={images}
-          hint={failures?.[0] ?? (images?.length === 0 ? noTemplate : undefined)}
+          offers={offers}
+          hint={failures?.[0] ?? (images?.length === 0 && offers?.length === 0 ? noTemplate : undefined)}
         />
         <UploadButton node={node} content="vztmpl" uploaded={uploaded} />
       </div>
-      <Placement form={form} only={hosts} why="does not have the template" />
+      <Placement form={form} only={hosts} why={offer ? "has no storage for it" : "does not have the template"} />
       <Resources form={form} container />
       <TextField
         form={form}
@@ -66,7 +79,7 @@ export function CreateContainer(props: CreateProps) {
           hint="Needed by Docker and by recent versions of systemd."
         />
       </Advanced>
-      {form.busy && <Notice>{RUNNING}</Notice>}
+      {form.busy && <Notice>{offer ? DOWNLOADING : RUNNING}</Notice>}
     </FormDialog>
   );
 }

@@ -23,6 +23,7 @@ import { storageOf } from "../config/model.js";
 import { diskStorages, type Image, imageChoice, mayUseNat, useBridges } from "../config/sources.js";
 import { MEMORY } from "../config/system.js";
 import { DISK_SIZE, GIB } from "../config/volumes.js";
+import { hintOf, type Offer } from "./catalog.js";
 import { type Common, NAT, NO_NIC } from "./plan.js";
 import { mayOnNew, mayUseHa, nextVmid } from "./submit.js";
 
@@ -147,20 +148,24 @@ export function Placement<V extends Common>({ form, only, why }: Props<V> & { on
   );
 }
 
-/** The image that the guest starts from. One that is on only some nodes names them. */
+/** The image that the guest starts from: a stored one, or one of the catalog. One that is on only some nodes names them. */
 export function ImageSelect<V extends Common>({
   form,
   label,
   images,
+  offers,
   hint,
-}: Props<V> & { label: string; images?: Image[]; hint?: string }) {
-  const options = images?.map((image) => {
+}: Props<V> & { label: string; images?: Image[]; offers?: Offer[]; hint?: string }) {
+  const stored = images?.map((image) => {
     const isEverywhere = onlineNodes.value.every((node) => image.nodes.includes(node));
     const where = image.nodes.length > 3 ? `${image.nodes.length} nodes` : image.nodes.join(", ");
     return imageChoice(image, storageOf(image.volume) + (isEverywhere ? "" : ` on ${where}`));
   });
   const preferred = images?.find((image) => image.nodes.includes(form.values.node))?.volume;
-  return <AutoSelect {...{ form, label, options, preferred, hint }} name="image" />;
+  const options = stored && offers && [...stored, ...offers.map(({ value, label }) => ({ value, label }))];
+  const offer = offers?.find(({ value }) => value === form.values.image);
+  const note = hint ?? (offer && hintOf(offer, form.values.node));
+  return <AutoSelect {...{ form, label, options, preferred }} name="image" hint={note} />;
 }
 
 /** CPU, memory, disk and network. */

@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { CONTAINER, cloudInitOf, containerConfig, NAT, NO_NIC, presetOf, VM, vmConfig } from "./plan.js";
+import { CONTAINER, cloudInitOf, containerConfig, cpuFor, NAT, NO_NIC, presetOf, VM, vmConfig } from "./plan.js";
 
 const place = { name: "web", storage: "nas", bridge: "vmbr0" };
 
@@ -42,4 +42,11 @@ test("a container is unprivileged, and a comma cannot add a property", () => {
   assert.equal(config.unprivileged, "1");
   assert.equal(config.net0, "name=eth0,ip=192.0.2.5/24,gw=192.0.2.1,bridge=vmbr0,firewall=1");
   assert.throws(() => containerConfig({ ...CONTAINER, ...place, vlan: "5,trunks=1-9" }), /comma/);
+});
+
+test("only the default CPU type is raised for an image that needs more", () => {
+  assert.equal(cpuFor(VM.cpu, "x86-64-v3"), "x86-64-v3");
+  assert.equal(cpuFor(VM.cpu, "x86-64-v2"), VM.cpu);
+  assert.equal(cpuFor(VM.cpu), VM.cpu);
+  assert.equal(cpuFor("host", "x86-64-v3"), "host");
 });

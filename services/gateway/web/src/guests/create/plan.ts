@@ -82,6 +82,9 @@ export const VM = {
 /** The values of the VM form. */
 export type Vm = typeof VM;
 
+/** The CPU type of a new VM. The default is raised to the level of x86-64 that its image needs. */
+export const cpuFor = (chosen: string, needed = "") => (chosen === VM.cpu && needed > chosen ? needed : chosen);
+
 const isStatic = (values: Common) => !["", "dhcp"].includes(values.address.trim());
 
 /** What is wrong with the common fields. `hasLogin`: the fields for password, keys and address are shown. */

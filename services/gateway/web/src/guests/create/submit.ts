@@ -57,7 +57,7 @@ export function fieldOf({ reason, metadata, message }: Failure): string | undefi
   if (reason === "GUEST_EXISTS" || reason === "VMID_INVALID") return "vmid";
   if (reason === "POOL_UNKNOWN") return "pool";
   if (reason.startsWith("STORAGE_")) return "storage";
-  if (reason === "IMAGE_UNSAFE" || reason === "VOLUME_UNKNOWN") return "image";
+  if (["IMAGE_UNSAFE", "VOLUME_UNKNOWN", "TRANSFER_FAILED", "CHECKSUM_MISMATCH"].includes(reason)) return "image";
   if (metadata.path?.startsWith("/sdn/")) return "bridge";
   const key = metadata.key ?? /^(\w+): /.exec(message)?.[1] ?? "";
   return FIELD_OF_KEY.get(key) ?? (reason === "KEY_INVALID" && (isDrive(key) || key === "rootfs") ? "size" : undefined);

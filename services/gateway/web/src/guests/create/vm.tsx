@@ -26,9 +26,10 @@ import { diskStorages, isDiskImage, mayUpload, useImages } from "../config/sourc
 import { loadConfig } from "../config/store.js";
 import { CPU_TYPES, FIRMWARES, MACHINES } from "../config/system.js";
 import { UploadButton } from "../config/upload.js";
+import { DOWNLOADING, type Offer, useOffers, withDownload } from "./catalog.js";
 import { Access, AutoSelect, Extras, Identity, ImageSelect, Launch, Placement, Resources } from "./fields.js";
 import { type CreateProps, draftOf, RUNNING, useOutcome } from "./outcome.js";
-import { presetOf, problemsOf, type Source, VM, type Vm } from "./plan.js";
+import { cpuFor, presetOf, problemsOf, type Source, VM, type Vm } from "./plan.js";
 import { CREATE_ERRORS, createVm, fieldOf } from "./submit.js";
 
 const SOURCES: { value: Source; label: string }[] = [
@@ -115,7 +116,11 @@ export function CreateVm(props: CreateProps) {
     initial: { ...VM, node: props.node ?? "", pool: props.pool ?? "" },
     draft: draftOf("vm", props),
     validate: (values) => problemsOf(values, hasCloudInit),
-    submit: (values) => finish(createVm(values, hasCloudInit ? template.data?.next : undefined)),
+    submit: (values) => {
+      const inherited = hasCloudInit ? template.data?.next : undefined;
+      const cpu = cpuFor(values.cpu, offer?.image.cpu);
+      return finish(withDownload({ ...values, cpu }, offer).then((ready) => createVm(ready, inherited)));
+    },
     errors: CREATE_ERRORS,
     fields: fieldOf,
   });
@@ -126,6 +131,8 @@ export function CreateVm(props: CreateProps) {
   const found = useImages(["iso", "import"]);
   const images = found.data?.images.filter((one) => (isCloud ? isDiskImage(one) : one.content === "iso"));
   const content = isCloud ? "import" : "iso";
+  const offers = useOffers(content);
+  const offer: Offer | undefined = offers?.find(({ value }) => value === image);
   const uploaded = (volume: string) => found.reload().then(() => form.set("image", volume));
   const noImage = `There is no ${isCloud ? "cloud" : "ISO"} image on your storages yet. ${mayUpload(node, content) ? "Upload one; this form keeps your input." : "Ask an administrator to upload one."}`;
 
@@ -136,7 +143,7 @@ export function CreateVm(props: CreateProps) {
   const hasCloudInit: boolean = isCloud || (!!template.data && cloudInitDrive(template.data.next) !== undefined);
   const hosts = isClone
     ? original && template.data && cloneTargets(original.node, template.data.next, form.values.copy)
-    : images?.find((one) => source !== "empty" && one.volume === image)?.nodes;
+    : (offer ?? images?.find((one) => source !== "empty" && one.volume === image))?.nodes;
   const unset = isClone ? "As the template" : undefined;
 
   return (
@@ -161,7 +168,8 @@ export function CreateVm(props: CreateProps) {
                 form={form}
                 label="Image"
                 images={images}
-                hint={found.data?.failures[0] ?? (images?.length === 0 ? noImage : undefined)}
+                offers={offers}
+                hint={found.data?.failures[0] ?? (images?.length === 0 && offers?.length === 0 ? noImage : undefined)}
               />
               <UploadButton node={node} content={content} uploaded={uploaded} />
             </div>
@@ -172,7 +180,9 @@ export function CreateVm(props: CreateProps) {
       <Placement
         form={form}
         only={hosts}
-        why={isClone ? "does not share the disks' storage" : "does not have the image"}
+        why={
+          isClone ? "does not share the disks' storage" : offer ? "has no storage for it" : "does not have the image"
+        }
       />
       {!isClone && <Resources form={form} sizeHint={isCloud ? "A larger image keeps its size." : undefined} />}
       {hasCloudInit && (
@@ -189,7 +199,7 @@ export function CreateVm(props: CreateProps) {
         {!isClone && <HardwareFields form={form} />}
         <Extras form={form} hasNic={!isClone} />
       </Advanced>
-      {form.busy && <Notice>{RUNNING}</Notice>}
+      {form.busy && <Notice>{offer ? DOWNLOADING : RUNNING}</Notice>}
     </FormDialog>
   );
 }
