@@ -187,7 +187,7 @@ async fn a_setting_that_cannot_be_met_is_one_error_with_its_key_and_leaves_nothi
         ("net1", "virtio,bridge=vmbr0,mtu=9000", "above that of bridge"),
         ("net1", "virtio,bridge=vmbr0,trunks=5", "VLAN-aware"),
         ("hostpci0", "ffff:ff:1f.7", "no PCI device"),
-        ("usb0", "host=999-9", "no USB device"),
+        ("virtiofs0", "media", "mapping/directory.cfg"),
         ("scsi0", "/nonexistent/disk", "cannot access"),
         ("virtio0", "local:100/vm-100-disk-0.raw,mbps=1,mbps_rd=1", "invalid limits"),
         ("scsi0", "local:100/missing.raw", "does not exist"),

@@ -189,7 +189,7 @@ async fn a_container_is_held_to_its_table() {
     let (node, other) = (lab.node(1), lab.node(2));
     let rootfs = "local:0.016,mountoptions=noatime;nosuid;lazytime;discard";
     containers::create(node, "101", &["--rootfs", rootfs, "--features", "keyctl=1,nesting=0"]).await;
-    containers::refused(node, &["set", "101", "--dev0", "/dev/null"], "KEY_INVALID").await;
+    containers::refused(node, &["set", "101", "--dev0", "/etc/shadow"], "KEY_INVALID").await;
     prepend(node, "lxc/101", "debug: 1\nlxc.environment = PROBE=a:b\n").await;
 
     let said = run(node, "pct", &["start", "101"]).await;
@@ -218,7 +218,7 @@ async fn a_container_is_held_to_its_table() {
     })
     .await;
 
-    cli::put(node, path, &format!("{valid}dev0: /dev/null\n")).await;
+    cli::put(node, path, &format!("{valid}dev0: /dev/null,unknown=1\n")).await;
     run_ok(node, "pct", &["migrate", "101", "hp2", "--restart"]).await;
     containers::status_is(other, "101", "running").await;
     containers::pct(other, &["stop", "101"]).await;

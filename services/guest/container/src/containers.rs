@@ -7,12 +7,14 @@ use guestd_volumes::{Storages, Volumes};
 use parking_lot::Mutex;
 use quorate_types::Vmid;
 
-use crate::Container;
+use crate::{Container, mknod};
 
 /// The containers that run on this node.
 pub struct Containers {
     /// The containers that have systemd.
     pub init_systems: InitSystems,
+    /// Serves `features: mknod=1`.
+    pub mknod: mknod::Server,
     pub(crate) storages: Arc<Storages>,
     pub(crate) volumes: Arc<Volumes>,
     running: Mutex<BTreeMap<Vmid, Arc<Container>>>,
@@ -22,7 +24,13 @@ impl Containers {
     /// Creates an empty table; reattaching fills it.
     pub fn new(volumes: Arc<Volumes>) -> Self {
         let storages = volumes.storages.clone();
-        Self { init_systems: InitSystems::default(), storages, volumes, running: Mutex::default() }
+        Self {
+            init_systems: InitSystems::default(),
+            mknod: mknod::Server::default(),
+            storages,
+            volumes,
+            running: Mutex::default(),
+        }
     }
 
     /// The container, if it is running.

@@ -32,6 +32,14 @@ pub enum Error {
     /// The file system of a container that has ended is still in use.
     #[error("the file system of guest {0} is still mounted by another process of this node")]
     StillMounted(u32),
+    /// `pct unmount` has failed.
+    #[error("cannot unmount container {vmid}: {cause}; end the processes that use its files, and retry")]
+    Unmount {
+        /// The guest.
+        vmid: u32,
+        /// The busy mount or volume.
+        cause: String,
+    },
     /// Multiple mount protection has rejected a volume.
     #[error("guest {vmid} cannot start until its disk is released: another node has {key} mounted")]
     MountedElsewhere {
@@ -99,7 +107,9 @@ impl Error {
             Self::Container { vmid: id, key, .. } => {
                 (FailedPrecondition, Reason::LxcFailed, vec![vmid(id), ("key", key.clone())])
             }
-            Self::StillMounted(id) => (FailedPrecondition, Reason::RootMounted, vec![vmid(id)]),
+            Self::StillMounted(id) | Self::Unmount { vmid: id, .. } => {
+                (FailedPrecondition, Reason::RootMounted, vec![vmid(id)])
+            }
             Self::NotExempt { vmid: id, .. } => (FailedPrecondition, Reason::HaNoLease, vec![vmid(id)]),
             Self::Abandoned(id) => (Aborted, Reason::TaskCancelled, vec![vmid(id)]),
             Self::Host(error) => error.classify(),

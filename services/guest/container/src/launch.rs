@@ -34,8 +34,9 @@ use tokio::process::Command;
 use crate::{
     Container, Containers,
     container::{RunState, load_run_state, save_run_state},
+    devices,
     error::Error,
-    guard, image_lock, late_writes, network,
+    guard, image_lock, late_writes, mknod, network,
     stage::{self, Located, Stage},
     suspension,
 };
@@ -81,6 +82,8 @@ pub async fn plan(
         cpus: container::choose_cpus(config, &available_cpus(has_cgroup1), &taken),
         mtus: network::check(vmid, config).await?,
         has_network_files: false,
+        devices: devices::find(vmid, config, &stage::directory(&containers.storages.node))?,
+        mknod_socket: mknod::socket(&containers.storages.node),
     };
     container::settings(vmid, config, &host).map_err(Error::setting(vmid))?;
     Ok((located, host))
@@ -116,6 +119,9 @@ pub async fn launch<F: Future<Output = Result<bool, Error>>>(
     stage::check_unused(storages, vmid, &located).await?;
     stage::check_writable(storages, vmid, &located).await?;
     let ids = IdMap::of(config).map_err(Error::setting(vmid))?;
+    if container::emulates_mknod(config) {
+        containers.mknod.start(node)?;
+    }
     let shared = match guard_epoch {
         Some(_) => guard::shared_volumes(&storages.storage_config().await?, &located),
         None => Vec::new(),
@@ -124,7 +130,10 @@ pub async fn launch<F: Future<Output = Result<bool, Error>>>(
     if guard_epoch.is_none() {
         lockings.values_mut().for_each(image_lock::Locking::forgo_if_losable);
     }
-    let risks = late_writes::risks(containers, (vmid, config), &located, &lockings).await?;
+    let mut risks = late_writes::risks(containers, (vmid, config), &located, &lockings).await?;
+    for disk in host.devices.iter().filter(|one| one.is_block && one.device.is_writable) {
+        risks.push(format!("{} is a device of the host, which is not locked", disk.device.key));
+    }
     let suspendable = suspension::plan(storages, (vmid, config), &located, &lockings, &risks).await?;
     if let Some(writer) = late_writer
         && let Some(key) = late_writes::unseen_lock(containers, &located, &lockings).await?
@@ -235,10 +244,10 @@ fn boot(
     let outcome = setup::at_start(&mut stage.root_volume_files()?, stage.vmid, config, node);
     host.has_network_files = outcome.has_network_files;
     let write = |path: PathBuf, text: String| fs::write(&path, text).map_err(Error::file(path));
-    if container::denies_keyctl(config) {
+    host.devices.iter().try_for_each(|one| devices::create(one).map_err(Error::file(&one.copy)))?;
+    if let Some(rules) = container::seccomp_rules(config) {
         let policy = fs::read_to_string(SECCOMP).map_err(Error::file(SECCOMP))?;
-        // ENOSYS, which programs take for a kernel without keyrings.
-        write(host.directory.join("seccomp"), format!("{}\n[all]\nkeyctl errno 38\n", policy.trim_end()))?;
+        write(host.directory.join("seccomp"), format!("{}\n[all]\n{rules}", policy.trim_end()))?;
     }
     let mut settings = container::settings(stage.vmid, config, &host).map_err(Error::setting(stage.vmid))?;
     if is_guarded {

@@ -14,6 +14,8 @@
 //! | `image_lock.rs`, `late_writes.rs` | the lock of a mounted image; the volumes that a takeover could damage |
 //! | `root_fs.rs` | confined access to a container's files |
 //! | `volumes.rs` | locating, formatting, freezing and copying volumes |
+//! | `host_mount.rs`, `file_systems.rs` | `pct mount`; `pct df` and `pct fstrim` |
+//! | `devices.rs`, `mknod.rs` | devices of the host; creating device nodes for a container |
 //! | `network.rs`, `interfaces.rs` | veth devices on bridges; the interfaces inside a container |
 //! | `attach.rs` | commands and consoles |
 //! | `guard.rs`, `suspension.rs` | the HA guard, and fencing; which containers it may suspend |
@@ -21,13 +23,17 @@
 pub mod attach;
 mod container;
 mod containers;
+mod devices;
 mod error;
+pub mod file_systems;
 mod guard;
+pub mod host_mount;
 mod image_lock;
 mod interfaces;
 mod late_writes;
 pub mod launch;
 pub mod loop_device;
+pub mod mknod;
 mod network;
 pub mod root_fs;
 pub mod stage;

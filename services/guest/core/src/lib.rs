@@ -5,6 +5,7 @@
 //! | [`command_line`] | QEMU's command line for a VM |
 //! | [`live`] | the changes that a running VM can take |
 //! | [`tap`], [`balloon`] | a VM's ports on the host's bridges; automatic ballooning |
+//! | [`shared_directory`] | the directories that a VM gets through virtiofs |
 //! | [`cloud_init`] | the files of a cloud-init drive |
 //! | [`container`] | LXC's configuration for a container, its log, and templates |
 //! | [`readiness`] | whether a guest of Proxmox VE would start here |
@@ -23,6 +24,7 @@ pub mod live;
 pub mod qmp;
 pub mod readiness;
 pub mod schedule;
+pub mod shared_directory;
 #[cfg(test)]
 mod support_tests;
 pub mod tap;

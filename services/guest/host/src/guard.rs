@@ -50,9 +50,15 @@ pub fn lasts(verdict: Verdict, time: Duration) -> bool {
 
 /// Rejects a start unless the lease of this epoch lasts long enough to arm a guard.
 pub fn check_lease(root: &Root, vmid: Vmid, epoch: u64) -> Result<(), Error> {
+    lease_left(root, vmid, epoch).map(drop)
+}
+
+/// Like [`check_lease`], and returns the time that is left; `None` for an exempt guest.
+pub fn lease_left(root: &Root, vmid: Vmid, epoch: u64) -> Result<Option<Duration>, Error> {
     let text = fs::read_to_string(root.run_dir().join(LocalLease::FILE)).unwrap_or_default();
     let verdict = LocalLease::parse(&text).verdict(vmid.into(), epoch, since_boot());
-    if lasts(verdict, MIN_LEASE_LEFT) { Ok(()) } else { Err(Error::HaNoLease(vmid.get())) }
+    let left = if let Verdict::Run(left) = verdict { Some(left) } else { None };
+    if lasts(verdict, MIN_LEASE_LEFT) { Ok(left) } else { Err(Error::HaNoLease(vmid.get())) }
 }
 
 /// The lease epoch of a guest that must have a guard.

@@ -2,9 +2,13 @@
 //!
 //! The other end is the guest, so every wait and every reply is bounded, and a failure never fails a shutdown or a backup.
 
-use std::{io, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
-use quorate_formats::{guest::runtime::RuntimeFiles, settings::excerpt};
+use guest_core::command_line::options_of;
+use quorate_formats::{
+    guest::{VmConfig, runtime::RuntimeFiles},
+    settings::excerpt,
+};
 use serde_json::{Value, json};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
@@ -119,6 +123,21 @@ impl Shutdown<'_> {
         let Ok(Ok(line)) = timeout(COMMAND_TIMEOUT, read_line(&mut self.stream)).await else { return false };
         !serde_json::from_slice::<Value>(&line).is_ok_and(|reply| reply.get("return").is_some())
     }
+}
+
+/// With `fstrim_cloned_disks`, has the guest discard the free blocks that a live copy of its disks has allocated. Nothing waits for it.
+pub fn trim_after_copy(vm: Arc<Vm>, config: &VmConfig) {
+    if options_of(config, "agent", "enabled").boolean("fstrim_cloned_disks", false) != Ok(true)
+        || vm.status() != "running"
+    {
+        return;
+    }
+    tokio::spawn(async move {
+        match call(&vm, "guest-fstrim", Value::Null).await {
+            Ok(_) => tracing::info!(vmid = vm.vmid.get(), "trimmed the copied disks"),
+            Err(error) => tracing::warn!(vmid = vm.vmid.get(), %error, "cannot trim the copied disks"),
+        }
+    });
 }
 
 /// Freezes the guest's file systems, if the VM is configured for that, until [`thaw`]. Returns a message for the log.

@@ -19,7 +19,7 @@ use crate::{
     error::Error,
     host, huge_pages, isolation, leftover, passthrough,
     plan::Plan,
-    tpm,
+    tpm, virtiofs,
     vm::{self, RunState, Vm},
 };
 
@@ -94,6 +94,9 @@ async fn prepare(plan: &Plan, taken: &mut Vec<passthrough::Taken>, scope: &NewSc
         tpm::start(state, scope, directory, plan.context.is_incoming)
             .await
             .map_err(Error::host_lacks(vmid, TPM))?;
+    }
+    for shared in &plan.directories {
+        virtiofs::start(shared, scope, directory).await.map_err(Error::host_lacks(vmid, &shared.key))?;
     }
     passthrough::bind(
         Path::new(passthrough::SYSFS),

@@ -13,7 +13,7 @@ use guestd_host::{
 use quorate_formats::guest::runtime::RuntimeFiles;
 use quorate_types::Vmid;
 
-use crate::{cgroup, error::Error, huge_pages, launch::START_TIMEOUT, tpm, vm::RunState};
+use crate::{cgroup, error::Error, huge_pages, launch::START_TIMEOUT, tpm, virtiofs, vm::RunState};
 
 /// Interval for polling the PID file of a starting QEMU.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -90,6 +90,7 @@ pub async fn clean_up(directory: &Path) {
 /// Like [`clean_up`], but keeps the files.
 pub async fn release(directory: &Path) {
     tpm::stop(directory).await;
+    virtiofs::stop(directory).await;
     cgroup::remove(directory);
     huge_pages::release(directory).await;
 }

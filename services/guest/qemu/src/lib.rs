@@ -12,6 +12,7 @@
 //! | `bridges.rs`, `passthrough.rs` | tap devices; PCI and USB devices |
 //! | `cgroup.rs`, `huge_pages.rs` | CPU limit and weight; the host's pools of huge pages |
 //! | `efi.rs`, `tpm.rs` | UEFI variables; swtpm and its state |
+//! | `virtiofs.rs` | the virtiofsd of each shared directory |
 //! | `agent.rs`, `balloon.rs` | the guest agent; automatic ballooning |
 //! | `aio.rs` | the default I/O engine of a drive |
 //! | `iothreads.rs` | the I/O threads that an old QEMU does not get |
@@ -42,10 +43,11 @@ pub mod leftover;
 pub mod mirror;
 pub mod monitor;
 mod parts;
-mod passthrough;
+pub mod passthrough;
 pub mod plan;
 pub mod qmp;
 mod tpm;
+mod virtiofs;
 pub mod vm;
 mod vms;
 pub mod write_back;

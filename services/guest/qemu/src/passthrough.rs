@@ -12,6 +12,7 @@ use quorate_formats::guest::{
     VmConfig, keys,
     values::{self, UsbDevice},
 };
+use quorate_formats::settings::{Finding, Support};
 use quorate_types::Vmid;
 
 use crate::error::Error;
@@ -29,7 +30,7 @@ pub(crate) struct Taken {
     driver_override: Option<String>,
 }
 
-/// Checks that all devices exist and can be isolated, and returns the addresses of the functions of each `hostpciN`.
+/// Checks that all PCI devices exist and can be isolated, and returns the addresses of the functions of each `hostpciN`.
 pub(crate) fn find(
     sysfs: &Path,
     vmid: Vmid,
@@ -39,9 +40,7 @@ pub(crate) fn find(
     for (key, _) in settings.values().filter(|(key, value)| keys::needs_host_device(key, value)) {
         let options = options_of(settings, key, "host");
         let Some(host) = options.get("host") else { continue };
-        if key.starts_with("usb") {
-            find_usb(sysfs, host).map_err(Error::host_lacks(vmid, key))?;
-        } else {
+        if key.starts_with("hostpci") {
             functions.insert(key.to_owned(), find_pci(sysfs, host).map_err(Error::host_lacks(vmid, key))?);
         }
     }
@@ -103,20 +102,33 @@ fn find_pci(sysfs: &Path, host: &str) -> Result<Vec<String>, String> {
     Ok(found)
 }
 
-fn find_usb(sysfs: &Path, host: &str) -> Result<(), String> {
+/// A warning for each USB device of a VM that is not plugged in.
+pub fn unplugged(config: &VmConfig) -> Vec<Finding> {
+    unplugged_in(Path::new(SYSFS), config)
+}
+
+fn unplugged_in(sysfs: &Path, config: &VmConfig) -> Vec<Finding> {
+    let warning = |(key, _): (&str, &str)| {
+        let options = options_of(config, key, "host");
+        let host = options.get("host")?;
+        let reason = format!("USB device {host} is not plugged in; the VM gets it when it appears");
+        (!is_plugged_in(sysfs, UsbDevice::parse(host)?)).then(|| Finding::new(key, Support::Ignored, reason))
+    };
+    config.values().filter(|(key, _)| key.starts_with("usb")).filter_map(warning).collect()
+}
+
+fn is_plugged_in(sysfs: &Path, device: UsbDevice<'_>) -> bool {
     let devices = sysfs.join("usb/devices");
-    let exists = match UsbDevice::parse(host) {
-        Some(UsbDevice::Id(vendor, product)) => {
+    match device {
+        UsbDevice::Id(vendor, product) => {
             fs::read_dir(devices).into_iter().flatten().flatten().any(|device| {
                 let id =
                     |file: &str| values::device_id(fs::read_to_string(device.path().join(file)).ok()?.trim());
                 (id("idVendor"), id("idProduct")) == (Some(vendor), Some(product))
             })
         }
-        Some(UsbDevice::Port(bus, port)) => devices.join(format!("{bus}-{port}")).exists(),
-        None => false,
-    };
-    if exists { Ok(()) } else { Err(format!("there is no USB device {host}; plug it in, or remove the key")) }
+        UsbDevice::Port(bus, port) => devices.join(format!("{bus}-{port}")).exists(),
+    }
 }
 
 /// Takes the PCI functions from their drivers, except those with `driver=keep`. Adds them to `taken`, also if it fails.
@@ -250,13 +262,21 @@ mod tests {
         for (text, expected) in [
             ("hostpci3: 03:00", "hostpci3: there is no PCI device 0000:03:00"),
             ("hostpci0: 02:00.0", "hostpci0: PCI device 0000:02:00.0 is in no IOMMU group"),
-            ("usb0: 046d:0001", "usb0: there is no USB device"),
-            ("usb1: 1-3", "usb1: there is no USB device"),
         ] {
             let settings = VmConfig::parse(text.as_bytes()).unwrap();
             let error = find(sysfs().path(), Vmid::try_from(100).unwrap(), &settings).unwrap_err();
             assert!(error.to_string().contains(expected), "{error}");
         }
+    }
+
+    #[test]
+    fn an_unplugged_usb_device_is_only_a_warning() {
+        let text = b"usb0: 046d:c52b\nusb1: 046d:0001\nusb2: 1-2\nusb3: host=1-3\nusb4: spice\n";
+        let (sysfs, settings) = (sysfs(), VmConfig::parse(text).unwrap());
+        assert!(find(sysfs.path(), Vmid::try_from(100).unwrap(), &settings).unwrap().is_empty());
+        let keys: Vec<String> =
+            unplugged_in(sysfs.path(), &settings).into_iter().map(|one| one.key).collect();
+        assert_eq!(keys, ["usb1", "usb3"]);
     }
 
     #[test]

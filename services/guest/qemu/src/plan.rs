@@ -8,6 +8,7 @@ use std::{
 use guest_core::command_line::{
     self, Disk, Host, HugePages, Image, LaunchContext, Line, Running, firmware::Ovmf,
 };
+use guest_core::shared_directory::SharedDirectory;
 use guestd_host::Error as HostError;
 use guestd_volumes::{Error as VolumeError, Volumes};
 use quorate_formats::{
@@ -26,7 +27,7 @@ use quorate_types::Vmid;
 
 use crate::{
     aio, bridges, efi, error::Error, hardware::Hardware, host, huge_pages, iothreads, launch::QEMU,
-    passthrough, tpm,
+    passthrough, tpm, virtiofs,
 };
 
 /// How to start a VM on this node.
@@ -40,6 +41,7 @@ pub struct Plan {
     pub(crate) huge_pages: Vec<HugePages>,
     /// The state of its TPM.
     pub(crate) tpm: Option<tpm::State>,
+    pub(crate) directories: Vec<SharedDirectory>,
 }
 
 impl Plan {
@@ -88,7 +90,16 @@ impl Plan {
             command_line::build(&iothreads::limit(config).await, &context).map_err(Error::setting(vmid))?;
         let hardware = launch.running.map(|running| Hardware::new(running, &settings, &context));
         let tpm = tpm::State::of(volumes, vmid, &settings).await?;
-        Ok(Self { context, line: launch.line, hardware, settings, huge_pages: launch.huge_pages, tpm })
+        let directories = virtiofs::plan(&volumes.storages, vmid, &settings).await?;
+        Ok(Self {
+            context,
+            line: launch.line,
+            hardware,
+            settings,
+            huge_pages: launch.huge_pages,
+            tpm,
+            directories,
+        })
     }
 
     /// The program and its arguments.

@@ -42,6 +42,15 @@ pub(crate) fn warnings_of(kind: GuestKind, entries: &[ConfigEntry]) -> Vec<Strin
     Finding::collect(found).iter().map(ToString::to_string).collect()
 }
 
+/// The warnings about a new boot order, which depend on the VM's devices.
+pub(crate) fn boot_warnings(config: &VmConfig, entries: &[ConfigEntry]) -> Vec<String> {
+    if !entries.iter().any(|entry| entry.key == "boot" && entry.value.contains("order=")) {
+        return Vec::new();
+    }
+    let found = settings::of_next_start(GuestKind::Vm, config);
+    found.iter().filter(|one| one.key == "boot").map(ToString::to_string).collect()
+}
+
 /// Checks the settings of a guest that is about to start, and returns those without effect.
 pub(crate) async fn check_settings(
     guests: &Guests,
@@ -58,6 +67,7 @@ pub(crate) async fn check_settings(
     check_storage_types(guests, vmid, kind, config).await?;
     let mut found = settings::of_restart(kind, config);
     found.extend(guestd_qemu::iothreads::findings(config).await);
+    found.extend(guestd_qemu::passthrough::unplugged(config));
     Ok(found)
 }
 
@@ -76,6 +86,7 @@ pub(crate) async fn warnings(guests: &Guests, vmid: Vmid) -> Result<Vec<String>,
     let loaded = guests.load_config(vmid).await?;
     let mut found = settings::of_next_start(loaded.kind, &loaded.config);
     found.extend(guestd_qemu::iothreads::findings(&loaded.config).await);
+    found.extend(guestd_qemu::passthrough::unplugged(&loaded.config));
     let advice = advice::advice(guests, vmid, loaded.kind, &loaded.config);
     Ok(found.iter().map(ToString::to_string).chain(advice.iter().map(ToString::to_string)).collect())
 }

@@ -1,10 +1,14 @@
 //! Reading and writing the configurations of this node's guests.
 
+use guestd_container::host_mount;
 use quorate_formats::guest::VmConfig;
 use quorate_types::{GuestKind, Vmid};
 
 use super::{Guests, LoadedConfig, parse_config};
-use crate::{error::Error, ops::cloud_init};
+use crate::{
+    error::Error,
+    ops::{cloud_init, disk::mount},
+};
 
 impl Guests {
     /// Like [`Self::load_latest_config`], but rejects a VM.
@@ -32,8 +36,12 @@ impl Guests {
         Err(self.not_local_error(vmid).await?)
     }
 
-    /// Reads a local guest's configuration linearizably, which requires quorum.
+    /// Reads a local guest's configuration linearizably, which requires quorum. Every change begins here, so this rejects a
+    /// mounted container, even if its lock is skipped or was removed by hand.
     pub(crate) async fn load_latest_config(&self, vmid: Vmid) -> Result<LoadedConfig, Error> {
+        if host_mount::is_mounted(&self.storages.node, vmid) {
+            return Err(Error::Locked { vmid: vmid.get(), lock: mount::LOCK.to_owned() });
+        }
         for kind in GuestKind::ALL {
             if let Some(file) = self.store.get_linearizable(&self.config_path(kind, vmid)).await? {
                 return parse_config(vmid, kind, file);

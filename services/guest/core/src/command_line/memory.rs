@@ -8,6 +8,8 @@ use super::{Line, Options, Vm, memory_mib};
 
 /// The most NUMA nodes that QEMU supports.
 const NODES_MAX: u64 = 128;
+/// The back end of memory that another process can map.
+const SHARED: &str = "memory-backend-memfd,share=on";
 
 struct Node {
     key: String,
@@ -56,6 +58,10 @@ pub(super) fn add(vm: &Vm<'_>, line: &mut Line) -> Result<Vec<HugePages>, KeyErr
     line.add("cores", "-smp", format!("{online},sockets={sockets},cores={cores},maxcpus={all}"));
     line.add("memory", "-m", mib);
     if !vm.flag("numa", false) {
+        if vm.shares_directories() {
+            line.add("memory", "-object", format!("{SHARED},id=pc.ram,size={mib}M"));
+            line.add("memory", "-machine", "memory-backend=pc.ram");
+        }
         return match config.get("hugepages") {
             Some(_) => Err(KeyError::new("hugepages", "it needs 'numa: 1'")),
             None => Ok(Vec::new()),
@@ -69,7 +75,7 @@ pub(super) fn add(vm: &Vm<'_>, line: &mut Line) -> Result<Vec<HugePages>, KeyErr
         nodes = (0..sockets).map(|socket| node_of_socket(socket, sockets, cores, mib)).collect();
     }
     let page_mib = page_mib(vm, &nodes)?;
-    nodes.iter().enumerate().for_each(|(index, node)| add_node(index, node, page_mib, line));
+    nodes.iter().enumerate().for_each(|(index, node)| add_node(vm, index, node, page_mib, line));
     Ok(page_mib.map(|page_mib| huge_pages(&nodes, page_mib)).unwrap_or_default())
 }
 
@@ -135,7 +141,7 @@ fn configured_nodes(vm: &Vm<'_>, total: u64) -> Result<Vec<Node>, KeyError> {
     }
 }
 
-fn add_node(index: usize, node: &Node, page_mib: Option<u64>, line: &mut Line) {
+fn add_node(vm: &Vm<'_>, index: usize, node: &Node, page_mib: Option<u64>, line: &mut Line) {
     let with_ranges = |options: Options, name: &str, ranges: &[RangeInclusive<u32>]| {
         ranges
             .iter()
@@ -146,6 +152,7 @@ fn add_node(index: usize, node: &Node, page_mib: Option<u64>, line: &mut Line) {
         Some(mib) => {
             Options::new(&format!("memory-backend-memfd,hugetlb=on,hugetlbsize={mib}M,share=on,prealloc=on"))
         }
+        None if vm.shares_directories() => Options::new(SHARED),
         None => Options::new("memory-backend-ram"),
     };
     let mut backend = backend.set("id", &id).set("size", format!("{}M", node.mib));

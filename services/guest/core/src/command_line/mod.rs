@@ -263,6 +263,11 @@ impl Vm<'_> {
         self.context.host.kvm_flag.is_some() && self.flag("kvm", true)
     }
 
+    /// virtiofsd maps the memory of such a VM.
+    fn shares_directories(&self) -> bool {
+        crate::shared_directory::first_key(self.config).is_some()
+    }
+
     fn is_uefi(&self) -> bool {
         self.config.get("bios") == Some("ovmf")
     }

@@ -1,4 +1,4 @@
-//! PCI and USB devices of the host.
+//! PCI devices, USB devices and directories of the host.
 
 use quorate_formats::{
     guest::{
@@ -12,6 +12,7 @@ use super::{
     Line, Options, Vm, is_off, is_on,
     pci::{self, Device},
 };
+use crate::shared_directory;
 
 /// Whether a passed-through GPU is the VM's primary one.
 pub(super) fn has_primary_gpu(vm: &Vm<'_>) -> bool {
@@ -21,6 +22,12 @@ pub(super) fn has_primary_gpu(vm: &Vm<'_>) -> bool {
 pub(super) fn add(vm: &Vm<'_>, line: &mut Line) -> Result<(), KeyError> {
     for (number, key, options) in vm.numbered("hostpci", 16) {
         add_pci(vm, number, &key, &options, line)?;
+    }
+    for (number, key, options) in vm.numbered("virtiofs", 10) {
+        let socket = shared_directory::socket(&vm.context.directory, &key);
+        line.add(&key, "-chardev", Options::new("socket").set("id", &key).set("path", socket.display()));
+        let device = Device::SharedDirectory(number).options("vhost-user-fs-pci", &key).set("chardev", &key);
+        line.device(&key, device.maybe("tag", options.get("dirid")).raw("queue-size=1024"));
     }
     add_usb(vm, line)
 }

@@ -22,6 +22,8 @@ pub(super) enum Device {
     Xhci,
     Rng,
     Audio,
+    /// Proxmox VE lets QEMU choose, which could take the slot of a disk that is hot-plugged later.
+    SharedDirectory(u32),
 }
 
 impl Device {
@@ -47,6 +49,7 @@ impl Device {
             Self::HostPci(index) => (2, index + 9),
             Self::VirtioScsi(index) => (3, index + 1),
             Self::ScsiController(index) => (4, index - 1),
+            Self::SharedDirectory(index) => (5, index + 1),
         }
     }
 
@@ -73,6 +76,9 @@ pub(super) fn add_buses(vm: &Vm<'_>, line: &mut Line) {
     let mut slots = vm.context.disks.iter().map(|disk| disk.drive.slot);
     if scsihw.starts_with("lsi") && slots.any(|slot| slot.bus == Bus::Scsi && slot.number >= 14) {
         line.device("", bridge(4, 4, "pci.1", 0x1c));
+    }
+    if vm.shares_directories() {
+        line.device("", bridge(5, 5, "pci.2", 0x1f));
     }
 }
 

@@ -45,6 +45,15 @@ impl IdMap {
             None => Err(KeyError::new(KEY, "the lines must map user 0 and group 0")),
         }
     }
+
+    /// The host's ID of a user (`u`) or a group (`g`) of the container.
+    pub(super) fn host_id(&self, kind: &str, id: u32) -> Option<u32> {
+        let within = |text: &String| {
+            let (_, [first, host, count]) = range(&text.replace(':', " ")).filter(|(of, _)| *of == kind)?;
+            host.checked_add(id.checked_sub(first).filter(|offset| *offset < count)?)
+        };
+        if self.ranges.is_empty() { Some(id) } else { self.ranges.iter().find_map(within) }
+    }
 }
 
 fn range(line: &str) -> Option<(&str, [u32; 3])> {

@@ -13,7 +13,7 @@ use quorate_formats::{
 };
 use quorate_types::Vmid;
 
-use super::{IdMap, id_map, setup};
+use super::{Device, DeviceNode, IdMap, id_map, mknod, setup};
 
 /// Memory in MiB if the configuration does not say. Source: pct.conf.
 pub const MEMORY: u64 = 512;
@@ -21,13 +21,16 @@ pub const MEMORY: u64 = 512;
 const MIB: u64 = 1 << 20;
 /// The period of the kernel's CPU limit, in microseconds.
 const PERIOD: u64 = 100_000;
+/// The character devices that LXC's `common.conf` allows.
+const COMMON_DEVICES: [&str; 10] =
+    ["1:3", "1:5", "1:7", "1:8", "1:9", "5:0", "5:1", "5:2", "136:*", "10:229"];
 
 /// What the node has prepared for a start.
 #[derive(Debug, Clone, Default)]
 pub struct Host {
     /// The directory at which the container's file systems are mounted.
     pub rootfs: PathBuf,
-    /// The container's run directory. It has `netN.sh` for each NIC on a bridge, and `seccomp` if [`denies_keyctl`].
+    /// The container's run directory. It has `netN.sh` for each NIC on a bridge, and `seccomp` if there are [`seccomp_rules`].
     pub directory: PathBuf,
     /// The node's controllers are those of cgroup 1, whose keys LXC 7 rejects.
     pub has_cgroup1: bool,
@@ -39,6 +42,10 @@ pub struct Host {
     pub mtus: BTreeMap<u32, u32>,
     /// The container sets its addresses itself, from the files that were written into it.
     pub has_network_files: bool,
+    /// The devices of its `devN` lines.
+    pub devices: Vec<DeviceNode>,
+    /// The socket that serves a container which [`emulates_mknod`].
+    pub mknod_socket: PathBuf,
 }
 
 /// Validates what [`settings`] needs of a config, whatever the node.
@@ -56,6 +63,7 @@ pub fn check(vmid: Vmid, config: &VmConfig) -> Result<(), KeyError> {
 pub fn settings(vmid: Vmid, config: &VmConfig, host: &Host) -> Result<String, KeyError> {
     Mount::all(config)?;
     IdMap::of(config)?;
+    Device::all(config)?;
     let mut lines = Lines::default();
     lines.add("include", "/usr/share/lxc/config/common.conf");
     if config.flag("unprivileged") {
@@ -65,6 +73,7 @@ pub fn settings(vmid: Vmid, config: &VmConfig, host: &Host) -> Result<String, Ke
         }
     }
     features(config, host, &mut lines);
+    devices(config, host, &mut lines);
     lines.add("uts.name", setup::hostname(vmid, config));
     lines.add("arch", config.get("arch").unwrap_or("amd64"));
     terminals(config, &mut lines);
@@ -112,9 +121,46 @@ fn feature_list(config: &VmConfig) -> Properties {
 }
 
 /// Whether `keyctl()` must fail. Key quotas are per user of the host, which all unprivileged containers share.
-#[must_use]
-pub fn denies_keyctl(config: &VmConfig) -> bool {
+fn denies_keyctl(config: &VmConfig) -> bool {
     config.flag("unprivileged") && feature_list(config).boolean("keyctl", false) != Ok(true)
+}
+
+/// Whether the host creates device nodes for the container. A privileged one does that itself.
+#[must_use]
+pub fn emulates_mknod(config: &VmConfig) -> bool {
+    config.flag("unprivileged") && feature_list(config).boolean("mknod", false) == Ok(true)
+}
+
+/// The lines to add to LXC's default seccomp policy, if any.
+#[must_use]
+pub fn seccomp_rules(config: &VmConfig) -> Option<String> {
+    // ENOSYS, which programs take for a kernel without keyrings.
+    let rules = [
+        denies_keyctl(config).then_some("keyctl errno 38\n"),
+        emulates_mknod(config).then_some(mknod::RULES),
+    ];
+    Some(rules.into_iter().flatten().collect::<String>()).filter(|rules| !rules.is_empty())
+}
+
+fn devices(config: &VmConfig, host: &Host, lines: &mut Lines) {
+    let controller = if host.has_cgroup1 { "cgroup.devices" } else { "cgroup2.devices" };
+    let (allow, mut has_allow_list) = (format!("{controller}.allow"), !config.flag("unprivileged"));
+    // An unprivileged container has no device rules, and under cgroup 2, one that denies `w` would not match `rw`.
+    if !has_allow_list && host.devices.iter().any(|node| !node.device.is_writable) {
+        lines.add(&format!("{controller}.deny"), "a");
+        COMMON_DEVICES.iter().for_each(|number| lines.add(&allow, format!("c {number} rwm")));
+        has_allow_list = true;
+    }
+    for DeviceNode { device, is_block, number: (major, minor), copy } in &host.devices {
+        let source = copy.to_string_lossy().replace('\\', "\\134").replace(' ', "\\040");
+        let target = device.path.trim_start_matches('/');
+        lines.add("mount.entry", format!("{source} {target} none bind,create=file 0 0"));
+        if has_allow_list {
+            let (kind, access) =
+                (if *is_block { 'b' } else { 'c' }, if device.is_writable { "rw" } else { "r" });
+            lines.add(&allow, format!("{kind} {major}:{minor} {access}"));
+        }
+    }
 }
 
 fn features(config: &VmConfig, host: &Host, lines: &mut Lines) {
@@ -135,7 +181,10 @@ fn features(config: &VmConfig, host: &Host, lines: &mut Lines) {
     if config.flag("unprivileged") && !is_on("force_rw_sys") {
         lines.add("mount.auto", "sys:mixed");
     }
-    if denies_keyctl(config) {
+    if emulates_mknod(config) {
+        lines.add("seccomp.notify.proxy", format!("unix:{}", host.mknod_socket.display()));
+    }
+    if seccomp_rules(config).is_some() {
         lines.add("seccomp.profile", host.directory.join("seccomp").display());
     }
 }

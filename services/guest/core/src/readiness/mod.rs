@@ -28,7 +28,10 @@ use quorate_formats::{
 };
 use quorate_types::GuestKind;
 
-use crate::container::IdMap;
+use crate::{
+    container::{Device, IdMap},
+    shared_directory::{self, MAPPINGS, SharedDirectory},
+};
 
 /// The SDN networks, which NICs name as their bridge.
 const VNETS: &str = "sdn/vnets.cfg";
@@ -58,7 +61,7 @@ impl Readiness {
 #[must_use]
 pub fn is_input(path: &str) -> bool {
     GuestPath::parse(path).is_some()
-        || [STORAGE_CFG, CPU_MODELS.path, VNETS].contains(&path)
+        || [STORAGE_CFG, CPU_MODELS.path, MAPPINGS, VNETS].contains(&path)
         || path.starts_with("firewall/")
 }
 
@@ -111,8 +114,14 @@ impl<'a> Cluster<'a> {
         if guest.kind == GuestKind::Vm {
             findings.extend(self.check_snippets(guest, &config, &mut needs));
             needs.extend(programs(&config));
+            match SharedDirectory::all(&config, &self.text(MAPPINGS), guest.node) {
+                Ok(all) => needs.extend(all.iter().map(|one| format!("path {}", one.path.display()))),
+                Err(KeyError { key, reason }) => findings.push(rejected(&key, reason)),
+            }
         } else {
             needs.insert("package lxc".to_owned());
+            let devices = Device::all(&config).unwrap_or_default();
+            needs.extend(devices.iter().map(|one| format!("device {} ({})", one.path, one.key)));
         }
         for KeyError { key, reason } in self.start_errors(guest, &config) {
             if !findings.iter().any(|one| one.is_rejected() && one.key == key) {
@@ -131,7 +140,12 @@ impl<'a> Cluster<'a> {
     /// The values that a start could not parse, and the first that contradicts another one.
     fn start_errors(&self, guest: GuestPath<'_>, config: &VmConfig) -> Vec<KeyError> {
         if guest.kind == GuestKind::Container {
-            let errors = [Mount::all(config).err(), Interface::all(config).err(), IdMap::of(config).err()];
+            let errors = [
+                Mount::all(config).err(),
+                Interface::all(config).err(),
+                IdMap::of(config).err(),
+                Device::all(config).err(),
+            ];
             return errors.into_iter().flatten().collect();
         }
         let is_parsed = |key: &str| {
@@ -344,12 +358,15 @@ fn programs(config: &VmConfig) -> Vec<String> {
         (advice::needs_2m_firmware(config), "the 2 MiB build of OVMF (not in Debian 13)"),
         (config.get(TPM).is_some(), "packages swtpm and swtpm-tools"),
         (cloud_init::lines(config).next().is_some(), "package genisoimage"),
+        (shared_directory::first_key(config).is_some(), "package virtiofsd"),
     ];
     let packages = packages.into_iter().filter(|(is_needed, _)| *is_needed).map(|(_, name)| name.to_owned());
     let version = default_option(config, "machine", "type")
         .and_then(MachineType::parse)
         .and_then(|machine| machine.version);
-    let devices = config.values().filter(|(key, value)| keys::needs_host_device(key, value));
+    let devices = config
+        .values()
+        .filter(|(key, value)| keys::needs_host_device(key, value) && !key.starts_with("virtiofs"));
     let devices = devices
         .filter_map(|(key, _)| Some(format!("device {} ({key})", default_option(config, key, "host")?)));
     packages

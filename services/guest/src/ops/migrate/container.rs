@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use guest_core::container;
+use guest_core::container::Device;
 use guestd_volumes::{is_shared, lacks_plugin};
 use quorate_client::Priority;
 use quorate_daemon::clock::now;
@@ -46,7 +47,13 @@ pub(super) async fn inspect(
         )
     });
     let stuck = if is_running && restart { restart_obstacle(vmid, config) } else { None };
-    let obstacles = stays.into_iter().chain(stuck).chain(left_behind).collect();
+    // The same path may be another disk on the target, and a start there applies pending changes.
+    let mut next = config.clone();
+    next.apply_pending();
+    let devices = Device::all(&next).map_err(Error::setting(vmid))?.into_iter();
+    let devices =
+        devices.map(|one| format!("{} ({}) is a device of this node; remove it", one.key, one.path));
+    let obstacles = stays.into_iter().chain(stuck).chain(left_behind).chain(devices).collect();
     Ok(BeginMigrationResponse { volumes, obstacles, ..BeginMigrationResponse::default() })
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use guest_core::command_line::Running;
 use guestd_qemu::vm::{self, Vm};
 use quorate_formats::{
-    guest::{VmConfig, drive, settings, volume::Format},
+    guest::{VmConfig, drive, references, settings, volume::Format},
     paths,
 };
 use quorate_proto::guest::v1::{StartIncomingRequest, StartIncomingResponse};
@@ -154,11 +154,23 @@ pub(crate) async fn resume(
             if let Err(error) = mirror_targets::remove(&vm).await {
                 tracing::warn!(vmid = vmid.get(), %error, "cannot delete the block nodes of a migration");
             }
+            if incoming.is_some() && has_local_disks(guests, &loaded.config).await {
+                guestd_qemu::agent::trim_after_copy(vm, &loaded.config);
+            }
         }
         // The lease came with the commit, but the process has since exited.
         None => lease::release(guests, vmid).await,
     }
     if keep_lock || is_unlocked { Ok(()) } else { super::remove_lock(guests, vmid, &mut loaded).await }
+}
+
+/// Whether a live migration copies disks of this VM.
+async fn has_local_disks(guests: &Guests, config: &VmConfig) -> bool {
+    let Ok(storages) = guests.storages.storage_config().await else { return false };
+    references::active(config).iter().any(|one| {
+        let is_local = one.storage().and_then(|name| storages.get(name)).is_some_and(|it| !it.is_shared());
+        is_local && one.is_attached() && !one.is_cdrom && !one.is_shared
+    })
 }
 
 /// Whether the incoming QEMU has the complete state and no other node holds the lease. If the lock and the migration ID

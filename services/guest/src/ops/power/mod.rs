@@ -9,9 +9,11 @@ pub(crate) mod vm;
 
 use std::{sync::Arc, time::Duration};
 
+use quorate_daemon::status;
 use quorate_formats::ha::resources::RequestedState;
 use quorate_proto::guest::v1 as api;
-use quorate_types::Vmid;
+use quorate_types::{Reason, Vmid};
+use tonic::Code;
 
 use self::{
     container::reboot_container,
@@ -52,6 +54,13 @@ pub(crate) async fn start(
         // A stray instance continues, and HA may have been faster.
         Err(Error::Running(_))
             if is_restart && (was_stray || ha::state_of(guests, vmid).await?.is_managed) => {}
+        Err(Error::Running(_)) => {
+            let (message, metadata) =
+                (format!("guest {vmid} is already running"), [("vmid", vmid.to_string())]);
+            return Err(
+                status::error(Code::FailedPrecondition, Reason::GuestRunning, message, metadata).into()
+            );
+        }
         started => started?,
     }
     warnings.extend(settings::warnings(guests, vmid).await?);

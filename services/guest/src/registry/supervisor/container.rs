@@ -41,6 +41,7 @@ async fn watch_monitor(guests: Arc<Guests>, container: Arc<Container>) {
 
 /// Finds the containers that an earlier guestd has started.
 pub(crate) async fn reattach_all(guests: &Arc<Guests>) {
+    guests.containers.mknod.resume(&guests.storages.node);
     for entry in fs::read_dir(guests.run_dir()).into_iter().flatten().flatten() {
         let Some(vmid) = entry.file_name().to_str().and_then(|name| name.parse::<Vmid>().ok()) else {
             continue;

@@ -166,7 +166,11 @@ pub(crate) fn check_supported(kind: GuestKind, key: &str, value: &str) -> Result
     match found.into_iter().find(Finding::is_rejected) {
         Some(finding) => error(finding.reason),
         None if schema(kind).knows(key) => Ok(()),
-        None => error(format!("no such key; {REFERENCE} lists the keys")),
+        None => {
+            let meant = schema(kind).likely_key(key).filter(|meant| schema(kind).knows(meant));
+            let hint = meant.map(|meant| format!("; did you mean '{meant}'?")).unwrap_or_default();
+            error(format!("no such key; {REFERENCE} lists the keys{hint}"))
+        }
     }
 }
 

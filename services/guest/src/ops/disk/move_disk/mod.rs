@@ -66,6 +66,9 @@ pub(crate) async fn move_disk(
         commit(guests, task, request, &loaded, &old, copied).await
     };
     let volume = task.run(moved).await.map_err(Error::about_key(&request.disk))?;
+    if let Some(vm) = guests.vm(vmid) {
+        guestd_qemu::agent::trim_after_copy(vm, &loaded.config);
+    }
     guests.cluster_log(Priority::Info, format!("guest {vmid}: {} was moved to {volume}", request.disk)).await;
     Ok(volume)
 }

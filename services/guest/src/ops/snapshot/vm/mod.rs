@@ -124,6 +124,11 @@ pub(super) async fn take(
     snapshot.remove(TPM_COPY);
     Running::default().write(snapshot);
     if let Some(vm) = vm.as_ref().filter(|_| memory) {
+        if let Some(key) = guest_core::shared_directory::first_key(&loaded.config) {
+            let reason =
+                format!("a rollback would not revert the files of {key}; take the snapshot without memory");
+            return Err(Error::InvalidField { field: "with_memory", reason });
+        }
         let state = match (live.first(), native.first()) {
             (Some(first), _) => first.volume.clone(),
             (None, Some(first)) => memory::name_volume(guests, vmid, first, name).await?,
