@@ -14,7 +14,7 @@ use crate::{
     error::Error,
     exit::Exit,
     global::Global,
-    output::Output,
+    output::{Output, remark},
     prefix, usage,
 };
 
@@ -56,17 +56,19 @@ pub(crate) fn main<P: Program>(arguments: impl IntoIterator<Item = OsString>) ->
     }
 }
 
-/// The arguments, from any of the spellings that are understood, as clap knows them.
+/// The arguments, from any of the spellings that are understood, as clap knows them. Warns about ignored options.
 ///
 /// # Errors
-/// An abbreviation is ambiguous.
+/// An abbreviation is ambiguous, or a name is not supported.
 pub(crate) fn normalised<P: Parser>(
     arguments: impl IntoIterator<Item = OsString>,
 ) -> Result<Vec<OsString>, clap::Error> {
     let mut command = P::command();
     // Only then does every command have the options of all.
     command.build();
-    Ok(Options::of(&command).normalise(prefix::expand(&command, arguments)?))
+    let (arguments, warnings) = prefix::expand(&command, arguments)?;
+    warnings.iter().for_each(|warning| remark("warning", warning));
+    Ok(Options::of(&command).normalise(arguments))
 }
 
 /// The program, and the command as the user knows it: the name of its trace.

@@ -100,6 +100,11 @@ impl InvalidValue {
         if value.is_empty() {
             return format!("{name}: a value is required");
         }
+        if name == "vmid" && value.starts_with(char::is_alphabetic) {
+            return format!(
+                "{name}: invalid value '{value}': expected the guest's number, which 'pvecm guests' lists"
+            );
+        }
         match (error.source(), error.get(ContextKind::ValidValue)) {
             (Some(source), _) if source.to_string().contains(value) => format!("{name}: {source}"),
             (Some(source), _) => format!("{name}: '{value}': {source}"),

@@ -52,6 +52,9 @@ pub(crate) struct ConfigArgs {
     /// Show the active configuration, without pending changes
     #[arg(long)]
     current: bool,
+    /// Show the configuration in this snapshot
+    #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
+    snapshot: String,
 }
 
 /// Show the configuration of a container with its pending changes.
@@ -105,6 +108,9 @@ pub(crate) struct DestroyArgs {
     /// Also remove the container from HA, and from backup and replication jobs
     #[arg(long)]
     purge: bool,
+    /// Stop the container first if it is running
+    #[arg(long)]
+    force: bool,
     /// Ignore the configuration lock
     #[arg(long)]
     skiplock: bool,
@@ -215,7 +221,7 @@ pub(super) async fn status(args: &StatusArgs, client: &Client, out: &mut Output<
 }
 
 pub(super) async fn config(args: &ConfigArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    config::show(CONTAINER, args.vmid, args.current, client, out).await
+    config::show(CONTAINER, args.vmid, args.current, &args.snapshot, client, out).await
 }
 
 pub(super) async fn set(args: &SetArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
@@ -246,7 +252,7 @@ pub(super) async fn destroy(
         skip_lock,
         r#type: CONTAINER.into(),
         purge: args.purge,
-        ..Default::default()
+        force: args.force,
     };
     config::remove(message, client, out).await
 }

@@ -2,6 +2,7 @@
 
 mod attach;
 mod commands;
+mod file_systems;
 mod files;
 mod new;
 mod run;
@@ -71,6 +72,14 @@ pub(crate) enum Command {
     Console(attach::ConsoleArgs),
     Push(files::PushArgs),
     Pull(files::PullArgs),
+    /// Mount the volumes of a stopped container at /var/lib/lxc/ID/rootfs, and lock it.
+    Mount(file_systems::ContainerArgs),
+    /// Unmount a container and unlock it.
+    Unmount(file_systems::ContainerArgs),
+    /// Show the usage of a container's file systems.
+    Df(file_systems::ContainerArgs),
+    Fstrim(file_systems::TrimArgs),
+    Fsck(file_systems::CheckArgs),
     Rescan(crate::qm::rescan::RescanArgs),
     Resize(volumes::ResizeArgs),
     #[command(alias = "move_volume")]

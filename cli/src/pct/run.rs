@@ -3,7 +3,7 @@
 use super::{
     Cli, Command, attach,
     commands::{self, CONTAINER},
-    files, new, volumes,
+    file_systems, files, new, volumes,
 };
 use crate::{
     client::Client,
@@ -29,6 +29,7 @@ impl Program for Cli {
                 | Command::Pending(_)
                 | Command::ListSnapshots(_)
                 | Command::Pull(_)
+                | Command::Df(_)
         )
     }
 
@@ -54,6 +55,11 @@ impl Program for Cli {
             Command::Console(args) => attach::console(&args, client, out).await,
             Command::Push(args) => files::push(args, client).await,
             Command::Pull(args) => files::pull(args, client).await,
+            Command::Mount(args) => file_systems::mount(&args, client, out).await,
+            Command::Unmount(args) => file_systems::unmount(&args, client, out).await,
+            Command::Df(args) => file_systems::df(&args, client, out).await,
+            Command::Fstrim(args) => file_systems::fstrim(&args, client, out).await,
+            Command::Fsck(args) => file_systems::fsck(&args, client, out).await,
             Command::Rescan(args) => crate::qm::rescan::rescan(CONTAINER, &args, client, out).await,
             Command::Resize(args) => volumes::resize(args, client, out).await,
             Command::MoveVolume(args) => volumes::move_volume(args, client, out).await,

@@ -41,7 +41,11 @@ pub(crate) struct MoveArgs {
     /// Volume to move: rootfs, or a mount point such as mp0
     volume: String,
     /// Target storage
-    storage: String,
+    #[arg(required_unless_present = "to")]
+    storage: Option<String>,
+    /// Target storage, as an option
+    #[arg(long = "storage", value_name = "STORAGE", conflicts_with = "storage")]
+    to: Option<String>,
     /// Delete the old volume instead of keeping it as an unused one
     #[arg(long)]
     delete: bool,
@@ -77,7 +81,8 @@ pub(super) async fn move_volume(
     client: &Client,
     out: &mut Output<'_>,
 ) -> Result<Exit, Error> {
-    let MoveArgs { vmid, volume: disk, storage, delete, digest } = args;
+    let MoveArgs { vmid, volume: disk, storage, to, delete, digest } = args;
+    let storage = storage.or(to).unwrap_or_default();
     let r#type = CONTAINER.into();
     let message = api::MoveDiskRequest { vmid, disk, storage, delete, digest, r#type, ..Default::default() };
     qm::disk::follow_move(message, client, out).await

@@ -1,66 +1,51 @@
-//! Expands abbreviated commands and options (`pvecm e 1`, `updatecerts -f`) before the command line is parsed.
+//! Applies the [tables](manual) of Proxmox VE's commands before a command line is parsed: expands abbreviations (`pvecm e 1`,
+//! `updatecerts -f`), binds booleans to their options, and drops or rejects what Quorate does not implement.
 //!
 //! A prefix is resolved among Proxmox VE's names only, so a command or option that Quorate adds never changes its meaning. A
 //! name that is written in full always wins. Options match in any case, commands in lower case.
 
+mod archive;
+#[cfg(test)]
+mod coverage;
+mod guests;
+mod manual;
 mod proxmox;
+mod storage;
+mod walk;
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 
 use clap::{Arg, Command, error::ErrorKind};
 
-use crate::args::is_option;
+use self::manual::{Form, Gap, Manual};
+pub(crate) use self::walk::expand;
 
-/// The options among `--KEY VALUE` whose value may be omitted.
-const FLAGS_AMONG_KEYS: [&str; 2] = ["--start", "--skiplock"];
+const MANUALS: &[Manual] = &[proxmox::MANUAL, guests::MANUAL, storage::MANUAL, archive::MANUAL];
 
-/// The arguments, the program's name first, with every unique prefix expanded. `program` must be [built](Command::build).
-///
-/// # Errors
-/// A prefix is ambiguous; the error lists the candidates.
-pub(crate) fn expand(
-    program: &Command,
-    arguments: impl IntoIterator<Item = OsString>,
-) -> Result<Vec<OsString>, clap::Error> {
-    let mut arguments = arguments.into_iter().peekable();
-    let mut line: Vec<OsString> = arguments.next().into_iter().collect();
-    let (mut command, mut path) = (program, program.get_name().to_owned());
-    let mut words = 0;
-    // Whether `--KEY VALUE` pairs have begun, after which clap reads no options of its own.
-    let mut among_keys = false;
-    while let Some(argument) = arguments.next() {
-        let text = argument.to_str().unwrap_or_default();
-        if text == "--" {
-            line.push(argument);
-            line.extend(arguments);
-            break;
-        }
-        if !is_option(&argument) {
-            let is_command = words == 0 && !text.is_empty();
-            let full = if is_command { subcommand(command, &path, text)? } else { None };
-            match command.find_subcommand(full.unwrap_or(text)).filter(|_| is_command) {
-                Some(below) => (command, path) = (below, format!("{path} {}", below.get_name())),
-                None => words += 1,
-            }
-            line.push(full.map_or_else(|| argument.clone(), OsString::from));
-            continue;
-        }
-        let next = arguments.peek().map(OsString::as_os_str);
-        let is_ours = !among_keys && is_written_in_full(command, text, next);
-        let full = if is_ours { None } else { option(&path, text)? };
-        let text = full.as_deref().unwrap_or(text);
-        let definition = definition(command, text).filter(|_| !among_keys);
-        among_keys |= definition.is_none() && command.get_positionals().any(Arg::is_trailing_var_arg_set);
-        // The value of a key may begin with a dash: `--args -S`.
-        let has_value = match definition {
-            _ if text.contains('=') => false,
-            Some(option) => takes_next(option) && next.is_some_and(|next| !is_option(next)),
-            None => among_keys && !FLAGS_AMONG_KEYS.contains(&text),
-        };
-        line.push(full.map_or(argument, OsString::from));
-        line.extend(arguments.next_if(|_| has_value));
-    }
-    Ok(line)
+/// A command, and names that it has.
+type Row = (&'static str, &'static str);
+
+fn subcommands() -> impl Iterator<Item = Row> {
+    MANUALS.iter().flat_map(|manual| manual.subcommands).copied()
+}
+
+fn options() -> impl Iterator<Item = Row> {
+    MANUALS.iter().flat_map(|manual| manual.options).copied()
+}
+
+/// The gap that has this subcommand, or this option with its dashes.
+fn gap(path: &str, text: &str) -> Option<(&'static Gap, Form)> {
+    let is_meant = |(name, form): &(&str, Form)| match form {
+        Form::Subcommand => *name == text,
+        _ => text.starts_with('-') && comparable(name) == comparable(split(text).0),
+    };
+    let gaps = MANUALS.iter().flat_map(|manual| manual.gaps);
+    gaps.filter(|gap| gap.commands.split('|').any(|command| command == path))
+        .find_map(|gap| Some((gap, gap.names().find(is_meant)?.1)))
+}
+
+fn comparable(name: &str) -> String {
+    name.to_ascii_lowercase().replace('_', "-")
 }
 
 fn takes_next(option: &Arg) -> bool {
@@ -96,13 +81,13 @@ fn is_written_in_full(command: &Command, text: &str, next: Option<&OsStr>) -> bo
     possible.is_empty() || possible.iter().any(|one| one.matches(value, false))
 }
 
-fn names(table: &'static [(&str, &str)], path: &str) -> Vec<&'static str> {
-    table.iter().filter(|(command, _)| *command == path).flat_map(|(_, names)| names.split(' ')).collect()
+fn names(table: impl Iterator<Item = Row>, path: &str) -> Vec<&'static str> {
+    table.filter(|(command, _)| *command == path).flat_map(|(_, names)| names.split(' ')).collect()
 }
 
 /// The Proxmox subcommand that a word abbreviates.
 fn subcommand(command: &Command, path: &str, word: &str) -> Result<Option<&'static str>, clap::Error> {
-    let mut found = names(proxmox::SUBCOMMANDS, path);
+    let mut found = names(subcommands(), path);
     if command.find_subcommand(word).is_some() || found.contains(&word) {
         return Ok(None);
     }
@@ -115,13 +100,12 @@ fn subcommand(command: &Command, path: &str, word: &str) -> Result<Option<&'stat
 
 /// The Proxmox option that `text` abbreviates, as `--name` or `--name=value`.
 fn option(path: &str, text: &str) -> Result<Option<String>, clap::Error> {
-    let comparable = |name: &str| name.to_ascii_lowercase().replace('_', "-");
     let (written, attached) = split(text);
     let prefix = comparable(written);
     if prefix.is_empty() {
         return Ok(None);
     }
-    let mut found = names(proxmox::OPTIONS, path);
+    let mut found = names(options(), path);
     let stem = prefix.trim_end_matches(|letter: char| letter.is_ascii_digit());
     if stem != prefix && found.iter().any(|name| name.strip_suffix('#') == Some(stem)) {
         return Ok(Some(format!("--{prefix}{attached}")));
@@ -142,6 +126,8 @@ fn ambiguous(kind: ErrorKind, what: &str, candidates: &[&str]) -> clap::Error {
 
 #[cfg(test)]
 mod tests {
+    use std::ffi::OsString;
+
     use clap::CommandFactory as _;
 
     use super::*;
@@ -154,6 +140,7 @@ mod tests {
             pct::Cli::command(),
             pvesm::Cli::command(),
             crate::pveum::Cli::command(),
+            crate::pveam::Cli::command(),
             ha::Cli::command(),
             firewall::Cli::command(),
         ];
@@ -164,12 +151,12 @@ mod tests {
     }
 
     fn expanded_by(program: &Command, line: &str) -> Result<String, String> {
-        let words =
+        let (words, _) =
             expand(program, line.split(' ').map(OsString::from)).map_err(|error| error.to_string())?;
         Ok(words.join(OsStr::new(" ")).into_string().unwrap())
     }
 
-    fn program_of(line: &str) -> Command {
+    pub(super) fn program_of(line: &str) -> Command {
         program(line.split(' ').next().unwrap())
     }
 
@@ -177,15 +164,21 @@ mod tests {
     fn unique_prefixes(names: &[&'static str]) -> Vec<(&'static str, &'static str)> {
         let plain = names.iter().copied().filter(|name| !name.ends_with('#'));
         let all = plain.flat_map(|name| (1..=name.len()).map(move |length| (&name[..length], name)));
-        all.filter(|(prefix, _)| names.iter().filter(|name| name.starts_with(prefix)).count() == 1).collect()
+        let spellings: Vec<String> = names.iter().map(|name| comparable(name)).collect();
+        let is_unique =
+            |prefix: String| spellings.iter().filter(|name| name.starts_with(&prefix)).count() == 1;
+        all.filter(|(prefix, _)| is_unique(comparable(prefix))).collect()
     }
 
     #[test]
     fn every_unique_prefix_of_a_proxmox_command_means_that_command() {
-        for (path, _) in proxmox::SUBCOMMANDS {
+        for (path, _) in subcommands() {
             let program = program_of(path);
-            for (prefix, name) in unique_prefixes(&names(proxmox::SUBCOMMANDS, path)) {
-                assert_eq!(expanded_by(&program, &format!("{path} {prefix}")), Ok(format!("{path} {name}")));
+            for (prefix, name) in unique_prefixes(&names(subcommands(), path)) {
+                let full = format!("{path} {name}");
+                let is_replaced = name == "help" || gap(path, name).is_some();
+                let expected = if is_replaced { expanded_by(&program, &full) } else { Ok(full) };
+                assert_eq!(expanded_by(&program, &format!("{path} {prefix}")), expected);
             }
         }
     }
@@ -193,13 +186,16 @@ mod tests {
     #[test]
     fn every_unique_prefix_of_a_proxmox_option_means_that_option() {
         let mut kept = Vec::new();
-        for (path, _) in proxmox::OPTIONS {
+        for (path, _) in options() {
             let program = program_of(path);
-            for (prefix, name) in unique_prefixes(&names(proxmox::OPTIONS, path)) {
+            for (prefix, name) in unique_prefixes(&names(options(), path)) {
                 for line in [format!("{path} -{prefix}"), format!("{path} --{prefix}")] {
-                    let expanded = expanded_by(&program, &line).unwrap();
-                    if prefix != name && expanded != format!("{path} --{name}") && !kept.contains(&line) {
-                        assert_eq!(expanded, line);
+                    let expanded = expanded_by(&program, &line);
+                    if prefix != name
+                        && expanded != expanded_by(&program, &format!("{path} --{name}"))
+                        && !kept.contains(&line)
+                    {
+                        assert_eq!(expanded.as_ref(), Ok(&line));
                         kept.push(line);
                     }
                 }
@@ -208,7 +204,9 @@ mod tests {
         // Released options of our own. `-v` and `-p` are the short forms of the same options.
         kept.retain(|line| !line.ends_with(" -v") && line != "pve-firewall simulate -p");
         let root = ["pct create -root", "pct create --root", "pct set -root", "pct set --root"];
-        assert_eq!(kept, [&root[..], &["qmrestore -h"]].concat());
+        let others = ["pct restore -root", "pct restore --root", "pct clone -h"];
+        let last = ["pvesm set -share", "pvesm set --share", "qmrestore -h"];
+        assert_eq!(kept, [&root[..], &others[..], &last[..]].concat());
     }
 
     #[test]
@@ -225,6 +223,16 @@ mod tests {
                 "qm create 100 --memory 512 --start --args -cor --cores=2",
             ),
             ("pct set 101 -mem 64 -root local:8", "pct set 101 --memory 64 --rootfs local:8"),
+            ("qm clone --full 100 101", "qm clone --full=1 100 101"),
+            ("qm snapshot 100 s --vmstate yes", "qm snapshot 100 s --vmstate=1"),
+            ("qm set 100 --onboot -prot 0 --kvm", "qm set 100 --onboot=1 --protection 0 --kvm=1"),
+            ("qm guest exec 100 --pass-stdin 0 -- cat", "qm guest exec 100 --pass-stdin=0 -- cat"),
+            ("qm stop --keepActive 100 -overrule 1", "qm stop 100"),
+            ("qm suspend 100 --todisk 0", "qm suspend 100"),
+            ("pct create 101 a -force -rest 1", "pct restore 101 a --force=1"),
+            ("pct create 101 a --restore 0", "pct create 101 a"),
+            ("pct create 101 a --description --restore", "pct create 101 a --description --restore"),
+            ("pct help start --verbose 1", "pct start --help"),
             ("ha-manager cr n e e", "ha-manager crm-command node-maintenance enable e"),
         ] {
             assert_eq!(expanded_by(&program_of(line), line).as_deref(), Ok(expected));
@@ -239,6 +247,9 @@ mod tests {
             "pvecm man",
             "pvecm create -- -v",
             "qm migrations",
+            "pct exec 101 ls -k --keep-env",
+            "qm guest exec 100 --pass-stdin true -t",
+            "qm create 100 --description --ha-managed",
             "qm resi",
             "qm monitor 100 info -v",
             "qm migrate 100 hp2 -ojson",

@@ -73,8 +73,10 @@ pub(super) async fn cloudinit(
                 Kind::Meta => data.meta_data,
                 Kind::Vendor => data.vendor_data,
             };
-            let text = String::from_utf8_lossy(&file).into_owned();
-            out.answer(&json!({ "data": text }), || text.clone())?;
+            match out.is_json() {
+                true => out.answer(&json!({ "data": String::from_utf8_lossy(&file) }), String::new)?,
+                false => out.file(&file)?,
+            }
         }
         Command::Pending { vmid } => {
             let request = client.request(api::ListCloudInitKeysRequest { vmid });

@@ -25,9 +25,11 @@ pub(super) const MACHINE: GuestType = GuestType::VirtualMachine;
 /// Create a VM and its disks.
 ///
 /// A disk specified as STORAGE:SIZE (in GiB) is allocated; append format=qcow2 to select that format.
-/// STORAGE:0,import-from=IMAGE creates the disk from an image file or a volume. 'qm set --help' lists the keys.
+/// STORAGE:0,import-from=IMAGE creates the disk from an image file or a volume.
 #[derive(Debug, clap::Args)]
-#[command(after_long_help = "\
+#[command(after_long_help = settings::help(&settings::VM) + "
+With --archive ARCHIVE, the VM is restored from a backup; --storage, --unique, --force and --bwlimit are then those of qmrestore.
+
 Examples:
   qm create 100 --name web1 --memory 2048 --scsihw virtio-scsi-pci --scsi0 local:32,format=qcow2
   qm create 101 --memory 512 --virtio0 local:0.25 --net0 virtio,bridge=vmbr0 --onboot 1 --start
@@ -49,6 +51,9 @@ pub(crate) struct ConfigArgs {
     /// Show the active configuration, without pending changes
     #[arg(long)]
     current: bool,
+    /// Show the configuration in this snapshot
+    #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
+    snapshot: String,
 }
 
 /// Update the configuration of a VM.
@@ -63,7 +68,7 @@ Examples:
 pub(crate) struct SetArgs {
     /// VM ID
     vmid: u32,
-    /// Configuration options as --KEY VALUE; also --delete KEY,..., --revert KEY,... (discards pending changes), --digest SHA1 and --skiplock
+    /// Configuration options as --KEY VALUE; also --delete KEY,..., --revert KEY,... (discards pending changes), --force (with --delete, deletes the volumes), --digest SHA1 and --skiplock
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "OPTIONS")]
     options: Vec<String>,
 }
@@ -126,17 +131,21 @@ pub(crate) async fn make(
     client: &Client,
     out: &mut Output<'_>,
 ) -> Result<Exit, Error> {
-    let read = entries::read(options)?;
+    let mut read = entries::read(options)?;
     if !read.delete.is_empty() || !read.revert.is_empty() || !read.digest.is_empty() {
         let problem = "--delete, --revert and --digest are valid only with `set`";
         return Err(Error::Parameters(vec![problem.to_owned()]));
     }
-    let entries::Entries { set: mut entries, start, .. } = read;
-    let pool = entries
-        .extract_if(.., |entry| entry.key == "pool")
-        .last()
-        .map(|entry| entry.value)
-        .unwrap_or_default();
+    if let Some(archive) = read.take("archive") {
+        return super::restore::restore(vmid, &archive, read, client, out).await;
+    }
+    for name in ["bwlimit", "force", "storage", "unique"] {
+        if read.take(name).is_some_and(|value| value != "0") {
+            remark("warning", &format!("'qm create --{name}' is ignored: it applies only with --archive"));
+        }
+    }
+    let pool = read.take("pool").unwrap_or_default();
+    let entries::Entries { set: entries, start, .. } = read;
     let mut config = quorate_formats::guest::VmConfig::default();
     entries.iter().filter(|_| start).for_each(|entry| config.set(&entry.key, &entry.value));
     let patience = patience + quorate_formats::guest::start_timeout::extra(&config);
@@ -160,7 +169,7 @@ pub(crate) async fn make(
 }
 
 pub(super) async fn config(args: &ConfigArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    show(MACHINE, args.vmid, args.current, client, out).await
+    show(MACHINE, args.vmid, args.current, &args.snapshot, client, out).await
 }
 
 /// Prints the configuration of a guest.
@@ -168,22 +177,31 @@ pub(crate) async fn show(
     kind: GuestType,
     vmid: u32,
     current: bool,
+    snapshot: &str,
     client: &Client,
     out: &mut Output<'_>,
 ) -> Result<Exit, Error> {
-    let request =
-        client.request(api::GetConfigRequest { vmid, current, r#type: kind.into(), ..Default::default() });
-    let answer = client.guests().get_config(request).await.map_err(client.failure())?.into_inner();
-    let mut entries: BTreeMap<String, String> =
-        answer.entries.into_iter().map(|entry| (entry.key, entry.value)).collect();
-    let text =
-        || entries.iter().map(|(key, value)| format!("{key}: {}\n", value.replace('\n', "\\n"))).collect();
-    if !out.is_json() {
-        out.answer(&(), text)?;
-        return Ok(Exit::Success);
+    let mut message =
+        api::GetConfigRequest { vmid, current, snapshot: snapshot.to_owned(), ..Default::default() };
+    message.set_type(kind);
+    let answer =
+        client.guests().get_config(client.request(message)).await.map_err(client.failure())?.into_inner();
+    let pair = |entry: api::ConfigEntry| (entry.key, entry.value);
+    let entries: BTreeMap<String, String> = answer.entries.into_iter().map(pair).collect();
+    let lxc: Vec<(String, String)> = answer.lxc.into_iter().map(pair).collect();
+    // Release 0.1.0 returns the guest's own configuration.
+    if !snapshot.is_empty() && !entries.contains_key("snaptime") {
+        let problem = "--snapshot: the guest's node did not return a snapshot; upgrade it, or read the file in /etc/pve";
+        return Err(Error::Parameters(vec![problem.to_owned()]));
     }
-    entries.insert("digest".to_owned(), answer.digest);
-    out.answer(&entries, String::new)?;
+    let mut document: BTreeMap<&str, _> =
+        entries.iter().map(|(key, value)| (key.as_str(), json!(value))).collect();
+    document.insert("digest", json!(answer.digest));
+    document.extend((!lxc.is_empty()).then(|| ("lxc", json!(lxc))));
+    let lines = entries.clone().into_iter().chain(lxc);
+    out.answer(&document, || {
+        lines.map(|(key, value)| format!("{key}: {}\n", value.replace('\n', "\\n"))).collect()
+    })?;
     Ok(Exit::Success)
 }
 
@@ -200,6 +218,12 @@ pub(crate) async fn change(
     out: &mut Output<'_>,
 ) -> Result<Exit, Error> {
     let mut read = entries::read(options)?;
+    let deletes_volumes = kind == MACHINE && read.take_flag("force")?;
+    if deletes_volumes && read.delete.is_empty() {
+        return Err(Error::Parameters(vec!["--force is valid only with --delete".to_owned()]));
+    }
+    let deletion = if deletes_volumes { api::VolumeDeletion::All } else { api::VolumeDeletion::Unspecified };
+    read.delete.append(&mut read.cleared);
     if read.start {
         return Err(Error::Parameters(vec!["--start is valid only with `create`".to_owned()]));
     }
@@ -218,12 +242,17 @@ pub(crate) async fn change(
         digest,
         skip_lock,
         r#type: kind.into(),
-        delete_volumes: false,
+        volume_deletion: deletion.into(),
         ..Default::default()
     };
-    let request = deadline(message, client.timeout_or(disk_timeout(options)));
+    let request =
+        deadline(message, client.timeout_or(if deletes_volumes { IMPORT } else { disk_timeout(options) }));
     let answer = client.guests().set_config(request).await.map_err(client.failure())?.into_inner();
     warn(&answer.warnings);
+    if deletes_volumes {
+        let volumes = answer.deleted_volumes.join(", ");
+        remark("note", &format!("deleted {}", if volumes.is_empty() { "no volume" } else { &volumes }));
+    }
     if !answer.pending.is_empty() {
         remark(
             "note",

@@ -67,7 +67,11 @@ pub(crate) struct MoveArgs {
     /// Disk to move, such as scsi0
     disk: String,
     /// Target storage
-    storage: String,
+    #[arg(required_unless_present = "to")]
+    storage: Option<String>,
+    /// Target storage, as an option
+    #[arg(long = "storage", value_name = "STORAGE", conflicts_with = "storage")]
+    to: Option<String>,
     /// Format of the new volume [default: the current format]
     #[arg(long, value_parser = ["raw", "qcow2"])]
     format: Option<String>,
@@ -145,7 +149,8 @@ pub(super) async fn import(args: ImportArgs, client: &Client, out: &mut Output<'
 }
 
 pub(super) async fn move_disk(args: MoveArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    let MoveArgs { vmid, disk, storage, format, delete, digest, bwlimit } = args;
+    let MoveArgs { vmid, disk, storage, to, format, delete, digest, bwlimit } = args;
+    let storage = storage.or(to).unwrap_or_default();
     let message = api::MoveDiskRequest {
         vmid,
         disk,

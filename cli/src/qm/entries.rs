@@ -7,7 +7,7 @@ use quorate_formats::{
 use quorate_proto::guest::v1::ConfigEntry;
 
 use super::disk::absolute_source;
-use crate::error::Error;
+use crate::{error::Error, output::remark};
 
 /// What stood behind a machine's number.
 #[derive(Debug, Default, PartialEq)]
@@ -16,6 +16,8 @@ pub(crate) struct Entries {
     pub(crate) set: Vec<ConfigEntry>,
     /// Keys to remove.
     pub(crate) delete: Vec<String>,
+    /// Text keys that were given an empty value.
+    pub(crate) cleared: Vec<String>,
     /// Keys whose pending change is discarded.
     pub(crate) revert: Vec<String>,
     /// The configuration must have this digest.
@@ -24,6 +26,21 @@ pub(crate) struct Entries {
     pub(crate) start: bool,
     /// Although it is locked.
     pub(crate) skip_lock: bool,
+}
+
+impl Entries {
+    /// Removes an option that is no configuration key, and returns its last value.
+    pub(crate) fn take(&mut self, name: &str) -> Option<String> {
+        self.set.extract_if(.., |entry| entry.key == name).last().map(|entry| entry.value)
+    }
+
+    /// Like [`Self::take`], for a boolean.
+    pub(crate) fn take_flag(&mut self, name: &str) -> Result<bool, Error> {
+        let Some(value) = self.take(name) else { return Ok(false) };
+        property::boolean(&value).ok_or_else(|| {
+            Error::Parameters(vec![format!("invalid value '{value}' for --{name}: expected 0 or 1")])
+        })
+    }
 }
 
 /// Reads the words; all mistakes at once.
@@ -53,16 +70,32 @@ pub(crate) fn read(words: &[String]) -> Result<Entries, Error> {
     if !mistakes.is_empty() {
         return Err(Error::Parameters(mistakes));
     }
+    entries.set.iter().filter_map(unit_hint).for_each(|hint| remark("note", &hint));
     super::cloudinit::read_inputs(&mut entries.set)?;
     Ok(entries)
 }
 
+/// The remedy for a size with a unit, which guestd rejects.
+fn unit_hint(ConfigEntry { key, value }: &ConfigEntry) -> Option<String> {
+    let first = value.split(',').next()?;
+    let (size, expected) = match key.as_str() {
+        "memory" | "balloon" | "swap" => (first, "a number of MiB, such as 2048"),
+        _ if references::is_volume_key(key) => {
+            (first.split_once(':')?.1, "STORAGE:SIZE in GiB, such as local:8")
+        }
+        _ => return None,
+    };
+    let number = size.trim_end_matches(|letter: char| "KMGTBI".contains(letter.to_ascii_uppercase()));
+    (number != size && number.parse::<f64>().is_ok())
+        .then(|| format!("--{key} takes {expected}, without a unit"))
+}
+
 fn flag(attached: Option<String>, words: &mut std::slice::Iter<'_, String>) -> bool {
-    let next = words.as_slice().first().filter(|word| matches!(word.as_str(), "0" | "1")).cloned();
+    let next = words.as_slice().first().filter(|word| property::boolean(word).is_some()).cloned();
     if attached.is_none() && next.is_some() {
         words.next();
     }
-    !matches!(attached.or(next).as_deref(), Some("0" | "no" | "off" | "false"))
+    attached.or(next).as_deref().and_then(property::boolean) != Some(false)
 }
 
 pub(super) fn key_list(value: &str) -> impl Iterator<Item = String> {
@@ -74,6 +107,7 @@ fn put(entries: &mut Entries, key: &str, value: String) {
         "delete" => entries.delete.extend(key_list(&value)),
         "revert" => entries.revert.extend(key_list(&value)),
         "cdrom" => put(entries, "ide2", format!("{value},media=cdrom")),
+        "description" | "tags" if value.trim().is_empty() => entries.cleared.push(key.to_owned()),
         "digest" => entries.digest = value,
         _ if references::is_disk_key(key) => {
             let source =
@@ -115,6 +149,17 @@ mod tests {
         assert_eq!(
             (read.start, read.skip_lock, read.delete),
             (true, false, vec!["a".to_owned(), "b".to_owned()])
+        );
+    }
+
+    #[test]
+    fn only_a_size_with_a_unit_draws_a_hint() {
+        let hint = |key: &str, value: &str| unit_hint(&ConfigEntry { key: key.into(), value: value.into() });
+        assert!(hint("memory", "2G").unwrap().contains("MiB"));
+        assert!(hint("scsi0", "local:8gb,ssd=1").unwrap().contains("GiB"));
+        assert_eq!(
+            [hint("memory", "2"), hint("scsi0", "local:8,size=8G"), hint("name", "2G")],
+            [None, None, None]
         );
     }
 

@@ -15,6 +15,7 @@ pub(crate) mod pending;
 pub(crate) mod power;
 mod progress;
 pub(crate) mod rescan;
+mod restore;
 mod run;
 mod showcmd;
 pub(crate) mod snapshot;

@@ -9,7 +9,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use quorate_proto::migration::v1::Progress;
 use serde::Serialize;
 
-use crate::output::Output;
+use crate::output::{Output, printable};
 
 /// Minimum interval between two progress lines.
 const LINE_INTERVAL: Duration = Duration::from_secs(1);
@@ -156,8 +156,8 @@ fn draw(bar: &ProgressBar, progress: &Progress) {
         state.set_len(total.max(1));
         state.set_pos(done.min(total));
     });
-    bar.set_prefix(progress.state.clone());
-    bar.set_message(text);
+    bar.set_prefix(printable(&progress.state).into_owned());
+    bar.set_message(printable(&text).into_owned());
 }
 
 #[cfg(test)]

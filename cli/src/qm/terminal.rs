@@ -28,6 +28,9 @@ const AHEAD: usize = 16;
 pub(crate) struct TerminalArgs {
     /// VM ID
     vmid: u32,
+    /// The port; only the first is supported
+    #[arg(long = "iface", value_name = "PORT", value_parser = ["serial0"])]
+    _iface: Option<String>,
 }
 
 /// A terminal that passes every key on; as before when this is dropped.

@@ -1,0 +1,139 @@
+//! `pct mount`, `unmount`, `df`, `fstrim` and `fsck`.
+
+use std::time::Duration;
+
+use quorate_daemon::client::deadline;
+use quorate_proto::guest::v1 as api;
+use serde_json::{Value, json};
+
+use crate::{
+    client::Client,
+    error::Error,
+    exit::Exit,
+    output::{Output, columns, remark},
+    qm::config::warn,
+};
+
+/// The default deadline. After a crash, multiple mount protection delays the mount of each volume.
+const MOUNT: Duration = Duration::from_secs(180);
+/// The default deadline for a pass over whole volumes.
+const SCAN: Duration = Duration::from_secs(24 * 3600);
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ContainerArgs {
+    /// Container ID
+    vmid: u32,
+}
+
+/// Return the free space of a container's volumes to their storages, even while it is running.
+#[derive(Debug, clap::Args)]
+pub(crate) struct TrimArgs {
+    /// Container ID
+    vmid: u32,
+    /// Trim only the root file system
+    #[arg(long)]
+    ignore_mountpoints: bool,
+}
+
+/// Check a volume of a stopped container, and make the repairs that need no confirmation.
+#[derive(Debug, clap::Args)]
+pub(crate) struct CheckArgs {
+    /// Container ID
+    vmid: u32,
+    /// Volume to check: rootfs, or a mount point such as mp0
+    #[arg(long, value_name = "KEY", default_value = "rootfs")]
+    device: String,
+    /// Also check a file system that is marked as clean
+    #[arg(long)]
+    force: bool,
+}
+
+pub(super) async fn mount(
+    args: &ContainerArgs,
+    client: &Client,
+    out: &mut Output<'_>,
+) -> Result<Exit, Error> {
+    let request = deadline(api::MountContainerRequest { vmid: args.vmid }, client.timeout_or(MOUNT));
+    let api::MountContainerResponse { path, skipped_keys } =
+        client.containers().mount_container(request).await.map_err(client.failure())?.into_inner();
+    for key in &skipped_keys {
+        remark("note", &format!("{key} is a path of the host, and is not mounted"));
+    }
+    // Scripts take the path from between the quotes.
+    out.answer(&json!({ "path": path, "skipped_keys": skipped_keys }), || {
+        format!("mounted CT {} in '{path}'\n", args.vmid)
+    })?;
+    Ok(Exit::Success)
+}
+
+pub(super) async fn unmount(
+    args: &ContainerArgs,
+    client: &Client,
+    out: &mut Output<'_>,
+) -> Result<Exit, Error> {
+    let request = deadline(api::UnmountContainerRequest { vmid: args.vmid }, client.timeout_or(MOUNT));
+    client.containers().unmount_container(request).await.map_err(client.failure())?;
+    out.answer(&json!({}), String::new)?;
+    Ok(Exit::Success)
+}
+
+pub(super) async fn df(args: &ContainerArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+    let request = deadline(api::ListFileSystemsRequest { vmid: args.vmid }, client.timeout_or(MOUNT));
+    let response =
+        client.containers().list_file_systems(request).await.map_err(client.failure())?.into_inner();
+    let mut rows =
+        vec![["MP", "Volume", "Size", "Used", "Avail", "Use%", "Path"].map(str::to_owned).to_vec()];
+    let mut document = Vec::new();
+    for api::FileSystemUsage { key, source, path, total_bytes, used_bytes, available_bytes } in
+        response.file_systems
+    {
+        document.push(json!({
+            "key": key, "source": source, "path": path,
+            "total_bytes": total_bytes, "used_bytes": used_bytes, "available_bytes": available_bytes,
+        }));
+        let percent = format!("{:.1}", 100.0 * used_bytes as f64 / total_bytes.max(1) as f64);
+        let [total, used, available] =
+            [total_bytes, used_bytes, available_bytes].map(|bytes| size(bytes, ""));
+        rows.push(vec![key, source, total, used, available, percent, path]);
+    }
+    out.answer(&document, || columns(&rows))?;
+    Ok(Exit::Success)
+}
+
+/// A size such as `7.8G`.
+fn size(bytes: u64, separator: &str) -> String {
+    let power = (bytes.max(1).ilog2() / 10).clamp(1, 4);
+    format!(
+        "{:.1}{separator}{}",
+        bytes as f64 / 1024_u64.pow(power) as f64,
+        ["K", "M", "G", "T"][power as usize - 1]
+    )
+}
+
+pub(super) async fn fstrim(args: &TrimArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+    let message = api::TrimFileSystemsRequest { vmid: args.vmid, rootfs_only: args.ignore_mountpoints };
+    let response = client.containers().trim_file_systems(deadline(message, client.timeout_or(SCAN))).await;
+    let api::TrimFileSystemsResponse { file_systems, warnings } =
+        response.map_err(client.failure())?.into_inner();
+    warn(&warnings);
+    let entry = |one: &api::TrimmedFileSystem| json!({ "key": one.key, "path": one.path, "trimmed_bytes": one.trimmed_bytes });
+    let line = |one: &api::TrimmedFileSystem| {
+        format!("{}: {}iB ({} bytes) trimmed\n", one.path, size(one.trimmed_bytes, " "), one.trimmed_bytes)
+    };
+    out.answer(&file_systems.iter().map(entry).collect::<Value>(), || {
+        file_systems.iter().map(line).collect()
+    })?;
+    Ok(Exit::Success)
+}
+
+pub(super) async fn fsck(args: &CheckArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+    let message =
+        api::CheckFileSystemRequest { vmid: args.vmid, key: args.device.clone(), force: args.force };
+    client
+        .containers()
+        .check_file_system(deadline(message, client.timeout_or(SCAN)))
+        .await
+        .map_err(client.failure())?;
+    out.answer(&json!({}), || format!("{}: clean\n", args.device))?;
+    Ok(Exit::Success)
+}
