@@ -83,9 +83,10 @@ async fn ca_of(member: &Node) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "long: builds the programs of 709f926"]
+#[ignore = "long: builds the programs of an earlier release"]
 async fn an_old_member_is_a_finding_until_it_is_upgraded() {
-    let lab = Lab::stopped(&Setup { nodes: 2, ..Setup::default() }, &Release::first().programs()).await;
+    let old = Release::all().into_iter().find(|release| !release.is_first()).expect("a second release");
+    let lab = Lab::stopped(&Setup { nodes: 2, ..Setup::default() }, &old.programs()).await;
     let [observer, upgraded] = [2, 1].map(|number| lab.node(number).with_bin_dir(&current_programs()));
     for node in [lab.node(1), &observer] {
         node.start().await.expect("the daemons start");
