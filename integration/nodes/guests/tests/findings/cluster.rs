@@ -51,13 +51,6 @@ const FILES: &[Row<'_>] = &[
         remedy: &[Manual("pve-firewall status", "pvecm cfg rm nodes/hp2/host.fw")],
     },
     Row {
-        id: "FINDINGS_OMITTED",
-        reason: "of guestd",
-        node: 2,
-        fault: r"printf 'vzdump: job%s\n\tschedule daily\n\tvmid 999\n\n' $(seq 210) | pvecm cfg put jobs.cfg",
-        remedy: &[Manual("resolve the listed ones", "pvecm cfg rm jobs.cfg")],
-    },
-    Row {
         id: "ACME_CONFIG_INVALID",
         reason: "cannot be ordered",
         node: 3,
@@ -142,6 +135,13 @@ const MORE_FILES: &[Row<'_>] = &[
 
 /// Each of these changes the whole cluster.
 const PROCEDURES: &[Row<'_>] = &[
+    Row {
+        id: "FINDINGS_OMITTED",
+        reason: "of guestd",
+        node: 2,
+        fault: r"printf 'vzdump: job%s\n\tschedule daily\n\tvmid 999\n\n' $(seq 210) | pvecm cfg put jobs.cfg",
+        remedy: &[Manual("resolve the listed ones", "pvecm cfg rm jobs.cfg")],
+    },
     Row {
         id: "IMPORT_HELD",
         reason: "130",
