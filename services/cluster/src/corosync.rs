@@ -237,7 +237,7 @@ pub struct Committed {
 /// nothing was written, and the caller must read again.
 ///
 /// # Errors
-/// `CONFIGURATION_INVALID`; a config store error.
+/// `CONFIGURATION_INVALID`, `QUORUM_WOULD_BE_LOST`; a config store error.
 pub async fn commit(
     node: &LocalNode,
     what: &str,
@@ -245,7 +245,11 @@ pub async fn commit(
     mut with: Transaction,
 ) -> Result<Option<Committed>> {
     let config_version = current.tree.bump_version().map_err(|error| invalid(what, &error.into()))?;
-    ClusterConf::from_tree(&current.tree).map_err(|errors| invalid(what, &errors))?;
+    let next = ClusterConf::from_tree(&current.tree).map_err(|errors| invalid(what, &errors))?;
+    // Without quorumd, the write fails too.
+    if let Ok(status) = node.daemons.quorum_status().await {
+        crate::quorum_guard::check(what, &status, &current.conf, &next)?;
+    }
     let text = current.tree.print();
     with.put(COROSYNC_CONF, text.clone(), Some(current.file_version));
     match node.store.transact(with).await {

@@ -47,6 +47,7 @@ pub mod nodes;
 pub mod power;
 pub mod procedure;
 pub mod qdevice;
+mod quorum_guard;
 pub mod restore;
 pub mod ssh_keys;
 pub mod update;

@@ -388,6 +388,12 @@ impl Driver {
                 };
                 let input = match self.overridden {
                     Some(_) => Input::ReconfigureOverridden(quorum_config),
+                    // The remaining members may have no quorum with the configured votes.
+                    None if quorum_config.last_man_standing
+                        && self.published.current().expected_votes < configured =>
+                    {
+                        Input::ReconfigureOverridden(quorum_config)
+                    }
                     None => Input::Reconfigure(quorum_config),
                 };
                 self.feed(input).await;

@@ -9,6 +9,7 @@ mod checks;
 mod conf_change;
 mod conflicts;
 mod copies;
+mod degraded_changes;
 mod doctor;
 mod firewall;
 mod floating;

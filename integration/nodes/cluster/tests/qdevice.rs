@@ -174,15 +174,20 @@ async fn a_removed_last_writer_gets_no_vote_although_the_ca_was_replaced_or_its_
     until_witness(removed).await;
     member.kill(None).await.expect("the node runs");
     until(removed, &[2], Vote::Granted).await;
+    assert!(cli::pvecm(removed, &["qdevice", "remove"]).await.err.contains("QUORUM_WOULD_BE_LOST"));
     cli::put(removed, "last", "written alone\n").await;
     removed.kill(None).await.expect("the node runs");
 
     member.start().await.expect("it starts");
     wait::votes_until(member, "hp1 is alone", |status| status.ring_present).await;
     cli::done(member, &["expected", "1", "--yes"]).await;
+    wait::votes_until(member, "the override includes the vote", |status| status.total_votes == 2).await;
     lab.settled(&[member]).await;
-    cli::done(member, &["qdevice", "remove"]).await;
-    cli::done(member, &["delnode", "hp2"]).await;
+    assert!(cli::pvecm(member, &["qdevice", "remove"]).await.err.contains("QUORUM_WOULD_BE_LOST"));
+    for change in [["delnode", "hp2"], ["qdevice", "remove"]] {
+        cli::done(member, &change).await;
+        lab.settled(&[member]).await;
+    }
     for file in ["pve-root-ca.pem", "priv/pve-root-ca.key"] {
         cli::done(member, &["cfg", "rm", file]).await;
     }

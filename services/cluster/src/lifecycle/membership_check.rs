@@ -78,7 +78,15 @@ pub async fn verify(node: &LocalNode) -> Result<VerifyMembershipResponse, Error>
     let is_lost = node.identity.current().ca().is_none() && super::maintenance::is_member(node).await;
     let holds =
         |denial: &Denial| denial.holds(if is_lost { &denial.certificate } else { &certificate }, as_member);
-    if let Some(denial) = Denial::read(&path).filter(holds) {
+    let stored = Denial::read(&path);
+    // The denial of an earlier membership would apply again if the key were lost.
+    if node.identity.current().ca().is_some()
+        && stored.as_ref().is_some_and(|denial| denial.certificate != certificate)
+        && let Err(error) = files::remove(&path)
+    {
+        tracing::warn!(error = chain(&error), "cannot delete the record of an earlier removal");
+    }
+    if let Some(denial) = stored.filter(holds) {
         return Ok(VerifyMembershipResponse { denied_by: denial.by });
     }
     let denied = if is_listed { ask_all(node, &conf).await? } else { Some((node.name.to_string(), version)) };

@@ -35,7 +35,7 @@ use crate::{
 /// Separates this node from its cluster.
 ///
 /// # Errors
-/// FAILED_PRECONDITION with `NOT_IN_CLUSTER`, `JOIN_UNDER_WAY`, `HA_GUESTS`, `DISKS_SHARED` or `STORAGES_UNREADABLE`, before any
+/// FAILED_PRECONDITION with `NOT_IN_CLUSTER`, `JOIN_UNDER_WAY`, `HA_GUESTS`, `QUORUM_WOULD_BE_LOST`, `DISKS_SHARED` or `STORAGES_UNREADABLE`, before any
 /// change. After any other error the call must be repeated.
 pub async fn separate(node: &LocalNode, request: &SeparateNodeRequest) -> Result<SeparateNodeResponse> {
     let what = "cannot separate this node";
@@ -73,8 +73,12 @@ async fn plan_separation(
     }
     ha::check(node, &mut checks).await?;
     let mut warnings = storages::check(node, request.force, &mut checks).await?;
+    let votes = node.daemons.quorum_status().await;
+    if let (Ok(votes), false) = (&votes, request.force) {
+        ha::check_quorum(node, votes, &mut checks).await?;
+    }
     checks.finish(what)?;
-    match node.daemons.quorum_status().await {
+    match votes {
         Ok(votes) => warnings.extend(lost_quorum(&votes)),
         Err(_) => warnings.push(
             "quorumd does not respond: check that the other nodes keep quorum without this one".to_owned(),

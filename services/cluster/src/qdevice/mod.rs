@@ -19,7 +19,9 @@ use quorate_proto::{
         SetUpQdeviceRequest, SetUpQdeviceResponse, qdevice_service_server::QdeviceService,
         set_up_qdevice_request::Certificates,
     },
-    quorum::v1::{GetStatusRequest, quorum_node::State, quorum_service_client::QuorumServiceClient},
+    quorum::v1::{
+        GetStatusRequest, QuorumStatus, quorum_node::State, quorum_service_client::QuorumServiceClient,
+    },
 };
 use serde::{Deserialize, Serialize};
 use tonic::{Request, Response, Status};
@@ -28,6 +30,7 @@ use self::credentials::{Credentials, Key};
 use crate::{
     error::{Error, Result},
     procedure::{CONF_LOCK, ConfWrite, Context, Procedure, Runner, Store, pack},
+    quorum_guard,
 };
 
 /// The cluster's private key. It is in the config store, so any node can complete the setup.
@@ -64,10 +67,14 @@ impl Qdevice {
         file.map(|file| Key::from_pem(&file.text()).map_err(Error::invalid_parameters)).transpose()
     }
 
+    async fn votes(&self) -> Result<QuorumStatus> {
+        let response = self.quorum.clone().get_status(deadline(GetStatusRequest {}, DEADLINE)).await?;
+        Ok(response.into_inner().status.unwrap_or_default())
+    }
+
     /// An offline node would keep counting votes without the device.
     async fn require_all_online(&self) -> Result<()> {
-        let response = self.quorum.clone().get_status(deadline(GetStatusRequest {}, DEADLINE)).await?;
-        let nodes = response.into_inner().status.unwrap_or_default().nodes;
+        let nodes = self.votes().await?.nodes;
         let offline: Vec<String> =
             nodes.into_iter().filter(|node| node.state() != State::Member).map(|node| node.name).collect();
         if offline.is_empty() {
@@ -176,6 +183,9 @@ impl QdeviceService for Qdevice {
         let current = self.store.conf().await?;
         let edit::Edited { text, config_version, .. } =
             edit::remove(current.tree, &current.conf).map_err(Error::invalid_parameters)?;
+        let mut next = current.conf.clone();
+        next.quorum.device = None;
+        quorum_guard::check("cannot remove the QDevice", &self.votes().await?, &current.conf, &next)?;
         if request.get_ref().dry_run {
             return Ok(Response::new(RemoveQdeviceResponse { config_version }));
         }

@@ -1,9 +1,11 @@
 //! HA guests block a separation: the cluster would treat this node as failed and start them elsewhere while they still run here.
 
+use quorate_client::quorum;
 use quorate_formats::{
     ha::resources::{PATH, Resources},
     paths::guest_config,
 };
+use quorate_proto::quorum::v1::QuorumStatus;
 use quorate_types::Reason;
 
 use crate::{LocalNode, checks::Checks, error::Result};
@@ -21,6 +23,21 @@ pub(super) async fn check(node: &LocalNode, checks: &mut Checks) -> Result<()> {
             found.join(", ")
         );
         checks.fail(Reason::HaGuests, found.len(), why);
+    }
+    Ok(())
+}
+
+/// Checks that the HA guests of the other nodes do not depend on this node's vote.
+pub(super) async fn check_quorum(node: &LocalNode, votes: &QuorumStatus, checks: &mut Checks) -> Result<()> {
+    let Some(loss) = quorum::loss_without(votes, &[node.name.as_str()]) else { return Ok(()) };
+    let file = node.store.get(PATH).await?;
+    let total = file.and_then(|file| Resources::parse(&file.text()).ok()).map_or(0, |it| it.all().len());
+    if total > guests(node, &mut Checks::default()).await?.len() {
+        let why = format!(
+            "{loss}, and fence its HA guests; first run 'pvecm delnode {} --force' on another member, or disarm HA and use --force",
+            node.name
+        );
+        checks.fail(Reason::QuorumWouldBeLost, &node.name, why);
     }
     Ok(())
 }
