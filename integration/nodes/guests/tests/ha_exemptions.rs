@@ -379,6 +379,7 @@ async fn a_vm_that_started_without_image_locks_is_exempt_once_its_storage_requir
     }
     let lab = Lab::cluster(1).await;
     let node = lab.node(1);
+    fs::create_dir_all(node.root().as_path().join("var/lib/vz")).unwrap();
     cli::put(node, "storage.cfg", &format!("{SHARED}\timage-locking 0\n")).await;
     let qemu = protect(node).await;
     let is_covered = async || lease(node).exempt.is_empty().then_some(()).ok_or("it is exempt");

@@ -14,6 +14,7 @@ use quorate_formats::{
         local_lease::{LEASE_MAX, Verdict},
         resources,
     },
+    paths::STORAGE_CFG,
 };
 use quorate_types::Vmid;
 use tokio_util::sync::CancellationToken;
@@ -43,9 +44,11 @@ pub(crate) async fn supervise_guards(guests: Arc<Guests>, shutdown: Cancellation
         if guests.vmids_with_process().is_empty() {
             continue;
         }
-        let mut storages = None;
+        let mut storages_version = None;
         let read = async {
-            storages = guests.storages.storage_config().await.ok();
+            if parsed.0.is_some() {
+                storages_version = guests.store.get(STORAGE_CFG).await?.map(|file| file.version);
+            }
             Ok::<_, Error>((guests.store.get(resources::PATH).await?, super::ignores_all(&guests).await?))
         };
         // If the files cannot be read, no guard is removed, and dead ones are still replaced.
@@ -83,7 +86,7 @@ pub(crate) async fn supervise_guards(guests: Arc<Guests>, shutdown: Cancellation
                 lease = super::local_lease(&guests);
             }
         }
-        examiner.check(&guests, storages.as_ref());
+        examiner.check(&guests, storages_version);
     }
 }
 

@@ -10,7 +10,6 @@ use quorate_formats::guest::{
     references::{self, Target},
     runtime::RuntimeFiles,
 };
-use quorate_formats::storage::StorageConfig;
 use quorate_open_images::{FileSystem, OpenFiles, is_exiting};
 use quorate_types::Vmid;
 use rustix::process::Pid;
@@ -25,7 +24,9 @@ const FILE: &str = "guard.risks";
 const OPEN_RISK_FILE: &str = "guard.open-risk";
 const UNLOCKED: &str = "was opened without a lock, as under 'image-locking 0' (restart or migrate the VM)";
 /// Interval between examinations of a VM, until their result is final.
-const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval between checks whether a paused VM runs again.
+const PAUSED_INTERVAL: Duration = Duration::from_secs(1);
 
 /// For each volume or path that is at risk, the cause.
 pub(crate) type Risks = BTreeMap<String, String>;
@@ -80,23 +81,18 @@ pub(crate) async fn admit<'a>(
     Ok(admission)
 }
 
-/// Examines each VM when it gets its first guard, and again when `image-locking` changes on any storage.
+/// Examines each VM when it gets its first guard, and again when storage.cfg changes, which holds `image-locking`.
 #[derive(Default)]
 pub(super) struct Examiner {
-    /// The storages with `image-locking 0`.
-    accepted: Vec<String>,
+    storages_version: Option<u64>,
     examinations: BTreeMap<Vmid, (Pid, AbortOnDropHandle<()>)>,
 }
 
 impl Examiner {
-    /// `storages` is `None` if storage.cfg cannot be read.
-    pub(super) fn check(&mut self, guests: &Arc<Guests>, storages: Option<&StorageConfig>) {
-        if let Some(storages) = storages {
-            let accepted = storages.all().iter().filter(|it| it.flag("image-locking", true) == Ok(false));
-            let accepted: Vec<String> = accepted.map(|it| it.name.clone()).collect();
-            if accepted != self.accepted {
-                *self = Self { accepted, ..Self::default() };
-            }
+    /// `storages_version` is that of storage.cfg, if it was read.
+    pub(super) fn check(&mut self, guests: &Arc<Guests>, storages_version: Option<u64>) {
+        if storages_version.is_some() && storages_version != self.storages_version {
+            *self = Self { storages_version, ..Self::default() };
         }
         let mut earlier = std::mem::take(&mut self.examinations);
         for vmid in guests.vmids_with_process() {
@@ -115,7 +111,8 @@ async fn examine_running(guests: Arc<Guests>, vmid: Vmid, qemu: Pid) {
     let directory = guests.guest_run_dir(vmid);
     while guarded_qemu(&guests, vmid) == Some(qemu) {
         // A migration and a suspension release the locks.
-        let is_running = guests.vm(vmid).is_some_and(|vm| vm.status() == "running");
+        let runs = || guests.vm(vmid).is_some_and(|vm| vm.status() == "running" && !vm.qmp.is_held());
+        let is_running = runs();
         let examination = async {
             let open = match is_running {
                 true => OpenFiles::of(qemu, &directory).map_err(Error::file(&directory))?,
@@ -127,11 +124,10 @@ async fn examine_running(guests: Arc<Guests>, vmid: Vmid, qemu: Pid) {
             match examination.await {
                 // The record of an exiting QEMU applies until its files are closed.
                 Ok(_) if is_exiting(qemu) => return,
+                Ok(_) if is_running && !runs() => {}
                 Ok(risks) => {
-                    if (is_running || !risks.is_empty()) && record(&guests, vmid, &risks) {
-                        guests.notify_changed(vmid);
-                    }
-                    if is_running && !risks.values().any(|cause| cause.ends_with(UNLOCKED)) {
+                    let is_stored = (is_running || !risks.is_empty()) && record(&guests, vmid, &risks);
+                    if is_running && is_stored && !risks.values().any(|cause| cause.ends_with(UNLOCKED)) {
                         return;
                     }
                     has_result = true;
@@ -144,11 +140,11 @@ async fn examine_running(guests: Arc<Guests>, vmid: Vmid, qemu: Pid) {
                 }
             }
         }
-        tokio::time::sleep(RETRY_INTERVAL).await;
+        tokio::time::sleep(if is_running { RETRY_INTERVAL } else { PAUSED_INTERVAL }).await;
     }
 }
 
-/// Keeps the result of [`examine`] for as long as the VM runs, and returns whether it has changed.
+/// Keeps the result of [`examine`] for as long as the VM runs, and returns whether it is stored.
 pub(crate) fn record(guests: &Guests, vmid: Vmid, risks: &Risks) -> bool {
     let text: String =
         risks.iter().flat_map(|(disk, cause)| [cause.as_str(), "\t", disk.as_str(), "\n"]).collect();
@@ -158,8 +154,12 @@ pub(crate) fn record(guests: &Guests, vmid: Vmid, risks: &Risks) -> bool {
     let staged = path.with_extension("new-risks");
     if has_changed && let Err(error) = fs::write(&staged, text).and_then(|()| fs::rename(&staged, &path)) {
         tracing::warn!(vmid = vmid.get(), %error, "cannot record which disks have no lock between hosts");
+        return false;
     }
-    has_changed
+    if has_changed {
+        guests.notify_changed(vmid);
+    }
+    true
 }
 
 /// Why the writes of a VM under HA could arrive after a takeover. `config` is empty while it is on another node.
