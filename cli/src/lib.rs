@@ -24,7 +24,7 @@
 //! - `pvecm/`: one module per command; the probe engine of `netcheck` is the crate in `cli/netcheck`
 //! - `qm/`, `pct/`, `pveam.rs`: VMs, containers and their templates
 //! - `pvenode.rs`: tasks
-//! - `pvereport.rs`: the support report
+//! - `pvereport.rs`, `pveversion.rs`: the support report; the versions
 //! - `pvesh/`: the routes of the REST API
 //! - `pvesm/`: storages, their content, and backup jobs
 //! - `pveum/`: users, API tokens and permissions
@@ -57,6 +57,7 @@ pub mod pvereport;
 pub mod pvesh;
 pub mod pvesm;
 pub mod pveum;
+pub mod pveversion;
 pub mod qm;
 pub mod time;
 mod usage;

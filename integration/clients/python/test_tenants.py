@@ -4,6 +4,7 @@ import http.client
 import json
 import ssl
 import unittest
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from urllib.parse import urlencode
 
@@ -105,6 +106,15 @@ class Tenants(unittest.TestCase):
         self.call("dev DELETE qemu/111?destroy-unreferenced-disks=1")
         self.assertIn(volume, self.root("pvesm list local"))
         self.call(f"ops DELETE {STORAGE}/content/{volume}")
+
+    def test_of_concurrent_attachments_of_one_volume_only_one_succeeds(self):
+        volume = self.call(f"ops POST {STORAGE}/content", vmid=9998, filename="vm-9998-pvc-1.raw", size=1024)
+        vmids = range(112, 116)
+        for vmid in vmids:
+            self.call("dev POST qemu", vmid=vmid, pool="dev")
+        with ThreadPoolExecutor(len(vmids)) as pool:
+            list(pool.map(lambda vmid: self.call(f"ops PUT qemu/{vmid}/config", "^$|used by", scsi1=volume), vmids))
+        self.assertEqual(sum(volume in self.root(f"qm config {vmid}") for vmid in vmids), 1)
 
     def test_a_restore_and_a_destruction_stay_on_the_users_storages(self):
         for vmid, storage, error in ((120, "local", "^$"), (121, "other", "/storage/other")):

@@ -15,10 +15,12 @@
 //! | `nft.rs`, `namespace.rs` | calls of `nft`; whether this node may change the kernel's rules |
 //! | `rejected.rs`, `gate.rs` | finds the rules that nft rejects; whether a guest may start |
 //! | `findings.rs` | outdated rules, for `pvecm doctor` |
+//! | `editor.rs` | reads and edits the files for the API |
 //! | `state.rs` | persistent state |
 //! | `grpc.rs`, `error.rs`, `metrics.rs` | the gRPC service, its errors, the metrics |
 
 pub mod driver;
+mod editor;
 mod error;
 mod facts;
 mod files;

@@ -12,6 +12,7 @@
 //! | [`access`] | the management of users, API tokens and permissions |
 //! | [`auth`] | authentication, users and sessions |
 //! | [`authz`] | what each method requires of its caller |
+//! | `realms` | the clients of PAM, LDAP and OpenID Connect |
 //! | `tasks` | the task service |
 //! | [`pki`] | the certificates of the TLS port |
 //! | [`web`] | the web UI's files, gRPC-Web and origin checks |
@@ -29,6 +30,7 @@ pub mod metrics;
 pub mod node;
 pub mod pki;
 pub mod proxy;
+mod realms;
 mod tasks;
 pub mod web;
 
@@ -88,7 +90,7 @@ pub struct Gateway {
 
 /// Entry point of the `gatewayd` program.
 pub fn main() -> std::process::ExitCode {
-    quorate_daemon::daemon_main(NAME, run)
+    realms::worker::main().unwrap_or_else(|| quorate_daemon::daemon_main(NAME, run))
 }
 
 /// Builds and runs the daemon until its shutdown.
@@ -204,7 +206,7 @@ fn proxy(daemon: &Daemon, node: &Arc<LocalNode>) -> Proxy {
     let health = NodeHealth::new(node.daemons.clone(), daemon.shutdown.clone());
     let peers = Peers::new(node.clone(), members.clone());
     let tasks = tasks::Tasks::new(daemon, node.clone(), members.clone(), peers.clone());
-    let logins = Arc::new(Logins::new(node.clone(), members, sessions));
+    let logins = Arc::new(Logins::new(daemon, node.clone(), members, sessions));
     Proxy::new(
         authenticator,
         logins.clone(),

@@ -171,6 +171,19 @@ pub(crate) enum Error {
     /// A backup of a one-time job failed. Clients of the REST API compare this text.
     #[error("job errors")]
     JobErrors,
+    /// The hook script of a backup failed.
+    #[error("the hook script {} failed in phase {phase}: {reason}", script.display())]
+    HookFailed {
+        /// Its path.
+        script: PathBuf,
+        /// The phase.
+        phase: &'static str,
+        /// The cause.
+        reason: String,
+    },
+    /// An archive could not be sent or received.
+    #[error("the archive stream failed: {0}")]
+    StreamFailed(String),
     /// A guest was destroyed, but not all of its volumes were deleted.
     #[error("guest {vmid} was removed, but some of its volumes were not deleted: {}", reasons.join("; "))]
     VolumesLeft {
@@ -300,6 +313,9 @@ impl From<ReadError> for Error {
 
 /// What to do about a config lock that its operation has left behind.
 fn lock_remedy(vmid: u32, lock: &str) -> String {
+    if lock == crate::ops::disk::mount::LOCK {
+        return format!("'pct unmount {vmid}' ends it");
+    }
     if lock == quorate_formats::guest::config::ROLLBACK_LOCK {
         return "if it has failed, the disks may be partly reverted; repeat the rollback".to_owned();
     }
@@ -418,6 +434,10 @@ impl Error {
             Self::JobExists(id) => (AlreadyExists, Reason::JobExists, vec![("job", id.clone())]),
             Self::JobUnknown(id) => (NotFound, Reason::JobUnknown, vec![("job", id.clone())]),
             Self::JobInvalid { id, .. } => (InvalidArgument, Reason::JobInvalid, vec![("job", id.clone())]),
+            Self::HookFailed { phase, .. } => {
+                (Aborted, Reason::HookFailed, vec![("phase", (*phase).to_owned())])
+            }
+            Self::StreamFailed(_) => (Aborted, Reason::TransferFailed, vec![]),
             Self::JobErrors => (Aborted, Reason::JobErrors, vec![]),
             Self::VolumesLeft { vmid: id, .. } => (FailedPrecondition, Reason::VolumesLeft, vec![vmid(id)]),
             Self::Template(id) => (FailedPrecondition, Reason::GuestIsTemplate, vec![vmid(id)]),

@@ -46,7 +46,8 @@ use guestd_host::run_dir;
 use quorate_daemon::{Daemon, Failure, Health, Server, Tasks};
 use quorate_proto::{
     guest::v1::{
-        backup_job_service_server::BackupJobServiceServer, backup_service_server::BackupServiceServer,
+        archive_service_server::ArchiveServiceServer, backup_job_service_server::BackupJobServiceServer,
+        backup_service_server::BackupServiceServer, catalog_service_server::CatalogServiceServer,
         console_service_server::ConsoleServiceServer, container_service_server::ContainerServiceServer,
         content_service_server::ContentServiceServer, guest_service_server::GuestServiceServer,
         hold_service_server::HoldServiceServer,
@@ -79,11 +80,13 @@ use crate::{
 pub const NAME: &str = "guestd";
 
 /// Its services, by their full names.
-const SERVICES: [&str; 12] = [
+const SERVICES: [&str; 14] = [
     "quorate.system.v1.SystemService",
     "quorate.usage.v1.UsageService",
+    "quorate.guest.v1.ArchiveService",
     "quorate.guest.v1.BackupJobService",
     "quorate.guest.v1.BackupService",
+    "quorate.guest.v1.CatalogService",
     "quorate.guest.v1.ConsoleService",
     "quorate.guest.v1.ContainerService",
     "quorate.guest.v1.ContentService",
@@ -115,11 +118,13 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     let monitor = usage::monitor(&guests);
     let (recorder, methods) = (&guests.recorder, Arc::new(LongMethods(guests.clone())));
     let guest = grpc::guest::Service { guests: guests.clone(), shutdown: ended.clone() };
+    let archive = grpc::archive::Service(guests.clone());
     let backup = grpc::backup::Service { guests: guests.clone() };
     let container = grpc::container::Service { guests: guests.clone(), shutdown: ended.clone() };
     let migration = grpc::migration::Service { guests: guests.clone() };
     let storage = grpc::storage::Service { guests: guests.clone() };
     let storage_config = grpc::storage_config::Service { guests: guests.clone() };
+    let catalog = grpc::catalog::Service { contents: guests.contents.clone() };
     let content = grpc::content::Service { guests: guests.clone() };
     let jobs = grpc::jobs::Service { guests: guests.clone() };
     let console = grpc::console::Service { guests: guests.clone(), shutdown: ended.clone() };
@@ -136,6 +141,8 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
         .service(recorder.wrap(methods.clone(), ContentServiceServer::new(content)))
         .service(recorder.wrap(methods.clone(), BackupJobServiceServer::new(jobs)))
         .service(recorder.wrap(methods.clone(), ConsoleServiceServer::new(console)))
+        .service(recorder.wrap(methods.clone(), CatalogServiceServer::new(catalog)))
+        .service(recorder.wrap(methods.clone(), ArchiveServiceServer::new(archive)))
         .service(SystemServiceServer::new(system))
         .service(HoldServiceServer::new(hold::Service(guests.clone())))
         .service(UsageServiceServer::new(guestd_usage::Service::new(monitor.clone(), ended.clone())))

@@ -2,6 +2,7 @@
 
 mod backup;
 mod backup_jobs;
+mod catalog;
 mod cloud_image;
 mod cloud_init;
 mod commands;
@@ -26,6 +27,7 @@ mod ha_lease;
 mod ha_rules;
 mod ha_suspension;
 mod hardware;
+mod host_access;
 mod host_limits;
 mod host_shutdown;
 mod hot_plug;
@@ -53,4 +55,5 @@ mod strays;
 mod tasks;
 mod usage;
 mod volumes;
+mod vzdump;
 mod watching;

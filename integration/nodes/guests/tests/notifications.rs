@@ -198,7 +198,7 @@ async fn backups_are_reported(node: &Node, http: &Http) {
     let request = |start: &str| {
         requests.iter().find(|it| it.body.starts_with(start)).unwrap_or_else(|| panic!("{requests:#?}"))
     };
-    assert!(request("error:Backup on hp1 failed").body.contains("the backup of guest 999 failed"));
+    assert!(request("error:Backup on hp1 failed").body.contains("ERROR: Backup of VM 999 failed"));
     let plain = request("info:Backup job 'plain' on hp1 succeeded");
     assert_eq!((&*plain.headers["x-job"], plain.body.matches("local:backup/").count()), ("plain", 2));
     assert_eq!(

@@ -140,7 +140,7 @@ async fn tasks_survive_clients_and_daemons_and_are_managed_from_another_node() {
     let backup = orphaned_backup(first, second).await;
     first.kill(Some("guestd")).await.unwrap();
     run_refused(second, "pvenode", &["task", "log", "-f", &backup], "TASK_INTERRUPTED").await;
-    log_has(second, &backup, "starting backup of VM 100").await;
+    log_has(second, &backup, "INFO: Starting Backup of VM 100 (qemu)").await;
     is_unlocked(first).await;
 
     // A migration that is requested on its target: cancelled, then interrupted.

@@ -27,12 +27,12 @@ const MESSAGE_MAX: usize = 600;
 
 /// The outbound HTTP client, restricted to HTTPS.
 #[derive(Clone)]
-pub(super) struct Transport(clusterd_http::Client);
+pub(super) struct Transport(quorate_http::Client);
 
 impl Transport {
     pub(super) async fn new(node: &LocalNode) -> Result<Self> {
         let text = node.store.get(DATACENTER_CFG).await?.map(|file| file.text()).unwrap_or_default();
-        let client = clusterd_http::Client::new(DatacenterConfig::parse(&text).get("http_proxy"));
+        let client = quorate_http::Client::new(DatacenterConfig::parse(&text).get("http_proxy"));
         client.map(Self).map_err(|error| failed(error.to_string()))
     }
 

@@ -57,11 +57,12 @@ impl Reporter<'_> {
             let own: BTreeSet<u32> = guests.iter().filter(|it| it.node == name).map(|it| it.vmid).collect();
             let definitions = store.get(JOBS_CFG).await?.and_then(|file| jobs::parse(&file.content).ok());
             // The first line of a repeated key applies.
-            let settings: BTreeMap<String, Settings> = definitions
+            let mut settings: BTreeMap<String, Settings> = definitions
                 .into_iter()
                 .flatten()
                 .map(|job| (job.id, job.settings.into_iter().rev().collect()))
                 .collect();
+            super::add_defaults(self.node, settings.values_mut().collect()).await;
             for report in results::of_jobs(name, &self.records, &own, &settings, &reported) {
                 if let Some(message) = report.message {
                     super::send(self.node, message).await;

@@ -16,10 +16,30 @@ mod tasks;
 
 use std::sync::Arc;
 
-use events_core::{Message, Severity};
+use events_core::{Message, Severity, results::Settings};
+use quorate_formats::{
+    jobs::{DEFAULTS_FILE, NOTIFICATION_KEYS},
+    syntax::key_value,
+};
 use quorate_proto::cluster::v1::{NotificationSeverity, SendNotificationRequest};
 
 use crate::{LocalNode, diagnostics::Monitor};
+
+/// Completes the notification settings of backups from `/etc/vzdump.conf`, whose faults guestd reports.
+async fn add_defaults(node: &LocalNode, backups: Vec<&mut Settings>) {
+    if backups.is_empty() {
+        return;
+    }
+    let file = tokio::fs::read(node.root.as_path().join(DEFAULTS_FILE)).await.unwrap_or_default();
+    let text = String::from_utf8_lossy(&file);
+    for settings in backups {
+        for key in NOTIFICATION_KEYS {
+            if let Some(value) = key_value::get(&text, key) {
+                settings.entry(key.to_owned()).or_insert_with(|| value.to_owned());
+            }
+        }
+    }
+}
 
 /// Sends this node's notifications until the shutdown.
 pub(crate) async fn run(node: Arc<LocalNode>, monitor: Monitor) {

@@ -52,6 +52,9 @@ pub(super) async fn run(node: &LocalNode) {
         });
         let Ok(scanned) = scan.await else { return };
         index = scanned;
+        let backups = index.pending.values_mut().filter(|task| task.kind == "vzdump");
+        let backups = backups.map(|task| &mut task.settings).collect();
+        super::add_defaults(node, backups).await;
         for report in results::of_tasks(node.name.as_str(), index.pending.values(), clock::now()) {
             if let Some(message) = report.message {
                 super::send(node, message).await;

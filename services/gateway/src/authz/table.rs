@@ -3,9 +3,10 @@
 use std::{collections::HashMap, sync::LazyLock};
 
 use quorate_formats::access::Privilege::{
-    DatastoreAudit, MappingAudit, MappingModify, MappingUse, SysAccessNetwork, SysAudit, SysConsole,
-    SysModify, SysPowerMgmt, SysSyslog, VmAllocate, VmAudit, VmBackup, VmConfigCloudinit, VmConfigDisk,
-    VmConfigOptions, VmConsole, VmMigrate, VmPowerMgmt, VmSnapshot, VmSnapshotRollback,
+    DatastoreAllocateTemplate, DatastoreAudit, MappingAudit, MappingModify, MappingUse, SysAccessNetwork,
+    SysAudit, SysConsole, SysModify, SysPowerMgmt, SysSyslog, VmAllocate, VmAudit, VmBackup,
+    VmConfigCloudinit, VmConfigDisk, VmConfigOptions, VmConsole, VmMigrate, VmPowerMgmt, VmSnapshot,
+    VmSnapshotRollback,
 };
 use quorate_formats::paths::STORAGE_CFG;
 use quorate_proto::{
@@ -67,6 +68,18 @@ fn access() -> Services {
                 each("CreateLoginLink", || only(Local)),
                 each("ListUsers", || open(Read, ACCOUNTS)),
                 each("EndSessions SetUser DeleteUser", || open(Manage, ACCOUNTS)),
+            ],
+        ),
+        service(
+            "quorate.access.v1.RealmService",
+            [
+                each("BeginOpenIdLogin FinishOpenIdLogin", || only(Public)),
+                each("GetRealm", || {
+                    open(Read, "for the settings, `Realm.Allocate` or `Sys.Audit` on the realm")
+                }),
+                each("CreateRealm UpdateRealm DeleteRealm SyncRealm", || {
+                    open(Manage, "[depends on the realm](realms.md#who-may-manage-a-realm)")
+                }),
             ],
         ),
         service("quorate.access.v1.TicketService", [each("CreateTicket ListRealms", || only(Public))]),
@@ -303,6 +316,20 @@ fn membership() -> Services {
                 each("Validate", || {
                     by(Read, READ, |r: firewall::ValidateRequest, needs| files::read(&r.path, needs))
                 }),
+                each("GetRules", || {
+                    by(Read, READ, |r: firewall::GetRulesRequest, needs| files::read(&r.path, needs))
+                }),
+                each("EditRules", || {
+                    const EDIT: &str = "[write access](security.md#files) to the path";
+                    by(Manage, EDIT, |r: firewall::EditRulesRequest, needs| {
+                        use firewall::edit::Operation::CreateSection;
+                        files::write(&r.path, needs);
+                        if r.edits.iter().any(|it| !it.fields.is_empty() || it.operation() == CreateSection) {
+                            needs.room();
+                        }
+                    })
+                }),
+                each("ListSecurityGroups", || open(Read, NONE)),
                 each("CheckGuest Start Stop", || only(Local)),
             ],
         ),
@@ -317,7 +344,10 @@ fn config_store() -> Services {
             "quorate.config.v1.ConfigService",
             [vec![
                 ("Get", by(Read, READ, |r: config::GetRequest, needs| files::read(&r.path, needs))),
-                ("Put", by(Manage, WRITE, |r: config::PutRequest, needs| files::write(&r.path, needs))),
+                (
+                    "Put",
+                    by(Manage, WRITE, |r: config::PutRequest, needs| files::put(&r.path, &r.content, needs)),
+                ),
                 ("Mkdir", by(Manage, WRITE, |r: config::MkdirRequest, needs| files::write(&r.path, needs))),
                 ("Delete", by(Manage, WRITE, |r: config::DeleteRequest, needs| files::write(&r.path, needs))),
                 ("Touch", by(Manage, WRITE, |r: config::TouchRequest, needs| files::write(&r.path, needs))),
@@ -375,8 +405,8 @@ fn guest_services() -> Services {
     const BACKUP: &str =
         "`VM.Backup` on each guest; `Datastore.AllocateSpace`; `Datastore.Allocate` for `prune_backups`";
     const DISK: &str = "`VM.Config.Disk` on the guest; `Datastore.AllocateSpace`";
-    const DESTROY: &str = "`VM.Allocate` on the guest; for `unreferenced_disks`, `Datastore.AllocateSpace` on every \
-                           storage for guests";
+    const DESTROY: &str =
+        "`VM.Allocate` on the guest; `unreferenced_disks` covers storages with `Datastore.AllocateSpace`";
     const RESOURCES: &str = "all nodes, and the guests, storages, pools and node usage that it may audit";
     const POWER: &str = "`VM.PowerMgmt` on the guest";
     const POWER_ALL: &str = "`VM.PowerMgmt` on each guest";
@@ -467,9 +497,11 @@ fn guest_services() -> Services {
                     ("GetMobility", guest(Read, &[VmMigrate])),
                 ],
                 each("GetConfig GetStatus ListSnapshots ListCloudInitKeys", audit_guest),
-                each("CreateSnapshot DeleteSnapshot", || guest(Manage, &[VmSnapshot])),
-                // A dump has the hash of the password.
-                each("DumpCloudInit UpdateCloudInit", || guest(Manage, &[VmConfigCloudinit])),
+                each("CreateSnapshot", || by(Manage, "`VM.Snapshot` on the guest", guests::snapshot)),
+                each("DeleteSnapshot", || guest(Manage, &[VmSnapshot])),
+                // guestd hides the password by the name of the caller, which does not show that a session is read-only.
+                each("DumpCloudInit", || guest(Manage, &[VmAudit, VmConfigCloudinit])),
+                each("UpdateCloudInit", || guest(Manage, &[VmConfigCloudinit])),
                 each("Console", || guest(Manage, &[VmConsole])),
                 each("GetCommandLine Monitor RescanVolumes", || only(Root)),
             ],
@@ -495,6 +527,18 @@ fn guest_services() -> Services {
             ]],
         ),
         service(
+            "quorate.guest.v1.ArchiveService",
+            [
+                each("DumpGuest RestoreStream", || only(Root)),
+                each("GetArchiveConfig", || by(Manage, ARCHIVES, volumes::archive_config)),
+                each("PlanPrune", || {
+                    by(Read, "any `Datastore.*` privilege on the storage", volumes::plan_prune)
+                        .showing(VOLUMES, filters::marked_archives)
+                }),
+                each("PruneArchives", || by(Manage, ARCHIVES, volumes::prune)),
+            ],
+        ),
+        service(
             "quorate.guest.v1.BackupJobService",
             [
                 each("ListBackupJobs", audit),
@@ -514,6 +558,11 @@ fn guest_services() -> Services {
             [vec![
                 // Root in a privileged container is root on the host.
                 ("Attach", only(Root)),
+                ("MountContainer", only(Root)),
+                ("UnmountContainer", only(Root)),
+                ("ListFileSystems", only(Root)),
+                ("TrimFileSystems", only(Root)),
+                ("CheckFileSystem", only(Root)),
                 ("RestoreContainer", by(Manage, RESTORE, guests::restore_container)),
                 ("CloneContainer", by(Manage, CLONE, guests::clone_container)),
                 ("ListTemplates", storage(Read, USE_STORAGE)),
@@ -531,6 +580,19 @@ fn guest_services() -> Services {
             "quorate.system.v1.SystemService",
             [
                 each("ListServices ListDisks GetSmart", audit_node),
+                each("GetTime GetDns GetHosts", audit_node),
+                each("SetTimeZone", || node(Manage, &[SysModify])),
+                // A caller that redirects the name of a file server supplies hookscripts and receives guests' data.
+                each("SetDns SetHosts", || only(Root)),
+                each("ReadFirewallLog", || {
+                    const LOG: &str = "`VM.Console` on the guest; without one, `Sys.Syslog` on the node";
+                    by(Read, LOG, |r: quorate_proto::system::v1::ReadFirewallLogRequest, needs| {
+                        match r.vmid {
+                            0 => needs.on(format!("/nodes/{}", needs.node), &[SysSyslog]),
+                            vmid => needs.guest(vmid, &[VmConsole]),
+                        }
+                    })
+                }),
                 each("ReadJournal", || node(Read, &[SysSyslog])),
                 each("ListPackageUpdates", || node(Read, &[SysAudit, SysModify])),
                 each("GetReport", || {
@@ -562,6 +624,8 @@ fn guest_services() -> Services {
     ]
 }
 
+const ARCHIVES: &str =
+    "`Datastore.Allocate` on the storage, or `Datastore.AllocateSpace` with `VM.Backup` on the guest";
 const VOLUMES: &str = "the [volumes](security.md#volumes) that it may see";
 
 fn storages() -> Services {
@@ -569,7 +633,8 @@ fn storages() -> Services {
     const VOLUME: &str = "[the volume's](security.md#volumes)";
     const ALLOCATE: &str =
         "`Datastore.AllocateSpace` on the storage; `VM.Config.Disk` on the guest, or `Datastore.Allocate`";
-    const UPLOAD: &str = "`Datastore.AllocateTemplate` on the storage";
+    const UPLOAD: &str =
+        "`Datastore.AllocateTemplate` on the storage; for a snippet also `Datastore.Allocate`";
     const DOWNLOAD: &str = "`Datastore.AllocateTemplate` on the storage; `Sys.AccessNetwork` on the node";
     let define =
         |rule| by(rule, "`Datastore.Allocate` on `/storage`", |(), needs| files::write(STORAGE_CFG, needs));
@@ -603,6 +668,14 @@ fn storages() -> Services {
             ],
         ),
         service(
+            "quorate.guest.v1.CatalogService",
+            [vec![
+                ("ListCatalog", open(Read, NONE)),
+                ("UpdateCatalog", node(Manage, &[SysAccessNetwork])),
+                ("DownloadImage", storage(Manage, &[DatastoreAllocateTemplate])),
+            ]],
+        ),
+        service(
             "quorate.guest.v1.ContentService",
             [vec![
                 ("ListContent", storage(Read, USE_STORAGE).showing(VOLUMES, filters::contents)),
@@ -615,6 +688,12 @@ fn storages() -> Services {
                 ("UploadContent", by(Manage, UPLOAD, volumes::upload).or_root_password()),
                 // The node reaches networks that the caller may not.
                 ("DownloadContent", by(Manage, DOWNLOAD, volumes::download).or_root_password()),
+                (
+                    "UpdateContent",
+                    by(Manage, VOLUME, |r: api::UpdateContentRequest, needs| {
+                        volumes::archive(&r.volume_id, needs)
+                    }),
+                ),
                 ("QueryUrl", node(Manage, &[SysAccessNetwork])),
                 ("DeleteContent", by(Manage, VOLUME, volumes::delete).or_root_password()),
             ]],

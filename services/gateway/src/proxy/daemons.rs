@@ -96,10 +96,12 @@ pub fn daemon_of(service: &str) -> Option<&'static str> {
         }
         "quorate.firewall.v1.FirewallService" => Some("filterd"),
         "quorate.guest.v1.GuestService"
+        | "quorate.guest.v1.ArchiveService"
         | "quorate.guest.v1.BackupService"
         | "quorate.guest.v1.BackupJobService"
         | "quorate.guest.v1.ConsoleService"
         | "quorate.guest.v1.ContainerService"
+        | "quorate.guest.v1.CatalogService"
         | "quorate.guest.v1.ContentService"
         | "quorate.guest.v1.HoldService"
         | "quorate.system.v1.SystemService"

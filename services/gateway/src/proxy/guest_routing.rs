@@ -99,9 +99,11 @@ async fn owner_of(daemons: &Daemons, vmid: u32) -> Option<NodeName> {
 /// Whether the first field of a method's request is the VMID of an existing guest.
 fn targets_existing_guest(service: &str, method: &str) -> bool {
     match service {
+        "quorate.guest.v1.ArchiveService" => method == "DumpGuest",
         "quorate.guest.v1.ConsoleService" => true,
         "quorate.guest.v1.ContainerService" => {
-            matches!(method, "Attach" | "CloneContainer" | "ListInterfaces")
+            matches!(method, "ListFileSystems" | "TrimFileSystems" | "CheckFileSystem")
+                || matches!(method, "Attach" | "CloneContainer" | "ListInterfaces")
         }
         "quorate.guest.v1.GuestService" => !matches!(method, "List" | "Create" | "StartAll" | "StopAll"),
         "quorate.guest.v1.BackupService" => {

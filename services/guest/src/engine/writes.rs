@@ -204,7 +204,12 @@ pub(super) async fn write(
         if !attached.is_empty() {
             deletions = journal.deletions().await?;
             transaction.append(check_new_references(guests, vmid, config, &attached).await?);
-            transaction.check(DELETIONS, deletions);
+            if crate::ops::disk::borrowed::check_exclusive(guests, vmid, &attached).await? {
+                // A concurrent attachment then repeats its checks.
+                transaction.put(DELETIONS, operation.id().to_owned(), Some(deletions));
+            } else {
+                transaction.check(DELETIONS, deletions);
+            }
         }
         match transact(guests, operation, next.clone(), transaction, permissions).await {
             Ok(()) => break,

@@ -13,9 +13,9 @@ use super::ResponseStream;
 use crate::{
     checks::access::Access,
     error::Error,
-    jobs::one_time::check_notification,
+    jobs::{one_time::check_notification, single},
     ops::{
-        backup::{self, archives},
+        backup::archives,
         clone,
         disk::{import::import_disk, move_disk::move_disk},
         restore,
@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// Events that a slow reader may be behind; it misses further ones, but never the end.
-const CHANNEL_CAPACITY: usize = 256;
+pub(super) const CHANNEL_CAPACITY: usize = 256;
 
 /// Serves archives.
 pub(crate) struct Service {
@@ -72,15 +72,15 @@ impl BackupService for Service {
         &self,
         request: Request<api::BackupRequest>,
     ) -> Result<Response<Self::BackupStream>, Status> {
-        Access::of(&request).check_backup(request.get_ref())?;
+        let access = Access::of(&request);
+        access.check_backup(request.get_ref())?;
         check_notification(&request.get_ref().notification)?;
         let (guests, request) = (self.guests.clone(), request.into_inner());
-        let vmid = vmid(request.vmid)?;
+        vmid(request.vmid)?;
         let event = |event| api::BackupResponse { event: Some(event), archive: None };
         Ok(stream_task(event, move |progress| {
             Box::pin(async move {
-                let mut task = Task::begin(&guests, vmid, progress)?;
-                let archive = backup::run::backup(&guests, &mut task, &request).await?;
+                let archive = single::run(&guests, &request, access, progress).await?;
                 Ok(api::BackupResponse { event: None, archive: Some(archive) })
             })
         }))

@@ -16,6 +16,7 @@ use crate::{
     ops::{
         clone::clone_container,
         console::{self, container::container_interfaces},
+        disk::{file_systems, mount},
         restore,
     },
     registry::Guests,
@@ -87,6 +88,41 @@ impl ContainerService for Service {
                 Ok(api::RestoreContainerResponse { event: None, vmid: request.vmid })
             })
         }))
+    }
+
+    async fn mount_container(
+        &self,
+        request: Request<api::MountContainerRequest>,
+    ) -> Result<Response<api::MountContainerResponse>, Status> {
+        super::run_to_completion(mount::mount(self.guests.clone(), request.into_inner())).await
+    }
+
+    async fn unmount_container(
+        &self,
+        request: Request<api::UnmountContainerRequest>,
+    ) -> Result<Response<api::UnmountContainerResponse>, Status> {
+        super::run_to_completion(mount::unmount(self.guests.clone(), request.into_inner())).await
+    }
+
+    async fn list_file_systems(
+        &self,
+        request: Request<api::ListFileSystemsRequest>,
+    ) -> Result<Response<api::ListFileSystemsResponse>, Status> {
+        super::run_to_completion(file_systems::list(self.guests.clone(), request.into_inner())).await
+    }
+
+    async fn trim_file_systems(
+        &self,
+        request: Request<api::TrimFileSystemsRequest>,
+    ) -> Result<Response<api::TrimFileSystemsResponse>, Status> {
+        super::run_to_completion(file_systems::trim(self.guests.clone(), request.into_inner())).await
+    }
+
+    async fn check_file_system(
+        &self,
+        request: Request<api::CheckFileSystemRequest>,
+    ) -> Result<Response<api::CheckFileSystemResponse>, Status> {
+        super::run_to_completion(file_systems::check(self.guests.clone(), request.into_inner())).await
     }
 
     async fn list_interfaces(

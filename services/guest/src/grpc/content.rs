@@ -49,7 +49,7 @@ impl ContentService for Service {
     ) -> Result<Response<api::UploadContentResponse>, Status> {
         let (guests, access, messages) = (self.guests.clone(), Access::of(&request), request.into_inner());
         run_to_completion(async move {
-            Ok(upload(&guests.contents, messages, &|kind| access.check_file(kind)).await?)
+            Ok(upload(&guests.contents, messages, &|id| access.check_file(id)).await?)
         })
         .await
     }
@@ -75,7 +75,7 @@ impl ContentService for Service {
             let ended = download(
                 &guests.contents,
                 request,
-                &|kind| access.check_file(kind),
+                &|id| access.check_file(id),
                 &report,
                 quorate_task::cancellation().cancelled_owned(),
             )
@@ -91,6 +91,14 @@ impl ContentService for Service {
         request: Request<api::QueryUrlRequest>,
     ) -> Result<Response<api::QueryUrlResponse>, Status> {
         Ok(Response::new(query(&self.guests.contents, request.get_ref()).await?))
+    }
+
+    async fn update_content(
+        &self,
+        request: Request<api::UpdateContentRequest>,
+    ) -> Result<Response<api::UpdateContentResponse>, Status> {
+        self.guests.contents.update_backup(request.into_inner()).await?;
+        Ok(Response::new(api::UpdateContentResponse {}))
     }
 
     async fn delete_content(
@@ -146,10 +154,8 @@ mod tests {
             with(NewFile { content: content.into(), filename: filename.into(), ..file.clone() })
         };
         let send = async |message, access: Access| {
-            upload(&guests.contents, futures_util::stream::iter([Ok(message)]), &|kind| {
-                access.check_file(kind)
-            })
-            .await
+            upload(&guests.contents, futures_util::stream::iter([Ok(message)]), &|id| access.check_file(id))
+                .await
         };
 
         for (message, reason) in [
@@ -177,11 +183,20 @@ mod tests {
         assert!(matches!(send(whole.clone(), Access::Full).await, Err(VolumeError::VolumeExists(_))));
         free::delete_content(&guests, "local:iso/a.iso", false, Access::Session).await.unwrap();
 
-        for (content, filename) in [("snippets", "a.py"), ("vztmpl", "a.tar")] {
-            let stored = send(named(content, filename), Access::Full).await.unwrap().content.unwrap();
-            let denied = free::delete_content(&guests, &stored.volume_id, false, Access::Session).await;
-            assert!(matches!(denied, Err(Error::OperatorOnly(_))), "{content}");
-            free::delete_content(&guests, &stored.volume_id, false, Access::Full).await.unwrap();
+        for (content, filename, access) in
+            [("snippets", "a.yml", Access::Session), ("vztmpl", "a.tar", Access::Full)]
+        {
+            let stored = send(named(content, filename), access).await.unwrap().content.unwrap();
+            free::delete_content(&guests, &stored.volume_id, false, Access::Session).await.unwrap();
         }
+        let script = send(named("snippets", "a.py"), Access::Full).await.unwrap().content.unwrap();
+        let denied = free::delete_content(&guests, &script.volume_id, false, Access::Session).await;
+        assert!(matches!(denied, Err(Error::OperatorOnly(_))));
+        free::delete_content(&guests, &script.volume_id, false, Access::Full).await.unwrap();
+        let executable = NewFile { executable: true, ..named("snippets", "a.yml").file.unwrap() };
+        assert!(matches!(
+            send(with(executable), Access::Session).await,
+            Err(VolumeError::InvalidField { .. })
+        ));
     }
 }

@@ -142,8 +142,10 @@ impl GuestService for Service {
         configure::change::drop_repeated_mounts(&guests, vmid, &mut request.entries).await?;
         access.check_set(&guests, &request).await?;
         let abandoned = quorate_task::cancellation();
-        run_to_completion(async move { configure::set_config(&guests, vmid, request, &abandoned).await })
-            .await
+        run_to_completion(async move {
+            crate::ops::disk::borrowed::set_config_releasing(&guests, access, vmid, request, &abandoned).await
+        })
+        .await
     }
 
     async fn start(
@@ -360,6 +362,8 @@ impl GuestService for Service {
         let vmid = vmid(request.get_ref().vmid)?;
         let mut config = self.guests.load_vm_config(vmid).await?.config;
         apply_pending(&mut config);
+        let caller = quorate_daemon::caller::of(&request);
+        crate::checks::privileges::hide_cloud_init_secrets(&self.guests, &caller, vmid, &mut config).await?;
         let data = cloud_init_data(&self.guests, vmid, &config).await?;
         Ok(Response::new(api::DumpCloudInitResponse {
             user_data: data.user.into(),

@@ -56,7 +56,7 @@ impl BackupJobService for Service {
         let event = |event| api::RunBackupJobResponse { event: Some(event), archives: Vec::new() };
         Ok(stream_task(event, move |progress| {
             Box::pin(async move {
-                let archives = one_time::run(&guests, request, progress).await?;
+                let archives = one_time::run(&guests, request, access, progress).await?;
                 Ok(api::RunBackupJobResponse { event: None, archives })
             })
         }))

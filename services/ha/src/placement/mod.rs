@@ -197,7 +197,8 @@ impl PlacementService for Service {
         let (request, view) = (request.into_inner(), self.models.fresh().await?);
         let required = view.inputs.inventory.datacenter().requires_failover_capacity();
         let mut response = if request.summary_only && request.node.is_empty() {
-            self.summary(view, SUMMARY_AGE_MAX).await?
+            let age_max = if request.cached { monitor::AGE_MAX } else { SUMMARY_AGE_MAX };
+            self.summary(view, age_max).await?
         } else {
             compute(move || answers::capacity(&failover_model(&view), &request)).await?
         };

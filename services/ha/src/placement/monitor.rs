@@ -14,7 +14,7 @@ use super::Service;
 /// The interval at which the inputs are checked for changes.
 const INTERVAL: Duration = Duration::from_secs(5);
 /// How old an answer may get while only measurements change.
-const AGE_MAX: Duration = Duration::from_secs(60);
+pub(super) const AGE_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct NodeLabel {

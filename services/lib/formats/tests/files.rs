@@ -28,7 +28,7 @@ fn each_file_is_checked_against_its_own_table() {
             "rejected arch, ignored vmstatestorage",
         ),
         ("virtual-guest/cpu-models.conf", "cpu-model: a\n\tflags avx\n", "rejected cpu-model:a"),
-        ("nodes/a/lxc/101.conf", "hostname: a\ndev0: /dev/null\n", "rejected dev0"),
+        ("nodes/a/lxc/101.conf", "hostname: a\ndev0: /etc/shadow\n", "rejected dev0"),
         ("datacenter.cfg", "migration: secure\nmax_workers: 4\n", "ignored max_workers"),
         ("storage.cfg", "iscsi: san\n\tportal a\n\nlvm: thick\n\tvgname pve\n", "rejected iscsi:san"),
         ("jobs.cfg", "\u{feff}vzdump: daily\r\n\tall 1\r\n", "rejected vzdump:daily"),
@@ -39,7 +39,7 @@ fn each_file_is_checked_against_its_own_table() {
         ("user.cfg", "user:a@pve:1:0:::::\npool:a:::\npool:b:::\ntoken:a@pve!b:0:1::\n", ""),
         (
             "domains.cfg",
-            "ldap: a\n\tport 1\n\npve: pve\n\ttfa type=oath\n",
+            "ldap: a\n\tport x\n\npve: pve\n\ttfa type=yubico\n",
             "ignored ldap:a, rejected pve:pve",
         ),
         ("priv/shadow.cfg", "a:H:\nnonsense\n", "ignored line 2"),

@@ -57,7 +57,7 @@ fn read_as_everything(file: &str) {
         (DATACENTER.check_lines(file), Limits::parse(bytes), Lease::parse(bytes), LocalLease::parse(file));
     let _ = (file.parse::<Cidr>(), GuestPath::parse(file), groups::nodes(file), property::size(file));
     let _ = (shadow::with_hash(file, "a", None), shadow::hash_of(file, "a"), shadow::check(file));
-    let _ = (tfa::users_with_factor(bytes), domains::requires_factor(bytes));
+    let _ = (tfa::users_with_factor(bytes), domains::requires_factor(bytes, "pve"));
     let _ = (text::percent_decode(file), version::too_old(file, file));
 }
 

@@ -57,7 +57,9 @@ fn settings_that_change_isolation_durability_firmware_or_devices_are_rejected() 
     }
     for line in [
         "mp0: local:100/a.raw,mp=/data,idmap=passthrough",
-        "dev0: /dev/ttyUSB0",
+        "dev0: /dev/../etc/shadow",
+        "dev0: /dev/a b",
+        "dev0: /dev/null,mode=4755",
         "net0: name=eth0,tag=4095",
         "rootfs: local:100/a.raw,mountoptions=noatime;bind",
         "unprivileged: y",

@@ -59,7 +59,9 @@ impl Report {
         let mailto: Vec<String> = text::list(setting("mailto")).map(str::to_owned).collect();
         let is_wanted = setting("mailnotification") != "failure" || message.severity == Severity::Error;
         let mailto = match (setting("notification-mode"), mailto.is_empty()) {
-            ("legacy-sendmail", true) => None,
+            ("legacy-sendmail", true) | ("none", _) => None,
+            // guestd sets this for the task that only ends a job's hook script.
+            _ if setting("only-failure") == "1" && message.severity != Severity::Error => None,
             ("notification-system", _) | (_, true) => Some(Vec::new()),
             (_, false) => is_wanted.then_some(mailto),
         };

@@ -2,9 +2,9 @@
 
 use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine as _};
 use bytes::Bytes;
-use clusterd_http::{Client, Error, is_valid_url};
 use http::{HeaderName, Request, Uri, header};
 use quorate_formats::syntax::{property, section::Section};
+use quorate_http::{Client, Error, is_valid_url};
 
 use super::Failure;
 use crate::{

@@ -41,6 +41,7 @@ const TITLES = new Map(
     stopall: "Shut down all guests",
     imgcopy: "Upload a file",
     download: "Download $",
+    prunebackups: "Prune the backups on $",
     imgdel: "Delete a volume on $",
     hastart: "HA request: start $",
     hastop: "HA request: stop $",

@@ -47,14 +47,7 @@ pub(crate) async fn destroy(
     if loaded.config.flag("protection") {
         return Err(Error::Protected(vmid.get()));
     }
-    let mut volumes = BTreeSet::new();
-    for reference in references::all(&loaded.config).into_iter().filter(|one| one.owner() == Some(vmid)) {
-        let Target::Volume(volume) = &reference.target else {
-            let remedy = "delete that volume yourself, and remove its line from the configuration";
-            return Err(guests.storages.unsupported(&reference, remedy).await.into());
-        };
-        volumes.insert(volume.without_base());
-    }
+    let mut volumes = own_volumes(guests, vmid, &loaded.config).await?;
     let named: Vec<VolumeId> = volumes.iter().cloned().collect();
     volumes.extend(templates::with_renamed(guests, &loaded.config, named).await);
     if unreferenced {
@@ -91,20 +84,38 @@ pub(crate) async fn destroy(
     if reasons.is_empty() { Ok(freed) } else { Err(Error::VolumesLeft { vmid: vmid.get(), reasons }) }
 }
 
-/// Stops a guest that is about to be destroyed, unless its protection, HA or a storage tool would prevent that.
+async fn own_volumes(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Result<BTreeSet<VolumeId>, Error> {
+    let mut volumes = BTreeSet::new();
+    for reference in references::all(config).into_iter().filter(|one| one.owner() == Some(vmid)) {
+        let Target::Volume(volume) = &reference.target else {
+            let remedy = "delete that volume yourself, and remove its line from the configuration";
+            return Err(guests.storages.unsupported(&reference, remedy).await.into());
+        };
+        volumes.insert(volume.without_base());
+    }
+    Ok(volumes)
+}
+
+/// Stops a guest that is about to be destroyed, unless its protection, HA, its volumes or a storage tool would prevent that.
 pub(crate) async fn stop_for_destroy(
     guests: &Guests,
     vmid: Vmid,
     skip_lock: bool,
     purge: bool,
 ) -> Result<(), Error> {
-    if guests.load_latest_config(vmid).await?.config.flag("protection") {
+    let config = guests.load_latest_config(vmid).await?.config;
+    if config.flag("protection") {
         return Err(Error::Protected(vmid.get()));
     }
     if !purge {
         check_not_ha_resource(guests, vmid).await?;
     }
     guests.orphans.wait_briefly(vmid).await?;
+    // The checks of `check_removable` that hold for open volumes.
+    let volumes = Vec::from_iter(own_volumes(guests, vmid, &config).await?);
+    let users = guests.volumes.users_of(&volumes).await?;
+    volumes.iter().try_for_each(|volume| users.check(volume, Some(vmid)))?;
+    guests.volumes.check_no_overlays(&volumes).await?;
     match life_cycle::stop(guests, vmid, skip_lock, false).await {
         Err(Error::HaManaged(_)) if purge => {
             stop_through_ha(guests, vmid, Duration::ZERO, true, skip_lock).await

@@ -2,7 +2,7 @@
 //!
 //! The gateway requires `Datastore.Allocate` on the storage and `VM.Config.Disk` on that VMID.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use quorate_daemon::telemetry::chain;
 use quorate_formats::{
@@ -54,6 +54,25 @@ pub(crate) async fn obstacle(
         return Ok(Some(format!("a guest uses volume '{volume}' by its path")));
     }
     Ok(users.check(volume, Some(vmid)).err().map(|error| chain(&error)))
+}
+
+/// Repeats at the commit that no other guest uses a volume that a user borrows, and returns whether there is such a volume.
+pub(crate) async fn check_exclusive(
+    guests: &Guests,
+    vmid: Vmid,
+    attached: &BTreeSet<VolumeId>,
+) -> Result<bool, Error> {
+    let borrowed: Vec<VolumeId> =
+        attached.iter().filter(|it| it.owner() != Some(vmid) && !it.is_base()).cloned().collect();
+    // Root may share a disk between VMs.
+    if borrowed.is_empty() || quorate_task::user() == "root@pam" {
+        return Ok(false);
+    }
+    let users = guests.volumes.users_of(&borrowed).await?;
+    for volume in &borrowed {
+        users.check(volume, Some(vmid))?;
+    }
+    Ok(true)
 }
 
 /// Changes a configuration. A borrowed volume that the storage's administrator detaches through a login is released instead of

@@ -329,6 +329,12 @@ impl Round<'_> {
     pub(super) fn reassign(&mut self, sid: Sid, resource: &Resource, service: &mut Service, target: String) {
         let Some(preconditions) = self.stopped_preconditions(sid) else { return };
         let (from, to) = (config_path(&service.node, sid), config_path(&target, sid));
+        // Neither a stop nor fencing ends a `pct mount`.
+        if self.cluster.inputs.inventory.guest(sid.vmid()).is_some_and(|guest| guest.lock == Some("mounted"))
+        {
+            service.reason = format!("it is mounted on '{}'; run 'pct unmount' there", service.node);
+            return;
+        }
         let text = without_lock(self.files.text(&from));
         let expected = self.files.version(&from);
         // Besides the preconditions: the put and the rename below, the manager's status, and the check of the maintenance file.

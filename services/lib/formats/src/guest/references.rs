@@ -387,9 +387,10 @@ mod tests {
 
     #[test]
     fn renaming_reaches_every_reference_and_changes_nothing_else() {
-        let mut config = parse(EVERY_KIND);
+        let with_invalid = EVERY_KIND.replace("iso/a b.iso", "iso/../a.iso");
+        let mut config = parse(&with_invalid);
         rename(&mut config, |volume| format!("fast:{}", volume.name()).parse().ok());
-        let expected = EVERY_KIND.replace("local:", "fast:").replace("fast:iso", "local:iso");
+        let expected = with_invalid.replace("local:", "fast:").replace("fast:iso", "local:iso");
         assert_eq!(config.to_string(), expected);
     }
 

@@ -151,7 +151,7 @@ impl Schema {
     }
 
     /// The known key that is at most one typo away, in any case.
-    fn likely_key(&self, written: &str) -> Option<&'static str> {
+    pub(crate) fn likely_key(&self, written: &str) -> Option<&'static str> {
         let written = written.to_ascii_lowercase();
         let mut keys = self.rows.iter().flat_map(|row| row.patterns()).map(|(key, _)| key);
         keys.find(|key| text::is_near(key, &written))

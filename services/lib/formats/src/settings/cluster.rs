@@ -109,6 +109,18 @@ pub static STORAGE: SectionSchema = SectionSchema {
     ]),
 };
 
+const TAGS: super::Values =
+    Form("tags such as prod;web", |list| crate::syntax::text::list(list).all(crate::guest::tags::is_tag));
+
+static USER_TAG_ACCESS: Schema = strict(&[
+    implemented(
+        "user-allow",
+        OneOf("free existing list none"),
+        "the tags that users without Sys.Modify on / can add and remove; the default is free",
+    ),
+    implemented("user-allow-list", TAGS, "the tags that list and existing allow"),
+]);
+
 static BWLIMIT: Schema = lenient(&[
     implemented("migration default", Decimal, "KiB/s for migrations"),
     ignored("clone move restore", Any, "only migrations are throttled"),
@@ -135,10 +147,17 @@ pub static DATACENTER: Schema = lenient(&[
     ignored("max_workers", Any, "it does not limit parallel tasks"),
     options("next-id", None, &NEXT_ID),
     implemented("http_proxy", Any, "the proxy for downloads, notifications and ACME"),
+    implemented("catalog_mirror", Any, "a URL that replaces the servers of pveam; not a key of Proxmox VE"),
+    implemented(
+        "template_servers",
+        Any,
+        "URLs below which users may download container templates; not a key of Proxmox VE",
+    ),
     implemented("email_from", Any, "the default sender of sendmail targets"),
     ignored("notify", Any, "the matchers of notifications.cfg select what is sent"),
     ignored("u2f webauthn", Any, "these second factors are not available"),
-    ignored("user-tag-access registered-tags", Any, "every administrator can set every tag"),
+    options("user-tag-access", None, &USER_TAG_ACCESS),
+    implemented("registered-tags", TAGS, "adding or removing one needs Sys.Modify on /"),
     ignored("keyboard language console tag-style consent-text location", Any, "the web UI does not use it"),
 ]);
 
@@ -291,6 +310,8 @@ const fn data(paths: &'static str, note: &'static str) -> DataFile {
 pub static DATA: &[DataFile] = &[
     data("priv/shadow.cfg", "password hashes; an invalid or repeated line draws a warning"),
     data("priv/acme/ACCOUNT priv/acme/plugins.cfg", "ACME accounts and plugins; an order validates them"),
+    data("priv/realm/REALM.pw", "a realm's bind password or client secret"),
+    data("mapping/directory.cfg", "the directories for virtiofsN; a start validates its entry"),
     data("priv/token.cfg", "secrets of API tokens, for the VerifyToken call only"),
     data("priv/authorized_keys priv/known_hosts", "SSH keys; their options are kept for sshd and ssh"),
     data(
@@ -336,11 +357,7 @@ const fn unread(path: &'static str, support: Support, note: &'static str) -> Unr
 pub static UNREAD: &[UnreadFile] = &[
     unread("vzdump.cron", Support::Rejected, "these backup jobs never run; define them in jobs.cfg"),
     unread("replication.cfg", Support::Rejected, "no volume is replicated"),
-    unread(
-        "vzdump.conf",
-        Support::Ignored,
-        "vzdump takes its options from the command line and jobs.cfg only",
-    ),
+    unread("vzdump.conf", Support::Ignored, "the defaults of backups are in /etc/vzdump.conf of each node"),
     unread("ha/fence.cfg", Support::Ignored, "a node fences itself; fence devices are not used"),
     unread("status.cfg", Support::Ignored, "no metrics are sent to these servers"),
     unread("sdn/zones.cfg", Support::Ignored, "no SDN zones are created, and no bridges for sdn/vnets.cfg"),

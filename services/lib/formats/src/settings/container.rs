@@ -98,7 +98,7 @@ pub static CONTAINER: Schema = Schema {
             .applies(AtOnce)
             .parser(parse::only_removable),
         options("mp[256]", Some("volume"), &MOUNT_POINT).set_by(User, DISKS).parser(parse::mount),
-        rejected("dev[256]", Any, "the container would not get the host's device").set_by(Root, OPTIONS),
+        options("dev[256]", Some("path"), &DEVICE).set_by(Host, OPTIONS).parser(parse::device),
         options("net[32]", None, &NIC).set_by(User, NETWORK).parser(parse::interface),
         implemented(
             "nameserver",
@@ -125,43 +125,45 @@ pub static CONTAINER: Schema = Schema {
         implemented("cmode", OneOf("tty console shell"), "what pct console connects to")
             .set_by(User, OPTIONS)
             .default("tty"),
-        implemented("entrypoint", OneOf("/sbin/init"), "the default").set_by(Root, OPTIONS),
+        implemented("entrypoint", OneOf("/sbin/init"), "the default").set_by(User, OPTIONS),
         rejected("entrypoint", Other, "the container would run /sbin/init instead"),
         ignored("env", Any, "the variables are not set; use lxc.environment lines").set_by(Root, OPTIONS),
-        ignored("debug", True, "LXC always writes a debug log").set_by(Root, OPTIONS),
+        ignored("debug", True, "LXC always writes a debug log").set_by(User, OPTIONS),
         implemented("debug", False, "the default"),
     ],
 };
 
 static FEATURES: Schema = strict(&[
     implemented("nesting", Boolean, "AppArmor allows nested containers").open(User),
-    implemented("keyctl", Boolean, "allows keyctl() in an unprivileged container"),
-    implemented("fuse", Boolean, "provides /dev/fuse, and AppArmor allows FUSE mounts"),
+    implemented("keyctl fuse force_rw_sys mknod", False, "the default").open(User),
+    implemented("keyctl", True, "allows keyctl() in an unprivileged container"),
+    implemented("fuse", True, "provides /dev/fuse, and AppArmor allows FUSE mounts"),
     implemented(
         "mount",
         Form("file system types such as nfs;cifs", keys::is_file_system_list),
         "AppArmor allows these mounts",
     ),
-    implemented("force_rw_sys", Boolean, "/sys is writable in an unprivileged container"),
-    implemented("mknod", False, "the default"),
-    ignored("mknod", True, "an unprivileged container cannot create device nodes"),
+    implemented("force_rw_sys", True, "/sys is writable in an unprivileged container"),
+    implemented("mknod", True, "an unprivileged container can create nodes such as /dev/null"),
 ]);
 
 static ROOTFS: Schema = strict(&[
     implemented("volume", Any, "a raw volume, or STORAGE:GIB at creation").open(User),
     implemented("size", Any, "the size of the volume that a restore allocates").open(User),
     implemented("ro", Boolean, "read-only").open(User),
-    implemented("shared", Boolean, "migration does not copy the volume"),
+    implemented("shared", False, "the default").open(User),
+    implemented("shared", True, "migration does not copy the volume"),
     implemented(
         "mountoptions",
         ListOf("discard lazytime noatime nodev noexec nosuid"),
         "options of the mount",
-    ),
-    implemented("acl", True, "the default of ext4"),
-    ignored("acl", False, "ACLs stay enabled"),
-    implemented("quota replicate", False, "off"),
-    ignored("quota", True, "there are no user quotas inside the container"),
-    ignored("replicate", True, "there is no storage replication"),
+    )
+    .open(User),
+    implemented("acl", True, "the default of ext4").open(User),
+    ignored("acl", False, "ACLs stay enabled").open(User),
+    implemented("quota replicate", False, "off").open(User),
+    ignored("quota", True, "there are no user quotas inside the container").open(User),
+    ignored("replicate", True, "there is no storage replication").open(User),
     rejected("idmap", Any, "files would have other owners"),
 ]);
 
@@ -177,19 +179,20 @@ static MOUNT_POINT: Schema = strict(&[
     implemented("backup", Boolean, "backups include the volume; never a directory or device of the host")
         .open(User),
     implemented("ro", Boolean, "read-only").open(User),
-    implemented("shared", Boolean, "all nodes have it, so a migration does not copy it"),
+    implemented("shared", False, "the default").open(User),
+    implemented("shared", True, "all nodes have it, so a migration does not copy it"),
     implemented(
         "mountoptions",
         ListOf("discard lazytime noatime nodev noexec nosuid"),
         "options of the mount",
     )
     .open(User),
-    implemented("acl", True, "the default of ext4"),
-    ignored("acl", False, "ACLs stay enabled"),
-    implemented("quota replicate keepattrs", False, "off"),
-    ignored("quota", True, "there are no user quotas inside the container"),
-    ignored("replicate", True, "there is no storage replication"),
-    ignored("keepattrs", True, "a new volume belongs to the container's root"),
+    implemented("acl", True, "the default of ext4").open(User),
+    ignored("acl", False, "ACLs stay enabled").open(User),
+    implemented("quota replicate keepattrs", False, "off").open(User),
+    ignored("quota", True, "there are no user quotas inside the container").open(User),
+    ignored("replicate", True, "there is no storage replication").open(User),
+    ignored("keepattrs", True, "a new volume belongs to the container's root").open(User),
     rejected("idmap", Any, "files would have other owners"),
 ]);
 
@@ -212,5 +215,21 @@ static NIC: Schema = strict(&[
         "host-managed",
         Boolean,
         "LXC sets static addresses, and no file is written; the host runs no DHCP client",
+    )
+    .open(User),
+]);
+
+static DEVICE: Schema = strict(&[
+    implemented(
+        "path",
+        Form("a path below /dev", parse::is_device_path),
+        "the host's device, and its path in the container",
     ),
+    implemented(
+        "mode",
+        Form("000 to 0777", |text| u32::from_str_radix(text, 8).is_ok_and(|mode| mode <= 0o777)),
+        "the permissions of the node; the default is 0660",
+    ),
+    implemented("uid gid", Integer, "its owner in the container; the default is root"),
+    implemented("deny-write", Boolean, "the container cannot open it for writing"),
 ]);

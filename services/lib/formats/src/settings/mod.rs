@@ -39,7 +39,7 @@ mod summary;
 mod vm;
 mod vm_options;
 
-pub use access::{DOMAINS, SECOND_FACTORS, TFA, USERS};
+pub use access::{DOMAINS, REALM_SYNC, SECOND_FACTORS, TFA, USERS};
 pub use check::{FINDINGS_MAX, Finding, KEYS_MAX, OPTIONS_MAX, excerpt};
 pub use cluster::{DATA, DATACENTER, HA_GROUPS, HA_RESOURCES, HA_RULES, LIMITS, STORAGE, UNREAD};
 pub use container::CONTAINER;

@@ -130,3 +130,24 @@ pub(crate) fn dns_name(_: &str, value: &str) -> Result<(), String> {
     }
     Err(format!("invalid DNS name '{value}'; expected dot-separated labels of letters, digits and '-'"))
 }
+
+/// Blanks and backslashes have a meaning in LXC's mount entries.
+pub(super) fn is_device_path(path: &str) -> bool {
+    let is_name = |name: &str| {
+        !matches!(name, "" | "." | "..") && name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'\\')
+    };
+    path.len() <= 255 && path.strip_prefix("/dev/").is_some_and(|rest| rest.split('/').all(is_name))
+}
+
+fn has_option(value: &str, name: &str) -> Result<(), String> {
+    let options = Properties::parse(value, Some(name)).map_err(|why| why.to_string())?;
+    options.get(name).map(drop).ok_or_else(|| format!("the option '{name}' is missing"))
+}
+
+pub(super) fn device(_: &str, value: &str) -> Result<(), String> {
+    has_option(value, "path")
+}
+
+pub(super) fn shared_directory(_: &str, value: &str) -> Result<(), String> {
+    has_option(value, "dirid")
+}

@@ -27,7 +27,7 @@ Rejected sections of `ha/resources.cfg` and `ha/rules.cfg` are the finding `HA_C
 
 ## Guests with a rejected setting
 
-Remove the setting with `qm set` or `pct set`, for example `qm set 100 --delete virtiofs0`, or edit the file. Until then:
+Remove the setting with `qm set` or `pct set`, for example `qm set 100 --delete ivshmem`, or edit the file. Until then:
 
 - The guest does not start, whether by command, by `onboot` or by HA. HA gives up after its usual attempts and shows the reason.
 - If it already runs, it keeps running without the setting. It can be migrated and backed up, also in stop mode, and HA restarts

@@ -14,7 +14,7 @@ use super::{
     },
     vm_options::{
         AGENT, AUDIO, BOOT, CICUSTOM, CPU, DRIVE, EFI_DISK, HOST_PCI, IPCONFIG, MACHINE, MEMORY, NAME, NIC,
-        NUMA, RNG, SMBIOS, STARTUP, TPM_STATE, USB, UUID, VGA, WATCHDOG,
+        NUMA, RNG, SMBIOS, STARTUP, TPM_STATE, USB, UUID, VGA, VIRTIOFS, WATCHDOG,
     },
 };
 use crate::guest::values;
@@ -57,12 +57,12 @@ implemented("migrate_downtime", Decimal, "the longest pause of a live migration,
             "maintained by the daemons",
         ).set_by(Daemon, OPTIONS),
         ignored("vmstate", Any, "a hibernated VM boots from its disks; its saved memory is not loaded").set_by(Daemon, OPTIONS),
-        ignored("vmstatestorage", Any, "a snapshot stores memory in the first disk").set_by(Root, DISKS),
+        ignored("vmstatestorage", Any, "a snapshot stores memory in the first disk").set_by(User, DISKS),
         // Firmware and machine
         implemented("bios", OneOf("seabios ovmf"), "BIOS or UEFI").set_by(User, OPTIONS).default("seabios"),
         options("efidisk0", Some("file"), &EFI_DISK).set_by(User, DISKS).parser(parse::state_disk),
         options("tpmstate0", Some("file"), &TPM_STATE).set_by(User, DISKS).parser(parse::state_disk),
-        implemented("arch", OneOf("x86_64"), "the default").set_by(Root, OPTIONS),
+        implemented("arch", OneOf("x86_64"), "the default").set_by(User, OPTIONS),
         rejected("arch", Other, "the VM would get an x86-64 CPU"),
         implemented("acpi", Boolean, "0: the firmware offers no ACPI").set_by(User, HARDWARE).default("1"),
         implemented("kvm", Boolean, "0, or a host without KVM, emulates the CPU").set_by(User, HARDWARE).default("1"),
@@ -73,7 +73,7 @@ implemented("migrate_downtime", Decimal, "the longest pause of a live migration,
         rejected("amd-sev intel-tdx", Any, "the VM's memory would not be encrypted").set_by(Root, OPTIONS),
         // CPU, memory and clock
         implemented("cores sockets", Integer, "the CPU topology").set_by(User, CPUS).default("1").bounds(1, 512, "CPUs"),
-        implemented("smp", Integer, "the older name of sockets").set_by(Root, OPTIONS),
+        implemented("smp", Integer, "the older name of sockets").set_by(User, OPTIONS),
         implemented("vcpus", Range(1, 4096), "the CPUs that are online, at most sockets times cores").set_by(User, CPUS),
         options("cpu", Some("cputype"), &CPU).set_by(User, CPUS),
         implemented(
@@ -98,7 +98,7 @@ implemented("migrate_downtime", Decimal, "the longest pause of a live migration,
         options("numa[8]", None, &NUMA).set_by(User, CPUS),
         implemented("hugepages", OneOf("2 1024 any"), "the size of the host's pages in MiB; needs numa").set_by(Root, RAM),
         implemented("keephugepages", Boolean, "the host keeps the pages after the VM has stopped").set_by(User, RAM).default("0"),
-        implemented("allow-ksm", Boolean, "0: the host does not merge the VM's pages").set_by(Root, OPTIONS).default("1"),
+        implemented("allow-ksm", Boolean, "0: the host does not merge the VM's pages").set_by(User, OPTIONS).default("1"),
         implemented(
             "hotplug",
             Form("0, 1 or a list of network, disk, usb and cloudinit", values::is_hotplug),
@@ -130,7 +130,8 @@ implemented("tdf", Boolean, "corrects the clock's drift; on for Windows").set_by
         options("hostpci[16]", Some("host"), &HOST_PCI).set_by(Host, HARDWARE),
         options("usb[14]", Some("host"), &USB).set_by(Host, HARDWARE),
         rejected("parallel[3]", Any, "the VM would not get the host's parallel port").set_by(Root, OPTIONS),
-        rejected("virtiofs[10] ivshmem", Any, "the VM would not get the shared directory or memory").set_by(Root, OPTIONS),
+        options("virtiofs[10]", Some("dirid"), &VIRTIOFS).set_by(Host, OPTIONS).parser(parse::shared_directory),
+        rejected("ivshmem", Any, "the VM would not get the shared memory").set_by(Root, OPTIONS),
         options("agent", Some("enabled"), &AGENT).set_by(User, OPTIONS),
         implemented("tablet", Boolean, "a USB tablet; on unless vga is qxl or a serial port").set_by(User, HARDWARE),
         implemented("vmgenid", OneOf("0 1"), "no generation ID, or a new one").set_by(User, OPTIONS),
@@ -139,7 +140,7 @@ implemented("tdf", Boolean, "corrects the clock's drift; on for Windows").set_by
         options("rng0", Some("source"), &RNG).set_by(User, HARDWARE),
         options("audio0", None, &AUDIO).set_by(User, HARDWARE),
         implemented("keyboard", NAME, "the keyboard layout of VNC").set_by(User, OPTIONS),
-        ignored("spice_enhancements", Any, "the display is plain VNC").set_by(Root, OPTIONS),
+        ignored("spice_enhancements", Any, "the display is plain VNC").set_by(UserText, OPTIONS),
         // Cloud-init
         implemented(
             "citype",
@@ -152,6 +153,6 @@ implemented("tdf", Boolean, "corrects the clock's drift; on for Windows").set_by
         implemented("ciupgrade", Boolean, "upgrades packages at the first boot").set_by(UserText, CLOUD_INIT).applies(AtOnce).default("1"),
         options("ipconfig[32]", None, &IPCONFIG).set_by(UserText, CLOUD_INIT).applies(AtOnce),
         implemented("nameserver searchdomain", Any, "lists for DNS; each defaults to the node's").set_by(UserText, CLOUD_INIT).applies(AtOnce),
-        options("cicustom", None, &CICUSTOM).set_by(Root, CLOUD_INIT).applies(AtOnce),
+        options("cicustom", None, &CICUSTOM).set_by(User, CLOUD_INIT).applies(AtOnce),
     ],
 };

@@ -23,7 +23,8 @@ pub(super) static CICUSTOM: Schema = strict(&[implemented(
     "user network meta vendor",
     Form("STORAGE:snippets/NAME", |text| crate::guest::volume::snippet(text).is_some()),
     "replaces that file of the cloud-init drive",
-)]);
+)
+.open(UserText)]);
 
 pub(super) static STARTUP: Schema = lenient(&[
     implemented("order", Integer, "position in the start order").open(User),
@@ -65,9 +66,10 @@ pub(super) static MACHINE: Schema = strict(&[
         "the chipset and its version, which may end in +pveN",
     )
     .open(User),
-    implemented("viommu", OneOf("intel virtio"), "an IOMMU in the VM; intel needs q35"),
-    implemented("aw-bits", Range(32, 64), "the address width of that IOMMU"),
-    implemented("enable-s3 enable-s4", Boolean, "sleep states; off by default from version 9.2+pve1"),
+    implemented("viommu", OneOf("intel virtio"), "an IOMMU in the VM; intel needs q35").open(User),
+    implemented("aw-bits", Range(32, 64), "the address width of that IOMMU").open(User),
+    implemented("enable-s3 enable-s4", Boolean, "sleep states; off by default from version 9.2+pve1")
+        .open(User),
 ]);
 
 pub(super) static SMBIOS: Schema = strict(&[
@@ -101,11 +103,11 @@ pub(super) static CPU: Schema = strict(&[
     )
     .open(User),
     implemented("hidden", Boolean, "hides KVM from the VM").open(User),
-    implemented("hv-vendor-id", HV_VENDOR_ID, "the Hyper-V vendor that Windows sees"),
-    implemented("level", Integer, "the highest CPUID leaf"),
-    implemented("phys-bits", OneOf("host"), "the host's physical address width"),
-    implemented("phys-bits guest-phys-bits", Range(32, 64), "the physical address width"),
-    ignored("reported-model", Any, "it applies only to a custom model"),
+    implemented("hv-vendor-id", HV_VENDOR_ID, "the Hyper-V vendor that Windows sees").open(User),
+    implemented("level", Integer, "the highest CPUID leaf").open(User),
+    implemented("phys-bits", OneOf("host"), "the host's physical address width").open(User),
+    implemented("phys-bits guest-phys-bits", Range(32, 64), "the physical address width").open(User),
+    ignored("reported-model", Any, "it applies only to a custom model").open(User),
 ]);
 
 /// `virtual-guest/cpu-models.conf`. A VM whose model has a rejected setting does not start.
@@ -135,9 +137,10 @@ pub(super) static NUMA: Schema = strict(&[
         "hostnodes",
         Form("a list such as 0;4-7", |text| values::numa_members(text).is_some()),
         "the host's nodes that provide its memory",
-    ),
+    )
+    .open(User),
     implemented("memory", Integer, "MiB; the nodes must add up to the VM's memory").open(User),
-    implemented("policy", OneOf("preferred bind interleave"), "required with hostnodes"),
+    implemented("policy", OneOf("preferred bind interleave"), "required with hostnodes").open(User),
 ]);
 
 pub(super) static MEMORY: Schema = strict(&[implemented("current", Integer, "MiB").open(User)]);
@@ -171,9 +174,9 @@ pub(super) static DRIVE: Schema = strict(&[
     implemented("ssd", Boolean, "the VM sees a disk that does not rotate; not on virtio").open(User),
     implemented("detect_zeroes", Boolean, "writes of zeroes are optimized; on by default").open(User),
     implemented("replicate", False, "off").open(User),
-implemented("scsiblock", False, "off"),
+implemented("scsiblock", False, "off").open(User),
     ignored("replicate", True, "there is no storage replication").open(User),
-    ignored("cyls heads secs trans", Any, "QEMU chooses the geometry"),
+    ignored("cyls heads secs trans", Any, "QEMU chooses the geometry").open(User),
     implemented("werror", OneOf("enospc ignore report stop"), "the response to a failed write").open(User),
     implemented("rerror", OneOf("ignore report stop"), "the response to a failed read").open(User),
     implemented("serial", Form("up to 20 URL-encoded bytes", values::is_label::<20>), "the serial number").open(User),
@@ -224,7 +227,7 @@ pub(super) static NIC: Schema = strict(&[
     implemented("mtu", OneOf("1"), "the bridge's MTU, which is the default").open(User),
     implemented("mtu", Range(576, 65_520), "the MTU announced to the VM, at most the bridge's; virtio only")
         .open(User),
-    ignored("host-tunnel", Any, "QEMU's default for tunnel offloads applies"),
+    ignored("host-tunnel", Any, "QEMU's default for tunnel offloads applies").open(User),
 ]);
 
 pub(super) static VGA: Schema = strict(&[
@@ -240,7 +243,7 @@ pub(super) static VGA: Schema = strict(&[
         .open(User),
     implemented("type", OneOf("none serial0 serial1 serial2 serial3"), "no graphics adapter").open(User),
     implemented("memory", Range(4, 512), "MiB").open(User),
-    ignored("clipboard", Any, "VNC has no clipboard"),
+    ignored("clipboard", Any, "VNC has no clipboard").open(User),
 ]);
 
 pub(super) static HOST_PCI: Schema = strict(&[
@@ -307,5 +310,16 @@ pub(super) static AGENT: Schema = lenient(&[
     implemented("freeze-fs freeze-fs-on-backup guest-fsfreeze", Boolean, "0: file systems are not frozen")
         .open(User),
     implemented("fstrim_cloned_disks", False, "the default").open(User),
-    ignored("fstrim_cloned_disks", True, "disks are not trimmed after a migration").open(User),
+    implemented("fstrim_cloned_disks", True, "trims after a live move or migration of disks").open(User),
+]);
+
+pub(super) static VIRTIOFS: Schema = strict(&[
+    implemented(
+        "dirid",
+        Form("a name of up to 36 bytes", |text| text.len() <= 36 && values::is_name(text)),
+        "an entry of mapping/directory.cfg, and the tag that the VM mounts",
+    ),
+    implemented("cache", OneOf("auto always metadata never"), "what the VM caches; the default is auto"),
+    implemented("direct-io", Boolean, "passes O_DIRECT on to the host"),
+    implemented("expose-xattr expose-acl", Boolean, "extended attributes, and with them POSIX ACLs"),
 ]);

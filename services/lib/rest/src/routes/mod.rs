@@ -3,12 +3,15 @@
 mod access;
 mod acme;
 mod backup;
+mod catalog;
 mod certificates;
 mod cluster;
 mod content;
+mod firewall;
 mod guest;
 mod ha;
 mod health;
+mod host;
 mod journal;
 mod nodes;
 mod notifications;
@@ -44,6 +47,9 @@ pub(crate) fn all() -> Vec<Route> {
         system::routes(),
         journal::routes(),
         acme::routes(),
+        catalog::routes(),
+        host::routes(),
+        firewall::routes(),
         // tables
     ];
     tables.into_iter().flatten().collect()

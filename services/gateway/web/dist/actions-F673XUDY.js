@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-VXE5JQAF.js";import"./chunk-BZXWSDXW.js";import"./chunk-BSO24SJV.js";import"./chunk-M4WH6O6W.js";import"./chunk-IOW437MB.js";import"./chunk-EGYI3FZI.js";export{c as NodeActions,b as nodeMenu,a as startMaintenance};

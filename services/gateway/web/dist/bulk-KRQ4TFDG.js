@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-65NHW2HV.js";import"./chunk-HCNMQARZ.js";import"./chunk-BSO24SJV.js";import"./chunk-M4WH6O6W.js";import"./chunk-IOW437MB.js";import"./chunk-EGYI3FZI.js";export{a as BULK,b as BulkActions};

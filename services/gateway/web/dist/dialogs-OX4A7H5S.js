@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-Z5UKTO52.js";import"./chunk-FAJ53PJR.js";import"./chunk-AAXN24QM.js";import"./chunk-PKP4WQCZ.js";import"./chunk-GOHT64CU.js";import"./chunk-BSO24SJV.js";import"./chunk-M4WH6O6W.js";import"./chunk-IOW437MB.js";import"./chunk-EGYI3FZI.js";export{b as RollbackDialog,a as SnapshotDialog};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-RSSV25BP.js";import"./chunk-J3UM6DEM.js";import"./chunk-LFWYUNFX.js";import"./chunk-AOLPWYBD.js";import"./chunk-GOHT64CU.js";import"./chunk-BSO24SJV.js";import"./chunk-M4WH6O6W.js";import"./chunk-IOW437MB.js";import"./chunk-EGYI3FZI.js";export{b as Health,a as HealthCard};

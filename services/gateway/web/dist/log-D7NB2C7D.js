@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-W5U34GXA.js";import"./chunk-LFWYUNFX.js";import"./chunk-HWDJUUJA.js";import"./chunk-ICBA6QJD.js";import"./chunk-HZZILK6L.js";import"./chunk-FAJ53PJR.js";import"./chunk-AAXN24QM.js";import"./chunk-M4WH6O6W.js";import"./chunk-IOW437MB.js";import"./chunk-EGYI3FZI.js";export{b as ClusterLog,a as RecentLog};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-MAXUN6TF.js";import"./chunk-VXE5JQAF.js";import"./chunk-BZXWSDXW.js";import"./chunk-HQBJAVGX.js";import"./chunk-TPKKQYM4.js";import"./chunk-AOLPWYBD.js";import"./chunk-BSO24SJV.js";import"./chunk-M4WH6O6W.js";import"./chunk-IOW437MB.js";import"./chunk-EGYI3FZI.js";export{a as NodeTable,b as Nodes};

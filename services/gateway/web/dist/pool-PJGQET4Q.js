@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-W7VU4RAA.js";import"./chunk-7T666IKH.js";import"./chunk-25Q6YLPS.js";import"./chunk-BSO24SJV.js";import"./chunk-M4WH6O6W.js";import"./chunk-IOW437MB.js";import"./chunk-EGYI3FZI.js";export{a as PoolMembers,b as Pools};

@@ -1,1 +1,0 @@
-import{a}from"./chunk-KRNSGKVK.js";import"./chunk-HWDJUUJA.js";import"./chunk-ICBA6QJD.js";import"./chunk-FAJ53PJR.js";import"./chunk-AAXN24QM.js";import"./chunk-M4WH6O6W.js";import"./chunk-IOW437MB.js";import"./chunk-EGYI3FZI.js";export{a as TaskTable};

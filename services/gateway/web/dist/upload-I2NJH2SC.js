@@ -1,1 +1,0 @@
-import{c as a}from"./chunk-26GW6ZUH.js";import"./chunk-DS3USEPV.js";import"./chunk-TPKKQYM4.js";import"./chunk-TTM7UFWW.js";import"./chunk-HWDJUUJA.js";import"./chunk-ICBA6QJD.js";import"./chunk-FAJ53PJR.js";import"./chunk-AAXN24QM.js";import"./chunk-GOHT64CU.js";import"./chunk-M4WH6O6W.js";import"./chunk-IOW437MB.js";import"./chunk-EGYI3FZI.js";export{a as UploadDialog};
