@@ -56,19 +56,20 @@ pub(super) struct Cli {
     #[arg(long, value_name = "VMIDS", value_parser = parse_vmids)]
     vmid: Vec<Vmids>,
     /// Back up all guests on this node
-    #[arg(long, conflicts_with_all = ["vmids", "vmid"])]
-    all: bool,
+    #[arg(long, value_name = "0|1", num_args = 0..=1, require_equals = true, default_missing_value = "1")]
+    #[arg(value_parser = clap::builder::BoolishValueParser::new(), hide_possible_values = true)]
+    all: Option<bool>,
     /// Back up all guests on this node but these
     #[arg(long, value_name = "VMIDS", value_parser = parse_vmids, conflicts_with_all = ["vmids", "vmid"])]
     exclude: Vec<Vmids>,
     /// Back up the guests of this pool that are on this node
-    #[arg(long, conflicts_with_all = ["vmids", "vmid", "all"])]
+    #[arg(long, conflicts_with_all = ["vmids", "vmid"])]
     pool: Option<String>,
     /// Do nothing unless this is the name of this node
     #[arg(long)]
     node: Option<String>,
     /// Write the archive of one guest to standard output; --timeout limits a stall of its reader [default: 5m]
-    #[arg(long, conflicts_with_all = ["all", "exclude", "pool"])]
+    #[arg(long, conflicts_with_all = ["exclude", "pool"])]
     stdout: bool,
     /// Print only warnings and errors
     #[arg(long)]
@@ -77,6 +78,19 @@ pub(super) struct Cli {
     options: Options,
     #[command(flatten)]
     pub(super) global: Global,
+}
+
+impl Cli {
+    /// Whether the selection starts from all guests of the node.
+    fn selects_from_node(&self) -> Result<bool, Error> {
+        let has_list = !self.vmids.is_empty() || !self.vmid.is_empty();
+        if self.all == Some(true) && (has_list || self.pool.is_some() || self.stdout) {
+            return Err(Error::Parameters(vec![
+                "--all cannot be used with VMIDs, --pool or --stdout".to_owned(),
+            ]));
+        }
+        Ok(!has_list && (self.all != Some(false) || self.pool.is_some()))
+    }
 }
 
 /// The VMIDs in one argument.
@@ -155,7 +169,7 @@ async fn is_node(client: &Client, name: &str) -> Result<bool, Error> {
 async fn select(cli: &Cli, client: &Client) -> Result<Vec<u32>, Error> {
     let (mut vmids, mut skipped) =
         ([cli.vmids.concat(), cli.vmid.concat()].concat(), BTreeSet::from_iter(cli.exclude.concat()));
-    if vmids.is_empty() {
+    if cli.selects_from_node()? {
         let response = client.guests().list(client.request(api::ListRequest {})).await;
         vmids.extend(response.map_err(client.failure())?.into_inner().guests.iter().map(|guest| guest.vmid));
     }
@@ -320,8 +334,13 @@ mod tests {
         for bad in
             ["", " ,", " --all 1 100", " 100 --storage a --dumpdir /b", " 100 --mode fast", " --all --stdout"]
         {
-            assert!(parse(&format!("vzdump{bad}")).is_err(), "{bad}");
+            assert!(
+                !parse(&format!("vzdump{bad}")).is_ok_and(|cli| cli.selects_from_node().is_ok()),
+                "{bad}"
+            );
         }
+        let lines = ["vzdump --exclude 100", "vzdump --all 0 --pool a", "vzdump --all 0 --exclude 100"];
+        assert_eq!(lines.map(|line| parse(line).unwrap().selects_from_node().unwrap()), [true, true, false]);
     }
 
     #[test]

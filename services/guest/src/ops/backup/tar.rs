@@ -48,19 +48,63 @@ pub(crate) struct Exclusions {
 impl Exclusions {
     /// Whether a pattern names this directory, one above it, or the whole content of either.
     pub(crate) fn covers(&self, directory: &str) -> bool {
-        let path = format!("/{directory}/");
+        let path: Vec<char> = format!("/{directory}/").chars().collect();
         self.patterns.iter().any(|pattern| {
-            let named = match pattern.strip_suffix("/?*") {
-                Some(parent) => format!("{parent}/"),
-                None if pattern.ends_with('*') => pattern.trim_end_matches('*').to_owned(),
-                None => format!("{pattern}/"),
-            };
-            if named.starts_with('/') {
-                path.starts_with(&named)
-            } else {
-                path.contains(&format!("/{named}"))
-            }
+            let pattern = pattern.strip_suffix("/?*").unwrap_or(pattern);
+            let root = if pattern.starts_with('/') || pattern.is_empty() { "" } else { "*/" };
+            let lengths = matching_prefixes(&format!("{root}{pattern}"), &path);
+            lengths
+                .into_iter()
+                .any(|length| path.get(length).map_or(pattern.ends_with('*'), |next| *next == '/'))
         })
+    }
+}
+
+/// The lengths of the prefixes of `path` that a shell pattern matches. As in tar, wildcards also match `/`.
+fn matching_prefixes(pattern: &str, path: &[char]) -> Vec<usize> {
+    let pattern: Vec<char> = pattern.chars().collect();
+    let (mut rest, mut lengths) = (&pattern[..], vec![0_usize]);
+    while let (Some(&first), Some(&shortest)) = (rest.first(), lengths.first()) {
+        let width = match rest {
+            ['\\', _, ..] => 2,
+            ['[', ..] => bracket_width(rest).unwrap_or(1),
+            _ => 1,
+        };
+        let (token, behind) = rest.split_at(width);
+        let accepts = |letter: &char| match token {
+            ['?'] => true,
+            // A named class counts as a match, which keeps the volume.
+            ['[', set @ .., ']'] if set.windows(2).any(|pair| pair == ['[', ':']) => true,
+            ['[', '!' | '^', set @ .., ']'] => !is_in_set(set, *letter),
+            ['[', set @ .., ']'] => is_in_set(set, *letter),
+            _ => token.last() == Some(letter),
+        };
+        lengths = match first {
+            '*' => (shortest..=path.len()).collect(),
+            _ => lengths.iter().filter(|at| path.get(**at).is_some_and(accepts)).map(|at| at + 1).collect(),
+        };
+        rest = behind;
+    }
+    lengths
+}
+
+/// The length of the bracket expression that starts a pattern; `None` if it is not closed.
+fn bracket_width(pattern: &[char]) -> Option<usize> {
+    let first_end = if matches!(pattern.get(1), Some('!' | '^')) { 3 } else { 2 };
+    (first_end..pattern.len()).find(|at| pattern[*at] == ']' && pattern[*at - 1] != ':').map(|at| at + 1)
+}
+
+fn is_in_set(mut set: &[char], letter: char) -> bool {
+    loop {
+        let (range, rest) = match set {
+            [] => return false,
+            [low, '-', high, rest @ ..] => (*low..=*high, rest),
+            [one, rest @ ..] => (*one..=*one, rest),
+        };
+        if range.contains(&letter) {
+            return true;
+        }
+        set = rest;
     }
 }
 

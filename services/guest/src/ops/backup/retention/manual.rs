@@ -75,9 +75,11 @@ fn mark(
     let newest = names.iter().copied().rfind(|name| {
         name.begun <= now && is_unmarked(directory, *name) && Identity::read(directory, *name).is_some()
     });
-    let since = created.map_or(Since::Meta(names[0].begun), Since::Creation);
-    let own =
-        newest.map(|newest| own_archives(directory, names.clone(), newest, since).0).unwrap_or_default();
+    // Without a creation time, an older archive must evidently be of the same guest.
+    let since = |newest: Name| created.map_or(Since::FirstBackup(newest.begun), Since::Creation);
+    let own = newest
+        .map(|newest| own_archives(directory, names.clone(), newest, since(newest)).0)
+        .unwrap_or_default();
     let removed = superfluous(&own, keep);
     let mark = |name: Name| match name {
         _ if is_protected(&directory.join(name.to_string())) => PruneMark::Protected,
@@ -108,6 +110,21 @@ mod tests {
     use std::fs;
 
     use super::{super::tests::write_archive, *};
+
+    #[test]
+    fn without_a_creation_time_a_namesake_with_another_mac_address_is_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        let names = [1, 2].map(|number| {
+            let name = format!("vzdump-qemu-100-200{number}_01_01-00_00_00.vma");
+            write_archive(
+                &dir.path().join(&name),
+                &format!("name: web\nnet0: virtio=BC:24:11:00:00:0{number}\n"),
+            );
+            name.parse::<Name>().unwrap()
+        });
+        let marked = mark(dir.path(), names.to_vec(), None, &"keep-last=1".parse().unwrap());
+        assert_eq!(marked, [(names[0], PruneMark::Skipped), (names[1], PruneMark::Keep)]);
+    }
 
     #[test]
     fn an_archive_that_is_damaged_foreign_or_from_the_future_displaces_none() {
