@@ -269,5 +269,10 @@ mod tests {
             ["/data", "/mnt/dat", "/mnt/data/a", "/mnt/data/?", "*.log", "ata"].map(covers),
             [false; 6]
         );
+        assert_eq!(
+            ["/mnt/dat[ab]", "/mnt/dat?", "/*/data", "d[a-c]t[!b]", "dat[[:alpha:]]"].map(covers),
+            [true; 5]
+        );
+        assert_eq!(["/mnt/dat[!a]", "/mnt/data?", "/*/data/a", "d[b-z]ta", "dat[a"].map(covers), [false; 5]);
     }
 }
