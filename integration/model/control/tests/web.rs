@@ -178,7 +178,8 @@ async fn an_auditor_is_let_in_where_the_rules_say_so_and_nowhere_else() {
         // It only reads, but is for those who may migrate.
         let open = open && !path.ends_with("/GetMobility");
         // They need `Sys.Syslog`.
-        let open = open && !path.ends_with("/ReadJournal") && !path.ends_with("/GetReport");
+        let open = open
+            && !["/ReadJournal", "/ReadFirewallLog", "/GetReport"].iter().any(|name| path.ends_with(name));
         assert_eq!(refused, !open, "{path}: {status:?}");
     }
 }

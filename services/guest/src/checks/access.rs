@@ -241,7 +241,15 @@ impl Access {
 }
 
 fn check_text(entries: &[ConfigEntry], stored: &VmConfig) -> Result<(), KeyError> {
-    entries.iter().try_for_each(|entry| text_limits::check(&entry.key, &entry.value, stored.get(&entry.key)))
+    entries.iter().try_for_each(|ConfigEntry { key, value }| {
+        let within_limit = text_limits::check(key, value, stored.get(key));
+        // Names have a lower limit, which the error must state.
+        match key.as_str() {
+            "name" if within_limit.is_err() => keys::check(key, value).and(within_limit),
+            "hostname" if within_limit.is_err() => container::keys::check(key, value).and(within_limit),
+            _ => within_limit,
+        }
+    })
 }
 
 fn check_entries(kind: GuestKind, vmid: Vmid, entries: &[ConfigEntry]) -> Result<(), Error> {

@@ -56,11 +56,11 @@ pub(super) async fn clone_guest(
     let vmid = Vmid::try_from(request.vmid)?;
     requested_format(&request.format)?;
     for (key, value) in requested_settings(kind, request) {
-        text_limits::check(key, value, None)?;
         match kind {
             GuestKind::Vm => keys::check(key, value)?,
             GuestKind::Container => container_keys::check(key, value)?,
         }
+        text_limits::check(key, value, None)?;
     }
     let tries_link = matches!(request.mode(), CloneMode::Linked | CloneMode::Auto);
     let linked = match kind {
