@@ -31,7 +31,7 @@ pub(super) struct Options {
     /// Compression; 0 means none, 1 means lzo [default: 0]
     #[arg(long, value_parser = ["0", "1", "gzip", "lzo", "zstd"])]
     compress: Option<String>,
-    /// Read bandwidth limit in KiB/s; 0 means unlimited
+    /// Read bandwidth limit in KiB/s; 0 means unlimited [default: 0]
     #[arg(long, value_name = "KIB")]
     bwlimit: Option<u64>,
     /// Retention of the guest's older archives, such as keep-last=3,keep-daily=7 [default: from storage.cfg, or keep all]

@@ -78,6 +78,13 @@ has "$(api apt/update)" '"Package":"zstd".*"Version":"99"'
 apt-mark hold zstd
 has "$(api apt/update)" '"Held":1'
 
+step "the API has the time zone and the firewall's log; the tools for monitoring checks run"
+has "$(api time)" '"timezone":'
+has "$(api firewall/log)" '^\['
+has "$(corosync-quorumtool -s)" 'Quorate: *Yes'
+has "$(corosync-cfgtool -s)" 'Local node ID 1'
+has "$(pveversion)" '^pve-manager/'
+
 step "pvereport can read every source, and has a manual page"
 pvereport >/tmp/report.txt
 ! grep -B 1 '^# unavailable' /tmp/report.txt || fail "the report is incomplete"

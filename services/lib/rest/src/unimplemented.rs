@@ -57,7 +57,11 @@ pub(crate) fn declare(mut routes: Vec<Route>) -> Vec<Route> {
     for &(named, names, support, cause) in TABLE {
         let verdict = if support == Rejected { "Not implemented" } else { "No effect" };
         let params = names.split(' ').map(|name| {
-            let param = name.strip_suffix('?').map_or_else(|| Param::string(name), Param::boolean);
+            let param = match name.strip_suffix('?') {
+                Some(name) => Param::boolean(name),
+                None if name.ends_with("vmid") => Param::vmid(name),
+                None => Param::string(name),
+            };
             Param { support, ..param.describe(format!("{verdict}: {cause}.")) }
         });
         for route in routes.iter_mut().filter(|route| named.split(", ").any(|name| is_named(route, name))) {
