@@ -45,6 +45,9 @@ impl Guest {
     async fn migrate(&mut self, target: &Node) {
         println!("VM {}: {} -> {}", self.vmid, self.node.name(), target.name());
         ok(&self.node, &format!("qm migrate {} {} --online", self.vmid, target.name())).await;
+        // Until the configuration has moved, the target reports the status of the source.
+        let listing = format!("pvecm cfg ls nodes/{}/qemu-server", target.name());
+        until_prints(target, &listing, &format!("{}.conf", self.vmid)).await;
         status_is(target, self.vmid, "running").await;
         for node in [&self.node, target] {
             until_prints(node, "qm -o json migrations", "[]").await;
