@@ -52,6 +52,9 @@ pub(super) async fn run(node: &LocalNode) {
         });
         let Ok(scanned) = scan.await else { return };
         index = scanned;
+        let backups = index.pending.values_mut().filter(|task| task.kind == "vzdump");
+        let backups = backups.map(|task| &mut task.settings).collect();
+        super::add_defaults(node, backups).await;
         for report in results::of_tasks(node.name.as_str(), index.pending.values(), clock::now()) {
             if let Some(message) = report.message {
                 super::send(node, message).await;
@@ -109,6 +112,7 @@ fn convert(store: &Store, record: &Record) -> Option<Task> {
         failed: record.outcome() == TaskOutcome::Error,
         cancelled: Reason::TaskCancelled.is(&task.error_reason),
         status: task.exit_status,
-        log: log[log.len().saturating_sub(LOG_LINES)..].join("\n"),
+        // The output of a hook script or an update command may contain credentials.
+        log: quorate_system::report::scrub(&log[log.len().saturating_sub(LOG_LINES)..].join("\n")),
     })
 }

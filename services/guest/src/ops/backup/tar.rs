@@ -34,6 +34,79 @@ const CHUNK_BYTES: usize = 1 << 20;
 const END_MARKER_BYTES: usize = 1024;
 /// The file in the stage that receives tar's messages.
 const LOG: &str = "tar.log";
+/// The file in the stage in which tar states what has ended its input.
+const END: &str = "tar.end";
+
+/// The files of a container that are not archived.
+pub(crate) struct Exclusions {
+    /// Shell patterns. One that starts with `/` is anchored at the container's root.
+    pub(crate) patterns: Vec<String>,
+    /// Also temporary files.
+    pub(crate) omits_temporary: bool,
+}
+
+impl Exclusions {
+    /// Whether a pattern names this directory, one above it, or the whole content of either.
+    pub(crate) fn covers(&self, directory: &str) -> bool {
+        let path: Vec<char> = format!("/{directory}/").chars().collect();
+        self.patterns.iter().any(|pattern| {
+            let pattern = pattern.strip_suffix("/?*").unwrap_or(pattern);
+            let root = if pattern.starts_with('/') || pattern.is_empty() { "" } else { "*/" };
+            let lengths = matching_prefixes(&format!("{root}{pattern}"), &path);
+            lengths
+                .into_iter()
+                .any(|length| path.get(length).map_or(pattern.ends_with('*'), |next| *next == '/'))
+        })
+    }
+}
+
+/// The lengths of the prefixes of `path` that a shell pattern matches. As in tar, wildcards also match `/`.
+fn matching_prefixes(pattern: &str, path: &[char]) -> Vec<usize> {
+    let pattern: Vec<char> = pattern.chars().collect();
+    let (mut rest, mut lengths) = (&pattern[..], vec![0_usize]);
+    while let (Some(&first), Some(&shortest)) = (rest.first(), lengths.first()) {
+        let width = match rest {
+            ['\\', _, ..] => 2,
+            ['[', ..] => bracket_width(rest).unwrap_or(1),
+            _ => 1,
+        };
+        let (token, behind) = rest.split_at(width);
+        let accepts = |letter: &char| match token {
+            ['?'] => true,
+            // A named class counts as a match, which keeps the volume.
+            ['[', set @ .., ']'] if set.windows(2).any(|pair| pair == ['[', ':']) => true,
+            ['[', '!' | '^', set @ .., ']'] => !is_in_set(set, *letter),
+            ['[', set @ .., ']'] => is_in_set(set, *letter),
+            _ => token.last() == Some(letter),
+        };
+        lengths = match first {
+            '*' => (shortest..=path.len()).collect(),
+            _ => lengths.iter().filter(|at| path.get(**at).is_some_and(accepts)).map(|at| at + 1).collect(),
+        };
+        rest = behind;
+    }
+    lengths
+}
+
+/// The length of the bracket expression that starts a pattern; `None` if it is not closed.
+fn bracket_width(pattern: &[char]) -> Option<usize> {
+    let first_end = if matches!(pattern.get(1), Some('!' | '^')) { 3 } else { 2 };
+    (first_end..pattern.len()).find(|at| pattern[*at] == ']' && pattern[*at - 1] != ':').map(|at| at + 1)
+}
+
+fn is_in_set(mut set: &[char], letter: char) -> bool {
+    loop {
+        let (range, rest) = match set {
+            [] => return false,
+            [low, '-', high, rest @ ..] => (*low..=*high, rest),
+            [one, rest @ ..] => (*one..=*one, rest),
+        };
+        if range.contains(&letter) {
+            return true;
+        }
+        set = rest;
+    }
+}
 
 /// An uncompressed archive that fails at its end unless it has the end-of-archive marker. tar accepts an archive that is cut off
 /// between two members.
@@ -45,6 +118,10 @@ pub(crate) struct Terminated<R> {
 impl<R> Terminated<R> {
     pub(crate) fn new(archive: R) -> Self {
         Self { archive, trailing_zeros: 0 }
+    }
+
+    pub(crate) fn into_inner(self) -> R {
+        self.archive
     }
 }
 
@@ -70,7 +147,8 @@ pub(crate) fn extract(
     throttle: &mut Throttle,
 ) -> Result<(), CopyError> {
     let mut command = tar(stage).map_err(CopyError::Archive)?;
-    command.args(["--extract", "--preserve-permissions"]).args(packed);
+    command.args(["--extract", "--preserve-permissions", "--block-number"]).args(packed);
+    command.env("LANGUAGE", "C").stdout(File::create(stage.directory.join(END)).map_err(CopyError::Archive)?);
     exclude(&mut command, stage, &NOT_EXTRACTED);
     let mut child = spawn(command.current_dir(stage.root()).stdin(Stdio::piped()))?;
     let copied = match pump(archive, &mut child.stdin.take().expect("it is piped"), throttle) {
@@ -81,10 +159,19 @@ pub(crate) fn extract(
     finish(stage, child, copied)
 }
 
+/// Fails unless [`extract`] has reached the end-of-archive marker. [`Terminated`] would take the zeros at the end of a file for it.
+pub(crate) fn check_complete(stage: &Stage) -> io::Result<()> {
+    match fs::read(stage.directory.join(END))?.ends_with(b"** Block of NULs **\n") {
+        true => Ok(()),
+        false => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "it is truncated or damaged")),
+    }
+}
+
 /// Archives the container, after its configuration and its firewall file.
 pub(crate) fn create(
     stage: &Stage,
     (config, firewall): (&[u8], &[u8]),
+    exclusions: &Exclusions,
     archive: &mut dyn Write,
     throttle: &mut Throttle,
 ) -> Result<(), CopyError> {
@@ -98,13 +185,19 @@ pub(crate) fn create(
     });
     let mut command = prepared.map_err(CopyError::Archive)?;
     command.args(["--create", "--warning=no-file-ignored"]);
-    for directory in TEMPORARY {
+    for directory in TEMPORARY.into_iter().filter(|_| exclusions.omits_temporary) {
         if !stage.mounts.iter().any(|mount| Path::new(&mount.target).starts_with(directory)) {
             command.arg(format!("--exclude=./{directory}/?*"));
         }
     }
-    exclude(&mut command, stage, &NOT_ARCHIVED);
-    command.args([CONFIG, FIREWALL, "--directory=root", "."]);
+    exclude(&mut command, stage, if exclusions.omits_temporary { &NOT_ARCHIVED } else { &[] });
+    command.args([CONFIG, FIREWALL]);
+    // An exclusion applies only to the names after it.
+    for pattern in &exclusions.patterns {
+        let root = if pattern.starts_with('/') { "." } else { "*/" };
+        command.args(["--wildcards", &format!("--exclude={root}{pattern}")]);
+    }
+    command.args(["--directory=root", "."]);
     let mut child = spawn(command.current_dir(&stage.directory).stdout(Stdio::piped()))?;
     let copied = pump(&mut child.stdout.take().expect("it is piped"), archive, throttle);
     finish(stage, child, copied)
@@ -160,4 +253,26 @@ fn finish(stage: &Stage, mut child: Child, copied: Result<(), CopyError>) -> Res
     let log = fs::read(stage.directory.join(LOG)).unwrap_or_default();
     let lines: Vec<String> = String::from_utf8_lossy(&log).lines().take(3).map(str::to_owned).collect();
     Err(CopyError::Archive(io::Error::other(lines.join("; "))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_pattern_for_all_files_covers_a_mount_point() {
+        let covers = |pattern: &str| {
+            Exclusions { patterns: vec![pattern.into()], omits_temporary: true }.covers("mnt/data")
+        };
+        assert_eq!(["/mnt", "/mnt/data", "/mnt/*", "/mnt/data/?*", "/mnt/d*", "data"].map(covers), [true; 6]);
+        assert_eq!(
+            ["/data", "/mnt/dat", "/mnt/data/a", "/mnt/data/?", "*.log", "ata"].map(covers),
+            [false; 6]
+        );
+        assert_eq!(
+            ["/mnt/dat[ab]", "/mnt/dat?", "/*/data", "d[a-c]t[!b]", "dat[[:alpha:]]"].map(covers),
+            [true; 5]
+        );
+        assert_eq!(["/mnt/dat[!a]", "/mnt/data?", "/*/data/a", "d[b-z]ta", "dat[a"].map(covers), [false; 5]);
+    }
 }
