@@ -46,7 +46,7 @@ pub(super) struct Peers(Mutex<BTreeMap<String, Peer>>);
 struct Peer {
     channel: DaemonChannel,
     connected: Instant,
-    /// Digest of the ring's members and of the version of corosync.conf at that time.
+    /// Digest of the ring's ID and members, and of the version of corosync.conf at that time.
     cluster: u64,
     /// The response of a node that has no monitor.
     legacy: Option<NodeResponse>,
@@ -88,7 +88,7 @@ impl Peers {
             return (None, Vec::new());
         };
         let absent: Vec<bool> = conf.nodes.iter().map(|member| is_absent(&votes, member)).collect();
-        let cluster = digest_of((&absent, conf.totem.config_version));
+        let cluster = digest_of((&absent, votes.ring, conf.totem.config_version));
         self.0.lock().retain(|_, peer| {
             let age_max = if peer.legacy.is_some() {
                 LEGACY_INTERVAL * conf.nodes.len() as u32
