@@ -116,7 +116,7 @@ struct Archive {
     file_bytes: u64,
 }
 
-/// What the responses have shown so far.
+/// The state collected from the responses.
 #[derive(Default)]
 struct Seen {
     /// The job has started on the node of the present guest.

@@ -19,7 +19,7 @@ pub(super) struct Gap {
     /// Separated by spaces, each in the notation of its [`Form`].
     names: &'static str,
     pub(super) is_harmless: bool,
-    /// What happens instead, or the remedy.
+    /// The actual behavior, or the remedy.
     pub(super) note: &'static str,
 }
 

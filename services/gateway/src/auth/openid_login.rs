@@ -32,7 +32,7 @@ fn openid_realm<'a>(accounts: &'a Accounts, name: &str) -> Option<&'a Realm> {
     accounts.realms.get(name).filter(|realm| realm.kind == Kind::OpenId)
 }
 
-/// What the MAC of a state covers.
+/// The input of a state's MAC.
 fn signed_text(head: &str, realm: &Realm, redirect_url: &str, binding: &str) -> String {
     Value::from(vec![head, realm.text("issuer-url"), redirect_url, binding]).to_string()
 }

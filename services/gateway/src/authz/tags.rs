@@ -21,7 +21,7 @@ use crate::error::Error;
 /// The key.
 pub(super) const KEY: &str = "tags";
 
-/// What it takes to replace the list `old` with `new`, besides the privilege of the key.
+/// The permissions required to replace the list `old` with `new`, besides the privilege of the key.
 pub(super) async fn change(
     store: &ConfigStore,
     permissions: &Permissions,

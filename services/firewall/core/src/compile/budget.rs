@@ -47,7 +47,7 @@ impl Budget {
     }
 }
 
-/// What is left of [`SHARED`]. Guests draw on it in the order of their demand, so a larger ruleset never displaces a smaller one.
+/// The remainder of [`SHARED`]. Guests draw on it in the order of their demand, so a larger ruleset never displaces a smaller one.
 #[derive(Debug)]
 pub struct Pool(usize);
 

@@ -1,4 +1,4 @@
-//! What reaches into a guest: cloud-init, the keyboard, and the interfaces of a container.
+//! Routes for cloud-init, the keyboard, and the interfaces of a container.
 
 use quorate_proto::guest::v1::{
     CloudInitKey, ContainerInterface, DumpCloudInitRequest, ListCloudInitKeysRequest, ListInterfacesRequest,
