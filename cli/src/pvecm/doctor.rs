@@ -2,6 +2,7 @@
 
 mod bundle;
 pub(super) mod proxmox;
+mod summary;
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
@@ -46,8 +47,11 @@ Examples:
   pvecm doctor --bundle /tmp/lab.tar      support bundle: findings, configuration, logs")]
 pub(crate) struct Args {
     /// /etc/pve of a Proxmox VE node, a copy of it, or its /var/lib/pve-cluster/config.db
-    #[arg(value_name = "PATH", conflicts_with_all = ["conf", "bundle"])]
+    #[arg(value_name = "PATH", conflicts_with_all = ["all", "conf", "bundle"])]
     pub(super) proxmox: Option<PathBuf>,
+    /// List every node and finding; by default, more than 8 nodes or 50 findings are summarized on one screen
+    #[arg(long)]
+    all: bool,
     /// Validate this corosync.conf on all nodes instead of the active one, without applying it
     #[arg(long, value_name = "FILE")]
     conf: Option<PathBuf>,
@@ -132,7 +136,9 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
     if let Some(file) = &args.bundle {
         bundle::write(file, client, &document).await?;
     }
-    out.answer(&document, || text(&document))?;
+    out.answer(&document, || {
+        summary::text(&document).filter(|_| !args.all).unwrap_or_else(|| text(&document))
+    })?;
     Ok(if document.findings.is_empty() { Exit::Success } else { Exit::Unfit })
 }
 
@@ -162,7 +168,11 @@ fn text(document: &Document) -> String {
     };
     let rows: Vec<Vec<String>> =
         std::iter::once(header.map(str::to_owned).to_vec()).chain(document.nodes.iter().map(row)).collect();
-    let mut text = columns(&rows);
+    columns(&rows) + &details(document) + &totals(document)
+}
+
+fn details(document: &Document) -> String {
+    let mut text = String::new();
     for (kind, list) in
         [("muted", &document.muted), ("note", &document.notes), ("warning", &document.warnings)]
     {
@@ -187,8 +197,12 @@ fn text(document: &Document) -> String {
         }
         text += &format!("  {}\n", printable(&group[0].way_out));
     }
+    text
+}
+
+fn totals(document: &Document) -> String {
     let counted = |count: usize, noun: &str| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
-    text += &match (document.findings.len(), document.warnings.len()) {
+    match (document.findings.len(), document.warnings.len()) {
         (0, 0) if !document.muted.is_empty() => {
             format!("\n{}\n", counted(document.muted.len(), "muted finding"))
         }
@@ -197,8 +211,7 @@ fn text(document: &Document) -> String {
         (findings, warnings) => {
             format!("\n{}, {}\n", counted(findings, "finding"), counted(warnings, "warning"))
         }
-    };
-    text
+    }
 }
 
 /// The findings that share an ID and a remedy.
