@@ -101,7 +101,7 @@ class Realms(unittest.TestCase):
         self.pveum("user add expired@pam")
         self.fails(self.log_in("al@pam"), 401)
         (etc / "pam.d/quorate").write_text(
-            f"auth required pam_pwdfile.so pwdfile={etc}/passwords\n"
+            f"auth required pam_pwdfile.so nodelay pwdfile={etc}/passwords\n"
             f"account required pam_listfile.so item=user sense=deny onerr=fail file={etc}/expired\n"
         )
         self.ok(self.log_in("al@pam"))

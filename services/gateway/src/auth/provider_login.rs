@@ -16,6 +16,8 @@ use crate::{
 
 /// The least time of a rejection, which hides whether a responsive provider was consulted.
 const REJECTION_TIME: Duration = Duration::from_millis(500);
+/// The same for the host's PAM stack, in which `pam_unix` delays a failure by up to 3 s.
+const HOST_REJECTION_TIME: Duration = Duration::from_millis(3500);
 
 impl Logins {
     /// The realm whose provider verifies this user's password; `None` if only a stored hash can. Root's stored password replaces
@@ -37,13 +39,15 @@ impl Logins {
         password: String,
         from: Option<IpAddr>,
     ) -> Result<bool, Error> {
-        let earliest = tokio::time::Instant::now() + REJECTION_TIME;
+        let workers = &self.providers.workers;
+        let is_host = realm.kind == Kind::Pam && workers.pam_directory().is_none();
+        let earliest =
+            tokio::time::Instant::now() + if is_host { HOST_REJECTION_TIME } else { REJECTION_TIME };
         // The provider's other accounts can be neither probed nor locked from here.
         let is_active =
             !matches!(accounts.admit(user, now()), Err(Denial::Unknown | Denial::Disabled | Denial::Expired));
         if is_active && !password.is_empty() && !password.contains('\0') {
             let name = user.rsplit_once('@').unwrap_or_default().0.to_owned();
-            let workers = &self.providers.workers;
             let job = if realm.kind == Kind::Pam {
                 let remote_host = from.map(|from| from.to_canonical().to_string()).unwrap_or_default();
                 Job::Pam { directory: workers.pam_directory(), name, password, remote_host }

@@ -1,103 +1,74 @@
-//! Verifies an ID token, with the signature algorithms of `ring`.
-//!
-//! Sources: OpenID Connect Core 1.0, 3.1.3.7; RFC 7515 (JWS), RFC 7518 (algorithms), RFC 8037 (EdDSA).
+//! Verifies an ID token: `jsonwebtoken` checks it as a JWT, and this file adds the rules of OpenID Connect Core 1.0, 3.1.3.7.
 
-use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
+use jsonwebtoken::{AlgorithmFamily, DecodingKey, Header, Validation, errors::ErrorKind};
 use quorate_formats::syntax::text;
-use ring::{
-    hmac,
-    signature::{
-        self as algorithms, RsaParameters, RsaPublicKeyComponents, UnparsedPublicKey, VerificationAlgorithm,
-    },
-};
 use serde_json::Value;
 
-use super::{Realm, openid::is_issuer};
+use super::{Realm, openid::is_issuer, signatures::RING};
 
 /// Seconds by which the provider's clock may differ.
-const SKEW: f64 = 60.0;
+const SKEW: u64 = 60;
 /// Keys that are tried for one token.
 const KEYS_MAX: usize = 8;
+const UNSIGNED: &str = "has no valid signature of a supported algorithm";
 
-fn decode(text: &str) -> Option<Vec<u8>> {
-    BASE64_URL_SAFE_NO_PAD.decode(text.trim_end_matches('=')).ok()
-}
-
-fn verify_with(key: &Value, algorithm: &str, message: &[u8], signature: &[u8]) -> Option<()> {
-    let part = |name: &str| decode(key[name].as_str()?);
-    // Some providers add a sign byte.
-    let number =
-        |name: &str| Some(part(name)?.into_iter().skip_while(|byte| *byte == 0).collect::<Vec<u8>>());
-    let rsa = |parameters: &RsaParameters| {
-        RsaPublicKeyComponents { n: number("n")?, e: number("e")? }
-            .verify(parameters, message, signature)
-            .ok()
-    };
-    let curve = |algorithm: &'static dyn VerificationAlgorithm, point: Vec<u8>| {
-        UnparsedPublicKey::new(algorithm, point).verify(message, signature).ok()
-    };
-    let point = || Some([vec![4], part("x")?, part("y")?].concat());
-    match (key["kty"].as_str()?, algorithm) {
-        ("RSA", "RS256") => rsa(&algorithms::RSA_PKCS1_2048_8192_SHA256),
-        ("RSA", "RS384") => rsa(&algorithms::RSA_PKCS1_2048_8192_SHA384),
-        ("RSA", "RS512") => rsa(&algorithms::RSA_PKCS1_2048_8192_SHA512),
-        ("RSA", "PS256") => rsa(&algorithms::RSA_PSS_2048_8192_SHA256),
-        ("EC", "ES256") => curve(&algorithms::ECDSA_P256_SHA256_FIXED, point()?),
-        ("EC", "ES384") => curve(&algorithms::ECDSA_P384_SHA384_FIXED, point()?),
-        ("OKP", "EdDSA") => curve(&algorithms::ED25519, part("x")?),
-        _ => None,
+/// The keys that may have signed a token. A published key is never accepted as a shared secret.
+fn candidates(header: &Header, keys: &Value, realm: &Realm) -> Vec<DecodingKey> {
+    if header.alg.family() == AlgorithmFamily::Hmac {
+        return DecodingKey::from_secret(realm.text("client-key").as_bytes()).into_iter().collect();
     }
-}
-
-/// The payload of a token that one of the provider's keys, or the client secret, has signed.
-fn payload(token: &str, keys: &Value, secret: Option<&str>) -> Option<Value> {
-    let object = |text: &str| serde_json::from_slice::<Value>(&decode(text)?).ok().filter(Value::is_object);
-    let (message, signature) = token.rsplit_once('.')?;
-    let (header, payload) = message.split_once('.')?;
-    let (header, signature) = (object(header).filter(|header| header["crit"].is_null())?, decode(signature)?);
-    match header["alg"].as_str()? {
-        "HS256" => hmac::verify(
-            &hmac::Key::new(hmac::HMAC_SHA256, secret?.as_bytes()),
-            message.as_bytes(),
-            &signature,
-        )
-        .ok()?,
-        algorithm => {
-            let is_meant = |key: &&Value| {
-                key["use"] != "enc" && (header["kid"].is_null() || key["kid"] == header["kid"])
-            };
-            let mut keys = keys["keys"].as_array()?.iter().filter(is_meant).take(KEYS_MAX);
-            keys.find_map(|key| verify_with(key, algorithm, message.as_bytes(), &signature))?;
+    let is_meant =
+        |key: &&Value| key["use"] != "enc" && header.kid.as_deref().is_none_or(|id| key["kid"] == id);
+    let decode = |key: &Value| {
+        // Some providers add padding, which `DecodingKey::from_jwk` rejects.
+        let part = |name: &str| key[name].as_str().map(|text| text.trim_end_matches('='));
+        match key["kty"].as_str()? {
+            "RSA" => DecodingKey::from_rsa_components(part("n")?, part("e")?).ok(),
+            "EC" => DecodingKey::from_ec_components(part("x")?, part("y")?).ok(),
+            "OKP" => DecodingKey::from_ed_components(part("x")?).ok(),
+            _ => None,
         }
+    };
+    keys["keys"].as_array().into_iter().flatten().filter(is_meant).take(KEYS_MAX).filter_map(decode).collect()
+}
+
+/// The claims of a token that is signed, current and addressed to this client.
+fn decode(token: &str, keys: &Value, realm: &Realm) -> Result<Value, &'static str> {
+    // Fails only if it is already installed.
+    let _ = RING.install_default();
+    let header = jsonwebtoken::decode_header(token).map_err(|_| UNSIGNED)?;
+    let mut validation = Validation { leeway: SKEW, validate_nbf: true, ..Validation::new(header.alg) };
+    validation.set_audience(&[realm.text("client-id")]);
+    validation.set_required_spec_claims(&["aud", "exp", "sub"]);
+    for key in candidates(&header, keys, realm) {
+        return match jsonwebtoken::decode::<Value>(token, &key, &validation)
+            .map_err(|error| error.into_kind())
+        {
+            Ok(token) => Ok(token.claims),
+            Err(ErrorKind::InvalidSignature | ErrorKind::InvalidKeyFormat) => continue,
+            Err(ErrorKind::InvalidAudience) => Err("is for another client"),
+            Err(ErrorKind::ExpiredSignature) => Err("has expired; check the clocks"),
+            Err(ErrorKind::ImmatureSignature) => Err("is not valid yet; check the clocks"),
+            Err(ErrorKind::MissingRequiredClaim(_)) => Err("lacks an audience, an expiry or a subject"),
+            Err(_) => Err("is malformed"),
+        };
     }
-    object(payload)
+    Err(UNSIGNED)
 }
 
 /// The claims of a valid token. The error completes "the ID token ...".
-pub(super) fn verify(
-    token: &str,
-    keys: &Value,
-    realm: &Realm,
-    nonce: &str,
-    now: u64,
-) -> Result<Value, &'static str> {
-    let claims = payload(token, keys, realm.get("client-key"))
-        .ok_or("has no valid signature of a supported algorithm")?;
-    let (client, now) = (realm.text("client-id"), now as f64);
+pub(super) fn verify(token: &str, keys: &Value, realm: &Realm, nonce: &str) -> Result<Value, &'static str> {
+    let (claims, client) = (decode(token, keys, realm)?, realm.text("client-id"));
     let audiences = claims["aud"].as_array().map_or(std::slice::from_ref(&claims["aud"]), Vec::as_slice);
     let is_listed = |key: &str, value: &Value| text::list(realm.text(key)).any(|item| value == item);
     let checks = [
         (claims["iss"].as_str().is_some_and(|issuer| is_issuer(realm, issuer)), "is from another issuer"),
-        (audiences.iter().any(|audience| audience == client), "is for another client"),
         (claims["azp"].is_null() || claims["azp"] == client, "was issued to another client"),
         (
             audiences.iter().all(|one| one == client || is_listed("audiences", one)),
             "has an audience that is not in 'audiences'",
         ),
-        (claims["exp"].as_f64().is_some_and(|end| now < end + SKEW), "has expired; check the clocks"),
-        (claims["nbf"].as_f64().is_none_or(|start| start < now + SKEW), "is not valid yet; check the clocks"),
         (claims["nonce"] == nonce, "belongs to another login"),
-        (claims["sub"].is_string(), "has no subject"),
         (
             realm.get("acr-values").is_none() || is_listed("acr-values", &claims["acr"]),
             "has none of the 'acr-values'",
@@ -108,12 +79,16 @@ pub(super) fn verify(
 
 #[cfg(test)]
 mod tests {
-    use algorithms::{Ed25519KeyPair, KeyPair as _};
+    use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
     use proptest::prelude::*;
+    use ring::{
+        hmac,
+        signature::{Ed25519KeyPair, KeyPair as _},
+    };
     use serde_json::json;
 
     use super::*;
-    use crate::realms::Realms;
+    use crate::{auth::now, realms::Realms};
 
     fn encode(bytes: impl AsRef<[u8]>) -> String {
         BASE64_URL_SAFE_NO_PAD.encode(bytes)
@@ -124,7 +99,7 @@ mod tests {
     }
 
     fn message(algorithm: &str, claim: &str, value: Value) -> String {
-        let mut claims = json!({ "iss": "https://a.invalid/", "aud": ["c", "d"], "exp": 1000, "nonce": "n", "sub": "s", "acr": "mfa" });
+        let mut claims = json!({ "iss": "https://a.invalid/", "aud": ["c", "d"], "exp": now() + 100, "nonce": "n", "sub": "s", "acr": "mfa" });
         claims[claim] = value;
         [json!({ "alg": algorithm }), claims].map(|part| encode(part.to_string())).join(".")
     }
@@ -136,21 +111,24 @@ mod tests {
 
     fn is_valid(token: &str) -> bool {
         let realms = Realms::parse(b"openid: sso\n issuer-url https://a.invalid\n client-id c\n client-key k\n audiences d\n acr-values mfa\n");
-        let keys = json!({ "keys": [{ "kty": "OKP", "x": encode(pair(1).public_key()) }] });
-        verify(token, &keys, realms.get("sso").unwrap(), "n", 900).is_ok()
+        let keys = [3, 1].map(|seed| json!({ "kty": "OKP", "x": encode(pair(seed).public_key()) + "=" }));
+        let keys = json!({ "keys": [{ "kty": "RSA", "n": "AQAB", "e": "AQAB" }, keys[0], keys[1]] });
+        verify(token, &keys, realms.get("sso").unwrap(), "n").is_ok()
     }
 
     #[test]
     fn every_claim_is_checked() {
         assert!(is_valid(&signed(1, "aud", "c".into())) && is_valid(&signed(1, "azp", "c".into())));
+        assert!(is_valid(&signed(1, "exp", (now() as f64 + 9.5).into())));
         let wrong = json!([
             ["iss", "https://b.invalid"],
             ["aud", "d"],
             ["aud", ["c", "e"]],
             ["azp", "d"],
-            ["exp", 800],
+            ["aud", null],
+            ["exp", now() - 100],
             ["exp", null],
-            ["nbf", 990],
+            ["nbf", now() + 90],
             ["nonce", "m"],
             ["nonce", null],
             ["sub", null],
@@ -170,11 +148,24 @@ mod tests {
                 encode(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), message.as_bytes()))
             )
         };
+        let public = Realms::parse(b"openid: sso\n issuer-url https://a.invalid\n client-id c\n");
+        let published = json!({ "keys": [{ "kty": "oct", "k": encode("k") }] });
+        for token in [with_secret(b""), with_secret(b"k")] {
+            assert_eq!(decode(&token, &published, public.get("sso").unwrap()), Err(UNSIGNED));
+        }
         assert!(is_valid(&with_secret(b"k")) && !is_valid(&with_secret(pair(1).public_key().as_ref())));
         assert!(
             !is_valid(&signed(2, "sub", "s".into()))
                 && !is_valid(&(message("none", "sub", "s".into()) + "."))
         );
+    }
+
+    #[test]
+    fn an_unknown_critical_header_is_rejected() {
+        let plain = message("EdDSA", "sub", "s".into());
+        let header = encode(r#"{"alg":"EdDSA","crit":["new"],"new":1}"#);
+        let message = format!("{header}.{}", plain.split_once('.').unwrap().1);
+        assert!(!is_valid(&format!("{message}.{}", encode(pair(1).sign(message.as_bytes())))));
     }
 
     proptest! {

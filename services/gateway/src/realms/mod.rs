@@ -5,15 +5,17 @@
 //! | file | holds |
 //! |---|---|
 //! | `config.rs` | the realms, their validation, and the users and groups that each one owns |
-//! | `worker.rs` | the process that calls PAM or a directory |
+//! | `worker.rs`, `pam.rs` | the process that calls PAM or a directory; its PAM transaction |
 //! | `ldap.rs`, `directory.rs` | connections and logins; the listing of users and groups |
-//! | `openid.rs`, `id_token.rs` | the authorization code flow; the verification of its ID token |
+//! | `openid.rs`, `id_token.rs`, `signatures.rs` | the authorization code flow; the verification of its ID token |
 
 mod config;
 pub(crate) mod directory;
 mod id_token;
 mod ldap;
 pub(crate) mod openid;
+mod pam;
+mod signatures;
 pub(crate) mod worker;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};

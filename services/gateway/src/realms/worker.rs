@@ -21,12 +21,10 @@ use tokio::{
     process::Command,
 };
 
-use super::{Failure, Realm, directory, ldap};
+use super::{Failure, Realm, directory, ldap, pam};
 
 /// The first argument of a worker.
 const FLAG: &str = "--run-realm-job";
-/// The name of the PAM service. Without a file for it, PAM uses `other`.
-const SERVICE: &str = "quorate";
 /// Bytes of a worker's result.
 const RESULT_MAX: u64 = 8 << 20;
 /// Bytes of memory for a request to a directory.
@@ -67,7 +65,7 @@ impl Launcher {
     }
 
     pub(crate) fn has_pam(&self) -> bool {
-        self.pam_directory().is_none_or(|directory| directory.join(SERVICE).exists())
+        self.pam_directory().is_none_or(|directory| directory.join(pam::SERVICE).exists())
     }
 
     /// Runs a job. Dropping the future ends the worker.
@@ -134,17 +132,18 @@ fn serve(socket: &Path) -> io::Result<()> {
     let mut stream = UnixStream::connect(socket)?;
     let (mut reader, mut line) = (BufReader::new(stream.try_clone()?), String::new());
     reader.read_line(&mut line)?;
-    let job = serde_json::from_str(&line).map_err(|_| io::ErrorKind::InvalidData)?;
+    let job: Job = serde_json::from_str(&line).map_err(|_| io::ErrorKind::InvalidData)?;
+    let confined = match &job {
+        Job::Pam { directory: Some(directory), .. } => pam::confine(directory),
+        _ => Ok(()),
+    };
     std::thread::spawn(move || {
         let _ = io::copy(&mut reader, &mut io::sink());
         process::exit(0);
     });
     let result = match job {
-        Job::Pam { directory, name, password, remote_host } => {
-            let verdict = gatewayd_pam::verify(SERVICE, directory.as_deref(), &name, &password, &remote_host);
-            serde_json::to_vec(
-                &verdict.map_err(Failure::unavailable).and_then(|verdict| verdict.map_err(Failure::Rejected)),
-            )?
+        Job::Pam { name, password, remote_host, .. } => {
+            serde_json::to_vec(&confined.and_then(|()| pam::verify(&name, password, &remote_host)))?
         }
         Job::Bind { realm, name, password } => query(ldap::verify(&realm, &name, &password))?,
         Job::Check(realm) => query(ldap::check(&realm))?,
