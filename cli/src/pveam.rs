@@ -151,7 +151,11 @@ async fn available(section: &str, client: &Client, out: &mut Output<'_>) -> Resu
             "name": name, "section": section, "content": content, "os": os, "title": title, "server": server, "cpu": cpu,
         })
     };
-    let row = |image: &CatalogImage| format!("{section:<15} {}\n", image.name);
+    // Scripts expect two columns.
+    let row = |image: &CatalogImage| match io::stdout().is_terminal() {
+        true => format!("{section:<15} {:<48} from {}\n", image.name, image.server),
+        false => format!("{section:<15} {}\n", image.name),
+    };
     out.answer(&listed.images.iter().map(document).collect::<Vec<_>>(), || {
         listed.images.iter().map(row).collect()
     })?;

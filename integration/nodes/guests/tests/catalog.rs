@@ -13,6 +13,7 @@ const TEMPLATE: &str = "debian-13-standard_latest_amd64.tar.zst";
 const IMAGE: &str = "debian-13-cloud_latest_amd64.qcow2";
 const INDEX: &str = "images.linuxcontainers.org/meta/1.0/index-system";
 const BUILDS: &str = "images.linuxcontainers.org/images/debian/trixie/amd64/default";
+const UBUNTU: &str = "cloud-images.ubuntu.com/releases/24.04/release";
 const CLOUD: &str = "cloud.debian.org/images/cloud/trixie/latest";
 
 async fn pveam(node: &Node, line: &str) -> String {
@@ -29,10 +30,12 @@ async fn publish(node: &Node) {
     install_template(node);
     create(node, "100", &[]).await;
     let script = format!(
-        "mkdir -p $(dirname {INDEX}) {BUILDS}/20260101_05:24 {CLOUD}
+        "mkdir -p $(dirname {INDEX}) {BUILDS}/20260101_05:24 {CLOUD} {UBUNTU}
          echo 'debian;trixie;amd64;default;20260101_05:24;/images/debian/trixie/amd64/default/20260101_05:24/' >{INDEX}
          zcat var/lib/vz/template/cache/counter.tar.gz | xz -0 >{BUILDS}/20260101_05:24/rootfs.tar.xz
          qemu-img convert -O qcow2 var/lib/vz/images/100/vm-100-disk-0.raw {CLOUD}/debian-13-generic-amd64.qcow2
+         cp {BUILDS}/*/rootfs.tar.xz {UBUNTU}/ubuntu-24.04-server-cloudimg-amd64-root.tar.xz
+         (cd {UBUNTU} && sha256sum --binary *.xz >SHA256SUMS)
          rm var/lib/vz/template/cache/counter.tar.gz
          (cd {BUILDS}/* && sha256sum *.xz >SHA256SUMS); cd {CLOUD}; sha512sum *.qcow2 >SHA512SUMS"
     );
@@ -54,9 +57,12 @@ async fn guests_are_created_from_verified_images_of_the_catalog() {
     assert!(version.starts_with("pve-manager/9.") && version.contains("/quorate-"), "{version}");
     assert!(run_ok(node, "pveversion", &["-v"]).await.contains("\nquorate: "));
     assert!(run_ok(node, "pvesm", &["status", "-content", "rootdir"]).await.contains("\nlocal "));
-    assert!(pveam(node, "available").await.contains(" ubuntu-24.04-standard_"));
+    assert!(pveam(node, "available").await.contains(" debian-12-standard_"));
     assert_eq!(pveam(node, "update").await, "update successful\n");
-    let available = format!("system          {TEMPLATE}\n");
+    let ubuntu = [22, 24, 26].map(|year| format!("ubuntu-{year}.04-standard_latest_amd64.tar.zst"));
+    let available = [TEMPLATE, &ubuntu[0], &ubuntu[1], &ubuntu[2]]
+        .map(|name| format!("system          {name}\n"))
+        .concat();
     assert_eq!(pveam(node, "available -section system").await, available);
     rejected(node, "download local debian-13-standard_13.1-2_amd64.tar.zst", "FIELD_INVALID", TEMPLATE).await;
 
@@ -84,6 +90,11 @@ async fn guests_are_created_from_verified_images_of_the_catalog() {
     }
     rejected(node, "update", "TRANSFER_FAILED", "check catalog_mirror").await;
     assert_eq!(pveam(node, "available").await, available);
+    // A distribution's own template does not depend on that list.
+    assert!(
+        pveam(node, &format!("download local {}", ubuntu[1])).await.contains("published sha256 checksum")
+    );
+    pveam(node, &format!("remove local:vztmpl/{}", ubuntu[1])).await;
 
     pct(node, &["create", "101", &volume, "--rootfs", "local:0.016", "--start"]).await;
     qm_line(node, &format!("set 100 --virtio0 local:0,import-from=local:import/{IMAGE}")).await;

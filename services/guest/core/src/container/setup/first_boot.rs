@@ -120,6 +120,12 @@ fn write_password(files: &mut Files<'_>, hash: Option<&str>) -> Result<(), Strin
 fn adjust_template(files: &mut Files<'_>, distribution: &Distribution) -> Result<(), String> {
     // It configures eth0 for DHCP, and would take precedence.
     files.remove("/etc/netplan/10-lxc.yaml")?;
+    // Ubuntu's template names the disk of its cloud image, which systemd would fail to remount.
+    let (fstab, disk) = (files.read("/etc/fstab")?, "LABEL=cloudimg-rootfs");
+    if fstab.contains(disk) {
+        let others = fstab.lines().filter(|line| !line.trim_start().starts_with(disk)).map(str::to_owned);
+        files.write("/etc/fstab", &joined(others), 0o644)?;
+    }
     if files.exists("/etc/systemd/system") {
         // They fail in a container, and systemd would report it as degraded.
         for unit in ["sys-kernel-config.mount", "sys-kernel-debug.mount"] {

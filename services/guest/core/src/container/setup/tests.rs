@@ -200,6 +200,7 @@ fn a_new_container_has_credentials_and_an_identity_of_its_own() {
     let files = [
         ("/etc/shadow", "root:old:0:0:99999:7:::\nbin:*:1::::::\n"),
         ("/etc/ssh/ssh_host_rsa_key", "shared"),
+        ("/etc/fstab", "LABEL=cloudimg-rootfs\t/\text4\nnone /tmp tmpfs\n"),
         ("/etc/machine-id", "abc\n"),
         ("/etc/init.d/networking", ""),
         ("/etc/inittab", "::sysinit:/sbin/openrc\ntty5::respawn:/sbin/getty 38400 tty5\n"),
@@ -215,6 +216,7 @@ fn a_new_container_has_credentials_and_an_identity_of_its_own() {
         ("/root/.ssh/authorized_keys", &block(&format!("{KEY}\n"))),
         ("/etc/ssh/ssh_host_rsa_key", "private rsa"),
         ("/etc/ssh/ssh_host_ed25519_key.pub", "public ed25519"),
+        ("/etc/fstab", "none /tmp tmpfs\n"),
         ("/etc/machine-id", ""),
         ("/etc/runlevels/boot/networking", "-> /etc/init.d/networking"),
         ("/etc/inittab", "::sysinit:/sbin/openrc\ntty1::respawn:/sbin/getty 38400 tty1\n"),

@@ -7,16 +7,15 @@ use std::{cmp::Reverse, collections::BTreeMap};
 use quorate_formats::{content::FileType, syntax::text};
 use quorate_proto::guest::v1::CatalogImage;
 
-/// The image server of LXC's `download` template. Few distributions publish a root file system with an init system themselves.
+/// The image server of LXC's `download` template, for the distributions that publish no system container themselves.
 const LXC_SERVER: &str = "images.linuxcontainers.org";
 /// Its builds, one per line: `DISTRIBUTION;RELEASE;ARCHITECTURE;VARIANT;BUILD;PATH`.
 pub(super) const LXC_INDEX: &str = "images.linuxcontainers.org/meta/1.0/index-system";
 
 /// A distribution's name on that server, its title, the variant in Proxmox VE's template names, and its releases before the first
 /// update. A release that is not a number is offered only if it is listed as `RELEASE=VERSION`, which omits those in development.
-const DISTRIBUTIONS: [[&str; 4]; 10] = [
+const DISTRIBUTIONS: [[&str; 4]; 9] = [
     ["debian", "Debian", STANDARD, "bookworm=12 trixie=13"],
-    ["ubuntu", "Ubuntu", STANDARD, "jammy=22.04 noble=24.04 resolute=26.04"],
     ["alpine", "Alpine Linux", "default", "3.22 3.23 3.24"],
     ["almalinux", "AlmaLinux", "default", "9 10"],
     ["archlinux", "Arch Linux", "base", "current="],
@@ -28,6 +27,7 @@ const DISTRIBUTIONS: [[&str; 4]; 10] = [
 ];
 /// Scripts expect the extension `.tar.zst` of the templates of this variant.
 const STANDARD: &str = "standard";
+const UBUNTU_RELEASES: [&str; 3] = ["26.04", "24.04", "22.04"];
 
 /// An image and its source.
 #[derive(Debug, Clone, PartialEq)]
@@ -44,8 +44,21 @@ fn versioned(name: &str, separator: &str, version: &str) -> String {
     if version.is_empty() { name.to_owned() } else { [name, version].join(separator) }
 }
 
-/// The cloud images, each from the directory in which its distribution keeps the newest build.
-pub(super) fn cloud_images() -> Vec<Image> {
+fn template(os: String, title: String, variant: &str, server: &str) -> CatalogImage {
+    let extension = if variant == STANDARD { "zst" } else { "xz" };
+    CatalogImage {
+        name: format!("{os}-{variant}_latest_amd64.tar.{extension}"),
+        section: "system".to_owned(),
+        content: FileType::Template.name().to_owned(),
+        os,
+        title,
+        server: server.to_owned(),
+        cpu: String::new(),
+    }
+}
+
+/// The templates and cloud images on the distributions' own servers, each from the directory with the newest build.
+pub(super) fn official() -> Vec<Image> {
     let image = |[id, title, version, cpu]: [&str; 4], directory: &str, file: &str, checksums: &str| {
         let os = versioned(id, "-", version);
         let listed = CatalogImage {
@@ -65,10 +78,15 @@ pub(super) fn cloud_images() -> Vec<Image> {
         let file = format!("debian-{version}-generic-amd64.qcow2");
         image(["debian", "Debian", version, ""], &directory, &file, "SHA512SUMS")
     });
-    let ubuntu = ["26.04", "24.04", "22.04"].map(|version| {
+    let ubuntu = UBUNTU_RELEASES.map(|version| {
         let directory = format!("cloud-images.ubuntu.com/releases/{version}/release");
         let file = format!("ubuntu-{version}-server-cloudimg-amd64.img");
         image(["ubuntu", "Ubuntu", version, ""], &directory, &file, "SHA256SUMS")
+    });
+    let templates = ubuntu.clone().map(|mut image| {
+        image.file = image.file.replace(".img", "-root.tar.xz");
+        let CatalogImage { os, title, server, .. } = image.listed;
+        Image { listed: template(os, title, STANDARD, &server), ..image }
     });
     let enterprise = [("10", "x86-64-v3"), ("9", "x86-64-v2")];
     let alma = enterprise.map(|(version, cpu)| {
@@ -87,7 +105,7 @@ pub(super) fn cloud_images() -> Vec<Image> {
         "Arch-Linux-x86_64-cloudimg.qcow2",
         "Arch-Linux-x86_64-cloudimg.qcow2.SHA256",
     );
-    debian.into_iter().chain(ubuntu).chain(alma).chain([arch]).chain(rocky).collect()
+    templates.into_iter().chain(debian).chain(ubuntu).chain(alma).chain([arch]).chain(rocky).collect()
 }
 
 /// The templates before the first update. They name no real build.
@@ -123,16 +141,8 @@ pub(super) fn templates(index: &str) -> Vec<Image> {
     }
     let images = newest.into_iter().map(|((rank, _, version), (build, release))| {
         let [id, title, variant, _] = DISTRIBUTIONS[rank];
-        let (os, extension) = (versioned(id, "-", version), if variant == STANDARD { "zst" } else { "xz" });
-        let listed = CatalogImage {
-            name: format!("{os}-{variant}_latest_amd64.tar.{extension}"),
-            section: "system".to_owned(),
-            content: FileType::Template.name().to_owned(),
-            os,
-            title: versioned(title, " ", version),
-            server: LXC_SERVER.to_owned(),
-            cpu: String::new(),
-        };
+        let listed =
+            template(versioned(id, "-", version), versioned(title, " ", version), variant, LXC_SERVER);
         let directory = format!("{LXC_SERVER}/images/{id}/{release}/amd64/default/{build}");
         Image { listed, directory, file: "rootfs.tar.xz".to_owned(), checksums: "SHA256SUMS".to_owned() }
     });
@@ -191,7 +201,7 @@ mod tests {
     fn every_built_in_release_can_be_stored() {
         let releases = DISTRIBUTIONS.iter().flat_map(|known| known[3].split(' ')).count();
         assert_eq!(built_in_templates().len(), releases);
-        assert!(built_in_templates().iter().chain(&cloud_images()).all(is_storable));
+        assert!(built_in_templates().iter().chain(&official()).all(is_storable));
     }
 
     proptest! {

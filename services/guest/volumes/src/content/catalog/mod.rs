@@ -7,10 +7,7 @@ mod images;
 use std::{fs, io, path::PathBuf, pin::pin, sync::Arc};
 
 use quorate_daemon::atomic_file::AtomicWrite;
-use quorate_formats::{
-    content::{FileId, FileType},
-    settings::excerpt,
-};
+use quorate_formats::{content::FileId, settings::excerpt};
 use quorate_proto::guest::v1::{
     DownloadContentResponse, DownloadImageRequest, DownloadImageResponse, ListCatalogResponse, NewFile,
 };
@@ -38,7 +35,7 @@ pub async fn list(contents: &Contents) -> ListCatalogResponse {
         Ok((templates, time)) if !templates.is_empty() => (templates, Some(time.into())),
         _ => (images::built_in_templates(), None),
     };
-    let images = templates.into_iter().chain(images::cloud_images()).map(|image| image.listed).collect();
+    let images = templates.into_iter().chain(images::official()).map(|image| image.listed).collect();
     ListCatalogResponse { images, updated }
 }
 
@@ -123,11 +120,11 @@ async fn look_up(
     servers: &Servers,
     id: &FileId,
 ) -> Result<(String, &'static str, String), Error> {
-    let offered = match id.kind() {
-        FileType::Template => update_from(contents, servers).await?,
-        _ => images::cloud_images(),
+    let is_meant = |image: &Image| image.listed.name == id.name();
+    let image = match images::official().into_iter().find(is_meant) {
+        None => update_from(contents, servers).await?.into_iter().find(is_meant),
+        official => official,
     };
-    let image = offered.into_iter().find(|image| image.listed.name == id.name());
     let Image { directory, file, checksums, .. } = image.ok_or_else(|| unknown(id.name(), None))?;
     let location = format!("{directory}/{checksums}");
     let list = fetch(contents, servers, &location).await?;
