@@ -345,7 +345,11 @@ impl Report {
             .error_info()
             .map_or_else(|| code_name(status.code()).to_owned(), |info| info.reason.clone());
         let message = if status.message().is_empty() { "no message" } else { status.message() };
-        Self { reason, message: message.to_owned(), details: detail_lines(&details, message) }
+        let mut details = detail_lines(&details, message);
+        if Reason::from_code(&reason) == Some(Reason::UnknownMethod) {
+            details.push("next: upgrade the node, whose daemons are older than this command".into());
+        }
+        Self { reason, message: message.to_owned(), details }
     }
 }
 
@@ -432,6 +436,13 @@ mod tests {
             metadata.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
         let details = ErrorDetails::with_error_info("NOT_QUORATE", "quorate", metadata);
         Status::with_error_details(Code::FailedPrecondition, "no quorum, the tree is read-only", details)
+    }
+
+    #[test]
+    fn an_unknown_method_suggests_an_upgrade() {
+        let status =
+            quorate_daemon::status::plain(Code::Unimplemented, Reason::UnknownMethod, "unknown".to_owned());
+        assert!(Error::from(status).report().details[0].starts_with("next: upgrade"));
     }
 
     #[test]
