@@ -168,8 +168,11 @@ class System(unittest.TestCase):
         becomes(PASSED, "PASSED")
         self.assertEqual(self.get("disks/list")[0]["wearout"], 97)
         self.fails(400, "expected a disk", "disks/smart", disk=calls)
-        # One scan and five requests; doctor adds none.
-        self.assertEqual(["--nocheck=standby" in line for line in calls.read_text().splitlines()], [True] * 6)
+        lines = calls.read_text().splitlines()
+        self.assertEqual({"--nocheck=standby" in line for line in lines}, {True})
+        # One scan, five requests, and at most one confirmation per periodic poll; doctor adds none.
+        polls = sum("--drivedb" in line for line in lines)
+        self.assertIn(len(lines) - polls, range(6, 7 + polls))
 
     def plant_secrets(self):
         """Returns them, along with those that the cluster has generated."""

@@ -57,9 +57,9 @@ impl Checks {
         findings.extend(self.system.findings());
         let system = self.system.clone();
         tokio::spawn(async move {
-            // If a disk disappears until then, its scan is complete by the next check.
+            // The results are there by the next check.
             tokio::time::sleep(PING_DELAY).await;
-            drop(system.findings());
+            system.poll_disks();
         });
         for (check, result) in [("stopped-guests", down), ("storages", storages), ("backup-jobs", jobs)] {
             findings.extend(checked(&guests.node, check, result.map_err(|error| chain(&error))));

@@ -54,6 +54,11 @@ impl System {
     pub fn findings(&self) -> Vec<Finding> {
         self.disks.findings(&self.root, &self.node)
     }
+
+    /// Starts the SMART queries that are due, for a later call of [`Self::findings`].
+    pub fn poll_disks(&self) {
+        self.disks.poll(&self.root, &self.node);
+    }
 }
 
 #[tonic::async_trait]

@@ -16,10 +16,10 @@ use tempfile::TempDir;
 
 use crate::gray::disk::SyncShim;
 
-/// Gives node 2 three simulated disks, a storage, and a small state file system in the node's own mount namespace.
+/// Gives node 2 four simulated disks, a storage, and a small state file system in the node's own mount namespace.
 const HARDWARE: &str = r#"mkdir -p usr/sbin; printf '#!/bin/sh\nfor disk; do :; done; cat $disk\n' >usr/sbin/smartctl; chmod +x usr/sbin/smartctl
     echo '{"smart_status":{"passed":true}}' >passed
-    for disk in sda sdb sdc; do cp passed $disk; mkdir -p sys/block/$disk/device; done
+    for disk in sda sdb sdc sdd; do cp passed $disk; mkdir -p sys/block/$disk/device; done
     pvesh get /nodes/localhost/disks/list
     mkdir nas; pvesm add dir nas --path /nas --nodes hp2
     nsenter -m -t $(cat run/quorate/clusterd.pid) mount -t tmpfs -o size=264m state $PWD/var/lib/quorate/gatewayd
@@ -68,20 +68,20 @@ const FIRST: &[Row<'_>] = &[
     },
 ];
 
-/// Without a listing, SMART is read only hourly.
+/// These need the faults of [`FIRST`] repaired.
 const SECOND: &[Row<'_>] = &[
     Row {
         id: "SMART_FAILED",
         reason: "sda",
         node: 2,
-        fault: "sed -i s/true/false/ sda; pvesh get /nodes/localhost/disks/list",
+        fault: "sed -i s/true/false/ sda",
         remedy: &[Manual("replace the disk", "cp passed sda"), Printed("disks/list")],
     },
     Row {
         id: "SMART_UNKNOWN",
         reason: "sdb",
         node: 2,
-        fault: "echo >sdb; pvesh get /nodes/localhost/disks/list",
+        fault: "echo >sdb",
         remedy: &[Manual("remove the cause", "cp passed sdb"), Printed("disks/list")],
     },
     Row {
@@ -102,6 +102,15 @@ const SECOND: &[Row<'_>] = &[
         remedy: &[Manual("reduce the disk's load", "rm sync-delay; pvecm cfg rm note")],
     },
 ];
+
+/// A listing would wait for this disk.
+const HUNG: &[Row<'_>] = &[Row {
+    id: "SMART_UNKNOWN",
+    reason: "'sdd') is unknown: it has not responded",
+    node: 2,
+    fault: "mkfifo silent; ln -f silent sdd",
+    remedy: &[Manual("remove the cause", "cp --remove-destination passed sdd; cat passed 1<>silent")],
+}];
 
 /// The CA lasts for 3,650 days.
 const AGED: &[Row<'_>] = &[Row {
@@ -147,6 +156,7 @@ async fn long_faults_of_clocks_and_disks_are_reported_until_they_are_repaired() 
     sh(lab.node(2), HARDWARE).await;
     run_periodic(lab, FIRST).await;
     run_periodic(lab, SECOND).await;
+    run_periodic(lab, HUNG).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

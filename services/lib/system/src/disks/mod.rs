@@ -2,6 +2,7 @@
 
 mod inventory;
 pub(crate) mod monitor;
+mod polls;
 pub(crate) mod smart;
 
 use futures_util::future::join_all;

@@ -1,4 +1,5 @@
 //! Findings about the disks. They are scanned once per hour, when one appears or disappears, and whenever a client lists them.
+//! In between, their SMART status is polled.
 
 use std::{
     collections::BTreeSet,
@@ -18,6 +19,7 @@ use quorate_types::Reason;
 
 use super::{
     inventory::{self, Known},
+    polls::Polls,
     smart,
 };
 use crate::{Error, Result};
@@ -26,6 +28,8 @@ const INTERVAL: Duration = Duration::from_secs(3600);
 /// The interval after lsblk has failed, or a disk's health has become unknown.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 const WRITE_WAIT: Duration = Duration::from_secs(5);
+/// A poll without a response for this long is a warning.
+const SILENCE_MAX: Duration = Duration::from_secs(5);
 const CHECK: &str = "disks";
 
 /// The result of the last scan.
@@ -38,6 +42,7 @@ struct State {
     disks: Option<Vec<HostDisk>>,
     failure: Option<Error>,
     has_new_unknown: bool,
+    polls: Polls,
     /// The [`devices`] at the start of the last periodic scan.
     devices: BTreeSet<PathBuf>,
     /// The missing disks, or why the inventory is unusable.
@@ -79,6 +84,33 @@ impl Monitor {
         let _ = tokio::time::timeout(WRITE_WAIT, tokio::task::spawn_blocking(update)).await;
     }
 
+    /// Starts the scan and the polls that are due.
+    pub(crate) fn poll(&self, root: &Root, node: &str) {
+        if smart::program(root).is_none() {
+            return;
+        }
+        drop(self.findings(root, node));
+        let state = &mut *self.0.lock();
+        let disks = state.disks.as_deref().unwrap_or_default();
+        for disk in state.polls.start(disks, |disk| sectors(root, disk), Instant::now()) {
+            tokio::spawn(self.clone().poll_disk(root.clone(), disk));
+        }
+    }
+
+    /// A full query confirms each change.
+    async fn poll_disk(self, root: Root, before: HostDisk) {
+        let mut after = before.clone();
+        if !is(&before, smart::poll(&root, &before.path).await) {
+            after.smart = Some(smart::query(&root, &before.path).await);
+        }
+        let mut state = self.0.lock();
+        state.polls.finish(&before.path);
+        // A scan may have a newer result.
+        if let Some(disk) = state.disks.iter_mut().flatten().find(|disk| **disk == before) {
+            disk.clone_from(last_known(&after, std::slice::from_ref(&before)));
+        }
+    }
+
     /// Returns at once, and starts a scan if one is due.
     pub(crate) fn findings(&self, root: &Root, node: &str) -> Vec<Finding> {
         if smart::program(root).is_none() {
@@ -111,7 +143,12 @@ impl Monitor {
                     all.iter().filter(|_| !is_reset).map(|disk| of_missing(node, disk, &file)).collect()
                 });
                 let missing = findings::checked(node, "inventory", missing);
-                Ok(disks.iter().filter_map(|disk| finding(node, disk)).chain(missing).collect())
+                let silence = |disk: &HostDisk| state.polls.silence(&disk.path, Instant::now());
+                Ok(disks
+                    .iter()
+                    .filter_map(|disk| finding(node, disk, silence(disk)))
+                    .chain(missing)
+                    .collect())
             }
             (None, None) => {
                 // No fault, but a failure from before guestd's restart must not count as cleared.
@@ -129,6 +166,13 @@ fn devices(root: &Root) -> BTreeSet<PathBuf> {
     let all = fs::read_dir(root.as_path().join("sys/block")).into_iter().flatten().flatten();
     let disks = all.filter(|entry| !super::is_named(&entry.file_name().to_string_lossy(), &super::NOT_DISKS));
     disks.map(|entry| entry.path().join("device")).filter(|device| device.exists()).collect()
+}
+
+/// The sectors read and written. Source: Linux, Documentation/block/stat.rst.
+fn sectors(root: &Root, disk: &HostDisk) -> Option<u64> {
+    let name = Path::new(&disk.path).file_name()?;
+    let text = fs::read_to_string(root.as_path().join("sys/block").join(name).join("stat")).ok()?;
+    [2, 6].into_iter().map(|index| text.split_whitespace().nth(index)?.parse::<u64>().ok()).sum()
 }
 
 fn of_missing(node: &str, Known { path, model, serial }: &Known, file: &Path) -> Finding {
@@ -153,11 +197,15 @@ fn last_known<'a>(disk: &'a HostDisk, before: &'a [HostDisk]) -> &'a HostDisk {
     failed.filter(|_| !is(disk, SmartHealth::Passed) && !is(disk, SmartHealth::Failed)).unwrap_or(disk)
 }
 
-fn finding(node: &str, disk: &HostDisk) -> Option<Finding> {
+fn finding(node: &str, disk: &HostDisk, silence: Duration) -> Option<Finding> {
     let (HostDisk { path, model, serial, .. }, smart) = (disk, disk.smart.as_ref()?);
     let (object, name) =
         (format!("disk:{path}"), format!("disk {path} (model '{model}', serial number '{serial}')"));
     let remedy = |step: &str| format!("{step}, then run 'pvesh get /nodes/{node}/disks/list'");
+    let unknown = |cause: &str| {
+        let reason = format!("the health of {name} is unknown: {cause}");
+        Some(findings::warning(Reason::SmartUnknown, node, &object, reason, &remedy("remove the cause")))
+    };
     match smart.health() {
         SmartHealth::Failed => {
             let reason = format!("{name} is failing: {}", smart.detail);
@@ -169,10 +217,8 @@ fn finding(node: &str, disk: &HostDisk) -> Option<Finding> {
                 &remedy("back up its data and replace the disk"),
             ))
         }
-        SmartHealth::Unspecified => {
-            let reason = format!("the health of {name} is unknown: {}", smart.detail);
-            Some(findings::warning(Reason::SmartUnknown, node, &object, reason, &remedy("remove the cause")))
-        }
+        SmartHealth::Unspecified => unknown(&smart.detail),
+        _ if silence >= SILENCE_MAX => unknown(&format!("it has not responded for {} s", silence.as_secs())),
         SmartHealth::Passed | SmartHealth::Standby | SmartHealth::Unsupported => None,
     }
 }

@@ -24,6 +24,15 @@ pub(super) fn program(root: &Root) -> Option<PathBuf> {
 
 /// `path` must be one that lsblk has listed.
 pub(crate) async fn query(root: &Root, path: &str) -> Smart {
+    run(root, path, &[]).await
+}
+
+/// Omits the drive database, which takes nine tenths of smartctl's CPU time. Some disks are misjudged without it.
+pub(super) async fn poll(root: &Root, path: &str) -> SmartHealth {
+    run(root, path, &["--drivedb=/dev/null"]).await.health()
+}
+
+async fn run(root: &Root, path: &str, options: &[&str]) -> Smart {
     let unknown = |health: SmartHealth, detail: &str| Smart {
         health: health.into(),
         detail: detail.into(),
@@ -41,7 +50,7 @@ pub(crate) async fn query(root: &Root, path: &str) -> Smart {
             "the node runs below --root, which has no usr/sbin/smartctl",
         );
     };
-    let mut smartctl = Tool::new(program, "smartmontools").args([
+    let mut smartctl = Tool::new(program, "smartmontools").args(options).args([
         "--json",
         "--nocheck=standby",
         "--info",
