@@ -36,8 +36,12 @@ pub(crate) async fn rescan(
     client: &Client,
     out: &mut Output<'_>,
 ) -> Result<Exit, Error> {
-    let message =
-        api::RescanVolumesRequest { vmid: args.vmid.unwrap_or(0), r#type: kind.into(), dry_run: args.dryrun };
+    let message = api::RescanVolumesRequest {
+        vmid: args.vmid.unwrap_or(0),
+        r#type: kind.into(),
+        dry_run: args.dryrun,
+        fingerprint_only: false,
+    };
     let request = deadline(message, client.timeout_or(RESCAN));
     let found = client.guests().rescan_volumes(request).await.map_err(client.failure())?.into_inner();
     out.answer(&document(&found), || text(&found, args.dryrun))?;

@@ -1,4 +1,4 @@
-//! Queries every node of the cluster for its facts.
+//! Queries the nodes of the cluster for their facts.
 
 use std::{
     collections::BTreeMap,
@@ -8,6 +8,7 @@ use std::{
 use corosync_conf::Node;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
+use quorate_client::Counters;
 use quorate_daemon::{
     client::{DaemonChannel, deadline},
     findings::checked,
@@ -20,6 +21,7 @@ use quorate_proto::{
 use tokio::time::sleep;
 
 use super::{
+    announce,
     check::{Depth, digest_of},
     evaluate::{Clock, NodeFailure, NodeReport, NodeResponse},
     facts::{Collector, FIREWALL},
@@ -50,6 +52,8 @@ struct Peer {
     cluster: u64,
     /// The response of a node that has no monitor.
     legacy: Option<NodeResponse>,
+    /// The last response, with the [stamp](announce::stamps) from before its query.
+    last: Option<(u64, NodeResponse)>,
 }
 
 impl Peers {
@@ -60,11 +64,18 @@ impl Peers {
         local: &Collector,
         depth: Depth,
         proposed: &str,
+        counters: &Counters,
     ) -> Vec<NodeReport> {
         let request =
             ExamineNodeRequest { corosync_conf: proposed.to_owned(), cached: depth == Depth::Periodic };
-        let (facts, (own, mut reports)) =
-            tokio::join!(local.collect(depth, proposed), self.others(node, &request));
+        let facts = async {
+            let facts = local.collect(depth, proposed).await;
+            if request.cached {
+                local.changes.publish(node, announce::OWN, counters).await;
+            }
+            facts
+        };
+        let (facts, (own, mut reports)) = tokio::join!(facts, self.others(node, &request, counters));
         reports.push(NodeReport {
             name: node.name.to_string(),
             id: own.as_ref().map(|member| member.id.get()),
@@ -81,6 +92,7 @@ impl Peers {
         &self,
         node: &LocalNode,
         request: &ExamineNodeRequest,
+        counters: &Counters,
     ) -> (Option<Node>, Vec<NodeReport>) {
         let (conf, votes) = tokio::join!(node.cluster_conf(), node.daemons.quorum_status());
         let (Some(conf), votes) = (conf, votes.unwrap_or_default()) else {
@@ -98,16 +110,19 @@ impl Peers {
             request.cached && peer.cluster == cluster && peer.connected.elapsed() < age_max
         });
         let mut reports = Vec::new();
-        for (member, is_absent) in
-            conf.nodes.iter().zip(absent).filter(|(member, _)| member.name != node.name)
-        {
+        let members: Vec<(&Node, bool)> = conf.nodes.iter().zip(absent).collect();
+        let present: Vec<&str> =
+            members.iter().filter(|(_, is_absent)| !is_absent).map(|(it, _)| it.name.as_str()).collect();
+        let stamps = announce::stamps(&present, node.name.as_str(), counters);
+        for (member, is_absent) in members.into_iter().filter(|(member, _)| member.name != node.name) {
+            let stamp = stamps.get(member.name.as_str()).copied().filter(|_| request.cached && votes.quorate);
             reports.push(async move {
                 NodeReport {
                     name: member.name.to_string(),
                     id: Some(member.id.get()),
                     addresses: member.addresses.values().cloned().collect(),
                     is_absent,
-                    answer: self.answer(node, member, request, cluster).await,
+                    answer: self.answer(node, member, request, (cluster, stamp)).await,
                 }
             });
         }
@@ -120,17 +135,22 @@ impl Peers {
         node: &LocalNode,
         member: &Node,
         request: &ExamineNodeRequest,
-        cluster: u64,
+        (cluster, stamp): (u64, Option<u64>),
     ) -> Result<NodeResponse, NodeFailure> {
         let name = member.name.as_str();
+        let stamped = |response: &NodeResponse| {
+            stamp.filter(|_| announce::is_reliable(&response.facts)).map(|stamp| (stamp, response.clone()))
+        };
         let kept = self.0.lock().get(name).filter(|_| request.cached).cloned();
         if let Some(peer) = kept {
-            if let Some(response) = peer.legacy {
+            let current = peer.last.filter(|(last, _)| Some(*last) == stamp).map(|(_, response)| response);
+            if let Some(response) = peer.legacy.or(current) {
                 return Ok(response);
             }
             // On any failure, a new connection determines the cause.
             let reused = tokio::time::timeout(ABSENT_LIMIT, query(name, peer.channel, request)).await;
             if let Ok(Ok(response)) = reused {
+                self.0.lock().entry(name.to_owned()).and_modify(|peer| peer.last = stamped(&response));
                 return Ok(response);
             }
             self.0.lock().remove(name);
@@ -149,9 +169,8 @@ impl Peers {
         };
         if request.corosync_conf.is_empty() {
             let legacy = (!response.facts.monitored).then(|| response.clone());
-            self.0
-                .lock()
-                .insert(name.to_owned(), Peer { channel, connected: Instant::now(), cluster, legacy });
+            let peer = Peer { channel, connected: Instant::now(), cluster, legacy, last: stamped(&response) };
+            self.0.lock().insert(name.to_owned(), peer);
         }
         Ok(response)
     }

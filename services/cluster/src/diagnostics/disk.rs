@@ -2,13 +2,14 @@
 
 use std::{
     fs::File,
-    io::{self, Write as _},
+    io::{self, Read as _, Write as _},
     path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use nix::{
+    fcntl::{PosixFadviseAdvice, posix_fadvise},
     sys::statvfs::statvfs,
     unistd::{AccessFlags, access},
 };
@@ -27,6 +28,21 @@ pub(super) fn symptoms(place: &Path, store: &GetStatusResponse) -> u64 {
     let is_full = statvfs(place).ok().map(|disk| (disk.blocks_free() == 0, disk.files_free() == 0));
     let is_slow = store.last_sync_time.and_then(|time| Duration::try_from(time).ok()) > Some(SYNC_MAX);
     digest_of((is_full, access(place, AccessFlags::W_OK).is_ok(), is_slow, store.state() == State::Failed))
+}
+
+/// Whether a block of the node's certificate comes from the disk in time. This reveals a failed disk while nothing is written.
+pub(super) async fn is_responsive(place: &Path, in_flight: Arc<tokio::sync::Mutex<()>>) -> bool {
+    let path = place.join("node.pem");
+    let read = async {
+        let guard = in_flight.lock_owned().await;
+        let read = move || -> io::Result<usize> {
+            let (_guard, mut file) = (guard, File::open(path)?);
+            posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
+            file.read(&mut [0; 1])
+        };
+        tokio::task::spawn_blocking(read).await
+    };
+    matches!(tokio::time::timeout(SYNC_MAX, read).await, Ok(Ok(Ok(_))))
 }
 
 pub(super) fn free_bytes(place: &Path) -> Result<u64> {

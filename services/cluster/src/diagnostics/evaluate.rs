@@ -18,7 +18,7 @@ use super::{
 use crate::error::Error;
 
 /// The check that compares the nodes.
-const COMPARISON: &str = "comparison";
+pub(super) const COMPARISON: &str = "comparison";
 
 /// Tolerated clock skew in seconds.
 const SKEW_MAX: f64 = 1.0;

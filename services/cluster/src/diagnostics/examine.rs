@@ -1,12 +1,18 @@
 //! One examination of the cluster: the reports of all nodes, and the checks of what they share.
 
-use std::{sync::Arc, time::SystemTime};
+use std::{
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 use futures_util::future::{BoxFuture, join_all};
+use quorate_client::Counters;
 use quorate_daemon::findings::{Finding, checked};
 use quorate_proto::gateway::v1::NodeFacts;
+use tokio::time::timeout;
 
 use super::{
+    announce::{self, Announcement},
     capacity,
     check::{CLUSTER, Depth, under, within},
     collect::Peers,
@@ -20,11 +26,15 @@ use super::{
 };
 use crate::{LocalNode, error::Result};
 
+/// Without the counters, an examination reads everything.
+const COUNTERS_LIMIT: Duration = Duration::from_secs(1);
+
 /// Runs the checks, and caches their expensive results.
 pub(super) struct Examiner {
     node: Arc<LocalNode>,
     pub(super) local: Collector,
     peers: Peers,
+    faults: Announcement,
     settings: Scanner,
 }
 
@@ -32,8 +42,6 @@ pub(super) struct Examiner {
 pub(super) struct Examination {
     /// The nodes that responded, sorted by name.
     pub(super) nodes: Vec<NodeFacts>,
-    /// Those of them that are in this node's ring and have a monitor.
-    pub(super) monitors: Vec<String>,
     pub(super) results: Results,
 }
 
@@ -45,6 +53,7 @@ impl Examiner {
             local: Collector::new(node.clone()),
             node,
             peers: Peers::default(),
+            faults: Announcement::default(),
             settings: Scanner::default(),
         }
     }
@@ -52,6 +61,10 @@ impl Examiner {
     /// `proposed`, unless empty, is validated in place of the cluster's corosync.conf.
     pub(super) async fn examine(&self, depth: Depth, proposed: &str) -> Examination {
         let node = &*self.node;
+        let counters = match depth {
+            Depth::Periodic => timeout(COUNTERS_LIMIT, node.store.counters()).await.unwrap_or_default(),
+            Depth::Full => Counters::default(),
+        };
         let shared = join_all([
             self.run("had", Box::pin(self.ha(depth))),
             self.run("logins", Box::pin(logins::findings(node))),
@@ -63,28 +76,32 @@ impl Examiner {
             self.run("store", Box::pin(store::findings(node))),
         ]);
         let (reports, mut settings, shared) = tokio::join!(
-            self.peers.reports(node, &self.local, depth, proposed),
-            self.settings.examine(&node.store, proposed),
+            self.peers.reports(node, &self.local, depth, proposed, &counters),
+            self.settings.examine(&node.store, proposed, &counters),
             shared
         );
         let mut findings = evaluate::evaluate(&reports, SystemTime::now());
+        if depth == Depth::Periodic {
+            self.faults.note(announce::of_faults(&findings));
+            self.faults.publish(node, announce::PEERS, &counters).await;
+        }
         findings.extend(evaluate::redundancy(&reports));
         findings.extend(shared.concat());
         findings.extend(storages::warnings(&reports));
         settings.add_firewalls(&reports);
         findings.extend(settings.hardware.warnings(&reports));
+        findings.extend(settings.networks.warnings(&reports));
         findings.extend(under("settings", settings.finish()));
         let skipped = evaluate::skipped(&reports);
-        let (mut nodes, mut monitors) = (Vec::new(), Vec::new());
+        let mut nodes = Vec::new();
         for report in reports {
             let Ok(mut answer) = report.answer else { continue };
             let reported = std::mem::take(&mut answer.facts.findings);
             findings.extend(under(&format!("nodes/{}", report.name), reported));
-            monitors.extend((answer.facts.monitored && !report.is_absent).then_some(report.name));
             nodes.push(answer.facts);
         }
         findings.extend(self.run("rollback", Box::pin(rollbacks::warnings(&node.store, &nodes))).await);
-        Examination { nodes, monitors, results: Results::new(findings, skipped) }
+        Examination { nodes, results: Results::new(findings, skipped) }
     }
 
     async fn run(&self, name: &str, check: Check<'_>) -> Vec<Finding> {

@@ -1,6 +1,8 @@
 //! Collects the facts about this node.
 
 use std::{
+    collections::BTreeSet,
+    net::IpAddr,
     sync::Arc,
     time::{Duration, Instant, SystemTime},
 };
@@ -23,10 +25,11 @@ use sha2::{Digest as _, Sha256};
 use tonic::Code;
 
 use super::{
+    announce::{self, Announcement},
     check::{Depth, LOCAL, Memo, digest_of, within},
     daemons, disk, hardware,
     monitor::INTERVAL,
-    policies, storages, store,
+    networks, policies, storages, store,
 };
 use crate::{
     LocalNode,
@@ -54,6 +57,7 @@ pub(super) struct Collector {
     added: Mutex<Vec<(&'static str, AddedCheck)>>,
     /// The last facts, and when they were complete.
     last: Mutex<Option<(Instant, NodeFacts)>>,
+    pub(super) changes: Announcement,
     /// Makes the other nodes share one examination if `last` is too old.
     renewal: tokio::sync::Mutex<()>,
     sync_time: Memo<Option<Duration>>,
@@ -84,6 +88,7 @@ impl Collector {
             node,
             added: Mutex::default(),
             last: Mutex::default(),
+            changes: Announcement::default(),
             renewal: tokio::sync::Mutex::default(),
             sync_time: Memo::new(10 * MINUTE, |time| {
                 time.is_none_or(|time| time > super::evaluate::SYNC_MAX)
@@ -128,6 +133,7 @@ impl Collector {
             let facts = self.gather(depth, proposed).await;
             if proposed.is_empty() {
                 *self.last.lock() = Some((Instant::now(), facts.clone()));
+                self.changes.note(announce::of_facts(&facts));
             }
             facts
         })
@@ -142,7 +148,10 @@ impl Collector {
         };
         let sync_time = async {
             let store = node.daemons.store_status().await.unwrap_or_default();
-            self.sync_time.get(depth, disk::symptoms(&state_dir, &store), timed_sync).await
+            let is_responsive = disk::is_responsive(&state_dir, self.disk_test.clone()).await;
+            self.sync_time
+                .get(depth, digest_of((disk::symptoms(&state_dir, &store), is_responsive)), timed_sync)
+                .await
         };
         let volumes = async {
             let inputs = within(LOCAL, storages::scan_inputs(node)).await?;
@@ -166,6 +175,7 @@ impl Collector {
             sync_time,
             volumes,
             kvm,
+            interfaces,
         ) = tokio::join!(
             self.of_configuration(depth, proposed),
             daemons::states(node),
@@ -176,6 +186,7 @@ impl Collector {
             sync_time,
             volumes,
             self.kvm.get(depth, hardware::is_kvm_loaded().into(), hardware::has_kvm(node)),
+            within(LOCAL, networks::facts(node)),
         );
         let list = [std::mem::take(&mut facts.findings), masked, reported, added].concat();
         let mut found = Found { node: node.name.as_str(), list };
@@ -196,6 +207,7 @@ impl Collector {
             volumes: found.fact(VOLUMES, volumes),
             kvm: found.fact(KVM, kvm),
             firewall: found.fact(FIREWALL, firewall),
+            interfaces: found.fact("interfaces", interfaces).unwrap_or_default(),
             monitored: true,
             findings: found.list,
             answered: Some(SystemTime::now().into()),
@@ -221,6 +233,11 @@ impl Collector {
         let current = local.as_deref().filter(|_| !votes.ring_present).unwrap_or(&conf);
         let evaluated = if proposed.is_empty() { current } else { proposed };
         let key_changed = node.root.authkey().metadata().and_then(|key| key.modified()).ok();
+        let problem = async {
+            let hosts = tokio::time::timeout(LOCAL / 2, resolved(evaluated)).await.ok();
+            let inputs = digest_of((evaluated, votes.ring_present, key_changed, hosts));
+            self.conf_problem.get(depth, inputs, check_conf(node, evaluated)).await
+        };
         let conflicts = async {
             if tree.conflict_copies == 0 {
                 return Ok(Vec::new());
@@ -230,15 +247,8 @@ impl Collector {
             let check = store::conflicts(node.name.as_str(), node.daemons.channel("configd"));
             self.conflicts.get(depth, digest_of((tree.conflict_copies, tree.epoch, versions)), check).await
         };
-        let (missing, problem, conflicts) = tokio::join!(
-            within(LOCAL, async { Ok(missing(node, evaluated).await) }),
-            self.conf_problem.get(
-                depth,
-                digest_of((evaluated, votes.ring_present, key_changed)),
-                check_conf(node, evaluated)
-            ),
-            conflicts,
-        );
+        let (missing, problem, conflicts) =
+            tokio::join!(within(LOCAL, async { Ok(missing(node, evaluated).await) }), problem, conflicts,);
         found.list.extend(checked(found.node, store::CONFLICTS, conflicts));
         let tree_synchronised = tree.state() == State::Synchronised;
         let copies = tree.conf_state.unwrap_or_default();
@@ -273,6 +283,19 @@ async fn missing(node: &LocalNode, conf: &str) -> Vec<String> {
         }
     }
     missing
+}
+
+/// The addresses of the host names in `conf`.
+async fn resolved(conf: &str) -> BTreeSet<IpAddr> {
+    let mut found = BTreeSet::new();
+    for member in ClusterConf::parse(conf).map(|conf| conf.nodes).unwrap_or_default() {
+        for host in member.addresses.values() {
+            if host.parse::<IpAddr>().is_err() {
+                found.extend(address::of_name(host).await);
+            }
+        }
+    }
+    found
 }
 
 /// Why membershipd cannot use `conf`; empty if it can, or if it is down.

@@ -11,11 +11,12 @@
 //! | `daemons` | the daemons' state and their own findings |
 //! | `facts` | this node's facts |
 //! | `disk` | the free space and the sync latency of the state directory |
-//! | `collect` | querying all nodes, and measuring their clocks |
+//! | `collect`, `announce` | querying the nodes, and measuring their clocks; which of them have changed |
 //! | `evaluate` | findings from the facts, without I/O |
 //! | `capacity` | HA guests that would have no place after a node failure |
 //! | `hardware` | VMs that lack KVM, or need firmware that Debian 13 lacks |
 //! | `logins` | users who are denied login |
+//! | `networks` | bridges, VLANs and MTUs that differ between nodes |
 //! | `overrides` | a local corosync.conf that has overridden the quorum |
 //! | `policies` | firewall and HA configuration that is not in effect; missing watchdogs |
 //! | `renames` | unfinished renames |
@@ -26,6 +27,7 @@
 //! | `store` | a full config store, a held import, undone changes |
 //! | `updates` | a failed or unfinished rolling update |
 
+mod announce;
 mod capacity;
 mod check;
 mod collect;
@@ -41,6 +43,7 @@ mod merge;
 mod metrics;
 mod monitor;
 mod mutes;
+mod networks;
 mod overrides;
 mod policies;
 mod renames;

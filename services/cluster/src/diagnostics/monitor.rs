@@ -42,8 +42,6 @@ pub struct Snapshot {
     pub examined: SystemTime,
     /// Whether this node is quorate.
     pub quorate: bool,
-    /// The nodes of this ring whose monitor responded, including this one; sorted.
-    pub monitors: Vec<String>,
 }
 
 impl Snapshot {
@@ -157,7 +155,7 @@ impl Monitor {
     pub(super) async fn examine(&self, depth: Depth, proposed: &str) -> (Vec<NodeFacts>, Arc<Snapshot>) {
         let (started, own) = (Instant::now(), self.node.name.as_str());
         let examination: BoxFuture<'_, _> = Box::pin(self.examiner.examine(depth, proposed));
-        let Examination { nodes, monitors, mut results } = examination.await;
+        let Examination { nodes, mut results } = examination.await;
         let mutes = match mutes::read(&self.node.store).await {
             Ok(mutes) => mutes,
             Err(error) if error.is(Reason::MutesInvalid) => {
@@ -170,7 +168,7 @@ impl Monitor {
         let (mut state, examined) = (self.state.lock(), SystemTime::now());
         let (findings, unverified) = results.follow(&state.known, examined);
         let quorate = nodes.iter().any(|facts| facts.name == own && facts.quorate);
-        let snapshot = Snapshot { findings, unverified, mutes: Vec::new(), examined, quorate, monitors };
+        let snapshot = Snapshot { findings, unverified, mutes: Vec::new(), examined, quorate };
         if !proposed.is_empty() {
             return (nodes, Arc::new(snapshot));
         }

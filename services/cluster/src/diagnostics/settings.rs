@@ -7,15 +7,19 @@ use std::{
 
 use corosync_conf::ClusterConf;
 use futures_util::{StreamExt as _, stream};
-use quorate_client::ConfigStore;
+use quorate_client::{ConfigStore, Counters};
 use quorate_daemon::findings::{error, warning};
-use quorate_formats::{guest::VmConfig, paths::GuestPath, settings as table};
-use quorate_proto::{config::v1::Entry, gateway::v1::Finding};
+use quorate_formats::{guest::VmConfig, node_options, paths::GuestPath, settings as table};
+use quorate_proto::{
+    config::v1::{Entry, EntryKind},
+    gateway::v1::Finding,
+};
 use quorate_types::{GuestKind, Reason};
 
 use super::{
     evaluate::{NodeReport, finding, part_of},
     hardware::{Needs, VmNeeds},
+    networks::{self, Nic},
 };
 use crate::{
     corosync::COROSYNC_CONF,
@@ -38,6 +42,8 @@ pub(super) struct Report {
     warnings: Bounded,
     /// The host requirements of the VMs.
     pub(super) hardware: Needs,
+    /// The networks that guests and migrations use.
+    pub(super) networks: networks::Uses,
 }
 
 #[derive(Debug, Default)]
@@ -68,24 +74,28 @@ pub(super) struct Scanner(tokio::sync::Mutex<Scan>);
 struct Scan {
     /// Version and checksum of the config store before the last complete scan.
     store: Option<(u64, String)>,
+    /// The counters at that time. With HA, the store changes constantly.
+    counters: Counters,
     conf: String,
+    migration_network: Option<network_core::IpNet>,
     files: BTreeMap<String, CheckedFile>,
 }
 
 struct CheckedFile {
-    /// `None` for the few files outside `nodes/`, which are read after any change of the store.
+    /// `None` for all but the guests' files.
     entry: Option<Entry>,
     found: Vec<table::Finding>,
     vm: Option<VmNeeds>,
+    nics: Vec<Nic>,
 }
 
 impl Scanner {
     /// Checks all files. `proposed` replaces the cluster's corosync.conf unless it is empty. If the scan fails, the earlier
     /// results stand, and the next scan continues it.
-    pub(super) async fn examine(&self, store: &ConfigStore, proposed: &str) -> Report {
+    pub(super) async fn examine(&self, store: &ConfigStore, proposed: &str, counters: &Counters) -> Report {
         let end = tokio::time::Instant::now() + LIMIT;
         let (mut scan, mut report) = (self.0.lock().await, Report::default());
-        let failure = match tokio::time::timeout_at(end, scan.update(store)).await {
+        let failure = match tokio::time::timeout_at(end, scan.update(store, counters)).await {
             Ok(result) => result.err().map(|error| error.message().to_owned()),
             Err(_) => Some(format!("it takes more than {} s", LIMIT.as_secs())),
         };
@@ -100,6 +110,7 @@ impl Scanner {
             ));
         }
         report.add_conf(if proposed.is_empty() { &scan.conf } else { proposed });
+        report.networks.migration = scan.migration_network;
         // The cluster's files first, so that the limit does not cut them off.
         let (shared, of_nodes): (Vec<_>, Vec<_>) =
             scan.files.iter().partition(|(_, file)| file.entry.is_none());
@@ -107,6 +118,7 @@ impl Scanner {
             if let Some((guest, needs)) = GuestPath::parse(path).zip(file.vm) {
                 report.hardware.add(guest, needs);
             }
+            report.networks.add(&file.nics);
             file.found.iter().for_each(|one| report.add(path, one));
         }
         report
@@ -114,23 +126,37 @@ impl Scanner {
 }
 
 impl Scan {
-    async fn update(&mut self, store: &ConfigStore) -> Result<()> {
+    async fn update(&mut self, store: &ConfigStore, counters: &Counters) -> Result<()> {
         let status = store.status().await?;
         let state = Some((status.version, status.checksum));
-        if self.store == state {
+        let is_unchanged = |name: &str| counters.is_unchanged(&self.counters, name);
+        // The counters are older than the status, so a change can show in them one scan later.
+        let is_counted = |name: &str| counters.get(name) != self.counters.get(name);
+        if self.store == state && !is_counted("vmlist") && !table::checked_files().any(is_counted) {
             return Ok(());
         }
         self.conf = store.get(COROSYNC_CONF).await?.map(|file| file.text()).unwrap_or_default();
+        self.migration_network = networks::migration_network(store).await?;
         let mut wanted: BTreeMap<_, _> = table::checked_files().map(|path| (path.to_owned(), None)).collect();
-        for entry in store.list_recursive("nodes").await? {
-            if GuestPath::parse(&entry.path).is_some() || quorate_formats::node_options::is_path(&entry.path)
-            {
-                wanted.insert(entry.path.clone(), Some(entry));
+        for node in store.list("nodes").await? {
+            if node.kind() == EntryKind::Directory {
+                wanted.insert(node_options::path(node.path.trim_start_matches("nodes/")), None);
             }
         }
-        self.files.retain(|path, _| wanted.contains_key(path));
-        wanted.retain(|path, entry| {
-            entry.is_none() || self.files.get(path).is_none_or(|file| file.entry != *entry)
+        let has_same_guests = is_unchanged("vmlist");
+        if !has_same_guests {
+            for entry in store.list_recursive("nodes").await? {
+                if GuestPath::parse(&entry.path).is_some() {
+                    wanted.insert(entry.path.clone(), Some(entry));
+                }
+            }
+        }
+        self.files
+            .retain(|path, file| (has_same_guests && file.entry.is_some()) || wanted.contains_key(path));
+        wanted.retain(|path, entry| match self.files.get(path) {
+            Some(file) if entry.is_some() => file.entry != *entry,
+            Some(_) => !is_unchanged(path),
+            None => true,
         });
         let mut files = stream::iter(wanted)
             .map(|(path, entry)| read_and_check(store, path, entry))
@@ -138,7 +164,7 @@ impl Scan {
         while let Some(file) = files.next().await {
             self.files.extend([file?]);
         }
-        self.store = state;
+        (self.store, self.counters) = (state, counters.clone());
         Ok(())
     }
 }
@@ -219,13 +245,18 @@ async fn read_and_check(
     entry: Option<Entry>,
 ) -> Result<(String, CheckedFile)> {
     let Some(file) = store.get(&path).await? else {
-        return Ok((path, CheckedFile { entry: None, found: Vec::new(), vm: None }));
+        return Ok((path, CheckedFile { entry: None, found: Vec::new(), vm: None, nics: Vec::new() }));
     };
     let checked = tokio::task::spawn_blocking(move || {
         let found = table::check_file(&path, &file.content);
-        let vm = GuestPath::parse(&path).filter(|guest| guest.kind == GuestKind::Vm);
-        let config = vm.and_then(|_| VmConfig::parse(&file.content).ok());
-        (path, CheckedFile { entry, found, vm: config.as_ref().map(VmNeeds::of) })
+        let (mut vm, mut nics) = (None, Vec::new());
+        if let Some(guest) = GuestPath::parse(&path)
+            && let Ok(config) = VmConfig::parse(&file.content)
+        {
+            vm = (guest.kind == GuestKind::Vm).then(|| VmNeeds::of(&config));
+            nics = Nic::all(guest.vmid, &config);
+        }
+        (path, CheckedFile { entry, found, vm, nics })
     });
     checked.await.map_err(|error| Error::internal(error.to_string()))
 }

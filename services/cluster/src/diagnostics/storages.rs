@@ -50,14 +50,14 @@ pub(super) async fn offline(node: &LocalNode) -> Result<Vec<OfflineStorage>> {
     Ok(offline.map(|one| OfflineStorage { name: one.name, problem: one.problem }).collect())
 }
 
-/// A digest of the events that can leave or remove an unreferenced volume: a change of the storages or of this node's guests, and
-/// the end of a task.
+/// A digest of the events that can leave or remove an unreferenced volume: a change of the storages, their
+/// volumes or this node's guests, and the end of a task.
 pub(super) async fn scan_inputs(node: &LocalNode) -> Result<u64> {
-    let (guests, storages) = tokio::try_join!(node.store.guests(), node.store.get(paths::STORAGE_CFG))?;
-    let own = guests.iter().filter(|guest| guest.node == node.name.as_str());
-    let versions: Vec<_> = own.map(|guest| (guest.vmid, guest.version)).collect();
+    let mut guestd = GuestServiceClient::new(node.daemons.channel("guestd"));
+    let request = RescanVolumesRequest { dry_run: true, fingerprint_only: true, ..Default::default() };
+    let fingerprint = guestd.rescan_volumes(deadline(request, TIMEOUT)).await?.into_inner().fingerprint;
     let tasks = quorate_task::Store::new(&node.root).finished_modified();
-    Ok(digest_of((versions, storages.map(|file| file.version), tasks)))
+    Ok(digest_of((fingerprint, tasks)))
 }
 
 /// A dry run of a rescan.

@@ -9,7 +9,7 @@ use quorate_proto::config::v1::{FetchRequest, PublishRequest};
 use quorate_state::Format;
 
 use super::{
-    observe::observe,
+    observe::{Sources, observe},
     stored::{Stored, encode},
 };
 use crate::{LocalNode, diagnostics::Monitor};
@@ -26,8 +26,15 @@ pub(super) async fn run(node: &LocalNode, monitor: &Monitor) {
     let (started, snapshots) = (Instant::now(), monitor.subscribe());
     let steps = async {
         let (mut published, mut verified) = (None, started);
+        // The sources of the last step, if that left nothing to do.
+        let mut settled = None;
         loop {
             let snapshot = snapshots.borrow().clone();
+            let sources = Sources::read(node, snapshot.as_deref().filter(|_| planner.is_idle())).await;
+            if sources.is_some() && sources == settled {
+                tokio::time::sleep(TICK).await;
+                continue;
+            }
             let seen = observe(node, snapshot.as_deref(), started, !planner.is_idle()).await;
             let boards = if planner.is_idle() { Boards::new() } else { fetch_others(node, &seen).await };
             // The planner advances only once its messages are queued, so a shutdown in between publishes none as sent.
@@ -44,6 +51,7 @@ pub(super) async fn run(node: &LocalNode, monitor: &Monitor) {
                 published = publish(node, &board).await.then_some(board);
             }
             stored.set(planner.state()).await;
+            settled = sources.filter(|_| seen.ha.is_some() && published.is_some());
             tokio::time::sleep(TICK).await;
         }
     };

@@ -1,11 +1,14 @@
 //! Collects the planner's input from the local daemons.
 
-use std::{collections::BTreeMap, time::Instant};
+use std::{
+    collections::BTreeMap,
+    time::{Instant, SystemTime},
+};
 
 use events_core::{Finding, FindingState, Guest, Ha, Observation, Presence};
 use quorate_daemon::{clock, findings};
 use quorate_formats::ha::status::{self, AgentStatus, ManagerStatus, NodeState, Service, State, StatusFile};
-use quorate_proto::quorum::v1::quorum_node;
+use quorate_proto::quorum::v1::{QuorumStatus, quorum_node};
 use quorate_types::Reason;
 
 use crate::{LocalNode, diagnostics::Snapshot};
@@ -22,6 +25,24 @@ const FOLLOW_QUORUM_LOSS: &[Reason] = &[
     Reason::GuestDown,
     Reason::HaGuestBlocked,
 ];
+
+/// The sources of an observation, unparsed and without the manager's heartbeat.
+#[derive(PartialEq)]
+pub(super) struct Sources {
+    examined: SystemTime,
+    votes: QuorumStatus,
+    manager: String,
+}
+
+impl Sources {
+    pub(super) async fn read(node: &LocalNode, snapshot: Option<&Snapshot>) -> Option<Self> {
+        let (examined, votes) = (snapshot?.examined, node.daemons.quorum_status().await.ok()?);
+        let text = node.store.get(status::MANAGER).await.ok()?.map(|file| file.text()).unwrap_or_default();
+        let (head, tail) = text.split_once("\"timestamp\":").unwrap_or((&text, ""));
+        let manager = [head, tail.trim_start().trim_start_matches(char::is_numeric)].concat();
+        Some(Self { examined, votes, manager })
+    }
+}
 
 /// Without `with_results`, no HA guest counts as running, which saves reading each agent's status.
 pub(super) async fn observe(

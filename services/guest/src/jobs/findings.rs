@@ -2,26 +2,30 @@
 //!
 //! clusterd reports a job that is invalid in itself, as it does every rejected setting.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 use guest_core::{
     archive::defaults::Defaults,
     schedule::{Guest, next_after, selects},
 };
 use jiff::{Timestamp, tz::TimeZone};
+use quorate_client::{Counters, Event};
 use quorate_daemon::{
     findings::{Finding, error, warning},
     telemetry::chain,
 };
 use quorate_formats::{
-    jobs::{self, DEFAULTS_FILE, Job, record::RunResult},
-    paths::JOBS_CFG,
+    jobs::{
+        self, DEFAULTS_FILE, Job,
+        record::{DIRECTORY, RunResult},
+    },
+    paths::{JOBS_CFG, USER_CFG},
     settings::excerpt,
     storage::StorageConfig,
 };
 use quorate_proto::guest::v1::BackupRequest;
 use quorate_types::{Reason, Vmid};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 
 use super::{
     report::name_guests,
@@ -31,7 +35,50 @@ use crate::{error::Error, ops::backup::plan::read_defaults, registry::Guests};
 
 /// Caches the records. The scheduler's copy is up to half a minute old, and older without quorum.
 #[derive(Default)]
-pub(crate) struct JobCheck(Mutex<Records>);
+pub(crate) struct JobCheck(Mutex<Cache>);
+
+#[derive(Default)]
+struct Cache {
+    records: Records,
+    /// Counts the changes of the records.
+    changes: Option<watch::Receiver<u64>>,
+    /// That count before the last complete refresh.
+    refreshed: Option<u64>,
+    view: Option<(Counters, Arc<View>)>,
+}
+
+impl Cache {
+    /// Reads only what has changed.
+    async fn refresh(&mut self, guests: &Guests) -> Result<Arc<View>, Error> {
+        let changes = Some(*self.changes.get_or_insert_with(|| count_changes(guests)).borrow());
+        if self.refreshed != changes {
+            self.records.refresh(guests).await?;
+            self.refreshed = changes;
+        }
+        let counters = guests.store.counters().await;
+        if let Some((earlier, view)) = &self.view
+            && ["vmlist", JOBS_CFG, USER_CFG].iter().all(|name| counters.is_unchanged(earlier, name))
+        {
+            return Ok(view.clone());
+        }
+        let view = Arc::new(View::read(guests).await?);
+        self.view = Some((counters, view.clone()));
+        Ok(view)
+    }
+}
+
+/// Watches the records until the result is dropped.
+fn count_changes(guests: &Guests) -> watch::Receiver<u64> {
+    let ((sender, receiver), mut records) = (watch::channel(0), guests.store.watch([DIRECTORY]));
+    tokio::spawn(async move {
+        while !sender.is_closed() {
+            if !matches!(records.next().await, Event::Message(it) if !it.resync && it.changes.is_empty()) {
+                sender.send_modify(|count| *count += 1);
+            }
+        }
+    });
+    receiver
+}
 
 impl JobCheck {
     pub(crate) async fn run(&self, guests: &Guests) -> Result<Vec<Finding>, Error> {
@@ -55,9 +102,8 @@ impl JobCheck {
                 ("the node cannot schedule backups", "remove the cause, which 'pvecm log' shows");
             findings.push(error(Reason::BackupJobBlocked, &guests.node, "", reason, remedy));
         }
-        let mut records = self.0.lock().await;
-        records.refresh(guests).await?;
-        let (view, storages) = (View::read(guests).await?, guests.storages.storage_config().await?);
+        let mut cache = self.0.lock().await;
+        let (view, storages) = (cache.refresh(guests).await?, guests.storages.storage_config().await?);
         for definition in view.definitions.iter().flatten().filter(|one| valid.contains(&one.id)) {
             let id = &definition.id;
             match &definition.job {
@@ -77,7 +123,7 @@ impl JobCheck {
                         findings.extend(of_storage(id, name, &known, &storages));
                     }
                     findings.extend(of_coverage(id, job, &selected, &view.unknown_vmids(job)));
-                    findings.extend(of_runs(id, job, &selected, &records));
+                    findings.extend(of_runs(id, job, &selected, &cache.records));
                 }
                 Err(cause) => {
                     findings.push(blocked(id, cause, "create or correct the pool, or change the job"))

@@ -41,6 +41,9 @@ use crate::{
 /// How old a summary may be if only measurements have changed since.
 const SUMMARY_AGE_MAX: Duration = Duration::from_secs(10);
 
+/// After this multiple of its duration, a summary is computed again for any new measurement: at most 0.1% of the time.
+const SUMMARY_COST_FACTOR: u32 = 1000;
+
 /// Limits the plans that are computed at a time, so that requests cannot starve the lease's renewal.
 static PLANNING: Semaphore = Semaphore::const_new(2);
 
@@ -56,6 +59,7 @@ pub(crate) struct Service {
 struct Summary {
     view: View,
     time: Instant,
+    cost: Duration,
     response: api::GetCapacityResponse,
 }
 
@@ -89,6 +93,18 @@ fn is_same(old: &View, new: &View) -> bool {
         && equipment(old) == equipment(new)
 }
 
+impl Summary {
+    /// Whether new measurements call for a new summary: it is cheap, or a node's free memory has moved by 5% of its capacity.
+    fn is_outdated_by(&self, view: &View) -> bool {
+        let is_cheap = self.time.elapsed() >= self.cost * SUMMARY_COST_FACTOR;
+        let nodes = self.view.inputs.facts.nodes.values().zip(view.inputs.facts.nodes.values());
+        nodes.filter_map(|(old, new)| old.node.memory.zip(new.node.memory)).any(|(old, new)| {
+            let change = old.measured_free.unwrap_or(0).abs_diff(new.measured_free.unwrap_or(0));
+            change > if is_cheap { 0 } else { new.capacity / 20 }
+        })
+    }
+}
+
 impl Service {
     pub(crate) fn new(root: &Root, models: Models) -> Self {
         Self { models, quorumd: daemon_channel(root, "quorumd"), summary: Arc::default() }
@@ -99,13 +115,16 @@ impl Service {
         let mut last = self.summary.lock().await;
         if let Some(last) =
             last.as_ref().filter(|last| last.time.elapsed() < age_max && is_same(&last.view, &view))
+            && !last.is_outdated_by(&view)
         {
             return Ok(last.response.clone());
         }
         let (inputs, request) =
             (view.clone(), api::GetCapacityRequest { summary_only: true, ..Default::default() });
+        let started = Instant::now();
         let response = compute(move || answers::capacity(&failover_model(&inputs), &request)).await?;
-        *last = Some(Summary { view, time: Instant::now(), response: response.clone() });
+        *last =
+            Some(Summary { view, time: Instant::now(), cost: started.elapsed(), response: response.clone() });
         Ok(response)
     }
 

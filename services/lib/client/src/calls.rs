@@ -5,9 +5,10 @@
 
 use futures_util::future::BoxFuture;
 use quorate_proto::config::v1::{
-    AppendLogRequest, AppendLogResponse, DeleteRequest, DeleteResponse, GetRequest, GetResponse,
-    GetStatusRequest, GetStatusResponse, ListGuestsRequest, ListGuestsResponse, ListRequest, ListResponse,
-    MkdirRequest, MkdirResponse, PutRequest, PutResponse, TransactRequest, TransactResponse,
+    AppendLogRequest, AppendLogResponse, DeleteRequest, DeleteResponse, GetGeneratedRequest,
+    GetGeneratedResponse, GetRequest, GetResponse, GetStatusRequest, GetStatusResponse, ListGuestsRequest,
+    ListGuestsResponse, ListRequest, ListResponse, MkdirRequest, MkdirResponse, PutRequest, PutResponse,
+    TransactRequest, TransactResponse,
 };
 use tonic::{Request, Response, Status};
 
@@ -36,5 +37,6 @@ boxed_calls! {
     config_client.list(ListRequest) -> ListResponse;
     config_client.get_status(GetStatusRequest) -> GetStatusResponse;
     status_client.list_guests(ListGuestsRequest) -> ListGuestsResponse;
+    status_client.get_generated(GetGeneratedRequest) -> GetGeneratedResponse;
     status_client.append_log(AppendLogRequest) -> AppendLogResponse;
 }

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `store.rs` | [`ConfigStore`]: reads, paged listings, compare-and-swap, history and the cluster log |
 //! | `calls.rs` | its gRPC calls |
+//! | `counters.rs` | [`Counters`]: which files and status keys have changed |
 //! | `direct.rs` | [`store_channel`]: a local program's channel to configd, with the gateway as its fallback |
 //! | `transaction.rs` | [`Transaction`]: operations that are applied atomically |
 //! | `watch.rs` | [`Watch`]: a server stream that reconnects, and resumes at its [`Cursor`] |
@@ -13,6 +14,7 @@
 //! | `fake/` | an in-memory configd for the tests of other crates |
 
 mod calls;
+mod counters;
 mod direct;
 mod error;
 pub mod fake;
@@ -25,6 +27,7 @@ mod transaction;
 pub mod unavailable;
 mod watch;
 
+pub use counters::{Count, Counters};
 pub use direct::store_channel;
 pub use error::{Error, ErrorKind};
 pub use store::{ConfigStore, File, Priority, Timeouts, is_writable};

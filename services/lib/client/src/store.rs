@@ -8,15 +8,15 @@ use quorate_daemon::{
     client::{DEADLINE, DaemonChannel, daemon_channel, deadline},
 };
 use quorate_proto::config::v1::{
-    AppendLogRequest, DeleteRequest, Entry, FileVersion, GetRequest, GetStatusRequest, GetStatusResponse,
-    GetVersionRequest, Guest, ListGuestsRequest, ListRequest, ListVersionsRequest, MkdirRequest, PutRequest,
-    TransactRequest, TransactResponse, config_service_client::ConfigServiceClient,
+    AppendLogRequest, DeleteRequest, Entry, FileVersion, GetGeneratedRequest, GetRequest, GetStatusRequest,
+    GetStatusResponse, GetVersionRequest, Guest, ListGuestsRequest, ListRequest, ListVersionsRequest,
+    MkdirRequest, PutRequest, TransactRequest, TransactResponse, config_service_client::ConfigServiceClient,
     get_status_response::State, history_service_client::HistoryServiceClient,
     status_service_client::StatusServiceClient,
 };
 use tonic::{Request, Response, Status};
 
-use crate::{Changes, Error, ErrorKind, Transaction, Watch, calls};
+use crate::{Changes, Counters, Error, ErrorKind, Transaction, Watch, calls};
 
 /// Entries per page of a listing: the most that configd returns.
 const PAGE_SIZE: u32 = 10_000;
@@ -270,6 +270,21 @@ impl ConfigStore {
     /// Whether configd is reachable and accepts writes.
     pub async fn is_writable(&self) -> bool {
         self.status().await.is_ok_and(|status| is_writable(&status))
+    }
+
+    /// [`Self::status`] with the metadata of request and response.
+    pub async fn status_response(
+        &self,
+        request: Request<GetStatusRequest>,
+    ) -> Result<Response<GetStatusResponse>, Error> {
+        self.required(calls::get_status(self, request).await.map(Response::new))
+    }
+
+    /// The change counters. After a failure there are none, so everything counts as changed, and its read reports the cause.
+    pub async fn counters(&self) -> Counters {
+        let request = deadline(GetGeneratedRequest { name: ".version".to_owned() }, self.timeouts.read);
+        let response = calls::get_generated(self, request).await;
+        response.map(|file| Counters::parse(&file.get_ref().content)).unwrap_or_default()
     }
 
     /// All guests of the cluster, with the nodes that own them.

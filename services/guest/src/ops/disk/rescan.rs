@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use guestd_volumes::VolumeUsers;
+use guestd_volumes::{Placement, VolumeUsers};
 use quorate_client::Priority;
 use quorate_daemon::telemetry::chain;
 use quorate_formats::{
@@ -63,6 +63,10 @@ pub(crate) async fn rescan(
     guests: &Guests,
     request: &RescanVolumesRequest,
 ) -> Result<RescanVolumesResponse, Error> {
+    if request.fingerprint_only {
+        let fingerprint = guests.storages.fingerprint().await?;
+        return Ok(RescanVolumesResponse { fingerprint, ..Default::default() });
+    }
     let only = (request.vmid != 0).then(|| Vmid::try_from(request.vmid)).transpose()?;
     if let Some(vmid) = only {
         guests.load_config(vmid).await?;
@@ -76,7 +80,8 @@ pub(crate) async fn rescan(
     } else {
         None
     };
-    let (users, mut response) = (guests.volumes.volume_users().await?, RescanVolumesResponse::default());
+    let (mut users, mut response) =
+        (guests.volumes.local_volume_users().await?, RescanVolumesResponse::default());
     let mut by_owner: BTreeMap<Vmid, Vec<Listed>> = BTreeMap::new();
     for entry in guests.storages.storage_config().await?.all() {
         let holds_guests = entry.content().iter().any(|content| matches!(*content, "images" | "rootdir"));
@@ -91,6 +96,17 @@ pub(crate) async fn rescan(
         }
     }
     let pending = guests.volumes.journal.pending_deletions().await?;
+    let placements: BTreeMap<_, _> = guests.placements().await?.into_iter().collect();
+    let is_foreign =
+        |vmid: Vmid| placements.get(&vmid).is_some_and(|placement| placement.node != guests.node);
+    // Only the guest's own node knows what it does on a shared storage.
+    by_owner.retain(|vmid, volumes| !is_foreign(*vmid) || volumes.iter().any(|one| !one.is_shared));
+    // The other nodes' guests matter only if this node's leave a volume unexplained.
+    if !pending.is_empty()
+        || by_owner.values().any(|volumes| !strays(&[], &users, &VmConfig::default(), volumes).is_empty())
+    {
+        users = guests.volumes.volume_users().await?;
+    }
     let mut deletions = Vec::new();
     for (vmid, volume) in &pending {
         if users.check(volume, None).is_ok() {
@@ -115,17 +131,17 @@ pub(crate) async fn rescan(
             response.strays.push(StrayVolume { volume_id, vmid, shared, deletion_pending: true });
         }
     }
-    let placements: BTreeMap<_, _> = guests.placements().await?.into_iter().collect();
     for (vmid, mut volumes) in by_owner {
         let has_strays = !strays(&pending, &users, &VmConfig::default(), &volumes).is_empty();
-        if placements.get(&vmid).is_some_and(|placement| placement.node != guests.node) {
-            // Only the guest's own node knows what it does on a shared storage.
-            if !has_strays || volumes.iter().all(|one| one.is_shared) {
+        if is_foreign(vmid) {
+            if !has_strays {
                 continue;
             }
             volumes.sort_by_key(|one| !one.is_shared);
         }
-        match examine(guests, request, vmid, (&volumes, has_strays), &mut response).await {
+        // A lookup lists all guests. `examine` repeats it before it reports anything.
+        let known = placements.get(&vmid).filter(|_| request.dry_run && !has_strays).cloned();
+        match examine(guests, request, (vmid, known), (&volumes, has_strays), &mut response).await {
             Ok(()) => {}
             Err(Error::TaskRunning(vmid)) => response.busy_vmids.push(vmid),
             Err(error) => response.problems.push(format!("guest {vmid}: {}", chain(&error))),
@@ -184,7 +200,7 @@ fn strays<'a>(
 async fn examine(
     guests: &Guests,
     request: &RescanVolumesRequest,
-    vmid: Vmid,
+    (vmid, known): (Vmid, Option<Placement>),
     (volumes, has_strays): (&[Listed], bool),
     response: &mut RescanVolumesResponse,
 ) -> Result<(), Error> {
@@ -192,7 +208,7 @@ async fn examine(
     // It is not held across calls of a storage, which could hang and hold up a stop.
     let lock = || guests.try_lock_guest(vmid).filter(|_| !guests.tasks.is_busy(vmid)).ok_or_else(busy);
     drop(lock()?);
-    let placement = guests.placement(vmid).await?;
+    let placement = if known.is_some() { known } else { guests.placement(vmid).await? };
     let is_local = placement.as_ref().is_some_and(|placement| placement.node == guests.node);
     let read = async || match &placement {
         Some(placement) => {

@@ -40,6 +40,10 @@ pub(super) struct Gate {
     probe: Box<dyn Fn() -> Health + Send + Sync>,
     threads: Arc<Semaphore>,
     state: watch::Sender<State>,
+    /// Held by the thread of the periodic listing.
+    pub(super) listing: Arc<tokio::sync::Mutex<()>>,
+    /// The result of the last listing that has ended.
+    pub(super) listed: Mutex<Option<u64>>,
 }
 
 #[derive(Debug, Default)]
@@ -67,6 +71,8 @@ impl Gate {
             probe: Box::new(probe),
             threads: Arc::new(Semaphore::new(THREADS_MAX)),
             state: watch::Sender::new(State::default()),
+            listing: Arc::default(),
+            listed: Mutex::default(),
         })
     }
 

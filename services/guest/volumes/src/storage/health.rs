@@ -15,8 +15,9 @@ use crate::{Error, Storages};
 
 /// How long a listing waits for the storages. A slower one is listed with the result of its previous probe.
 const LISTING_TIMEOUT: Duration = Duration::from_millis(450);
-/// The pause between two probes of an idle storage.
-const INTERVAL: Duration = Duration::from_secs(10);
+/// The monitor pauses for this long, and then for as long again unless a ping comes. It so falls into step with the pings,
+/// which come every 10 s, and adds no probes to theirs.
+const HALF_PAUSE: Duration = Duration::from_millis(5500);
 /// The pause before `storage.cfg` is read again after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The equal results in a row after which a directory is reported as empty or not. Nodes probe at different times, and must
@@ -77,14 +78,14 @@ impl Storages {
         })
     }
 
-    /// For how long a probe has been waiting for the storage. An online directory or share, whose probe starts no program, is
-    /// probed again after `delay`.
+    /// For how long a probe has been waiting for the storage. An online one is probed again after `delay`.
     pub async fn ping(self: &Arc<Self>, entry: &Entry, delay: Duration) -> Result<Duration, Error> {
         let gate = self.gate(entry).await?;
-        if location(entry).is_some() && matches!(gate.last_health(), Some(Ok(_))) {
+        if matches!(gate.last_health(), Some(Ok(_))) {
             let (storages, name) = (self.clone(), entry.name.clone());
             tokio::spawn(async move {
                 tokio::time::sleep(delay).await;
+                storages.pinged.notify_waiters();
                 // By name: a probe mounts its share, which may have been removed meanwhile.
                 let _ = storages.storage_status(&name).await;
             });
@@ -178,8 +179,11 @@ impl Storages {
                 let probed = self.probe_storages(&mut online, &mut occupancy, &observe).await;
                 if let Err(error) = &probed {
                     tracing::debug!(error = chain(error), "cannot probe the storages");
+                    tokio::time::sleep(RETRY_DELAY).await;
+                    continue;
                 }
-                tokio::time::sleep(if probed.is_ok() { INTERVAL } else { RETRY_DELAY }).await;
+                tokio::time::sleep(HALF_PAUSE).await;
+                let _ = tokio::time::timeout(HALF_PAUSE, self.pinged.notified()).await;
             }
         };
         ended.run_until_cancelled(rounds).await;

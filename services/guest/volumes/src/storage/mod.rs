@@ -7,12 +7,14 @@
 //! | `online.rs`, `gate.rs` | the calls that reach a storage; their threads and deadline |
 //! | `place.rs` | the same deadline for a path, or for several storages |
 //! | `health.rs` | whether each storage is online |
+//! | `fingerprint.rs` | whether its volumes have changed |
 //! | `cluster_lock.rs` | the lock of shared LVM |
 //! | `files.rs` | container templates and snippets |
 
 mod cluster_lock;
 mod config;
 mod files;
+mod fingerprint;
 mod gate;
 mod health;
 pub(crate) mod online;
@@ -69,12 +71,18 @@ pub struct Storages {
     gates: Gates,
     /// The cluster locks of shared storages.
     locks: Arc<StorageLocks>,
+    /// The guests as of the last fingerprint.
+    index: parking_lot::Mutex<Arc<fingerprint::Index>>,
+    /// Notified at each ping, so that the monitor shares its probe.
+    pinged: tokio::sync::Notify,
 }
 
 impl Storages {
     /// Touches no storage yet.
     pub fn new(node: Node) -> Arc<Self> {
         Arc::new(Self {
+            index: parking_lot::Mutex::default(),
+            pinged: tokio::sync::Notify::new(),
             gates: Gates::default(),
             locks: StorageLocks::new(ConfigStore::local(&node.root)),
             node,

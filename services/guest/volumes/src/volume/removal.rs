@@ -232,6 +232,15 @@ impl VolumeUsers {
 impl Volumes {
     /// Reads the configuration of every guest in the cluster from this node's replica.
     pub async fn volume_users(&self) -> Result<VolumeUsers, Error> {
+        self.read_users(false).await
+    }
+
+    /// Reads only this node's guests, so it cannot prove that a volume is unused.
+    pub async fn local_volume_users(&self) -> Result<VolumeUsers, Error> {
+        self.read_users(true).await
+    }
+
+    async fn read_users(&self, only_local: bool) -> Result<VolumeUsers, Error> {
         let mut users = VolumeUsers {
             storages: self.storages.storage_config().await?,
             by_file: BTreeMap::new(),
@@ -241,7 +250,7 @@ impl Volumes {
             is_strict: false,
         };
         for (vmid, listed) in self.node.placements().await? {
-            let mut placement = Some(listed);
+            let mut placement = Some(listed).filter(|listed| !only_local || listed.node == self.node.name);
             while let Some(here) = placement {
                 let path = here.config_path(vmid);
                 if let Some(file) = self.node.store.get(&path).await? {
