@@ -1,7 +1,7 @@
 //! Channels to the other daemons of this node, and the table that maps services to them.
 //!
 //! Each daemon has one channel, which connects on the first call and reconnects after a restart. Forwarded calls and the
-//! gateway's own calls share it.
+//! gateway's own calls share it. Unary calls to configd bypass HTTP/2.
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
@@ -10,7 +10,7 @@ use quorate_client::{ConfigStore, unavailable};
 use quorate_daemon::local_stream::LocalStream;
 use quorate_daemon::{
     Root,
-    client::{DaemonChannel, traced},
+    client::{DaemonChannel, STORE, Transport},
     coalesce::{Coalesced, Writes},
     transport,
 };
@@ -30,7 +30,7 @@ const CONNECT: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub struct Daemons {
     root: Root,
-    channels: BTreeMap<&'static str, Channel>,
+    channels: BTreeMap<&'static str, Transport>,
 }
 
 impl Daemons {
@@ -38,7 +38,7 @@ impl Daemons {
     #[must_use]
     pub fn new(root: &Root) -> Self {
         let daemons = CORE_DAEMONS.into_iter().chain(OPTIONAL_DAEMONS);
-        let channels = daemons.map(|daemon| (daemon, channel(root.socket(daemon)))).collect();
+        let channels = daemons.map(|daemon| (daemon, connect(root, daemon))).collect();
         Self { root: root.clone(), channels }
     }
 
@@ -48,7 +48,7 @@ impl Daemons {
     /// For any other name.
     #[must_use]
     pub fn channel(&self, daemon: &str) -> DaemonChannel {
-        traced(self.untraced(daemon))
+        self.untraced(daemon).traced()
     }
 
     /// The same channel without tracing, for scraping metrics.
@@ -56,7 +56,7 @@ impl Daemons {
     /// # Panics
     /// For an unknown daemon.
     #[must_use]
-    pub fn untraced(&self, daemon: &str) -> Channel {
+    pub fn untraced(&self, daemon: &str) -> Transport {
         self.channels.get(daemon).expect("one of CORE_DAEMONS or OPTIONAL_DAEMONS").clone()
     }
 
@@ -119,6 +119,11 @@ pub fn daemon_of(service: &str) -> Option<&'static str> {
         _ if service.starts_with("quorate.cluster.v1.") => Some("clusterd"),
         _ => None,
     }
+}
+
+fn connect(root: &Root, daemon: &str) -> Transport {
+    let (http2, unary) = (Transport::from(channel(root.socket(daemon))), root.socket(STORE));
+    if daemon == "configd" { http2.with_unary(move || LocalStream::try_connect(&unary).ok()) } else { http2 }
 }
 
 fn channel(socket: PathBuf) -> Channel {

@@ -56,7 +56,7 @@ pub(crate) struct Tasks {
 /// Where a task is.
 enum Place {
     Here(Record),
-    There(Client),
+    There(Box<Client>),
 }
 
 /// Prunes this node's tasks until the daemon stops.
@@ -151,7 +151,7 @@ impl Tasks {
         let originates_here = matches!(caller, Caller::Local { .. } | Caller::User { forwarded: false, .. });
         match upid.node.parse::<NodeName>() {
             Ok(node) if originates_here && node != self.node.name => {
-                Ok(Place::There(remote::client(&self.peers, node, caller)))
+                Ok(Place::There(Box::new(remote::client(&self.peers, node, caller))))
             }
             _ => Err(not_found(&upid)),
         }

@@ -15,7 +15,7 @@ use std::{
 use nix::unistd::geteuid;
 use quorate_daemon::{
     Root,
-    client::{DaemonChannel, dialing_channel},
+    client::{DaemonChannel, STORE, Transport},
     local_stream::LocalStream,
 };
 use tonic::{Code, Status};
@@ -31,25 +31,32 @@ pub fn store_channel(root: &Root) -> DaemonChannel {
     // Whether the latest connection goes to configd.
     let is_direct = Arc::new(AtomicBool::new(false));
     let shared = (root.clone(), is_direct.clone());
-    let channel = dialing_channel(move || {
+    let transport = Transport::dialing(move || {
         let (root, is_direct) = shared.clone();
         Box::pin(async move { dial(&root, &is_direct).await })
     });
+    let (socket, direct) = (root.socket(STORE), is_direct.clone());
+    let transport = transport.with_unary(move || {
+        admitted(LocalStream::try_connect(&socket)).inspect(|_| direct.store(true, Ordering::Relaxed))
+    });
     let root = root.clone();
-    channel.with_error_hook(move |status| match is_direct.load(Ordering::Relaxed) {
+    transport.traced().with_error_hook(move |status| match is_direct.load(Ordering::Relaxed) {
         true => as_from_gateway(&root, &status),
         false => status,
     })
 }
 
 async fn dial(root: &Root, is_direct: &AtomicBool) -> io::Result<LocalStream> {
-    let direct = LocalStream::connect(root.socket(CONFIGD)).await.ok();
-    let direct = direct.filter(|stream| is_admitted(geteuid().as_raw(), stream.peer_uid()));
+    let direct = admitted(LocalStream::connect(root.socket(CONFIGD)).await);
     is_direct.store(direct.is_some(), Ordering::Relaxed);
     match direct {
         Some(stream) => Ok(stream),
         None => LocalStream::connect(root.socket(GATEWAY)).await,
     }
+}
+
+fn admitted(connected: io::Result<LocalStream>) -> Option<LocalStream> {
+    connected.ok().filter(|stream| is_admitted(geteuid().as_raw(), stream.peer_uid()))
 }
 
 /// The gateway's rule for its Unix socket: root, or the user that runs the daemons.

@@ -1,4 +1,4 @@
-//! A connection between two programs of a node, whose writer is not woken for nothing.
+//! A connection between two programs of a node, without spurious wake-ups of the writer.
 //!
 //! The runtime asks the kernel to report room to write for as long as a [`UnixStream`] lives, and the kernel reports it
 //! whenever the other side has read: a wake-up for each message. Here it is asked only while the socket is full.
@@ -13,7 +13,7 @@ use std::{
 };
 
 use nix::sys::socket::MsgFlags;
-use socket2::SockRef;
+use socket2::{Domain, SockAddr, SockRef, Socket, Type};
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::{
@@ -26,7 +26,7 @@ use tonic::transport::server::{Connected, UdsConnectInfo};
 /// A connected Unix socket.
 #[derive(Debug)]
 pub struct LocalStream {
-    /// The ends of a pipe are all that the runtime watches in one direction alone; they do nothing that a socket cannot.
+    /// Only pipe ends can be registered with tokio for a single direction. They also work on a socket.
     socket: Receiver,
     /// A second descriptor of the socket, while that is full.
     room: Option<Sender>,
@@ -34,12 +34,22 @@ pub struct LocalStream {
 }
 
 impl LocalStream {
-    /// Connects to whoever listens at `socket`.
+    /// Connects to a Unix socket.
     ///
     /// # Errors
-    /// Whatever the operating system says: no such socket, nobody listens, no permission.
+    /// If the socket is missing, has no listener or denies access.
     pub async fn connect(socket: impl AsRef<Path>) -> io::Result<Self> {
         Self::new(UnixStream::connect(socket).await?)
+    }
+
+    /// Connects without waiting. Needs a runtime.
+    ///
+    /// # Errors
+    /// As [`Self::connect`], and if the listener's backlog is full.
+    pub fn try_connect(path: &Path) -> io::Result<Self> {
+        let socket = Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None)?;
+        socket.connect(&SockAddr::unix(path)?)?;
+        Self::new(UnixStream::from_std(socket.into())?)
     }
 
     /// The user of the process at the other end.

@@ -31,7 +31,7 @@ use crate::{
     listen::{ListenError, listen},
     local_stream::LocalStream,
     metrics::{self, Metrics},
-    rpc::server::ServerLayer,
+    rpc::{server::ServerLayer, unary},
     service_manager::ServiceManager,
     start::Daemon,
 };
@@ -46,7 +46,7 @@ const PING_INTERVAL: Duration = Duration::from_secs(1);
 #[error("the gRPC server failed")]
 pub struct ServeError(#[from] tonic::transport::Error);
 
-/// What a daemon serves; collects services, then [`Server::bind`]s.
+/// A builder that collects a daemon's services for [`Server::bind`].
 #[must_use]
 pub struct Server {
     routes: RoutesBuilder,
@@ -93,13 +93,13 @@ impl Server {
         self
     }
 
-    /// Where the daemon says which services will answer correctly.
+    /// The handle that sets the health of each service.
     #[must_use]
     pub fn health(&self) -> Health {
         self.health.clone()
     }
 
-    /// All services behind their layers, and `/metrics`: for doors other than the Unix socket.
+    /// All services behind their layers, and `/metrics`: for listeners other than the Unix socket.
     pub fn into_router(self) -> Router {
         let routes = crate::reflection::add(self.routes.routes(), Some(self.services));
         let calls = routes.prepare().into_axum_router();
@@ -109,7 +109,7 @@ impl Server {
             .route("/metrics", get(async move || ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], metrics.encode())))
     }
 
-    /// Listens on a Unix socket; nothing is answered before [`BoundServer::serve`].
+    /// Listens on a Unix socket; no call is served before [`BoundServer::serve`].
     ///
     /// # Errors
     /// [`ListenError`].
@@ -125,12 +125,13 @@ impl Server {
             router: self.into_router(),
             writes: Writes::Coalesced,
             ping_timeout: None,
+            unary: None,
         })
     }
 }
 
 /// A server whose socket is bound.
-#[must_use = "nothing is answered before `serve`"]
+#[must_use = "no call is served before `serve`"]
 pub struct BoundServer {
     listener: UnixListener,
     socket: BoundSocket,
@@ -139,11 +140,12 @@ pub struct BoundServer {
     router: Router,
     writes: Writes,
     ping_timeout: Option<Duration>,
+    unary: Option<(UnixListener, BoundSocket)>,
 }
 
 impl BoundServer {
-    /// A further socket of a daemon, at which one streaming method of a service is served and nothing else; by the runtime in which this is
-    /// called. `method` is its path, `/package.Service/Method`.
+    /// A further socket that serves only one streaming method, on the current runtime.
+    /// `method` is its path, `/package.Service/Method`.
     ///
     /// # Errors
     /// [`ListenError`].
@@ -158,7 +160,7 @@ impl BoundServer {
     {
         let router = Routes::default().into_axum_router().route_service(method, service);
         let router = router.layer(ServerLayer::new(daemon.metrics.rpc().clone()));
-        // Whether the daemon is ready and well, its first socket says.
+        // The main socket reports readiness and health.
         let manager = ServiceManager::default();
         let (listener, health) = (listen(socket)?, Health::new(manager.clone()));
         Ok(Self {
@@ -169,7 +171,16 @@ impl BoundServer {
             router,
             writes: Writes::Immediate,
             ping_timeout: None,
+            unary: None,
         })
+    }
+
+    /// Also serves all unary methods on a second socket, without HTTP/2 (`rpc/unary/`).
+    ///
+    /// # Errors
+    /// [`ListenError`].
+    pub fn with_unary_socket(self, socket: &Path) -> Result<Self, ListenError> {
+        Ok(Self { unary: Some((listen(socket)?, BoundSocket::new(socket))), ..self })
     }
 
     /// Pings each client that has been silent for a second, and closes its connection unless it responds within `timeout`.
@@ -177,13 +188,13 @@ impl BoundServer {
         Self { ping_timeout: Some(timeout), ..self }
     }
 
-    /// Answers calls until `shutdown`; then reports all services as not serving, refuses new calls and
+    /// Serves calls until `shutdown`; then reports all services as not serving, rejects new calls and
     /// lets running ones end, for a few seconds at most. The socket is removed at the end.
     ///
     /// # Errors
     /// [`ServeError`] if the socket can no longer be served.
     pub async fn serve(self, shutdown: CancellationToken) -> Result<(), ServeError> {
-        let Self { listener, socket, health, manager, router, writes, ping_timeout } = self;
+        let Self { listener, socket, health, manager, router, writes, ping_timeout, unary } = self;
         health.publish().await;
         tracing::info!(socket = %socket.path.display(), "serving");
         manager.ready();
@@ -198,7 +209,9 @@ impl BoundServer {
             .max_frame_size(crate::client::FRAME_MAX)
             .http2_keepalive_interval(ping_timeout.map(|_| PING_INTERVAL))
             .http2_keepalive_timeout(ping_timeout);
-        let served = serve_socket(settings, router, listener, writes, Box::pin(stopping));
+        let unary = serve_unary(unary, router.clone(), shutdown.clone());
+        let http2 = serve_socket(settings, router, listener, writes, Box::pin(stopping));
+        let served = async { tokio::try_join!(http2, unary).map(drop) };
         let drained = async {
             shutdown.cancelled().await;
             tokio::time::sleep(DRAIN).await;
@@ -215,7 +228,7 @@ impl BoundServer {
 /// A future of any type.
 pub type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// Answers calls at a Unix socket until `stopping`, and those that run then to their end.
+/// Serves a Unix socket until `stopping`, and then drains the running calls.
 // Neither generic nor `async`: so HTTP/2 is compiled here, once and optimised, and not in every daemon.
 pub fn serve_socket(
     mut settings: tonic::transport::Server,
@@ -227,6 +240,19 @@ pub fn serve_socket(
     let connections = UnixListenerStream::new(listener)
         .map(move |accepted| LocalStream::new(accepted?).map(|stream| Coalesced::new(stream, writes)));
     Box::pin(settings.add_routes(Routes::from(router)).serve_with_incoming_shutdown(connections, stopping))
+}
+
+fn serve_unary(
+    socket: Option<(UnixListener, BoundSocket)>,
+    router: Router,
+    shutdown: CancellationToken,
+) -> Boxed<Result<(), tonic::transport::Error>> {
+    Box::pin(async move {
+        if let Some((listener, _socket)) = socket {
+            unary::server::serve(listener, router, shutdown).await;
+        }
+        Ok(())
+    })
 }
 
 /// Removes the socket at the end, unless another daemon has meanwhile put its own there.
@@ -254,7 +280,7 @@ fn inode_of(path: &Path) -> io::Result<u64> {
     Ok(fs::symlink_metadata(path)?.ino())
 }
 
-/// Who is calling over the Unix socket: user, group and process, as the kernel vouches for them.
+/// The caller's user, group and process (`SO_PEERCRED`).
 #[must_use]
 pub fn peer_credentials<T>(request: &Request<T>) -> Option<UCred> {
     request.extensions().get::<UdsConnectInfo>()?.peer_cred

@@ -6,6 +6,7 @@
 //! - `names.rs`: every name that dashboards and trace queries rely on
 //! - `oversize.rs`: size limits of metadata and error statuses
 //! - `metrics.rs`: durations of served calls
+//! - `unary/`: a transport for unary calls within a node, without HTTP/2
 
 pub mod body;
 mod call;
@@ -16,3 +17,4 @@ pub mod oversize;
 pub mod server;
 #[cfg(test)]
 pub(crate) mod tests;
+pub(crate) mod unary;

@@ -1,0 +1,178 @@
+//! The wire format, and a connection that buffers frames in both directions.
+//!
+//! Integers are big-endian. A *field* is a 32-bit length and that many bytes. A frame is one field, which contains:
+//!
+//! | part | size | meaning |
+//! |---|---|---|
+//! | id | 8 | the call; chosen by the client |
+//! | path | field | `/package.Service/Method`; empty in a response |
+//! | headers | field | a name field and a value field for each |
+//! | data | field | the body, with gRPC's message prefix |
+//! | trailers | field | like the headers |
+//!
+//! A frame that ends after the id is a reset: the client cancels the call, or the server aborts it.
+
+use std::{
+    io,
+    pin::{Pin, pin},
+    task::{Context, Poll, ready},
+};
+
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use http::{HeaderMap, HeaderName, HeaderValue};
+use tokio::io::{AsyncReadExt as _, AsyncWrite as _};
+
+use crate::local_stream::LocalStream;
+
+/// Largest body, in bytes; far above the message limit of any service.
+pub(super) const DATA_MAX: usize = 256 << 20;
+const FRAME_MAX: usize = 2 * DATA_MAX;
+/// Bytes of a field's length.
+const PREFIX: usize = 4;
+/// Free bytes in the input buffer before each read.
+const READ_MIN: usize = 16 * 1024;
+/// A buffer that grew beyond this many bytes is released after use.
+const RETAINED_MAX: usize = 256 * 1024;
+
+/// A whole request or response.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct Message {
+    pub(super) path: Bytes,
+    pub(super) headers: HeaderMap,
+    pub(super) data: Bytes,
+    pub(super) trailers: HeaderMap,
+}
+
+#[derive(Debug, PartialEq)]
+pub(super) struct Frame {
+    pub(super) id: u64,
+    /// `None` in a reset.
+    pub(super) message: Option<Message>,
+}
+
+impl Frame {
+    pub(super) fn reset(id: u64) -> Self {
+        Self { id, message: None }
+    }
+
+    pub(super) fn encode(&self, output: &mut BytesMut) {
+        put_field(output, |output| {
+            output.put_u64(self.id);
+            let Some(message) = &self.message else { return };
+            put_bytes(output, &message.path);
+            put_headers(output, &message.headers);
+            put_bytes(output, &message.data);
+            put_headers(output, &message.trailers);
+        });
+    }
+
+    /// `None` if the frame is malformed.
+    pub(super) fn decode(mut bytes: Bytes) -> Option<Self> {
+        let input = &mut take_field(&mut bytes)?;
+        let id = input.try_get_u64().ok()?;
+        if input.is_empty() {
+            return Some(Self::reset(id));
+        }
+        let message = Message {
+            path: take_field(input)?,
+            headers: take_headers(input)?,
+            data: take_field(input)?,
+            trailers: take_headers(input)?,
+        };
+        input.is_empty().then_some(Self { id, message: Some(message) })
+    }
+}
+
+fn put_field(output: &mut BytesMut, content: impl FnOnce(&mut BytesMut)) {
+    output.put_u32(0);
+    let start = output.len();
+    content(output);
+    let length = u32::try_from(output.len() - start).expect("bodies and headers are limited");
+    output[start - PREFIX..start].copy_from_slice(&length.to_be_bytes());
+}
+
+fn put_bytes(output: &mut BytesMut, bytes: &[u8]) {
+    put_field(output, |output| output.put_slice(bytes));
+}
+
+fn put_headers(output: &mut BytesMut, headers: &HeaderMap) {
+    put_field(output, |output| {
+        for (name, value) in headers {
+            put_bytes(output, name.as_str().as_bytes());
+            put_bytes(output, value.as_bytes());
+        }
+    });
+}
+
+fn take_field(input: &mut Bytes) -> Option<Bytes> {
+    let length = input.try_get_u32().ok()? as usize;
+    (length <= input.len()).then(|| input.split_to(length))
+}
+
+fn take_headers(input: &mut Bytes) -> Option<HeaderMap> {
+    let (mut fields, mut headers) = (take_field(input)?, HeaderMap::new());
+    while !fields.is_empty() {
+        let name = HeaderName::from_bytes(&take_field(&mut fields)?).ok()?;
+        let value = HeaderValue::from_maybe_shared(take_field(&mut fields)?).ok()?;
+        headers.try_append(name, value).ok()?;
+    }
+    Some(headers)
+}
+
+/// A connection. Frames that are queued together leave in one write.
+pub(super) struct Framed {
+    stream: LocalStream,
+    input: BytesMut,
+    output: BytesMut,
+    is_output_large: bool,
+}
+
+impl Framed {
+    pub(super) fn new(stream: LocalStream) -> Self {
+        Self { stream, input: BytesMut::new(), output: BytesMut::new(), is_output_large: false }
+    }
+
+    pub(super) fn queue(&mut self, frame: &Frame) {
+        frame.encode(&mut self.output);
+        self.is_output_large |= self.output.len() > RETAINED_MAX;
+    }
+
+    pub(super) fn poll_flush(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.output.is_empty() {
+            match ready!(Pin::new(&mut self.stream).poll_write(context, &self.output))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => self.output.advance(written),
+            }
+        }
+        if std::mem::take(&mut self.is_output_large) {
+            self.output = BytesMut::new();
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// The next frame. The end of the stream is an error.
+    pub(super) fn poll_receive(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Frame>> {
+        let malformed = || io::Error::new(io::ErrorKind::InvalidData, "malformed frame");
+        loop {
+            let length = self.input.first_chunk().map_or(0, |prefix| u32::from_be_bytes(*prefix) as usize);
+            if length > FRAME_MAX {
+                return Poll::Ready(Err(malformed()));
+            }
+            let missing = (PREFIX + length).saturating_sub(self.input.len());
+            if missing == 0 {
+                let frame = self.input.split_to(PREFIX + length).freeze();
+                if length > RETAINED_MAX {
+                    self.input = BytesMut::from(&self.input[..]);
+                }
+                return Poll::Ready(Frame::decode(frame).ok_or_else(malformed));
+            }
+            if self.input.capacity() - self.input.len() < missing.max(READ_MIN) {
+                self.input.reserve(missing + 2 * READ_MIN);
+            }
+            let read = pin!(self.stream.read_buf(&mut self.input));
+            if ready!(read.poll(context))? == 0 {
+                return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
+            }
+        }
+    }
+}

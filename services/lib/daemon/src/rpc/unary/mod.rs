@@ -1,0 +1,35 @@
+//! Unary calls between two programs of a node, without HTTP/2.
+//!
+//! A small call spends more CPU time in HTTP/2 (header compression, stream states, flow control, hand-overs between tasks) than
+//! in its handler. Here a request and its response are one frame each. Only the transport differs: the call passes the same
+//! layers and the same router, with the same metadata and peer credentials.
+//!
+//! A daemon serves this on a second socket. Streams and large requests need flow control and use HTTP/2, as does every call
+//! while that socket is missing or full. The protocol is internal and is not negotiated: a new format needs a new socket name.
+//!
+//! - `frame.rs`: the wire format, and a buffered connection
+//! - `body.rs`: collecting and replaying a body
+//! - `client.rs`, `server.rs`: the two ends
+
+mod body;
+pub(crate) mod client;
+mod frame;
+pub(crate) mod server;
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+use crate::timeout::{self, GRPC_TIMEOUT};
+
+/// Runs `work` until `limit`, if there is one.
+async fn within<T>(limit: Option<Duration>, work: impl Future<Output = T>) -> Option<T> {
+    match limit {
+        Some(limit) => tokio::time::timeout(limit, work).await.ok(),
+        None => Some(work.await),
+    }
+}
+
+fn timeout_of(headers: &http::HeaderMap) -> Option<Duration> {
+    timeout::parse(headers.get(GRPC_TIMEOUT)?.to_str().ok()?)
+}
