@@ -4,9 +4,9 @@
 
 use std::{fmt::Debug, time::SystemTime};
 
-use cluster_tests::{Lab, PATIENCE, cli};
+use cluster_tests::{Lab, PATIENCE, cli, metrics::Page};
 use playground::{Node, shell};
-use quorate_daemon::{client::DaemonChannel, status};
+use quorate_daemon::{caller::DIGESTS_HEADER, client::DaemonChannel, status};
 use quorate_pki::{ca::Subject, identity::IdentityStore, peer, tls};
 use quorate_proto::{
     config::v1::{
@@ -73,6 +73,23 @@ impl Session {
         self.tree().put(self.request(request)).await.map(drop)
     }
 
+    /// Checks that the gateway compares digests instead of reading the six account files after each write, and that only it can.
+    async fn is_checked_by_digests(&self, node: &Node) {
+        const WRITES: u32 = 60;
+        let reads =
+            async || Page::of(node).await.unwrap().sum(&["seconds_count", "configd", "ConfigService/Get\""]);
+        let before = reads().await;
+        for number in 0..WRITES {
+            self.put("notes/draft", &number.to_string()).await.unwrap();
+        }
+        let after = reads().await;
+        assert!(before > 0.0 && after - before < f64::from(5 * WRITES), "{before}, then {after} reads");
+
+        let mut request = self.request(config::GetStatusRequest {});
+        request.metadata_mut().insert(DIGESTS_HEADER, "user.cfg".parse().unwrap());
+        assert!(!self.tree().get_status(request).await.unwrap().metadata().contains_key(DIGESTS_HEADER));
+    }
+
     /// Checks that a content reaches a path neither by a write, nor by a transaction, nor by a rename.
     async fn cannot_write(&self, node: &Node, path: &str, content: &str) {
         let stored = async || cli::pvecm(node, &["cfg", "get", path]).await.out;
@@ -116,6 +133,7 @@ async fn an_administrators_login_manages_the_cluster_and_reaches_no_host() {
     cli::put(near, VM, "args: -no-shutdown\nmemory: 16\n\n[old]\nargs: -no-reboot\nmemory: 16\n").await;
     lab.settled(&lab.all()).await;
     let mut session = Session::log_in(near, "adm").await.unwrap();
+    session.is_checked_by_digests(near).await;
     let outside = tempfile::tempdir().unwrap();
     let directory = outside.path().to_str().unwrap();
 

@@ -7,11 +7,11 @@
 //! A renewal keeps the key and revokes nothing: open connections still present the old certificate, and new ones may present
 //! the new one before it is published.
 
-use std::{sync::Arc, time::Instant};
+use std::{collections::HashMap, sync::Arc, time::Instant};
 
 use corosync_conf::ClusterConf;
 use parking_lot::{Mutex, MutexGuard};
-use quorate_client::ConfigStore;
+use quorate_client::{ConfigStore, File};
 use quorate_daemon::Root;
 use quorate_pki::{
     ca::{self, CertificateFacts},
@@ -28,13 +28,24 @@ pub struct Members {
     root: Root,
     store: ConfigStore,
     busy: Arc<Mutex<BusyCallers>>,
+    /// The last successful check of each member. While its inputs are unchanged, the files are not parsed again.
+    verified: Arc<Mutex<HashMap<NodeName, Inputs>>>,
+}
+
+/// Everything that a check depends on.
+#[derive(PartialEq, Eq)]
+struct Inputs {
+    certificate: Vec<u8>,
+    conf: Option<String>,
+    /// The node's published certificate; `None` also while configd is unavailable.
+    published: Option<String>,
 }
 
 impl Members {
     /// Reads from the config store, and from the local corosync.conf while configd is unavailable.
     #[must_use]
     pub fn new(root: Root, store: ConfigStore) -> Self {
-        Self { root, store, busy: Arc::default() }
+        Self { root, store, busy: Arc::default(), verified: Arc::default() }
     }
 
     /// The cluster's configuration; `None` if this node is in no cluster or its configuration is broken.
@@ -66,26 +77,33 @@ impl Members {
     async fn check_certificate(&self, certificate: &[u8]) -> Result<NodeName, Error> {
         let facts = CertificateFacts::from_der(certificate).map_err(|_| Error::CertificateUnusable)?;
         let name: NodeName = facts.common_name.parse().map_err(|_| Error::CertificateUnusable)?;
+        let path = paths::certificate(name.as_str());
         // Concurrent reads share one round trip to configd.
-        let (conf, is_superseded) = tokio::join!(self.conf(), self.is_superseded(&name, certificate, &facts));
+        let (conf, published) =
+            tokio::join!(nodes::cluster_conf_text(&self.store, &self.root), self.store.get(&path));
+        let published = published.ok().flatten().as_ref().map(File::text);
+        let inputs = Inputs { certificate: certificate.to_vec(), conf, published };
+        if self.verified.lock().get(&name) == Some(&inputs) {
+            return Ok(name);
+        }
+        let conf = inputs.conf.as_deref().and_then(|text| ClusterConf::parse(text).ok());
         let config_version = conf.as_ref().map_or(0, |conf| conf.totem.config_version);
         let known = conf.is_some_and(|conf| conf.node_named(name.as_str()).is_some());
         if !known {
             return Err(Error::NodeRemoved { node: name, config_version });
         }
-        if is_superseded {
+        if inputs.published.as_deref().is_some_and(|published| is_superseded(certificate, &facts, published))
+        {
             return Err(Error::CertificateSuperseded { node: name, config_version });
         }
+        self.verified.lock().insert(name.clone(), inputs);
         Ok(name)
     }
+}
 
-    /// Whether a certificate for another key is published for the node; false while configd is unavailable.
-    async fn is_superseded(&self, name: &NodeName, certificate: &[u8], facts: &CertificateFacts) -> bool {
-        let Ok(Some(file)) = self.store.get(&paths::certificate(name.as_str())).await else {
-            return false;
-        };
-        let Ok(published) = ca::certificates(&file.text()) else { return false };
-        published[0].as_ref() != certificate
-            && !CertificateFacts::from_der(&published[0]).is_ok_and(|published| published.has_same_key(facts))
-    }
+/// Whether the published certificate is for another key.
+fn is_superseded(certificate: &[u8], facts: &CertificateFacts, published: &str) -> bool {
+    let Ok(published) = ca::certificates(published) else { return false };
+    published[0].as_ref() != certificate
+        && !CertificateFacts::from_der(&published[0]).is_ok_and(|published| published.has_same_key(facts))
 }

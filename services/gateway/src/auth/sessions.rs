@@ -3,15 +3,26 @@
 //! Both are in `priv/quorate/sessions`, which no session can read. The file is written on logout and revocation. Validation
 //! reads only the local replica, so it works without quorum; while configd is unavailable it uses the last content read.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, LazyLock},
+};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 use parking_lot::Mutex;
 use quorate_client::{ConfigStore, File};
+use quorate_daemon::{
+    caller::DIGESTS_HEADER,
+    client::{DEADLINE, deadline},
+};
 use quorate_formats::{access::Permissions, users::ROOT};
+use quorate_proto::config::v1::GetStatusRequest;
 use quorate_state::Format;
+use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
+use tonic::metadata::AsciiMetadataValue;
 
 use super::{
     Role,
@@ -97,12 +108,37 @@ struct Cache {
 
 /// The files that authenticate a call, as of one version of the config store.
 struct Snapshot {
-    /// Epoch, version, committed version and checksum of the store. Reads show a write only from its commit on, which changes
-    /// none of the other three.
-    stamp: (u64, u64, u64, String),
+    stamp: Stamp,
     record: Bytes,
     sources: Sources,
     accounts: Arc<Accounts>,
+}
+
+/// Changes whenever one of the files does.
+#[derive(PartialEq, Eq)]
+enum Stamp {
+    /// The value of [`DIGESTS_HEADER`] for [`PATHS`].
+    Digests(String),
+    /// With a configd of release 0.2.0: epoch, version, committed version and checksum of the store. Reads show a write only
+    /// from its commit on, which changes none of the other three.
+    Store(u64, u64, u64, String),
+}
+
+/// The session record and the account files.
+static PATHS: LazyLock<AsciiMetadataValue> =
+    LazyLock::new(|| format!("{SESSIONS},{}", FILES.join(",")).parse().expect("ASCII paths"));
+
+impl Stamp {
+    fn of(record: &Bytes, sources: &Sources) -> Self {
+        let mut digests = String::new();
+        for content in std::iter::once(record).chain(sources) {
+            if !content.is_empty() {
+                HEXLOWER.encode_append(digest(&SHA256, content).as_ref(), &mut digests);
+            }
+            digests.push(',');
+        }
+        Self::Digests(digests)
+    }
 }
 
 /// The content of a file; empty if it is missing.
@@ -126,19 +162,33 @@ impl Sessions {
         self.refresh().await.or_else(|error| self.cache().snapshot.clone().ok_or(error))
     }
 
-    /// Asks for the store's version. The files are read again only if it has changed, and parsed only if they have.
+    async fn stamp(&self) -> Result<Stamp, quorate_client::Error> {
+        let mut request = deadline(GetStatusRequest {}, DEADLINE);
+        request.metadata_mut().insert(DIGESTS_HEADER, PATHS.clone());
+        let response = self.store.status_response(request).await?;
+        if let Some(digests) = response.metadata().get(DIGESTS_HEADER).and_then(|text| text.to_str().ok()) {
+            return Ok(Stamp::Digests(digests.to_owned()));
+        }
+        let status = response.into_inner();
+        Ok(Stamp::Store(status.epoch, status.version, status.durable_version, status.checksum))
+    }
+
+    /// The files are read again only if their stamp has changed, and parsed only if they have.
     async fn refresh(&self) -> Result<Arc<Snapshot>, Error> {
-        let status = self.store.status().await?;
-        let stamp = (status.epoch, status.version, status.durable_version, status.checksum);
+        let mut stamp = self.stamp().await?;
         let known = self.cache().snapshot.clone();
         if let Some(known) = known.as_ref().filter(|known| known.stamp == stamp) {
             return Ok(known.clone());
         }
         let (record, files) = tokio::try_join!(self.store.get(SESSIONS), self.files())?;
-        let sources = files.map(content);
+        let (record, sources) = (content(record), files.map(content));
+        if matches!(stamp, Stamp::Digests(_)) {
+            // A file may have changed since the query, and may change back.
+            stamp = Stamp::of(&record, &sources);
+        }
         let same = known.filter(|known| known.sources == sources).map(|known| known.accounts.clone());
         let accounts = same.unwrap_or_else(|| Arc::new(Accounts::parse(&sources)));
-        let snapshot = Arc::new(Snapshot { stamp, record: content(record), sources, accounts });
+        let snapshot = Arc::new(Snapshot { stamp, record, sources, accounts });
         self.cache().snapshot = Some(snapshot.clone());
         Ok(snapshot)
     }

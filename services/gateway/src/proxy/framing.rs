@@ -17,14 +17,16 @@ pub fn message_length(bytes: &[u8]) -> Option<usize> {
     Some(u32::from_be_bytes(bytes.get(1..PREFIX)?.try_into().ok()?) as usize)
 }
 
-/// A body without its empty DATA frames.
+/// A request body without trailers and empty DATA frames.
+///
+/// gRPC requests have no trailers. tonic merges them into the metadata, where they would replace the headers that the gateway sets.
 ///
 /// Most clients end a request with an empty frame that has the END_STREAM flag. A body wrapper may lose the flag, and a client
 /// may send empty frames without it. The `h2` crate closes a connection after 100 such frames in its lifetime
 /// (`too_many_data_frames`), and the gateway's connections are shared by all clients.
-pub struct WithoutEmptyFrames<B>(pub B);
+pub struct DataOnly<B>(pub B);
 
-impl<B: Body<Data = Bytes> + Unpin> Body for WithoutEmptyFrames<B> {
+impl<B: Body<Data = Bytes> + Unpin> Body for DataOnly<B> {
     type Data = Bytes;
     type Error = B::Error;
 
@@ -34,7 +36,7 @@ impl<B: Body<Data = Bytes> + Unpin> Body for WithoutEmptyFrames<B> {
     ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
         loop {
             match ready!(Pin::new(&mut self.0).poll_frame(cx)) {
-                Some(Ok(frame)) if frame.data_ref().is_some_and(Bytes::is_empty) => {}
+                Some(Ok(frame)) if frame.data_ref().is_none_or(Bytes::is_empty) => {}
                 other => return Poll::Ready(other),
             }
         }

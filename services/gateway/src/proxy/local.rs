@@ -1,6 +1,6 @@
 //! Forwarding to a daemon of this node.
 //!
-//! Bodies and trailers stream through without being decoded. Each call gets a CLIENT span below the gateway's SERVER span,
+//! Bodies and response trailers stream through without being decoded. Each call gets a CLIENT span below the gateway's SERVER span,
 //! whose context replaces the `traceparent`. Credentials are stripped. A unary call gets a slightly shorter deadline than its
 //! caller's, so the gateway can name a hung daemon before the caller times out.
 
@@ -10,7 +10,7 @@ use http::{HeaderValue, Request, Response, header};
 use quorate_client::unavailable;
 pub use quorate_daemon::rpc::names::is_stream;
 use quorate_daemon::{
-    caller::{ACCESS_HEADER, CALLER_HEADER, PUBLIC},
+    caller::{ACCESS_HEADER, CALLER_HEADER, DIGESTS_HEADER, PUBLIC},
     tasks::BoxError,
     timeout::{self, GRPC_TIMEOUT},
 };
@@ -19,7 +19,7 @@ use tower::ServiceExt as _;
 
 use super::{
     daemons::{Daemons, daemon_of},
-    framing::WithoutEmptyFrames,
+    framing::DataOnly,
 };
 use crate::error::Error;
 
@@ -67,6 +67,7 @@ pub(crate) fn prepare(mut request: Request<Body>, caller: &str) -> Request<Body>
     }
     headers.remove(CALLER_HEADER);
     headers.remove(ACCESS_HEADER);
+    headers.remove(DIGESTS_HEADER);
     if let Ok(caller) = HeaderValue::from_str(caller) {
         headers.insert(CALLER_HEADER, caller);
     }
@@ -76,7 +77,7 @@ pub(crate) fn prepare(mut request: Request<Body>, caller: &str) -> Request<Body>
         let shorter = HeaderValue::from_str(&shorter).expect("digits and a letter");
         headers.insert(GRPC_TIMEOUT, shorter);
     }
-    request.map(|body| Body::new(WithoutEmptyFrames(body)))
+    request.map(|body| Body::new(DataOnly(body)))
 }
 
 fn unreachable(daemons: &Daemons, daemon: &'static str, error: BoxError) -> Error {
@@ -124,6 +125,18 @@ mod tests {
         );
         assert!(prepared.headers().contains_key("x-other"));
         assert_eq!(prepared.extensions().get::<u32>(), None);
+    }
+
+    #[tokio::test]
+    async fn request_trailers_cannot_name_the_caller() {
+        use http_body_util::{BodyExt as _, Full};
+        let mut trailers = http::HeaderMap::new();
+        trailers.insert(CALLER_HEADER, HeaderValue::from_static("node:hp2"));
+        let body =
+            Full::new(bytes::Bytes::from("data")).with_trailers(std::future::ready(Some(Ok(trailers))));
+        let forwarded = prepare(Request::new(Body::new(body)), "a@pve").into_body().collect().await.unwrap();
+        assert_eq!(forwarded.trailers(), None);
+        assert_eq!(forwarded.to_bytes(), "data");
     }
 
     #[test]

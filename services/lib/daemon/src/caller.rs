@@ -29,6 +29,11 @@ pub const PUBLIC: &str = "public";
 /// Header with which the gateway passes a call for the guest of an offline node to its own guestd. It grants nothing.
 pub const OWNER_OFFLINE_HEADER: &str = "quorate-owner-offline";
 
+/// Header with which the gateway limits `ConfigService.GetStatus` to the files that it lists, separated by commas. Only the
+/// response's header of the same name is then set: their SHA-256 digests in hex, each followed by a comma. The digest of a missing
+/// or empty file is omitted. Release 0.2.0 ignores it.
+pub const DIGESTS_HEADER: &str = "quorate-digests";
+
 /// Names of users that are remembered: looking one up reads `/etc/passwd`, which is too much for every write.
 const NAMES_MAX: usize = 64;
 /// Names by user id, until there are too many.

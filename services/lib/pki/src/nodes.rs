@@ -8,11 +8,15 @@ use crate::paths;
 
 /// The cluster's corosync.conf, or the local copy while configd is down. `None` if it is missing or invalid.
 pub async fn cluster_conf(store: &ConfigStore, root: &Root) -> Option<ClusterConf> {
-    let text = match store.get("corosync.conf").await {
+    ClusterConf::parse(&cluster_conf_text(store, root).await?).ok()
+}
+
+/// The text of [`cluster_conf`].
+pub async fn cluster_conf_text(store: &ConfigStore, root: &Root) -> Option<String> {
+    Some(match store.get("corosync.conf").await {
         Ok(file) => file?.text(),
         Err(_) => String::from_utf8_lossy(&std::fs::read(root.corosync_conf()).ok()?).into_owned(),
-    };
-    ClusterConf::parse(&text).ok()
+    })
 }
 
 /// The gateway address that a node has published; `None` also while configd is down.
