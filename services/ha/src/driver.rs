@@ -265,6 +265,7 @@ impl Driver {
         }
         // Sampled before any output is executed: see `Agent::round`.
         let now = since_boot();
+        self.agent.set_clock_offset(std::time::UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(now));
         self.agent.compare_snapshots(now, &before, &self.files);
         // A standalone node never renews its lease, although its store is writable. The guards then fence their guests.
         if let (true, Some(lifetime), Some(mut processes)) = (snapshot.is_loaded, lifetime, processes)

@@ -27,7 +27,7 @@ use crate::{
     local_lease::LocalLease,
     sid::Sid,
     status::{self, AgentState, Mode, MountProtection, Outcome, Service, State},
-    times::{IDLE, Moment, RENEW, RESTART, START, takeover},
+    times::{IDLE, Moment, RENEW, RESTART, START, next_renewal, takeover},
 };
 
 /// The most retry causes that a renewal publishes. Thousands could exceed the file size limit and fail the renewal.
@@ -84,6 +84,8 @@ pub struct Agent {
     extra_lifetime: Duration,
     /// The time that a watchdog needs after the lease's expiry to reset the node.
     fence_delay: Duration,
+    /// See [`next_renewal`].
+    clock_offset: Option<Duration>,
     mode: Mode,
     /// The guests are to migrate before the host shuts down.
     leaving: bool,
@@ -137,6 +139,7 @@ impl Agent {
             lifetime,
             extra_lifetime: Duration::ZERO,
             fence_delay: Duration::ZERO,
+            clock_offset: None,
             mode: Mode::Active,
             leaving: false,
             is_minority: lease.overridden,
@@ -256,10 +259,17 @@ impl Agent {
         self.fence_delay = fence_delay;
     }
 
+    /// Sets the wall clock minus the monotonic one, which [aligns renewals](next_renewal) with those of the other nodes.
+    pub fn set_clock_offset(&mut self, offset: Duration) {
+        self.clock_offset = Some(offset);
+    }
+
     /// When the next round is due if nothing changes. `now` is the time of the last round.
     #[must_use]
     pub fn next_deadline(&self, now: Moment) -> Moment {
-        let renewals = self.last.iter().flat_map(|last| [last.sent + RENEW, last.sent + IDLE]);
+        let renewals = self.last.iter().flat_map(|last| {
+            [RENEW, IDLE].map(|interval| next_renewal(last.sent, interval, self.clock_offset))
+        });
         renewals
             .chain([self.lease.until, self.lease.extended_until, self.merge.hold_end()])
             .filter(|at| *at > now)

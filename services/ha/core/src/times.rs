@@ -17,6 +17,8 @@ pub use quorate_formats::ha::local_lease::{LEASE_MAX, Moment, RESTART};
 pub const LEASE: Duration = quorate_formats::ha::local_lease::LEASE_MIN;
 /// Interval between lease renewals.
 pub const RENEW: Duration = Duration::from_secs(2);
+/// See [`next_renewal`].
+const ALIGNMENT_TOLERANCE: Duration = Duration::from_millis(20);
 /// Minimum remaining lease for starting a guest.
 pub const START: Duration = Duration::from_secs(3);
 /// Delay between lease expiry and takeover. Covers the guards' polling interval, the suspension, and clock drift.
@@ -33,6 +35,18 @@ pub const MANAGER_TIMEOUT: Duration = Duration::from_secs(12);
 pub const GRACE: Duration = Duration::from_secs(6);
 /// How long suspended guests wait for absent nodes after quorum has returned.
 pub const RESUME_DELAY: Duration = Duration::from_secs(10);
+
+/// When the renewal after the one at `sent` is due; never later than `interval` after it.
+///
+/// With `clock_offset`, the wall clock minus the monotonic one, renewals fall on multiples of `interval` on the wall clock. All
+/// nodes then renew together, and their writes share token rotations, disk syncs and wake-ups. A wrong clock only loses that.
+#[must_use]
+pub fn next_renewal(sent: Moment, interval: Duration, clock_offset: Option<Duration>) -> Moment {
+    let late = clock_offset.map_or(0, |offset| (sent + offset).as_nanos() % interval.as_nanos());
+    let wait = interval - Duration::from_nanos(late as u64);
+    // A renewal just before a multiple counts for it.
+    sent + if wait < ALIGNMENT_TOLERANCE { interval } else { wait }
+}
 
 /// The lease lifetime: twice the ring's worst-case recovery time plus three renewals, but at least [`LEASE`], and on top of
 /// that the [`device_delay`].
@@ -75,6 +89,17 @@ pub fn outlasts(lease: Duration, outage: Duration) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn renewals_converge_on_the_wall_clock_and_are_never_late() {
+        let (ms, offset) = (Duration::from_millis, Duration::from_millis(1_700_000_000_300));
+        for sent in (0..5000).map(ms) {
+            assert_eq!(next_renewal(sent, RENEW, None), sent + RENEW);
+            let next = next_renewal(sent, RENEW, Some(offset));
+            assert!((ALIGNMENT_TOLERANCE..=RENEW).contains(&(next - sent)), "{sent:?}");
+            assert!(matches!((next + offset).as_millis() % 2000, 0 | 1981..), "{sent:?}");
+        }
+    }
 
     #[test]
     fn a_quick_ring_has_the_shortest_lease_and_a_slow_one_a_longer_one() {

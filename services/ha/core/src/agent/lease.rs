@@ -21,7 +21,7 @@ use crate::{
     files::{Edit, Files},
     sid::Sid,
     status::{self, AgentState, AgentStatus, Mode},
-    times::{IDLE, Moment, RENEW, RESTART, RESUME_DELAY, START},
+    times::{IDLE, Moment, RENEW, RESTART, RESUME_DELAY, START, next_renewal},
 };
 
 /// How long renewals stay reduced after a full config store has rejected one.
@@ -177,7 +177,7 @@ impl Agent {
         let is_due = self.last.as_ref().is_none_or(|last| {
             let is_unchanged =
                 AgentStatus { timestamp: clock, ..last.status.clone() } == status && last.covered == covered;
-            !is_unchanged || now.saturating_sub(last.sent) >= interval
+            !is_unchanged || now >= next_renewal(last.sent, interval, self.clock_offset)
         });
         if !is_due {
             return;

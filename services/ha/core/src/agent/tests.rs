@@ -71,6 +71,18 @@ fn a_guest_is_started_after_the_lease_was_acknowledged_and_not_before() {
 }
 
 #[test]
+fn a_renewal_is_due_at_an_even_second_of_the_wall_clock() {
+    let (mut agent, mut files) = (Agent::new("hp1", LEASE, LocalLease::default()), files(State::Started));
+    agent.set_clock_offset(7 * S);
+    let first = agent.round(100 * S, &files, &BTreeMap::new(), 0);
+    renewed(&mut agent, &mut files, &first);
+    assert_eq!(agent.next_deadline(100 * S), 101 * S);
+    let second = agent.round(101 * S, &files, &BTreeMap::new(), 0);
+    assert_eq!(renewed(&mut agent, &mut files, &second).until, 111 * S);
+    assert_eq!(agent.next_deadline(101 * S), 103 * S);
+}
+
+#[test]
 fn a_lease_that_is_about_to_end_starts_nothing() {
     let (mut agent, mut files) = (Agent::new("hp1", LEASE, LocalLease::default()), files(State::Started));
     let first = agent.round(100 * S, &files, &BTreeMap::new(), 0);
