@@ -33,6 +33,8 @@ use crate::{
 
 /// Interval at which the interfaces and the installed rules are checked; a restart of nftables flushes the rules.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(10);
+/// One check in this many lists all guests and compiles all rules, even if nothing has changed.
+const CHECKS_PER_FULL_PASS: u32 = 30;
 /// Capacity of the request queue.
 const CALLS: usize = 16;
 /// Capacity of the queue of changed guest configs. When it is full, all files are read again.
@@ -211,6 +213,7 @@ impl Driver {
         every.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut quorate = self.signals.quorate.subscribe();
         let changed = self.signals.changed.clone();
+        let mut turn = 0;
         loop {
             let deadline = self.keeper.deadline();
             let due = async {
@@ -233,7 +236,12 @@ impl Driver {
                     }
                 }
                 () = due => self.tick().await,
-                _ = every.tick() => drop(self.reconcile(true).await),
+                _ = every.tick() => {
+                    if turn == 0 || !self.is_settled().await {
+                        self.reconcile(true).await;
+                    }
+                    turn = (turn + 1) % CHECKS_PER_FULL_PASS;
+                }
                 Some((kind, answer)) = self.calls.recv() => {
                     let view = self.handle(kind).await;
                     // The caller may have disconnected.
@@ -241,6 +249,21 @@ impl Driver {
                 }
             }
         }
+    }
+
+    /// Whether the last reconciliation succeeded, its inputs are unchanged, and the kernel still has its rules.
+    async fn is_settled(&mut self) -> bool {
+        let (Some(last), Some(files)) = (&self.last, &self.files) else { return false };
+        last.is_current
+            && self.keeper.memory() == self.memory
+            && self.state.is_stopped() == (last.firewall == FirewallState::Stopped)
+            && self.cache.is_unchanged().await
+            && last.facts == Some(self.collector.collect(files).await)
+            && match last.firewall {
+                FirewallState::Disabled | FirewallState::Stopped => true,
+                FirewallState::Enabled => nft::has(&last.nft).await,
+                FirewallState::Failed(_) => false,
+            }
     }
 
     async fn tick(&mut self) {

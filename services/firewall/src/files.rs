@@ -126,6 +126,16 @@ impl FileCache {
         self.read_file(path.clone()).await.is_err() || nics(self) != before
     }
 
+    /// Whether configd responds, and the few files outside `firewall` and `nodes` are unchanged. The watch covers those two.
+    pub(crate) async fn is_unchanged(&self) -> bool {
+        let listed = self.versions(&[("", false), (SDN_FIREWALL, false)]).await;
+        let cached = self
+            .cached
+            .iter()
+            .filter(|(path, _)| !path.starts_with("firewall/") && !path.starts_with("nodes/"));
+        listed.is_ok_and(|listed| listed.iter().eq(cached.map(|(path, file)| (path, &file.version))))
+    }
+
     fn filtered_guests(&self) -> BTreeSet<Vmid> {
         let filtered = self.cached.iter().filter(|(_, file)| !file.nics.is_empty());
         filtered.filter_map(|(path, _)| Some(GuestPath::parse(path)?.vmid)).collect()
@@ -133,16 +143,9 @@ impl FileCache {
 
     /// Reads the files that changed; returns whether every listed file still existed.
     async fn refresh(&mut self) -> Result<bool, ReadError> {
-        let mut listed = BTreeMap::new();
         // Only these directories: the store may be large.
-        for (directory, recursive) in
-            [("", false), ("firewall", true), (SDN_FIREWALL, false), ("nodes", true)]
-        {
-            let entries = self.list(directory, recursive).await?.into_iter();
-            let files = entries
-                .filter(|entry| entry.kind() == EntryKind::File && is_relevant(&self.node, &entry.path));
-            listed.extend(files.map(|entry| (entry.path, entry.version)));
-        }
+        let listed =
+            self.versions(&[("", false), ("firewall", true), (SDN_FIREWALL, false), ("nodes", true)]).await?;
         self.cached.retain(|path, _| listed.contains_key(path));
         for (path, version) in &listed {
             if self.cached.get(path).is_none_or(|file| file.version != *version) {
@@ -150,6 +153,18 @@ impl FileCache {
             }
         }
         Ok(self.cached.len() == listed.len())
+    }
+
+    /// The versions of the relevant files in these directories, each with whether to list it recursively.
+    async fn versions(&self, directories: &[(&str, bool)]) -> Result<BTreeMap<String, u64>, ReadError> {
+        let mut listed = BTreeMap::new();
+        for &(directory, recursive) in directories {
+            let entries = self.list(directory, recursive).await?.into_iter();
+            let files = entries
+                .filter(|entry| entry.kind() == EntryKind::File && is_relevant(&self.node, &entry.path));
+            listed.extend(files.map(|entry| (entry.path, entry.version)));
+        }
+        Ok(listed)
     }
 
     /// A file in the place of the directory counts as an empty directory.
@@ -242,6 +257,10 @@ mod tests {
         fake.put(moved, nic.replace("firewall=1", "firewall=0"));
         assert!(cache.nics_changed(moved.to_owned()).await);
         assert_eq!(cache.read().await.unwrap().guests, []);
+
+        assert!(cache.is_unchanged().await);
+        fake.put(DATACENTER_CFG, "");
+        assert!(!cache.is_unchanged().await);
     }
 
     #[test]

@@ -38,9 +38,10 @@ fn needs_full_read(signals: &Signals, change: &Change) -> bool {
     };
     let is_pending = |path: &str| is_relevant(&signals.node, path) && !is_queued(path);
     // A change of a directory may affect the files below it.
-    let is_parent =
-        entry.kind() == EntryKind::Directory && (entry.path.starts_with("nodes") || entry.path == "firewall");
-    is_pending(&entry.path) || is_pending(&change.old_path) || is_parent
+    let is_parent = |path: &str| {
+        entry.kind() == EntryKind::Directory && (path.starts_with("nodes") || path.starts_with("firewall"))
+    };
+    [&entry.path, &change.old_path].into_iter().any(|path| is_pending(path) || is_parent(path))
 }
 
 /// Publishes whether this node is quorate, until shutdown.
