@@ -1,10 +1,10 @@
-//! etcd as a peer to measure beside: a cluster of its own where the playground's nodes are, and the two calls of its API
-//! that are compared. Field numbers: etcd's public API, version 3.
+//! An etcd cluster on the playground's nodes, and the two calls that are compared. Source of the field numbers: etcd's API v3.
 
 use std::{
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     path::Path,
     process::{Child, Stdio},
+    sync::Arc,
     time::Duration,
 };
 
@@ -12,15 +12,15 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use interop_tests::until;
 use playground::Playground;
-use tonic::{
-    client::Grpc,
-    codegen::http::uri::PathAndQuery,
-    transport::{Channel, Endpoint},
-};
+use quorate_daemon::client::{DaemonChannel, traced};
+use quorate_pki::{identity, peer};
+use tokio_rustls::rustls::ClientConfig;
+use tonic::{client::Grpc, codegen::http::uri::PathAndQuery, transport::Endpoint};
 use tonic_prost::ProstCodec;
 
-/// Where members listen for clients and for each other.
-const PORTS: [u16; 2] = [2379, 2380];
+/// The client port and the peer port, without and with TLS.
+const PLAIN_PORTS: [u16; 2] = [2379, 2380];
+const TLS_PORTS: [u16; 2] = [2381, 2382];
 /// How long the members may take to elect a leader.
 const READY: Duration = Duration::from_secs(30);
 
@@ -48,17 +48,18 @@ struct RangeResponse {
     count: i64,
 }
 
-/// A cluster with a member on each of the playground's nodes. Ends with this value.
+/// A cluster with a member on each of the playground's nodes. Dropping it kills them.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     members: Vec<Child>,
-    addresses: Vec<IpAddr>,
+    addresses: Vec<SocketAddr>,
+    tls: Option<Arc<ClientConfig>>,
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
         for member in &mut self.members {
-            // One that has ended already is no worry.
+            // It may have exited already.
             let _ = member.kill();
             let _ = member.wait();
         }
@@ -66,22 +67,42 @@ impl Drop for Cluster {
 }
 
 impl Cluster {
-    /// Starts it on the disk that the playground uses, and waits until it takes a write.
-    pub(crate) async fn start(playground: &Playground, data: &Path) -> anyhow::Result<Self> {
-        let url = |address: IpAddr, port| format!("http://{}", std::net::SocketAddr::new(address, port));
+    /// Starts the members, and waits until they accept a write. With `tls`, clients and peers use mutual TLS with the nodes'
+    /// certificates.
+    pub(crate) async fn start(
+        playground: &Playground,
+        data: &Path,
+        tls: Option<Arc<ClientConfig>>,
+    ) -> anyhow::Result<Self> {
+        let (scheme, ports) = if tls.is_some() { ("https", TLS_PORTS) } else { ("http", PLAIN_PORTS) };
+        let url = |address: IpAddr, port| format!("{scheme}://{}", SocketAddr::new(address, port));
         let peers: Vec<_> = playground.nodes().iter().map(|node| (node.name(), node.address())).collect();
         let all: Vec<String> =
-            peers.iter().map(|(name, address)| format!("{name}={}", url(*address, PORTS[1]))).collect();
-        let mut cluster =
-            Self { members: Vec::new(), addresses: peers.iter().map(|(_, address)| *address).collect() };
+            peers.iter().map(|(name, address)| format!("{name}={}", url(*address, ports[1]))).collect();
+        let mut cluster = Self {
+            members: Vec::new(),
+            addresses: peers.iter().map(|(_, address)| SocketAddr::new(*address, ports[0])).collect(),
+            tls,
+        };
         for node in playground.nodes() {
-            let [clients, others] = PORTS.map(|port| url(node.address(), port));
+            let [clients, others] = ports.map(|port| url(node.address(), port));
             let mut command = node.command("etcd");
             command.args(["--name", node.name(), "--log-level", "error", "--initial-cluster-state", "new"]);
-            command.arg("--data-dir").arg(data.join(node.name()));
+            command.arg("--data-dir").arg(data.join(scheme).join(node.name()));
             command.args(["--listen-client-urls", &clients, "--advertise-client-urls", &clients]);
             command.args(["--listen-peer-urls", &others, "--initial-advertise-peer-urls", &others]);
             command.args(["--initial-cluster", &all.join(",")]);
+            if cluster.tls.is_some() {
+                // The certificate file ends with the CA's certificate.
+                let [chain, key] =
+                    ["node.pem", "node.key"].map(|name| identity::directory(node.root()).join(name));
+                for prefix in ["--", "--peer-"] {
+                    command.arg(format!("{prefix}client-cert-auth"));
+                    for (option, file) in [("cert", &chain), ("key", &key), ("trusted-ca", &chain)] {
+                        command.arg(format!("{prefix}{option}-file")).arg(file);
+                    }
+                }
+            }
             command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
             let member = command.spawn().context("cannot start etcd: install etcd-server")?;
             cluster.members.push(member);
@@ -90,20 +111,29 @@ impl Cluster {
             let mut client = cluster.connect(0).await.map_err(|error| format!("{error:#}"))?;
             client.put("ready", Bytes::new()).await.map_err(|error| format!("{error:#}"))
         };
-        until(&format!("etcd to accept a write (its ports {PORTS:?} must be free)"), READY, write).await?;
+        until(&format!("etcd to accept a write (its ports {ports:?} must be free)"), READY, write).await?;
         Ok(cluster)
     }
 
-    /// A connection of its own to one member; callers are spread over all.
+    pub(crate) fn pids(&self) -> Vec<i32> {
+        self.members.iter().map(|member| member.id() as i32).collect()
+    }
+
+    /// A new connection to one member; callers are spread over all.
     pub(crate) async fn connect(&self, caller: usize) -> anyhow::Result<Client> {
-        let address = std::net::SocketAddr::new(self.addresses[caller % self.addresses.len()], PORTS[0]);
-        let channel = Endpoint::try_from(format!("http://{address}"))?.tcp_nodelay(true).connect().await?;
+        let address = self.addresses[caller % self.addresses.len()];
+        let channel = match &self.tls {
+            Some(tls) => peer::connect(&address.to_string(), tls.clone(), READY).await?,
+            None => {
+                traced(Endpoint::try_from(format!("http://{address}"))?.tcp_nodelay(true).connect().await?)
+            }
+        };
         Ok(Client(Grpc::new(channel)))
     }
 }
 
 /// One caller of etcd.
-pub(crate) struct Client(Grpc<Channel>);
+pub(crate) struct Client(Grpc<DaemonChannel>);
 
 impl Client {
     pub(crate) async fn put(&mut self, key: &str, value: Bytes) -> anyhow::Result<()> {
@@ -124,7 +154,7 @@ impl Client {
         Q: prost::Message + Default + 'static,
         A: prost::Message + Default + 'static,
     {
-        self.0.ready().await.context("etcd is gone")?;
+        self.0.ready().await.map_err(tonic::Status::from_error)?;
         let path = PathAndQuery::from_static(method);
         let codec = ProstCodec::<Q, A>::default();
         Ok(self.0.unary(tonic::Request::new(request), path, codec).await?.into_inner())

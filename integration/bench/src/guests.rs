@@ -38,9 +38,9 @@ pub(crate) async fn run(playground: &Playground, rounds: u32) -> anyhow::Result<
     qm(node, &format!("destroy {TEMPLATE}")).await?;
     println!("a VM with a disk of 32 GiB, medians of {rounds}");
     let slowest = clones.iter().copied().fold(0.0, f64::max);
-    println!("linked clone: {:.0} ms, at most {slowest:.0} ms (wanted: 1000)", median(clones));
+    println!("linked clone: {:.0} ms, at most {slowest:.0} ms", median(clones));
     let (ours, alone) = (median(starts), median(baselines));
-    println!("qm start: {ours:.0} ms, QEMU alone {alone:.0} ms; {:.0} ms more (wanted: 100)", ours - alone);
+    println!("qm start: {ours:.0} ms, QEMU alone {alone:.0} ms; {:.0} ms more", ours - alone);
     Ok(())
 }
 

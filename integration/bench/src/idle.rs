@@ -5,7 +5,18 @@ use std::time::Duration;
 use anyhow::Context as _;
 use playground::Playground;
 
-const DAEMONS: [&str; 6] = ["quorate-node", "membershipd", "quorumd", "configd", "clusterd", "gatewayd"];
+pub(crate) const DAEMONS: [&str; 10] = [
+    "quorate-node",
+    "membershipd",
+    "quorumd",
+    "configd",
+    "clusterd",
+    "gatewayd",
+    "guestd",
+    "migrationd",
+    "had",
+    "filterd",
+];
 /// Clock ticks per second of /proc/PID/stat: fixed by Linux for user space.
 const TICKS_PER_SECOND: f64 = 100.0;
 

@@ -4,6 +4,7 @@
 //! machine only.
 
 mod compare;
+mod counters;
 mod crowd;
 mod disks;
 mod doctor;
@@ -101,14 +102,14 @@ enum What {
         #[arg(long, value_name = "DIR")]
         baseline: Option<PathBuf>,
     },
-    /// The configuration store beside etcd (Debian's etcd-server), in turns: medians and their ratios, as a table.
+    /// The configuration store beside etcd (Debian's etcd-server), in turns: rates, and the context switches and packets of one operation.
     Compare {
         /// How often each is measured.
         #[arg(long, default_value_t = 5)]
         rounds: usize,
         /// For how long each time, in seconds.
-        #[arg(long, default_value_t = 2)]
-        seconds: u64,
+        #[arg(long, default_value_t = 2.0)]
+        seconds: f64,
     },
     /// A fresh cluster is filled: bytes to disk, memory, latency; then nodes are stopped, lose their disk, are killed.
     Recovery {
@@ -240,7 +241,12 @@ async fn main() -> anyhow::Result<()> {
             files::run(&playground()?, baseline.as_ref(), &node, files::Load { count, rounds, size })
         }
         What::Compare { rounds, seconds } => {
-            compare::run(&playground()?, rounds, Duration::from_secs(seconds)).await
+            compare::run(
+                &playground()?,
+                rounds,
+                Duration::try_from_secs_f64(seconds).context("invalid --seconds")?,
+            )
+            .await
         }
         What::Guests { rounds } => guests::run(&playground()?, rounds).await,
         What::Resources { guests, rounds } => resources::run(&playground()?, guests, rounds).await,

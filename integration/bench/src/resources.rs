@@ -80,10 +80,7 @@ pub(crate) async fn run(playground: &Playground, guests: u32, rounds: u32) -> an
     }
     let slowest = calls.iter().copied().fold(0.0, f64::max);
     println!("{guests} guests on three nodes, one of them down; medians of {rounds}");
-    println!(
-        "ListResources: {:.0} ms, at most {slowest:.0} ms, the first call {cold} ms (wanted: 200)",
-        median(calls)
-    );
+    println!("ListResources: {:.0} ms, at most {slowest:.0} ms, the first call {cold} ms", median(calls));
     println!("pvesh get /cluster/resources: {:.0} ms", median(commands));
     Ok(())
 }

@@ -74,7 +74,7 @@ pub(crate) async fn run(playground: &Playground, count: usize) -> anyhow::Result
     for (name, latencies) in [("gRPC", &grpc), ("REST", &rest)] {
         println!("{name}: p50 {} us, p99 {} us", latencies.median(), latencies.at(0.99));
     }
-    println!("REST adds {:.0} us (wanted: under 1000)", rest.median() as f64 - grpc.median() as f64);
+    println!("REST adds {:.0} us", rest.median() as f64 - grpc.median() as f64);
     Ok(())
 }
 
@@ -92,7 +92,7 @@ async fn exchange(stream: &mut BufReader<TlsStream<TcpStream>>, request: &str) -
     Ok(serde_json::from_slice(&body)?)
 }
 
-async fn pvesh(node: &Node, line: &str) -> anyhow::Result<Value> {
+pub(crate) async fn pvesh(node: &Node, line: &str) -> anyhow::Result<Value> {
     let arguments: Vec<&str> = line.split(' ').chain(["--output-format", "json"]).collect();
     let output = shell::run_program(node, "pvesh", &arguments, "").await;
     ensure!(output.code == Some(0), "pvesh {line}: {}", output.err);

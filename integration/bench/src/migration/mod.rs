@@ -255,19 +255,16 @@ pub(crate) async fn run(playground: &Playground, load: Load) -> anyhow::Result<(
     for kind in [&plain, &tunnel, &insecure, &secure] {
         kind.print();
     }
-    println!("insecure: {:.2} times the speed of QEMU alone (wanted: 0.95)", insecure.rate() / plain.rate());
+    println!("insecure: {:.2} times the speed of QEMU alone", insecure.rate() / plain.rate());
     if tunnel.measures.is_empty() {
         println!("no ssh tunnel was measured: there is no sshd");
     } else {
-        println!(
-            "secure: {:.1} times the speed of the ssh tunnel (wanted: 2.5)",
-            secure.rate() / tunnel.rate()
-        );
+        println!("secure: {:.1} times the speed of the ssh tunnel", secure.rate() / tunnel.rate());
     }
-    println!("with a limit: {:.1} % of it are sent (wanted: 95 to 105)", limited * 100.0);
+    println!("with a limit: {:.1} % of it are sent", limited * 100.0);
     for kind in [&insecure, &secure] {
         println!(
-            "{}: {:.0} ms besides QEMU's copying (wanted: 300); stopped for {:.0} ms more than by QEMU alone (wanted: 20)",
+            "{}: {:.0} ms besides QEMU's copying; stopped for {:.0} ms more than by QEMU alone",
             kind.name,
             kind.millis(|measure| measure.total.saturating_sub(measure.copying)),
             kind.stopped() - plain.stopped()
