@@ -341,3 +341,17 @@ fn each_connection_is_broken_by_a_command_of_its_own_as_qemu_breaks_none_if_one_
     });
     assert_eq!(yanked.collect::<Vec<_>>(), [json!({ "instances": [{ "type": "migration" }] })]);
 }
+
+#[test]
+fn an_abort_is_retried_only_after_its_result() {
+    let now = Instant::now();
+    let mut migration = under_way(now, 0);
+    migration.handle_input(now, Input::Cancel);
+    migration.handle_input(now, Input::TargetStopped(Ok(())));
+    for round in 0..2 {
+        let at = |second: u64| now + Duration::from_secs(10 * round + second);
+        (1..9).for_each(|second| migration.handle_timeout(at(second)));
+        assert_eq!(outputs(&mut migration).iter().filter(|output| **output == Output::Abort).count(), 1);
+        migration.handle_input(at(9), Input::Abort(migration_core::WriteResult::Failed("timeout".into())));
+    }
+}

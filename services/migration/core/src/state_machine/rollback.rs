@@ -17,6 +17,8 @@ pub(super) struct RollingBack {
     since: std::time::Instant,
     /// The abort was applied; a commit is impossible.
     aborted: bool,
+    /// An abort awaits its result. Further ones would queue behind it on a slow node, until each of them times out.
+    aborting: bool,
     /// The target's QEMU is confirmed stopped.
     target_stopped: bool,
     /// An attempt to stop the target is under way.
@@ -48,6 +50,7 @@ impl Migration {
             failure,
             since,
             aborted: false,
+            aborting: false,
             target_stopped: false,
             stopping: false,
             // An offline migration has no QEMU to clean up.
@@ -59,7 +62,7 @@ impl Migration {
         };
         self.enter(Phase::RollingBack(state));
         self.output(Output::CloseTunnel);
-        self.output(Output::Abort);
+        self.request_abort();
         self.advance_rollback();
     }
 
@@ -68,6 +71,7 @@ impl Migration {
             return self.handle_recovery_input(state, input);
         }
         let Phase::RollingBack(rollback) = &mut self.phase else { return };
+        rollback.aborting &= !matches!(input, Input::Abort(_));
         match input {
             Input::Abort(WriteResult::Done) | Input::Owner(Ok(Owner::SourceAborted)) => {
                 rollback.aborted = true;
@@ -76,7 +80,7 @@ impl Migration {
             Input::Abort(WriteResult::Mismatch) => self.output(Output::QueryOwner),
             // The commit was applied, but its response was lost.
             Input::Owner(Ok(Owner::Target)) => self.begin_committed(),
-            Input::Owner(Ok(Owner::Source)) => self.output(Output::Abort),
+            Input::Owner(Ok(Owner::Source)) => self.request_abort(),
             Input::Owner(Ok(Owner::Other)) => self.ownership_lost(),
             Input::TargetStopped(result) => {
                 rollback.stopping = false;
@@ -113,6 +117,15 @@ impl Migration {
         }
     }
 
+    fn request_abort(&mut self) {
+        if let Phase::RollingBack(rollback) = &mut self.phase
+            && !rollback.aborted
+            && !std::mem::replace(&mut rollback.aborting, true)
+        {
+            self.output(Output::Abort);
+        }
+    }
+
     fn schedule_retry(&mut self) {
         if !self.timers.contains_key(&Timer::Retry) {
             self.set_timer(Timer::Retry, self.timings.retry);
@@ -120,11 +133,7 @@ impl Migration {
     }
 
     pub(super) fn retry_rollback(&mut self) {
-        if let Phase::RollingBack(rollback) = &self.phase
-            && !rollback.aborted
-        {
-            self.output(Output::Abort);
-        }
+        self.request_abort();
         self.advance_rollback();
         if matches!(self.phase, Phase::RollingBack(_)) {
             self.schedule_retry();
