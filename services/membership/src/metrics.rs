@@ -4,7 +4,7 @@
 
 use std::{borrow::Cow, sync::Arc};
 
-use membership_core::knet::LATENCY_BOUNDS_US;
+use membership_core::knet::{AEAD_CIPHER, LATENCY_BOUNDS_US};
 use prometheus_client::{
     collector::Collector,
     encoding::{DescriptorEncoder, EncodeMetric as _, NoLabelSet},
@@ -186,7 +186,13 @@ fn links(encoder: &mut DescriptorEncoder<'_>, links: &[LinkView]) -> Encoded {
         }
     }
     round_trips(encoder, links)?;
-    let gauges: [LinkGauge; 8] = [
+    let gauges: [LinkGauge; 9] = [
+        (
+            "membership_link_aead",
+            "1 while data to a node uses AES-256-GCM with replay protection; 0 on a connected link means corosync, a release up to 0.2.0, or no cipher",
+            None,
+            |link| Some(f64::from(link.connected && link.cipher == Some(AEAD_CIPHER))),
+        ),
         (
             "membership_link_connected",
             "1 while the link to a node is up; 0 for longer than a moment means a broken cable, switch or node",

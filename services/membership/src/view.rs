@@ -92,11 +92,13 @@ pub struct LinkView {
     pub connected: bool,
     /// Traffic.
     pub counters: LinkCounters,
-    /// What pings tell; `None` on transports without.
+    /// The cipher of data sent to the node; `None` without encryption.
+    pub cipher: Option<&'static str>,
+    /// Ping statistics; `None` on transports without pings.
     pub pings: Option<PingView>,
 }
 
-/// What pings tell of a link.
+/// Ping statistics of a link.
 #[derive(Debug, Clone, Copy)]
 pub struct PingView {
     /// Time from a ping to its answer: average of the last ones.

@@ -26,6 +26,8 @@ struct Shown {
     latency_ms: Option<f64>,
     /// With the IP header; `null` as the latency is.
     mtu: Option<u32>,
+    /// `null` while the link is down, and from a node of 0.2.0 or earlier.
+    cipher: Option<String>,
 }
 
 impl Shown {
@@ -41,6 +43,7 @@ impl Shown {
             connected,
             latency_ms: latency.map(|time| time.as_micros() as f64 / 1000.0),
             mtu: (connected && link.mtu > 0).then_some(link.mtu),
+            cipher: Some(link.cipher).filter(|cipher| connected && !cipher.is_empty()),
         }
     }
 
@@ -56,6 +59,7 @@ impl Shown {
             state.to_owned(),
             known(self.latency_ms.map(|latency| format!("{latency:.3}ms"))),
             known(self.mtu.map(|mtu| mtu.to_string())),
+            known(self.cipher.clone()),
         ]
     }
 }
@@ -66,7 +70,7 @@ pub(super) async fn run(client: &Client, out: &mut Output<'_>) -> Result<Exit, E
     let answer = client.membership().list_links(request).await.map_err(client.failure())?.into_inner();
     let links: Vec<Shown> = answer.links.into_iter().map(|link| Shown::new(link, &names)).collect();
     out.answer(&links, || {
-        let header = ["NODEID", "NODE", "LINK", "FROM", "TO", "STATE", "LATENCY", "MTU"];
+        let header = ["NODEID", "NODE", "LINK", "FROM", "TO", "STATE", "LATENCY", "MTU", "CIPHER"];
         let mut rows = vec![header.map(str::to_owned).to_vec()];
         rows.extend(links.iter().map(Shown::row));
         columns(&rows)
@@ -90,10 +94,14 @@ mod tests {
             connected: true,
             latency: Some(prost_types::Duration { seconds: 0, nanos: 250_000 }),
             mtu: 1500,
+            cipher: "aes256-gcm".into(),
             ..Link::default()
         };
-        assert_eq!(row(up.clone()), "2 hp2 1 here there connected 0.250ms 1500");
-        assert_eq!(row(Link { connected: false, ..up.clone() }), "2 hp2 1 here there disconnected - -");
-        assert_eq!(row(Link { latency: None, mtu: 0, ..up }), "2 hp2 1 here there connected - -");
+        assert_eq!(row(up.clone()), "2 hp2 1 here there connected 0.250ms 1500 aes256-gcm");
+        assert_eq!(row(Link { connected: false, ..up.clone() }), "2 hp2 1 here there disconnected - - -");
+        assert_eq!(
+            row(Link { latency: None, mtu: 0, cipher: String::new(), ..up }),
+            "2 hp2 1 here there connected - - -"
+        );
     }
 }

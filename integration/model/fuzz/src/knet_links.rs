@@ -180,7 +180,11 @@ impl<'a, 'b> Harness<'a, 'b> {
         }
         for output in outputs {
             match output {
-                Output::Send { link, to, datagram, .. } => self.answer(link, to.as_slice(), datagram),
+                Output::Send { link, to, datagrams, segment } => {
+                    for datagram in datagrams.chunks(segment) {
+                        self.answer(link, to.as_slice(), datagrams.slice_ref(datagram));
+                    }
+                }
                 Output::Deliver { from, .. } => assert!((2..2 + u32::from(HOSTS)).contains(&from.get())),
                 Output::LinkChanged { .. } | Output::HostChanged { .. } | Output::MtuChanged { .. } => {}
             }

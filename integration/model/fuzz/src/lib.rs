@@ -12,6 +12,7 @@ pub mod features;
 pub mod feed;
 pub mod heap;
 pub mod join_token;
+pub mod knet_aead;
 pub mod knet_crypto;
 pub mod knet_links;
 pub mod knet_packet;
@@ -35,7 +36,7 @@ pub mod token;
 pub type Check = fn(&[u8]);
 
 /// All targets by name.
-pub const TARGETS: [(&str, Check); 15] = [
+pub const TARGETS: [(&str, Check); 16] = [
     ("totem", totem::check),
     ("totempg", totempg::check),
     ("sync", sync::check),
@@ -45,6 +46,7 @@ pub const TARGETS: [(&str, Check); 15] = [
     ("features", features::check),
     ("knet_packet", knet_packet::check),
     ("knet_crypto", knet_crypto::check),
+    ("knet_aead", knet_aead::check),
     ("knet_links", knet_links::check),
     ("stack", stack::check),
     ("config_store", config_store::check),

@@ -52,6 +52,7 @@ pub fn all() -> BTreeMap<&'static str, Vec<Vec<u8>>> {
     }
     links_seeds(&clear, &mut put);
     crypto_seeds(&mut put);
+    aead_seeds(&mut put);
     // One of each kind and length from the other transports comes first: what knet carried would fill the limit.
     let plain =
         files(&format!("{DATA}/udp")).into_iter().flat_map(|(name, _)| datagrams(&format!("udp/{name}")));
@@ -180,6 +181,24 @@ fn links_seeds(clear: &[(u8, Bytes)], put: &mut impl FnMut(&'static str, Vec<u8>
         [&[0, 10, 0, 7, 2, 2, 100, 0, 10, 0, 7, 2, 1, 200, 0, 2, 255, 255][..], &[5, 15, 0, 0, 5, 3, 2]]
             .concat(),
     );
+}
+
+/// Each event, followed by replayed, damaged and truncated datagrams and by a forged offer; see `knet_aead`.
+fn aead_seeds(put: &mut impl FnMut(&'static str, Vec<u8>)) {
+    let events: [&[u8]; 6] =
+        [&[], &[3, 0], &[3, 0, 0, 0], &[4, 1, 200, 4, 5], &[2, 1, 200, 0, 2], &[2, 0, 0, 0, 131, 2]];
+    for event in events {
+        let replays: Vec<u8> = (0..40).flat_map(|age| [9, age]).collect();
+        let damage: Vec<u8> = (0..48).flat_map(|at| [6, 0, at, 128, 7, 0, at, 0, 0]).collect();
+        put("knet_aead", [event, &replays, &replays, &[1, 0], &damage].concat());
+        for field in [0, 23, 24, 35] {
+            let mut seed = [event, &[0, 8, 0]].concat();
+            let mut mask = [0; 36];
+            mask[field] = 255;
+            put_piece(&mut seed, &mask);
+            put("knet_aead", seed);
+        }
+    }
 }
 
 fn crypto_seeds(put: &mut impl FnMut(&'static str, Vec<u8>)) {

@@ -1,4 +1,4 @@
-//! Link changes in a cluster in which only one node has clusterd.
+//! Links in a cluster with nodes of earlier releases: changes, and the choice of the cipher.
 
 use cluster_tests::{Lab, cli};
 use compat_tests::{
@@ -38,4 +38,26 @@ async fn either_cli_changes_links_while_the_other_nodes_run_709f926() {
     ok(new_cli, "pvecm link remove 1 --at hp2").await;
     let links = cli::done(lab.node(3), &["link", "list"]).await;
     assert!(links.lines().count() == 2 && links.contains(&lab.node(3).address_in(1).to_string()), "{links}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: builds the programs of 4a7987d"]
+async fn the_cipher_follows_a_node_that_is_upgraded_and_downgraded() {
+    let (old, new) = (Release { commit: "4a7987d".into() }.programs(), current_programs());
+    let lab = Lab::stopped(&Setup::default(), &old).await;
+    nodes::start(&lab).await;
+    lab.form().await;
+    let (cbc, gcm) = ("aes256-cbc", "aes256-gcm");
+    for (number, programs, expected) in
+        [(1, &new, [cbc, cbc]), (2, &new, [gcm, cbc]), (3, &new, [gcm, gcm]), (2, &old, [cbc, gcm])]
+    {
+        let node = lab.node(number).with_bin_dir(programs);
+        node.stop().await.expect("the daemons stop");
+        node.start().await.expect("the daemons start");
+        lab.settled(&lab.all()).await;
+        cli::put(&node, "fragmented", &"x".repeat(20_000)).await;
+
+        let links = json(&lab.node(1).with_bin_dir(&new), "pvecm link status").await;
+        assert_eq!([links[0]["cipher"].as_str(), links[1]["cipher"].as_str()], expected.map(Some), "{links}");
+    }
 }

@@ -72,6 +72,24 @@ async fn the_metrics_of_a_link_show_its_mtu_its_loss_and_its_round_trips() -> an
 }
 
 #[tokio::test]
+async fn our_nodes_use_aead_with_each_other_and_knets_format_with_corosync() -> anyhow::Result<()> {
+    let Some(ring) = Ring::formed(&[Quorate, Quorate, Corosync], Timers::SHORT.over(Knet)).await? else {
+        return Ok(());
+    };
+    until("the formats of both links", PATIENCE, || async {
+        let page = ring[1].metrics().await.map_err(|error| error.to_string())?;
+        let values = |name: &str| -> Vec<f64> {
+            page.iter().filter(|(sample, _)| sample.contains(name)).map(|(_, value)| *value).collect()
+        };
+        let found = ["link_connected{", "link_aead{", "not_authentic", "replayed", "legacy_format"]
+            .map(values)
+            .concat();
+        if found == [1.0, 1.0, 1.0, 0.0, 0.0, 0.0, 0.0] { Ok(()) } else { Err(format!("{found:?}")) }
+    })
+    .await
+}
+
+#[tokio::test]
 async fn a_ring_in_clear_is_warned_of_and_no_other() -> anyhow::Result<()> {
     for wire in [Udpu, Udp, KnetPlain, Knet] {
         let Some(ring) = Ring::formed(&[Quorate], Timers::SHORT.over(wire)).await? else { return Ok(()) };

@@ -96,6 +96,7 @@ pub(super) fn link(view: LinkView) -> Link {
         local_address: view.local.to_string(),
         remote_address: view.remote.to_string(),
         connected: view.connected,
+        cipher: if view.connected { view.cipher.unwrap_or("none") } else { "" }.to_owned(),
         tx_packets: view.counters.tx_packets,
         tx_bytes: view.counters.tx_bytes,
         rx_packets: view.counters.rx_packets,

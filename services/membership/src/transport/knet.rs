@@ -16,14 +16,14 @@ use std::{
 use bytes::Bytes;
 use corosync_conf::{Cipher, Hash, LinkMode, Protection, Totem};
 use membership_core::{
-    knet::{self, CheckedConfig, CryptoConfig, Input, Key, LinkSettings, Links, Output, Recipients},
+    knet::{self, CheckedConfig, CryptoConfig, Input, Key, LinkSettings, Links, Output},
     srp::Destination,
     strangers::Strangers,
 };
 use nix::errno::Errno;
 use quinn_udp::{BATCH_SIZE, RecvMeta, UdpSocketState};
 use quorate_types::NodeId;
-use rand::RngCore as _;
+use rand::{TryRngCore as _, rngs::OsRng};
 
 use super::{
     bind_failed,
@@ -160,10 +160,18 @@ fn links_config(config: &RingConfig, knet: &KnetConfig, token: Duration) -> Resu
         links: config.ports.keys().map(|&link| (link, settings(link))).collect(),
         mtu: knet.mtu,
         pmtud_interval: knet.pmtud_interval,
+        pmtud_recheck: Some(knet.pmtud_interval / 6),
         block_unlisted_ips: knet.block_unlisted_ips,
         ..knet::Config::new(config.me)
     };
     links.check().map_err(Error::Links)
+}
+
+/// Unlike a generator in this process, the kernel's is reseeded when a VM is cloned or restored from a snapshot.
+fn kernel_random<const N: usize>() -> [u8; N] {
+    let mut bytes = [0; N];
+    OsRng.try_fill_bytes(&mut bytes).expect("getrandom(2) does not fail for up to 256 bytes");
+    bytes
 }
 
 /// The socket of one link.
@@ -188,28 +196,6 @@ impl LinkSocket {
     }
 }
 
-/// A batch of equally sized datagrams for the same recipients.
-#[derive(Default)]
-struct Burst {
-    link: u8,
-    to: Option<Recipients>,
-    /// Length of all datagrams but the last, which may be shorter.
-    segment: usize,
-    count: usize,
-    bytes: Vec<u8>,
-}
-
-impl Burst {
-    fn can_append(&self, link: u8, to: &Recipients, length: usize, segments_max: usize) -> bool {
-        self.to.as_ref() == Some(to)
-            && self.link == link
-            && self.count < segments_max
-            && length <= self.segment
-            && self.bytes.len() == self.count * self.segment
-            && self.bytes.len() + length <= BURST_MAX
-    }
-}
-
 /// All links of this node.
 pub(crate) struct Knet {
     links: Links,
@@ -219,9 +205,8 @@ pub(crate) struct Knet {
     token: Duration,
     /// A key change is in progress: the new crypto settings are loaded, but not all nodes use them yet.
     changing_crypto: bool,
-    burst: Burst,
     delivered: VecDeque<(NodeId, Bytes)>,
-    buffers: Vec<Vec<u8>>,
+    buffers: [Vec<u8>; BATCH_SIZE],
 }
 
 impl Knet {
@@ -231,10 +216,9 @@ impl Knet {
     /// [`Error::Bind`], [`Error::Links`], [`Error::Crypto`].
     pub(super) fn open(now: Instant, config: &RingConfig, knet: &KnetConfig) -> Result<Self, Error> {
         let crypto = knet.crypto();
-        let mut seed = [0; 32];
-        rand::rng().fill_bytes(&mut seed);
-        let links = Links::new(now, links_config(config, knet, config.params.token)?, &crypto, seed)
-            .map_err(Error::Crypto)?;
+        let links =
+            Links::new(now, links_config(config, knet, config.params.token)?, &crypto, kernel_random())
+                .map_err(Error::Crypto)?;
         let open = |(link, local)| Ok((link, LinkSocket::open(local)?));
         let sockets = config.local_addresses().into_iter().map(open).collect::<Result<_, Error>>()?;
         Ok(Self {
@@ -243,9 +227,8 @@ impl Knet {
             crypto,
             token: config.params.token,
             changing_crypto: false,
-            burst: Burst::default(),
             delivered: VecDeque::new(),
-            buffers: vec![vec![0; socket::DATAGRAM_MAX]; BATCH_SIZE],
+            buffers: std::array::from_fn(|_| vec![0; socket::DATAGRAM_MAX]),
         })
     }
 
@@ -338,6 +321,7 @@ impl Knet {
     }
 
     pub(super) fn send(&mut self, now: Instant, to: Destination, packet: Bytes) {
+        self.links.set_nonce_salt(kernel_random);
         self.feed(now, Input::Send { to, packet });
     }
 
@@ -351,24 +335,24 @@ impl Knet {
 
     /// Reads one batch from the first readable socket. Returns whether any datagram was read.
     fn read(&mut self, now: Instant) -> bool {
-        let numbers: Vec<u8> = self.sockets.keys().copied().collect();
-        numbers.into_iter().any(|link| self.read_link(now, link))
+        (0..knet::LINKS_MAX).any(|link| self.read_link(now, link))
     }
 
     fn read_link(&mut self, now: Instant, link: u8) -> bool {
         let Some(LinkSocket { socket, state, .. }) = self.sockets.get(&link) else { return false };
         let mut meta = [RecvMeta::default(); BATCH_SIZE];
-        let mut slices: Vec<IoSliceMut<'_>> =
-            self.buffers.iter_mut().map(|buffer| IoSliceMut::new(buffer)).collect();
+        let mut slices = self.buffers.each_mut().map(|buffer| IoSliceMut::new(buffer));
         let Some(count) = socket.read(|socket| state.recv(socket.into(), &mut slices, &mut meta)) else {
             return false;
         };
-        for (buffer, meta) in self.buffers.iter().zip(&meta[..count]) {
-            let whole = &buffer[..meta.len.min(buffer.len())];
+        for (buffer, meta) in self.buffers.iter_mut().zip(&meta[..count]) {
+            let whole = &mut buffer[..meta.len.min(socket::DATAGRAM_MAX)];
             // An empty datagram yields no chunk, but must still be counted.
-            for datagram in whole.chunks(meta.stride.max(1)).chain(whole.is_empty().then_some(whole)) {
-                let datagram = Bytes::copy_from_slice(datagram);
-                self.links.handle_input(now, Input::Datagram { link, from: meta.addr, datagram });
+            if whole.is_empty() {
+                self.links.receive(now, link, meta.addr, whole);
+            }
+            for datagram in whole.chunks_mut(meta.stride.max(1)) {
+                self.links.receive(now, link, meta.addr, datagram);
             }
         }
         self.drain(now);
@@ -381,62 +365,40 @@ impl Knet {
     }
 
     fn drain(&mut self, now: Instant) {
-        loop {
-            while let Some(output) = self.links.poll_output() {
-                match output {
-                    Output::Send { link, to, datagram, probe } => {
-                        self.enqueue(now, link, to, &datagram, probe)
-                    }
-                    Output::Deliver { from, packet } => self.delivered.push_back((from, packet)),
-                    // The core has logged them.
-                    Output::LinkChanged { .. } | Output::HostChanged { .. } | Output::MtuChanged { .. } => {}
+        while let Some(output) = self.links.poll_output() {
+            match output {
+                Output::Send { link, to, datagrams, segment } => {
+                    self.transmit(now, link, to.as_slice(), &datagrams, segment)
                 }
-            }
-            // Send errors are fed back to the core, which may produce more outputs.
-            if !self.flush(now) {
-                return;
+                Output::Deliver { from, packet } => self.delivered.push_back((from, packet)),
+                // The core has logged them.
+                Output::LinkChanged { .. } | Output::HostChanged { .. } | Output::MtuChanged { .. } => {}
             }
         }
     }
 
-    /// Appends a datagram to the burst, which is flushed first if the datagram does not fit. A probe is sent on its own.
-    fn enqueue(&mut self, now: Instant, link: u8, to: Recipients, datagram: &[u8], probe: bool) {
-        let segments_max = self.sockets.get(&link).map_or(1, |socket| socket.segments_max);
-        if probe || !self.burst.can_append(link, &to, datagram.len(), segments_max) {
-            self.flush(now);
-            self.burst.link = link;
-            self.burst.to = Some(to);
-            self.burst.segment = datagram.len();
-            self.burst.count = 0;
-            self.burst.bytes.clear();
-        }
-        self.burst.bytes.extend_from_slice(datagram);
-        self.burst.count += 1;
-        if probe {
-            self.flush(now);
-        }
-    }
-
-    /// Sends the pending burst. Returns whether there was one.
-    fn flush(&mut self, now: Instant) -> bool {
-        let Some(to) = self.burst.to.take() else { return false };
-        let Burst { link, segment, count, bytes, .. } = &self.burst;
-        let (link, segment) = (*link, *segment);
-        let Some(socket) = self.sockets.get_mut(&link) else { return true };
-        let gso_size = u16::try_from(segment).ok().filter(|_| *count > 1);
-        for (to, error) in socket.socket.send(to.as_slice(), bytes, gso_size) {
-            // A NIC without GSO support can only be detected by these errors.
-            if gso_size.is_some() && socket.segments_max > 1 && matches!(error, Errno::EIO | Errno::EINVAL) {
-                tracing::info!(%error, link, "datagrams are sent without segmentation offload from now on");
-                socket.segments_max = 1;
+    /// Sends datagrams of `segment` bytes in as few calls as GSO allows, and reports errors to the core.
+    fn transmit(&mut self, now: Instant, link: u8, to: &[SocketAddr], datagrams: &[u8], segment: usize) {
+        let Some(socket) = self.sockets.get_mut(&link) else { return };
+        for burst in datagrams.chunks(segment * (BURST_MAX / segment).min(socket.segments_max).max(1)) {
+            let gso_size = u16::try_from(segment).ok().filter(|_| burst.len() > segment);
+            for (to, error) in socket.socket.send(to, burst, gso_size) {
+                // A NIC without GSO support can only be detected by these errors.
+                if gso_size.is_some()
+                    && socket.segments_max > 1
+                    && matches!(error, Errno::EIO | Errno::EINVAL)
+                {
+                    tracing::info!(%error, link, "datagrams are sent without segmentation offload from now on");
+                    socket.segments_max = 1;
+                }
+                let datagram_len = segment.min(burst.len());
+                let input = match error {
+                    Errno::EMSGSIZE => Input::TooLong { link, to, datagram_len, interface_mtu: None },
+                    _ => Input::SendFailed { link, to },
+                };
+                self.links.handle_input(now, input);
             }
-            let input = match error {
-                Errno::EMSGSIZE => Input::TooLong { link, to, datagram_len: segment, interface_mtu: None },
-                _ => Input::SendFailed { link, to },
-            };
-            self.links.handle_input(now, input);
         }
-        true
     }
 
     pub(super) fn links(&self) -> Vec<LinkView> {
@@ -455,6 +417,7 @@ impl Knet {
                     local: status.local?,
                     remote: status.remote,
                     connected: status.connected,
+                    cipher: status.cipher,
                     counters: LinkCounters {
                         tx_packets: sum(tx, |traffic| traffic.packets),
                         tx_bytes: sum(tx, |traffic| traffic.bytes),
@@ -577,16 +540,19 @@ mod tests {
         let now = Instant::now();
         let mut knet = open_single_node(now);
         // Sending to port 0 fails with the same error as on a NIC without GSO.
-        let invalid_target = Recipients::One(SocketAddr::from(([127, 0, 0, 1], 0)));
-        let mut burst_size = |count| {
-            (0..count).for_each(|_| knet.enqueue(now, 0, invalid_target.clone(), b"datagram", false));
-            knet.flush(now);
-            knet.burst.count
+        let invalid_target = [SocketAddr::from(([127, 0, 0, 1], 0))];
+        let mut has_gso_after = |datagrams: &[u8]| {
+            knet.transmit(now, 0, &invalid_target, datagrams, 2);
+            knet.sockets[&0].segments_max > 1
         };
 
-        assert_eq!(burst_size(1), 1, "the refusal of a single one says nothing of offload");
-        assert_eq!(burst_size(3), 3);
-        assert_eq!(burst_size(3), 1);
+        assert!(has_gso_after(b"aa"), "a single datagram does not use GSO");
+        assert!(!has_gso_after(b"aabbc"));
+
+        let receiver = std::net::UdpSocket::bind("127.0.0.1:0").expect("bind");
+        receiver.set_read_timeout(Some(Duration::from_secs(10))).expect("timeout");
+        knet.transmit(now, 0, &[receiver.local_addr().expect("bound")], b"aabbc", 2);
+        assert_eq!([(); 3].map(|()| receiver.recv(&mut [0; 8]).expect("a datagram")), [2, 2, 1]);
     }
 
     #[test]

@@ -209,6 +209,7 @@ impl Transport {
                 local: self.local,
                 remote: peer.address,
                 connected: connected(&peer.counters),
+                cipher: None,
                 counters: peer.counters,
                 pings: None,
             })

@@ -99,6 +99,8 @@ pub struct Config {
     pub mtu: Option<u16>,
     /// `knet_pmtud_interval`, default 30 s: between two discoveries of a link's MTU.
     pub pmtud_interval: Duration,
+    /// A shorter interval for the path to the next node, and for paths with a lower MTU than others. Differs: knet has none.
+    pub pmtud_recheck: Option<Duration>,
     /// `block_unlisted_ips`, default yes: drop what comes from addresses that are not configured.
     pub block_unlisted_ips: bool,
 }
@@ -115,6 +117,7 @@ impl Config {
             links: BTreeMap::new(),
             mtu: None,
             pmtud_interval: Duration::from_secs(30),
+            pmtud_recheck: None,
             block_unlisted_ips: true,
         }
     }

@@ -1,4 +1,4 @@
-//! Encryption of one datagram: a random salt, AES-CBC, and an HMAC over all of it.
+//! knet's encryption format: a random salt, AES-CBC, and an HMAC over both.
 //!
 //! ```text
 //! with a cipher:    | salt 16 | AES-CBC(packet, PKCS#7 padding) | HMAC |
@@ -9,8 +9,7 @@
 //! packet is authenticated, in constant time, before anything in it is decrypted or looked at.
 //! What CBC and HMAC need of the key is computed once, not per packet.
 //!
-//! There is no protection against replay and no derivation of keys: that is the format of the
-//! reference. Source: kronosnet `libknet/crypto_nss.c`.
+//! The format has no replay protection or key derivation; `aead.rs` has both. Source: kronosnet `libknet/crypto_nss.c`.
 
 mod lanes;
 
@@ -29,13 +28,15 @@ use sha1::Sha1;
 use sha2::{Sha384, Sha512};
 use zeroize::Zeroizing;
 
+use super::aead::MasterKey;
+
 /// Bytes of salt before the encrypted part.
 pub const SALT: usize = 16;
 /// Block size of AES in bytes.
 pub const BLOCK: usize = 16;
-/// The least length of a key in bytes.
+/// Minimum key length in bytes.
 pub const KEY_MIN: usize = 128;
-/// The greatest length of a key in bytes.
+/// Maximum key length in bytes.
 pub const KEY_MAX: usize = 4096;
 
 /// `crypto_cipher` of corosync.conf.
@@ -112,7 +113,7 @@ pub struct CryptoConfig {
     pub key: Key,
 }
 
-/// Why crypto settings were refused. The settings in use are not touched.
+/// Invalid crypto settings. The active ones stay unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CryptoError {
     /// A cipher without a hash: nothing would be authenticated.
@@ -157,6 +158,8 @@ pub struct Overhead {
 pub struct Protection {
     cipher: Option<Aes>,
     mac: Mac,
+    /// Present if there is a cipher.
+    master: Option<MasterKey>,
 }
 
 #[derive(Clone)]
@@ -199,10 +202,23 @@ impl Protection {
             Cipher::Aes192 => Some(Aes::Aes192(Box::new(Aes192::new(key[..24].into())))),
             Cipher::Aes256 => Some(Aes::Aes256(Box::new(Aes256::new(key[..32].into())))),
         };
-        Ok(Some(Self { cipher, mac }))
+        let master = cipher.is_some().then(|| MasterKey::new(key));
+        Ok(Some(Self { cipher, mac, master }))
     }
 
-    /// What sealing adds to the length of a packet.
+    pub(super) fn master(&self) -> Option<&MasterKey> {
+        self.master.as_ref()
+    }
+
+    pub(super) fn cipher_name(&self) -> Option<&'static str> {
+        self.cipher.as_ref().map(|cipher| match cipher {
+            Aes::Aes128(_) => "aes128-cbc",
+            Aes::Aes192(_) => "aes192-cbc",
+            Aes::Aes256(_) => "aes256-cbc",
+        })
+    }
+
+    /// The bytes that sealing adds to a packet.
     #[must_use]
     pub fn overhead(&self) -> Overhead {
         let digest = self.mac.length();

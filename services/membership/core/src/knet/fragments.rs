@@ -1,4 +1,4 @@
-//! Packets that are longer than a link carries: cut into pieces, put together again.
+//! Fragmentation and reassembly of packets that exceed the path MTU.
 //!
 //! All pieces of a packet but the last have one size, which its sender chooses anew for every packet:
 //! a receiver learns it from any piece that is not the last. What one sender can make us keep is
@@ -28,7 +28,7 @@ pub(super) fn count(length: usize, size: usize) -> Option<u8> {
 
 /// A piece of a packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Fragment {
+pub(super) struct Fragment<P = Bytes> {
     /// The packet's sequence number.
     pub(super) seq: u16,
     /// Which piece, from 1.
@@ -36,10 +36,10 @@ pub(super) struct Fragment {
     /// How many there are, at least 2.
     pub(super) count: u8,
     /// Its bytes.
-    pub(super) piece: Bytes,
+    pub(super) piece: P,
 }
 
-/// What became of a fragment.
+/// The result of adding a fragment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Taken {
     /// It was kept; others are missing.
@@ -78,8 +78,9 @@ struct Buffer {
 
 impl Reassembly {
     /// Takes a fragment whose number is not a duplicate in `window`.
-    pub(super) fn take(&mut self, window: &mut Window, fragment: &Fragment) -> Taken {
+    pub(super) fn take(&mut self, window: &mut Window, fragment: &Fragment<impl AsRef<[u8]>>) -> Taken {
         let Fragment { seq, number, count, .. } = *fragment;
+        let fragment = &Fragment { seq, number, count, piece: fragment.piece.as_ref() };
         if count < 2 || number == 0 || number > count || fragment.piece.is_empty() {
             return Taken::Bad;
         }
@@ -140,7 +141,7 @@ impl Reassembly {
 }
 
 impl Buffer {
-    fn put(&mut self, fragment: &Fragment) -> Taken {
+    fn put(&mut self, fragment: &Fragment<&[u8]>) -> Taken {
         let (word, bit) = (usize::from(fragment.number) / 64, 1 << (fragment.number % 64));
         if fragment.count != self.count {
             return Taken::Bad;
@@ -149,7 +150,7 @@ impl Buffer {
             return Taken::Duplicate;
         }
         let fits = if fragment.number == self.count {
-            self.put_last(&fragment.piece)
+            self.put_last(fragment.piece)
         } else {
             self.put_inner(fragment)
         };
@@ -161,17 +162,16 @@ impl Buffer {
         Taken::Kept
     }
 
-    fn put_last(&mut self, piece: &Bytes) -> bool {
+    fn put_last(&mut self, piece: &[u8]) -> bool {
         let fits = self.size.is_none_or(|size| self.fits(size, piece.len()));
         if fits {
-            // A copy: a slice would keep the whole datagram.
             self.last = Some(Bytes::copy_from_slice(piece));
         }
         fits
     }
 
-    fn put_inner(&mut self, fragment: &Fragment) -> bool {
-        let piece = &fragment.piece;
+    fn put_inner(&mut self, fragment: &Fragment<&[u8]>) -> bool {
+        let piece = fragment.piece;
         let size = self.size.unwrap_or(piece.len());
         if piece.len() != size || !self.fits(size, self.last.as_ref().map_or(1, Bytes::len)) {
             return false;

@@ -1,23 +1,25 @@
-//! One host: its links, whether one of them is usable, and what was received from it.
+//! One host: its links, reachability and receive state.
 
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
 };
 
-use super::{config::LinkMode, fragments::Reassembly, link::Link, window::Window};
+use super::{config::LinkMode, fragments::Reassembly, link::Link, session::Negotiation, window::Window};
 
 /// Another node.
 #[derive(Debug, Default)]
 pub(super) struct Host {
     /// By number.
     pub(super) links: BTreeMap<u8, Link>,
-    /// It had a usable link when that was last looked at.
+    /// Whether it had a usable link at the last refresh.
     pub(super) reachable: bool,
-    /// Which of its packets were seen.
+    /// knet's duplicate window.
     pub(super) window: Window,
     /// Its incomplete packets.
     pub(super) reassembly: Reassembly,
+    /// Its AEAD session, if it has offered one.
+    pub(super) aead: Negotiation,
 }
 
 impl Host {
@@ -37,7 +39,7 @@ impl Host {
         }
     }
 
-    /// Tells each link whether it is the only usable one.
+    /// Marks the link that is the only usable one.
     pub(super) fn mark_last_link(&mut self) {
         let usable = self.links.values().filter(|link| link.is_usable()).count();
         for link in self.links.values_mut() {
@@ -59,7 +61,7 @@ impl Host {
         self.links.get(&number).is_some_and(is_address)
     }
 
-    /// Forgets what was received: the host has begun again or was lost.
+    /// Resets duplicate detection and reassembly, after the host has restarted or become unreachable.
     pub(super) fn forget_received(&mut self) {
         self.window = Window::default();
         self.reassembly.clear();

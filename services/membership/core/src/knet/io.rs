@@ -1,4 +1,4 @@
-//! What crosses the border of the links: inputs, outputs and the types inside them.
+//! Inputs, outputs and status of the links.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -8,11 +8,13 @@ use quorate_types::NodeId;
 use super::config::CheckedConfig;
 use crate::srp::Destination;
 
-/// What happened.
+/// The name of the cipher that Quorate nodes negotiate.
+pub const AEAD_CIPHER: &str = "aes256-gcm";
+
+/// An event for the links.
 #[derive(Debug, Clone)]
 pub enum Input {
-    /// A datagram as received. One that does not fit is counted and dropped. It is decrypted in
-    /// place if nothing else refers to its memory.
+    /// A received datagram; see [`Links::receive`](super::Links::receive).
     Datagram {
         /// The link whose socket received it.
         link: u8,
@@ -23,7 +25,7 @@ pub enum Input {
     },
     /// A packet of the ring is to be sent. Dropped where no link is usable.
     Send {
-        /// To whom; "all" means all other reachable nodes.
+        /// The destination; "all" means all other reachable nodes.
         to: Destination,
         /// The packet.
         packet: Bytes,
@@ -34,42 +36,41 @@ pub enum Input {
     TooLong {
         /// The link.
         link: u8,
-        /// To whom it should have gone.
+        /// The destination.
         to: SocketAddr,
         /// Length of the datagram in bytes, without IP and UDP headers.
         datagram_len: usize,
-        /// What the interface carries, IP and UDP headers included, if the kernel told it.
+        /// The interface's MTU, if the kernel reported it.
         interface_mtu: Option<usize>,
     },
     /// The kernel did not send a datagram for another reason. Counted.
     SendFailed {
         /// The link.
         link: u8,
-        /// To whom it should have gone.
+        /// The destination.
         to: SocketAddr,
     },
-    /// Another configuration: hosts and links come, go or change; the others do not notice.
+    /// A new configuration. Unchanged links keep their state.
     Reconfigure(Box<CheckedConfig>),
 }
 
-/// What must be done, in this order.
+/// An action for the driver, to be executed in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
-    /// Send one datagram from a link's socket to some addresses. Errors are lost packets, and told
-    /// with [`Input::TooLong`] or [`Input::SendFailed`].
+    /// Send datagrams from a link's socket. Errors count as packet loss, and are reported with [`Input::TooLong`] or [`Input::SendFailed`].
     Send {
         /// The link.
         link: u8,
-        /// To whom.
+        /// The destinations.
         to: Recipients,
-        /// The datagram.
-        datagram: Bytes,
-        /// It probes the path MTU: the don't-fragment flag matters.
-        probe: bool,
+        /// One datagram, or the fragments of a packet back to back.
+        datagrams: Bytes,
+        /// Length of each datagram; the last may be shorter. Never 0.
+        segment: usize,
     },
     /// Hand a packet to the ring.
     Deliver {
-        /// Who sent it, authenticated if crypto is on.
+        /// The sender, authenticated if crypto is on.
         from: NodeId,
         /// The packet.
         packet: Bytes,
@@ -90,7 +91,7 @@ pub enum Output {
         /// It has one.
         reachable: bool,
     },
-    /// Packets are cut into pieces of another size.
+    /// The fragment size has changed.
     MtuChanged {
         /// The size in bytes.
         data_mtu: usize,
@@ -117,7 +118,7 @@ impl Recipients {
     }
 }
 
-/// What a link to a host looks like now.
+/// The current state of a link to a host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LinkStatus {
     /// The host.
@@ -139,6 +140,8 @@ pub struct LinkStatus {
     pub mtu: Option<u16>,
     /// The bytes of data that fit a packet of that size.
     pub data_mtu: Option<usize>,
+    /// The cipher of data sent to the host: [`AEAD_CIPHER`], or knet's, such as `aes256-cbc`. `None` without encryption.
+    pub cipher: Option<&'static str>,
     /// Average time from a ping to its pong; zero before the first.
     pub latency: Duration,
 }

@@ -264,6 +264,16 @@ impl Link {
         self.begin_discovery(now)
     }
 
+    /// Makes a discovery due if the last one ended at least `age` ago.
+    pub(super) fn expire_mtu(&mut self, now: Instant, age: Duration) {
+        if let (Discovery::Waiting { until }, MtuPolicy::Discover(interval)) =
+            (&mut self.discovery, self.policy)
+            && *until + age <= now + interval
+        {
+            *until = now;
+        }
+    }
+
     /// Begins to search for the MTU if it is to be discovered; returns the size to probe.
     pub(super) fn begin_discovery(&mut self, now: Instant) -> Option<u16> {
         if !self.up || matches!(self.policy, MtuPolicy::Fixed(_)) {

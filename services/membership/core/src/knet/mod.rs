@@ -1,8 +1,6 @@
 //! The links between nodes: kronosnet's wire protocol, as corosync's `transport: knet` uses it.
 //!
-//! [`Links`] stands between the ring and the sockets. It keeps up to eight links to every host,
-//! learns which of them work, encrypts, cuts what is too long, and drops what arrives twice. The
-//! ring sees hosts; the sockets see datagrams. It never opens a socket and never reads a clock.
+//! [`Links`] is the layer between the ring and the sockets. It monitors up to eight links per host, encrypts, fragments and drops duplicates.
 //!
 //! The contract is that of all cores: [`Links::handle_input`], or one of the three calls for a
 //! change of keys, then [`Links::poll_output`] until it returns `None`, then wait for the next input
@@ -14,12 +12,13 @@
 //!                     link.rs     pings, pongs, MTU probes   <---Timer----------  clock
 //! ```
 //!
-//! - `packet.rs`, `crypto.rs`, `slots.rs` the wire: packets, protection, change of keys
-//! - `window.rs`, `fragments.rs` what was received from a host
-//! - `link.rs`, `mtu.rs` one link: its state and its MTU
-//! - `host.rs`, `routes.rs` which links are used
-//! - `reconfigure.rs` hosts and links that come, go or change
-//! - `io.rs`, `config.rs`, `stats.rs` what crosses the border
+//! - `packet.rs`, `crypto.rs`, `slots.rs`: knet's packets, its encryption, and key rotation
+//! - `aead.rs`, `session.rs`, `replay.rs`: AES-256-GCM between Quorate nodes, its negotiation and replay protection
+//! - `window.rs`, `fragments.rs`: duplicate detection and reassembly
+//! - `link.rs`, `mtu.rs`: link state and path MTU discovery
+//! - `host.rs`, `routes.rs`: link selection
+//! - `reconfigure.rs`: configuration changes
+//! - `io.rs`, `config.rs`, `stats.rs`: the public types
 //!
 //! ```
 //! use std::time::Instant;
@@ -40,6 +39,7 @@
 //!
 //! Sources: `docs/internals/knet.md`; corosync.conf(5).
 
+mod aead;
 mod config;
 pub mod crypto;
 mod fragments;
@@ -50,8 +50,10 @@ mod mtu;
 pub mod packet;
 mod receive;
 mod reconfigure;
+mod replay;
 mod routes;
 mod send;
+mod session;
 mod slots;
 mod stats;
 mod window;
@@ -67,10 +69,16 @@ use quorate_types::NodeId;
 pub use self::{
     config::{CheckedConfig, Config, ConfigError, FIXED_MTU_MIN, LINKS_MAX, LinkMode, LinkSettings},
     crypto::{Cipher, CryptoConfig, CryptoError, Hash, Key},
-    io::{Input, LinkStatus, Output, Recipients},
+    io::{AEAD_CIPHER, Input, LinkStatus, Output, Recipients},
     stats::{Direction, Drop, LATENCY_BOUNDS_US, Latency, LinkStats, Stats, Traffic},
 };
-use self::{host::Host, link::Link, routes::Routes, slots::Slots};
+use self::{
+    host::Host,
+    link::Link,
+    routes::Routes,
+    session::{Outbound, PingClock},
+    slots::Slots,
+};
 use crate::strangers::Strangers;
 
 /// This node's links to all others: one input, then drain all outputs, in order.
@@ -80,39 +88,40 @@ pub struct Links {
     crypto: Slots,
     hosts: BTreeMap<NodeId, Host>,
     routes: Routes,
-    /// Time stamps of pings count from here.
-    epoch: Instant,
+    session: Outbound,
+    clock: PingClock,
     /// The number of the last data packet; 0 before the first.
     seq: u16,
-    /// Longer packets are cut into pieces of this size.
+    /// The fragment size.
     data_mtu: usize,
     outputs: VecDeque<Output>,
     stats: Stats,
     strangers: Strangers,
     deadline: Option<Instant>,
-    /// The deadline must be reckoned anew.
+    /// The deadline must be recomputed.
     deadline_moved: bool,
 }
 
 impl Links {
     /// All links down; the first pings are due at once.
     ///
-    /// `seed` feeds the salts of encrypted packets: 32 random bytes that nobody else knows, new in
-    /// every process.
+    /// `seed` generates the session id, the ping challenge and knet's salts. It must be random, secret and new for every call.
     ///
     /// # Errors
-    /// [`CryptoError`] when the crypto settings do not hold.
+    /// [`CryptoError`] if the settings are invalid.
     pub fn new(
         now: Instant,
         config: CheckedConfig,
         crypto: &CryptoConfig,
         seed: [u8; 32],
     ) -> Result<Self, CryptoError> {
+        let mut crypto = Slots::new(crypto, seed)?;
         let mut links = Self {
-            crypto: Slots::new(crypto, seed)?,
+            session: Outbound::new(config.me, crypto.random()),
+            clock: PingClock::new(now, crypto.random()),
+            crypto,
             hosts: BTreeMap::new(),
             routes: Routes::default(),
-            epoch: now,
             seq: 0,
             data_mtu: 1,
             outputs: VecDeque::new(),
@@ -128,10 +137,12 @@ impl Links {
         Ok(links)
     }
 
-    /// What happened. `now` is the only clock that the links have; it never goes back.
+    /// Handles an event. `now` must be monotonic.
     pub fn handle_input(&mut self, now: Instant, input: Input) {
         match input {
-            Input::Datagram { link, from, datagram } => self.handle_datagram(now, link, from, datagram),
+            Input::Datagram { link, from, datagram } => {
+                self.receive(now, link, from, &mut Vec::from(datagram))
+            }
             Input::Send { to, packet } => self.send(now, to, &packet),
             Input::Timer => self.handle_timers(now),
             Input::TooLong { link, to, datagram_len, interface_mtu } => {
@@ -147,7 +158,15 @@ impl Links {
         self.find_deadline(now);
     }
 
-    /// What must be done. Call until it returns `None`, then wait for the next input.
+    /// Sets the random part of the next AEAD nonces. With fresh bytes from the kernel before each [`Input::Send`], not even a
+    /// process that is restored from a memory snapshot repeats a nonce. Otherwise, the counter alone keeps them unique.
+    pub fn set_nonce_salt(&mut self, random: impl FnOnce() -> [u8; 8]) {
+        if self.crypto.sending_master().is_some() {
+            self.session.salt = random();
+        }
+    }
+
+    /// Returns the next action. Call until it returns `None`, then wait for the next input.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
@@ -162,13 +181,12 @@ impl Links {
     /// switched on or off, clear packets are accepted from now on until [`Links::drop_old`].
     ///
     /// # Errors
-    /// [`CryptoError`] when the settings do not hold; nothing is changed then.
+    /// [`CryptoError`] if the settings are invalid; nothing is changed then.
     pub fn load_new_crypto(&mut self, config: &CryptoConfig) -> Result<(), CryptoError> {
         self.crypto.load(config)
     }
 
-    /// Second step, when this node's own phase 1 message was delivered: sends with the new settings,
-    /// in pieces of the least size until each link's MTU is found anew.
+    /// Second step, after this node's phase 1 message: sends with the new settings, and restarts path MTU discovery.
     ///
     /// # Errors
     /// [`CryptoError::NothingLoaded`]; nothing is changed then.
@@ -187,12 +205,12 @@ impl Links {
         Ok(())
     }
 
-    /// Third step, when this node's own phase 2 message was delivered: the old settings are refused.
+    /// Third step, after this node's phase 2 message: rejects the old settings.
     pub fn drop_old(&mut self) {
         self.crypto.drop_old();
     }
 
-    /// Packets longer than this are cut into pieces, in bytes.
+    /// The fragment size in bytes.
     #[must_use]
     pub fn data_mtu(&self) -> usize {
         self.data_mtu
@@ -211,7 +229,7 @@ impl Links {
         Stats { incomplete: self.stats.incomplete + incomplete, reassembly_bytes, ..self.stats.clone() }
     }
 
-    /// Who sends from an address that is not configured.
+    /// Senders whose address is not configured.
     #[must_use]
     pub fn strangers(&self) -> &Strangers {
         &self.strangers
@@ -222,10 +240,11 @@ impl Links {
         self.all_links().map(|(node, number, link)| (node, number, &link.stats))
     }
 
-    /// What each link looks like, by host and link.
+    /// The state of each link, by host and link.
     pub fn link_status(&self) -> impl Iterator<Item = LinkStatus> {
         self.all_links().map(|(node, number, link)| {
             let local = self.config.config.local.get(&number).copied();
+            let has_session = self.hosts.get(&node).is_some_and(|host| host.aead.session.is_some());
             LinkStatus {
                 node,
                 link: number,
@@ -236,6 +255,7 @@ impl Links {
                 active: self.routes.is_active(node, number),
                 mtu: link.mtu().map(|size| mtu::filled(size, &link.remote, self.crypto.overhead())),
                 data_mtu: link.mtu().map(|size| mtu::data_mtu(size, &link.remote, self.crypto.overhead())),
+                cipher: self.crypto.cipher_name().map(|name| if has_session { AEAD_CIPHER } else { name }),
                 latency: link.stats.latency.average,
             }
         })
@@ -257,18 +277,31 @@ impl Links {
         self.hosts.iter_mut().filter_map(with_number).find(|(_, link)| link.remote == to)
     }
 
+    /// A wrong MTU at one port affects all paths of its node, so the paths to the next nodes reveal it at a constant cost.
+    fn rechecks_mtu(&self, node: NodeId, number: u8) -> bool {
+        let up = || self.all_links().filter(|(_, other, link)| *other == number && link.is_up());
+        let next = up().map(|(id, ..)| id).min_by_key(|id| (*id < self.config.config.me, *id));
+        // Sizes within one cipher block are the same probe.
+        let limit = up().find(|(id, ..)| *id == node).map(|(.., link)| link.assumed_mtu().saturating_add(16));
+        next == Some(node) || limit.is_some_and(|limit| up().any(|(.., link)| link.assumed_mtu() > limit))
+    }
+
     fn handle_timers(&mut self, now: Instant) {
         let is_due = |link: &Link| link.deadline(now) <= now;
         let due = self.all_links().filter(|(_, _, link)| is_due(link));
         let due: Vec<(NodeId, u8)> = due.map(|(node, number, _)| (node, number)).collect();
         let mut has_changed = false;
         for (node, number) in due {
+            let recheck = self.config.config.pmtud_recheck.filter(|_| self.rechecks_mtu(node, number));
             let Some(host) = self.hosts.get_mut(&node) else { continue };
             // Its other link may have gone down just now.
             host.mark_last_link();
             let Some(link) = host.links.get_mut(&number) else { continue };
             let before = (link.is_usable(), link.assumed_mtu());
             let went_down = link.take_silence(now);
+            if let Some(age) = recheck {
+                link.expire_mtu(now, age);
+            }
             let probe = link.take_probe_due(now);
             let pings = link.take_ping_due(now);
             has_changed |= before != (link.is_usable(), link.assumed_mtu());
@@ -286,7 +319,7 @@ impl Links {
         }
     }
 
-    /// A probe that the kernel refuses is an answer; data that it refuses means that the MTU is wrong.
+    /// Handles EMSGSIZE. For a probe, it is the result; for data, it means that the MTU has shrunk.
     fn handle_too_long(
         &mut self,
         now: Instant,
@@ -316,8 +349,7 @@ impl Links {
         self.outputs.push_back(Output::LinkChanged { node, link, up });
     }
 
-    /// Reckons anew what follows from the state of the links: who is reachable, the routes, and the
-    /// size of pieces.
+    /// Recomputes reachability, the routes and the fragment size.
     fn refresh(&mut self) {
         for (&node, host) in &mut self.hosts {
             host.mark_last_link();

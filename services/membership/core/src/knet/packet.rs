@@ -38,26 +38,26 @@ const TYPE_PMTUD_REPLY: u8 = 0x84;
 /// A decoded packet. Its payload shares the memory of the datagram.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Packet {
-    /// Who sent it, never 0.
+    /// The sender, never 0.
     pub node: u16,
     /// Byte 4: the highest version that the sender speaks, 0 from kronosnet 1.x.
     pub max_version: u8,
-    /// What it says.
+    /// The content.
     pub body: Body,
 }
 
-/// What a packet says.
+/// The content of a packet, by type.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Body {
     /// A packet of the ring, or a fragment of one.
     Data(DataHeader, Bytes),
-    /// "Are you there?"
+    /// A heartbeat.
     Ping(Ping),
-    /// "I am": the ping, sent back.
+    /// The echo of a ping.
     Pong(Ping),
-    /// "Does a packet of this size arrive?", and what pads it to that size.
+    /// A path MTU probe and its padding.
     Pmtud(Pmtud, Bytes),
-    /// "It did."
+    /// The acknowledgement of a probe.
     PmtudReply(Pmtud),
 }
 
@@ -140,7 +140,7 @@ impl Packet {
             return Err(PacketError::BadVersion(version));
         }
         let body = match kind {
-            TYPE_DATA => data(packet, rest)?,
+            TYPE_DATA => Body::Data(data_header(rest)?, packet.slice(DATA_HEADER..)),
             TYPE_PING => Body::Ping(ping(rest)?),
             TYPE_PONG => Body::Pong(ping(rest)?),
             TYPE_PMTUD => Body::Pmtud(pmtud(rest)?, packet.slice(PMTUD_LENGTH..)),
@@ -227,13 +227,18 @@ fn pmtud_head(node: u16, kind: u8, pmtud: Pmtud) -> Head {
     head
 }
 
-fn data(packet: &Bytes, rest: &[u8]) -> Result<Body, PacketError> {
+/// Decodes a data packet of `node` without taking ownership. Returns `None` for any other packet.
+pub(super) fn parse_data(node: u16, packet: &[u8]) -> Option<(DataHeader, &[u8])> {
+    let rest = packet.strip_prefix(Head::new(node, TYPE_DATA).as_slice())?;
+    Some((data_header(rest).ok()?, &packet[DATA_HEADER..]))
+}
+
+fn data_header(rest: &[u8]) -> Result<DataHeader, PacketError> {
     let &[high, low, compression, _, to_all, fragments, fragment, channel] =
         rest.first_chunk().ok_or(PacketError::TooShort)?;
     let seq = u16::from_be_bytes([high, low]);
     let channel = i8::from_be_bytes([channel]);
-    let header = DataHeader { seq, compression, to_all, fragments, fragment, channel };
-    Ok(Body::Data(header, packet.slice(DATA_HEADER..)))
+    Ok(DataHeader { seq, compression, to_all, fragments, fragment, channel })
 }
 
 fn ping(rest: &[u8]) -> Result<Ping, PacketError> {

@@ -1,25 +1,28 @@
-//! What arrives: access list, authentication, sender, then each kind of packet.
+//! The receive path: access list, authentication, sender, then a handler per packet type.
 //!
-//! Nothing of a datagram is looked at before it is authentic, but the address that it came from. A
-//! link number inside a packet is believed only if it is the link that the packet came over.
+//! Only the source address and the AEAD header are read before authentication.
 
-use std::{
-    net::SocketAddr,
-    time::{Duration, Instant},
-};
+use std::{net::SocketAddr, time::Instant};
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use quorate_types::NodeId;
 
 use super::{
     Links,
+    aead::Header,
+    config::LinkMode,
     crypto::OpenError,
     fragments::{Fragment, Taken},
+    host::Host,
     io::Output,
-    packet::{Body, DataHeader, Packet, PacketError, Ping, Pmtud},
+    packet::{Body, DataHeader, PING_LENGTH, Packet, PacketError, Ping, Pmtud, parse_data},
+    session::Offer,
     stats::Drop,
     window::Seen,
 };
+
+/// After a gap of this many AEAD counters, knet's 16-bit sequence numbers are ambiguous.
+const SEQUENCE_GAP_MAX: u64 = 1 << 15;
 
 /// Where a packet came from: the link whose socket received it, the address, and the host.
 #[derive(Debug, Clone, Copy)]
@@ -30,28 +33,35 @@ struct Source {
 }
 
 impl Links {
-    /// Takes a datagram.
-    pub(super) fn handle_datagram(&mut self, now: Instant, link: u8, from: SocketAddr, datagram: Bytes) {
-        if let Err(reason) = self.take_datagram(now, link, from, datagram) {
+    /// Handles a datagram in the caller's buffer, which may be overwritten. An invalid one is counted and dropped.
+    pub fn receive(&mut self, now: Instant, link: u8, from: SocketAddr, datagram: &mut [u8]) {
+        if let Err(reason) = self.handle_datagram(now, link, from, datagram) {
             tracing::trace!(link, %from, reason = reason.name(), "dropped");
             self.stats.count_drop(reason);
         }
+        self.find_deadline(now);
     }
 
-    fn take_datagram(
+    fn handle_datagram(
         &mut self,
         now: Instant,
         link: u8,
         from: SocketAddr,
-        datagram: Bytes,
+        datagram: &mut [u8],
     ) -> Result<(), Drop> {
         let listed = &self.config.listed;
         if self.config.config.block_unlisted_ips && !listed.contains(&(link, from.ip().to_canonical())) {
             self.strangers.heard(now, from.ip());
             return Err(Drop::UnlistedAddress);
         }
+        if let Some(header) = Header::parse(datagram)
+            && let Ok(node) = NodeId::new(header.node.into())
+            && self.hosts.contains_key(&node)
+        {
+            return self.handle_aead(Source { link, from, node }, &header, datagram);
+        }
         let length = datagram.len();
-        let opened = self.crypto.open(datagram).map_err(|error| match error {
+        let opened = self.crypto.open(Bytes::copy_from_slice(datagram)).map_err(|error| match error {
             OpenError::TooShort => Drop::TooShort,
             OpenError::NotAuthentic => Drop::NotAuthentic,
             OpenError::BadCiphertext => Drop::BadCiphertext,
@@ -63,30 +73,56 @@ impl Links {
             PacketError::NoSender => Drop::NoSuchHost,
         })?;
         let node = NodeId::new(packet.node.into()).map_err(|_| Drop::NoSuchHost)?;
-        if !self.hosts.contains_key(&node) {
-            return Err(Drop::NoSuchHost);
-        }
+        let host = self.hosts.get_mut(&node).ok_or(Drop::NoSuchHost)?;
+        let requires_aead = host.aead.session.is_some() && self.crypto.requires_cipher();
         let source = Source { link, from, node };
         match packet.body {
-            Body::Data(header, payload) => self.take_data(source, length, header, payload),
-            Body::Ping(ping) => self.take_ping(source, length, ping),
-            Body::Pong(pong) => self.take_pong(now, source, length, pong),
-            Body::Pmtud(probe, _) => self.take_probe(source, length, probe),
-            Body::PmtudReply(reply) => self.take_probe_reply(now, source, length, reply),
+            Body::Data(..) if requires_aead => Err(Drop::LegacyFormat),
+            Body::Data(header, payload) => {
+                count_data(host, source, length)?;
+                self.handle_data(source, header, payload)
+            }
+            Body::Ping(ping) => self.handle_ping(source, length, ping, requires_aead),
+            Body::Pong(pong) => {
+                let offer = Offer::parse(&opened[PING_LENGTH..]);
+                self.handle_pong(now, source, length, pong, offer)
+            }
+            Body::Pmtud(probe, _) => self.handle_probe(source, length, probe),
+            Body::PmtudReply(reply) => self.handle_probe_reply(now, source, length, reply),
         }
     }
 
-    fn take_data(
+    fn handle_aead(&mut self, source: Source, header: &Header, datagram: &mut [u8]) -> Result<(), Drop> {
+        let length = datagram.len();
+        let host = self.hosts.get_mut(&source.node).ok_or(Drop::NoSuchHost)?;
+        let keys = &mut host.aead.session.as_mut().ok_or(Drop::UnknownSession)?.keys;
+        let master =
+            self.crypto.accepted_masters().flatten().find(|master| keys.key_id(master) == header.key_id);
+        let packet =
+            keys.open(master.ok_or(Drop::UnknownSession)?, header, datagram).ok_or(Drop::NotAuthentic)?;
+        // Before the replay check, so that a copy from a wrong address cannot displace the original.
+        count_data(host, source, length)?;
+        let window = &mut host.aead.session.as_mut().ok_or(Drop::UnknownSession)?.window;
+        let gap = header.counter.saturating_sub(window.end());
+        if !window.accept(header.counter) {
+            let expects_copies = self.config.config.link_mode == LinkMode::Active;
+            return Err(if expects_copies { Drop::Duplicate } else { Drop::Replayed });
+        }
+        if gap >= SEQUENCE_GAP_MAX {
+            host.forget_received();
+        }
+        let (data, payload) = parse_data(header.node, packet).ok_or(Drop::BadCiphertext)?;
+        self.handle_data(source, data, payload)
+    }
+
+    /// Reassembles and delivers authenticated data. A borrowed payload is copied once.
+    fn handle_data(
         &mut self,
         source: Source,
-        length: usize,
         header: DataHeader,
-        payload: Bytes,
+        mut payload: impl Buf + AsRef<[u8]>,
     ) -> Result<(), Drop> {
         let host = self.hosts.get_mut(&source.node).ok_or(Drop::NoSuchHost)?;
-        let number = host.link_of(source.from, source.link).ok_or(Drop::WrongAddress)?;
-        let link = host.links.get_mut(&number).ok_or(Drop::WrongAddress)?;
-        link.stats.rx.data.count(length);
         check_data(&header)?;
         if !host.reachable {
             return Err(Drop::UnreachableSource);
@@ -97,7 +133,7 @@ impl Links {
             Seen::New => {}
         }
         let packet = if header.fragments == 1 {
-            payload
+            payload.copy_to_bytes(payload.remaining())
         } else {
             let DataHeader { seq, fragment: number, fragments: count, .. } = header;
             let fragment = Fragment { seq, number, count, piece: payload };
@@ -118,13 +154,20 @@ impl Links {
         Ok(())
     }
 
-    /// Answers, whatever the state of the link, to the configured address.
-    fn take_ping(&mut self, source: Source, length: usize, ping: Ping) -> Result<(), Drop> {
+    /// Responds to the configured address, even while the link is down.
+    fn handle_ping(
+        &mut self,
+        source: Source,
+        length: usize,
+        ping: Ping,
+        requires_aead: bool,
+    ) -> Result<(), Drop> {
         self.check_link(source, ping.link)?;
         let host = self.hosts.get_mut(&source.node).ok_or(Drop::NoSuchHost)?;
         let link = host.links.get_mut(&ping.link).ok_or(Drop::WrongLink)?;
         link.stats.rx.ping.count(length);
-        if host.window.take_ping(ping.seq, ping.timed != 0) {
+        // A ping can be a replay. With AEAD, sessions and counters reveal restarts and gaps instead.
+        if !requires_aead && host.window.take_ping(ping.seq, ping.timed != 0) {
             host.reassembly.clear();
         }
         let sent = self.send_control(source.node, ping.link, Body::Pong(ping));
@@ -132,16 +175,25 @@ impl Links {
         Ok(())
     }
 
-    fn take_pong(&mut self, now: Instant, source: Source, length: usize, pong: Ping) -> Result<(), Drop> {
+    fn handle_pong(
+        &mut self,
+        now: Instant,
+        source: Source,
+        length: usize,
+        pong: Ping,
+        offer: Option<Offer>,
+    ) -> Result<(), Drop> {
         self.check_link(source, pong.link)?;
-        let sent_at = self.epoch + duration_of(pong.time).ok_or(Drop::BadTime)?;
+        let sent_at = self.clock.sent_at(pong.time).ok_or(Drop::BadTime)?;
         let latency = now.checked_duration_since(sent_at).ok_or(Drop::BadTime)?;
         let host = self.hosts.get_mut(&source.node).ok_or(Drop::NoSuchHost)?;
         let link = host.links.get_mut(&pong.link).ok_or(Drop::WrongLink)?;
         link.stats.rx.pong.count(length);
         self.deadline_moved = true;
-        if link.take_pong(now, latency).ok_or(Drop::BadTime)? {
-            let probe = link.begin_discovery(now);
+        let came_up = link.take_pong(now, latency).ok_or(Drop::BadTime)?;
+        let probe = if came_up { link.begin_discovery(now) } else { None };
+        self.negotiate(now, sent_at, source.node, offer);
+        if came_up {
             self.link_changed(source.node, pong.link, true);
             self.send_probe(source.node, pong.link, probe);
             self.refresh();
@@ -149,7 +201,25 @@ impl Links {
         Ok(())
     }
 
-    fn take_probe(&mut self, source: Source, length: usize, probe: Pmtud) -> Result<(), Drop> {
+    /// Updates the AEAD sessions from a valid pong.
+    fn negotiate(&mut self, now: Instant, sent_at: Instant, node: NodeId, offer: Option<Offer>) {
+        if offer.is_some_and(|offer| self.session.is_rolled_back(&offer)) {
+            tracing::warn!(peer = %node, "this node's memory was rolled back or cloned; starting a new AEAD session");
+            self.session.renew(self.config.me, self.crypto.random());
+            self.hosts.values_mut().for_each(|host| host.aead.is_stale = true);
+        }
+        let (Some(host), Ok(id)) = (self.hosts.get_mut(&node), u16::try_from(node.get())) else { return };
+        if let Some(offer) = offer.filter(|_| !host.reachable || host.aead.is_stale) {
+            host.aead.skip_to(&offer);
+        }
+        if host.aead.update(now, sent_at, id, offer) {
+            tracing::info!(%node, supports_aead = offer.is_some(), "knet session");
+            host.forget_received();
+            self.routes.rebuild(self.config.config.link_mode, &self.hosts);
+        }
+    }
+
+    fn handle_probe(&mut self, source: Source, length: usize, probe: Pmtud) -> Result<(), Drop> {
         self.check_link(source, probe.link)?;
         self.count_rx(source.node, probe.link, length);
         let sent = self.send_control(source.node, probe.link, Body::PmtudReply(probe));
@@ -157,7 +227,7 @@ impl Links {
         Ok(())
     }
 
-    fn take_probe_reply(
+    fn handle_probe_reply(
         &mut self,
         now: Instant,
         source: Source,
@@ -197,6 +267,13 @@ impl Links {
     }
 }
 
+/// Counts a data packet on the link of its source address, which must be one of the host's.
+fn count_data(host: &mut Host, source: Source, length: usize) -> Result<(), Drop> {
+    let number = host.link_of(source.from, source.link).ok_or(Drop::WrongAddress)?;
+    host.links.get_mut(&number).ok_or(Drop::WrongAddress)?.stats.rx.data.count(length);
+    Ok(())
+}
+
 fn check_data(header: &DataHeader) -> Result<(), Drop> {
     match header {
         DataHeader { channel, .. } if *channel != 0 => Err(Drop::BadChannel),
@@ -215,20 +292,4 @@ fn target_of(packet: &[u8]) -> Option<u32> {
         [0xc0, 0x70] => Some(u32::from_be_bytes(target)),
         _ => None,
     }
-}
-
-/// The time stamp of a ping: seconds and nanoseconds, since this node's epoch.
-pub(super) fn time_of(elapsed: Duration) -> [u8; 16] {
-    let mut time = [0; 16];
-    time[..8].copy_from_slice(&elapsed.as_secs().to_le_bytes());
-    time[8..].copy_from_slice(&u64::from(elapsed.subsec_nanos()).to_le_bytes());
-    time
-}
-
-fn duration_of(time: [u8; 16]) -> Option<Duration> {
-    let (seconds, rest) = time.split_first_chunk()?;
-    let seconds = u64::from_le_bytes(*seconds);
-    let nanos = u32::try_from(u64::from_le_bytes(*rest.first_chunk()?)).ok()?;
-    // A time that this node cannot have given would not fit into an instant.
-    (nanos < 1_000_000_000 && seconds < 1 << 32).then(|| Duration::new(seconds, nanos))
 }

@@ -1,18 +1,24 @@
-//! Which datagram goes over which link to which addresses, reckoned once per change of links.
+//! The routing table, which is rebuilt when a link or a session changes.
 //!
-//! A packet to all is encrypted once; each route carries the same datagram.
+//! A broadcast is encrypted once per format, and all routes of that format carry the same datagrams.
 
-use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    sync::Arc,
+};
 
 use quorate_types::NodeId;
 
 use super::{config::LinkMode, host::Host, io::Recipients};
 
-/// One link, and those who are reached over it.
+/// The hosts that share a link and a format.
 #[derive(Debug, Clone)]
 pub(super) struct Route {
     /// The link.
     pub(super) link: u8,
+    /// Whether the hosts have AEAD sessions.
+    pub(super) aead: bool,
     /// The hosts.
     pub(super) nodes: Vec<NodeId>,
     /// Their addresses.
@@ -25,6 +31,8 @@ pub(super) struct Routes {
     mode: LinkMode,
     /// The links of each reachable host.
     links: BTreeMap<NodeId, Vec<(u8, SocketAddr)>>,
+    /// The hosts with an AEAD session.
+    aead: BTreeSet<NodeId>,
     /// To all, by turn; empty when nobody is reachable.
     all: Vec<Arc<[Route]>>,
     /// To one host, by turn.
@@ -33,15 +41,21 @@ pub(super) struct Routes {
 }
 
 impl Routes {
-    /// Reckons the routes to these hosts.
+    /// Computes the routes to these hosts.
     pub(super) fn rebuild(&mut self, mode: LinkMode, hosts: &BTreeMap<NodeId, Host>) {
         self.mode = mode;
+        self.aead =
+            hosts.iter().filter(|(_, host)| host.aead.session.is_some()).map(|(&node, _)| node).collect();
         self.links = hosts
             .iter()
             .map(|(&node, host)| (node, host.chosen_links(mode)))
             .filter(|(_, links)| !links.is_empty())
             .collect();
-        self.single = self.links.iter().map(|(&node, links)| (node, single(mode, node, links))).collect();
+        self.single = self
+            .links
+            .iter()
+            .map(|(&node, links)| (node, single(mode, node, self.aead.contains(&node), links)))
+            .collect();
         let turns = match (mode, self.links.is_empty()) {
             (_, true) => 0,
             (LinkMode::RoundRobin, false) => self.links.values().map(Vec::len).fold(1, least_common_multiple),
@@ -78,20 +92,21 @@ impl Routes {
     }
 
     fn to_all(&self, turn: usize) -> Arc<[Route]> {
-        let mut by_link: BTreeMap<u8, (Vec<NodeId>, Vec<SocketAddr>)> = BTreeMap::new();
+        let mut by_link: BTreeMap<(u8, bool), (Vec<NodeId>, Vec<SocketAddr>)> = BTreeMap::new();
         for (&node, links) in &self.links {
             let links = match self.mode {
                 LinkMode::RoundRobin => &links[turn % links.len()..][..1],
                 LinkMode::Passive | LinkMode::Active => links,
             };
             for &(link, address) in links {
-                let (nodes, addresses) = by_link.entry(link).or_default();
+                let (nodes, addresses) = by_link.entry((link, self.aead.contains(&node))).or_default();
                 nodes.push(node);
                 addresses.push(address);
             }
         }
-        let route = |(link, (nodes, addresses)): (u8, (Vec<NodeId>, Vec<SocketAddr>))| Route {
+        let route = |((link, aead), (nodes, addresses)): (_, (Vec<NodeId>, Vec<SocketAddr>))| Route {
             link,
+            aead,
             nodes,
             to: Recipients::Many(addresses.into()),
         };
@@ -99,9 +114,13 @@ impl Routes {
     }
 }
 
-fn single(mode: LinkMode, node: NodeId, links: &[(u8, SocketAddr)]) -> Vec<Arc<[Route]>> {
-    let route =
-        |&(link, address): &(u8, SocketAddr)| Route { link, nodes: vec![node], to: Recipients::One(address) };
+fn single(mode: LinkMode, node: NodeId, aead: bool, links: &[(u8, SocketAddr)]) -> Vec<Arc<[Route]>> {
+    let route = |&(link, address): &(u8, SocketAddr)| Route {
+        link,
+        aead,
+        nodes: vec![node],
+        to: Recipients::One(address),
+    };
     match mode {
         LinkMode::RoundRobin => links.iter().map(|link| [route(link)].into()).collect(),
         LinkMode::Passive | LinkMode::Active => vec![links.iter().map(route).collect()],

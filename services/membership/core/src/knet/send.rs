@@ -1,4 +1,4 @@
-//! What goes out: packets of the ring, and pings, pongs and probes.
+//! The send path: ring packets, pings, pongs and path MTU probes.
 
 use std::time::Instant;
 
@@ -11,13 +11,13 @@ use super::{
     io::{Output, Recipients},
     mtu::packet_max,
     packet::{Body, DataHeader, Packet, Ping, Pmtud, data_head},
-    receive::time_of,
+    session::requests_offer,
     stats::{Direction, Drop},
     window::next_seq,
 };
 use crate::srp::Destination;
 
-/// After this many packets a ping tells idle hosts the sequence number.
+/// Packets between two forced pings, which announce the sequence number to idle hosts.
 const FORCED_PING_EVERY: u16 = 8191;
 /// Length of the header of a ring packet, and where the target node is in it.
 const TOTEM_HEADER: usize = 13;
@@ -56,19 +56,33 @@ impl Links {
         let heads: Vec<_> =
             (1..=fragments).map(|number| data_head(self.config.me, &header(number))).collect();
         let pieces = heads.iter().zip(packet.chunks(size)).enumerate().map(|(index, (knet, piece))| {
-            // The head of the ring packet, with its target, is in the first piece.
+            // The first fragment carries the ring header, with the target filled in.
             let (totem, rest) =
                 if index == 0 { (&head[..], &piece[TOTEM_HEADER..]) } else { (&[][..], piece) };
             [knet.as_slice(), totem, rest]
         });
-        for datagram in self.crypto.seal_all(pieces) {
-            for route in routes.iter() {
-                for &node in &route.nodes {
-                    self.count_tx(node, route.link, |tx| tx.data.count(datagram.len()));
-                }
-                let (link, to, datagram) = (route.link, route.to.clone(), datagram.clone());
-                self.outputs.push_back(Output::Send { link, to, datagram, probe: false });
+        let (mut aead, mut legacy) = (None, None);
+        for route in routes.iter() {
+            let sealed = match self.crypto.sending_master().filter(|_| route.aead) {
+                Some(master) => aead.get_or_insert_with(|| self.session.seal_all(master, pieces.clone())),
+                None => legacy.get_or_insert_with(|| self.crypto.seal_all(pieces.clone())),
+            };
+            let (datagrams, segment) = (sealed.0.clone(), sealed.1);
+            for &node in &route.nodes {
+                self.count_tx(node, route.link, |tx| {
+                    tx.data.packets += u64::from(fragments);
+                    tx.data.bytes += datagrams.len() as u64;
+                });
             }
+            self.outputs.push_back(Output::Send {
+                link: route.link,
+                to: route.to.clone(),
+                datagrams,
+                segment,
+            });
+        }
+        if aead.is_none() {
+            self.session.skip_counter();
         }
         if self.seq.is_multiple_of(FORCED_PING_EVERY) {
             self.ping_all(now);
@@ -88,7 +102,7 @@ impl Links {
 
     /// Pings a host over one link.
     pub(super) fn ping(&mut self, now: Instant, node: NodeId, link: u8, is_timed: bool) {
-        let time = time_of(now.saturating_duration_since(self.epoch));
+        let time = self.clock.stamp(now);
         let ping = Ping { link, time, seq: self.seq, timed: u8::from(is_timed) };
         let sent = self.send_control(node, link, Body::Ping(ping));
         self.count_tx(node, link, |tx| tx.ping.count(sent));
@@ -107,21 +121,20 @@ impl Links {
         self.count_tx(node, link, |tx| tx.pmtud.count(sent));
     }
 
-    /// Sends one packet to the configured address of a host's link; returns the datagram's length.
+    /// Sends a control packet, always in knet's format, to the link's configured address. Returns the datagram's length.
     pub(super) fn send_control(&mut self, node: NodeId, link: u8, body: Body) -> usize {
-        let Some(to) = self.hosts.get(&node).and_then(|host| host.links.get(&link)).map(|link| link.remote)
-        else {
-            return 0;
-        };
-        let probe = matches!(body, Body::Pmtud(..));
+        let Some(host) = self.hosts.get(&node) else { return 0 };
+        let Some(to) = host.links.get(&link).map(|link| Recipients::One(link.remote)) else { return 0 };
+        let offer = matches!(&body, Body::Pong(ping) if requests_offer(ping.time))
+            .then(|| self.session.offer(host.aead.session.as_ref()));
         let (head, rest) = Packet { node: self.config.me, max_version: 0, body }.to_wire();
-        let datagram = self.crypto.seal(&[head.as_slice(), &rest]);
-        let length = datagram.len();
-        self.outputs.push_back(Output::Send { link, to: Recipients::One(to), datagram, probe });
-        length
+        let datagrams = self.crypto.seal(&[head.as_slice(), &rest, offer.as_slice().as_flattened()]);
+        let segment = datagrams.len();
+        self.outputs.push_back(Output::Send { link, to, datagrams, segment });
+        segment
     }
 
-    /// Counts something that was sent over a link.
+    /// Updates a link's transmit counters.
     pub(super) fn count_tx(&mut self, node: NodeId, link: u8, count: impl FnOnce(&mut Direction)) {
         if let Some(link) = self.hosts.get_mut(&node).and_then(|host| host.links.get_mut(&link)) {
             count(&mut link.stats.tx);
@@ -129,5 +142,5 @@ impl Links {
     }
 }
 
-/// What a probe is filled with.
+/// The padding of probes.
 static PADDING: [u8; 65_536] = [0; 65_536];

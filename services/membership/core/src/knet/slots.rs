@@ -1,4 +1,4 @@
-//! The two sets of crypto settings that a change of keys at run time needs, and the salts.
+//! The two slots of crypto settings that key rotation needs, and the salt generator.
 //!
 //! 1. [`Slots::load`] puts the new settings into the free slot: they are accepted from now on
 //! 2. [`Slots::switch`] makes them those that packets are sent with
@@ -14,14 +14,17 @@ use rand_chacha::{
     rand_core::{RngCore, SeedableRng},
 };
 
-use super::crypto::{CryptoConfig, CryptoError, OpenError, Overhead, Protection, SALT};
+use super::{
+    aead::MasterKey,
+    crypto::{CryptoConfig, CryptoError, OpenError, Overhead, Protection, SALT},
+};
 
-/// Settings in use, and those that are coming or going.
+/// The active settings, and the next or previous ones.
 #[derive(Debug)]
 pub(super) struct Slots {
-    /// What packets are sent with; `None` = in clear.
+    /// The settings for sending; `None` is cleartext.
     sending: Option<Protection>,
-    /// What is accepted besides.
+    /// Additional settings for receiving.
     other: Option<Option<Protection>>,
     salts: ChaCha20Rng,
 }
@@ -31,7 +34,7 @@ impl Slots {
     /// and new in every process.
     ///
     /// # Errors
-    /// [`CryptoError`] when the settings do not hold.
+    /// [`CryptoError`] if the settings are invalid.
     pub(super) fn new(config: &CryptoConfig, seed: [u8; 32]) -> Result<Self, CryptoError> {
         let sending = Protection::new(config)?;
         Ok(Self { sending, other: None, salts: ChaCha20Rng::from_seed(seed) })
@@ -40,7 +43,7 @@ impl Slots {
     /// Accepts packets of new settings, too; replaces those that were loaded or left before.
     ///
     /// # Errors
-    /// [`CryptoError`] when the settings do not hold; nothing is changed then.
+    /// [`CryptoError`] if the settings are invalid; nothing is changed then.
     pub(super) fn load(&mut self, config: &CryptoConfig) -> Result<(), CryptoError> {
         self.other = Some(Protection::new(config)?);
         Ok(())
@@ -56,12 +59,12 @@ impl Slots {
         Ok(())
     }
 
-    /// Accepts the settings in use alone.
+    /// Accepts only the active settings.
     pub(super) fn drop_old(&mut self) {
         self.other = None;
     }
 
-    /// What sending adds to the length of a packet.
+    /// The bytes that knet's format adds to a packet.
     #[must_use]
     pub(super) fn overhead(&self) -> Overhead {
         self.sending.as_ref().map(Protection::overhead).unwrap_or_default()
@@ -73,7 +76,7 @@ impl Slots {
         self.sending.is_some()
     }
 
-    /// The datagram of a packet that is given in pieces. Allocates once.
+    /// Seals a packet that is given in parts.
     pub(super) fn seal(&mut self, pieces: &[&[u8]]) -> Bytes {
         if let Some(protection) = &self.sending {
             return protection.seal(salt(&mut self.salts), pieces);
@@ -85,29 +88,58 @@ impl Slots {
         clear.freeze()
     }
 
-    /// The datagrams of several packets, each in three pieces.
-    pub(super) fn seal_all<'a>(&mut self, packets: impl Iterator<Item = [&'a [u8]; 3]>) -> Vec<Bytes> {
+    /// Seals the fragments of a packet into one buffer. Returns it with the length of the first datagram.
+    pub(super) fn seal_all<'a>(&mut self, fragments: impl Iterator<Item = [&'a [u8]; 3]>) -> (Bytes, usize) {
         let Some(protection) = &self.sending else {
-            return packets.map(|pieces| self.seal(&pieces)).collect();
+            let parts: Vec<&[u8]> = fragments.flatten().collect();
+            return (parts.concat().into(), parts.iter().take(3).map(|part| part.len()).sum());
         };
-        protection.seal_all(packets.map(|pieces| (salt(&mut self.salts), pieces)))
+        match &protection.seal_all(fragments.map(|parts| (salt(&mut self.salts), parts)))[..] {
+            [only] => (only.clone(), only.len()),
+            all => (all.concat().into(), all.first().map_or(0, Bytes::len)),
+        }
     }
 
-    /// The packet of a datagram.
+    /// The AEAD key for sending; `None` without a cipher.
+    pub(super) fn sending_master(&self) -> Option<&MasterKey> {
+        self.sending.as_ref()?.master()
+    }
+
+    /// The AEAD key of each accepted slot; `None` for one without a cipher.
+    pub(super) fn accepted_masters(&self) -> impl Iterator<Item = Option<&MasterKey>> {
+        std::iter::once(&self.sending).chain(&self.other).map(|slot| slot.as_ref()?.master())
+    }
+
+    /// Whether all accepted settings have a cipher. A peer with a session then never sends data in knet's format.
+    pub(super) fn requires_cipher(&self) -> bool {
+        self.accepted_masters().all(|master| master.is_some())
+    }
+
+    /// The cipher for sending in knet's format.
+    pub(super) fn cipher_name(&self) -> Option<&'static str> {
+        self.sending.as_ref()?.cipher_name()
+    }
+
+    /// Unpredictable bytes.
+    pub(super) fn random(&mut self) -> [u8; 16] {
+        salt(&mut self.salts)
+    }
+
+    /// Authenticates and decrypts a datagram in knet's format.
     ///
     /// # Errors
     /// [`OpenError`] when no accepted settings fit; nothing in it was looked at unless authentic.
     pub(super) fn open(&self, datagram: Bytes) -> Result<Bytes, OpenError> {
-        let mut refused = OpenError::TooShort;
+        let mut rejection = OpenError::TooShort;
         let keys = [self.sending.as_ref(), self.other.as_ref().and_then(Option::as_ref)];
         for protection in keys.into_iter().flatten() {
             match protection.verify(&datagram) {
                 Ok(()) => return protection.decrypt(datagram),
-                Err(error) => refused = error,
+                Err(error) => rejection = error,
             }
         }
         let accepts_clear = self.sending.is_none() || matches!(self.other, Some(None));
-        if accepts_clear { Ok(datagram) } else { Err(refused) }
+        if accepts_clear { Ok(datagram) } else { Err(rejection) }
     }
 }
 

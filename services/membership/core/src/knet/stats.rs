@@ -1,4 +1,4 @@
-//! What the links count, and the names of the reasons to drop a packet.
+//! Link counters and drop reasons.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use std::time::Duration;
 pub enum Drop {
     /// Its source address is not in the access list of the link.
     UnlistedAddress,
-    /// It does not carry the HMAC of an accepted key.
+    /// Its HMAC or AEAD tag matches no accepted key.
     NotAuthentic,
     /// It is authentic but does not decrypt.
     BadCiphertext,
@@ -47,11 +47,17 @@ pub enum Drop {
     UnexpectedReply,
     /// A packet to be sent that takes too many fragments.
     TooLong,
+    /// An AEAD datagram of another session or key. Normal for a moment after a restart.
+    UnknownSession,
+    /// An authentic AEAD datagram that was received before, or is too old.
+    Replayed,
+    /// Data in knet's format from a host with an AEAD session.
+    LegacyFormat,
 }
 
 impl Drop {
     /// All reasons, in the order of their counters.
-    pub const ALL: [Self; 21] = [
+    pub const ALL: [Self; 24] = [
         Self::UnlistedAddress,
         Self::NotAuthentic,
         Self::BadCiphertext,
@@ -73,6 +79,9 @@ impl Drop {
         Self::BadTime,
         Self::UnexpectedReply,
         Self::TooLong,
+        Self::UnknownSession,
+        Self::Replayed,
+        Self::LegacyFormat,
     ];
 
     /// The name used as a metric label.
@@ -100,6 +109,9 @@ impl Drop {
             Self::BadTime => "bad_time",
             Self::UnexpectedReply => "unexpected_reply",
             Self::TooLong => "too_long",
+            Self::UnknownSession => "unknown_session",
+            Self::Replayed => "replayed",
+            Self::LegacyFormat => "legacy_format",
         }
     }
 }

@@ -42,6 +42,8 @@ struct Origin {
 
 #[derive(Debug, Default)]
 struct Buffer {
+    /// The first fragment. It is copied when the second arrives, so that a message of two needs one allocation of its exact size.
+    first: Bytes,
     bytes: BytesMut,
     /// Fragment number that the next packet must continue; 0 when nothing is open.
     last: u8,
@@ -121,16 +123,31 @@ impl Buffer {
         *self = Self::default();
     }
 
+    fn is_empty(&self) -> bool {
+        self.first.is_empty() && self.bytes.is_empty()
+    }
+
+    fn append(&mut self, piece: Bytes) {
+        if self.is_empty() {
+            self.first = piece;
+            return;
+        }
+        let first = std::mem::take(&mut self.first);
+        self.bytes.reserve(first.len() + piece.len());
+        self.bytes.extend_from_slice(&first);
+        self.bytes.extend_from_slice(&piece);
+    }
+
     /// Adds a piece; returns the message if the piece ends one.
     fn push(&mut self, piece: Bytes, is_cut: bool, stats: &mut AssemblerStats) -> Option<Assembled> {
-        if !self.skipping && self.bytes.len() + piece.len() > BUFFER_MAX {
+        if !self.skipping && self.first.len() + self.bytes.len() + piece.len() > BUFFER_MAX {
             stats.oversized += 1;
-            self.bytes = BytesMut::new();
+            (self.first, self.bytes) = Default::default();
             self.skipping = true;
         }
         if is_cut {
             if !self.skipping {
-                self.bytes.extend_from_slice(&piece);
+                self.append(piece);
             }
             return None;
         }
@@ -139,10 +156,10 @@ impl Buffer {
             return None;
         }
         let spans_change = std::mem::take(&mut self.spans_change);
-        if self.bytes.is_empty() {
+        if self.is_empty() {
             return Some(Assembled { message: piece, spans_change });
         }
-        self.bytes.extend_from_slice(&piece);
+        self.append(piece);
         let message = std::mem::take(&mut self.bytes).freeze();
         Some(Assembled { message, spans_change })
     }

@@ -159,7 +159,7 @@ impl Replay {
             let now = self.start + Duration::from_millis(750 * turn);
             self.links.handle_input(now, Input::Timer);
             for output in self.drain() {
-                let Output::Send { to, datagram, .. } = output else { continue };
+                let Output::Send { to, datagrams: datagram, .. } = output else { continue };
                 let clear = match &protection {
                     Some(protection) => protection.open(datagram).unwrap(),
                     None => datagram,

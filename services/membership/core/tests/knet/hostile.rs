@@ -140,7 +140,7 @@ fn a_ping_is_answered_to_the_configured_address_whoever_sent_it() {
     // when a ping comes from a strange address
     let outputs = feed(&mut network, "10.99.0.1:9".parse().unwrap(), wire(2, Body::Ping(ping(0))));
     // then the pong does not go there
-    let [Output::Send { link: 0, to, datagram, probe: false }] = &outputs[..] else { panic!("{outputs:?}") };
+    let [Output::Send { link: 0, to, datagrams: datagram, .. }] = &outputs[..] else { panic!("{outputs:?}") };
     assert_eq!(to.as_slice(), [address(2, 0)]);
     assert_eq!(*datagram, wire(1, Body::Pong(ping(0))));
     // and data from there is dropped all the same
@@ -160,11 +160,13 @@ fn encrypted_nodes_take_nothing_that_is_not_authentic() {
     let now = network.now;
     let sender = network.nodes.get_mut(&2).unwrap();
     sender.handle_input(now, Input::Send { to: Destination::All, packet: packet(60, 1) });
-    let Some(Output::Send { datagram, .. }) = sender.poll_output() else { panic!("a datagram") };
+    let Some(Output::Send { datagrams: datagram, .. }) = sender.poll_output() else { panic!("a datagram") };
     for at in 0..datagram.len() {
         let mut damaged = datagram.to_vec();
         damaged[at] ^= 1;
-        refuses(&mut network, Drop::NotAuthentic, peer, damaged.into());
+        let is_key_id = (6..10).contains(&at);
+        let reason = if is_key_id { Drop::UnknownSession } else { Drop::NotAuthentic };
+        refuses(&mut network, reason, peer, damaged.into());
     }
     assert!(matches!(feed(&mut network, peer, datagram)[..], [Output::Deliver { .. }]));
 }

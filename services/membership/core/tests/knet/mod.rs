@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod aead;
 mod captures;
 mod hostile;
 mod mtu;

@@ -9,7 +9,11 @@ use std::{
 
 use bytes::Bytes;
 use membership_core::{
-    knet::{CheckedConfig, Config, CryptoConfig, Input, LinkMode, LinkSettings, LinkStatus, Links, Output},
+    knet::{
+        CheckedConfig, Config, CryptoConfig, Input, LinkMode, LinkSettings, LinkStatus, Links, Output,
+        crypto::{Protection, SALT},
+        packet::PING_LENGTH,
+    },
     srp::Destination,
 };
 use quorate_types::NodeId;
@@ -36,6 +40,11 @@ pub(crate) struct Network {
     pub(crate) datagrams: u64,
     /// Data datagrams by way.
     pub(crate) data: BTreeMap<Path, u64>,
+    /// All datagrams, lost ones included.
+    pub(crate) recorded: Vec<Input>,
+    /// A node that acts like kronosnet: pongs from and to it carry no offer.
+    pub(crate) legacy: Option<u32>,
+    starts: u8,
     start: Instant,
     delay: Duration,
     flying: Vec<(Instant, u64, u32, Input)>,
@@ -122,6 +131,9 @@ impl Network {
             lose_every: 0,
             datagrams: 0,
             data: BTreeMap::new(),
+            recorded: Vec::new(),
+            legacy: None,
+            starts: 0,
             start: now,
             delay: Duration::from_micros(300),
             flying: Vec::new(),
@@ -134,7 +146,8 @@ impl Network {
 
     /// Starts a node, or starts it again.
     pub(crate) fn start(&mut self, node: u32) {
-        let seed = [node as u8; 32];
+        self.starts += 1;
+        let seed = [self.starts; 32];
         let links = Links::new(self.now, self.config.checked(node), &self.config.crypto, seed).unwrap();
         self.nodes.insert(node, links);
     }
@@ -186,9 +199,11 @@ impl Network {
     pub(crate) fn drain(&mut self, node: u32) {
         while let Some(output) = self.nodes.get_mut(&node).and_then(Links::poll_output) {
             match output {
-                Output::Send { link, ref to, ref datagram, probe } => {
+                Output::Send { link, ref to, ref datagrams, segment } => {
                     for to in to.as_slice() {
-                        self.carry(node, link, *to, datagram, probe);
+                        for datagram in datagrams.chunks(segment) {
+                            self.carry(node, link, *to, datagrams.slice_ref(datagram));
+                        }
                     }
                 }
                 Output::Deliver { from, packet } => {
@@ -199,7 +214,7 @@ impl Network {
         }
     }
 
-    fn carry(&mut self, node: u32, link: u8, to: SocketAddr, datagram: &Bytes, _probe: bool) {
+    fn carry(&mut self, node: u32, link: u8, to: SocketAddr, mut datagram: Bytes) {
         let size = datagram.len() + 28;
         if size > self.interface_mtu {
             let datagram_len = datagram.len();
@@ -214,13 +229,20 @@ impl Network {
         if datagram.get(1) == Some(&0) {
             *self.data.entry((node, target, link)).or_default() += 1;
         }
+        if self.legacy.is_some_and(|legacy| [node, target].contains(&legacy)) {
+            let protection = Protection::new(&self.config.crypto).unwrap().unwrap();
+            let packet = protection.open(datagram.clone()).expect("knet's format");
+            if packet[1] == 0x82 {
+                datagram = protection.seal([0; SALT], &[&packet[..PING_LENGTH]]);
+            }
+        }
+        let input = Input::Datagram { link, from: address(node, link), datagram };
+        self.recorded.push(input.clone());
         let is_lost = self.lose_every > 0 && self.datagrams.is_multiple_of(self.lose_every);
         let is_too_long = self.path_mtu.get(&link).is_some_and(|mtu| size > *mtu);
         if is_lost || is_too_long || self.cut.contains(&(node, target, link)) {
             return;
         }
-        let from = address(node, link);
-        let input = Input::Datagram { link, from, datagram: datagram.clone() };
         self.flying.push((self.now + self.delay, self.datagrams, target, input));
     }
 

@@ -36,7 +36,7 @@ fn a_packet_to_all_is_sealed_once_for_all_hosts_of_a_link() {
 
     let outputs: Vec<Output> = std::iter::from_fn(|| links.poll_output()).collect();
     assert_eq!(outputs.len(), 1);
-    let Output::Send { link: 0, to, probe: false, .. } = &outputs[0] else { panic!("{outputs:?}") };
+    let Output::Send { link: 0, to, .. } = &outputs[0] else { panic!("{outputs:?}") };
     assert_eq!(to.as_slice().len(), 4);
     let tx: Vec<u64> = links.link_stats().map(|(_, _, stats)| stats.tx.data.packets).collect();
     assert_eq!(tx, [1, 1, 1, 1]);
@@ -137,8 +137,8 @@ fn fragments_on_both_sides_of_the_last_number_give_each_packet_once() {
         sender.handle_input(network.now, Input::Send { to: Destination::All, packet: packet(3000, mark) });
     }
     let mut fragments = Vec::new();
-    while let Some(Output::Send { datagram, .. }) = sender.poll_output() {
-        fragments.push(datagram);
+    while let Some(Output::Send { datagrams, segment, .. }) = sender.poll_output() {
+        fragments.extend(datagrams.chunks(segment).map(Bytes::copy_from_slice));
     }
     assert_eq!(fragments.len(), 20 * 3);
     // when twenty packets are incomplete at a time, and everything comes once more
@@ -215,4 +215,5 @@ fn crypto_is_switched_on_and_off_while_nodes_talk() {
     change(crypto(1), &CryptoConfig::default());
     let hash_only = CryptoConfig { cipher: Cipher::None, hash: Hash::Sha512, key: vec![3; 128].into() };
     change(crypto(1), &hash_only);
+    change(hash_only, &crypto(1));
 }
