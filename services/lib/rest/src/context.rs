@@ -15,7 +15,9 @@ use tonic::{
 };
 use tonic_prost::ProstDecoder;
 
-use crate::{Backend, Channel, Error, Result, Upload, decode::Arguments, param, server::upgrade::Upgrade};
+use crate::{
+    Backend, Channel, Error, Reply, Result, Upload, decode::Arguments, param, server::upgrade::Upgrade,
+};
 
 /// One call. Cheap to clone.
 #[derive(Clone)]
@@ -28,6 +30,7 @@ struct Call {
     path: Vec<String>,
     upload: Mutex<Option<Upload>>,
     total: OnceLock<u64>,
+    changes: OnceLock<String>,
 }
 
 impl Context {
@@ -37,7 +40,8 @@ impl Context {
         path: Vec<String>,
         upload: Option<Upload>,
     ) -> Self {
-        Self(Arc::new(Call { backend, arguments, path, upload: Mutex::new(upload), total: OnceLock::new() }))
+        let (total, changes) = (OnceLock::new(), OnceLock::new());
+        Self(Arc::new(Call { backend, arguments, path, upload: Mutex::new(upload), total, changes }))
     }
 
     pub(crate) fn has(&self, name: &str) -> bool {
@@ -109,8 +113,13 @@ impl Context {
         self.0.total.get_or_init(|| total);
     }
 
-    pub(crate) fn total(&self) -> Option<u64> {
-        self.0.total.get().copied()
+    /// Reports pending changes beside the data.
+    pub(crate) fn set_changes(&self, diff: String) {
+        self.0.changes.get_or_init(|| diff);
+    }
+
+    pub(crate) fn reply(&self, data: Value) -> Reply {
+        Reply { data, total: self.0.total.get().copied(), changes: self.0.changes.get().cloned() }
     }
 
     /// The file of an upload.

@@ -9,6 +9,8 @@ pub struct Reply {
     pub data: Value,
     /// For a page of a list, the length of the whole list.
     pub total: Option<u64>,
+    /// For a configuration with pending changes, their unified diff.
+    pub changes: Option<String>,
 }
 
 /// A boolean as the API returns it.

@@ -100,7 +100,7 @@ impl Route {
         }
         let context = Context::new(backend, arguments, path, upload);
         match (self.handler)(context.clone()).await {
-            Ok(data) => Ok(Reply { data, total: context.total() }),
+            Ok(data) => Ok(context.reply(data)),
             Err(error) => Err(wording::apply(error, &context, &self.path, self.method == Method::DELETE)),
         }
     }

@@ -84,7 +84,9 @@ impl Target {
     pub(crate) async fn run(self, backend: Backend, raw: Raw, upload: Option<Upload>) -> Result<Reply> {
         match self {
             Self::Route(route, captured) => route.run(backend, captured, raw, upload).await,
-            Self::Index(data) => raw.validate(&[], Vec::new()).map(|_| Reply { data, total: None }),
+            Self::Index(data) => {
+                raw.validate(&[], Vec::new()).map(|_| Reply { data, total: None, changes: None })
+            }
         }
     }
 }

@@ -1,14 +1,11 @@
-//! A node's status, power state, options and network interfaces.
+//! A node's status, power state and options.
 
 use quorate_formats::settings::NODE;
 use quorate_proto::cluster::v1::{
     GetNodeOptionsRequest, PowerAction, SetNodeOptionsRequest, SetNodePowerRequest,
     node_options_service_client::NodeOptionsServiceClient, power_service_client::PowerServiceClient,
 };
-use quorate_proto::usage::v1::{
-    GetNodeStatusRequest, ListBridgesRequest, ListNetworkInterfacesRequest, NetworkInterface,
-    usage_service_client::UsageServiceClient,
-};
+use quorate_proto::usage::v1::{GetNodeStatusRequest, usage_service_client::UsageServiceClient};
 use serde_json::{Value, json};
 
 use crate::{
@@ -16,24 +13,6 @@ use crate::{
     reply::{flag, object},
     routes::section,
 };
-
-/// The filters of Proxmox VE. Quorate has no interfaces of the other types, so those select nothing.
-const TYPES: &[&str] = &[
-    "bridge",
-    "bond",
-    "eth",
-    "alias",
-    "vlan",
-    "fabric",
-    "OVSBridge",
-    "OVSBond",
-    "OVSPort",
-    "OVSIntPort",
-    "vnet",
-    "any_bridge",
-    "any_local_bridge",
-    "include_sdn",
-];
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -46,9 +25,6 @@ pub(super) fn routes() -> Vec<Route> {
             .params([Param::string("property").describe("Return only this option.")]),
         Route::put("/nodes/{node}/config", "Change the node's options.", set_options)
             .params(section::params(&NODE, true)),
-        Route::get("/nodes/{node}/network", "List the node's network interfaces.", network)
-            .params([Param::choice("type", TYPES)]),
-        Route::get("/nodes/{node}/network/{iface}", "Get a network interface.", network),
     ]
 }
 
@@ -122,52 +98,4 @@ async fn status(c: Context) -> Result<Value> {
             "avail": usage.root_available_bytes,
         },
     })))
-}
-
-/// All interfaces; for a caller that may not audit the node, the bridges that it may use.
-async fn interfaces(c: &Context) -> Result<Vec<Value>> {
-    let mut client = UsageServiceClient::new(c.channel());
-    match client.list_network_interfaces(ListNetworkInterfacesRequest {}).await {
-        Err(status) if status.code() == tonic::Code::PermissionDenied => {}
-        listed => return Ok(listed?.get_ref().interfaces.iter().map(interface).collect()),
-    }
-    let bridges = client.list_bridges(ListBridgesRequest {}).await?.into_inner().bridges.into_iter();
-    let entries = bridges.map(|bridge| {
-        json!({ "iface": bridge.name, "type": "bridge", "bridge_vlan_aware": bridge.vlan_aware.then_some(1) })
-    });
-    Ok(entries.map(object).collect())
-}
-
-async fn network(c: Context) -> Result<Value> {
-    let mut interfaces = interfaces(&c).await?.into_iter();
-    if let Some(name) = c.str("iface") {
-        let found = interfaces.find(|interface| interface["iface"] == name);
-        return found.ok_or_else(|| Error::param("iface", "interface does not exist"));
-    }
-    let wanted = c.str("type").filter(|wanted| *wanted != "include_sdn");
-    let wanted = wanted.map(|wanted| if wanted.starts_with("any_") { "bridge" } else { wanted });
-    Ok(interfaces.filter(|one| wanted.is_none_or(|wanted| one["type"] == wanted)).collect())
-}
-
-fn interface(interface: &NetworkInterface) -> Value {
-    let ports = |r#type: &str| (interface.r#type == r#type).then(|| interface.ports.join(" "));
-    let mut entry = object(json!({
-        "iface": interface.name,
-        "type": interface.r#type,
-        "active": interface.active.then(|| flag(true)),
-        "mtu": interface.mtu.to_string(),
-        "bridge_ports": ports("bridge"),
-        "bridge_vlan_aware": interface.vlan_aware.then(|| flag(true)),
-        "slaves": ports("bond"),
-    }));
-    for (suffix, is_v6) in [("", false), ("6", true)] {
-        let cidr = interface.addresses.iter().find(|cidr| cidr.contains(':') == is_v6);
-        entry[format!("method{suffix}")] = if cidr.is_some() { "static" } else { "manual" }.into();
-        if let Some((address, prefix)) = cidr.and_then(|cidr| cidr.split_once('/')) {
-            entry[format!("address{suffix}")] = address.into();
-            entry[format!("netmask{suffix}")] = prefix.into();
-            entry[format!("cidr{suffix}")] = format!("{address}/{prefix}").into();
-        }
-    }
-    entry
 }

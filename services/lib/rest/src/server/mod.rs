@@ -149,10 +149,13 @@ fn render(result: Result<Reply>, is_extjs: bool) -> Response<Body> {
     }
     let encode = |body: &Value| Bytes::from(serde_json::to_vec(body).unwrap_or_default());
     let error = match result {
-        Ok(Reply { data, total }) => {
+        Ok(Reply { data, total, changes }) => {
             body["data"] = data;
             if let Some(total) = total {
                 body["total"] = total.into();
+            }
+            if let Some(changes) = changes {
+                body["changes"] = changes.into();
             }
             return respond(StatusCode::OK, encode(&body));
         }
