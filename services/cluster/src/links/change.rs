@@ -141,6 +141,7 @@ impl StepError {
 
 impl Procedure for LinkChange {
     const KIND: &'static str = "link-change";
+    const ROOT_ONLY: bool = false;
     type Env = Env;
 
     fn description(&self) -> String {

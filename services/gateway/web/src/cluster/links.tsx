@@ -6,6 +6,10 @@ import { useState } from "preact/hooks";
 import type { ClusterNode } from "../../gen/quorate/gateway/v1/gateway_pb.js";
 import { type Link, MembershipService } from "../../gen/quorate/membership/v1/membership_pb.js";
 import { client } from "../api/client.js";
+import { LinkActions } from "../network/link-actions.js";
+import { MigrationNetwork } from "../network/migration.js";
+import { ProcedureNotice, useProcedure } from "../network/procedure.js";
+import { can } from "../state/permissions.js";
 import { configured, missing, votes } from "../state/quorum.js";
 import { session } from "../state/session.js";
 import {
@@ -161,6 +165,7 @@ export function Links() {
   const query = useQuery((signal) => load(online, signal), [online.join()], { every: 5000 });
   const [chosen, choose] = useState("");
   const [selected, select] = useState(session.value?.node ?? "");
+  const change = useProcedure("", "link-change");
   if (!cluster) return <Loading />;
   if (nodes.length < 2) {
     return (
@@ -186,10 +191,14 @@ export function Links() {
             {numbers.length > 1 && (
               <Segmented label="Link" value={String(number)} options={options} onChange={choose} />
             )}
+            {can("/", "Sys.Modify") && !change.running && (
+              <LinkActions removable={numbers.indexOf(number) > 0 ? number : undefined} started={change.reload} />
+            )}
           </div>
         );
         return (
           <div class="stack">
+            <ProcedureNotice {...change} />
             <Card title="Link matrix" actions={actions}>
               <Matrix nodes={nodes} reports={reports} number={number} selected={selected} select={select} />
               <p class="cluster-legend muted">
@@ -207,6 +216,7 @@ export function Links() {
               </p>
             </Card>
             <Details nodes={nodes} name={selected} links={reports.get(selected)} />
+            <MigrationNetwork />
           </div>
         );
       }}

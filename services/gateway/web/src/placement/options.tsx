@@ -1,8 +1,5 @@
 // The options in datacenter.cfg that govern placement.
-import { ConfigService } from "../../gen/quorate/config/v1/config_pb.js";
-import { client } from "../api/client.js";
 import { isOn } from "../api/properties.js";
-import { readFile } from "../files/store.js";
 import { can } from "../state/permissions.js";
 import { readOnly } from "../state/quorum.js";
 import {
@@ -19,8 +16,7 @@ import {
   useQuery,
 } from "../ui/index.js";
 import { optionsOf, withOptions } from "./datacenter.js";
-
-const PATH = "datacenter.cfg";
+import { DATACENTER, editDatacenter, readDatacenter } from "./datacenter-file.js";
 
 const LOADS = [
   { value: "basic", label: "Number of HA guests" },
@@ -73,23 +69,15 @@ function print(values: Values): Record<string, Record<string, string>> {
   };
 }
 
-async function read(signal?: AbortSignal) {
-  const file = await readFile(PATH, signal);
-  if (file && file.text === undefined) throw new Error(`${PATH} is not valid UTF-8. Convert it first.`);
-  return { text: file?.text ?? "", version: file?.entry.version ?? 0n };
-}
-
-/** Writes the options that the user changed into the latest file. */
-async function save(before: Values, after: Values): Promise<void> {
-  const { text, version } = await read();
+/** The text with the options that the user changed. */
+function withChanges(text: string, before: Values, after: Values): string {
   const old = print(before);
   let edited = text;
   for (const [key, options] of Object.entries(print(after))) {
     const changed = Object.entries(options).filter(([name, value]) => value !== old[key]?.[name]);
     edited = withOptions(edited, key, Object.fromEntries(changed));
   }
-  if (edited === text) return;
-  await client(ConfigService).put({ path: PATH, content: new TextEncoder().encode(edited), expectedVersion: version });
+  return edited;
 }
 
 function OptionsDialog({ stored, saved, close }: { stored: Values; saved: () => unknown; close: () => void }) {
@@ -98,7 +86,7 @@ function OptionsDialog({ stored, saved, close }: { stored: Values; saved: () => 
     validate: ({ load, continuous }) => ({
       load: continuous !== "off" && load === "basic" && "Continuous rebalancing needs configured or measured load.",
     }),
-    submit: (values) => save(stored, values).then(saved),
+    submit: (values) => editDatacenter((text) => withChanges(text, stored, values)).then(saved),
   });
   return (
     <FormDialog title="Placement options" form={form} close={close}>
@@ -145,7 +133,7 @@ function describeContinuous({ continuous, load, threshold }: Values): string {
 
 /** The card. */
 export function Options() {
-  const query = useQuery(async (signal) => parse((await read(signal)).text), [], { watch: PATH });
+  const query = useQuery(async (signal) => parse((await readDatacenter(signal)).text), [], { watch: DATACENTER });
   const { data, reload } = query;
   const edit = data && can("/", "Sys.Modify") && (
     <Button

@@ -186,7 +186,7 @@ export const NODE_TABS: Tab<NodeProps>[] = [
   {
     id: "network",
     label: "Network",
-    view: lazy(() => import("../nodes/network.js").then((m) => m.NodeNetwork)),
+    view: lazy(() => import("../network/page.js").then((m) => m.NodeNetwork)),
     show: auditsNode,
   },
   {

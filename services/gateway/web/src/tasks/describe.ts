@@ -64,6 +64,9 @@ const TITLES = new Map(
     acmerenew: "Renew the $ certificate",
     acmerevoke: "Revoke the $ certificate",
     evacuation: "Drain a node",
+    "link-change": "Change a link",
+    "network-apply": "Apply network changes",
+    "network-rollout": "Change the network of several nodes",
   }),
 );
 

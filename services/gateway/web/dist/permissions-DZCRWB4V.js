@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-JLGCXJAS.js";import"./chunk-SEHPC5YU.js";import"./chunk-Z3VGBQEN.js";import"./chunk-T3DAQSI2.js";import"./chunk-N2MMZLWC.js";import"./chunk-AUFLNZOJ.js";import"./chunk-BXOLQMNT.js";import"./chunk-NKFSW7DV.js";import"./chunk-FNWCXLD3.js";import"./chunk-2ERTX3NU.js";export{b as Permissions,a as mayGrant};

@@ -1,1 +1,0 @@
-import{a}from"./chunk-2PZEGJMI.js";import"./chunk-KYST6RNW.js";import"./chunk-WV4ZPTDP.js";import"./chunk-OKIULIYM.js";import"./chunk-4LTSA4RX.js";import"./chunk-T3DAQSI2.js";import"./chunk-N2MMZLWC.js";import"./chunk-AUFLNZOJ.js";import"./chunk-BXOLQMNT.js";import"./chunk-NKFSW7DV.js";import"./chunk-FNWCXLD3.js";import"./chunk-2ERTX3NU.js";export{a as TaskTable};

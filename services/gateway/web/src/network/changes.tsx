@@ -1,0 +1,145 @@
+// Changes before their trial: those pending on one node, and those for all nodes.
+import "../files/files.css";
+
+import type { MessageInitShape } from "@bufbuild/protobuf";
+
+import {
+  type GetHostNetworkResponse,
+  type NetworkEditSchema,
+  type NetworkProblem,
+  NetworkService,
+  type NodeNetworkPlan,
+} from "../../gen/quorate/cluster/v1/network_pb.js";
+import { client } from "../api/client.js";
+import { sentence } from "../api/errors.js";
+import { scrollable } from "../files/changes.js";
+import { nodes } from "../state/resources.js";
+import { Button, Card, CheckField, confirm, FormDialog, Notice, openDialog, useForm } from "../ui/index.js";
+
+/** The node of the page, its configuration as the user saw it, and how to refresh the page. */
+export interface Target {
+  node: string;
+  network: GetHostNetworkResponse;
+  reload: () => void;
+}
+
+/** A change of one interface. */
+export type Edit = MessageInitShape<typeof NetworkEditSchema>;
+
+function Diff({ node, diff, problems }: { node: string; diff: string; problems: NetworkProblem[] }) {
+  const lines = diff
+    .slice(Math.max(0, diff.indexOf("@@")))
+    .trimEnd()
+    .split("\n");
+  return (
+    <div class="stack">
+      {problems.map(({ file, line, message, warning }, index) => (
+        <Notice key={index} tone={warning ? "warn" : "bad"} title={`${file}, line ${line}:`}>
+          {sentence(message)}
+        </Notice>
+      ))}
+      <pre class="code files-text files-changes" {...scrollable(`Changes on ${node}`)}>
+        {lines.map((line, index) => {
+          const Part = line.startsWith("+") ? "ins" : line.startsWith("-") ? "del" : "span";
+          return <Part key={index}>{`${line}\n`}</Part>;
+        })}
+      </pre>
+    </div>
+  );
+}
+
+/** The card with a node's pending changes. */
+export function Pending({ node, network, reload, editable }: Target & { editable: boolean }) {
+  const { diff, digest, problems } = network;
+  const service = client(NetworkService, node);
+  const apply = () =>
+    confirm({
+      title: `Apply the changes on ${node}`,
+      body: (
+        <>
+          <p>
+            {node} tries the changes. It undoes them unless it still reaches its peers, storages and gateway, and you
+            keep them before the countdown ends.
+          </p>
+          <p>If you are changing the address that this page uses, open the page on another node first.</p>
+        </>
+      ),
+      action: "Start trial",
+      run: () => service.applyNetwork({ digest, requireConfirmation: true }, { timeoutMs: 30_000 }).finally(reload),
+    });
+  const discard = () =>
+    confirm({
+      title: `Discard the pending changes of ${node}`,
+      body: "The running network stays as it is.",
+      action: "Discard",
+      danger: true,
+      run: () => service.revertNetwork({}).then(reload),
+    });
+  const blocked = problems.some(({ warning }) => !warning) && "Correct the errors first.";
+  const actions = editable && (
+    <>
+      <Button icon="undo" onClick={discard}>
+        Discard
+      </Button>
+      <Button kind="primary" icon="play" disabled={blocked} onClick={apply}>
+        Apply
+      </Button>
+    </>
+  );
+  return (
+    <Card title="Pending changes" actions={actions}>
+      <Diff node={node} diff={diff} problems={problems} />
+    </Card>
+  );
+}
+
+function Review(props: { plans: NodeNetworkPlan[]; start: (asks: boolean) => Promise<void>; close: () => void }) {
+  const form = useForm({ initial: { asks: true }, submit: ({ asks }) => props.start(asks) });
+  const disabled = props.plans.every(({ diff }) => !diff) && "There is nothing to change.";
+  return (
+    <FormDialog
+      title="Apply on all nodes"
+      form={form}
+      close={props.close}
+      action="Start trials"
+      disabled={disabled}
+      wide
+    >
+      <p>
+        One node at a time tries its changes. At the first failure, that node undoes them and the later nodes stay
+        unchanged.
+      </p>
+      <CheckField form={form} name="asks" label="Wait for my confirmation on each node" />
+      {props.plans.map(({ node, diff, warnings }) => (
+        <section key={node}>
+          <h3>{node}</h3>
+          {diff ? <Diff node={node} diff={diff} problems={warnings} /> : <p class="muted">No changes.</p>}
+        </section>
+      ))}
+    </FormDialog>
+  );
+}
+
+/** Submits a form: as a pending change, or for all nodes after a review, during which the form stays open. */
+export async function submitEdit(
+  target: Target,
+  everywhere: boolean,
+  editOf: (node: string) => Edit,
+  closeForm: () => void,
+): Promise<boolean> {
+  const service = client(NetworkService, target.node);
+  if (!everywhere) {
+    await service.editNetwork({ edits: [editOf(target.node)] }).then(target.reload);
+    return true;
+  }
+  const names = nodes.value.map(({ name }) => name);
+  const request = { nodes: names, nodeEdits: names.map((node) => ({ node, edits: [editOf(node)] })) };
+  const { plans } = await service.applyClusterNetwork({ ...request, dryRun: true });
+  const start = (requireConfirmation: boolean) =>
+    service
+      .applyClusterNetwork({ ...request, requireConfirmation })
+      .finally(target.reload)
+      .then(closeForm);
+  openDialog((close) => <Review plans={plans} start={start} close={close} />);
+  return false;
+}
