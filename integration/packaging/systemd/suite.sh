@@ -25,7 +25,7 @@ prepare() {
 run_suite() {
     QUORATE_PACKAGE="$(realpath -e "$1")"
     QUORATE_HOST_LOGS="$(realpath -m "${CARGO_TARGET_DIR:-$here/../../../target}/host-logs")"
-    export QUORATE_PACKAGE QUORATE_HOST_LOGS PYTHONDONTWRITEBYTECODE=1 PYTHONPATH="$here/../../support:$here/../systemd"
+    export QUORATE_PACKAGE QUORATE_HOST_LOGS PYTHONDONTWRITEBYTECODE=1 PYTHONPATH="$here/../../support:$here/../systemd${PYTHONPATH:+:$PYTHONPATH}"
     shift
     cd "$here" || exit
     unshare --mount --net python3 -u -m unittest --verbose "$@" || {
