@@ -1,15 +1,15 @@
-//! The token lingers where it was used, until somebody else wants it.
+//! Lingering: the member that used the token keeps it until another one requests it.
 //!
-//! A token that turns for nothing costs every member a wake-up per rotation, just when all of them are busy with the message
-//! that it brought. So in a small ring with the fast [`Pace`](super::Pace) a member that has sent something, or got an
-//! answer, keeps it for a moment; what it has next leaves at once. To Totem that is one long visit: order, flow control and
-//! recovery are untouched, and all that can go wrong here is a wait until the moment is over.
+//! An idle rotation wakes every member while all are busy with the last message. In a small ring with the fast
+//! [`Pace`](super::Pace), a member that has sent a message or confirmed the ring therefore keeps the token for the linger
+//! time, and sends its next message at once. To Totem that is one long visit: ordering, flow control and recovery are
+//! unchanged, and a lost request only delays a member until the linger time ends.
 //!
-//! A member that sent while it kept the token keeps it again at its next visit, even with nothing queued. A steady sender thus
-//! costs one rotation per moment, instead of the three after which the ring rests and the token hold cancel that wakes it.
+//! A member that sent during one visit also keeps the token at its next one, even with nothing queued. A steady sender thus
+//! costs one rotation per linger time, instead of the three before the token is held and a token hold cancel.
 //!
-//! Who wants the token says so in one of two ways. While it has it, in the token's `backlog`, which then counts what is left
-//! *after* the visit. Otherwise by a token hold cancel, as on any idle ring.
+//! A member requests the token through its `backlog` field, which then counts what is left *after* the visit, or by a token
+//! hold cancel, as on any idle ring.
 
 use std::{collections::BTreeSet, time::Instant};
 
@@ -20,19 +20,19 @@ use super::{Guarantee, Ring, State, message::OrfToken};
 /// Visits after the delivery of a message by which every member has seen twice that all have it.
 const VISITS_UNTIL_SAFE: u32 = 3;
 
-/// Who needs the token, as far as this node has heard.
+/// The demand for the token, as far as this node knows.
 #[derive(Debug, Default)]
 pub(super) struct Demand {
-    /// Other members that have asked for it since it last left this node, and sent nothing since.
+    /// Members that have requested the token since it last left this node, and have not sent since.
     waiting: BTreeSet<NodeId>,
-    /// For so many visits it must go on, as a message waits to become safe.
+    /// Visits for which the token must keep rotating, so that a message becomes safe.
     visits_owed: u32,
-    /// This node has sent while it kept the token, so more is likely to follow.
+    /// This node has sent since the token last arrived, so more is likely to follow.
     pub(super) is_sending: bool,
 }
 
 impl Demand {
-    pub(super) fn asked(&mut self, member: NodeId) {
+    pub(super) fn requested(&mut self, member: NodeId) {
         self.waiting.insert(member);
     }
 
@@ -75,7 +75,7 @@ impl Ring {
             && self.flow.still_allowed(&token, &self.params) + self.rotation.window.unused > 0;
         // A message that never arrives fills the window: then a backlog is no reason for the token to spin.
         let rests = rests && (!is_wanted || !token.rtr.is_empty());
-        // Wherever it is from now on, it comes by itself only if it knows that it is needed here.
+        // Without a backlog in the token, this node must cancel the hold to get it back.
         self.rotation.token_held = left == 0 || rests;
         match until.filter(|until| may_linger && !is_wanted && *until > self.now()) {
             _ if rests => self.keep_token(token),

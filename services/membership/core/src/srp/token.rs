@@ -146,9 +146,10 @@ impl Ring {
         self.recover_on_visit(&mut token);
         token.nodeid = self.me;
         let safe = seq_min(token_aru, last_aru);
-        let is_sending = std::mem::take(&mut self.rotation.demand.is_sending);
+        let has_sent = token.seq != token_seq;
+        let was_sending = std::mem::replace(&mut self.rotation.demand.is_sending, has_sent);
         if let Some(until) = self.linger_until() {
-            let used = token.seq != token_seq || is_sending || self.questions.are_open();
+            let used = has_sent || was_sending || self.questions.are_open();
             self.deliver_on_visit(safe, token_seq);
             self.linger_or_pass_on(token, used.then_some(until), keep);
         } else {
@@ -480,7 +481,7 @@ impl Ring {
         }
         self.rotation.turn_on();
         if from != self.me && self.members.contains(&from) {
-            self.rotation.demand.asked(from);
+            self.rotation.demand.requested(from);
         }
         self.resume_visit();
     }

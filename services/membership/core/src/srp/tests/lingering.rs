@@ -57,6 +57,19 @@ fn the_token_returns_to_a_steady_sender_after_one_rotation_and_rests_when_it_sto
 }
 
 #[test]
+fn a_sender_that_pauses_for_one_linger_time_need_not_request_the_token() {
+    let mut bench = used_by_2();
+    for _ in 0..3 {
+        bench.pass(ms(5));
+        bench.settle();
+        bench.multicast(2, "more");
+        bench.settle();
+        assert_eq!(bench.sent().len(), 3 + 1, "{:?}", bench.sent());
+        bench.wire.clear();
+    }
+}
+
+#[test]
 fn all_others_that_want_the_token_get_it_at_once_and_as_often_as_they_need() {
     let mut bench = used_by_2();
     for _ in 0..40 {
