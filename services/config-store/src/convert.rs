@@ -114,8 +114,8 @@ pub(crate) fn concerns(change: &Change, prefix: &ConfigPath) -> bool {
 
 /// Whether a path is the prefix or lies below it.
 pub(crate) fn is_below(path: &ConfigPath, prefix: &ConfigPath) -> bool {
-    let mut names = path.names();
-    prefix.names().all(|name| names.next() == Some(name))
+    let rest = path.as_str().strip_prefix(prefix.as_str());
+    prefix.is_root() || rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 /// What a replica does, for clients.

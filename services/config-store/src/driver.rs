@@ -50,6 +50,8 @@ use crate::{
 const STORE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of commands handled before the replica's outputs are executed.
 const COMMANDS_PER_TURN: usize = 64;
+/// Maximum number of group responses in one burst.
+const DELIVERIES_PER_TURN: usize = 16;
 /// Placeholder batch id for a store failure with no batch in flight.
 const NO_BATCH: BatchId = 0;
 
@@ -179,7 +181,7 @@ impl Driver {
             match self.wait().await {
                 Event::Stop | Event::Command(None) | Event::Group(None) | Event::Quorum(None) => break,
                 Event::Command(Some(command)) => self.commands(command).await,
-                Event::Group(Some(input)) => self.group(input),
+                Event::Group(Some(input)) => self.group_inputs(input).await,
                 Event::Quorum(Some(status)) => self.quorum(status),
                 Event::Store(report) => self.report(report),
                 Event::Fetched((transfer, response)) => self.feed(Input::Fetched { transfer, response }),
@@ -286,6 +288,28 @@ impl Driver {
         self.feed(Input::Request { handle, request, deadline: write.deadline });
     }
 
+    /// Handles queued deliveries as one burst, so that they share a disk batch.
+    async fn group_inputs(&mut self, first: GroupInput) {
+        let is_delivery = matches!(first, GroupInput::Batch(_));
+        self.group(first);
+        if !is_delivery {
+            return;
+        }
+        for _ in 1..DELIVERIES_PER_TURN {
+            match self.parts.group.try_recv() {
+                Ok(delivery @ GroupInput::Batch(_)) => self.group(delivery),
+                Ok(stream_change) => {
+                    // The burst's outputs belong to the old stream.
+                    self.feed(Input::EndOfBatch);
+                    self.drain().await;
+                    return self.group(stream_change);
+                }
+                Err(_) => break,
+            }
+        }
+        self.feed(Input::EndOfBatch);
+    }
+
     fn group(&mut self, input: GroupInput) {
         match input {
             GroupInput::Joined(outgoing) => {
@@ -304,7 +328,6 @@ impl Driver {
                     }
                     self.feed(input);
                 }
-                self.feed(Input::EndOfBatch);
             }
         }
     }
@@ -644,7 +667,7 @@ impl Driver {
     }
 
     fn changed(&mut self, changes: &[Change]) {
-        self.watchers.tell(changes, &self.parts.view.tree(), self.replica.log());
+        self.watchers.notify(changes, &self.parts.view.tree(), self.replica.log());
         let touches_conf =
             |path: &ConfigPath| [COROSYNC_CONF, DEVICE_CREDENTIALS_PATH].contains(&path.as_str());
         // Without quorum, too: the change is committed, and may restore quorum.

@@ -1,4 +1,4 @@
-//! `ConfigService`: checks and converts requests, asks the driver through its handle, converts answers.
+//! `ConfigService`: validates requests, passes them to the driver, and converts the results.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -30,18 +30,18 @@ use crate::{
     view::View,
 };
 
-/// Entries of a list answer unless asked otherwise, and at most.
+/// The default and the maximum page size of a listing.
 const PAGE_SIZE: usize = 1000;
 const PAGE_SIZE_MAX: usize = 10_000;
 /// How long a write waits for its acknowledgement if the caller sets no deadline.
 const WRITE_DEADLINE: Duration = Duration::from_secs(30);
-/// Between two signs of life of a quiet watch.
-const WATCH_SIGN_OF_LIFE: Duration = Duration::from_secs(30);
+/// The heartbeat interval of an idle watch.
+const WATCH_HEARTBEAT: Duration = Duration::from_secs(30);
 /// How long a watch that resumes at a version of the future waits for it.
 const CATCH_UP: Duration = Duration::from_secs(2);
-/// Answers of a watch that wait in the connection.
+/// Capacity of a watch's response queue.
 const WATCH_ANSWERS_MAX: usize = 16;
-/// Further prefixes of a watch: every change is held against each.
+/// Maximum additional prefixes of a watch. Every change is compared with each.
 const MORE_PREFIXES_MAX: usize = 64;
 /// A new cluster has these directories. Scripts for 0.2.0 create them, so `Mkdir` succeeds if they exist.
 const PRECREATED: [&str; 7] = ["firewall", "ha", "mapping", "priv/acme", "priv/lock", "sdn", "virtual-guest"];
@@ -78,7 +78,28 @@ impl Grpc {
         access.authorize(operation, |path| Current::of(&self.view.tree(), path))
     }
 
-    /// Makes every missing directory above `path`, then perhaps `path` itself.
+    /// Commits an operation below `parent`, which is created if needed. Each `Mkdir` is a round trip through the ring, so none is
+    /// sent if the directory exists here, unless it turns out to have been removed.
+    async fn commit_with_parents(
+        &self,
+        operation: Operation,
+        parent: &ConfigPath,
+        ask: Ask<'_>,
+    ) -> Result<(u64, Option<Entry>), Error> {
+        let has_parent = || self.view.tree().resolve(parent).is_ok();
+        if has_parent() {
+            match self.commit(operation.clone(), ask).await {
+                // A rejected request is not logged, so its id can be used again.
+                Err(Error::Entry(error))
+                    if matches!(error, OperationError::NotFound { .. }) || !has_parent() => {}
+                result => return result,
+            }
+        }
+        self.make_directories(parent, ask.deadline, ask.caller).await?;
+        self.commit(operation, ask).await
+    }
+
+    /// Creates `path` and its missing ancestors. Returns its entry if it is new.
     async fn make_directories(
         &self,
         path: &ConfigPath,
@@ -92,7 +113,7 @@ impl Grpc {
             let id = fresh_id();
             let make = || self.commit(Operation::Mkdir { path: at.clone() }, Ask { id, deadline, caller });
             let mut made = make().await;
-            // So ends the refusal of a directory that is there, if a node was lost meanwhile.
+            // If a node was lost meanwhile, an existing directory is reported as an unknown outcome.
             if made.as_ref().is_err_and(Error::is_outcome_unknown)
                 && let known @ (Ok(_) | Err(Error::Entry(_))) = make().await
             {
@@ -107,6 +128,18 @@ impl Grpc {
         Ok(last)
     }
 
+    /// The value of [`caller::DIGESTS_HEADER`].
+    fn digests(&self, access: Access, paths: &str) -> Result<String, Error> {
+        let (tree, mut digests) = (self.view.tree(), String::new());
+        for path in paths.split(',') {
+            if let Some(file) = tree.get(&access.path(path)?).filter(|file| !file.content().is_empty()) {
+                data_encoding::HEXLOWER.encode_append(file.digest(), &mut digests);
+            }
+            digests.push(',');
+        }
+        Ok(digests)
+    }
+
     fn entry_of(&self, path: &ConfigPath) -> Result<Entry, Error> {
         if path.name().is_none() {
             return Err(Error::Entry(OperationError::IsRoot));
@@ -116,7 +149,7 @@ impl Grpc {
     }
 }
 
-/// What stands already where a directory is to be made.
+/// Accepts an existing entry in place of a new directory.
 fn must_be_directory(present: Entry, path: ConfigPath) -> Result<Entry, Error> {
     match present.kind() {
         EntryKind::Directory => Ok(present),
@@ -136,8 +169,7 @@ fn request_id(bytes: &Bytes) -> Result<RequestId, Error> {
     <[u8; 16]>::try_from(bytes.as_ref()).map(RequestId).map_err(|_| Error::RequestId(bytes.len()))
 }
 
-/// When the answer must be there: a little before the caller gives up, so that it learns what is known
-/// and not only that time is over; or our own deadline.
+/// The request's deadline: shortly before the caller's, so that it receives a specific error instead of a timeout.
 fn deadline<T>(request: &Request<T>) -> Instant {
     let wanted = request.metadata().get(GRPC_TIMEOUT).and_then(|value| value.to_str().ok());
     let wanted = wanted.and_then(timeout::parse).unwrap_or(WRITE_DEADLINE).min(WRITE_DEADLINE);
@@ -169,22 +201,20 @@ impl ConfigService for Grpc {
         if size > max {
             return Err(Error::Entry(OperationError::FileTooLarge { path, size, max }).into());
         }
-        let parent = path.parent();
+        // A compare-and-swap of a missing file must not create directories.
+        let must_exist = request.expected_version.is_some_and(|version| version > 0);
+        let parent = if request.make_parents && !must_exist { path.parent() } else { None };
         let operation = Operation::Put {
             path,
             expect: transact::expect(request.expected_version),
             content: request.content,
         };
         let operation = self.authorize(access, operation)?;
-        // A file that must be there already has its directories; none is made for one that is not.
-        let must_exist = request.expected_version.is_some_and(|version| version > 0);
-        if request.make_parents
-            && !must_exist
-            && let Some(parent) = parent
-        {
-            self.make_directories(&parent, deadline, &caller).await?;
-        }
-        let (_, entry) = self.commit(operation, Ask { id, deadline, caller: &caller }).await?;
+        let ask = Ask { id, deadline, caller: &caller };
+        let (_, entry) = match parent {
+            Some(parent) => self.commit_with_parents(operation, &parent, ask).await?,
+            None => self.commit(operation, ask).await?,
+        };
         Ok(Response::new(PutResponse { entry }))
     }
 
@@ -313,7 +343,18 @@ impl ConfigService for Grpc {
         Ok(Response::new(ReceiverStream::new(receiver)))
     }
 
-    async fn get_status(&self, _: Request<GetStatusRequest>) -> Result<Response<GetStatusResponse>, Status> {
+    async fn get_status(
+        &self,
+        request: Request<GetStatusRequest>,
+    ) -> Result<Response<GetStatusResponse>, Status> {
+        if let Some(paths) =
+            request.metadata().get(caller::DIGESTS_HEADER).and_then(|paths| paths.to_str().ok())
+        {
+            let digests = self.digests(Access::of(&request), paths)?.parse().expect("hex digits and commas");
+            let mut response = Response::new(GetStatusResponse::default());
+            response.metadata_mut().insert(caller::DIGESTS_HEADER, digests);
+            return Ok(response);
+        }
         let status = self.replica.status().await?;
         Ok(Response::new(GetStatusResponse {
             mount: self.mount.to_string(),
@@ -329,7 +370,7 @@ impl ConfigService for Grpc {
     }
 }
 
-/// First what was missed, then each burst, and a sign of life now and then.
+/// Sends the backlog, then each burst, and heartbeats while idle.
 async fn forward(watch: Watch, access: Access, sender: mpsc::Sender<Result<WatchResponse, Status>>) {
     let answer = |Burst { changes, version, history }| {
         let changes = changes.into_iter().filter_map(|change| access.redact(change)).collect();
@@ -346,7 +387,7 @@ async fn forward(watch: Watch, access: Access, sender: mpsc::Sender<Result<Watch
     loop {
         let next = tokio::select! {
             next = bursts.recv() => next,
-            () = tokio::time::sleep(WATCH_SIGN_OF_LIFE) => Some(Ok(Burst { changes: Vec::new(), version, history })),
+            () = tokio::time::sleep(WATCH_HEARTBEAT) => Some(Ok(Burst { changes: Vec::new(), version, history })),
             () = sender.closed() => return,
         };
         let Some(next) = next else { return };
@@ -412,6 +453,38 @@ mod tests {
         assert!(
             !make_directory(vec![failed(RequestError::Overloaded)]).await.unwrap_err().is_outcome_unknown()
         );
+    }
+
+    #[tokio::test]
+    async fn a_put_creates_an_existing_parent_only_after_it_was_removed() {
+        let path = || Access::Full.path("a").unwrap();
+        let removed = Err(OperationError::NotFound { path: path() });
+        let exists = Err(OperationError::AlreadyExists { path: path() });
+        for script in [
+            vec![("a/f", Ok(()))],
+            vec![("a/f", exists)],
+            vec![("a/f", removed), ("a", Ok(())), ("a/f", Ok(()))],
+        ] {
+            let (grpc, mut commands) = service();
+            let mut tree = config_store_core::Tree::new();
+            tree.apply(1, 7, &Operation::Mkdir { path: path() }).unwrap();
+            grpc.view.reset(tree);
+            let succeeds = script.last().unwrap().1.is_ok();
+            let request = PutRequest { path: "a/f".into(), make_parents: true, ..PutRequest::default() };
+            let put = async move { grpc.put(Request::new(request)).await };
+            let replica = async move {
+                for (expected, result) in script {
+                    let Some(Command::Write { write, answer }) = commands.recv().await else {
+                        panic!("no write")
+                    };
+                    assert_eq!(write.operation.path().as_str(), expected);
+                    let applied = Applied { version: 1, epoch: Epoch::LOCAL, inode: 1 };
+                    answer.send(result.map(|()| (applied, None)).map_err(Error::Entry)).unwrap();
+                }
+                assert!(commands.recv().await.is_none(), "an extra write");
+            };
+            assert_eq!(tokio::join!(put, replica).0.is_ok(), succeeds);
+        }
     }
 
     #[test]

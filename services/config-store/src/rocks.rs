@@ -33,6 +33,8 @@ use self::marker::Marker;
 const WRITE_BUFFER_BYTES: usize = 4 << 20;
 /// Maximum size of the write-ahead log, which bounds the recovery time after a crash.
 const WAL_BYTES_MAX: u64 = 32 << 20;
+/// Upper bound of the bytes that a `WriteBatch` adds for its header, and for each key.
+const RECORD_OVERHEAD: usize = 12;
 /// Page size for reading a conflict copy. A page may exceed it by one file.
 const CONFLICT_READ_BYTES: usize = 1 << 20;
 /// Bytes that a scrub reads between two pauses.
@@ -345,7 +347,8 @@ impl Store {
     /// # Errors
     /// [`StoreError::Write`]; nothing of the batch is there then.
     pub fn write(&self, batch: &Batch) -> Result<(), StoreError> {
-        let mut writes = WriteBatch::default();
+        let mut writes =
+            WriteBatch::with_capacity_bytes(batch.size() + (batch.writes.len() + 1) * RECORD_OVERHEAD);
         for write in &batch.writes {
             let family = self.family(write.space);
             match &write.value {

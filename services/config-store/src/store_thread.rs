@@ -1,7 +1,6 @@
-//! The thread that uses the disk: batches go in, completions come out, in order; now and then something is read.
+//! The store thread, which writes batches and serves reads in order.
 //!
-//! A synced write takes as long as the disk takes; meanwhile the replica goes on taking messages, and
-//! everything that arrives in that time forms the next batch.
+//! A sync can block indefinitely, so it never runs on the event loop. Operations that arrive meanwhile form the next batch.
 
 use std::{path::PathBuf, sync::Arc, thread::JoinHandle};
 
@@ -16,11 +15,11 @@ use crate::{
     scrub::{self, Scrubber},
 };
 
-/// What the thread tells.
+/// An event from the store thread.
 pub(crate) enum Report {
-    /// A batch was written, or not.
+    /// The result of a batch.
     Written(BatchId, Result<(), StoreError>),
-    /// A scrub found this.
+    /// A scrub found corruption.
     Damaged(String),
     /// A new store is in use; the damaged one is kept there.
     Rewritten { kept: PathBuf, conflict_entries: u64 },
@@ -28,7 +27,7 @@ pub(crate) enum Report {
     Closed(Error),
 }
 
-/// What the thread is asked to do.
+/// A request to the store thread.
 enum Job {
     Write(Batch),
     Read(Box<dyn FnOnce(&Store) + Send>),
@@ -36,8 +35,8 @@ enum Job {
     Rewrite(Batch, Vec<Bytes>),
 }
 
-/// The way to the thread. Dropping it waits until the thread has written what it was given and has closed the store:
-/// a process that ends with an open store may be aborted by the store's own background threads.
+/// The thread's handle. Dropping it waits until the queued batches are written and the store is closed, because RocksDB's
+/// background threads may abort a process that exits with an open store.
 pub(crate) struct StoreThread {
     jobs: mpsc::UnboundedSender<Job>,
     thread: Option<JoinHandle<()>>,
@@ -46,7 +45,7 @@ pub(crate) struct StoreThread {
 impl StoreThread {
     /// Starts a thread for an open store; completions go to `reports`.
     pub(crate) fn start(store: Store, reports: mpsc::UnboundedSender<Report>) -> Result<Self, Error> {
-        // Unbounded, but the replica has never more than one batch under way, and whoever reads waits for the answer.
+        // Bounded in practice: the replica has one batch in flight, and each reader waits for its result.
         let (jobs, queue) = mpsc::unbounded_channel::<Job>();
         let thread = std::thread::Builder::new()
             .name("store".to_owned())
@@ -59,7 +58,7 @@ impl StoreThread {
         Ok(Self { jobs, thread: Some(thread) })
     }
 
-    /// Stands in while a store is closed: writes go nowhere.
+    /// A placeholder while the store is closed; it discards all jobs.
     pub(crate) fn ended() -> Self {
         let (jobs, _) = mpsc::unbounded_channel();
         Self { jobs, thread: None }
@@ -70,13 +69,12 @@ impl StoreThread {
         let _ = self.jobs.send(Job::Write(batch));
     }
 
-    /// Does something with the store, between two batches. While the store is closed nothing is done, and whatever
-    /// `read` would have answered on is dropped.
+    /// Runs `read` between two batches. While the store is closed, it is dropped instead.
     pub(crate) fn read(&self, read: impl FnOnce(&Store) + Send + 'static) {
         let _ = self.jobs.send(Job::Read(Box::new(read)));
     }
 
-    /// Has the files checked without waiting for their time.
+    /// Starts a scrub now.
     pub(crate) fn scrub(&self) {
         let _ = self.jobs.send(Job::Scrub);
     }

@@ -1,4 +1,4 @@
-//! Who watches the tree: each gets what it missed, then every burst of changes below its prefixes.
+//! Watch subscriptions: each receives its backlog, then every burst of changes below its prefixes.
 
 use config_store_core::{Change, ConfigPath, Log, Replica, State, Tree};
 use prost::Message as _;
@@ -11,14 +11,13 @@ use crate::{
     handle::{BURSTS_MAX, Burst, Resume, Watch},
 };
 
-/// Bytes of changes after which a new burst begins: a message of 4 MiB is the most that a gRPC client takes unless it is
-/// told to take more.
+/// Bytes of changes after which a new burst begins. By default, a gRPC client accepts messages of up to 4 MiB.
 const BURST_BYTES: usize = 1 << 20;
 
 #[derive(Debug)]
 struct Watcher {
     prefixes: Vec<ConfigPath>,
-    /// It knows everything up to this version: it said so when it resumed, or was told.
+    /// The version that the watcher resumed from or was last notified of.
     knows: u64,
     /// Where it resumed, until that is known to lie in this replica's history.
     resumed: Option<Resume>,
@@ -30,9 +29,9 @@ struct Watcher {
 pub(crate) struct Watchers(Vec<Watcher>);
 
 impl Watchers {
-    /// Adds a watcher and collects what happened since `after`. That may be ahead of what is certain here: after a start
-    /// a replica learns only from the others how far its own tree is certain, and the watcher may come from another
-    /// node. It is then told what follows `after`, and nothing twice. One that comes from another history reads again.
+    /// Adds a watcher and collects the changes since `after`. That may be ahead of the committed version, after a restart or
+    /// if the watcher comes from another node; it then receives only later changes. A watcher from another history must
+    /// reload.
     pub(crate) fn add(
         &mut self,
         replica: &Replica,
@@ -50,7 +49,7 @@ impl Watchers {
                     .map_err(|compacted| Error::Compacted { oldest: compacted.oldest })?;
                 let knows = version.max(after.version);
                 let mut backlog = bursts(&missed, &prefixes, tree, knows, log);
-                // What it knew is handed back as it came: it may resume again before this replica is in sync.
+                // Echo its resume point, because it may resume again before this replica is in sync.
                 for burst in
                     backlog.iter_mut().filter(|burst| burst.version == after.version && fits.is_none())
                 {
@@ -70,7 +69,7 @@ impl Watchers {
         Ok(Watch { backlog, bursts })
     }
 
-    /// The replica has the cluster's history: who resumed in another one reads again.
+    /// Resets the watchers that resumed in another history, once the replica is in sync.
     pub(crate) fn in_sync(&mut self, replica: &Replica) {
         self.0.retain_mut(|watcher| {
             match watcher.resumed.and_then(|after| after.fits(replica)) {
@@ -82,18 +81,21 @@ impl Watchers {
         });
     }
 
-    /// Tells everybody what changed.
-    pub(crate) fn tell(&mut self, changes: &[Change], tree: &Tree, log: &Log) {
+    /// Sends committed changes to the watchers whose prefixes match.
+    pub(crate) fn notify(&mut self, changes: &[Change], tree: &Tree, log: &Log) {
         let Some(version) = changes.last().map(|change| change.version) else { return };
         self.0.retain_mut(|watcher| {
             let known = changes.partition_point(|change| change.version <= watcher.knows);
             watcher.knows = version.max(watcher.knows);
+            if !changes[known..].iter().any(|change| matches_any(change, &watcher.prefixes)) {
+                return !watcher.bursts.is_closed();
+            }
             let bursts = bursts(&changes[known..], &watcher.prefixes, tree, watcher.knows, log);
             bursts.into_iter().all(|burst| watcher.send(burst))
         });
     }
 
-    /// Tells everybody to read again.
+    /// Makes all watchers reload.
     pub(crate) fn reset(&mut self, version: u64, log: &Log) {
         self.0.retain_mut(|watcher| watcher.reset(version, log));
     }
@@ -110,7 +112,7 @@ impl Resume {
     }
 }
 
-/// Stands for the history up to a version; 0 if the log does not have it.
+/// A digest of the history up to a version; 0 if the log does not have it.
 fn history_at(log: &Log, version: u64) -> u64 {
     let start = log.get(version).and_then(|record| record.chain.first_chunk());
     start.map_or(0, |start| u64::from_le_bytes(*start))
@@ -128,9 +130,6 @@ impl Watcher {
 
     /// False if the watcher is gone or too slow.
     fn send(&self, burst: Burst) -> bool {
-        if burst.changes.is_empty() {
-            return !self.bursts.is_closed();
-        }
         if self.bursts.capacity() <= 1 {
             let _ = self.bursts.try_send(Err(Error::SlowReader));
             return false;
@@ -139,17 +138,20 @@ impl Watcher {
     }
 }
 
-/// The changes below any of the prefixes; what is told with the last of them is everything up to `version`.
+fn matches_any(change: &Change, prefixes: &[ConfigPath]) -> bool {
+    prefixes.iter().any(|prefix| convert::concerns(change, prefix))
+}
+
+/// The changes below any of the prefixes. The last burst carries `version`.
 fn bursts(changes: &[Change], prefixes: &[ConfigPath], tree: &Tree, version: u64, log: &Log) -> Vec<Burst> {
-    let wanted =
-        changes.iter().filter(|change| prefixes.iter().any(|prefix| convert::concerns(change, prefix)));
+    let wanted = changes.iter().filter(|change| matches_any(change, prefixes));
     let mut bursts = split(wanted.map(|change| convert::change(change, tree)), version);
     bursts.iter_mut().for_each(|burst| burst.history = history_at(log, burst.version));
     bursts
 }
 
-/// At least one burst, each with so many changes as fit into one message. Changes of one version, and those of one
-/// transaction, stay together: whoever goes on after the version of a burst misses nothing and gets nothing twice.
+/// Splits changes into one or more bursts that each fit into a message. A version or transaction is never split, so a watch
+/// can resume after any burst.
 fn split(changes: impl Iterator<Item = proto::Change>, version: u64) -> Vec<Burst> {
     let mut bursts = Vec::new();
     let (mut open, mut bytes) = (Burst { version, ..Burst::default() }, 0);
@@ -207,8 +209,8 @@ mod tests {
             [(0, 7)]
         );
 
-        watchers.tell(&[written(5), written(6)], &tree, replica.log());
-        watchers.tell(&[written(7), written(8)], &tree, replica.log());
+        watchers.notify(&[written(5), written(6)], &tree, replica.log());
+        watchers.notify(&[written(7), written(8)], &tree, replica.log());
 
         let told = bursts.try_recv().expect("a burst").expect("no error");
         assert_eq!(told.changes.iter().map(|change| change.version).collect::<Vec<_>>(), [8]);
@@ -230,7 +232,7 @@ mod tests {
         }
 
         assert!(watchers.0.len() <= 8, "{} watchers", watchers.0.len());
-        watchers.tell(&[written(5)], &tree, replica.log());
+        watchers.notify(&[written(5)], &tree, replica.log());
         assert_eq!(open.bursts.try_recv().expect("a burst").expect("no error").version, 5);
     }
 
@@ -245,7 +247,7 @@ mod tests {
             .expect("nothing is missing");
 
         watchers.reset(4, replica.log());
-        watchers.tell(&[written(5)], &tree, replica.log());
+        watchers.notify(&[written(5)], &tree, replica.log());
 
         let mut versions = Vec::new();
         while let Ok(Ok(burst)) = watch.bursts.try_recv() {

@@ -1,4 +1,4 @@
-//! Counting who has what on disk: when a position of the epoch can no longer be lost.
+//! Tracks each member's durable position, and derives the committed position from them.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,10 +8,10 @@ use crate::{checksum::Checksum, electorate::Electorate, quorum::QuorumView};
 
 /// How many positions back a replica can compare its checksum with another's report.
 const CHECKPOINTS_MAX: usize = 4096;
-/// So many positions are worth a batch at any time.
-const FEW: u64 = 64;
+/// Pending positions that start a batch even while the previous one is uncommitted.
+const FULL_BATCH: u64 = 64;
 
-/// What this replica was at a position.
+/// The tree's version and checksum at a position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Checkpoint {
     position: u64,
@@ -19,10 +19,10 @@ struct Checkpoint {
     checksum: Checksum,
 }
 
-/// The positions of one epoch: how far this replica is, and how far the others say they have stored.
+/// The applied, durable and committed positions of one epoch.
 ///
-/// Position 0 is the activation itself, and every operation and barrier of the epoch takes the next one,
-/// whether it changed the tree or was refused: an answer, too, may only be given once it is certain.
+/// Position 0 is the activation. Every operation takes the next one, even if it is rejected, because a rejection must also be
+/// committed before it is returned.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     position: u64,
@@ -32,7 +32,7 @@ pub(crate) struct Ledger {
     checkpoints: VecDeque<Checkpoint>,
     /// Position and version that this replica's disk has: a slow one may always be further back than the checkpoints.
     stored: Option<(u64, u64)>,
-    /// Who have stored must be a quorum of it, too, whatever becomes of the votes.
+    /// A commit also needs a quorum of this electorate, however the votes change.
     electorate: Option<Electorate>,
 }
 
@@ -74,7 +74,7 @@ impl Ledger {
         self.electorate.as_ref().is_none_or(|electorate| electorate.is_quorum(has_stored))
     }
 
-    /// The last position that was done.
+    /// The last applied position.
     pub(crate) fn position(&self) -> u64 {
         self.position
     }
@@ -89,7 +89,7 @@ impl Ledger {
         self.position
     }
 
-    /// What this replica was at a position, unless that is too long ago.
+    /// The version and checksum at a position, if its checkpoint is still kept.
     pub(crate) fn at(&self, position: u64) -> Option<(u64, Checksum)> {
         let first = self.checkpoints.front()?.position;
         let index = usize::try_from(position.checked_sub(first)?).ok()?;
@@ -104,7 +104,7 @@ impl Ledger {
     }
 
     /// Whether a position is beyond what this replica had stored so far.
-    pub(crate) fn is_news(&self, position: u64) -> bool {
+    pub(crate) fn is_unstored(&self, position: u64) -> bool {
         self.stored.is_none_or(|(stored, _)| stored < position)
     }
 
@@ -114,20 +114,22 @@ impl Ledger {
         self.report(me, position);
     }
 
-    /// A member says that it has stored everything up to a position.
+    /// Records that a member has stored everything up to a position.
     pub(crate) fn report(&mut self, member: NodeId, position: u64) {
         let known = self.durable.entry(member).or_default();
         *known = position.max(*known);
     }
 
-    /// Whether a position is certain by what the others have said: then nobody needs this replica's word.
-    pub(crate) fn is_certain_without(&self, me: NodeId, position: u64, view: &QuorumView) -> bool {
+    /// Whether the other members' reports suffice to commit a position.
+    pub(crate) fn is_committed_without(&self, me: NodeId, position: u64, view: &QuorumView) -> bool {
         self.others_suffice(&self.durable, me, position, view)
     }
 
-    /// Whether a member has stored more than is certain, and only a few positions have come since.
+    /// Whether a member has stored uncommitted positions, and less than a full batch has followed them.
     pub(crate) fn is_ahead(&self, member: NodeId) -> bool {
-        self.durable.get(&member).is_some_and(|at| Some(*at) > self.committed && self.position - at < FEW)
+        self.durable
+            .get(&member)
+            .is_some_and(|at| Some(*at) > self.committed && self.position - at < FULL_BATCH)
     }
 
     /// Whether `member` has reported a later position than `other`.
@@ -135,13 +137,18 @@ impl Ledger {
         self.durable.get(&member) > self.durable.get(&other)
     }
 
-    /// Up to which position members with enough votes have stored everything, and `also` has. Never goes back.
+    /// Commits the highest position that members with enough votes, and `also`, have stored. The result never decreases.
     pub(crate) fn commit(&mut self, view: &QuorumView, also: Option<NodeId>) -> Option<u64> {
         let most = match also {
             Some(member) => self.durable.get(&member),
             None => self.durable.values().max(),
         };
         let Some(&most) = most.filter(|most| Some(**most) > self.committed) else { return self.committed };
+        // The usual case while reports are outstanding, which needs no sorting.
+        let ahead = self.durable.iter().filter(|(_, at)| Some(**at) > self.committed);
+        if view.votes_of(ahead.map(|(node, _)| node)) < view.votes_needed() {
+            return self.committed;
+        }
         let mut reports: Vec<(u64, NodeId)> = self.durable.iter().map(|(node, at)| (*at, *node)).collect();
         reports.sort_unstable_by(|a, b| b.cmp(a));
         let mut votes = 0;
@@ -151,7 +158,7 @@ impl Ledger {
                 && self.is_quorum(|node| self.durable.get(&node) >= Some(&position))
             {
                 let position = position.min(most).min(self.position);
-                // Without its version it could be answered, and not shown. A later one can.
+                // Without its version, a write could be acknowledged but not published. A later position will have one.
                 if self.version_at(position).is_some() {
                     self.commit_to(position);
                 }
@@ -161,7 +168,7 @@ impl Ledger {
         self.committed
     }
 
-    /// Everything up to this position is certain.
+    /// Everything up to this position is committed.
     pub(crate) fn commit_to(&mut self, position: u64) {
         if self.committed.is_some_and(|committed| committed >= position) {
             return;
@@ -173,12 +180,12 @@ impl Ledger {
         }
     }
 
-    /// The last certain position; `None` before the activation itself is.
+    /// The last committed position; `None` before the activation itself is.
     pub(crate) fn committed(&self) -> Option<u64> {
         self.committed
     }
 
-    /// Version of the tree at the last certain position.
+    /// Version of the tree at the last committed position.
     pub(crate) fn committed_version(&self) -> Option<u64> {
         self.committed.map(|_| self.committed_version)
     }
@@ -198,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_position_is_certain_once_a_majority_has_stored_it() {
+    fn a_position_is_committed_once_a_majority_has_stored_it() {
         let view = view(3, 2, &[1, 2, 3]);
         let mut ledger = ledger(5);
         ledger.report(node(1), 5);
@@ -210,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_or_lower_report_takes_nothing_back() {
+    fn a_late_or_lower_report_does_not_lower_the_commit() {
         let view = view(3, 2, &[1, 2, 3]);
         let mut ledger = ledger(5);
         ledger.report(node(1), 5);
@@ -221,19 +228,19 @@ mod tests {
     }
 
     #[test]
-    fn a_word_is_needed_unless_the_others_have_enough_votes() {
+    fn a_report_is_needed_unless_the_others_have_enough_votes() {
         let view = view(3, 2, &[1, 2, 3]);
         let mut ledger = ledger(5);
         ledger.report(node(3), 5);
         ledger.report(node(1), 5);
-        assert!(!ledger.is_certain_without(node(3), 5, &view));
+        assert!(!ledger.is_committed_without(node(3), 5, &view));
         ledger.report(node(2), 4);
-        assert!(!ledger.is_certain_without(node(3), 5, &view));
-        assert!(ledger.is_certain_without(node(3), 4, &view));
+        assert!(!ledger.is_committed_without(node(3), 5, &view));
+        assert!(ledger.is_committed_without(node(3), 4, &view));
     }
 
     #[test]
-    fn votes_weigh_and_strangers_do_not() {
+    fn reports_count_by_votes_and_only_from_members() {
         let mut view = view(5, 3, &[1, 2, 3]);
         view.votes.insert(node(1), 3);
         let mut ledger = ledger(2);
@@ -245,14 +252,14 @@ mod tests {
     }
 
     #[test]
-    fn nothing_beyond_what_was_done_here_becomes_certain() {
+    fn only_applied_positions_are_committed() {
         let mut ledger = ledger(1);
         ledger.report(node(1), 40);
         assert_eq!(ledger.commit(&view(1, 1, &[1]), None), Some(1));
     }
 
     #[test]
-    fn a_disk_that_is_further_back_than_the_checkpoints_still_gets_on() {
+    fn a_disk_that_is_further_back_than_the_checkpoints_still_commits() {
         let last = CHECKPOINTS_MAX as u64 + 10;
         let mut ledger = ledger(last);
         ledger.report(node(2), last);

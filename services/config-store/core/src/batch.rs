@@ -98,6 +98,14 @@ pub struct Batch {
     pub writes: Vec<Write>,
 }
 
+impl Batch {
+    /// The total size of its keys and values in bytes.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        self.writes.iter().map(|write| write.key.len() + write.value.as_ref().map_or(0, Bytes::len)).sum()
+    }
+}
+
 /// What is true of the whole replica: stored with every batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Meta {
@@ -121,7 +129,7 @@ pub struct Meta {
 
 impl Meta {
     fn encode(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(128);
+        let mut out = BytesMut::with_capacity(192);
         out.put_u8(if self.electorates.0.is_empty() { META_FORMAT_PLAIN } else { META_FORMAT });
         out.put_epoch(self.promised);
         out.put_epoch(self.epoch);

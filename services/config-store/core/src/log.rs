@@ -120,7 +120,7 @@ impl Record {
     }
 
     pub(crate) fn encode(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(128);
+        let mut out = BytesMut::with_capacity(192 + self.change.path.as_str().len());
         self.encode_to(&mut out);
         out.freeze()
     }
@@ -138,7 +138,7 @@ impl Record {
         out.put_u32_le(change.writer);
         out.put_u32_le(change.mtime);
         out.put_path(&change.path);
-        out.put_path(change.from.as_ref().unwrap_or(&ConfigPath::root()));
+        out.put_short(change.from.as_ref().map_or("", ConfigPath::as_str).as_bytes());
         if extended {
             out.put_u8(change.more.into());
             out.put_short(change.caller.as_deref().unwrap_or_default().as_bytes());

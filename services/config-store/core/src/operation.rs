@@ -372,7 +372,7 @@ impl Envelope {
     /// The bytes before the content.
     #[must_use]
     pub fn encode_head(&self) -> Bytes {
-        let mut body = BytesMut::new();
+        let mut body = BytesMut::with_capacity(128);
         self.operation.encode_body(&mut body);
         let mut out = BytesMut::with_capacity(64 + body.len() + self.extensions.0.len());
         out.put_u8(FORMAT);

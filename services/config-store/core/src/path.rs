@@ -75,16 +75,23 @@ impl ConfigPath {
     /// The last name, `None` for the root.
     #[must_use]
     pub fn name(&self) -> Option<&str> {
-        self.names().next_back()
+        self.split_last().map(|(_, name)| name)
     }
 
     /// The directory that holds this entry, `None` for the root.
     #[must_use]
     pub fn parent(&self) -> Option<Self> {
-        if self.is_root() {
-            return None;
-        }
-        Some(self.0.rsplit_once('/').map_or_else(Self::root, |(parent, _)| Self(Arc::from(parent))))
+        self.split_last().map(|(parent, _)| Self(Arc::from(parent)))
+    }
+
+    /// The parent's path and the last name, without allocating; `None` for the root.
+    fn split_last(&self) -> Option<(&str, &str)> {
+        (!self.is_root()).then(|| self.0.rsplit_once('/').unwrap_or(("", self.as_str())))
+    }
+
+    /// Whether this is a direct child of `directory`.
+    pub(crate) fn is_child_of(&self, directory: &str) -> bool {
+        self.split_last().is_some_and(|(parent, _)| parent == directory)
     }
 
     /// The entry called `name` in this directory.

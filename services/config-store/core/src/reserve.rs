@@ -33,7 +33,7 @@ pub(crate) fn mark(envelope: &mut Envelope, tree: &Tree) {
 fn is_essential(operation: &Operation, tree: &Tree) -> bool {
     let all = operation.each();
     let starts_or_moves = all.iter().any(|one| {
-        let is_in = |directory| one.path().parent().is_some_and(|parent| parent.as_str() == directory);
+        let is_in = |directory| one.path().is_child_of(directory);
         matches!(one, Operation::Put { .. }) && (is_in(paths::LEASES) || is_in("migrations"))
     });
     let mut has_essential = false;

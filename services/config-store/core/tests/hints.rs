@@ -4,7 +4,7 @@
 
 use crate::world;
 
-use config_store_core::{Input, REPORT_IN_ORDER_WITHIN};
+use config_store_core::{Input, REPORT_IN_ORDER_AT_LATEST, REPORT_IN_ORDER_WITHIN};
 use world::{Event, Hints, World, node};
 
 fn synced(hints: Hints) -> World {
@@ -38,7 +38,61 @@ fn ten_writes_are_ten_messages_and_later_one_report_of_each_member() {
         world.pass(REPORT_IN_ORDER_WITHIN);
         world.drain();
     }
+    assert_eq!(ordered(&world) - before, 10);
+    for _ in 0..3 {
+        world.pass(REPORT_IN_ORDER_AT_LATEST);
+        world.drain();
+    }
     assert_eq!(ordered(&world) - before, 13);
+}
+
+/// Nodes 1 and 2 commit a write, and node 3 loses their hints.
+fn with_hints_lost_at_3() -> World {
+    let mut world = synced(Hints::Direct { lost: 0 });
+    let handle = world.put(node(1), "f", b"x");
+    for id in [1, 2, 1] {
+        world.drain_alone(node(id));
+    }
+    assert!(is_acknowledged(&world, handle));
+    world.machines.get_mut(&node(3)).unwrap().inbox.clear();
+    world
+}
+
+#[test]
+fn a_member_that_alone_lost_the_hints_obtains_ordered_reports() {
+    let mut world = with_hints_lost_at_3();
+    world.drain();
+    assert_eq!(world.replica(node(3)).committed(), 1);
+    world.pass(REPORT_IN_ORDER_WITHIN);
+    world.drain();
+    assert_eq!(world.replica(node(3)).committed(), 2);
+}
+
+#[test]
+fn a_member_with_a_hung_disk_commits_despite_lost_hints() {
+    let mut world = with_hints_lost_at_3();
+    let receive = |world: &mut World| world.deliver(node(3), 100) && world.consume(node(3), 100);
+    assert!(receive(&mut world));
+    world.pass(REPORT_IN_ORDER_AT_LATEST);
+    assert_eq!(world.replica(node(3)).committed(), 1);
+    world.drain_alone(node(1));
+    world.drain_alone(node(2));
+    assert!(receive(&mut world));
+    assert_eq!(world.replica(node(3)).committed(), 2);
+}
+
+#[test]
+fn ordered_reports_end_after_a_loss_although_writes_continue() {
+    let mut world = with_hints_lost_at_3();
+    world.drain();
+    let counts = [(); 6].map(|()| {
+        let before = ordered(&world);
+        world.pass(REPORT_IN_ORDER_WITHIN);
+        world.put(node(1), "f", b"x");
+        world.drain();
+        ordered(&world) - before
+    });
+    assert!(counts[0] > 1 && counts[3..] == [1; 3], "{counts:?}");
 }
 
 #[test]

@@ -145,7 +145,7 @@ impl FileVersion {
         out.put_u64_le(self.inode);
         out.put_u32_le(self.writer);
         out.put_u32_le(self.mtime);
-        out.put_path(self.other.as_ref().unwrap_or(&ConfigPath::root()));
+        out.put_short(self.other.as_ref().map_or("", ConfigPath::as_str).as_bytes());
         out.put_short(self.caller.as_deref().unwrap_or_default().as_bytes());
         out.put_u8(self.content.is_some().into());
         if let Some(content) = &self.content {

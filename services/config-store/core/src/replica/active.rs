@@ -181,7 +181,7 @@ impl Replica {
                 {
                     self.send_request(epoch, kind);
                 }
-                self.ask_for_barriers();
+                self.request_confirmation(now);
             }
             _ => {}
         }

@@ -1,75 +1,136 @@
-//! Linearizable reads: when what is here is no older than anything that was acknowledged before the caller asked.
+//! Read barriers, which make a read linearizable.
 //!
-//! The group is asked whether the ring is still whole ([`Output::Confirm`]). The answer comes in order with the messages, so what any
-//! member had delivered before the question has been performed here. The position reached by then is what the caller waits
-//! for: once it is certain, what it reads can neither be stale nor be lost. Callers that come together share a question.
+//! A barrier requests a confirmation of the ring ([`Output::Confirm`]). It arrives in order with the messages, so this replica
+//! has then applied every operation that any member had delivered before the request. The barrier completes when that position
+//! is committed. Concurrent barriers share a confirmation, but only one that is requested after their arrival.
 
-use std::collections::VecDeque;
+use std::{
+    collections::VecDeque,
+    time::{Duration, Instant},
+};
 
 use quorate_types::RingId;
 
 use super::{Replica, phase::Phase};
 use crate::{io::Output, operation::RequestId, request::Applied};
 
-/// Questions that may be on their way: one for those who came first, and one for those who came since.
-const QUESTIONS_MAX: usize = 2;
+/// After a confirmation that took less than this, only one is in flight at a time, so that more reads share a token rotation.
+/// Otherwise two are, which can save a read the time of a rotation.
+const FAST_CONFIRMATION: Duration = Duration::from_millis(20);
 
-/// Barriers of the present epoch.
+/// A requested confirmation, and the barriers that it completes.
+#[derive(Debug)]
+struct Confirmation {
+    number: u64,
+    requested_at: Instant,
+    barriers: Vec<RequestId>,
+}
+
+/// The barriers of the current epoch.
 #[derive(Debug, Default)]
 pub(super) struct Barriers {
-    /// The last question; never used again, not even by another epoch.
-    question: u64,
-    /// Not asked for yet.
-    waiting: Vec<RequestId>,
-    asked: VecDeque<(u64, Vec<RequestId>)>,
+    /// The number of the last request. It is never reused, not even in another epoch.
+    last_requested: u64,
+    /// The number of the last request that the driver has taken from the outputs.
+    last_sent: u64,
+    queued: Vec<RequestId>,
+    in_flight: VecDeque<Confirmation>,
+    is_ring_fast: bool,
 }
 
 impl Barriers {
+    /// Queues a barrier, or adds it to a request that has not been sent yet.
     pub(super) fn add(&mut self, barrier: RequestId) {
-        self.waiting.push(barrier);
+        match self.in_flight.back_mut() {
+            Some(last) if last.number > self.last_sent => last.barriers.push(barrier),
+            _ => self.queued.push(barrier),
+        }
     }
 
-    /// The next question, if anybody waits for one.
-    fn ask(&mut self) -> Option<u64> {
-        if self.waiting.is_empty() || self.asked.len() == QUESTIONS_MAX {
+    pub(super) fn mark_sent(&mut self, number: u64) {
+        self.last_sent = number;
+    }
+
+    /// Moves the queued barriers into a new request if the limit permits, and returns its number.
+    fn request(&mut self, now: Instant) -> Option<u64> {
+        let limit = if self.is_ring_fast { 1 } else { 2 };
+        if self.queued.is_empty() || self.in_flight.len() >= limit {
             return None;
         }
-        self.question += 1;
-        self.asked.push_back((self.question, std::mem::take(&mut self.waiting)));
-        Some(self.question)
+        self.last_requested += 1;
+        let (number, barriers) = (self.last_requested, std::mem::take(&mut self.queued));
+        self.in_flight.push_back(Confirmation { number, requested_at: now, barriers });
+        Some(number)
     }
 
-    fn answered(&mut self, question: u64) -> Vec<RequestId> {
-        let count = self.asked.iter().take_while(|(asked, _)| *asked <= question).count();
-        self.asked.drain(..count).flat_map(|(_, barriers)| barriers).collect()
+    /// Removes the oldest request if confirmation `number` covers it, and returns its barriers.
+    fn pop_confirmed(&mut self, now: Instant, number: u64) -> Option<Vec<RequestId>> {
+        let oldest = self.in_flight.front().filter(|oldest| oldest.number <= number)?;
+        self.is_ring_fast = now < oldest.requested_at + FAST_CONFIRMATION;
+        self.in_flight.pop_front().map(|oldest| oldest.barriers)
     }
 
-    /// The epoch ended: the next one asks anew.
-    pub(super) fn forget(&mut self) {
-        self.waiting.clear();
-        self.asked.clear();
+    /// Drops all barriers at the end of an epoch. The next epoch adds them again.
+    pub(super) fn clear(&mut self) {
+        self.queued.clear();
+        self.in_flight.clear();
+        self.is_ring_fast = false;
     }
 }
 
 impl Replica {
-    pub(super) fn ask_for_barriers(&mut self) {
-        if let Some(question) = self.barriers.ask() {
+    pub(super) fn request_confirmation(&mut self, now: Instant) {
+        if let Some(question) = self.barriers.request(now) {
             self.outputs.push_back(Output::Confirm { question });
         }
     }
 
-    /// The ring was whole after the question.
-    pub(super) fn confirmed(&mut self, ring: RingId, question: u64) {
-        let here = self.group.as_ref().is_some_and(|group| group.settled && group.ring == ring);
+    /// Handles the confirmation that `ring` was intact after request `number`.
+    pub(super) fn confirmed(&mut self, now: Instant, ring: RingId, number: u64) {
+        let is_current = self.group.as_ref().is_some_and(|group| group.settled && group.ring == ring);
         let Phase::Active(active) = &self.phase else { return };
-        if !here {
+        if !is_current {
             return;
         }
         let position = active.ledger.position();
         let applied = Applied { version: self.tree.version(), epoch: self.epoch, inode: 0 };
-        for barrier in self.barriers.answered(question) {
-            self.stats.barriers += 1;
-            self.requests.answer(barrier, position, Ok(applied.clone()));
+        while let Some(barriers) = self.barriers.pop_confirmed(now, number) {
+            for barrier in barriers {
+                self.stats.barriers += 1;
+                self.requests.answer(barrier, position, Ok(applied.clone()));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(barriers: &mut Barriers, now: Instant, id: u8) -> Option<u64> {
+        barriers.add(RequestId([id; 16]));
+        barriers.request(now)
+    }
+
+    #[test]
+    fn a_barrier_shares_a_request_only_until_it_is_sent() {
+        let (mut barriers, now) = (Barriers::default(), Instant::now());
+        assert_eq!([1, 2].map(|id| read(&mut barriers, now, id)), [Some(1), None]);
+        barriers.mark_sent(1);
+        assert_eq!(read(&mut barriers, now, 3), Some(2));
+        assert_eq!(barriers.pop_confirmed(now, 1), Some(vec![RequestId([1; 16]), RequestId([2; 16])]));
+        assert_eq!(barriers.pop_confirmed(now, 1), None);
+    }
+
+    #[test]
+    fn only_a_slow_ring_has_two_requests_in_flight() {
+        for (took, second) in [(Duration::ZERO, None), (FAST_CONFIRMATION, Some(3))] {
+            let (mut barriers, start) = (Barriers::default(), Instant::now());
+            read(&mut barriers, start, 1);
+            barriers.mark_sent(1);
+            barriers.pop_confirmed(start + took, 1);
+            let send = |id| read(&mut barriers, start + took, id).inspect(|sent| barriers.mark_sent(*sent));
+            assert_eq!([2, 3, 4].map(send), [Some(2), second, None]);
         }
     }
 }

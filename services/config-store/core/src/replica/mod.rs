@@ -42,7 +42,7 @@ mod withdrawal;
 mod witness;
 
 pub use locks::LOCK_LIFETIME;
-pub use reports::REPORT_IN_ORDER_WITHIN;
+pub use reports::{REPORT_IN_ORDER_AT_LATEST, REPORT_IN_ORDER_WITHIN};
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -311,7 +311,7 @@ impl Replica {
             Input::Transitional => self.transitional(),
             Input::Message { from, payload } => self.message(now, from, payload),
             Input::Hint { from, payload } => self.hint(from, payload),
-            Input::Confirmed { ring, question } => self.confirmed(ring, question),
+            Input::Confirmed { ring, question } => self.confirmed(now, ring, question),
             Input::EndOfBatch => self.flush(),
             Input::GroupLost => self.detach(Reason::GroupLost),
             Input::Quorum(view) => self.quorum(now, Some(view)),
@@ -341,7 +341,11 @@ impl Replica {
 
     /// Returns the next output, if any.
     pub fn poll_output(&mut self) -> Option<Output> {
-        self.outputs.pop_front()
+        let output = self.outputs.pop_front()?;
+        if let Output::Confirm { question } = &output {
+            self.barriers.mark_sent(*question);
+        }
+        Some(output)
     }
 
     /// The deadline for the next [`Input::Timer`].

@@ -181,7 +181,7 @@ impl Replica {
     pub(super) fn enter(&mut self, phase: Phase, reason: Reason) {
         if matches!(self.phase, Phase::Active(_) | Phase::Local(_)) {
             self.requests.reopen();
-            self.barriers.forget();
+            self.barriers.clear();
         }
         self.phase = phase;
         self.reason = reason;

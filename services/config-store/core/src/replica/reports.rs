@@ -1,7 +1,11 @@
-//! Reports of what is on disk: at once as a hint, and a moment later in order.
+//! Durability reports: sent at once as hints, and repeated as ordered messages if a hint may have been lost.
 //!
-//! A report names an epoch and a position in it, and is true whenever it arrives. So it need not wait for the ring's token:
-//! it goes out as a hint. Hints get lost; hence the newest report is also sent in order, once for many hints.
+//! A report names an epoch and a position, and is valid whenever it arrives, so it need not wait for the token. An ordered report
+//! takes the token from the writer and wakes every node. A replica therefore sends one only in these cases:
+//!
+//! - A position that it has stored stays uncommitted.
+//! - Another member has reported a position in order, and so may lack the hints for it.
+//! - [`REPORT_IN_ORDER_AT_LATEST`] has passed.
 
 use std::{
     collections::BTreeMap,
@@ -20,10 +24,12 @@ use crate::{
     quorum::QuorumView,
 };
 
-/// How long a report may be known by a hint alone: what the loss of hints costs a write.
+/// The delay of an ordered report that a member waits for, and thus of a write whose hints are lost.
 pub const REPORT_IN_ORDER_WITHIN: Duration = Duration::from_millis(25);
+/// The delay of any other ordered report. A member with a hung disk reports nothing, so its loss of a hint goes unnoticed.
+pub const REPORT_IN_ORDER_AT_LATEST: Duration = Duration::from_secs(1);
 
-/// A position with what the tree was there.
+/// A position, with the tree's version and checksum there.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Mark {
     pub(super) epoch: Epoch,
@@ -41,13 +47,19 @@ impl From<Mark> for Message {
 /// The reports of one epoch.
 #[derive(Debug, Default)]
 pub(super) struct Reports {
-    /// The last own one, unless it was sent in order.
-    unordered: Option<Mark>,
-    /// When that is to be done; `None` while nobody needs it.
-    due: Option<Instant>,
-    /// The positions that members have reported in order: all have heard of these.
+    /// This replica's latest report.
+    latest: Option<Mark>,
+    /// The time of that report; set at the end of the input that caused it.
+    latest_at: Option<Instant>,
+    /// The highest position that this replica has sent in order.
+    sent: Option<u64>,
+    /// The deadline from [`REPORT_IN_ORDER_WITHIN`], while a member waits.
+    awaited_due: Option<Instant>,
+    /// The deadline from [`REPORT_IN_ORDER_AT_LATEST`], unless the latest report is redundant.
+    fallback_due: Option<Instant>,
+    /// The highest position of each member's ordered reports, which all members have received.
     ordered: BTreeMap<NodeId, u64>,
-    /// Reports go in order at once, until one has this position.
+    /// Reports are sent in order at once, until one includes this position.
     in_order: Option<u64>,
     /// The first hint of each member that overtook its operation.
     early: BTreeMap<NodeId, Mark>,
@@ -55,36 +67,37 @@ pub(super) struct Reports {
 
 impl Replica {
     /// The votes of the group's ring.
-    fn present_view(&self) -> Option<&QuorumView> {
+    fn current_view(&self) -> Option<&QuorumView> {
         let ring = self.group.as_ref().filter(|group| group.settled)?.ring;
         self.counted_view().filter(|view| view.ring == ring)
     }
 
-    /// The operation that is being performed changes the cluster's configuration. What follows from that may end the group
-    /// for a member, which must have heard by then what the others have.
+    /// Has the current operation, a change of corosync.conf, reported in order at once. It may remove a member, which must
+    /// receive the reports before it is cut off.
     pub(super) fn report_next_in_order(&mut self) {
         if let Phase::Active(active) = &mut self.phase {
             active.reports.in_order = Some(active.ledger.position() + 1);
         }
     }
 
-    /// Everything up to the mark is on disk here: tells the group, if it is about its present epoch.
+    /// Records that the local disk has everything up to `mark`, and reports it if it belongs to the current epoch.
     ///
-    /// Who stores last gives no hint: the others have said what makes the position certain.
+    /// No hint is sent if the other members' reports already commit the position.
     pub(super) fn durable(&mut self, mark: Mark) {
         let me = self.settings.node;
         match &self.phase {
-            Phase::Active(active) if active.epoch == mark.epoch && active.ledger.is_news(mark.position) => {
-                let is_last = |view| active.ledger.is_certain_without(me, mark.position, view);
-                let is_last = self.present_view().is_some_and(is_last);
+            Phase::Active(active)
+                if active.epoch == mark.epoch && active.ledger.is_unstored(mark.position) =>
+            {
+                let is_last = |view| active.ledger.is_committed_without(me, mark.position, view);
+                let is_last = self.current_view().is_some_and(is_last);
                 let active = self.active();
                 active.ledger.report_own(me, mark.position, mark.version);
+                (active.reports.latest, active.reports.latest_at) = (Some(mark), None);
                 if let Some(position) = active.reports.in_order {
                     active.reports.in_order = (position > mark.position).then_some(position);
-                    active.reports.unordered = None;
-                    return self.send_control(mark.into());
+                    return self.send_ordered_report(mark);
                 }
-                active.reports.unordered = Some(mark);
                 if !is_last {
                     self.outputs.push_back(Output::Hint(self.outbox.hint(mark.into())));
                 }
@@ -97,32 +110,60 @@ impl Replica {
         }
     }
 
-    /// Sends the last report in order when its time has come, unless all have heard enough in order without it. That is
-    /// judged anew after every input, as the votes may change.
+    /// Sends the ordered reports that are due. It runs after every input, because the votes may change.
     pub(super) fn report_in_order(&mut self, now: Instant) {
-        let (me, Phase::Active(active)) = (self.settings.node, &self.phase) else { return };
-        let Reports { unordered, due, ordered, .. } = &active.reports;
-        let is_needed = |mark: &Mark| {
-            let suffice = |view| active.ledger.others_suffice(ordered, me, mark.position, view);
-            ordered.get(&me) < Some(&mark.position) && !self.present_view().is_some_and(suffice)
-        };
-        let due = unordered.filter(is_needed).map(|_| due.unwrap_or(now + REPORT_IN_ORDER_WITHIN));
-        let reports = &mut self.active().reports;
-        reports.due = due;
-        if reports.due.take_if(|due| *due <= now).is_some()
-            && let Some(mark) = reports.unordered.take()
-        {
-            self.send_control(mark.into());
+        while let Some(mark) = self.due_report(now) {
+            self.send_ordered_report(mark);
         }
     }
 
-    /// When [`Self::report_in_order`] has something to do.
-    pub(super) fn report_deadline(&self) -> Option<Instant> {
-        let Phase::Active(active) = &self.phase else { return None };
-        active.reports.due
+    fn send_ordered_report(&mut self, mark: Mark) {
+        self.active().reports.sent = Some(mark.position);
+        self.send_control(mark.into());
     }
 
-    /// A report in order: about a position that this replica has passed, or it has missed something.
+    /// Updates the deadlines, and returns the report whose deadline has passed.
+    fn due_report(&mut self, now: Instant) -> Option<Mark> {
+        let (me, Phase::Active(active)) = (self.settings.node, &self.phase) else { return None };
+        let (ledger, Reports { latest, sent, ordered, .. }) = (&active.ledger, &active.reports);
+        // A ring without hints delivers them in order, so `ordered` can be ahead of `sent`.
+        let reported = ordered.get(&me).max(sent.as_ref());
+        let is_needed = |mark: &Mark| {
+            let suffice = |view| ledger.others_suffice(ordered, me, mark.position, view);
+            reported < Some(&mark.position) && !self.current_view().is_some_and(suffice)
+        };
+        let latest = latest.filter(is_needed);
+        let awaited = latest.and_then(|latest| {
+            // A response stops at the requested position. A higher one would in turn request the others' reports.
+            let requested = ordered.values().max().filter(|position| Some(*position) > reported);
+            let requested = requested.map(|&position| match ledger.at(position) {
+                Some((version, checksum)) if position < latest.position => {
+                    Mark { position, version, checksum, ..latest }
+                }
+                _ => latest,
+            });
+            let is_uncommitted = ledger.committed() < Some(latest.position);
+            requested.filter(is_needed).or(is_uncommitted.then_some(latest))
+        });
+        let reports = &mut self.active().reports;
+        let latest_at = *reports.latest_at.get_or_insert(now);
+        reports.awaited_due =
+            awaited.map(|_| reports.awaited_due.unwrap_or(latest_at + REPORT_IN_ORDER_WITHIN));
+        reports.fallback_due =
+            latest.map(|_| reports.fallback_due.unwrap_or(latest_at + REPORT_IN_ORDER_AT_LATEST));
+        if reports.fallback_due.take_if(|due| *due <= now).is_some() {
+            return latest;
+        }
+        reports.awaited_due.take_if(|due| *due <= now).and(awaited)
+    }
+
+    /// The next deadline of [`Self::report_in_order`].
+    pub(super) fn report_deadline(&self) -> Option<Instant> {
+        let Phase::Active(active) = &self.phase else { return None };
+        active.reports.awaited_due.into_iter().chain(active.reports.fallback_due).min()
+    }
+
+    /// Handles an ordered report. It follows its operation, so an unknown position means a divergence.
     pub(super) fn member_durable(&mut self, from: NodeId, mark: Mark) {
         if self.count_report(from, mark) {
             let known = self.active().reports.ordered.entry(from).or_default();
@@ -130,7 +171,7 @@ impl Replica {
         }
     }
 
-    /// A hint. Only a report of the present epoch means anything; whatever is wrong with others is found out in order.
+    /// Handles a hint. One of another epoch is dropped; the ordered reports reveal a missed epoch.
     pub(super) fn hint(&mut self, from: NodeId, payload: Bytes) {
         let Ok(Signed { message: Message::Durable { epoch, position, version, checksum }, .. }) =
             Signed::decode(payload)
@@ -151,7 +192,7 @@ impl Replica {
         }
     }
 
-    /// The hints that have waited for the present position.
+    /// Counts the hints that arrived before the current position's operation.
     pub(super) fn count_early_hints(&mut self) {
         let active = self.active();
         let position = active.ledger.position();
@@ -161,8 +202,7 @@ impl Replica {
         }
     }
 
-    /// A report counts only if it is about the same tree: who diverged vouches for nothing. (A report older than all
-    /// checkpoints is passed over; the next one counts.)
+    /// Counts a report if its version and checksum match this replica's. One older than all checkpoints is ignored.
     fn count_report(&mut self, from: NodeId, mark: Mark) -> bool {
         let ledger = &mut self.active().ledger;
         match ledger.at(mark.position) {

@@ -1,5 +1,4 @@
-//! Storing: one batch under way, everything since in the next one, and what becomes true when it is
-//! on disk.
+//! Group commit: one batch is in flight, and all changes since then form the next one.
 
 use std::time::{Duration, Instant};
 
@@ -13,17 +12,17 @@ use crate::{
     tree::Touched,
 };
 
-/// How long readers and answers wait for a batch on this node's own disk, so that a restart takes nothing back from them.
-/// After that the other members' disks are enough: one that hangs must not cost the node its leases.
+/// How long reads and responses wait for the local disk, so that a restart does not roll them back. After that the other
+/// members' disks suffice, because a hung disk must not cost the node its leases.
 const OWN_DISK_WITHIN: Duration = Duration::from_secs(1);
 
-/// The batch under way, and up to where in which epoch it has everything.
+/// The batch in flight, and the position that it makes durable.
 #[derive(Debug)]
 pub(super) struct InFlight {
     id: BatchId,
     mark: Option<Mark>,
     commit: (Epoch, u64),
-    /// Until when it is waited for, from the end of the input that made it.
+    /// The end of [`OWN_DISK_WITHIN`], counted from the input that created the batch.
     due: Option<Instant>,
     is_overdue: bool,
 }
@@ -40,8 +39,8 @@ impl InFlight {
 }
 
 impl Replica {
-    /// All that the replica has in memory, for an empty store that takes the place of a damaged one after the batch under
-    /// way; the next batch fits on it. Conflict copies and past contents that were stored before are not in it.
+    /// The replica's in-memory state, for an empty store that replaces a corrupt one between two batches. It lacks the
+    /// conflict copies and past contents that are already stored.
     #[must_use]
     pub fn whole(&self) -> Batch {
         let mut builder = self.builder.clone();
@@ -54,7 +53,7 @@ impl Replica {
         builder.cut(self.last_batch, &self.meta())
     }
 
-    /// Stores what changed, unless a batch is under way: then its end does.
+    /// Stores the pending changes, unless a batch is in flight; its completion flushes again.
     pub(super) fn flush(&mut self) {
         if self.in_flight.is_some() || matches!(self.phase, Phase::Failed) {
             return;
@@ -83,35 +82,35 @@ impl Replica {
         let batch = self.builder.cut(id, &meta);
         self.staging.batch_cut();
         self.stats.batches += 1;
-        self.stats.batch_bytes += size(&batch);
+        self.stats.batch_bytes += batch.size() as u64;
         let commit = (self.epoch, self.lineage.committed);
         self.in_flight = Some(InFlight { id, mark, commit, due: None, is_overdue: false });
         self.outputs.push_back(Output::Store(batch));
     }
 
-    /// The last batch is not certain yet, so that nobody could be answered for the next: it may as well grow. Each batch costs a sync,
-    /// and every member a report. Among members with enough votes, the one that has stored least is never ahead. Nor is one without
-    /// quorum, which may not see the commits of those that wait for it.
+    /// Whether the last batch is still uncommitted. The next one could not be acknowledged yet, so it keeps growing, which
+    /// saves syncs and reports. Among members with enough votes, the slowest is never ahead. Nor is one without quorum, which
+    /// may not see the commits of those that wait for it.
     fn is_ahead(&self) -> bool {
         matches!(&self.phase, Phase::Active(active) if active.ledger.is_ahead(self.settings.node))
             && self.may_start()
     }
 
-    /// Stores the batch that has waited, if its time has come.
+    /// Retries a deferred batch.
     pub(super) fn flush_waiting(&mut self) {
         if std::mem::take(&mut self.batch_waits) {
             self.flush();
         }
     }
 
-    /// Keeps the time of the batch under way.
+    /// Starts or checks the timeout of the batch in flight.
     pub(super) fn time_disk(&mut self, now: Instant) {
         if let Some(batch) = &mut self.in_flight {
             batch.is_overdue = *batch.due.get_or_insert(now + OWN_DISK_WITHIN) <= now;
         }
     }
 
-    /// When the batch under way is no longer waited for.
+    /// The time at which the batch in flight becomes overdue.
     pub(super) fn disk_deadline(&self) -> Option<Instant> {
         self.in_flight.as_ref().filter(|batch| !batch.is_overdue)?.due
     }
@@ -161,10 +160,4 @@ impl Replica {
         let replies = self.requests.end_all(&RequestError::StoreFailed);
         self.reply_all(replies);
     }
-}
-
-fn size(batch: &Batch) -> u64 {
-    let bytes =
-        batch.writes.iter().map(|write| write.key.len() + write.value.as_ref().map_or(0, |v| v.len()));
-    bytes.sum::<usize>() as u64
 }

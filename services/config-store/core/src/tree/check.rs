@@ -285,7 +285,7 @@ impl Tree {
 }
 
 fn is_lock(path: &ConfigPath) -> bool {
-    path.parent().is_some_and(|parent| parent.as_str() == LOCK_DIRECTORY)
+    path.is_child_of(LOCK_DIRECTORY)
 }
 
 fn lock_held(path: &ConfigPath, entry: &Entry) -> OperationError {
