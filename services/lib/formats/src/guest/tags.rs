@@ -20,14 +20,14 @@ pub fn normalized(list: &str) -> BTreeSet<String> {
     text::list(list).map(str::to_ascii_lowercase).collect()
 }
 
-/// Who may add a tag to a guest or remove it, besides those with `Sys.Modify` on `/`.
+/// Whether a user without `Sys.Modify` on `/` may add a tag to a guest or remove it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Permitted {
-    /// Whoever may configure the guest.
+    /// Allowed with the privilege to configure the guest.
     Always,
-    /// The same, if they see a guest that has the tag.
+    /// Allowed only if the user can also see a guest that has the tag.
     IfInUse,
-    /// Nobody.
+    /// Denied.
     Never,
 }
 
@@ -60,7 +60,7 @@ impl Policy {
         }
     }
 
-    /// Who may use a [`normalized`] tag.
+    /// The rule for a [`normalized`] tag.
     #[must_use]
     pub fn permits(&self, tag: &str) -> Permitted {
         match (self.registered.contains(tag), self.listed.contains(tag)) {
