@@ -87,6 +87,26 @@ async fn long_a_forced_restore_frees_saved_memory_and_names_the_snapshots_that_i
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts a Ceph cluster"]
+async fn long_a_vm_on_rbd_moves_through_a_pipe() {
+    let Some(ceph) = has_qemu().then(|| Ceph::start(Ipv4Addr::LOCALHOST)).flatten() else { return };
+    let (_lab, cluster) = cluster_on(&ceph).await;
+    tokio::task::block_in_place(|| {
+        cluster.create_counter(100, "s:0");
+        cluster.on(1, "sh -c 'vzdump 100 --stdout | qmrestore - 101 --storage s --start'");
+        cluster.write(1, 101, "scsi0", "2M", 5);
+        cluster.on(1, "sh -c 'vzdump 101 --stdout | qmrestore - 102 --storage s'");
+        let volumes = cluster.list(1, "s", "images");
+
+        let cut = cluster.try_on(1, "sh -c 'vzdump 100 --stdout | head -c 40k | qmrestore - 102 --force'");
+
+        assert!(cut.as_ref().is_err_and(|error| error.contains("ARCHIVE_UNUSABLE")), "{cut:?}");
+        assert_eq!(cluster.list(1, "s", "images"), volumes);
+        cluster.assert_disk(1, 102, 5);
+    });
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes"]
 async fn long_the_table_holds_for_rbd_without_the_kernel_driver() {
     walk(|operation| !KERNEL_ROWS.contains(&operation)).await;

@@ -2,6 +2,7 @@
 
 mod lvm;
 mod lvmthin;
+mod streams;
 mod zfs;
 
 use std::{
