@@ -3,13 +3,14 @@
 use std::{
     fs::File,
     io::{self, Read as _, Write as _},
+    os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use nix::{
-    fcntl::{PosixFadviseAdvice, posix_fadvise},
+    fcntl::OFlag,
     sys::statvfs::statvfs,
     unistd::{AccessFlags, access},
 };
@@ -18,6 +19,8 @@ use quorate_proto::config::v1::{GetStatusResponse, get_status_response::State};
 use super::{check::digest_of, evaluate::SYNC_MAX};
 use crate::error::{Error, Result};
 
+/// A slower test read prompts a test write. It is a single sample, so a busy disk needs a wide margin.
+const READ_MAX: Duration = Duration::from_secs(1);
 /// Samples of the disk latency.
 const TRIES: usize = 5;
 /// Payload of each sample: one file system block.
@@ -36,13 +39,16 @@ pub(super) async fn is_responsive(place: &Path, in_flight: Arc<tokio::sync::Mute
     let read = async {
         let guard = in_flight.lock_owned().await;
         let read = move || -> io::Result<usize> {
-            let (_guard, mut file) = (guard, File::open(path)?);
-            posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
-            file.read(&mut [0; 1])
+            // The file must stay in the cache, or a hung disk would block the daemons that read it.
+            let (_guard, flags) = (guard, OFlag::O_DIRECT | OFlag::O_NOATIME);
+            let mut file = File::options().read(true).custom_flags(flags.bits()).open(path)?;
+            let mut buffer = [0_u8; 2 * BLOCK.len()];
+            let aligned = buffer.as_ptr().align_offset(BLOCK.len());
+            file.read(&mut buffer[aligned..aligned + BLOCK.len()])
         };
         tokio::task::spawn_blocking(read).await
     };
-    matches!(tokio::time::timeout(SYNC_MAX, read).await, Ok(Ok(Ok(_))))
+    matches!(tokio::time::timeout(READ_MAX, read).await, Ok(Ok(Ok(_))))
 }
 
 pub(super) fn free_bytes(place: &Path) -> Result<u64> {

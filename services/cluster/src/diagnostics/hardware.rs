@@ -27,6 +27,8 @@ use super::{
 use crate::{LocalNode, error::Result};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
+/// The most VMs that a warning about KVM names.
+const NAMED_MAX: usize = 10;
 
 /// Changes with [`has_kvm`], which reads all of `/proc/cpuinfo`. clusterd's private `/dev` never has the device.
 pub(super) fn is_kvm_loaded() -> bool {
@@ -88,6 +90,9 @@ impl Needs {
 }
 
 fn warning(id: Reason, advice: Advice, node: &str, vms: &BTreeSet<Vmid>) -> Finding {
-    let vmids: Vec<String> = vms.iter().map(ToString::to_string).collect();
+    // KVM is repaired once for all VMs, but an EFI disk for each.
+    let limit = if id == Reason::KvmMissing { NAMED_MAX } else { vms.len() };
+    let mut vmids: Vec<String> = vms.iter().take(limit).map(ToString::to_string).collect();
+    vmids.extend((vms.len() > limit).then(|| format!("and {} more", vms.len() - limit)));
     findings::warning(id, node, "", format!("VM {}: {advice}", vmids.join(", ")), advice.remedy)
 }
