@@ -23,16 +23,6 @@ const FINDING_SOURCES: [&str; 8] = [
 /// The reasons in those sources that are only errors of requests.
 const NOT_FINDINGS: [Reason; 4] =
     [Reason::MutesFull, Reason::MuteUnknown, Reason::NotFound, Reason::OperatorOnly];
-/// The findings that no row can cause, each with the file that tests it instead.
-const WITHOUT_ROW: [(Reason, &str); 4] = [
-    // These need an ACME server.
-    (Reason::AcmeNotOrdered, "integration/nodes/cluster/tests/acme/mod.rs"),
-    (Reason::AcmeRenewalFailed, "integration/nodes/cluster/tests/acme/mod.rs"),
-    // It needs a kernel with thin pools.
-    (Reason::ThinMetadataNearlyFull, "integration/nodes/kernel/tests/findings.rs"),
-    // Only a bug makes synchronized replicas differ.
-    (Reason::TreeDiffers, "services/cluster/src/diagnostics/evaluate.rs"),
-];
 
 const HEAD: &str = "# Error reasons
 
@@ -141,8 +131,6 @@ fn every_finding_has_a_test_in_which_it_appears_and_clears() {
             let rows = file.text.lines().filter(|line| line.contains(" id: ") || line.contains(" clears("));
             tested.extend(rows.flat_map(literals));
         }
-        let expected = WITHOUT_ROW.iter().filter(|(_, path)| file.path == *path).map(|(id, _)| *id);
-        tested.extend(expected.filter(|id| file.text.contains(id.as_str().trim_start_matches("ACME_"))));
     }
     untested.retain(|id| !tested.contains(id));
     assert!(untested.is_empty(), "add a row (cluster_tests::findings::Row) for: {untested:?}");

@@ -1,6 +1,8 @@
 //! The findings of guests, storages, backups, HA and the firewall: each appears after its fault, and clears with its printed remedy.
 
+mod bridges;
 mod cluster;
+mod distant;
 mod guests;
 mod host;
 

@@ -11,7 +11,15 @@ use std::{
     process::Command,
 };
 
-use cluster_tests::{Lab, PATIENCE, cli, floating, networks, wait};
+use cluster_tests::{
+    Lab, PATIENCE, cli,
+    findings::{
+        Row,
+        Step::{Manual, Printed},
+        run_each,
+    },
+    floating, networks, wait,
+};
 use playground::{
     Mode, Node, Setup,
     shell::{self, Said},
@@ -90,18 +98,54 @@ fn install_hook(node: &Node, mode: u32) {
     fs::set_permissions(directory, Permissions::from_mode(0o755)).unwrap();
 }
 
-#[tokio::test]
-async fn certificates_are_ordered_renewed_and_revoked_and_an_upload_is_never_replaced() {
+/// Node 1 has an account with short-lived certificates, and the plugin `dns`.
+const ROWS: &[Row<'_>] = &[
+    Row {
+        id: "ACME_NOT_ORDERED",
+        reason: "does not renew it",
+        node: 1,
+        fault: "pvenode config set --acmedomain0 dns.lab.test,plugin=dns",
+        remedy: &[Printed("cert order")],
+    },
+    Row {
+        id: "ACME_RENEWAL_FAILED",
+        reason: "hook",
+        node: 1,
+        fault: "touch var/lib/quorate/clusterd/acme/fail",
+        remedy: &[Manual("remove the cause, then wait", "rm var/lib/quorate/clusterd/acme/fail")],
+    },
+];
+
+async fn start(nodes: u8) -> Option<(Lab, Pebble)> {
     if Command::new("pebble").arg("-h").output().is_err() {
-        return test_support::skip::not_tested("pebble is needed: scripts/install-deps system");
+        test_support::skip::not_tested("pebble is needed: scripts/install-deps system");
+        return None;
     }
     if !networks::possible() {
-        return;
+        return None;
     }
     let environment = [("SSL_CERT_FILE".to_owned(), format!("{{root}}/{TRUST}"))].into();
     let subnets = vec!["192.168.30".to_owned()];
-    let lab = Lab::up(Setup { nodes: 2, mode: Mode::Netns, subnets, environment, ..Setup::default() }).await;
+    let lab = Lab::up(Setup { nodes, mode: Mode::Netns, subnets, environment, ..Setup::default() }).await;
     let (pebble, ()) = tokio::join!(Pebble::start(lab.playground()), lab.form());
+    Some((lab, pebble))
+}
+
+#[tokio::test]
+#[ignore = "waits for periodic examinations"]
+async fn long_a_missing_order_and_a_failed_renewal_are_reported_until_they_are_repaired() {
+    let Some((lab, pebble)) = start(1).await else { return };
+    let (node, directory) = (lab.node(1), pebble.directory(SHORT));
+    let options = format!("--directory {directory} --accept-tos --eab-kid lab --eab-hmac-key {EAB_KEY}");
+    done(node, &format!("pvenode acme account register default a@lab.test {options}")).await;
+    install_hook(node, 0o755);
+    add_plugin(node, &pebble).await;
+    run_each(&lab, ROWS).await;
+}
+
+#[tokio::test]
+async fn certificates_are_ordered_renewed_and_revoked_and_an_upload_is_never_replaced() {
+    let Some((lab, pebble)) = start(2).await else { return };
     let (node, address) = (lab.node(1), floating::host(lab.playground(), 100)[0]);
     done(node, &format!("pvecm floating-address set {address}/24 --dns-name {}", floating::NAME)).await;
     imported_files_get_a_remedy(node, &pebble).await;
@@ -130,6 +174,10 @@ async fn imported_files_get_a_remedy(node: &Node, pebble: &Pebble) {
     done(node, "pvesh delete /cluster/acme/plugins/old").await;
 
     fails(node, "pvenode acme plugin add dns dns --api ../lab", "the name of a hook").await;
+    add_plugin(node, pebble).await;
+}
+
+async fn add_plugin(node: &Node, pebble: &Pebble) {
     let data = pebble.file("data");
     fs::write(&data, format!("{SECRET} {}\n", pebble.address)).unwrap();
     done(

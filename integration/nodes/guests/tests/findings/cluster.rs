@@ -237,9 +237,7 @@ const OUTAGES: &[Row<'_>] = &[
     },
 ];
 
-/// By default, the path MTU is measured only every 30 s.
-const SECOND_NETWORK: &str = r"pvecm link add hp1=10.10.10.1 hp2=10.10.10.2 hp3=10.10.10.3
-    pvecm cfg get corosync.conf | sed 's/^totem {/&\n  knet_pmtud_interval: 2/; s/config_version: .*/config_version: 50/' | pvecm cfg put corosync.conf
+const SECOND_NETWORK: &str = "pvecm link add hp1=10.10.10.1 hp2=10.10.10.2 hp3=10.10.10.3
     pvecm floating-address set 10.10.10.100/24";
 
 /// Faults of the second network, which has link 1 and the floating address.
