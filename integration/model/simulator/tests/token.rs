@@ -45,6 +45,8 @@ fn recovery_begins_with_an_aru_and_a_token_number_of_its_own() {
     scenario.links(lossy(60));
     let messages: Vec<_> = (0..40).map(|count| scenario.send(1 + count % 3, 1300)).collect();
     scenario.pass(Duration::from_millis(3));
+    let before: Vec<_> = messages.iter().map(|message| scenario.delivered(*message)).collect();
+    assert!(before.iter().any(|nodes| (1..3).contains(&nodes.len())), "nothing to recover: {before:?}");
     // when
     scenario.crash(4);
     scenario.links(Quality::PERFECT);
@@ -53,8 +55,9 @@ fn recovery_begins_with_an_aru_and_a_token_number_of_its_own() {
     // then
     let first = tokens(&scenario, scenario.now().ring(1).unwrap())[0];
     assert_eq!((first.seq, first.aru, first.token_seq), (1000, 999, 1000));
-    for message in messages {
-        assert_eq!(scenario.delivered(message), [1, 2, 3]);
+    for (message, before) in messages.into_iter().zip(before) {
+        let expected: &[u32] = if before.contains(&4) { &[1, 2, 3, 4] } else { &[1, 2, 3] };
+        assert_eq!(scenario.delivered(message), expected);
     }
     scenario.ends_well();
 }
