@@ -195,6 +195,13 @@ impl Client {
         Self { began: Arc::default(), ..self.clone() }
     }
 
+    /// The same client with another default for `--timeout`.
+    #[must_use]
+    pub fn with_default_timeout(&self, timeout: Duration) -> Self {
+        let global = Global { timeout: Some(self.timeout_or(timeout)), ..self.global.clone() };
+        Self { global, ..self.clone() }
+    }
+
     /// `--timeout`, or another time than usual if it is not given.
     #[must_use]
     pub fn timeout_or(&self, timeout: Duration) -> Duration {

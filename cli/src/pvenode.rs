@@ -1,9 +1,10 @@
-//! `pvenode`: a node's tasks and options, and bulk actions on its guests.
+//! `pvenode`: a node's tasks, options and network, and bulk actions on its guests.
 
 mod acme;
 mod bulk;
 mod cert;
 mod config;
+mod network;
 mod task;
 
 use std::{ffi::OsString, process::ExitCode};
@@ -24,7 +25,7 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     program::main::<Cli>(arguments)
 }
 
-/// Manage a node: its tasks, its options, and all of its guests at once.
+/// Manage a node: its tasks, its options, its network, and all of its guests at once.
 ///
 /// Every long operation is a task with an ID, its UPID. Commands that take a UPID work on any node of the cluster.
 #[derive(Debug, Parser)]
@@ -39,6 +40,8 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
 Examples:
   pvenode stopall --timeout 60
   pvenode config set --startall-onboot-delay 30
+  pvenode network convert eno1
+  pvenode network create vmbr1 --type bridge --bridge-ports eno2 --all-nodes
   pvenode task list --errors --vmid 100
   pvenode task list --source active --all-nodes
   pvenode task log --follow UPID:hp1:00000ABC:000412F0:6553F100:vzdump:100:root@pam:
@@ -60,6 +63,9 @@ enum Command {
     /// Show and change the node's options.
     #[command(subcommand)]
     Config(config::Action),
+    /// Show and change bridges, bonds, VLANs and addresses.
+    #[command(subcommand)]
+    Network(Box<network::Action>),
     /// Show the certificates, and install or delete a custom one.
     #[command(subcommand)]
     Cert(cert::Action),
@@ -78,6 +84,7 @@ impl Program for Cli {
     fn may_change(&self) -> bool {
         match &self.command {
             Command::Acme(action) => action.may_change(),
+            Command::Network(action) => action.may_change(),
             Command::Task(action) => matches!(action, task::Action::Stop { .. }),
             Command::Config(action) => matches!(action, config::Action::Set(_)),
             Command::Cert(action) => !matches!(action, cert::Action::Info),
@@ -91,6 +98,7 @@ impl Program for Cli {
             Command::Config(action) => action.run(client, out).await?,
             Command::Cert(action) => action.run(client, out).await?,
             Command::Acme(action) => action.run(client, out).await?,
+            Command::Network(action) => action.run(client, out).await?,
             Command::Startall(args) => args.run(client, out).await?,
             Command::Stopall(args) => args.run(client, out).await?,
         }
