@@ -9,7 +9,7 @@ import time
 
 from emulated import Emulated
 from hosts import SUBNET
-from tutorial import Reader, Tutorial
+from tutorial import NETWORK_BY_HAND, Reader, Tutorial
 
 # Loading its AppArmor profiles is the slowest step of the boot.
 WITHOUT_LXC = "systemd.mask=lxc.service"
@@ -24,6 +24,7 @@ pvecm cfg put corosync.conf /root/corosync.conf
 grep 'token: 5000' /etc/corosync/corosync.conf"""
 UNIT_TIMERS = "[Service]\nWatchdogSec=60s\nTimeoutStartSec=5min\n"
 SUBSTITUTIONS = {
+    **NETWORK_BY_HAND,
     "pvecm create lab": CREATE,
     # A listing does not wait for the first probe of a slow storage.
     "pvesm status": "timeout 120 sh -c 'until pvesm status | grep \"^nas .* active\"; do sleep 2; done'",

@@ -3,7 +3,7 @@
 import counter
 from emulated import Emulated
 from hosts import Lab
-from tutorial import Reader
+from tutorial import NETWORK_BY_HAND, Reader
 from wait import until
 
 SLICE = "/sys/fs/cgroup/guests.slice"
@@ -23,7 +23,7 @@ class OneHost(Lab):
         cls.sh = cls.host.sh
         cls.boot(cls.host)
         cls.sh("echo root:1000000:65536 | tee /etc/subuid >/etc/subgid")
-        reader = Reader([cls.host], {})
+        reader = Reader([cls.host], NETWORK_BY_HAND)
         reader.follow("Install the package")
         reader.follow("Configure the network")
         cls.sh("pvecm create lab --timeout 2m")

@@ -34,6 +34,33 @@ def sections() -> dict[str, list[tuple[list[str], str]]]:
     return result
 
 
+# For emulated hosts, which keep ifupdown and could miss a trial's deadline.
+NETWORK_BY_HAND = {
+    sections()["Configure the network"][0][1]: """N=$(hostname -s | tr -dc 0-9)
+systemctl stop networking
+cat >/etc/network/interfaces <<EOF
+auto lo vmbr0 eth1 eth2
+iface lo inet loopback
+
+iface vmbr0 inet static
+    address 192.0.2.1$N/24
+    gateway 192.0.2.1
+    bridge_ports eth0
+    bridge_fd 0
+
+iface eth1 inet static
+    address 10.1.1.1$N/24
+
+iface eth2 inet static
+    address 10.1.2.1$N/24
+EOF
+systemctl start networking
+echo "address = '10.1.1.1$N'" >/etc/quorate/node.toml
+systemctl start quorate.target
+"""
+}
+
+
 class Reader:
     """Types the page's commands, and skips those for hosts that it does not have."""
 
