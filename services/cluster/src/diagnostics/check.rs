@@ -20,8 +20,10 @@ pub(super) const CLUSTER: Duration = Duration::from_secs(8);
 const RECHECK_MIN: Duration = Duration::from_secs(4);
 const RECHECK_MAX: Duration = Duration::from_secs(300);
 
-/// Changed inputs repeat a check only after this multiple of its last duration, which limits it to 5% of the time.
+/// Each run of a scan adds this multiple of its duration to its cooldown, which limits it to 5% of the time.
 const COOLDOWN_FACTOR: u32 = 20;
+/// A cooldown up to this long delays nothing, so that one slow scan does not hide the next change.
+const BURST: Duration = Duration::from_secs(60);
 
 /// How much an examination may cost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,7 +59,7 @@ struct Kept<T> {
     value: T,
     inputs: u64,
     time: Instant,
-    /// Changed inputs are ignored for this long.
+    /// Changed inputs are ignored for this long, less [`BURST`].
     cooldown: Duration,
     /// Replaces the lifetime if the value is bad.
     recheck: Option<Duration>,
@@ -94,18 +96,21 @@ impl<T: Clone> Memo<T> {
                 }
                 kept.recheck.map_or(RECHECK_MIN, |last| (last * 2).min(RECHECK_MAX).min(self.lifetime))
             }
-            Some(kept) if depth == Depth::Periodic && kept.time.elapsed() < kept.cooldown => {
+            Some(kept) if depth == Depth::Periodic && kept.time.elapsed() + BURST < kept.cooldown => {
                 return Ok(kept.value.clone());
             }
             _ => RECHECK_MIN,
         };
         let started = Instant::now();
         let result = check.await;
-        *self.last.lock() = result.as_ref().ok().map(|value| Kept {
+        let mut last = self.last.lock();
+        let left =
+            last.as_ref().map_or(Duration::ZERO, |kept| kept.cooldown.saturating_sub(kept.time.elapsed()));
+        *last = result.as_ref().ok().map(|value| Kept {
             value: value.clone(),
             inputs,
             time: Instant::now(),
-            cooldown: started.elapsed() * self.cooldown_factor,
+            cooldown: left.min(BURST) + started.elapsed() * self.cooldown_factor,
             recheck: (self.is_bad)(value).then_some(recheck),
         });
         result
@@ -140,11 +145,13 @@ mod tests {
     #[tokio::test]
     async fn a_change_repeats_a_slow_scan_only_after_its_cooldown() {
         let memo = Memo::new(Duration::MAX, |_: &i32| false).rate_limited();
-        let slow = async {
+        let slow = |value| async move {
             tokio::time::sleep(Duration::from_millis(200)).await;
-            Ok(1)
+            Ok(value)
         };
-        memo.get(Depth::Periodic, 0, slow).await.unwrap();
+        memo.get(Depth::Periodic, 9, slow(0)).await.unwrap();
+        memo.last.lock().iter_mut().for_each(|kept| kept.cooldown = BURST);
+        assert_eq!(memo.get(Depth::Periodic, 0, slow(1)).await.unwrap(), 1);
         assert_eq!(memo.get(Depth::Periodic, 1, async { Ok(2) }).await.unwrap(), 1);
         memo.last.lock().iter_mut().for_each(|kept| kept.time -= kept.cooldown);
         assert_eq!(memo.get(Depth::Periodic, 1, async { Ok(3) }).await.unwrap(), 3);
