@@ -15,7 +15,7 @@ use ha_core::{
     shutdown::{self, EVACUATION_TIMEOUT, Evacuation, NOTICE_TIMEOUT},
     status::Mode,
 };
-use quorate_daemon::{HostPower, Root, ServiceManager, host_power};
+use quorate_daemon::{HostPower, Root, ServiceManager, host_power, lease_extension};
 use quorate_formats::{
     datacenter::{DatacenterConfig, ShutdownPolicy},
     paths,
@@ -32,11 +32,11 @@ const STOP_MARGIN: Duration = Duration::from_secs(40);
 /// The bounds of [`configs_timeout`].
 const CONFIGS_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 const CONFIGS_TIMEOUT_MAX: Duration = Duration::from_secs(30);
-/// Interval for polling guestd's hold.
+/// Interval for polling guestd's hold and the requests for a longer lease.
 const HOLD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What the policy requires of the agent before its final mode.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Intent {
     /// A cluster shutdown is in progress: the agent executes no commands, and the manager leaves its guests alone.
     pub(crate) is_held: bool,
@@ -59,11 +59,14 @@ pub(crate) struct Shutdown {
 }
 
 impl Shutdown {
-    /// Follows the hold of a cluster shutdown until `stop`, and then returns the result of [`Self::prepare`].
+    /// Follows the hold of a cluster shutdown and the requests for a longer lease until `stop`, and then returns the result of
+    /// [`Self::prepare`].
     pub(crate) async fn run(self, stop: CancellationToken) -> (Mode, Duration) {
         while !stop.is_cancelled() {
             let is_held = host_power::is_held(&self.root);
-            self.intent.send_if_modified(|intent| std::mem::replace(&mut intent.is_held, is_held) != is_held);
+            let lease_min = lease_extension::requested(&self.root);
+            let new = Intent { is_held, leaving: false, lease_min };
+            self.intent.send_if_modified(|intent| std::mem::replace(intent, new) != new);
             stop.run_until_cancelled(tokio::time::sleep(HOLD_INTERVAL)).await;
         }
         self.prepare().await

@@ -55,6 +55,7 @@ Admin Auditor SysAdmin:
     gateway.Finding ReportFindings
     cluster.Procedure ListProcedures GetProcedure WatchProcedure
     cluster.Link ListLinks
+    cluster.Network GetHostNetwork
     cluster.NodeOptions GetNodeOptions
     cluster.Certificate ListCertificates
     cluster.Acme ListAcmeAccounts ListAcmePlugins
@@ -137,6 +138,7 @@ Admin PoolAdmin:
     access.Realm CreateRealm UpdateRealm DeleteRealm
     access.Permission CreateRole UpdateRole DeleteRole UpdateAcl
     cluster.Procedure CancelProcedure
+    cluster.Network EditNetwork RevertNetwork ApplyNetwork ApplyClusterNetwork ConfirmNetwork
     cluster.NodeOptions SetNodeOptions
     cluster.Notification CreateNotificationEntry UpdateNotificationEntry
     cluster.Certificate SetCustomCertificate DeleteCustomCertificate SetFloatingCertificate DeleteFloatingCertificate
@@ -164,6 +166,7 @@ nobody:
     cluster.Qdevice CreateQdeviceCsr SetUpQdevice RemoveQdevice
     cluster.SshKey UpdateSshKeys
     cluster.FloatingAddress CheckFloatingAddress
+    cluster.Network ExtendLease
     guest.Hold HoldGuests ShutDownHeldGuests ReleaseGuests
     cluster.Update GetUpdateReadiness
     cluster.Restore PlanRestore ApplyRestore ActivateImport

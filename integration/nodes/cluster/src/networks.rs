@@ -51,3 +51,22 @@ pub async fn ring_id(node: &Node) -> String {
     let answer = MembershipServiceClient::new(node.gateway()).get_status(GetStatusRequest {}).await;
     format!("{:?}", answer.expect("membershipd answers").into_inner().ring)
 }
+
+/// Gives a node in a namespace Debian's ifupdown2, and the file that Debian's installer would have written for `eth0`, with `more`
+/// appended. Returns false, and says so, if the package is not available.
+#[must_use]
+pub fn install_ifupdown2(node: &Node, more: &str) -> bool {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../support/ifupdown2/install");
+    let output = Command::new(script).arg(node.root().as_path()).output().expect("the script runs");
+    if output.status.code() == Some(77) {
+        test_support::skip::not_tested(String::from_utf8_lossy(&output.stderr).trim());
+        return false;
+    }
+    assert!(output.status.success(), "{output:?}");
+    let text = format!(
+        "auto lo\niface lo inet loopback\n\nallow-hotplug eth0\niface eth0 inet static\n\taddress {}/24\n{more}",
+        node.address()
+    );
+    std::fs::write(node.root().as_path().join("etc/network/interfaces"), text).expect("it is writable");
+    true
+}

@@ -8,7 +8,7 @@ use serde_json::Value;
 /// Each file `procedure-NAME-v1.json`, with the state and reason code that it must end with. An interrupted procedure is
 /// decoded, with its input, before clusterd finds that it belongs to another cluster; one that cannot be decoded ends with
 /// `JOURNAL_FAILED`.
-const JOURNALS: [(&str, &str, Option<&str>); 10] = [
+const JOURNALS: [(&str, &str, Option<&str>); 12] = [
     ("link-change", "failed", Some("PROCEDURE_CANCELLED")),
     ("node-rename", "failed", Some("PROCEDURE_CANCELLED")),
     ("address-change", "failed", Some("PROCEDURE_CANCELLED")),
@@ -16,6 +16,8 @@ const JOURNALS: [(&str, &str, Option<&str>); 10] = [
     ("qdevice-remove", "failed", Some("PROCEDURE_CANCELLED")),
     ("ssh-keys", "failed", Some("PROCEDURE_CANCELLED")),
     ("restore", "failed", Some("PROCEDURE_CANCELLED")),
+    ("network-apply", "failed", Some("NETWORK_ROLLED_BACK")),
+    ("network-rollout", "failed", Some("PROCEDURE_CANCELLED")),
     ("evacuation", "failed", Some("GUESTS_LEFT")),
     ("succeeded", "succeeded", None),
     ("failed", "failed", Some("GUESTS_LEFT")),

@@ -2,7 +2,7 @@
 
 use std::{
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -14,7 +14,7 @@ use quorate_proto::cluster::v1::procedure_event::Level;
 use quorate_types::Reason;
 use serde::Serialize;
 use tokio::sync::{Mutex, watch};
-use tonic::Code;
+use tonic::{Code, metadata::MetadataMap};
 
 use super::journal::{self, End, Event, Journal, Outcome, Record};
 use crate::error::{Error, Result};
@@ -52,6 +52,8 @@ struct Shared {
     claimed: AtomicBool,
     /// Whether the first journal write is still pending.
     starting: AtomicBool,
+    /// The response metadata that names its task.
+    task: OnceLock<MetadataMap>,
 }
 
 impl Context {
@@ -65,6 +67,7 @@ impl Context {
             writing: Mutex::new(()),
             claimed: AtomicBool::new(false),
             starting: AtomicBool::new(false),
+            task: OnceLock::new(),
         }))
     }
 
@@ -181,6 +184,10 @@ impl Context {
 
     pub(super) fn record(&self) -> watch::Ref<'_, Record> {
         self.0.record.borrow()
+    }
+
+    pub(super) fn task(&self) -> &OnceLock<MetadataMap> {
+        &self.0.task
     }
 
     pub(super) fn subscribe(&self) -> watch::Receiver<Record> {

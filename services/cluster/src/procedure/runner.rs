@@ -15,7 +15,7 @@ use quorate_state::Newer;
 use quorate_task::Recorder;
 use quorate_types::Reason;
 use tokio_util::sync::CancellationToken;
-use tonic::Code;
+use tonic::{Code, metadata::MetadataMap};
 use tracing::Instrument as _;
 
 use super::{
@@ -203,6 +203,16 @@ impl Runner {
             Some((context.id().to_owned(), serde_json::from_value(state).ok()?))
         };
         self.running_of_kind(P::KIND).into_iter().filter_map(saved).collect()
+    }
+
+    /// The response metadata that names the task of a procedure that was just started.
+    #[must_use]
+    pub fn task_metadata(&self, id: &str) -> MetadataMap {
+        self.find(id).ok().and_then(|context| context.task().get().cloned()).unwrap_or_default()
+    }
+
+    pub(crate) fn recorder(&self) -> Option<&Recorder> {
+        self.0.recorder.get()
     }
 
     /// Whether cancellation of a procedure has been requested.

@@ -1,7 +1,7 @@
 //! Each procedure is also a task: its events become the log, and cancelling the task cancels it.
 
 use quorate_task::{Origin, Recorder, Spec, Task};
-use tonic::Status;
+use tonic::{Status, metadata::MetadataMap};
 
 use super::{Context, Level, Runner, journal::Outcome};
 use crate::error::Error;
@@ -18,6 +18,9 @@ pub(super) async fn begin(runner: &Runner, recorder: &Recorder, context: &Contex
         }
     };
     let task = recorder.begin(spec, &Origin::user(context.user(), None)).await;
+    let mut metadata = MetadataMap::new();
+    task.identify(&mut metadata);
+    let _ = context.task().set(metadata);
     tokio::spawn(mirror(runner.clone(), context.clone(), task, 0));
 }
 

@@ -156,28 +156,19 @@ impl Jobs {
     }
 
     async fn spawn(&self, id: &str, kind: Kind) -> io::Result<()> {
-        // The kernel marks the path of a program that a package has replaced.
-        let program = env::current_exe()?;
-        let program =
-            program.to_str().and_then(|path| path.strip_suffix(" (deleted)")).map_or(&*program, Path::new);
-        let mut command =
-            tokio::process::Command::new(if self.has_systemd { Path::new("systemd-run") } else { program });
-        if self.has_systemd {
-            command.args([
-                "--quiet",
-                "--collect",
-                &format!("--description=Quorate: {} command", kind.word()),
-            ]);
-            if kind == Kind::Update {
-                // A package upgrade that fails halfway leaves clusterd stopped, and nothing would report the failure.
-                command
-                    .arg("--property=ExecStopPost=-/bin/systemctl start --no-block quorate-clusterd.service");
-            }
-            command.arg(format!("--unit=quorate-update-{id}")).arg("--").arg(program);
+        let mut unit = vec![
+            format!("--unit=quorate-update-{id}"),
+            format!("--description=Quorate: {} command", kind.word()),
+        ];
+        if kind == Kind::Update {
+            // A package upgrade that fails halfway leaves clusterd stopped, and nothing would report the failure.
+            unit.push(
+                "--property=ExecStopPost=-/bin/systemctl start --no-block quorate-clusterd.service"
+                    .to_owned(),
+            );
         }
+        let mut command = detached(self.has_systemd, &unit)?;
         command.args([FLAG, kind.word(), id]).arg(std::path::absolute(self.root.as_path())?);
-        command.env_remove(SUPERVISED).env_remove("NOTIFY_SOCKET");
-        command.stdin(Stdio::null()).stdout(Stdio::null()).process_group(0);
         let mut child = command.spawn()?;
         loop {
             let status = child.try_wait()?;
@@ -214,6 +205,22 @@ impl Jobs {
             serde_json::to_vec(&Format::V1.marked(&Outcome { failure }))?,
         )
     }
+}
+
+/// Runs clusterd's program in a process that outlives the daemon. `unit` has the options for `systemd-run`.
+pub(crate) fn detached(has_systemd: bool, unit: &[String]) -> io::Result<tokio::process::Command> {
+    // The kernel marks the path of a program that a package has replaced.
+    let program = env::current_exe()?;
+    let program =
+        program.to_str().and_then(|path| path.strip_suffix(" (deleted)")).map_or(&*program, Path::new);
+    let mut command =
+        tokio::process::Command::new(if has_systemd { Path::new("systemd-run") } else { program });
+    if has_systemd {
+        command.args(["--quiet", "--collect"]).args(unit).arg("--").arg(program);
+    }
+    command.env_remove(SUPERVISED).env_remove("NOTIFY_SOCKET");
+    command.stdin(Stdio::null()).stdout(Stdio::null()).process_group(0);
+    Ok(command)
 }
 
 /// Describes an error in node.toml without its values, which only root may read.

@@ -1,0 +1,252 @@
+//! Network trials with the real ifupdown2: a mistake undoes itself whatever fails meanwhile, and no guest notices.
+
+use std::{
+    fs,
+    os::unix::fs::symlink,
+    time::{Duration, Instant},
+};
+
+use cluster_tests::{Lab, cli, findings::sh, networks, wait};
+use guest_tests::{counted, create, done, ha, has_qemu, pid, run, run_ok, status_is};
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+use playground::Node;
+
+const GATEWAY: &str = "192.168.30.254";
+/// Moves the uplink to another network.
+const CUT_OFF: &str = "set vmbr0 --bridge-ports eth2";
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// Nodes without a cluster, behind a gateway, whose network ifupdown2 has not set up itself.
+async fn hosts(count: u8) -> Option<Lab> {
+    networks::possible().then_some(())?;
+    let lab = Lab::nodes_apart(count).await;
+    lab.playground().add_client(&format!("{GATEWAY}/24")).expect("a namespace");
+    for node in lab.all() {
+        networks::install_ifupdown2(node, &format!("\tgateway {GATEWAY}\n")).then_some(())?;
+        sh(node, &format!("ip address flush eth2; ip link set eth2 down; ip route add default via {GATEWAY}; echo 0 >/proc/sys/net/ipv4/ip_forward")).await;
+    }
+    Some(lab)
+}
+
+fn words(line: &str) -> Vec<&str> {
+    ["network"].into_iter().chain(line.split(' ')).collect()
+}
+
+async fn network(node: &Node, line: &str) -> String {
+    run_ok(node, "pvenode", &words(line)).await
+}
+
+async fn fails(node: &Node, line: &str, parts: &[&str]) {
+    let said = run(node, "pvenode", &words(line)).await;
+    assert!(!said.ok && parts.iter().all(|part| said.err.contains(part)), "{line}: {said:?}");
+}
+
+/// The file, and the kernel's links, ports, addresses and routes.
+async fn state(node: &Node) -> String {
+    let script = r"cat $QUORATE_ROOT/etc/network/interfaces; ls /sys/class/net; bridge link | grep -o '^[^<]*\|master [^ ]*'
+        ip -4 -o address | cut -d/ -f1; ip route | cut -d' ' -f1-5";
+    run_ok(node, "sh", &["-c", script]).await
+}
+
+async fn until(node: &Node, condition: &str) {
+    sh(node, &format!("for _ in $(seq 300); do {condition} && exit; sleep 0.2; done; cat apply.log; false"))
+        .await;
+}
+
+async fn activated(node: &Node) {
+    until(node, "test -e run/quorate/network-trial/*/active").await;
+}
+
+/// Starts a trial that waits for confirmation, without following it.
+async fn begin(node: &Node) {
+    sh(node, "rm -f apply.log; pvenode network apply >apply.log 2>&1 &").await;
+}
+
+async fn logged(node: &Node, text: &str) -> String {
+    wait::until(text, async || {
+        let log = fs::read_to_string(node.root().as_path().join("apply.log")).unwrap_or_default();
+        if log.contains(text) { Ok(log) } else { Err(log) }
+    })
+    .await
+}
+
+async fn ended(node: &Node, cause: &str) {
+    let log = logged(node, "error[NETWORK_ROLLED_BACK]").await;
+    assert!(log.contains(cause), "{log}");
+}
+
+fn signal(node: &Node, daemon: &str, signal: Signal) {
+    kill(Pid::from_raw(node.pid(daemon).expect("it runs")), signal).expect("it is ours");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_nic_becomes_a_bridge_once_confirmed_and_a_mistake_is_undone_with_the_guest_ports_in_place() {
+    let Some(lab) = hosts(1).await else { return };
+    let node = lab.node(1);
+    sh(node, "pvenode network convert >apply.log 2>&1 &").await;
+    logged(node, "network confirm").await;
+    network(node, "confirm").await;
+    sh(node, "grep -q 'iface vmbr0' etc/network/interfaces; ip route | grep -q 'default.*vmbr0'
+        cmp /sys/class/net/vmbr0/address /sys/class/net/eth0/address; grep -qx 0 /proc/sys/net/ipv4/conf/vmbr0/forwarding
+        sed -i /condone/d etc/network/interfaces
+        ip tuntap add tap100i0 mode tap; ip link set tap100i0 master vmbr0").await;
+    let before = state(node).await;
+
+    network(node, "set vmbr0 --cidr 192.168.30.99/24").await;
+    fails(
+        node,
+        "apply --yes",
+        &["NETWORK_CONFIG_INVALID", "/etc/network/interfaces", &node.address().to_string()],
+    )
+    .await;
+    network(node, "revert").await;
+
+    network(node, CUT_OFF).await;
+    begin(node).await;
+    activated(node).await;
+    sh(node, "test \"$(ls /sys/class/net/vmbr0/brif | xargs)\" = 'eth2 tap100i0'; ! grep eth2 etc/network/interfaces").await;
+    fails(node, "revert", &["PROCEDURE_RUNNING"]).await;
+    fails(node, "confirm", &["NETWORK_TRIAL_UNKNOWN"]).await;
+    sh(node, "ip neighbour add 192.168.30.77 dev vmbr0 lladdr 02:00:00:00:00:01 nud reachable").await;
+    node.kill(Some("clusterd")).await.unwrap();
+    ended(node, "clusterd restarted").await;
+    assert_eq!(state(node).await, before);
+    sh(node, "test -z \"$(ip link show tap100i0 up; ip neighbour show 192.168.30.77)\"; pvenode network diff | grep -q eth2").await;
+
+    sh(node, "mkdir -p run/systemd/units run/systemd/netif/links; touch run/systemd/units/invocation:systemd-networkd.service
+        echo NETWORK_FILE=/etc/systemd/network/a.network >run/systemd/netif/links/$(cat /sys/class/net/eth0/ifindex)").await;
+    fails(node, "apply --yes", &["NETWORK_READ_ONLY", "systemd-networkd configures 'eth0'"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for the end of three trials"]
+async fn long_a_trial_is_undone_without_clusterd_with_a_hanging_ifreload_and_by_a_reboot() {
+    let Some(lab) = hosts(1).await else { return };
+    let node = lab.node(1);
+    let before = state(node).await;
+    let is_restored = async || {
+        tokio::time::sleep(Duration::from_millis(250)).await;
+        let now = state(node).await;
+        if now == before { Ok(()) } else { Err(now) }
+    };
+    network(node, "set eth0 --gateway 192.168.30.253").await;
+    fails(node, "apply --yes", &["NETWORK_ROLLED_BACK", "does not reach the IPv4 gateway"]).await;
+    is_restored().await.unwrap();
+
+    // The supervisor would replace a stopped clusterd.
+    begin(node).await;
+    activated(node).await;
+    ["quorate-node", "clusterd"].into_iter().for_each(|daemon| signal(node, daemon, Signal::SIGSTOP));
+    is_restored().await.unwrap_err();
+    wait::within("the rollback", MINUTE, is_restored).await;
+    ["clusterd", "quorate-node"].into_iter().for_each(|daemon| signal(node, daemon, Signal::SIGCONT));
+    ended(node, "clusterd did not").await;
+
+    // From the moment that the NIC is in the bridge, every reload hangs, also those of the rollback.
+    sh(node, r#"printf 'auto vmbr0\niface vmbr0\n bridge-ports eth0\n post-up touch /run/hang\nauto eth2\niface eth2\n' >bridge
+        sed 's/eth0/vmbr0/; /^allow/d' etc/network/interfaces | cat - bridge >etc/network/interfaces.new
+        printf '#!/bin/sh\n[ ! -e /run/hang ] || exec sleep 300\n' >hang; install hang etc/network/if-pre-up.d/"#).await;
+    begin(node).await;
+    until(node, "test -e run/hang").await;
+    wait::within("the rollback", MINUTE, is_restored).await;
+    sh(node, "rm run/hang etc/network/if-pre-up.d/hang").await;
+    ended(node, "ifreload did not finish").await;
+    is_restored().await.unwrap();
+
+    begin(node).await;
+    activated(node).await;
+    sh(node, "kill -9 $(cat run/quorate/network-trial/*/lock)").await;
+    ended(node, "process was killed").await;
+    is_restored().await.unwrap();
+
+    begin(node).await;
+    activated(node).await;
+    node.kill(None).await.unwrap();
+    sh(
+        node,
+        "rm -r run/quorate/network-trial run/network/*; ip link delete vmbr0; sbin/ifreload --allow hotplug",
+    )
+    .await;
+    node.start().await.unwrap();
+    until(node, "grep -r 'the node restarted' var/lib/quorate/clusterd/procedures").await;
+    is_restored().await.unwrap();
+}
+
+/// A cluster with bridges and shared disks, and the HA VM 10N on the first two nodes.
+async fn cluster_with_guests(count: u8) -> Option<Lab> {
+    has_qemu().then_some(())?;
+    let lab = hosts(count).await?;
+    lab.form().await;
+    let disks = |node: &Node| node.root().as_path().join("var/lib/vz");
+    fs::create_dir_all(disks(lab.node(1))).expect("a directory");
+    for node in &lab.all()[1..] {
+        let _ = fs::remove_dir_all(disks(node));
+        symlink(disks(lab.node(1)), disks(node)).expect("no disks yet");
+    }
+    cli::put(lab.node(1), "storage.cfg", "dir: local\n\tpath /var/lib/vz\n\tcontent images\n\tshared 1\n")
+        .await;
+    network(lab.node(1), "convert --all-nodes --yes").await;
+    for (node, vmid) in [(lab.node(1), "101"), (lab.node(2), "102")] {
+        create(node, vmid, &["--net0", "virtio,bridge=vmbr0"]).await;
+        done(node, &["start", vmid]).await;
+        ha(node, &["add", vmid]).await;
+        until(node, &format!("grep '^guarded.*{vmid}' run/quorate/ha-lease && ! grep '^exempt.*{vmid}' run/quorate/ha-lease")).await;
+    }
+    Some(lab)
+}
+
+/// The first node of the rollout cuts itself off for a whole trial. No lease expires, so no guest is even suspended.
+async fn cut_off_second_node(lab: &Lab) {
+    let observe = async |node: &Node, vmid: &str| {
+        counted(node, vmid, 2).await;
+        let epoch = run_ok(node, "sh", &["-c", "grep ^epoch $QUORATE_ROOT/run/quorate/ha-lease"]).await;
+        (pid(node, vmid).await, epoch, state(node).await)
+    };
+    let (first, second) = (lab.node(1), lab.node(2));
+    let before = (observe(first, "101").await, observe(second, "102").await);
+    let line = format!("{CUT_OFF} --all-nodes --yes");
+    tokio::join!(
+        fails(first, &line, &["NETWORK_ROLLED_BACK", "node 'hp2'", "node hp1", "nodes changed: none"]),
+        async {
+            activated(second).await;
+            let start = Instant::now();
+            wait::votes_until(second, "no quorum", |votes| !votes.quorate).await;
+            second.kill(Some("had")).await.expect("it runs");
+            wait::votes_until(second, "quorum", |votes| votes.quorate).await;
+            assert!((MINUTE / 2..MINUTE).contains(&start.elapsed()), "{:?}", start.elapsed());
+        }
+    );
+    until(first, "test $(ha-manager status | grep -c 'vm:10.*started') = 2").await;
+    assert_eq!((observe(first, "101").await, observe(second, "102").await), before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for a trial and an extended lease"]
+async fn long_ha_leaves_a_node_on_trial_alone_and_recovers_one_that_dies_in_it() {
+    let Some(lab) = cluster_with_guests(3).await else { return };
+    cut_off_second_node(&lab).await;
+
+    let node = lab.node(2);
+    network(node, CUT_OFF).await;
+    begin(node).await;
+    activated(node).await;
+    node.kill(None).await.unwrap();
+    let start = Instant::now();
+    let owner = wait::within("the recovery", MINUTE * 3, async || {
+        let status = ha(lab.node(1), &["status"]).await;
+        [1, 3].into_iter().find(|number| status.contains(&format!("vm:102 (hp{number}"))).ok_or(status)
+    })
+    .await;
+    assert!(start.elapsed() > MINUTE, "{:?}", start.elapsed());
+    status_is(lab.node(owner), "102", "running").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for the end of a trial"]
+async fn long_guests_keep_running_on_a_node_that_loses_quorum_through_the_trial_of_another() {
+    let Some(lab) = cluster_with_guests(2).await else { return };
+    cut_off_second_node(&lab).await;
+}

@@ -1,0 +1,181 @@
+//! The host's links, addresses and routes, as `ip` reports them.
+
+use std::{collections::BTreeMap, net::IpAddr, process::Stdio, time::Duration};
+
+use network_core::{Host, IpNet};
+use quorate_daemon::interfaces::FLOATING_LABEL;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The network state at one time.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct Snapshot {
+    pub(super) links: BTreeMap<String, Link>,
+    /// The main table.
+    pub(super) routes: Vec<Route>,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Link {
+    pub(super) ifname: String,
+    pub(super) ifindex: u32,
+    pub(super) mtu: u32,
+    pub(super) master: Option<String>,
+    /// The lower link of a VLAN.
+    pub(super) link: Option<String>,
+    /// The MAC address.
+    pub(super) address: String,
+    pub(super) addr_info: Vec<Address>,
+    flags: Vec<String>,
+    link_type: String,
+    linkinfo: serde_json::Value,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Address {
+    pub(super) local: String,
+    pub(super) dynamic: bool,
+    /// Set on an address from a router advertisement.
+    pub(super) mngtmpaddr: bool,
+    pub(super) valid_life_time: u32,
+    prefixlen: u8,
+    scope: String,
+    label: String,
+    nodad: bool,
+    deprecated: bool,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Route {
+    pub(super) dst: String,
+    pub(super) gateway: Option<IpAddr>,
+    pub(super) dev: String,
+    pub(super) metric: Option<u32>,
+    pub(super) protocol: Option<String>,
+    /// The remaining lifetime in seconds.
+    expires: Option<i64>,
+    prefsrc: Option<String>,
+    flags: Vec<String>,
+    is_ipv6: bool,
+}
+
+impl Snapshot {
+    pub(super) async fn take() -> Result<Self, String> {
+        let (links, mut routes, routes6) = tokio::try_join!(
+            query::<Link>("-details address"),
+            query::<Route>("-4 route"),
+            query::<Route>("-6 route")
+        )?;
+        routes.extend(routes6.into_iter().map(|route| Route { is_ipv6: true, ..route }));
+        Ok(Self { links: links.into_iter().map(|link| (link.ifname.clone(), link)).collect(), routes })
+    }
+
+    pub(super) fn default_routes(&self) -> impl Iterator<Item = &Route> {
+        self.routes.iter().filter(|route| route.dst == "default")
+    }
+
+    pub(super) fn host(&self) -> Host {
+        let convert = |link: &Link| network_core::Link {
+            is_nic: link.is_nic(),
+            mac: link.address.clone(),
+            addresses: link.networks().collect(),
+        };
+        Host {
+            links: self.links.iter().map(|(name, link)| (name.clone(), convert(link))).collect(),
+            default_route: self.default_routes().next().map(|route| route.dev.clone()),
+        }
+    }
+}
+
+impl Link {
+    /// Empty for hardware.
+    pub(super) fn kind(&self) -> &str {
+        self.linkinfo["info_kind"].as_str().unwrap_or_default()
+    }
+
+    pub(super) fn is_up(&self) -> bool {
+        self.flags.iter().any(|flag| flag == "UP")
+    }
+
+    pub(super) fn is_vlan_aware(&self) -> bool {
+        self.linkinfo["info_data"]["vlan_filtering"] == 1
+    }
+
+    pub(super) fn vlan_id(&self) -> Option<u64> {
+        self.linkinfo["info_data"]["id"].as_u64()
+    }
+
+    pub(super) fn is_guest_port(&self) -> bool {
+        matches!(self.kind(), "tun" | "veth")
+            && ["tap", "veth", "fwpr", "fwln"].iter().any(|prefix| self.ifname.starts_with(prefix))
+    }
+
+    pub(super) fn is_nic(&self) -> bool {
+        self.link_type == "ether" && matches!(self.kind(), "" | "veth" | "dsa") && !self.is_guest_port()
+    }
+
+    /// The global addresses, without the floating one.
+    pub(super) fn addresses(&self) -> impl Iterator<Item = &Address> {
+        self.addr_info.iter().filter(|address| address.scope == "global" && !address.is_floating())
+    }
+
+    pub(super) fn networks(&self) -> impl Iterator<Item = IpNet> {
+        self.addresses().filter_map(|address| address.cidr().parse().ok())
+    }
+}
+
+impl Address {
+    pub(super) fn cidr(&self) -> String {
+        format!("{}/{}", self.local, self.prefixlen)
+    }
+
+    /// By the marks that `floating::host` sets.
+    fn is_floating(&self) -> bool {
+        self.dynamic && (self.label.ends_with(FLOATING_LABEL) || (self.nodad && self.deprecated))
+    }
+}
+
+impl Route {
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        (&self.dst, self.gateway, &self.dev, self.metric)
+            == (&other.dst, other.gateway, &other.dev, other.metric)
+    }
+
+    /// The arguments of `ip` that `add` or `delete` this route.
+    pub(super) fn command(&self, verb: &str) -> String {
+        let words = [
+            Some(format!("-{} route {verb} {} dev {}", if self.is_ipv6 { 6 } else { 4 }, self.dst, self.dev)),
+            self.gateway.map(|gateway| format!("via {gateway}")),
+            self.metric.map(|metric| format!("metric {metric}")),
+            self.protocol.as_ref().map(|protocol| format!("proto {protocol}")),
+            self.prefsrc.as_ref().map(|source| format!("src {source}")),
+            self.expires.map(|seconds| format!("expires {}", seconds.max(1))),
+            self.flags.iter().find(|flag| *flag == "onlink").cloned(),
+        ];
+        words.into_iter().flatten().collect::<Vec<_>>().join(" ")
+    }
+}
+
+/// Runs `ip`, or `bridge` for the object `vlan`. No interface name contains a space.
+pub(super) async fn ip(arguments: &str) -> Result<Vec<u8>, String> {
+    let program = if arguments.starts_with("vlan ") { "bridge" } else { "ip" };
+    let mut command = tokio::process::Command::new(program);
+    command.args(arguments.split(' ')).stdin(Stdio::null()).kill_on_drop(true);
+    let cause = match tokio::time::timeout(TIMEOUT, command.output()).await {
+        Ok(Ok(output)) if output.status.success() => return Ok(output.stdout),
+        Ok(Ok(output)) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
+        Ok(Err(error)) => format!("{error}; it is in the package iproute2"),
+        Err(_) => "timed out".to_owned(),
+    };
+    Err(format!("'{program} {arguments}' failed: {cause}"))
+}
+
+async fn query<T: DeserializeOwned>(arguments: &str) -> Result<Vec<T>, String> {
+    let output = ip(&format!("-json {arguments}")).await?;
+    serde_json::from_str(&String::from_utf8_lossy(&output))
+        .map_err(|error| format!("'ip {arguments}' printed invalid JSON: {error}"))
+}

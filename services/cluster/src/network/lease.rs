@@ -1,0 +1,89 @@
+//! Lengthens the HA leases for a trial, so that no guest is suspended or taken over before the rollback.
+//!
+//! All members do so: the trial may cost them quorum, or leave one of them outside the next ring. A longer lease, unlike an
+//! exemption, still expires if its node dies.
+
+use std::{fs, io::ErrorKind, time::Duration};
+
+use futures_util::future::join_all;
+use quorate_client::quorum;
+use quorate_daemon::{clock::since_boot, lease_extension};
+use quorate_formats::ha::{local_lease::LocalLease, resources};
+use quorate_proto::cluster::v1::{ExtendLeaseRequest, network_service_client::NetworkServiceClient};
+use tonic::Code;
+
+use super::{needs, not_ready};
+use crate::{
+    LocalNode,
+    error::{Error, Result},
+    procedure::Context,
+};
+
+/// How long had may take to renew.
+const TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Extends this node's lease for a trial on the node `name`, and waits until the guards have it.
+pub(super) async fn extend(node: &LocalNode, name: &str) -> Result<()> {
+    let start = since_boot();
+    lease_extension::request(&node.root, name).map_err(Error::from_io)?;
+    while since_boot() < start + TIMEOUT {
+        let lease = match fs::read_to_string(node.root.run_dir().join(LocalLease::FILE)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            text => LocalLease::parse(&text.map_err(Error::from_io)?),
+        };
+        // A node that has already lost its lease must be able to repair its network.
+        let is_needless = lease.guarded.is_subset(&lease.exempt) || lease.left(since_boot()).is_zero();
+        if is_needless || lease.until + TIMEOUT / 2 >= start + lease_extension::LENGTH {
+            return Ok(());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    let message = "had has not extended the lease of the HA guests, which it never does for a minority under an override; see 'ha-manager status', or disarm HA";
+    Err(Error::without_reason(Code::FailedPrecondition, message))
+}
+
+/// Extends the leases of all members. One that fails is tolerated if it keeps quorum without this node.
+pub(super) async fn extend_all(node: &LocalNode, context: &Context) -> Result<()> {
+    let (own, failures) = tokio::join!(extend(node, node.name.as_str()), call_peers(node, false));
+    own.map_err(not_ready)?;
+    if failures.is_empty()
+        || node.store.get(resources::PATH).await?.is_none_or(|file| file.text().trim().is_empty())
+    {
+        return Ok(());
+    }
+    let failures = failures.join("; ");
+    if let Some(loss) = quorum::loss_without(&node.daemons.quorum_status().await?, &[node.name.as_str()]) {
+        return Err(not_ready(format!("{loss}, and {failures}")));
+    }
+    context.warn(failures);
+    Ok(())
+}
+
+/// A lease stays long until its next renewal, so this is safe without quorum. A request that remains expires.
+pub(super) async fn release_all(node: &LocalNode) {
+    let own = lease_extension::withdraw(&node.root, node.name.as_str()).err().map(|error| error.to_string());
+    for failure in call_peers(node, true).await.into_iter().chain(own) {
+        tracing::debug!(failure, "a lease stays extended");
+    }
+}
+
+/// Returns the failures.
+async fn call_peers(node: &LocalNode, release: bool) -> Vec<String> {
+    let call = |name: String| async move {
+        let request = ExtendLeaseRequest { node: node.name.to_string(), release };
+        let call = async {
+            Ok::<_, Error>(NetworkServiceClient::new(node.peer(&name).await?).extend_lease(request).await?)
+        };
+        let cause = match tokio::time::timeout(if release { TIMEOUT / 4 } else { TIMEOUT * 3 / 2 }, call)
+            .await
+        {
+            Ok(Ok(_)) => return None,
+            Ok(Err(error)) if error.code() == Code::Unimplemented => "it runs an earlier release".to_owned(),
+            Ok(Err(error)) => error.message().to_owned(),
+            Err(_) => "it does not respond".to_owned(),
+        };
+        Some(format!("node '{name}' has not changed its HA lease: {cause}"))
+    };
+    join_all(needs::peers(node).await.into_iter().map(call)).await.into_iter().flatten().collect()
+}

@@ -1,0 +1,74 @@
+//! `NetworkService`: pending changes of `/etc/network/interfaces`, and their trial. `network_core` reads, edits and checks the file.
+//!
+//! | file | holds |
+//! |---|---|
+//! | `service.rs`, `convert.rs` | the gRPC methods; their messages |
+//! | `pending.rs` | the active and the pending file |
+//! | `kernel.rs`, `managers.rs` | the host's links and routes; the program that configures them |
+//! | `needs.rs` | what the cluster and the guests need of the network |
+//! | `apply.rs`, `rollout.rs` | the procedures for one node and for several |
+//! | `lease.rs` | the HA leases during a trial |
+//! | `probes.rs` | what the node reaches |
+//! | `trial/` | the process that activates a configuration, and rolls it back without clusterd |
+
+mod apply;
+mod convert;
+mod kernel;
+mod lease;
+mod managers;
+pub(crate) mod needs;
+mod pending;
+mod probes;
+mod rollout;
+mod service;
+pub mod trial;
+
+use std::{path::PathBuf, sync::Arc};
+
+use quorate_daemon::{Daemon, Root};
+use quorate_types::Reason;
+use tonic::Code;
+
+use crate::{LocalNode, error::Error, procedure::Runner};
+
+/// Implements `NetworkService`. Cheap to clone.
+#[derive(Clone)]
+pub struct Network {
+    node: Arc<LocalNode>,
+    runner: Runner,
+    has_systemd: bool,
+    /// Held from reading the files to changing them or starting their trial.
+    editing: Arc<tokio::sync::Mutex<()>>,
+    /// The running or the last trial.
+    progress: Arc<parking_lot::Mutex<apply::Progress>>,
+}
+
+impl Network {
+    /// Creates the service.
+    #[must_use]
+    pub fn new(daemon: &Daemon, node: Arc<LocalNode>, runner: Runner) -> Self {
+        let has_systemd = daemon.manager.is_present();
+        Self { node, runner, has_systemd, editing: Arc::default(), progress: Arc::default() }
+    }
+
+    /// Resumes the interrupted procedures.
+    pub fn resume(&self) {
+        self.runner.resume::<apply::Apply>(self);
+        self.runner.resume::<rollout::Rollout>(self);
+    }
+}
+
+/// The active configuration; empty if the host has no such file.
+pub(crate) fn active_config(root: &Root) -> crate::error::Result<network_core::Config> {
+    Ok(pending::Configs::load(root)?.active)
+}
+
+/// An absolute path of the host, below the node's root.
+fn below(root: &Root, path: &str) -> PathBuf {
+    root.as_path().join(path.trim_start_matches('/'))
+}
+
+fn not_ready(cause: impl std::fmt::Display) -> Error {
+    let message = format!("cannot start a network trial: {cause}; {}", crate::checks::NOTHING_CHANGED);
+    Error::new(Code::FailedPrecondition, Reason::NetworkNotReady, message)
+}

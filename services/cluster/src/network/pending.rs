@@ -1,0 +1,166 @@
+//! The active and the pending file.
+//!
+//! `network-base.json` in the state directory records from which active file the pending one was derived, so that an apply
+//! does not undo a manual edit. A pending file that root has written has no such record.
+
+use std::{
+    fs,
+    io::{self, ErrorKind},
+    path::{Path, PathBuf},
+};
+
+use network_core::{Config, FILE_BYTES_MAX, PATH, PENDING_PATH};
+use quorate_daemon::Root;
+use quorate_state::Format;
+use quorate_types::Reason;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+use tonic::Code;
+
+use super::below;
+use crate::{
+    error::{Error, Result},
+    files,
+};
+
+/// Both configurations. They are equal if no change is pending.
+pub(super) struct Configs {
+    pub(super) active: Config,
+    pub(super) pending: Config,
+    /// The active file has changed since the pending one was derived from it.
+    pub(super) is_outdated: bool,
+}
+
+/// The digests of both files at the last edit.
+#[derive(Serialize, Deserialize)]
+struct Base {
+    active: String,
+    pending: String,
+}
+
+impl Configs {
+    pub(super) fn load(root: &Root) -> Result<Self> {
+        let active = read(root, PATH)?.unwrap_or_default();
+        let pending = read(root, PENDING_PATH)?.unwrap_or_else(|| active.clone());
+        let path = base_path(root);
+        let is_outdated = active != pending
+            && files::read(&path)?.is_some_and(|content| match Format::V1.parse(path.display(), &content) {
+                Ok(Base { active: base, pending: result }) => {
+                    result == digest(&pending) && base != digest(&active)
+                }
+                Err(_) => true,
+            });
+        Ok(Self { active: parse(root, &active), pending: parse(root, &pending), is_outdated })
+    }
+
+    pub(super) fn has_changes(&self) -> bool {
+        self.active.text() != self.pending.text()
+    }
+
+    pub(super) fn diff(&self) -> String {
+        network_core::diff(&self.active, &self.pending)
+    }
+
+    pub(super) fn digest(&self) -> String {
+        let sourced = self.pending.sourced().map(|(_, text)| text);
+        digest(
+            &[self.active.text(), self.pending.text()]
+                .into_iter()
+                .chain(sourced)
+                .map(digest)
+                .collect::<String>(),
+        )
+    }
+
+    pub(super) fn save(&self, root: &Root) -> Result<()> {
+        if !self.has_changes() {
+            return discard(root);
+        }
+        let base = Base { active: digest(self.active.text()), pending: digest(self.pending.text()) };
+        let base = serde_json::to_vec(&Format::V1.marked(&base))
+            .map_err(|error| Error::internal(error.to_string()))?;
+        files::replace(&base_path(root), &base, files::PRIVATE)?;
+        files::replace(&below(root, PENDING_PATH), self.pending.text().as_bytes(), files::PRIVATE)
+    }
+}
+
+pub(super) fn discard(root: &Root) -> Result<()> {
+    // The removal of a missing file fails on a read-only file system.
+    [below(root, PENDING_PATH), base_path(root)]
+        .iter()
+        .filter(|path| path.exists())
+        .try_for_each(|path| files::remove(path))
+}
+
+/// Whether a file of the host has exactly this text.
+pub(super) fn holds(root: &Root, path: &str, text: &str) -> bool {
+    fs::read(below(root, path)).is_ok_and(|content| content == text.as_bytes())
+}
+
+pub(super) fn parse(root: &Root, text: &str) -> Config {
+    Config::parse(text, &Sourced(root))
+}
+
+fn base_path(root: &Root) -> PathBuf {
+    root.state_dir(crate::NAME).join("network-base.json")
+}
+
+fn digest(text: &str) -> String {
+    data_encoding::HEXLOWER.encode(&Sha256::digest(text.as_bytes())[..20])
+}
+
+fn read(root: &Root, path: &str) -> Result<Option<String>> {
+    read_text(&below(root, path)).map_err(|error| {
+        Error::new(Code::FailedPrecondition, Reason::NetworkReadOnly, format!("cannot read {path}: {error}"))
+    })
+}
+
+/// `None` unless the path is a regular file.
+fn read_text(path: &Path) -> io::Result<Option<String>> {
+    match fs::metadata(path) {
+        Ok(file) if file.len() > FILE_BYTES_MAX as u64 => {
+            Err(io::Error::other(format!("it has more than {FILE_BYTES_MAX} bytes")))
+        }
+        Ok(file) if file.is_file() => fs::read_to_string(path).map(Some),
+        Err(error) if !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Err(error),
+        _ => Ok(None),
+    }
+}
+
+struct Sourced<'a>(&'a Root);
+
+impl network_core::Files for Sourced<'_> {
+    fn list(&self, directory: &str) -> Vec<String> {
+        let entries = fs::read_dir(below(self.0, directory)).into_iter().flatten().flatten();
+        entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
+    }
+
+    fn read(&self, path: &str) -> Result<Option<String>, String> {
+        read_text(&below(self.0, path)).map_err(|error| error.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_manual_edit_outdates_the_pending_changes_unless_root_wrote_them_too() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = Root::new(directory.path());
+        files::replace(
+            &base_path(&root),
+            include_bytes!("../../tests/data/network-base-v1.json"),
+            files::PRIVATE,
+        )
+        .unwrap();
+        for (active, pending, is_outdated) in
+            [("#a", "#b", false), ("#c", "#b", true), ("#c", "#d", false), ("#b", "#b", false)]
+        {
+            for (path, text) in [(PATH, active), (PENDING_PATH, pending)] {
+                files::replace(&below(&root, path), text.as_bytes(), files::PUBLIC).unwrap();
+            }
+            assert_eq!(Configs::load(&root).unwrap().is_outdated, is_outdated, "{active} {pending}");
+        }
+    }
+}

@@ -1,0 +1,254 @@
+//! What this node reaches. A trial must pass every probe that passed before it, so a firewall or a dead peer fails none.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::{self, ErrorKind},
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use quorate_formats::{paths, storage::StorageConfig};
+use quorate_proto::{
+    guest::v1::{ListStoragesRequest, storage_service_client::StorageServiceClient},
+    membership::v1::ListLinksRequest,
+};
+use socket2::{Domain, Protocol, Socket, Type};
+use tokio::{
+    net::{TcpStream, UdpSocket},
+    time::timeout,
+};
+
+use super::{
+    kernel::{Snapshot, ip},
+    needs::{self, DEFAULT_MTU, PeerAddress},
+};
+use crate::LocalNode;
+
+/// Exceeds the longest round trip that the ring supports.
+const TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The size of an echo request that fits every link.
+const SMALL: u32 = 84;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Probe {
+    /// The host accepts or refuses a TCP connection.
+    Connect(IpAddr, u16),
+    /// The host echoes a packet of this size, or of the local MTU if that is lower.
+    Echo(IpAddr, u32),
+    /// Like a small `Echo`, unless another default gateway has replaced this one.
+    GatewayEcho(IpAddr),
+    /// The current default gateway responds to ARP or neighbour discovery. Without one, this former one must.
+    Gateway(IpAddr),
+}
+
+/// What the node reached before the trial.
+pub(super) struct Baseline {
+    /// Each with the name of its target.
+    probes: BTreeMap<Probe, String>,
+    reported: BTreeSet<String>,
+}
+
+impl Baseline {
+    pub(super) async fn take(node: &LocalNode, kernel: &Snapshot) -> Self {
+        let mut probes = candidates(node, kernel).await;
+        let (mut dead, mut reached) = (probes.clone(), BTreeSet::new());
+        // One timeout must not exempt a target from the trial.
+        for _ in 0..2 {
+            let (failed, reported) = tokio::join!(failed(&dead, kernel), reported(node));
+            dead.retain(|probe, _| failed.contains(probe));
+            reached.extend(reported);
+        }
+        probes.retain(|probe, _| !dead.contains_key(probe));
+        Self { probes, reported: reached }
+    }
+
+    /// The names of what the node no longer reaches.
+    pub(super) async fn lost(&self, node: &LocalNode) -> BTreeSet<String> {
+        let kernel = Snapshot::take().await.unwrap_or_default();
+        let (failed, reported) = tokio::join!(failed(&self.probes, &kernel), reported(node));
+        let is_implied = |probe: &Probe| matches!(*probe, Probe::Echo(ip, size) if size > SMALL && failed.contains(&Probe::Echo(ip, SMALL)));
+        let names =
+            failed.iter().filter(|probe| !is_implied(probe)).filter_map(|probe| self.probes.get(probe));
+        names.chain(self.reported.difference(&reported)).cloned().collect()
+    }
+}
+
+async fn candidates(node: &LocalNode, kernel: &Snapshot) -> BTreeMap<Probe, String> {
+    let (mut probes, mut hosts) = (BTreeMap::new(), servers(node).await);
+    let (peers, addresses, ring) =
+        tokio::join!(needs::peers(node), needs::peer_addresses(node), needs::ring_addresses(node));
+    let migration = needs::migration_network(&node.store).await.ok().flatten();
+    let mut used: Vec<(String, IpAddr)> = ring.into_iter().map(|(name, _, ip)| (name, ip)).collect();
+    used.retain(|(name, _)| peers.contains(name));
+    for name in peers {
+        if let Some(gateway) =
+            node.gateway_of(&name).await.and_then(|address| address.parse::<SocketAddr>().ok())
+        {
+            used.push((name, gateway.ip()));
+        }
+    }
+    for PeerAddress { node: name, ip, mtu } in addresses {
+        if migration.is_some_and(|network| network.contains(&ip))
+            || used.iter().any(|(_, other)| *other == ip)
+        {
+            probes.insert(Probe::Echo(ip, mtu), format!("node {name} at {ip} with full-sized packets"));
+            used.push((name, ip));
+        }
+    }
+    hosts.extend(used.into_iter().map(|(name, ip)| (format!("node {name}"), ip, node.gateway_port)));
+    for (name, ip, port) in hosts {
+        probes.extend(
+            [Probe::Echo(ip, SMALL), Probe::Connect(ip, port)]
+                .map(|probe| (probe, format!("{name} at {ip}"))),
+        );
+    }
+    for ip in kernel.default_routes().filter_map(|route| route.gateway) {
+        let name = format!("the IPv{} gateway", if ip.is_ipv4() { 4 } else { 6 });
+        probes.extend([Probe::Gateway(ip), Probe::GatewayEcho(ip)].map(|probe| (probe, name.clone())));
+    }
+    probes
+}
+
+/// The storage servers and the QNetd server, each with a name and its usual port.
+async fn servers(node: &LocalNode) -> Vec<(String, IpAddr, u16)> {
+    let mut servers = Vec::new();
+    let file = node.store.get(paths::STORAGE_CFG).await.ok().flatten();
+    let config = file.and_then(|file| StorageConfig::parse(&file.content).ok()).unwrap_or_default();
+    for storage in config.all().iter().filter(|storage| storage.is_for(node.name.as_str())) {
+        let (key, port) = match storage.kind.as_str() {
+            "nfs" => ("server", 2049),
+            "cifs" => ("server", 445),
+            "pbs" => ("server", 8007),
+            "rbd" | "cephfs" => ("monhost", 3300),
+            _ => ("portal", 3260),
+        };
+        let list = storage.settings.get(key).map_or("", String::as_str);
+        for host in list.split([' ', ',', ';']).filter(|host| !host.is_empty()) {
+            let with_port =
+                host.rsplit_once(':').filter(|(host, _)| !host.contains(':') || host.ends_with(']'));
+            let (host, port) =
+                with_port.and_then(|(host, port)| Some((host, port.parse().ok()?))).unwrap_or((host, port));
+            servers.push((format!("storage '{}'", storage.name), host.to_owned(), port));
+        }
+    }
+    let device = node.cluster_conf().await.and_then(|conf| conf.quorum.device?.net);
+    servers.extend(device.map(|net| ("the QNetd server".to_owned(), net.host, net.port)));
+    let resolve = |(name, host, port): (String, String, u16)| async move {
+        Some((name, needs::resolve(&host).await?, port))
+    };
+    join_all(servers.into_iter().map(resolve)).await.into_iter().flatten().collect()
+}
+
+/// What the other daemons reach: quorum, links and storages.
+async fn reported(node: &LocalNode) -> BTreeSet<String> {
+    let (mut membership, mut guestd) =
+        (node.daemons.membership(), StorageServiceClient::new(node.daemons.channel("guestd")));
+    let (votes, links, storages) = tokio::join!(
+        timeout(TIMEOUT, node.daemons.quorum_status()),
+        timeout(TIMEOUT, membership.list_links(ListLinksRequest {})),
+        timeout(TIMEOUT, guestd.list_storages(ListStoragesRequest::default())),
+    );
+    let mut reached = BTreeSet::new();
+    if matches!(votes, Ok(Ok(votes)) if votes.quorate) {
+        reached.insert("quorum".to_owned());
+    }
+    if let Ok(Ok(response)) = links {
+        let connected = response.into_inner().links.into_iter().filter(|link| link.connected);
+        reached.extend(connected.map(|link| format!("node ID {} on link {}", link.node_id, link.link)));
+    }
+    if let Ok(Ok(response)) = storages {
+        let active = response.into_inner().storages.into_iter().filter(|storage| storage.active);
+        reached.extend(active.map(|storage| format!("storage '{}'", storage.name)));
+    }
+    reached
+}
+
+async fn failed(probes: &BTreeMap<Probe, String>, kernel: &Snapshot) -> Vec<Probe> {
+    let probes: Vec<Probe> = probes.keys().copied().collect();
+    let run = |probe: Probe| async move {
+        (timeout(TIMEOUT, probe.passes(kernel)).await != Ok(true)).then_some(probe)
+    };
+    join_all(probes.into_iter().map(run)).await.into_iter().flatten().collect()
+}
+
+impl Probe {
+    /// May wait forever.
+    async fn passes(self, kernel: &Snapshot) -> bool {
+        match self {
+            Self::Connect(ip, port) => TcpStream::connect((ip, port))
+                .await
+                .err()
+                .is_none_or(|error| error.kind() == ErrorKind::ConnectionRefused),
+            Self::Echo(ip, size) => {
+                let link =
+                    kernel.links.values().find(|link| link.networks().any(|network| network.contains(&ip)));
+                echo((ip, 0).into(), size.min(link.map_or(DEFAULT_MTU, |link| link.mtu))).await.is_ok()
+            }
+            Self::GatewayEcho(former) => {
+                let address = gateway(kernel, former);
+                address.ip() != former || echo(address, SMALL).await.is_ok()
+            }
+            Self::Gateway(former) => is_neighbour(gateway(kernel, former)).await,
+        }
+    }
+}
+
+/// The default gateway that has replaced `former`; otherwise that one.
+fn gateway(kernel: &Snapshot, former: IpAddr) -> SocketAddr {
+    let gateways = kernel
+        .default_routes()
+        .filter_map(|route| Some((route.gateway?, kernel.links.get(&route.dev)?.ifindex)));
+    let current =
+        gateways.filter(|(ip, _)| ip.is_ipv4() == former.is_ipv4()).min_by_key(|(ip, _)| *ip != former);
+    let (ip, index) = current.unwrap_or((former, 0));
+    quorate_daemon::scoped::with_scope((ip, 0).into(), index)
+}
+
+async fn is_neighbour(address: SocketAddr) -> bool {
+    if matches!(timeout(POLL_INTERVAL, echo(address, SMALL)).await, Ok(Ok(()))) {
+        return true;
+    }
+    // It may filter ICMP. A cached entry proves nothing, and the next packet makes the kernel ask again.
+    let _ = ip(&format!("neighbour flush to {}", address.ip())).await;
+    loop {
+        let _ = tokio::join!(timeout(POLL_INTERVAL, echo(address, SMALL)), tokio::time::sleep(POLL_INTERVAL));
+        if ip(&format!("neighbour show to {} nud reachable", address.ip()))
+            .await
+            .is_ok_and(|entry| !entry.is_empty())
+        {
+            return true;
+        }
+    }
+}
+
+/// Sends ICMP echo requests in IP packets of `size` bytes until one is answered. Sources: RFC 792; RFC 4443, section 4.
+async fn echo(address: SocketAddr, size: u32) -> io::Result<()> {
+    // A raw IPv4 socket receives the IP header too.
+    let (protocol, request, reply, header, offset) = if address.is_ipv4() {
+        (Protocol::ICMPV4, 8_u8, 0_u8, 20, 20)
+    } else {
+        (Protocol::ICMPV6, 128, 129, 40, 0)
+    };
+    let socket = Socket::new(Domain::for_address(address), Type::RAW.nonblocking(), Some(protocol))?;
+    socket.connect(&address.into())?;
+    let socket = UdpSocket::from_std(socket.into())?;
+    // With 15 bits, the checksum has no carry. The kernel replaces that of IPv6.
+    let id = rand::random::<u16>() >> 1;
+    let checksum = !(u16::from_be_bytes([request, 0]) + id);
+    let mut packet = [[request, 0], checksum.to_be_bytes(), id.to_be_bytes()].concat();
+    packet.resize(size.max(SMALL) as usize - header, 0);
+    let mut received = [0; 28];
+    loop {
+        socket.send(&packet).await?;
+        while let Ok(result) = timeout(TIMEOUT / 6, socket.recv(&mut received)).await {
+            if result? == received.len()
+                && received[offset] == reply
+                && received[offset + 4..offset + 6] == id.to_be_bytes()
+            {
+                return Ok(());
+            }
+        }
+    }
+}
