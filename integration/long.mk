@@ -4,9 +4,9 @@ TABLES := $(addprefix long-table-,dir nfs cifs shared_lvm lvmthin zfspool)
 RBD_TABLES := $(addprefix long-table-rbd-,TPM container)
 DIRECTORY_MODELS := $(addprefix long-model-dir-,1 2 3 4 5)
 KERNEL_MODELS := $(foreach type,lvmthin zfs nfs ceph,$(addprefix long-model-$(type)-,1 2 3 4 5 6))
-LONG_PARTS := $(addprefix long-,docs seeds gray services sweep units chaos interop cluster guests upgrade block-storage) \
+LONG_PARTS := $(addprefix long-,docs seeds gray services sweep units chaos interop cluster guests scale upgrade block-storage) \
     $(TABLES) $(RBD_TABLES) long-storage-moves $(DIRECTORY_MODELS) long-model-librbd $(KERNEL_MODELS) \
-    $(addprefix long-,kernel browser soak package host hosts debian-13 bench)
+    $(addprefix long-,kernel browser soak package network host hosts debian-13 bench)
 # Followed by packages, and then by $(IGNORED) and name filters.
 LONG_TEST = $(PART) $(CARGO) test --locked --tests --no-fail-fast
 IGNORED := -- --ignored --test-threads 1
@@ -49,7 +49,11 @@ long-cluster: deps-system build ## A fault at every step of each procedure; the 
 	$(LONG_TEST) -p cluster-tests $(IGNORED) long_ --skip soak::
 
 long-guests: deps-system build ## Gray failures, HA, maintenance and rolling updates with guests
-	$(LONG_TEST) -p guest-tests $(IGNORED) long_ --skip model::
+	[ -x /usr/libexec/virtiofsd ] || { extra=$$(integration/nodes/guests/fetch-virtiofsd) && PATH="$$PATH:$$extra"; }; \
+	    $(LONG_TEST) -p guest-tests $(IGNORED) long_ --skip model:: --skip scale::
+
+long-scale: deps-system release ## 32 whole nodes with HA and 5,000 guests: idle cost, five failures, a rolling update
+	$(WITH_RELEASE) $(LONG_TEST) -p guest-tests $(IGNORED) --nocapture scale::
 
 long-upgrade: deps-system build ## Rolling upgrades from each release, which it builds
 	$(LONG_TEST) -p compat-tests $(IGNORED) long_
@@ -95,10 +99,13 @@ long-browser: deps-system build ## The web UI with a Linux guest
 long-soak: release ## 1,000 calls of every routed method
 	$(WITH_RELEASE) $(LONG_TEST) -p cluster-tests $(IGNORED) soak::
 
-# Without test names, run-cluster-tests runs them all: test_power, test_reboots and test_tutorial.
+# Without test names, run-cluster-tests runs them all: test_acme, test_power, test_reboots and test_tutorial.
 long-package: deps-system release ## The release package in systemd containers that reboot and lose power
 	package="$$(scripts/package)" && $(PART) integration/packaging/systemd/run-tests "$$package" && \
 	    $(HOST_DEBIAN) $(PART)-cluster integration/packaging/systemd/run-cluster-tests "$$package"
+
+long-network: deps-system release ## Host networks from a browser and Ansible, in such containers with ifupdown2
+	$(PART) integration/packaging/network/run-tests "$$(scripts/package)"
 
 long-host: deps-system release ## The release package on one emulated Debian 13 host: AppArmor, VFIO, scopes
 	$(PART) integration/packaging/hosts/run-tests "$$(scripts/package)" test_host

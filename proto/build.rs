@@ -36,6 +36,7 @@ const FILES: &[&str] = &[
     "quorate/guest/v1/catalog.proto",
     "quorate/cluster/v1/procedure.proto",
     "quorate/cluster/v1/link.proto",
+    "quorate/cluster/v1/network.proto",
     "quorate/cluster/v1/node.proto",
     "quorate/cluster/v1/qdevice.proto",
     "quorate/cluster/v1/ssh_key.proto",

@@ -13,6 +13,7 @@
 //! | `nodes/` | `NodeService`: renames a node, or changes its addresses |
 //! | `restore/`, `evacuate/` | `RestoreService`, `EvacuationService` |
 //! | `power/`, `node_options.rs` | `PowerService`: reboot, power-off, cluster shutdown; `NodeOptionsService` |
+//! | `network/` | `NetworkService`: the host's bridges, bonds and VLANs, and the trial of a change |
 //! | `update/` | `UpdateService`: the rolling update |
 //! | `floating/` | `FloatingAddressService`, and the lease on the address |
 //! | `certificates/` | `CertificateService`: custom certificates; the checks of the node certificate and the CA |
@@ -41,6 +42,7 @@ pub mod floating;
 pub mod lifecycle;
 pub mod links;
 pub mod name_probe;
+pub mod network;
 pub mod node;
 pub mod node_options;
 pub mod nodes;
@@ -58,11 +60,11 @@ use quorate_daemon::{BoundServer, Daemon, Failure, Health, Server, Tasks, tasks:
 use quorate_proto::cluster::v1::{
     certificate_service_server::CertificateServiceServer, evacuation_service_server::EvacuationServiceServer,
     floating_address_service_server::FloatingAddressServiceServer, link_service_server::LinkServiceServer,
-    node_options_service_server::NodeOptionsServiceServer, node_service_server::NodeServiceServer,
-    notification_service_server::NotificationServiceServer, power_service_server::PowerServiceServer,
-    procedure_service_server::ProcedureServiceServer, qdevice_service_server::QdeviceServiceServer,
-    restore_service_server::RestoreServiceServer, ssh_key_service_server::SshKeyServiceServer,
-    update_service_server::UpdateServiceServer,
+    network_service_server::NetworkServiceServer, node_options_service_server::NodeOptionsServiceServer,
+    node_service_server::NodeServiceServer, notification_service_server::NotificationServiceServer,
+    power_service_server::PowerServiceServer, procedure_service_server::ProcedureServiceServer,
+    qdevice_service_server::QdeviceServiceServer, restore_service_server::RestoreServiceServer,
+    ssh_key_service_server::SshKeyServiceServer, update_service_server::UpdateServiceServer,
 };
 use quorate_proto::gateway::v1::{
     cluster_service_server::{self, ClusterServiceServer},
@@ -77,7 +79,9 @@ pub const NAME: &str = "clusterd";
 
 /// Entry point of the `clusterd` program.
 pub fn main() -> ExitCode {
-    update::job::main().unwrap_or_else(|| quorate_daemon::daemon_main(NAME, run))
+    update::job::main()
+        .or_else(network::trial::main)
+        .unwrap_or_else(|| quorate_daemon::daemon_main(NAME, run))
 }
 
 /// Runs the daemon until its shutdown.
@@ -214,6 +218,7 @@ fn services(daemon: &Daemon, node: &Arc<LocalNode>, recorder: &Recorder) -> Serv
 struct ProcedureServices {
     runner: procedure::Runner,
     links: links::Links,
+    network: network::Network,
     nodes: nodes::Nodes,
     power: power::Power,
     qdevice: qdevice::Qdevice,
@@ -233,6 +238,7 @@ impl ProcedureServices {
         })?;
         Ok(Self {
             links: links::Links::new(&node.root, runner.clone()),
+            network: network::Network::new(daemon, node.clone(), runner.clone()),
             nodes: nodes::Nodes::new(node.clone(), runner.clone()),
             power: power::Power::new(daemon, node.clone(), runner.clone()),
             qdevice: qdevice::Qdevice::new(&node.root, runner.clone()),
@@ -251,6 +257,7 @@ impl ProcedureServices {
         server
             .service(ProcedureServiceServer::new(procedure::Procedures(self.runner.clone())))
             .service(LinkServiceServer::new(self.links.clone()))
+            .service(NetworkServiceServer::new(self.network.clone()))
             .service(NodeServiceServer::new(self.nodes.clone()))
             .service(PowerServiceServer::new(self.power.clone()))
             .service(QdeviceServiceServer::new(self.qdevice.clone()))
@@ -261,6 +268,7 @@ impl ProcedureServices {
 
     fn resume(&self) {
         self.links.resume();
+        self.network.resume();
         self.nodes.resume();
         self.power.resume();
         self.qdevice.resume();

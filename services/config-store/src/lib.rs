@@ -79,7 +79,7 @@ use std::sync::Arc;
 use config_store_core::Tree;
 use quorate_daemon::{
     Daemon, Failure, Server, Tasks,
-    client::{GROUPS, daemon_channel},
+    client::{GROUPS, STORE, daemon_channel},
 };
 use quorate_proto::config::v1::{
     config_service_server::{ConfigServiceServer, SERVICE_NAME},
@@ -175,7 +175,7 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
     // What is past can be read in every state.
     health.set(HISTORY_SERVICE, true).await;
     health.set(replication_service_server::SERVICE_NAME, true).await;
-    let server = server.bind(&daemon.socket())?;
+    let server = server.bind(&daemon.socket())?.with_unary_socket(&daemon.root.socket(STORE))?;
 
     let (group_inputs, group) = mpsc::channel(INPUTS_MAX);
     let (quorum_inputs, quorum) = mpsc::channel(INPUTS_MAX);

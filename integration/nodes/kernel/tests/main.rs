@@ -7,6 +7,7 @@ mod containers;
 mod device_mapper;
 mod findings;
 mod fragments;
+mod host_network;
 mod krbd;
 mod nfs;
 mod nfs_failover;

@@ -213,7 +213,7 @@ fn membership() -> Services {
         ),
         service(
             "quorate.cluster.v1.LinkService",
-            [each("ListLinks", audit), each("ChangeLink", || only(Root))],
+            [each("ListLinks", audit), each("ChangeLink", || cluster(Root, &[SysModify]).or_root_password())],
         ),
         service(
             "quorate.cluster.v1.NodeService",
@@ -251,6 +251,15 @@ fn membership() -> Services {
                 each("GetFloatingAddress", audit),
                 each("SetFloatingAddress RemoveFloatingAddress", || cluster(Manage, &[SysModify])),
                 each("CheckFloatingAddress", || only(Root)),
+            ],
+        ),
+        service(
+            "quorate.cluster.v1.NetworkService",
+            [
+                each("GetHostNetwork", audit_node),
+                each("EditNetwork RevertNetwork ApplyNetwork ConfirmNetwork", || node(Manage, &[SysModify])),
+                each("ApplyClusterNetwork", || cluster(Manage, &[SysModify])),
+                each("ExtendLease", || only(NodeCertificate)),
             ],
         ),
         service(

@@ -44,6 +44,7 @@
 //! | `interfaces.rs` | the host's IP addresses |
 //! | `host_memory.rs` | [`host_memory::HostMemory`]: total and available memory, with the ZFS cache |
 //! | `host_power.rs` | [`host_power::planned`]: whether the host is shutting down or rebooting |
+//! | `lease_extension.rs` | requests to had for a longer node lease |
 //! | `backoff.rs` | [`backoff::Backoff`]: exponential backoff between retries |
 //! | `conf_wait.rs` | waits for an invalid corosync.conf to be fixed |
 //! | `last_error.rs` | why a daemon exited, for the commands that cannot reach it |
@@ -76,6 +77,7 @@ pub mod host_memory;
 pub mod host_power;
 pub mod interfaces;
 pub mod last_error;
+pub mod lease_extension;
 pub mod listen;
 pub mod liveness;
 pub mod local_stream;

@@ -13,6 +13,7 @@ mod ha;
 mod health;
 mod host;
 mod journal;
+mod network;
 mod nodes;
 mod notifications;
 mod resources;
@@ -34,6 +35,7 @@ pub(crate) fn all() -> Vec<Route> {
         ha::routes(),
         health::routes(),
         storage::routes(),
+        network::routes(),
         nodes::routes(),
         notifications::routes(),
         resources::routes(),

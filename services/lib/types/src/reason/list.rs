@@ -222,6 +222,18 @@ reasons! {
         VersionIncompatible = "VERSION_INCOMPATIBLE": "The node and the cluster have no protocol version in common.",
         VotesInvalid = "VOTES_INVALID": "The first node needs at least one vote.",
     }
+    "Host network" {
+        NetworkChangesPending = "NETWORK_CHANGES_PENDING": "The node has pending network changes; apply or revert them first.",
+        NetworkConfigInvalid = "NETWORK_CONFIG_INVALID": "The network configuration failed the checks before a trial; nothing was applied.",
+        NetworkEditInvalid = "NETWORK_EDIT_INVALID": "A name or setting of an interface is invalid, or the interface must be edited by hand.",
+        NetworkInterfaceExists = "NETWORK_INTERFACE_EXISTS": "The node already has an interface of that name.",
+        NetworkInterfaceUnknown = "NETWORK_INTERFACE_UNKNOWN": "The node has no such interface.",
+        NetworkNotReady = "NETWORK_NOT_READY": "A network trial cannot start, as when the HA leases cannot be extended; nothing was applied.",
+        NetworkReadOnly = "NETWORK_READ_ONLY": "ifupdown2 does not configure the host's network, or its file cannot be edited safely.",
+        NetworkRollbackFailed = "NETWORK_ROLLBACK_FAILED": "A network change failed its trial and was not fully undone; a reboot restores the previous configuration.",
+        NetworkRolledBack = "NETWORK_ROLLED_BACK": "A network change failed its trial, and the node returned to its previous configuration.",
+        NetworkTrialUnknown = "NETWORK_TRIAL_UNKNOWN": "No such trial waits for confirmation; it may have been rolled back.",
+    }
     "Guests and storage" {
         AgentFailed = "AGENT_FAILED": "The VM has no guest agent, or the agent does not respond or rejected the command.",
         ArchiveUnusable = "ARCHIVE_UNUSABLE": "The backup archive is damaged or incomplete; nothing was changed.",
@@ -368,6 +380,8 @@ reasons! {
         BackupFailed = "BACKUP_FAILED": "The last run of a backup job failed or was missed for a guest.",
         BackupJobBlocked = "BACKUP_JOB_BLOCKED": "An enabled backup job cannot run.",
         BackupJobIncomplete = "BACKUP_JOB_INCOMPLETE": "A backup job lists a missing guest, selects none, or has no future run; a warning.",
+        BridgeDiffers = "BRIDGE_DIFFERS": "A bridge that guests use differs between the nodes in its MTU or VLAN awareness.",
+        BridgeMissing = "BRIDGE_MISSING": "A node lacks a bridge that guests use.",
         CertificateExpires = "CERTIFICATE_EXPIRES": "A node's or a custom certificate expires soon, or has expired.",
         ChangesUndone = "CHANGES_UNDONE": "A conflict copy holds users' changes that were neither restored nor dismissed.",
         CheckFailed = "CHECK_FAILED": "A check could not run, so its result is unknown.",
@@ -419,6 +433,7 @@ reasons! {
         TreeDiffers = "TREE_DIFFERS": "Replicas at the same version have different checksums.",
         UserCfgInvalid = "USER_CFG_INVALID": "user.cfg has invalid lines.",
         VersionDiffers = "VERSION_DIFFERS": "The nodes run different releases.",
+        VlanDiffers = "VLAN_DIFFERS": "A bridge, a link or the migration network has different VLANs on the nodes.",
         VolumeUnreferenced = "VOLUME_UNREFERENCED": "No guest configuration names a volume, or the volumes could not be checked; a warning.",
         WatchdogMissing = "WATCHDOG_MISSING": "A node needs a watchdog for its HA guests to fail over; a warning.",
     }
