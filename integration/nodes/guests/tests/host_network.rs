@@ -116,6 +116,8 @@ async fn a_nic_becomes_a_bridge_once_confirmed_and_a_mistake_is_undone_with_the_
     assert_eq!(state(node).await, before);
     sh(node, "test -z \"$(ip link show tap100i0 up; ip neighbour show 192.168.30.77)\"; pvenode network diff | grep -q eth2").await;
 
+    sh(node, "mkdir -p run/dhcpcd; touch run/dhcpcd/eth0.pid").await;
+    fails(node, "apply --yes", &["NETWORK_READ_ONLY", "dhcpcd configures 'eth0'"]).await;
     sh(node, "mkdir -p run/systemd/units run/systemd/netif/links; touch run/systemd/units/invocation:systemd-networkd.service
         echo NETWORK_FILE=/etc/systemd/network/a.network >run/systemd/netif/links/$(cat /sys/class/net/eth0/ifindex)").await;
     fails(node, "apply --yes", &["NETWORK_READ_ONLY", "systemd-networkd configures 'eth0'"]).await;
@@ -249,4 +251,42 @@ async fn long_ha_leaves_a_node_on_trial_alone_and_recovers_one_that_dies_in_it()
 async fn long_guests_keep_running_on_a_node_that_loses_quorum_through_the_trial_of_another() {
     let Some(lab) = cluster_with_guests(2).await else { return };
     cut_off_second_node(&lab).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for a silent member"]
+async fn long_no_trial_starts_while_a_member_cannot_extend_its_lease() {
+    let Some(lab) = cluster_with_guests(3).await else { return };
+    let (silent, node) = (lab.node(2), lab.node(3));
+    let before = state(node).await;
+    network(node, CUT_OFF).await;
+    ["quorate-node", "clusterd"].into_iter().for_each(|daemon| signal(silent, daemon, Signal::SIGSTOP));
+    fails(node, "apply --yes", &["NETWORK_NOT_READY", "node 'hp2'"]).await;
+    ["clusterd", "quorate-node"].into_iter().for_each(|daemon| signal(silent, daemon, Signal::SIGCONT));
+    assert_eq!(state(node).await, before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for the end of two trials"]
+async fn long_a_lost_storage_server_and_an_mtu_above_that_of_the_switch_are_undone() {
+    let Some(lab) = hosts(2).await else { return };
+    lab.form().await;
+    let node = lab.node(2);
+    let before = state(node).await;
+    cli::put(
+        node,
+        "storage.cfg",
+        &format!("nfs: nas\n\tserver {GATEWAY}\n\texport /vm\n\tpath /mnt/pve/nas\n"),
+    )
+    .await;
+    network(node, &format!("set eth0 --cidr {}/25 --gateway {}", node.address(), lab.node(1).address()))
+        .await;
+    fails(node, "apply --yes", &["NETWORK_ROLLED_BACK", "does not reach storage 'nas'"]).await;
+    assert_eq!(state(node).await, before);
+    network(node, "revert").await;
+
+    sh(lab.node(1), "ip link set eth0 mtu 9000").await;
+    network(node, "set eth0 --mtu 9000").await;
+    fails(node, "apply --yes", &["NETWORK_ROLLED_BACK", "with full-sized packets"]).await;
+    sh(node, "grep -qx 1500 /sys/class/net/eth0/mtu").await;
 }

@@ -137,7 +137,7 @@ impl Apply {
         }
         context.step("probing the peers, storages and gateway");
         let baseline = Baseline::take(node, &Snapshot::take().await.map_err(not_ready)?).await;
-        lease::extend_all(node, context).await?;
+        lease::extend_all(node).await?;
         if context.is_cancelled() {
             return Err(Error::cancelled());
         }

@@ -6,7 +6,6 @@
 use std::{fs, io::ErrorKind, time::Duration};
 
 use futures_util::future::join_all;
-use quorate_client::quorum;
 use quorate_daemon::{clock::since_boot, lease_extension};
 use quorate_formats::ha::{local_lease::LocalLease, resources};
 use quorate_proto::cluster::v1::{ExtendLeaseRequest, network_service_client::NetworkServiceClient};
@@ -16,7 +15,6 @@ use super::{needs, not_ready};
 use crate::{
     LocalNode,
     error::{Error, Result},
-    procedure::Context,
 };
 
 /// How long had may take to renew.
@@ -43,8 +41,8 @@ pub(super) async fn extend(node: &LocalNode, name: &str) -> Result<()> {
     Err(Error::without_reason(Code::FailedPrecondition, message))
 }
 
-/// Extends the leases of all members. One that fails is tolerated if it keeps quorum without this node.
-pub(super) async fn extend_all(node: &LocalNode, context: &Context) -> Result<()> {
+/// Extends the leases of all members. With HA resources, none may fail.
+pub(super) async fn extend_all(node: &LocalNode) -> Result<()> {
     let (own, failures) = tokio::join!(extend(node, node.name.as_str()), call_peers(node, false));
     own.map_err(not_ready)?;
     if failures.is_empty()
@@ -53,11 +51,9 @@ pub(super) async fn extend_all(node: &LocalNode, context: &Context) -> Result<()
         return Ok(());
     }
     let failures = failures.join("; ");
-    if let Some(loss) = quorum::loss_without(&node.daemons.quorum_status().await?, &[node.name.as_str()]) {
-        return Err(not_ready(format!("{loss}, and {failures}")));
-    }
-    context.warn(failures);
-    Ok(())
+    Err(not_ready(format!(
+        "{failures}; the trial could restart its HA guests, so repair, upgrade or shut down that node"
+    )))
 }
 
 /// A lease stays long until its next renewal, so this is safe without quorum. A request that remains expires.
