@@ -285,7 +285,8 @@ async fn long_a_lost_storage_server_and_an_mtu_above_that_of_the_switch_are_undo
     assert_eq!(state(node).await, before);
     network(node, "revert").await;
 
-    sh(lab.node(1), "ip link set eth0 mtu 9000").await;
+    network(lab.node(1), "set eth0 --mtu 9000").await;
+    network(lab.node(1), "apply --yes").await;
     network(node, "set eth0 --mtu 9000").await;
     fails(node, "apply --yes", &["NETWORK_ROLLED_BACK", "with full-sized packets"]).await;
     sh(node, "grep -qx 1500 /sys/class/net/eth0/mtu").await;
