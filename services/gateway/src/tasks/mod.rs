@@ -55,7 +55,7 @@ pub(crate) struct Tasks {
 
 /// Where a task is.
 enum Place {
-    Here(Record),
+    Here(Box<Record>),
     There(Box<Client>),
 }
 
@@ -143,7 +143,7 @@ impl Tasks {
         {
             let is_auditor = caller.has(&self.path(), Privilege::SysAudit);
             return if is_visible(caller, is_auditor, &record) {
-                Ok(Place::Here(record))
+                Ok(Place::Here(Box::new(record)))
             } else {
                 Err(not_found(&upid))
             };
@@ -227,7 +227,7 @@ impl TaskService for Tasks {
     ) -> Result<Response<api::ReadTaskLogResponse>, Status> {
         let (caller, request) = (caller(&request), request.into_inner());
         let record = match self.find(&caller, &request.upid).await? {
-            Place::Here(record) => record,
+            Place::Here(record) => *record,
             Place::There(mut client) => return remote::relayed(client.read_task_log(request).await),
         };
         let lines = read(&self.store, move |store| store.log(&record)).await?;
@@ -267,7 +267,7 @@ impl TaskService for Tasks {
     ) -> Result<Response<api::StopTaskResponse>, Status> {
         let (caller, request) = (caller(&request), request.into_inner());
         let record = match self.find(&caller, &request.upid).await? {
-            Place::Here(record) => record,
+            Place::Here(record) => *record,
             Place::There(mut client) => return remote::relayed(client.stop_task(request).await),
         };
         let is_owner = is_own(&caller, &record.upid) && !caller.permissions().is_capped();
