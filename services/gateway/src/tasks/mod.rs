@@ -55,8 +55,8 @@ pub(crate) struct Tasks {
 
 /// Where a task is.
 enum Place {
-    Here(Record),
-    There(Client),
+    Here(Box<Record>),
+    There(Box<Client>),
 }
 
 /// Prunes this node's tasks until the daemon stops.
@@ -143,7 +143,7 @@ impl Tasks {
         {
             let is_auditor = caller.has(&self.path(), Privilege::SysAudit);
             return if is_visible(caller, is_auditor, &record) {
-                Ok(Place::Here(record))
+                Ok(Place::Here(Box::new(record)))
             } else {
                 Err(not_found(&upid))
             };
@@ -151,7 +151,7 @@ impl Tasks {
         let originates_here = matches!(caller, Caller::Local { .. } | Caller::User { forwarded: false, .. });
         match upid.node.parse::<NodeName>() {
             Ok(node) if originates_here && node != self.node.name => {
-                Ok(Place::There(remote::client(&self.peers, node, caller)))
+                Ok(Place::There(Box::new(remote::client(&self.peers, node, caller))))
             }
             _ => Err(not_found(&upid)),
         }
@@ -227,7 +227,7 @@ impl TaskService for Tasks {
     ) -> Result<Response<api::ReadTaskLogResponse>, Status> {
         let (caller, request) = (caller(&request), request.into_inner());
         let record = match self.find(&caller, &request.upid).await? {
-            Place::Here(record) => record,
+            Place::Here(record) => *record,
             Place::There(mut client) => return remote::relayed(client.read_task_log(request).await),
         };
         let lines = read(&self.store, move |store| store.log(&record)).await?;
@@ -267,7 +267,7 @@ impl TaskService for Tasks {
     ) -> Result<Response<api::StopTaskResponse>, Status> {
         let (caller, request) = (caller(&request), request.into_inner());
         let record = match self.find(&caller, &request.upid).await? {
-            Place::Here(record) => record,
+            Place::Here(record) => *record,
             Place::There(mut client) => return remote::relayed(client.stop_task(request).await),
         };
         let is_owner = is_own(&caller, &record.upid) && !caller.permissions().is_capped();
