@@ -4,7 +4,7 @@
 # A suite may redefine this to export variables that depend on $LAB to its nodes.
 lab_environment() { :; }
 
-# lab_up SUITE OPTION...: runs `playground up --netns OPTION...` in $LAB/nodes. The playground is removed when the script
+# lab_up SUITE OPTION...: runs `playground up --netns --real-time OPTION...` in $LAB/nodes. The playground is removed when the script
 # exits; after a failure, its logs are kept.
 lab_up() {
     lab_suite="$1"
@@ -14,7 +14,7 @@ lab_up() {
     trap lab_down EXIT
     trap 'exit 130' HUP INT TERM
     lab_environment
-    playground up --netns "$@" >/dev/null
+    playground up --netns --real-time "$@" >/dev/null
 }
 
 lab_down() {

@@ -42,7 +42,7 @@ class Cluster:
         self.dir = str(directory or tempfile.mkdtemp(prefix="quorate-py-"))
 
     def __enter__(self) -> Self:
-        self.playground("up", "--nodes", str(len(self.names)))
+        self.playground("up", "--real-time", "--nodes", str(len(self.names)))
         try:
             self.form("python")
         except BaseException:

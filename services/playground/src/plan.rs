@@ -52,13 +52,15 @@ pub struct Setup {
     pub subnets: Vec<String>,
     /// Environment variables of all nodes, and of the commands that run where they are; `{root}` in a value is the node's root.
     pub environment: BTreeMap<String, String>,
+    /// Whether the rings may run with real-time priority.
+    pub real_time: bool,
 }
 
 impl Default for Setup {
     /// Three nodes in loopback mode.
     fn default() -> Self {
         let (names, subnets, environment) = Default::default();
-        Self { nodes: 3, names, mode: Mode::default(), subnets, environment }
+        Self { nodes: 3, names, mode: Mode::default(), subnets, environment, real_time: false }
     }
 }
 
@@ -82,6 +84,8 @@ pub(crate) struct NodePlan {
     /// In the others, in order.
     #[serde(default)]
     pub(crate) further: Vec<IpAddr>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    real_time: bool,
 }
 
 impl Plan {
@@ -100,7 +104,7 @@ impl Plan {
         let nodes = (1..=setup.nodes).zip(names).map(|(number, name)| {
             let mut addresses = subnets.iter().map(|[a, b, c]| Ipv4Addr::new(*a, *b, *c, number).into());
             let address = addresses.next().expect("there is a network");
-            NodePlan { name, address, further: addresses.collect() }
+            NodePlan { name, address, further: addresses.collect(), real_time: setup.real_time }
         });
         let nodes = nodes.collect();
         Ok(Self { id, mode: setup.mode, nodes, environment: setup.environment.clone() })
@@ -159,11 +163,11 @@ impl Plan {
 impl NodePlan {
     /// `etc/quorate/node.toml` of this node.
     pub(crate) fn node_toml(&self) -> String {
-        let Self { name, address, further } = self;
+        let Self { name, address, further, real_time } = self;
         let further: Vec<String> = further.iter().map(|address| format!("\"{address}\"")).collect();
         format!(
             "name = \"{name}\"\naddress = \"{address}\"\nfurther_addresses = [{}]\n\
-             gateway_port = {GATEWAY_PORT}\nmetrics_listen = \"{address}:{METRICS_PORT}\"\nreal_time = false\n",
+             gateway_port = {GATEWAY_PORT}\nmetrics_listen = \"{address}:{METRICS_PORT}\"\nreal_time = {real_time}\n",
             further.join(", ")
         )
     }
@@ -416,6 +420,11 @@ mod tests {
         assert_eq!(config.name.as_str(), "hp1");
         assert_eq!(config.address, Some(plan.nodes[0].address));
         assert_eq!(config.further_addresses, plan.nodes[0].further);
+        assert!(!config.real_time);
+
+        let plan = Plan::new(dir.path(), &Setup { real_time: true, ..setup(1) }).unwrap();
+        fs::write(root.node_toml(), plan.nodes[0].node_toml()).unwrap();
+        assert!(quorate_daemon::NodeConfig::load(&root).unwrap().real_time);
     }
 
     #[test]

@@ -61,6 +61,9 @@ enum Command {
         /// First three octets of each network, such as 127.0.0 [default: derived from the directory]
         #[arg(long = "subnet", value_delimiter = ',')]
         subnets: Vec<String>,
+        /// Run the ring with real-time priority if permitted, which keeps it stable on a busy host
+        #[arg(long)]
+        real_time: bool,
     },
     /// Run a command on a node
     Exec {
@@ -154,10 +157,10 @@ fn interrupted(error: &(dyn std::error::Error + 'static)) -> Option<Interrupt> {
 async fn run(cli: Cli) -> Result<ExitCode, Box<dyn std::error::Error>> {
     let open = || Playground::open(&cli.dir);
     match cli.command {
-        Command::Up { nodes, names, netns, subnets } => {
+        Command::Up { nodes, names, netns, subnets, real_time } => {
             let mode = if netns { Mode::Netns } else { Mode::Loopback };
             // The nodes inherit what is set here; a playground's own environment is for tests.
-            let setup = Setup { nodes, names, mode, subnets, environment: BTreeMap::new() };
+            let setup = Setup { nodes, names, mode, subnets, environment: BTreeMap::new(), real_time };
             let mut interrupts = Interrupts::receive()?;
             let playground = Playground::up_unless(&cli.dir, &setup, interrupts.next()).await?;
             tokio::select! {

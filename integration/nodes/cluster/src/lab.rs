@@ -4,7 +4,6 @@ use std::{
     collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
-    process::Command,
     thread,
     time::Duration,
 };
@@ -18,6 +17,8 @@ use crate::{cli, networks, replicas, wait};
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The nodes of one test. Dropping it kills them; their logs stay if the test fails, and are named.
+///
+/// Their rings have real-time priority if permitted, as on a real host. Otherwise other tests can delay the token beyond its timeout.
 pub struct Lab {
     playground: Playground,
     keep: bool,
@@ -38,14 +39,15 @@ impl Lab {
     /// Starts the nodes of any setup. They are in no cluster.
     pub async fn up(setup: Setup) -> Self {
         let reservation = Reservation::shared();
-        Self::new(Playground::up(&directory(), &setup).await, reservation)
+        Self::new(Playground::up(&directory(), &Setup { real_time: true, ..setup }).await, reservation)
     }
 
     /// Sets up nodes that use the programs in `bin_dir`, and starts none of them.
     #[allow(clippy::unused_async, reason = "it is called like the other constructors")]
     pub async fn stopped(setup: &Setup, bin_dir: &Path) -> Self {
         let reservation = Reservation::shared();
-        Self::new(Playground::create(&directory(), setup).map(|new| new.with_bin_dir(bin_dir)), reservation)
+        let setup = Setup { real_time: true, ..setup.clone() };
+        Self::new(Playground::create(&directory(), &setup).map(|new| new.with_bin_dir(bin_dir)), reservation)
     }
 
     fn new(playground: Result<Playground, playground::Error>, reservation: Reservation) -> Self {
@@ -66,7 +68,7 @@ impl Lab {
         let words = |words: &[&str]| words.iter().map(ToString::to_string).collect();
         let nodes = u8::try_from(names.len()).expect("few nodes");
         let (names, subnets) = (words(names), words(subnets));
-        Self::up(Setup { nodes, names, subnets, mode: Mode::Netns, environment: BTreeMap::new() }).await
+        Self::up(Setup { nodes, names, subnets, mode: Mode::Netns, ..Setup::default() }).await
     }
 
     /// Starts nodes that are in no cluster, as separate as one machine allows: each in a network namespace of its own with two
@@ -123,18 +125,6 @@ impl Lab {
                 if local == stored { Ok(()) } else { Err(local) }
             })
             .await;
-        }
-    }
-
-    /// Gives each running membershipd real-time priority, as the ring has on a real host. Without it, other tests can delay the
-    /// token beyond its fast timeout, so a test that allows no new ring needs this. It has no effect without root.
-    pub fn prioritize_ring(&self) {
-        for pid in self.all().into_iter().filter_map(|node| node.pid("membershipd")) {
-            let output =
-                Command::new("chrt").args(["--all-tasks", "--rr", "--pid", "1", &pid.to_string()]).output();
-            if !output.is_ok_and(|output| output.status.success()) {
-                eprintln!("membershipd (process {pid}) keeps its normal priority");
-            }
         }
     }
 

@@ -98,7 +98,6 @@ async fn a_rule_of_the_cluster_holds_on_all_nodes_and_nothing_takes_it_away_but_
     }
     let lab = Lab::in_networks(&["hp1", "hp2", "hp3"], &[SUBNET]).await;
     lab.form().await;
-    lab.prioritize_ring();
     let nodes = lab.all();
     let ring = networks::ring_id(nodes[0]).await;
     let _servers: Vec<Running> =

@@ -118,7 +118,6 @@ async fn a_write_is_counted_on_every_node_and_its_call_on_the_one_that_was_asked
 async fn the_loss_of_one_node_and_of_two_is_shown() {
     const SEQUENCE: &str = "membership_ring_sequence{daemon=\"membershipd\"}";
     let lab = Lab::cluster(3).await;
-    lab.prioritize_ring();
     let first = lab.node(1);
     let before = page(first).await;
 

@@ -327,7 +327,6 @@ async fn a_lock_is_broken_after_two_minutes_unless_its_holder_refreshes_it() {
     const KEPT: &str = "priv/lock/kept";
     const LEFT: &str = "priv/lock/left";
     let Some((lab, at)) = three().await else { return };
-    lab.prioritize_ring();
     let (holder, other) = (&at[0], &at[1]);
     let touch =
         |lock: PathBuf, time: SystemTime| errno(File::open(lock).and_then(|lock| lock.set_modified(time)));

@@ -124,7 +124,6 @@ async fn with_a_second_ring_the_loss_of_either_network_leaves_the_cluster_quorat
     for node in lab.all() {
         runs_over(node, &["10.10.10", "10.10.20"], 1).await;
     }
-    lab.prioritize_ring();
     let before = losses(&lab);
     for network in [1, 2] {
         lab.playground().cut(network).expect("a network");
@@ -184,7 +183,6 @@ async fn begin_move(lab: &Lab, network: u8) -> Child {
 #[tokio::test(flavor = "multi_thread")]
 async fn links_come_move_and_go_with_one_command_each_and_the_ring_never_notices() {
     let lab = Lab::cluster(3).await;
-    lab.prioritize_ring();
     let [first, second, third] = [0, 1, 2].map(|network| subnet(&lab, network));
     let before = ring_id(lab.node(1)).await;
     let ends_well = |said: playground::shell::Said| assert_eq!(said.code, Some(0), "{said:?}");

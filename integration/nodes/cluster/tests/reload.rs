@@ -28,7 +28,6 @@ async fn all_say(lab: &Lab, words: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_key_and_cipher_come_into_use_on_all_members_without_a_new_ring() {
     let lab = Lab::cluster(3).await;
-    lab.prioritize_ring();
     let node = lab.node(1);
     let before = ring_id(node).await;
     for member in lab.all() {
@@ -61,7 +60,6 @@ async fn a_new_key_and_cipher_come_into_use_on_all_members_without_a_new_ring() 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_link_comes_up_without_a_new_ring() {
     let lab = Lab::cluster(2).await;
-    lab.prioritize_ring();
     let node = lab.node(1);
     let before = ring_id(node).await;
     let mut conf = newer(&cli::done(node, &["cfg", "get", "corosync.conf"]).await).replacen(

@@ -85,7 +85,6 @@ async fn all_four_are_shown(node: &Node) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_removed_node_that_starts_again_changes_nothing() {
     let lab = Lab::cluster_apart(4).await;
-    lab.prioritize_ring();
     let (rest, gone) = ([lab.node(1), lab.node(2), lab.node(3)], lab.node(4));
     let old_key = fs::read(gone.root().authkey()).expect("there is a key");
     all_four_are_shown(rest[0]).await;

@@ -142,7 +142,6 @@ async fn counted(node: &Node, before: &GetStatusResponse, datagrams: &[(&'static
 #[tokio::test(flavor = "multi_thread")]
 async fn nonsense_from_a_members_address_is_counted_by_reason_and_leaves_the_ring_alone() {
     let lab = Lab::cluster_over("udpu", 3).await;
-    lab.prioritize_ring();
     let (target, member) = (lab.node(1), lab.node(2));
     let before = ring(target).await;
     let present = before.ring.expect("there is a ring");
@@ -158,7 +157,6 @@ async fn nonsense_from_a_members_address_is_counted_by_reason_and_leaves_the_rin
 #[tokio::test(flavor = "multi_thread")]
 async fn without_the_key_nothing_from_a_members_address_is_looked_at() {
     let lab = Lab::cluster(3).await;
-    lab.prioritize_ring();
     let (target, member) = (lab.node(1), lab.node(2));
     let before = ring(target).await;
     let present = before.ring.expect("there is a ring");
@@ -180,7 +178,6 @@ async fn without_the_key_nothing_from_a_members_address_is_looked_at() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_address_that_is_not_listed_is_not_heard_whatever_it_sends() {
     let lab = Lab::cluster(3).await;
-    lab.prioritize_ring();
     let target = lab.node(1);
     let before = ring(target).await;
     let present = before.ring.expect("there is a ring");

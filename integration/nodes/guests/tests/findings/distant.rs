@@ -64,8 +64,6 @@ async fn is_quiet(node: &Node) {
 #[ignore = "waits for periodic examinations"]
 async fn long_an_idle_node_queries_four_others_and_still_learns_of_the_faults_of_all() {
     let lab = Lab::cluster(6).await;
-    // A latency that keeps crossing a threshold would be announced each time.
-    lab.prioritize_ring();
     for row in ROWS {
         is_quiet(lab.node(DISTANT)).await;
         run_each(&lab, &[*row]).await;

@@ -65,7 +65,6 @@ impl Cluster {
     async fn start(nodes: usize) -> Self {
         let lab = Lab::nodes(nodes.try_into().expect("at most 32 nodes")).await;
         lab.form().await;
-        lab.prioritize_ring();
         let (first, shared) = (lab.node(1), lab.playground().dir().join("shared"));
         fs::create_dir(&shared).expect("a directory");
         for node in lab.all() {
@@ -187,7 +186,6 @@ impl Cluster {
         for victim in victims {
             victim.start().await.expect("the node starts");
         }
-        self.lab.prioritize_ring();
         wait::quorate_with(&nodes, &(1..).take(nodes.len()).collect::<Vec<u32>>()).await;
         self.all_started().await;
         recovery
@@ -219,7 +217,6 @@ impl Cluster {
                     fs::remove_file(file(node, name)).expect("a marker");
                 }
                 node.start().await.expect("the node starts");
-                self.lab.prioritize_ring();
                 (last_reboot, reboots) = (Instant::now(), reboots + 1);
                 println!("{} rebooted after {:.0?}", node.name(), began.elapsed());
             }
