@@ -43,6 +43,7 @@ pub mod exit;
 pub mod firewall;
 pub mod global;
 pub mod ha;
+mod key_help;
 pub mod number;
 pub mod output;
 mod password;

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use quorate_daemon::client::deadline;
-use quorate_formats::settings;
 use quorate_proto::{
     guest::v1::{self as api, GuestType},
     migration::v1::MigrateRequest,
@@ -68,7 +67,7 @@ pub(crate) struct PendingArgs {
 ///
 /// Changes that cannot be applied to a running container stay pending until its next start.
 #[derive(Debug, clap::Args)]
-#[command(after_long_help = settings::help(&settings::CONTAINER) + "
+#[command(after_long_help = crate::key_help::CONTAINER.clone() + "
 Examples:
   pct set 101 --memory 1024 --onboot 1
   pct set 101 --mp0 local:20,mp=/var/lib/data,backup=1 --mp1 /srv/media,mp=/media,ro=1

@@ -3,10 +3,7 @@
 use std::{io, time::Duration};
 
 use quorate_daemon::client::deadline;
-use quorate_formats::{
-    guest::container::{Mount, ROOTFS},
-    settings,
-};
+use quorate_formats::guest::container::{Mount, ROOTFS};
 use quorate_proto::guest::v1::{self as api, ConfigEntry};
 use serde_json::json;
 
@@ -27,7 +24,7 @@ const UNPACK: Duration = Duration::from_secs(30 * 60);
 ///
 /// The root file system is a new volume, specified as --rootfs STORAGE:SIZE in GiB (default: 4 GiB on --storage).
 #[derive(Debug, clap::Args)]
-#[command(after_long_help = settings::help(&settings::CONTAINER) + "
+#[command(after_long_help = crate::key_help::CONTAINER.clone() + "
 Options besides the configuration keys:
   --storage STORAGE        Storage for volumes that name none (default: local)
   --password [PASSWORD]    Password of root; prompts if it is omitted

@@ -4,7 +4,6 @@ use std::{collections::BTreeMap, num::NonZeroU32, time::Duration};
 
 use quorate_daemon::client::deadline;
 use quorate_formats::guest::import;
-use quorate_formats::settings;
 use quorate_proto::guest::v1::{self as api, GuestType};
 use serde_json::json;
 
@@ -27,7 +26,7 @@ pub(super) const MACHINE: GuestType = GuestType::VirtualMachine;
 /// A disk specified as STORAGE:SIZE (in GiB) is allocated; append format=qcow2 to select that format.
 /// STORAGE:0,import-from=IMAGE creates the disk from an image file or a volume.
 #[derive(Debug, clap::Args)]
-#[command(after_long_help = settings::help(&settings::VM) + "
+#[command(after_long_help = crate::key_help::VM.clone() + "
 With --archive ARCHIVE, the VM is restored from a backup; --storage, --unique, --force and --bwlimit are then those of qmrestore.
 
 Examples:
@@ -60,7 +59,7 @@ pub(crate) struct ConfigArgs {
 ///
 /// Changes that cannot be applied to a running VM stay pending until its next start.
 #[derive(Debug, clap::Args)]
-#[command(after_long_help = settings::help(&settings::VM) + "
+#[command(after_long_help = crate::key_help::VM.clone() + "
 Examples:
   qm set 100 --memory 4096 --onboot 1
   qm set 100 --delete net1,startup
