@@ -27,12 +27,12 @@ pub(super) fn read_only_reason(root: &Root, active: &Config, kernel: &Snapshot) 
     if root.as_path() != Path::new("/") && !has_ifupdown2 {
         return Some("the node runs below --root, so it does not own its host's network".to_owned());
     }
-    let defined = active.interfaces();
-    let is_uplink =
-        |link: &&Link| link.is_nic() || kernel.default_routes().any(|route| route.dev == link.ifname);
-    let managed = kernel.links.values().filter(is_uplink).find_map(|link| {
-        other_manager(root, link, defined.iter().any(|interface| interface.name == link.ifname))
-    });
+    let is_uplink = |link: &&Link| {
+        link.is_nic()
+            || link.vlan_id().is_some()
+            || kernel.default_routes().any(|route| route.dev == link.ifname)
+    };
+    let managed = kernel.links.values().filter(is_uplink).find_map(|link| other_manager(root, link));
     if managed.is_some() {
         managed
     } else if !has_ifupdown2 {
@@ -44,22 +44,19 @@ pub(super) fn read_only_reason(root: &Root, active: &Config, kernel: &Snapshot) 
     }
 }
 
-fn other_manager(root: &Root, link: &Link, is_defined: bool) -> Option<String> {
+fn other_manager(root: &Root, link: &Link) -> Option<String> {
     let name = &link.ifname;
     let exists = |path: &str| below(root, path).symlink_metadata().is_ok();
     // The state files outlive their daemon.
-    let reports = |unit: &str, directory: &str, prefix: &str| {
-        let state =
-            fs::read_to_string(below(root, directory).join(link.ifindex.to_string())).unwrap_or_default();
-        exists(&format!("run/systemd/units/invocation:{unit}.service"))
-            && state.lines().any(|line| line.starts_with(prefix))
+    let state = |unit: &str, directory: &str, prefix: &str| -> Option<String> {
+        exists(&format!("run/systemd/units/invocation:{unit}.service")).then_some(())?;
+        let text = fs::read_to_string(below(root, directory).join(link.ifindex.to_string())).ok()?;
+        text.lines().find_map(|line| line.strip_prefix(prefix)).map(str::to_owned)
     };
-    let is_used = link.addresses().next().is_some();
-    let manager = if reports("systemd-networkd", "run/systemd/netif/links", "NETWORK_FILE=") {
+    let manager = if state("systemd-networkd", "run/systemd/netif/links", "NETWORK_FILE=").is_some() {
         "systemd-networkd"
-    } else if is_used
-        && !is_defined
-        && reports("NetworkManager", "run/NetworkManager/devices", "managed=true")
+    } else if state("NetworkManager", "run/NetworkManager/devices", "connection-uuid=")
+        .is_some_and(|uuid| !is_external(root, &uuid))
     {
         "NetworkManager"
     } else {
@@ -73,4 +70,14 @@ fn other_manager(root: &Root, link: &Link, is_defined: bool) -> Option<String> {
     Some(format!(
         "{manager} configures '{name}'; change the network there, or move it to {PATH} and ifupdown2"
     ))
+}
+
+/// Whether `NetworkManager` generated this connection only to describe a link that another program configures.
+fn is_external(root: &Root, uuid: &str) -> bool {
+    let files =
+        fs::read_dir(below(root, "run/NetworkManager/system-connections")).into_iter().flatten().flatten();
+    files.filter_map(|file| fs::read_to_string(file.path()).ok()).any(|text| {
+        text.lines().any(|line| line.strip_prefix("uuid=") == Some(uuid))
+            && text.lines().any(|line| line == "external=true")
+    })
 }
