@@ -5,13 +5,15 @@
 //! | `service.rs`, `convert.rs` | the gRPC methods; their messages |
 //! | `pending.rs` | the active and the pending file |
 //! | `kernel.rs`, `managers.rs` | the host's links and routes; the program that configures them |
-//! | `needs.rs` | what the cluster and the guests need of the network |
+//! | `needs.rs` | the network requirements of the cluster and the guests |
+//! | `cifs.rs` | the check for running guests on CIFS |
 //! | `apply.rs`, `rollout.rs` | the procedures for one node and for several |
 //! | `lease.rs` | the HA leases during a trial |
-//! | `probes.rs` | what the node reaches |
+//! | `probes.rs` | the reachability probes |
 //! | `trial/` | the process that activates a configuration, and rolls it back without clusterd |
 
 mod apply;
+mod cifs;
 mod convert;
 mod kernel;
 mod lease;

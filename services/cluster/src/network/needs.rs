@@ -1,4 +1,4 @@
-//! Collects what the cluster and the guests need of this node's network, and checks the pending file against it.
+//! Collects the network requirements of the cluster and the guests, and checks the pending file against them.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -17,7 +17,7 @@ use quorate_proto::{
 };
 use tokio::time::timeout;
 
-use super::{kernel::Snapshot, managers, pending::Configs};
+use super::{cifs, kernel::Snapshot, managers, pending::Configs};
 use crate::{LocalNode, error::Result, floating};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -55,6 +55,10 @@ pub(super) async fn problems(
         Ok(needs) => network_core::check(&configs.active, &configs.pending, &kernel.host(), &needs),
         Err(message) => return vec![error(1, String::new(), message)],
     };
+    match cifs::problem(node, configs, kernel).await {
+        Ok(problem) => problems.extend(problem),
+        Err(cause) => problems.push(error(1, String::new(), format!("cannot check the changes: {cause}"))),
+    }
     if let Some(name) = floating::stored(node).await.ok().flatten().and_then(|setting| setting.interface) {
         let with_address = |config: &Config| {
             let has_address =
