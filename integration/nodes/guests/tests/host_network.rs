@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster_tests::{Lab, cli, findings::sh, networks, wait};
+use cluster_tests::{Lab, cli, findings::sh, networks, pair, wait};
 use guest_tests::{counted, create, done, ha, has_qemu, pid, run, run_ok, status_is};
 use nix::{
     sys::signal::{Signal, kill},
@@ -121,6 +121,14 @@ async fn a_nic_becomes_a_bridge_once_confirmed_and_a_mistake_is_undone_with_the_
     sh(node, "mkdir -p run/systemd/units run/systemd/netif/links; touch run/systemd/units/invocation:systemd-networkd.service
         echo NETWORK_FILE=/etc/systemd/network/a.network >run/systemd/netif/links/$(cat /sys/class/net/eth0/ifindex)").await;
     fails(node, "apply --yes", &["NETWORK_READ_ONLY", "systemd-networkd configures 'eth0'"]).await;
+
+    // As NetworkManager 1.42 records a bridge port: first its own, then one that it only observes.
+    sh(node, r"cd run; rm -r dhcpcd systemd/netif; touch systemd/units/invocation:NetworkManager.service
+        mkdir -p NetworkManager/devices NetworkManager/system-connections
+        printf '[device]\nmanaged=true\nconnection-uuid=1\n' >NetworkManager/devices/$(cat /sys/class/net/eth0/ifindex)").await;
+    fails(node, "apply --yes", &["NETWORK_READ_ONLY", "NetworkManager configures 'eth0'"]).await;
+    sh(node, r"printf '[connection]\nuuid=1\n[.nmmeta]\nexternal=true\n' >run/NetworkManager/system-connections/eth0.nmconnection").await;
+    network(node, "set vmbr0 --mtu 1400").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -290,4 +298,72 @@ async fn long_a_lost_storage_server_and_an_mtu_above_that_of_the_switch_are_undo
     network(node, "set eth0 --mtu 9000").await;
     fails(node, "apply --yes", &["NETWORK_ROLLED_BACK", "with full-sized packets"]).await;
     sh(node, "grep -qx 1500 /sys/class/net/eth0/mtu").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for the end of a trial"]
+async fn long_the_watchdog_is_fed_while_a_trial_cuts_its_node_off() {
+    let Some(lab) = cluster_with_guests(3).await else { return };
+    let node = lab.node(2);
+    // A file stands in for the device. Only the node's mount namespace has its sysfs entry.
+    let script = format!(
+        r#"mkdir -p class/watchdog/fake class/net; echo 5 >class/watchdog/fake/timeout; touch fake
+        nsenter -t {} -m sh -ec "mount --bind /sys/class/net $PWD/class/net; mount --rbind $PWD/class /sys/class"
+        sed -i "1i watchdog = '$PWD/fake'" etc/quorate/node.toml"#,
+        node.pid("had").unwrap()
+    );
+    sh(node, &script).await;
+    node.kill(Some("had")).await.unwrap();
+    until(node, "test $(wc -c <fake) -gt 20").await;
+    let device = node.root().as_path().join("fake");
+    let expiry = async {
+        while fs::metadata(&device).unwrap().modified().unwrap().elapsed().unwrap_or_default().as_secs() < 5 {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::select! {
+        () = Box::pin(cut_off_second_node(&lab)) => {}
+        () = expiry => panic!("the watchdog would have reset the node"),
+    }
+    assert!(!fs::read(&device).unwrap().contains(&b'V'), "the watchdog was disarmed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for the end of a trial"]
+async fn long_a_change_that_loses_only_the_qnetd_server_is_undone() {
+    let Some(lab) = hosts(3).await else { return };
+    let _qnetd = pair::form_with_qdevice(&lab).await;
+    let node = lab.node(2);
+    let before = state(node).await;
+    // The route to the server then leads to a bridge without ports.
+    let server = lab.node(3).address();
+    sh(node, &format!(r"cd etc/network; cp interfaces interfaces.new
+        printf 'auto vmbr1\niface vmbr1\n bridge-ports none\n post-up ip route replace {server} dev vmbr1\n' >>interfaces.new")).await;
+    fails(node, "apply --yes", &["NETWORK_ROLLED_BACK", "does not reach the QNetd server"]).await;
+    assert_eq!(state(node).await, before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts a guest and waits for two trials"]
+async fn long_no_interface_is_changed_under_a_running_guest_on_cifs() {
+    if !has_qemu() {
+        return;
+    }
+    let Some(lab) = hosts(1).await else { return };
+    lab.form().await;
+    let node = lab.node(1);
+    create(node, "101", &[]).await;
+    done(node, &["start", "101"]).await;
+    cli::put(node, "storage.cfg", "dir: local\n\tpath /var/lib/vz\n\ncifs: smb\n").await;
+    let path = "nodes/hp1/qemu-server/101.conf";
+    let config = cli::done(node, &["cfg", "get", path]).await;
+    cli::put(node, path, &format!("{config}virtio5: smb:101/vm-101-disk-1.raw\n")).await;
+
+    network(node, "create vmbr1 --type bridge").await;
+    let said = run(node, "pvenode", &words("apply --yes")).await;
+    assert!(said.ok && said.err.contains("disks on CIFS (101)"), "{said:?}");
+    network(node, "set eth0 --mtu 1400").await;
+    fails(node, "apply --yes", &["NETWORK_CONFIG_INVALID", "disks on CIFS (101)"]).await;
+    done(node, &["stop", "101"]).await;
+    network(node, "apply --yes").await;
 }
