@@ -26,7 +26,7 @@ use crate::LocalNode;
 pub(super) const OWN: &str = "quorate-health";
 /// The key for the [`FAULTS`] that a node sees.
 pub(super) const PEERS: &str = "quorate-health-peers";
-/// What a node cannot see or cannot announce about itself.
+/// The faults of a node that only its peers can detect or announce.
 const FAULTS: [Reason; 5] = [
     Reason::NodeUnreachable,
     Reason::DaemonNotServing,

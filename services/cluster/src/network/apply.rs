@@ -41,7 +41,7 @@ pub(super) struct Apply {
     pub(super) require_confirmation: bool,
 }
 
-/// What callers see of a trial.
+/// A trial's status, as the API reports it.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Progress {
     pub(super) id: String,
@@ -184,7 +184,7 @@ impl Apply {
         Ok(outcome)
     }
 
-    /// Returns once two rounds of probes in a row have passed, the second after any confirmation. `cause` says what is missing.
+    /// Returns once two rounds of probes in a row have passed, the second after any confirmation. `cause` names the unmet condition.
     async fn verify(
         &self,
         network: &Network,

@@ -1,4 +1,4 @@
-//! What this node reaches. A trial must pass every probe that passed before it, so a firewall or a dead peer fails none.
+//! Reachability probes. A trial must pass every probe that passed before it, so a firewall or a dead peer fails none.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -43,7 +43,7 @@ enum Probe {
     Gateway(IpAddr),
 }
 
-/// What the node reached before the trial.
+/// The probes that passed before the trial.
 pub(super) struct Baseline {
     /// Each with the name of its target.
     probes: BTreeMap<Probe, String>,
@@ -64,7 +64,7 @@ impl Baseline {
         Self { probes, reported: reached }
     }
 
-    /// The names of what the node no longer reaches.
+    /// The names of the targets that have become unreachable.
     pub(super) async fn lost(&self, node: &LocalNode) -> BTreeSet<String> {
         let kernel = Snapshot::take().await.unwrap_or_default();
         let (failed, reported) = tokio::join!(failed(&self.probes, &kernel), reported(node));
@@ -141,7 +141,7 @@ async fn servers(node: &LocalNode) -> Vec<(String, IpAddr, u16)> {
     join_all(servers.into_iter().map(resolve)).await.into_iter().flatten().collect()
 }
 
-/// What the other daemons reach: quorum, links and storages.
+/// Quorum, connected links and active storages, as the other daemons report them.
 async fn reported(node: &LocalNode) -> BTreeSet<String> {
     let (mut membership, mut guestd) =
         (node.daemons.membership(), StorageServiceClient::new(node.daemons.channel("guestd")));

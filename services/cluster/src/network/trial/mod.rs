@@ -12,7 +12,7 @@
 //! | `verdict` | clusterd | keep or roll back |
 //! | `outcome` | process | the result |
 //!
-//! This module is clusterd's side. `process` is the other, `reload` runs ifupdown2, and `repair` corrects what that leaves.
+//! This module is clusterd's side. `process` is the other, `reload` runs ifupdown2, and `repair` corrects the remaining differences.
 
 mod process;
 mod reload;

@@ -1,4 +1,4 @@
-//! Plans the `ip` commands for what ifupdown2 does not do, or did not finish. No I/O.
+//! Plans the `ip` commands for the steps that ifupdown2 omits or did not finish. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +28,7 @@ impl Change {
         self.from.keys().any(|name| !self.to.contains_key(name))
     }
 
-    /// Removes what a reload cannot replace: a default route that it has not added, and a link that changes its type or VLAN.
+    /// Removes the obstacles to a reload: a default route that it has not added, and a link that changes its type or VLAN.
     pub(super) fn obstacles(&self, now: &Snapshot) -> Vec<String> {
         let has = |interfaces: &BTreeMap<String, Interface>, route: &Route| {
             let is_gateway = |it: &Interface| {
@@ -209,7 +209,7 @@ fn restore_link(old: &Link, new: &Link, commands: &mut Vec<String>) {
         .extend(only_in(old, new).filter(|it| !(it.dynamic && has_lease)).map(|address| add(address, name)));
 }
 
-/// Undoes what every reload does: it sets all bridge ports up, and removes the addresses and routes from router advertisements.
+/// Undoes the side effects of a reload: it sets all bridge ports up, and removes the addresses and routes from router advertisements.
 pub(super) fn side_effects(before: &Snapshot, now: &Snapshot) -> Vec<String> {
     let raised =
         guest_ports(before, now).filter(|(old, new)| old.master.is_some() && !old.is_up() && new.is_up());
