@@ -85,6 +85,19 @@ fn an_nfs_share_is_mounted_once_and_never_confused_with_another() {
 }
 
 #[test]
+fn a_cifs_share_for_disks_is_mounted_hard_unless_its_options_say_otherwise() {
+    require_vm();
+    let (node, section) = (Node::new(), renamed(&cifs_section("recovery")));
+    let backups = section.replace("images,rootdir,", "");
+    let overridden = format!("{section}\toptions soft\n");
+    for (section, option) in [(section, "hard"), (backups, "soft"), (overridden, "soft")] {
+        drop(node.activate(&section, &[("priv/storage/s.pw", CIFS_SECRET)]).unwrap());
+        let options = sh(&format!("findmnt -no OPTIONS {0}; umount {0}", mount_point(&node)));
+        assert!(options.split(',').any(|found| found == option), "{section}: {options}");
+    }
+}
+
+#[test]
 fn a_cifs_share_is_mounted_with_its_password_or_for_a_guest() {
     require_vm();
     let (node, section) = (Node::new(), renamed(&cifs_section("plugin")));

@@ -146,8 +146,11 @@ fn cifs_options(entry: &Storage, secret: Option<&Vec<u8>>) -> Result<(Vec<String
             return Err(format!("invalid '{key} {value}': it must not contain a comma"));
         }
     }
+    // A soft mount discards cached writes when its server is unreachable for about half a minute.
+    let has_disks = entry.content().iter().any(|content| matches!(*content, "images" | "rootdir"));
+    let recovery = if has_disks { "hard" } else { "soft" };
     // SMB's byte-range locks are mandatory, so QEMU's image locks would make the start of a disk read-only.
-    let mut options = vec!["soft".to_owned(), "nobrl".to_owned()];
+    let mut options = vec![recovery.to_owned(), "nobrl".to_owned()];
     match entry.settings.get("smbversion").map(String::as_str) {
         None | Some("default") => {}
         Some(version) if SMB_VERSIONS.contains(&version) => options.push(format!("vers={version}")),
