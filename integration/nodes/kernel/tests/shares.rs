@@ -87,13 +87,20 @@ fn an_nfs_share_is_mounted_once_and_never_confused_with_another() {
 #[test]
 fn a_cifs_share_for_disks_is_mounted_hard_unless_its_options_say_otherwise() {
     require_vm();
-    let (node, section) = (Node::new(), renamed(&cifs_section("recovery")));
-    let backups = section.replace("images,rootdir,", "");
-    let overridden = format!("{section}\toptions soft\n");
-    for (section, option) in [(section, "hard"), (backups, "soft"), (overridden, "soft")] {
-        drop(node.activate(&section, &[("priv/storage/s.pw", CIFS_SECRET)]).unwrap());
-        let options = sh(&format!("findmnt -no OPTIONS {0}; umount {0}", mount_point(&node)));
+    let disks = renamed(&cifs_section("recovery"));
+    let backups = disks.replace("images,rootdir,", "");
+    let overridden = format!("{disks}\toptions soft\n");
+    // All stay mounted: none may inherit the setting of an earlier mount of the share.
+    let cases = [(&backups, "soft"), (&disks, "hard"), (&overridden, "soft"), (&backups, "soft")];
+    let nodes = cases.map(|(section, option)| {
+        let node = Node::new();
+        drop(node.activate(section, &[("priv/storage/s.pw", CIFS_SECRET)]).unwrap());
+        let options = sh(&format!("findmnt -no OPTIONS {}", mount_point(&node)));
         assert!(options.split(',').any(|found| found == option), "{section}: {options}");
+        node
+    });
+    for node in nodes {
+        sh(&format!("umount {}", mount_point(&node)));
     }
 }
 

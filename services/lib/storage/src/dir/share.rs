@@ -148,7 +148,8 @@ fn cifs_options(entry: &Storage, secret: Option<&Vec<u8>>) -> Result<(Vec<String
     }
     // A soft mount discards cached writes when its server is unreachable for about half a minute.
     let has_disks = entry.content().iter().any(|content| matches!(*content, "images" | "rootdir"));
-    let recovery = if has_disks { "hard" } else { "soft" };
+    // Mounts of one share otherwise use one connection, with the setting of the first.
+    let recovery = if has_disks { "hard,nosharesock" } else { "soft" };
     // SMB's byte-range locks are mandatory, so QEMU's image locks would make the start of a disk read-only.
     let mut options = vec![recovery.to_owned(), "nobrl".to_owned()];
     match entry.settings.get("smbversion").map(String::as_str) {
