@@ -42,6 +42,8 @@ const ADAPTIVE_WINDOWS: u64 = 1 << 3;
 const HINTS: u64 = 1 << 4;
 /// Feature bit: [`Extensions::deferred_entry`].
 const DEFERRED_ENTRY: u64 = 1 << 5;
+/// Feature bit: [`Extensions::early_hold`].
+const EARLY_HOLD: u64 = 1 << 6;
 /// The level from which on these bits have a meaning.
 const BITS_LEVEL: u32 = 1;
 
@@ -66,7 +68,7 @@ pub struct Offer {
 impl Offer {
     fn new(level: u32, params: &Params) -> Self {
         let bits = |on: bool, bits: u64| if on { bits } else { 0 };
-        let features = bits(params.fast_detection, FAST_DETECTION | LINGERING | HINTS)
+        let features = bits(params.fast_detection, FAST_DETECTION | LINGERING | HINTS | EARLY_HOLD)
             | bits(params.accelerated_token, ACCELERATED_TOKEN)
             | bits(params.adaptive_windows, ADAPTIVE_WINDOWS)
             | DEFERRED_ENTRY;
@@ -106,6 +108,7 @@ impl Agreed {
             accelerated_token: self.has(ACCELERATED_TOKEN),
             window_bytes: self.has(ADAPTIVE_WINDOWS).then_some(self.buffer),
             deferred_entry: self.has(DEFERRED_ENTRY),
+            early_hold: self.has(EARLY_HOLD),
         }
     }
 

@@ -46,7 +46,7 @@ fn the_bytes_of_an_announcement_are_fixed() {
     expected[24] = 1; // ring: representative
     expected[28] = 9; // ring: sequence
     expected[40] = 1; // level
-    expected[48] = 0b11_1111; // features
+    expected[48] = 0b111_1111; // features
     expected[56] = 7; // buffer
     assert_eq!(sent.to_wire(), expected[..]);
 }
@@ -144,7 +144,13 @@ fn windows_adapt_within_the_smallest_buffer_unless_a_member_has_configured_one()
         let agreed = agreed_with(&Announcement { ring: RING, offer: Offer::new(1, &params) }.to_wire());
         assert_eq!(
             agreed.extensions(),
-            Extensions { lingering: true, accelerated_token: true, window_bytes, deferred_entry: true }
+            Extensions {
+                lingering: true,
+                accelerated_token: true,
+                window_bytes,
+                deferred_entry: true,
+                early_hold: true
+            }
         );
     }
 }

@@ -74,6 +74,8 @@ pub struct Extensions {
     pub window_bytes: Option<u32>,
     /// Distant nodes enter only after the HA leases have grown.
     pub deferred_entry: bool,
+    /// A large ring holds its idle token as early as a small one, and only the representative receives hold cancels.
+    pub early_hold: bool,
 }
 
 /// What must be done, in this order.

@@ -53,8 +53,8 @@ const TIMER_MIN: Duration = Duration::from_millis(30);
 /// Minimum of the hold timer, as in corosync.
 const HOLD_MIN: Duration = Duration::from_millis(14);
 /// Idle rotations before a fast ring holds its token. After two, each member knows that all have the last message.
-const FAST_QUIET_ROTATIONS: u32 = 2;
-/// Maximum cluster size for early token holding and lingering. In a larger cluster, concurrent senders would each wake the token
+pub(super) const FAST_QUIET_ROTATIONS: u32 = 2;
+/// Maximum cluster size for lingering, and for holding the token early without `Extensions::early_hold`. In a larger cluster, concurrent senders would each wake the token
 /// holder with a datagram to all members, and the full receive buffers would drop tokens.
 pub(crate) const FEW_NODES: usize = 8;
 /// Maximum linger time. It bounds the delay after the loss of a last message or of a token hold cancel.

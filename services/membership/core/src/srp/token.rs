@@ -11,6 +11,7 @@ use super::{
     linger::Demand,
     message::{Mcast, OrfToken, TokenHoldCancel},
     order::{Stored, seq_le, seq_lt, seq_min},
+    pace::{FAST_QUIET_ROTATIONS, FEW_NODES},
     params::WINDOW_SEQS,
     timer::Timer,
     window::Window,
@@ -210,7 +211,7 @@ impl Ring {
         rotation.last_seq = token.seq;
         rotation.idle_visits = if idle { rotation.idle_visits.saturating_add(1) } else { 0 };
         rotation.quiet_visits = if quiet { rotation.quiet_visits.saturating_add(1) } else { 0 };
-        let (most, most_quiet) = (self.params.seqno_unchanged_const, self.pace.quiet_rotations);
+        let (most, most_quiet) = (self.params.seqno_unchanged_const, self.quiet_rotations());
         let representative = self.is_representative();
         let rotation = &mut self.rotation;
         rotation.token_held = match representative {
@@ -218,6 +219,18 @@ impl Ring {
             false => rotation.idle_visits >= most.min(most_quiet),
         };
         representative && rotation.token_held
+    }
+
+    /// Rotations without new or missing messages after which the representative holds the token.
+    pub(super) fn quiet_rotations(&self) -> u32 {
+        let limit = if self.rotation.extensions.early_hold { FAST_QUIET_ROTATIONS } else { u32::MAX };
+        self.pace.quiet_rotations.min(limit)
+    }
+
+    /// The representative, if no other member can hold the token.
+    fn sole_holder(&self) -> Option<NodeId> {
+        let applies = self.rotation.extensions.early_hold && self.params.nodes > FEW_NODES;
+        NodeId::new(self.ring_id.rep).ok().filter(|_| applies)
     }
 
     /// Retransmissions, then requests, then new messages; returns whether to keep the token.
@@ -465,8 +478,10 @@ impl Ring {
             Whereabouts::Passed { .. } => {
                 self.rotation.token_held = false;
                 self.stats.token_hold_cancel.tx += 1;
-                let cancel = TokenHoldCancel { nodeid: self.me, target_nodeid: 0, ring_id: self.ring_id };
-                self.send(Destination::All, cancel.encode());
+                let holder = self.sole_holder();
+                let target_nodeid = holder.map_or(0, NodeId::get);
+                let cancel = TokenHoldCancel { nodeid: self.me, target_nodeid, ring_id: self.ring_id };
+                self.send(holder.map_or(Destination::All, Destination::Node), cancel.encode());
                 self.own_copies.push_back(OwnCopy::HoldCancel(self.ring_id));
             }
         }

@@ -43,10 +43,11 @@ impl Ring {
             self.health.rotations.idle_visits = 0;
             return;
         }
-        let (now, rotations) = (self.now(), &mut self.health.rotations);
+        let (now, quiet_rotations, rotations) =
+            (self.now(), self.quiet_rotations(), &mut self.health.rotations);
         rotations.idle_visits = if is_idle { rotations.idle_visits.saturating_add(1) } else { 0 };
         // Later rotations include the representative's hold time.
-        if rotations.idle_visits <= self.pace.quiet_rotations {
+        if rotations.idle_visits <= quiet_rotations {
             rotations.add(now, self.stats.token_rotation_last);
         }
         self.health.rotations.latest = self.unprobed_transit();

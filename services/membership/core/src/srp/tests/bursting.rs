@@ -8,8 +8,13 @@ use super::{
     bench::{Bench, ids, ms, token},
 };
 
-const PLAIN: Extensions =
-    Extensions { lingering: false, accelerated_token: false, window_bytes: None, deferred_entry: false };
+const PLAIN: Extensions = Extensions {
+    lingering: false,
+    accelerated_token: false,
+    window_bytes: None,
+    deferred_entry: false,
+    early_hold: false,
+};
 const EARLY: Extensions = Extensions { accelerated_token: true, ..PLAIN };
 const WIDE: Extensions = Extensions { window_bytes: Some(4 << 20), ..PLAIN };
 

@@ -2,7 +2,7 @@
 
 use super::{
     super::{
-        Destination, Drop, Guarantee, Input, Output, Phase, Reason, StateName,
+        Destination, Drop, Extensions, Guarantee, Input, Output, Params, Phase, Reason, StateName,
         message::{MembMergeDetect, Packet, RtrItem, TokenHoldCancel},
     },
     bench::{Bench, id, mcast, ms, token},
@@ -214,6 +214,39 @@ fn message_of_another_member_of_an_idle_ring_cancels_the_hold() {
     bench.settle();
 
     assert!(bench.outputs[&1].iter().any(|o| matches!(o, Output::Deliver(d) if d.payload == "a")));
+}
+
+#[test]
+fn a_large_ring_holds_its_token_early_only_if_all_members_agree() {
+    let nodes: Vec<u32> = (1..=12).collect();
+    for (early_hold, cancel_to, rotations) in
+        [(true, Destination::Node(id(1)), 3..=5), (false, Destination::All, 30..=33)]
+    {
+        let mut bench = Bench::operational(&nodes);
+        for &node in &nodes {
+            bench.input(node, Input::SetParams(Box::new(Params { nodes: nodes.len(), ..Params::default() })));
+            let extensions = Extensions { early_hold, ..Extensions::default() };
+            bench.input(node, Input::SetExtensions { ring: bench.ring_id(node), extensions });
+        }
+        // No time passes, so a sender that fails to cancel the hold never gets the token.
+        for sender in [2, 12, 12, 7] {
+            bench.settle();
+            bench.wire.clear();
+            bench.outputs.clear();
+            bench.multicast(sender, "a");
+            bench.input(sender, Input::NewMessage);
+            assert!(matches!(bench.outputs[&sender][..], [Output::Send { to, .. }] if to == cancel_to));
+            bench.settle();
+
+            for node in &nodes {
+                let outputs = &bench.outputs[node];
+                assert!(outputs.iter().any(|o| matches!(o, Output::Deliver(d) if d.payload == "a")));
+                assert!(outputs.iter().any(|o| matches!(o, Output::SafeUpTo { .. })));
+            }
+            let tokens = bench.sent().iter().filter(|packet| matches!(packet, Packet::OrfToken(_))).count();
+            assert!(rotations.contains(&(tokens / nodes.len())), "{tokens} tokens");
+        }
+    }
 }
 
 #[test]
