@@ -24,7 +24,7 @@ use tonic::{Status, Streaming};
 use super::ResponseStream;
 use crate::{
     engine::space,
-    error::Error,
+    error::{Error, VmError},
     ops::{
         disk::live_copy,
         migrate::{self, fd_passing::PassedSocket, flush},
@@ -143,14 +143,28 @@ fn event_to_proto(event: Event) -> qmp_response::Event {
     qmp_response::Event { name: event.name, data, time: Some(Timestamp { seconds: event.seconds, nanos }) }
 }
 
+fn rejected(command: &str, description: String) -> QmpError {
+    QmpError::Rejected {
+        command: command.into(),
+        source: CommandError { class: "GenericError".into(), description },
+    }
+}
+
+/// The error of a step that guestd adds to a command. A lost connection is no rejection: the stream reports QEMU's exit.
+fn step_error(command: &str, error: Error) -> QmpError {
+    match error {
+        Error::Vm(VmError::Qmp { source: QmpError::Closed, .. }) => QmpError::Closed,
+        error => rejected(command, chain(&error)),
+    }
+}
+
 /// No descriptor passes through gRPC: it is fetched at the socket that has the name which QEMU is to know it by.
 async fn pass_socket(vm: &Vm, arguments: Value, timeout: Duration) -> Result<Value, QmpError> {
     let name = arguments["fdname"].as_str().unwrap_or_default();
     let received = tokio::time::timeout(timeout, PassedSocket::receive_from(&vm.directory, name)).await;
-    let socket = received.unwrap_or_else(|late| Err(late.into())).map_err(|error| {
-        let source = CommandError { class: "GenericError".into(), description: format!("{name}: {error}") };
-        QmpError::Rejected { command: GETFD.into(), source }
-    })?;
+    let socket = received
+        .unwrap_or_else(|late| Err(late.into()))
+        .map_err(|error| rejected(GETFD, format!("{name}: {error}")))?;
     let qmp = vm.qmp.clone();
     let response = qmp.execute_with(Some(socket.as_raw_fd()), GETFD, arguments, false, timeout).await?;
     tokio::spawn(async move {
@@ -169,20 +183,16 @@ async fn limit_writes(
     arguments: Value,
     ended: CancellationToken,
 ) -> Result<Value, QmpError> {
-    let rejected = |description| QmpError::Rejected {
-        command: LIMIT_WRITES.into(),
-        source: CommandError { class: "GenericError".into(), description },
-    };
     let (Some(key), Some(limit)) = (arguments["disk"].as_str(), arguments["bytes-per-second"].as_u64())
     else {
-        return Err(rejected("expected 'disk' and 'bytes-per-second'".to_owned()));
+        return Err(rejected(LIMIT_WRITES, "expected 'disk' and 'bytes-per-second'".to_owned()));
     };
     let imposed = live_copy::impose_limit(&guests, &vm, key, limit).await;
     tokio::spawn(async move {
         ended.cancelled().await;
         live_copy::lift_eventually(guests, vm).await;
     });
-    imposed.map(|()| serde_json::json!({})).map_err(|error| rejected(error.to_string()))
+    imposed.map(|()| serde_json::json!({})).map_err(|error| step_error(LIMIT_WRITES, error))
 }
 
 async fn watch_space(
@@ -218,10 +228,7 @@ async fn execute(
         Ok(arguments) if execute == WATCH_SPACE => watch_space(&guests, &vm, &arguments, &ended).await,
         Ok(arguments) if execute == GETFD => pass_socket(&vm, arguments, timeout).await,
         Ok(arguments) => {
-            let reject = |error| {
-                let source = CommandError { class: "GenericError".into(), description: chain(&error) };
-                QmpError::Rejected { command: execute.clone(), source }
-            };
+            let reject = |error| step_error(&execute, error);
             let run = async {
                 flush::before_command(&guests, &vm, &execute).await.map_err(reject)?;
                 let value = connection.execute(&execute, arguments, oob, timeout).await?;
@@ -248,4 +255,17 @@ async fn execute(
     let reply = qmp_response::Reply { id, result: Some(outcome) };
     // The caller may be gone.
     let _ = responses.send(Ok(QmpResponse { response: Some(ResponseKind::Reply(reply)) })).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_qemu_that_exits_during_an_added_step_has_not_rejected_the_command() {
+        let after = |source| step_error("migrate-incoming", VmError::Qmp { vmid: 100, source }.into());
+        assert!(matches!(after(QmpError::Closed), QmpError::Closed));
+        let refusal = after(rejected("query-block", "busy".into()));
+        assert!(matches!(refusal, QmpError::Rejected { source, .. } if source.description.contains("busy")));
+    }
 }
