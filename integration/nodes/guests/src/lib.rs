@@ -121,10 +121,21 @@ pub async fn create(node: &Node, vmid: &str, more: &[&str]) {
 
 /// Makes a stopped guest that counts fill 8 MiB of its memory when it boots, which a bandwidth limit then applies to.
 pub fn fill_memory(node: &Node, vmid: &str) {
+    // `p_pages`
+    set_parameter(node, vmid, 8, 2048);
+}
+
+/// Makes a stopped guest count only every two seconds, so that one host can run many.
+pub fn count_slowly(node: &Node, vmid: &str) {
+    // `p_ldiv`
+    set_parameter(node, vmid, 32, 36);
+}
+
+/// Sets a parameter of data/guest.S.
+fn set_parameter(node: &Node, vmid: &str, offset: u64, value: u32) {
     let path = node.root().as_path().join(format!("var/lib/vz/images/{vmid}/vm-{vmid}-disk-0.raw"));
     let disk = fs::OpenOptions::new().write(true).open(path).expect("the guest has a disk");
-    // `p_pages` in data/guest.S.
-    disk.write_all_at(&2048_u32.to_le_bytes(), 8).expect("the disk is writable");
+    disk.write_all_at(&value.to_le_bytes(), offset).expect("the disk is writable");
 }
 
 /// Runs `qm` with a command line whose words are separated by white space. It must succeed; returns its standard output.

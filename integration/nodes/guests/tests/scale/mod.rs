@@ -14,7 +14,7 @@ use std::{
 };
 
 use cluster_tests::{Lab, cli, wait};
-use guest_tests::{counts_in, create, done, ha, has_qemu, process::can_run};
+use guest_tests::{count_slowly, counts_in, create, done, ha, has_qemu, process::can_run};
 use playground::Node;
 use quorate_client::{ConfigStore, Transaction};
 use quorate_formats::ha::local_lease::LocalLease;
@@ -78,6 +78,7 @@ impl Cluster {
         let vmids: Vec<String> = (100..100 + running).map(|vmid| vmid.to_string()).collect();
         for (vmid, node) in vmids.iter().zip(lab.all().into_iter().cycle()) {
             create(node, vmid, &[]).await;
+            count_slowly(node, vmid);
             let log = lab.playground().dir().join(vmid);
             let serial = format!("-chardev file,id=t,path={},append=on -serial chardev:t", log.display());
             done(node, &["set", vmid, "--args", &serial]).await;
