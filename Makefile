@@ -70,7 +70,7 @@ test-timed:
 	$(MAKE) -j1 $(BUILT) unit nodes-quick
 
 test-idle:
-	$(IDLE) $(MAKE) -j1 $(BUILT) cores simulate
+	$(IDLE) $(MAKE) -j1 $(BUILT) simulate cores
 
 test-system: deps-system ## Run the other tests that a change must pass; as root, on a disposable machine only
 	@$(REPORT) $(MAKE) -j1 -o deps-system system-parts
