@@ -74,7 +74,7 @@ pub(crate) struct View {
     pub(crate) firewall: FirewallState,
     pub(crate) compiled: Arc<Compiled>,
     pub(crate) nft: Nft,
-    pub(crate) facts: Option<Facts>,
+    pub(crate) facts: Option<Arc<Facts>>,
     pub(crate) network: NodeNetwork,
     pub(crate) changed: Option<SystemTime>,
     /// The files were read just now; otherwise they are from an earlier reconciliation.
@@ -152,7 +152,9 @@ pub struct Driver {
     /// The problems that were logged last.
     logged: Vec<Problem>,
     /// The last files that could be read.
-    files: Option<Files>,
+    files: Option<Arc<Files>>,
+    /// The facts of the last reconciliation without the guests, which change only with `files`.
+    collected: Option<Facts>,
     /// The result of the last reconciliation with files.
     last: Option<View>,
     node: String,
@@ -197,6 +199,7 @@ impl Driver {
             rejected: None,
             logged: Vec::new(),
             files: None,
+            collected: None,
             last: None,
             node,
         };
@@ -258,7 +261,7 @@ impl Driver {
             && self.keeper.memory() == self.memory
             && self.state.is_stopped() == (last.firewall == FirewallState::Stopped)
             && self.cache.is_unchanged().await
-            && last.facts == Some(self.collector.collect(files).await)
+            && self.collected == Some(self.collector.collect(files).await)
             && match last.firewall {
                 FirewallState::Disabled | FirewallState::Stopped => true,
                 FirewallState::Enabled => nft::has(&last.nft).await,
@@ -318,7 +321,7 @@ impl Driver {
         match self.cache.read().await {
             // A member's config store has a corosync.conf. Without it, the first synchronization is not complete.
             Ok(files) if files.corosync_conf.is_none() && self.collector.is_member() => {}
-            Ok(files) => (self.files, is_current) = (Some(files), true),
+            Ok(files) => (self.files, is_current) = (Some(Arc::new(files)), true),
             Err(error) => {
                 tracing::warn!(
                     reason = error.to_string(),
@@ -340,7 +343,9 @@ impl Driver {
             let nft = Nft::default();
             return View { firewall, compiled, nft, facts: None, network, changed: None, is_current };
         };
-        let facts = self.collector.collect(&files).await;
+        let collected = self.collector.collect(&files).await;
+        self.collected = Some(collected.clone());
+        let facts = Facts { guests: files.guests.clone(), ..collected };
         let mut compiled = self.keeper.compile(&files.texts, &facts, Instant::now());
         let unread = |(path, why): &(String, &str)| Problem::warning(path, 0, why);
         compiled.problems.extend(files.unread.iter().map(unread));
@@ -356,7 +361,7 @@ impl Driver {
         self.signals.is_stale.send_replace(!is_current && firewall == FirewallState::Enabled);
         let network = node_network(&self.collector, &self.node);
         let changed = self.state.changed().filter(|_| firewall == FirewallState::Enabled);
-        let (compiled, facts) = (Arc::new(compiled), Some(facts));
+        let (compiled, facts) = (Arc::new(compiled), Some(Arc::new(facts)));
         self.last.insert(View { firewall, compiled, nft, facts, network, changed, is_current }).clone()
     }
 

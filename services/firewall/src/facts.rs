@@ -45,7 +45,8 @@ impl FactCollector {
         self.root.corosync_conf().exists()
     }
 
-    /// The current facts. They include nodes that only the config store's corosync.conf lists, so these are allowed before they send.
+    /// The current facts, without the guests. They include nodes that only the config store's corosync.conf lists, so these are
+    /// allowed before they send.
     pub(crate) async fn collect(&mut self, files: &Files) -> Facts {
         let own = fs::read(self.root.corosync_conf()).map(|own| String::from_utf8_lossy(&own).into_owned());
         let mut texts = vec![files.corosync_conf.as_deref()];
@@ -96,7 +97,7 @@ impl FactCollector {
             gateway_port: self.node.gateway_port,
             local_network: self.network.clone(),
             migration_network: migration_network(files.datacenter_cfg.as_deref().unwrap_or_default()),
-            guests: files.guests.clone(),
+            guests: Vec::new(),
         }
     }
 

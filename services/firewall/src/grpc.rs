@@ -213,7 +213,7 @@ impl FirewallService for Service {
         _request: Request<api::GetNetworkRequest>,
     ) -> Result<Response<api::GetNetworkResponse>, Status> {
         let view = self.driver.request(RequestKind::Status).await?;
-        let members = view.facts.into_iter().flat_map(|facts| facts.members);
+        let members = view.facts.into_iter().flat_map(|facts| facts.members.clone());
         let member = |member: firewall_core::facts::Member| api::get_network_response::Member {
             name: member.name,
             addresses: member.addresses.iter().map(ToString::to_string).collect(),

@@ -73,7 +73,7 @@ impl Editor {
     }
 
     async fn facts(&self) -> Result<Arc<Facts>, Error> {
-        Ok(Arc::new(self.driver.request(RequestKind::Cached).await?.facts.ok_or(Error::Stale)?))
+        self.driver.request(RequestKind::Cached).await?.facts.ok_or(Error::Stale)
     }
 
     /// The text and the version of a file in the replica; empty and 0 if it is missing.
