@@ -17,6 +17,7 @@ use quorate_types::Reason;
 
 use super::{
     check::digest_of,
+    daemons::OPTIONAL,
     evaluate::{NodeReport, NodeResponse, evaluate},
     key,
 };
@@ -83,6 +84,9 @@ pub(super) fn is_reliable(facts: &NodeFacts) -> bool {
 /// The digest for [`PEERS`].
 pub(super) fn of_faults(findings: &[Finding]) -> u64 {
     let faults = findings.iter().filter(|found| FAULTS.iter().any(|id| id.is(&found.id)));
+    // A node announces the failure of these daemons itself.
+    let faults = faults
+        .filter(|found| found.object.strip_prefix("daemon:").is_none_or(|name| !OPTIONAL.contains(&name)));
     digest_of(faults.map(key).collect::<Vec<_>>())
 }
 
@@ -111,6 +115,16 @@ pub(super) fn of_facts(facts: &NodeFacts) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn peers_announce_only_the_daemons_that_a_node_needs_for_its_own_announcement() {
+        let digest = |object: &str| {
+            let id = Reason::DaemonNotServing.as_str().to_owned();
+            of_faults(&[Finding { id, object: object.to_owned(), ..Finding::default() }])
+        };
+        assert_eq!(digest("daemon:guestd"), of_faults(&[]));
+        assert_ne!(digest("daemon:configd"), of_faults(&[]));
+    }
 
     #[test]
     fn a_measurement_is_a_change_only_across_its_threshold() {

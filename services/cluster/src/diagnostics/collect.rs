@@ -34,6 +34,8 @@ use crate::{LocalNode, error::Error};
 const LIMIT: Duration = Duration::from_secs(10);
 /// Time for a node outside the ring to accept a connection.
 const ABSENT_LIMIT: Duration = Duration::from_secs(1);
+/// The longest wait for a response on an existing connection.
+const REUSE_LIMIT: Duration = Duration::from_secs(3);
 const RING_POLL: Duration = Duration::from_millis(200);
 /// A connection is replaced after this time, since only a handshake reveals a bad certificate.
 const CONNECTION_AGE_MAX: Duration = Duration::from_secs(300);
@@ -50,6 +52,10 @@ struct Peer {
     connected: Instant,
     /// Digest of the ring's ID and members, and of the version of corosync.conf at that time.
     cluster: u64,
+    /// Digest of the node's ID, addresses and absence at that time.
+    endpoint: u64,
+    /// The time that the last response took, including any reconnection.
+    latency: Duration,
     /// The response of a node that has no monitor.
     legacy: Option<NodeResponse>,
     /// The last response, with the [stamp](announce::stamps) from before its query.
@@ -101,13 +107,17 @@ impl Peers {
         };
         let absent: Vec<bool> = conf.nodes.iter().map(|member| is_absent(&votes, member)).collect();
         let cluster = digest_of((&absent, votes.ring, conf.totem.config_version));
-        self.0.lock().retain(|_, peer| {
+        self.0.lock().retain(|name, peer| {
+            let endpoint = conf.node_named(name).map(|it| endpoint_of(it, is_absent(&votes, it)));
             let age_max = if peer.legacy.is_some() {
                 LEGACY_INTERVAL * conf.nodes.len() as u32
             } else {
                 CONNECTION_AGE_MAX
             };
-            request.cached && peer.cluster == cluster && peer.connected.elapsed() < age_max
+            request.cached
+                && endpoint == Some(peer.endpoint)
+                && (peer.legacy.is_none() || peer.cluster == cluster)
+                && peer.connected.elapsed() < age_max
         });
         let mut reports = Vec::new();
         let members: Vec<(&Node, bool)> = conf.nodes.iter().zip(absent).collect();
@@ -116,13 +126,16 @@ impl Peers {
         let stamps = announce::stamps(&present, node.name.as_str(), counters);
         for (member, is_absent) in members.into_iter().filter(|(member, _)| member.name != node.name) {
             let stamp = stamps.get(member.name.as_str()).copied().filter(|_| request.cached && votes.quorate);
+            // A change of the cluster outdates the responses, but not the connections.
+            let stamp = stamp.map(|stamp| digest_of((cluster, stamp)));
+            let endpoint = endpoint_of(member, is_absent);
             reports.push(async move {
                 NodeReport {
                     name: member.name.to_string(),
                     id: Some(member.id.get()),
                     addresses: member.addresses.values().cloned().collect(),
                     is_absent,
-                    answer: self.answer(node, member, request, (cluster, stamp)).await,
+                    answer: self.answer(node, member, request, (cluster, endpoint, stamp)).await,
                 }
             });
         }
@@ -135,9 +148,9 @@ impl Peers {
         node: &LocalNode,
         member: &Node,
         request: &ExamineNodeRequest,
-        (cluster, stamp): (u64, Option<u64>),
+        (cluster, endpoint, stamp): (u64, u64, Option<u64>),
     ) -> Result<NodeResponse, NodeFailure> {
-        let name = member.name.as_str();
+        let (name, started) = (member.name.as_str(), Instant::now());
         let stamped = |response: &NodeResponse| {
             stamp.filter(|_| announce::is_reliable(&response.facts)).map(|stamp| (stamp, response.clone()))
         };
@@ -148,9 +161,16 @@ impl Peers {
                 return Ok(response);
             }
             // On any failure, a new connection determines the cause.
-            let reused = tokio::time::timeout(ABSENT_LIMIT, query(name, peer.channel, request)).await;
-            if let Ok(Ok(response)) = reused {
-                self.0.lock().entry(name.to_owned()).and_modify(|peer| peer.last = stamped(&response));
+            let reused =
+                tokio::time::timeout(reuse_limit(peer.latency), query(name, peer.channel, request)).await;
+            // The channel redials by itself, and may then reach another node or an earlier release.
+            if let Ok(Ok(response)) = reused
+                && response.facts.monitored
+                && response.facts.name == name
+            {
+                self.0.lock().entry(name.to_owned()).and_modify(|peer| {
+                    (peer.last, peer.latency) = (stamped(&response), started.elapsed());
+                });
                 return Ok(response);
             }
             self.0.lock().remove(name);
@@ -169,11 +189,21 @@ impl Peers {
         };
         if request.corosync_conf.is_empty() {
             let legacy = (!response.facts.monitored).then(|| response.clone());
-            let peer = Peer { channel, connected: Instant::now(), cluster, legacy, last: stamped(&response) };
+            let (last, latency) = (stamped(&response), started.elapsed());
+            let peer = Peer { channel, connected: Instant::now(), cluster, endpoint, latency, legacy, last };
             self.0.lock().insert(name.to_owned(), peer);
         }
         Ok(response)
     }
+}
+
+fn endpoint_of(member: &Node, is_absent: bool) -> u64 {
+    digest_of((member.id.get(), member.addresses.values().collect::<Vec<_>>(), is_absent))
+}
+
+/// A node that was slow the last time gets longer, since a handshake would add to its load.
+fn reuse_limit(latency: Duration) -> Duration {
+    (latency * 3).clamp(ABSENT_LIMIT, REUSE_LIMIT)
 }
 
 /// Whether this node has a ring that lacks the member.
@@ -261,6 +291,12 @@ fn seconds(to: SystemTime, from: SystemTime) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_slow_node_gets_longer_to_respond() {
+        let limits = [3, 600, 9000].map(|latency| reuse_limit(Duration::from_millis(latency)).as_millis());
+        assert_eq!(limits, [1000, 1800, 3000]);
+    }
 
     #[test]
     fn a_clock_is_compared_without_the_time_that_the_node_took() {

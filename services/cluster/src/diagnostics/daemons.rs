@@ -19,7 +19,7 @@ use super::check::LOCAL;
 use crate::{LocalNode, error::Error, lifecycle::overview};
 
 /// The daemons that a node without guests can do without.
-const OPTIONAL: [&str; 4] = ["filterd", "guestd", "migrationd", "had"];
+pub(super) const OPTIONAL: [&str; 4] = ["filterd", "guestd", "migrationd", "had"];
 /// The most findings of one daemon that are listed.
 const LISTED_MAX: usize = 200;
 const PROBE: Duration = Duration::from_secs(3);

@@ -1,6 +1,9 @@
 //! Runs the planner. The boards travel through the status store, which needs no quorum and keeps the values of absent nodes.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
 
 use events_core::{Board, Boards, Observation, Planner, State, TICK};
 use futures_util::future::join_all;
@@ -28,6 +31,7 @@ pub(super) async fn run(node: &LocalNode, monitor: &Monitor) {
         let (mut published, mut verified) = (None, started);
         // The sources of the last step, if that left nothing to do.
         let mut settled = None;
+        let mut others = Others::default();
         loop {
             let snapshot = snapshots.borrow().clone();
             let sources = Sources::read(node, snapshot.as_deref().filter(|_| planner.is_idle())).await;
@@ -35,11 +39,15 @@ pub(super) async fn run(node: &LocalNode, monitor: &Monitor) {
                 tokio::time::sleep(TICK).await;
                 continue;
             }
-            let seen = observe(node, snapshot.as_deref(), started, !planner.is_idle()).await;
-            let boards = if planner.is_idle() { Boards::new() } else { fetch_others(node, &seen).await };
+            let seen = observe(node, snapshot.as_deref(), started, &planner).await;
+            if planner.is_idle() {
+                others = Others::default();
+            } else {
+                others.refresh(node, &seen).await;
+            }
             // The planner advances only once its messages are queued, so a shutdown in between publishes none as sent.
             let mut next = planner.clone();
-            for message in next.step(&seen, &boards) {
+            for message in next.step(&seen, &others.boards) {
                 super::send(node, message).await;
             }
             planner = next;
@@ -72,9 +80,52 @@ async fn fetch(node: &LocalNode, name: &str) -> Option<Board> {
     Format::V1.parse(KEY, &response.into_inner().value).ok()
 }
 
-async fn fetch_others(node: &LocalNode, seen: &Observation) -> Boards {
-    let names: Vec<String> = seen.nodes.keys().filter(|name| *name != node.name.as_str()).cloned().collect();
-    let fetches: Vec<_> = names.iter().map(|name| fetch(node, name)).collect();
-    let boards = join_all(fetches).await;
-    names.into_iter().zip(boards).filter_map(|(name, board)| Some((name, board?))).collect()
+/// The boards of the other nodes.
+#[derive(Default)]
+struct Others {
+    boards: Boards,
+    /// The counter of each board, from before its fetch.
+    counts: BTreeMap<String, (u64, u64)>,
+    /// The counter of the status store's membership. A node's counters start over if it is removed and joins again.
+    membership: Option<(u64, u64)>,
+}
+
+impl Others {
+    /// Fetches the boards that have changed, or have no counter.
+    async fn refresh(&mut self, node: &LocalNode, seen: &Observation) {
+        let counters = tokio::time::timeout(TIMEOUT, node.store.counters()).await.unwrap_or_default();
+        let names: Vec<String> =
+            seen.nodes.keys().filter(|name| *name != node.name.as_str()).cloned().collect();
+        let counts =
+            names.iter().filter_map(|name| Some((name.clone(), counters.of_key(name, KEY)?))).collect();
+        self.expire(counters.get("clinfo"), counts);
+        let names: Vec<String> = names.into_iter().filter(|name| !self.boards.contains_key(name)).collect();
+        let fetches: Vec<_> = names.iter().map(|name| fetch(node, name)).collect();
+        let boards = join_all(fetches).await;
+        self.boards.extend(names.into_iter().zip(boards).filter_map(|(name, board)| Some((name, board?))));
+    }
+
+    fn expire(&mut self, membership: Option<(u64, u64)>, counts: BTreeMap<String, (u64, u64)>) {
+        self.boards.retain(|name, _| {
+            membership == self.membership
+                && counts.get(name).is_some_and(|count| self.counts.get(name) == Some(count))
+        });
+        (self.membership, self.counts) = (membership, counts);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_board_is_kept_only_while_its_counter_and_the_membership_are_unchanged() {
+        let counts = |second| BTreeMap::from([("a".to_owned(), (1, 0)), ("b".to_owned(), (1, second))]);
+        let boards = ["a", "b", "c"].map(|name| (name.to_owned(), Board::default())).into();
+        let mut others = Others { boards, counts: counts(0), membership: Some((1, 0)) };
+        others.expire(Some((1, 0)), counts(1));
+        assert_eq!(others.boards.keys().collect::<Vec<_>>(), ["a"]);
+        others.expire(Some((1, 1)), counts(1));
+        assert!(others.boards.is_empty());
+    }
 }

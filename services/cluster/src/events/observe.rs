@@ -5,7 +5,7 @@ use std::{
     time::{Instant, SystemTime},
 };
 
-use events_core::{Finding, FindingState, Guest, Ha, Observation, Presence};
+use events_core::{Finding, FindingState, Guest, Ha, Observation, Planner, Presence};
 use quorate_daemon::{clock, findings};
 use quorate_formats::ha::status::{self, AgentStatus, ManagerStatus, NodeState, Service, State, StatusFile};
 use quorate_proto::quorum::v1::{QuorumStatus, quorum_node};
@@ -44,12 +44,12 @@ impl Sources {
     }
 }
 
-/// Without `with_results`, no HA guest counts as running, which saves reading each agent's status.
+/// Unless the planner may report a recovery, no HA guest counts as running, which saves reading each agent's status.
 pub(super) async fn observe(
     node: &LocalNode,
     snapshot: Option<&Snapshot>,
     started: Instant,
-    with_results: bool,
+    planner: &Planner,
 ) -> Observation {
     let (mut seen, mut absent_ids) = (Observation::default(), Vec::new());
     if !node.root.corosync_conf().exists() {
@@ -67,7 +67,7 @@ pub(super) async fn observe(
             seen.nodes.insert(member.name, presence);
         }
         if seen.quorate && node.store.is_writable().await {
-            seen.ha = ha(node, with_results).await;
+            seen.ha = ha(node, planner, !absent_ids.is_empty()).await;
         }
     }
     seen.findings = snapshot.map(|snapshot| relevant(snapshot, &seen, &absent_ids));
@@ -108,8 +108,10 @@ async fn read<T: StatusFile + Default>(node: &LocalNode, path: &str) -> Option<T
     Some(node.store.get(path).await.ok()?.and_then(|file| status::parse(&file.text())).unwrap_or_default())
 }
 
-async fn ha(node: &LocalNode, with_results: bool) -> Option<Ha> {
+async fn ha(node: &LocalNode, planner: &Planner, is_any_absent: bool) -> Option<Ha> {
     let manager: ManagerStatus = read(node, status::MANAGER).await?;
+    let is_any_out = is_any_absent || manager.node_status.values().any(|state| *state == NodeState::Fence);
+    let with_results = !planner.is_idle() && (is_any_out || planner.follows_guests());
     let (mut ha, mut agents) = (Ha::default(), BTreeMap::new());
     for (name, state) in manager.node_status {
         if state == NodeState::Fence {

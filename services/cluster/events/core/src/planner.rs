@@ -91,6 +91,12 @@ impl Planner {
         self.is_idle
     }
 
+    /// Whether the guests of a failed node are being followed.
+    #[must_use]
+    pub fn follows_guests(&self) -> bool {
+        !self.state.displaced.is_empty()
+    }
+
     /// Returns the messages that this node sends now.
     pub fn step(&mut self, seen: &Observation, boards: &Boards) -> Vec<Message> {
         self.timers.begin_step(seen.uptime);
