@@ -126,7 +126,12 @@ impl Driver {
             return Ok(RETRY_DELAY);
         }
         self.records.refresh(&guests).await?;
-        let view = View::read(&guests).await?;
+        // The ending of an active run can bring in a record.
+        let view = if self.records.is_empty() && self.active.is_none() {
+            View::read_without_records(&guests).await?
+        } else {
+            View::read(&guests).await?
+        };
         let jobs = view.enabled_jobs(&self.records);
         // The run of a job that was removed may still be in progress.
         self.has_jobs = !(jobs.is_empty() && self.records.is_empty());

@@ -47,6 +47,17 @@ pub(super) async fn pool_members(guests: &Guests, pool: &str) -> Result<BTreeSet
 impl View {
     /// Read it after the [`Records`]: a record that is still current when it is replaced was then written for an older view.
     pub(super) async fn read(guests: &Guests) -> Result<Self, Error> {
+        Self::read_jobs(guests).await?.with_guests(guests).await
+    }
+
+    /// Omits the guests unless a job is enabled. Any record would then count as an orphan, so there must be none.
+    pub(super) async fn read_without_records(guests: &Guests) -> Result<Self, Error> {
+        let view = Self::read_jobs(guests).await?;
+        let has_jobs = view.definitions.iter().flatten().any(|definition| definition.is_enabled);
+        if has_jobs { view.with_guests(guests).await } else { Ok(view) }
+    }
+
+    async fn read_jobs(guests: &Guests) -> Result<Self, Error> {
         let content = |file: Option<File>| file.map(|file| file.content).unwrap_or_default();
         let file = content(guests.store.get(JOBS_CFG).await?);
         let mut definitions = jobs::parse(&file);
@@ -56,8 +67,12 @@ impl View {
                 definition.job = schedule::resolve(definition, &users);
             }
         }
+        Ok(Self { definitions, digest: digest(&file), owners: BTreeMap::new() })
+    }
+
+    async fn with_guests(self, guests: &Guests) -> Result<Self, Error> {
         let owners = guests.placements().await?.into_iter().map(|(vmid, placement)| (vmid, placement.node));
-        Ok(Self { definitions, digest: digest(&file), owners: owners.collect() })
+        Ok(Self { owners: owners.collect(), ..self })
     }
 
     /// The scheduler's jobs. While the file cannot be parsed, all that have a state count as invalid.
@@ -163,5 +178,24 @@ impl Records {
             Err(error) => return Err(error.into()),
         }
         Ok(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{FakeStore, guests};
+
+    #[tokio::test]
+    async fn without_records_only_an_enabled_job_needs_the_guests() {
+        let configd = FakeStore::default();
+        configd.put("nodes/hp1/qemu-server/100.conf", "memory: 16\n");
+        let (_root, guests) = guests("hp1", &configd);
+        for enabled in [0, 1] {
+            configd
+                .put(JOBS_CFG, format!("vzdump: nightly\n\tschedule daily\n\tall 1\n\tenabled {enabled}\n"));
+            assert_eq!(View::read_without_records(&guests).await.unwrap().owners.len(), enabled);
+            assert_eq!(View::read(&guests).await.unwrap().owners.len(), 1);
+        }
     }
 }

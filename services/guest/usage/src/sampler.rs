@@ -20,7 +20,7 @@ use serde_json::Value;
 use tokio::{
     sync::{broadcast::error::RecvError, oneshot},
     task::{JoinHandle, spawn_blocking},
-    time::{Instant, MissedTickBehavior, interval, timeout},
+    time::{Instant, interval, timeout},
 };
 
 use crate::{
@@ -33,6 +33,8 @@ use crate::{
 };
 
 const INTERVAL: Duration = Duration::from_secs(10);
+/// Rounds begin at multiples of this on the wall clock, as HA renewals do, so that their messages share token rotations.
+const ALIGNMENT: Duration = Duration::from_secs(2);
 /// Rates over a shorter time would be noise, so a younger sample is kept.
 const AGE_MIN: Duration = Duration::from_secs(2);
 /// How long a sample waits for a [`Probe`].
@@ -167,7 +169,6 @@ struct Sampler {
 pub(crate) async fn run(monitor: &Arc<Monitor>) {
     let mut changes = monitor.registry.changes();
     let mut ticks = interval(INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut sampler = Sampler {
         monitor: monitor.clone(),
         tracked: BTreeMap::new(),
@@ -178,7 +179,10 @@ pub(crate) async fn run(monitor: &Arc<Monitor>) {
     };
     loop {
         tokio::select! {
-            _ = ticks.tick() => sampler.round().await,
+            _ = ticks.tick() => {
+                ticks.reset_after(until_next_round(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()));
+                sampler.round().await;
+            }
             change = changes.recv() => match change {
                 Ok(vmid) => sampler.changed(vmid).await,
                 Err(RecvError::Lagged(_)) => sampler.tracked.clear(),
@@ -186,6 +190,11 @@ pub(crate) async fn run(monitor: &Arc<Monitor>) {
             },
         }
     }
+}
+
+/// The time from a round that begins at `unix_time` to the next one; at most [`INTERVAL`].
+fn until_next_round(unix_time: Duration) -> Duration {
+    INTERVAL.saturating_sub(Duration::from_millis((unix_time.as_millis() % ALIGNMENT.as_millis()) as u64))
 }
 
 impl Sampler {
@@ -346,7 +355,9 @@ impl Sampler {
 }
 
 async fn remove_orphans(monitor: &Monitor, history: &History, subjects: &[Subject]) -> Result<(), Error> {
-    let vmids: BTreeSet<u32> = monitor.node.store.guests().await?.iter().map(|guest| guest.vmid).collect();
+    let has_guests = subjects.iter().any(|subject| matches!(subject, Subject::Guest(_)));
+    let guests = if has_guests { monitor.node.store.guests().await? } else { Vec::new() };
+    let vmids: BTreeSet<u32> = guests.into_iter().map(|guest| guest.vmid).collect();
     let storages = monitor.storages.storage_config().await.ok();
     let is_orphan = |subject: &&Subject| match subject {
         Subject::Node => false,
@@ -368,6 +379,12 @@ mod tests {
         hung.unwrap().send(Some(8)).unwrap();
         assert_eq!(probe.read(|_| panic!("the previous reading is pending")).await, 8);
         assert_eq!(probe.read(drop).await, 8);
+    }
+
+    #[test]
+    fn rounds_begin_at_even_seconds_and_are_never_late() {
+        let waits = [4000, 4003, 5999].map(|time| until_next_round(Duration::from_millis(time)).as_millis());
+        assert_eq!(waits, [10_000, 9997, 8001]);
     }
 
     #[test]

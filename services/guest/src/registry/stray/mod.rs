@@ -108,7 +108,10 @@ struct Tracked {
 
 /// Checks each guest after its start, and after any change of its configuration or lease, until shutdown.
 pub(crate) async fn monitor(guests: Arc<Guests>, shutdown: CancellationToken) {
-    let mut watch = guests.store.watch(["nodes", paths::LEASES]);
+    // A verified guest has its configuration here, and all others are polled. Only an empty directory can be moved.
+    let [vms, containers] =
+        [GuestKind::Vm, GuestKind::Container].map(|kind| paths::guest_directory(&guests.node, kind));
+    let mut watch = guests.store.watch([vms, containers, paths::LEASES.to_owned()]);
     let mut tracked: BTreeMap<(Vmid, u32), Tracked> = BTreeMap::new();
     let mut ticks = tokio::time::interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
