@@ -108,6 +108,26 @@ impl Models {
 
     /// The inputs with every write and report that this node had before the call.
     pub(crate) async fn fresh(&self) -> Result<View> {
+        self.wait_until_ready().await?;
+        self.fetch_facts().await;
+        Ok(self.view())
+    }
+
+    /// Like [`Self::fresh`], but accepts the reports of the last poll.
+    pub(crate) async fn recent(&self) -> Result<View> {
+        self.wait_until_ready().await?;
+        let fetched = *self.shared.fetched.lock().await;
+        let view = self.view();
+        if fetched
+            .is_some_and(|began| is_reusable(&view.inputs.facts, began.elapsed(), &view.cluster.members))
+        {
+            return Ok(view);
+        }
+        self.fetch_facts().await;
+        Ok(self.view())
+    }
+
+    async fn wait_until_ready(&self) -> Result<()> {
         let ready = async {
             let mut clusters = self.shared.clusters.clone();
             let _ = clusters
@@ -126,8 +146,7 @@ impl Models {
             )
             .into());
         }
-        self.fetch_facts().await;
-        Ok(self.view())
+        Ok(())
     }
 
     /// A standalone node is a cluster of its own.
@@ -219,6 +238,11 @@ impl Models {
     }
 }
 
+/// Whether facts of this age are as good as a poll's, and cover exactly the members.
+fn is_reusable(facts: &Facts, age: Duration, members: &BTreeSet<String>) -> bool {
+    age < POLL_INTERVAL && facts.nodes.keys().eq(members)
+}
+
 fn guest_facts(guest: &GuestResource) -> Option<(u32, GuestFacts)> {
     let measured = guest.usage.filter(|usage| usage.memory_used_bytes > 0)?;
     let usage = Usage { cpus: measured.cpu * f64::from(guest.cpus), memory: measured.memory_used_bytes };
@@ -270,4 +294,19 @@ fn node_facts(report: Report) -> Option<NodeFacts> {
         guests,
         is_booting: host.booting,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_recent_reports_of_all_members_are_reused() {
+        let facts = Facts { nodes: BTreeMap::from([("hp1".to_owned(), NodeFacts::default())]) };
+        let mut members = BTreeSet::from(["hp1".to_owned()]);
+        assert!(is_reusable(&facts, Duration::ZERO, &members));
+        assert!(!is_reusable(&facts, POLL_INTERVAL, &members));
+        members.insert("hp2".to_owned());
+        assert!(!is_reusable(&facts, Duration::ZERO, &members));
+    }
 }

@@ -213,9 +213,15 @@ impl PlacementService for Service {
         &self,
         request: Request<api::GetCapacityRequest>,
     ) -> Result<Response<api::GetCapacityResponse>, Status> {
-        let (request, view) = (request.into_inner(), self.models.fresh().await?);
+        let request = request.into_inner();
+        let is_summary = request.summary_only && request.node.is_empty();
+        let view = if is_summary && request.cached {
+            self.models.recent().await?
+        } else {
+            self.models.fresh().await?
+        };
         let required = view.inputs.inventory.datacenter().requires_failover_capacity();
-        let mut response = if request.summary_only && request.node.is_empty() {
+        let mut response = if is_summary {
             let age_max = if request.cached { monitor::AGE_MAX } else { SUMMARY_AGE_MAX };
             self.summary(view, age_max).await?
         } else {
