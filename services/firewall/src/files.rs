@@ -9,7 +9,8 @@ use firewall_core::{
     facts::{Guest, Nic},
     keeper::Texts,
 };
-use quorate_client::{ConfigStore, ErrorKind};
+use futures_util::{StreamExt as _, stream};
+use quorate_client::{ConfigStore, ErrorKind, File};
 use quorate_formats::{
     firewall::{CLUSTER_FILE, decode},
     paths::{DATACENTER_CFG, GuestPath},
@@ -27,6 +28,9 @@ const SDN_FIREWALL: &str = "sdn/firewall";
 const UNREAD_MAX: usize = 100;
 /// Listings in one read, while guests move between nodes.
 const LISTINGS_MAX: usize = 8;
+
+/// Concurrent reads. On a busy host, thousands of round trips in sequence would take minutes.
+const READS_MAX: usize = 32;
 
 /// Why the files cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -123,7 +127,9 @@ impl FileCache {
     pub(crate) async fn nics_changed(&mut self, path: String) -> bool {
         let nics = |cache: &Self| cache.cached.get(&path).map(|file| file.nics.clone()).unwrap_or_default();
         let before = nics(self);
-        self.read_file(path.clone()).await.is_err() || nics(self) != before
+        let Ok(file) = self.store.get(&path).await else { return true };
+        self.update(path.clone(), file);
+        nics(self) != before
     }
 
     /// Whether configd responds, and the few files outside `firewall` and `nodes` are unchanged. The watch covers those two.
@@ -147,10 +153,19 @@ impl FileCache {
         let listed =
             self.versions(&[("", false), ("firewall", true), (SDN_FIREWALL, false), ("nodes", true)]).await?;
         self.cached.retain(|path, _| listed.contains_key(path));
-        for (path, version) in &listed {
-            if self.cached.get(path).is_none_or(|file| file.version != *version) {
-                self.read_file(path.clone()).await?;
-            }
+        let changed: Vec<String> = listed
+            .iter()
+            .filter(|(path, version)| self.cached.get(*path).is_none_or(|file| file.version != **version))
+            .map(|(path, _)| path.clone())
+            .collect();
+        let store = self.store.clone();
+        let read = move |path: String| {
+            let store = store.clone();
+            async move { (store.get(&path).await, path) }
+        };
+        let mut reads = stream::iter(changed).map(read).buffer_unordered(READS_MAX);
+        while let Some((file, path)) = reads.next().await {
+            self.update(path, file?);
         }
         Ok(self.cached.len() == listed.len())
     }
@@ -180,11 +195,11 @@ impl FileCache {
         }
     }
 
-    async fn read_file(&mut self, path: String) -> Result<(), ReadError> {
-        let Some(file) = self.store.get(&path).await? else {
+    fn update(&mut self, path: String, file: Option<File>) {
+        let Some(file) = file else {
             // Deleted or renamed since it was listed.
             self.cached.remove(&path);
-            return Ok(());
+            return;
         };
         let text = decode(&file.content);
         let (text, nics) = match GuestPath::parse(&path) {
@@ -192,7 +207,6 @@ impl FileCache {
             None => (text.into(), Vec::new()),
         };
         self.cached.insert(path, CachedFile { version: file.version, text, nics });
-        Ok(())
     }
 
     fn files(&self) -> Files {
