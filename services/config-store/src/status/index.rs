@@ -76,10 +76,15 @@ impl TreeIndex {
 
     /// All guests of the tree, by number.
     pub(super) fn guests(&self, tree: &Tree) -> Vec<GuestLine> {
+        // The directory determines the node and the kind, so only one path in each is built and parsed.
+        let mut directories = BTreeMap::new();
         let line = |(vmid, inode): (&u32, &u64)| {
-            let guest = GuestConfig::of(&tree.path_of(*inode)?)?;
+            let directory = directories.entry(tree.entry(*inode)?.head().parent).or_insert_with(|| {
+                let guest = GuestConfig::of(&tree.path_of(*inode)?)?;
+                Some((guest.node.to_string(), guest.kind.to_string()))
+            });
+            let (node, kind) = directory.clone()?;
             let version = self.guest_versions.get(vmid).copied().unwrap_or_default();
-            let (node, kind) = (guest.node.to_string(), guest.kind.to_string());
             Some(GuestLine { vmid: *vmid, node, kind, version })
         };
         tree.guests().iter().filter_map(line).collect()
