@@ -344,7 +344,7 @@ async fn long_a_change_that_loses_only_the_qnetd_server_is_undone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "starts a guest and waits for two trials"]
+#[ignore = "starts a guest and waits for three trials"]
 async fn long_no_interface_is_changed_under_a_running_guest_on_cifs() {
     if !has_qemu() {
         return;
@@ -365,5 +365,14 @@ async fn long_no_interface_is_changed_under_a_running_guest_on_cifs() {
     network(node, "set eth0 --mtu 1400").await;
     fails(node, "apply --yes", &["NETWORK_CONFIG_INVALID", "disks on CIFS (101)"]).await;
     done(node, &["stop", "101"]).await;
+    network(node, "apply --yes").await;
+
+    // The share could be mounted, and the guest started, during the trial.
+    cli::put(node, "storage.cfg", "cifs: smb\n\toptions soft\n").await;
+    network(node, "create vmbr2 --type bridge").await;
+    fails(node, "apply --yes", &["NETWORK_CONFIG_INVALID", "storage 'smb'", "will be mounted soft"]).await;
+    cli::put(node, "storage.cfg", "cifs: smb\n\tcontent backup,iso\n").await;
+    fails(node, "apply --yes", &["NETWORK_CONFIG_INVALID", "VM 101", "'hard' in storage.cfg"]).await;
+    cli::put(node, path, &config).await;
     network(node, "apply --yes").await;
 }

@@ -1,7 +1,7 @@
-//! Network trials with bonds, VLANs and a VLAN-aware bridge.
+//! Network trials with bonds, VLANs, a VLAN-aware bridge and soft mounts.
 
-use cluster_tests::{Lab, findings::sh, networks};
-use kernel_tests::require_vm;
+use cluster_tests::{Lab, cli, findings::sh, networks};
+use kernel_tests::{require_vm, shares};
 
 #[tokio::test]
 #[ignore = "needs a boot of its own; run-tests --long"]
@@ -11,4 +11,53 @@ async fn long_guests_keep_their_vlans_through_changes_of_a_bond_and_a_rollback()
     if networks::install_ifupdown2(lab.node(1), "") {
         sh(lab.node(1), concat!("sh ", env!("CARGO_MANIFEST_DIR"), "/tests/host_network.sh")).await;
     }
+}
+
+#[tokio::test]
+#[ignore = "needs a boot of its own; run-tests --long"]
+async fn long_a_soft_mount_prevents_a_trial_only_if_guests_can_write_to_it() {
+    require_vm();
+    shares::cifs_section("soft");
+    shares::nfs_section("soft");
+    // The node has its own mount namespace, as under systemd.
+    kernel_tests::sh("mount --make-rshared /");
+    let lab = Lab::nodes_apart(1).await;
+    let node = lab.node(1);
+    if !networks::install_ifupdown2(node, "") {
+        return;
+    }
+    lab.form().await;
+    let root = node.root().as_path().display();
+    let password = shares::CIFS_SECRET.trim().trim_start_matches("password=");
+    let host = |script: &str| {
+        kernel_tests::sh(&format!(
+            "cd '{root}'; smb() {{ PASSWD='{password}' mount.cifs //127.0.0.1/disks \"$1\" -o username=root,nosharesock,$2; }}
+             {script}"
+        ));
+    };
+    let rejected = async |user: &str, point: &str| {
+        let error = format!("NETWORK_CONFIG_INVALID.*{user} uses {root}/{point}, which is mounted soft");
+        sh(node, &format!("pvenode network apply --yes 2>&1 | tee -a /dev/stderr | grep \"{error}\"")).await;
+    };
+    host(
+        "mkdir -p mnt/pve/old 'my nas' nfs; ln -s 'my nas' link; smb mnt/pve/old soft; smb 'my nas' soft
+          mount -t nfs4 127.0.0.1:/soft nfs -o softerr",
+    );
+    sh(node, "pvenode network create vmbr1 --type bridge").await;
+
+    // As release 0.2.0 has mounted it.
+    cli::put(node, "storage.cfg", "cifs: old\n\tcontent images\n").await;
+    rejected("storage 'old'", "mnt/pve/old").await;
+    cli::put(node, "storage.cfg", "cifs: old\n\tcontent backup,iso\n\ndir: disks\n\tpath /link/soft\n").await;
+    rejected("storage 'disks'", "my nas").await;
+    host("for _ in $(seq 30); do umount 'my nas' && break; sleep 1; done; smb 'my nas' hard");
+
+    let (path, config) = ("nodes/hp1/lxc/200.conf", format!("mp0: {root}/nfs/data,mp=/data"));
+    shares::stop_nfs();
+    cli::put(node, path, &format!("{config}\n")).await;
+    rejected("CT 200", "nfs").await;
+    shares::resume_nfs();
+    cli::put(node, path, &format!("{config},ro=1\n")).await;
+    sh(node, "pvenode network apply --yes; grep vmbr1 etc/network/interfaces").await;
+    host("umount --lazy mnt/pve/old 'my nas' nfs");
 }

@@ -6,23 +6,24 @@
 //! | `pending.rs` | the active and the pending file |
 //! | `kernel.rs`, `managers.rs` | the host's links and routes; the program that configures them |
 //! | `needs.rs` | the network requirements of the cluster and the guests |
-//! | `cifs.rs` | the check for running guests on CIFS |
+//! | `shares.rs`, `mounts.rs` | the check for guests on NFS and CIFS; the host's mounts |
 //! | `apply.rs`, `rollout.rs` | the procedures for one node and for several |
 //! | `lease.rs` | the HA leases during a trial |
 //! | `probes.rs` | the reachability probes |
 //! | `trial/` | the process that activates a configuration, and rolls it back without clusterd |
 
 mod apply;
-mod cifs;
 mod convert;
 mod kernel;
 mod lease;
 mod managers;
+mod mounts;
 pub(crate) mod needs;
 mod pending;
 mod probes;
 mod rollout;
 mod service;
+mod shares;
 pub mod trial;
 
 use std::{path::PathBuf, sync::Arc};

@@ -17,7 +17,7 @@ use quorate_proto::{
 };
 use tokio::time::timeout;
 
-use super::{cifs, kernel::Snapshot, managers, pending::Configs};
+use super::{kernel::Snapshot, managers, not_ready, pending::Configs, shares};
 use crate::{LocalNode, error::Result, floating};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -55,8 +55,8 @@ pub(super) async fn problems(
         Ok(needs) => network_core::check(&configs.active, &configs.pending, &kernel.host(), &needs),
         Err(message) => return vec![error(1, String::new(), message)],
     };
-    match cifs::problem(node, configs, kernel).await {
-        Ok(problem) => problems.extend(problem),
+    match shares::problems(node, configs, kernel).await {
+        Ok(found) => problems.extend(found),
         Err(cause) => problems.push(error(1, String::new(), format!("cannot check the changes: {cause}"))),
     }
     if let Some(name) = floating::stored(node).await.ok().flatten().and_then(|setting| setting.interface) {
@@ -176,12 +176,22 @@ pub(super) async fn resolve(host: &str) -> Option<IpAddr> {
     Some(timeout(TIMEOUT, tokio::net::lookup_host((host, 0))).await.ok()?.ok()?.next()?.ip())
 }
 
-/// The other members of this node's ring.
+/// The other members of this node's ring; none if quorumd does not respond.
 pub(super) async fn peers(node: &LocalNode) -> Vec<String> {
-    let nodes = node.daemons.quorum_status().await.unwrap_or_default().nodes;
+    known_peers(node).await.unwrap_or_default()
+}
+
+/// Like [`peers`], but fails if a member of a cluster cannot name them.
+pub(super) async fn known_peers(node: &LocalNode) -> Result<Vec<String>> {
+    let nodes = match node.daemons.quorum_status().await {
+        Err(error) if node.local_conf().is_some() => {
+            return Err(not_ready(format!("its peers are unknown: {error}")));
+        }
+        status => status.unwrap_or_default().nodes,
+    };
     let members =
         nodes.into_iter().filter(|member| member.state() == State::Member).map(|member| member.name);
-    members.filter(|name| !name.is_empty() && name != node.name.as_str()).collect()
+    Ok(members.filter(|name| !name.is_empty() && name != node.name.as_str()).collect())
 }
 
 /// The addresses of the members that respond. A bridge without ports is private to its node.
