@@ -1,6 +1,6 @@
-//! Links in a cluster with nodes of earlier releases: changes, and the choice of the cipher.
+//! Links in a cluster with nodes of earlier releases: changes, network trials, and the choice of the cipher.
 
-use cluster_tests::{Lab, cli};
+use cluster_tests::{Lab, cli, networks};
 use compat_tests::{
     nodes::{self, json, ok},
     release::{Release, current_programs},
@@ -60,4 +60,38 @@ async fn the_cipher_follows_a_node_that_is_upgraded_and_downgraded() {
         let links = json(&lab.node(1).with_bin_dir(&new), "pvecm link status").await;
         assert_eq!([links[0]["cipher"].as_str(), links[1]["cipher"].as_str()], expected.map(Some), "{links}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: builds the programs of 4a7987d"]
+async fn an_old_member_prevents_a_network_trial_only_with_ha_resources() {
+    if !networks::possible() {
+        return;
+    }
+    let lab = nodes::isolated(&Release { commit: "4a7987d".into() }.programs()).await;
+    let node = &lab.node(1).with_bin_dir(&current_programs());
+    for member in [node, lab.node(2), lab.node(3)] {
+        member.start().await.expect("the daemons start");
+    }
+    if !networks::install_ifupdown2(node, "") {
+        return;
+    }
+    lab.form().await;
+    let rejected = async |line: &str, cause: &str| {
+        let said = nodes::run(node, line, "").await;
+        assert!(said.err.contains("NETWORK_NOT_READY") && said.err.contains(cause), "{said:?}");
+    };
+    rejected("pvenode network create vmbr1 --type bridge --all-nodes --yes", "runs an earlier release").await;
+    ok(node, "pvenode network create vmbr1 --type bridge").await;
+    ok(node, "pvenode network apply --yes").await;
+
+    ok(node, "qm create 100").await;
+    ok(node, "ha-manager add vm:100 --state stopped").await;
+    ok(node, "pvenode network create vmbr2 --type bridge").await;
+    rejected(
+        "pvenode network apply --yes",
+        "node 'hp2' has not changed its HA lease: it runs an earlier release",
+    )
+    .await;
+    assert!(!ok(node, "ip link").await.contains("vmbr2"));
 }

@@ -18,7 +18,7 @@ use tonic::Code;
 use super::{
     Network,
     kernel::Snapshot,
-    lease, not_ready, pending,
+    lease, needs, not_ready, pending,
     probes::Baseline,
     trial::{Outcome, Plan, Trial, Verdict, WINDOW},
 };
@@ -129,15 +129,10 @@ impl Apply {
     /// An error means that the network was not touched.
     async fn attempt(&self, network: &Network, context: &Context, trial: &Trial) -> Result<Outcome> {
         let node = &network.node;
-        if node.local_conf().is_some() {
-            node.daemons
-                .quorum_status()
-                .await
-                .map_err(|error| not_ready(format!("its peers are unknown: {error}")))?;
-        }
+        let peers = needs::known_peers(node).await?;
         context.step("probing the peers, storages and gateway");
         let baseline = Baseline::take(node, &Snapshot::take().await.map_err(not_ready)?).await;
-        lease::extend_all(node).await?;
+        lease::extend_all(node, peers).await?;
         if context.is_cancelled() {
             return Err(Error::cancelled());
         }

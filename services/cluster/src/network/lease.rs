@@ -41,9 +41,12 @@ pub(super) async fn extend(node: &LocalNode, name: &str) -> Result<()> {
     Err(Error::without_reason(Code::FailedPrecondition, message))
 }
 
-/// Extends the leases of all members. With HA resources, none may fail.
-pub(super) async fn extend_all(node: &LocalNode) -> Result<()> {
-    let (own, failures) = tokio::join!(extend(node, node.name.as_str()), call_peers(node, false));
+/// Extends the leases of all members, and of the earlier `peers`, which a forming ring may lack. With HA resources, none may fail.
+pub(super) async fn extend_all(node: &LocalNode, mut peers: Vec<String>) -> Result<()> {
+    peers.extend(needs::known_peers(node).await?);
+    peers.sort();
+    peers.dedup();
+    let (own, failures) = tokio::join!(extend(node, node.name.as_str()), call_peers(node, peers, false));
     own.map_err(not_ready)?;
     if failures.is_empty()
         || node.store.get(resources::PATH).await?.is_none_or(|file| file.text().trim().is_empty())
@@ -59,13 +62,13 @@ pub(super) async fn extend_all(node: &LocalNode) -> Result<()> {
 /// A lease stays long until its next renewal, so this is safe without quorum. A request that remains expires.
 pub(super) async fn release_all(node: &LocalNode) {
     let own = lease_extension::withdraw(&node.root, node.name.as_str()).err().map(|error| error.to_string());
-    for failure in call_peers(node, true).await.into_iter().chain(own) {
+    for failure in call_peers(node, needs::peers(node).await, true).await.into_iter().chain(own) {
         tracing::debug!(failure, "a lease stays extended");
     }
 }
 
 /// Returns the failures.
-async fn call_peers(node: &LocalNode, release: bool) -> Vec<String> {
+async fn call_peers(node: &LocalNode, peers: Vec<String>, release: bool) -> Vec<String> {
     let call = |name: String| async move {
         let request = ExtendLeaseRequest { node: node.name.to_string(), release };
         let call = async {
@@ -81,5 +84,5 @@ async fn call_peers(node: &LocalNode, release: bool) -> Vec<String> {
         };
         Some(format!("node '{name}' has not changed its HA lease: {cause}"))
     };
-    join_all(needs::peers(node).await.into_iter().map(call)).await.into_iter().flatten().collect()
+    join_all(peers.into_iter().map(call)).await.into_iter().flatten().collect()
 }
