@@ -376,3 +376,27 @@ async fn long_no_interface_is_changed_under_a_running_guest_on_cifs() {
     cli::put(node, path, &config).await;
     network(node, "apply --yes").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts a guest and waits for a trial"]
+async fn long_a_mistake_is_undone_before_the_nfs_lease_of_a_running_guest_can_expire() {
+    if !has_qemu() {
+        return;
+    }
+    let Some(lab) = hosts(1).await else { return };
+    lab.form().await;
+    let node = lab.node(1);
+    create(node, "101", &[]).await;
+    done(node, &["start", "101"]).await;
+    cli::put(node, "storage.cfg", "dir: local\n\tpath /var/lib/vz\n\nnfs: nas\n").await;
+    let path = "nodes/hp1/qemu-server/101.conf";
+    let config = cli::done(node, &["cfg", "get", path]).await;
+    cli::put(node, path, &format!("{config}virtio5: nas:101/vm-101-disk-1.raw\n")).await;
+    let before = state(node).await;
+
+    network(node, "set eth0 --gateway 192.168.30.253").await;
+    let began = Instant::now();
+    fails(node, "apply --yes", &["NETWORK_ROLLED_BACK", "write to NFS or CIFS (101)"]).await;
+    assert!(began.elapsed() < MINUTE / 2, "{:?}", began.elapsed());
+    assert_eq!(state(node).await, before);
+}

@@ -58,6 +58,9 @@ async fn long_a_soft_mount_prevents_a_trial_only_if_guests_can_write_to_it() {
     rejected("CT 200", "nfs").await;
     shares::resume_nfs();
     cli::put(node, path, &format!("{config},ro=1\n")).await;
+    rejected("the host", "nfs").await;
+    let backups = "cifs: old\n\tcontent backup,iso\n\ndir: dumps\n\tpath /nfs\n\tcontent backup\n";
+    cli::put(node, "storage.cfg", &format!("{backups}\ndir: disks\n\tpath /link/soft\n")).await;
     sh(node, "pvenode network apply --yes; grep vmbr1 etc/network/interfaces").await;
     host("umount --lazy mnt/pve/old 'my nas' nfs");
 }

@@ -20,6 +20,7 @@ use super::{
     kernel::Snapshot,
     lease, needs, not_ready, pending,
     probes::Baseline,
+    shares,
     trial::{Outcome, Plan, Trial, Verdict, WINDOW},
 };
 use crate::{
@@ -29,6 +30,8 @@ use crate::{
 
 pub(super) const LOCK: &str = "network";
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the probes may fail while running guests write to a share.
+const SHARE_OUTAGE_MAX: Duration = Duration::from_secs(5);
 /// How long a node may take to rejoin after a rollback.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 /// How many unreachable targets a message names.
@@ -146,7 +149,7 @@ impl Apply {
             let time = deadline.saturating_sub(since_boot() + PROBE_INTERVAL / 2);
             let has_passed = tokio::select! {
                 () = context.cancelled() => false,
-                verified = timeout(time, self.verify(network, context, trial, &baseline, &mut cause)) => verified.is_ok(),
+                verified = timeout(time, self.verify(network, context, trial, &baseline, &mut cause)) => verified == Ok(true),
             };
             network.progress.lock().awaits_confirmation = false;
             let failure = context
@@ -179,7 +182,8 @@ impl Apply {
         Ok(outcome)
     }
 
-    /// Returns once two rounds of probes in a row have passed, the second after any confirmation. `cause` names the unmet condition.
+    /// Returns true once two rounds of probes in a row have passed, the second after any confirmation, and false if waiting longer
+    /// would endanger guests' writes. `cause` names the unmet condition.
     async fn verify(
         &self,
         network: &Network,
@@ -187,11 +191,12 @@ impl Apply {
         trial: &Trial,
         baseline: &Baseline,
         cause: &mut String,
-    ) {
+    ) -> bool {
         trial.activated().await;
         "the probes did not finish in time".clone_into(cause);
         let confirmed = network.progress.lock().confirmed.clone();
         let (mut has_passed, mut has_asked) = (false, false);
+        let mut last_reached = since_boot();
         loop {
             let is_wanted = !self.require_confirmation || confirmed.is_cancelled();
             let lost = baseline.lost(&network.node).await;
@@ -200,8 +205,17 @@ impl Apply {
                 if before != *cause {
                     context.note(cause.as_str());
                 }
+                if since_boot() >= last_reached + SHARE_OUTAGE_MAX
+                    && let Ok(Some(vmids)) = shares::running_guests(&network.node).await
+                {
+                    *cause = format!(
+                        "{cause}, and running guests write to NFS or CIFS ({vmids}); if the change needs more than {} s to settle, migrate or shut them down first",
+                        SHARE_OUTAGE_MAX.as_secs()
+                    );
+                    return false;
+                }
             } else if has_passed && is_wanted {
-                return;
+                return true;
             } else if has_passed {
                 "it was not confirmed in time".clone_into(cause);
                 if !std::mem::replace(&mut has_asked, true) {
@@ -216,6 +230,9 @@ impl Apply {
                 }
             }
             has_passed = lost.is_empty();
+            if has_passed {
+                last_reached = since_boot();
+            }
             tokio::select! {
                 () = sleep(PROBE_INTERVAL) => {}
                 () = confirmed.cancelled(), if !is_wanted => {}

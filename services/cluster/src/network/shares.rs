@@ -2,6 +2,9 @@
 //!
 //! A `soft` mount discards cached writes in an outage. Linux also drops an SMB connection on which a send has been stuck for
 //! 15 s, which fails a pending flush even on a `hard` mount. No rollback is reliably faster.
+//!
+//! An NFS 4 client renews its lease when a third is left, by default 30 s. After a longer outage, its locks and the cached writes
+//! under them may be lost.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -49,12 +52,13 @@ struct Risks {
     /// The message for each soft mount.
     soft: BTreeMap<PathBuf, String>,
     on_cifs: BTreeSet<u32>,
+    on_any_share: BTreeSet<u32>,
 }
 
 /// A soft mount is always an error, since a guest can start during the trial. With running guests on a hard CIFS mount,
 /// changing or removing an interface is an error, and adding one a warning.
 pub(super) async fn problems(node: &LocalNode, configs: &Configs, kernel: &Snapshot) -> Result<Vec<Problem>> {
-    let Risks { soft, mut on_cifs } = risks(node).await?;
+    let Risks { soft, on_cifs, .. } = risks(node).await?;
     let error = |message| Problem {
         file: PENDING_PATH.to_owned(),
         line: 1,
@@ -63,22 +67,13 @@ pub(super) async fn problems(node: &LocalNode, configs: &Configs, kernel: &Snaps
         warning: false,
     };
     let mut problems: Vec<Problem> = soft.into_values().map(error).collect();
-    if !on_cifs.is_empty() {
-        let statuses = node.guests_of(node.name.as_str(), TIMEOUT).await.unwrap_or_default();
-        on_cifs
-            .retain(|vmid| !statuses.iter().any(|it| it.vmid == *vmid && it.state() == GuestState::Stopped));
-    }
-    if on_cifs.is_empty() {
-        return Ok(problems);
-    }
-    let vmids: Vec<String> = on_cifs.iter().map(ToString::to_string).collect();
+    let Some(vmids) = running(node, on_cifs).await else { return Ok(problems) };
     let interfaces = network_core::list(&configs.active, &configs.pending, &kernel.host());
     let changed = interfaces.into_iter().filter(|it| it.pending.is_some());
     problems.extend(changed.min_by_key(|it| it.pending == Some(Change::Added)).map(|it| Problem {
         message: format!(
-            "{}: a failed trial could cause I/O errors in the running guests with disks on CIFS ({}); migrate or shut them down first",
-            it.name,
-            vmids.join(", ")
+            "{}: a failed trial could cause I/O errors in the running guests with disks on CIFS ({vmids}); migrate or shut them down first",
+            it.name
         ),
         warning: it.pending == Some(Change::Added),
         file: if it.pending == Some(Change::Removed) { it.file } else { PENDING_PATH.to_owned() },
@@ -86,6 +81,20 @@ pub(super) async fn problems(node: &LocalNode, configs: &Configs, kernel: &Snaps
         interface: it.name,
     }));
     Ok(problems)
+}
+
+/// The list of the running guests that write to a share, if there are any.
+pub(super) async fn running_guests(node: &LocalNode) -> Result<Option<String>> {
+    Ok(running(node, risks(node).await?.on_any_share).await)
+}
+
+/// The list of these guests, without those that guestd reports as stopped.
+async fn running(node: &LocalNode, mut vmids: BTreeSet<u32>) -> Option<String> {
+    if !vmids.is_empty() {
+        let statuses = node.guests_of(node.name.as_str(), TIMEOUT).await.unwrap_or_default();
+        vmids.retain(|vmid| !statuses.iter().any(|it| it.vmid == *vmid && it.state() == GuestState::Stopped));
+    }
+    (!vmids.is_empty()).then(|| vmids.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "))
 }
 
 async fn risks(node: &LocalNode) -> Result<Risks> {
@@ -104,7 +113,9 @@ async fn risks(node: &LocalNode) -> Result<Risks> {
             targets.push(Target { path, name: format!("{noun} {}", guest.vmid), vmid: Some(guest.vmid) });
         }
     }
-    let check = spawn_blocking(move || Mounts::read(&root, &enabled).map(|table| assess(&table, &targets)));
+    let check = spawn_blocking(move || {
+        Mounts::read(&root, &enabled).map(|table| assess(&root, &table, &enabled, &targets))
+    });
     let result = match timeout(TIMEOUT, check).await {
         Ok(joined) => joined.unwrap_or_else(|error| Err(error.into())),
         Err(_) => Err(io::Error::other("a local file system does not respond")),
@@ -116,15 +127,27 @@ async fn read(node: &LocalNode, path: &str) -> Result<String> {
     Ok(node.store.get(path).await?.map(|file| file.text()).unwrap_or_default())
 }
 
-fn assess(table: &Mounts, targets: &[Target]) -> Risks {
+fn assess(root: &Root, table: &Mounts, enabled: &[Storage], targets: &[Target]) -> Risks {
     let mut risks = Risks::default();
     for target in targets {
         for mount in table.shares_at(&target.path) {
+            risks.on_any_share.extend(target.vmid);
             if mount.is_soft() {
                 risks.soft.entry(mount.point.clone()).or_insert_with(|| describe(&target.name, mount));
             } else if mount.is_cifs() {
                 risks.on_cifs.extend(target.vmid);
             }
+        }
+    }
+    // A guest can also reach a mount through a loop device, an overlay, `args` or a link that cannot be followed here.
+    let declared: BTreeSet<&PathBuf> = enabled
+        .iter()
+        .flat_map(|storage| table.shares_at(&mounts::directory(root, storage)))
+        .map(|mount| &mount.point)
+        .collect();
+    for mount in table.shares_at(root.as_path()) {
+        if mount.is_soft() && mount.planned_in.is_none() && !declared.contains(&mount.point) {
+            risks.soft.entry(mount.point.clone()).or_insert_with(|| describe("the host", mount));
         }
     }
     risks
