@@ -32,6 +32,9 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
 /// Download container templates and cloud images by name, with verified checksums.
 ///
 /// Only 'update' and 'download' contact a server. Add other files with 'pvesm download' or 'pvesm upload'.
+///
+/// Images come from the distributions' own servers. The last example adds the templates that the Linux Containers project builds of
+/// Alpine, Fedora, Rocky Linux and others.
 #[derive(Debug, Parser)]
 #[command(
     name = "pveam",
@@ -46,6 +49,7 @@ Examples:
   pveam download local debian-13-standard_latest_amd64.tar.zst
   pveam list local
   pveam available --section cloud
+  pvesh set /cluster/options --template_servers https://images.linuxcontainers.org/images
 
 Exit status: 0 success, 255 any failure."
 )]
@@ -63,7 +67,7 @@ enum Command {
         /// Storage ID
         storage: String,
     },
-    /// Fetch the current list of container templates for this node.
+    /// Fetch the current list of the Linux Containers project's templates, if they are enabled.
     Update,
     /// List the container templates or the cloud images that can be downloaded.
     Available {
@@ -165,7 +169,11 @@ async fn available(section: &str, client: &Client, out: &mut Output<'_>) -> Resu
             &format!("the section '{section}' is empty; fetch a template with 'pvesm download'"),
         );
     } else if section == "system" && !out.is_json() && io::stdout().is_terminal() {
-        let update = if listed.updated.is_none() { "'pveam update' finds newer releases; " } else { "" };
+        let update = match listed.images.iter().any(|image| image.server == "images.linuxcontainers.org") {
+            false => "'pveam --help' shows how to add distributions; ",
+            true if listed.updated.is_none() => "'pveam update' finds newer releases; ",
+            true => "",
+        };
         remark("note", &format!("{update}'--section cloud' lists the images for VMs"));
     }
     Ok(())

@@ -2,7 +2,7 @@
 
 use std::{
     fs::File,
-    io::{self, Read},
+    io::{self, IsTerminal as _, Read},
     path::{Path, PathBuf},
     sync::{
         Arc,
@@ -234,6 +234,11 @@ pub(crate) async fn download_image(
     while let Some(response) = responses.message().await.map_err(client.failure())? {
         let download = response.download.unwrap_or_default();
         let Some(content) = download.content else {
+            // Only a build reports before it has data.
+            if download.done_bytes == 0 && !out.is_json() && io::stdout().is_terminal() {
+                crate::output::remark("note", "the node builds this template, which takes a few minutes");
+                continue;
+            }
             progress.update(download.done_bytes, download.total_bytes, out)?;
             continue;
         };
@@ -244,6 +249,7 @@ pub(crate) async fn download_image(
             Stored { event, content: content.into(), checksum_algorithm, checksum: &download.checksum };
         let remark = match response.kept {
             true => "it already exists; --overwrite replaces it with the newest build".to_owned(),
+            false if download.checksum.is_empty() => "built from packages with signed checksums".to_owned(),
             false => format!("the download has the published {checksum_algorithm} checksum"),
         };
         return Ok(out.line(&stored, || format!("{event} '{}': {remark}", stored.content.volume_id))?);

@@ -201,7 +201,9 @@ class StoragesBackupsAndHa(unittest.TestCase):
         url, name = f"http://127.0.0.1:{server.server_port}", "alpine-3.22-default_latest_amd64.tar.xz"
         for key in ("catalog_mirror", "template_servers"):
             self.call("PUT /cluster/options", 403, **{key: url})
-        self.pvesh(f"set /cluster/options --catalog_mirror {url}/mirror --template_servers {url}/ours")
+        self.assertNotIn(name, [one["template"] for one in self.call("GET /nodes/hp2/aplinfo", who="user")])
+        trusted = f"{url}/ours,https://images.linuxcontainers.org/images"
+        self.pvesh(f"set /cluster/options --catalog_mirror {url}/mirror --template_servers {trusted}")
         self.cluster.catch_up("hp2")
         self.assertIn(name, [one["template"] for one in self.call("GET /nodes/hp2/aplinfo", who="user")])
         self.call("POST /nodes/hp2/aplinfo", 403, who="user", storage="local", template=name)

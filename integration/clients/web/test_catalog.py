@@ -11,7 +11,7 @@ from wait import until
 
 MIRROR = LAB / "mirror"
 PORT = 8099
-BUILD = "/images/debian/trixie/amd64/default/20260101_05:24/"
+UBUNTU = "cloud-images.ubuntu.com/releases/24.04/release/ubuntu-24.04-server-cloudimg-amd64-root.tar.xz"
 
 
 def publish(path: str, data: bytes, algorithm: str = "sha256") -> None:
@@ -28,21 +28,20 @@ class Catalog(Case):
         image = (LAB / "echo.qcow2").read_bytes()
         publish("cloud.debian.org/images/cloud/trixie/latest/debian-13-generic-amd64.qcow2", image, "sha512")
         template = Path(on("hp1", "pvesm path shared:vztmpl/busybox.tar").strip()).read_bytes()
-        publish(f"images.linuxcontainers.org{BUILD}rootfs.tar.xz", lzma.compress(template, preset=0))
-        index = f"debian;trixie;amd64;default;20260101_05:24;{BUILD}\n"
-        publish("images.linuxcontainers.org/meta/1.0/index-system", index.encode())
+        publish(UBUNTU, lzma.compress(template, preset=0))
         line = [*f"playground exec hp1 -- python3 -m http.server {PORT} -b 127.0.0.1 -d".split(), MIRROR]
         server = self.enterContext(subprocess.Popen(line, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL))
         self.addCleanup(server.terminate)
         on("hp1", f"pvesh set /cluster/options --catalog_mirror http://127.0.0.1:{PORT}")
         self.addCleanup(on, "hp1", "pvesh set /cluster/options --delete catalog_mirror")
-        until("the mirror", lambda: on("hp1", "pveam update"), retry=AssertionError)
+        probe = f"curl -sfI --noproxy 127.0.0.1 http://127.0.0.1:{PORT}"
+        until("the mirror", lambda: on("hp1", probe), retry=AssertionError)
 
-    def create(self, tool, vmid, field, volume):
+    def create(self, tool, vmid, field, title, volume):
         page = self.page
         page.fill("Name" if tool == "qm" else "Host name", "fresh")
         page.fill("VMID", vmid)
-        page.choose(field, "Debian 13 (download)")
+        page.choose(field, f"{title} (download)")
         page.choose("Node", "hp1")
         page.sees("Downloaded from")
         page.fill("Memory", "32")
@@ -60,6 +59,7 @@ class Catalog(Case):
         self.as_user("builder")
         self.page.menu("Create", "Create VM")
         self.page.click("Cloud image")
-        self.create("qm", "270", "Image", "shared:import/debian-13-cloud_latest_amd64.qcow2")
+        self.create("qm", "270", "Image", "Debian 13", "shared:import/debian-13-cloud_latest_amd64.qcow2")
         self.page.menu("Create", "Create container")
-        self.create("pct", "271", "Template", "shared:vztmpl/debian-13-standard_latest_amd64.tar.zst")
+        template = "shared:vztmpl/ubuntu-24.04-standard_latest_amd64.tar.zst"
+        self.create("pct", "271", "Template", "Ubuntu 24.04", template)

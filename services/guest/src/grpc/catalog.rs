@@ -25,7 +25,7 @@ impl CatalogService for Service {
         &self,
         _: Request<api::ListCatalogRequest>,
     ) -> Result<Response<api::ListCatalogResponse>, Status> {
-        Ok(Response::new(catalog::list(&self.contents).await))
+        Ok(Response::new(catalog::list(&self.contents).await?))
     }
 
     async fn update_catalog(

@@ -220,7 +220,7 @@ impl Body<'_> {
 }
 
 /// Reads a full chunk, or the rest; `None` at the end. `count` gets the size of each read.
-async fn read_chunk(
+pub(super) async fn read_chunk(
     pipe: &mut (impl AsyncRead + Unpin),
     mut count: impl FnMut(usize),
 ) -> std::io::Result<Option<Bytes>> {

@@ -35,7 +35,7 @@ use quorate_formats::{
 use quorate_proto::guest::v1::{Content, Volume};
 use quorate_storage::content::{self, FileInfo};
 use quorate_types::{GuestKind, Vmid};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 
 use crate::{Error, Node, OnlineStorage, Storages, Volumes};
 
@@ -53,13 +53,15 @@ pub struct Contents {
     storages: Arc<Storages>,
     volumes: Arc<Volumes>,
     transfers: Arc<Semaphore>,
+    /// Held while a template is built, which takes much memory.
+    build: Mutex<()>,
 }
 
 impl Contents {
     /// The content on the storages of these volumes.
     pub fn new(volumes: Arc<Volumes>) -> Arc<Self> {
         let (storages, transfers) = (volumes.storages.clone(), Arc::new(Semaphore::new(TRANSFERS_MAX)));
-        Arc::new(Self { node: storages.node.clone(), storages, volumes, transfers })
+        Arc::new(Self { node: storages.node.clone(), storages, volumes, transfers, build: Mutex::new(()) })
     }
 
     /// Admits a transfer for as long as the permit is held.

@@ -7,9 +7,10 @@ use quorate_formats::{datacenter::DatacenterConfig, paths, syntax::text};
 use super::curl::{self, Fetch};
 use crate::{Contents, Error};
 
-/// The catalog's servers that have container templates.
-const TEMPLATE_SERVERS: [&str; 2] =
-    ["https://images.linuxcontainers.org/images", "https://cloud-images.ubuntu.com"];
+/// The distributions' servers that have container templates.
+const TEMPLATE_SERVERS: [&str; 1] = ["https://cloud-images.ubuntu.com"];
+/// The entry of `template_servers` that adds the templates of the Linux Containers project to the catalog.
+pub(super) const LXC_TEMPLATES: &str = "https://images.linuxcontainers.org/images";
 
 /// How this cluster reaches servers.
 pub(super) struct Servers {
@@ -55,6 +56,11 @@ impl Servers {
         Error::CatalogFailed { location: location.to_owned(), reason: format!("{reason}; {remedy}") }
     }
 
+    /// Whether root has opted in to [`LXC_TEMPLATES`].
+    pub(super) fn offers_lxc(&self) -> bool {
+        self.has_trusted_templates(&format!("{LXC_TEMPLATES}/any"))
+    }
+
     /// Whether a URL names a file below a trusted one. A query, an escape or a dot segment might lead elsewhere.
     pub(super) fn has_trusted_templates(&self, url: &str) -> bool {
         let is_plain = |segment: &str| {
@@ -77,7 +83,10 @@ mod tests {
 
     #[test]
     fn a_template_is_trusted_only_below_a_listed_url() {
-        let servers = Servers::parse("template_servers: http://a.example/ct/, https://b.example http://\r\n");
+        let servers = Servers::parse(&format!(
+            "template_servers: http://a.example/ct/, https://b.example {LXC_TEMPLATES} http://\r\n"
+        ));
+        assert!(servers.offers_lxc() && !Servers::parse("catalog_mirror: http://nas\n").offers_lxc());
         for url in [
             "http://a.example/ct/debian-12-standard_12.7-1_amd64.tar.zst",
             "https://b.example/c/d.tar",

@@ -14,8 +14,7 @@ pub(super) const LXC_INDEX: &str = "images.linuxcontainers.org/meta/1.0/index-sy
 
 /// A distribution's name on that server, its title, the variant in Proxmox VE's template names, and its releases before the first
 /// update. A release that is not a number is offered only if it is listed as `RELEASE=VERSION`, which omits those in development.
-const DISTRIBUTIONS: [[&str; 4]; 9] = [
-    ["debian", "Debian", STANDARD, "bookworm=12 trixie=13"],
+const DISTRIBUTIONS: [[&str; 4]; 8] = [
     ["alpine", "Alpine Linux", "default", "3.22 3.23 3.24"],
     ["almalinux", "AlmaLinux", "default", "9 10"],
     ["archlinux", "Arch Linux", "base", "current="],
@@ -27,6 +26,9 @@ const DISTRIBUTIONS: [[&str; 4]; 9] = [
 ];
 /// Scripts expect the extension `.tar.zst` of the templates of this variant.
 const STANDARD: &str = "standard";
+/// The server of Debian's packages.
+pub(super) const DEBIAN_SERVER: &str = "deb.debian.org";
+const DEBIAN_RELEASES: [(&str, &str); 2] = [("13", "trixie"), ("12", "bookworm")];
 const UBUNTU_RELEASES: [&str; 3] = ["26.04", "24.04", "22.04"];
 
 /// An image and its source.
@@ -57,6 +59,18 @@ fn template(os: String, title: String, variant: &str, server: &str) -> CatalogIm
     }
 }
 
+/// The templates that are built from Debian's packages, each with its suite.
+pub(super) fn debian() -> [(CatalogImage, &'static str); 2] {
+    DEBIAN_RELEASES.map(|(version, suite)| {
+        (template(format!("debian-{version}"), format!("Debian {version}"), STANDARD, DEBIAN_SERVER), suite)
+    })
+}
+
+/// Whether a name is of a distribution whose templates only LXC's server has.
+pub(super) fn is_of_lxc(name: &str) -> bool {
+    !name.contains("-cloud") && DISTRIBUTIONS.iter().any(|known| name.split('-').next() == Some(known[0]))
+}
+
 /// The templates and cloud images on the distributions' own servers, each from the directory with the newest build.
 pub(super) fn official() -> Vec<Image> {
     let image = |[id, title, version, cpu]: [&str; 4], directory: &str, file: &str, checksums: &str| {
@@ -73,7 +87,7 @@ pub(super) fn official() -> Vec<Image> {
         Image { listed, directory: directory.into(), file: file.into(), checksums: checksums.into() }
     };
     // The kernel of `genericcloud` has no driver for a cloud-init CD on SATA.
-    let debian = [("13", "trixie"), ("12", "bookworm")].map(|(version, release)| {
+    let debian = DEBIAN_RELEASES.map(|(version, release)| {
         let directory = format!("cloud.debian.org/images/cloud/{release}/latest");
         let file = format!("debian-{version}-generic-amd64.qcow2");
         image(["debian", "Debian", version, ""], &directory, &file, "SHA512SUMS")
@@ -181,20 +195,21 @@ mod tests {
     #[test]
     fn the_newest_build_of_each_finished_release_is_offered() {
         let index = "\u{feff}alpine;3.9;amd64;default;20260101_13:00;/a/\r\nalpine;3.22;amd64;default;20260101_13:00;/a/\r\n\n\
-            debian;trixie;amd64;default;20260102_05:24;/a/\ndebian;trixie;amd64;default;20260101_05:24;/a/\n\
-            debian;trixie;arm64;default;20260103_05:24;/a/\ndebian;trixie;amd64;cloud;20260103_05:24;/a/\n\
-            debian;sid;amd64;default;20260101_05:24;/a/\narchlinux;current;amd64;default;20260101_04:18;/a/\n";
+            devuan;daedalus;amd64;default;20260102_05:24;/a/\ndevuan;daedalus;amd64;default;20260101_05:24;/a/\n\
+            devuan;daedalus;arm64;default;20260103_05:24;/a/\ndevuan;daedalus;amd64;cloud;20260103_05:24;/a/\n\
+            debian;trixie;amd64;default;20260101_05:24;/a/\n\
+            devuan;ceres;amd64;default;20260101_05:24;/a/\narchlinux;current;amd64;default;20260101_04:18;/a/\n";
         let found = templates(index);
         assert_eq!(
             found.iter().map(|image| &image.listed.name).collect::<Vec<_>>(),
             [
-                "debian-13-standard_latest_amd64.tar.zst",
                 "alpine-3.22-default_latest_amd64.tar.xz",
                 "alpine-3.9-default_latest_amd64.tar.xz",
-                "archlinux-base_latest_amd64.tar.xz"
+                "archlinux-base_latest_amd64.tar.xz",
+                "devuan-5.0-standard_latest_amd64.tar.zst"
             ]
         );
-        assert!(found[0].directory.ends_with(".org/images/debian/trixie/amd64/default/20260102_05:24"));
+        assert!(found[3].directory.ends_with(".org/images/devuan/daedalus/amd64/default/20260102_05:24"));
     }
 
     #[test]
