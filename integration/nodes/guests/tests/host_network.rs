@@ -378,7 +378,7 @@ async fn long_no_interface_is_changed_under_a_running_guest_on_cifs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "starts a guest and waits for a trial"]
+#[ignore = "starts a guest and waits for two trials"]
 async fn long_a_mistake_is_undone_before_the_nfs_lease_of_a_running_guest_can_expire() {
     if !has_qemu() {
         return;
@@ -395,6 +395,17 @@ async fn long_a_mistake_is_undone_before_the_nfs_lease_of_a_running_guest_can_ex
     let before = state(node).await;
 
     network(node, "set eth0 --gateway 192.168.30.253").await;
+    let began = Instant::now();
+    fails(node, "apply --yes", &["NETWORK_ROLLED_BACK", "write to NFS or CIFS (101)"]).await;
+    assert!(began.elapsed() < MINUTE / 2, "{:?}", began.elapsed());
+    assert_eq!(state(node).await, before);
+
+    // The guest writes through virtiofs, and ifreload hangs after the gateway has changed.
+    let share = node.root().as_path().join("mnt/pve/nas");
+    cli::put(node, "mapping/directory.cfg", &format!("data\n\tmap node=hp1,path={}\n", share.display()))
+        .await;
+    cli::put(node, path, &format!("{config}virtiofs0: data\n")).await;
+    sh(node, r"printf 'auto vmbr9\niface vmbr9\n bridge-ports none\n post-up sleep 300\n' >>etc/network/interfaces.new").await;
     let began = Instant::now();
     fails(node, "apply --yes", &["NETWORK_ROLLED_BACK", "write to NFS or CIFS (101)"]).await;
     assert!(began.elapsed() < MINUTE / 2, "{:?}", began.elapsed());

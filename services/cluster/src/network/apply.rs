@@ -24,6 +24,7 @@ use super::{
     trial::{Outcome, Plan, Trial, Verdict, WINDOW},
 };
 use crate::{
+    LocalNode,
     error::{Error, Result},
     procedure::{CONF_LOCK, Context, Level, Procedure, pack},
 };
@@ -149,7 +150,11 @@ impl Apply {
             let time = deadline.saturating_sub(since_boot() + PROBE_INTERVAL / 2);
             let has_passed = tokio::select! {
                 () = context.cancelled() => false,
-                verified = timeout(time, self.verify(network, context, trial, &baseline, &mut cause)) => verified == Ok(true),
+                verified = timeout(time, self.verify(network, context, trial, &baseline, &mut cause)) => verified.is_ok(),
+                outage = share_outage(node, &baseline) => {
+                    cause = outage;
+                    false
+                }
             };
             network.progress.lock().awaits_confirmation = false;
             let failure = context
@@ -182,8 +187,7 @@ impl Apply {
         Ok(outcome)
     }
 
-    /// Returns true once two rounds of probes in a row have passed, the second after any confirmation, and false if waiting longer
-    /// would endanger guests' writes. `cause` names the unmet condition.
+    /// Returns once two rounds of probes in a row have passed, the second after any confirmation. `cause` names the unmet condition.
     async fn verify(
         &self,
         network: &Network,
@@ -191,12 +195,11 @@ impl Apply {
         trial: &Trial,
         baseline: &Baseline,
         cause: &mut String,
-    ) -> bool {
+    ) {
         trial.activated().await;
         "the probes did not finish in time".clone_into(cause);
         let confirmed = network.progress.lock().confirmed.clone();
         let (mut has_passed, mut has_asked) = (false, false);
-        let mut last_reached = since_boot();
         loop {
             let is_wanted = !self.require_confirmation || confirmed.is_cancelled();
             let lost = baseline.lost(&network.node).await;
@@ -205,17 +208,8 @@ impl Apply {
                 if before != *cause {
                     context.note(cause.as_str());
                 }
-                if since_boot() >= last_reached + SHARE_OUTAGE_MAX
-                    && let Ok(Some(vmids)) = shares::running_guests(&network.node).await
-                {
-                    *cause = format!(
-                        "{cause}, and running guests write to NFS or CIFS ({vmids}); if the change needs more than {} s to settle, migrate or shut them down first",
-                        SHARE_OUTAGE_MAX.as_secs()
-                    );
-                    return false;
-                }
             } else if has_passed && is_wanted {
-                return true;
+                return;
             } else if has_passed {
                 "it was not confirmed in time".clone_into(cause);
                 if !std::mem::replace(&mut has_asked, true) {
@@ -230,9 +224,6 @@ impl Apply {
                 }
             }
             has_passed = lost.is_empty();
-            if has_passed {
-                last_reached = since_boot();
-            }
             tokio::select! {
                 () = sleep(PROBE_INTERVAL) => {}
                 () = confirmed.cancelled(), if !is_wanted => {}
@@ -250,6 +241,30 @@ impl Apply {
         } else {
             Outcome::failed("the node restarted during the trial")
         }
+    }
+}
+
+/// Returns a cause once a longer outage would endanger guests' writes, also while `ifreload` is still running.
+async fn share_outage(node: &LocalNode, baseline: &Baseline) -> String {
+    let vmids = loop {
+        if let Ok(Some(vmids)) = shares::running_guests(node).await {
+            break vmids;
+        }
+        sleep(PROBE_INTERVAL).await;
+    };
+    let mut last_reached = since_boot();
+    loop {
+        let lost = baseline.lost(node).await;
+        if lost.is_empty() {
+            last_reached = since_boot();
+        } else if since_boot() >= last_reached + SHARE_OUTAGE_MAX {
+            return format!(
+                "{}, and running guests write to NFS or CIFS ({vmids}); if the change needs more than {} s to settle, migrate or shut them down first",
+                describe(&lost),
+                SHARE_OUTAGE_MAX.as_secs()
+            );
+        }
+        sleep(PROBE_INTERVAL).await;
     }
 }
 

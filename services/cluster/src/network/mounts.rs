@@ -42,6 +42,12 @@ impl Mount {
         self.is_cifs() || NFS.contains(&self.kind.as_str())
     }
 
+    fn server(&self) -> Option<(String, String, u16)> {
+        let address = self.options.split(',').find_map(|option| option.strip_prefix("addr="))?;
+        let port = if self.is_cifs() { 445 } else { 2049 };
+        self.is_share().then(|| (format!("the server of {}", self.point.display()), address.to_owned(), port))
+    }
+
     fn can_hang(&self) -> bool {
         let family = self.kind.split('.').next().unwrap_or_default();
         self.planned_in.is_none()
@@ -62,12 +68,8 @@ pub(super) struct Mounts(Vec<Mount>);
 impl Mounts {
     /// `storages` are those that are enabled on this node.
     pub(super) fn read(root: &Root, storages: &[Storage]) -> io::Result<Self> {
-        // The sandbox of clusterd hides some mounts, such as those in /home.
-        let process = if root.as_path() == Path::new("/") { "1" } else { "self" };
-        let table =
-            fs::read(format!("/proc/{process}/mountinfo")).or_else(|_| fs::read("/proc/self/mountinfo"))?;
         let fstab = fs::read(below(root, "/etc/fstab")).unwrap_or_default();
-        Self::new(root, &String::from_utf8_lossy(&table), &String::from_utf8_lossy(&fstab), storages)
+        Self::new(root, &mountinfo(root)?, &String::from_utf8_lossy(&fstab), storages)
     }
 
     fn new(root: &Root, mountinfo: &str, fstab: &str, storages: &[Storage]) -> io::Result<Self> {
@@ -124,6 +126,24 @@ impl Mounts {
             }
         }
     }
+}
+
+fn mountinfo(root: &Root) -> io::Result<String> {
+    // The sandbox of clusterd hides some mounts, such as those in /home.
+    let process = if root.as_path() == Path::new("/") { "1" } else { "self" };
+    let table =
+        fs::read(format!("/proc/{process}/mountinfo")).or_else(|_| fs::read("/proc/self/mountinfo"))?;
+    Ok(String::from_utf8_lossy(&table).into_owned())
+}
+
+/// The servers of the mounted shares, each with a name and its usual port.
+pub(super) fn servers(root: &Root) -> io::Result<Vec<(String, String, u16)>> {
+    let mounts: Vec<Mount> = mountinfo(root)?.lines().map(of_mountinfo).collect::<io::Result<_>>()?;
+    Ok(mounts
+        .iter()
+        .filter(|mount| mount.point.starts_with(root.as_path()))
+        .filter_map(Mount::server)
+        .collect())
 }
 
 /// The directory of a storage with files.
@@ -198,6 +218,15 @@ mod tests {
             (Root::new(base.as_path()), StorageConfig::parse(storages.as_bytes()).unwrap());
         let mounts = Mounts::new(&root, &table, fstab, storages.all()).unwrap();
         mounts.shares_at(&below(&root, path)).into_iter().any(Mount::is_soft)
+    }
+
+    #[test]
+    fn a_mounted_share_names_its_server() {
+        let server = |rest| of_mountinfo(&format!("2 1 0:9 / /a rw - {rest}")).unwrap().server();
+        let at = |address: &str, port| Some(("the server of /a".to_owned(), address.to_owned(), port));
+        assert_eq!(server("nfs4 nas:/a rw,clientaddr=10.0.0.1,addr=10.0.0.9"), at("10.0.0.9", 2049));
+        assert_eq!(server("cifs //nas/a rw,addr=fd00::9,hard"), at("fd00::9", 445));
+        assert_eq!(server("ext4 /dev/sda rw"), None);
     }
 
     #[test]

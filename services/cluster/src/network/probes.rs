@@ -21,6 +21,7 @@ use tokio::{
 
 use super::{
     kernel::{Snapshot, ip},
+    mounts,
     needs::{self, DEFAULT_MTU, PeerAddress},
 };
 use crate::LocalNode;
@@ -113,7 +114,8 @@ async fn candidates(node: &LocalNode, kernel: &Snapshot) -> BTreeMap<Probe, Stri
 
 /// The storage servers and the QNetd server, each with a name and its usual port.
 async fn servers(node: &LocalNode) -> Vec<(String, IpAddr, u16)> {
-    let mut servers = Vec::new();
+    // An unreadable mount table has already failed the checks. A storage's name replaces that of its mount.
+    let mut servers = mounts::servers(&node.root).unwrap_or_default();
     let file = node.store.get(paths::STORAGE_CFG).await.ok().flatten();
     let config = file.and_then(|file| StorageConfig::parse(&file.content).ok()).unwrap_or_default();
     for storage in config.all().iter().filter(|storage| storage.is_for(node.name.as_str())) {

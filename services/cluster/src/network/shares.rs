@@ -103,13 +103,20 @@ async fn risks(node: &LocalNode) -> Result<Risks> {
         .map_err(|error| Error::internal(format!("storage.cfg: {error}")))?;
     let enabled: Vec<Storage> = storages.all().iter().filter(|it| it.is_for(name)).cloned().collect();
     let mut targets = node_targets(&root, name, &enabled, &read(node, MAPPINGS).await?);
+    let mapped: Vec<PathBuf> =
+        targets.iter().filter(|it| it.name == MAPPINGS).map(|it| it.path.clone()).collect();
     for guest in node.store.guests().await? {
         if guest.node != name {
             continue;
         }
         let (noun, folder) = if guest.r#type == "lxc" { ("CT", "lxc") } else { ("VM", "qemu-server") };
         let config = read(node, &format!("nodes/{name}/{folder}/{}.conf", guest.vmid)).await?;
-        for path in guest_paths(&root, &config, &storages) {
+        let mut written = guest_paths(&root, &config, &storages);
+        // A running VM keeps its directory when a mapping is renamed, so all of them count.
+        if text::lines(&config).any(|line| line.trim_start().starts_with("virtiofs")) {
+            written.extend_from_slice(&mapped);
+        }
+        for path in written {
             targets.push(Target { path, name: format!("{noun} {}", guest.vmid), vmid: Some(guest.vmid) });
         }
     }
@@ -142,7 +149,10 @@ fn assess(root: &Root, table: &Mounts, enabled: &[Storage], targets: &[Target]) 
     // A guest can also reach a mount through a loop device, an overlay, `args` or a link that cannot be followed here.
     let declared: BTreeSet<&PathBuf> = enabled
         .iter()
-        .flat_map(|storage| table.shares_at(&mounts::directory(root, storage)))
+        .flat_map(|storage| {
+            ["dump", "template", "import", "snippets"].map(|it| mounts::directory(root, storage).join(it))
+        })
+        .flat_map(|directory| table.shares_at(&directory))
         .map(|mount| &mount.point)
         .collect();
     for mount in table.shares_at(root.as_path()) {
