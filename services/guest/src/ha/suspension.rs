@@ -15,6 +15,7 @@ use guestd_qemu::{
 use quorate_client::Priority;
 use quorate_daemon::telemetry::chain;
 use quorate_formats::guest::{references, runtime::RuntimeFiles};
+use quorate_types::Vmid;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -181,7 +182,7 @@ async fn resume(guests: &Guests, vm: &Vm) -> Result<(), Error> {
     loop {
         if may_run(guests, vm) {
             if suspended_from.is_some() {
-                check_storages(guests, vm).await?;
+                check_storages(guests, vm.vmid).await?;
             }
             if may_run(guests, vm) {
                 break;
@@ -205,16 +206,31 @@ async fn resume(guests: &Guests, vm: &Vm) -> Result<(), Error> {
 }
 
 /// A storage may return later than quorum, and QEMU closes a qcow2 image for good if it cannot read it on activation.
-async fn check_storages(guests: &Guests, vm: &Vm) -> Result<(), Error> {
-    let config = guests.load_config(vm.vmid).await.map(|loaded| loaded.config).unwrap_or_default();
+async fn check_storages(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
+    let config = default_if_invalid(vmid, guests.load_config(vmid).await.map(|loaded| loaded.config))?;
     for reference in references::active(&config).iter().filter(|it| it.is_attached() && !it.is_cdrom) {
         if let Some(name) = reference.storage()
-            && guests.storages.takes_images(name).await.unwrap_or(false)
+            && default_if_invalid(vmid, guests.storages.takes_images(name).await.map_err(Error::from))?
         {
             guests.storages.storage(name).await?;
         }
     }
     Ok(())
+}
+
+/// A failed request to the config store is retried, but a missing or invalid file must not keep the VM suspended.
+fn default_if_invalid<T: Default>(vmid: Vmid, read: Result<T, Error>) -> Result<T, Error> {
+    match read {
+        Err(error) if !matches!(error, Error::ConfigStore(_)) => {
+            tracing::warn!(
+                vmid = vmid.get(),
+                error = chain(&error),
+                "fencing: cannot check the VM's storages"
+            );
+            Ok(T::default())
+        }
+        read => read,
+    }
 }
 
 /// Sets the clock of a guest that has an agent.
@@ -237,7 +253,10 @@ async fn set_clock(vm: &Vm) -> Result<(), VmError> {
 
 #[cfg(test)]
 mod tests {
+    use quorate_daemon::{Daemon, NodeConfig, Root};
+
     use super::*;
+    use crate::testing::FakeStore;
 
     #[test]
     fn only_a_closed_image_or_a_lasting_lock_ends_the_retries() {
@@ -254,5 +273,16 @@ mod tests {
             });
             assert_eq!(delays, expected, "{cause}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_resume_waits_for_the_config_store_but_not_for_a_missing_configuration() {
+        let (directory, vmid) = (tempfile::tempdir().unwrap(), Vmid::try_from(100).unwrap());
+        let node = NodeConfig::named("hp1".parse().unwrap());
+        let without_configd = Guests::new(&Daemon::new(crate::NAME, Root::new(directory.path()), node));
+        assert!(matches!(check_storages(&without_configd, vmid).await, Err(Error::ConfigStore(_))));
+
+        let (_root, guests) = crate::testing::guests("hp1", &FakeStore::default());
+        check_storages(&guests, vmid).await.unwrap();
     }
 }
