@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
+    fs, io,
     path::{Path, PathBuf},
     sync::atomic::{AtomicBool, Ordering},
 };
@@ -22,6 +22,8 @@ use crate::{error::Error, guard, launch, loop_device, stage};
 
 /// The file with `RunState` in a container's run directory.
 pub const RUN_STATE_FILE: &str = "container.json";
+
+const UNKNOWN_STATE: &str = "its run state could not be read (reboot the container)";
 
 /// The state that a restarted guestd needs in order to reattach.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,11 +50,23 @@ pub(crate) struct RunState {
 }
 
 impl RunState {
+    /// The state of a running container whose file cannot be read. Its images are unknown.
+    pub(crate) fn unknown() -> Self {
+        Self { late_write_risks: Some(vec![UNKNOWN_STATE.to_owned()]), ..Self::default() }
+    }
+
+    fn is_unknown(&self) -> bool {
+        self.image.as_os_str().is_empty()
+    }
+
     /// Waits until its images are no longer mounted.
     pub(crate) async fn wait_until_unmounted(&self, vmid: Vmid, directory: &Path) {
         // HA may have started it elsewhere, and nodes that share a host also share its loop devices.
         if let Some(volumes) = Volumes::load(directory) {
             return loop_device::wait_while(vmid, &self.image, || volumes.is_in_use()).await;
+        }
+        if self.is_unknown() {
+            return;
         }
         for image in std::iter::once(&self.image).chain(self.volumes.values()) {
             loop_device::wait_until_detached(vmid, image).await;
@@ -130,6 +144,9 @@ impl Container {
     /// The key under which it has an image mounted, if it has.
     pub fn key_of(&self, image: &Path) -> Result<Option<String>, Error> {
         let run_state = self.run_state.lock();
+        if run_state.is_unknown() {
+            return Err(Error::container(self.vmid, "rootfs")(UNKNOWN_STATE.to_owned()));
+        }
         if run_state.volumes.is_empty() && run_state.image == image {
             let reason = "an earlier release started the container; reboot it first".to_owned();
             return Err(Error::container(self.vmid, "rootfs")(reason));
@@ -188,6 +205,9 @@ pub(crate) fn save_run_state(directory: &Path, run_state: &RunState) -> Result<(
 }
 
 /// What was written down; `None` if there is no container.
-pub(crate) fn load_run_state(directory: &Path) -> Option<RunState> {
-    serde_json::from_slice(&fs::read(directory.join(RUN_STATE_FILE)).ok()?).ok()
+pub(crate) fn load_run_state(directory: &Path) -> io::Result<Option<RunState>> {
+    match fs::read(directory.join(RUN_STATE_FILE)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        bytes => Ok(Some(serde_json::from_slice(&bytes?)?)),
+    }
 }

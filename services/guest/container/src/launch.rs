@@ -357,7 +357,15 @@ impl Remains {
 /// The container in a guest's run directory, if there is one.
 pub async fn reattach(node: &Node, vmid: Vmid) -> Option<Found> {
     let directory = node.guest_run_dir(vmid);
-    let run_state = load_run_state(&directory)?;
+    let run_state = match load_run_state(&directory) {
+        Ok(run_state) => run_state?,
+        Err(error) => {
+            tracing::error!(vmid = vmid.get(), %error, "cannot read the container's run state");
+            // A running container must not count as stopped. Without one, the directory may be a VM's, and is left alone.
+            find(&directory)?;
+            RunState::unknown()
+        }
+    };
     wait_for_pid_file(vmid, &directory).await;
     let Some(process) = find(&directory) else {
         return Some(Found::Exited(Remains { vmid, directory, run_state }));

@@ -165,6 +165,7 @@ async fn retry_attach(guests: Arc<Guests>, hung: Arc<HungVm>) {
 mod tests {
     use std::process::{Child, Command, Stdio};
 
+    use guestd_container::launch::{self, Found};
     use guestd_host::process;
 
     use super::*;
@@ -239,5 +240,31 @@ mod tests {
         child.kill().unwrap();
         child.wait().unwrap();
         assert!(found);
+    }
+
+    #[tokio::test]
+    async fn a_running_container_is_found_although_its_run_state_is_unreadable() {
+        let (_root, guests) = guests("hp1", &FakeStore::default());
+        let vmid = Vmid::try_from(100).unwrap();
+        let directory = guests.guest_run_dir(vmid);
+        fs::create_dir_all(directory.join(guestd_container::RUN_STATE_FILE)).unwrap();
+        assert!(launch::reattach(&guests.storages.node, vmid).await.is_none());
+
+        let files = quorate_lxc::ContainerFiles(&directory);
+        let mark = &files.monitor_marks()[0];
+        let mut command = Command::new("tail");
+        command.args(["-f", "/dev/null", mark]).stdout(Stdio::null()).stderr(Stdio::null());
+        let mut child = command.spawn().unwrap();
+        while !process::any_has_argument(mark) {
+            assert!(child.try_wait().unwrap().is_none(), "it runs");
+        }
+        fs::write(files.pid(), format!("{}\n", child.id())).unwrap();
+
+        let found = launch::reattach(&guests.storages.node, vmid).await;
+
+        child.kill().unwrap();
+        child.wait().unwrap();
+        let Some(Found::Running(container)) = found else { panic!("it counts as stopped") };
+        assert!(container.late_write_risk().is_some() && container.key_of(Path::new("/image")).is_err());
     }
 }
