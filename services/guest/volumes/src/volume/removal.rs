@@ -4,6 +4,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
+    io::ErrorKind,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     slice,
@@ -384,7 +385,11 @@ impl Volumes {
         let mut path = top.join(volume.relative_path());
         path.pop();
         let (place, examined) = (self.storages.place(&top).await, path.clone());
-        let found = place.io(move || Ok(fs::metadata(examined).ok())).await?;
+        let examine = move || match fs::metadata(&examined) {
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
+            found => found.map(Some).map_err(Error::file(examined)),
+        };
+        let found = place.io(examine).await?;
         Ok(found.map(|found| Directory { path, place, device: found.dev(), inode: found.ino() }))
     }
 
@@ -748,5 +753,21 @@ mod tests {
 
         drop(owners);
         assert_eq!(free("local:100/own.raw").await.unwrap_err().to_string(), "guestd is stopping; retry");
+    }
+
+    #[tokio::test]
+    async fn a_directory_that_cannot_be_examined_may_be_an_alias() {
+        let (configd, owners) = (FakeStore::default(), Arc::new(Running("999".parse().unwrap())));
+        configd.put("storage.cfg", "dir: a\n\tpath /a\n\ndir: b\n\tpath /b\n");
+        let (root, volumes) = volumes("hp1", &configd, Arc::downgrade(&owners));
+        fs::create_dir_all(root.path().join("a/images/100")).unwrap();
+        fs::create_dir_all(root.path().join("b/images")).unwrap();
+        let on = |storage: &str| format!("{storage}:100/vm-100-disk-0.raw").parse::<VolumeId>().unwrap();
+        let storages = volumes.storages.storage_config().await.unwrap();
+        assert_eq!(volumes.is_alias(&storages, &on("a"), &on("b")).await.unwrap(), Some(false));
+
+        symlink("100", root.path().join("b/images/100")).unwrap();
+        assert_eq!(volumes.is_alias(&storages, &on("a"), &on("b")).await.unwrap(), None);
+        assert!(volumes.is_alias(&storages, &on("b"), &on("a")).await.is_err());
     }
 }
