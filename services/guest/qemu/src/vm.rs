@@ -358,8 +358,13 @@ pub(crate) fn save_run_state(directory: &std::path::Path, run_state: &RunState) 
 
 /// Reads the run state; the default if it is missing or invalid.
 pub fn load_run_state(directory: &std::path::Path) -> RunState {
-    let bytes = std::fs::read(directory.join(RUN_STATE_FILE)).unwrap_or_default();
-    serde_json::from_slice(&bytes).unwrap_or_default()
+    let path = directory.join(RUN_STATE_FILE);
+    std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)).unwrap_or_else(|error| {
+        if error.kind() != std::io::ErrorKind::NotFound {
+            tracing::error!(path = %path.display(), %error, "cannot read the VM's run state; an interrupted operation is not undone");
+        }
+        RunState::default()
+    })
 }
 
 /// Kills a VM so that it writes nothing more, and records the cause for the log.

@@ -184,7 +184,11 @@ pub(crate) async fn hold_guests(guests: &Guests, refresh: bool) -> Result<(), Er
 pub(crate) async fn shutdown_inventory(guests: &Guests) -> Result<HoldGuestsResponse, Error> {
     let mut response = HoldGuestsResponse::default();
     for vmid in guests.own_vmids().await? {
-        let config = guests.load_config(vmid).await.map(|loaded| loaded.config).unwrap_or_default();
+        let config = match guests.load_config(vmid).await {
+            // The guest may be locked by a running task.
+            Err(error @ Error::ConfigStore(_)) => return Err(error),
+            loaded => loaded.map(|loaded| loaded.config).unwrap_or_default(),
+        };
         if guests.is_running(vmid) {
             response.running.insert(vmid.get(), config.get("startup").unwrap_or_default().to_owned());
         }

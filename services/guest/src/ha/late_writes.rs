@@ -3,7 +3,13 @@
 //! A start examines the configured files, because an incoming QEMU locks them only at the switchover. The files that QEMU has open
 //! show the rest, such as a hot-plugged disk or the target of a move.
 
-use std::{collections::BTreeMap, fs, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use quorate_formats::guest::{
     VmConfig,
@@ -149,7 +155,7 @@ pub(crate) fn record(guests: &Guests, vmid: Vmid, risks: &Risks) -> bool {
     let text: String =
         risks.iter().flat_map(|(disk, cause)| [cause.as_str(), "\t", disk.as_str(), "\n"]).collect();
     let path = guests.guest_run_dir(vmid).join(FILE);
-    let has_changed = fs::read_to_string(&path).unwrap_or_default() != text;
+    let has_changed = !read_record(&path).is_ok_and(|stored| stored.unwrap_or_default() == text);
     // A reader must never find it empty.
     let staged = path.with_extension("new-risks");
     if has_changed && let Err(error) = fs::write(&staged, text).and_then(|()| fs::rename(&staged, &path)) {
@@ -173,9 +179,23 @@ pub(crate) fn risk(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Option<Str
         config.values().next().is_none()
             || references::active(config).iter().any(|it| it.is_attached() && it.text == disk)
     };
-    let recorded = fs::read_to_string(guests.guest_run_dir(vmid).join(FILE)).unwrap_or_default();
+    let recorded = match read_record(&guests.guest_run_dir(vmid).join(FILE)) {
+        Ok(recorded) => recorded.unwrap_or_default(),
+        Err(cause) => return Some(cause),
+    };
     let found = recorded.lines().filter_map(|line| line.split_once('\t')).find(|(_, disk)| is_attached(disk));
     found.map(|(cause, _)| cause.to_owned()).or_else(|| open_risk(guests, vmid))
+}
+
+/// The text of a record; `None` if there is none. An unreadable one counts as a risk, whose cause is the error.
+fn read_record(path: &Path) -> Result<Option<String>, String> {
+    match fs::read_to_string(path) {
+        Ok(text) => Ok(Some(text)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => {
+            Err(format!("the record of its disk locks, {}, cannot be read: {error}", path.display()))
+        }
+    }
 }
 
 /// The risk that the open files show. This touches no storage.
@@ -183,7 +203,7 @@ pub(super) fn open_risk(guests: &Guests, vmid: Vmid) -> Option<String> {
     let qemu = guarded_qemu(guests, vmid)?;
     let found = OpenFiles::of(qemu, &guests.guest_run_dir(vmid)).and_then(|files| files.lock_risk(qemu));
     let path = guests.guest_run_dir(vmid).join(OPEN_RISK_FILE);
-    let last = fs::read_to_string(&path).ok();
+    let last = read_record(&path).unwrap_or_else(Some);
     if is_exiting(qemu) {
         return last;
     }
@@ -201,4 +221,22 @@ fn guarded_qemu(guests: &Guests, vmid: Vmid) -> Option<Pid> {
     let pid = guests.vm(vmid).map(|vm| vm.process.pid()).or_else(|| Some(guests.hung(vmid)?.pid()))?;
     Pid::from_raw(pid.cast_signed())
         .filter(|_| RuntimeFiles(&guests.guest_run_dir(vmid)).guard_epoch().exists())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{FakeStore, guests};
+
+    #[tokio::test]
+    async fn an_unreadable_record_is_a_risk_and_not_an_empty_result() {
+        let (_root, guests) = guests("hp1", &FakeStore::default());
+        let vmid = Vmid::try_from(100).unwrap();
+        let path = guests.guest_run_dir(vmid).join(FILE);
+        assert_eq!(read_record(&path), Ok(None));
+
+        fs::create_dir_all(&path).unwrap();
+        assert!(read_record(&path).unwrap_err().contains("cannot be read"));
+        assert!(!record(&guests, vmid, &Risks::new()));
+    }
 }

@@ -14,7 +14,7 @@ use quorate_formats::{
 use quorate_types::{Reason, Vmid};
 use tonic::Code;
 
-use super::fence::is_fenced;
+use super::{fence::is_fenced, volume_marks};
 use crate::{
     error::{Error, VolumeError},
     ops::power::life_cycle::StartOptions,
@@ -158,7 +158,7 @@ async fn try_mark(guests: &Guests, vmid: Vmid, id: u64) -> Result<bool, Error> {
         Err(Error::OnOtherNode { .. } | Error::GuestUnknown(_)) => return Ok(true),
         loaded => loaded?.config,
     };
-    let own = fs::read_to_string(RuntimeFiles(&guests.guest_run_dir(vmid)).own_mark()).unwrap_or_default();
+    let own = volume_marks::read(&RuntimeFiles(&guests.guest_run_dir(vmid)).own_mark())?.unwrap_or_default();
     if guests.is_running(vmid) && takeover::parse(&own) != Some(id) {
         return Ok(true);
     }

@@ -114,7 +114,7 @@ async fn watch(guests: Arc<Guests>, vmid: Vmid) {
 }
 
 /// The text of a file; `None` if it does not exist.
-fn read(path: &Path) -> Result<Option<String>, Error> {
+pub(super) fn read(path: &Path) -> Result<Option<String>, Error> {
     match fs::read_to_string(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         text => text.map(Some).map_err(Error::file(path)),

@@ -171,7 +171,12 @@ async fn start_all(guests: &Arc<Guests>, health: &Health) {
         health.set(HEALTH_NAME, true).await;
     }
     let Some(mut resume) = guests.hold.to_resume().await else { return };
-    let waiting = fs::read_to_string(guests.run_dir().join(MARKER_FILE)).unwrap_or_default();
+    let waiting = fs::read_to_string(guests.run_dir().join(MARKER_FILE)).unwrap_or_else(|error| {
+        if error.kind() != std::io::ErrorKind::NotFound {
+            tracing::error!(%error, "cannot read which onboot guests wait for a storage; start them manually");
+        }
+        String::new()
+    });
     resume.vmids.extend(waiting.lines().filter_map(|line| line.parse::<Vmid>().ok()));
     let mut run = Run { guests, health, is_boot, resume, reported: BTreeSet::new() };
     let (steps, delay) = loop {
