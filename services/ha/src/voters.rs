@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
+    fs, io,
     path::PathBuf,
 };
 
@@ -46,26 +46,35 @@ impl Voters {
 /// The voters at the time when this node last had a lease. A file keeps them for a restarted daemon.
 pub(crate) struct LeaseVoters {
     path: PathBuf,
-    voters: Voters,
+    /// `None` if the file is unreadable, so that any absent node may have had quorum.
+    voters: Option<Voters>,
 }
 
 impl LeaseVoters {
     pub(crate) fn open(path: PathBuf) -> Self {
-        let voters = fs::read(&path).ok().and_then(|content| Format::V1.parse(path.display(), &content).ok());
-        Self { path, voters: voters.unwrap_or_default() }
+        let read = match fs::read(&path) {
+            Ok(content) => Format::V1.parse(path.display(), &content).map_err(|error| error.to_string()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Voters::default()),
+            Err(error) => Err(error.to_string()),
+        };
+        if let Err(error) = &read {
+            tracing::error!(%error, path = %path.display(), "cannot read the recorded votes; suspended guests will not resume");
+        }
+        Self { path, voters: read.ok() }
     }
 
     /// The quorum, for the agent. A corosync.conf that has given the absent nodes up since the lease ended counts as an override.
     pub(crate) fn quorum(&mut self, cluster: &Cluster, has_lease: bool) -> Quorum {
-        if cluster.quorate && cluster.voters != self.voters {
+        if cluster.quorate && self.voters.as_ref() != Some(&cluster.voters) {
             if has_lease {
-                self.voters = cluster.voters.clone();
-                let content =
-                    serde_json::to_vec(&Format::V1.marked(&self.voters)).expect("numbers are serializable");
+                self.voters = Some(cluster.voters.clone());
+                let content = serde_json::to_vec(&Format::V1.marked(&cluster.voters))
+                    .expect("numbers are serializable");
                 if let Err(error) = AtomicWrite::new().no_sync().write(&self.path, content) {
                     tracing::error!(%error, path = %self.path.display(), "cannot record the votes");
                 }
-            } else if self.voters.suffice_without(&cluster.synced_ids()) {
+            } else if self.voters.as_ref().is_none_or(|voters| voters.suffice_without(&cluster.synced_ids()))
+            {
                 return cluster.overridden(true);
             }
         }
@@ -91,5 +100,22 @@ mod tests {
         assert_eq!(quorum(2, false), Quorum::Other);
         assert_eq!(quorum(1, false), Quorum::Overridden { may_be_stale: true });
         assert_eq!([quorum(1, true), quorum(1, false)], [Quorum::Other; 2]);
+    }
+
+    #[test]
+    fn an_unreadable_record_counts_as_an_override_until_the_next_lease() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut cluster = Cluster::default();
+        (cluster.quorate, cluster.member_ids) = (true, [1].into());
+        cluster.voters.votes = [(1, 1)].into();
+        assert_eq!(
+            LeaseVoters::open(directory.path().join("missing")).quorum(&cluster, false),
+            Quorum::Other
+        );
+
+        fs::create_dir(directory.path().join("voters")).unwrap();
+        let mut voters = LeaseVoters::open(directory.path().join("voters"));
+        assert_eq!(voters.quorum(&cluster, false), Quorum::Overridden { may_be_stale: true });
+        assert_eq!([voters.quorum(&cluster, true), voters.quorum(&cluster, false)], [Quorum::Other; 2]);
     }
 }
