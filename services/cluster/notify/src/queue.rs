@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use jiff::tz::TimeZone;
+use jiff::{Timestamp, tz::TimeZone};
 use quorate_daemon::findings::{Finding, warning};
 use quorate_types::Reason;
 use serde::{Deserialize, Serialize};
@@ -70,14 +70,20 @@ impl Queue {
     pub(crate) fn open(directory: PathBuf) -> Self {
         let mut spool = Spool::new(directory);
         let ids = spool.numbers();
+        let last_id = match &ids {
+            Some(ids) => ids.iter().copied().max().unwrap_or_default(),
+            // Above every stored ID, so that a new message overwrites none.
+            None => Timestamp::now().as_microsecond().unsigned_abs(),
+        };
         Self {
             config: spool.read("config").and_then(|sources| Config::parse(sources).ok()).map(Arc::new),
             syntax_error: None,
             messages: ids
                 .iter()
+                .flatten()
                 .filter_map(|id| Some((*id, Arc::new(spool.read(&id.to_string())?))))
                 .collect(),
-            last_id: ids.into_iter().max().unwrap_or_default(),
+            last_id,
             ledger: spool.read("ledger").unwrap_or_default(),
             spool,
         }

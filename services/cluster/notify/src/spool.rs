@@ -11,6 +11,8 @@ pub(crate) struct Spool {
     directory: PathBuf,
     /// Files that could not be read, with the cause.
     unreadable: BTreeMap<PathBuf, String>,
+    /// Why the directory could not be listed.
+    list_error: Option<String>,
     /// The last failed write since [`Self::take_write_error`].
     write_error: Option<String>,
 }
@@ -28,10 +30,20 @@ impl Spool {
         self.path(name).exists()
     }
 
-    /// The names that are numbers.
-    pub(crate) fn numbers(&self) -> Vec<u64> {
-        let files = fs::read_dir(&self.directory).into_iter().flatten().flatten();
-        files.filter_map(|file| file.file_name().to_str()?.strip_suffix(".json")?.parse().ok()).collect()
+    /// The names that are numbers; `None` if the directory cannot be listed.
+    pub(crate) fn numbers(&mut self) -> Option<Vec<u64>> {
+        let files: Vec<_> = match fs::read_dir(&self.directory).and_then(Iterator::collect) {
+            Ok(files) => files,
+            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+                Vec::new()
+            }
+            Err(error) => {
+                self.list_error = Some(format!("cannot list {}: {error}", self.directory.display()));
+                return None;
+            }
+        };
+        let number = |file: &fs::DirEntry| file.file_name().to_str()?.strip_suffix(".json")?.parse().ok();
+        Some(files.iter().filter_map(number).collect())
     }
 
     pub(crate) fn read<T: DeserializeOwned>(&mut self, name: &str) -> Option<T> {
@@ -78,6 +90,7 @@ impl Spool {
         let of_write =
             self.write_error.as_ref().map(|cause| (cause, "free space on that file system, or repair it"));
         of_write
+            .or_else(|| Some((self.list_error.as_ref()?, "repair that directory, then restart clusterd")))
             .or_else(|| Some((self.unreadable.values().next()?, "delete the file to discard its content")))
     }
 }

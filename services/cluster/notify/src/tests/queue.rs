@@ -106,3 +106,20 @@ fn a_backlog_outlasts_the_address_of_root() {
     queue.configure(Sources::default(), 0);
     assert_eq!(queue.status("mail-to-root").0, 1);
 }
+
+#[test]
+fn messages_that_cannot_be_listed_are_reported_and_not_overwritten() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("queue");
+    std::os::unix::fs::symlink(&path, &path).unwrap();
+    let mut queue = Queue::open(path.clone());
+    fs::remove_file(&path).unwrap();
+    fs::create_dir(&path).unwrap();
+    fs::write(path.join("1.json"), MESSAGE).unwrap();
+
+    queue.configure(sources(CONFIG, ""), 0);
+    queue.submit(&sample(), &[], None);
+
+    assert!(reasons(&mut queue, 0).contains("cannot list"));
+    assert_eq!(fs::read_to_string(path.join("1.json")).unwrap(), MESSAGE);
+}
