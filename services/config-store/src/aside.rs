@@ -93,9 +93,9 @@ pub(crate) fn note_forgotten(store: &Path) -> Result<(), Error> {
     written.map_err(|source| Error::SetAside { path, source })
 }
 
-/// Whether a store was given up and the replica has not been in sync since.
+/// Whether a store was given up and the replica has not been in sync since. True if the note cannot be examined.
 pub(crate) fn is_forgotten(store: &Path) -> bool {
-    note(store).exists()
+    note(store).try_exists().unwrap_or(true)
 }
 
 /// The replica is in sync, or in no cluster any more.
@@ -139,6 +139,8 @@ mod tests {
         remembered(&store);
         assert!(!is_forgotten(&store));
         remembered(&store);
+        std::os::unix::fs::symlink(note(&store), note(&store)).expect("a link to itself");
+        assert!(is_forgotten(&store));
     }
 
     #[test]

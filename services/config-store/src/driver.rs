@@ -138,7 +138,7 @@ impl Driver {
     /// Opens the store and loads the replica. If the store is read-only, so is the replica until the store is writable again.
     pub(crate) fn open(parts: Parts) -> Result<Self, Error> {
         let identity = parts.identities.read()?;
-        let place = Place { path: &parts.store_path, repair: parts.identities.has_peers() };
+        let place = Place { path: &parts.store_path, repair: parts.identities.has_peers()? };
         let (opened, failure) = opening::open_or_read(place, &identity)?;
         tracing::info!(version = opened.replica.tree().version(), checksum = %opened.replica.tree().checksum(), standalone = identity.node.is_none(), "replica loaded");
         log_repair(&parts.status, opened.damaged.as_deref());
@@ -443,7 +443,9 @@ impl Driver {
 
     /// Opens the store and replaces the replica. `resumes` means that the node remains the same member of the same cluster.
     fn install(&mut self, identity: Identity, resumes: bool) -> Result<(), Error> {
-        let place = Place { path: &self.parts.store_path, repair: self.parts.identities.has_peers() };
+        // A damaged store is given up only if other copies are known to exist.
+        let repair = self.parts.identities.has_peers().unwrap_or(false);
+        let place = Place { path: &self.parts.store_path, repair };
         let opened = opening::open(place, &identity)?;
         log_repair(&self.parts.status, opened.damaged.as_deref());
         self.replica = opened.replica;

@@ -123,7 +123,7 @@ impl HistoryService for HistoryGrpc {
     async fn backup(&self, _: Request<BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
         let tree = self.view.tree().clone();
         // The tree of a cluster has at least its corosync.conf.
-        if tree.version() == EMPTY_VERSION && self.identities.has_peers() {
+        if tree.version() == EMPTY_VERSION && self.identities.has_peers()? {
             return Err(Error::Blank.into());
         }
         let header = self.header(&tree);

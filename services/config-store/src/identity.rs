@@ -54,13 +54,8 @@ impl IdentitySource {
     }
 
     /// Whether corosync.conf lists this node and others, which have copies of the tree.
-    pub(crate) fn has_peers(&self) -> bool {
-        if self.local_mode {
-            return false;
-        }
-        let content = std::fs::read(self.root.corosync_conf()).unwrap_or_default();
-        ClusterConf::parse(&String::from_utf8_lossy(&content))
-            .is_ok_and(|conf| conf.nodes.len() > 1 && self.id_in(&conf).is_some())
+    pub(crate) fn has_peers(&self) -> Result<bool, Error> {
+        Ok(self.conf()?.is_some_and(|conf| conf.nodes.len() > 1 && self.id_in(&conf).is_some()))
     }
 
     fn id_in(&self, conf: &ClusterConf) -> Option<NodeId> {
@@ -70,18 +65,37 @@ impl IdentitySource {
     /// Reads corosync.conf. A node that is not listed in it any more is in no ring; its tree stays a
     /// read-only replica of the cluster it was in, so it keeps an id.
     pub(crate) fn read(&self) -> Result<Identity, Error> {
-        let alone = Identity { node: None, cluster: String::new() };
+        let Some(conf) = self.conf()? else { return Ok(Identity { node: None, cluster: String::new() }) };
+        let node = self.id_in(&conf).or_else(|| conf.free_node_id());
+        Ok(Identity { node, cluster: conf.totem.cluster_name })
+    }
+
+    /// `None` in local mode, or if there is no corosync.conf.
+    fn conf(&self) -> Result<Option<ClusterConf>, Error> {
         if self.local_mode {
-            return Ok(alone);
+            return Ok(None);
         }
         let path = self.root.corosync_conf();
         let text = match std::fs::read(&path) {
             Ok(content) => String::from_utf8_lossy(&content).into_owned(),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(alone),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(source) => return Err(Error::ReadConf { path, source }),
         };
-        let conf = ClusterConf::parse(&text).map_err(|source| Error::Conf { path: path.clone(), source })?;
-        let node = self.id_in(&conf).or_else(|| conf.free_node_id());
-        Ok(Identity { node, cluster: conf.totem.cluster_name })
+        ClusterConf::parse(&text).map(Some).map_err(|source| Error::Conf { path, source })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_missing_corosync_conf_means_no_peers() {
+        let directory = tempfile::tempdir().unwrap();
+        let source = IdentitySource::of(Root::new(directory.path()), "hp1");
+        assert!(!source.has_peers().unwrap());
+
+        std::fs::create_dir_all(source.root().corosync_conf()).unwrap();
+        assert!(matches!(source.has_peers(), Err(Error::ReadConf { .. })));
     }
 }
