@@ -32,7 +32,12 @@ impl State {
                 tracing::warn!(path = %path.display(), %error, "ignoring the invalid state file");
                 Memory::default()
             }),
-            Err(_) => Memory::default(),
+            Err(error) => {
+                if error.kind() != std::io::ErrorKind::NotFound {
+                    tracing::warn!(path = %path.display(), %error, "ignoring the unreadable state file");
+                }
+                Memory::default()
+            }
         }
     }
 
