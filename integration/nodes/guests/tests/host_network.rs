@@ -151,7 +151,7 @@ async fn long_a_trial_is_undone_without_clusterd_with_a_hanging_ifreload_and_by_
     activated(node).await;
     ["quorate-node", "clusterd"].into_iter().for_each(|daemon| signal(node, daemon, Signal::SIGSTOP));
     is_restored().await.unwrap_err();
-    wait::within("the rollback", MINUTE, is_restored).await;
+    wait::within("the rollback", MINUTE / 2, is_restored).await;
     ["clusterd", "quorate-node"].into_iter().for_each(|daemon| signal(node, daemon, Signal::SIGCONT));
     ended(node, "clusterd did not").await;
 
@@ -185,7 +185,8 @@ async fn long_a_trial_is_undone_without_clusterd_with_a_hanging_ifreload_and_by_
     is_restored().await.unwrap();
 }
 
-/// A cluster with bridges and shared disks, and the HA VM 10N on the first two nodes.
+/// A cluster with bridges and shared disks, and the HA VM 10N on the first two nodes. Its bridge has no uplink, so that a
+/// failing trial takes its full time.
 async fn cluster_with_guests(count: u8) -> Option<Lab> {
     has_qemu().then_some(())?;
     let lab = hosts(count).await?;
@@ -199,8 +200,9 @@ async fn cluster_with_guests(count: u8) -> Option<Lab> {
     cli::put(lab.node(1), "storage.cfg", "dir: local\n\tpath /var/lib/vz\n\tcontent images\n\tshared 1\n")
         .await;
     network(lab.node(1), "convert --all-nodes --yes").await;
+    network(lab.node(1), "create vmbr1 --type bridge --all-nodes --yes").await;
     for (node, vmid) in [(lab.node(1), "101"), (lab.node(2), "102")] {
-        create(node, vmid, &["--net0", "virtio,bridge=vmbr0"]).await;
+        create(node, vmid, &["--net0", "virtio,bridge=vmbr1"]).await;
         done(node, &["start", vmid]).await;
         ha(node, &["add", vmid]).await;
         until(node, &format!("grep '^guarded.*{vmid}' run/quorate/ha-lease && ! grep '^exempt.*{vmid}' run/quorate/ha-lease")).await;
@@ -410,4 +412,54 @@ async fn long_a_mistake_is_undone_before_the_nfs_lease_of_a_running_guest_can_ex
     fails(node, "apply --yes", &["NETWORK_ROLLED_BACK", "write to NFS or CIFS (101)"]).await;
     assert!(began.elapsed() < MINUTE / 2, "{:?}", began.elapsed());
     assert_eq!(state(node).await, before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts a guest and waits for four trials"]
+async fn long_an_outage_ends_early_for_a_guest_on_the_uplink_on_iscsi_or_in_an_unknown_state() {
+    if !has_qemu() {
+        return;
+    }
+    let Some(lab) = hosts(1).await else { return };
+    lab.form().await;
+    let node = lab.node(1);
+    network(node, "convert --yes").await;
+    create(node, "101", &["--net0", "virtio,bridge=vmbr0"]).await;
+    network(node, "set vmbr0 --gateway 192.168.30.253").await;
+    let ends_early = async |step: &str, cause: &str| {
+        begin(node).await;
+        activated(node).await;
+        let began = Instant::now();
+        sh(node, step).await;
+        ended(node, cause).await;
+        assert!(began.elapsed() < MINUTE / 2, "{:?}", began.elapsed());
+    };
+
+    // The guests cannot be checked any more.
+    let daemons = ["quorate-node", "configd"].map(|daemon| node.pid(daemon).unwrap().to_string()).join(" ");
+    let step = format!(
+        "trap 'kill -CONT {daemons}' EXIT; kill -STOP {daemons}
+        for _ in $(seq 125); do ip route | grep 'via {GATEWAY}' && exit; sleep 0.2; done; false"
+    );
+    ends_early(&step, "its running guests").await;
+
+    ends_early("qm start 101", "'vmbr0' is the uplink of running guests (101)").await;
+    let before = (state(node).await, pid(node, "101").await);
+    ends_early("grep 'vmbr0: it is the uplink of running guests (101)' apply.log", "is the uplink").await;
+    assert_eq!((state(node).await, pid(node, "101").await), before);
+    network(node, "revert").await;
+
+    // A session's files, below the node's root. The change spares the guest's uplink, but takes the route to the portal.
+    let session = format!(
+        "mkdir -p sys/class; cd sys/class; mkdir -p iscsi_session/session1 iscsi_connection/connection1:0
+        echo 5 >iscsi_session/session1/recovery_tmo; echo {GATEWAY} >iscsi_connection/connection1:0/persistent_address"
+    );
+    sh(node, &session).await;
+    network(node, "create vmbr1 --type bridge").await;
+    network(node, "apply --yes").await;
+    network(node, "set vmbr1 --cidr 192.168.30.249/29").await;
+    fails(node, "apply --yes", &["NETWORK_CONFIG_INVALID", "session1, whose recovery_tmo is only 5 s (101)"])
+        .await;
+    sh(node, "echo 60 >sys/class/iscsi_session/session1/recovery_tmo").await;
+    ends_early("true", "the iSCSI portal at 192.168.30.254, and running guests may use iSCSI session1").await;
 }

@@ -1,31 +1,34 @@
-//! Network trials with bonds, VLANs, a VLAN-aware bridge and soft mounts.
+//! Network trials with bonds, VLANs, a VLAN-aware bridge, soft mounts and a short NFS lease.
 
 use cluster_tests::{Lab, cli, findings::sh, networks};
 use kernel_tests::{require_vm, shares};
 
-#[tokio::test]
-#[ignore = "needs a boot of its own; run-tests --long"]
-async fn long_guests_keep_their_vlans_through_changes_of_a_bond_and_a_rollback() {
+/// One node with ifupdown2; `None` if that is not available.
+async fn host() -> Option<Lab> {
     require_vm();
+    // The node has its own mount namespace, as under systemd.
+    kernel_tests::sh("mount --make-rshared /");
     let lab = Lab::nodes_apart(1).await;
-    if networks::install_ifupdown2(lab.node(1), "") {
-        sh(lab.node(1), concat!("sh ", env!("CARGO_MANIFEST_DIR"), "/tests/host_network.sh")).await;
-    }
+    networks::install_ifupdown2(lab.node(1), "").then_some(lab)
 }
 
 #[tokio::test]
 #[ignore = "needs a boot of its own; run-tests --long"]
-async fn long_a_soft_mount_prevents_a_trial_only_if_guests_can_write_to_it() {
-    require_vm();
+async fn long_guests_keep_their_vlans_through_changes_of_a_bond_and_a_rollback() {
+    let Some(lab) = host().await else { return };
+    sh(lab.node(1), concat!("sh ", env!("CARGO_MANIFEST_DIR"), "/tests/host_network.sh")).await;
+}
+
+#[tokio::test]
+#[ignore = "needs a boot of its own; run-tests --long"]
+async fn long_a_soft_mount_or_a_short_lease_prevents_a_trial_only_if_guests_can_write_to_it() {
+    let Some(lab) = host().await else { return };
+    let node = lab.node(1);
     shares::cifs_section("soft");
     shares::nfs_section("soft");
-    // The node has its own mount namespace, as under systemd.
-    kernel_tests::sh("mount --make-rshared /");
-    let lab = Lab::nodes_apart(1).await;
-    let node = lab.node(1);
-    if !networks::install_ifupdown2(node, "") {
-        return;
-    }
+    shares::stop_nfs();
+    kernel_tests::sh("echo 60 >/proc/fs/nfsd/nfsv4leasetime");
+    shares::resume_nfs();
     lab.form().await;
     let root = node.root().as_path().display();
     let password = shares::CIFS_SECRET.trim().trim_start_matches("password=");
@@ -62,5 +65,18 @@ async fn long_a_soft_mount_prevents_a_trial_only_if_guests_can_write_to_it() {
     let backups = "cifs: old\n\tcontent backup,iso\n\ndir: dumps\n\tpath /nfs\n\tcontent backup\n";
     cli::put(node, "storage.cfg", &format!("{backups}\ndir: disks\n\tpath /link/soft\n")).await;
     sh(node, "pvenode network apply --yes; grep vmbr1 etc/network/interfaces").await;
-    host("umount --lazy mnt/pve/old 'my nas' nfs");
+
+    // The client reports the server's lease, which matters only while the VM runs.
+    host("mkdir leased; mount -t nfs4 127.0.0.1:/soft leased -o hard,nosharecache");
+    cli::put(node, "storage.cfg", &format!("{backups}\ndir: leased\n\tpath /leased\n")).await;
+    // Firmware that only halts, since emulation within emulation is expensive.
+    std::fs::write(format!("{root}/halt"), [0xf4; 1 << 16]).unwrap();
+    let script = r#"qm create 100 --memory 16 --kvm 0 --vga none --args "-bios $PWD/halt" --virtio0 leased:0.01 --start
+        pvenode network set vmbr1 --mtu 1400
+        pvenode network apply --yes 2>&1 | tee -a /dev/stderr |
+            grep 'NETWORK_CONFIG_INVALID.*/leased, whose NFS lease is only 60 s (100)'
+        qm stop 100
+        pvenode network apply --yes"#;
+    sh(node, script).await;
+    host("umount --lazy leased mnt/pve/old 'my nas' nfs");
 }

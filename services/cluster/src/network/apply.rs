@@ -18,21 +18,21 @@ use tonic::Code;
 use super::{
     Network,
     kernel::Snapshot,
-    lease, needs, not_ready, pending,
+    lease, needs, not_ready, outage,
+    pending::{self, Configs},
     probes::Baseline,
     shares,
     trial::{Outcome, Plan, Trial, Verdict, WINDOW},
 };
 use crate::{
-    LocalNode,
     error::{Error, Result},
     procedure::{CONF_LOCK, Context, Level, Procedure, pack},
 };
 
 pub(super) const LOCK: &str = "network";
-const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the probes may fail while running guests write to a share.
-const SHARE_OUTAGE_MAX: Duration = Duration::from_secs(5);
+pub(super) const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// The limit for the last check of the guests, which uses up the extended leases.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a node may take to rejoin after a rollback.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 /// How many unreachable targets a message names.
@@ -133,10 +133,23 @@ impl Apply {
     /// An error means that the network was not touched.
     async fn attempt(&self, network: &Network, context: &Context, trial: &Trial) -> Result<Outcome> {
         let node = &network.node;
-        let peers = needs::known_peers(node).await?;
-        context.step("probing the peers, storages and gateway");
-        let baseline = Baseline::take(node, &Snapshot::take().await.map_err(not_ready)?).await;
+        let probe = async {
+            context.step("probing the peers, storages and gateway");
+            let kernel = Snapshot::take().await.map_err(not_ready)?;
+            Ok((Baseline::take(node, &kernel).await, kernel))
+        };
+        let (peers, (baseline, kernel)) = lease::peers_around(|| needs::known_peers(node), probe).await?;
         lease::extend_all(node, peers).await?;
+        let [active, pending] = [&self.old, &self.new].map(|text| pending::parse(&node.root, text));
+        let configs = Configs { active, pending, is_outdated: false };
+        // A guest may have started since the request was checked.
+        let risks = timeout(CHECK_TIMEOUT, shares::risks(node, &configs, &kernel))
+            .await
+            .map_err(|_| not_ready("its guests could not be listed in time"))?
+            .map_err(|error| not_ready(error.message()))?;
+        if let Some(problem) = risks.problems().into_iter().find(|problem| !problem.warning) {
+            return Err(not_ready(problem));
+        }
         if context.is_cancelled() {
             return Err(Error::cancelled());
         }
@@ -151,7 +164,7 @@ impl Apply {
             let has_passed = tokio::select! {
                 () = context.cancelled() => false,
                 verified = timeout(time, self.verify(network, context, trial, &baseline, &mut cause)) => verified.is_ok(),
-                outage = share_outage(node, &baseline) => {
+                outage = outage::watch(node, trial, &baseline, (&configs, &kernel), risks.exposed()) => {
                     cause = outage;
                     false
                 }
@@ -244,31 +257,7 @@ impl Apply {
     }
 }
 
-/// Returns a cause once a longer outage would endanger guests' writes, also while `ifreload` is still running.
-async fn share_outage(node: &LocalNode, baseline: &Baseline) -> String {
-    let vmids = loop {
-        if let Ok(Some(vmids)) = shares::running_guests(node).await {
-            break vmids;
-        }
-        sleep(PROBE_INTERVAL).await;
-    };
-    let mut last_reached = since_boot();
-    loop {
-        let lost = baseline.lost(node).await;
-        if lost.is_empty() {
-            last_reached = since_boot();
-        } else if since_boot() >= last_reached + SHARE_OUTAGE_MAX {
-            return format!(
-                "{}, and running guests write to NFS or CIFS ({vmids}); if the change needs more than {} s to settle, migrate or shut them down first",
-                describe(&lost),
-                SHARE_OUTAGE_MAX.as_secs()
-            );
-        }
-        sleep(PROBE_INTERVAL).await;
-    }
-}
-
-fn describe(lost: &BTreeSet<String>) -> String {
+pub(super) fn describe(lost: &BTreeSet<String>) -> String {
     let names: Vec<&str> = lost.iter().take(NAMES_MAX).map(String::as_str).collect();
     let more =
         if lost.len() > NAMES_MAX { format!(" and {} more", lost.len() - NAMES_MAX) } else { String::new() };

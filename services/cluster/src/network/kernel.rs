@@ -1,6 +1,11 @@
 //! The host's links, addresses and routes, as `ip` reports them.
 
-use std::{collections::BTreeMap, net::IpAddr, process::Stdio, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    process::Stdio,
+    time::Duration,
+};
 
 use network_core::{Host, IpNet};
 use quorate_daemon::interfaces::FLOATING_LABEL;
@@ -76,6 +81,19 @@ impl Snapshot {
 
     pub(super) fn default_routes(&self) -> impl Iterator<Item = &Route> {
         self.routes.iter().filter(|route| route.dst == "default")
+    }
+
+    /// A link and all links below it, without the ports of guests.
+    pub(super) fn lower<'a>(&'a self, name: &'a str) -> BTreeSet<&'a str> {
+        let (mut found, mut next) = (BTreeSet::new(), vec![name]);
+        while let Some(name) = next.pop() {
+            if found.insert(name) {
+                let ports = self.links.values().filter(|it| it.master.as_deref() == Some(name));
+                next.extend(ports.filter(|it| !it.is_guest_port()).map(|it| it.ifname.as_str()));
+                next.extend(self.links.get(name).and_then(|it| it.link.as_deref()));
+            }
+        }
+        found
     }
 
     pub(super) fn host(&self) -> Host {

@@ -3,7 +3,7 @@
 //! All members do so: the trial may cost them quorum, or leave one of them outside the next ring. A longer lease, unlike an
 //! exemption, still expires if its node dies.
 
-use std::{fs, io::ErrorKind, time::Duration};
+use std::{collections::BTreeSet, fs, io::ErrorKind, time::Duration};
 
 use futures_util::future::join_all;
 use quorate_daemon::{clock::since_boot, lease_extension};
@@ -41,11 +41,19 @@ pub(super) async fn extend(node: &LocalNode, name: &str) -> Result<()> {
     Err(Error::without_reason(Code::FailedPrecondition, message))
 }
 
-/// Extends the leases of all members, and of the earlier `peers`, which a forming ring may lack. With HA resources, none may fail.
-pub(super) async fn extend_all(node: &LocalNode, mut peers: Vec<String>) -> Result<()> {
-    peers.extend(needs::known_peers(node).await?);
-    peers.sort();
-    peers.dedup();
+/// Runs `step`, and lists the `peers` before and after it, since a ring that is forming at either time lacks some.
+pub(super) async fn peers_around<T, F: Future<Output = Result<Vec<String>>>>(
+    peers: impl Fn() -> F,
+    step: impl Future<Output = Result<T>>,
+) -> Result<(Vec<String>, T)> {
+    let mut all = BTreeSet::from_iter(peers().await?);
+    let result = step.await?;
+    all.extend(peers().await?);
+    Ok((all.into_iter().collect(), result))
+}
+
+/// Extends the leases of this node and its `peers`. With HA resources, none may fail.
+pub(super) async fn extend_all(node: &LocalNode, peers: Vec<String>) -> Result<()> {
     let (own, failures) = tokio::join!(extend(node, node.name.as_str()), call_peers(node, peers, false));
     own.map_err(not_ready)?;
     if failures.is_empty()
@@ -85,4 +93,34 @@ async fn call_peers(node: &LocalNode, peers: Vec<String>, release: bool) -> Vec<
         Some(format!("node '{name}' has not changed its HA lease: {cause}"))
     };
     join_all(peers.into_iter().map(call)).await.into_iter().flatten().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{cell::Cell, future::ready};
+
+    use super::*;
+
+    /// The peers to call if quorumd reports these before and after the first probes. `None` is its failure.
+    async fn called(before: Option<&str>, after: Option<&str>) -> Option<String> {
+        let ring = Cell::new(before);
+        let peers = || {
+            let names = ring.get().map(|names| names.split_whitespace().map(str::to_owned).collect());
+            ready(names.ok_or_else(|| not_ready("its peers are unknown")))
+        };
+        let probes = async {
+            ring.set(after);
+            Ok(())
+        };
+        Some(peers_around(peers, probes).await.ok()?.0.join(" "))
+    }
+
+    #[tokio::test]
+    async fn no_peer_is_missed_if_the_ring_changes_or_quorumd_fails_during_the_first_probes() {
+        for (before, after) in [("hp2 hp3", ""), ("hp3", "hp2 hp3"), ("hp3", "hp2")] {
+            assert_eq!(called(Some(before), Some(after)).await.as_deref(), Some("hp2 hp3"));
+        }
+        assert_eq!(called(Some("hp2"), None).await, None);
+        assert_eq!(called(None, Some("hp2")).await, None);
+    }
 }

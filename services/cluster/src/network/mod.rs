@@ -6,7 +6,8 @@
 //! | `pending.rs` | the active and the pending file |
 //! | `kernel.rs`, `managers.rs` | the host's links and routes; the program that configures them |
 //! | `needs.rs` | the network requirements of the cluster and the guests |
-//! | `shares.rs`, `mounts.rs` | the check for guests on NFS and CIFS; the host's mounts |
+//! | `shares.rs`, `mounts.rs`, `devices.rs` | the guests whose writes a trial endangers; the mounts; the network block devices |
+//! | `outage.rs` | the early rollback for those guests |
 //! | `apply.rs`, `rollout.rs` | the procedures for one node and for several |
 //! | `lease.rs` | the HA leases during a trial |
 //! | `probes.rs` | the reachability probes |
@@ -14,11 +15,13 @@
 
 mod apply;
 mod convert;
+mod devices;
 mod kernel;
 mod lease;
 mod managers;
 mod mounts;
 pub(crate) mod needs;
+mod outage;
 mod pending;
 mod probes;
 mod rollout;

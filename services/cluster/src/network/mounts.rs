@@ -1,4 +1,4 @@
-//! The file systems that the host has mounted or may mount at any time. Sources: fstab(5), nfs(5), mount.cifs(8).
+//! The file systems that the host has mounted or may mount at any time, and those of containers. Sources: fstab(5), nfs(5), mount.cifs(8).
 //!
 //! Nothing here accesses a share, which would hang while its server is unreachable.
 
@@ -24,6 +24,10 @@ pub(super) struct Mount {
     pub(super) point: PathBuf,
     /// The file that defines it, if it is not mounted yet.
     pub(super) planned_in: Option<&'static str>,
+    /// The lease of NFS 4 in seconds.
+    pub(super) lease: Option<u64>,
+    /// The same for all mounts of a superblock; empty if it is not mounted yet.
+    device: String,
     kind: String,
     options: String,
 }
@@ -40,6 +44,10 @@ impl Mount {
 
     fn is_share(&self) -> bool {
         self.is_cifs() || NFS.contains(&self.kind.as_str())
+    }
+
+    fn is_writable_share(&self) -> bool {
+        self.is_share() && self.last_of(&["ro"], &["rw"]) != Some(true)
     }
 
     fn server(&self) -> Option<(String, String, u16)> {
@@ -69,11 +77,11 @@ impl Mounts {
     /// `storages` are those that are enabled on this node.
     pub(super) fn read(root: &Root, storages: &[Storage]) -> io::Result<Self> {
         let fstab = fs::read(below(root, "/etc/fstab")).unwrap_or_default();
-        Self::new(root, &mountinfo(root)?, &String::from_utf8_lossy(&fstab), storages)
+        Ok(Self::new(root, of_host(root)?, &String::from_utf8_lossy(&fstab), storages))
     }
 
-    fn new(root: &Root, mountinfo: &str, fstab: &str, storages: &[Storage]) -> io::Result<Self> {
-        let mut mounts = Self(mountinfo.lines().map(of_mountinfo).collect::<io::Result<_>>()?);
+    pub(super) fn new(root: &Root, present: Vec<Mount>, fstab: &str, storages: &[Storage]) -> Self {
+        let mut mounts = Self(present);
         let listed = text::lines(fstab).filter_map(|line| of_fstab(root, line));
         for mut mount in listed.chain(storages.iter().map(|it| of_storage(root, it))).filter(Mount::is_share)
         {
@@ -82,7 +90,19 @@ impl Mounts {
                 mounts.0.insert(0, mount);
             }
         }
-        Ok(mounts)
+        mounts
+    }
+
+    /// The writable shares that a container has mounted itself. Its init is a child of `monitor`.
+    pub(super) fn of_container(&self, monitor: u32) -> Vec<Mount> {
+        // Either process may have exited.
+        let children = read(&monitor.to_string(), &format!("task/{monitor}/children")).unwrap_or_default();
+        self.foreign(children.split_whitespace().filter_map(|pid| of_process(pid).ok()).flatten().collect())
+    }
+
+    fn foreign(&self, mut mounts: Vec<Mount>) -> Vec<Mount> {
+        mounts.retain(|mount| mount.is_writable_share() && self.0.iter().all(|it| it.device != mount.device));
+        mounts
     }
 
     /// The writable shares that hold `path` or are mounted below it. Files stay open under a second mount on the same point.
@@ -98,7 +118,7 @@ impl Mounts {
                 found.push(mount);
             }
         }
-        found.retain(|mount| mount.is_share() && mount.last_of(&["ro"], &["rw"]) != Some(true));
+        found.retain(|mount| mount.is_writable_share());
         found
     }
 
@@ -128,18 +148,41 @@ impl Mounts {
     }
 }
 
-fn mountinfo(root: &Root) -> io::Result<String> {
+fn of_host(root: &Root) -> io::Result<Vec<Mount>> {
     // The sandbox of clusterd hides some mounts, such as those in /home.
-    let process = if root.as_path() == Path::new("/") { "1" } else { "self" };
-    let table =
-        fs::read(format!("/proc/{process}/mountinfo")).or_else(|_| fs::read("/proc/self/mountinfo"))?;
-    Ok(String::from_utf8_lossy(&table).into_owned())
+    of_process(if root.as_path() == Path::new("/") { "1" } else { "self" }).or_else(|_| of_process("self"))
+}
+
+fn of_process(process: &str) -> io::Result<Vec<Mount>> {
+    let mountinfo = read(process, "mountinfo")?;
+    let mountstats = if mountinfo.contains(" - nfs") { read(process, "mountstats")? } else { String::new() };
+    of_tables(&mountinfo, &mountstats)
+}
+
+fn read(process: &str, name: &str) -> io::Result<String> {
+    Ok(String::from_utf8_lossy(&fs::read(format!("/proc/{process}/{name}"))?).into_owned())
+}
+
+/// Of several mounts on one point, each gets the shortest lease. A client that has none yet reports 0.
+pub(super) fn of_tables(mountinfo: &str, mountstats: &str) -> io::Result<Vec<Mount>> {
+    let mut mounts: Vec<Mount> = mountinfo.lines().map(of_mountinfo).collect::<io::Result<_>>()?;
+    let mut point = PathBuf::new();
+    for line in mountstats.lines() {
+        if let Some((_, rest)) = line.split_once(" mounted on ") {
+            point = unescape(rest.split(' ').next().unwrap_or_default()).into();
+        } else if let Some(fields) = line.trim_start().strip_prefix("nfsv4:") {
+            let lease = fields.split(',').find_map(|it| it.strip_prefix("lease_time=")?.parse().ok());
+            for mount in mounts.iter_mut().filter(|mount| mount.point == point) {
+                mount.lease = mount.lease.into_iter().chain(lease.filter(|seconds| *seconds > 0)).min();
+            }
+        }
+    }
+    Ok(mounts)
 }
 
 /// The servers of the mounted shares, each with a name and its usual port.
 pub(super) fn servers(root: &Root) -> io::Result<Vec<(String, String, u16)>> {
-    let mounts: Vec<Mount> = mountinfo(root)?.lines().map(of_mountinfo).collect::<io::Result<_>>()?;
-    Ok(mounts
+    Ok(of_host(root)?
         .iter()
         .filter(|mount| mount.point.starts_with(root.as_path()))
         .filter_map(Mount::server)
@@ -167,6 +210,8 @@ fn of_mountinfo(line: &str) -> io::Result<Mount> {
     Ok(Mount {
         point: unescape(&info.mount_point.to_string_lossy()).into(),
         planned_in: None,
+        lease: None,
+        device: info.majmin,
         kind: info.fs_type,
         options: options.unwrap_or_default().to_owned(),
     })
@@ -177,6 +222,8 @@ fn of_fstab(root: &Root, line: &str) -> Option<Mount> {
     Some(Mount {
         point: below(root, &unescape(fields.nth(1)?)),
         planned_in: Some("/etc/fstab"),
+        lease: None,
+        device: String::new(),
         kind: fields.next()?.to_owned(),
         options: fields.next().unwrap_or_default().to_owned(),
     })
@@ -188,6 +235,8 @@ fn of_storage(root: &Root, storage: &Storage) -> Mount {
     Mount {
         point: directory(root, storage),
         planned_in: Some("storage.cfg"),
+        lease: None,
+        device: String::new(),
         kind: storage.kind.clone(),
         options: format!("{default},{}", storage.settings.get("options").map_or("", String::as_str)),
     }
@@ -216,8 +265,17 @@ mod tests {
         let table = mounted.iter().map(line).collect::<Vec<_>>().join("\n");
         let (root, storages) =
             (Root::new(base.as_path()), StorageConfig::parse(storages.as_bytes()).unwrap());
-        let mounts = Mounts::new(&root, &table, fstab, storages.all()).unwrap();
+        let mounts = Mounts::new(&root, of_tables(&table, "").unwrap(), fstab, storages.all());
         mounts.shares_at(&below(&root, path)).into_iter().any(Mount::is_soft)
+    }
+
+    #[test]
+    fn a_container_owns_the_writable_shares_that_the_host_lacks() {
+        let host = Mounts(of_tables("2 1 0:9 / /nas rw - nfs4 nas:/a rw,soft", "").unwrap());
+        let table = "3 1 0:9 /b /bound rw - nfs4 nas:/a rw,soft\n4 1 0:10 / /own rw - cifs //nas/a rw\n\
+                     5 1 0:11 / /iso ro - cifs //nas/b ro\n6 1 7:0 / / rw - ext4 /dev/loop0 rw";
+        let own = host.foreign(of_tables(table, "").unwrap());
+        assert_eq!(Vec::from_iter(own.iter().map(|it| it.point.as_path())), [Path::new("/own")]);
     }
 
     #[test]

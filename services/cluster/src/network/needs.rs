@@ -55,8 +55,8 @@ pub(super) async fn problems(
         Ok(needs) => network_core::check(&configs.active, &configs.pending, &kernel.host(), &needs),
         Err(message) => return vec![error(1, String::new(), message)],
     };
-    match shares::problems(node, configs, kernel).await {
-        Ok(found) => problems.extend(found),
+    match shares::risks(node, configs, kernel).await {
+        Ok(risks) => problems.extend(risks.problems()),
         Err(cause) => problems.push(error(1, String::new(), format!("cannot check the changes: {cause}"))),
     }
     if let Some(name) = floating::stored(node).await.ok().flatten().and_then(|setting| setting.interface) {

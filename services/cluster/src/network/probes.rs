@@ -20,6 +20,7 @@ use tokio::{
 };
 
 use super::{
+    devices,
     kernel::{Snapshot, ip},
     mounts,
     needs::{self, DEFAULT_MTU, PeerAddress},
@@ -116,6 +117,7 @@ async fn candidates(node: &LocalNode, kernel: &Snapshot) -> BTreeMap<Probe, Stri
 async fn servers(node: &LocalNode) -> Vec<(String, IpAddr, u16)> {
     // An unreadable mount table has already failed the checks. A storage's name replaces that of its mount.
     let mut servers = mounts::servers(&node.root).unwrap_or_default();
+    servers.extend(devices::servers(&node.root));
     let file = node.store.get(paths::STORAGE_CFG).await.ok().flatten();
     let config = file.and_then(|file| StorageConfig::parse(&file.content).ok()).unwrap_or_default();
     for storage in config.all().iter().filter(|storage| storage.is_for(node.name.as_str())) {

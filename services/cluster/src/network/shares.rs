@@ -1,10 +1,12 @@
-//! Keeps a trial from losing guests' writes to NFS and CIFS shares.
+//! Keeps a trial from losing guests' writes to network storage.
 //!
 //! A `soft` mount discards cached writes in an outage. Linux also drops an SMB connection on which a send has been stuck for
 //! 15 s, which fails a pending flush even on a `hard` mount. No rollback is reliably faster.
 //!
 //! An NFS 4 client renews its lease when a third is left, by default 30 s. After a longer outage, its locks and the cached writes
 //! under them may be lost.
+//!
+//! A VM's own mounts are invisible, so every guest whose uplink changes counts as exposed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use network_core::{Change, PENDING_PATH, Problem};
+use network_core::{Change, Interface, PENDING_PATH, Problem};
 use quorate_daemon::Root;
 use quorate_formats::{
     guest::references::is_disk_key,
@@ -25,9 +27,11 @@ use quorate_proto::guest::v1::GuestState;
 use tokio::{task::spawn_blocking, time::timeout};
 
 use super::{
+    devices,
     kernel::Snapshot,
     mounts::{self, Mount, Mounts},
     pending::Configs,
+    trial::{LONG_OUTAGE, SETTLE_TIME, SHORT_OUTAGE},
 };
 use crate::{
     LocalNode,
@@ -36,6 +40,12 @@ use crate::{
 
 /// Shorter than the time for which a peer waits for this node's interfaces.
 const TIMEOUT: Duration = Duration::from_secs(3);
+/// In seconds. A renewal that is sent with a third of the lease left is lost in the outage, and TCP next retransmits it after
+/// 25.4 s, since its timer doubles from 0.2 s.
+const LEASE_MIN: u64 = 3 * 26;
+const _: () = assert!(SHORT_OUTAGE.as_secs() < 25, "the outage must end before that retransmission");
+/// How many times an outage a device's timeout must last, since the backoff of its reconnects can double the outage.
+const BACKOFF: u64 = 2;
 /// The directories for virtiofs.
 const MAPPINGS: &str = "mapping/directory.cfg";
 
@@ -47,64 +57,177 @@ struct Target {
     vmid: Option<u32>,
 }
 
+/// Why an outage endangers a running guest. Any hazard shortens the outage to [`SHORT_OUTAGE`].
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Hazard {
+    /// Even that is too long. `subject` follows the word "guests", and `remedy` is an alternative to stopping them.
+    Fragile {
+        subject: String,
+        remedy: Option<String>,
+    },
+    Share,
+    /// A device of this client can fail in a longer outage.
+    Device(String),
+    /// This interface changes, and carries the guest's traffic.
+    Uplink(String),
+    /// The host routes the guest's traffic.
+    Routed,
+}
+
+/// The dangers of a change to the writes of this node's guests.
 #[derive(Default)]
-struct Risks {
-    /// The message for each soft mount.
+pub(super) struct Risks {
+    /// The interfaces that change.
+    changed: Vec<Interface>,
+    /// The message for each soft mount of the host.
     soft: BTreeMap<PathBuf, String>,
-    on_cifs: BTreeSet<u32>,
-    on_any_share: BTreeSet<u32>,
+    hazards: BTreeMap<Hazard, BTreeSet<u32>>,
 }
 
-/// A soft mount is always an error, since a guest can start during the trial. With running guests on a hard CIFS mount,
-/// changing or removing an interface is an error, and adding one a warning.
-pub(super) async fn problems(node: &LocalNode, configs: &Configs, kernel: &Snapshot) -> Result<Vec<Problem>> {
-    let Risks { soft, on_cifs, .. } = risks(node).await?;
-    let error = |message| Problem {
-        file: PENDING_PATH.to_owned(),
-        line: 1,
-        interface: String::new(),
-        message,
-        warning: false,
-    };
-    let mut problems: Vec<Problem> = soft.into_values().map(error).collect();
-    let Some(vmids) = running(node, on_cifs).await else { return Ok(problems) };
-    let interfaces = network_core::list(&configs.active, &configs.pending, &kernel.host());
-    let changed = interfaces.into_iter().filter(|it| it.pending.is_some());
-    problems.extend(changed.min_by_key(|it| it.pending == Some(Change::Added)).map(|it| Problem {
-        message: format!(
-            "{}: a failed trial could cause I/O errors in the running guests with disks on CIFS ({vmids}); migrate or shut them down first",
-            it.name
-        ),
-        warning: it.pending == Some(Change::Added),
-        file: if it.pending == Some(Change::Removed) { it.file } else { PENDING_PATH.to_owned() },
-        line: it.line,
-        interface: it.name,
-    }));
-    Ok(problems)
-}
-
-/// The list of the running guests that write to a share, if there are any.
-pub(super) async fn running_guests(node: &LocalNode) -> Result<Option<String>> {
-    Ok(running(node, risks(node).await?.on_any_share).await)
-}
-
-/// The list of these guests, without those that guestd reports as stopped.
-async fn running(node: &LocalNode, mut vmids: BTreeSet<u32>) -> Option<String> {
-    if !vmids.is_empty() {
-        let statuses = node.guests_of(node.name.as_str(), TIMEOUT).await.unwrap_or_default();
-        vmids.retain(|vmid| !statuses.iter().any(|it| it.vmid == *vmid && it.state() == GuestState::Stopped));
+impl Risks {
+    /// A soft mount is always an error, since a guest can start during the trial. With running guests on fragile storage,
+    /// changing or removing an interface is an error, and adding one a warning.
+    pub(super) fn problems(&self) -> Vec<Problem> {
+        let error = |message: &String| Problem {
+            file: PENDING_PATH.to_owned(),
+            line: 1,
+            interface: String::new(),
+            message: message.clone(),
+            warning: false,
+        };
+        let problem = |(hazard, vmids): (&Hazard, _)| {
+            let (at, warning, message) = match hazard {
+                Hazard::Fragile { subject, remedy } => {
+                    let at = self.changed.iter().min_by_key(|it| it.pending == Some(Change::Added))?;
+                    let message = format!(
+                        "a failed trial could cause I/O errors in the running guests {subject} ({}); migrate or shut them down first{}",
+                        list(vmids),
+                        remedy.as_ref().map(|it| format!(", or {it}")).unwrap_or_default()
+                    );
+                    (at, at.pending == Some(Change::Added), message)
+                }
+                Hazard::Uplink(name) => {
+                    let message = format!(
+                        "it is the uplink of running guests ({}), whose own mounts can lose writes in an outage; the trial rolls back if its probes fail for {} s, but none tests the guests' network",
+                        list(vmids),
+                        SETTLE_TIME.as_secs()
+                    );
+                    (self.changed.iter().find(|it| it.name == *name)?, true, message)
+                }
+                _ => return None,
+            };
+            Some(Problem {
+                file: if at.pending == Some(Change::Removed) { &at.file } else { PENDING_PATH }.to_owned(),
+                line: at.line,
+                interface: at.name.clone(),
+                message: format!("{}: {message}", at.name),
+                warning,
+            })
+        };
+        self.soft.values().map(error).chain(self.hazards.iter().filter_map(problem)).collect()
     }
-    (!vmids.is_empty()).then(|| vmids.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "))
+
+    /// A clause that names the running guests with the gravest hazard, if there are any.
+    pub(super) fn exposed(&self) -> Option<String> {
+        let (hazard, vmids) = self.hazards.first_key_value()?;
+        let clause = match hazard {
+            Hazard::Fragile { subject, .. } => format!("there are running guests {subject}"),
+            Hazard::Share => "running guests write to NFS or CIFS".to_owned(),
+            Hazard::Device(client) => format!("running guests may use {client}"),
+            Hazard::Uplink(name) => format!("'{name}' is the uplink of running guests"),
+            Hazard::Routed => "the host routes the traffic of running guests".to_owned(),
+        };
+        Some(format!("{clause} ({})", list(vmids)))
+    }
+
+    fn add(&mut self, hazard: Hazard, vmids: impl IntoIterator<Item = u32>) {
+        for vmid in vmids {
+            self.hazards.entry(hazard.clone()).or_default().insert(vmid);
+        }
+    }
+
+    /// Adds the hazards of a guest's NICs, and returns whether there are any.
+    fn add_nics(&mut self, vmid: u32, config: &str, kernel: &Snapshot) -> bool {
+        let mut hazards = Vec::new();
+        let lines = text::lines(config).map(str::trim).take_while(|line| !line.starts_with('['));
+        for (_, value) in
+            lines.filter_map(|line| line.split_once(':')).filter(|(key, _)| key.starts_with("net"))
+        {
+            let Some(bridge) = property::find(value.trim(), "bridge") else {
+                hazards.push(Hazard::Routed);
+                continue;
+            };
+            let tagged = format!("{bridge}v{}", property::find(value.trim(), "tag").unwrap_or_default());
+            let (lower, of_tag) = (kernel.lower(bridge), kernel.lower(&tagged));
+            let changed =
+                self.changed.iter().filter(|it| lower.contains(&*it.name) || of_tag.contains(&*it.name));
+            hazards.extend(changed.map(|it| Hazard::Uplink(it.name.clone())));
+            if lower.len() == 1 && kernel.links.get(bridge).is_some_and(|it| it.addresses().next().is_some())
+            {
+                hazards.push(Hazard::Routed);
+            }
+        }
+        hazards.iter().for_each(|hazard| self.add(hazard.clone(), [vmid]));
+        !hazards.is_empty()
+    }
+
+    /// Adds the shares that a container has mounted itself.
+    fn add_own_mounts(&mut self, vmid: u32, mounts: &[Mount]) {
+        for mount in mounts {
+            let point = mount.point.display();
+            let hazard = if mount.is_cifs() {
+                Some(fragile(format!("that have mounted {point} from CIFS"), "unmount it".to_owned()))
+            } else if mount.is_soft() {
+                Some(fragile(format!("that have mounted {point} soft"), "mount it 'hard'".to_owned()))
+            } else {
+                short_lease(mount)
+            };
+            hazard.into_iter().for_each(|hazard| self.add(hazard, [vmid]));
+        }
+    }
+
+    /// Every guest counts, since the sandbox cannot trace a ZFS pool or a host disk to its devices.
+    fn add_device(&mut self, timeout: devices::Timeout, vmids: &[u32]) {
+        let devices::Timeout { client, setting, seconds } = timeout;
+        let needed = BACKOFF * SHORT_OUTAGE.as_secs();
+        if seconds < needed {
+            let subject = format!("that may use {client}, whose {setting} is only {seconds} s");
+            self.add(fragile(subject, format!("raise it to {needed} s")), vmids.iter().copied());
+        } else if seconds < BACKOFF * LONG_OUTAGE.as_secs() {
+            self.add(Hazard::Device(client), vmids.iter().copied());
+        }
+    }
 }
 
-async fn risks(node: &LocalNode) -> Result<Risks> {
+fn fragile(subject: String, remedy: String) -> Hazard {
+    Hazard::Fragile { subject, remedy: Some(remedy) }
+}
+
+fn short_lease(mount: &Mount) -> Option<Hazard> {
+    let seconds = mount.lease.filter(|seconds| *seconds < LEASE_MIN)?;
+    Some(fragile(
+        format!("that write to {}, whose NFS lease is only {seconds} s", mount.point.display()),
+        format!("raise the server's lease to {LEASE_MIN} s"),
+    ))
+}
+
+fn list(vmids: &BTreeSet<u32>) -> String {
+    vmids.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+}
+
+/// A guest counts as running unless guestd reports it as stopped. `kernel` has the active configuration.
+pub(super) async fn risks(node: &LocalNode, configs: &Configs, kernel: &Snapshot) -> Result<Risks> {
     let (root, name) = (node.root.clone(), node.name.as_str());
+    let mut changed = network_core::list(&configs.active, &configs.pending, &kernel.host());
+    changed.retain(|it| it.pending.is_some());
+    let mut risks = Risks { changed, ..Risks::default() };
     let storages = StorageConfig::parse(read(node, paths::STORAGE_CFG).await?.as_bytes())
         .map_err(|error| Error::internal(format!("storage.cfg: {error}")))?;
     let enabled: Vec<Storage> = storages.all().iter().filter(|it| it.is_for(name)).cloned().collect();
     let mut targets = node_targets(&root, name, &enabled, &read(node, MAPPINGS).await?);
     let mapped: Vec<PathBuf> =
         targets.iter().filter(|it| it.name == MAPPINGS).map(|it| it.path.clone()).collect();
+    let (mut vmids, mut containers) = (Vec::new(), BTreeSet::new());
     for guest in node.store.guests().await? {
         if guest.node != name {
             continue;
@@ -119,11 +242,38 @@ async fn risks(node: &LocalNode) -> Result<Risks> {
         for path in written {
             targets.push(Target { path, name: format!("{noun} {}", guest.vmid), vmid: Some(guest.vmid) });
         }
+        vmids.push(guest.vmid);
+        if risks.add_nics(guest.vmid, &config, kernel) && guest.r#type == "lxc" {
+            containers.insert(guest.vmid);
+        }
     }
-    let check = spawn_blocking(move || {
-        Mounts::read(&root, &enabled).map(|table| assess(&root, &table, &enabled, &targets))
-    });
-    let result = match timeout(TIMEOUT, check).await {
+    let (table, mut risks) = locally(move || {
+        let table = Mounts::read(&root, &enabled)?;
+        assess(&root, &table, &enabled, &targets, &mut risks);
+        devices::timeouts(&root, storages.all()).into_iter().for_each(|it| risks.add_device(it, &vmids));
+        Ok((table, risks))
+    })
+    .await?;
+    if risks.hazards.is_empty() {
+        return Ok(risks);
+    }
+    let statuses = node.guests_of(name, TIMEOUT).await.unwrap_or_default();
+    locally(move || {
+        for status in statuses {
+            if status.state() == GuestState::Stopped {
+                risks.hazards.retain(|_, vmids| !(vmids.remove(&status.vmid) && vmids.is_empty()));
+            } else if containers.contains(&status.vmid) {
+                risks.add_own_mounts(status.vmid, &table.of_container(status.pid));
+            }
+        }
+        Ok(risks)
+    })
+    .await
+}
+
+/// Runs a step that reads local files.
+async fn locally<T: Send + 'static>(step: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T> {
+    let result = match timeout(TIMEOUT, spawn_blocking(step)).await {
         Ok(joined) => joined.unwrap_or_else(|error| Err(error.into())),
         Err(_) => Err(io::Error::other("a local file system does not respond")),
     };
@@ -134,15 +284,19 @@ async fn read(node: &LocalNode, path: &str) -> Result<String> {
     Ok(node.store.get(path).await?.map(|file| file.text()).unwrap_or_default())
 }
 
-fn assess(root: &Root, table: &Mounts, enabled: &[Storage], targets: &[Target]) -> Risks {
-    let mut risks = Risks::default();
+fn assess(root: &Root, table: &Mounts, enabled: &[Storage], targets: &[Target], risks: &mut Risks) {
     for target in targets {
         for mount in table.shares_at(&target.path) {
-            risks.on_any_share.extend(target.vmid);
+            risks.add(Hazard::Share, target.vmid);
             if mount.is_soft() {
                 risks.soft.entry(mount.point.clone()).or_insert_with(|| describe(&target.name, mount));
             } else if mount.is_cifs() {
-                risks.on_cifs.extend(target.vmid);
+                risks.add(
+                    Hazard::Fragile { subject: "with disks on CIFS".to_owned(), remedy: None },
+                    target.vmid,
+                );
+            } else if let Some(hazard) = short_lease(mount) {
+                risks.add(hazard, target.vmid);
             }
         }
     }
@@ -160,7 +314,6 @@ fn assess(root: &Root, table: &Mounts, enabled: &[Storage], targets: &[Target]) 
             risks.soft.entry(mount.point.clone()).or_insert_with(|| describe("the host", mount));
         }
     }
-    risks
 }
 
 fn describe(user: &str, mount: &Mount) -> String {
@@ -236,8 +389,101 @@ mod tests {
     use std::path::Path;
 
     use super::*;
+    use crate::network::pending;
 
     const STORAGES: &[u8] = b"cifs: smb\n\ncifs: dumps\n\tcontent backup,iso\n\nlvm: vg\n";
+
+    /// A change of `bond0`, or with `is_added` its creation.
+    fn changing(is_added: bool) -> Risks {
+        let [old, new] = [if is_added { "" } else { "iface bond0\n" }, "iface bond0\n mtu 1400\n"]
+            .map(|text| pending::parse(&Root::new(Path::new("/nonexistent")), text));
+        Risks { changed: network_core::list(&old, &new, &network_core::Host::default()), ..Risks::default() }
+    }
+
+    fn errors(risks: &Risks) -> String {
+        risks.problems().iter().filter(|it| !it.warning).map(|it| it.message.as_str()).collect()
+    }
+
+    fn nfs(options: &str, lease: u64) -> Vec<Mount> {
+        let stats = format!(
+            "device nas:/a mounted on /my\\040nas with fstype nfs4 statvers=1.1\n\
+             \tnfsv4:\tbm0=0xfdffbfff,sessions,pnfs=not configured,lease_time={lease},lease_expired=0\n\
+             device nas:/b mounted on /other with fstype nfs4\n\tnfsv4:\tbm0=0x0,lease_time=10\n"
+        );
+        mounts::of_tables(&format!("2 1 0:9 / /my\\040nas rw - nfs4 nas:/a rw,{options}"), &stats).unwrap()
+    }
+
+    #[test]
+    fn a_lease_that_a_rollback_can_outlast_allows_only_new_interfaces() {
+        let root = Root::new(Path::new("/nonexistent"));
+        for (lease, is_added, is_rejected) in
+            [(77, false, true), (77, true, false), (78, false, false), (0, false, false)]
+        {
+            let target = Target { path: "/my nas/a".into(), name: String::new(), vmid: Some(100) };
+            let mut risks = changing(is_added);
+            assess(&root, &Mounts::new(&root, nfs("hard", lease), "", &[]), &[], &[target], &mut risks);
+            let expected = "bond0: a failed trial could cause I/O errors in the running guests that write to /my nas, whose NFS lease is only 77 s (100); migrate or shut them down first, or raise the server's lease to 78 s";
+            assert_eq!(errors(&risks), if is_rejected { expected } else { "" });
+            assert!(risks.exposed().is_some());
+        }
+    }
+
+    #[test]
+    fn the_timeout_of_a_device_prevents_or_shortens_a_trial() {
+        for (seconds, is_rejected, is_exposed) in
+            [(47, true, true), (48, false, true), (119, false, true), (120, false, false)]
+        {
+            let mut risks = changing(false);
+            let client = "iSCSI session1".to_owned();
+            risks.add_device(devices::Timeout { client, setting: "recovery_tmo", seconds }, &[100]);
+            assert_eq!(errors(&risks).contains("session1, whose recovery_tmo is only"), is_rejected);
+            assert_eq!(risks.exposed().is_some(), is_exposed, "{seconds}");
+        }
+    }
+
+    #[test]
+    fn a_container_needs_hard_nfs_with_a_long_lease_for_its_own_mounts() {
+        let cifs = mounts::of_tables("2 1 0:9 / /a rw - cifs //nas/a rw,hard", "").unwrap();
+        for (mounts, cause) in [
+            (nfs("soft", 90), Some("/my nas soft (200)")),
+            (nfs("hard", 30), Some("only 30 s (200)")),
+            (cifs, Some("/a from CIFS (200)")),
+            (nfs("hard", 90), None),
+        ] {
+            let mut risks = changing(false);
+            risks.add_own_mounts(200, &mounts);
+            let errors = errors(&risks);
+            assert!(cause.map_or(errors.is_empty(), |cause| errors.contains(cause)), "{errors}");
+        }
+    }
+
+    #[test]
+    fn a_guest_is_exposed_if_its_uplink_changes_or_the_host_routes_it() {
+        let kernel = serde_json::json!({ "routes": [], "links": {
+            "bond0.5": { "ifname": "bond0.5", "master": "vmbr0", "link": "bond0" },
+            "eth1": { "ifname": "eth1", "master": "vmbr1" },
+            "vmbr2": { "ifname": "vmbr2", "addr_info": [{ "scope": "global" }] },
+            "tap100i0": { "ifname": "tap100i0", "master": "vmbr2", "linkinfo": { "info_kind": "tun" } },
+        }});
+        let kernel: Snapshot = serde_json::from_value(kernel).unwrap();
+        let routed = Some("the host routes the traffic of running guests (100)");
+        for (config, expected, warnings) in [
+            ("net0: virtio,bridge=vmbr0", Some("'bond0' is the uplink of running guests (100)"), 1),
+            ("net0: virtio,bridge=vmbr1\n[old]\nnet0: virtio,bridge=vmbr0", None, 0),
+            ("net0: virtio,bridge=vmbr2", routed, 0),
+            ("net0: virtio", routed, 0),
+            ("net0: virtio,bridge=private", None, 0),
+        ] {
+            let mut risks = changing(false);
+            risks.add_nics(100, config, &kernel);
+            assert_eq!(
+                (risks.exposed().as_deref(), risks.problems().len()),
+                (expected, warnings),
+                "{config}"
+            );
+            assert_eq!(errors(&risks), "");
+        }
+    }
 
     #[test]
     fn a_guest_writes_to_its_attached_and_pending_disks_and_bind_mounts() {

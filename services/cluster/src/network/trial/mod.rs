@@ -6,6 +6,7 @@
 //! | file | writer | meaning |
 //! |---|---|---|
 //! | `plan` | clusterd | both configurations, and the deadline |
+//! | `renewal` | clusterd | the time of an earlier rollback, which clusterd postpones while the trial is harmless |
 //! | `lock` | process | its process ID; locked while it runs |
 //! | `before` | process | the kernel's state before the first change; a process that finds it rolls back |
 //! | `active` | process | the new configuration is in effect |
@@ -27,7 +28,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_daemon::{Root, atomic_file::AtomicWrite};
+use quorate_daemon::{Root, atomic_file::AtomicWrite, clock::since_boot};
 use quorate_state::Format;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::time::{sleep, timeout};
@@ -36,6 +37,16 @@ use crate::{files, update::job};
 
 /// From the first change to the rollback. That leaves 15 s of a minute for the rollback itself.
 pub(super) const WINDOW: Duration = Duration::from_secs(45);
+/// How long a trial goes on without proof that it is [harmless](super::outage): two rounds of probes that time out.
+pub(super) const SETTLE_TIME: Duration = Duration::from_secs(8);
+/// How much longer the process waits, so that clusterd reports the cause.
+const GRACE: Duration = Duration::from_secs(1);
+/// The time from the start of a rollback to the end of its first repair: 10 s for ifreload, and 5 s for `ip`.
+const ROLLBACK_TIME: Duration = Duration::from_secs(15);
+/// The longest outage of a trial that ends early.
+pub(super) const SHORT_OUTAGE: Duration = SETTLE_TIME.saturating_add(GRACE).saturating_add(ROLLBACK_TIME);
+/// The longest outage of any other trial.
+pub(super) const LONG_OUTAGE: Duration = WINDOW.saturating_add(ROLLBACK_TIME);
 /// The first argument of the process.
 const FLAG: &str = "--run-network-trial";
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -55,6 +66,12 @@ pub(super) struct Plan {
     pub(super) new: String,
     /// Since the boot.
     pub(super) deadline: Duration,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Renewal {
+    /// Since the boot.
+    until: Duration,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -104,7 +121,13 @@ impl Trial {
 
     pub(super) fn create(&self, plan: &Plan) -> io::Result<()> {
         fs::create_dir_all(&self.directory)?;
+        self.renew(since_boot())?;
         self.write("plan", plan)
+    }
+
+    /// Lets the trial go on for [`SETTLE_TIME`] after this time since the boot.
+    pub(super) fn renew(&self, harmless_at: Duration) -> io::Result<()> {
+        self.write("renewal", &Renewal { until: harmless_at + SETTLE_TIME + GRACE })
     }
 
     pub(super) fn exists(&self) -> bool {

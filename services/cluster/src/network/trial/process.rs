@@ -16,7 +16,7 @@ use quorate_daemon::{
 use tokio::time::{sleep, timeout};
 
 use super::{
-    Outcome, POLL_INTERVAL, Plan, Trial, Verdict, WINDOW,
+    Outcome, POLL_INTERVAL, Plan, Renewal, Trial, Verdict, WINDOW,
     reload::reload,
     repair::{self, Change},
 };
@@ -102,6 +102,10 @@ impl Process<'_> {
             while since_boot() < deadline {
                 if let Some(Verdict { failure }) = trial.read("verdict") {
                     return failure.map_or(Ok(()), Err);
+                }
+                let now = since_boot();
+                if trial.read::<Renewal>("renewal").is_none_or(|renewal| now >= renewal.until) {
+                    return Err("clusterd did not renew the trial in time".to_owned());
                 }
                 sleep(POLL_INTERVAL).await;
             }
