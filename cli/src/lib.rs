@@ -19,7 +19,7 @@
 //! - `usage.rs`: reports all invalid arguments at once
 //! - `program.rs`: the shared `main` of all tools except `pvecm`
 //!
-//! Tools:
+//! Tools, among which `dispatch.rs` selects:
 //!
 //! - `pvecm/`: one module per command; the probe engine of `netcheck` is the crate in `cli/netcheck`
 //! - `qm/`, `pct/`, `pveam.rs`: VMs, containers and their templates
@@ -38,6 +38,7 @@ pub mod archive;
 pub mod args;
 mod ask;
 pub mod client;
+mod dispatch;
 pub mod error;
 pub mod exit;
 pub mod firewall;
@@ -62,3 +63,5 @@ pub mod pveversion;
 pub mod qm;
 pub mod time;
 mod usage;
+
+pub use dispatch::main;
