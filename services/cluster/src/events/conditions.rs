@@ -7,7 +7,7 @@ use std::{
 
 use events_core::{Board, Boards, Observation, Planner, State, TICK};
 use futures_util::future::join_all;
-use quorate_daemon::client::deadline;
+use quorate_daemon::{client::deadline, clock::tick};
 use quorate_proto::config::v1::{FetchRequest, PublishRequest};
 use quorate_state::Format;
 
@@ -36,7 +36,7 @@ pub(super) async fn run(node: &LocalNode, monitor: &Monitor) {
             let snapshot = snapshots.borrow().clone();
             let sources = Sources::read(node, snapshot.as_deref().filter(|_| planner.is_idle())).await;
             if sources.is_some() && sources == settled {
-                tokio::time::sleep(TICK).await;
+                tick(TICK).await;
                 continue;
             }
             let seen = observe(node, snapshot.as_deref(), started, &planner).await;
@@ -60,7 +60,7 @@ pub(super) async fn run(node: &LocalNode, monitor: &Monitor) {
             }
             stored.set(planner.state()).await;
             settled = sources.filter(|_| seen.ha.is_some() && published.is_some());
-            tokio::time::sleep(TICK).await;
+            tick(TICK).await;
         }
     };
     node.shutdown.run_until_cancelled(steps).await;

@@ -64,7 +64,7 @@ pub(super) async fn run(node: &LocalNode) {
         }
         index.pending.retain(|name, _| !index.results.reported.contains(name));
         stored.set(&index.results).await;
-        tokio::time::sleep(TICK).await;
+        clock::tick(TICK).await;
     }
 }
 

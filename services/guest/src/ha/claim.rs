@@ -6,13 +6,12 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use guestd_host::guard::guard_epoch;
-use quorate_daemon::clock::since_boot;
+use quorate_daemon::clock::{since_boot, tick};
 use quorate_formats::ha::{
     LocalLease, Sid,
     status::{self, AgentState, AgentStatus},
 };
 use quorate_types::Vmid;
-use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::{HaState, guards::is_written_within, local_lease};
@@ -35,7 +34,7 @@ pub(crate) async fn withdraw_guard_claim(guests: &Guests, vmid: Vmid, ha: HaStat
 pub(crate) async fn watch_claim(guests: Arc<Guests>, shutdown: CancellationToken) {
     let work = async {
         loop {
-            sleep(CHECK_INTERVAL).await;
+            tick(CHECK_INTERVAL).await;
             if !guests.vmids_with_process().is_empty()
                 && !is_written_within(&guests, RENEWAL_GAP)
                 && local_lease(&guests).epoch > 0

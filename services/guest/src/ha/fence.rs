@@ -15,7 +15,7 @@ use guestd_host::{
     process::Process,
 };
 use guestd_qemu::vm::kill_vm;
-use quorate_daemon::clock::since_boot;
+use quorate_daemon::clock::{since_boot, tick};
 use quorate_formats::{
     guest::{
         VmConfig, VolumeId,
@@ -76,7 +76,7 @@ pub(crate) async fn enforce_lease(guests: Arc<Guests>, shutdown: CancellationTok
             }
         }
         publish_container_suspensions(&guests, &mut suspended);
-        if shutdown.run_until_cancelled(tokio::time::sleep(interval)).await.is_none() {
+        if shutdown.run_until_cancelled(tick(interval)).await.is_none() {
             return;
         }
     }

@@ -8,7 +8,11 @@ use std::{collections::BTreeMap, fs, io::ErrorKind, path::Path, sync::Arc, time:
 
 use guestd_host::guard::{guard_epoch, lasts, require_volume_check};
 use guestd_qemu::vm::kill_vm;
-use quorate_daemon::{atomic_file::AtomicWrite, clock::since_boot, telemetry::chain};
+use quorate_daemon::{
+    atomic_file::AtomicWrite,
+    clock::{since_boot, tick},
+    telemetry::chain,
+};
 use quorate_formats::guest::{
     VmConfig, VolumeId,
     references::{self, Reference, Target},
@@ -17,7 +21,6 @@ use quorate_formats::guest::{
     takeover,
 };
 use quorate_types::Vmid;
-use tokio::time::sleep;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::fence::{FAST_INTERVAL, LEASE_ENDED};
@@ -59,7 +62,7 @@ fn is_declared_shared(config: &VmConfig) -> bool {
 /// Runs one task for each guarded VM until shutdown, so that a hung storage delays no other VM.
 pub(crate) async fn watch_marks(guests: Arc<Guests>, shutdown: CancellationToken) {
     let mut tasks: BTreeMap<Vmid, DropGuard> = BTreeMap::new();
-    while shutdown.run_until_cancelled(sleep(POLL_INTERVAL)).await.is_some() {
+    while shutdown.run_until_cancelled(tick(POLL_INTERVAL)).await.is_some() {
         let mut vmids = guests.vmids_with_process();
         vmids.retain(|vmid| {
             guests.containers.get(*vmid).is_none() && guard_epoch(&guests.guest_run_dir(*vmid)).is_some()
@@ -109,7 +112,7 @@ async fn watch(guests: Arc<Guests>, vmid: Vmid) {
         } else {
             is_reported = false;
         }
-        sleep(interval).await;
+        tick(interval).await;
     }
 }
 

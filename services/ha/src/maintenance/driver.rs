@@ -9,7 +9,10 @@ use prometheus_client::{
     metrics::{family::Family, gauge::Gauge},
     registry::Registry,
 };
-use quorate_daemon::{Root, clock::since_boot};
+use quorate_daemon::{
+    Root,
+    clock::{since_boot, tick},
+};
 use quorate_formats::ha::maintenance::{Maintenance, PATH, Phase};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -100,7 +103,7 @@ impl Driver {
             tokio::select! {
                 Some((vmid, result)) = calls.next() => mover.finished(vmid, result),
                 Ok(()) = self.snapshots.changed() => {}
-                () = tokio::time::sleep(TICK) => {}
+                () = tick(TICK) => {}
             }
         }
     }
