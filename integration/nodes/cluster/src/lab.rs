@@ -42,6 +42,14 @@ impl Lab {
         Self::new(Playground::up(&directory(), &Setup { real_time: true, ..setup }).await, reservation)
     }
 
+    /// Starts nodes whose rings have normal priority, for a test that has the host to itself and more nodes than it can keep
+    /// idle. At real-time priority, their token would preempt the daemons whose messages it waits for.
+    pub async fn crowd(count: u8) -> Self {
+        let setup = Setup { nodes: count, real_time: false, ..Setup::default() };
+        let reservation = Reservation::shared();
+        Self::new(Playground::up(&directory(), &setup).await, reservation)
+    }
+
     /// Sets up nodes that use the programs in `bin_dir`, and starts none of them.
     #[allow(clippy::unused_async, reason = "it is called like the other constructors")]
     pub async fn stopped(setup: &Setup, bin_dir: &Path) -> Self {

@@ -63,7 +63,7 @@ struct Cluster {
 
 impl Cluster {
     async fn start(nodes: usize) -> Self {
-        let lab = Lab::nodes(nodes.try_into().expect("at most 32 nodes")).await;
+        let lab = Lab::crowd(nodes.try_into().expect("at most 32 nodes")).await;
         lab.form().await;
         let (first, shared) = (lab.node(1), lab.playground().dir().join("shared"));
         fs::create_dir(&shared).expect("a directory");
