@@ -110,8 +110,9 @@ long-network: deps-system release ## Host networks from a browser and Ansible, i
 long-host: deps-system release ## The release package on one emulated Debian 13 host: AppArmor, VFIO, scopes
 	$(PART) integration/packaging/hosts/run-tests "$$(scripts/package)" test_host
 
-long-hosts: deps-system release ## The tutorial on three such hosts, with KVM and NFS
-	$(PART) integration/packaging/hosts/run-tests "$$(scripts/package)" test_cluster
+long-hosts: deps-system release ## The tutorial on three such hosts, with KVM and NFS; below four cores, on two and a QDevice
+	QUORATE_QDEVICE=$${QUORATE_QDEVICE-$$([ "$$(nproc)" -ge 4 ] || echo 1)} \
+	    $(PART) integration/packaging/hosts/run-tests "$$(scripts/package)" test_cluster
 
 long-debian-13: deps-system ## Build, package and run in a Debian 13 root
 	$(PART) integration/packaging/hosts/build-on-debian-13
