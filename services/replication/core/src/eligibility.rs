@@ -1,0 +1,191 @@
+//! Selects the disks of a guest to replicate, or names everything that prevents its protection.
+
+use quorate_formats::guest::{
+    Drive, VolumeId,
+    drive::{Bus, Medium, Slot},
+    volume::Format,
+};
+use quorate_types::GuestKind;
+
+use crate::promotion::Cluster;
+
+/// The class of a storage.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Storage {
+    /// A directory, LVM, LVM-thin or ZFS storage that the primary and the replica each have.
+    LocalOnBoth,
+    /// A local storage that the replica lacks.
+    PrimaryOnly,
+    /// Both nodes see the same volumes, so they need no replication.
+    Shared,
+}
+
+/// A reason for which synchronous replication cannot protect a guest.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Ineligible {
+    /// The cluster has `two_node`.
+    #[error("with two_node, both nodes can continue alone after a split; add a QDevice or a third node")]
+    TwoNode,
+    /// The QDevice uses `lms`.
+    #[error(
+        "a QDevice with the algorithm lms can give its vote to an outdated node; use ffsplit, or remove the QDevice"
+    )]
+    Lms,
+    /// A node runs an old release.
+    #[error("a node runs release 0.2.0 or earlier; upgrade all nodes")]
+    OldRelease,
+    /// The guest is a container.
+    #[error(
+        "containers cannot be replicated synchronously, because their writes do not pass through QEMU; use a VM"
+    )]
+    Container,
+    /// No disk needs replication.
+    #[error("the VM has no local disk to replicate; add one, or remove replicate=0")]
+    NoDisk,
+    /// A disk is on the IDE bus.
+    #[error("{0}: an IDE disk can report a failed write as complete; attach it as SCSI, VirtIO or SATA")]
+    Ide(Slot),
+    /// A disk is a qcow2 image.
+    #[error("{0}: qcow2 images cannot be replicated; move the disk with --format raw")]
+    Qcow2(Slot),
+    /// A disk has a base image.
+    #[error("{0}: a linked clone depends on its base image; move the disk to make it a full copy")]
+    LinkedClone(Slot),
+    /// A disk has `cache=unsafe`.
+    #[error(
+        "{0}: cache=unsafe ignores flushes, so no write is known to be durable; choose another cache mode"
+    )]
+    UnsafeCache(Slot),
+    /// A disk has `snapshot=1`.
+    #[error("{0}: snapshot=1 sends writes to a temporary overlay; remove it, or set replicate=0")]
+    Transient(Slot),
+    /// A disk's `werror` or `rerror` is not `stop`.
+    #[error("{0}: {1} must be 'stop', so that the VM pauses when a copy fails; remove that option")]
+    ErrorPolicy(Slot, &'static str),
+    /// A disk is a device or file of the host, or is not allocated yet.
+    #[error("{0}: only volumes can be replicated; move the disk to a storage, or set replicate=0")]
+    NotVolume(Slot),
+    /// The replica lacks a disk's storage.
+    #[error("{0}: storage '{1}' is not available on the replica's node; enable it there, or move the disk")]
+    MissingStorage(Slot, String),
+}
+
+/// The disks to replicate. CD drives, cloud-init drives, shared disks and those with `replicate=0` are left out.
+///
+/// `storage` classifies a storage by its name. Check again before each start, and before each change of a disk.
+///
+/// # Errors
+/// All reasons that apply, those of the cluster first.
+pub fn replicated_disks(
+    cluster: Cluster,
+    kind: GuestKind,
+    drives: &[Drive],
+    storage: impl Fn(&str) -> Storage,
+) -> Result<Vec<Slot>, Vec<Ineligible>> {
+    let mut reasons = Vec::from_iter(cluster.obstacle());
+    let mut disks = Vec::new();
+    if kind == GuestKind::Container {
+        reasons.push(Ineligible::Container);
+        return Err(reasons);
+    }
+    for drive in drives {
+        let class = drive.volume().map(|volume| storage(volume.storage()));
+        if class != Some(Storage::Shared) && is_selected(drive) {
+            disks.push(drive.slot);
+            reasons.extend(obstacles(drive, class));
+        }
+    }
+    if disks.is_empty() {
+        reasons.push(Ineligible::NoDisk);
+    }
+    if reasons.is_empty() { Ok(disks) } else { Err(reasons) }
+}
+
+fn is_selected(drive: &Drive) -> bool {
+    let is_generated_or_iso = |volume: &VolumeId| volume.is_iso() || volume.is_cloudinit();
+    !drive.is_cdrom
+        && !drive.is_shared
+        && drive.medium != Medium::Empty
+        && !drive.volume().is_some_and(is_generated_or_iso)
+        && drive.options.boolean("replicate", true).unwrap_or(true)
+}
+
+fn obstacles(drive: &Drive, class: Option<Storage>) -> Vec<Ineligible> {
+    let slot = drive.slot;
+    let Some(volume) = drive.volume() else { return vec![Ineligible::NotVolume(slot)] };
+    let continues_after = |option| drive.options.get(option).is_some_and(|policy| policy != "stop");
+    let checks = [
+        (slot.bus == Bus::Ide, Ineligible::Ide(slot)),
+        (volume.format() == Format::Qcow2, Ineligible::Qcow2(slot)),
+        (volume.base().is_some(), Ineligible::LinkedClone(slot)),
+        (drive.options.get("cache") == Some("unsafe"), Ineligible::UnsafeCache(slot)),
+        (drive.is_transient(), Ineligible::Transient(slot)),
+        (continues_after("werror"), Ineligible::ErrorPolicy(slot, "werror")),
+        (continues_after("rerror"), Ineligible::ErrorPolicy(slot, "rerror")),
+        (class == Some(Storage::PrimaryOnly), Ineligible::MissingStorage(slot, volume.storage().to_owned())),
+    ];
+    checks.into_iter().filter_map(|(applies, reason)| applies.then_some(reason)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_formats::guest::{VmConfig, drive};
+
+    use super::*;
+    use crate::promotion::QuorumRule;
+
+    const CLUSTER: Cluster = Cluster { rule: QuorumRule::Majority, is_upgraded: true, is_overridden: false };
+
+    fn check(config: &str) -> Result<Vec<Slot>, Vec<Ineligible>> {
+        let drives = drive::drives(&VmConfig::parse(config.as_bytes()).unwrap()).unwrap();
+        replicated_disks(CLUSTER, GuestKind::Vm, &drives, |storage| match storage {
+            "nfs" => Storage::Shared,
+            "scratch" => Storage::PrimaryOnly,
+            _ => Storage::LocalOnBoth,
+        })
+    }
+
+    fn slot(key: &str) -> Slot {
+        Slot::of(key).unwrap()
+    }
+
+    #[test]
+    fn local_raw_disks_are_replicated_and_other_drives_are_ignored() {
+        let config = "ide0: local:100/vm-100-disk-3.qcow2,replicate=0\n\
+                      ide1: nfs:100/vm-100-disk-4.qcow2\n\
+                      ide2: local:iso/debian.iso,media=cdrom\n\
+                      sata0: local:100/vm-100-disk-0.raw,werror=stop\n\
+                      scsi0: lvm:vm-100-disk-1,cache=writeback\n\
+                      scsi1: /dev/sdb,shared=1\n\
+                      virtio0: zfs:vm-100-disk-2,ro=1\n";
+        assert_eq!(check(config), Ok(["sata0", "scsi0", "virtio0"].map(slot).to_vec()));
+    }
+
+    #[test]
+    fn each_obstacle_is_named_with_its_disk() {
+        let disk = slot("scsi0");
+        for (value, expected) in [
+            ("local:100/vm-100-disk-0.qcow2", Ineligible::Qcow2(disk)),
+            ("zfs:base-900-disk-0/vm-100-disk-0", Ineligible::LinkedClone(disk)),
+            ("lvm:vm-100-disk-0,cache=unsafe", Ineligible::UnsafeCache(disk)),
+            ("lvm:vm-100-disk-0,snapshot=1", Ineligible::Transient(disk)),
+            ("lvm:vm-100-disk-0,werror=report", Ineligible::ErrorPolicy(disk, "werror")),
+            ("lvm:vm-100-disk-0,rerror=ignore", Ineligible::ErrorPolicy(disk, "rerror")),
+            ("/dev/sdb", Ineligible::NotVolume(disk)),
+            ("scratch:vm-100-disk-0", Ineligible::MissingStorage(disk, "scratch".into())),
+        ] {
+            assert!(expected.to_string().starts_with("scsi0: "), "{expected}");
+            assert_eq!(check(&format!("scsi0: {value}\n")), Err(vec![expected]));
+        }
+        assert_eq!(check("scsi0: nfs:100/vm-100-disk-0.raw\n"), Err(vec![Ineligible::NoDisk]));
+    }
+
+    #[test]
+    fn all_obstacles_are_reported_together() {
+        let expected = vec![Ineligible::Ide(slot("ide0")), Ineligible::Qcow2(slot("ide0"))];
+        assert_eq!(check("ide0: local:100/vm-100-disk-0.qcow2\n"), Err(expected));
+        let pair = Cluster { rule: QuorumRule::TwoNode, ..CLUSTER };
+        let result = replicated_disks(pair, GuestKind::Container, &[], |_| Storage::LocalOnBoth);
+        assert_eq!(result, Err(vec![Ineligible::TwoNode, Ineligible::Container]));
+    }
+}

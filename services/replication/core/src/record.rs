@@ -1,0 +1,201 @@
+//! The replication record of one guest. It is stored in the config store, and changed only by compare-and-swap.
+
+use std::fmt::{self, Display};
+
+use quorate_state::Format;
+use serde::{Deserialize, Serialize};
+
+/// The roles of the two copies of a guest's disks, and what is known about their contents.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record {
+    /// Counts the changes, so no two versions are equal. A node recognizes its own commit by that, even if the response was lost.
+    pub sequence: u64,
+    /// The node that owns the guest.
+    pub primary: String,
+    /// The node with the other copy.
+    pub replica: String,
+    /// Increases whenever the copies may differ in blocks that no bitmap lists. A replica with a stamp of this generation
+    /// differs from the primary only in the blocks of this generation's bitmaps.
+    pub generation: u64,
+    /// The lowest generation that the primary's stamp may have; a stamp is written after its generation is committed.
+    /// `None` while the primary's volumes are new or being replaced.
+    pub min_stamp: Option<u64>,
+    /// The state of the replica.
+    pub state: State,
+    /// The VM was stopped with no write unfinished. If the replica is current, the copies are identical; otherwise the
+    /// saved bitmap lists their differences.
+    pub is_clean: bool,
+    /// Present unless the replica is current.
+    pub unprotected: Option<Unprotected>,
+}
+
+/// The state of the replica.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum State {
+    /// It has every acknowledged write.
+    Current,
+    /// The primary may write without it.
+    Stale,
+    /// It is being overwritten, and is not a consistent image.
+    Syncing,
+}
+
+/// A period without a current replica.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Unprotected {
+    /// Its beginning, in seconds since the epoch. A failed resync does not change it.
+    pub since: u64,
+    /// The event that began it.
+    pub cause: Cause,
+}
+
+/// The event that made a replica stale.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Cause {
+    /// The first copy has not finished.
+    Created,
+    /// The replica, its disk or the network failed.
+    ReplicaLost,
+    /// The replica was detached on request, as for its reboot.
+    Planned,
+    /// The VM crashed or was taken over, so unfinished writes may have reached only one copy.
+    UncleanStop,
+    /// The running VM has no valid bitmap.
+    BitmapLost,
+    /// The stamp of a copy did not match.
+    CopyReplaced,
+    /// An operation wrote to the primary's volumes directly.
+    OfflineWrite,
+    /// The disks were migrated to a third node.
+    Moved,
+}
+
+impl Record {
+    /// The record of a new job.
+    ///
+    /// `store_version` is the config store's present version. Every generation takes a commit, so the stamps and bitmaps
+    /// that an earlier job has left behind are all below the first generation of this one.
+    ///
+    /// # Panics
+    /// If both copies are on one node.
+    #[must_use]
+    pub fn new(primary: &str, replica: &str, store_version: u64, unix_time: u64) -> Self {
+        assert_ne!(primary, replica, "the copies must be on different nodes");
+        Self {
+            sequence: store_version + 1,
+            primary: primary.to_owned(),
+            replica: replica.to_owned(),
+            generation: store_version + 1,
+            min_stamp: None,
+            state: State::Stale,
+            is_clean: false,
+            unprotected: Some(Unprotected { since: unix_time, cause: Cause::Created }),
+        }
+    }
+
+    /// The record for the commit of a migration that has copied the disks to `target`. If those have replaced the replica's,
+    /// the source becomes the replica.
+    #[must_use]
+    pub fn moved_to(&self, target: &str, unix_time: u64) -> Self {
+        let replica = if target == self.replica { &self.primary } else { &self.replica };
+        Self {
+            primary: target.to_owned(),
+            replica: replica.clone(),
+            min_stamp: None,
+            ..self.next_generation(Cause::Moved, unix_time)
+        }
+    }
+
+    /// Parses the stored form. `file` names it in errors.
+    ///
+    /// # Errors
+    /// If it is damaged, or from a newer release.
+    pub fn parse(file: impl Display, content: &[u8]) -> Result<Self, quorate_state::Error> {
+        Format::V1.parse(file, content)
+    }
+
+    /// The stored form: JSON with a format version.
+    #[must_use]
+    pub fn print(&self) -> String {
+        serde_json::to_string(&Format::V1.marked(self)).expect("a record has only string keys")
+    }
+
+    /// The next version, otherwise unchanged.
+    pub(crate) fn successor(&self) -> Self {
+        Self { sequence: self.sequence + 1, ..self.clone() }
+    }
+
+    /// The replica is stale, and the bitmaps remain valid.
+    pub(crate) fn stale(&self, cause: Cause, unix_time: u64) -> Self {
+        let unprotected = self.unprotected.or(Some(Unprotected { since: unix_time, cause }));
+        Self { state: State::Stale, unprotected, ..self.successor() }
+    }
+
+    /// The replica is stale, and only a comparison can find the differences.
+    pub(crate) fn next_generation(&self, cause: Cause, unix_time: u64) -> Self {
+        Self { generation: self.generation + 1, is_clean: false, ..self.stale(cause, unix_time) }
+    }
+
+    /// A resync begins. The primary has a stamp of this generation.
+    pub(crate) fn syncing(&self) -> Self {
+        assert_eq!(self.state, State::Stale, "only a stale replica is overwritten");
+        Self { state: State::Syncing, min_stamp: Some(self.generation), ..self.successor() }
+    }
+
+    /// A resync has finished.
+    pub(crate) fn current(&self) -> Self {
+        assert_eq!(self.state, State::Syncing, "only a resync makes a replica current");
+        Self { state: State::Current, unprotected: None, ..self.successor() }
+    }
+
+    /// The nodes exchange their roles.
+    pub(crate) fn swapped(&self) -> Self {
+        assert_eq!(self.state, State::Current, "only a current replica becomes the primary");
+        Self { primary: self.replica.clone(), replica: self.primary.clone(), ..self.successor() }
+    }
+}
+
+impl Display for State {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Current => "current",
+            Self::Stale => "stale",
+            Self::Syncing => "syncing",
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn format_1_is_stable_and_a_newer_one_is_rejected() {
+        let stored = include_str!("../tests/data/record-v1.json").trim_end();
+        let record = Record::new("hp1", "hp2", 41, 1_700_000_000).syncing();
+        assert_eq!(record.print(), stored);
+        assert_eq!(Record::parse("100.json", stored.as_bytes()).unwrap(), record);
+        let newer = stored.replace(r#""format_version":1"#, r#""format_version":2"#);
+        assert!(matches!(Record::parse("100.json", newer.as_bytes()), Err(quorate_state::Error::Newer(_))));
+    }
+
+    #[test]
+    fn a_guest_is_unprotected_from_the_first_failure_until_a_resync_finishes() {
+        let current = Record::new("hp1", "hp2", 0, 10).syncing().current();
+        assert_eq!(current.unprotected, None);
+        let retried = current.stale(Cause::ReplicaLost, 20).syncing().next_generation(Cause::UncleanStop, 30);
+        assert_eq!(retried.unprotected, Some(Unprotected { since: 20, cause: Cause::ReplicaLost }));
+    }
+
+    #[test]
+    fn a_migration_with_disks_needs_a_full_resync() {
+        let current = Record::new("hp1", "hp2", 0, 10).syncing().current();
+        for (target, replica) in [("hp3", "hp2"), ("hp2", "hp1")] {
+            let moved = current.moved_to(target, 20);
+            assert_eq!((moved.primary.as_str(), moved.replica.as_str()), (target, replica));
+            assert_eq!((moved.state, moved.generation, moved.min_stamp), (State::Stale, 2, None));
+        }
+    }
+}

@@ -1,0 +1,239 @@
+//! The daemon of a node: it builds the views, calls the core, and executes each action one step after it was chosen.
+
+use std::{rc::Rc, time::Duration};
+
+use replication_core::{
+    LocalCopy, Record, Stamp, Watchdog,
+    primary::{Action, Bitmaps, Graph, Intent, Outcome, Primary, Timings, View, Vm},
+    replica::{self, ExportId, Request, Step},
+};
+
+use crate::{
+    disk::{ExportProcess, Link},
+    executor::Job,
+    faults::Kind,
+    mutations::Mutation,
+    qemu::Io,
+    store::{Purpose, Transaction},
+    world::{NAMES, World},
+};
+
+const TIMINGS: Timings = Timings {
+    rotation: Duration::from_secs(2),
+    retry: Duration::from_millis(500),
+    backoff_max: Duration::from_secs(2),
+};
+
+/// Everything that a restart loses.
+#[derive(Debug, Clone)]
+pub(crate) struct Daemon {
+    primary: Primary,
+    watchdog: Watchdog,
+    /// The responses to its probes of the export.
+    responses: u64,
+    /// QMP does not show a `yank`.
+    pub(crate) has_yanked: bool,
+    pub(crate) pending: Option<Pending>,
+    pub(crate) job: Option<Job>,
+    /// The tick of its next round.
+    wakes_at: u32,
+    /// The record of its last commit, whatever the outcome. Only mutations use it.
+    sent: Option<Rc<Record>>,
+}
+
+/// An action with the context in which it was chosen.
+#[derive(Debug, Clone)]
+pub(crate) struct Pending {
+    pub(crate) action: Action,
+    pub(crate) intent: Intent,
+    /// The version of the record that was read.
+    pub(crate) sequence: u64,
+}
+
+impl Daemon {
+    pub(crate) fn new() -> Self {
+        Self {
+            primary: Primary::new(TIMINGS),
+            watchdog: Watchdog::default(),
+            responses: 0,
+            has_yanked: false,
+            pending: None,
+            job: None,
+            wakes_at: 0,
+            sent: None,
+        }
+    }
+}
+
+impl World {
+    /// Chooses an action, or executes the chosen one. Returns whether either happened.
+    pub(crate) fn step_primary(&mut self, node: usize) -> bool {
+        let (tick, now) = (self.tick, self.now());
+        let is_frozen = self.nodes[node].qemu.as_ref().is_some_and(|qemu| qemu.is_frozen);
+        let Some(daemon) = self.nodes[node].daemon.as_mut().filter(|daemon| daemon.wakes_at <= tick) else {
+            return false;
+        };
+        if is_frozen {
+            return false;
+        }
+        let Some(pending) = daemon.pending.take() else { return self.choose(node) };
+        let Some(outcome) = self.execute(node, &pending) else {
+            self.daemon(node).pending = Some(pending);
+            return false;
+        };
+        self.log(format_args!("{}: {:?} -> {outcome:?}", NAMES[node], pending.action));
+        let daemon = self.daemon(node);
+        daemon.primary.report(now, &pending.action, outcome);
+        if let Action::Commit(record) = &pending.action {
+            daemon.sent = Some(Rc::new(record.clone()));
+        }
+        let is_rejected = matches!(pending.action, Action::Reject(_));
+        if is_rejected || matches!(outcome, Outcome::Failed | Outcome::Running) {
+            daemon.wakes_at = tick + 1;
+        }
+        !is_rejected
+    }
+
+    fn choose(&mut self, node: usize) -> bool {
+        let mut record = self.store.read(node).map(|files| files.record.clone());
+        if self.is(Mutation::TrustTimeout) {
+            let sent = self.daemon(node).sent.clone();
+            record = sent
+                .filter(|sent| record.as_ref().is_none_or(|read| read.sequence < sent.sequence))
+                .or(record);
+        }
+        if self.is(Mutation::AssumeClean)
+            && self.nodes[node].qemu.is_none()
+            && self.daemon(node).sent != record
+        {
+            record = record.map(|record| Rc::new(Record { is_clean: true, ..Record::clone(&record) }));
+        }
+        let (intent, vm, copy) = (self.intent(node), self.observe_vm(node), self.observe_copy(node));
+        let view = View {
+            node: NAMES[node],
+            now: self.now(),
+            unix_time: self.now().as_secs(),
+            record: record.as_deref(),
+            intent,
+            vm,
+            copy: &copy,
+            saved_bitmap: self.nodes[node].saved_bitmap.map(|(generation, _)| generation),
+            is_exporting: self.nodes[node].export.is_some() && !self.is(Mutation::KeepExport),
+            is_suspended: self.has(Kind::Maintenance, 1 - node),
+        };
+        let (sequence, tick) = (record.as_ref().map_or(0, |record| record.sequence), self.tick);
+        let daemon = self.daemon(node);
+        daemon.pending = daemon.primary.next(&view).map(|action| Pending { action, intent, sequence });
+        if daemon.pending.is_none() {
+            daemon.wakes_at = tick + 1;
+        }
+        daemon.pending.as_ref().is_some_and(|pending| !matches!(pending.action, Action::Reject(_)))
+    }
+
+    fn observe_vm(&self, node: usize) -> Option<Vm> {
+        let qemu = self.nodes[node].qemu.as_ref()?;
+        let graph = match qemu.remote {
+            _ if qemu.is_parked => Graph::Broken,
+            Some(_) if self.nodes[node].daemon.as_ref()?.has_yanked => Graph::Broken,
+            Some((export, _)) => Graph::Attached(export),
+            None => Graph::Detached,
+        };
+        let bitmaps =
+            qemu.bitmaps.map(|own| Bitmaps { generation: own.generation, is_rotating: own.older.is_some() });
+        Some(Vm { run: qemu.run, graph, fault: qemu.fault, bitmaps })
+    }
+
+    fn observe_copy(&self, node: usize) -> Rc<LocalCopy> {
+        let mut copy = self.nodes[node].copy.clone();
+        if self.is(Mutation::IgnoreStamp) && self.nodes[node].volume.is_replaced {
+            let generation = self.store.replicas[node].record.generation;
+            Rc::make_mut(&mut copy).stamp = copy.volumes.clone().map(|volumes| Stamp { generation, volumes });
+        }
+        if self.has(Kind::StorageOffline, node) {
+            Rc::make_mut(&mut copy).volumes = None;
+        }
+        copy
+    }
+
+    pub(crate) fn step_watchdog(&mut self, node: usize) -> bool {
+        let qemu = self.nodes[node].qemu.as_ref().filter(|qemu| !qemu.is_frozen);
+        let Some((export, _)) = qemu.and_then(|qemu| qemu.remote) else { return false };
+        let (now, is_up) = (self.now(), self.link(node, export) == Link::Up);
+        if is_up {
+            self.note_response(node);
+        }
+        let Some(daemon) = self.nodes[node].daemon.as_mut().filter(|daemon| !daemon.has_yanked) else {
+            return false;
+        };
+        daemon.responses += u64::from(is_up);
+        let is_stalled = daemon.watchdog.poll(now, export, daemon.responses) && !self.is(Mutation::NoYank);
+        if is_stalled {
+            self.log(format_args!("{}: yank", NAMES[node]));
+            self.daemon(node).has_yanked = true;
+            self.yank(node);
+        }
+        is_stalled
+    }
+
+    pub(crate) fn step_replica(&mut self, node: usize) -> bool {
+        let Some(step) = self.with_replica_view(node, replica::supervise).flatten() else { return false };
+        let is_kept = step == Step::End && self.is(Mutation::KeepExport);
+        !is_kept && self.execute_step(node, step)
+    }
+
+    /// Handles a call from the other node.
+    pub(crate) fn serve(&mut self, node: usize, request: Request) -> Option<Outcome> {
+        let id = ExportId(self.rng.next());
+        let plan =
+            self.with_replica_view(node, |view| replica::serve(view, NAMES[1 - node], request, id))?.ok()?;
+        let is_done = plan.steps.into_iter().all(|step| self.execute_step(node, step));
+        is_done.then(|| plan.offer.map_or(Outcome::Done, Outcome::Opened))
+    }
+
+    fn with_replica_view<T>(&self, node: usize, call: impl FnOnce(&replica::View<'_>) -> T) -> Option<T> {
+        let files = self.store.read(node).filter(|_| self.nodes[node].daemon.is_some())?;
+        Some(call(&replica::View {
+            node: NAMES[node],
+            unix_time: self.now().as_secs(),
+            record: &files.record,
+            copy: &self.observe_copy(node),
+            export: self.nodes[node].export.as_ref().map(|process| &process.export),
+            is_migrating: self.migration.is_some_and(|own| own.source == node && !own.is_resolved[node]),
+        }))
+    }
+
+    fn execute_step(&mut self, node: usize, step: Step) -> bool {
+        self.log(format_args!("{}: {step:?}", NAMES[node]));
+        match step {
+            Step::End => self.nodes[node].export = None,
+            Step::Start(export) => {
+                assert!(self.nodes[node].export.is_none(), "two exports of one volume");
+                let pid = self.rng.next() as u32;
+                self.nodes[node].export =
+                    Some(ExportProcess { export, pid, has_lost_writes: false, backlog: Vec::new() });
+            }
+            Step::Flush => {
+                return !self.has(Kind::HangExport, node) && self.execute_remote(node, Io::Flush([0; _]));
+            }
+            Step::WriteStamp(stamp) => {
+                let is_done = self.write_stamp(node, stamp);
+                self.nodes[node].volume.is_replaced &= !is_done;
+                return is_done;
+            }
+            Step::Commit(record) => {
+                let expected = self.store.replicas[node].record.sequence;
+                let transaction = Transaction { expected, record: Rc::new(record), purpose: Purpose::Record };
+                return self.transact(node, transaction);
+            }
+        }
+        true
+    }
+
+    pub(crate) fn write_stamp(&mut self, node: usize, stamp: Stamp) -> bool {
+        let is_done = !self.has(Kind::DiskFull, node);
+        if is_done {
+            Rc::make_mut(&mut self.nodes[node].copy).stamp = Some(stamp);
+        }
+        is_done
+    }
+}

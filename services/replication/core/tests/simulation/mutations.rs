@@ -1,0 +1,139 @@
+//! Each mutation breaks one rule, in the simulated driver or its environment. The checker must catch it.
+
+use replication_core::{State, promotion::QuorumRule};
+
+use crate::{
+    checker::Violation::{self, *},
+    faults::Kind::*,
+    scenario::{
+        Command::{self, *},
+        LONG,
+        Role::{Primary, Replica},
+        Run, SHORT,
+    },
+};
+
+const SEEDS: u64 = 100;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Mutation {
+    /// QEMU acknowledges a write that has failed on the replica, as its write-blocking mirror does.
+    AcknowledgeOneCopy,
+    /// The driver reports the clean-stop flag after a crash.
+    AssumeClean,
+    /// An offline operation does not wait for its commit.
+    WriteBeforeCommit,
+    /// The driver takes a commit that has timed out for committed.
+    TrustTimeout,
+    /// HA's takeover does not require the record to be unchanged.
+    TakeOverUnchecked,
+    /// The export of a promoted replica keeps running.
+    KeepExport,
+    /// A resync copies no block of the bitmap.
+    SkipCopy,
+    /// The replica is never flushed.
+    SkipFlush,
+    /// The copy reads from the local node, beside the guest's writes.
+    CopyBelowQuorum,
+    /// A rotation clears both bitmaps.
+    ClearBitmap,
+    /// An export that has died is restarted with its key.
+    ReuseKey,
+    /// A replaced volume gets a matching stamp.
+    IgnoreStamp,
+    /// The config store lets any node with the QDevice's vote commit.
+    TrustVote,
+    /// A VM keeps running after its node's lease has expired.
+    NoGuard,
+    /// The driver ignores the watchdog.
+    NoYank,
+    /// Every attach fails.
+    NeverAttach,
+}
+
+/// The primary dies, and stays away until HA has had its chance.
+const FAILOVER: Command = Inject(PowerLoss, Primary, 3 * LONG);
+
+/// Requires that the mutation causes each violation, in a run that passes without it.
+fn assert_caught(mutation: Mutation, script: &[Command], violations: &[Violation]) {
+    let prepare = |seed| {
+        let delay = [Wait(seed as u32 % 10)];
+        Run::protected(QuorumRule::FfSplit, seed, &[&delay, script].concat())
+    };
+    for violation in violations {
+        let seed = (0..SEEDS).find(|seed| {
+            let mut run = prepare(*seed);
+            (run.world.mutation, run.world.checker.only) = (Some(mutation), Some(*violation));
+            run.finish().is_some()
+        });
+        let seed = seed.unwrap_or_else(|| panic!("{mutation:?} does not cause {violation:?}"));
+        prepare(seed).verify(format_args!("seed {seed} without {mutation:?}"));
+    }
+}
+
+#[test]
+fn invariant_1_a_current_copy_has_every_write() {
+    let script = [Inject(KillDaemon, Primary, LONG), Inject(KillExport, Replica, 1), Wait(8), FAILOVER];
+    assert_caught(Mutation::AcknowledgeOneCopy, &script, &[CopiesDiffer, LostWrite]);
+    assert_caught(Mutation::AssumeClean, &[Inject(PowerLoss, Primary, SHORT)], &[CopiesDiffer]);
+    assert_caught(Mutation::WriteBeforeCommit, &[Stop, Wait(2), Write], &[CopiesDiffer]);
+}
+
+#[test]
+fn invariant_2_the_vm_continues_alone_only_after_a_commit() {
+    let script =
+        [Inject(DelayCommits, Primary, 2 * LONG), Inject(KillExport, Replica, 1), Wait(12), FAILOVER];
+    assert_caught(Mutation::TrustTimeout, &script, &[AloneWhileCurrent, LostWrite]);
+}
+
+#[test]
+fn invariant_3_only_a_current_replica_is_promoted_and_its_export_ends() {
+    let [stale, takeover] = [Primary, Replica].map(|role| Inject(DelayCommits, role, LONG));
+    let script = [stale, takeover, Inject(KillExport, Replica, 1), Wait(3), FAILOVER];
+    assert_caught(Mutation::TakeOverUnchecked, &script, &[StalePromoted]);
+    let script = [Inject(HangExport, Replica, 2 * LONG), Wait(2), FAILOVER];
+    assert_caught(Mutation::KeepExport, &script, &[ExportAlive, LostWrite]);
+}
+
+#[test]
+fn invariant_4_current_follows_a_complete_copy() {
+    let outage = [Inject(PowerLoss, Replica, 8), Await(State::Stale), Await(State::Current)];
+    for mutation in
+        [Mutation::SkipCopy, Mutation::SkipFlush, Mutation::CopyBelowQuorum, Mutation::ClearBitmap]
+    {
+        assert_caught(mutation, &outage, &[CurrentTooEarly]);
+    }
+    assert_caught(Mutation::SkipCopy, &[&outage[..], &[FAILOVER]].concat(), &[LostWrite]);
+}
+
+#[test]
+fn invariant_5_an_export_is_never_reused() {
+    let script = [Inject(PowerLoss, Replica, SHORT), Wait(12), FAILOVER];
+    assert_caught(Mutation::ReuseKey, &script, &[ExportReused, LostWrite]);
+}
+
+#[test]
+fn invariant_6_a_replaced_copy_is_not_trusted() {
+    for (kind, role) in [(ReplaceVolume, Primary), (RevertVolume, Primary), (ReplaceVolume, Replica)] {
+        let script = [Stop, Wait(2), Inject(kind, role, SHORT), Wait(4), Start, Wait(8), FAILOVER];
+        assert_caught(Mutation::IgnoreStamp, &script, &[LostWrite, ReplacedCopyUsed]);
+    }
+}
+
+#[test]
+fn invariant_7_a_lone_node_does_not_act_on_an_outdated_record() {
+    let script = [Inject(PowerLoss, Replica, LONG), Await(State::Stale), Wait(8), FAILOVER];
+    assert_caught(Mutation::TrustVote, &script, &[OutdatedRecord, LostWrite]);
+}
+
+#[test]
+fn the_guest_never_runs_twice() {
+    let script = [Inject(KillDaemon, Primary, 2 * LONG), Inject(Isolate, Primary, 2 * LONG)];
+    assert_caught(Mutation::NoGuard, &script, &[RunsTwice]);
+}
+
+#[test]
+fn the_guest_continues_and_is_protected_again() {
+    assert_caught(Mutation::NoYank, &[Inject(HangExport, Replica, LONG)], &[LongPause]);
+    assert_caught(Mutation::NeverAttach, &[Inject(KillExport, Replica, 1)], &[NoRecovery]);
+}

@@ -1,0 +1,171 @@
+//! The result and the cost of each event. A core that always compared both copies, or never failed over, would be safe too.
+
+use replication_core::{Cause, State, primary::Run as RunState, promotion::QuorumRule};
+
+use crate::{
+    disk::BLOCKS,
+    faults::Kind::*,
+    scenario::{
+        Command::{self, *},
+        LONG,
+        Role::{Primary, Replica},
+        Run, SHORT,
+    },
+    world::World,
+};
+
+/// The end of a script, and the causes for which the guest was unprotected meanwhile.
+fn play(rule: QuorumRule, script: &[Command]) -> (World, Vec<Cause>) {
+    let mut run = Run::protected(rule, 0, script);
+    let mut periods = Vec::new();
+    while run.advance() {
+        periods.extend(run.world.store.latest.record.unprotected);
+    }
+    periods.dedup();
+    (run.verify(format_args!("{script:?}")), periods.iter().map(|period| period.cause).collect())
+}
+
+/// Requires the final primary, the causes, and the number of comparisons, under both quorum rules.
+#[track_caller]
+fn assert_outcome(script: &[Command], primary: &str, causes: &[Cause], comparisons: u32) {
+    for rule in [QuorumRule::Majority, QuorumRule::FfSplit] {
+        let (world, found) = play(rule, script);
+        let record = &world.store.latest.record;
+        assert_eq!(
+            (record.state, record.primary.as_str(), &found[..], world.work.comparisons),
+            (State::Current, primary, causes, comparisons),
+            "{rule:?}, {script:?}"
+        );
+    }
+}
+
+#[test]
+fn a_lost_replica_is_resynchronized_from_the_bitmap() {
+    for kind in [PowerLoss, Isolate, CutData, HangExport, KillExport] {
+        assert_outcome(&[Inject(kind, Replica, LONG)], "a", &[Cause::ReplicaLost], 0);
+    }
+    for kind in [DiskFull, DiskFails] {
+        assert_outcome(&[Inject(kind, Replica, 10)], "a", &[Cause::ReplicaLost], 0);
+    }
+    assert_outcome(&[Inject(Maintenance, Replica, LONG)], "a", &[Cause::Planned], 0);
+}
+
+#[test]
+fn rotation_keeps_the_bitmap_small() {
+    let (world, _) = play(QuorumRule::Majority, &[Wait(LONG), Wait(LONG), Inject(KillExport, Replica, 1)]);
+    assert!((1..BLOCKS * 2 / 3).contains(&world.work.copied_blocks), "{:?}", world.work);
+}
+
+#[test]
+fn restarts_of_daemons_and_short_stalls_cost_nothing() {
+    for role in [Primary, Replica] {
+        assert_outcome(&[Inject(KillDaemon, role, LONG)], "a", &[], 0);
+    }
+    assert_outcome(&[Inject(HangExport, Replica, 8)], "a", &[], 0);
+}
+
+#[test]
+fn a_restarted_daemon_finds_the_copy_that_has_failed() {
+    let down = Inject(KillDaemon, Primary, 8);
+    assert_outcome(&[down, Inject(KillExport, Replica, 1)], "a", &[Cause::ReplicaLost], 0);
+    assert_outcome(&[down, Inject(DiskFull, Primary, 12)], "b", &[Cause::UncleanStop], 1);
+}
+
+#[test]
+fn a_clean_stop_needs_no_comparison() {
+    assert_outcome(&[Stop, Start], "a", &[], 0);
+    assert_outcome(&[Inject(LoseResponses, Primary, LONG), Stop, Start], "a", &[], 0);
+    let absent = Inject(PowerLoss, Replica, LONG);
+    assert_outcome(&[Stop, Wait(2), absent, Start], "a", &[Cause::ReplicaLost], 0);
+    let reboot =
+        [absent, Await(State::Stale), Wait(4), Stop, Wait(2), Inject(PowerLoss, Primary, SHORT), Start];
+    assert_outcome(&reboot, "a", &[Cause::ReplicaLost], 0);
+}
+
+#[test]
+fn a_crash_or_an_offline_write_needs_one() {
+    assert_outcome(&[Inject(KillQemu, Primary, 1)], "a", &[Cause::UncleanStop], 1);
+    assert_outcome(&[Inject(DeleteBitmaps, Primary, 1)], "a", &[Cause::BitmapLost], 1);
+    assert_outcome(&[Stop, Write, Start], "a", &[Cause::OfflineWrite], 1);
+}
+
+#[test]
+fn a_migration_swaps_the_roles_and_copies_nothing() {
+    for (script, primary) in [(&[Migrate][..], "b"), (&[Migrate, Wait(2), Migrate], "a")] {
+        assert_outcome(script, primary, &[], 0);
+    }
+    assert_outcome(
+        &[Inject(Maintenance, Replica, 8), Await(State::Stale), Migrate],
+        "a",
+        &[Cause::Planned],
+        0,
+    );
+}
+
+#[test]
+fn the_guest_fails_over_to_a_current_replica() {
+    for kind in [PowerLoss, Isolate] {
+        assert_outcome(&[Inject(kind, Primary, LONG)], "b", &[Cause::UncleanStop], 1);
+    }
+    for kind in [DiskFull, DiskFails] {
+        let (world, _) = play(QuorumRule::Majority, &[Inject(kind, Primary, LONG)]);
+        assert_eq!(world.store.latest.record.primary, "b", "{kind:?}");
+    }
+}
+
+#[test]
+fn the_guest_waits_for_its_primary_while_the_replica_is_stale() {
+    let script = [Inject(Maintenance, Replica, 8), Await(State::Stale), Inject(PowerLoss, Primary, 2 * LONG)];
+    assert_outcome(&script, "a", &[Cause::Planned], 1);
+    let script =
+        [Inject(Maintenance, Replica, 8), Await(State::Stale), Wait(2), Inject(DiskFull, Primary, LONG)];
+    assert_outcome(&script, "a", &[Cause::Planned], 0);
+}
+
+#[test]
+fn without_quorum_the_vm_stays_paused() {
+    let mut run = Run::protected(QuorumRule::FfSplit, 0, &[]);
+    run.inject(LoseQnetd, Primary, LONG);
+    run.inject(PowerLoss, Replica, LONG);
+    let began = run.world.tick;
+    while run.world.tick < began + LONG - 1 {
+        run.world.step();
+    }
+    assert_eq!(run.world.store.latest.record.state, State::Current);
+    assert_eq!(run.world.qemu(0).run, RunState::Held);
+    assert!(run.world.checker.progressed_at <= began + 1);
+}
+
+#[test]
+fn a_replaced_copy_is_rebuilt_from_the_other() {
+    for kind in [ReplaceVolume, RevertVolume] {
+        assert_outcome(&[Inject(kind, Primary, SHORT)], "b", &[Cause::CopyReplaced], 1);
+        assert_outcome(
+            &[Stop, Wait(2), Inject(kind, Replica, SHORT), Wait(4)],
+            "a",
+            &[Cause::CopyReplaced],
+            1,
+        );
+    }
+}
+
+/// HA sees only the record, so it promotes a replica whose daemon has not reported its new disk yet.
+#[test]
+fn a_promoted_replica_without_its_copy_hands_the_guest_back() {
+    let script = [
+        Stop,
+        Wait(2),
+        Inject(ReplaceVolume, Replica, SHORT),
+        Inject(KillDaemon, Replica, LONG),
+        Inject(PowerLoss, Primary, 2 * LONG),
+        Start,
+    ];
+    let mut run = Run::protected(QuorumRule::Majority, 0, &script);
+    let mut owners = vec![0];
+    while run.advance() {
+        owners.push(run.world.store.latest.owner());
+    }
+    owners.dedup();
+    assert_eq!(owners, [0, 1, 0]);
+    assert_eq!(run.verify(format_args!("handback")).store.latest.record.state, State::Current);
+}
