@@ -8,7 +8,7 @@ use std::{
 };
 
 use guest_core::container::log;
-use guestd_host::{console::Slots, guard::fencing_failure, process::Process};
+use guestd_host::{console::Slots, guard::fencing_failure, process::Process, run_dir};
 use guestd_volumes::Node;
 use parking_lot::Mutex;
 use quorate_daemon::atomic_file::AtomicWrite;
@@ -62,7 +62,7 @@ impl RunState {
     /// Waits until its images are no longer mounted.
     pub(crate) async fn wait_until_unmounted(&self, vmid: Vmid, directory: &Path) {
         // HA may have started it elsewhere, and nodes that share a host also share its loop devices.
-        if let Some(volumes) = Volumes::load(directory) {
+        if let Some(volumes) = run_dir::retry_read(directory, || Volumes::load(directory)).await {
             return loop_device::wait_while(vmid, &self.image, || volumes.is_in_use()).await;
         }
         if self.is_unknown() {
@@ -169,6 +169,11 @@ impl Container {
         let mut run_state = self.run_state.lock();
         run_state.shutdown_deadline = shutdown_deadline;
         self.exit_expected.store(shutdown_deadline.is_some(), Ordering::Relaxed);
+        // The file may be intact, and is the only record of the container's images.
+        if run_state.is_unknown() {
+            tracing::warn!(vmid = self.vmid.get(), "not saving the shutdown deadline: {UNKNOWN_STATE}");
+            return;
+        }
         // Its directory is cleared away with it, and it may be over at this moment.
         if let Err(error) = save_run_state(&self.directory, &run_state)
             && self.directory.join(RUN_STATE_FILE).exists()

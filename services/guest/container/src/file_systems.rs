@@ -106,7 +106,8 @@ impl FileSystems {
 
     /// The guard does not know `fstrim`, which after a takeover would discard the blocks that another node has filled.
     fn lease_left(&self) -> Result<Option<Duration>, Error> {
-        let epoch = self.running.as_ref().and_then(|container| guard::guard_epoch(&container.directory));
+        let Some(container) = &self.running else { return Ok(None) };
+        let epoch = guard::try_guard_epoch(&container.directory)?;
         Ok(epoch.map_or(Ok(None), |epoch| guard::lease_left(&self.root, self.vmid, epoch))?)
     }
 }

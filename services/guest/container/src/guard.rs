@@ -142,7 +142,7 @@ pub(crate) async fn start_guarded<T>(
 ) -> Result<T, Error> {
     let directory = node.guest_run_dir(vmid);
     let has_monitor = async {
-        while launch::find(&directory).is_none() {
+        while launch::find(&directory).await.is_none() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };

@@ -8,6 +8,7 @@
 use std::{
     collections::BTreeMap,
     fs::File,
+    io::ErrorKind,
     path::Path,
     time::{Duration, Instant},
 };
@@ -120,6 +121,17 @@ impl Locking {
             ))),
         };
         wait_for_release(vmid, key, attempt)
+    }
+
+    /// Opens an image for [`Self::check`]. A missing one has no lock, and is left to the caller's own access.
+    pub(crate) fn check_path(&self, vmid: Vmid, key: &str, path: &Path) -> Result<(), Error> {
+        match File::open(path) {
+            Ok(image) => self.check(vmid, key, &image),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            Err(error) => {
+                Err(Error::container(vmid, key)(format!("cannot open {}: {error}", path.display())))
+            }
+        }
     }
 
     /// Rejects an image that is locked. Any other error is left to the caller's own access.
@@ -245,5 +257,15 @@ mod tests {
         test_support::wait::blocking("the lock is released", Duration::from_secs(60), || {
             locking.acquire(vmid, "rootfs", &open())
         });
+    }
+
+    #[test]
+    fn an_image_that_cannot_be_opened_does_not_count_as_unlocked() {
+        let (directory, vmid) = (tempfile::tempdir().unwrap(), Vmid::try_from(100).unwrap());
+        let (image, locking) =
+            (directory.path().join("a.raw"), Locking::on(&FileSystem::new(NFS4, false), true));
+        locking.check_path(vmid, "rootfs", &image).unwrap();
+        std::os::unix::fs::symlink(&image, &image).unwrap();
+        assert!(locking.check_path(vmid, "rootfs", &image).is_err());
     }
 }

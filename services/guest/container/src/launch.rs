@@ -203,7 +203,7 @@ pub async fn launch<F: Future<Output = Result<bool, Error>>>(
     match started {
         Ok((process, problems)) => Ok((Container::new(node, vmid, process, run_state), problems)),
         Err(error) => {
-            if let Some(process) = find(&directory) {
+            if let Some(process) = find(&directory).await {
                 guard::fence(&directory);
                 let _ = process.kill();
                 process.exited().await;
@@ -292,7 +292,7 @@ async fn start(vmid: Vmid, lxc_path: &Path, directory: &Path) -> Result<Process,
             cause.contains("apparmor_parser not available").then_some("; install the package apparmor");
         return Err(failed(cause + remedy.unwrap_or_default()));
     }
-    find(directory).ok_or_else(|| failed(format!("the container exited immediately: {}", output())))
+    find(directory).await.ok_or_else(|| failed(format!("the container exited immediately: {}", output())))
 }
 
 /// The directory by which LXC tells this node's containers from those of another node on the same machine: `/run`. Nothing of them
@@ -309,16 +309,21 @@ pub(crate) fn lxc(program: &str, vmid: Vmid, lxc_path: &Path) -> Command {
 }
 
 /// The monitor of the container with this run directory.
-pub(crate) fn find(directory: &Path) -> Option<Process> {
+pub(crate) async fn find(directory: &Path) -> Option<Process> {
     let files = ContainerFiles(directory);
-    files.monitor_marks().iter().find_map(|mark| Process::from_pid_file(&files.pid(), mark))
+    for mark in files.monitor_marks() {
+        if let Some(monitor) = Process::find(&files.pid(), &mark).await {
+            return Some(monitor);
+        }
+    }
+    None
 }
 
 /// Waits for a container that was being started when the daemon before this one died: soon its monitor has written down its number.
 async fn wait_for_pid_file(vmid: Vmid, directory: &Path) {
     let settings = ContainerFiles(directory).settings();
     let written = async {
-        while find(directory).is_none() && process::any_has_argument(&settings.to_string_lossy()) {
+        while find(directory).await.is_none() && process::any_has_argument(&settings.to_string_lossy()) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
@@ -357,17 +362,23 @@ impl Remains {
 /// The container in a guest's run directory, if there is one.
 pub async fn reattach(node: &Node, vmid: Vmid) -> Option<Found> {
     let directory = node.guest_run_dir(vmid);
-    let run_state = match load_run_state(&directory) {
+    let mut loaded = load_run_state(&directory);
+    if loaded.is_err() {
+        // The lookup outlasts a shortage of descriptors or memory, after which the file may be readable.
+        find(&directory).await;
+        loaded = load_run_state(&directory);
+    }
+    let run_state = match loaded {
         Ok(run_state) => run_state?,
         Err(error) => {
             tracing::error!(vmid = vmid.get(), %error, "cannot read the container's run state");
             // A running container must not count as stopped. Without one, the directory may be a VM's, and is left alone.
-            find(&directory)?;
+            find(&directory).await?;
             RunState::unknown()
         }
     };
     wait_for_pid_file(vmid, &directory).await;
-    let Some(process) = find(&directory) else {
+    let Some(process) = find(&directory).await else {
         return Some(Found::Exited(Remains { vmid, directory, run_state }));
     };
     tracing::info!(vmid = vmid.get(), pid = process.pid(), "reattached to running container");

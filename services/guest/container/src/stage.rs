@@ -143,7 +143,7 @@ pub async fn check_unused(storages: &Storages, vmid: Vmid, located: &[Located]) 
     for one in located {
         let Some((key, locking)) = lockings.remove_entry(&one.mount.key) else { continue };
         let path = one.path.clone();
-        let check = move || fs::File::open(path).map_or(Ok(()), |image| locking.check(vmid, &key, &image));
+        let check = move || locking.check_path(vmid, &key, &path);
         storages.place_of(&one.path).await.io_as(check).await?;
     }
     Ok(())

@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    io::Write as _,
+    io::{ErrorKind, Write as _},
     path::{Path, PathBuf},
     process::Stdio,
     time::Duration,
@@ -61,9 +61,18 @@ pub fn lease_left(root: &Root, vmid: Vmid, epoch: u64) -> Result<Option<Duration
     if lasts(verdict, MIN_LEASE_LEFT) { Ok(left) } else { Err(Error::HaNoLease(vmid.get())) }
 }
 
-/// The lease epoch of a guest that must have a guard.
+/// The lease epoch of a guest that must have a guard; also `None` if it cannot be read.
 pub fn guard_epoch(directory: &Path) -> Option<u64> {
-    fs::read_to_string(RuntimeFiles(directory).guard_epoch()).ok()?.parse().ok()
+    try_guard_epoch(directory).ok().flatten()
+}
+
+/// Like [`guard_epoch`], for callers that must not mistake a guarded guest for an unguarded one.
+pub fn try_guard_epoch(directory: &Path) -> Result<Option<u64>, Error> {
+    let path = RuntimeFiles(directory).guard_epoch();
+    match fs::read_to_string(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        text => Ok(text.map_err(Error::file(path))?.parse().ok()),
+    }
 }
 
 /// Starts a guard in this lease epoch, and ends its predecessor once it is armed. Only a guest's first guard needs a lease.
@@ -71,7 +80,7 @@ pub fn guard_epoch(directory: &Path) -> Option<u64> {
 /// # Errors
 /// [`Error::HaNoLease`]; [`Error::GuardFailed`].
 pub async fn arm(root: &Root, vmid: Vmid, directory: &Path, epoch: u64) -> Result<(), Error> {
-    let previous_epoch = guard_epoch(directory);
+    let previous_epoch = try_guard_epoch(directory)?;
     if previous_epoch.is_none() {
         check_lease(root, vmid, epoch)?;
     }
@@ -175,4 +184,17 @@ pub fn record_cause(directory: &Path, cause: &str) {
 pub fn fencing_failure(directory: &Path) -> Option<String> {
     let cause = fs::read_to_string(RuntimeFiles(directory).kill_cause()).ok()?;
     Some(format!("killed by fencing: {cause}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_missing_epoch_means_that_a_guest_is_unguarded() {
+        let directory = tempfile::tempdir().unwrap();
+        assert_eq!(try_guard_epoch(directory.path()).unwrap(), None);
+        fs::create_dir(RuntimeFiles(directory.path()).guard_epoch()).unwrap();
+        assert!(try_guard_epoch(directory.path()).is_err());
+    }
 }

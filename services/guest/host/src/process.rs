@@ -9,8 +9,13 @@ use procfs_core::{
     FromRead as _,
     process::{Stat, Status},
 };
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use rustix::{
+    io::Errno,
+    process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal},
+};
 use tokio::io::{Interest, unix::AsyncFd};
+
+use crate::run_dir;
 
 /// A process that ran when it was opened.
 #[derive(Debug)]
@@ -23,17 +28,36 @@ pub struct Process {
 
 impl Process {
     /// The process that a file names, if it runs and its command line has the argument `mark`.
+    ///
+    /// A failed lookup also returns `None`. Use [`Self::find`] before a cleanup, a start or the release of a lease.
     pub fn from_pid_file(path: &Path, mark: &str) -> Option<Self> {
-        let pid = fs::read_to_string(path).ok()?.trim().parse().ok().filter(|pid: &i32| *pid > 0)?;
-        let descriptor = pidfd_open(Pid::from_raw(pid)?, PidfdFlags::empty()).ok()?;
-        let command = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-        let is_it = command.split(|byte| *byte == 0).any(|word| word == mark.as_bytes());
+        Self::open(path, mark).ok().flatten()
+    }
+
+    /// Like [`Self::from_pid_file`], but retries a failed lookup, so `None` proves that the process does not run.
+    pub async fn find(path: &Path, mark: &str) -> Option<Self> {
+        run_dir::retry_read(path, || Self::open(path, mark)).await
+    }
+
+    fn open(path: &Path, mark: &str) -> io::Result<Option<Self>> {
+        let number = String::from_utf8_lossy(&read_or_empty(path)?).trim().parse::<i32>().ok();
+        let Some(pid) = number.filter(|number| *number > 0).and_then(Pid::from_raw) else { return Ok(None) };
+        let descriptor = match pidfd_open(pid, PidfdFlags::empty()) {
+            // The last two mean that a thread of another process has reused the number.
+            Err(Errno::SRCH | Errno::INVAL | Errno::NOENT) => return Ok(None),
+            opened => opened?,
+        };
+        let pid = pid.as_raw_nonzero().get().unsigned_abs();
+        let command = read_or_empty(Path::new(&format!("/proc/{pid}/cmdline")))?;
+        if !has_argument(&command, mark) {
+            return Ok(None);
+        }
         #[expect(
             deprecated,
             reason = "an OwnedFd keeps its descriptor valid; what replaces it needs unsafe code"
         )]
-        let descriptor = AsyncFd::with_interest(descriptor, Interest::READABLE).ok()?;
-        is_it.then(|| Self { pid: pid.unsigned_abs(), descriptor, command })
+        let descriptor = AsyncFd::with_interest(descriptor, Interest::READABLE)?;
+        Ok(Some(Self { pid, descriptor, command }))
     }
 
     /// Its number.
@@ -79,10 +103,22 @@ impl Process {
     /// Sends a signal; a process that has exited needs none.
     pub fn signal(&self, signal: Signal) -> io::Result<()> {
         match pidfd_send_signal(self.descriptor.get_ref(), signal) {
-            Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
+            Ok(()) | Err(Errno::SRCH) => Ok(()),
             Err(errno) => Err(errno.into()),
         }
     }
+}
+
+/// The content of a file; empty if the file or its process does not exist.
+fn read_or_empty(path: &Path) -> io::Result<Vec<u8>> {
+    fs::read(path).or_else(|error| match Errno::from_io_error(&error) {
+        Some(Errno::NOENT | Errno::NOTDIR | Errno::SRCH) => Ok(Vec::new()),
+        _ => Err(error),
+    })
+}
+
+fn has_argument(command: &[u8], mark: &str) -> bool {
+    command.split(|byte| *byte == 0).any(|word| word == mark.as_bytes())
 }
 
 /// The state of the process or thread with this directory in `/proc`.
@@ -93,8 +129,12 @@ fn state(directory: &Path) -> Option<char> {
 /// Whether any process has this argument on its command line. If the processes cannot be listed, one may have it.
 pub fn any_has_argument(mark: &str) -> bool {
     let Ok(entries) = fs::read_dir("/proc") else { return true };
-    let commands = entries.flatten().filter_map(|entry| fs::read(entry.path().join("cmdline")).ok());
-    commands.into_iter().any(|command| command.split(|byte| *byte == 0).any(|word| word == mark.as_bytes()))
+    entries.flatten().any(|entry| match fs::read(entry.path().join("cmdline")) {
+        Ok(command) => has_argument(&command, mark),
+        Err(error) => {
+            matches!(Errno::from_io_error(&error), Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM))
+        }
+    })
 }
 
 #[cfg(test)]
@@ -139,5 +179,25 @@ mod tests {
         assert!(Process::from_pid_file(&path, "unix:/run/g/qmp.sock").is_none());
         fs::write(&path, "-1").unwrap();
         assert!(Process::from_pid_file(&path, "x").is_none());
+    }
+
+    #[tokio::test]
+    async fn a_failed_lookup_is_retried_and_not_taken_for_an_exit() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, mark) = (dir.path().join("pid"), std::env::args().next().unwrap());
+        assert!(Process::find(&path, &mark).await.is_none());
+
+        fs::create_dir(&path).unwrap();
+        let repair = async {
+            fs::remove_dir(&path).unwrap();
+            fs::write(&path, std::process::id().to_string()).unwrap();
+        };
+        let mut found = std::pin::pin!(Process::find(&path, &mark));
+        tokio::select! {
+            biased;
+            _ = &mut found => panic!("the lookup cannot have succeeded"),
+            () = repair => {}
+        }
+        assert_eq!(found.await.unwrap().pid(), std::process::id());
     }
 }

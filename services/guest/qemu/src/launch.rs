@@ -4,9 +4,7 @@ use std::{fs::OpenOptions, os::unix::fs::OpenOptionsExt as _, path::Path, proces
 
 use guest_core::command_line;
 use guestd_host::{
-    Error as HostError, guard,
-    process::Process,
-    run_dir,
+    Error as HostError, guard, run_dir,
     scope::{CpuShare, NewScope},
 };
 use guestd_volumes::Node;
@@ -179,7 +177,7 @@ async fn spawn(plan: &Plan, scope: &NewScope, run_state: RunState, timeout: Dura
             None => plan.line.blame(&output).map(|key| format!("{key}: ")).unwrap_or_default() + &output,
         }));
     }
-    let process = Process::from_pid_file(&files.pid(), &files.mark());
+    let process = leftover::find_process(directory).await;
     let process = process.ok_or_else(|| failed(format!("exited immediately: {}", vm::stderr(directory))))?;
     let attached = Vm::attach(vmid, directory.to_owned(), process, run_state).await;
     attached.map_err(Error::qmp(vmid))
@@ -187,8 +185,7 @@ async fn spawn(plan: &Plan, scope: &NewScope, run_state: RunState, timeout: Dura
 
 /// Kills the process and removes the files of a failed start.
 async fn kill_leftover(directory: &Path) {
-    let files = RuntimeFiles(directory);
-    if let Some(process) = Process::from_pid_file(&files.pid(), &files.mark()) {
+    if let Some(process) = leftover::find_process(directory).await {
         if let Err(error) = process.kill() {
             tracing::error!(%error, pid = process.pid(), "cannot kill QEMU");
             return;

@@ -48,9 +48,9 @@ impl HungVm {
 }
 
 /// The QEMU with this run directory, if it runs.
-pub fn find_process(directory: &Path) -> Option<Process> {
+pub async fn find_process(directory: &Path) -> Option<Process> {
     let files = RuntimeFiles(directory);
-    Process::from_pid_file(&files.pid(), &files.mark())
+    Process::find(&files.pid(), &files.mark()).await
 }
 
 /// Whether the PID file is completely written.

@@ -56,7 +56,7 @@ impl Container {
             vmid,
             directory: directory.to_owned(),
             processes: Processes::open(directory).ok_or_else(missing)?,
-            volumes: Volumes::load(directory),
+            volumes: Volumes::load(directory)?,
             suspendable: Suspendable::load(directory),
             is_frozen: false,
             notes: None,
@@ -264,5 +264,5 @@ pub(crate) fn may_write(directory: &Path, peers_wait: bool) -> io::Result<bool> 
     }
     // A suspended container that was killed has neither processes nor links, and its locks outlast its write-back.
     let is_harmless = is_silenced && RuntimeFiles(directory).kill_cause().exists();
-    Ok(!is_harmless && Volumes::load(directory).is_some_and(|volumes| volumes.is_in_use()))
+    Ok(!is_harmless && Volumes::load(directory)?.is_some_and(|volumes| volumes.is_in_use()))
 }

@@ -33,7 +33,7 @@ impl Volumes {
         for number in mount_points.iter().filter_map(|point| ext4_device(&mounts, point.as_ref())) {
             let device = fs::read_link(format!("/sys/dev/block/{number}"))?;
             let name = device.file_name().unwrap_or_default().to_string_lossy();
-            lines.push(format!("{name} {}\n", sequence_number(Path::new("/sys"), &name)));
+            lines.push(format!("{name} {}\n", sequence_number(Path::new("/sys"), &name)?));
         }
         let partial = path.with_extension("new");
         fs::write(&partial, lines.concat())?;
@@ -41,11 +41,16 @@ impl Volumes {
     }
 
     /// The record in a run directory; `None` if the container was never guarded.
-    #[must_use]
-    pub fn load(directory: &Path) -> Option<Self> {
-        let text = fs::read_to_string(ContainerFiles(directory).volumes()).ok()?;
+    ///
+    /// # Errors
+    /// The record cannot be read.
+    pub fn load(directory: &Path) -> io::Result<Option<Self>> {
+        let text = match fs::read_to_string(ContainerFiles(directory).volumes()) {
+            Err(error) if is_missing(&error) => return Ok(None),
+            text => text?,
+        };
         let devices = text.lines().filter_map(|line| line.split_once(' '));
-        Some(Self(devices.map(|(name, sequence)| (name.to_owned(), sequence.to_owned())).collect()))
+        Ok(Some(Self(devices.map(|(name, sequence)| (name.to_owned(), sequence.to_owned())).collect())))
     }
 
     /// Whether any of them is still mounted or attached.
@@ -90,15 +95,21 @@ impl Volumes {
             let is_writing = in_flight.split_whitespace().nth(1).is_some_and(|writes| writes != "0");
             let is_busy =
                 sys.join("fs/ext4").join(name).exists() || device.join("loop").exists() || is_writing;
-            is_busy && sequence_number(sys, name) == *sequence
+            is_busy && sequence_number(sys, name).ok().is_none_or(|current| current == *sequence)
         })
     }
 }
 
 /// Empty before Linux 5.15. Source: `Documentation/ABI/stable/sysfs-block` of Linux.
-fn sequence_number(sys: &Path, name: &str) -> String {
-    let text = fs::read_to_string(sys.join("class/block").join(name).join("diskseq"));
-    text.unwrap_or_default().trim().to_owned()
+fn sequence_number(sys: &Path, name: &str) -> io::Result<String> {
+    match fs::read_to_string(sys.join("class/block").join(name).join("diskseq")) {
+        Err(error) if is_missing(&error) => Ok(String::new()),
+        text => Ok(text?.trim().to_owned()),
+    }
+}
+
+fn is_missing(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }
 
 /// The `MAJOR:MINOR` of the ext4 file system that is mounted at `point`. Source: `proc_pid_mountinfo(5)`.
@@ -144,5 +155,18 @@ mod tests {
         fs::create_dir(device.join("loop")).unwrap();
         fs::write(device.join("diskseq"), "9\n").unwrap();
         assert!(!volumes.is_in_use_according_to(sys.path()));
+    }
+
+    #[test]
+    fn a_failed_read_does_not_release_the_volumes() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path();
+        assert_eq!(Volumes::load(path).unwrap(), None);
+        fs::create_dir(ContainerFiles(path).volumes()).unwrap();
+        assert!(Volumes::load(path).is_err());
+
+        fs::create_dir_all(path.join("class/block/loop3/diskseq")).unwrap();
+        fs::create_dir_all(path.join("fs/ext4/loop3")).unwrap();
+        assert!(Volumes(vec![("loop3".to_owned(), "7".to_owned())]).is_in_use_according_to(path));
     }
 }

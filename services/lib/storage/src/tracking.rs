@@ -102,14 +102,20 @@ pub struct Orphan {
 
 impl Orphan {
     /// Opens the file of a [`Mark`]; `None` for any other.
-    #[must_use]
-    pub fn open(path: &Path) -> Option<Self> {
-        let (vmids, rest) = path.file_name()?.to_str()?.split_once('.')?;
-        Some(Self {
-            vmids: vmids.split('+').map(|vmid| vmid.parse().ok()).collect::<Option<Vec<Vmid>>>()?,
-            pid: rest.split_once('.').and_then(|(_, pid)| pid.parse().ok()),
-            file: File::open(path).ok()?,
-        })
+    ///
+    /// # Errors
+    /// The file exists and cannot be opened, so its tool may still run.
+    pub fn open(path: &Path) -> io::Result<Option<Self>> {
+        let parse = || {
+            let (vmids, rest) = path.file_name()?.to_str()?.split_once('.')?;
+            let vmids = vmids.split('+').map(|vmid| vmid.parse().ok()).collect::<Option<Vec<Vmid>>>()?;
+            Some((vmids, rest.split_once('.').and_then(|(_, pid)| pid.parse().ok())))
+        };
+        let Some((vmids, pid)) = parse() else { return Ok(None) };
+        match File::open(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            file => Ok(Some(Self { vmids, pid, file: file? })),
+        }
     }
 
     /// Whether it still runs. A daemon that it has started may keep the lock, and does not count.
@@ -155,7 +161,7 @@ mod tests {
         let mut child = Command::new("sleep").arg("600").spawn().unwrap();
         mark.started(child.id());
         let path = fs::read_dir(directory.path()).unwrap().next().unwrap().unwrap().path();
-        let orphan = Orphan::open(&path).unwrap();
+        let orphan = Orphan::open(&path).unwrap().unwrap();
 
         let was_running = orphan.is_running();
         child.kill().unwrap();
@@ -164,5 +170,14 @@ mod tests {
         assert_eq!((orphan.pid, was_running, orphan.is_running()), (Some(child.id()), true, false));
         drop(mark);
         assert!(!path.exists());
+    }
+
+    #[test]
+    fn a_mark_that_cannot_be_opened_is_an_error() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("100.1-0");
+        assert!(Orphan::open(&path).unwrap().is_none());
+        std::os::unix::fs::symlink(&path, &path).unwrap();
+        assert!(Orphan::open(&path).is_err());
     }
 }

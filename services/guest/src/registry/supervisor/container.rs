@@ -1,6 +1,6 @@
 //! Supervises running containers, including those that an earlier guestd started.
 
-use std::{fs, sync::Arc};
+use std::sync::Arc;
 
 use guestd_container::{
     Container,
@@ -42,7 +42,7 @@ async fn watch_monitor(guests: Arc<Guests>, container: Arc<Container>) {
 /// Finds the containers that an earlier guestd has started.
 pub(crate) async fn reattach_all(guests: &Arc<Guests>) {
     guests.containers.mknod.resume(&guests.storages.node);
-    for entry in fs::read_dir(guests.run_dir()).into_iter().flatten().flatten() {
+    for entry in run_dir::entries(&guests.run_dir()).await {
         let Some(vmid) = entry.file_name().to_str().and_then(|name| name.parse::<Vmid>().ok()) else {
             continue;
         };

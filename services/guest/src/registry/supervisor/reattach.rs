@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path, sync::Arc, time::Duration};
 
-use guestd_host::guard;
+use guestd_host::{guard, run_dir};
 use guestd_qemu::{
     agent, fleecing, hardware,
     leftover::{self, HungVm, find_process, has_pid_file, remove_migration_sockets, wait_for_pid_file},
@@ -33,14 +33,14 @@ pub(crate) fn check_formats(guests: &Guests) -> Result<(), Newer> {
 
 /// Reattaches to every running QEMU. A hung one is retried until it responds or exits.
 pub(crate) async fn reattach_all(guests: &Arc<Guests>) {
-    for entry in fs::read_dir(guests.run_dir()).into_iter().flatten().flatten() {
+    for entry in run_dir::entries(&guests.run_dir()).await {
         let Some(vmid) = entry.file_name().to_str().and_then(|name| name.parse::<Vmid>().ok()) else {
             continue;
         };
         let directory = entry.path();
         wait_for_pid_file(&directory).await;
         if !attach(guests, vmid, &directory).await
-            && let Some(process) = find_process(&directory)
+            && let Some(process) = find_process(&directory).await
         {
             let run_state = vm::load_run_state(&directory);
             let hung = Arc::new(HungVm { vmid, directory, process, run_state });
@@ -52,7 +52,7 @@ pub(crate) async fn reattach_all(guests: &Arc<Guests>) {
 
 /// Attaches to the VM or cleans up after it. Returns `false` if its QEMU is hung.
 async fn attach(guests: &Arc<Guests>, vmid: Vmid, directory: &Path) -> bool {
-    let Some(process) = find_process(directory) else {
+    let Some(process) = find_process(directory).await else {
         if has_pid_file(directory) {
             if vm::load_run_state(directory).incoming.is_none() {
                 let output = vm::stderr(directory).lines().last().map(|line| format!(": {line}"));

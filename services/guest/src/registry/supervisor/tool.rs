@@ -15,6 +15,7 @@ use std::{
     time::Duration,
 };
 
+use guestd_host::run_dir;
 use parking_lot::Mutex;
 use quorate_formats::guest::VolumeId;
 use quorate_storage::tracking::Orphan;
@@ -122,14 +123,20 @@ async fn execute(path: &Path, program: &str, arguments: &[&OsStr]) -> io::Result
 
 /// Finds the tools of an earlier guestd, and takes the lock of each guest that one still resizes. Call it before serving.
 pub(crate) async fn reattach_all(guests: &Guests) {
-    for entry in fs::read_dir(directory(guests)).into_iter().flatten().flatten() {
-        if let Some(orphan) = Orphan::open(&entry.path()) {
-            guests.orphans.watch(orphan, entry.path());
+    for entry in run_dir::entries(&directory(guests)).await {
+        let path = entry.path();
+        if let Some(orphan) = run_dir::retry_read(&path, || Orphan::open(&path)).await {
+            guests.orphans.watch(orphan, path);
             continue;
         }
         let vmid = entry.file_name().to_str().and_then(|name| name.parse::<Vmid>().ok());
-        let (Some(vmid), Ok(file)) = (vmid, File::open(entry.path())) else { continue };
-        let (guest_lock, path) = (guests.lock_guest(vmid).await, entry.path());
+        let Some(vmid) = vmid else { continue };
+        let open = || match File::open(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            opened => opened.map(Some),
+        };
+        let Some(file) = run_dir::retry_read(&path, open).await else { continue };
+        let guest_lock = guests.lock_guest(vmid).await;
         tracing::info!(vmid = vmid.get(), "waiting for the file system tool of an interrupted resize");
         let exited = CancellationToken::new();
         guests.orphans.0.lock().push((vec![vmid], exited.clone()));
