@@ -5,7 +5,7 @@
 
 use std::{
     fs::{self, File},
-    io::Write as _,
+    io::{ErrorKind, Write as _},
     net::Ipv6Addr,
     path::{Path, PathBuf},
 };
@@ -97,7 +97,10 @@ fn is_mounted(source: &str, directory: &Path, location: &Location, root: &Path) 
 /// Rejects a mount point that is the administrator's, or that holds disks.
 fn check_vacant(directory: &Path, location: &Location, root: &Path) -> Result<(), String> {
     let (path, shown) = (Path::new("/").join(&location.path), directory.display());
-    let fstab = fs::read(root.join("etc/fstab")).unwrap_or_default();
+    let fstab = match fs::read(root.join("etc/fstab")) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+        read => read.map_err(|error| format!("it is offline: cannot read /etc/fstab: {error}"))?,
+    };
     let is_share = |mount: &Mount| location.file_systems.contains(&mount.file_system.as_str());
     let listed = Mount::containing(&String::from_utf8_lossy(&fstab), &path);
     if listed.is_some_and(|mount| mount.point == path || is_share(&mount)) {
@@ -107,13 +110,20 @@ fn check_vacant(directory: &Path, location: &Location, root: &Path) -> Result<()
     }
     // Release 0.1.0 wrote into the mount point while the share was not mounted.
     let images = directory.join("images");
-    let has_files = |folder: &String| files::names(&images.join(folder)).is_ok_and(|names| !names.is_empty());
-    match files::names(&images).unwrap_or_default().into_iter().find(has_files) {
-        Some(folder) => Err(format!(
-            "it is offline: its share is not mounted, because that would hide the disks in {shown}/images/{folder}; move them away"
-        )),
-        None => Ok(()),
+    let list = |path: &Path| {
+        files::names(path).map_err(|error| {
+            let cause = std::error::Error::source(&error).map_or_else(|| error.to_string(), ToString::to_string);
+            format!("it is offline: its share is not mounted, because {} may hold disks and cannot be listed: {cause}", path.display())
+        })
+    };
+    for folder in list(&images)? {
+        if !list(&images.join(&folder))?.is_empty() {
+            return Err(format!(
+                "it is offline: its share is not mounted, because that would hide the disks in {shown}/images/{folder}; move them away"
+            ));
+        }
     }
+    Ok(())
 }
 
 /// The mount helper, and the options that precede the storage's own. `mount -t` would not name a missing helper.
@@ -261,5 +271,16 @@ mod tests {
         assert!(
             check_vacant(&directory, &location, root.path()).unwrap_err().contains("would hide the disks")
         );
+    }
+
+    #[test]
+    fn a_mount_point_that_cannot_be_listed_is_left_alone() {
+        let root = tempfile::tempdir().unwrap();
+        let location = Location::of(&entry("nfs: s\n")).unwrap();
+        let directory = root.path().join(&location.path);
+        check_vacant(&directory, &location, root.path()).unwrap();
+        fs::create_dir_all(directory.join("images")).unwrap();
+        std::os::unix::fs::symlink("100", directory.join("images/100")).unwrap();
+        assert!(check_vacant(&directory, &location, root.path()).unwrap_err().contains("cannot be listed"));
     }
 }
