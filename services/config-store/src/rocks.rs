@@ -13,7 +13,7 @@ mod format;
 mod marker;
 
 use std::{
-    fs,
+    fs, io,
     path::{Path, PathBuf},
 };
 
@@ -88,6 +88,17 @@ pub enum StoreError {
         /// That of the last one that is known to have been synced.
         synced: u64,
     },
+    /// The file that shows whether synced writes are missing cannot be read.
+    #[error(
+        "cannot read the file {SYNCED} of the store in {path}; repair it, or remove it to skip the check for lost writes"
+    )]
+    Marker {
+        /// The store's directory.
+        path: PathBuf,
+        /// The I/O error.
+        #[source]
+        source: io::Error,
+    },
     /// A later version of this program wrote it.
     #[error(
         "the store in {path} was written by a newer version of Quorate and was left unchanged: {what}; install that version or a later one"
@@ -142,6 +153,7 @@ impl StoreError {
             // Opening also writes: a disk that fails at that may still have everything.
             Self::Open { path, .. } => lacks_manifest(path),
             Self::Read { source, .. } => is_bad_sector(source),
+            Self::Marker { source, .. } => source.raw_os_error() == Some(nix::libc::EIO),
             Self::Write { .. } | Self::Newer { .. } | Self::Unsupported { .. } => false,
         }
     }
@@ -177,7 +189,7 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Open`], also when another process has it open; [`StoreError::Read`], [`StoreError::Lost`],
-    /// [`StoreError::Newer`], [`StoreError::Unsupported`].
+    /// [`StoreError::Marker`], [`StoreError::Newer`], [`StoreError::Unsupported`].
     pub fn open(path: &Path) -> Result<Self, StoreError> {
         // A writable open flushes and removes the log, so validate first: a rejected store must stay unchanged.
         if !matches!(path.join("CURRENT").try_exists(), Ok(false)) {
@@ -199,7 +211,7 @@ impl Store {
         let synced = Marker::open(path);
         let synced =
             synced.inspect_err(|error| tracing::warn!(%error, "cannot open the SYNCED marker file")).ok();
-        Self { db, path: path.to_owned(), synced }.checked(last_synced(path))
+        Self { db, path: path.to_owned(), synced }.checked(last_synced(path)?)
     }
 
     /// Opens an existing store read-only.
@@ -214,7 +226,7 @@ impl Store {
             return Err(StoreError::Newer { path: path.to_owned(), what });
         }
         // First: the store may be written meanwhile.
-        let synced = last_synced(path);
+        let synced = last_synced(path)?;
         let open = |mode| {
             let mut options = format::options();
             options.set_wal_recovery_mode(mode);
@@ -489,11 +501,16 @@ impl Store {
 }
 
 /// The sequence number in [`SYNCED`]; `None` if the file is missing or torn.
-fn last_synced(store: &Path) -> Option<u64> {
-    let bytes = fs::read(store.join(SYNCED)).ok()?;
-    let (number, check) =
-        (u64::from_le_bytes(*bytes.first_chunk::<8>()?), u64::from_le_bytes(*bytes.last_chunk::<8>()?));
-    (number == !check).then_some(number)
+fn last_synced(store: &Path) -> Result<Option<u64>, StoreError> {
+    let bytes = match fs::read(store.join(SYNCED)) {
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+            return Ok(None);
+        }
+        read => read.map_err(|source| StoreError::Marker { path: store.to_owned(), source })?,
+    };
+    let (Some(number), Some(check)) = (bytes.first_chunk(), bytes.last_chunk()) else { return Ok(None) };
+    let number = u64::from_le_bytes(*number);
+    Ok((number == !u64::from_le_bytes(*check)).then_some(number))
 }
 
 /// The index in the key of an item of a conflict copy.
@@ -693,6 +710,21 @@ mod tests {
         }
         fs::remove_file(dir.path().join(SYNCED)).expect("it is there");
         Store::open(dir.path()).expect("the way out");
+    }
+
+    #[test]
+    fn an_unreadable_marker_does_not_hide_lost_writes() {
+        let dir = after_power_failure(|log| log[1500] ^= 1);
+        let marker = dir.path().join(SYNCED);
+        let content = fs::read(&marker).expect("readable");
+        fs::remove_file(&marker).expect("it is there");
+        fs::create_dir(&marker).expect("writable");
+        let error = Store::open(dir.path()).map(drop).expect_err("it cannot be checked");
+        assert!(matches!(error, StoreError::Marker { .. }) && !error.is_damage(), "{error}");
+
+        fs::remove_dir(&marker).expect("it is there");
+        fs::write(&marker, content).expect("writable");
+        assert!(matches!(Store::open(dir.path()), Err(StoreError::Lost { .. })));
     }
 
     #[test]

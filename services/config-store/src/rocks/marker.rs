@@ -69,7 +69,7 @@ mod tests {
         marker.write(1);
         let (mut open, mut synced) = (Some(marker), Vec::new());
         sync_after_writes(&requests, Duration::ZERO, || {
-            synced.push(last_synced(dir.path()));
+            synced.push(last_synced(dir.path()).expect("readable"));
             if let Some(marker) = open.take() {
                 marker.write(2);
                 marker.write(3);
