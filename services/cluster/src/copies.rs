@@ -60,7 +60,7 @@ pub async fn require_same<'a>(
 /// Waits for `applied`, unless the change that was committed as `config_version` is rolled back.
 ///
 /// # Errors
-/// ABORTED with `CONF_ROLLED_BACK`.
+/// ABORTED with `CONF_ROLLED_BACK`; a config store error if the outcome stays unknown.
 pub async fn unless_rolled_back(
     store: &ConfigStore,
     what: &str,
@@ -68,7 +68,10 @@ pub async fn unless_rolled_back(
     applied: impl Future<Output = ()>,
 ) -> Result<()> {
     let rolled_back = async {
-        while require_not_rolled_back(store, what, config_version).await.is_ok() {
+        while !require_not_rolled_back(store, what, config_version)
+            .await
+            .is_err_and(|error| is_rollback(&error))
+        {
             sleep(POLL_INTERVAL).await;
         }
     };
@@ -76,7 +79,14 @@ pub async fn unless_rolled_back(
         () = applied => {}
         () = rolled_back => {}
     }
-    let outcome = require_not_rolled_back(store, what, config_version).await;
+    let end = Instant::now() + PATIENCE;
+    let outcome = loop {
+        match require_not_rolled_back(store, what, config_version).await {
+            Err(error) if !is_rollback(&error) && Instant::now() >= end => return Err(error),
+            Err(error) if !is_rollback(&error) => sleep(POLL_INTERVAL).await,
+            outcome => break outcome,
+        }
+    };
     // The caller's next step must see the restored file, which follows the announcement.
     let end = Instant::now() + PATIENCE;
     while outcome.is_err() && Instant::now() < end && stored_version(store).await == Some(config_version) {
@@ -85,12 +95,16 @@ pub async fn unless_rolled_back(
     outcome
 }
 
+fn is_rollback(error: &Error) -> bool {
+    error.is(Reason::ConfRolledBack)
+}
+
 async fn stored_version(store: &ConfigStore) -> Option<u64> {
     config_version(&store.get(COROSYNC_CONF).await.ok()??.content)
 }
 
 async fn require_not_rolled_back(store: &ConfigStore, what: &str, config_version: u64) -> Result<()> {
-    let rollback = store.status().await.ok().and_then(|status| status.conf_state?.rollback);
+    let rollback = store.status().await.context(what)?.conf_state.and_then(|state| state.rollback);
     match rollback.filter(|rollback| rollback.config_version == config_version) {
         Some(it) => {
             Err(Error::new(Code::Aborted, Reason::ConfRolledBack, format!("{what}: {}", it.description)))
@@ -137,5 +151,14 @@ mod tests {
         let error = differ("cannot remove node 'n3'", 4, &[at("n1", 10), at("n2", 3)]);
         assert!(error.message().contains("on n1 (why), n2 (why)"), "{error}");
         assert_eq!(error.metadata("next_config_version").as_deref(), Some("11"));
+    }
+
+    #[tokio::test]
+    async fn a_failed_status_request_neither_shows_nor_rules_out_a_rollback() {
+        let directory = tempfile::tempdir().unwrap();
+        let without_configd = ConfigStore::local(&Root::new(directory.path()));
+        let error =
+            require_not_rolled_back(&without_configd, "cannot remove node 'n3'", 4).await.unwrap_err();
+        assert!(!is_rollback(&error), "{error}");
     }
 }

@@ -77,6 +77,10 @@ pub async fn remove(
         let removed = voting::wait_for_removal(node, plan.target.id);
         let applied = copies::unless_rolled_back(&node.store, &what, config_version, removed).await;
         applied.map_err(|error| {
+            if !error.is(Reason::ConfRolledBack) {
+                let key = if plan.key.is_ok() { "" } else { "the ring key is unchanged, and " };
+                return error.outcome(format!("{key}the removal was committed but may have been rolled back; repeat the command if 'pvecm nodes' lists the node"));
+            }
             let archive = plan.record.archive();
             error.outcome(format!("the node is listed again, but its certificate is revoked and its files are in {archive}; fix the cause and repeat the command"))
         })?;
