@@ -15,7 +15,7 @@ use ha_core::{
     shutdown::{self, EVACUATION_TIMEOUT, Evacuation, NOTICE_TIMEOUT},
     status::Mode,
 };
-use quorate_daemon::{HostPower, Root, ServiceManager, host_power, lease_extension};
+use quorate_daemon::{HostPower, Root, ServiceManager, clock::tick, host_power, lease_extension};
 use quorate_formats::{
     datacenter::{DatacenterConfig, ShutdownPolicy},
     paths,
@@ -62,12 +62,23 @@ impl Shutdown {
     /// Follows the hold of a cluster shutdown and the requests for a longer lease until `stop`, and then returns the result of
     /// [`Self::prepare`].
     pub(crate) async fn run(self, stop: CancellationToken) -> (Mode, Duration) {
+        // The result of the last successful read, and its time. It applies while reads fail.
+        let mut last = (Duration::ZERO, tokio::time::Instant::now());
         while !stop.is_cancelled() {
             let is_held = host_power::is_held(&self.root);
-            let lease_min = lease_extension::requested(&self.root);
+            let lease_min = match lease_extension::requested(&self.root) {
+                Ok(remaining) => {
+                    last = (remaining, tokio::time::Instant::now());
+                    remaining
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "cannot read the requests for a longer lease");
+                    last.0.saturating_sub(last.1.elapsed())
+                }
+            };
             let new = Intent { is_held, leaving: false, lease_min };
             self.intent.send_if_modified(|intent| std::mem::replace(intent, new) != new);
-            stop.run_until_cancelled(tokio::time::sleep(HOLD_INTERVAL)).await;
+            stop.run_until_cancelled(tick(HOLD_INTERVAL)).await;
         }
         self.prepare().await
     }

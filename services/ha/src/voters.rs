@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
-    path::PathBuf,
+    path::{Path, PathBuf},
 };
 
 use ha_core::agent::Quorum;
@@ -52,19 +52,26 @@ pub(crate) struct LeaseVoters {
 
 impl LeaseVoters {
     pub(crate) fn open(path: PathBuf) -> Self {
-        let read = match fs::read(&path) {
-            Ok(content) => Format::V1.parse(path.display(), &content).map_err(|error| error.to_string()),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Voters::default()),
-            Err(error) => Err(error.to_string()),
-        };
+        let read = Self::read(&path);
         if let Err(error) = &read {
-            tracing::error!(%error, path = %path.display(), "cannot read the recorded votes; suspended guests will not resume");
+            tracing::error!(%error, path = %path.display(), "cannot read the recorded votes; unless a retry succeeds, suspended guests are restarted instead of resumed");
         }
         Self { path, voters: read.ok() }
     }
 
+    fn read(path: &Path) -> Result<Voters, String> {
+        match fs::read(path) {
+            Ok(content) => Format::V1.parse(path.display(), &content).map_err(|error| error.to_string()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Voters::default()),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+
     /// The quorum, for the agent. A corosync.conf that has given the absent nodes up since the lease ended counts as an override.
     pub(crate) fn quorum(&mut self, cluster: &Cluster, has_lease: bool) -> Quorum {
+        if self.voters.is_none() {
+            self.voters = Self::read(&self.path).ok();
+        }
         if cluster.quorate && self.voters.as_ref() != Some(&cluster.voters) {
             if has_lease {
                 self.voters = Some(cluster.voters.clone());
@@ -117,5 +124,20 @@ mod tests {
         let mut voters = LeaseVoters::open(directory.path().join("voters"));
         assert_eq!(voters.quorum(&cluster, false), Quorum::Overridden { may_be_stale: true });
         assert_eq!([voters.quorum(&cluster, true), voters.quorum(&cluster, false)], [Quorum::Other; 2]);
+    }
+
+    #[test]
+    fn a_record_that_becomes_readable_is_no_override() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("voters");
+        let mut cluster = Cluster::default();
+        (cluster.quorate, cluster.member_ids) = (true, [1].into());
+        cluster.voters.votes = [(1, 1)].into();
+        fs::create_dir(&path).unwrap();
+        let mut voters = LeaseVoters::open(path.clone());
+
+        fs::remove_dir(&path).unwrap();
+        LeaseVoters::open(path).quorum(&cluster, true);
+        assert_eq!(voters.quorum(&cluster, false), Quorum::Other);
     }
 }

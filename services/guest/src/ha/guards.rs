@@ -3,10 +3,13 @@
 use std::{collections::BTreeSet, fs, sync::Arc, time::Duration};
 
 use guestd_host::{
-    guard::{self, MIN_LEASE_LEFT, arm, find_guard, guard_epoch, is_current, lasts},
+    guard::{self, MIN_LEASE_LEFT, arm, find_guard, guard_epoch, is_current, lasts, try_guard_epoch},
     process::Process,
 };
-use quorate_daemon::{clock::since_boot, telemetry::chain};
+use quorate_daemon::{
+    clock::{since_boot, tick},
+    telemetry::chain,
+};
 use quorate_formats::{
     guest::runtime::RuntimeFiles,
     ha::{
@@ -38,9 +41,9 @@ pub(crate) async fn supervise_guards(guests: Arc<Guests>, shutdown: Cancellation
     let mut was_revocable = false;
     let (mut turn, mut at_risk) = (0, BTreeSet::new());
     let mut examiner = Examiner::default();
-    let mut ticks = tokio::time::interval(CHECK_INTERVAL);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    while shutdown.run_until_cancelled(ticks.tick()).await.is_some() {
+    let mut is_first = true;
+    while std::mem::take(&mut is_first) || shutdown.run_until_cancelled(tick(CHECK_INTERVAL)).await.is_some()
+    {
         if guests.vmids_with_process().is_empty() {
             continue;
         }
@@ -105,7 +108,14 @@ pub(super) fn is_written_within(guests: &Guests, time: Duration) -> bool {
 async fn check_guard(guests: &Arc<Guests>, vmid: Vmid, lease: &LocalLease, managed: Option<&[Sid]>) -> bool {
     let (sid, directory) = (Sid::from(vmid), guests.guest_run_dir(vmid));
     let files = RuntimeFiles(&directory);
-    let epoch = guard_epoch(&directory);
+    let epoch = match try_guard_epoch(&directory) {
+        Ok(epoch) => epoch,
+        // As an unguarded guest, it would join the current epoch even if its own was revoked.
+        Err(error) => {
+            tracing::warn!(vmid = vmid.get(), error = chain(&error), "cannot check the HA guard");
+            return false;
+        }
+    };
     let verdict = lease.verdict(sid, epoch.unwrap_or(lease.epoch), since_boot());
     let may_run = lasts(verdict, MIN_LEASE_LEFT) && !files.frozen().exists();
     let is_needed = lease.guarded.contains(&sid) || managed.is_some_and(|managed| managed.contains(&sid));

@@ -36,10 +36,40 @@ pub fn withdraw(root: &Root, key: &str) -> io::Result<()> {
 }
 
 /// The remaining time of the longest request; zero if there is none.
-#[must_use]
-pub fn requested(root: &Root) -> Duration {
-    let files = fs::read_dir(directory(root)).into_iter().flatten().flatten();
-    let ends = files.filter_map(|file| fs::read_to_string(file.path()).ok()?.parse().ok());
-    let remaining = ends.map(|end| Duration::from_millis(end).saturating_sub(since_boot()));
-    remaining.filter(|time| *time <= LENGTH).max().unwrap_or_default()
+///
+/// # Errors
+/// If a request cannot be read.
+pub fn requested(root: &Root) -> io::Result<Duration> {
+    let files = match fs::read_dir(directory(root)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Duration::ZERO),
+        files => files?,
+    };
+    let mut longest = Duration::ZERO;
+    for file in files {
+        let end = match fs::read(file?.path()) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            content => String::from_utf8_lossy(&content?).parse().unwrap_or_default(),
+        };
+        let remaining = Duration::from_millis(end).saturating_sub(since_boot());
+        if remaining <= LENGTH {
+            longest = longest.max(remaining);
+        }
+    }
+    Ok(longest)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unreadable_request_is_not_taken_for_a_withdrawn_one() {
+        let temporary = tempfile::tempdir().unwrap();
+        let root = Root::new(temporary.path());
+        assert_eq!(requested(&root).unwrap(), Duration::ZERO);
+        request(&root, "hp1").unwrap();
+        assert!(!requested(&root).unwrap().is_zero());
+        fs::create_dir(directory(&root).join("hp2")).unwrap();
+        assert!(requested(&root).is_err());
+    }
 }
