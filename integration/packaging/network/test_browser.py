@@ -26,6 +26,8 @@ iface eth0 inet static
 PASSWORD = "host secret"
 MARKUP = "<img src=x> $(reboot)"
 UNDONE_SECONDS = 60
+# With a running guest on the bridge.
+UNDONE_EARLY_SECONDS = 24
 VM = 100
 
 
@@ -141,9 +143,16 @@ class FromTheBrowser(Lab):
 
         self.plug_the_bridge_into_the_wrong_nic(host)
         began = time.monotonic()
-        peer.wait_for("pvecm status | grep 'Total votes: *2'")
-        page.sees("hp1 does not respond")
-        page.picture("network-cut-off")
+        # The early rollback can precede the ring's and the page's timeouts, so the switch is slow to forward again.
+        run("ip", "link", "set", host.ports[0], "down")
+        try:
+            host.wait_for("test -e /sys/class/net/vmbr0/brif/eth0")
+            self.assertLess(time.monotonic() - began, UNDONE_EARLY_SECONDS)
+            peer.wait_for("pvecm status | grep 'Total votes: *2'")
+            page.sees("hp1 does not respond")
+            page.picture("network-cut-off")
+        finally:
+            run("ip", "link", "set", host.ports[0], "up")
         self.wait_until_back(host, text)
         print(f"undone after {(seconds := time.monotonic() - began):.0f} s")
         self.assertLess(seconds, UNDONE_SECONDS)

@@ -463,3 +463,40 @@ async fn long_an_outage_ends_early_for_a_guest_on_the_uplink_on_iscsi_or_in_an_u
     sh(node, "echo 60 >sys/class/iscsi_session/session1/recovery_tmo").await;
     ends_early("true", "the iSCSI portal at 192.168.30.254, and running guests may use iSCSI session1").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts a guest and waits for five trials"]
+async fn long_an_mtu_is_undone_only_if_it_breaks_large_packets_of_a_storage_server() {
+    if !has_qemu() {
+        return;
+    }
+    let Some(lab) = hosts(2).await else { return };
+    // The second node is no member. Its API stands in for an iSCSI portal.
+    let (node, server) = (lab.node(1), lab.node(2));
+    cli::done(node, &["create", "lab"]).await;
+    wait::votes_until(node, "quorum", |votes| votes.quorate).await;
+    create(node, "101", &[]).await;
+    done(node, &["start", "101"]).await;
+    let session = format!(
+        "mkdir -p sys/class; cd sys/class; mkdir -p iscsi_session/session1 iscsi_connection/connection1:0
+        echo 60 >iscsi_session/session1/recovery_tmo; cd iscsi_connection/connection1:0
+        echo {} >persistent_address; echo 8006 >persistent_port",
+        server.address()
+    );
+    sh(node, &session).await;
+
+    // The switch has an MTU of 1500, which the MSS respects as long as the server does.
+    network(node, "set eth0 --mtu 9000").await;
+    network(node, "apply --yes").await;
+    network(node, "set eth0 --mtu 1500").await;
+    network(node, "apply --yes").await;
+    sh(server, "ip link set eth0 mtu 9000").await;
+    network(node, "set eth0 --mtu 9000").await;
+    fails(node, "apply --yes", &["NETWORK_ROLLED_BACK", "the iSCSI portal", "with full-sized packets"]).await;
+
+    network(node, "set eth0 --mtu 1300").await;
+    fails(node, "apply --yes", &["NETWORK_ROLLED_BACK", "the packet size of established connections"]).await;
+    sh(node, "grep -qx 1500 /sys/class/net/eth0/mtu").await;
+    done(node, &["stop", "101"]).await;
+    network(node, "apply --yes").await;
+}

@@ -138,7 +138,7 @@ impl Apply {
             let kernel = Snapshot::take().await.map_err(not_ready)?;
             Ok((Baseline::take(node, &kernel).await, kernel))
         };
-        let (peers, (baseline, kernel)) = lease::peers_around(|| needs::known_peers(node), probe).await?;
+        let (peers, (mut baseline, kernel)) = lease::peers_around(|| needs::known_peers(node), probe).await?;
         lease::extend_all(node, peers).await?;
         let [active, pending] = [&self.old, &self.new].map(|text| pending::parse(&node.root, text));
         let configs = Configs { active, pending, is_outdated: false };
@@ -149,6 +149,9 @@ impl Apply {
             .map_err(|error| not_ready(error.message()))?;
         if let Some(problem) = risks.problems().into_iter().find(|problem| !problem.warning) {
             return Err(not_ready(problem));
+        }
+        if !risks.involves_storage() {
+            baseline.allow_reconnects();
         }
         if context.is_cancelled() {
             return Err(Error::cancelled());

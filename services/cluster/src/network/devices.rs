@@ -17,33 +17,46 @@ use super::below;
 pub(super) struct Timeout {
     pub(super) client: String,
     pub(super) setting: &'static str,
+    /// Where an administrator changes it.
+    pub(super) place: String,
     pub(super) seconds: u64,
 }
 
 /// All timeouts that are not `off`. `storages` are those that are defined.
 pub(super) fn timeouts(root: &Root, storages: &[Storage]) -> Vec<Timeout> {
     let mut found = Vec::new();
-    let mut add = |client: &str, setting, seconds: Option<u64>| {
-        found.extend(seconds.map(|seconds| Timeout { client: client.to_owned(), setting, seconds }));
+    let mut add = |client: &str, setting, place: &str, seconds: Option<u64>| {
+        found.extend(seconds.map(|seconds| Timeout {
+            client: client.to_owned(),
+            setting,
+            place: place.to_owned(),
+            seconds,
+        }));
     };
     for (name, path) in entries(root, "/sys/class/iscsi_session") {
-        add(&format!("iSCSI {name}"), "recovery_tmo", read(&path, "recovery_tmo").parse().ok());
+        let place = format!(
+            "/sys/class/iscsi_session/{name}/recovery_tmo, which multipathd resets to its fast_io_fail_tmo"
+        );
+        add(&format!("iSCSI {name}"), "recovery_tmo", &place, read(&path, "recovery_tmo").parse().ok());
     }
     for (name, path) in nvme_controllers(root) {
         for setting in ["ctrl_loss_tmo", "fast_io_fail_tmo"] {
-            add(&format!("the controller {name}"), setting, read(&path, setting).parse().ok());
+            let place = format!("/sys/class/nvme/{name}/{setting}");
+            add(&format!("the controller {name}"), setting, &place, read(&path, setting).parse().ok());
         }
     }
     // The `config_info` of an RBD device needs `CAP_SYS_ADMIN` too.
     for (name, path) in entries(root, "/sys/kernel/debug/ceph") {
         let (setting, options) = ("osd_request_timeout", read(&path, "client_options"));
-        add(&format!("the Ceph client {name}"), setting, ceph_option(&options, setting));
+        let place = "the options of 'rbd map' or the mount, and repeat that";
+        add(&format!("the Ceph client {name}"), setting, place, ceph_option(&options, setting));
     }
     for storage in storages.iter().filter(|storage| storage.kind == "rbd") {
         // The file that guestd gives to QEMU and `rbd` (`rbd/client.rs` of `quorate-storage`).
         let conf = read(&root.run_dir().join("storage").join(&storage.name), "ceph.conf");
         for setting in ["rados_osd_op_timeout", "osd_request_timeout"] {
-            add(&format!("storage '{}'", storage.name), setting, ceph_option(&conf, setting));
+            let place = "the storage's Ceph configuration, and restart them";
+            add(&format!("storage '{}'", storage.name), setting, place, ceph_option(&conf, setting));
         }
     }
     found
@@ -132,6 +145,10 @@ mod tests {
                 ("storage 'pool'", "rados_osd_op_timeout", 7),
             ]
         );
+        assert!(
+            found[0].place.starts_with("/sys/class/iscsi_session/session1/recovery_tmo, which multipathd")
+        );
+        assert_eq!(found[1].place, "/sys/class/nvme/nvme1/ctrl_loss_tmo");
         let found =
             Vec::from_iter(servers(&root).into_iter().map(|(_, host, port)| format!("{host} {port}")));
         assert_eq!(found, ["10.0.0.9 3261", "fd00::9 4421"]);

@@ -5,6 +5,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use quorate_daemon::clock::since_boot;
 use tokio::time::{sleep, timeout};
@@ -18,6 +19,9 @@ use super::{
     trial::{SETTLE_TIME, Trial},
 };
 use crate::{LocalNode, error::Result};
+
+/// How many rounds of probes may run at once.
+const ROUNDS_MAX: usize = 4;
 
 /// The latest proofs. Times are since the boot, and from the start of a check.
 #[derive(Default)]
@@ -57,6 +61,12 @@ impl Evidence {
     }
 }
 
+/// Starts a round in each interval, forever. If slow rounds waited for each other, one failure would use up [`SETTLE_TIME`].
+async fn overlapping<F: Future<Output = ()>>(round: impl Fn() -> F) {
+    let ticks = stream::once(async {}).chain(stream::repeat(PROBE_INTERVAL).then(sleep));
+    ticks.for_each_concurrent(ROUNDS_MAX, |()| round()).await;
+}
+
 /// Renews the trial, also while `ifreload` is still running, and returns a cause once it must end. `exposed` and `kernel` are
 /// from before the activation.
 pub(super) async fn watch(
@@ -69,14 +79,11 @@ pub(super) async fn watch(
     let mut is_exposed = exposed.is_some();
     let evidence =
         Mutex::new(Evidence { harmless_at: since_boot(), exposure: exposed, ..Evidence::default() });
-    let probe = async {
-        loop {
-            let start = since_boot();
-            let lost = baseline.lost(node).await;
-            evidence.lock().probed(start, lost);
-            sleep(PROBE_INTERVAL).await;
-        }
-    };
+    let probe = overlapping(|| async {
+        let start = since_boot();
+        let lost = baseline.lost(node).await;
+        evidence.lock().probed(start, lost);
+    });
     let list = async {
         // A guest can start during the trial. One that stops can leave cached writes, so it stays exposed.
         while !is_exposed {
@@ -104,7 +111,7 @@ pub(super) async fn watch(
     };
     tokio::select! {
         cause = renew => cause,
-        never = probe => never,
+        () = probe => "the probes have stopped".to_owned(),
         never = list => never,
     }
 }
@@ -130,6 +137,18 @@ mod tests {
             }
             Some((second, evidence.failure(now)?))
         })
+    }
+
+    #[tokio::test]
+    async fn a_slow_round_does_not_delay_the_next() {
+        let barrier = tokio::sync::Barrier::new(3);
+        let rounds = overlapping(|| async {
+            barrier.wait().await;
+        });
+        tokio::select! {
+            () = rounds => panic!("the rounds have stopped"),
+            met = timeout(Duration::from_secs(60), barrier.wait()) => assert!(met.is_ok()),
+        }
     }
 
     #[test]

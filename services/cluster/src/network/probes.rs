@@ -13,7 +13,7 @@ use quorate_proto::{
     guest::v1::{ListStoragesRequest, storage_service_client::StorageServiceClient},
     membership::v1::ListLinksRequest,
 };
-use socket2::{Domain, Protocol, Socket, Type};
+use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use tokio::{
     net::{TcpStream, UdpSocket},
     time::timeout,
@@ -39,6 +39,10 @@ enum Probe {
     Connect(IpAddr, u16),
     /// The host echoes a packet of this size, or of the local MTU if that is lower.
     Echo(IpAddr, u32),
+    /// The server echoes a packet as large as those of a new TCP connection, whose MSS respects the MTUs of both ends.
+    Segment(IpAddr, u16),
+    /// The server echoes a packet of this size, which it keeps sending on established connections if the local MTU falls.
+    Established(IpAddr, u32),
     /// Like a small `Echo`, unless another default gateway has replaced this one.
     GatewayEcho(IpAddr),
     /// The current default gateway responds to ARP or neighbour discovery. Without one, this former one must.
@@ -66,11 +70,24 @@ impl Baseline {
         Self { probes, reported: reached }
     }
 
+    /// Accepts a lower MTU, although connections to a server then stall until their clients reconnect.
+    pub(super) fn allow_reconnects(&mut self) {
+        self.probes.retain(|probe, _| !matches!(probe, Probe::Established(..)));
+    }
+
     /// The names of the targets that have become unreachable.
     pub(super) async fn lost(&self, node: &LocalNode) -> BTreeSet<String> {
         let kernel = Snapshot::take().await.unwrap_or_default();
         let (failed, reported) = tokio::join!(failed(&self.probes, &kernel), reported(node));
-        let is_implied = |probe: &Probe| matches!(*probe, Probe::Echo(ip, size) if size > SMALL && failed.contains(&Probe::Echo(ip, SMALL)));
+        let is_implied = |probe: &Probe| match *probe {
+            Probe::Echo(ip, size) | Probe::Established(ip, size) => {
+                size > SMALL && failed.contains(&Probe::Echo(ip, SMALL))
+            }
+            Probe::Segment(ip, port) => {
+                failed.contains(&Probe::Echo(ip, SMALL)) || failed.contains(&Probe::Connect(ip, port))
+            }
+            _ => false,
+        };
         let names =
             failed.iter().filter(|probe| !is_implied(probe)).filter_map(|probe| self.probes.get(probe));
         names.chain(self.reported.difference(&reported)).cloned().collect()
@@ -79,8 +96,16 @@ impl Baseline {
 
 async fn candidates(node: &LocalNode, kernel: &Snapshot) -> BTreeMap<Probe, String> {
     let (mut probes, mut hosts) = (BTreeMap::new(), servers(node).await);
-    let (peers, addresses, ring) =
-        tokio::join!(needs::peers(node), needs::peer_addresses(node), needs::ring_addresses(node));
+    let sizes = join_all(hosts.iter().map(|(_, ip, port)| timeout(TIMEOUT, segment_size(*ip, *port))));
+    let (peers, addresses, ring, sizes) =
+        tokio::join!(needs::peers(node), needs::peer_addresses(node), needs::ring_addresses(node), sizes);
+    for ((name, ip, port), size) in hosts.iter().zip(sizes) {
+        probes.insert(Probe::Segment(*ip, *port), format!("{name} at {ip} with full-sized packets"));
+        if let Ok(Ok(size)) = size {
+            let name = format!("{name} at {ip} with the packet size of established connections");
+            probes.insert(Probe::Established(*ip, size), name);
+        }
+    }
     let migration = needs::migration_network(&node.store).await.ok().flatten();
     let mut used: Vec<(String, IpAddr)> = ring.into_iter().map(|(name, _, ip)| (name, ip)).collect();
     used.retain(|(name, _)| peers.contains(name));
@@ -190,6 +215,11 @@ impl Probe {
                     kernel.links.values().find(|link| link.networks().any(|network| network.contains(&ip)));
                 echo((ip, 0).into(), size.min(link.map_or(DEFAULT_MTU, |link| link.mtu))).await.is_ok()
             }
+            Self::Segment(ip, port) => match segment_size(ip, port).await {
+                Ok(size) => echo((ip, 0).into(), size).await.is_ok(),
+                Err(_) => false,
+            },
+            Self::Established(ip, size) => echo((ip, 0).into(), size).await.is_ok(),
             Self::GatewayEcho(former) => {
                 let address = gateway(kernel, former);
                 address.ip() != former || echo(address, SMALL).await.is_ok()
@@ -197,6 +227,12 @@ impl Probe {
             Self::Gateway(former) => is_neighbour(gateway(kernel, former)).await,
         }
     }
+}
+
+/// The size of the largest IP packets of a new TCP connection, without the 12 bytes of any timestamps.
+async fn segment_size(ip: IpAddr, port: u16) -> io::Result<u32> {
+    let stream = TcpStream::connect((ip, port)).await?;
+    Ok(SockRef::from(&stream).tcp_mss()? + if ip.is_ipv4() { 40 } else { 60 })
 }
 
 /// The default gateway that has replaced `former`; otherwise that one.
@@ -254,5 +290,21 @@ async fn echo(address: SocketAddr, size: u32) -> io::Result<()> {
                 return Ok(());
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_full_sized_packet_fits_the_mtu_of_the_server() {
+        let server = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+        server.set_tcp_mss(1260).unwrap();
+        server.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
+        server.listen(1).unwrap();
+        let address = server.local_addr().unwrap().as_socket().unwrap();
+        let size = segment_size(address.ip(), address.port()).await.unwrap();
+        assert!((1288..=1300).contains(&size), "{size}");
     }
 }

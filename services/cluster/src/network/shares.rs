@@ -140,6 +140,11 @@ impl Risks {
         Some(format!("{clause} ({})", list(vmids)))
     }
 
+    /// Whether running guests depend on connections to storage servers.
+    pub(super) fn involves_storage(&self) -> bool {
+        self.hazards.keys().any(|hazard| !matches!(hazard, Hazard::Uplink(_) | Hazard::Routed))
+    }
+
     fn add(&mut self, hazard: Hazard, vmids: impl IntoIterator<Item = u32>) {
         for vmid in vmids {
             self.hazards.entry(hazard.clone()).or_default().insert(vmid);
@@ -188,11 +193,11 @@ impl Risks {
 
     /// Every guest counts, since the sandbox cannot trace a ZFS pool or a host disk to its devices.
     fn add_device(&mut self, timeout: devices::Timeout, vmids: &[u32]) {
-        let devices::Timeout { client, setting, seconds } = timeout;
+        let devices::Timeout { client, setting, place, seconds } = timeout;
         let needed = BACKOFF * SHORT_OUTAGE.as_secs();
         if seconds < needed {
             let subject = format!("that may use {client}, whose {setting} is only {seconds} s");
-            self.add(fragile(subject, format!("raise it to {needed} s")), vmids.iter().copied());
+            self.add(fragile(subject, format!("raise it to {needed} s in {place}")), vmids.iter().copied());
         } else if seconds < BACKOFF * LONG_OUTAGE.as_secs() {
             self.add(Hazard::Device(client), vmids.iter().copied());
         }
@@ -435,7 +440,10 @@ mod tests {
         {
             let mut risks = changing(false);
             let client = "iSCSI session1".to_owned();
-            risks.add_device(devices::Timeout { client, setting: "recovery_tmo", seconds }, &[100]);
+            let place = "its file".to_owned();
+            risks.add_device(devices::Timeout { client, setting: "recovery_tmo", place, seconds }, &[100]);
+            assert_eq!(errors(&risks).ends_with("or raise it to 48 s in its file"), is_rejected);
+            assert_eq!(risks.involves_storage(), is_exposed);
             assert_eq!(errors(&risks).contains("session1, whose recovery_tmo is only"), is_rejected);
             assert_eq!(risks.exposed().is_some(), is_exposed, "{seconds}");
         }
@@ -482,6 +490,7 @@ mod tests {
                 "{config}"
             );
             assert_eq!(errors(&risks), "");
+            assert!(!risks.involves_storage());
         }
     }
 
