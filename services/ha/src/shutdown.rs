@@ -15,7 +15,7 @@ use ha_core::{
     shutdown::{self, EVACUATION_TIMEOUT, Evacuation, NOTICE_TIMEOUT},
     status::Mode,
 };
-use quorate_daemon::{HostPower, Root, ServiceManager, clock::tick, host_power, lease_extension};
+use quorate_daemon::{HostPower, Root, ServiceManager, host_power, lease_extension, tick};
 use quorate_formats::{
     datacenter::{DatacenterConfig, ShutdownPolicy},
     paths,

@@ -7,7 +7,7 @@ use std::{
 
 use events_core::{Board, Boards, Observation, Planner, State, TICK};
 use futures_util::future::join_all;
-use quorate_daemon::{client::deadline, clock::tick};
+use quorate_daemon::{client::deadline, tick};
 use quorate_proto::config::v1::{FetchRequest, PublishRequest};
 use quorate_state::Format;
 

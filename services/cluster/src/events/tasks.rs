@@ -10,7 +10,7 @@ use events_core::{
     TICK,
     results::{self, Task},
 };
-use quorate_daemon::clock;
+use quorate_daemon::{clock, tick};
 use quorate_proto::task::v1::TaskOutcome;
 use quorate_task::{Record, Store};
 use quorate_types::Reason;
@@ -64,7 +64,7 @@ pub(super) async fn run(node: &LocalNode) {
         }
         index.pending.retain(|name, _| !index.results.reported.contains(name));
         stored.set(&index.results).await;
-        clock::tick(TICK).await;
+        tick(TICK).await;
     }
 }
 

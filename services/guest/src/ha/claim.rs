@@ -6,7 +6,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use guestd_host::guard::guard_epoch;
-use quorate_daemon::clock::{since_boot, tick};
+use quorate_daemon::{clock::since_boot, tick};
 use quorate_formats::ha::{
     LocalLease, Sid,
     status::{self, AgentState, AgentStatus},

@@ -15,7 +15,7 @@ use guestd_host::{
     process::Process,
 };
 use guestd_qemu::vm::kill_vm;
-use quorate_daemon::clock::{since_boot, tick};
+use quorate_daemon::{clock::since_boot, tick};
 use quorate_formats::{
     guest::{
         VmConfig, VolumeId,

@@ -6,10 +6,7 @@ use guestd_host::{
     guard::{self, MIN_LEASE_LEFT, arm, find_guard, guard_epoch, is_current, lasts, try_guard_epoch},
     process::Process,
 };
-use quorate_daemon::{
-    clock::{since_boot, tick},
-    telemetry::chain,
-};
+use quorate_daemon::{clock::since_boot, telemetry::chain, tick};
 use quorate_formats::{
     guest::runtime::RuntimeFiles,
     ha::{

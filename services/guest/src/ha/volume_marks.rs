@@ -8,11 +8,7 @@ use std::{collections::BTreeMap, fs, io::ErrorKind, path::Path, sync::Arc, time:
 
 use guestd_host::guard::{guard_epoch, lasts, require_volume_check};
 use guestd_qemu::vm::kill_vm;
-use quorate_daemon::{
-    atomic_file::AtomicWrite,
-    clock::{since_boot, tick},
-    telemetry::chain,
-};
+use quorate_daemon::{atomic_file::AtomicWrite, clock::since_boot, telemetry::chain, tick};
 use quorate_formats::guest::{
     VmConfig, VolumeId,
     references::{self, Reference, Target},

@@ -9,10 +9,7 @@ use prometheus_client::{
     metrics::{family::Family, gauge::Gauge},
     registry::Registry,
 };
-use quorate_daemon::{
-    Root,
-    clock::{since_boot, tick},
-};
+use quorate_daemon::{Root, clock::since_boot, tick};
 use quorate_formats::ha::maintenance::{Maintenance, PATH, Phase};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;

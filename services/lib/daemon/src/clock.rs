@@ -14,17 +14,6 @@ pub fn since_boot() -> Duration {
     ClockId::CLOCK_BOOTTIME.now().expect("Linux has had this clock since 2.6.39").into()
 }
 
-/// Sleeps until the next multiple of `interval` since the boot, so for at most `interval`.
-///
-/// Polls that wait with this share one wake-up. On an idle node, a wake-up costs more than the poll itself.
-pub async fn tick(interval: Duration) {
-    tokio::time::sleep(until_tick(since_boot(), interval)).await;
-}
-
-fn until_tick(now: Duration, interval: Duration) -> Duration {
-    interval - Duration::from_nanos_u128(now.as_nanos() % interval.as_nanos())
-}
-
 /// Unix time; zero if the clock is set before 1970.
 #[must_use]
 pub fn since_epoch() -> Duration {
@@ -41,17 +30,4 @@ pub fn now() -> u64 {
 #[must_use]
 pub fn unix_seconds(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn ticks_fall_on_multiples_of_their_interval_and_are_never_late() {
-        let ms = Duration::from_millis;
-        for (now, interval, wait) in [(0, 1000, 1000), (7001, 1000, 999), (7999, 1000, 1), (7600, 500, 400)] {
-            assert_eq!(until_tick(ms(now), ms(interval)), ms(wait));
-        }
-    }
 }

@@ -52,6 +52,7 @@
 //! | `ownership.rs` | checks that the data below the root belongs to this node |
 //! | `rpc/` | the layers that give each call a span, a trace context and a duration |
 //! | `trace_context.rs` | `traceparent` of the current span, for messages that leave the process |
+//! | `tick.rs` | [`tick()`]: one phase for periodic polls |
 //! | `timeout.rs` | the deadline of a call |
 //! | `telemetry.rs`, `export.rs` | logs, spans and their export |
 //! | `metrics.rs` | [`Metrics`]: one registry per daemon |
@@ -101,6 +102,7 @@ mod start;
 pub mod status;
 pub mod tasks;
 pub mod telemetry;
+mod tick;
 pub mod timeout;
 pub mod trace_context;
 pub mod transport;
@@ -115,3 +117,4 @@ pub use server::{BoundServer, Server};
 pub use service_manager::ServiceManager;
 pub use start::{Daemon, EXIT_CONFIGURATION, EXIT_FAILED_START, Failure, daemon_main, daemon_main_with};
 pub use tasks::Tasks;
+pub use tick::tick;

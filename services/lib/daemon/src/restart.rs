@@ -8,7 +8,7 @@ use std::{fs, io, path::PathBuf, time::Duration};
 
 use tokio_util::sync::CancellationToken;
 
-use crate::{Daemon, clock, paths::Root};
+use crate::{Daemon, paths::Root, tick};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -48,7 +48,7 @@ pub(crate) fn acknowledge(root: &Root, daemon: &str) -> io::Result<()> {
 /// Cancels `shutdown` when a restart is requested.
 pub(crate) async fn watch(root: Root, daemon: &'static str, shutdown: CancellationToken) {
     while !is_pending(&root, daemon) {
-        clock::tick(POLL_INTERVAL).await;
+        tick(POLL_INTERVAL).await;
     }
     tracing::info!("restarting, because this node's name or address has changed");
     shutdown.cancel();
