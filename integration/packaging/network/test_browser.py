@@ -144,7 +144,7 @@ class FromTheBrowser(Lab):
         self.plug_the_bridge_into_the_wrong_nic(host)
         began = time.monotonic()
         # The early rollback can precede the ring's and the page's timeouts, so the switch is slow to forward again.
-        run("ip", "link", "set", host.ports[0], "down")
+        run("bridge", "link", "set", "dev", host.ports[0], "state", "disabled")
         try:
             host.wait_for("test -e /sys/class/net/vmbr0/brif/eth0")
             self.assertLess(time.monotonic() - began, UNDONE_EARLY_SECONDS)
@@ -152,7 +152,7 @@ class FromTheBrowser(Lab):
             page.sees("hp1 does not respond")
             page.picture("network-cut-off")
         finally:
-            run("ip", "link", "set", host.ports[0], "up")
+            run("bridge", "link", "set", "dev", host.ports[0], "state", "forwarding")
         self.wait_until_back(host, text)
         print(f"undone after {(seconds := time.monotonic() - began):.0f} s")
         self.assertLess(seconds, UNDONE_SECONDS)
@@ -275,9 +275,9 @@ class FromTheBrowser(Lab):
         page.go("/node/hp3/network")
         page.sees("Guests, Cluster link 0", "Cluster link 1", "Migration", within="main table")
         page.picture("network-complete")
-        run("ip", "link", "set", host.ports[0], "down")
+        run("bridge", "link", "set", "dev", host.ports[0], "state", "disabled")
         host.wait_for("echo written | pvecm cfg put --parents notes/link")
-        run("ip", "link", "set", host.ports[0], "up")
+        run("bridge", "link", "set", "dev", host.ports[0], "state", "forwarding")
 
         page.go("/cluster/links")
         page.click("Link 0")

@@ -4,7 +4,7 @@ import { useEffect, useState } from "preact/hooks";
 import { NetworkService } from "../../gen/quorate/cluster/v1/network_pb.js";
 import { client } from "../api/client.js";
 import { isSilent, reasonOf } from "../api/errors.js";
-import { now } from "../state/connection.js";
+import { now, silentSince } from "../state/connection.js";
 import { can } from "../state/permissions.js";
 import { Button, Notice, span, useQuery } from "../ui/index.js";
 import { PATIENCE } from "./procedure.js";
@@ -47,6 +47,8 @@ export function Trial({ query }: { query: ReturnType<typeof useNetwork> }) {
   const { node, procedureId, awaitsConfirmation } = trial;
   const seconds = Math.floor((deadline - Math.max(now.value, Date.now())) / 1000);
   const state = awaitsConfirmation ? "has passed its own checks" : "is trying the new configuration";
+  // Polling pauses once the connection is silent, so the query may never fail.
+  const isCutOff = isUnreachable(query.error) || Boolean(silentSince.value);
   const confirm = awaitsConfirmation && seconds > 0 && can(`/nodes/${node}`, "Sys.Modify") && (
     <Button
       key={procedureId}
@@ -60,7 +62,7 @@ export function Trial({ query }: { query: ReturnType<typeof useNetwork> }) {
   return (
     <Notice tone="warn" actions={confirm}>
       <strong role="status">
-        {node} {isUnreachable(query.error) ? "does not respond" : state}.
+        {node} {isCutOff ? "does not respond" : state}.
       </strong>{" "}
       <span role="timer">
         {seconds > 0
