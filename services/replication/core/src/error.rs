@@ -34,6 +34,12 @@ pub enum Error {
         /// The node that has all writes.
         primary: String,
     },
+    /// The replica is the copy from which the guest was handed over.
+    #[error("the replica's disk has failed; start the guest on node '{primary}', which has the intact copy")]
+    ReplicaFailed {
+        /// The primary.
+        primary: String,
+    },
     /// The record may be outdated.
     #[error(
         "quorum is overridden, so node '{primary}' may have continued without the replica; bring that node back, or restore a majority"
@@ -53,6 +59,12 @@ pub enum Error {
     /// A migration cannot rely on both copies.
     #[error("a copy of the disks has failed or is unreachable; retry when the replica is current")]
     CopyFailed,
+    /// A former primary can still write to its copy.
+    #[error("the VM's old process on node '{node}' has not exited; retry when it has")]
+    VmAlive {
+        /// The node.
+        node: String,
+    },
     /// The request names an export that no longer exists.
     #[error("the export has ended; open a new one")]
     ExportEnded,

@@ -51,7 +51,7 @@ impl Cluster {
 /// its copy and commits `stale` for its start. If that copy is lost, or the target fails first, the guest can move back.
 ///
 /// # Errors
-/// If the target may lack an acknowledged write.
+/// If the target may lack an acknowledged write, or its disk has failed.
 pub fn promote(record: &Record, target: &str, cluster: Cluster) -> Result<Record, Error> {
     // The configuration may have changed since the job was created.
     if let Some(obstacle) = cluster.obstacle() {
@@ -62,6 +62,10 @@ pub fn promote(record: &Record, target: &str, cluster: Cluster) -> Result<Record
     }
     if record.state != State::Current {
         return Err(Error::NotCurrent { state: record.state, primary: record.primary.clone() });
+    }
+    // A start on the failed disk would declare the intact copy stale.
+    if record.unprotected.is_some() {
+        return Err(Error::ReplicaFailed { primary: record.primary.clone() });
     }
     if cluster.is_overridden {
         return Err(Error::Overridden { primary: record.primary.clone() });
@@ -86,6 +90,8 @@ mod tests {
         for target in ["hp1", "hp3"] {
             assert!(matches!(promote(&current, target, HEALTHY), Err(Error::NotReplica { .. })));
         }
+        let failed = Error::ReplicaFailed { primary: "hp2".into() };
+        assert_eq!(promote(&current.handed_over(0), "hp1", HEALTHY), Err(failed));
         let expected = Record { primary: "hp2".into(), replica: "hp1".into(), ..current.successor() };
         assert_eq!(promote(&current, "hp2", HEALTHY), Ok(expected));
     }

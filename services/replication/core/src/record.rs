@@ -25,7 +25,7 @@ pub struct Record {
     /// The VM was stopped with no write unfinished. If the replica is current, the copies are identical; otherwise the
     /// saved bitmap lists their differences.
     pub is_clean: bool,
-    /// Present unless the replica is current.
+    /// Present unless the replica may be promoted: it is current, and its disk has not [failed](Cause::DiskFailed).
     pub unprotected: Option<Unprotected>,
 }
 
@@ -41,7 +41,7 @@ pub enum State {
     Syncing,
 }
 
-/// A period without a current replica.
+/// A period without a replica that may be promoted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unprotected {
     /// Its beginning, in seconds since the epoch. A failed resync does not change it.
@@ -50,7 +50,7 @@ pub struct Unprotected {
     pub cause: Cause,
 }
 
-/// The event that made a replica stale.
+/// The event that left a guest unprotected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Cause {
@@ -58,6 +58,8 @@ pub enum Cause {
     Created,
     /// The replica, its disk or the network failed.
     ReplicaLost,
+    /// The former primary's disk failed, and the guest was handed over.
+    DiskFailed,
     /// The replica was detached on request, as for its reboot.
     Planned,
     /// The VM crashed or was taken over, so unfinished writes may have reached only one copy.
@@ -154,6 +156,15 @@ impl Record {
     pub(crate) fn swapped(&self) -> Self {
         assert_eq!(self.state, State::Current, "only a current replica becomes the primary");
         Self { primary: self.replica.clone(), replica: self.primary.clone(), ..self.successor() }
+    }
+
+    /// The primary's disk has failed. Its copy stays current, as a last resort if the other turns out to be replaced, but
+    /// HA does not promote it.
+    pub(crate) fn handed_over(&self, unix_time: u64) -> Self {
+        Self {
+            unprotected: Some(Unprotected { since: unix_time, cause: Cause::DiskFailed }),
+            ..self.swapped()
+        }
     }
 }
 

@@ -35,6 +35,8 @@ pub struct View<'a> {
     pub copy: &'a LocalCopy,
     /// This node's export.
     pub export: Option<&'a Export>,
+    /// This node has a QEMU that has run the guest, even a killed one that has not exited.
+    pub has_vm: bool,
     /// This node is the source of a live migration to the replica, whose QEMU needs an export in advance.
     pub is_migrating: bool,
 }
@@ -133,6 +135,10 @@ pub fn serve(view: &View<'_>, caller: &str, request: Request, new_id: ExportId) 
 }
 
 fn open(view: &View<'_>, id: ExportId) -> Result<Plan, Error> {
+    // A write that is stalled in the old process could land after the resync has passed its block.
+    if view.has_vm && view.record.replica == view.node {
+        return Err(Error::VmAlive { node: view.node.to_owned() });
+    }
     let invalid = |mismatch| Error::InvalidCopy { node: view.node.to_owned(), mismatch };
     let volumes = view.copy.volumes.clone().ok_or_else(|| invalid(Mismatch::Offline))?;
     let stamp = view.copy.check_exact(view.record.generation);
@@ -170,7 +176,15 @@ mod tests {
     }
 
     fn view<'a>((record, copy, export): &'a (Record, LocalCopy, Export)) -> View<'a> {
-        View { node: "hp2", unix_time: 9, record, copy, export: Some(export), is_migrating: false }
+        View {
+            node: "hp2",
+            unix_time: 9,
+            record,
+            copy,
+            export: Some(export),
+            has_vm: false,
+            is_migrating: false,
+        }
     }
 
     #[test]
@@ -191,6 +205,15 @@ mod tests {
         assert_eq!(supervise(&view(&state)), Some(Step::End));
         let stale = state.0.stale(Cause::CopyReplaced, 9);
         assert_eq!(supervise(&View { export: None, ..view(&state) }), Some(Step::Commit(stale)));
+    }
+
+    #[test]
+    fn a_former_primary_exports_nothing_until_its_qemu_has_exited() {
+        let state = fixture();
+        let former = View { has_vm: true, ..view(&state) };
+        assert_eq!(serve(&former, "hp1", OPEN, ExportId(2)), Err(Error::VmAlive { node: "hp2".into() }));
+        let source = View { node: "hp1", is_migrating: true, ..former };
+        assert!(serve(&source, "hp2", OPEN, ExportId(2)).is_ok());
     }
 
     #[test]

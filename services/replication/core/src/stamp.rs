@@ -34,10 +34,14 @@ pub enum Mismatch {
     #[error("a storage is offline; bring it online")]
     Offline,
     /// There is no stamp for these volumes.
-    #[error("its volumes were recreated, or its stamp is lost; restore the guest from a backup")]
+    #[error(
+        "its volumes were recreated, or its stamp is lost; delete the replication job, then restore the guest from a backup"
+    )]
     Replaced,
     /// The stamp is too old.
-    #[error("it was reverted to an earlier state; restore the guest from a backup")]
+    #[error(
+        "it was reverted to an earlier state; delete the replication job, then restore the guest from a backup"
+    )]
     Reverted,
     /// The stamp is from a history of the config store that was discarded, so this copy may have the newest data.
     #[error(

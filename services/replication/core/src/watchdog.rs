@@ -7,38 +7,40 @@ use std::time::Duration;
 
 use crate::replica::ExportId;
 
-/// The stall timer of one VM.
+/// The stall timers of one VM, one for each replicated disk.
 #[derive(Debug, Clone, Default)]
 pub struct Watchdog {
-    watched: Option<Progress>,
+    export: Option<ExportId>,
+    disks: Vec<Progress>,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Progress {
-    export: ExportId,
     responses: u64,
     since: Duration,
 }
 
 impl Watchdog {
-    /// The time without a response after which the replica is given up.
+    /// The time without a response from one disk after which the replica is given up.
     pub const TIMEOUT: Duration = Duration::from_secs(3);
 
     /// Returns whether to `yank` the VM's connections to `export`. Call it at least twice a second while QEMU has one.
     ///
-    /// `responses` is any counter that changes when the export completes a request. QMP does not show pending requests,
-    /// so the driver keeps it moving with probes of its own, which must reach the replica's disks.
+    /// `responses` has a counter for each disk, in a fixed order, that changes when the export completes a request to it.
+    /// QMP does not show pending requests, so the driver keeps each moving with probes of its own, which must reach the
+    /// replica's volume.
     #[must_use]
-    pub fn poll(&mut self, now: Duration, export: ExportId, responses: u64) -> bool {
-        match self.watched {
-            Some(last) if last.export == export && last.responses == responses => {
-                now.saturating_sub(last.since) >= Self::TIMEOUT
-            }
-            _ => {
-                self.watched = Some(Progress { export, responses, since: now });
-                false
+    pub fn poll(&mut self, now: Duration, export: ExportId, responses: &[u64]) -> bool {
+        if self.export.replace(export) != Some(export) {
+            self.disks.clear();
+        }
+        self.disks.resize(responses.len(), Progress { responses: 0, since: now });
+        for (disk, &responses) in self.disks.iter_mut().zip(responses) {
+            if disk.responses != responses {
+                *disk = Progress { responses, since: now };
             }
         }
+        self.disks.iter().any(|disk| now.saturating_sub(disk.since) >= Self::TIMEOUT)
     }
 }
 
@@ -51,7 +53,14 @@ mod tests {
         let mut watchdog = Watchdog::default();
         let polls = [(0, 1, 7), (2, 1, 7), (3, 1, 8), (5, 1, 8), (6, 1, 8), (7, 2, 8), (10, 2, 8)];
         let yanks =
-            polls.map(|(now, id, count)| watchdog.poll(Duration::from_secs(now), ExportId(id), count));
+            polls.map(|(now, id, count)| watchdog.poll(Duration::from_secs(now), ExportId(id), &[count]));
         assert_eq!(yanks, [false, false, false, false, true, false, true]);
+    }
+
+    #[test]
+    fn a_responding_disk_does_not_hide_one_that_hangs() {
+        let mut watchdog = Watchdog::default();
+        let yanks = [0, 1, 2, 3].map(|now| watchdog.poll(Duration::from_secs(now), ExportId(1), &[now, 7]));
+        assert_eq!(yanks, [false, false, false, true]);
     }
 }

@@ -33,13 +33,14 @@ pub enum Action {
     /// Kill QEMU, and wait until it has exited.
     Kill,
     /// Find the copy that has failed: `yank`, resume the VM, and wait until the retried request pauses it again.
-    /// After the `yank`, that request cannot succeed.
+    /// After the `yank`, a write or a flush cannot succeed. A read can, so the wait must time out.
     Diagnose,
     /// Pause the VM, and put its disks on `quorum` nodes with this export.
     Attach(ExportId),
     /// `yank`, pause the VM, and put its disks on their local volumes alone.
     Detach,
-    /// A job: compare the hashes of all blocks on both nodes, and write those that differ through this export.
+    /// A job: compare the hashes of all blocks on both nodes, and write those that differ through this export. A block
+    /// that the replica cannot read differs, or a bad sector would fail every resync.
     Compare(ExportId),
     /// A job: copy the blocks of all bitmaps to this export, by `blockdev-backup` from the `quorum` nodes. From the local
     /// nodes, it would overwrite concurrent writes with older data. The bitmaps stay as they are.
@@ -52,7 +53,7 @@ pub enum Action {
     ResetBitmaps(u64),
     /// Add a second bitmap in a `transaction`, which drains the disks.
     AddBitmap,
-    /// Remove the older bitmap.
+    /// Remove the older bitmap of every disk, in one `transaction`.
     DropBitmap,
     /// Store the union of the bitmaps with their generation, durably.
     SaveBitmap,

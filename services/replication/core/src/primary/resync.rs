@@ -6,7 +6,7 @@
 
 use super::{Action, Graph, Primary, View, Vm};
 use crate::{
-    Record, State,
+    Record, Stamp, State,
     replica::{ExportId, Request},
 };
 
@@ -58,9 +58,10 @@ impl Primary {
         if view.is_suspended || view.now < self.resync_at {
             return None;
         }
-        // QEMU has the volumes open, so they are the guest's disks whatever the stamp says.
-        if view.copy.check_exact(generation).is_err() {
-            return view.copy.new_stamp(generation).map(Action::WriteStamp);
+        // The guest's disks are the volumes that QEMU has open. One that was recreated since must not get a stamp.
+        let stamp = Stamp { generation, volumes: view.open_volumes?.clone() };
+        if view.copy.stamp.as_ref() != Some(&stamp) {
+            return Some(Action::WriteStamp(stamp));
         }
         let Some(Session { export, stage, .. }) = self.session else { return Some(open(record)) };
         Some(match stage {

@@ -13,7 +13,9 @@ impl Primary {
             (Intent::Switchover { .. }, _) => return Some(self.switchover(record, vm)),
             // The commit precedes the kill. Otherwise a restarted driver would know of no failure, start the VM on the
             // failing disk, and declare the healthy copy stale.
-            (_, Some(Fault::Local)) if is_protected => return Some(Action::HandOver(record.swapped())),
+            (_, Some(Fault::Local)) if is_protected => {
+                return Some(Action::HandOver(record.handed_over(view.unix_time)));
+            }
             (Intent::Stop, _) => return Some(self.stop(vm)),
             // Blaming the replica by default could give up the healthy copy too.
             (_, Some(Fault::Unknown)) if is_protected => {

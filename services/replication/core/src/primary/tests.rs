@@ -41,6 +41,7 @@ impl Node {
             record: self.record.as_ref(),
             intent,
             vm,
+            open_volumes: vm.and(Some(&VolumeIdentity::new())),
             copy: &self.copy,
             saved_bitmap: None,
             is_exporting: false,
@@ -163,4 +164,22 @@ fn a_stop_is_not_clean_after_a_write_that_may_have_failed_locally() {
         }
         assert_eq!(node.step(Intent::Stop, None, Outcome::Done), None);
     }
+}
+
+#[test]
+fn a_resync_does_not_stamp_a_volume_that_was_recreated_under_the_vm() {
+    let stale = current().next_generation(Cause::UncleanStop, 0);
+    let mut node = Node::new(stale.clone());
+    node.copy.volumes = Some([("scsi0".to_owned(), "empty".to_owned())].into());
+    let bitmaps = Some(Bitmaps { generation: 2, is_rotating: false });
+    let detached = Some(Vm { graph: Graph::Detached, bitmaps, ..ATTACHED });
+    let stamp = Stamp { generation: 2, volumes: VolumeIdentity::new() };
+    assert_eq!(node.step(Intent::Run, detached, Outcome::Done), Some(Action::WriteStamp(stamp.clone())));
+    node.copy.stamp = Some(stamp);
+    assert_eq!(node.step(Intent::Run, detached, Outcome::Failed), Some(resync::open(&stale)));
+    // Once QEMU has exited, only the replica has the guest's data.
+    let current = stale.syncing().current();
+    let expected = Action::HandOver(current.swapped().next_generation(Cause::CopyReplaced, 0));
+    node.record = Some(current);
+    assert_eq!(node.step(Intent::Run, None, Outcome::Done), Some(expected));
 }

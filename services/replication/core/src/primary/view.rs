@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::{LocalCopy, Record, replica::ExportId};
+use crate::{LocalCopy, Record, VolumeIdentity, replica::ExportId};
 
 /// One guest's state on this node, observed after the previous action has ended.
 #[derive(Debug, Clone, Copy)]
@@ -20,6 +20,8 @@ pub struct View<'a> {
     pub intent: Intent,
     /// This node's QEMU; `None` only if there is no process. While it does not respond, the driver makes no call.
     pub vm: Option<Vm>,
+    /// The volumes that this QEMU has open; `None` only without one. It keeps a deleted volume, so they can differ from the copy's.
+    pub open_volumes: Option<&'a VolumeIdentity>,
     /// This node's copy.
     pub copy: &'a LocalCopy,
     /// The generation of the saved bitmap, if there is one.
@@ -37,7 +39,8 @@ pub enum Intent {
     Run,
     /// The VM is to be stopped, or has shut down. Nothing else resumes it meanwhile.
     Stop,
-    /// An operation is to change the volumes of the stopped VM, as a rollback, a restore or a new disk does.
+    /// An operation is to change the volumes of the stopped VM, as a rollback or a restore does. That includes every change
+    /// to the set of replicated disks.
     Write,
     /// This node is the target of a live migration without disks, and has not read its commit yet.
     Receive,
@@ -86,7 +89,7 @@ pub enum Graph {
 /// The copy on which a request has failed, from the event `QUORUM_REPORT_BAD`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// The local one, or both. Any error of a detached disk is local.
+    /// The local one, or both, on any disk. A failed read and any error of a detached disk are local.
     Local,
     /// Only the replica.
     Replica,

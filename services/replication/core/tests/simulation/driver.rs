@@ -109,6 +109,7 @@ impl World {
             record = record.map(|record| Rc::new(Record { is_clean: true, ..Record::clone(&record) }));
         }
         let (intent, vm, copy) = (self.intent(node), self.observe_vm(node), self.observe_copy(node));
+        let volumes = self.nodes[node].copy.clone();
         let view = View {
             node: NAMES[node],
             now: self.now(),
@@ -116,6 +117,7 @@ impl World {
             record: record.as_deref(),
             intent,
             vm,
+            open_volumes: vm.and(volumes.volumes.as_ref()),
             copy: &copy,
             saved_bitmap: self.nodes[node].saved_bitmap.map(|(generation, _)| generation),
             is_exporting: self.nodes[node].export.is_some() && !self.is(Mutation::KeepExport),
@@ -166,7 +168,7 @@ impl World {
             return false;
         };
         daemon.responses += u64::from(is_up);
-        let is_stalled = daemon.watchdog.poll(now, export, daemon.responses) && !self.is(Mutation::NoYank);
+        let is_stalled = daemon.watchdog.poll(now, export, &[daemon.responses]) && !self.is(Mutation::NoYank);
         if is_stalled {
             self.log(format_args!("{}: yank", NAMES[node]));
             self.daemon(node).has_yanked = true;
@@ -198,6 +200,7 @@ impl World {
             record: &files.record,
             copy: &self.observe_copy(node),
             export: self.nodes[node].export.as_ref().map(|process| &process.export),
+            has_vm: self.nodes[node].qemu.as_ref().is_some_and(|qemu| !qemu.is_incoming),
             is_migrating: self.migration.is_some_and(|own| own.source == node && !own.is_resolved[node]),
         }))
     }

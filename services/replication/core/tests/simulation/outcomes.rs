@@ -25,6 +25,18 @@ fn play(rule: QuorumRule, script: &[Command]) -> (World, Vec<Cause>) {
     (run.verify(format_args!("{script:?}")), periods.iter().map(|period| period.cause).collect())
 }
 
+/// The nodes that own the guest in turn, in a script that must end with a current replica.
+fn owners(script: &[Command]) -> Vec<usize> {
+    let mut run = Run::protected(QuorumRule::Majority, 0, script);
+    let mut owners = vec![0];
+    while run.advance() {
+        owners.push(run.world.store.latest.owner());
+    }
+    owners.dedup();
+    assert_eq!(run.verify(format_args!("{script:?}")).store.latest.record.state, State::Current);
+    owners
+}
+
 /// Requires the final primary, the causes, and the number of comparisons, under both quorum rules.
 #[track_caller]
 fn assert_outcome(script: &[Command], primary: &str, causes: &[Cause], comparisons: u32) {
@@ -68,7 +80,7 @@ fn restarts_of_daemons_and_short_stalls_cost_nothing() {
 fn a_restarted_daemon_finds_the_copy_that_has_failed() {
     let down = Inject(KillDaemon, Primary, 8);
     assert_outcome(&[down, Inject(KillExport, Replica, 1)], "a", &[Cause::ReplicaLost], 0);
-    assert_outcome(&[down, Inject(DiskFull, Primary, 12)], "b", &[Cause::UncleanStop], 1);
+    assert_outcome(&[down, Inject(DiskFull, Primary, 12)], "b", &[Cause::DiskFailed], 1);
 }
 
 #[test]
@@ -160,12 +172,17 @@ fn a_promoted_replica_without_its_copy_hands_the_guest_back() {
         Inject(PowerLoss, Primary, 2 * LONG),
         Start,
     ];
-    let mut run = Run::protected(QuorumRule::Majority, 0, &script);
-    let mut owners = vec![0];
-    while run.advance() {
-        owners.push(run.world.store.latest.owner());
-    }
-    owners.dedup();
-    assert_eq!(owners, [0, 1, 0]);
-    assert_eq!(run.verify(format_args!("handback")).store.latest.record.state, State::Current);
+    assert_eq!(owners(&script), [0, 1, 0]);
+}
+
+/// A start on the failed disk would declare the intact copy stale.
+#[test]
+fn the_guest_does_not_fail_back_to_a_failed_disk() {
+    let script = [
+        Inject(KillDaemon, Replica, LONG),
+        Inject(DiskFails, Primary, 2 * LONG),
+        Wait(LONG / 2),
+        Inject(PowerLoss, Primary, 2 * LONG),
+    ];
+    assert_eq!(owners(&script), [0, 1]);
 }
