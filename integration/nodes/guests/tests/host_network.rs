@@ -415,7 +415,7 @@ async fn long_a_mistake_is_undone_before_the_nfs_lease_of_a_running_guest_can_ex
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "starts a guest and waits for four trials"]
+#[ignore = "starts a guest and waits for five trials"]
 async fn long_an_outage_ends_early_for_a_guest_on_the_uplink_on_iscsi_or_in_an_unknown_state() {
     if !has_qemu() {
         return;
@@ -462,6 +462,7 @@ async fn long_an_outage_ends_early_for_a_guest_on_the_uplink_on_iscsi_or_in_an_u
         .await;
     sh(node, "echo 60 >sys/class/iscsi_session/session1/recovery_tmo").await;
     ends_early("true", "the iSCSI portal at 192.168.30.254, and running guests may use iSCSI session1").await;
+    ends_early("echo 5 >sys/class/iscsi_session/session1/recovery_tmo", "a check no longer passes").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

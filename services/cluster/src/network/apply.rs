@@ -147,7 +147,7 @@ impl Apply {
             .await
             .map_err(|_| not_ready("its guests could not be listed in time"))?
             .map_err(|error| not_ready(error.message()))?;
-        if let Some(problem) = risks.problems().into_iter().find(|problem| !problem.warning) {
+        if let Some(problem) = risks.objection() {
             return Err(not_ready(problem));
         }
         if !risks.involves_storage() {

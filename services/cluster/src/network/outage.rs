@@ -85,17 +85,22 @@ pub(super) async fn watch(
         evidence.lock().probed(start, lost);
     });
     let list = async {
-        // A guest can start during the trial. One that stops can leave cached writes, so it stays exposed.
-        while !is_exposed {
+        // A guest can start during the trial, and a share can be mounted.
+        loop {
             let start = since_boot();
             if let Ok(risks) = timeout(SETTLE_TIME, shares::risks(node, configs, kernel)).await {
-                let guests = risks.map(|risks| risks.exposed());
-                is_exposed = matches!(guests, Ok(Some(_)));
-                evidence.lock().listed(start, guests);
+                if let Some(problem) = risks.as_ref().ok().and_then(shares::Risks::objection) {
+                    return format!("a check no longer passes: {problem}");
+                }
+                // A guest that stops can leave cached writes, so it stays exposed.
+                if !is_exposed {
+                    let guests = risks.map(|risks| risks.exposed());
+                    is_exposed = matches!(guests, Ok(Some(_)));
+                    evidence.lock().listed(start, guests);
+                }
             }
             sleep(PROBE_INTERVAL).await;
         }
-        std::future::pending().await
     };
     let renew = async {
         loop {
@@ -112,7 +117,7 @@ pub(super) async fn watch(
     tokio::select! {
         cause = renew => cause,
         () = probe => "the probes have stopped".to_owned(),
-        never = list => never,
+        cause = list => cause,
     }
 }
 

@@ -127,6 +127,11 @@ impl Risks {
         self.soft.values().map(error).chain(self.hazards.iter().filter_map(problem)).collect()
     }
 
+    /// The first problem that rules a trial out.
+    pub(super) fn objection(&self) -> Option<Problem> {
+        self.problems().into_iter().find(|problem| !problem.warning)
+    }
+
     /// A clause that names the running guests with the gravest hazard, if there are any.
     pub(super) fn exposed(&self) -> Option<String> {
         let (hazard, vmids) = self.hazards.first_key_value()?;
