@@ -76,7 +76,10 @@ pub(super) struct Mounts(Vec<Mount>);
 impl Mounts {
     /// `storages` are those that are enabled on this node.
     pub(super) fn read(root: &Root, storages: &[Storage]) -> io::Result<Self> {
-        let fstab = fs::read(below(root, "/etc/fstab")).unwrap_or_default();
+        let fstab = match fs::read(below(root, "/etc/fstab")) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            read => read.map_err(|error| io::Error::other(format!("cannot read /etc/fstab: {error}")))?,
+        };
         Ok(Self::new(root, of_host(root)?, &String::from_utf8_lossy(&fstab), storages))
     }
 
@@ -276,6 +279,15 @@ mod tests {
                      5 1 0:11 / /iso ro - cifs //nas/b ro\n6 1 7:0 / / rw - ext4 /dev/loop0 rw";
         let own = host.foreign(of_tables(table, "").unwrap());
         assert_eq!(Vec::from_iter(own.iter().map(|it| it.point.as_path())), [Path::new("/own")]);
+    }
+
+    #[test]
+    fn only_a_missing_fstab_counts_as_empty() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = Root::new(directory.path());
+        assert!(Mounts::read(&root, &[]).is_ok());
+        fs::create_dir_all(below(&root, "/etc/fstab")).unwrap();
+        assert!(Mounts::read(&root, &[]).is_err_and(|error| error.to_string().contains("/etc/fstab")));
     }
 
     #[test]
