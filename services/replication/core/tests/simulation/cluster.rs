@@ -68,7 +68,7 @@ impl World {
         is_free
     }
 
-    /// What a node's driver is asked to do.
+    /// The request to a node's driver.
     pub(crate) fn intent(&self, node: usize) -> Intent {
         match self.migration.filter(|migration| !migration.is_resolved[node]) {
             Some(migration) if migration.source != node => Intent::Receive,

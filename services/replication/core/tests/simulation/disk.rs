@@ -12,9 +12,9 @@ pub(crate) type Bits = u16;
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Volume {
-    /// What a read returns.
+    /// The readable blocks, including cached writes.
     pub(crate) contents: Blocks,
-    /// What survives a power loss.
+    /// The blocks that survive a power loss.
     pub(crate) durable: Blocks,
     /// The highest write that the cache has lost. As with any disk, that is permitted until the guest has flushed it.
     pub(crate) dropped: Blocks,

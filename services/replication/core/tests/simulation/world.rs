@@ -80,7 +80,7 @@ pub(crate) struct World {
     pub(crate) rng: Rng,
     pub(crate) nodes: [Node; 2],
     pub(crate) store: Store,
-    /// What the operator wants from the guest's owner.
+    /// The operator's request to the guest's owner.
     pub(crate) goal: Intent,
     pub(crate) restarts_at: Option<u32>,
     pub(crate) migration: Option<Migration>,
