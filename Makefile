@@ -25,7 +25,7 @@ BUILD_RELEASE := scripts/build-rocksdb $(CARGO) build --locked --release
 PART = scripts/test-report part $@
 REPORT = scripts/test-report all $(TARGET_DIR)/test-reports/$@
 # For a sub-make, once its prerequisites are there.
-BUILT := --keep-going -o deps -o programs -o build -o deps-system
+BUILT := --keep-going -o deps -o programs -o build -o deps-system -o dev-package
 # For work without deadlines, beside tests that mostly wait.
 IDLE := NEXTEST_PROFILE=background nice -n 19
 
@@ -35,8 +35,8 @@ export CARGO
 export MALLOC_CONF ?= thp:always,metadata_thp:always
 export PATH := $(PATH):$(HOME)/.cargo/bin
 
-.PHONY: help demo install package check test test-parts test-timed test-idle test-system system-parts system-idle programs build \
-    build-tests release deps deps-lint deps-system format linters lint clippy lint-other quick-unit docs doc-tests licences unit cores \
+.PHONY: help demo install package check test test-parts test-timed test-idle test-system system-parts system-timed system-package system-idle programs build \
+    prepare-system prepare-build fetch dev-package build-tests release deps deps-lint deps-system format linters lint clippy lint-other quick-unit docs doc-tests licences unit cores \
     tools simulate cluster nodes-quick nodes-alone nodes-rest interop python ecosystem browser monitoring kernel \
     test-package test-tutorial test-install test-scripts test-docker test-demo bench bench-short web clean
 
@@ -75,14 +75,22 @@ test-idle:
 test-system: deps-system ## Run the other tests that a change must pass; as root, on a disposable machine only
 	@$(REPORT) $(MAKE) -j1 -o deps-system system-parts
 
-# The longest suites start first. The kernel VM runs alone: its emulated daemons miss their deadlines without two cores.
-system-parts: build-tests
+# The kernel VM runs alone: its emulated daemons miss their deadlines without two cores.
+system-parts: prepare-system
 	status=0; \
 	    $(MAKE) -j1 $(BUILT) nodes-alone || status=1; \
-	    $(MAKE) -j2 --output-sync=target $(BUILT) nodes-rest system-idle || status=1; \
-	    $(MAKE) -j3 --output-sync=target $(BUILT) browser ecosystem test-tutorial bench-short python test-package \
-	        monitoring test-demo test-install test-scripts || status=1; \
+	    $(MAKE) -j2 --output-sync=target $(BUILT) system-timed system-idle || status=1; \
 	    $(MAKE) -j1 $(BUILT) kernel && exit $$status
+
+# The longest suites start first.
+system-timed:
+	status=0; \
+	    $(MAKE) -j2 --output-sync=target $(BUILT) nodes-rest system-package || status=1; \
+	    $(MAKE) -j3 --output-sync=target $(BUILT) browser ecosystem test-tutorial bench-short python test-package \
+	        monitoring test-demo test-install test-scripts && exit $$status
+
+system-package:
+	nice $(MAKE) -j1 -o deps -o build dev-package
 
 system-idle:
 	$(IDLE) $(MAKE) -j1 $(BUILT) tools $(BESIDE) doc-tests test-docker
@@ -99,6 +107,18 @@ build: deps ## Build the programs and the test tools (dev profile)
 # Every cargo command ends with idle cores, so `.ci/run` builds everything with this one.
 build-tests: deps
 	$(CARGO) build $(FLAGS) --bins --tests
+
+# Installs and downloads beside the compiler. The sub-make keeps cargo out of these two job slots.
+prepare-system:
+	@scripts/require-disposable-host
+	$(MAKE) -j1 deps
+	$(MAKE) -j2 prepare-build fetch
+
+prepare-build:
+	$(MAKE) -j1 -o deps build-tests
+
+fetch: deps-system ## Download and build the images and clients of the system tests in advance
+	$(HOST_DEBIAN) scripts/fetch
 
 release: deps ## Build the programs of a node (release profile)
 	$(BUILD_RELEASE) -p quorate
@@ -180,15 +200,18 @@ monitoring: deps-system build ## Test alerts and dashboards with a real Promethe
 kernel: deps-system build ## Run the tests that need Debian's kernel in a VM: LVM, VLANs, NFS, softdog, cgroups
 	$(PART) integration/nodes/kernel/run-tests
 
-# Packages the dev build into a directory named after the target, and expands to the package's path.
-DEV_PACKAGE = "$$(COMPRESSION=none QUORATE_BIN_DIR=$(BIN) scripts/package $(TARGET_DIR)/$@)"
+DEV_PACKAGE := $(TARGET_DIR)/dev-package/quorate_*.deb
 # Selects the host's release for the containers. The other tests use Debian 13, so a host with 12 covers both.
 HOST_DEBIAN = QUORATE_DEBIAN=$$(grep -qx VERSION_CODENAME=bookworm /etc/os-release && echo 12 || echo 13)
 
-test-package: deps-system build ## Package the dev build, run lintian, and test it under a real systemd
+dev-package: build
+	rm -f $(DEV_PACKAGE)
+	COMPRESSION=none QUORATE_BIN_DIR=$(BIN) scripts/package $(TARGET_DIR)/$@
+
+test-package: deps-system dev-package ## Package the dev build, run lintian, and test it under a real systemd
 	$(HOST_DEBIAN) COMPRESSION=none $(PART) integration/packaging/systemd/run-tests $(DEV_PACKAGE)
 
-test-tutorial: deps-system build ## Follow the tutorial on three systemd containers with the packaged units
+test-tutorial: deps-system dev-package ## Follow the tutorial on three systemd containers with the packaged units
 	$(PART) integration/packaging/systemd/run-cluster-tests $(DEV_PACKAGE) test_tutorial
 
 test-install: programs
@@ -215,7 +238,8 @@ bench-short: deps-system build
 	fi
 
 web: deps-lint ## Rebuild the web UI's committed bundle from services/gateway/web and the protos
-	cd services/gateway/web && npm ci --no-audit --no-fund --ignore-scripts && npm run build
+	scripts/install-npm
+	cd services/gateway/web && npm run build
 
 clean: ## Remove what was built
 	$(CARGO) clean
