@@ -21,6 +21,16 @@ pub(crate) enum Error {
     /// A VMID is out of range.
     #[error(transparent)]
     Vmid(#[from] VmidError),
+    /// A replication job, its record or a replica rules the request out, or has failed.
+    #[error("{message}")]
+    Replication {
+        /// The gRPC code.
+        code: Code,
+        /// The reason.
+        reason: Reason,
+        /// The object, the cause and the remedy.
+        message: String,
+    },
     /// The guest does not exist in the cluster.
     #[error("guest {0} does not exist in this cluster; 'qm list' and 'pvecm guests' list the guests")]
     GuestUnknown(u32),
@@ -390,6 +400,7 @@ impl Error {
         let vmid = |vmid: &u32| ("vmid", vmid.to_string());
         match self {
             Self::Vmid(_) => (InvalidArgument, Reason::VmidInvalid, vec![]),
+            Self::Replication { code, reason, .. } => (*code, *reason, vec![]),
             Self::GuestUnknown(id) => (NotFound, Reason::GuestUnknown, vec![vmid(id)]),
             Self::OnOtherNode { vmid: id, node } => {
                 (FailedPrecondition, Reason::GuestElsewhere, vec![vmid(id), ("node", node.clone())])

@@ -22,6 +22,7 @@
 //! | `ha/` | guards, fencing and suspension |
 //! | `boot/` | guests at the host's boot and shutdown, and in a cluster shutdown |
 //! | `jobs/` | scheduled backups |
+//! | `replication/` | replicas of local disks on other nodes |
 //! | `findings/` | faults of guests and storages, for `pvecm doctor` |
 //! | `error.rs`, `metrics.rs` | errors and metrics |
 
@@ -36,6 +37,7 @@ mod jobs;
 mod metrics;
 mod ops;
 mod registry;
+mod replication;
 mod task;
 #[cfg(test)]
 mod testing;

@@ -53,22 +53,17 @@ impl Peers {
         &self.root
     }
 
-    /// The link addresses of a node of the cluster. Read from the store, so that a paused guest never waits for clusterd.
-    pub(crate) async fn link_addresses(&self, node: &str) -> Result<Vec<String>> {
+    /// Fails unless the node is in corosync.conf. Read from the store, so that a paused guest never waits for clusterd.
+    pub(crate) async fn require_member(&self, node: &str) -> Result<()> {
         let members = nodes::cluster_conf(&self.local.store, &self.root)
             .await
             .map(|conf| conf.nodes)
             .unwrap_or_default();
-        let member = members.iter().find(|member| member.name.as_str() == node).ok_or_else(|| {
-            let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
-            Error::peer(node, &format!("no such node in the cluster (nodes: {})", names.join(", ")))
-        })?;
-        Ok(member.addresses.values().cloned().collect())
-    }
-
-    /// Fails unless the node is in corosync.conf.
-    pub(crate) async fn require_member(&self, node: &str) -> Result<()> {
-        self.link_addresses(node).await.map(drop)
+        if members.iter().any(|member| member.name.as_str() == node) {
+            return Ok(());
+        }
+        let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
+        Err(Error::peer(node, &format!("no such node in the cluster (nodes: {})", names.join(", "))))
     }
 
     /// Where the gateway of a member listens.

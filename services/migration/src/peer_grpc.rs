@@ -199,7 +199,13 @@ impl MigrationPeerService for Service {
             ));
         }
         let software_version = env!("CARGO_PKG_VERSION").to_owned();
-        Ok(Response::new(InspectResponse { obstacles, address, software_version, temporary }))
+        Ok(Response::new(InspectResponse {
+            obstacles,
+            address,
+            software_version,
+            temporary,
+            supports_replicas: false,
+        }))
     }
 
     async fn receive(

@@ -212,6 +212,7 @@ async fn lock_and_check(
         for_ha: request.for_ha,
         restart: request.restart,
         check_only,
+        target_storage: request.target_storage.clone(),
     };
     let facts = node.local.support().begin_migration(deadline(lock, STORAGE_TIMEOUT)).await?.into_inner();
     let config = VmConfig::parse(&facts.config)
@@ -352,6 +353,8 @@ fn incoming_volume(
         storage: storage.to_owned(),
         virtual_bytes: volume.virtual_bytes,
         format: formats::of_copy(&volume.format, storages.get(storage)).to_owned(),
+        provided: false,
+        is_replica: false,
     }
 }
 

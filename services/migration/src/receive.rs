@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 
 use data_encoding::HEXLOWER;
-use migration_core::{network::only_address, qmp::allowed_at_target};
+use migration_core::qmp::allowed_at_target;
 use quorate_daemon::client::deadline;
 use quorate_daemon::scoped::ScopedIp;
 use quorate_formats::{cidr::Cidr, guest::VolumeId};
@@ -46,33 +46,11 @@ const SHORTAGE_GRACE: Duration = Duration::from_secs(1);
 
 pub(crate) type ResponseSender = mpsc::Sender<Result<ReceiveResponse, Status>>;
 
-/// The addresses of this node's cluster links, with host names resolved.
-async fn link_addresses(node: &Node) -> Result<Vec<ScopedIp>, String> {
-    let names = node.peers.link_addresses(&node.name).await.map_err(|error| error.message())?;
-    let mut found = Vec::new();
-    for name in names {
-        if let Ok(literal) = name.parse() {
-            found.push(literal);
-            continue;
-        }
-        let addresses = tokio::net::lookup_host((name.as_str(), 0)).await;
-        let addresses = addresses
-            .map_err(|error| format!("cannot resolve this node's link address '{name}': {error}"))?;
-        found.extend(addresses.map(|address| ScopedIp::from(address.ip())).next());
-    }
-    Ok(found)
-}
-
 /// This node's address in the migration network, or its first link address if no network is set.
 pub(crate) async fn address(node: &Node, network: &str) -> Result<ScopedIp, String> {
-    let link_addresses = link_addresses(node).await?;
-    let cluster = link_addresses.first().copied().ok_or("this node has no address in the cluster network")?;
-    if network.is_empty() {
-        return Ok(cluster);
-    }
-    let network = network.parse::<Cidr>().map_err(|error| error.to_string())?;
-    let own = node.config.own_addresses().map_err(|error| format!("node '{}': {error}", node.name))?;
-    only_address(&node.name, network, &own).map(ScopedIp::from).map_err(|error| error.to_string())
+    let network = (!network.is_empty()).then(|| network.parse::<Cidr>()).transpose();
+    let network = network.map_err(|error| error.to_string())?;
+    quorate_pki::transfer::own_address(&node.local.store, node.peers.root(), &node.config, network).await
 }
 
 /// Serves one incoming migration until the source's stream ends.
@@ -223,6 +201,7 @@ async fn start_incoming(node: &Node, begin: &Begin, ready: &Ready) -> Result<Sta
         machine: begin.machine.clone(),
         source: begin.source.clone(),
         disk_bytes: begin.volumes.iter().map(|volume| (volume.key.clone(), volume.virtual_bytes)).collect(),
+        swaps_replica: begin.swaps_replica,
     };
     let limit = SLOW_TIMEOUT + quorate_formats::guest::start_timeout::extra_for_file(&begin.config);
     Ok(node.local.support().start_incoming(deadline(request, limit)).await?.into_inner())

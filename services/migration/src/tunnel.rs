@@ -14,15 +14,15 @@ use std::{
 
 use migration_core::handshake::{self, ChannelHeader, LINE_MAX, Transport};
 use quorate_daemon::scoped::{self, ScopedIp};
+use quorate_pki::transfer::{bind, connect, set_socket_options};
 use rustls::{ClientConfig, ServerConfig};
 use rustls_pki_types::ServerName;
-use socket2::TcpKeepalive;
 use tokio::{
     io::{
         AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader,
         copy_bidirectional_with_sizes,
     },
-    net::{TcpListener, TcpSocket, TcpStream, UnixStream},
+    net::{TcpStream, UnixStream},
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector, client::TlsStream, server};
 use tokio_stream::StreamExt as _;
@@ -34,8 +34,6 @@ use crate::{
     throttle::{Throttle, Throttled},
 };
 
-/// One port per incoming migration. Source: Proxmox VE's range, which firewalls already allow.
-const PORTS: std::ops::RangeInclusive<u16> = 60_000..=60_050;
 /// Read buffer size.
 const BUFFER: usize = 256 * 1024;
 /// `TCP_NOTSENT_LOWAT`: unsent bytes that the kernel may queue.
@@ -48,10 +46,6 @@ pub(crate) const VOLUMES: &str = "volumes";
 pub(crate) const MEMORY_FD: &str = "memory-lent";
 /// Timeout of each step of connection setup.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// `TCP_USER_TIMEOUT`: unacknowledged data closes the connection after this time.
-const USER_TIMEOUT: Duration = Duration::from_secs(30);
-/// Idle time and interval of TCP keepalive probes.
-const KEEPALIVE: Duration = Duration::from_secs(5);
 
 /// The source's end of a migration's tunnel.
 #[derive(Clone)]
@@ -195,18 +189,6 @@ pub(crate) async fn accept(
     Ok(bound)
 }
 
-/// The first free port of the range.
-async fn bind(address: ScopedIp) -> io::Result<TcpListener> {
-    let mut last = io::Error::from(io::ErrorKind::AddrInUse);
-    for port in PORTS {
-        match TcpListener::bind(address.local(port)?).await {
-            Ok(listener) => return Ok(listener),
-            Err(error) => last = error,
-        }
-    }
-    Err(last)
-}
-
 async fn incoming(server: TunnelServer, mut stream: TcpStream) -> io::Result<()> {
     set_socket_options(&stream)?;
     let preamble = with_timeout(read_line(&mut stream)).await?;
@@ -309,27 +291,6 @@ async fn with_timeout<T>(work: impl Future<Output = io::Result<T>>) -> io::Resul
     tokio::time::timeout(HANDSHAKE_TIMEOUT, work)
         .await
         .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
-}
-
-/// Connects with the host's congestion control, unless that is BBR. On a fast network BBR's pacing costs a seventh of the
-/// throughput, and every 10 s it nearly stops for 200 ms to probe the RTT, even during the switchover.
-async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    let options = socket2::SockRef::from(&socket);
-    if options.tcp_congestion()?.starts_with(b"bbr")
-        && let Err(error) = options.set_tcp_congestion(b"cubic")
-    {
-        tracing::debug!(%error, "cannot switch to CUBIC; keeping BBR");
-    }
-    socket.connect(address).await
-}
-
-fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
-    stream.set_nodelay(true)?;
-    let socket = socket2::SockRef::from(stream);
-    // Keepalive detects a dead peer on an idle connection, which would otherwise block forever.
-    socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE))?;
-    socket.set_tcp_user_timeout(Some(USER_TIMEOUT))
 }
 
 /// Copies in both directions until both are closed. QEMU closing without a TLS shutdown is not an error.

@@ -42,6 +42,7 @@ everybody:
     config.Status ReadLog ListGuests GetNextVmid
     guest.Guest List Watch
     guest.Catalog ListCatalog
+    guest.ReplicationJob ListReplicationJobs
     guest.Storage ListStorages
     guest.StorageConfig GetStorageStatus GetStorageConfig
     usage.Usage ListResources WatchResources ListBridges
@@ -81,6 +82,7 @@ Admin Auditor:
 Admin Auditor VMAdmin VMUser TemplateUser:
     guest.Guest GetFeatures GetConfig GetStatus ListSnapshots ListCloudInitKeys DumpCloudInit
     guest.Container ListInterfaces
+    guest.ReplicationJob GetReplicationLog
     usage.Usage GetGuestUsage GetGuestHistory
     migration.Migration Watch
 Admin Auditor VMAdmin VMUser:
@@ -95,6 +97,7 @@ Admin VMAdmin VMUser:
 Admin VMAdmin:
     guest.Guest Create Destroy ConvertToTemplate ResizeDisk CreateSnapshot DeleteSnapshot RollbackSnapshot GetMobility
     migration.Migration Migrate Check Cancel
+    guest.ReplicationJob SetReplicationJob DeleteReplicationJob RunReplicationJob VerifyReplica
 Admin Auditor DatastoreAdmin DatastoreUser:
     guest.Storage ListVolumes GetVolume
     guest.Content ListContent GetContent
@@ -179,6 +182,11 @@ nobody:
     config.Replication FetchSnapshot
     guest.Guest GetCommandLine Monitor RescanVolumes
     guest.Backup ImportDisk
+    guest.ReplicationJob PromoteReplica
+    guest.SyncReplica PrepareReplica OpenReplica SealReplica CloseReplica InspectReplica HashReplica ResizeReplica
+    guest.SyncReplica SnapshotReplica WriteReplicaState SuspendReplica RemoveReplica
+    guest.ScheduledReplica ListReplicaSnapshots ReceiveReplica PruneReplica DeleteReplicaVolumes
+    guest.ReplicaMigration SendVolumes
     guest.Archive DumpGuest RestoreStream
     guest.Container Attach MountContainer UnmountContainer ListFileSystems TrimFileSystems CheckFileSystem
     guest.MigrationSupport GetHost BeginMigration EndMigration StartIncoming StopIncoming Commit GetOwner Resume

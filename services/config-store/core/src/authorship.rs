@@ -16,7 +16,7 @@ const LEASES: &str = "priv/lease";
 /// Written together with a custom certificate that was renewed unattended.
 const CERTIFICATE_RENEWAL: &str = "priv/quorate/certificate-renewal";
 /// Files and directories that hold only the daemons' state.
-const AUTOMATIC: [&str; 14] = [
+const AUTOMATIC: [&str; 15] = [
     CERTIFICATE_RENEWAL,
     LOCK_DIRECTORY,
     LEASES,
@@ -29,6 +29,7 @@ const AUTOMATIC: [&str; 14] = [
     "priv/quorate/jobs",
     quorate_formats::paths::OPERATIONS,
     "priv/quorate/overrides.log",
+    quorate_formats::paths::REPLICATION,
     "priv/quorate/sessions",
     "priv/quorate/update.json",
 ];
@@ -77,6 +78,10 @@ pub(crate) fn is_user_change(changes: &[&Change], steps: &[Step]) -> bool {
             ChangeKind::Written if is_guest() => {
                 !(writes(HA_MANAGER_STATUS) || writes(LEASES) || step.is_some_and(changes_only_the_lock))
             }
+            // The nodes of a replication job follow its guest.
+            ChangeKind::Written if change.path.as_str() == quorate_formats::paths::REPLICATION_CFG => {
+                !step.is_some_and(|step| changes_only(step, ["\tsource ", "\ttarget "]))
+            }
             _ => !is_renewed(change.path.as_str()),
         }
     })
@@ -93,13 +98,16 @@ fn migrates_without_volumes(changes: &[&Change], steps: &[Step]) -> bool {
 }
 
 fn changes_only_the_lock(step: &Step) -> bool {
-    fn settings(content: &[u8]) -> impl Iterator<Item = &[u8]> {
-        content.split(|byte| *byte == b'\n').filter(|line| {
-            !line.is_empty() && !line.starts_with(b"lock:") && !line.starts_with(b"migrationid:")
-        })
-    }
+    changes_only(step, ["lock:", "migrationid:"])
+}
+
+/// Whether a file differs only in lines that have one of these prefixes.
+fn changes_only(step: &Step, prefixes: [&str; 2]) -> bool {
     let (Some(before), Some(after)) = (&step.before, &step.after) else { return false };
-    settings(before.content()).eq(settings(after.content()))
+    let counts =
+        |line: &&[u8]| !line.is_empty() && !prefixes.iter().any(|it| line.starts_with(it.as_bytes()));
+    let is_end = |byte: &u8| *byte == b'\n';
+    before.content().split(is_end).filter(counts).eq(after.content().split(is_end).filter(counts))
 }
 
 #[cfg(test)]
@@ -108,6 +116,8 @@ mod tests {
     use crate::{Envelope, Epoch, Expect, Operation, Record, RequestId, Transaction, Tree};
 
     const VM: &str = "nodes/a/qemu-server/100.conf";
+    const JOBS: &str = "replication.cfg";
+    const JOB: &str = "local: 100-0\n\ttarget b\n";
 
     fn put(path: &str, content: &str) -> Operation {
         Operation::Put {
@@ -129,7 +139,7 @@ mod tests {
     fn is_by_user(operations: Vec<Operation>) -> bool {
         let mut tree = Tree::new();
         let directories = "ha priv priv/lease nodes nodes/a nodes/b nodes/a/qemu-server nodes/b/qemu-server";
-        for operation in directories.split(' ').map(mkdir).chain([put(VM, "memory: 16\n")]) {
+        for operation in directories.split(' ').map(mkdir).chain([put(VM, "memory: 16\n"), put(JOBS, JOB)]) {
             tree.transact(1, 1, &operation).unwrap();
         }
         let operation = Operation::Transaction(Transaction::new(operations).unwrap());
@@ -164,6 +174,8 @@ mod tests {
                 false,
             ),
             (vec![mkdir("priv/quorate"), put("nodes/a/config", "x"), put(CERTIFICATE_RENEWAL, "x")], true),
+            (vec![put(JOBS, "local: 100-0\n\ttarget a\n\tsource b\n")], false),
+            (vec![put(JOBS, "local: 100-0\n\ttarget b\n\tdisable 1\n")], true),
             (vec![put("priv/leases", "x")], true),
             (vec![put("nodes/a/config", "x")], true),
         ] {

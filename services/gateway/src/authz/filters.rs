@@ -128,6 +128,11 @@ pub(super) fn guests(response: &mut guest::ListResponse, viewer: &Viewer) -> boo
     true
 }
 
+pub(super) fn replication_jobs(response: &mut guest::ListReplicationJobsResponse, viewer: &Viewer) -> bool {
+    response.jobs.retain(|job| viewer.guest(job.vmid));
+    true
+}
+
 pub(super) fn guest_event(response: &mut guest::WatchResponse, viewer: &Viewer) -> bool {
     response.status.take_if(|status| !viewer.guest(status.vmid)).is_none() || response.initial_done
 }

@@ -5,8 +5,8 @@ use std::{collections::HashMap, sync::LazyLock};
 use quorate_formats::access::Privilege::{
     DatastoreAllocateTemplate, DatastoreAudit, MappingAudit, MappingModify, MappingUse, SysAccessNetwork,
     SysAudit, SysConsole, SysModify, SysPowerMgmt, SysSyslog, VmAllocate, VmAudit, VmBackup,
-    VmConfigCloudinit, VmConfigDisk, VmConfigOptions, VmConsole, VmMigrate, VmPowerMgmt, VmSnapshot,
-    VmSnapshotRollback,
+    VmConfigCloudinit, VmConfigDisk, VmConfigOptions, VmConsole, VmMigrate, VmPowerMgmt, VmReplicate,
+    VmSnapshot, VmSnapshotRollback,
 };
 use quorate_formats::paths::STORAGE_CFG;
 use quorate_proto::{
@@ -562,6 +562,30 @@ fn guest_services() -> Services {
                 each("RunBackupJob", || by(Manage, BACKUP, guests::run_backup_job)),
             ],
         ),
+        service(
+            "quorate.guest.v1.ReplicationJobService",
+            [
+                each("ListReplicationJobs", || list(GUESTS, filters::replication_jobs)),
+                each("GetReplicationLog", audit_guest),
+                each("SetReplicationJob DeleteReplicationJob", || guest(Manage, &[VmReplicate])),
+                each("RunReplicationJob VerifyReplica", || guest(Manage, &[VmReplicate])),
+                each("PromoteReplica", || only(Root)),
+            ],
+        ),
+        // guestd calls these through its own gateway, which forwards nothing that needs a certificate. The handlers check the node.
+        service(
+            "quorate.guest.v1.SyncReplicaService",
+            [
+                each("PrepareReplica OpenReplica SealReplica CloseReplica InspectReplica", || only(Root)),
+                each("HashReplica ResizeReplica SnapshotReplica WriteReplicaState", || only(Root)),
+                each("SuspendReplica RemoveReplica", || only(Root)),
+            ],
+        ),
+        service(
+            "quorate.guest.v1.ScheduledReplicaService",
+            [each("ListReplicaSnapshots ReceiveReplica PruneReplica DeleteReplicaVolumes", || only(Root))],
+        ),
+        service("quorate.guest.v1.ReplicaMigrationService", [each("SendVolumes", || only(Local))]),
         service(
             "quorate.guest.v1.ContainerService",
             [vec![

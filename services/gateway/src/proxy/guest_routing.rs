@@ -106,6 +106,9 @@ fn targets_existing_guest(service: &str, method: &str) -> bool {
                 || matches!(method, "Attach" | "CloneContainer" | "ListInterfaces")
         }
         "quorate.guest.v1.GuestService" => !matches!(method, "List" | "Create" | "StartAll" | "StopAll"),
+        "quorate.guest.v1.ReplicationJobService" => {
+            matches!(method, "RunReplicationJob" | "GetReplicationLog" | "VerifyReplica")
+        }
         "quorate.guest.v1.BackupService" => {
             matches!(method, "Backup" | "CloneGuest" | "ImportDisk" | "MoveDisk" | "CancelTask")
         }

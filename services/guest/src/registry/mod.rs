@@ -33,7 +33,7 @@ use guestd_usage::Usage;
 use guestd_volumes::{Contents, Node, Owners, Placement, Storages, Volumes};
 use parking_lot::Mutex;
 use quorate_client::{ConfigStore, File, Priority};
-use quorate_daemon::{Daemon, Root};
+use quorate_daemon::{Daemon, NodeConfig, Root};
 use quorate_formats::{guest::VmConfig, ha::local_lease::LeaseCache};
 use quorate_types::{GuestKind, Vmid};
 use tokio::sync::{Notify, OwnedMutexGuard, broadcast};
@@ -66,6 +66,8 @@ pub(crate) struct LoadedConfig {
 pub(crate) struct Guests {
     pub(crate) root: Root,
     pub(crate) node: String,
+    /// The settings in node.toml.
+    pub(crate) settings: NodeConfig,
     pub(crate) store: ConfigStore,
     pub(crate) metrics: GuestMetrics,
     pub(crate) changes: broadcast::Sender<Vmid>,
@@ -123,6 +125,7 @@ impl Guests {
         Self {
             root: daemon.root.clone(),
             node: daemon.node.name.to_string(),
+            settings: daemon.node.clone(),
             store: volumes.storages.node.store.clone(),
             metrics: daemon.metrics.register(GuestMetrics::register),
             changes: broadcast::Sender::new(CHANGES_MAX),

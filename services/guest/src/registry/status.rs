@@ -158,6 +158,7 @@ impl Guests {
             lock: config.lock().unwrap_or_default().to_owned(),
             failure,
             migration_id: migration.to_owned(),
+            replicable: false,
             guarded: pid.is_some() && guard::is_guarded(&self.guest_run_dir(vmid)),
             suspended,
             mount_protection: risk

@@ -35,6 +35,7 @@ pub(crate) fn planned_move(model: &Cluster, planned: &Move) -> api::PlannedMove 
         nodes: Vec::new(),
         one_way: planned.is_one_way,
         local_volumes: model.has_local_volumes(planned.vmid),
+        replica: String::new(),
     }
 }
 

@@ -1,6 +1,11 @@
 //! Predicates on a quorum status: a possible split brain under `two_node`, and the effect of losing nodes.
 
+use corosync_conf::ClusterConf;
+use quorate_formats::replication::promotion::{Cluster, QuorumRule};
 use quorate_proto::quorum::v1::{QuorumStatus, quorum_node::State};
+
+/// The lowest protocol level of the config store that no node of release 0.2.0 has.
+const UPGRADED_LEVEL: u32 = 3;
 
 /// Whether `two_node` is in force.
 #[must_use]
@@ -49,6 +54,34 @@ pub fn loss_without(status: &QuorumStatus, leaving: &[&str]) -> Option<String> {
     })
 }
 
+/// What disk replication may assume of the cluster.
+///
+/// `cluster_level` is from configd's status. `stored` is the config store's corosync.conf; a quorum that it does not explain
+/// rests on a local file, and counts as an override.
+#[must_use]
+pub fn for_replication(status: &QuorumStatus, cluster_level: u32, stored: &ClusterConf) -> Cluster {
+    let rule = match &status.device {
+        _ if is_two_node(status) || stored.quorum.two_node => QuorumRule::TwoNode,
+        Some(device) if device.algorithm == "lms" => QuorumRule::Lms,
+        Some(_) => QuorumRule::FfSplit,
+        None => QuorumRule::Majority,
+    };
+    let is_member =
+        |id: u32| status.nodes.iter().any(|node| node.node_id == id && node.state() == State::Member);
+    let members = stored.nodes.iter().filter(|node| is_member(node.id.get())).map(|node| node.votes);
+    let is_granted = status.device.as_ref().is_some_and(|device| device.tenure != 0);
+    let votes: u64 = members.chain(stored.device_votes().filter(|_| is_granted)).map(u64::from).sum();
+    let is_explained = match status.changing_rule {
+        Some(rule) => !rule.forced,
+        None => 2 * votes > u64::from(stored.expected_votes()),
+    };
+    Cluster {
+        rule,
+        is_upgraded: cluster_level >= UPGRADED_LEVEL,
+        is_overridden: status.expected_override.is_some() || (status.quorate && !is_explained),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use quorate_proto::quorum::v1::{ExpectedOverride, QuorumNode};
@@ -87,6 +120,27 @@ mod tests {
             loss_without(&ring(&[(1, ""); 3], 2), &["n1", "n3"]).unwrap(),
             "without nodes 'n1', 'n3' the cluster would lose quorum, with 1 of 2 required votes"
         );
+    }
+
+    #[test]
+    fn a_quorum_that_the_stored_file_does_not_explain_is_an_override_for_replication() {
+        let node = |id| format!("node {{\nname: n{id}\nnodeid: {id}\nring0_addr: 10.0.0.{id}\n}}\n");
+        let text = format!(
+            "totem {{\nversion: 2\ncluster_name: a\nconfig_version: 1\n}}\nnodelist {{\n{}}}\n\
+             quorum {{\nprovider: corosync_votequorum\n}}\n",
+            [1, 2, 3].map(node).concat()
+        );
+        let stored = ClusterConf::parse(&text).unwrap();
+        let status = |members: usize| QuorumStatus { device: None, ..ring(&vec![(1, ""); members], 1) };
+        let healthy = Cluster { rule: QuorumRule::Majority, is_upgraded: true, is_overridden: false };
+        assert_eq!(for_replication(&status(2), 3, &stored), healthy);
+        assert_eq!(for_replication(&status(1), 3, &stored), Cluster { is_overridden: true, ..healthy });
+        assert_eq!(for_replication(&status(2), 2, &stored), Cluster { is_upgraded: false, ..healthy });
+        let forced = QuorumStatus { expected_override: Some(ExpectedOverride::default()), ..status(2) };
+        assert!(for_replication(&forced, 3, &stored).is_overridden);
+        let mut lms = status(2);
+        lms.device.get_or_insert_default().algorithm = "lms".into();
+        assert_eq!(for_replication(&lms, 3, &stored).rule, QuorumRule::Lms);
     }
 
     #[test]

@@ -12,6 +12,8 @@ const LOCK_DIRECTORIES: [&str; 2] = ["priv/lock/", "priv/lease/"];
 const JOB_STATE: &str = "priv/quorate/jobs";
 /// The records of guest operations. An old one would remove locks and reserve names.
 const OPERATIONS: &str = "priv/quorate/operations";
+/// The records of replication jobs. An old one would let HA start a guest on an outdated replica.
+const REPLICATION: &str = "priv/quorate/replication";
 /// The state of the rolling update. An old one would update and reboot nodes.
 const UPDATE_STATE: &str = "priv/quorate/update.json";
 /// The HA manager's state and command queue.
@@ -24,6 +26,7 @@ pub fn is_runtime_state(path: &str) -> bool {
     LOCK_DIRECTORIES.iter().any(|directory| path.starts_with(directory))
         || is_below(path, JOB_STATE)
         || is_below(path, OPERATIONS)
+        || is_below(path, REPLICATION)
         || path == UPDATE_STATE
         || HA_STATE.contains(&path)
         || SYMLINKS.iter().chain(&GENERATED).any(|name| is_below(path, name))
@@ -69,6 +72,12 @@ mod tests {
         {
             assert_eq!(vmid(other), None, "{other}");
         }
+    }
+
+    #[test]
+    fn replication_jobs_are_restored_but_their_records_are_not() {
+        assert!(is_runtime_state("priv/quorate/replication/sync/100.json"));
+        assert!(!is_runtime_state("replication.cfg"));
     }
 
     #[test]

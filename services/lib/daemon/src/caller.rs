@@ -74,6 +74,12 @@ pub fn of<T>(request: &Request<T>) -> String {
     }
 }
 
+/// The node that makes this call with its certificate; `None` for any other caller.
+#[must_use]
+pub fn node<T>(request: &Request<T>) -> Option<String> {
+    of(request).strip_prefix("node:").map(str::to_owned)
+}
+
 /// Whether the caller may see and change what is private.
 #[must_use]
 pub fn sees_private<T>(request: &Request<T>) -> bool {

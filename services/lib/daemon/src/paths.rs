@@ -68,6 +68,18 @@ impl Root {
         self.0.join("var/lib/quorate/node-name")
     }
 
+    /// `var/lib/quorate/guestd/replication/<vmid>`: a guest's stamp, saved bitmaps and job logs.
+    #[must_use]
+    pub fn replication_dir(&self, vmid: quorate_types::Vmid) -> PathBuf {
+        self.state_dir("guestd").join(format!("replication/{vmid}"))
+    }
+
+    /// `run/quorate/replicas`: a directory for each export of a replica. Unlike a guest's run directory, it outlives a QEMU.
+    #[must_use]
+    pub fn replicas_run_dir(&self) -> PathBuf {
+        self.run_dir().join("replicas")
+    }
+
     /// `var/log/quorate/<daemon>.log`: what quorate-node keeps of a daemon's output.
     #[must_use]
     pub fn log(&self, daemon: &str) -> PathBuf {

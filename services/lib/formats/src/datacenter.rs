@@ -44,6 +44,18 @@ impl DatacenterConfig {
         Ok(MigrationSettings { kind, network: None })
     }
 
+    /// The network of `replication`, or else that of `migration`; `None` for the nodes' own addresses.
+    ///
+    /// # Errors
+    /// [`MigrationError`] for an invalid network.
+    pub fn replication_network(&self) -> Result<Option<Cidr>, MigrationError> {
+        let own = self.get("replication").and_then(|value| property::find(value, "network"));
+        match own.filter(|network| !network.is_empty()) {
+            Some(network) => Ok(Some(network.parse::<Cidr>()?)),
+            None => Ok(self.migration()?.network),
+        }
+    }
+
     /// The limit that `bwlimit` sets for migrations, in bytes per second.
     #[must_use]
     pub fn migration_bwlimit(&self) -> Option<u64> {

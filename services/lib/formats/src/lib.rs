@@ -24,7 +24,8 @@
 //! | [`firewall`] | `firewall/*.fw`, `nodes/NODE/host.fw` |
 //! | [`ha`] | `ha/*`, `lrm_status`, the node's HA lease |
 //! | [`floating_address`] | `floating-address.json` |
-//! | [`migration`] | `migrations/VMID.json` |
+//! | [`migration`], [`migration_network`] | `migrations/VMID.json`; a node's address for migrations |
+//! | [`replication`] | `replication.cfg`, and the records of its jobs |
 //! | [`settings`] | which keys of these files are implemented, ignored or rejected |
 //! | [`cidr`], [`version`] | networks; versions of Quorate, QEMU and machine types |
 
@@ -42,8 +43,10 @@ pub mod ha;
 pub mod jobs;
 pub mod limits;
 pub mod migration;
+pub mod migration_network;
 pub mod node_options;
 pub mod paths;
+pub mod replication;
 pub mod resolv_conf;
 pub mod settings;
 pub mod ssh_keys;

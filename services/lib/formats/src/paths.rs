@@ -6,6 +6,8 @@ use quorate_types::{GuestKind, Vmid};
 pub const STORAGE_CFG: &str = "storage.cfg";
 /// Scheduled jobs.
 pub const JOBS_CFG: &str = "jobs.cfg";
+/// Replication jobs.
+pub const REPLICATION_CFG: &str = "replication.cfg";
 /// Cluster-wide options.
 pub const DATACENTER_CFG: &str = "datacenter.cfg";
 /// Users, groups and permissions.
@@ -32,6 +34,8 @@ pub const HA_MANAGER_STATUS: &str = "ha/manager_status";
 pub const LEASES: &str = "priv/lease";
 /// The directory of the records of guest operations.
 pub const OPERATIONS: &str = "priv/quorate/operations";
+/// The directory of the records of replication jobs.
+pub const REPLICATION: &str = "priv/quorate/replication";
 /// Rewritten whenever `pvesm free` begins to delete a volume. Only its version is read.
 pub const DELETIONS: &str = "priv/quorate/operations/deletions";
 

@@ -34,8 +34,12 @@ fn each_file_is_checked_against_its_own_table() {
         ("jobs.cfg", "\u{feff}vzdump: daily\r\n\tall 1\r\n", "rejected vzdump:daily"),
         ("ha/resources.cfg", "ct: 100\n\nvm: 101\n\tstate startd\n", "rejected vm:101"),
         ("ha/groups.cfg", "group: a\n\tnodes x\n\trestricted yes\n", "rejected group:a"),
-        ("replication.cfg", "local: 100-0\n\ttarget b\n", "rejected replication.cfg"),
-        ("replication.cfg", "\n", ""),
+        ("replication.cfg", "local: 100-0\n\ttarget b\n", ""),
+        (
+            "replication.cfg",
+            "local: 100-0\n\ttarget b\n\tnew 1\nlocal: 100-1\n",
+            "ignored local:100-0, rejected local:100-1",
+        ),
         ("user.cfg", "user:a@pve:1:0:::::\npool:a:::\npool:b:::\ntoken:a@pve!b:0:1::\n", ""),
         (
             "domains.cfg",

@@ -4,6 +4,7 @@ mod credentials;
 mod files;
 mod ha_status;
 mod policies;
+mod replication;
 mod schemas;
 mod settings;
 mod syntax;

@@ -1,4 +1,4 @@
-//! Credentials and TLS connections, shared by gatewayd, clusterd and migrationd.
+//! Credentials and TLS connections, shared by gatewayd, clusterd, guestd and migrationd.
 //!
 //! | module | holds |
 //! |---|---|
@@ -8,6 +8,7 @@
 //! | [`token`] | join tokens and their stored records |
 //! | [`fingerprint`], [`tls`] | certificate pinning, and the TLS configuration of both sides |
 //! | [`nodes`], [`peer`] | finding another node's gateway, and connecting to it |
+//! | [`transfer`] | bulk data between nodes |
 //! | [`validity`] | diagnosing a connection that fails because of a wrong clock |
 //! | [`paths`] | where the config store keeps certificates and gateway addresses |
 
@@ -21,4 +22,5 @@ pub mod paths;
 pub mod peer;
 pub mod tls;
 pub mod token;
+pub mod transfer;
 pub mod validity;

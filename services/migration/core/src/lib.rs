@@ -31,7 +31,6 @@
 //! | `host.rs` | CPU and QEMU compatibility of the target |
 //! | `container.rs` | the settings of a container that release 0.1.0 cannot run |
 //! | `formats.rs` | the format of a volume on another type of storage |
-//! | `network.rs` | selection of a node's address in the migration network |
 //! | `bandwidth.rs`, `rate.rs` | the bandwidth limit; the measured transfer rate and the time left |
 //! | `handshake.rs` | the header of a tunnel connection |
 
@@ -40,7 +39,6 @@ pub mod container;
 pub mod formats;
 pub mod handshake;
 pub mod host;
-pub mod network;
 mod plan;
 pub mod qmp;
 pub mod rate;

@@ -423,6 +423,7 @@ impl Shared {
                 MigrationType::Insecure => proto::MigrationType::Insecure.into(),
             },
             paused: self.paused,
+            swaps_replica: preflight.facts.swaps_replica,
         };
         let (peer, ready) = TargetLink::open(&self.node, &self.target, begin, self.inputs.clone()).await?;
         self.links().target = Some(peer);

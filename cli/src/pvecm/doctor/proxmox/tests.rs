@@ -129,7 +129,7 @@ fn cluster() -> tempfile::TempDir {
     let shared = [
         ("storage.cfg", STORAGES),
         ("sdn/vnets.cfg", "vnet: dmz\n\tzone lab\n"),
-        ("replication.cfg", "local: 201-0\n\ttarget pve1\n"),
+        ("replication.cfg", "local: 201-0\n\ttarget pve1\n\tschedule never\n"),
         ("firewall/cluster.fw", "[OPTIONS]\nenable: 1\n"),
         ("firewall/100.fw", "[OPTIONS]\nenable: 1\n[RULES]\nIN PERMIT -p tcp\n"),
         ("priv/shadow.cfg", "hunter2\n"),

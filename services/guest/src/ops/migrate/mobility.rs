@@ -39,6 +39,7 @@ pub(crate) async fn mobility(guests: &Guests, vmid: Vmid) -> Result<GetMobilityR
     let resources: BTreeSet<&str> =
         devices.map(|(key, _)| key).chain(paths.iter().map(|one| &*one.key)).collect();
     let volume = |one: &Reference| LocalVolume {
+        replicas: Vec::new(),
         key: one.key.clone(),
         volume_id: one.text.clone(),
         bytes: config

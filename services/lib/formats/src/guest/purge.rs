@@ -4,14 +4,12 @@ use quorate_types::Vmid;
 
 use crate::{
     ha::rules::Rules,
-    paths::{HA_RESOURCES, HA_RULES, JOBS_CFG as JOBS},
+    paths::{HA_RESOURCES, HA_RULES, JOBS_CFG as JOBS, REPLICATION_CFG as REPLICATION},
     syntax::{
         section::{self, Section, SectionError},
         text,
     },
 };
-
-const REPLICATION: &str = "replication.cfg";
 
 /// The files, relative to `/etc/pve`.
 pub const FILES: [&str; 4] = [HA_RESOURCES, HA_RULES, JOBS, REPLICATION];

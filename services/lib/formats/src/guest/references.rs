@@ -69,6 +69,8 @@ pub struct Reference {
     pub is_shared: bool,
     /// Neither `backup=0` nor a CD.
     pub is_backed_up: bool,
+    /// Neither `replicate=0` nor a CD.
+    pub is_replicated: bool,
 }
 
 /// A volume that is attached to a VM.
@@ -321,10 +323,21 @@ fn in_line(section: &Section, key: &str, value: &str) -> Vec<Reference> {
     let is_cdrom = option("media") == Some("cdrom");
     let (is_read_only, is_shared) = (is_cdrom || flag("ro", false), flag("shared", false));
     let is_backed_up = !is_cdrom && flag("backup", true);
+    let is_replicated = !is_cdrom && flag("replicate", true);
     let reference = |text: &str| {
         let target = target(text)?;
         let (section, key, text) = (section.clone(), key.to_owned(), text.to_owned());
-        Some(Reference { section, key, text, target, is_cdrom, is_read_only, is_shared, is_backed_up })
+        Some(Reference {
+            section,
+            key,
+            text,
+            target,
+            is_cdrom,
+            is_read_only,
+            is_shared,
+            is_backed_up,
+            is_replicated,
+        })
     };
     property::parts(value).filter_map(|part| reference(volume_text(part)?)).collect()
 }

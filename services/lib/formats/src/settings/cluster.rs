@@ -143,7 +143,7 @@ pub static DATACENTER: Schema = lenient(&[
         "the beginning of new MAC addresses of VMs; those of containers begin with BC:24:11",
     ),
     ignored("mac_prefix", Other, "new MAC addresses begin with BC:24:11"),
-    ignored("replication", Any, "there is no storage replication"),
+    options("replication", Some("type"), &REPLICATION_NETWORK),
     ignored("max_workers", Any, "it does not limit parallel tasks"),
     options("next-id", None, &NEXT_ID),
     implemented("http_proxy", Any, "the proxy for downloads, notifications and ACME"),
@@ -164,6 +164,16 @@ pub static DATACENTER: Schema = lenient(&[
 static MIGRATION: Schema = strict(&[
     implemented("type", OneOf("secure insecure"), "whether memory is encrypted in transit"),
     implemented("network", Any, "the network that carries migrations"),
+]);
+
+static REPLICATION_NETWORK: Schema = strict(&[
+    implemented("type", OneOf("secure"), "disks are encrypted in transit"),
+    ignored("type", OneOf("insecure"), "disks are always encrypted in transit"),
+    implemented(
+        "network",
+        Form("a network such as 10.1.2.0/24", |text| text.parse::<crate::cidr::Cidr>().is_ok()),
+        "the network that carries replication, instead of that of migrations",
+    ),
 ]);
 
 static PLACEMENT: Schema = lenient(&[
@@ -336,6 +346,7 @@ pub static DATA: &[DataFile] = &[
     data("priv/quorate/conflicts", "which conflict copies were restored or dismissed"),
     data("priv/quorate/jobs", "state of the backup jobs"),
     data("priv/quorate/operations", "unfinished guest operations"),
+    data("priv/quorate/replication", "state of the replication jobs"),
     data("priv/quorate/update.json", "state of the rolling update"),
     data("ha/manager_status ha/crm_commands ha/disarm nodes/NODE/lrm_status", "state of HA"),
     data("ha/maintenance.json", "state of maintenance and rebalancing"),
@@ -356,7 +367,6 @@ const fn unread(path: &'static str, support: Support, note: &'static str) -> Unr
 /// Files of Proxmox VE that no daemon reads.
 pub static UNREAD: &[UnreadFile] = &[
     unread("vzdump.cron", Support::Rejected, "these backup jobs never run; define them in jobs.cfg"),
-    unread("replication.cfg", Support::Rejected, "no volume is replicated"),
     unread("vzdump.conf", Support::Ignored, "the defaults of backups are in /etc/vzdump.conf of each node"),
     unread("ha/fence.cfg", Support::Ignored, "a node fences itself; fence devices are not used"),
     unread("status.cfg", Support::Ignored, "no metrics are sent to these servers"),

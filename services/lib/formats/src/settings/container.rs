@@ -161,9 +161,9 @@ static ROOTFS: Schema = strict(&[
     .open(User),
     implemented("acl", True, "the default of ext4").open(User),
     ignored("acl", False, "ACLs stay enabled").open(User),
-    implemented("quota replicate", False, "off").open(User),
+    implemented("quota", False, "off").open(User),
     ignored("quota", True, "there are no user quotas inside the container").open(User),
-    ignored("replicate", True, "there is no storage replication").open(User),
+    implemented("replicate", Boolean, "replication jobs copy the volume; on by default").open(User),
     rejected("idmap", Any, "files would have other owners"),
 ]);
 
@@ -189,9 +189,9 @@ static MOUNT_POINT: Schema = strict(&[
     .open(User),
     implemented("acl", True, "the default of ext4").open(User),
     ignored("acl", False, "ACLs stay enabled").open(User),
-    implemented("quota replicate keepattrs", False, "off").open(User),
+    implemented("quota keepattrs", False, "off").open(User),
     ignored("quota", True, "there are no user quotas inside the container").open(User),
-    ignored("replicate", True, "there is no storage replication").open(User),
+    implemented("replicate", Boolean, "replication jobs copy the volume; on by default").open(User),
     ignored("keepattrs", True, "a new volume belongs to the container's root").open(User),
     rejected("idmap", Any, "files would have other owners"),
 ]);

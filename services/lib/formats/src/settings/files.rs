@@ -1,8 +1,8 @@
 //! Checks a whole file of `/etc/pve` against its table, for `pvecm doctor`.
 
 use super::{
-    CPU_MODELS, DOMAINS, Finding, HA_GROUPS, HA_RESOURCES, HA_RULES, JOBS, STORAGE, SectionSchema, Support,
-    UNREAD,
+    CPU_MODELS, DOMAINS, Finding, HA_GROUPS, HA_RESOURCES, HA_RULES, JOBS, REPLICATION, STORAGE,
+    SectionSchema, Support, UNREAD,
 };
 use crate::{
     credentials::shadow,
@@ -10,6 +10,7 @@ use crate::{
     guest::{self, VmConfig},
     jobs,
     paths::{DATACENTER_CFG, GuestPath, LIMITS_CFG, SHADOW_CFG, TOKEN_CFG, USER_CFG},
+    replication,
     storage::StorageConfig,
     syntax::{
         section::{self, Section},
@@ -18,8 +19,8 @@ use crate::{
 };
 
 /// The files of sections.
-pub(super) static SECTION_FILES: [&SectionSchema; 7] =
-    [&STORAGE, &HA_RESOURCES, &HA_GROUPS, &HA_RULES, &JOBS, &DOMAINS, &CPU_MODELS];
+pub(super) static SECTION_FILES: [&SectionSchema; 8] =
+    [&STORAGE, &HA_RESOURCES, &HA_GROUPS, &HA_RULES, &JOBS, &REPLICATION, &DOMAINS, &CPU_MODELS];
 
 /// The files that are read as one line if they have CR line ends.
 const LF_ONLY: [&str; 3] = [LIMITS_CFG, SHADOW_CFG, TOKEN_CFG];
@@ -85,6 +86,9 @@ fn check_settings(path: &str, content: &[u8]) -> Result<Vec<Finding>, String> {
         _ if crate::node_options::is_path(path) => super::NODE.check_lines(&text),
         (SHADOW_CFG, _) => shadow::check(&text),
         _ if path == JOBS.path => jobs::check(&text).map_err(|error| error.to_string())?,
+        _ if path == REPLICATION.path => {
+            replication::Config::parse(content).map_err(|error| error.to_string())?.check()
+        }
         _ if path == STORAGE.path => {
             let config = StorageConfig::parse(content).map_err(|error| error.to_string())?;
             config.all().iter().flat_map(|one| STORAGE.check(&one.kind, &one.name, one.entries())).collect()

@@ -8,7 +8,7 @@
 //! | file | holds |
 //! |---|---|
 //! | `schema.rs`, `policy.rs` | the types of the table |
-//! | `vm.rs`, `vm_options.rs`, `container.rs`, `cluster.rs`, `corosync.rs`, `access.rs`, `firewall.rs`, `jobs.rs`, `node.rs` | the table |
+//! | `vm.rs`, `vm_options.rs`, `container.rs`, `cluster.rs`, `corosync.rs`, `access.rs`, `firewall.rs`, `jobs.rs`, `node.rs`, `replication.rs` | the table |
 //! | `check.rs`, `files.rs` | the checker, for a setting and for a whole file |
 //! | `parse.rs` | the parsers that rows name |
 //! | `reference.rs`, `summary.rs` | the reference page; `--help` and the web UI's table |
@@ -34,6 +34,7 @@ mod node;
 pub(crate) mod parse;
 mod policy;
 mod reference;
+mod replication;
 mod schema;
 mod summary;
 mod vm;
@@ -50,6 +51,7 @@ pub use jobs::JOBS;
 pub use node::NODE;
 pub use policy::{Access, Applies, Policy};
 pub use reference::reference_page;
+pub use replication::REPLICATION;
 pub use schema::{CorosyncSection, DataFile, Row, Schema, SectionSchema, Support, UnreadFile, Values};
 pub use summary::{help, web_table};
 pub use vm::VM;

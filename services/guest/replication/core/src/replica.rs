@@ -139,6 +139,9 @@ fn open(view: &View<'_>, id: ExportId) -> Result<Plan, Error> {
     if view.has_vm && view.record.replica == view.node {
         return Err(Error::VmAlive { node: view.node.to_owned() });
     }
+    if view.record.is_diverged {
+        return Err(Error::Diverged { node: view.node.to_owned() });
+    }
     let invalid = |mismatch| Error::InvalidCopy { node: view.node.to_owned(), mismatch };
     let volumes = view.copy.volumes.clone().ok_or_else(|| invalid(Mismatch::Offline))?;
     let stamp = view.copy.check_exact(view.record.generation);
@@ -221,6 +224,16 @@ mod tests {
         let mut state = fixture();
         state.1.volumes = None;
         assert_eq!(supervise(&View { export: None, ..view(&state) }), None);
+    }
+
+    #[test]
+    fn the_former_primary_of_a_forced_promotion_is_not_overwritten() {
+        let mut state = fixture();
+        state.0.is_diverged = true;
+        assert_eq!(
+            serve(&view(&state), "hp1", OPEN, ExportId(2)),
+            Err(Error::Diverged { node: "hp2".into() })
+        );
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The reasons for which a start, a migration, a promotion or a request to the replica is rejected.
+//! The reasons for which a start, a migration or a request to the replica is rejected.
 
 use crate::{Mismatch, State, eligibility::Ineligible};
 
@@ -34,19 +34,13 @@ pub enum Error {
         /// The node that has all writes.
         primary: String,
     },
-    /// The replica is the copy from which the guest was handed over.
-    #[error("the replica's disk has failed; start the guest on node '{primary}', which has the intact copy")]
-    ReplicaFailed {
-        /// The primary.
-        primary: String,
-    },
-    /// The record may be outdated.
+    /// The replica's copy was the primary before a forced promotion.
     #[error(
-        "quorum is overridden, so node '{primary}' may have continued without the replica; bring that node back, or restore a majority"
+        "the copy on node '{node}' has writes that the guest lacks; save what you need from it, then run 'pvesr update --discard-replica'"
     )]
-    Overridden {
-        /// The primary.
-        primary: String,
+    Diverged {
+        /// The replica.
+        node: String,
     },
     /// A node's volumes are not the copy that the record means.
     #[error("the copy of the disks on node '{node}' cannot be used: {mismatch}")]

@@ -1,39 +1,32 @@
 //! Selects the disks of a guest to replicate, or names everything that prevents its protection.
 
-use quorate_formats::guest::{
-    Drive, VolumeId,
-    drive::{Bus, Medium, Slot},
-    volume::Format,
+use quorate_formats::{
+    guest::{
+        Drive, VolumeId,
+        drive::{Bus, Slot},
+        volume::Format,
+    },
+    replication::Selection,
 };
 use quorate_types::GuestKind;
 
-use crate::promotion::Cluster;
+use crate::promotion::{Cluster, Obstacle};
 
-/// The class of a storage.
+/// The class of a local storage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Storage {
     /// A directory, LVM, LVM-thin or ZFS storage that the primary and the replica each have.
     LocalOnBoth,
     /// A local storage that the replica lacks.
     PrimaryOnly,
-    /// Both nodes see the same volumes, so they need no replication.
-    Shared,
 }
 
 /// A reason for which synchronous replication cannot protect a guest.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Ineligible {
-    /// The cluster has `two_node`.
-    #[error("with two_node, both nodes can continue alone after a split; add a QDevice or a third node")]
-    TwoNode,
-    /// The QDevice uses `lms`.
-    #[error(
-        "a QDevice with the algorithm lms can give its vote to an outdated node; use ffsplit, or remove the QDevice"
-    )]
-    Lms,
-    /// A node runs an old release.
-    #[error("a node runs release 0.2.0 or earlier; upgrade all nodes")]
-    OldRelease,
+    /// The cluster cannot protect any guest.
+    #[error(transparent)]
+    Cluster(#[from] Obstacle),
     /// The guest is a container.
     #[error(
         "containers cannot be replicated synchronously, because their writes do not pass through QEMU; use a VM"
@@ -62,15 +55,17 @@ pub enum Ineligible {
     /// A disk's `werror` or `rerror` is not `stop`.
     #[error("{0}: {1} must be 'stop', so that the VM pauses when a copy fails; remove that option")]
     ErrorPolicy(Slot, &'static str),
-    /// A disk is a device or file of the host, or is not allocated yet.
-    #[error("{0}: only volumes can be replicated; move the disk to a storage, or set replicate=0")]
+    /// A disk is a device or file of the host, or another guest's volume.
+    #[error(
+        "{0}: only the VM's own volumes can be replicated; move the disk to a storage, or set replicate=0"
+    )]
     NotVolume(Slot),
     /// The replica lacks a disk's storage.
     #[error("{0}: storage '{1}' is not available on the replica's node; enable it there, or move the disk")]
     MissingStorage(Slot, String),
 }
 
-/// The disks to replicate. CD drives, cloud-init drives, shared disks and those with `replicate=0` are left out.
+/// The drives among the `selection`. Its UEFI variables and TPM state are not drives.
 ///
 /// `storage` classifies a storage by its name. Check again before each start, and before each change of a disk.
 ///
@@ -80,19 +75,23 @@ pub fn replicated_disks(
     cluster: Cluster,
     kind: GuestKind,
     drives: &[Drive],
+    selection: &Selection,
     storage: impl Fn(&str) -> Storage,
 ) -> Result<Vec<Slot>, Vec<Ineligible>> {
-    let mut reasons = Vec::from_iter(cluster.obstacle());
+    let mut reasons = Vec::from_iter(cluster.obstacle().map(Ineligible::Cluster));
     let mut disks = Vec::new();
     if kind == GuestKind::Container {
         reasons.push(Ineligible::Container);
         return Err(reasons);
     }
     for drive in drives {
-        let class = drive.volume().map(|volume| storage(volume.storage()));
-        if class != Some(Storage::Shared) && is_selected(drive) {
+        let key = drive.slot.to_string();
+        if selection.unsupported.iter().any(|reference| reference.label() == key) {
             disks.push(drive.slot);
-            reasons.extend(obstacles(drive, class));
+            reasons.push(Ineligible::NotVolume(drive.slot));
+        } else if let Some(selected) = selection.volumes.iter().find(|selected| selected.key == key) {
+            disks.push(drive.slot);
+            reasons.extend(obstacles(drive, &selected.volume, storage(selected.volume.storage())));
         }
     }
     if disks.is_empty() {
@@ -101,18 +100,8 @@ pub fn replicated_disks(
     if reasons.is_empty() { Ok(disks) } else { Err(reasons) }
 }
 
-fn is_selected(drive: &Drive) -> bool {
-    let is_generated_or_iso = |volume: &VolumeId| volume.is_iso() || volume.is_cloudinit();
-    !drive.is_cdrom
-        && !drive.is_shared
-        && drive.medium != Medium::Empty
-        && !drive.volume().is_some_and(is_generated_or_iso)
-        && drive.options.boolean("replicate", true).unwrap_or(true)
-}
-
-fn obstacles(drive: &Drive, class: Option<Storage>) -> Vec<Ineligible> {
+fn obstacles(drive: &Drive, volume: &VolumeId, class: Storage) -> Vec<Ineligible> {
     let slot = drive.slot;
-    let Some(volume) = drive.volume() else { return vec![Ineligible::NotVolume(slot)] };
     let continues_after = |option| drive.options.get(option).is_some_and(|policy| policy != "stop");
     let checks = [
         (slot.bus == Bus::Ide, Ineligible::Ide(slot)),
@@ -122,7 +111,7 @@ fn obstacles(drive: &Drive, class: Option<Storage>) -> Vec<Ineligible> {
         (drive.is_transient(), Ineligible::Transient(slot)),
         (continues_after("werror"), Ineligible::ErrorPolicy(slot, "werror")),
         (continues_after("rerror"), Ineligible::ErrorPolicy(slot, "rerror")),
-        (class == Some(Storage::PrimaryOnly), Ineligible::MissingStorage(slot, volume.storage().to_owned())),
+        (class == Storage::PrimaryOnly, Ineligible::MissingStorage(slot, volume.storage().to_owned())),
     ];
     checks.into_iter().filter_map(|(applies, reason)| applies.then_some(reason)).collect()
 }
@@ -137,9 +126,10 @@ mod tests {
     const CLUSTER: Cluster = Cluster { rule: QuorumRule::Majority, is_upgraded: true, is_overridden: false };
 
     fn check(config: &str) -> Result<Vec<Slot>, Vec<Ineligible>> {
-        let drives = drive::drives(&VmConfig::parse(config.as_bytes()).unwrap()).unwrap();
-        replicated_disks(CLUSTER, GuestKind::Vm, &drives, |storage| match storage {
-            "nfs" => Storage::Shared,
+        let config = VmConfig::parse(config.as_bytes()).unwrap();
+        let selection = Selection::of("100".parse().unwrap(), &config, |storage| storage == "nfs");
+        let drives = drive::drives(&config).unwrap();
+        replicated_disks(CLUSTER, GuestKind::Vm, &drives, &selection, |storage| match storage {
             "scratch" => Storage::PrimaryOnly,
             _ => Storage::LocalOnBoth,
         })
@@ -172,6 +162,7 @@ mod tests {
             ("lvm:vm-100-disk-0,werror=report", Ineligible::ErrorPolicy(disk, "werror")),
             ("lvm:vm-100-disk-0,rerror=ignore", Ineligible::ErrorPolicy(disk, "rerror")),
             ("/dev/sdb", Ineligible::NotVolume(disk)),
+            ("lvm:vm-101-disk-0", Ineligible::NotVolume(disk)),
             ("scratch:vm-100-disk-0", Ineligible::MissingStorage(disk, "scratch".into())),
         ] {
             assert!(expected.to_string().starts_with("scsi0: "), "{expected}");
@@ -185,7 +176,9 @@ mod tests {
         let expected = vec![Ineligible::Ide(slot("ide0")), Ineligible::Qcow2(slot("ide0"))];
         assert_eq!(check("ide0: local:100/vm-100-disk-0.qcow2\n"), Err(expected));
         let pair = Cluster { rule: QuorumRule::TwoNode, ..CLUSTER };
-        let result = replicated_disks(pair, GuestKind::Container, &[], |_| Storage::LocalOnBoth);
-        assert_eq!(result, Err(vec![Ineligible::TwoNode, Ineligible::Container]));
+        let result = replicated_disks(pair, GuestKind::Container, &[], &Selection::default(), |_| {
+            Storage::LocalOnBoth
+        });
+        assert_eq!(result, Err(vec![Obstacle::TwoNode.into(), Ineligible::Container]));
     }
 }

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use quorate_formats::cidr::Cidr;
+use crate::cidr::Cidr;
 
 /// A node has none or several addresses in the network.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -1,6 +1,12 @@
-//! The replication record of one guest. It is stored in the config store, and changed only by compare-and-swap.
+//! `priv/quorate/replication/sync/VMID.json`: the record of a synchronous job. It is changed only by compare-and-swap.
+//!
+//! See `docs/internals/disk-replication.md`. Each transition returns the next version; when to commit it is decided by
+//! `replication-core` and by [`promotion`](super::promotion).
 
-use std::fmt::{self, Display};
+use std::{
+    collections::BTreeSet,
+    fmt::{self, Display},
+};
 
 use quorate_state::Format;
 use serde::{Deserialize, Serialize};
@@ -14,6 +20,8 @@ pub struct Record {
     pub primary: String,
     /// The node with the other copy.
     pub replica: String,
+    /// The generation of the new job. Local state with a lower one belongs to an earlier job, perhaps of another guest.
+    pub first_generation: u64,
     /// Increases whenever the copies may differ in blocks that no bitmap lists. A replica with a stamp of this generation
     /// differs from the primary only in the blocks of this generation's bitmaps.
     pub generation: u64,
@@ -25,8 +33,17 @@ pub struct Record {
     /// The VM was stopped with no write unfinished. If the replica is current, the copies are identical; otherwise the
     /// saved bitmap lists their differences.
     pub is_clean: bool,
+    /// The replica is no consistent image: it was never complete, was replaced, or a resync has begun to overwrite it.
+    pub is_partial: bool,
+    /// The replica has writes that the primary lacks. It is not overwritten until the operator gives them up.
+    pub is_diverged: bool,
     /// Present unless the replica may be promoted: it is current, and its disk has not [failed](Cause::DiskFailed).
     pub unprotected: Option<Unprotected>,
+    /// The [IDs](super::Selection::required) of the volumes that this record describes.
+    pub volumes: BTreeSet<String>,
+    /// The volumes that the replica may overwrite although this job has not created them, such as those of the scheduled job
+    /// that it replaces.
+    pub reusable: BTreeSet<String>,
 }
 
 /// The state of the replica.
@@ -72,6 +89,10 @@ pub enum Cause {
     OfflineWrite,
     /// The disks were migrated to a third node.
     Moved,
+    /// The operator has promoted a replica that may lack writes.
+    Forced,
+    /// The record may have missed writes: the config store has gone back in time, or a node has run an earlier release.
+    Outdated,
 }
 
 impl Record {
@@ -89,11 +110,16 @@ impl Record {
             sequence: store_version + 1,
             primary: primary.to_owned(),
             replica: replica.to_owned(),
+            first_generation: store_version + 1,
             generation: store_version + 1,
             min_stamp: None,
             state: State::Stale,
             is_clean: false,
+            is_partial: true,
+            is_diverged: false,
             unprotected: Some(Unprotected { since: unix_time, cause: Cause::Created }),
+            volumes: BTreeSet::new(),
+            reusable: BTreeSet::new(),
         }
     }
 
@@ -106,8 +132,24 @@ impl Record {
             primary: target.to_owned(),
             replica: replica.clone(),
             min_stamp: None,
+            is_partial: self.is_partial || target == self.replica,
             ..self.next_generation(Cause::Moved, unix_time)
         }
+    }
+
+    /// The guest has other replicated volumes than before. Commit it before its next start.
+    #[must_use]
+    pub fn with_volumes(&self, volumes: BTreeSet<String>, unix_time: u64) -> Self {
+        let is_partial = self.is_partial || !volumes.is_subset(&self.volumes);
+        Self { volumes, is_partial, min_stamp: None, ..self.next_generation(Cause::OfflineWrite, unix_time) }
+    }
+
+    /// The record with a node renamed; `None` if it does not name that node.
+    #[must_use]
+    pub fn with_node_renamed(&self, old: &str, new: &str) -> Option<Self> {
+        let mut next = self.successor();
+        (super::rename(&mut next.primary, old, new) || super::rename(&mut next.replica, old, new))
+            .then_some(next)
     }
 
     /// Parses the stored form. `file` names it in errors.
@@ -119,52 +161,120 @@ impl Record {
     }
 
     /// The stored form: JSON with a format version.
+    ///
+    /// # Panics
+    /// Never: all keys are strings.
     #[must_use]
     pub fn print(&self) -> String {
         serde_json::to_string(&Format::V1.marked(self)).expect("a record has only string keys")
     }
 
     /// The next version, otherwise unchanged.
-    pub(crate) fn successor(&self) -> Self {
+    #[must_use]
+    pub fn successor(&self) -> Self {
         Self { sequence: self.sequence + 1, ..self.clone() }
     }
 
     /// The replica is stale, and the bitmaps remain valid.
-    pub(crate) fn stale(&self, cause: Cause, unix_time: u64) -> Self {
+    #[must_use]
+    pub fn stale(&self, cause: Cause, unix_time: u64) -> Self {
         let unprotected = self.unprotected.or(Some(Unprotected { since: unix_time, cause }));
-        Self { state: State::Stale, unprotected, ..self.successor() }
+        let is_partial = self.is_partial || cause == Cause::CopyReplaced;
+        Self { state: State::Stale, unprotected, is_partial, ..self.successor() }
     }
 
     /// The replica is stale, and only a comparison can find the differences.
-    pub(crate) fn next_generation(&self, cause: Cause, unix_time: u64) -> Self {
+    #[must_use]
+    pub fn next_generation(&self, cause: Cause, unix_time: u64) -> Self {
         Self { generation: self.generation + 1, is_clean: false, ..self.stale(cause, unix_time) }
     }
 
     /// A resync begins. The primary has a stamp of this generation.
-    pub(crate) fn syncing(&self) -> Self {
+    ///
+    /// # Panics
+    /// Unless the replica is stale.
+    #[must_use]
+    pub fn syncing(&self) -> Self {
         assert_eq!(self.state, State::Stale, "only a stale replica is overwritten");
-        Self { state: State::Syncing, min_stamp: Some(self.generation), ..self.successor() }
+        Self { state: State::Syncing, min_stamp: Some(self.generation), is_partial: true, ..self.successor() }
     }
 
     /// A resync has finished.
-    pub(crate) fn current(&self) -> Self {
+    ///
+    /// # Panics
+    /// Unless the replica is syncing.
+    #[must_use]
+    pub fn current(&self) -> Self {
         assert_eq!(self.state, State::Syncing, "only a resync makes a replica current");
-        Self { state: State::Current, unprotected: None, ..self.successor() }
+        Self {
+            state: State::Current,
+            unprotected: None,
+            is_partial: false,
+            reusable: BTreeSet::new(),
+            ..self.successor()
+        }
     }
 
     /// The nodes exchange their roles.
-    pub(crate) fn swapped(&self) -> Self {
+    ///
+    /// # Panics
+    /// Unless the replica is current.
+    #[must_use]
+    pub fn swapped(&self) -> Self {
         assert_eq!(self.state, State::Current, "only a current replica becomes the primary");
         Self { primary: self.replica.clone(), replica: self.primary.clone(), ..self.successor() }
     }
 
     /// The primary's disk has failed. Its copy stays current, as a last resort if the other turns out to be replaced, but
     /// HA does not promote it.
-    pub(crate) fn handed_over(&self, unix_time: u64) -> Self {
+    ///
+    /// # Panics
+    /// Unless the replica is current.
+    #[must_use]
+    pub fn handed_over(&self, unix_time: u64) -> Self {
         Self {
             unprotected: Some(Unprotected { since: unix_time, cause: Cause::DiskFailed }),
             ..self.swapped()
         }
+    }
+}
+
+impl Cause {
+    /// The value in the file.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Created => "created",
+            Self::ReplicaLost => "replica-lost",
+            Self::DiskFailed => "disk-failed",
+            Self::Planned => "planned",
+            Self::UncleanStop => "unclean-stop",
+            Self::BitmapLost => "bitmap-lost",
+            Self::CopyReplaced => "copy-replaced",
+            Self::OfflineWrite => "offline-write",
+            Self::Moved => "moved",
+            Self::Forced => "forced",
+            Self::Outdated => "outdated",
+        }
+    }
+}
+
+/// A clause for messages.
+impl Display for Cause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Created => "the first copy has not finished",
+            Self::ReplicaLost => "the replica failed or became unreachable",
+            Self::DiskFailed => "the former primary's disk failed",
+            Self::Planned => "the replica was detached on request",
+            Self::UncleanStop => "the VM did not stop cleanly",
+            Self::BitmapLost => "the list of changed blocks was lost",
+            Self::CopyReplaced => "the volumes of one copy were replaced",
+            Self::OfflineWrite => "an operation changed the disks",
+            Self::Moved => "a migration copied the disks",
+            Self::Forced => "the replica was promoted by force",
+            Self::Outdated => "the replication record may have missed writes",
+        })
     }
 }
 
@@ -184,8 +294,9 @@ mod tests {
 
     #[test]
     fn format_1_is_stable_and_a_newer_one_is_rejected() {
-        let stored = include_str!("../tests/data/record-v1.json").trim_end();
-        let record = Record::new("hp1", "hp2", 41, 1_700_000_000).syncing();
+        let stored = include_str!("../../tests/data/replication-sync-v1.json").trim_end();
+        let volumes = ["lvm:vm-100-disk-0".to_owned()].into();
+        let record = Record { volumes, ..Record::new("hp1", "hp2", 41, 1_700_000_000).syncing() };
         assert_eq!(record.print(), stored);
         assert_eq!(Record::parse("100.json", stored.as_bytes()).unwrap(), record);
         let newer = stored.replace(r#""format_version":1"#, r#""format_version":2"#);

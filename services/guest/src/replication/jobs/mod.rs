@@ -1,0 +1,1 @@
+//! The jobs in `replication.cfg`: creating, changing and deleting them together with their records, and their status.
