@@ -20,7 +20,7 @@ use crate::{
 /// error.
 #[derive(Debug, clap::Args)]
 pub(crate) struct StatusArgs {
-    /// Also show the failover time after a node failure
+    /// Also show the failover time after a node failure, and the usable replicas
     #[arg(long)]
     verbose: bool,
 }
@@ -46,6 +46,13 @@ struct Service {
     fencing: String,
     fencing_cause: String,
     was_killed: bool,
+    replication: String,
+    replicas: Vec<String>,
+    #[serde(serialize_with = "rfc3339")]
+    replica_time: Option<jiff::Timestamp>,
+    #[serde(serialize_with = "rfc3339")]
+    unprotected_since: Option<jiff::Timestamp>,
+    unprotected_reason: String,
 }
 
 /// `2026-03-07T09:15:02Z`.
@@ -91,6 +98,11 @@ impl From<GetStatusResponse> for Status {
             fencing: service.fencing,
             fencing_cause: service.fencing_cause,
             was_killed: service.was_killed,
+            replication: service.replication,
+            replicas: service.replicas,
+            replica_time: time::timestamp(service.replica_time.as_ref()),
+            unprotected_since: time::timestamp(service.unprotected_since.as_ref()),
+            unprotected_reason: service.unprotected_reason,
         };
         Self {
             node: answer.node,
@@ -121,6 +133,10 @@ pub(super) async fn status(args: &StatusArgs, client: &Client, out: &mut Output<
         for service in status.services.iter().filter(|service| !service.reason.is_empty()) {
             output::remark("note", &format!("{}: {}", service.sid, service.reason));
         }
+        for warning in status.services.iter().filter_map(|service| unprotected(service, &TimeZone::system()))
+        {
+            output::remark("warning", &warning);
+        }
         for (note, sids) in fencing_notes(&status) {
             output::remark("note", &format!("{}: {note}", sids.join(", ")));
         }
@@ -128,11 +144,21 @@ pub(super) async fn status(args: &StatusArgs, client: &Client, out: &mut Output<
     Ok(Exit::Success)
 }
 
+/// The warning for a replicated guest that is to run, and that no other node could restart.
+fn unprotected(service: &Service, zone: &TimeZone) -> Option<String> {
+    let Service { sid, wanted, unprotected_reason, unprotected_since, .. } = service;
+    let since = unprotected_since
+        .map(|time| format!(" since {}", time::ctime(&time.to_zoned_datetime(zone.clone()))));
+    (!unprotected_reason.is_empty() && wanted == "started")
+        .then(|| format!("{sid} is unprotected{}: {unprotected_reason}", since.unwrap_or_default()))
+}
+
 /// The guests that fencing does not simply suspend, grouped by what it does and why.
 fn fencing_notes(status: &Status) -> BTreeMap<String, Vec<&str>> {
     let mut notes: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-    for Service { sid, fencing, fencing_cause, was_killed, .. } in &status.services {
+    for Service { sid, fencing, fencing_cause, was_killed, unprotected_reason, .. } in &status.services {
         let effect = match fencing.as_str() {
+            "exempt" if !unprotected_reason.is_empty() && fencing_cause == unprotected_reason => None,
             "kill" => Some("killed instead of suspended if the HA lease expires"),
             "exempt" if status.resource_mode.is_empty() => Some("neither fenced nor recovered automatically"),
             _ => None,
@@ -176,6 +202,10 @@ fn text(status: &Status, verbose: bool, zone: &TimeZone) -> String {
             seconds(status.takeover_ms),
             seconds(status.ring_worst_case_ms)
         );
+        for service in status.services.iter().filter(|service| !service.replicas.is_empty()) {
+            let data = service.replica_time.map_or_else(|| "current".to_owned(), |time| when(Some(time)));
+            text += &format!("replica {} ({}, {data})\n", service.sid, service.replicas.join(" "));
+        }
     }
     text
 }

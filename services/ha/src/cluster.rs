@@ -26,7 +26,7 @@ use quorate_daemon::{
     client::{daemon_channel, deadline},
     clock::since_boot,
 };
-use quorate_formats::datacenter::DatacenterConfig;
+use quorate_formats::{datacenter::DatacenterConfig, replication::promotion};
 use quorate_proto::{
     config::v1 as config,
     membership::v1::{self as membership, membership_service_client::MembershipServiceClient},
@@ -99,6 +99,8 @@ pub(crate) struct Cluster {
     knows_group: bool,
     /// All nodes had the [`REVOCATION_LEVEL`] when the config store was last writable.
     pub(crate) can_revoke: bool,
+    /// What disk replication may assume; `None` until that is known.
+    pub(crate) replication: Option<promotion::Cluster>,
 }
 
 /// The timeouts of `quorum.device`.
@@ -306,6 +308,34 @@ impl ConfFile {
     }
 }
 
+/// The inputs of [`Cluster::replication`].
+#[derive(Default)]
+struct ReplicationInputs {
+    votes: Option<QuorumStatus>,
+    /// The config store's level when it was last writable.
+    level: Option<u32>,
+    /// The config store's corosync.conf. The local file may be an override.
+    stored: Option<ClusterConf>,
+    /// `stored` was read after the last change of the votes and of the local file.
+    is_fresh: bool,
+}
+
+impl ReplicationInputs {
+    async fn evaluate(&mut self, store: &ConfigStore, is_writable: bool) -> Option<promotion::Cluster> {
+        if is_writable && !self.is_fresh {
+            match store.get("corosync.conf").await {
+                Ok(file) => {
+                    // An invalid file changes nothing, as in quorumd.
+                    let conf = file.and_then(|file| ClusterConf::parse(&file.text()).ok());
+                    (self.stored, self.is_fresh) = (conf.or_else(|| self.stored.take()), true);
+                }
+                Err(error) => tracing::debug!(%error, "cannot read the stored corosync.conf; will retry"),
+            }
+        }
+        Some(quorum::for_replication(self.votes.as_ref()?, self.level?, self.stored.as_ref()?))
+    }
+}
+
 /// Publishes every change until shutdown.
 pub(crate) async fn run(
     root: Root,
@@ -317,11 +347,14 @@ pub(crate) async fn run(
     let mut membership = MembershipServiceClient::new(daemon_channel(&root, "membershipd"));
     let (mut cluster, mut conf) = (Cluster::default(), String::new());
     let mut conf_file = ConfFile::new(root.corosync_conf());
+    let mut replication = ReplicationInputs::default();
     let tracking = async {
         loop {
             let request = deadline(membership::GetStatusRequest {}, QUERY_TIMEOUT);
             let (ring, replica) = tokio::join!(membership.get_status(request), store.status());
-            cluster.set_replica(replica.ok().filter(quorate_client::is_writable).as_ref());
+            let replica = replica.ok().filter(quorate_client::is_writable);
+            cluster.set_replica(replica.as_ref());
+            replication.level = replica.map(|status| status.cluster_level).or(replication.level);
             // After the store's state: that of a node that has left its cluster is writable too.
             let read = conf_file.read().await;
             let ring = ring.map(tonic::Response::into_inner).unwrap_or_default();
@@ -334,8 +367,9 @@ pub(crate) async fn run(
                 && text != conf
             {
                 cluster.set_conf(&text);
-                conf = text;
+                (conf, replication.is_fresh) = (text, false);
             }
+            cluster.replication = replication.evaluate(&store, cluster.writable).await;
             clusters.send_if_modified(|old| std::mem::replace(old, cluster.clone()) != cluster);
 
             let is_synced = cluster.writable && ring.synchronised && cluster.unsynced.is_empty();
@@ -344,6 +378,7 @@ pub(crate) async fn run(
                 Ok(Event::Message(status)) => {
                     cluster.set_quorum(&status);
                     cluster.track_entries(since_boot(), &status);
+                    (replication.votes, replication.is_fresh) = (Some(status), false);
                 }
                 Ok(Event::Disconnected(error)) => {
                     tracing::debug!(reason = error.message(), "cannot watch quorumd");

@@ -113,6 +113,8 @@ struct Driver {
     lease_is_unpublished: bool,
     /// The files of the last round.
     files: Files,
+    /// The inventory of that snapshot.
+    seen: Inventory,
     /// The inventory from which the agent has its pinned guests.
     inventory: Inventory,
     /// The VMIDs that it pins.
@@ -152,6 +154,7 @@ impl Driver {
             lease,
             lease_is_unpublished: false,
             files: Files::default(),
+            seen: Inventory::default(),
             inventory: Inventory::default(),
             pinned: BTreeSet::new(),
             unprotected,
@@ -215,7 +218,7 @@ impl Driver {
                         self.handle_completion(completion);
                     }
                 }
-                () = files_changed(&mut self.inputs.snapshots, &self.files) => {}
+                () = files_changed(&mut self.inputs.snapshots, &self.files, &self.seen) => {}
                 Ok(()) = self.inputs.clusters.changed() => {}
                 Ok(()) = self.inputs.processes.changed() => {}
                 Ok(()) = intents.changed() => {
@@ -244,7 +247,8 @@ impl Driver {
     /// Runs one round of the agent, and returns when the next is due.
     fn round(&mut self, lease_min: Duration) -> Moment {
         let snapshot = self.inputs.snapshots.borrow_and_update().clone();
-        let (lifetime, quorum, unsynced) = {
+        self.seen = snapshot.inventory.clone();
+        let (lifetime, quorum, unsynced, inventory) = {
             let cluster = self.inputs.clusters.borrow_and_update();
             self.agent.set_peer(cluster.peer(&self.inputs.name));
             self.agent.set_waits_for_all(cluster.absent == Absent::QuorateUntilReboot);
@@ -253,6 +257,7 @@ impl Driver {
                 cluster.configured_lease(snapshot.inventory.datacenter()),
                 self.voters.quorum(&cluster, has_lease),
                 cluster.unsynced_members(&self.inputs.name),
+                snapshot.inventory.in_cluster(cluster.replication),
             )
         };
         let processes = self.inputs.processes.borrow_and_update().clone();
@@ -277,8 +282,8 @@ impl Driver {
             self.agent.set_quorum(now, quorum);
             self.agent.set_unsynced(unsynced);
             let has_watchdog = !self.inputs.fence_delay.is_zero();
-            if snapshot.is_current && self.inventory != snapshot.inventory {
-                self.inventory = snapshot.inventory.clone();
+            if snapshot.is_current && self.inventory != inventory {
+                self.inventory = inventory;
                 self.pinned = self.inventory.pinned(&self.inputs.name, has_watchdog);
             }
             fencing::drop_accepted_risks(&mut processes, &self.inventory);
@@ -470,9 +475,12 @@ async fn write(store: &Store, edit: &Edit, attempt: u64) -> WriteResult {
     }
 }
 
-/// Waits for a snapshot that differs from `files` by more than heartbeats.
-async fn files_changed(snapshots: &mut watch::Receiver<Arc<Snapshot>>, files: &Files) {
-    if snapshots.wait_for(|snapshot| !snapshot.files.is_unchanged_since(files)).await.is_err() {
+/// Waits for a snapshot that differs from `files` by more than heartbeats, or whose replicas may change an exemption.
+async fn files_changed(snapshots: &mut watch::Receiver<Arc<Snapshot>>, files: &Files, seen: &Inventory) {
+    let differs = |snapshot: &Arc<Snapshot>| {
+        !snapshot.files.is_unchanged_since(files) || !snapshot.inventory.has_same_replication(seen)
+    };
+    if snapshots.wait_for(differs).await.is_err() {
         std::future::pending().await
     }
 }

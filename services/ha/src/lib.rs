@@ -44,6 +44,7 @@ mod model;
 mod placement;
 mod planner;
 mod processes;
+mod replicas;
 mod rules;
 mod shutdown;
 mod status;

@@ -17,7 +17,10 @@ use ha_core::{
     model::{Inventory, MIGRATIONS},
 };
 use quorate_client::{Changes, Event};
-use quorate_formats::paths::{DATACENTER_CFG, HA_RESOURCES, HA_RULES, LEASES, STORAGE_CFG};
+use quorate_formats::{
+    paths::{DATACENTER_CFG, HA_RESOURCES, HA_RULES, LEASES, REPLICATION, REPLICATION_CFG, STORAGE_CFG},
+    replication,
+};
 use quorate_proto::config::v1::change::Kind;
 use tokio::{
     sync::watch,
@@ -33,7 +36,8 @@ use crate::{
 };
 
 /// What the mirror watches.
-pub(crate) const PREFIXES: [&str; 6] = ["ha", "nodes", LEASES, MIGRATIONS, STORAGE_CFG, DATACENTER_CFG];
+pub(crate) const PREFIXES: [&str; 8] =
+    ["ha", "nodes", LEASES, MIGRATIONS, REPLICATION, STORAGE_CFG, DATACENTER_CFG, REPLICATION_CFG];
 
 /// A mirror that needs longer than this to catch up is not current.
 const CATCH_UP_MAX: Duration = Duration::from_secs(2);
@@ -220,8 +224,9 @@ impl Mirror {
     /// Compares the mirror with a listing of the store.
     async fn read_all(&mut self) -> Result<()> {
         self.fetch(BTreeMap::from([(HA_RESOURCES.to_owned(), false)])).await?;
-        let mut listed = BTreeMap::from([(STORAGE_CFG.to_owned(), 0), (DATACENTER_CFG.to_owned(), 0)]);
-        for directory in ["ha", "nodes", LEASES, MIGRATIONS] {
+        let mut listed =
+            BTreeMap::from([STORAGE_CFG, DATACENTER_CFG, REPLICATION_CFG].map(|path| (path.to_owned(), 0)));
+        for directory in ["ha", "nodes", LEASES, MIGRATIONS, REPLICATION] {
             listed.extend(self.store.versions(directory).await?);
         }
         listed.retain(|path, _| self.is_needed(path) || Inventory::wants(path));
@@ -242,8 +247,11 @@ impl Mirror {
                 || (self.is_needed(path) && self.files.version(path) != *version)
         });
         listed.remove(HA_RESOURCES);
-        let can_wait =
-            |path: &str| config_of(path).is_some() || (lease_of(path).is_some() && !self.is_needed(path));
+        let can_wait = |path: &str| {
+            config_of(path).is_some()
+                || replication::parse_path(path).is_some()
+                || (lease_of(path).is_some() && !self.is_needed(path))
+        };
         let (configs, others) = listed
             .into_iter()
             .map(|(path, version)| (path, version > 0))

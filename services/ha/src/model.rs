@@ -102,8 +102,9 @@ impl Models {
     /// The inputs as they are, without waiting.
     pub(crate) fn view(&self) -> View {
         let snapshot = self.shared.snapshots.borrow().clone();
-        let inputs = Inputs { inventory: snapshot.inventory.clone(), facts: self.facts.borrow().clone() };
-        View { snapshot, cluster: self.cluster(), inputs }
+        let cluster = self.cluster();
+        let inventory = snapshot.inventory.in_cluster(cluster.replication);
+        View { snapshot, cluster, inputs: Inputs { inventory, facts: self.facts.borrow().clone() } }
     }
 
     /// The inputs with every write and report that this node had before the call.

@@ -52,7 +52,7 @@ impl Planner {
             let cluster = self.clusters.borrow_and_update().clone();
             let files = &snapshot.files;
             let inputs = Inputs {
-                inventory: snapshot.inventory.clone(),
+                inventory: snapshot.inventory.in_cluster(cluster.replication),
                 facts: self.facts.borrow_and_update().clone(),
             };
             let new_errors = rule_errors.update(files, &cluster.nodes);

@@ -16,6 +16,7 @@ use crate::{
     fencing::{self, Local},
     mirror::Snapshot,
     processes::Processes,
+    replicas,
 };
 
 /// The latest snapshot and the node health derived from it.
@@ -29,7 +30,7 @@ pub(crate) struct StatusView {
     pub(crate) rule_errors: Arc<Vec<String>>,
 }
 
-fn time(seconds: u64) -> Option<Timestamp> {
+pub(crate) fn time(seconds: u64) -> Option<Timestamp> {
     (seconds > 0).then(|| Timestamp { seconds: seconds.try_into().unwrap_or(i64::MAX), nanos: 0 })
 }
 
@@ -136,7 +137,9 @@ impl StatusView {
         processes: &Processes,
         lease_has_expired: bool,
     ) -> Vec<Service> {
-        let files = &self.snapshot.files;
+        let inventory = self.snapshot.inventory.in_cluster(self.cluster.replication);
+        let snapshot = Snapshot { inventory, ..Snapshot::clone(&self.snapshot) };
+        let files = &snapshot.files;
         files
             .resources()
             .iter()
@@ -160,7 +163,8 @@ impl StatusView {
                     target: service.target.unwrap_or_default(),
                     ..Service::default()
                 };
-                fencing::describe(&self.snapshot, *sid, local, &mut shown);
+                fencing::describe(&snapshot, *sid, local, &mut shown);
+                replicas::describe(&snapshot, *sid, |node| self.health.get(node).copied(), &mut shown);
                 shown
             })
             .collect()

@@ -62,6 +62,13 @@ pub(crate) async fn risks(
                     Some("has a kernel mapping that Ceph cannot be made to blocklist")
                 }
             }
+            // After a takeover, the container runs on a replica, which these writes do not reach.
+            (None, Source::Volume(volume))
+                if !mount.is_shared
+                    && config.get(volume.storage()).is_some_and(|entry| entry.kind == "zfspool") =>
+            {
+                None
+            }
             (None, Source::Volume(_)) => Some("is on a storage without locks between hosts"),
             (None, _) => Some("is a directory or device of the host, which is not locked"),
         };
@@ -119,7 +126,8 @@ impl Container {
 
     /// Looks for a share or device that it or a hook has mounted, and returns whether the result has changed.
     pub fn scan_mounts(&self) -> bool {
-        let Some(processes) = Processes::open(&self.directory) else { return false };
+        // After a failed lookup, the last result stays until the next scan.
+        let Ok(Some(processes)) = Processes::open(&self.directory) else { return false };
         let found = processes.extra_share();
         // Without an init, the share may be writing back.
         (found.is_some() || processes.has_init())

@@ -13,6 +13,7 @@
 //! | `late_writes.rs` | finding a VM's files that have no lock between hosts |
 //! | `fence.rs` | the second line of defense, and the causes of kills |
 //! | `suspension.rs` | pausing a VM before its guard freezes it, and resuming it |
+//! | `replica.rs` | promoting this node's replica for `--node-is-off` |
 //! | `takeover.rs` | Ceph blocklisting and takeover marks, which stop a guest's previous instance |
 //! | `volume_marks.rs` | reading the marks on block volumes for the guard |
 
@@ -23,6 +24,7 @@ pub(crate) mod fence;
 mod guards;
 mod instances;
 pub(crate) mod late_writes;
+pub(crate) mod replica;
 pub(crate) mod suspension;
 pub(crate) mod takeover;
 mod volume_marks;

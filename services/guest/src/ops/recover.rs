@@ -39,6 +39,7 @@ use crate::{
         migrate,
     },
     registry::{Guests, LoadedConfig, config::check_lock, lease, parse_config, stray::Identity},
+    replication::store::{self, Read},
 };
 
 /// The command for a kind of guest.
@@ -214,11 +215,13 @@ pub(crate) async fn take_over(
             let (kind, mut config) = (guest.loaded.kind, guest.loaded.config.clone());
             // A stray instance continues with the hardware that it has.
             if !is_stray(guests, vmid) {
-                warnings = prepare_takeover(guests, &guest, &mut config, skip_lock).await?;
+                warnings = prepare_takeover(guests, &guest, &mut config, skip_lock, &mut transaction).await?;
             } else if let Some(identity) = Identity::of(guests, vmid).await
                 && identity.differs_from(guests, &config).await?
             {
                 return Err(Error::Running(vmid.get()));
+            } else if store::sync_record(guests, vmid, Read::Local).await?.is_some() {
+                ha::replica::promote(guests, (vmid, &config), node, &mut transaction).await?;
             }
             guests.store.ensure_dir(&paths::guest_directory(&guests.node, kind)).await?;
             transaction.put(guest.path(), config.to_string(), Some(guest.loaded.version));
@@ -250,10 +253,26 @@ pub(crate) fn is_stray(guests: &Guests, vmid: Vmid) -> bool {
     guests.is_running(vmid) && !guests.conflicts.get(vmid).is_empty()
 }
 
-async fn commit_offline(guests: &Guests, vmid: Vmid, transaction: Transaction) -> Result<(), Error> {
+/// Commits a change of an offline node's guest.
+pub(crate) async fn commit_offline(
+    guests: &Guests,
+    vmid: Vmid,
+    transaction: Transaction,
+) -> Result<(), Error> {
     match guests.store.transact(transaction).await {
         Err(error) if error.is_conflict() => Err(Error::DigestMismatch(vmid.get())),
         result => Ok(result.map(drop)?),
+    }
+}
+
+/// Removes the lock of an operation that has ended with its node, and leaves the disks intact.
+pub(crate) fn remove_ended_lock(config: &mut VmConfig) {
+    // Without a volume, `create` marks the placeholder of a new guest.
+    let was_moving =
+        config.lock() == Some("create") && references::active(config).iter().any(|one| one.is_attached());
+    if was_moving || matches!(config.lock(), Some("backup" | "migrate" | "clone")) {
+        config.remove("lock");
+        config.remove(migrate::ID);
     }
 }
 
@@ -264,25 +283,24 @@ async fn prepare_takeover(
     guest: &OfflineGuest,
     config: &mut VmConfig,
     skip_lock: bool,
+    transaction: &mut Transaction,
 ) -> Result<Vec<String>, Error> {
     let (vmid, kind, node) = (guest.vmid, guest.loaded.kind, &guest.node);
-    // These operations have ended with the node, and leave the disks intact.
-    // Without a volume, `create` marks the placeholder of a new guest.
-    let was_moving =
-        config.lock() == Some("create") && references::active(config).iter().any(|one| one.is_attached());
-    if was_moving || matches!(config.lock(), Some("backup" | "migrate" | "clone")) {
-        config.remove("lock");
-        config.remove(migrate::ID);
-    }
+    remove_ended_lock(config);
     check_lock(vmid, config, skip_lock)?;
     keeping_volumes(config, |config| apply_supported_pending(kind, config));
     let storages = guests.storages.storage_config().await?;
-    let (mut warnings, mut obstacles) = (Vec::new(), Vec::new());
+    let promoted = ha::replica::promote(guests, (vmid, config), node, transaction).await?;
+    let has_replica = promoted.is_some();
+    let (mut warnings, mut obstacles) = (Vec::from_iter(promoted.and_then(|it| it.warning)), Vec::new());
     for one in references::active(config).iter().filter(|one| one.is_attached()) {
         let storage = one.storage().and_then(|name| storages.get(name));
         // A start generates the cloud-init drive.
         let is_shared = one.is_shared || one.is_cloudinit() || storage.is_some_and(|it| it.is_shared());
-        if is_shared && (one.storage().is_none() || storage.is_some_and(|it| it.is_for(&guests.node))) {
+        let is_replicated = has_replica && !one.is_cdrom && one.target != Target::Iso;
+        if (is_shared || is_replicated)
+            && (one.storage().is_none() || storage.is_some_and(|it| it.is_for(&guests.node)))
+        {
             continue;
         }
         if one.target == Target::Iso && one.is_cdrom {

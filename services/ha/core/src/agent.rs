@@ -328,6 +328,7 @@ impl Agent {
         let has_guards = self.guards().next().is_some();
         let mut guests =
             Guests { covered: self.guardable(&wanted, files, processes), dependent: self.guards().collect() };
+        guests.covered.extend(self.guardable(&self.handed_over(files), files, processes));
         if host_is_stopping {
             guests.covered.retain(|sid| processes.contains_key(sid));
         } else {
@@ -420,6 +421,16 @@ impl Agent {
             (self.mode == Mode::Restart && last.status.exempt == self.lease.exempt)
                 || last.status.state == AgentState::WaitForAgentLock
         })
+    }
+
+    /// The guests whose config has left before their guest lease, as after the failure of a replicated disk. They stay
+    /// guarded, so that a manager can revoke that lease if this node fails.
+    fn handed_over(&self, files: &Files) -> BTreeSet<Sid> {
+        let has_left = |sid: &Sid| {
+            files.lease_holder(*sid) == Some(&self.name)
+                && files.owner(*sid).is_some_and(|it| it != self.name)
+        };
+        self.lease.guarded.iter().copied().filter(has_left).collect()
     }
 
     /// The guests that the lease can cover: they have a guard or no process.

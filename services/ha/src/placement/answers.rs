@@ -100,6 +100,7 @@ pub(super) fn capacity(
     let (planner, mut explained) = (Planner::new(model), convert::EXPLAINED_MAX);
     let has_ha_guests = model.guests.values().any(|guest| guest.is_ha && guest.is_active);
     let mut response = api::GetCapacityResponse { sufficient: true, ..Default::default() };
+    response.warnings = crate::replicas::warnings(model, &request.node);
     for (name, node) in &model.nodes {
         if has_ha_guests && node.state == NodeState::Available && node.memory.is_none() {
             response.warnings.push(format!(

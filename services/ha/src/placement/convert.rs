@@ -27,6 +27,8 @@ pub(super) fn sid(model: &Cluster, vmid: u32) -> String {
 
 /// A move without its verdicts.
 pub(crate) fn planned_move(model: &Cluster, planned: &Move) -> api::PlannedMove {
+    let replicas = model.guests.get(&planned.vmid).and_then(|guest| guest.replicas.as_ref());
+    let replicas = replicas.filter(|it| it.usable().any(|(node, _)| node == planned.to));
     let first = planned.explanation.nodes.first();
     api::PlannedMove {
         guest: guest(model, planned.vmid),
@@ -35,7 +37,7 @@ pub(crate) fn planned_move(model: &Cluster, planned: &Move) -> api::PlannedMove 
         nodes: Vec::new(),
         one_way: planned.is_one_way,
         local_volumes: model.has_local_volumes(planned.vmid),
-        replica: String::new(),
+        replica: replicas.map(|it| it.mode().to_owned()).unwrap_or_default(),
     }
 }
 
@@ -99,6 +101,7 @@ fn objection(model: &Cluster, vmid: u32, obstacle: &Obstacle) -> api::Objection 
         }
         Obstacle::Storage(_) => ("storage", is_ha),
         Obstacle::LocalDisk { .. } => ("local-disk", is_ha),
+        Obstacle::Replica(_) => ("replica", is_ha),
         Obstacle::Snapshots(_) => ("local-disk", true),
         Obstacle::HostDevice(_) => ("host-device", true),
         Obstacle::Bridge(_) => ("bridge", true),

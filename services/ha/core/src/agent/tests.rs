@@ -71,6 +71,28 @@ fn a_guest_is_started_after_the_lease_was_acknowledged_and_not_before() {
 }
 
 #[test]
+fn a_guest_that_was_handed_over_stays_guarded_until_its_lease_is_released() {
+    let (mut agent, mut files) = (Agent::new("hp1", LEASE, LocalLease::default()), files(State::Started));
+    let (runs, none) = (BTreeMap::from([(sid(), Process { guarded: true })]), BTreeMap::new());
+    let first = agent.round(100 * S, &files, &runs, 0);
+    renewed(&mut agent, &mut files, &first);
+    write(&mut files, "priv/lease/100", "node: hp1\nsince: 1\n".to_owned());
+    files.set("nodes/hp1/qemu-server/100.conf", None);
+    write(&mut files, "nodes/hp2/qemu-server/100.conf", String::new());
+    let moved = files.text(status::MANAGER).replace("hp1", "hp2");
+    write(&mut files, status::MANAGER, moved);
+
+    for (now, processes, is_held) in [(103, &runs, true), (106, &none, true), (109, &none, false)] {
+        if !is_held {
+            files.set("priv/lease/100", None);
+        }
+        let outputs = agent.round(now * S, &files, processes, 0);
+        renewed(&mut agent, &mut files, &outputs);
+        assert_eq!(files.agent("hp1").unwrap().0.guarded.contains(&sid()), is_held, "after {now} s");
+    }
+}
+
+#[test]
 fn a_renewal_is_due_at_an_even_second_of_the_wall_clock() {
     let (mut agent, mut files) = (Agent::new("hp1", LEASE, LocalLease::default()), files(State::Started));
     agent.set_clock_offset(7 * S);

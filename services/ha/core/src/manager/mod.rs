@@ -10,6 +10,7 @@ mod command;
 mod health;
 mod model;
 mod placement;
+mod replicas;
 mod request;
 mod service;
 

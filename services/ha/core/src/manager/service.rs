@@ -7,6 +7,7 @@ use quorate_formats::guest::{config::without_lock, lease};
 use super::{EDITS_MAX, Health, MIGRATION_BACKOFF, Need, Round, placement::CANNOT};
 use crate::{
     files::{Edit, config_path},
+    model::Promotion,
     resources::{RequestedState, Resource},
     sid::Sid,
     status::{self, AgentState, Service, State},
@@ -48,6 +49,7 @@ impl Round<'_> {
             (service.state, service.target) = (State::Ignored, None);
             return;
         }
+        self.revoke_after_handover(sid, &service.node);
         let health = self.health(&service.node);
         if health == Health::GracePeriod {
             return;
@@ -83,7 +85,7 @@ impl Round<'_> {
                 }
             }
             State::Fence | State::Recovery if stops && resource.wanted == RequestedState::Disabled => {}
-            State::Fence | State::Freeze | State::Recovery => self.recover(sid, service),
+            State::Fence | State::Freeze | State::Recovery => self.recover(sid, resource, service),
             State::Started | State::RequestStop | State::Migrate | State::Relocate => match health {
                 Health::Online => self.update_online_service(sid, resource, service, stops),
                 Health::Frozen => self.issue_command(service, State::Freeze, None),
@@ -241,7 +243,7 @@ impl Round<'_> {
     }
 
     /// Recovers a guest from an unresponsive node, as soon as it provably no longer runs there.
-    fn recover(&mut self, sid: Sid, service: &mut Service) {
+    fn recover(&mut self, sid: Sid, resource: &Resource, service: &mut Service) {
         let node = service.node.clone();
         if self.cluster.is_foreign(self.files, &node) {
             service.state = State::Fence;
@@ -261,11 +263,15 @@ impl Round<'_> {
             }
             service.state = State::Fence;
             service.reason = match self.health(&node) {
-                Health::Fenced => self.unfenced(sid, &node),
+                Health::Fenced => self.awaits_owner(sid, &node).unwrap_or_else(|| self.unfenced(sid, &node)),
                 _ => format!(
                     "the guest may still be running on '{node}'; waiting for that node's lease to expire"
                 ),
             };
+            return;
+        }
+        if let Some(reason) = self.scheduled_objection(sid, resource, &node) {
+            (service.state, service.reason) = (State::Fence, reason);
             return;
         }
         service.state = State::Recovery;
@@ -310,7 +316,7 @@ impl Round<'_> {
 
     /// Edits that fail the transaction unless the guest is provably stopped: its lease was released, or the holder is fenced
     /// and had the guest guarded. `None` if neither holds.
-    fn stopped_preconditions(&self, sid: Sid) -> Option<Vec<Edit>> {
+    pub(super) fn stopped_preconditions(&self, sid: Sid) -> Option<Vec<Edit>> {
         let path = lease::path(sid.guest());
         let expected = self.files.version(&path);
         let Some(holder) = self.files.lease_holder(sid) else {
@@ -324,8 +330,8 @@ impl Round<'_> {
         Some(vec![fenced, Edit::Delete { path, expected }])
     }
 
-    /// Moves a stopped guest's config to another node and removes any stale lock. If the transaction is full, a later round
-    /// does it.
+    /// Moves a stopped guest's config to another node, with its replication record, and removes any stale lock. If the
+    /// transaction is full, a later round does it.
     pub(super) fn reassign(&mut self, sid: Sid, resource: &Resource, service: &mut Service, target: String) {
         let Some(preconditions) = self.stopped_preconditions(sid) else { return };
         let (from, to) = (config_path(&service.node, sid), config_path(&target, sid));
@@ -335,10 +341,21 @@ impl Round<'_> {
             service.reason = format!("it is mounted on '{}'; run 'pct unmount' there", service.node);
             return;
         }
+        let promotion = match self.promotion(sid, service, &target) {
+            Ok(promotion) => promotion,
+            Err(reason) => {
+                if service.state == State::Relocate {
+                    self.issue_command(service, State::Stopped, None);
+                }
+                service.reason = reason;
+                return;
+            }
+        };
         let text = without_lock(self.files.text(&from));
         let expected = self.files.version(&from);
-        // Besides the preconditions: the put and the rename below, the manager's status, and the check of the maintenance file.
-        let is_full = self.edits.len() + preconditions.len() + 4 > EDITS_MAX
+        // Besides those: the put and the rename below, the manager's status, and the check of the maintenance file.
+        let is_full = self.edits.len() + preconditions.len() + usize::from(promotion.is_some()) + 4
+            > EDITS_MAX
             || (self.config_bytes > 0 && self.config_bytes + text.len() > CONFIG_BYTES_MAX);
         if is_full {
             "waiting for other guests to be moved first".clone_into(&mut service.reason);
@@ -348,6 +365,10 @@ impl Round<'_> {
         self.edits.extend(preconditions);
         self.edits.push(Edit::Put { path: from.clone(), text, expected });
         self.edits.push(Edit::Rename { from, to });
+        if let Some(Promotion { edit, data_time }) = promotion {
+            self.edits.push(edit);
+            data_time.into_iter().for_each(|time| self.log_data_age(sid, &service.node, &target, time));
+        }
         service.node = target;
         let next =
             if resource.wanted == RequestedState::Started { State::Started } else { State::RequestStop };

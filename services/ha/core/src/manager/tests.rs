@@ -3,6 +3,7 @@
 mod containers;
 mod local_volumes;
 mod outage;
+mod replicas;
 mod rules;
 mod two_node;
 

@@ -2,23 +2,25 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use placement_core::Needs;
+use placement_core::{Disk, Needs, Replicas};
 use quorate_formats::{
     datacenter::DatacenterConfig,
     guest::{Lease, VmConfig, references},
     migration::{Record, State},
     paths::{DATACENTER_CFG, GuestPath, STORAGE_CFG},
+    replication::{Selection, promotion::Cluster, sync},
     storage::StorageConfig,
 };
 use quorate_types::GuestKind;
 
+use super::replication::{Promotion, Replication, Subject};
 use crate::{File, files::lease_of};
 
 /// The directory of the migration records.
 pub const MIGRATIONS: &str = "migrations";
 
-/// Guest configs, leases, migration records, `storage.cfg` and `datacenter.cfg`. A file is parsed once, when it is inserted.
-/// Clones share their data until a change that matters, so comparing them is cheap.
+/// Guest configs, leases, the records of migrations and replication, `storage.cfg` and `datacenter.cfg`. A file is parsed once,
+/// when it is inserted. Clones share their data until a change that matters, so comparing them is cheap.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Inventory {
     configs: Arc<BTreeMap<u32, Arc<Config>>>,
@@ -30,6 +32,7 @@ pub struct Inventory {
     /// The last valid version.
     pub(super) storages: Option<Arc<StorageConfig>>,
     datacenter: Arc<DatacenterConfig>,
+    replication: Replication,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -43,6 +46,8 @@ struct Config {
     written: Vec<(String, Option<String>)>,
     has_host_path: bool,
     needs: Arc<Needs>,
+    /// As if no storage were shared.
+    selection: Selection,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -84,6 +89,7 @@ impl Default for Inventory {
             arrivals,
             storages: StorageConfig::parse(b"").ok().map(Arc::new),
             datacenter,
+            replication: Replication::default(),
         }
     }
 }
@@ -102,12 +108,20 @@ fn written_disks(config: &VmConfig) -> Vec<(String, Option<String>)> {
     known.map(|it| (it.key.clone(), it.storage().map(str::to_owned))).collect()
 }
 
+fn is_local(disk: &Disk) -> String {
+    format!("{} is on the local storage '{}'", disk.key, disk.storage)
+}
+
 /// Sets or removes an entry. The map is copied only if that changes it.
-fn put<T: Clone + PartialEq>(map: &mut Arc<BTreeMap<u32, T>>, vmid: u32, value: Option<T>) {
-    if map.get(&vmid) != value.as_ref() {
+pub(super) fn put<K: Clone + Ord, T: Clone + PartialEq>(
+    map: &mut Arc<BTreeMap<K, T>>,
+    key: K,
+    value: Option<T>,
+) {
+    if map.get(&key) != value.as_ref() {
         match value {
-            Some(value) => Arc::make_mut(map).insert(vmid, value),
-            None => Arc::make_mut(map).remove(&vmid),
+            Some(value) => Arc::make_mut(map).insert(key, value),
+            None => Arc::make_mut(map).remove(&key),
         };
     }
 }
@@ -121,6 +135,7 @@ impl Inventory {
             || migration_of(path).is_some()
             || path == STORAGE_CFG
             || path == DATACENTER_CFG
+            || Replication::wants(path)
     }
 
     /// Adds or replaces a file, or removes it. Other files than the [wanted](Self::wants) ones are ignored.
@@ -149,7 +164,23 @@ impl Inventory {
             }
         } else if path == DATACENTER_CFG {
             self.datacenter = Arc::new(DatacenterConfig::parse(text.unwrap_or_default()));
+        } else if Replication::wants(path) {
+            self.replication.set(path, file);
         }
+    }
+
+    /// The same in a cluster with these properties. Until they are known, no replica is usable.
+    #[must_use]
+    pub fn in_cluster(&self, cluster: Option<Cluster>) -> Self {
+        let mut next = self.clone();
+        next.replication.cluster = cluster;
+        next
+    }
+
+    /// Whether the jobs and records of replication are those of `other`.
+    #[must_use]
+    pub fn has_same_replication(&self, other: &Self) -> bool {
+        self.replication == other.replication
     }
 
     fn set_config(&mut self, GuestPath { node, kind, vmid }: GuestPath<'_>, text: Option<&str>) {
@@ -172,6 +203,7 @@ impl Inventory {
                     .any(|it| it.target == references::Target::HostPath && !it.is_read_only),
                 starts_on_boot: config.flag("onboot"),
                 needs: Needs::of(kind, text).into(),
+                selection: Selection::of(vmid, &config, |_| false),
             })
         });
         put(&mut self.configs, vmid.get(), config);
@@ -183,18 +215,67 @@ impl Inventory {
         &self.datacenter
     }
 
-    /// What ties a guest to its node, so that no other node could take it over: a local volume or a host device. An ISO
-    /// image does not count, so that ejecting it suffices for a recovery.
+    fn is_shared(&self, storage: &str) -> bool {
+        self.storages.as_ref().and_then(|storages| storages.get(storage)).is_some_and(|it| it.is_shared())
+    }
+
+    /// The local volumes that a guest's start needs. An ISO image does not count, so that ejecting it suffices for a recovery.
+    fn local_disks<'a>(&'a self, config: &'a Config) -> impl Iterator<Item = &'a Disk> {
+        config.needs.disks.iter().filter(|disk| {
+            disk.is_attached && !disk.is_iso && !disk.is_everywhere && !self.is_shared(&disk.storage)
+        })
+    }
+
+    /// A guest that needs local volumes and has a replication job or record.
+    fn replicated(&self, vmid: u32) -> Option<Subject<'_>> {
+        let config = self.configs.get(&vmid).filter(|_| self.replication.knows(vmid))?;
+        self.local_disks(config).next()?;
+        let mut selection = config.selection.clone();
+        selection.volumes.retain(|selected| !self.is_shared(selected.volume.storage()));
+        for references in [&mut selection.excluded, &mut selection.unsupported] {
+            references.retain(|reference| !reference.storage().is_some_and(|name| self.is_shared(name)));
+        }
+        Some(Subject { vmid, owner: &config.node, selection })
+    }
+
+    /// The replicas of a guest, if it needs local volumes and has a replication job or record.
+    #[must_use]
+    pub fn replicas(&self, vmid: u32) -> Option<Replicas> {
+        Some(self.replication.replicas(&self.replicated(vmid)?))
+    }
+
+    /// The valid record of a guest's synchronous job.
+    pub(crate) fn sync_record(&self, vmid: u32) -> Option<&sync::Record> {
+        self.replication.sync_record(vmid)
+    }
+
+    /// Decides whether a stopped guest's config may move to `target` without its disks, and how its record changes.
+    ///
+    /// # Errors
+    /// Why that node lacks a volume, as a clause.
+    pub fn promotion(&self, vmid: u32, target: &str, clock: u64) -> Result<Option<Promotion>, String> {
+        if let Some(guest) = self.replicated(vmid) {
+            return self.replication.promote(&guest, target).map(Some);
+        }
+        match self.configs.get(&vmid).and_then(|config| self.local_disks(config).next()) {
+            Some(disk) => Err(is_local(disk)),
+            None => Ok(self
+                .replication
+                .follow(vmid, target, clock)
+                .map(|edit| Promotion { edit, data_time: None })),
+        }
+    }
+
+    /// What ties a guest to its node, so that no other node could take it over: a host device, or a local volume without a replica.
     #[must_use]
     pub fn pin(&self, vmid: u32) -> Option<String> {
-        let (needs, storages) = (&self.configs.get(&vmid)?.needs, self.storages.as_ref()?);
-        let is_shared =
-            |name: &str| storages.all().iter().any(|storage| storage.name == name && storage.is_shared());
-        let disk = needs.disks.iter().find(|disk| {
-            disk.is_attached && !disk.is_iso && !disk.is_everywhere && !is_shared(&disk.storage)
-        });
-        disk.map(|disk| format!("{} is on the local storage '{}'", disk.key, disk.storage))
-            .or_else(|| needs.host_devices.first().map(|key| format!("{key} belongs to its host")))
+        let config = self.configs.get(&vmid).filter(|_| self.storages.is_some())?;
+        let volume = match self.replicated(vmid) {
+            Some(guest) if self.replication.needs_guard(&guest) => None,
+            Some(guest) => self.replication.replicas(&guest).objection().map(str::to_owned),
+            None => self.local_disks(config).next().map(is_local),
+        };
+        volume.or_else(|| config.needs.host_devices.first().map(|key| format!("{key} belongs to its host")))
     }
 
     /// The key of a VM's disk on which only a watchdog's reset can stop a stalled write from arriving after a takeover.
@@ -205,7 +286,10 @@ impl Inventory {
             let entry = self.storages.as_ref().and_then(|storages| storages.get(name));
             entry.is_some_and(|it| it.has_only_local_locks() && it.flag("image-locking", true) != Ok(false))
         };
-        let mut disks = self.configs.get(&vmid)?.written.iter();
+        let config = self.configs.get(&vmid)?;
+        // A late write to a local disk does not reach its replica.
+        let mut disks =
+            config.written.iter().filter(|(key, _)| self.local_disks(config).all(|it| it.key != *key));
         let (key, _) = disks.find(|(_, storage)| storage.as_deref().is_none_or(is_unlocked))?;
         self.pin(vmid).is_none().then_some(key)
     }

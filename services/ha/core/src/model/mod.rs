@@ -1,6 +1,7 @@
 //! Assembles the placement engine's [`Cluster`] from the config store's files and from what the nodes report.
 
 mod inventory;
+mod replication;
 #[cfg(test)]
 mod tests;
 
@@ -17,7 +18,10 @@ use quorate_formats::{
 };
 use quorate_types::{GuestKind, Vmid};
 
-pub use self::inventory::{GuestState, Inventory, MIGRATIONS};
+pub use self::{
+    inventory::{GuestState, Inventory, MIGRATIONS},
+    replication::Promotion,
+};
 use crate::{
     Files, Sid,
     resources::RequestedState,
@@ -203,6 +207,7 @@ impl Inputs {
                 !it.failback || it.group.as_deref().is_some_and(|group| sticky.contains(group))
             }),
             needs: stored.needs.clone(),
+            replicas: self.inventory.replicas(stored.vmid),
             usage: facts.map(|facts| facts.usage),
         }
     }

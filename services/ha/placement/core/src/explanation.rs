@@ -42,6 +42,8 @@ pub enum Preference {
     OnlyFit,
     /// A shared directory with the guest's volumes is empty on the other node.
     Volumes,
+    /// The age of the data in the guest's scheduled replicas.
+    NewestData,
     /// The priority in this rule or group.
     Priority(String),
     /// The guests with which this rule keeps it.
@@ -50,6 +52,10 @@ pub enum Preference {
     Home,
     /// The guest is there.
     Current,
+    /// It has a replica of the guest's local disks.
+    Replica,
+    /// Whatever has decided, the move copies the disks, and leaves the guest without its current replica.
+    WithoutReplica,
     /// A VM with `cpu: host` can migrate back from it.
     SameCpu,
     /// The number of active HA guests.
@@ -98,6 +104,8 @@ pub enum Obstacle {
         /// The storage.
         storage: String,
     },
+    /// The node has no usable replica of the local disks; the text says why.
+    Replica(String),
     /// The running guest has snapshots on this local storage, which a migration does not copy.
     Snapshots(String),
     /// This key names a device or path of the guest's node.
@@ -125,6 +133,7 @@ impl Obstacle {
             self,
             Self::Storage(_)
                 | Self::LocalDisk { .. }
+                | Self::Replica(_)
                 | Self::Snapshots(_)
                 | Self::HostDevice(_)
                 | Self::Bridge(_)
@@ -190,7 +199,8 @@ impl fmt::Display for Explanation {
 impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         use Preference::{
-            Current, FewestGuests, Home, Load, Name, OnlyFit, Partners, Plan, Priority, SameCpu, Volumes,
+            Current, FewestGuests, Home, Load, Name, NewestData, OnlyFit, Partners, Plan, Priority, Replica,
+            SameCpu, Volumes, WithoutReplica,
         };
         match self {
             Self::Chosen(OnlyFit) | Self::Outranked(OnlyFit) => {
@@ -210,6 +220,13 @@ impl fmt::Display for Outcome {
             }
             Self::Chosen(Current) => f.write_str("the guest is there and has no reason to move"),
             Self::Outranked(Current) => f.write_str("the guest fits, but has no reason to move"),
+            Self::Chosen(NewestData) => f.write_str("it has the newest replica"),
+            Self::Outranked(NewestData) => f.write_str("its replica is older"),
+            Self::Chosen(Replica) => f.write_str("it has a replica of the local disks"),
+            Self::Outranked(Replica) => f.write_str("it has no usable replica, so the disks would be copied"),
+            Self::Chosen(WithoutReplica) | Self::Outranked(WithoutReplica) => f.write_str(
+                "it is the best node, but has no replica; the guest is unprotected until its disks are replicated again",
+            ),
             Self::Chosen(SameCpu) => f.write_str("it has the same CPU features, so the VM can migrate back"),
             Self::Outranked(SameCpu) => {
                 f.write_str("it has a newer CPU, from which the VM could not migrate back")
@@ -252,6 +269,7 @@ impl fmt::Display for Obstacle {
             Self::Partner(vmid, obstacle) => write!(f, "guest {vmid} must come along, but {obstacle}"),
             Self::Storage(storage) => write!(f, "storage '{storage}' is not available there"),
             Self::LocalDisk { key, storage } => write!(f, "{key} is on the local storage '{storage}'"),
+            Self::Replica(cause) => f.write_str(cause),
             Self::Snapshots(storage) => write!(f, "the guest has snapshots on the local storage '{storage}'"),
             Self::HostDevice(key) => write!(f, "{key} is a device or path of the guest's own node"),
             Self::Bridge(bridge) => write!(f, "it has no bridge '{bridge}'"),

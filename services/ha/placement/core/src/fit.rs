@@ -1,6 +1,6 @@
 //! The obstacles that keep guests off a node.
 
-use crate::{Cpu, HostCpu, Mode, NodeState, Obstacle, Planner, planner::Spot};
+use crate::{Cpu, HostCpu, Mode, NodeState, Obstacle, Planner, planner::Spot, replicas::Reuse};
 
 /// The flags that each level adds to those before it, as /proc/cpuinfo names them. Source: the x86-64 psABI.
 const LEVELS: [(&str, &[&str]); 4] = [
@@ -24,7 +24,7 @@ pub(crate) struct Unit {
     pub(crate) is_last_resort: bool,
 }
 
-impl Planner<'_> {
+impl<'a> Planner<'a> {
     /// All obstacles for a unit on a node. A node that takes no guests has that one alone.
     pub(crate) fn obstacles(&self, unit: &Unit, host: usize) -> Vec<Obstacle> {
         if let Some(obstacle) = self.state_obstacle(unit, host) {
@@ -118,7 +118,7 @@ impl Planner<'_> {
     }
 
     /// Compares a guest's config with a node's equipment.
-    fn check_needs(&self, spot: &Spot<'_>, mode: Mode, host: usize, found: &mut Vec<Obstacle>) {
+    fn check_needs(&self, spot: &Spot<'a>, mode: Mode, host: usize, found: &mut Vec<Obstacle>) {
         let (needs, node) = (&spot.guest.needs, self.hosts[host].node);
         let is_own = spot.node == host;
         let copies_disks = match mode {
@@ -130,8 +130,13 @@ impl Planner<'_> {
                     && self.cluster.ha_copies_volumes(spot.vmid)
             }
         };
+        let reuse = self.reuse(spot, mode, host, copies_disks);
+        if let Reuse::Blocked(obstacle) = &reuse {
+            found.push(obstacle.clone());
+        }
         for disk in &needs.disks {
-            let is_elsewhere = self.cluster.is_local(disk) && !is_own;
+            let is_replicated = !disk.is_iso && !matches!(reuse, Reuse::None);
+            let is_elsewhere = self.cluster.is_local(disk) && !is_own && !is_replicated;
             let obstacle = if !(disk.is_attached || (is_elsewhere && copies_disks)) {
                 continue;
             } else if is_elsewhere && !copies_disks {

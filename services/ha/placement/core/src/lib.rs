@@ -11,6 +11,7 @@
 //! | `affinity.rs`, `conflicts.rs` | the rules and groups in force; the rules that contradict each other |
 //! | `planner.rs` | where each guest is, and the resulting load of each node |
 //! | `fit.rs`, `rank.rs` | obstacles; preferences |
+//! | `replicas.rs` | the moves that can use a replica of the local disks |
 //! | `select.rs` | the node for one guest |
 //! | `batch.rs`, `packing.rs` | plans for many guests; the search that runs if spreading them fails |
 //! | `rebalance.rs` | evening out the load |
@@ -27,6 +28,7 @@ mod packing;
 mod planner;
 mod rank;
 mod rebalance;
+mod replicas;
 mod select;
 
 pub use affinity::{Affinity, GroupUse};
@@ -36,4 +38,5 @@ pub use model::{Cluster, Guest, HostCpu, Memory, Node, NodeState, Scheduler, Usa
 pub use needs::{Cpu, Disk, Needs};
 pub use planner::Planner;
 pub use rebalance::{Rebalancing, RebalancingOptions};
+pub use replicas::{Replica, Replicas};
 pub use select::{Mode, Request};

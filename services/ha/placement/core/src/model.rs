@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use crate::{Affinity, Disk, Needs};
+use crate::{Affinity, Disk, Needs, Replicas};
 
 /// The inputs of all decisions.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -133,12 +133,14 @@ pub struct Guest {
     pub is_active: bool,
     /// It has run on its node for so long that the node's measured free memory reflects it.
     pub is_settled: bool,
-    /// HA manages it. It is recovered, and started on another node, only where its disks are.
+    /// HA manages it. It is recovered, and started on another node, only where its disks or their replicas are.
     pub is_ha: bool,
     /// It stays on a permitted node when one of a higher priority is available: `failback 0` or its group's `nofailback`.
     pub no_failback: bool,
     /// What it requires of a node.
     pub needs: Arc<Needs>,
+    /// The copies of its local volumes, if it needs any and has a replication job.
+    pub replicas: Option<Replicas>,
     /// Its measured load; `None` counts its configured size.
     pub usage: Option<Usage>,
 }

@@ -2,11 +2,13 @@
 
 use std::cmp::Reverse;
 
-use crate::{Mode, Planner, Preference, Scheduler, fit::Unit, planner::Spot};
+use crate::{Mode, Planner, Preference, Replica, Scheduler, fit::Unit, planner::Spot};
 
 /// The smallest is the best. The fields are in the order of their importance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Rank {
+    /// Only in a recovery from scheduled replicas.
+    data_time: Reverse<Option<u64>>,
     /// False for the node that a guest without failback may keep or return to.
     is_not_kept: bool,
     /// False for a node that has one of the guests, so that a report never moves them away.
@@ -16,6 +18,8 @@ pub(crate) struct Rank {
     partners: Reverse<i64>,
     is_not_home: bool,
     is_not_current: bool,
+    /// The guests that have a usable replica there.
+    replicas: Reverse<usize>,
     is_one_way: bool,
     ha_guests: i64,
     /// In billionths.
@@ -53,7 +57,13 @@ impl Planner<'_> {
             && spots()
                 .flat_map(|spot| &spot.guest.needs.disks)
                 .any(|disk| disk.is_attached && unmounted.contains(&disk.storage));
+        let usable = |spot| match self.replica(spot, host) {
+            Some(Replica::Usable(time)) => Some(*time),
+            _ => None,
+        };
         Rank {
+            data_time: Reverse(usable(first).flatten().filter(|_| unit.mode == Mode::Recover)),
+            replicas: Reverse(spots().filter_map(usable).count()),
             is_not_kept: !(keeps && if is_split { partners > 0 } else { is_current || is_home }),
             lacks_volumes,
             priority: Reverse(self.priority(unit.guests[0], host)),
@@ -74,6 +84,8 @@ impl Planner<'_> {
             || Preference::Partners(self.bundle(guest).map(|it| it.rule.clone()).unwrap_or_default());
         if other < chosen {
             Preference::Plan
+        } else if chosen.data_time != other.data_time {
+            Preference::NewestData
         } else if chosen.is_not_kept != other.is_not_kept {
             match chosen {
                 Rank { is_not_home: false, .. } => Preference::Home,
@@ -90,6 +102,8 @@ impl Planner<'_> {
             Preference::Home
         } else if chosen.is_not_current != other.is_not_current {
             Preference::Current
+        } else if chosen.replicas != other.replicas {
+            Preference::Replica
         } else if chosen.is_one_way != other.is_one_way {
             Preference::SameCpu
         } else if chosen.ha_guests != other.ha_guests {

@@ -9,7 +9,9 @@ mod search;
 
 use std::collections::BTreeSet;
 
-use crate::{Explanation, Mode, Move, NodeState, Planner, Scheduler, batch::Item, rank::Wishes};
+use crate::{
+    Explanation, Mode, Move, NodeState, Planner, Scheduler, batch::Item, planner::Spot, rank::Wishes,
+};
 
 /// Once a step has a move, it looks at the guests of further, less loaded nodes only up to this many candidates.
 const SCAN: usize = 4096;
@@ -34,7 +36,8 @@ pub struct RebalancingOptions {
     pub includes_non_ha: bool,
     /// Containers may move, which restarts them.
     pub includes_containers: bool,
-    /// Guests with local disks may move, which copies those.
+    /// Guests with local disks may move, which copies those. A replicated guest moves only to its replica, and to a
+    /// synchronous one in any case.
     pub includes_local_disks: bool,
     /// Guests that must stay.
     pub fixed: BTreeSet<u32>,
@@ -99,7 +102,7 @@ struct Step<'a> {
     to: usize,
 }
 
-impl Planner<'_> {
+impl<'p> Planner<'p> {
     /// How unevenly the available nodes are loaded: 0 if all have the same load.
     #[must_use]
     pub fn imbalance(&self) -> f64 {
@@ -181,14 +184,27 @@ impl Planner<'_> {
                     && spot.target.is_none()
                     && (spot.guest.is_ha || options.includes_non_ha)
                     && (!spot.guest.needs.is_container || options.includes_containers)
-                    && (options.includes_local_disks || !self.cluster.has_local_volumes(spot.vmid))
+                    && (options.includes_local_disks
+                        || spot.guest.replicas.is_some()
+                        || !self.cluster.has_local_volumes(spot.vmid))
                     && !options.fixed.contains(&spot.vmid)
             });
             if !may_move {
                 continue;
             }
+            // A better balance is not worth a guest's protection.
+            let has_disks = |spot: &Spot<'p>, host: usize| match &spot.guest.replicas {
+                Some(_) if self.swaps_roles(spot, host) => true,
+                Some(replicas) => {
+                    options.includes_local_disks
+                        && !replicas.is_synchronous
+                        && self.replica(spot, host).is_some()
+                }
+                None => true,
+            };
             let is_candidate = |host: &usize| {
                 *host != first.node
+                    && spots().all(|spot| has_disks(spot, *host))
                     && self.priority(guest, *host) >= self.priority(guest, first.node)
                     && !self.is_one_way(&unit, *host)
                     && self.is_candidate(&unit, *host)

@@ -140,8 +140,11 @@ impl<'a> Planner<'a> {
         ranks.sort_unstable_by_key(|rank| (planned != Some(rank.host), *rank));
         let mut nodes = Vec::new();
         if let Some((chosen, others)) = ranks.split_first() {
-            let why =
-                others.first().map_or(Preference::OnlyFit, |next| self.preference(unit, *chosen, *next));
+            let why = match others.first() {
+                _ if self.unprotects(unit, chosen.host) => Preference::WithoutReplica,
+                Some(next) => self.preference(unit, *chosen, *next),
+                None => Preference::OnlyFit,
+            };
             nodes.push(verdict(chosen.host, Outcome::Chosen(why)));
             let outranked = |other: &Rank| Outcome::Outranked(self.preference(unit, *chosen, *other));
             nodes.extend(others.iter().map(|other| verdict(other.host, outranked(other))));

@@ -3,4 +3,5 @@
 mod build;
 mod decisions;
 mod properties;
+mod replicas;
 mod rules;
