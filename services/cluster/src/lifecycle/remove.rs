@@ -35,6 +35,7 @@ use crate::{
     copies,
     corosync::{self, CurrentConf},
     error::{Error, Result},
+    nodes::replication,
 };
 
 /// Timeout for resolving the node's host names.
@@ -57,7 +58,7 @@ struct Plan {
 ///
 /// # Errors
 /// NOT_FOUND, reason `NODE_UNKNOWN`; FAILED_PRECONDITION, reason `NOT_IN_CLUSTER`, `NODE_IS_LOCAL`,
-/// `NOT_QUORATE`, `NODE_ONLINE` or `QUORUM_WOULD_BE_LOST`; `CONFIGURATION_CONTENDED`; a config store error.
+/// `NOT_QUORATE`, `NODE_ONLINE`, `QUORUM_WOULD_BE_LOST` or `REPLICATION_ROLE_MISMATCH`; `CONFIGURATION_CONTENDED`; a config store error.
 pub async fn remove(
     node: &LocalNode,
     caller: &str,
@@ -102,7 +103,17 @@ async fn plan_removal(node: &LocalNode, what: &str, request: &RemoveNodeRequest)
     copies::require_same(&node.store, &node.root, what, Some(name)).await?;
     let archive = record::archive(name, present.next_version());
     let addresses: Vec<String> = target.addresses.values().cloned().collect();
-    let references = references::of(&node.store, name, &addresses, &archive).await?;
+    let mut references = references::of(&node.store, name, &addresses, &archive).await?;
+    let replicas = replication::remove(&node.store, name, quorate_daemon::clock::now()).await?;
+    let mut checks = Checks::default();
+    for vmid in replicas.stranded.iter().filter(|_| !request.force) {
+        let why = format!(
+            "it owns guest {vmid}, of which another node has a replica; recover the guest there with 'pvesr promote', or use --force"
+        );
+        checks.fail(Reason::ReplicationRoleMismatch, name, why);
+    }
+    checks.finish(what)?;
+    references.withdraw(replicas);
     // A node that is still in the ring would receive the new key.
     let possible = rekey::is_possible(&present.conf, &votes, Some(name));
     let key = if is_online { possible.and(Err(RotationBlocker::TargetOnline)) } else { possible };

@@ -6,6 +6,7 @@
 //! | `address/` | the `address-change` procedure |
 //! | `catch_up.rs` | on a node that was offline during a change of addresses, ports or encryption |
 //! | `conf.rs` | reads and replaces this node's corosync.conf, with or without quorum |
+//! | `replication.rs` | the jobs and records of disk replication that name a node |
 //! | `identity.rs` | node.toml, and the restart of the daemons that have read it |
 //!
 //! Both procedures only roll forward. Every step is idempotent, so repeating the command completes one that has failed.
@@ -15,6 +16,7 @@ pub mod catch_up;
 mod conf;
 mod identity;
 pub(crate) mod rename;
+pub(crate) mod replication;
 
 use std::{sync::Arc, time::Duration};
 
@@ -58,7 +60,7 @@ impl Nodes {
     }
 }
 
-#[tonic::async_trait]
+#[quorate_service_macro::service]
 impl NodeService for Nodes {
     async fn rename_node(
         &self,

@@ -2,13 +2,14 @@
 
 use quorate_client::{ConfigStore, Transaction};
 use quorate_formats::{
+    paths::REPLICATION_CFG,
     ssh_keys::{self, KEY_FILES},
     syntax::section,
 };
 use quorate_pki::token::{TOKEN_DIRECTORY, TokenRecord};
 use quorate_proto::config::v1::{Entry, EntryKind};
 
-use crate::{error::Result, lifecycle::guests};
+use crate::{error::Result, lifecycle::guests, nodes::replication::Removal};
 
 /// Section configs whose `nodes n1,n2:3` lists are edited.
 const LISTING: [&str; 3] = ["storage.cfg", "ha/groups.cfg", "ha/rules.cfg"];
@@ -21,7 +22,7 @@ const NAMING_MAX: usize = 64;
 /// The changes to the config store for one removal.
 #[derive(Debug, Default)]
 pub(super) struct References {
-    /// Operations that move its directory to the archive, in order.
+    /// Operations that withdraw its replicas and move its directory to the archive, in order.
     pub(super) moves: Transaction,
     /// Operations that delete its tokens, SSH keys and list entries.
     pub(super) credentials: Transaction,
@@ -33,6 +34,21 @@ pub(super) struct References {
     pub(super) guest_file: Option<String>,
     /// Files that still mention the node afterwards.
     pub(super) named_in: Vec<String>,
+}
+
+impl References {
+    /// Adds the end of the replication to the node. It comes first, so that it is part of the removal's transaction.
+    pub(super) fn withdraw(&mut self, Removal { mut writes, jobs, .. }: Removal) {
+        writes.append(std::mem::take(&mut self.moves));
+        self.moves = writes;
+        if !jobs.is_empty() {
+            self.steps.push(format!(
+                "the replication jobs to it are deleted, which leaves their guests without that replica: {}",
+                jobs.join(", ")
+            ));
+            self.named_in.retain(|path| path != REPLICATION_CFG);
+        }
+    }
 }
 
 /// Collects the references to the node `name`.

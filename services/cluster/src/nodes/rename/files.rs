@@ -6,7 +6,7 @@
 use quorate_client::Transaction;
 use quorate_formats::{
     guest::lease,
-    paths::{GuestPath, HA_GROUPS, HA_RULES, STORAGE_CFG},
+    paths::{GuestPath, HA_GROUPS, HA_RULES, REPLICATION_CFG, STORAGE_CFG},
     ssh_keys::{self, KEY_FILES},
     syntax::section,
 };
@@ -15,10 +15,12 @@ use quorate_proto::config::v1::{Entry, EntryKind};
 use quorate_types::Reason;
 
 use super::checks;
-use crate::{LocalNode, checks::Checks, error::Result, procedure::Store};
+use crate::{LocalNode, checks::Checks, error::Result, nodes::replication, procedure::Store};
 
 /// Section configs with `nodes` lists.
 const NODE_LISTS: [&str; 4] = [STORAGE_CFG, HA_GROUPS, HA_RULES, quorate_formats::acme::PLUGINS_CFG];
+/// Retries of the change of the replication records.
+const RECORD_CONFLICTS_MAX: u32 = 16;
 /// Files that are valid only for the name under which they were written.
 const NOT_COPIED: [&str; 4] = ["pve-ssl.pem", "lrm_status", "joining", "renaming"];
 
@@ -35,6 +37,7 @@ pub(super) async fn hand_over(node: &LocalNode, store: &Store, old: &str, new: &
         node.store.create(&paths::renaming(new), format!("{old}\n")).await?;
     }
     transfer(node, store, (old, new), true).await?;
+    rename_replicas(node, store, old, new).await?;
     rename_references(store, old, new).await
 }
 
@@ -48,6 +51,7 @@ pub(super) async fn clean_up(node: &LocalNode, store: &Store, old: &str, new: &s
         node.store.delete(&entry.path, None).await?;
     }
     node.store.delete(&format!("nodes/{old}"), None).await?;
+    rename_replicas(node, store, old, new).await?;
     rename_references(store, old, new).await?;
     Ok(node.store.delete(&paths::renaming(new), None).await.map(drop)?)
 }
@@ -89,6 +93,23 @@ async fn transfer(
         store.transact(moves.take(Transaction::MAX_OPERATIONS / 2 * 2)).await?;
     }
     Ok(entries)
+}
+
+/// The other nodes change the records meanwhile, so a conflict is retried.
+async fn rename_replicas(node: &LocalNode, store: &Store, old: &str, new: &str) -> Result<()> {
+    let mut conflicts = 0..RECORD_CONFLICTS_MAX;
+    loop {
+        // A read barrier.
+        store.read(REPLICATION_CFG).await?;
+        let mut writes = replication::rename(&node.store, old, new).await?;
+        if writes.is_empty() {
+            return Ok(());
+        }
+        match store.transact(writes.take(Transaction::MAX_OPERATIONS)).await {
+            Err(error) if error.is(Reason::VersionMismatch) && conflicts.next().is_some() => {}
+            result => drop(result?),
+        }
+    }
 }
 
 /// An invalid file is left as it is; the procedure reports the files that still mention the old name.

@@ -56,6 +56,9 @@ pub struct Local {
     pub maintenance: Maintenance,
     /// Why its guests cannot be moved away. Only read in the step `Check`.
     pub drain_obstacles: Vec<String>,
+    /// The running guests with a copy of their disks on it whose replica is about to become current, as `guest 100 on node 'a'`.
+    /// Only read in the steps `Check` and `Wait`.
+    pub resyncing: Vec<String>,
     /// The job with the ID [`Record::job`](crate::Record::job).
     pub job: Job,
     /// That job's output from [`Record::output_offset`](crate::Record::output_offset) on. Read it after `job`.

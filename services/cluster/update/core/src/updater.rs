@@ -6,7 +6,7 @@ use crate::{Facts, Job, LineKind, Maintenance, Node, Reboot, Record, State, Step
 
 /// How long an obstacle may last before a node is drained, unless the node timeout is shorter.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long a drain or return may go without a guest arriving.
+/// How long a drain or return may go without a guest arriving, and a resync without a replica becoming current.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
 /// Added to the node timeout while a ring member runs its update command, which may stop its daemons for that long.
 const COMMAND_GRACE: Duration = Duration::from_secs(3600);
@@ -67,6 +67,7 @@ enum Wait {
     Boot,
     Command,
     Guests(usize),
+    Replicas(usize),
 }
 
 /// The outcome of looking at a step. Changes to the record are made in place.
@@ -138,7 +139,7 @@ impl Updater {
             Wait::Check => node_timeout.min(CHECK_TIMEOUT),
             Wait::Node | Wait::Boot => node_timeout,
             Wait::Command => node_timeout.saturating_add(COMMAND_GRACE),
-            Wait::Guests(_) => node_timeout.max(MOVE_TIMEOUT),
+            Wait::Guests(_) | Wait::Replicas(_) => node_timeout.max(MOVE_TIMEOUT),
         };
         let (waited, what) = (now.saturating_sub(since), clean(what));
         if waited >= timeout {
@@ -168,6 +169,9 @@ impl Updater {
                 let problems = facts.problems_of(&node.name);
                 if !problems.is_empty() {
                     return Next::Wait(Wait::Node, problems.join("; "));
+                }
+                if let Some(wait) = wait_for_replicas(next, facts) {
+                    return wait;
                 }
                 let text = if node.was_in_maintenance {
                     "healthy and in sync"
@@ -282,11 +286,25 @@ fn check(next: &mut Record, node: &Node, facts: &Facts) -> Next {
     if !obstacles.is_empty() {
         return Next::Wait(Wait::Check, obstacles.join("; "));
     }
+    if let Some(wait) = wait_for_replicas(next, facts) {
+        return wait;
+    }
     if let Some(node) = next.current_mut() {
         node.was_in_maintenance = was_in_maintenance;
     }
     next.enter(Step::Drain, "moving its guests away");
     Next::Nothing
+}
+
+/// A guest moves without a copy of its disks, and survives the failure of its node, only while its replica is current.
+fn wait_for_replicas(record: &Record, facts: &Facts) -> Option<Next> {
+    let (first, others) =
+        facts.local.resyncing.split_first().filter(|_| record.state != State::Cancelling)?;
+    let more = if others.is_empty() { String::new() } else { format!(" (and {} more)", others.len()) };
+    let what = format!(
+        "the replica of {first} is not current{more}; see 'pvesr status --all', or disable its job to continue without it"
+    );
+    Some(Next::Wait(Wait::Replicas(others.len()), what))
 }
 
 /// The steps `Command` and `Reboot`.

@@ -167,6 +167,26 @@ impl Cluster {
 }
 
 #[test]
+fn a_node_waits_for_its_replicas_before_its_drain_and_its_return_but_not_for_ever() {
+    let mut cluster = Cluster::new();
+    for step in [Step::Check, Step::Wait] {
+        cluster.reach("b", step);
+        cluster.host("b").local.resyncing = vec!["guest 100 on node 'b'".to_owned()];
+        (0..1000).for_each(|_| cluster.tick());
+        assert_eq!((cluster.record.state, cluster.steps()[1]), (State::Running, step));
+        assert!(
+            cluster.record.waiting_for.starts_with("the replica of guest 100 on node 'b' is not current")
+        );
+        cluster.host("b").local.resyncing.clear();
+    }
+    cluster.host("c").local.resyncing = vec!["guest 101 on node 'a'".to_owned()];
+    cluster.reach("c", Step::Check);
+    (0..7000).for_each(|_| cluster.tick());
+    cluster.fails_with("timed out after 7200 s: the replica of guest 101");
+    assert_eq!(cluster.runs(), [1, 1, 0]);
+}
+
+#[test]
 fn each_node_is_updated_once_and_keeps_its_maintenance_mode_and_its_reboot_policy() {
     let mut cluster = Cluster::new();
     cluster.host("b").local.maintenance = Maintenance::Drained;
