@@ -327,6 +327,30 @@ tests:
               summary: "Storage nas is offline on hp2"
               description: "`pvecm doctor` shows the cause. See docs/guide/storage.md."
 
+  - name: a replica that stays unusable across a migration, a short outage, and a failing scheduled job
+    interval: 1m
+    input_series:
+      - {series: 'guest_replication_recoverable{cluster="lab", node="hp1", id="100-0", mode="sync"}', values: "1 0x8 stale"}
+      - {series: 'guest_replication_recoverable{cluster="lab", node="hp3", id="100-0", mode="sync"}', values: "_x10 0x12"}
+      - {series: 'guest_replication_recoverable{cluster="lab", node="hp1", id="101-0", mode="sync"}', values: "1x14 0x3 1x3"}
+      - {series: 'guest_replication_failures{cluster="lab", node="hp1", id="102-0", mode="scheduled"}', values: "0 1x21"}
+    alert_rule_test:
+      - {eval_time: 10m, alertname: QuorateGuestUnprotected, exp_alerts: []}
+      - eval_time: 17m
+        alertname: QuorateGuestUnprotected
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: lab, id: 100-0}
+            exp_annotations:
+              summary: "Replication job 100-0 has no replica that HA could use"
+              description: "`pvesr status --all` shows the cause. See docs/guide/replication.md."
+      - eval_time: 17m
+        alertname: QuorateReplicationFailed
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: lab, id: 102-0}
+            exp_annotations:
+              summary: "Replication job 102-0 fails, so its replica ages"
+              description: "`pvesr log` shows the cause. See docs/guide/replication.md."
+
   - name: backups that fail until a later one succeeds, a missed one, and an invalid job
     interval: 1m
     input_series:

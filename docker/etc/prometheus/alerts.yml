@@ -191,6 +191,23 @@ groups:
           summary: "Storage {{ $labels.storage }} is offline on {{ $labels.node }}"
           description: "`pvecm doctor` shows the cause. See docs/guide/storage.md."
 
+      # The guest's node reports these. A first copy, or a resync after a crash, can take longer than `for`.
+      - alert: QuorateGuestUnprotected
+        expr: max by (cluster, id) (guest_replication_recoverable) == 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Replication job {{ $labels.id }} has no replica that HA could use"
+          description: "`pvesr status --all` shows the cause. See docs/guide/replication.md."
+
+      - alert: QuorateReplicationFailed
+        expr: max by (cluster, id) (guest_replication_failures{mode="scheduled"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Replication job {{ $labels.id }} fails, so its replica ages"
+          description: "`pvesr log` shows the cause. See docs/guide/replication.md."
+
       # The gauges of the backup jobs are the same on every node. A failed or missed run counts until a later one succeeds.
       - alert: QuorateBackupFailed
         expr: max by (cluster) (guest_backup_job_results{result="failed"}) > 0

@@ -9,7 +9,7 @@ use prometheus_client::{
 };
 use quorate_proto::guest::v1::Storage;
 
-use crate::jobs::JobMetrics;
+use crate::{jobs::JobMetrics, replication::jobs::metrics::ReplicationMetrics};
 
 /// Upper bounds of the durations of a start, in seconds.
 const START: [f64; 8] = [0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0];
@@ -30,6 +30,8 @@ pub(crate) struct GuestMetrics {
     pub(crate) failures: Counter,
     /// Scheduled backups.
     pub(crate) jobs: JobMetrics,
+    /// Replication jobs.
+    pub(crate) replication: ReplicationMetrics,
     start: Histogram,
     storage_online: StorageGauges,
     storage_size: StorageGauges,
@@ -41,6 +43,7 @@ impl GuestMetrics {
         let registry = registry.sub_registry_with_prefix("guest");
         let metrics = Self {
             jobs: JobMetrics::register(registry),
+            replication: ReplicationMetrics::register(registry),
             running: Gauge::default(),
             failures: Counter::default(),
             start: Histogram::new(START),

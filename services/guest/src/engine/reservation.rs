@@ -15,6 +15,7 @@ use crate::{
     error::Error,
     jobs::edit,
     registry::{Guests, LoadedConfig, config::check_lock, creation},
+    replication::jobs::delete::forget_guest,
 };
 
 /// A VMID with `lock: create`.
@@ -112,6 +113,10 @@ impl<'a> Reservation<'a> {
         let mut others = Transaction::default();
         if let Some(rules) = &self.rules {
             firewall::install_rules(guests, self.vmid, rules, &mut others).await?;
+        }
+        // A release without replication, or a config that was deleted by hand, leaves jobs behind.
+        if self.old.is_none() {
+            forget_guest(guests, self.vmid, &mut others).await?;
         }
         if !self.is_continued {
             creation::record(guests, self.vmid, now(), &mut others).await?;

@@ -6,7 +6,7 @@
 //! | `hung.rs` | QEMU processes that do not respond |
 //! | `storages.rs` | storages that are offline or nearly full |
 //!
-//! Those of backup jobs are in [`crate::jobs`].
+//! Those of backup jobs are in [`crate::jobs`], and those of replication in [`crate::replication::jobs`].
 
 mod guests;
 mod hung;
@@ -21,7 +21,7 @@ use quorate_daemon::{
 use quorate_system::System;
 
 use self::{hung::HangCheck, storages::StorageCheck};
-use crate::{jobs::JobCheck, registry::Guests};
+use crate::{jobs::JobCheck, registry::Guests, replication};
 
 /// The time from a check to the pings that it schedules. clusterd checks every 10 s, so the next check already sees a hang.
 const PING_DELAY: Duration = Duration::from_secs(3);
@@ -50,8 +50,12 @@ impl Checks {
 
     pub(crate) async fn run(self: Arc<Self>) -> Vec<Finding> {
         let guests = &*self.guests;
-        let (down, storages, jobs) =
-            tokio::join!(guests::down(guests), self.storages.run(guests), self.jobs.run(guests));
+        let (down, storages, jobs, replicas) = tokio::join!(
+            guests::down(guests),
+            self.storages.run(guests),
+            self.jobs.run(guests),
+            replication::jobs::findings::check(guests)
+        );
         let mut findings = guests::of_processes(guests);
         findings.extend(self.hangs.run(guests));
         findings.extend(self.system.findings());
@@ -61,7 +65,12 @@ impl Checks {
             tokio::time::sleep(PING_DELAY).await;
             system.poll_disks();
         });
-        for (check, result) in [("stopped-guests", down), ("storages", storages), ("backup-jobs", jobs)] {
+        for (check, result) in [
+            ("stopped-guests", down),
+            ("storages", storages),
+            ("backup-jobs", jobs),
+            ("replication", replicas),
+        ] {
             findings.extend(checked(&guests.node, check, result.map_err(|error| chain(&error))));
         }
         findings

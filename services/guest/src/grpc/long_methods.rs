@@ -59,6 +59,8 @@ fn types(method: &str) -> Option<[&'static str; 2]> {
         "ConsoleService/CheckConsole" => ["vncproxy"; 2],
         "ContainerService/CloneContainer" => ["vzclone"; 2],
         "ContainerService/RestoreContainer" => ["vzrestore"; 2],
+        "ReplicationJobService/VerifyReplica" => ["replverify"; 2],
+        "ReplicationJobService/PromoteReplica" => ["replpromote"; 2],
         _ => return None,
     })
 }
@@ -182,6 +184,9 @@ impl Methods for LongMethods {
             "GuestService/Reboot" => decode(&response).map(|response: api::RebootResponse| response.warnings),
             "GuestService/SetConfig" => {
                 decode(&response).map(|response: api::SetConfigResponse| response.warnings)
+            }
+            "ReplicationJobService/PromoteReplica" => {
+                decode(&response).map(|response: api::PromoteReplicaResponse| response.warnings)
             }
             _ => None,
         };

@@ -44,12 +44,16 @@ pub(crate) async fn jobs(guests: &Guests, how: Read) -> Result<Stored<Config>, E
     let Some(file) = read(guests, REPLICATION_CFG, how).await? else {
         return Ok(Stored { value: Config::default(), version: 0 });
     };
-    let value = Config::parse(&file.content).map_err(|error| Error::Replication {
+    Ok(Stored { value: parse_jobs(&file.content)?, version: file.version })
+}
+
+/// Parses the content of `replication.cfg`.
+pub(crate) fn parse_jobs(content: &[u8]) -> Result<Config, Error> {
+    Config::parse(content).map_err(|error| Error::Replication {
         code: Code::FailedPrecondition,
         reason: Reason::ReplicationConfigMalformed,
         message: format!("{REPLICATION_CFG}: {error}; correct the file"),
-    })?;
-    Ok(Stored { value, version: file.version })
+    })
 }
 
 /// The record of a guest's synchronous job.

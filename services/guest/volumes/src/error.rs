@@ -120,6 +120,16 @@ pub enum Error {
         /// Who needs it, and the remedy.
         reason: String,
     },
+    /// A replication job keeps the volume as its replica.
+    #[error(
+        "volume '{volume}' is the replica of a disk of guest {vmid}; delete its job with 'pvesr delete' instead"
+    )]
+    VolumeIsReplica {
+        /// Its name.
+        volume: String,
+        /// The replicated guest.
+        vmid: u32,
+    },
     /// A template's image would be opened for writing.
     #[error("volume '{0}' is a template's base image and is read-only; use a clone of the template")]
     VolumeReadOnly(String),
@@ -266,6 +276,9 @@ impl Error {
             }
             Self::VolumeReferenced { volume, .. } => {
                 (FailedPrecondition, Reason::VolumeReferenced, vec![("volume", volume.clone())])
+            }
+            Self::VolumeIsReplica { volume, .. } => {
+                (FailedPrecondition, Reason::VolumeIsReplica, vec![("volume", volume.clone())])
             }
             Self::VolumeReadOnly(volume) => {
                 (FailedPrecondition, Reason::VolumeReadOnly, vec![("volume", volume.clone())])

@@ -10,6 +10,7 @@ use quorate_formats::{
         VmConfig, VolumeId, purge,
         references::{self, Target},
     },
+    paths::REPLICATION_CFG,
 };
 use quorate_types::Vmid;
 
@@ -23,6 +24,10 @@ use crate::{
         power::{life_cycle, through_ha::stop_through_ha},
     },
     registry::{Guests, config::check_lock, creation},
+    replication::{
+        jobs::delete::{forget_guest, remove_replicas},
+        sync::destroyed,
+    },
 };
 
 /// Removes a guest and its disks; gives the volumes that were deleted.
@@ -62,10 +67,15 @@ pub(crate) async fn destroy(
     if let Err(error) = creation::record_exclusions(guests, vmid, purge).await {
         tracing::warn!(%vmid, error = chain(&error), "cannot record the backup jobs that exclude a guest");
     }
+    let has_replica = !remove_replicas(guests, vmid).await;
     // First the configuration: a guest without disks could not be told from one whose disks are lost.
     let mut transaction = Transaction::default();
     transaction.delete(guests.config_path(loaded.kind, vmid), Some(loaded.version));
     firewall::delete_rules(guests, vmid, &mut transaction).await?;
+    if has_replica {
+        destroyed::declare(guests, vmid, &mut transaction).await?;
+    }
+    forget_guest(guests, vmid, &mut transaction).await?;
     if purge {
         self::purge(guests, vmid, &mut transaction).await?;
     }
@@ -125,9 +135,10 @@ pub(crate) async fn stop_for_destroy(
     .map(drop)
 }
 
-/// Adds the writes that remove a guest from HA and from jobs.
+/// Adds the writes that remove a guest from HA and from backup jobs.
 async fn purge(guests: &Guests, vmid: Vmid, transaction: &mut Transaction) -> Result<(), Error> {
-    for path in purge::FILES {
+    // Every destruction removes the replication jobs.
+    for path in purge::FILES.into_iter().filter(|path| *path != REPLICATION_CFG) {
         let Some(file) = guests.store.get_linearizable(path).await? else { continue };
         let invalid = |why| Error::InvalidField { field: "purge", reason: format!("{path}: {why}") };
         if let Some(text) = purge::without_guest(path, &file.text(), vmid).map_err(invalid)? {

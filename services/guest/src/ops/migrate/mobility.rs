@@ -21,6 +21,7 @@ use quorate_types::Vmid;
 use crate::{
     error::Error,
     registry::{Guests, config::check_lock},
+    replication::jobs::list::replicas,
 };
 
 /// `GetMobility`.
@@ -38,8 +39,12 @@ pub(crate) async fn mobility(guests: &Guests, vmid: Vmid) -> Result<GetMobilityR
     let devices = config.values().filter(|(key, value)| keys::needs_host_device(key, value));
     let resources: BTreeSet<&str> =
         devices.map(|(key, _)| key).chain(paths.iter().map(|one| &*one.key)).collect();
+    let mut replicas = replicas(guests, vmid).await?;
     let volume = |one: &Reference| LocalVolume {
-        replicas: Vec::new(),
+        replicas: one
+            .volume()
+            .and_then(|id| replicas.remove(&id.without_base().to_string()))
+            .unwrap_or_default(),
         key: one.key.clone(),
         volume_id: one.text.clone(),
         bytes: config

@@ -91,8 +91,9 @@ impl Volumes {
         Ok(())
     }
 
-    /// Rejects a new reference to a volume that an operation is filling or has yet to delete.
+    /// Rejects a new reference to a volume that an operation is filling or has yet to delete, or to a replica.
     pub async fn check_attachable(&self, volume: &VolumeId) -> Result<(), Error> {
+        self.check_not_replica(volume, false).await?;
         let Some(operation) = self.reserving_operation(volume).await? else { return Ok(()) };
         let reason = format!("{operation} is creating or deleting it; use another volume");
         Err(Error::VolumeFailed { volume: volume.to_string(), reason })

@@ -5,6 +5,7 @@
 //! | `mod.rs` | listing, opening and filling volumes |
 //! | `owners.rs` | what volumes need to know about guests |
 //! | `removal.rs` | the only code that deletes volumes, and the search for guests and images that need them |
+//! | `replicas.rs` | the copies of other nodes' guests, which only their jobs may delete |
 //! | `allocation.rs` | new volumes and their names |
 //! | `reserve.rs` | the free space that is left to running guests |
 //! | `activation.rs` | deactivating idle volumes |
@@ -17,6 +18,7 @@ mod allocation;
 pub(crate) mod locks;
 pub(crate) mod owners;
 pub(crate) mod removal;
+mod replicas;
 pub mod reserve;
 mod small;
 mod transfer;

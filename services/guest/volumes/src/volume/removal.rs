@@ -466,6 +466,7 @@ impl Volumes {
     /// Like [`Self::free_requested`], for an operator: it also rejects a volume whose name a guest uses on any storage that
     /// cannot be compared. Its owner may refer to it only with `force`.
     pub async fn free_for_operator(&self, volume: &VolumeId, force: bool) -> Result<bool, Error> {
+        self.check_not_replica(volume, true).await?;
         self.free_named(volume, volume.owner().filter(|_| force), true).await
     }
 
