@@ -3,7 +3,7 @@
 use std::{env, ffi::CString, path::PathBuf, process::ExitCode};
 
 use crate::{
-    archive, firewall, ha, pct, pveam, pvecm, pvenode, pvereport, pvesh, pvesm, pveum, pveversion, qm,
+    archive, firewall, ha, pct, pveam, pvecm, pvenode, pvereport, pvesh, pvesm, pvesr, pveum, pveversion, qm,
 };
 
 /// Runs the command that this process was invoked as.
@@ -20,6 +20,7 @@ pub fn main() -> ExitCode {
         "pvereport" => pvereport::main,
         "pvesh" => pvesh::main,
         "pvesm" => pvesm::main,
+        "pvesr" => pvesr::main,
         "pveum" => pveum::main,
         "pveversion" => pveversion::main,
         "corosync-cfgtool" => pvecm::corosync::cfgtool,

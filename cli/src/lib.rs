@@ -27,6 +27,7 @@
 //! - `pvereport.rs`, `pveversion.rs`: the support report; the versions
 //! - `pvesh/`: the routes of the REST API
 //! - `pvesm/`: storages, their content, and backup jobs
+//! - `pvesr/`: replication jobs
 //! - `pveum/`: users, API tokens and permissions
 //! - `ha/`: `ha-manager`
 //! - `firewall/`: `pve-firewall`
@@ -58,6 +59,7 @@ pub mod pvenode;
 pub mod pvereport;
 pub mod pvesh;
 pub mod pvesm;
+pub mod pvesr;
 pub mod pveum;
 pub mod pveversion;
 pub mod qm;

@@ -104,7 +104,7 @@ pub(crate) struct DestroyArgs {
     /// Also delete volumes with this ID that the configuration does not reference
     #[arg(long = "destroy-unreferenced-disks")]
     unreferenced: bool,
-    /// Also remove the container from HA, and from backup and replication jobs
+    /// Also remove the container from HA and from backup jobs
     #[arg(long)]
     purge: bool,
     /// Stop the container first if it is running

@@ -7,7 +7,7 @@ use quorate_formats::settings::{CONTAINER, VM};
 
 use super::{Form, MANUALS, definition, expand, gap, options, subcommands, tests::program_of};
 
-const PROGRAMS: [&str; 6] = ["qm", "pct", "vzdump", "qmrestore", "pvesm", "pveam"];
+const PROGRAMS: [&str; 7] = ["qm", "pct", "vzdump", "qmrestore", "pvesm", "pvesr", "pveam"];
 /// The options that commands take out of their `--KEY VALUE` pairs.
 const AMONG_KEYS: [(&str, &str); 5] = [
     ("qm create", "archive bwlimit force pool start storage unique"),
@@ -20,7 +20,7 @@ const HEAD: &str = "# Unsupported commands and options
 
 <!-- Generated from cli/src/prefix: UPDATE_DOCS=1 cargo nextest run -p quorate-cli coverage -->
 
-`qm`, `pct`, `vzdump`, `qmrestore`, `pvesm` and `pveam` implement the documented commands and options of Proxmox VE 9, except these.
+`qm`, `pct`, `vzdump`, `qmrestore`, `pvesm`, `pvesr` and `pveam` implement the documented commands and options of Proxmox VE 9, except these.
 An ignored option draws a warning; a rejected one fails the command before it changes anything. A boolean is listed with the value that
 is affected. [Settings](settings.md) lists the configuration keys.
 

@@ -141,6 +141,7 @@ mod tests {
             pvesm::Cli::command(),
             crate::pveum::Cli::command(),
             crate::pveam::Cli::command(),
+            crate::pvesr::Cli::command(),
             ha::Cli::command(),
             firewall::Cli::command(),
         ];

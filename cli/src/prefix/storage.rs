@@ -1,4 +1,4 @@
-//! The documented commands and options of `pvesm` and `pveam`.
+//! The documented commands and options of `pvesm`, `pvesr` and `pveam`.
 
 use super::manual::{Gap, Manual};
 
@@ -9,6 +9,11 @@ const SUBCOMMANDS: &[(&str, &str)] = &[
     (
         "pvesm",
         "add alloc apiinfo export extractconfig free help import list path prune-backups remove scan set status",
+    ),
+    (
+        "pvesr",
+        "create-local-job delete disable enable finalize-local-job help list prepare-local-job read run schedule-now \
+         set-state status update",
     ),
 ];
 
@@ -36,9 +41,21 @@ const OPTIONS: &[(&str, &str)] = &[
     ("pvesm set", SETTINGS),
     ("pvesm set", "delete digest"),
     ("pvesm status", "content enabled format storage target"),
+    ("pvesr create-local-job", "comment disable rate schedule"),
+    ("pvesr delete", "force keep"),
+    ("pvesr status", "guest"),
+    ("pvesr update", "comment delete digest disable rate schedule"),
 ];
 
 const GAPS: &[Gap] = &[
+    Gap::rejected("pvesr", "run", "guestd runs the jobs; start one with 'pvesr schedule-now ID --wait'"),
+    Gap::rejected(
+        "pvesr",
+        "finalize-local-job prepare-local-job set-state",
+        "the nodes call each other's API, and cannot replicate with a node of Proxmox VE",
+    ),
+    Gap::rejected("pvesr create-local-job|pvesr update", "--remove_job=", "use 'pvesr delete'"),
+    Gap::ignored("pvesr create-local-job|pvesr update", "--source=", "the source is always the guest's node"),
     Gap::rejected("pvesm", "apiinfo", "the storage plugins of Proxmox VE cannot be loaded"),
     Gap::rejected("pvesm", "export import", "copy a disk with 'qm disk import', or a guest with vzdump"),
     Gap::rejected(

@@ -2,10 +2,12 @@
 
 use clap::CommandFactory as _;
 
-use crate::{archive, firewall, ha, pct, pveam, pvenode, pvereport, pvesh, pvesm, pveum, pveversion, qm};
+use crate::{
+    archive, firewall, ha, pct, pveam, pvenode, pvereport, pvesh, pvesm, pvesr, pveum, pveversion, qm,
+};
 
 /// The names of all programs, in the order of [`all`].
-pub(super) const NAMES: [&str; 14] = [
+pub(super) const NAMES: [&str; 15] = [
     "pvecm",
     "qm",
     "pct",
@@ -14,6 +16,7 @@ pub(super) const NAMES: [&str; 14] = [
     "pvereport",
     "pvesh",
     "pvesm",
+    "pvesr",
     "pveum",
     "pveversion",
     "ha-manager",
@@ -33,6 +36,7 @@ pub(super) fn all() -> impl Iterator<Item = clap::Command> {
         pvereport::Cli::command(),
         pvesh::Cli::command(),
         pvesm::Cli::command(),
+        pvesr::Cli::command(),
         pveum::Cli::command(),
         pveversion::Cli::command(),
         ha::Cli::command(),

@@ -32,7 +32,7 @@ use crate::{
 };
 
 /// The largest listing, in bytes.
-const RESPONSE_MAX: usize = 64 << 20;
+pub(crate) const RESPONSE_MAX: usize = 64 << 20;
 
 /// Runs `pvesm` with these arguments, the program's name first.
 pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {

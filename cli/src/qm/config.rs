@@ -89,7 +89,7 @@ pub(crate) struct DestroyArgs {
     /// Also delete disks with this ID that the configuration does not reference
     #[arg(long = "destroy-unreferenced-disks")]
     unreferenced: bool,
-    /// Also remove the VM from HA, and from backup and replication jobs
+    /// Also remove the VM from HA and from backup jobs
     #[arg(long)]
     purge: bool,
     /// Ignore the configuration lock

@@ -181,7 +181,7 @@ step "every service may open more than 1,024 files"
 for unit in $UNITS; do is $unit LimitNOFILESoft 65536; done
 
 step "the package has completions for every command, the protos and the handbook"
-for name in pvecm qm pct pveam pvenode pvereport pvesh pvesm pveum pveversion ha-manager pve-firewall vzdump qmrestore playground; do
+for name in pvecm qm pct pveam pvenode pvereport pvesh pvesm pvesr pveum pveversion ha-manager pve-firewall vzdump qmrestore playground; do
     has "$("$name" --version)" "^$name "
     has "$(bash -c ". /usr/share/bash-completion/completions/$name && complete -p $name")" " $name\$"
     [ -s "/usr/share/zsh/vendor-completions/_$name" ] && [ -s "/usr/share/fish/vendor_completions.d/$name.fish" ] ||

@@ -40,6 +40,7 @@ pub use multipart::Upload;
 pub use param::Param;
 pub use reply::Reply;
 pub use route::Route;
+pub use routes::replication::replication_job;
 pub use server::{Authenticate, serve, upgrade::Tunnel};
 pub use table::{call, children, routes_at};
 

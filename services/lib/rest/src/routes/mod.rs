@@ -16,6 +16,7 @@ mod journal;
 mod network;
 mod nodes;
 mod notifications;
+pub(crate) mod replication;
 mod resources;
 mod rrddata;
 mod section;
@@ -38,6 +39,7 @@ pub(crate) fn all() -> Vec<Route> {
         network::routes(),
         nodes::routes(),
         notifications::routes(),
+        replication::routes(),
         resources::routes(),
         rrddata::routes(),
         guest::routes(),

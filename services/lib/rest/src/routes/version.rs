@@ -4,7 +4,7 @@ use quorate_proto::gateway::v1::{GetClusterRequest, cluster_service_client::Clus
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-use crate::{API_VERSION, Context, Param, Result, Route};
+use crate::{API_VERSION, Context, Result, Route};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -12,13 +12,6 @@ pub(super) fn routes() -> Vec<Route> {
         Route::get("/nodes/{node}/version", "Get the API version of a node.", |c| of_node(c, version())),
         Route::get("/nodes/{node}/subscription", "Get the subscription; there is none.", |c| {
             of_node(c, json!({ "status": "notfound" }))
-        }),
-        Route::get("/nodes/{node}/replication", "List storage replication jobs; there are none.", |c| {
-            of_node(c, json!([]))
-        })
-        .params([Param::vmid("guest")]),
-        Route::get("/cluster/replication", "List storage replication jobs; there are none.", |_| async {
-            Ok(json!([]))
         }),
     ]
 }
