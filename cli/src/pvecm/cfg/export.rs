@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 
 use quorate_config_backup::{
-    database,
+    Node, Snapshot, database,
     paths::{IMPORT_HOLD, is_runtime_state},
 };
+use quorate_formats::{paths::REPLICATION_CFG, replication};
 
 use super::backup;
 use crate::{
@@ -22,7 +23,7 @@ const PMXCFS_FILE_MAX: usize = 1 << 20;
 ///
 /// On that node, stop pve-cluster, move /var/lib/pve-cluster/config.db away together with config.db-wal and config.db-shm,
 /// and put this file in its place. It contains the cluster's private keys and is created with mode 0600. Locks and other
-/// runtime state are omitted, and so are node certificates, whose keys never leave their nodes.
+/// runtime state are omitted, and so are node certificates, whose keys never leave their nodes, and synchronous replication jobs.
 /// An existing file is not replaced. Works without quorum, from this node's replica.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
@@ -53,6 +54,9 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
     for path in tree.keys().filter(is_reissued).cloned().collect::<Vec<_>>() {
         tree.remove(&path);
     }
+    if let Some(warning) = omit_synchronous_jobs(&mut tree) {
+        remark("warning", &warning);
+    }
     if tree.contains_key(IMPORT_HOLD) {
         remark("warning", "held settings are exported as inactive; see 'pvecm cfg activate --dry-run'");
     }
@@ -67,11 +71,44 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
     Ok(Exit::Success)
 }
 
+/// Proxmox VE would run them as scheduled jobs. Returns a warning.
+fn omit_synchronous_jobs(tree: &mut Snapshot) -> Option<String> {
+    let Node::File(content) = &mut tree.get_mut(REPLICATION_CFG)?.node else { return None };
+    let mut config = match replication::Config::parse(content) {
+        Ok(config) => config,
+        Err(error) => {
+            return Some(format!("{REPLICATION_CFG}: {error}; remove any job with 'mode sync' there"));
+        }
+    };
+    config.remove_synchronous().then(|| {
+        *content = config.to_string().into();
+        "synchronous replication jobs are omitted; on Proxmox VE, delete their replicas, which become outdated".to_owned()
+    })
+}
+
 /// The path of the private key, if `path` is a certificate of the cluster or of a node.
 fn key_of(path: &str) -> Option<String> {
     match path.split('/').collect::<Vec<_>>()[..] {
         ["pve-root-ca.pem"] => Some("priv/pve-root-ca.key".to_owned()),
         [.., "pve-ssl.pem" | "pveproxy-ssl.pem"] => Some(format!("{}.key", path.strip_suffix(".pem")?)),
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_config_backup::Entry;
+
+    use super::*;
+
+    #[test]
+    fn only_scheduled_replication_jobs_are_exported() {
+        let scheduled = "local: 101-0\n\ttarget hp2\n";
+        let node = Node::File(format!("{scheduled}\nlocal: 100-0\n\ttarget hp2\n\tmode sync\n").into());
+        let mut tree =
+            Snapshot::from([(REPLICATION_CFG.to_owned(), Entry { node, version: 1, modified: 0 })]);
+        assert!(omit_synchronous_jobs(&mut tree).is_some());
+        assert_eq!(tree[REPLICATION_CFG].node, Node::File(scheduled.into()));
+        assert_eq!(omit_synchronous_jobs(&mut tree), None);
     }
 }

@@ -1,5 +1,6 @@
 //! `pvecm cfg rollback`: write an old version of a file again.
 
+use quorate_formats::replication;
 use quorate_proto::config::v1::PutRequest;
 
 use super::{entry::Entry, version};
@@ -25,6 +26,13 @@ pub(super) struct Args {
 }
 
 pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+    if replication::parse_path(args.path.trim_start_matches("/etc/pve").trim_start_matches('/')).is_some() {
+        return Err(Error::Parameters(vec![
+            "path: an old replication record would let HA start the guest on an outdated replica; to replace a damaged \
+             one, run 'pvesr delete --force' and create the job again"
+                .to_owned(),
+        ]));
+    }
     let old = version::get(client, &args.path, args.version).await?;
     let present = version::present(client, &args.path).await?;
     let expected_version = Some(present.map_or(0, |(version, _)| version));

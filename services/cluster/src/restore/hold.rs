@@ -13,7 +13,7 @@ use quorate_formats::{
     floating_address::PATH as ADDRESS,
     guest::VmConfig,
     ha::resources::{RequestedState, Resources},
-    paths::{HA_RESOURCES, JOBS_CFG},
+    paths::{HA_RESOURCES, JOBS_CFG, REPLICATION_CFG},
     syntax::section,
 };
 use quorate_state::Format;
@@ -33,6 +33,9 @@ pub(crate) struct Hold {
     onboot: BTreeMap<u32, String>,
     /// `enabled`, by job ID.
     jobs: BTreeMap<String, String>,
+    /// `disable`, by the ID of a replication job.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    replication: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     floating_address: Option<HeldFile>,
 }
@@ -64,7 +67,9 @@ impl Hold {
         let ha = self.ha.keys().map(|vmid| format!("HA of guest {vmid}"));
         let onboot = self.onboot.keys().map(|vmid| format!("onboot of guest {vmid}"));
         let address = self.floating_address.iter().map(|_| "floating address".to_owned());
-        ha.chain(onboot).chain(self.jobs.keys().map(|id| format!("job {id}"))).chain(address).collect()
+        let jobs = self.jobs.keys().map(|id| format!("job {id}"));
+        let replication = self.replication.keys().map(|id| format!("replication job {id}"));
+        ha.chain(onboot).chain(jobs).chain(replication).chain(address).collect()
     }
 
     /// Deactivates whatever restoring `backup` would newly activate, and adds the record. Also returns warnings.
@@ -81,6 +86,7 @@ impl Hold {
             hold.ha.extend(inherited.ha);
             hold.onboot.extend(inherited.onboot);
             hold.jobs.extend(inherited.jobs);
+            hold.replication.extend(inherited.replication);
             hold.floating_address = inherited.floating_address.or(hold.floating_address);
         }
         let (imported, replaces) = (resulting(ADDRESS, backup, current, selection), text(current, ADDRESS));
@@ -91,6 +97,7 @@ impl Hold {
         let guests = hold.hold_onboot(backup, current, selection, &mut warnings);
         hold.hold_ha(backup, current, selection, &guests, &mut warnings);
         hold.hold_jobs(backup, current, selection, !guests.is_empty(), &mut warnings);
+        hold.hold_replication(backup, current, selection, &mut warnings);
         if hold != Self::default() {
             let record = serde_json::to_string(&Format::V1.marked(&hold)).expect("maps of strings serialize");
             put(backup, IMPORT_HOLD, record);
@@ -190,6 +197,31 @@ impl Hold {
         }
     }
 
+    /// The other cluster may still use the volumes that a job would overwrite.
+    fn hold_replication(
+        &mut self,
+        backup: &mut Snapshot,
+        current: &Snapshot,
+        selection: &Selection,
+        warnings: &mut Vec<String>,
+    ) {
+        let mut jobs = match section::parse(&resulting(REPLICATION_CFG, backup, current, selection)) {
+            Ok(jobs) => jobs,
+            Err(error) => return warnings.push(not_held(REPLICATION_CFG, &error)),
+        };
+        let (active, before) =
+            (section::parse(&text(current, REPLICATION_CFG)).unwrap_or_default(), jobs.clone());
+        for job in jobs.iter_mut().filter(|job| !job.flag("disable", false)) {
+            if !active.iter().any(|own| own.name == job.name && own.settings == job.settings) {
+                self.replication.insert(job.name.clone(), job.get("disable").unwrap_or_default().to_owned());
+                job.set("disable", "1");
+            }
+        }
+        if jobs != before {
+            put(backup, REPLICATION_CFG, jobs.to_string());
+        }
+    }
+
     /// The files with their original values, and the settings that this activates. One that was changed or removed since stays so.
     pub(super) fn release(&self, current: &Snapshot) -> Result<(Vec<(String, String)>, Self)> {
         let (mut files, mut released) = (Vec::new(), Self::default());
@@ -228,6 +260,18 @@ impl Hold {
                 }
             }
             files.extend((!released.jobs.is_empty()).then(|| (JOBS_CFG.to_owned(), jobs.to_string())));
+        }
+        if !self.replication.is_empty() {
+            let mut jobs = section::parse(&text(current, REPLICATION_CFG))
+                .map_err(|error| invalid(REPLICATION_CFG, &error))?;
+            for job in jobs.iter_mut().filter(|job| job.flag("disable", false)) {
+                if let Some(value) = self.replication.get(&job.name) {
+                    job.set("disable", value);
+                    released.replication.insert(job.name.clone(), value.clone());
+                }
+            }
+            let file = (REPLICATION_CFG.to_owned(), jobs.to_string());
+            files.extend((!released.replication.is_empty()).then_some(file));
         }
         released.floating_address =
             self.floating_address.clone().filter(|held| held.replaces == text(current, ADDRESS));
@@ -345,6 +389,18 @@ mod tests {
         let edited = snapshot(&[(moved, "onboot: 0\n"), (HA_RESOURCES, "vm: 100\n\tstate disabled\n")]);
         let (files, _) = Hold::of(&store).unwrap().release(&edited).unwrap();
         assert_eq!(files, [(moved.to_owned(), "onboot: 1\n".to_owned())]);
+    }
+
+    #[test]
+    fn an_imported_replication_job_is_disabled_until_the_activation() {
+        let file = "local: 100-0\n\ttarget b\n\nlocal: 101-0\n\ttarget b\n\tdisable 1\n";
+        let mut backup = snapshot(&[(REPLICATION_CFG, file)]);
+        Hold::apply(&mut backup, &Snapshot::new(), &mut Selection::default()).unwrap();
+        assert_eq!(text(&backup, REPLICATION_CFG).matches("\tdisable 1\n").count(), 2);
+        assert!(text(&backup, IMPORT_HOLD).contains(r#""replication":{"100-0":""}"#));
+        let (files, released) = Hold::of(&backup).unwrap().release(&backup).unwrap();
+        assert_eq!(files, [(REPLICATION_CFG.to_owned(), file.to_owned())]);
+        assert_eq!(released.items(), ["replication job 100-0"]);
     }
 
     #[test]
