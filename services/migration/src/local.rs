@@ -12,6 +12,7 @@ use quorate_proto::{
     guest::v1::{
         guest_service_client::GuestServiceClient,
         migration_support_service_client::MigrationSupportServiceClient,
+        replica_migration_service_client::ReplicaMigrationServiceClient,
         storage_service_client::StorageServiceClient,
     },
     ha::v1::{ha_service_client::HaServiceClient, placement_service_client::PlacementServiceClient},
@@ -68,6 +69,10 @@ impl LocalClients {
 
     pub(crate) fn placement(&self) -> PlacementServiceClient<DaemonChannel> {
         PlacementServiceClient::new(self.had.clone())
+    }
+
+    pub(crate) fn replicas(&self) -> ReplicaMigrationServiceClient<DaemonChannel> {
+        ReplicaMigrationServiceClient::new(self.guestd.clone())
     }
 
     pub(crate) fn support(&self) -> MigrationSupportServiceClient<DaemonChannel> {

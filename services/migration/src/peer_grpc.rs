@@ -204,7 +204,7 @@ impl MigrationPeerService for Service {
             address,
             software_version,
             temporary,
-            supports_replicas: false,
+            supports_replicas: true,
         }))
     }
 

@@ -22,7 +22,7 @@ use quorate_formats::{
 use quorate_proto::{
     guest::v1::{
         BeginMigrationRequest, BeginMigrationResponse, EndMigrationRequest, GetHostRequest, GuestState,
-        GuestStatus, GuestType, GuestVolume, ListStoragesRequest,
+        GuestStatus, GuestType, GuestVolume, ListStoragesRequest, VolumeTransfer,
     },
     migration::v1::{IncomingVolume, InspectRequest, InspectResponse, MigrateRequest, MigrationType},
 };
@@ -35,6 +35,7 @@ use crate::{
     local::{READ_TIMEOUT, STORAGE_TIMEOUT, WRITE_TIMEOUT},
     peer_grpc, receive,
     records::{self, StoredRecord},
+    source::snapshots,
 };
 
 /// Source: qm.conf, `migrate_downtime`.
@@ -245,12 +246,16 @@ async fn lock_and_check(
     }
     let zeroing =
         |volume: &IncomingVolume| formats::zeroing_time(volume.virtual_bytes, storages.get(&volume.storage));
-    let zeroing_time = volumes.iter().map(zeroing).sum();
+    let zeroing_time = volumes.iter().filter(|volume| !volume.provided).map(zeroing).sum();
     let inspection = check_target(node, request, &facts, &config, &volumes, &network).await;
     let mut is_temporary = inspection.as_ref().map_or(true, |inspection| inspection.temporary);
     match inspection {
         Ok(inspection) => {
             obstacles.extend(inspection.obstacles);
+            if !inspection.supports_replicas && volumes.iter().any(|volume| volume.provided) {
+                let target = &request.target;
+                obstacles.push(format!("node '{target}' cannot take replicated volumes; upgrade it first"));
+            }
             let (theirs, ours) = (inspection.software_version, env!("CARGO_PKG_VERSION"));
             let is_first_release = version::is_earlier_release(&theirs, "0.2");
             is_temporary |= version::is_earlier_release(&theirs, ours);
@@ -282,12 +287,14 @@ async fn lock_and_check(
     if !obstacles.is_empty() {
         return Err(Error::Preflight { vmid, obstacles, is_temporary });
     }
+    let freed = local.iter().filter(|volume| !volume.stays_as_replica);
+    record.free_volumes = freed.map(|volume| volume.volume_id.clone()).collect();
+    let local: Vec<&GuestVolume> = local.into_iter().filter(|volume| is_transferred(volume)).collect();
     // Volumes that QEMU has not opened are copied as files.
     let is_detached = |volume: &&&GuestVolume| record.online && volume.block_node.is_empty();
     let has_detached_volumes = local.iter().any(|volume| is_detached(&volume) && !volume.in_vm_state);
     record.disks =
         local.iter().filter(|volume| !is_detached(volume)).map(|volume| volume.key.clone()).collect();
-    record.free_volumes = local.iter().map(|volume| volume.volume_id.clone()).collect();
     let limit = bandwidth_limit(node, request, &volumes, bwlimit).await?;
     let plan = Plan { has_detached_volumes, ..plan(node, request, record, id, &facts, &config, limit)? };
     let (for_ha, is_two_node) = (request.for_ha, quorum::is_two_node(&node.local.quorum().await?));
@@ -303,6 +310,11 @@ async fn lock_and_check(
         is_two_node,
         zeroing_time,
     })
+}
+
+/// Whether any data of a local volume is sent. The target may have a current replica of it.
+fn is_transferred(volume: &GuestVolume) -> bool {
+    volume.transfer() != VolumeTransfer::None
 }
 
 fn is_container(facts: &BeginMigrationResponse) -> bool {
@@ -332,6 +344,7 @@ fn check_source(request: &MigrateRequest, record: &Record, facts: &BeginMigratio
     if record.online && !request.with_local_disks {
         let local = facts.volumes.iter().filter(|volume| !volume.shared && !volume.read_only);
         let local = local.filter(|volume| !cloud_init::is_volume(&volume.volume_id));
+        let local = local.filter(|volume| !volume.stays_as_replica);
         obstacles.extend(local.map(|volume| {
             let (key, id) = (&volume.key, &volume.volume_id);
             format!("disk {key} ({id}) is on local storage; add --with-local-disks to copy it")
@@ -347,14 +360,15 @@ fn incoming_volume(
 ) -> IncomingVolume {
     let own = storage_name(&volume.volume_id);
     let storage = if request.target_storage.is_empty() { own } else { &request.target_storage };
+    let provided = volume.transfer() != VolumeTransfer::Unspecified;
     IncomingVolume {
         key: volume.key.clone(),
         volume_id: volume.volume_id.clone(),
         storage: storage.to_owned(),
         virtual_bytes: volume.virtual_bytes,
         format: formats::of_copy(&volume.format, storages.get(storage)).to_owned(),
-        provided: false,
-        is_replica: false,
+        provided,
+        is_replica: provided && volume.stays_as_replica,
     }
 }
 
@@ -368,7 +382,8 @@ async fn check_target(
 ) -> Result<InspectResponse> {
     let mut storages: HashMap<String, u64> = HashMap::new();
     for volume in volumes {
-        *storages.entry(volume.storage.clone()).or_default() += volume.virtual_bytes;
+        let needed = if volume.provided { 0 } else { volume.virtual_bytes };
+        *storages.entry(volume.storage.clone()).or_default() += needed;
     }
     for shared in facts.volumes.iter().filter(|volume| volume.shared) {
         storages.entry(storage_name(&shared.volume_id).to_owned()).or_default();
@@ -467,7 +482,14 @@ fn plan(
         let source_node = volume.map(|volume| volume.block_node.clone()).unwrap_or_default();
         let own = volume.map(|volume| storage_name(&volume.volume_id)).unwrap_or_default();
         let storage = if request.target_storage.is_empty() { own } else { &request.target_storage };
-        Disk { key: key.clone(), source_node, target_node: String::new(), storage: storage.to_owned() }
+        let is_sent = volume.is_some_and(snapshots::is_sent);
+        Disk {
+            key: key.clone(),
+            source_node,
+            target_node: String::new(),
+            storage: storage.to_owned(),
+            is_sent,
+        }
     };
 
     let downtime =
@@ -483,6 +505,7 @@ fn plan(
         paused: record.paused,
         disks: record.disks.iter().map(disk).collect(),
         has_detached_volumes: false,
+        sends_snapshots: facts.volumes.iter().any(snapshots::is_sent),
         speed,
         downtime,
         downtime_max: downtime.max(DOWNTIME_MAX),
@@ -502,6 +525,8 @@ pub(crate) fn plan_from_record(record: &Record) -> Option<Plan> {
         source_node: String::new(),
         target_node: String::new(),
         storage: String::new(),
+        // The record does not tell, so the rollback also looks for the nodes of such a disk.
+        is_sent: true,
     };
     Some(Plan {
         id: record.id.parse().ok()?,
@@ -512,6 +537,7 @@ pub(crate) fn plan_from_record(record: &Record) -> Option<Plan> {
         paused: record.paused,
         disks: record.disks.iter().map(disk).collect(),
         has_detached_volumes: false,
+        sends_snapshots: false,
         speed: None,
         downtime: DEFAULT_DOWNTIME,
         downtime_max: DOWNTIME_MAX,

@@ -139,7 +139,11 @@ async fn prepare(
     };
     let mut ready = Ready::default();
     node.incoming.write(&entry)?;
-    for volume in &begin.volumes {
+    for volume in transferred(begin).filter(|volume| volume.provided) {
+        let id = record_provided(node, &mut entry, volume)?;
+        ready.volumes.insert(volume.volume_id.clone(), id);
+    }
+    for volume in transferred(begin).filter(|volume| !volume.provided) {
         let name = cloud_init_name(node, volume).await?;
         entry.pending_volume = Some(PendingVolume::begin(node, begin.vmid, &volume.storage).await?);
         node.incoming.write(&entry)?;
@@ -162,7 +166,7 @@ async fn prepare(
     }
     ready.secret = HEXLOWER.encode(&rand::random::<[u8; 16]>());
     if !begin.online {
-        if !begin.volumes.is_empty() {
+        if transferred(begin).next().is_some() {
             ready.endpoint = open_tunnel(node, begin, &ready, closed).await?;
         }
         return Ok((ready, None));
@@ -173,6 +177,29 @@ async fn prepare(
     ready.endpoint = open_tunnel(node, begin, &ready, closed).await?;
     let qmp = attach(node, begin).await?;
     Ok((ready, Some(qmp)))
+}
+
+/// The volumes that receive data. A current synchronous replica does not.
+fn transferred(begin: &Begin) -> impl Iterator<Item = &IncomingVolume> {
+    begin.volumes.iter().filter(|volume| !(begin.swaps_replica && volume.is_replica))
+}
+
+/// The ID on this node of a volume that replication has sent. A job's replica outlives an aborted migration, so it is not
+/// journaled.
+fn record_provided(node: &Node, entry: &mut Entry, volume: &IncomingVolume) -> Result<String> {
+    let id = provided_id(volume)?;
+    if !volume.is_replica {
+        entry.volumes.push(id.clone());
+        node.incoming.write(entry)?;
+    }
+    Ok(id)
+}
+
+/// The ID that such a volume has on the target. A linked clone arrives as a full copy.
+pub(crate) fn provided_id(volume: &IncomingVolume) -> Result<String> {
+    let parsed = volume.volume_id.parse::<VolumeId>();
+    let parsed = parsed.map_err(|error| Error::invalid_field("volume_id", error))?;
+    Ok(format!("{}:{}", volume.storage, parsed.file_name()))
 }
 
 /// The name that a cloud-init volume keeps on this node; empty for other volumes, which take the next free one. A leftover of that
@@ -193,6 +220,8 @@ async fn cloud_init_name(node: &Node, volume: &IncomingVolume) -> Result<String>
 }
 
 async fn start_incoming(node: &Node, begin: &Begin, ready: &Ready) -> Result<StartIncomingResponse> {
+    // guestd takes these for new volumes, and skips the zeroes that are written to them.
+    let allocated = begin.volumes.iter().filter(|volume| !volume.provided);
     let request = StartIncomingRequest {
         vmid: begin.vmid,
         migration_id: begin.migration_id.clone(),
@@ -200,7 +229,7 @@ async fn start_incoming(node: &Node, begin: &Begin, ready: &Ready) -> Result<Sta
         volumes: ready.volumes.clone(),
         machine: begin.machine.clone(),
         source: begin.source.clone(),
-        disk_bytes: begin.volumes.iter().map(|volume| (volume.key.clone(), volume.virtual_bytes)).collect(),
+        disk_bytes: allocated.map(|volume| (volume.key.clone(), volume.virtual_bytes)).collect(),
         swaps_replica: begin.swaps_replica,
     };
     let limit = SLOW_TIMEOUT + quorate_formats::guest::start_timeout::extra_for_file(&begin.config);
@@ -241,7 +270,7 @@ async fn attach(node: &Node, begin: &Begin) -> Result<Qmp> {
     let first = QmpRequest { request: Some(ToQmp::Attach(attach)) };
     let _ = commands.send(first).await;
     let qmp_output = node.local.support().qmp(ReceiverStream::new(to_guestd)).await?.into_inner();
-    let storages: BTreeSet<&str> = begin.volumes.iter().map(|volume| volume.storage.as_str()).collect();
+    let storages: BTreeSet<&str> = transferred(begin).map(|volume| volume.storage.as_str()).collect();
     if !storages.is_empty() {
         let watch = QmpCommand {
             id: WATCH_SPACE_ID,

@@ -3,6 +3,7 @@
 mod executor;
 mod pending;
 mod qmp_links;
+pub(crate) mod snapshots;
 mod volumes;
 
 use std::{
@@ -266,6 +267,7 @@ impl Driver {
 
     fn execute(&mut self, output: Output) {
         match output {
+            Output::Send => self.executor.send(),
             Output::Prepare => self.executor.prepare(),
             Output::Copy => self.executor.copy(),
             Output::WriteRecord(state) => self.executor.write_record(state),

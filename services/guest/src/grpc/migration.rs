@@ -13,6 +13,7 @@ use super::{ResponseStream, qmp_stream, run_to_completion};
 use crate::{
     ops::migrate::{self, owner, source::release_source},
     registry::Guests,
+    replication::scheduled,
 };
 
 /// Serves migrationd.
@@ -20,7 +21,7 @@ pub(crate) struct Service {
     pub(crate) guests: Arc<Guests>,
 }
 
-#[tonic::async_trait]
+#[quorate_service_macro::service]
 impl MigrationSupportService for Service {
     async fn get_host(
         &self,
@@ -34,12 +35,7 @@ impl MigrationSupportService for Service {
         request: Request<api::BeginMigrationRequest>,
     ) -> Result<Response<api::BeginMigrationResponse>, Status> {
         let (guests, request) = (self.guests.clone(), request.into_inner());
-        run_to_completion(async move {
-            let vmid = Vmid::try_from(request.vmid)?;
-            let api::BeginMigrationRequest { migration_id, for_ha, restart, check_only, .. } = request;
-            migrate::source::begin_migration(&guests, vmid, &migration_id, for_ha, restart, check_only).await
-        })
-        .await
+        run_to_completion(async move { migrate::source::begin_migration(&guests, &request).await }).await
     }
 
     async fn end_migration(
@@ -60,6 +56,7 @@ impl MigrationSupportService for Service {
                 return Ok(api::EndMigrationResponse::default());
             }
             migrate::source::end_migration(&guests, vmid, &request.migration_id).await?;
+            scheduled::migration_ended(&guests, vmid);
             Ok(api::EndMigrationResponse { status: Some(guests.status(vmid).await?) })
         })
         .await
@@ -131,6 +128,7 @@ impl MigrationSupportService for Service {
                 request.keep_lock,
             )
             .await?;
+            scheduled::migration_ended(&guests, vmid);
             Ok(api::ResumeResponse { status: Some(guests.status(vmid).await?) })
         })
         .await

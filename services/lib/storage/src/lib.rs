@@ -7,6 +7,7 @@
 //! | file | holds |
 //! |---|---|
 //! | `plugin.rs` | the interface |
+//! | `datasets.rs` | the interface for sending and receiving snapshots |
 //! | `host.rs` | what a plugin needs from its node |
 //! | `tool.rs` | running a tool with a deadline |
 //! | `tracking.rs` | finding the tools that outlive their daemon |
@@ -24,6 +25,7 @@
 //! [`VolumeId`](quorate_formats::guest::VolumeId) its volume names.
 
 pub mod content;
+pub mod datasets;
 mod dir;
 mod error;
 mod host;

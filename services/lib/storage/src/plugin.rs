@@ -8,7 +8,7 @@ use quorate_formats::guest::{
 };
 use quorate_types::Vmid;
 
-use crate::{Error, Source, qemu_img};
+use crate::{Error, Source, datasets::Datasets, qemu_img};
 
 /// An active storage. An operation that creates a volume either succeeds or leaves none behind.
 ///
@@ -78,6 +78,11 @@ pub trait Plugin: Debug + Send + Sync {
         Ok(())
     }
 
+    /// A value that changes when a volume is recreated, but not when it is written or resized, or the host reboots.
+    fn identity(&self, volume: &VolumeId) -> Result<String, Error> {
+        Err(Error::failed(volume, "its type of storage cannot hold a synchronous replica"))
+    }
+
     /// Creates a volume of at least `bytes`, a multiple of 512. LVM, ZFS and RBD round the size up.
     fn allocate(&self, name: &Name, bytes: u64) -> Result<VolumeId, Error>;
 
@@ -108,6 +113,11 @@ pub trait Plugin: Debug + Send + Sync {
 
     /// The names of a volume's snapshots. A guest may have it open.
     fn snapshots(&self, volume: &VolumeId) -> Result<Vec<String>, Error>;
+
+    /// Its interface for sending and receiving snapshots, if it has one.
+    fn datasets(&self) -> Option<&dyn Datasets> {
+        None
+    }
 
     /// Turns a volume into a read-only base image, and returns its new ID. Repeating an interrupted call completes it.
     fn make_base(&self, volume: &VolumeId) -> Result<VolumeId, Error>;

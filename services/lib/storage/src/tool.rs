@@ -115,6 +115,18 @@ impl Tool {
         self
     }
 
+    /// The command, for a caller that streams its input or output. It has no deadline.
+    pub(crate) fn into_command(self) -> Result<Command, Error> {
+        self.check_values().map(|()| self.command)
+    }
+
+    fn check_values(&self) -> Result<(), Error> {
+        let Some(value) = &self.rejected else { return Ok(()) };
+        let reason =
+            format!("invalid argument '{value}' for {}: it is empty or begins with '-'", self.program);
+        Err(Error::unusable(&self.storage, reason))
+    }
+
     /// Runs it, and returns its standard output. A failure is [`Error::Failed`] on `subject`.
     pub(crate) fn run(self, subject: impl Display) -> Result<String, Error> {
         let output = self.output()?;
@@ -131,11 +143,8 @@ impl Tool {
     /// # Errors
     /// [`Error::TimedOut`]; [`Error::Unusable`] if it cannot be started or a value is invalid.
     pub(crate) fn output(self) -> Result<Output, Error> {
-        let Self { storage, program, package, mut command, deadline, rejected, guard } = self;
-        if let Some(value) = rejected {
-            let reason = format!("invalid argument '{value}' for {program}: it is empty or begins with '-'");
-            return Err(Error::unusable(&storage, reason));
-        }
+        self.check_values()?;
+        let Self { storage, program, package, mut command, deadline, guard, .. } = self;
         match execute(&mut command, deadline, guard) {
             Ok(Some((status, stdout, stderr))) => Ok(Output { status, stdout, stderr, program }),
             Ok(None) => Err(Error::TimedOut { storage, program, deadline }),

@@ -4,6 +4,8 @@ use std::{fmt, str::FromStr, time::Duration};
 
 use quorate_types::NodeName;
 
+use crate::state_machine::{held_node, job_id};
+
 /// Longest id of a migration.
 const ID_MAX: usize = 64;
 
@@ -51,6 +53,8 @@ pub struct Disk {
     pub target_node: String,
     /// Storage of the target that takes it; empty if that is not known any more.
     pub storage: String,
+    /// It is sent as ZFS snapshots, so a live migration mirrors only the writes that follow them.
+    pub is_sent: bool,
 }
 
 /// The parameters of one migration.
@@ -72,12 +76,23 @@ pub struct Plan {
     pub disks: Vec<Disk>,
     /// The running guest has volumes that QEMU has not opened. They are copied as files first.
     pub has_detached_volumes: bool,
+    /// Some volumes are sent as ZFS snapshots, before the target is prepared.
+    pub sends_snapshots: bool,
     /// Bandwidth limit in bytes per second, for memory and disks together; enforced by the driver.
     pub speed: Option<u64>,
     /// The configured downtime limit. Raised up to `downtime_max` if precopy does not converge.
     pub downtime: Duration,
     /// The highest acceptable downtime. A migration that needs more is aborted.
     pub downtime_max: Duration,
+}
+
+impl Plan {
+    /// For each disk whose writes are recorded during [`Output::Send`](crate::Output::Send): its block node, the ID of its
+    /// paused mirror job, and the name of that job's placeholder target.
+    pub fn trackers(&self) -> impl Iterator<Item = (String, String, String)> {
+        let sent = self.disks.iter().enumerate().filter(|(_, disk)| self.online && disk.is_sent);
+        sent.map(|(index, disk)| (disk.source_node.clone(), job_id(index), held_node(index)))
+    }
 }
 
 #[cfg(test)]

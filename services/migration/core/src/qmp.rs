@@ -83,6 +83,18 @@ pub enum Command {
         /// To.
         target: String,
     },
+    /// Makes the placeholder target of a paused mirror job write to another node.
+    Redirect {
+        /// The placeholder.
+        node: String,
+        /// That node.
+        to: String,
+    },
+    /// Resumes a paused job.
+    JobResume {
+        /// The job.
+        job: String,
+    },
     /// Limits the guest's writes to a disk. guestd executes it, and lifts the limit when the QMP stream ends.
     LimitWrites {
         /// The disk's key.
@@ -141,6 +153,8 @@ impl Command {
             Self::NbdStop => "nbd-server-stop",
             Self::BlockdevAdd { .. } => "blockdev-add",
             Self::Mirror { .. } => "blockdev-mirror",
+            Self::Redirect { .. } => "blockdev-reopen",
+            Self::JobResume { .. } => "job-resume",
             Self::LimitWrites { .. } => "__quorate_limit-writes",
             Self::JobCancel { .. } => "block-job-cancel",
             Self::JobDismiss { .. } => "job-dismiss",
@@ -222,7 +236,10 @@ impl Command {
                 Some(json!({ "disk": disk, "bytes-per-second": bytes_per_second }))
             }
             Self::JobCancel { job, force } => Some(json!({ "device": job, "force": force })),
-            Self::JobDismiss { job } => Some(json!({ "id": job })),
+            Self::Redirect { node, to } => Some(json!({
+                "options": [{ "driver": "raw", "node-name": node, "discard": "unmap", "file": to }],
+            })),
+            Self::JobDismiss { job } | Self::JobResume { job } => Some(json!({ "id": job })),
             Self::BlockdevDel { name } => Some(json!({ "node-name": name })),
             Self::Activate => Some(json!({ "active": true })),
             Self::Yank { node: Some(node) } => {

@@ -15,6 +15,8 @@ struct Kind {
     guest: Guest,
     slow_commit: bool,
     has_detached_volumes: bool,
+    /// Its first disk is sent as ZFS snapshots.
+    sends_snapshots: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -28,12 +30,16 @@ enum Guest {
 
 impl Kind {
     const fn new(disks: usize, guest: Guest) -> Self {
-        Self { disks, guest, slow_commit: false, has_detached_volumes: false }
+        Self { disks, guest, slow_commit: false, has_detached_volumes: false, sends_snapshots: false }
     }
 
     /// It has a volume that it has not open, too.
     const fn has_detached_volumes(self) -> Self {
         Self { has_detached_volumes: true, ..self }
+    }
+
+    const fn sends_snapshots(self) -> Self {
+        Self { sends_snapshots: true, ..self }
     }
 
     const fn slow(self) -> Self {
@@ -42,11 +48,13 @@ impl Kind {
 
     fn world(self, mutation: Option<Mutation>) -> World {
         let paused = matches!(self.guest, Guest::IsPaused | Guest::IsPausedInOldQemu);
-        let plan = Plan {
+        let mut plan = Plan {
+            sends_snapshots: self.sends_snapshots,
             paused,
             has_detached_volumes: self.has_detached_volumes,
             ..plan(self.disks, self.guest != Guest::IsOff)
         };
+        plan.disks.iter_mut().take(1).for_each(|disk| disk.is_sent = self.sends_snapshots);
         let mut world = World::new(plan, mutation);
         world.slow_commit = self.slow_commit;
         world.has_old_qemu = self.guest == Guest::IsPausedInOldQemu;
@@ -54,7 +62,7 @@ impl Kind {
     }
 }
 
-const KINDS: [Kind; 9] = [
+const KINDS: [Kind; 11] = [
     Kind::new(0, Guest::Runs),
     Kind::new(0, Guest::Runs).slow(),
     Kind::new(2, Guest::Runs),
@@ -64,6 +72,8 @@ const KINDS: [Kind; 9] = [
     Kind::new(0, Guest::IsOff),
     Kind::new(1, Guest::IsOff),
     Kind::new(1, Guest::IsOff).slow(),
+    Kind::new(2, Guest::Runs).sends_snapshots(),
+    Kind::new(1, Guest::IsOff).sends_snapshots(),
 ];
 
 /// Runs with one fault before the step; `None` if the run has fewer steps.

@@ -15,6 +15,7 @@ fn plan(disks: usize) -> Plan {
         source_node: format!("drive-virtio{index}"),
         target_node: String::new(),
         storage: "fast".to_owned(),
+        is_sent: false,
     };
     Plan {
         id: "m-1".parse().expect("a good name"),
@@ -25,6 +26,7 @@ fn plan(disks: usize) -> Plan {
         paused: false,
         disks: (0..disks).map(disk).collect(),
         has_detached_volumes: false,
+        sends_snapshots: false,
         speed: None,
         downtime: Duration::from_millis(100),
         downtime_max: Duration::from_millis(400),
@@ -353,5 +355,30 @@ fn an_abort_is_retried_only_after_its_result() {
         (1..9).for_each(|second| migration.handle_timeout(at(second)));
         assert_eq!(outputs(&mut migration).iter().filter(|output| **output == Output::Abort).count(), 1);
         migration.handle_input(at(9), Input::Abort(migration_core::WriteResult::Failed("timeout".into())));
+    }
+}
+
+#[test]
+fn the_memory_waits_for_the_writes_that_followed_the_snapshot() {
+    let (now, mut plan) = (Instant::now(), Plan { sends_snapshots: true, ..plan(1) });
+    plan.disks[0].is_sent = true;
+    let mut migration = Migration::new(now, plan, Timings::default());
+    assert_eq!(outputs(&mut migration).last(), Some(&Output::Send));
+    migration.handle_input(now, Input::Copied(Ok(())));
+    assert_eq!(outputs(&mut migration).last(), Some(&Output::Prepare));
+    migration.handle_input(now, Input::Prepared(Ok(Ready::default())));
+    migration.handle_input(now, Input::RecordWritten(State::Mirroring, Ok(())));
+    let mut names = Vec::new();
+    while let Some(Output::Qmp { side, command }) = outputs(&mut migration).pop() {
+        names.push(command.name());
+        migration.handle_input(now, Input::Reply { side, command, result: Ok(json!({})) });
+    }
+    assert_eq!(names[2..], ["blockdev-add", "blockdev-reopen", "job-resume"]);
+
+    for (done, is_caught_up) in [(0, false), (1 << 30, true)] {
+        let job =
+            json!({ "id": "mig0", "status": "ready", "current-progress": done, "total-progress": 1 << 30 });
+        let seen = answer(&mut migration, now, Command::QueryJobs, json!([job]));
+        assert_eq!(seen.contains(&Output::WriteRecord(State::Precopy)), is_caught_up);
     }
 }

@@ -32,6 +32,7 @@ use tonic::Status;
 use super::{
     pending::PendingCommands,
     qmp_links::{SourceLink, TargetLink},
+    snapshots,
     volumes::VolumeCopier,
 };
 use crate::{
@@ -141,6 +142,13 @@ impl Executor {
         });
     }
 
+    pub(super) fn send(&self) {
+        self.spawn(|shared| async move {
+            let sent = shared.send_snapshots(!shared.online && !shared.restarts()).await;
+            Input::Copied(sent.map_err(|error| Failure::new(Reason::CopyFailed, error.message())))
+        });
+    }
+
     pub(super) fn copy(&self) {
         self.spawn(|shared| async move {
             Input::Copied(
@@ -244,7 +252,9 @@ impl Executor {
             };
             let done = shared.node.local.support().commit(deadline(request, WRITE_TIMEOUT)).await;
             Input::Commit(match done {
-                Err(status) if has_reason(&status, Reason::VolumeFailed) => {
+                Err(status)
+                    if has_any_reason(&status, &[Reason::VolumeFailed, Reason::ReplicaNotCurrent]) =>
+                {
                     WriteResult::DiskFailed(status.message().to_owned())
                 }
                 done => write_result(done.map(drop)),
@@ -511,9 +521,25 @@ impl Shared {
         Ok(())
     }
 
+    async fn send_snapshots(&self, is_last: bool) -> Result<()> {
+        let Some(preflight) = self.preflight.as_ref().filter(|preflight| preflight.plan.sends_snapshots)
+        else {
+            return Ok(());
+        };
+        let sent = snapshots::send(&self.node, preflight, is_last, (&self.inputs, &self.publisher));
+        self.cancelled.run_until_cancelled(sent).await.unwrap_or(Err(Error::RolledBack))
+    }
+
     /// Copies the files of all disks that no process has open, one after the other.
     async fn copy(&self) -> Result<()> {
+        if self.restarts() {
+            // What the container has written since the first transfer.
+            self.send_snapshots(true).await?;
+        }
         let mut volumes = self.record.lock().await.record.volumes.clone();
+        let sent = self.preflight.iter().flat_map(|preflight| &preflight.facts.volumes);
+        sent.filter(|volume| snapshots::is_sent(volume))
+            .for_each(|volume| drop(volumes.remove(&volume.volume_id)));
         if self.online {
             // QEMU mirrors the volumes that it has open, and sends the TPM's state with the memory.
             let facts = self.preflight.iter().flat_map(|preflight| &preflight.facts.volumes);

@@ -1,1 +1,83 @@
-//! Scheduled replication: ZFS snapshots of VMs and containers, sent incrementally to a job's target or for a migration.
+//! Scheduled replication, and migrations that send ZFS snapshots: the I/O around [`replication_core::scheduled`].
+//!
+//! | file | holds |
+//! |---|---|
+//! | `scheduler.rs`, `attempt.rs` | the loop that starts runs, removals and the rollback after a takeover; their outcomes |
+//! | `run.rs`, `snapshot.rs` | one run; its consistent snapshot |
+//! | `target.rs`, `stream.rs` | the calls to the other node; the data |
+//! | `service.rs`, `receive.rs` | that node's side |
+//! | `owner.rs` | what starts, rollbacks and deletions of the guest must do first |
+//! | `removal.rs` | the end of a job |
+//! | `migration.rs`, `tracker.rs` | migrations; the writes of a running VM after its snapshot |
+//! | `control.rs`, `report.rs` | the calls behind `pvesr`; a run's log and progress |
+//! | `datasets.rs`, `record.rs`, `turn.rs` | this node's volumes; the guest's record; one transfer per guest |
+
+mod attempt;
+mod control;
+mod datasets;
+mod migration;
+mod owner;
+mod receive;
+mod record;
+mod removal;
+mod report;
+mod run;
+mod scheduler;
+mod service;
+mod snapshot;
+mod stream;
+mod target;
+mod tracker;
+mod turn;
+
+use std::{collections::BTreeMap, fmt::Display};
+
+use parking_lot::Mutex;
+use quorate_formats::replication::JobId;
+use quorate_types::{Reason, Vmid};
+use replication_core::scheduled::Obstacle;
+use tokio::sync::Notify;
+use tonic::Code;
+
+use self::{attempt::Status, turn::Turns};
+pub(crate) use self::{
+    control::{check, describe, log, run_now, verify},
+    migration::{commit_migration, migration_ended, plan_migration},
+    owner::{before_snapshot_deletion, before_start, before_write},
+    removal::remove_replicas,
+    scheduler::run,
+    service::Service,
+};
+use super::rejected;
+use crate::error::Error;
+
+/// What this daemon knows beyond the records.
+#[derive(Default)]
+pub(crate) struct State {
+    turns: Turns,
+    jobs: Mutex<BTreeMap<JobId, Status>>,
+    /// Asks the scheduler for a round.
+    wake: Notify,
+    /// The volumes that each guest's last outgoing migration has sent to a node without a replica.
+    sent: Mutex<BTreeMap<Vmid, migration::Sent>>,
+    /// The volumes that each guest's last incoming migration has created, with its ID.
+    created: Mutex<BTreeMap<Vmid, (String, Vec<String>)>>,
+}
+
+fn failed(vmid: Vmid, cause: impl Display) -> Error {
+    rejected(vmid, Reason::ReplicationFailed, cause)
+}
+
+/// The guest is in use, which postpones a run instead of failing it.
+fn busy(vmid: Vmid, cause: impl Display) -> Error {
+    let message = format!("guest {vmid}: {cause}");
+    Error::Replication { code: Code::Aborted, reason: Reason::ReplicationBusy, message }
+}
+
+fn obstructed(vmid: Vmid, obstacle: &Obstacle) -> Error {
+    let (code, reason) = match obstacle {
+        Obstacle::Foreign(_) | Obstacle::SameDataset(_) => (Code::AlreadyExists, Reason::ReplicaVolumeExists),
+        Obstacle::Changed(_) | Obstacle::Recorded(_) => (Code::FailedPrecondition, Reason::ReplicationFailed),
+    };
+    Error::Replication { code, reason, message: format!("guest {vmid}: {obstacle}") }
+}

@@ -24,6 +24,8 @@ const BUFFER: usize = 256 * 1024;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a receiver waits for its sender.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a receiver may read nothing: `zfs receive` does not while it frees a large range. The caller detects a dead one.
+const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A port that waits for one stream.
 pub struct Receiver {
@@ -96,6 +98,7 @@ pub async fn send(
     let connected = async {
         let stream = connect(endpoint).await?;
         set_socket_options(&stream)?;
+        socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(STALL_TIMEOUT))?;
         let mut stream = connector.connect(name, stream).await?;
         stream.get_mut().1.set_buffer_limit(Some(2 * BUFFER));
         stream.write_all(secret.as_bytes()).await?;

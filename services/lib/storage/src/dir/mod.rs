@@ -184,6 +184,14 @@ impl Plugin for Directory {
         })
     }
 
+    fn identity(&self, volume: &VolumeId) -> Result<String, Error> {
+        let path = self.describe(volume)?.path;
+        let metadata = fs::metadata(&path).map_err(Error::file(&path))?;
+        // An inode is reused at once. The device number is left out, because it can change at a boot.
+        let born = metadata.created().ok().and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
+        Ok(format!("{}-{}", metadata.ino(), born.unwrap_or_default().as_nanos()))
+    }
+
     fn check_free(&self, volume: &VolumeId) -> Result<(), Error> {
         self.has_folder(volume).map(drop)
     }

@@ -119,6 +119,12 @@ impl Group {
         self.report("lvs", report::VOLUME_FIELDS, report::volumes)
     }
 
+    /// The UUID of a volume's LV.
+    pub(super) fn uuid(&self, volume: &VolumeId) -> Result<String, Error> {
+        let mut uuids = self.report("lvs", report::UUID_FIELDS, report::uuids)?;
+        uuids.remove(lv_name(volume)?).ok_or_else(|| Error::Missing(volume.to_string()))
+    }
+
     fn report<T>(
         &self,
         program: &'static str,

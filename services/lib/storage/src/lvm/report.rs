@@ -11,6 +11,8 @@ pub(super) const OPTIONS: [&str; 5] = ["--reportformat", "json", "--units", "b",
 /// The fields that [`volumes`] reads.
 pub(super) const VOLUME_FIELDS: &str =
     "lv_name,lv_attr,lv_size,vg_extent_size,pool_lv,origin,data_percent,metadata_percent,lv_tags";
+/// The fields that [`uuids`] reads.
+pub(super) const UUID_FIELDS: &str = "lv_name,lv_uuid";
 /// The fields that [`space`] reads.
 pub(super) const SPACE_FIELDS: &str = "vg_size,vg_free";
 
@@ -102,6 +104,13 @@ pub(super) fn volumes(json: &str) -> Option<Volumes> {
     let report: Value = serde_json::from_str(json).ok()?;
     let rows = report["report"][0]["lv"].as_array()?.iter().map(LogicalVolume::parse);
     rows.map(|volume| volume.map(|volume| (volume.name.clone(), volume))).collect()
+}
+
+/// Parses the output of `lvs` into the UUID of each LV, by its name.
+pub(super) fn uuids(json: &str) -> Option<BTreeMap<String, String>> {
+    let report: Value = serde_json::from_str(json).ok()?;
+    let pair = |row: &Value| Some((row["lv_name"].as_str()?.to_owned(), row["lv_uuid"].as_str()?.to_owned()));
+    report["report"][0]["lv"].as_array()?.iter().map(pair).collect()
 }
 
 /// Parses the output of `vgs` for one volume group.

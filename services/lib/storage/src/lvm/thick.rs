@@ -173,6 +173,10 @@ impl Plugin for Thick {
         false
     }
 
+    fn identity(&self, volume: &VolumeId) -> Result<String, Error> {
+        self.group.uuid(volume)
+    }
+
     fn check_free(&self, volume: &VolumeId) -> Result<(), Error> {
         self.find(volume).map(drop)
     }

@@ -232,6 +232,10 @@ impl Plugin for Thin {
         self.zeroes_chunks
     }
 
+    fn identity(&self, volume: &VolumeId) -> Result<String, Error> {
+        self.group.uuid(volume)
+    }
+
     fn check_free(&self, volume: &VolumeId) -> Result<(), Error> {
         lv_name(volume).map(drop)
     }

@@ -7,10 +7,12 @@
 //! | `pool.rs` | the commands and their output |
 //! | `device.rs` | the block device of a zvol |
 //! | `subvolume.rs` | mounting file systems and their snapshots |
+//! | `transfer.rs` | sending and receiving snapshots |
 
 mod device;
 mod pool;
 mod subvolume;
+mod transfer;
 
 use std::{collections::BTreeSet, path::PathBuf};
 
@@ -27,6 +29,7 @@ use quorate_types::Vmid;
 use self::pool::{Dataset, Pool};
 use crate::{
     Error, Host, Image, Name, Plugin, SnapshotAction, Space, Usage,
+    datasets::{Datasets, is_set_aside, is_transfer_snapshot},
     names::{self, BASE_SNAPSHOT},
     tool::Tool,
 };
@@ -152,9 +155,18 @@ impl Zfs {
         })
     }
 
-    /// The full name of a snapshot to which the volume can be rolled back.
+    /// The full name of a snapshot to which the volume can be rolled back: only those of transfers may be newer.
     fn newest_snapshot(&self, volume: &VolumeId, dataset: &Dataset, name: &str) -> Result<String, Error> {
-        let (snapshot, newer) = self.find_snapshot(volume, dataset, name)?;
+        let (snapshot, mut newer) = self.find_snapshot(volume, dataset, name)?;
+        if !newer.is_empty() {
+            let all = self.history(volume, dataset)?.snapshots;
+            let mut clones = all.iter().filter(|one| newer.contains(&one.name)).flat_map(|one| &one.clones);
+            if let Some(clone) = clones.next() {
+                let reason = format!("{clone} depends on a snapshot after '{name}'; delete it first");
+                return Err(Error::failed(volume, reason));
+            }
+        }
+        newer.retain(|name| !is_transfer_snapshot(name));
         if newer.is_empty() {
             return Ok(snapshot);
         }
@@ -166,6 +178,12 @@ impl Zfs {
 
     fn roll_back(&self, volume: &VolumeId, dataset: &Dataset, name: &str) -> Result<(), Error> {
         let snapshot = self.newest_snapshot(volume, dataset, name)?;
+        // One by one: `rollback -r` would also delete a snapshot that an administrator has just taken.
+        for newer in self.find_snapshot(volume, dataset, name)?.1 {
+            if is_transfer_snapshot(&newer) {
+                self.delete_snapshot(volume, &newer)?;
+            }
+        }
         self.pool.change(volume, || self.pool.zfs(&["rollback"]).value(&snapshot))?;
         let saved = self.pool.list(&["-t", "snapshot", "-o", SAVED_QUOTA], &snapshot)?;
         match saved.and_then(|text| text.trim().parse::<u64>().ok()) {
@@ -271,6 +289,11 @@ impl Plugin for Zfs {
         })
     }
 
+    fn identity(&self, volume: &VolumeId) -> Result<String, Error> {
+        let guid = self.pool.dataset_guid(&self.pool.qualified(names::of(volume, &FORMATS)?))?;
+        guid.ok_or_else(|| Error::Missing(volume.to_string()))
+    }
+
     fn check_free(&self, volume: &VolumeId) -> Result<(), Error> {
         names::of(volume, &FORMATS).map(drop)
     }
@@ -289,6 +312,7 @@ impl Plugin for Zfs {
         if let Some(directory) = &dataset.mount_point {
             let _ = std::fs::remove_dir(directory);
         }
+        self.release_set_aside(volume, &dataset)?;
         // With `-r` but without `-R`, it deletes nothing while a snapshot has clones.
         self.pool.change(volume, || self.pool.zfs(&["destroy", "-r"]).value(&dataset.name))?;
         Ok(true)
@@ -325,8 +349,12 @@ impl Plugin for Zfs {
             .pool
             .snapshots(&self.find(volume)?)?
             .into_iter()
-            .filter(|name| name != BASE_SNAPSHOT)
+            .filter(|name| name != BASE_SNAPSHOT && !is_transfer_snapshot(name))
             .collect())
+    }
+
+    fn datasets(&self) -> Option<&dyn Datasets> {
+        Some(self)
     }
 
     fn make_base(&self, volume: &VolumeId) -> Result<VolumeId, Error> {
@@ -368,7 +396,8 @@ impl Plugin for Zfs {
         let bases: BTreeSet<VolumeId> = bases.iter().map(VolumeId::without_base).collect();
         Ok(self.pool.children()?.iter().find_map(|(name, dataset)| {
             let (base, clone) = (self.origin_of(dataset)?, self.id_of(name, dataset)?);
-            (bases.contains(&base) && !bases.contains(&clone.without_base())).then_some((base, clone))
+            let depends = !is_set_aside(name) && !bases.contains(&clone.without_base());
+            (bases.contains(&base) && depends).then_some((base, clone))
         }))
     }
 }

@@ -118,6 +118,12 @@ impl Pool {
         Ok(Space::new(used.saturating_add(free_bytes), free_bytes))
     }
 
+    /// Waits until the pool has committed all writes.
+    pub(super) fn sync(&self) -> Result<(), Error> {
+        let sync = Tool::new(&self.storage, "zpool", PACKAGE).args(&["sync"]).value(self.pool_name());
+        sync.deadline(CHANGE_DEADLINE).run(&self.dataset).map(drop)
+    }
+
     /// The direct children, by their short names.
     pub(super) fn children(&self) -> Result<BTreeMap<String, Dataset>, Error> {
         let text = self.list(&["-d", "1", "-t", "filesystem,volume", "-o", PROPERTIES], &self.dataset)?;
@@ -142,6 +148,11 @@ impl Pool {
     pub(super) fn get(&self, name: &str) -> Result<Option<Dataset>, Error> {
         let Some(text) = self.list(&["-o", PROPERTIES], name)? else { return Ok(None) };
         Dataset::parse(text.trim_end_matches('\n')).map(Some).ok_or_else(|| self.invalid_output())
+    }
+
+    /// The GUID of the dataset with this full name.
+    pub(super) fn dataset_guid(&self, name: &str) -> Result<Option<String>, Error> {
+        Ok(self.list(&["-o", "guid"], name)?.map(|text| text.trim().to_owned()))
     }
 
     /// The names of a dataset's snapshots, oldest first.
@@ -195,7 +206,7 @@ impl Pool {
         )
     }
 
-    fn invalid_output(&self) -> Error {
+    pub(super) fn invalid_output(&self) -> Error {
         Error::unusable(&self.storage, "invalid output of zfs list")
     }
 }

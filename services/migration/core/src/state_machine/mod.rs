@@ -140,7 +140,7 @@ pub enum WriteResult {
 pub enum Input {
     /// Answer to [`Output::Prepare`].
     Prepared(Result<Ready, Failure>),
-    /// Progress of [`Output::Copy`].
+    /// Progress of [`Output::Send`] or [`Output::Copy`].
     Copying {
         /// Bytes that were sent.
         done: u64,
@@ -149,7 +149,7 @@ pub enum Input {
         /// Nothing can be sent: the source is preparing a file, or the target is flushing one.
         storing: bool,
     },
-    /// Answer to [`Output::Copy`].
+    /// Answer to [`Output::Send`] or [`Output::Copy`].
     Copied(Result<(), Failure>),
     /// Answer to [`Output::WriteRecord`].
     RecordWritten(State, Result<(), String>),
@@ -199,6 +199,8 @@ pub enum Input {
 /// An action for the driver.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Output {
+    /// Start the [trackers](Plan::trackers), and send the volumes that travel as ZFS snapshots.
+    Send,
     /// Prepare the target: allocate volumes, start QEMU, open the tunnel.
     Prepare,
     /// Copy the disks' files to the target.
@@ -326,6 +328,7 @@ enum Timer {
 
 #[derive(Debug)]
 enum Phase {
+    Sending,
     Preparing,
     Copying,
     Mirroring {
@@ -385,10 +388,15 @@ impl Migration {
     /// Starts a migration. The guest must be locked and the record in state `preparing`.
     #[must_use]
     pub fn new(now: Instant, plan: Plan, timings: Timings) -> Self {
-        let mut migration = Self::in_phase(now, plan, timings, Phase::Preparing);
+        let phase = if plan.sends_snapshots { Phase::Sending } else { Phase::Preparing };
+        let mut migration = Self::in_phase(now, plan, timings, phase);
         migration.report_progress();
-        migration.set_timer(Timer::Limit, timings.prepare);
-        migration.output(Output::Prepare);
+        if migration.plan.sends_snapshots {
+            migration.set_timer(Timer::Stall, timings.stall);
+            migration.output(Output::Send);
+        } else {
+            migration.request_prepare();
+        }
         migration
     }
 
@@ -438,7 +446,7 @@ impl Migration {
     #[must_use]
     pub fn state(&self) -> State {
         match &self.phase {
-            Phase::Preparing | Phase::Copying => State::Preparing,
+            Phase::Sending | Phase::Preparing | Phase::Copying => State::Preparing,
             Phase::Mirroring { .. } => State::Mirroring,
             Phase::Precopy(_) => State::Precopy,
             Phase::Switching(_) | Phase::Committing { .. } => State::Switching,
@@ -474,7 +482,11 @@ impl Migration {
             return;
         }
         match &self.phase {
-            Phase::Preparing | Phase::Copying | Phase::Mirroring { .. } | Phase::Precopy(_) => {
+            Phase::Sending
+            | Phase::Preparing
+            | Phase::Copying
+            | Phase::Mirroring { .. }
+            | Phase::Precopy(_) => {
                 self.handle_transfer_input(input);
             }
             Phase::Switching(_) => self.handle_switching_input(input),
@@ -502,7 +514,7 @@ impl Migration {
         match (&self.phase, timer) {
             (Phase::Preparing, Timer::Limit) => self.prepare_timed_out(),
             (Phase::Mirroring { .. } | Phase::Precopy(_), Timer::Poll) => self.poll_transfer(),
-            (Phase::Mirroring { .. } | Phase::Precopy(_) | Phase::Copying, Timer::Stall) => {
+            (Phase::Mirroring { .. } | Phase::Precopy(_) | Phase::Sending | Phase::Copying, Timer::Stall) => {
                 self.check_for_stall()
             }
             (Phase::Precopy(_), Timer::Limit) => self.check_target_flushed(),
@@ -639,8 +651,13 @@ impl Migration {
 }
 
 /// ID of the mirror job for the disk at this index of the plan.
-fn job_id(index: usize) -> String {
+pub(crate) fn job_id(index: usize) -> String {
     format!("mig{index}")
+}
+
+/// Name of the placeholder through which the mirror job of a disk that was sent reaches its NBD client node.
+pub(crate) fn held_node(index: usize) -> String {
+    format!("mig-held{index}")
 }
 
 /// Name of the source's NBD client node for the disk at this index.

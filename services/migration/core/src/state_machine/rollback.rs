@@ -25,6 +25,10 @@ pub(super) struct RollingBack {
     stopping: bool,
     /// The source's QEMU has no migration, jobs or NBD nodes left, or has exited.
     source_clean: bool,
+    /// Until the abort is applied, guestd may still start the jobs of [`Output::Send`].
+    may_get_jobs: bool,
+    /// The targets of those jobs, which must be deleted before the NBD nodes below them.
+    placeholders: Vec<String>,
     /// The guest is back in its previous run state, or its process has exited.
     guest_restored: bool,
     /// A paused guest was resumed, because only `cont` leaves `postmigrate`, or reactivates disks before QEMU 10.0.
@@ -55,6 +59,8 @@ impl Migration {
             stopping: false,
             // An offline migration has no QEMU to clean up.
             source_clean: !online,
+            may_get_jobs: online && self.plan.sends_snapshots && self.state() == State::Preparing,
+            placeholders: self.plan.trackers().map(|(_, _, node)| node).collect(),
             guest_restored: !online,
             resumed_for_disks: false,
             disks_active: false,
@@ -75,6 +81,10 @@ impl Migration {
         match input {
             Input::Abort(WriteResult::Done) | Input::Owner(Ok(Owner::SourceAborted)) => {
                 rollback.aborted = true;
+                if std::mem::take(&mut rollback.may_get_jobs) {
+                    rollback.source_clean = false;
+                    rollback.placeholders = self.plan.trackers().map(|(_, _, node)| node).collect();
+                }
                 self.advance_rollback();
             }
             Input::Abort(WriteResult::Mismatch) => self.output(Output::QueryOwner),
@@ -178,6 +188,11 @@ impl Migration {
         {
             return self.report_restore_error(command, error);
         }
+        if let (Command::BlockdevDel { name }, Phase::RollingBack(rollback)) = (command, &mut self.phase)
+            && rollback.placeholders.pop_if(|last| last == name).is_some()
+        {
+            return self.qmp(Side::Source, Command::QueryJobs);
+        }
         if *command == Command::Activate {
             return self.handle_activation(result);
         }
@@ -235,6 +250,11 @@ impl Migration {
     fn cancel_jobs(&mut self, answer: &Value) {
         let jobs: Vec<_> = qmp::jobs(answer).into_iter().filter(|job| job.id.starts_with("mig")).collect();
         if jobs.is_empty() {
+            if let Phase::RollingBack(RollingBack { placeholders, .. }) = &self.phase
+                && let Some(name) = placeholders.last().cloned()
+            {
+                return self.qmp(Side::Source, Command::BlockdevDel { name });
+            }
             // QEMU rejects this if the node does not exist, which is fine.
             for index in 0..self.plan.disks.len() {
                 self.qmp(Side::Source, Command::BlockdevDel { name: nbd_node(index) });

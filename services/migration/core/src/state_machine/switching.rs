@@ -4,7 +4,9 @@ use quorate_formats::migration::State;
 use quorate_types::Reason;
 use serde_json::Value;
 
-use super::{Failure, Input, Migration, Output, Phase, Side, Timer, WriteResult, job_id, nbd_node};
+use super::{
+    Failure, Input, Migration, Output, Phase, Side, Timer, WriteResult, held_node, job_id, nbd_node,
+};
 use crate::qmp::{self, Command, Event};
 
 /// Progress of the switchover.
@@ -48,6 +50,9 @@ impl Migration {
         let mut script = Vec::new();
         for index in 0..disks {
             script.push((Side::Source, Command::JobDismiss { job: job_id(index) }));
+            if self.plan.disks[index].is_sent {
+                script.push((Side::Source, Command::BlockdevDel { name: held_node(index) }));
+            }
             script.push((Side::Source, Command::BlockdevDel { name: nbd_node(index) }));
         }
         if disks > 0 {

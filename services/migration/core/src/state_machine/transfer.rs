@@ -9,13 +9,15 @@ use super::{
     Failure, Input, Migration, Output, Phase, Ready, Side, Timer,
     backlog::{Backlog, WriteThrottle},
     convergence::{Convergence, Decision},
-    job_id, nbd_node,
+    held_node, job_id, nbd_node,
     switching::Switching,
 };
 use crate::qmp::{self, Command, Event, MigrateInfo};
 
 /// The bytes per second at which the target must at least flush the mirrored disks.
 const FLUSH_RATE_MIN: u64 = 20 << 20;
+/// The bytes that a resumed mirror job may lag behind when the memory transfer begins.
+const BACKLOG_MAX: u64 = 16 << 20;
 
 impl Migration {
     pub(super) fn handle_transfer_input(&mut self, input: Input) {
@@ -29,6 +31,10 @@ impl Migration {
                 (self.disk_done, self.disk_total) = (done, total);
                 self.target_flushing = storing;
                 self.report_transfer();
+            }
+            Input::Copied(Ok(())) if matches!(self.phase, Phase::Sending) => {
+                self.enter(Phase::Preparing);
+                self.request_prepare();
             }
             Input::Copied(Ok(())) => self.record_next_state(),
             Input::RecordWritten(state, Ok(())) => self.begin_state(state),
@@ -46,6 +52,11 @@ impl Migration {
             Input::Event { side: Side::Source, event } => self.handle_transfer_event(event),
             _ => {}
         }
+    }
+
+    pub(super) fn request_prepare(&mut self) {
+        self.set_timer(Timer::Limit, self.timings.prepare);
+        self.output(Output::Prepare);
     }
 
     pub(super) fn prepare_timed_out(&mut self) {
@@ -109,7 +120,12 @@ impl Migration {
                 Command::BlockdevAdd { name, socket, export: disk.target_node.clone() },
             ));
             let (device, target) = (disk.source_node.clone(), nbd_node(index));
-            script.push((Side::Source, Command::Mirror { job: job_id(index), device, target }));
+            if disk.is_sent {
+                script.push((Side::Source, Command::Redirect { node: held_node(index), to: target }));
+                script.push((Side::Source, Command::JobResume { job: job_id(index) }));
+            } else {
+                script.push((Side::Source, Command::Mirror { job: job_id(index), device, target }));
+            }
         }
         self.run_script(script);
         self.start_polling();
@@ -192,7 +208,7 @@ impl Migration {
         }
         let transferred = self.ram.transferred + self.disk_done;
         // Flushing a complete file on the target is not a stall.
-        let copied = matches!(self.phase, Phase::Copying) && self.target_flushing;
+        let copied = matches!(self.phase, Phase::Sending | Phase::Copying) && self.target_flushing;
         if transferred == self.bytes_at_stall_check && !copied {
             let message = format!(
                 "no data was transferred for {} s; check the migration network",
@@ -246,8 +262,12 @@ impl Migration {
         }
         self.report_transfer();
         let all = jobs.len() == self.plan.disks.len() && jobs.iter().all(|job| job.status == "ready");
+        // A job that was paused while it was ready says so at once, whatever it has recorded since.
+        let lags = self.plan.disks.iter().any(|disk| disk.is_sent)
+            && self.disk_total.saturating_sub(self.disk_done) > BACKLOG_MAX;
         if let Phase::Mirroring { ready, .. } = &mut self.phase
             && all
+            && !lags
             && !std::mem::replace(ready, true)
         {
             self.output(Output::WriteRecord(State::Precopy));

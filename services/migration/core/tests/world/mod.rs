@@ -159,6 +159,7 @@ pub(crate) fn plan(disks: usize, online: bool) -> Plan {
         source_node: format!("drive-virtio{index}"),
         target_node: String::new(),
         storage: "local".to_owned(),
+        is_sent: false,
     };
     Plan {
         id: "m-1".parse().expect("a good name"),
@@ -169,6 +170,7 @@ pub(crate) fn plan(disks: usize, online: bool) -> Plan {
         paused: false,
         disks: (0..disks).map(disk).collect(),
         has_detached_volumes: false,
+        sends_snapshots: false,
         speed: None,
         downtime: Duration::from_millis(100),
         downtime_max: Duration::from_secs(1),
@@ -285,6 +287,13 @@ impl World {
     fn perform(&mut self, output: Output) {
         match output {
             Output::Prepare => self.prepare(),
+            Output::Send => {
+                let jobs: Vec<String> = self.plan.trackers().map(|(_, job, _)| job).collect();
+                self.a
+                    .iter_mut()
+                    .for_each(|a| a.jobs.extend(jobs.iter().map(|job| (job.clone(), "standby"))));
+                self.perform(Output::Copy);
+            }
             Output::Copy => self.send_input(if self.target_reachable() {
                 Input::Copied(Ok(()))
             } else {

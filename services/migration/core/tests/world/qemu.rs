@@ -129,7 +129,7 @@ fn at_source(world: &mut World, command: Command) {
     match &command {
         Command::Migrate { .. } => return migrate(world, command),
         Command::Continue => return hand_over(world, command),
-        Command::Mirror { job, .. } => {
+        Command::Mirror { job, .. } | Command::JobResume { job } => {
             let job = job.clone();
             let status = if world.net { "ready" } else { "running" };
             world.a.as_mut().expect("it is there").jobs.insert(job.clone(), status);

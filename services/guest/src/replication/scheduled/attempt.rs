@@ -1,0 +1,187 @@
+//! One attempt of a job that the scheduler has started, and what its outcome changes.
+
+use std::{fs, sync::Arc, time::Instant};
+
+use quorate_client::Priority;
+use quorate_daemon::{atomic_file, clock::now, telemetry::chain};
+use quorate_formats::replication::{JobId, Removal};
+use quorate_proto::guest::v1::replica_purpose::Purpose;
+use quorate_types::Reason;
+use tokio::sync::oneshot;
+
+use super::{
+    control::log_path,
+    record, removal,
+    report::Report,
+    run::{Transfer, millis},
+    target::Target,
+    turn::Turn,
+};
+use crate::{error::Error, registry::Guests};
+
+/// The seconds until a postponed run is tried again.
+const POSTPONEMENT: u64 = 5;
+/// A run that is postponed for this many seconds counts as failed.
+const POSTPONEMENT_MAX: u64 = 600;
+/// The seconds until a failed removal is tried again.
+const REMOVAL_RETRY: u64 = 30;
+
+/// What a job has to do.
+pub(super) enum Work {
+    Run {
+        target: String,
+        bytes_per_second: Option<u64>,
+    },
+    Remove(Removal),
+    /// Nothing, for this reason.
+    Blocked(String),
+}
+
+/// A job of one of this node's guests.
+#[derive(Default)]
+pub(super) struct Status {
+    /// Its running or last run.
+    pub(super) report: Option<Arc<Report>>,
+    pub(super) is_running: bool,
+    /// Those who have asked for a run that has not begun.
+    pub(super) requests: Vec<oneshot::Sender<Result<(), String>>>,
+    /// A request has arrived that the present round may not know the job of.
+    pub(super) is_new: bool,
+    /// When it is due, in Unix seconds.
+    pub(super) due: Option<u64>,
+    /// Set while something keeps it from running.
+    pub(super) delay: Option<Delay>,
+}
+
+/// Why a job waits, and from when until when, in Unix seconds.
+pub(super) struct Delay {
+    pub(super) cause: String,
+    since: u64,
+    until: u64,
+}
+
+impl Status {
+    /// When the job is due, if its record says `scheduled`.
+    pub(super) fn review(&mut self, scheduled: Option<u64>, work: &Work, time: u64) -> Option<u64> {
+        if let Work::Blocked(cause) = work {
+            self.requests.drain(..).for_each(|request| drop(request.send(Err(cause.clone()))));
+            self.postpone(cause.clone(), time);
+            return None;
+        }
+        let due = if self.requests.is_empty() { scheduled } else { Some(0) };
+        if !self.is_running && due.is_none_or(|due| due > time) {
+            self.delay = None;
+        }
+        // The bound survives a clock that is set back.
+        let until = self.delay.as_ref().map_or(0, |delay| delay.until).min(time + REMOVAL_RETRY);
+        due.map(|due| due.max(until))
+    }
+
+    fn postpone(&mut self, cause: String, until: u64) {
+        let since = self.delay.as_ref().map_or_else(now, |delay| delay.since);
+        self.delay = Some(Delay { cause, since, until });
+    }
+}
+
+fn with_status<T>(guests: &Guests, id: JobId, change: impl FnOnce(&mut Status) -> T) -> T {
+    change(guests.scheduled_replication.jobs.lock().entry(id).or_default())
+}
+
+pub(super) async fn run(guests: Arc<Guests>, turn: Turn, id: JobId, work: Work) {
+    match work {
+        Work::Run { target, bytes_per_second } => {
+            let target =
+                Target { bytes_per_second, ..Target::new(id.vmid, &target, Purpose::Job(id.number)) };
+            replicate(&guests, turn, id, target).await;
+        }
+        Work::Remove(removal) => {
+            if let Err(error) = removal::remove(&guests, &turn, id, removal).await {
+                tracing::info!(%id, error = chain(&error), "cannot delete a replication job yet");
+                let cause =
+                    format!("{}; 'pvesr delete {id} --force' deletes it without a cleanup", chain(&error));
+                let pause = if is_postponed(&error) { POSTPONEMENT } else { REMOVAL_RETRY };
+                with_status(&guests, id, |status| status.postpone(cause, now() + pause));
+            }
+        }
+        Work::Blocked(_) => {}
+    }
+    guests.scheduled_replication.wake.notify_one();
+}
+
+/// Whether the guest or this node was in no state for a run, which says nothing about the job.
+fn is_postponed(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::Locked { .. }
+            | Error::OnOtherNode { .. }
+            | Error::GuestUnknown(_)
+            | Error::ConfigStore(_)
+            | Error::Replication { reason: Reason::ReplicationBusy, .. }
+    )
+}
+
+async fn replicate(guests: &Guests, turn: Turn, id: JobId, target: Target) {
+    let (report, node, started, began) =
+        (Arc::new(Report::default()), target.node.clone(), now(), Instant::now());
+    let (requests, waits_since) = with_status(guests, id, |status| {
+        (status.report, status.is_running) = (Some(report.clone()), true);
+        (std::mem::take(&mut status.requests), status.delay.as_ref().map_or(started, |delay| delay.since))
+    });
+    report.log(format!("replicating to node '{node}'"));
+    let transfer = Transfer { guests, turn: &turn, target, migration: None, volumes: None, report: &report };
+    let result = transfer.run().await;
+    drop(turn);
+    let may_wait = started.saturating_sub(waits_since) < POSTPONEMENT_MAX;
+    let mut is_waiting = may_wait && result.as_ref().is_err_and(is_postponed);
+    let result = result.map_err(|error| chain(&error));
+    match &result {
+        Ok(()) => report.log(format!("finished after {} ms", millis(began))),
+        Err(cause) if is_waiting => report.log(format!("postponed: {cause}")),
+        Err(cause) => {
+            report.log(format!("failed: {cause}"));
+            is_waiting = record_failure(guests, (id, &node), (started, millis(began)), cause).await.is_err();
+        }
+    }
+    save_log(guests, id, &report).await;
+    with_status(guests, id, |status| {
+        status.is_running = false;
+        match &result {
+            Err(cause) if is_waiting => {
+                status.postpone(cause.clone(), now() + POSTPONEMENT);
+                if may_wait {
+                    return status.requests.extend(requests);
+                }
+            }
+            _ => status.delay = None,
+        }
+        requests.into_iter().for_each(|request| drop(request.send(result.clone())));
+    });
+}
+
+async fn record_failure(
+    guests: &Guests,
+    job: (JobId, &str),
+    (started, millis): (u64, u64),
+    cause: &str,
+) -> Result<(), Error> {
+    let is_news = std::sync::atomic::AtomicBool::new(false);
+    let recorded = record::update_job(guests, job, |state| {
+        is_news.store(state.failures == 0, std::sync::atomic::Ordering::Relaxed);
+        state.fail(started, millis, cause);
+    });
+    recorded.await?;
+    if is_news.into_inner() {
+        guests.cluster_log(Priority::Error, format!("replication job {} failed: {cause}", job.0)).await;
+    }
+    Ok(())
+}
+
+async fn save_log(guests: &Guests, id: JobId, report: &Report) {
+    let (path, text) = (log_path(guests, id), report.lines().join("\n") + "\n");
+    let save = move || {
+        path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| atomic_file::write(path, text))
+    };
+    if let Err(error) = guestd_volumes::blocking(save).await {
+        tracing::warn!(%id, %error, "cannot save the log of a replication job");
+    }
+}

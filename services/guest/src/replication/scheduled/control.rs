@@ -1,0 +1,171 @@
+//! The calls behind `pvesr`.
+
+use std::{fs, io, path::PathBuf};
+
+use quorate_formats::replication::{JobId, Mode};
+use quorate_proto::guest::v1::{self as api, replica_purpose::Purpose, task_event::Event};
+use quorate_types::{Reason, Vmid};
+use tokio::sync::{mpsc, oneshot};
+use tonic::Code;
+
+use super::{
+    busy, failed, record,
+    run::{Survey, job_volumes},
+    target::Target,
+};
+use crate::{
+    error::Error,
+    registry::{Guests, LoadedConfig},
+    replication::{
+        rejected,
+        store::{self, Read},
+    },
+};
+
+/// The requests for a job that may wait for its next run.
+const REQUESTS_MAX: usize = 64;
+
+/// Rejects a job that could not run, and returns what it would not protect.
+pub(crate) async fn check(
+    guests: &Guests,
+    vmid: Vmid,
+    loaded: &LoadedConfig,
+    _owner: &str,
+    target: &str,
+) -> Result<Vec<String>, Error> {
+    let (wanted, mut obstacles) = job_volumes(guests, vmid, &loaded.config).await?;
+    let storages = guests.storages.storage_config().await?;
+    for name in super::datasets::storages_of(wanted.values()) {
+        if !storages.get(&name).is_some_and(|entry| entry.is_for(target)) {
+            obstacles.push(format!("storage '{name}' is not enabled on node '{target}'; add the node to it"));
+        }
+    }
+    if wanted.is_empty() && obstacles.is_empty() {
+        obstacles.push("it has no local volume to replicate".to_owned());
+    }
+    if !obstacles.is_empty() {
+        return Err(rejected(vmid, Reason::ReplicationUnsupported, obstacles.join("; ")));
+    }
+    let selection = store::selection(guests, vmid, &loaded.config).await?;
+    let unprotected = selection.excluded.iter().chain(&selection.unsupported);
+    Ok(unprotected
+        .map(|one| format!("{one} is not replicated, so HA cannot restart the guest on the replica"))
+        .collect())
+}
+
+/// Adds what the record does not have.
+pub(crate) fn describe(guests: &Guests, id: JobId, job: &mut api::ReplicationJob) {
+    let jobs = guests.scheduled_replication.jobs.lock();
+    let Some(status) = jobs.get(&id) else { return };
+    let is_active = !matches!(job.state(), api::ReplicationState::Disabled | api::ReplicationState::Removing);
+    if let Some(report) = status.report.as_ref().filter(|_| status.is_running && is_active) {
+        job.set_state(api::ReplicationState::Syncing);
+        job.progress = Some(api::ReplicationProgress { phase: "sending".to_owned(), ..report.progress() });
+        return;
+    }
+    let seconds = status.due.and_then(|due| i64::try_from(due.max(quorate_daemon::clock::now())).ok());
+    job.next_sync = seconds.map(|seconds| prost_types::Timestamp { seconds, nanos: 0 });
+    if let Some(delay) = status.delay.as_ref().filter(|_| job.error.is_empty()) {
+        job.error.clone_from(&delay.cause);
+    }
+}
+
+/// Starts a run that takes its snapshot after this call.
+pub(crate) async fn run_now(guests: &Guests, id: JobId, wait: bool) -> Result<(), Error> {
+    let jobs = store::jobs(guests, Read::Latest).await?.value.jobs();
+    if !jobs.iter().any(|job| job.id == id && job.mode == Mode::Scheduled && job.is_active()) {
+        return Err(failed(id.vmid, format!("job {id} is disabled, invalid or being deleted")));
+    }
+    guests.load_config(id.vmid).await?;
+    store::scheduled_record(guests, id.vmid, Read::Local).await?;
+    let (state, (request, outcome)) = (&guests.scheduled_replication, oneshot::channel());
+    {
+        let mut jobs = state.jobs.lock();
+        let status = jobs.entry(id).or_default();
+        status.requests.retain(|request| !request.is_closed());
+        if status.requests.len() >= REQUESTS_MAX {
+            return Err(busy(id.vmid, format!("too many calls wait for job {id}")));
+        }
+        status.requests.push(request);
+        status.is_new = true;
+    }
+    state.wake.notify_one();
+    if !wait {
+        return Ok(());
+    }
+    let outcome = outcome.await.unwrap_or_else(|_| Err("it has moved or ended before its run".to_owned()));
+    let message = |cause| format!("replication job {id}: {cause}");
+    outcome.map_err(|cause| Error::Replication {
+        code: Code::FailedPrecondition,
+        reason: Reason::ReplicationFailed,
+        message: message(cause),
+    })
+}
+
+pub(super) fn log_path(guests: &Guests, id: JobId) -> PathBuf {
+    guests.root.replication_dir(id.vmid).join(format!("job-{}.log", id.number))
+}
+
+/// The log of a job's running or last run on this node.
+pub(crate) async fn log(guests: &Guests, id: JobId) -> Result<Vec<String>, Error> {
+    let report = guests.scheduled_replication.jobs.lock().get(&id).and_then(|status| status.report.clone());
+    if let Some(report) = report {
+        return Ok(report.lines());
+    }
+    let path = log_path(guests, id);
+    let read = move || match fs::read_to_string(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+        text => text.map_err(Error::file(path)),
+    };
+    Ok(guestd_volumes::blocking(read).await?.lines().map(str::to_owned).collect())
+}
+
+/// Checks that both nodes have the recorded snapshot of each volume, with the same GUID. ZFS has verified the data by its
+/// checksums, so no bytes are compared.
+pub(crate) async fn verify(
+    guests: &Guests,
+    id: JobId,
+    events: &mpsc::Sender<api::TaskEvent>,
+) -> Result<u64, Error> {
+    let (vmid, turns) = (id.vmid, &guests.scheduled_replication.turns);
+    let turn = turns.try_claim(vmid).ok_or_else(|| busy(vmid, "it is being replicated; retry"))?;
+    let record = record::read_or_new(guests, vmid, Read::Latest).await?.value;
+    let state = record.jobs.get(&id.number).filter(|_| record.source == guests.node);
+    let Some((node, replica)) = state.and_then(|state| Some((&state.target, state.replica.as_ref()?))) else {
+        return Err(rejected(
+            vmid,
+            Reason::ReplicaNotCurrent,
+            format!("job {id} has no complete replica yet"),
+        ));
+    };
+    let config = guests.load_config(vmid).await?.config;
+    let (wanted, _) = job_volumes(guests, vmid, &config).await?;
+    let target = Target::new(vmid, node, Purpose::Job(id.number));
+    let survey = turn.run(Survey::take(guests, &target, &config, &wanted)).await?;
+    let (mut differing, mut lines) = (Vec::new(), Vec::new());
+    for volume in replica.volumes.iter().filter(|volume| wanted.contains_key(*volume)) {
+        let [ours, theirs] = [&survey.source, &survey.target]
+            .map(|all| Some(all.iter().find(|one| one.id == *volume)?.named(&replica.snapshot)?.guid));
+        if ours.is_some() && ours == theirs {
+            lines.push(format!("{volume}: both nodes have snapshot '{}'", replica.snapshot));
+        } else {
+            differing.push(volume.clone());
+        }
+    }
+    // That also makes the job due.
+    let withdrawn = record::update_job(guests, (id, node), |state| {
+        state.replica.iter_mut().for_each(|replica| replica.volumes.retain(|id| !differing.contains(id)));
+    });
+    withdrawn.await?;
+    drop(turn);
+    for line in lines {
+        let _ = events.send(api::TaskEvent { event: Some(Event::Message(line)) }).await;
+    }
+    if differing.is_empty() {
+        return Ok(0);
+    }
+    let (volumes, name) = (differing.join(", "), &replica.snapshot);
+    let message =
+        format!("guest {vmid}: the nodes do not share snapshot '{name}' of {volumes}; the job runs again");
+    Err(Error::Replication { code: Code::DataLoss, reason: Reason::ReplicaDiffers, message })
+}

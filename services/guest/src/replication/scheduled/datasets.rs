@@ -1,0 +1,201 @@
+//! This node's ZFS volumes, in the terms of the core.
+
+use std::{collections::BTreeSet, process::Stdio};
+
+use quorate_client::Priority;
+use quorate_daemon::{clock::now, telemetry::chain};
+use quorate_formats::{guest::VolumeId, storage::StorageConfig};
+use quorate_storage::{
+    Error as PluginError,
+    datasets::{self, Datasets, History},
+};
+use quorate_types::Vmid;
+use replication_core::scheduled::{Snapshot, Volume, header, receiver::Preparation};
+use tokio::io::AsyncReadExt as _;
+
+use super::stream::{Process, STALL};
+use crate::{error::Error, registry::Guests};
+
+/// The type of the storages that can send snapshots.
+const KIND: &str = "zfspool";
+/// More written bytes than this are never just the bookkeeping of ZFS.
+const BOOKKEEPING_MAX: u64 = 1 << 20;
+
+pub(super) fn is_zfs(storages: &StorageConfig, name: &str) -> bool {
+    storages.get(name).is_some_and(|entry| entry.kind == KIND && !entry.is_shared())
+}
+
+/// Runs `work` on a thread of a volume's storage.
+pub(super) async fn call<T: Send + 'static>(
+    guests: &Guests,
+    volume: &VolumeId,
+    work: impl FnOnce(&dyn Datasets, &VolumeId) -> Result<T, PluginError> + Send + 'static,
+) -> Result<T, Error> {
+    let done = guests.storages.with_plugin(volume, move |plugin, volume| {
+        work(plugin.datasets().ok_or_else(|| not_zfs(volume.storage()))?, volume)
+    });
+    Ok(done.await?)
+}
+
+fn not_zfs(storage: &str) -> PluginError {
+    PluginError::Unusable {
+        storage: storage.to_owned(),
+        reason: "only ZFS can replicate snapshots".to_owned(),
+    }
+}
+
+async fn list_storage(guests: &Guests, vmid: Vmid, name: &str) -> Result<Vec<Volume>, Error> {
+    let (storage, name) = (guests.storages.storage(name).await?, name.to_owned());
+    let found = storage.call(move |plugin| plugin.datasets().ok_or_else(|| not_zfs(&name))?.histories(vmid));
+    Ok(found.await?.into_iter().map(convert).collect())
+}
+
+fn convert(history: History) -> Volume {
+    let snapshot = |datasets::Snapshot { name, guid, written_bytes, quota_bytes, clones }| Snapshot {
+        name,
+        guid,
+        written_bytes,
+        quota_bytes,
+        clones,
+    };
+    let History { volume, guid, written_bytes, snapshots } = history;
+    Volume {
+        id: volume.to_string(),
+        guid,
+        written_bytes,
+        snapshots: snapshots.into_iter().map(snapshot).collect(),
+    }
+}
+
+/// A guest's volumes on these storages.
+pub(super) async fn list(
+    guests: &Guests,
+    vmid: Vmid,
+    storages: &BTreeSet<String>,
+) -> Result<Vec<Volume>, Error> {
+    let mut found = Vec::new();
+    for name in storages {
+        found.extend(list_storage(guests, vmid, name).await?);
+    }
+    Ok(found)
+}
+
+/// Those, and its volumes on the other ZFS storages that are online.
+pub(super) async fn list_all(
+    guests: &Guests,
+    vmid: Vmid,
+    required: &BTreeSet<String>,
+) -> Result<Vec<Volume>, Error> {
+    let (mut found, storages) =
+        (list(guests, vmid, required).await?, guests.storages.storage_config().await?);
+    for entry in storages.all() {
+        if is_zfs(&storages, &entry.name) && entry.is_for(&guests.node) && !required.contains(&entry.name) {
+            match list_storage(guests, vmid, &entry.name).await {
+                Ok(volumes) => found.extend(volumes),
+                Err(error) => {
+                    tracing::info!(entry.name, error = chain(&error), "cannot search for old replicas")
+                }
+            }
+        }
+    }
+    found.sort_by(|one, other| one.id.cmp(&other.id));
+    Ok(found)
+}
+
+/// One of a guest's volumes; `None` if it does not exist.
+pub(super) async fn find(guests: &Guests, vmid: Vmid, volume: &VolumeId) -> Result<Option<Volume>, Error> {
+    let id = volume.without_base().to_string();
+    Ok(list_storage(guests, vmid, volume.storage()).await?.into_iter().find(|found| found.id == id))
+}
+
+/// Clears `written_bytes` if no data has changed: ZFS also counts the header that it rewrites for an idle zvol. In doubt it stays.
+pub(super) async fn discount_bookkeeping(
+    guests: &Guests,
+    volume: &VolumeId,
+    found: &mut Volume,
+) -> Result<(), Error> {
+    let is_little = (1..=BOOKKEEPING_MAX).contains(&found.written_bytes);
+    let Some(base) = found.snapshots.last().filter(|_| is_little).map(|last| last.name.clone()) else {
+        return Ok(());
+    };
+    let probe = datasets::migration_snapshot(now());
+    let name = probe.clone();
+    call(guests, volume, move |zfs, volume| zfs.snapshot_all(std::slice::from_ref(volume), &name)).await?;
+    let name = probe.clone();
+    let compared = async {
+        let (command, _) =
+            call(guests, volume, move |zfs, volume| zfs.send(volume, Some(&base), &name)).await?;
+        let mut process =
+            Process::spawn(command, Stdio::null(), Stdio::piped()).map_err(Error::file("zfs"))?;
+        let (mut output, mut start) =
+            (process.child.stdout.take().expect("it is piped"), [0; header::BYTES_TO_SECOND]);
+        let read = tokio::time::timeout(STALL, output.read_exact(&mut start)).await;
+        drop(output);
+        process.end().await;
+        Ok::<_, Error>(matches!(read, Ok(Ok(_))) && header::is_empty(&start))
+    };
+    let is_unchanged = compared.await;
+    delete_snapshot(guests, volume, &probe).await?;
+    if is_unchanged? {
+        found.written_bytes = 0;
+    }
+    Ok(())
+}
+
+pub(super) fn storages_of<'a>(volumes: impl IntoIterator<Item = &'a VolumeId>) -> BTreeSet<String> {
+    volumes.into_iter().map(|volume| volume.storage().to_owned()).collect()
+}
+
+pub(super) async fn delete_snapshot(guests: &Guests, volume: &VolumeId, name: &str) -> Result<(), Error> {
+    let name = name.to_owned();
+    call(guests, volume, move |zfs, volume| zfs.delete_snapshot(volume, &name)).await
+}
+
+/// Deletes the snapshots with the names that `is_wanted` selects, and returns why some stay.
+pub(super) async fn delete_snapshots(
+    guests: &Guests,
+    volumes: &[Volume],
+    is_wanted: impl Fn(&str) -> bool,
+) -> Result<Vec<String>, Error> {
+    let mut left = Vec::new();
+    for volume in volumes {
+        for Snapshot { name, clones, .. } in &volume.snapshots {
+            match clones.first() {
+                _ if !is_wanted(name) => {}
+                Some(clone) => left.push(format!("{}@{name} stays: {clone} depends on it", volume.id)),
+                None => delete_snapshot(guests, &volume.id.parse()?, name).await?,
+            }
+        }
+    }
+    Ok(left)
+}
+
+/// Carries out a preparation, and returns the volume that it has set aside.
+pub(super) async fn prepare(
+    guests: &Guests,
+    vmid: Vmid,
+    volume: &VolumeId,
+    preparation: Preparation,
+) -> Result<Option<VolumeId>, Error> {
+    let base = match preparation {
+        Preparation::Create => return Ok(None),
+        Preparation::Delete => return Ok(guests.volumes.free_requested(volume).await.map(|_| None)?),
+        Preparation::Rewind(name) => {
+            return call(guests, volume, move |zfs, volume| zfs.rewind(volume, &name)).await.map(|()| None);
+        }
+        Preparation::SetAside(base) => base,
+    };
+    let kept = call(guests, volume, move |zfs, volume| zfs.set_aside(volume, base.as_deref(), now())).await?;
+    guests
+        .cluster_log(Priority::Warning, format!("guest {vmid}: {}", describe_kept(&guests.node, &kept)))
+        .await;
+    Ok(Some(kept))
+}
+
+/// Tells the operator of a volume that was set aside.
+pub(super) fn describe_kept(node: &str, kept: &impl std::fmt::Display) -> String {
+    format!(
+        "node '{node}' had writes that the guest lacks, and keeps them in {kept}; once they are not needed, run \
+         'pvesm free {kept}' there"
+    )
+}

@@ -1,0 +1,124 @@
+//! What the guest's node must do before it starts the guest, or deletes or reverts its volumes. All need the guest lock.
+
+use quorate_client::Priority;
+use quorate_daemon::telemetry::chain;
+use quorate_formats::{
+    guest::{VolumeId, references},
+    replication::scheduled::Replica,
+};
+use quorate_types::{Reason, Vmid};
+use replication_core::scheduled::receiver;
+
+use super::{datasets, record};
+use crate::{
+    error::Error,
+    registry::Guests,
+    replication::{
+        rejected,
+        store::{self, Read},
+    },
+};
+
+/// Completes a takeover, or a move of the configuration by hand: reverses the job, and reverts all volumes to the recorded
+/// snapshot. The caller has just read the configuration linearizably.
+pub(crate) async fn before_start(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
+    let Some(stored) = store::scheduled_record(guests, vmid, Read::Local).await? else { return Ok(()) };
+    if stored.value.source == guests.node && stored.value.rollback.is_none() {
+        return Ok(());
+    }
+    let _turn = guests.scheduled_replication.turns.claim(vmid).await;
+    let config = guests.load_latest_config(vmid).await?.config;
+    let adopted = record::update(guests, vmid, |record| {
+        if record.source != guests.node {
+            *record = record.taken_over(&guests.node);
+        }
+        Ok(())
+    });
+    let Some(replica) = adopted.await?.and_then(|record| record.rollback) else { return Ok(()) };
+    // An earlier release starts it without regard to the record.
+    if !guests.vmids_with_process().contains(&vmid) {
+        let required = store::selection(guests, vmid, &config).await?.required();
+        for id in required.difference(&replica.volumes) {
+            let message =
+                format!("guest {vmid}: {id} is not part of the replica, so it may be missing or outdated");
+            guests.cluster_log(Priority::Warning, message).await;
+        }
+        let named: Vec<VolumeId> = references::all(&config)
+            .iter()
+            .filter_map(|one| one.volume())
+            .map(VolumeId::without_base)
+            .collect();
+        for id in &replica.volumes {
+            let volume: VolumeId = id.parse()?;
+            if named.contains(&volume) {
+                revert(guests, vmid, &volume, &replica, required.contains(id)).await?;
+            }
+        }
+        let message = format!(
+            "guest {vmid}: its volumes on this node are at the replicated snapshot '{}'",
+            replica.snapshot
+        );
+        guests.cluster_log(Priority::Notice, message).await;
+    }
+    let cleared = record::update(guests, vmid, |record| {
+        record.rollback.take_if(|pending| record.source == guests.node && *pending == replica);
+        Ok(())
+    });
+    cleared.await.map(drop)
+}
+
+async fn revert(
+    guests: &Guests,
+    vmid: Vmid,
+    volume: &VolumeId,
+    replica: &Replica,
+    is_required: bool,
+) -> Result<(), Error> {
+    let mut found = datasets::find(guests, vmid, volume).await?;
+    if let Some(found) = &mut found
+        && let Err(error) = datasets::discount_bookkeeping(guests, volume, found).await
+    {
+        // The guest must start, if need be with a copy that was set aside for nothing.
+        tracing::warn!(%volume, error = chain(&error), "cannot tell whether a replica has been written to");
+    }
+    match found.and_then(|found| receiver::take_over(&found, &replica.snapshot)) {
+        Some(preparation) => datasets::prepare(guests, vmid, volume, preparation).await.map(drop),
+        None if !is_required => Ok(()),
+        None => {
+            let cause = format!(
+                "{volume} lacks the replicated snapshot '{}', so its disks may be from different times; to start it anyway, \
+                 delete its jobs with 'pvesr delete --force'",
+                replica.snapshot
+            );
+            Err(rejected(vmid, Reason::ReplicaCopyInvalid, cause))
+        }
+    }
+}
+
+/// Ends a running transfer, and withdraws from all replicas these volumes, which are about to be deleted, replaced or reverted.
+pub(crate) async fn before_write(guests: &Guests, vmid: Vmid, volumes: &[VolumeId]) -> Result<(), Error> {
+    if volumes.is_empty() || store::scheduled_record(guests, vmid, Read::Local).await?.is_none() {
+        return Ok(());
+    }
+    let storages = guests.storages.storage_config().await?;
+    if !volumes.iter().any(|volume| datasets::is_zfs(&storages, volume.storage())) {
+        return Ok(());
+    }
+    before_start(guests, vmid).await?;
+    let _turn = guests.scheduled_replication.turns.claim(vmid).await;
+    let withdrawn = record::update(guests, vmid, |record| {
+        for volume in volumes {
+            record.forget_volume(&volume.without_base().to_string());
+        }
+        Ok(())
+    });
+    withdrawn.await.map(drop)
+}
+
+/// Ends a transfer that would keep ZFS from deleting this snapshot.
+pub(crate) async fn before_snapshot_deletion(guests: &Guests, vmid: Vmid, name: &str) {
+    let turns = &guests.scheduled_replication.turns;
+    if turns.is_sending(vmid, name) {
+        drop(turns.claim(vmid).await);
+    }
+}

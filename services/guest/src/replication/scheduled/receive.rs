@@ -1,0 +1,314 @@
+//! The node that receives a guest's snapshots. It checks each request against the config store and its own volumes.
+
+use std::{collections::BTreeSet, io, process::Stdio};
+
+use quorate_daemon::telemetry::chain;
+use quorate_formats::{
+    guest::{VolumeId, volume::Format},
+    migration::{Record as Migration, State},
+    replication::{JobId, scheduled::JobState},
+};
+use quorate_pki::transfer::Receiver;
+use quorate_proto::guest::v1::{
+    self as api,
+    receive_replica_response::{Ready, Response},
+    replica_purpose::Purpose,
+};
+use quorate_storage::datasets::is_set_aside;
+use quorate_types::{Reason, Vmid};
+use replication_core::scheduled::{
+    Volume,
+    header::{self, Announced},
+    receiver::{self, Preparation, Role},
+};
+use tokio::io::{AsyncRead, AsyncReadExt as _};
+
+use super::{
+    busy, datasets, failed, obstructed,
+    stream::{self, Process, STALL},
+    turn::Turn,
+};
+use crate::{
+    error::{Error, VolumeError},
+    ops::migrate::owner::owner,
+    registry::Guests,
+    replication::{
+        peer, rejected,
+        store::{self, Read},
+    },
+};
+
+/// A caller's right to change the volumes of its guest here.
+pub(super) struct Permit {
+    pub(super) turn: Turn,
+    /// The job whose replica they are.
+    job: Option<(JobId, JobState)>,
+    /// Otherwise the ID of the migration.
+    migration: String,
+}
+
+fn mismatch(vmid: Vmid, cause: impl std::fmt::Display) -> Error {
+    rejected(vmid, Reason::ReplicationRoleMismatch, cause)
+}
+
+/// Fails unless the caller owns the guest. Returns the ID of the migration that has locked it.
+async fn check_owner(guests: &Guests, vmid: Vmid, caller: &str) -> Result<String, Error> {
+    let found = owner(guests, vmid).await?;
+    if found.node != caller || caller == guests.node {
+        return Err(mismatch(vmid, format!("node '{caller}' does not own it")));
+    }
+    Ok(found.migration_id)
+}
+
+/// The job of a request; `None` for a migration, which may have ended unless it `writes`.
+async fn authorize(
+    guests: &Guests,
+    (vmid, caller): (Vmid, &str),
+    purpose: &Purpose,
+    writes: bool,
+) -> Result<Option<(JobId, JobState)>, Error> {
+    let locked_by = check_owner(guests, vmid, caller).await?;
+    if guests.vmids_with_process().contains(&vmid) {
+        return Err(busy(vmid, "it still has a process on this node"));
+    }
+    // The owner's read was linearizable.
+    let record = store::scheduled_record(guests, vmid, Read::Local).await?.map(|stored| stored.value);
+    let is_source = record.as_ref().is_some_and(|record| record.source == caller);
+    let own =
+        record.into_iter().flat_map(|record| record.jobs).find(|(_, state)| state.target == guests.node);
+    match (purpose, own) {
+        (Purpose::Job(number), Some((own, state))) if *number == own && is_source => {
+            Ok(Some((JobId { vmid, number: own }, state)))
+        }
+        (Purpose::Job(number), _) => {
+            Err(mismatch(vmid, format!("job {vmid}-{number} does not replicate it to this node")))
+        }
+        (Purpose::MigrationId(_), _) if !writes => Ok(None),
+        (Purpose::MigrationId(id), _) => {
+            let file = guests.store.get(&Migration::path(vmid.get())).await?;
+            let found = file.map(|file| Migration::parse(&file.content)).transpose();
+            let is_running = found.map_err(|error| mismatch(vmid, chain(&error)))?.is_some_and(|record| {
+                record.id == *id && record.target == guests.node && record.state == State::Preparing
+            });
+            let ended = || mismatch(vmid, format!("migration '{id}' does not send it to this node"));
+            (is_running && locked_by == *id).then_some(None).ok_or_else(ended)
+        }
+    }
+}
+
+impl Permit {
+    /// Ends any earlier transfer of the guest.
+    pub(super) async fn obtain(
+        guests: &Guests,
+        (vmid, caller): (u32, &str),
+        purpose: Option<api::ReplicaPurpose>,
+        writes: bool,
+    ) -> Result<Self, Error> {
+        let vmid = Vmid::try_from(vmid)?;
+        let purpose = purpose.and_then(|purpose| purpose.purpose).ok_or_else(|| missing("purpose"))?;
+        authorize(guests, (vmid, caller), &purpose, writes).await?;
+        let turn = guests.scheduled_replication.turns.claim(vmid).await;
+        // Again: a takeover waits only for those that have the turn.
+        let job = turn.run(authorize(guests, (vmid, caller), &purpose, writes)).await?;
+        let migration = if let Purpose::MigrationId(id) = purpose { id } else { String::new() };
+        Ok(Self { turn, job, migration })
+    }
+
+    fn role(&self) -> Role<'_> {
+        self.job.as_ref().map(|(id, state)| (*id, state))
+    }
+
+    /// Parses the ID of a volume that is named for the guest, and that no guest of this node uses.
+    async fn volume(&self, guests: &Guests, id: &str) -> Result<VolumeId, Error> {
+        let (volume, vmid): (VolumeId, Vmid) = (id.parse()?, self.turn.vmid);
+        if volume.owner() != Some(vmid) || volume.base().is_some() || is_set_aside(volume.name()) {
+            return Err(mismatch(vmid, format!("{volume} is not one of its volumes")));
+        }
+        if self.job.is_none() {
+            let states =
+                store::scheduled_record(guests, vmid, Read::Local).await?.map(|stored| stored.value.jobs);
+            let own = states.into_iter().flatten().filter(|(_, state)| state.target == guests.node);
+            if own.filter_map(|(_, state)| state.replica).any(|replica| replica.volumes.contains(id)) {
+                return Err(mismatch(vmid, format!("{volume} belongs to a job's replica")));
+            }
+        }
+        // A base image is read-only, and this node's linked clones may use it.
+        if !volume.is_base() {
+            guests.volumes.volume_users().await?.check(&volume, None)?;
+        }
+        Ok(volume)
+    }
+}
+
+fn missing(field: &'static str) -> Error {
+    Error::InvalidField { field, reason: "it is missing".to_owned() }
+}
+
+pub(super) async fn list(
+    guests: &Guests,
+    caller: &str,
+    request: api::ListReplicaSnapshotsRequest,
+) -> Result<Vec<Volume>, Error> {
+    let vmid = Vmid::try_from(request.vmid)?;
+    check_owner(guests, vmid, caller).await?;
+    datasets::list_all(guests, vmid, &BTreeSet::from_iter(request.storages)).await
+}
+
+/// Receives one stream, and returns its size. `announce` tells the sender where to connect.
+pub(super) async fn receive(
+    guests: &Guests,
+    permit: &Permit,
+    request: api::ReceiveReplicaRequest,
+    announce: impl FnOnce(Response),
+) -> Result<u64, Error> {
+    let (turn, vmid) = (&permit.turn, permit.turn.vmid);
+    let volume = permit.volume(guests, &request.volume_id).await?;
+    let api::ReplicaSnapshot { name, guid, quota_bytes, .. } =
+        request.snapshot.ok_or_else(|| missing("snapshot"))?;
+    let base = request.base.map(|base| base.guid);
+    let broken = |error: io::Error| failed(vmid, format!("cannot receive {volume}@{name}: {error}"));
+    let address = peer::own_address(guests, &request.network).await?;
+    let kept = make_ready(guests, permit, &volume, base).await?;
+    check_space(guests, &volume, request.estimated_bytes).await?;
+    let snapshot = name.clone();
+    let command =
+        datasets::call(guests, &volume, move |zfs, volume| zfs.receive(volume, &snapshot, quota_bytes));
+    let command = command.await?;
+
+    let port = Receiver::bind(&guests.root, address).await.map_err(broken)?;
+    let set_aside = kept.map(|kept| kept.to_string()).unwrap_or_default();
+    announce(Response::Ready(Ready {
+        endpoint: port.endpoint.clone(),
+        secret: port.secret.clone(),
+        set_aside,
+    }));
+    let announced = Announced { guid, base, is_file_system: volume.format() == Format::Subvol };
+    let mut input = turn.run(async { accept(port, announced).await.map_err(broken) }).await?;
+    let mut process = Process::spawn(command, Stdio::piped(), Stdio::null()).map_err(broken)?;
+    let mut pipe = process.child.stdin.take().expect("it is piped");
+    let received = turn.run(async {
+        let copied = stream::copy(&mut input, &mut pipe, None, drop).await;
+        drop(pipe);
+        match copied {
+            Ok(bytes) => process.finish().await.map(|()| bytes),
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => process.finish().await.and(Err(error)),
+            Err(error) => Err(error),
+        }
+        .map_err(broken)
+    });
+    let received = received.await;
+    process.end().await;
+    let bytes = received?;
+    let snapshot = name.clone();
+    datasets::call(guests, &volume, move |zfs, volume| zfs.finish_receive(volume, &snapshot, quota_bytes))
+        .await?;
+    Ok(bytes)
+}
+
+/// Brings a volume to the snapshot on which the stream builds, and returns the volume that was set aside for that.
+async fn make_ready(
+    guests: &Guests,
+    permit: &Permit,
+    volume: &VolumeId,
+    base: Option<u64>,
+) -> Result<Option<VolumeId>, Error> {
+    let (vmid, id) = (permit.turn.vmid, volume.to_string());
+    let mut found = datasets::find(guests, vmid, volume).await?;
+    if found.is_some() && permit.role().is_some_and(|(_, state)| state.is_diverged) {
+        datasets::call(guests, volume, |zfs, volume| zfs.settle(volume)).await?;
+        found = datasets::find(guests, vmid, volume).await?;
+    }
+    if let Some(found) = found.as_mut().filter(|found| !receiver::is_replica(permit.role(), found))
+        && base.is_some_and(|guid| found.position(guid).is_some())
+    {
+        datasets::discount_bookkeeping(guests, volume, found).await?;
+    }
+    let preparation = receiver::prepare(permit.role(), &id, found.as_ref(), base);
+    let preparation = preparation.map_err(|obstacle| obstructed(vmid, &obstacle))?;
+    if preparation == Preparation::Create && permit.job.is_none() {
+        let mut all = guests.scheduled_replication.created.lock();
+        let (migration, created) = all.entry(vmid).or_default();
+        if std::mem::replace(migration, permit.migration.clone()) != permit.migration {
+            created.clear();
+        }
+        created.push(id);
+    }
+    permit.turn.check().await?;
+    datasets::prepare(guests, vmid, volume, preparation).await
+}
+
+/// A full pool would also pause the guests of this node.
+async fn check_space(guests: &Guests, volume: &VolumeId, bytes: u64) -> Result<(), Error> {
+    let free = guests.storages.with_plugin(volume, |plugin, _| plugin.status()).await?.free_bytes;
+    if bytes <= free {
+        return Ok(());
+    }
+    let reason =
+        format!("{volume} needs {} MiB more, but {} MiB are free", bytes.div_ceil(1 << 20), free >> 20);
+    Err(VolumeError::StorageFull { name: volume.storage().to_owned(), reason }.into())
+}
+
+/// The sender's stream, if it begins as announced.
+async fn accept(port: Receiver, announced: Announced) -> io::Result<impl AsyncRead + Send + Unpin> {
+    let (mut connection, mut first) = (port.accept().await?, [0; header::BYTES]);
+    tokio::time::timeout(STALL, connection.read_exact(&mut first)).await??;
+    header::check(&first, announced).map_err(io::Error::other)?;
+    Ok(io::Cursor::new(first).chain(connection))
+}
+
+/// Deletes snapshots, and returns why some stay.
+pub(super) async fn prune(
+    guests: &Guests,
+    caller: &str,
+    request: api::PruneReplicaRequest,
+) -> Result<Vec<String>, Error> {
+    let permit = Permit::obtain(guests, (request.vmid, caller), request.purpose, true).await?;
+    let (volume, mut left) = (permit.volume(guests, &request.volume_id).await?, Vec::new());
+    let Some(found) = datasets::find(guests, permit.turn.vmid, &volume).await? else { return Ok(left) };
+    for snapshot in &found.snapshots {
+        if !request.snapshots.iter().any(|wanted| wanted.guid == snapshot.guid) {
+            continue;
+        }
+        permit.turn.check().await?;
+        match receiver::check_prune(permit.role(), &found, snapshot) {
+            Ok(()) => datasets::delete_snapshot(guests, &volume, &snapshot.name).await?,
+            Err(cause) => {
+                left.push(format!("{volume}@{} stays on node '{}': {cause}", snapshot.name, guests.node))
+            }
+        }
+    }
+    Ok(left)
+}
+
+/// Deletes volumes, and returns why some stay.
+pub(super) async fn delete(
+    guests: &Guests,
+    caller: &str,
+    request: api::DeleteReplicaVolumesRequest,
+) -> Result<Vec<String>, Error> {
+    let permit = Permit::obtain(guests, (request.vmid, caller), request.purpose, false).await?;
+    let mut left = Vec::new();
+    for id in &request.volume_ids {
+        permit.turn.check().await?;
+        if let Err(cause) = delete_volume(guests, &permit, id).await {
+            left.push(format!("{id} stays on node '{}': {}", guests.node, chain(&cause)));
+        }
+    }
+    Ok(left)
+}
+
+async fn delete_volume(guests: &Guests, permit: &Permit, id: &str) -> Result<(), Error> {
+    let (volume, vmid) = (permit.volume(guests, id).await?, permit.turn.vmid);
+    let Some(found) = datasets::find(guests, vmid, &volume).await? else { return Ok(()) };
+    let allowed = match permit.role() {
+        Some(job) => receiver::check_delete(job, &found),
+        None => match guests.scheduled_replication.created.lock().get(&vmid) {
+            Some((migration, created)) if *migration == permit.migration && created.contains(&found.id) => {
+                Ok(())
+            }
+            _ => Err("this migration has not created it".to_owned()),
+        },
+    };
+    allowed.map_err(|cause| failed(vmid, cause))?;
+    Ok(guests.volumes.free_requested(&volume).await.map(drop)?)
+}
