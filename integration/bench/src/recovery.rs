@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use bytes::Bytes;
 use playground::{Node, Playground};
 use quorate_daemon::client::{DaemonChannel, daemon_channel, deadline};
@@ -14,6 +14,7 @@ use quorate_proto::config::v1::{
     GetRequest, GetStatusRequest, GetStatusResponse, PutRequest, config_service_client::ConfigServiceClient,
     get_status_response::State,
 };
+use test_support::wait::poll_often;
 use tokio::task::JoinSet;
 
 use crate::{
@@ -150,14 +151,11 @@ async fn until(
     client: &mut Client,
     holds: impl Fn(&GetStatusResponse) -> bool,
 ) -> anyhow::Result<GetStatusResponse> {
-    let begun = Instant::now();
-    loop {
-        match client.get_status(deadline(GetStatusRequest {}, PATIENCE)).await {
-            Ok(seen) if holds(seen.get_ref()) => return Ok(seen.into_inner()),
-            seen => ensure!(begun.elapsed() < PATIENCE, "a node does not catch up: {seen:?}"),
-        }
-        tokio::time::sleep(LOOK).await;
-    }
+    let probe = async || match client.get_status(deadline(GetStatusRequest {}, PATIENCE)).await {
+        Ok(seen) if holds(seen.get_ref()) => Ok(seen.into_inner()),
+        seen => Err(format!("{seen:?}")),
+    };
+    Ok(poll_often("a node to catch up", PATIENCE, LOOK, probe).await?)
 }
 
 /// Milliseconds from the end of a node until another one has acknowledged a write that was asked for after it.

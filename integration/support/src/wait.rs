@@ -28,6 +28,19 @@ pub struct TimedOut {
 pub async fn poll<T, S: Display>(
     what: &str,
     within: Duration,
+    probe: impl AsyncFnMut() -> Result<T, S>,
+) -> Result<T, TimedOut> {
+    poll_often(what, within, PAUSE_MAX, probe).await
+}
+
+/// [`poll`] for a wait that is timed: no pause is longer than `resolution`.
+///
+/// # Errors
+/// `within` has passed.
+pub async fn poll_often<T, S: Display>(
+    what: &str,
+    within: Duration,
+    resolution: Duration,
     mut probe: impl AsyncFnMut() -> Result<T, S>,
 ) -> Result<T, TimedOut> {
     let mut wait = Wait::new(what, within);
@@ -38,7 +51,7 @@ pub async fn poll<T, S: Display>(
             Ok(Err(seen)) => wait.last = seen.to_string(),
             Err(_) => {}
         }
-        tokio::time::sleep(wait.next_pause(probed)?).await;
+        tokio::time::sleep(wait.next_pause(probed)?.min(resolution)).await;
     }
 }
 
