@@ -319,6 +319,15 @@ impl From<quorate_state::Newer> for Error {
     }
 }
 
+impl From<quorate_state::FileError> for Error {
+    fn from(error: quorate_state::FileError) -> Self {
+        match error {
+            quorate_state::FileError::Newer(newer) => newer.into(),
+            quorate_state::FileError::Unreadable { .. } => Self::internal(error.to_string()),
+        }
+    }
+}
+
 /// [`Error::context`] for results.
 pub trait Context<T> {
     /// Converts the error and prefixes its message with the operation that failed.

@@ -4,7 +4,7 @@ use std::{fs, io, path::PathBuf, time::SystemTime};
 
 use firewall_core::keeper::Memory;
 use quorate_daemon::{AtomicWrite, Daemon, atomic_file};
-use quorate_state::{Format, Newer};
+use quorate_state::{FileError, Format, Newer};
 
 /// Files of this daemon.
 #[derive(Debug, Clone)]
@@ -21,7 +21,11 @@ impl State {
 
     /// Rejects the state of a newer filterd.
     pub(crate) fn check_format(&self) -> Result<(), Newer> {
-        Format::V1.check_file(&self.directory.join("accepted.json"))
+        match Format::V1.check_file(&self.directory.join("accepted.json")) {
+            Err(FileError::Newer(newer)) => Err(newer),
+            // The rules must be installed all the same. `memory` reports the file, and `remember` keeps it.
+            Ok(()) | Err(FileError::Unreadable { .. }) => Ok(()),
+        }
     }
 
     /// The texts that were good; none if they cannot be read.
@@ -43,6 +47,9 @@ impl State {
 
     /// Remembers the texts that are good.
     pub(crate) fn remember(&self, memory: &Memory) {
+        if let Err(error) = Format::V1.check_file(&self.directory.join("accepted.json")) {
+            return tracing::warn!(%error, "cannot save the accepted firewall files");
+        }
         let text = serde_json::to_vec(&Format::V1.marked(memory)).expect("its keys are numbers and names");
         self.write("accepted.json", &text);
     }
@@ -117,6 +124,18 @@ mod tests {
             migration_network: firewall_core::Addresses::default(),
             guests: Vec::new(),
         }
+    }
+
+    #[test]
+    fn an_unreadable_state_file_is_kept_and_does_not_prevent_the_start() {
+        let temporary = tempfile::tempdir().unwrap();
+        let state =
+            State { directory: temporary.path().to_owned(), stopped: temporary.path().join("stopped") };
+        let path = temporary.path().join("accepted.json");
+        std::os::unix::fs::symlink(&path, &path).unwrap();
+        state.check_format().unwrap();
+        state.remember(&Memory::default());
+        assert!(path.is_symlink());
     }
 
     #[test]

@@ -16,7 +16,7 @@ use guestd_volumes::reserve::Progress;
 use parking_lot::Mutex;
 use quorate_daemon::{Daemon, telemetry::chain};
 use quorate_proto::guest::v1::{TaskEvent, TaskProgress, task_event::Event};
-use quorate_state::{Format, Newer};
+use quorate_state::{FileError, Format, Newer};
 use quorate_types::Vmid;
 use tokio_util::sync::CancellationToken;
 
@@ -169,8 +169,18 @@ impl Tasks {
     pub(crate) fn check_formats(&self) -> Result<(), Newer> {
         let entries =
             guestd_volumes::directory::entries(&self.state.join("tasks"), "its formats are not checked");
-        entries.iter().try_for_each(|entry| Format::V1.check_file(&entry.path()))
+        entries.iter().try_for_each(|entry| reject_newer(&entry.path()))
     }
+}
+
+/// Checks a file at startup. An unreadable one is left to its reader: the other guests need guestd.
+pub(crate) fn reject_newer(path: &std::path::Path) -> Result<(), Newer> {
+    match Format::V1.check_file(path) {
+        Err(FileError::Newer(newer)) => return Err(newer),
+        Err(error) => tracing::warn!(%error, "cannot check the format of a state file"),
+        Ok(()) => {}
+    }
+    Ok(())
 }
 
 impl Task {

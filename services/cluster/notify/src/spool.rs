@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fs, io, path::PathBuf};
 
 use quorate_daemon::atomic_file::{self, AtomicWrite};
-use quorate_state::{Error, Format};
+use quorate_state::{Error, FileError, Format};
 use serde::{Serialize, de::DeserializeOwned};
 
 #[derive(Default)]
@@ -60,10 +60,14 @@ impl Spool {
         None
     }
 
-    /// Leaves the file of a newer release unchanged.
+    /// Leaves a file unchanged that is, or may be, of a newer release.
     pub(crate) fn write(&mut self, name: &str, value: &impl Serialize) {
         let path = self.path(name);
-        if Format::V1.check_file(&path).is_ok() {
+        let checked = Format::V1.check_file(&path);
+        if let Err(FileError::Unreadable { cause, .. }) = &checked {
+            self.write_error = Some(format!("cannot write {}, which is unreadable: {cause}", path.display()));
+        }
+        if checked.is_ok() {
             let content = serde_json::to_vec(&Format::V1.marked(value)).expect("all keys are strings");
             let written = AtomicWrite::new().mode(0o600).create_parents().write(&path, content);
             if let Err(error) = written {

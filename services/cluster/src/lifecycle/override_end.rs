@@ -80,7 +80,7 @@ fn read(path: &Path) -> Option<ExpectedOverride> {
 }
 
 fn write(path: &Path, active: Option<ExpectedOverride>) -> Result<()> {
-    Format::V1.check_file(path).map_err(|newer| Error::internal(newer.to_string()))?;
+    Format::V1.check_file(path).map_err(|error| Error::internal(error.to_string()))?;
     let Some(ExpectedOverride { expected_votes, .. }) = active else { return files::remove(path) };
     let text =
         serde_json::to_vec(&Format::V1.marked(&Active { expected_votes })).expect("a number can be written");

@@ -137,7 +137,10 @@ impl Container {
         let volumes = self.run_state.lock().volumes.clone();
         let points: Vec<PathBuf> =
             volumes.keys().map(|key| stage::volume_directory(&self.stage, key)).collect();
-        let errors = Volumes::recorded_errors(&self.directory, &points);
+        let errors = Volumes::recorded_errors(&self.directory, &points).unwrap_or_else(|error| {
+            tracing::warn!(vmid = self.vmid.get(), %error, "cannot check the container's volumes for errors");
+            Vec::new()
+        });
         volumes.into_iter().zip(errors).filter_map(|(volume, count)| (count > 0).then_some(volume)).collect()
     }
 

@@ -191,7 +191,10 @@ pub(crate) async fn retire(directory: &Path) {
 
 /// Kills all processes of the container with this run directory.
 pub(crate) fn fence(directory: &Path) {
-    if let Some(mut processes) = Processes::open(directory) {
+    let found = Processes::open(directory).inspect_err(|error| {
+        tracing::error!(directory = %directory.display(), %error, "cannot find the container's processes to kill them");
+    });
+    if let Ok(Some(mut processes)) = found {
         // Any other kill is a user's, which no takeover follows and which must not wait for a dead share.
         if RuntimeFiles(directory).kill_cause().exists() {
             if let Err(error) = processes.fence() {
@@ -212,7 +215,7 @@ impl Container {
 
     /// Starts a guard in this lease epoch, unless the container has exited.
     pub async fn start_guard(&self, node: &Node, epoch: u64) -> Result<(), Error> {
-        if Processes::open(&self.directory).is_none() {
+        if Processes::open(&self.directory).map_err(Error::file(&self.directory))?.is_none() {
             return Ok(());
         }
         let run_state = self.run_state.lock().clone();

@@ -64,6 +64,10 @@ impl Container {
 
     /// Whether its guard has frozen it and set its links down.
     pub fn is_silenced(&self) -> bool {
-        Processes::open(&self.directory).is_some_and(|processes| processes.is_silenced())
+        match Processes::open(&self.directory) {
+            Ok(found) => found.is_some_and(|processes| processes.is_silenced()),
+            // The guard checks the freezer as well, and kills a container that has thawed.
+            Err(_) => quorate_lxc::ContainerFiles(&self.directory).silenced().exists(),
+        }
     }
 }

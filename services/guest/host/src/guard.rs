@@ -71,6 +71,8 @@ pub fn try_guard_epoch(directory: &Path) -> Result<Option<u64>, Error> {
     let path = RuntimeFiles(directory).guard_epoch();
     match fs::read_to_string(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        // Without a free descriptor, opening a missing file fails with another error.
+        Err(_) if matches!(path.try_exists(), Ok(false)) => Ok(None),
         text => Ok(text.map_err(Error::file(path))?.parse().ok()),
     }
 }
@@ -152,6 +154,12 @@ pub fn find_guard(directory: &Path) -> Option<Process> {
 /// Whether the guest's guard is alive and not stopped.
 pub fn is_guarded(directory: &Path) -> bool {
     find_guard(directory).as_ref().is_some_and(Process::is_active)
+}
+
+/// Like [`is_guarded`], but also `true` if the lookup fails.
+pub fn may_be_guarded(directory: &Path) -> bool {
+    let found = Process::open(&directory.join(PID_FILE), &directory.to_string_lossy());
+    found.map_or(true, |guard| guard.as_ref().is_some_and(Process::may_be_active))
 }
 
 /// Whether a guard can suspend. Those of release 0.2.0 only kill.

@@ -39,7 +39,7 @@ impl Process {
         run_dir::retry_read(path, || Self::open(path, mark)).await
     }
 
-    fn open(path: &Path, mark: &str) -> io::Result<Option<Self>> {
+    pub(crate) fn open(path: &Path, mark: &str) -> io::Result<Option<Self>> {
         let number = String::from_utf8_lossy(&read_or_empty(path)?).trim().parse::<i32>().ok();
         let Some(pid) = number.filter(|number| *number > 0).and_then(Pid::from_raw) else { return Ok(None) };
         let descriptor = match pidfd_open(pid, PidfdFlags::empty()) {
@@ -87,6 +87,12 @@ impl Process {
     /// Whether it runs and was not stopped.
     pub fn is_active(&self) -> bool {
         !matches!(state(Path::new(&format!("/proc/{}", self.pid))), None | Some('T' | 't' | 'Z' | 'X'))
+    }
+
+    /// Like [`Self::is_active`], but also `true` if its state cannot be read.
+    pub(crate) fn may_be_active(&self) -> bool {
+        let Ok(stat) = read_or_empty(Path::new(&format!("/proc/{}/stat", self.pid))) else { return true };
+        Stat::from_read(stat.as_slice()).is_ok_and(|stat| !matches!(stat.state, 'T' | 't' | 'Z' | 'X'))
     }
 
     /// Whether a signal has stopped one of its threads, after which no other returns to user space.

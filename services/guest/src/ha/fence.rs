@@ -5,6 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     os::unix::fs::MetadataExt as _,
+    path::Path,
     sync::Arc,
     time::Duration,
 };
@@ -47,6 +48,29 @@ const EARLIER_PEER: &str =
     "a node of an earlier release would not wait for its writes, until that node is upgraded";
 const LEASE_LOST: &str = "this node has lost its HA lease, so another node may have taken the guest over";
 
+/// What is known of the lease epoch in which a guest's guard was armed.
+enum Epoch {
+    Unguarded,
+    Known(u64),
+    /// Its file cannot be read, but the guard has the epoch, and is not known to have failed.
+    LeftToGuard,
+    /// Neither the file nor a guard has it. Like an unknown lease, this counts as expired.
+    Lost,
+}
+
+impl Epoch {
+    fn read(directory: &Path) -> Self {
+        match guard::try_guard_epoch(directory) {
+            Ok(epoch) => epoch.map_or(Self::Unguarded, Self::Known),
+            // A guest that is not known to need a guard is never fenced.
+            Err(_) if guard::may_be_guarded(directory) || !RuntimeFiles(directory).guard_epoch().exists() => {
+                Self::LeftToGuard
+            }
+            Err(_) => Self::Lost,
+        }
+    }
+}
+
 /// Checks the lease of each guarded guest, until shutdown.
 pub(crate) async fn enforce_lease(guests: Arc<Guests>, shutdown: CancellationToken) {
     // When each fault of a guard was first seen.
@@ -54,13 +78,18 @@ pub(crate) async fn enforce_lease(guests: Arc<Guests>, shutdown: CancellationTok
     let mut suspended = BTreeSet::new();
     loop {
         // In this order, no guest is checked against a lease that is older than its epoch, or than the time.
-        let with_epoch = |vmid| Some((vmid, guard::guard_epoch(&guests.guest_run_dir(vmid))?));
+        let with_epoch = |vmid| match Epoch::read(&guests.guest_run_dir(vmid)) {
+            Epoch::Known(epoch) => Some((vmid, Some(epoch))),
+            Epoch::Lost => Some((vmid, None)),
+            Epoch::Unguarded | Epoch::LeftToGuard => None,
+        };
         let guarded: Vec<_> = guests.vmids_with_process().into_iter().filter_map(with_epoch).collect();
         let now = since_boot();
         let (lease, is_stale) = if guarded.is_empty() { (None, false) } else { super::read_lease(&guests) };
         let (mut interval, earlier) = (SLOW_INTERVAL, std::mem::take(&mut faults));
         for (vmid, epoch) in guarded {
-            let verdict = verdict_since(lease.as_ref(), vmid, epoch, now);
+            let verdict =
+                epoch.map_or(Verdict::Suspend, |epoch| verdict_since(lease.as_ref(), vmid, epoch, now));
             let verdict = if is_stale { defer_to_guard(&guests, vmid, verdict) } else { verdict };
             if !lasts(verdict, SLOW_INTERVAL + PAUSE_AHEAD) {
                 interval = FAST_INTERVAL;
@@ -149,12 +178,17 @@ fn check(guests: &Arc<Guests>, vmid: Vmid, verdict: Verdict) -> Option<(String, 
 
 /// The lease's verdict for a guest; [`Verdict::Exempt`] if it needs no guard, or is left to its guard.
 pub(super) fn verdict(guests: &Guests, vmid: Vmid) -> Verdict {
-    let (epoch, now) = (guard::guard_epoch(&guests.guest_run_dir(vmid)), since_boot());
-    epoch.map_or(Verdict::Exempt, |epoch| {
-        let (lease, is_stale) = super::read_lease(guests);
-        let verdict = verdict_since(lease.as_ref(), vmid, epoch, now);
-        if is_stale { defer_to_guard(guests, vmid, verdict) } else { verdict }
-    })
+    let directory = guests.guest_run_dir(vmid);
+    let epoch = match Epoch::read(&directory) {
+        Epoch::Known(epoch) => epoch,
+        Epoch::Lost => return Verdict::Suspend,
+        Epoch::LeftToGuard if RuntimeFiles(&directory).frozen().exists() => return Verdict::Suspend,
+        Epoch::Unguarded | Epoch::LeftToGuard => return Verdict::Exempt,
+    };
+    let now = since_boot();
+    let (lease, is_stale) = super::read_lease(guests);
+    let verdict = verdict_since(lease.as_ref(), vmid, epoch, now);
+    if is_stale { defer_to_guard(guests, vmid, verdict) } else { verdict }
 }
 
 /// Whether the guest must neither run nor write.
@@ -335,6 +369,23 @@ mod tests {
         child.kill().unwrap();
         child.wait().unwrap();
         assert_eq!(verdict(&guests, vmid), Verdict::Suspend, "the guard is dead");
+    }
+
+    #[tokio::test]
+    async fn an_unreadable_epoch_is_left_to_a_guard_and_otherwise_counts_as_expired() {
+        let configd = FakeStore::default();
+        let (_root, guests) = guests("hp1", &configd);
+        let vmid = Vmid::try_from(100).unwrap();
+        let directory = guests.guest_run_dir(vmid);
+        let files = RuntimeFiles(&directory);
+        assert_eq!(verdict(&guests, vmid), Verdict::Exempt, "it needs no guard");
+        fs::create_dir_all(files.guard_epoch()).unwrap();
+        assert_eq!(verdict(&guests, vmid), Verdict::Suspend, "it has no guard");
+
+        fs::create_dir(directory.join("guard.pid")).unwrap();
+        assert_eq!(verdict(&guests, vmid), Verdict::Exempt, "its guard may be alive");
+        fs::write(files.frozen(), "").unwrap();
+        assert_eq!(verdict(&guests, vmid), Verdict::Suspend, "the guard has frozen it");
     }
 
     #[tokio::test]

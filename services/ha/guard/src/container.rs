@@ -55,7 +55,7 @@ impl Container {
         Ok(Self {
             vmid,
             directory: directory.to_owned(),
-            processes: Processes::open(directory).ok_or_else(missing)?,
+            processes: Processes::open(directory)?.ok_or_else(missing)?,
             volumes: Volumes::load(directory)?,
             suspendable: Suspendable::load(directory),
             is_frozen: false,
@@ -258,7 +258,7 @@ pub(crate) fn may_write(directory: &Path, peers_wait: bool) -> io::Result<bool> 
     for mark in files.monitor_marks() {
         if Process::open(&files.pid(), &mark)?.is_some() {
             return Ok(
-                !(is_silenced && Processes::open(directory).is_some_and(|processes| processes.is_frozen()))
+                !(is_silenced && Processes::open(directory)?.is_some_and(|processes| processes.is_frozen()))
             );
         }
     }

@@ -35,17 +35,23 @@ struct Process {
 }
 
 impl Process {
-    fn open(pid: &str) -> Option<Self> {
-        let pid: u32 = pid.trim().parse().ok()?;
-        let descriptor = pidfd_open(Pid::from_raw(pid.try_into().ok()?)?, PidfdFlags::empty()).ok()?;
-        Some(Self { pid, descriptor })
+    /// `None` if no process has this number.
+    fn open(pid: &str) -> io::Result<Option<Self>> {
+        let number = pid.trim().parse::<i32>().ok().filter(|number| *number > 0);
+        let Some(pid) = number.and_then(Pid::from_raw) else { return Ok(None) };
+        match pidfd_open(pid, PidfdFlags::empty()) {
+            // The last two mean that a thread of another process has reused the number.
+            Err(Errno::SRCH | Errno::INVAL | Errno::NOENT) => Ok(None),
+            opened => Ok(Some(Self { pid: pid.as_raw_nonzero().get().unsigned_abs(), descriptor: opened? })),
+        }
     }
 
     /// The process that a PID file names, if it has one of these arguments.
-    fn from_pid_file(path: &Path, marks: &[String]) -> Option<Self> {
-        let process = Self::open(&fs::read_to_string(path).ok()?)?;
-        let is_it = process.read("cmdline").split('\0').any(|word| marks.iter().any(|mark| mark == word));
-        is_it.then_some(process)
+    fn from_pid_file(path: &Path, marks: &[String]) -> io::Result<Option<Self>> {
+        let pid = empty_if_gone(fs::read(path))?;
+        let Some(process) = Self::open(&String::from_utf8_lossy(&pid))? else { return Ok(None) };
+        let command = empty_if_gone(process.try_read("cmdline"))?;
+        Ok(command.split('\0').any(|word| marks.iter().any(|mark| mark == word)).then_some(process))
     }
 
     /// One of its files in `/proc`; empty once it has been reaped.
@@ -76,6 +82,14 @@ impl Process {
     }
 }
 
+/// The result of a read; empty if the file or its process does not exist.
+fn empty_if_gone<T: Default>(read: io::Result<T>) -> io::Result<T> {
+    read.or_else(|error| match Errno::from_io_error(&error) {
+        Some(Errno::NOENT | Errno::NOTDIR | Errno::SRCH) => Ok(T::default()),
+        _ => Err(error),
+    })
+}
+
 fn stat_field(stat: &str, number: usize) -> Option<&str> {
     stat.rsplit_once(") ")?.1.split(' ').nth(number - 3)
 }
@@ -103,18 +117,22 @@ pub struct Processes {
 
 impl Processes {
     /// Finds the container that has this run directory; `None` if its monitor is not running.
-    #[must_use]
-    pub fn open(directory: &Path) -> Option<Self> {
+    ///
+    /// # Errors
+    /// The lookup has failed, so the container may be running.
+    pub fn open(directory: &Path) -> io::Result<Option<Self>> {
         let files = ContainerFiles(directory);
-        let monitor = Process::from_pid_file(&files.pid(), &files.monitor_marks())?;
+        let Some(monitor) = Process::from_pid_file(&files.pid(), &files.monitor_marks())? else {
+            return Ok(None);
+        };
         let mut processes = Self {
             directory: directory.to_owned(),
             monitor,
             children: Vec::new(),
             shares: OpenShares::default(),
         };
-        processes.refresh();
-        Some(processes)
+        processes.find_children()?;
+        Ok(Some(processes))
     }
 
     /// The monitor's `mountinfo`.
@@ -124,16 +142,31 @@ impl Processes {
 
     /// Looks for a new init. One that is known is still found after the death of the monitor.
     pub fn refresh(&mut self) {
+        // After a failure, the known children stay, and the next call looks again.
+        let _ = self.find_children();
+    }
+
+    fn find_children(&mut self) -> io::Result<()> {
         self.children.retain(Process::is_alive);
         let parent = self.monitor.pid.to_string();
-        for child in
-            self.monitor.read(&format!("task/{parent}/children")).split_whitespace().filter_map(Process::open)
-        {
-            let is_new = self.children.iter().all(|known| known.pid != child.pid);
-            if is_new && child.stat(4).as_ref() == Some(&parent) && child.is_alive() {
-                self.children.push(child);
-            }
+        let pids = empty_if_gone(self.monitor.try_read(&format!("task/{parent}/children")))?;
+        let mut result = Ok(());
+        for pid in pids.split_whitespace() {
+            // One failure must not hide the other children from a kill.
+            result = result.and(self.add_child(pid, &parent));
         }
+        result
+    }
+
+    fn add_child(&mut self, pid: &str, parent: &str) -> io::Result<()> {
+        if self.children.iter().all(|known| known.pid.to_string() != pid)
+            && let Some(child) = Process::open(pid)?
+            && stat_field(&empty_if_gone(child.try_read("stat"))?, 4) == Some(parent)
+            && child.is_alive()
+        {
+            self.children.push(child);
+        }
+        Ok(())
     }
 
     /// Whether the monitor is alive.
@@ -182,7 +215,7 @@ impl Processes {
 
     fn begin_flush(&self) -> io::Result<()> {
         // Only the first call finds the monitor.
-        let Some(copy) = Self::open(&self.directory) else { return Ok(()) };
+        let Some(copy) = Self::open(&self.directory)? else { return Ok(()) };
         let flush =
             match Flush::prepare(copy.monitor.pid, copy.init().map(|init| init.pid), self.shares.clone()) {
                 // The monitor is exiting.
@@ -297,7 +330,7 @@ impl Processes {
     /// Thaws file systems that are frozen for a copy. Until then, no process that writes to them can die, and they stay mounted.
     pub fn thaw_file_systems(&self) {
         let path = ContainerFiles(&self.directory).freezer_pid();
-        if let Some(helper) = Process::from_pid_file(&path, &[path.to_string_lossy().into_owned()]) {
+        if let Ok(Some(helper)) = Process::from_pid_file(&path, &[path.to_string_lossy().into_owned()]) {
             helper.signal(Signal::TERM);
         }
     }
@@ -342,7 +375,7 @@ fn kill_and_thaw(top: &Path) {
     let cgroups = cgroup_tree(top);
     for cgroup in &cgroups {
         let pids = fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default();
-        for process in pids.lines().filter_map(Process::open) {
+        for process in pids.lines().filter_map(|pid| Process::open(pid).ok()?) {
             // The PID may have been reused.
             if freezer_cgroup(&process.read("cgroup")).as_deref() == Some(top) {
                 process.signal(Signal::KILL);
@@ -392,7 +425,7 @@ mod tests {
         for is_orphan in [false, true] {
             let directory = tempfile::tempdir().unwrap();
             let mut monitor = monitor(directory.path());
-            let mut processes = Processes::open(directory.path()).unwrap();
+            let mut processes = Processes::open(directory.path()).unwrap().unwrap();
             if is_orphan {
                 monitor.kill().unwrap();
                 monitor.wait().unwrap();
@@ -404,7 +437,7 @@ mod tests {
             while processes.is_alive() {
                 std::thread::yield_now();
             }
-            assert!(Processes::open(directory.path()).is_none());
+            assert!(Processes::open(directory.path()).unwrap().is_none());
         }
     }
 
@@ -413,8 +446,16 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         for pid in [std::process::id().to_string().as_str(), "0", "-1", ""] {
             fs::write(ContainerFiles(directory.path()).pid(), pid).unwrap();
-            assert!(Processes::open(directory.path()).is_none(), "{pid}");
+            assert!(Processes::open(directory.path()).unwrap().is_none(), "{pid}");
         }
+    }
+
+    #[test]
+    fn a_failed_lookup_is_not_taken_for_an_exit() {
+        let directory = tempfile::tempdir().unwrap();
+        assert!(Processes::open(directory.path()).unwrap().is_none());
+        fs::create_dir(ContainerFiles(directory.path()).pid()).unwrap();
+        assert!(Processes::open(directory.path()).is_err());
     }
 
     #[test]

@@ -25,7 +25,7 @@ impl Volumes {
         if path.exists() {
             return Ok(());
         }
-        let mounts = Processes::open(directory).map(|processes| processes.mounts()).unwrap_or_default();
+        let mounts = Processes::open(directory)?.map(|processes| processes.mounts()).unwrap_or_default();
         if mounts.is_empty() {
             return Err(io::Error::other("the container is not running"));
         }
@@ -76,15 +76,17 @@ impl Volumes {
 
     /// For each mount point, the errors that ext4 has recorded since its last `e2fsck`; 0 for other file systems. Needs no record,
     /// and does not access the volumes.
-    #[must_use]
-    pub fn recorded_errors(directory: &Path, mount_points: &[PathBuf]) -> Vec<u64> {
-        let mounts = Processes::open(directory).map(|processes| processes.mounts()).unwrap_or_default();
+    ///
+    /// # Errors
+    /// The container cannot be looked up.
+    pub fn recorded_errors(directory: &Path, mount_points: &[PathBuf]) -> io::Result<Vec<u64>> {
+        let mounts = Processes::open(directory)?.map(|processes| processes.mounts()).unwrap_or_default();
         let count = |point: &Path| -> Option<u64> {
             let device = fs::read_link(format!("/sys/dev/block/{}", ext4_device(&mounts, point)?)).ok()?;
             let counter = Path::new("/sys/fs/ext4").join(device.file_name()?).join("errors_count");
             fs::read_to_string(counter).ok()?.trim().parse().ok()
         };
-        mount_points.iter().map(|point| count(point).unwrap_or(0)).collect()
+        Ok(mount_points.iter().map(|point| count(point).unwrap_or(0)).collect())
     }
 
     fn is_in_use_according_to(&self, sys: &Path) -> bool {

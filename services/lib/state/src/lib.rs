@@ -4,7 +4,7 @@
 //! ignore unknown fields, so adding an optional field needs no new version. A file with a higher version than the reader supports
 //! is [`Newer`]: it is intact, and the caller must not replace, delete or ignore it. `docs/reference/formats.md` lists the files.
 
-use std::{fmt::Display, fs, path::Path};
+use std::{fmt::Display, fs, io, path::Path};
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
@@ -42,6 +42,22 @@ pub enum Error {
     Invalid(#[from] serde_json::Error),
 }
 
+/// Why a local file must not be replaced or deleted.
+#[derive(Debug, thiserror::Error)]
+pub enum FileError {
+    /// It is from a newer release.
+    #[error(transparent)]
+    Newer(#[from] Newer),
+    /// Its version is unknown.
+    #[error("cannot read {file}, so it was left unchanged: {cause}; repair or delete it")]
+    Unreadable {
+        /// Its path.
+        file: String,
+        /// The failure of the read.
+        cause: io::Error,
+    },
+}
+
 impl Format {
     /// Version 1, the format of the first release.
     pub const V1: Self = Self { version: 1 };
@@ -68,12 +84,18 @@ impl Format {
         }
     }
 
-    /// Checks the version of a local file. A missing or unreadable file passes.
+    /// Checks the version of a local file. A missing file passes.
     ///
     /// # Errors
-    /// [`Newer`].
-    pub fn check_file(self, path: &Path) -> Result<(), Newer> {
-        self.check(path.display(), &fs::read(path).unwrap_or_default())
+    /// [`FileError`].
+    pub fn check_file(self, path: &Path) -> Result<(), FileError> {
+        match fs::read(path) {
+            Ok(content) => Ok(self.check(path.display(), &content)?),
+            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+                Ok(())
+            }
+            Err(cause) => Err(FileError::Unreadable { file: path.display().to_string(), cause }),
+        }
     }
 
     /// Checks the version, then parses the content.
@@ -145,6 +167,13 @@ mod tests {
         for text in ["", "{", r#"{"format_version":2"#, r#"{"format_version":1}"#] {
             assert!(matches!(parse(text), Err(Error::Invalid(_))), "{text}");
         }
+    }
+
+    #[test]
+    fn only_a_missing_file_passes_without_being_read() {
+        let directory = Path::new(env!("CARGO_MANIFEST_DIR"));
+        Format::V1.check_file(&directory.join("missing.json")).unwrap();
+        assert!(matches!(Format::V1.check_file(directory), Err(FileError::Unreadable { .. })));
     }
 
     proptest! {

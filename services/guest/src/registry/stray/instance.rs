@@ -129,7 +129,7 @@ impl Instance {
             }
             Process::Hung(_) => Err(hung()),
             Process::Container(_) => quorate_lxc::Processes::open(&self.directory)
-                .map_or(Ok(()), |processes| processes.set_paused(paused))
+                .and_then(|found| found.map_or(Ok(()), |processes| processes.set_paused(paused)))
                 .map_err(|error| {
                     Error::from(ContainerError::Lxc { vmid: self.vmid.get(), reason: error.to_string() })
                 }),

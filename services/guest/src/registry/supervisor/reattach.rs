@@ -9,7 +9,7 @@ use guestd_qemu::{
     vm::{self, Vm},
 };
 use quorate_formats::guest::runtime::RuntimeFiles;
-use quorate_state::{Format, Newer};
+use quorate_state::Newer;
 use quorate_types::Vmid;
 
 use crate::{
@@ -24,8 +24,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Rejects the task and run files of a newer guestd, before anything acts on them.
 pub(crate) fn check_formats(guests: &Guests) -> Result<(), Newer> {
     for entry in fs::read_dir(guests.run_dir()).into_iter().flatten().flatten() {
-        for name in [vm::RUN_STATE_FILE, hardware::FILE, guestd_container::RUN_STATE_FILE] {
-            Format::V1.check_file(&entry.path().join(name))?;
+        for name in [vm::RUN_STATE_FILE, hardware::FILE, guestd_qemu::replication::FILE, guestd_container::RUN_STATE_FILE] {
+            crate::task::reject_newer(&entry.path().join(name))?;
         }
     }
     guests.tasks.check_formats()
