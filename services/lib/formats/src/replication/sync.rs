@@ -169,6 +169,13 @@ impl Record {
         serde_json::to_string(&Format::V1.marked(self)).expect("a record has only string keys")
     }
 
+    /// Whether a running VM with an active job makes the replica current by itself. A new job may wait for a restart of the VM.
+    #[must_use]
+    pub fn awaits_resync(&self) -> bool {
+        let is_new = self.unprotected.is_some_and(|unprotected| unprotected.cause == Cause::Created);
+        !self.is_diverged && (self.state == State::Syncing || (self.state == State::Stale && !is_new))
+    }
+
     /// The next version, otherwise unchanged.
     #[must_use]
     pub fn successor(&self) -> Self {
