@@ -79,8 +79,13 @@ class FromTheBrowser(Lab):
         self.page.go(f"/node/{host.name}/network")
         self.page.menu(f"Actions for {interface}", "Edit")
 
-    def apply(self):
+    def apply(self, interrupted=None):
         self.page.click("Apply")
+        if interrupted:
+            self.page.sees(f"The changes can cut off the running guest {interrupted}")
+            self.assertFalse(self.page.has("Start trial"))
+            self.audit("interruption", ".dialog")
+            self.page.click(f"Accept an interruption of the guest {interrupted}", "checkbox")
         self.page.click("Start trial")
 
     def discard(self):
@@ -88,12 +93,14 @@ class FromTheBrowser(Lab):
         self.submit("Discard")
         self.page.misses("Pending changes")
 
-    def plug_the_bridge_into_the_wrong_nic(self, host):
+    def plug_the_bridge_into_the_wrong_nic(self, host, interrupted=None):
         self.edit(host, "vmbr0")
         for port in ("eth0", "eth2"):
             self.page.click(port, "checkbox")
         self.submit("Save")
-        self.apply()
+        if interrupted:
+            self.page.sees(f"the uplink of running guests ({interrupted})")
+        self.apply(interrupted)
         host.wait_for("cd /sys/class/net/vmbr0/brif; test -e eth2; test ! -e eth0")
 
     def wait_until_back(self, host, text):
@@ -141,7 +148,7 @@ class FromTheBrowser(Lab):
         self.assertTrue(before[0])
         text, count = host.path(FILE).read_text(), counter.count(host, VM)
 
-        self.plug_the_bridge_into_the_wrong_nic(host)
+        self.plug_the_bridge_into_the_wrong_nic(host, interrupted=VM)
         began = time.monotonic()
         # The early rollback can precede the ring's and the page's timeouts, so the switch is slow to forward again.
         run("bridge", "link", "set", "dev", host.ports[0], "state", "disabled")
@@ -230,6 +237,19 @@ class FromTheBrowser(Lab):
 
     def test_7_the_other_nics_become_a_second_link_and_the_migration_network(self):
         page, (first, second, _) = self.page, self.hosts
+        # Unlike the changes of the other NICs, this one needs an acceptance.
+        self.edit(first, "vmbr0")
+        page.click("On all nodes", "checkbox")
+        page.point(".dialog summary")
+        page.fill("MTU", "1500")
+        page.click("Review")
+        page.sees(f"The changes can cut off the running guest {VM}")
+        self.assertFalse(page.has("Start trials"))
+        page.click(f"Accept an interruption of the guest {VM}", "checkbox")
+        page.click("Wait for my confirmation on each node", "checkbox")
+        self.submit("Start trials")
+        self.outcome("Finished")
+
         for index in (1, 2):
             self.edit(first, f"eth{index}")
             page.click("On all nodes", "checkbox")

@@ -35,24 +35,24 @@ class FromClients(Lab):
         token = {"user": user, "token_name": "test", "token_value": secret}
         return secret, ProxmoxAPI(cls.host.address, verify_ssl=str(cls.ca), timeout=PATIENCE_SECONDS, **token).nodes.hp1
 
-    def apply(self):
-        task = self.node.tasks(self.node.network.put())
+    def apply(self, **parameters):
+        task = self.node.tasks(self.node.network.put(**parameters))
         self.assertEqual(until("the task", lambda: task.status.get().get("exitstatus")), "OK", task.log.get())
 
     def reads(self, name, expected):
         (entry,) = (one for one in self.node.network.get() if one["iface"] == name)
         self.assertEqual({key: entry.get(key) for key in expected}, expected)
 
-    def ansible(self, **arguments):
-        """Runs the module, and returns whether it changed something."""
+    def ansible(self, fails=False, **arguments):
+        """Runs the module, and returns whether it changed something, or its output if it `fails`."""
         arguments |= {"node": "hp1", "api_host": self.host.address, "api_user": "admin@pve", "validate_certs": True}
         arguments |= {"api_token_id": "test", "api_token_secret": self.secret, "api_timeout": PATIENCE_SECONDS}
         command = ["ansible", "localhost", "-m", "community.proxmox.proxmox_node_network", "-a", json.dumps(arguments)]
         command += ["-e", f"ansible_python_interpreter={sys.executable}"]
         environment = {**os.environ, "REQUESTS_CA_BUNDLE": str(self.ca), "LC_ALL": "C.UTF-8"}
         result = subprocess.run(command, env=environment, input="", capture_output=True, text=True, check=False)
-        self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
-        return "| CHANGED" in result.stdout
+        self.assertEqual(result.returncode != 0, fails, result.stdout + result.stderr)
+        return result.stdout + result.stderr if fails else "| CHANGED" in result.stdout
 
     def test_ansible_changes_nothing_the_second_time(self):
         bridge = {"iface": "vmbr5", "iface_type": "bridge", "bridge_ports": "eth1", "cidr": "10.1.1.11/24"}
@@ -65,6 +65,18 @@ class FromClients(Lab):
         self.assertTrue(self.ansible(state="absent", iface="vmbr5"))
         self.apply()
         self.assertNotIn("vmbr5", self.host.sh("ls /sys/class/net"))
+
+    def test_a_change_under_a_running_guest_needs_an_acceptance(self):
+        self.node.network.post(iface="vmbr6", type="bridge", autostart=1)
+        self.apply()
+        self.host.sh("qm create 100 --memory 16 --vga none --kvm 0 --net0 virtio,bridge=vmbr6; qm start 100")
+        self.node.network.vmbr6.put(type="bridge", cidr="10.6.0.1/24")
+        self.assertRegex(self.ansible(state="apply", fails=True), r"running guests \(100\).*accept-interruption")
+        self.apply(**{"accept-interruption": 1})
+        self.assertIn("vmbr6", self.host.sh("ip -brief address show to 10.6.0.1"))
+        self.host.sh("qm stop 100; qm destroy 100")
+        self.node.network.vmbr6.delete()
+        self.apply()
 
     def test_terraform_manages_bridges_in_parallel(self):
         def life_cycle(number):

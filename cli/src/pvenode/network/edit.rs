@@ -142,9 +142,9 @@ impl Scope {
         if edit.action() == Action::Convert {
             return self.options.apply(client, vec![edit], String::new(), out).await;
         }
-        if self.options.yes || self.options.dry_run {
+        if self.options.yes || self.options.dry_run || self.options.accept_interruption {
             return Err(invalid(
-                "--yes and --dry-run need --all-nodes or --nodes; otherwise the change stays pending until 'pvenode network apply'",
+                "--yes, --dry-run and --accept-interruption need --all-nodes or --nodes; otherwise the change stays pending until 'pvenode network apply'",
             ));
         }
         let request = client.request(EditNetworkRequest { edits: vec![edit], digest: String::new() });

@@ -110,7 +110,7 @@ pub(super) fn documents(problems: &[NetworkProblem]) -> Value {
     let document = |it: &NetworkProblem| {
         json!({
             "file": it.file, "line": it.line, "interface": it.interface,
-            "message": it.message, "warning": it.warning,
+            "message": it.message, "warning": it.warning, "interrupted_guests": it.interrupted_guests,
         })
     };
     problems.iter().map(document).collect()

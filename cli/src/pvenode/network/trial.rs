@@ -34,6 +34,9 @@ pub(in crate::pvenode) struct Options {
     /// Only show and check the change
     #[arg(long)]
     pub(super) dry_run: bool,
+    /// Go on although the change can interrupt the network of running guests, whose own mounts can then lose writes
+    #[arg(long)]
+    pub(super) accept_interruption: bool,
 }
 
 impl Options {
@@ -45,8 +48,14 @@ impl Options {
         digest: String,
         out: &mut Output<'_>,
     ) -> Result<(), Error> {
-        let request =
-            ApplyNetworkRequest { require_confirmation: !self.yes, dry_run: self.dry_run, edits, digest };
+        let request = ApplyNetworkRequest {
+            require_confirmation: !self.yes,
+            dry_run: self.dry_run,
+            edits,
+            digest,
+            accept_interruption: self.accept_interruption,
+            accepted_guests: Vec::new(),
+        };
         let response = service(client).apply_network(deadline(request, client.timeout_or(CHECKS))).await;
         let started = response.map_err(client.failure())?.into_inner();
         let plan = NodeNetworkPlan { node: String::new(), diff: started.diff, warnings: started.warnings };
@@ -59,8 +68,12 @@ impl Options {
         request: ApplyClusterNetworkRequest,
         out: &mut Output<'_>,
     ) -> Result<(), Error> {
-        let request =
-            ApplyClusterNetworkRequest { require_confirmation: !self.yes, dry_run: self.dry_run, ..request };
+        let request = ApplyClusterNetworkRequest {
+            require_confirmation: !self.yes,
+            dry_run: self.dry_run,
+            accept_interruption: self.accept_interruption,
+            ..request
+        };
         let response =
             service(client).apply_cluster_network(deadline(request, client.timeout_or(CHECKS))).await;
         let started = response.map_err(client.failure())?.into_inner();

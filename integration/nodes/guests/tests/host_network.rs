@@ -62,7 +62,11 @@ async fn activated(node: &Node) {
 
 /// Starts a trial that waits for confirmation, without following it.
 async fn begin(node: &Node) {
-    sh(node, "rm -f apply.log; pvenode network apply >apply.log 2>&1 &").await;
+    begin_with(node, "apply").await;
+}
+
+async fn begin_with(node: &Node, line: &str) {
+    sh(node, &format!("rm -f apply.log; pvenode network {line} >apply.log 2>&1 &")).await;
 }
 
 async fn logged(node: &Node, text: &str) -> String {
@@ -129,6 +133,106 @@ async fn a_nic_becomes_a_bridge_once_confirmed_and_a_mistake_is_undone_with_the_
     fails(node, "apply --yes", &["NETWORK_READ_ONLY", "NetworkManager configures 'eth0'"]).await;
     sh(node, r"printf '[connection]\nuuid=1\n[.nmmeta]\nexternal=true\n' >run/NetworkManager/system-connections/eth0.nmconnection").await;
     network(node, "set vmbr0 --mtu 1400").await;
+}
+
+/// Waits until a start has logged in its task that a trial holds it.
+async fn held(node: &Node, count: u8) {
+    let waiting = "grep -rl 'waiting up to .* for the network trial' var/lib/quorate/tasks | wc -l";
+    until(node, &format!("test $({waiting}) -ge {count}")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_running_guest_needs_an_acceptance_and_a_start_or_a_hot_plug_waits_for_the_trial() {
+    if !has_qemu() {
+        return;
+    }
+    let Some(lab) = hosts(1).await else { return };
+    lab.form().await;
+    let node = lab.node(1);
+    create(node, "101", &["--net0", "virtio"]).await;
+    create(node, "102", &["--net0", "virtio,bridge=vmbr0"]).await;
+    done(node, &["start", "101"]).await;
+    let before = state(node).await;
+    fails(node, "convert --yes", &["NETWORK_INTERRUPTS_GUESTS", "guests (101)", "--accept-interruption"])
+        .await;
+    fails(node, "convert --yes --all-nodes", &["NETWORK_INTERRUPTS_GUESTS", "(node 'hp1': 101)"]).await;
+    assert_eq!(state(node).await, before);
+
+    begin_with(node, "convert --all-nodes --accept-interruption").await;
+    activated(node).await;
+    let meanwhile = async {
+        let said = run(node, "qm", &["set", "101", "--net1", "virtio,bridge=vmbr0"]).await;
+        assert!(said.ok && said.err.contains("must wait for the network trial"), "{said:?}");
+        held(node, 1).await;
+        logged(node, "network confirm").await;
+        sh(node, "test ! -e /sys/class/net/tap101i1; test ! -e /sys/class/net/tap102i0").await;
+        network(node, "confirm").await;
+    };
+    tokio::join!(done(node, &["start", "102"]), meanwhile);
+    until(node, "test -e /sys/class/net/vmbr0/brif/tap101i1 && test -e /sys/class/net/vmbr0/brif/tap102i0")
+        .await;
+
+    network(node, "set vmbr0 --mtu 1400").await;
+    fails(
+        node,
+        "apply --yes",
+        &["NETWORK_INTERRUPTS_GUESTS", "vmbr0: it can interrupt the uplink of running guests (101, 102)"],
+    )
+    .await;
+    network(node, "revert").await;
+    network(node, "create vmbr1 --type bridge --bridge-ports eth2").await;
+    network(node, "apply --dry-run").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts guests and waits for six trials"]
+async fn long_a_trial_holds_ha_starts_and_migrations_and_no_start_after_its_crash() {
+    let Some(lab) = cluster_with_guests(2).await else { return };
+    let (peer, node) = (lab.node(1), lab.node(2));
+    create(peer, "103", &[]).await;
+    create(node, "104", &[]).await;
+    create(node, "105", &[]).await;
+    done(peer, &["start", "103"]).await;
+    let incoming = "test -z \"$(qm list | grep '10[34] ' | grep -v stopped)\"";
+
+    // Two of HA's attempts wait in vain, and neither may count as a failure.
+    network(node, "create vmbr2 --type bridge").await;
+    begin(node).await;
+    activated(node).await;
+    ha(node, &["add", "104", "--max_restart", "0", "--max_relocate", "0"]).await;
+    let meanwhile = async {
+        held(node, 2).await;
+        until(node, "ha-manager status | grep 'must wait for the network trial'").await;
+        sh(node, incoming).await;
+        network(node, "confirm").await;
+    };
+    tokio::join!(done(peer, &["migrate", "103", "hp2", "--online"]), meanwhile);
+    status_is(node, "104", "running").await;
+    status_is(node, "103", "running").await;
+
+    // Without clusterd, the trial's process holds the start until its rollback.
+    network(node, "create vmbr3 --type bridge").await;
+    begin(node).await;
+    activated(node).await;
+    signal(node, "quorate-node", Signal::SIGSTOP);
+    signal(node, "clusterd", Signal::SIGKILL);
+    let started = run(node, "qm", &["start", "105"]).await;
+    let has_bridge = run(node, "test", &["-e", "/sys/class/net/vmbr3"]).await.ok;
+    signal(node, "quorate-node", Signal::SIGCONT);
+    assert!(started.ok && !has_bridge, "{started:?}");
+    ended(node, "clusterd did not").await;
+    network(node, "revert").await;
+
+    // The guests of another node depend on this one as their server.
+    let nas = format!("nfs: nas\n\tserver {}\n\texport /vm\n\tnodes hp2\n\tdisable 1\n", peer.address());
+    let storages = cli::done(node, &["cfg", "get", "storage.cfg"]).await;
+    cli::put(node, "storage.cfg", &format!("{storages}\n{nas}")).await;
+    let path = "nodes/hp2/qemu-server/105.conf";
+    let config = cli::done(node, &["cfg", "get", path]).await;
+    cli::put(node, path, &format!("{config}virtio5: nas:105/vm-105-disk-1.raw\n")).await;
+    network(peer, "set vmbr0 --mtu 1400").await;
+    fails(peer, "apply --yes", &["NETWORK_INTERRUPTS_GUESTS", "storage 'nas' for other nodes' guests (105)"])
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -369,7 +473,7 @@ async fn long_no_interface_is_changed_under_a_running_guest_on_cifs() {
     done(node, &["stop", "101"]).await;
     network(node, "apply --yes").await;
 
-    // The share could be mounted, and the guest started, during the trial.
+    // The share could be mounted, and a guest restored to it, during the trial.
     cli::put(node, "storage.cfg", "cifs: smb\n\toptions soft\n").await;
     network(node, "create vmbr2 --type bridge").await;
     fails(node, "apply --yes", &["NETWORK_CONFIG_INVALID", "storage 'smb'", "will be mounted soft"]).await;
@@ -415,7 +519,7 @@ async fn long_a_mistake_is_undone_before_the_nfs_lease_of_a_running_guest_can_ex
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "starts a guest and waits for five trials"]
+#[ignore = "starts a guest and waits for six trials"]
 async fn long_an_outage_ends_early_for_a_guest_on_the_uplink_on_iscsi_or_in_an_unknown_state() {
     if !has_qemu() {
         return;
@@ -427,7 +531,7 @@ async fn long_an_outage_ends_early_for_a_guest_on_the_uplink_on_iscsi_or_in_an_u
     create(node, "101", &["--net0", "virtio,bridge=vmbr0"]).await;
     network(node, "set vmbr0 --gateway 192.168.30.253").await;
     let ends_early = async |step: &str, cause: &str| {
-        begin(node).await;
+        begin_with(node, "apply --accept-interruption").await;
         activated(node).await;
         let began = Instant::now();
         sh(node, step).await;
@@ -443,9 +547,10 @@ async fn long_an_outage_ends_early_for_a_guest_on_the_uplink_on_iscsi_or_in_an_u
     );
     ends_early(&step, "its running guests").await;
 
-    ends_early("qm start 101", "'vmbr0' is the uplink of running guests (101)").await;
+    done(node, &["start", "101"]).await;
     let before = (state(node).await, pid(node, "101").await);
-    ends_early("grep 'vmbr0: it is the uplink of running guests (101)' apply.log", "is the uplink").await;
+    let warned = "grep 'vmbr0: it can interrupt the uplink of running guests (101)' apply.log";
+    ends_early(warned, "'vmbr0' is the uplink of running guests (101)").await;
     assert_eq!((state(node).await, pid(node, "101").await), before);
     network(node, "revert").await;
 
@@ -455,6 +560,10 @@ async fn long_an_outage_ends_early_for_a_guest_on_the_uplink_on_iscsi_or_in_an_u
         echo 5 >iscsi_session/session1/recovery_tmo; echo {GATEWAY} >iscsi_connection/connection1:0/persistent_address"
     );
     sh(node, &session).await;
+    network(node, "create vmbr1 --type bridge --cidr 192.168.30.249/29").await;
+    fails(node, "apply --yes", &["NETWORK_CONFIG_INVALID", "vmbr1: a failed trial could cause I/O errors"])
+        .await;
+    network(node, "revert").await;
     network(node, "create vmbr1 --type bridge").await;
     network(node, "apply --yes").await;
     network(node, "set vmbr1 --cidr 192.168.30.249/29").await;

@@ -7,7 +7,10 @@ use std::{
 
 use network_core::{PATH, PENDING_PATH};
 use prost_types::Any;
-use quorate_daemon::clock::since_boot;
+use quorate_daemon::{
+    clock::since_boot,
+    network_interlock::{Side, announce},
+};
 use quorate_proto::cluster::v1::{NetworkApplyResult, NetworkTrial};
 use quorate_types::Reason;
 use serde::{Deserialize, Serialize};
@@ -21,6 +24,8 @@ use super::{
     lease, needs, not_ready, outage,
     pending::{self, Configs},
     probes::Baseline,
+    risks::Acceptance,
+    running::{self, Running},
     shares,
     trial::{Outcome, Plan, Trial, Verdict, WINDOW},
 };
@@ -43,6 +48,9 @@ pub(super) struct Apply {
     pub(super) old: String,
     pub(super) new: String,
     pub(super) require_confirmation: bool,
+    /// The guests for which the caller has accepted a network interruption.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) accepted_guests: BTreeSet<u32>,
 }
 
 /// A trial's status, as the API reports it.
@@ -103,10 +111,12 @@ impl Procedure for Apply {
         outcome.warnings.iter().for_each(|warning| context.warn(warning));
         let name = node.name.as_str();
         let Some(cause) = outcome.failure else {
-            if pending::holds(&node.root, PENDING_PATH, &self.new)
-                && let Err(error) = pending::discard(&node.root)
-            {
-                context.warn(error.message());
+            let discarded = match pending::holds(&node.root, PENDING_PATH, &self.new) {
+                Ok(true) => pending::discard(&node.root).map_err(|error| error.message().to_owned()),
+                other => other.map(drop),
+            };
+            if let Err(cause) = discarded {
+                context.warn(cause);
             }
             context.step(format!("saved {PATH}"));
             node.log(context.user(), &format!("changed the network of node '{name}'")).await;
@@ -133,21 +143,31 @@ impl Apply {
     /// An error means that the network was not touched.
     async fn attempt(&self, network: &Network, context: &Context, trial: &Trial) -> Result<Outcome> {
         let node = &network.node;
+        let _no_starts = tokio::select! {
+            held = running::hold_starts(&node.root, context.id(), running::STARTS_TIMEOUT) => held?,
+            () = context.cancelled() => return Err(Error::cancelled()),
+        };
         let probe = async {
             context.step("probing the peers, storages and gateway");
             let kernel = Snapshot::take().await.map_err(not_ready)?;
-            Ok((Baseline::take(node, &kernel).await, kernel))
+            Ok((Baseline::take(node, &kernel).await?, kernel))
         };
         let (peers, (mut baseline, kernel)) = lease::peers_around(|| needs::known_peers(node), probe).await?;
+        baseline.gaps.iter().for_each(|gap| context.warn(format!("the trial cannot check {gap}")));
         lease::extend_all(node, peers).await?;
         let [active, pending] = [&self.old, &self.new].map(|text| pending::parse(&node.root, text));
         let configs = Configs { active, pending, is_outdated: false };
         // A guest may have started since the request was checked.
-        let risks = timeout(CHECK_TIMEOUT, shares::risks(node, &configs, &kernel))
+        let check = async {
+            let running = Running::list(node, &kernel).await?;
+            Ok::<_, Error>((shares::risks(node, &configs, &kernel, &running).await?, running))
+        };
+        let (risks, running) = timeout(CHECK_TIMEOUT, check)
             .await
             .map_err(|_| not_ready("its guests could not be listed in time"))?
             .map_err(|error| not_ready(error.message()))?;
-        if let Some(problem) = risks.objection() {
+        let acceptance = Acceptance::Guests(self.accepted_guests.clone());
+        if let Some(problem) = risks.objection(&acceptance) {
             return Err(not_ready(problem));
         }
         if !risks.involves_storage() {
@@ -167,7 +187,7 @@ impl Apply {
             let has_passed = tokio::select! {
                 () = context.cancelled() => false,
                 verified = timeout(time, self.verify(network, context, trial, &baseline, &mut cause)) => verified.is_ok(),
-                outage = outage::watch(node, trial, &baseline, (&configs, &kernel), risks.exposed()) => {
+                outage = outage::watch(node, trial, &baseline, (&configs, &kernel, &running), &acceptance, risks.exposed()) => {
                     cause = outage;
                     false
                 }
@@ -251,11 +271,16 @@ impl Apply {
     async fn recover(&self, network: &Network, trial: &Trial) -> Outcome {
         if trial.exists() {
             trial.decide(&Verdict { failure: Some("clusterd restarted during the trial".to_owned()) });
+            // Covers the time until a killed process is replaced. The rollback does not depend on it.
+            let _no_starts = announce(&network.node.root, Side::Trial, "recovery")
+                .inspect_err(|error| tracing::warn!(%error, "cannot hold the starts of guests"));
             trial.supervise(network.has_systemd).await
-        } else if pending::holds(&network.node.root, PATH, &self.new) {
-            Outcome::default()
         } else {
-            Outcome::failed("the node restarted during the trial")
+            match pending::holds(&network.node.root, PATH, &self.new) {
+                Ok(true) => Outcome::default(),
+                Ok(false) => Outcome::failed("the node restarted during the trial"),
+                Err(cause) => Outcome::failed(format!("the node restarted during the trial, and {cause}")),
+            }
         }
     }
 }

@@ -61,12 +61,8 @@ pub(super) fn interface(interface: Interface, kernel: &Snapshot) -> api::HostInt
 }
 
 pub(super) fn problems(problems: Vec<Problem>) -> Vec<api::NetworkProblem> {
-    let convert = |Problem { file, line, interface, message, warning }| api::NetworkProblem {
-        file,
-        line,
-        interface,
-        message,
-        warning,
+    let convert = |Problem { file, line, interface, message, warning, interrupted_guests }| {
+        api::NetworkProblem { file, line, interface, message, warning, interrupted_guests }
     };
     problems.into_iter().map(convert).collect()
 }

@@ -4,6 +4,7 @@
 
 use std::{
     fs,
+    io::ErrorKind,
     path::{Path, PathBuf},
 };
 
@@ -19,69 +20,117 @@ pub(super) struct Timeout {
     pub(super) setting: &'static str,
     /// Where an administrator changes it.
     pub(super) place: String,
-    pub(super) seconds: u64,
+    /// Or why it is unknown.
+    pub(super) seconds: Result<u64, String>,
 }
 
 /// All timeouts that are not `off`. `storages` are those that are defined.
 pub(super) fn timeouts(root: &Root, storages: &[Storage]) -> Vec<Timeout> {
     let mut found = Vec::new();
-    let mut add = |client: &str, setting, place: &str, seconds: Option<u64>| {
-        found.extend(seconds.map(|seconds| Timeout {
+    let mut add = |client: &str, setting, place: &str, seconds: Result<Option<u64>, String>| {
+        found.extend(seconds.transpose().map(|seconds| Timeout {
             client: client.to_owned(),
             setting,
             place: place.to_owned(),
             seconds,
         }));
     };
-    for (name, path) in entries(root, "/sys/class/iscsi_session") {
+    let [sessions, controllers, clients] = [
+        ("iSCSI", entries(root, "/sys/class/iscsi_session")),
+        ("NVMe", nvme_controllers(root)),
+        ("Ceph", ceph_clients(root)),
+    ]
+    .map(|(client, listed)| {
+        listed.map_err(|cause| add(client, "timeout", "", Err(cause))).unwrap_or_default()
+    });
+    for (name, path) in sessions {
         let place = format!(
             "/sys/class/iscsi_session/{name}/recovery_tmo, which multipathd resets to its fast_io_fail_tmo"
         );
-        add(&format!("iSCSI {name}"), "recovery_tmo", &place, read(&path, "recovery_tmo").parse().ok());
+        add(&format!("iSCSI {name}"), "recovery_tmo", &place, seconds(&path, "recovery_tmo"));
     }
-    for (name, path) in nvme_controllers(root) {
+    for (name, path) in controllers {
         for setting in ["ctrl_loss_tmo", "fast_io_fail_tmo"] {
             let place = format!("/sys/class/nvme/{name}/{setting}");
-            add(&format!("the controller {name}"), setting, &place, read(&path, setting).parse().ok());
+            add(&format!("the controller {name}"), setting, &place, seconds(&path, setting));
         }
     }
-    // The `config_info` of an RBD device needs `CAP_SYS_ADMIN` too.
-    for (name, path) in entries(root, "/sys/kernel/debug/ceph") {
-        let (setting, options) = ("osd_request_timeout", read(&path, "client_options"));
+    for (name, path) in clients {
+        let setting = "osd_request_timeout";
+        let seconds = read(&path, "client_options").map(|options| ceph_option(&options, setting));
         let place = "the options of 'rbd map' or the mount, and repeat that";
-        add(&format!("the Ceph client {name}"), setting, place, ceph_option(&options, setting));
+        add(&format!("the Ceph client {name}"), setting, place, seconds);
     }
     for storage in storages.iter().filter(|storage| storage.kind == "rbd") {
         // The file that guestd gives to QEMU and `rbd` (`rbd/client.rs` of `quorate-storage`).
         let conf = read(&root.run_dir().join("storage").join(&storage.name), "ceph.conf");
         for setting in ["rados_osd_op_timeout", "osd_request_timeout"] {
             let place = "the storage's Ceph configuration, and restart them";
-            add(&format!("storage '{}'", storage.name), setting, place, ceph_option(&conf, setting));
+            let seconds = conf.clone().map(|conf| ceph_option(&conf, setting));
+            add(&format!("storage '{}'", storage.name), setting, place, seconds);
         }
     }
     found
 }
 
-/// The iSCSI portals and NVMe targets, each with a name and its port.
-pub(super) fn servers(root: &Root) -> Vec<(String, String, u16)> {
-    let portals = entries(root, "/sys/class/iscsi_connection").map(|(_, path)| {
-        let port = read(&path, "persistent_port").parse().unwrap_or(3260);
-        ("the iSCSI portal".to_owned(), read(&path, "persistent_address"), port)
-    });
-    let targets = nvme_controllers(root).map(|(name, path)| {
-        let address = read(&path, "address");
+/// The iSCSI portals and NVMe targets, each with a name and its port, or why one is unknown.
+pub(super) fn servers(root: &Root) -> Vec<Result<(String, String, u16), String>> {
+    let portal = |(_, path): (String, PathBuf)| {
+        let port = read(&path, "persistent_port")?.parse().unwrap_or(3260);
+        Ok(("the iSCSI portal".to_owned(), read(&path, "persistent_address")?, port))
+    };
+    let target = |(name, path): (String, PathBuf)| {
+        let address = read(&path, "address")?;
         let field = |key| address.split(',').find_map(|it| it.strip_prefix(key)).unwrap_or_default();
-        (
+        Ok((
             format!("the target of {name}"),
             field("traddr=").to_owned(),
             field("trsvcid=").parse().unwrap_or(4420),
-        )
-    });
-    portals.chain(targets).filter(|(_, host, _)| !host.is_empty()).collect()
+        ))
+    };
+    let mut found = Vec::new();
+    match entries(root, "/sys/class/iscsi_connection") {
+        Ok(connections) => found.extend(connections.into_iter().map(portal)),
+        Err(cause) => found.push(Err(cause)),
+    }
+    match nvme_controllers(root) {
+        Ok(controllers) => found.extend(controllers.into_iter().map(target)),
+        Err(cause) => found.push(Err(cause)),
+    }
+    found.retain(|server| !matches!(server, Ok((_, host, _)) if host.is_empty()));
+    found
 }
 
-fn nvme_controllers(root: &Root) -> impl Iterator<Item = (String, PathBuf)> {
-    entries(root, "/sys/class/nvme").filter(|(_, path)| matches!(&*read(path, "transport"), "tcp" | "rdma"))
+fn nvme_controllers(root: &Root) -> Result<Entries, String> {
+    let mut found = Vec::new();
+    for (name, path) in entries(root, "/sys/class/nvme")? {
+        if matches!(&*read(&path, "transport")?, "tcp" | "rdma") {
+            found.push((name, path));
+        }
+    }
+    Ok(found)
+}
+
+/// The kernel's clients. Only debugfs has their options, since the `config_info` of an RBD device needs `CAP_SYS_ADMIN`.
+fn ceph_clients(root: &Root) -> Result<Entries, String> {
+    if entries(root, "/sys/module/libceph")?.is_empty() {
+        return Ok(Vec::new());
+    }
+    let clients = entries(root, "/sys/kernel/debug/ceph")?;
+    if clients.is_empty() && !entries(root, "/sys/bus/rbd/devices")?.is_empty() {
+        return Err("debugfs is not mounted on /sys/kernel/debug".to_owned());
+    }
+    Ok(clients)
+}
+
+/// A timeout in sysfs; `None` if it is off, or if this kernel lacks it.
+fn seconds(directory: &Path, name: &str) -> Result<Option<u64>, String> {
+    match &*read(directory, name)? {
+        "" | "off" | "-1" => Ok(None),
+        text => {
+            text.parse().map(Some).map_err(|_| format!("{} is no number", directory.join(name).display()))
+        }
+    }
 }
 
 /// The lowest value of an option in whole seconds. Ceph reads spaces and `-` in a key as `_`, and 0 as no timeout.
@@ -95,14 +144,26 @@ fn ceph_option(text: &str, key: &str) -> Option<u64> {
     text.lines().filter_map(value).min()
 }
 
-/// The names and paths in a directory, which is missing unless its driver is loaded.
-fn entries(root: &Root, directory: &str) -> impl Iterator<Item = (String, PathBuf)> + use<> {
-    let entries = fs::read_dir(below(root, directory)).into_iter().flatten().flatten();
-    entries.map(|entry| (entry.file_name().to_string_lossy().into_owned(), entry.path()))
+/// The names and paths in a directory.
+type Entries = Vec<(String, PathBuf)>;
+
+/// The directory is missing unless its driver is loaded.
+fn entries(root: &Root, directory: &str) -> Result<Entries, String> {
+    let named = |entry: fs::DirEntry| (entry.file_name().to_string_lossy().into_owned(), entry.path());
+    match fs::read_dir(below(root, directory)).and_then(|entries| entries.map(|it| it.map(named)).collect()) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+        listed => listed.map_err(|error| format!("cannot list {directory}: {error}")),
+    }
 }
 
-fn read(directory: &Path, name: &str) -> String {
-    String::from_utf8_lossy(&fs::read(directory.join(name)).unwrap_or_default()).trim().to_owned()
+/// Empty if the file is missing, as when its device has just been removed.
+fn read(directory: &Path, name: &str) -> Result<String, String> {
+    let path = directory.join(name);
+    match fs::read(&path) {
+        Ok(content) => Ok(String::from_utf8_lossy(&content).trim().to_owned()),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(String::new()),
+        Err(error) => Err(format!("cannot read {}: {error}", path.display())),
+    }
 }
 
 #[cfg(test)]
@@ -127,6 +188,7 @@ mod tests {
             ("sys/class/nvme/nvme1/address", "traddr=fd00::9,trsvcid=4421,src_addr=fd00::1"),
             ("sys/class/nvme/nvme1/ctrl_loss_tmo", "600"),
             ("sys/class/nvme/nvme1/fast_io_fail_tmo", "off"),
+            ("sys/module/libceph/refcnt", "1"),
             ("sys/kernel/debug/ceph/a.client1/client_options", "name=admin,osd_request_timeout=20,noshare"),
             (
                 "run/quorate/storage/pool/ceph.conf",
@@ -137,7 +199,7 @@ mod tests {
         }
         let found = timeouts(&root, StorageConfig::parse(b"rbd: pool\n").unwrap().all());
         assert_eq!(
-            Vec::from_iter(found.iter().map(|it| (&*it.client, it.setting, it.seconds))),
+            Vec::from_iter(found.iter().map(|it| (&*it.client, it.setting, it.seconds.clone().unwrap()))),
             [
                 ("iSCSI session1", "recovery_tmo", 5),
                 ("the controller nvme1", "ctrl_loss_tmo", 600),
@@ -149,8 +211,31 @@ mod tests {
             found[0].place.starts_with("/sys/class/iscsi_session/session1/recovery_tmo, which multipathd")
         );
         assert_eq!(found[1].place, "/sys/class/nvme/nvme1/ctrl_loss_tmo");
-        let found =
-            Vec::from_iter(servers(&root).into_iter().map(|(_, host, port)| format!("{host} {port}")));
+        let found = Vec::from_iter(
+            servers(&root).into_iter().map(Result::unwrap).map(|(_, host, port)| format!("{host} {port}")),
+        );
         assert_eq!(found, ["10.0.0.9 3261", "fd00::9 4421"]);
+    }
+
+    #[test]
+    fn an_unreadable_timeout_is_unknown_and_not_off() {
+        for (paths, cause) in [
+            ("sys/class/iscsi_session", "cannot list /sys/class/iscsi_session"),
+            ("sys/class/iscsi_session/session1/recovery_tmo/file", "cannot read"),
+            ("sys/class/iscsi_session/session1/recovery_tmo", "is no number"),
+            ("sys/class/nvme/nvme0/transport/file", "cannot read"),
+            ("sys/module/libceph/refcnt sys/kernel/debug/ceph/a/client_options/file", "cannot read"),
+            ("sys/module/libceph/refcnt sys/bus/rbd/devices/0/name", "debugfs is not mounted"),
+            ("run/quorate/storage/pool/ceph.conf/file", "cannot read"),
+        ] {
+            let directory = tempfile::tempdir().unwrap();
+            let root = Root::new(directory.path());
+            for path in paths.split(' ') {
+                files::replace(&below(&root, path), b"text", files::PUBLIC).unwrap();
+            }
+            let found = timeouts(&root, StorageConfig::parse(b"rbd: pool\n").unwrap().all());
+            let is_named = |it: &Timeout| it.seconds.as_ref().is_err_and(|found| found.contains(cause));
+            assert!(found.first().is_some_and(is_named), "{paths}: {found:?}");
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! Finds out whether ifupdown2 configures this host, from the files that other network managers keep in `/run`.
 
 use std::{
-    fs,
+    fs, io,
     path::{Path, PathBuf},
 };
 
@@ -32,7 +32,11 @@ pub(super) fn read_only_reason(root: &Root, active: &Config, kernel: &Snapshot) 
             || link.vlan_id().is_some()
             || kernel.default_routes().any(|route| route.dev == link.ifname)
     };
-    let managed = kernel.links.values().filter(is_uplink).find_map(|link| other_manager(root, link));
+    let managed = kernel.links.values().filter(is_uplink).find_map(|link| {
+        other_manager(root, link).unwrap_or_else(|cause| {
+            Some(format!("the program that configures '{}' is unknown: {cause}", link.ifname))
+        })
+    });
     if managed.is_some() {
         managed
     } else if !has_ifupdown2 {
@@ -44,35 +48,47 @@ pub(super) fn read_only_reason(root: &Root, active: &Config, kernel: &Snapshot) 
     }
 }
 
-fn other_manager(root: &Root, link: &Link) -> Option<String> {
+fn other_manager(root: &Root, link: &Link) -> Result<Option<String>, String> {
     let name = &link.ifname;
-    let exists = |path: &str| below(root, path).symlink_metadata().is_ok();
+    let exists = |path: &str| found(path, below(root, path).symlink_metadata()).map(|file| file.is_some());
     // The state files outlive their daemon.
-    let state = |unit: &str, directory: &str, prefix: &str| -> Option<String> {
-        exists(&format!("run/systemd/units/invocation:{unit}.service")).then_some(())?;
-        let text = fs::read_to_string(below(root, directory).join(link.ifindex.to_string())).ok()?;
-        text.lines().find_map(|line| line.strip_prefix(prefix)).map(str::to_owned)
+    let state = |unit: &str, directory: &str, prefix: &str| -> Result<Option<String>, String> {
+        if !exists(&format!("run/systemd/units/invocation:{unit}.service"))? {
+            return Ok(None);
+        }
+        let path = format!("{directory}/{}", link.ifindex);
+        let text = found(&path, fs::read_to_string(below(root, &path)))?.unwrap_or_default();
+        Ok(text.lines().find_map(|line| line.strip_prefix(prefix)).map(str::to_owned))
     };
-    let manager = if state("systemd-networkd", "run/systemd/netif/links", "NETWORK_FILE=").is_some() {
+    let manager = if state("systemd-networkd", "run/systemd/netif/links", "NETWORK_FILE=")?.is_some() {
         "systemd-networkd"
-    } else if state("NetworkManager", "run/NetworkManager/devices", "connection-uuid=")
+    } else if state("NetworkManager", "run/NetworkManager/devices", "connection-uuid=")?
         .is_some_and(|uuid| !is_external(root, &uuid))
     {
         "NetworkManager"
     } else {
-        let has_dhcpcd =
-            ["", "-4", "-6"].iter().any(|family| exists(&format!("run/dhcpcd/{name}{family}.pid")))
-                || (exists("run/dhcpcd/pid") && link.addresses().any(|address| address.dynamic));
-        return has_dhcpcd.then(|| {
+        let mut has_dhcpcd = link.addresses().any(|address| address.dynamic) && exists("run/dhcpcd/pid")?;
+        for family in ["", "-4", "-6"] {
+            has_dhcpcd |= exists(&format!("run/dhcpcd/{name}{family}.pid"))?;
+        }
+        return Ok(has_dhcpcd.then(|| {
             format!("dhcpcd configures '{name}', and ifupdown2 cannot control it; install ifupdown2 and isc-dhcp-client, disable dhcpcd and reboot")
-        });
+        }));
     };
-    Some(format!(
+    Ok(Some(format!(
         "{manager} configures '{name}'; change the network there, or move it to {PATH} and ifupdown2"
-    ))
+    )))
 }
 
-/// Whether `NetworkManager` generated this connection only to describe a link that another program configures.
+/// `None` if the file is missing.
+fn found<T>(path: &str, result: io::Result<T>) -> Result<Option<T>, String> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some).map_err(|error| format!("cannot read /{path}: {error}")),
+    }
+}
+
+/// Whether `NetworkManager` generated this connection only to describe a link that another program configures. In doubt, it did not.
 fn is_external(root: &Root, uuid: &str) -> bool {
     let files =
         fs::read_dir(below(root, "run/NetworkManager/system-connections")).into_iter().flatten().flatten();
@@ -80,4 +96,19 @@ fn is_external(root: &Root, uuid: &str) -> bool {
         text.lines().any(|line| line.strip_prefix("uuid=") == Some(uuid))
             && text.lines().any(|line| line == "external=true")
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unreadable_state_file_does_not_clear_its_manager() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = Root::new(directory.path());
+        fs::create_dir_all(below(&root, "run/systemd/units/invocation:systemd-networkd.service")).unwrap();
+        assert_eq!(other_manager(&root, &Link::default()), Ok(None));
+        fs::create_dir_all(below(&root, "run/systemd/netif/links/0")).unwrap();
+        assert!(other_manager(&root, &Link::default()).is_err_and(|cause| cause.contains("netif/links/0")));
+    }
 }

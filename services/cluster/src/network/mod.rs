@@ -6,7 +6,9 @@
 //! | `pending.rs` | the active and the pending file |
 //! | `kernel.rs`, `managers.rs` | the host's links and routes; the program that configures them |
 //! | `needs.rs` | the network requirements of the cluster and the guests |
-//! | `shares.rs`, `mounts.rs`, `devices.rs` | the guests whose writes a trial endangers; the mounts; the network block devices |
+//! | `risks.rs` | the guests whose writes a trial endangers, and the caller's acceptance |
+//! | `running.rs`, `effects.rs` | the running guests; the traffic that a change can interrupt |
+//! | `shares.rs`, `mounts.rs`, `devices.rs` | the guests' storage; the mounts; the network block devices |
 //! | `outage.rs` | the early rollback for those guests |
 //! | `apply.rs`, `rollout.rs` | the procedures for one node and for several |
 //! | `lease.rs` | the HA leases during a trial |
@@ -16,6 +18,7 @@
 mod apply;
 mod convert;
 mod devices;
+mod effects;
 mod kernel;
 mod lease;
 mod managers;
@@ -24,7 +27,9 @@ pub(crate) mod needs;
 mod outage;
 mod pending;
 mod probes;
+mod risks;
 mod rollout;
+mod running;
 mod service;
 mod shares;
 pub mod trial;

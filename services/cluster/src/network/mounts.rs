@@ -96,11 +96,29 @@ impl Mounts {
         mounts
     }
 
-    /// The writable shares that a container has mounted itself. Its init is a child of `monitor`.
-    pub(super) fn of_container(&self, monitor: u32) -> Vec<Mount> {
-        // Either process may have exited.
-        let children = read(&monitor.to_string(), &format!("task/{monitor}/children")).unwrap_or_default();
-        self.foreign(children.split_whitespace().filter_map(|pid| of_process(pid).ok()).flatten().collect())
+    /// The writable shares that a container has mounted itself. Its init is a child of `monitor`, a directory in `/proc`.
+    pub(super) fn of_container(&self, monitor: &Path) -> io::Result<Vec<Mount>> {
+        let pid = monitor.file_name().unwrap_or_default().to_string_lossy();
+        let children = unless_exited(monitor, read(monitor, &format!("task/{pid}/children")))?;
+        let mut found = Vec::new();
+        for init in children.split_whitespace().map(|pid| monitor.with_file_name(pid)) {
+            let mountinfo = unless_exited(&init, read(&init, "mountinfo"))?;
+            // Only its owner can read the leases, which an unprivileged container cannot have.
+            let has_nfs = self.foreign(of_tables(&mountinfo, "")?).iter().any(|mount| !mount.is_cifs());
+            let mountstats =
+                if has_nfs { unless_exited(&init, read(&init, "mountstats"))? } else { String::new() };
+            found.extend(self.foreign(of_tables(&mountinfo, &mountstats)?));
+        }
+        Ok(found)
+    }
+
+    /// The servers of the mounted shares, each with a name and its usual port.
+    pub(super) fn servers(&self, root: &Root) -> Vec<(String, String, u16)> {
+        self.0
+            .iter()
+            .filter(|mount| mount.point.starts_with(root.as_path()))
+            .filter_map(Mount::server)
+            .collect()
     }
 
     fn foreign(&self, mut mounts: Vec<Mount>) -> Vec<Mount> {
@@ -125,6 +143,11 @@ impl Mounts {
         found
     }
 
+    /// Whether a link in `path` may be hidden from clusterd, as below `/home` or in another user's private directory.
+    pub(super) fn is_opaque(&self, path: &Path) -> bool {
+        self.walk(&mut PathBuf::new(), path, &mut 0)
+    }
+
     /// Follows the symbolic links that are on local file systems.
     fn resolve(&self, path: &Path) -> PathBuf {
         let mut resolved = PathBuf::new();
@@ -132,38 +155,57 @@ impl Mounts {
         resolved
     }
 
-    fn walk(&self, resolved: &mut PathBuf, path: &Path, links: &mut u8) {
+    /// Returns whether a component could not be examined.
+    fn walk(&self, resolved: &mut PathBuf, path: &Path, links: &mut u8) -> bool {
+        use io::ErrorKind::{InvalidInput, NotADirectory, NotFound};
+        let mut is_opaque = false;
         for component in path.components() {
             if component == Component::ParentDir {
                 resolved.pop();
                 continue;
             }
             resolved.push(component);
-            if *links < LINKS_MAX
-                && !self.0.iter().any(|mount| mount.can_hang() && resolved.starts_with(&mount.point))
-                && let Ok(target) = resolved.read_link()
+            if *links == LINKS_MAX
+                || self.0.iter().any(|mount| mount.can_hang() && resolved.starts_with(&mount.point))
             {
-                *links += 1;
-                resolved.pop();
-                self.walk(resolved, &target, links);
+                continue;
+            }
+            match resolved.read_link() {
+                Ok(target) => {
+                    *links += 1;
+                    resolved.pop();
+                    is_opaque |= self.walk(resolved, &target, links);
+                }
+                Err(error) => is_opaque |= !matches!(error.kind(), InvalidInput | NotADirectory | NotFound),
             }
         }
+        is_opaque
     }
 }
 
 fn of_host(root: &Root) -> io::Result<Vec<Mount>> {
     // The sandbox of clusterd hides some mounts, such as those in /home.
-    of_process(if root.as_path() == Path::new("/") { "1" } else { "self" }).or_else(|_| of_process("self"))
-}
-
-fn of_process(process: &str) -> io::Result<Vec<Mount>> {
+    let process = Path::new(if root.as_path() == Path::new("/") { "/proc/1" } else { "/proc/self" });
     let mountinfo = read(process, "mountinfo")?;
     let mountstats = if mountinfo.contains(" - nfs") { read(process, "mountstats")? } else { String::new() };
     of_tables(&mountinfo, &mountstats)
 }
 
-fn read(process: &str, name: &str) -> io::Result<String> {
-    Ok(String::from_utf8_lossy(&fs::read(format!("/proc/{process}/{name}"))?).into_owned())
+fn read(process: &Path, name: &str) -> io::Result<String> {
+    let path = process.join(name);
+    let failed =
+        |error: io::Error| io::Error::new(error.kind(), format!("cannot read {}: {error}", path.display()));
+    Ok(String::from_utf8_lossy(&fs::read(&path).map_err(failed)?).into_owned())
+}
+
+/// The empty text if a read has failed because its process is gone or, with `EINVAL`, has left its mount namespace.
+fn unless_exited(process: &Path, text: io::Result<String>) -> io::Result<String> {
+    match text {
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput || !process.try_exists()? => {
+            Ok(String::new())
+        }
+        text => text,
+    }
 }
 
 /// Of several mounts on one point, each gets the shortest lease. A client that has none yet reports 0.
@@ -183,13 +225,23 @@ pub(super) fn of_tables(mountinfo: &str, mountstats: &str) -> io::Result<Vec<Mou
     Ok(mounts)
 }
 
-/// The servers of the mounted shares, each with a name and its usual port.
-pub(super) fn servers(root: &Root) -> io::Result<Vec<(String, String, u16)>> {
-    Ok(of_host(root)?
-        .iter()
-        .filter(|mount| mount.point.starts_with(root.as_path()))
-        .filter_map(Mount::server)
-        .collect())
+/// The hosts in a storage's definition, each with its port.
+pub(super) fn hosts(storage: &Storage) -> Vec<(String, u16)> {
+    let (key, port) = match storage.kind.as_str() {
+        "nfs" => ("server", 2049),
+        "cifs" => ("server", 445),
+        "pbs" => ("server", 8007),
+        "rbd" | "cephfs" => ("monhost", 3300),
+        _ => ("portal", 3260),
+    };
+    let split = |host: &str| {
+        let with_port = host.rsplit_once(':').filter(|(host, _)| !host.contains(':') || host.ends_with(']'));
+        let (host, port) =
+            with_port.and_then(|(host, port)| Some((host, port.parse().ok()?))).unwrap_or((host, port));
+        (host.trim_matches(['[', ']']).to_owned(), port)
+    };
+    let list = storage.settings.get(key).map_or("", String::as_str);
+    list.split([' ', ',', ';']).filter(|host| !host.is_empty()).map(split).collect()
 }
 
 /// The directory of a storage with files.
@@ -279,6 +331,29 @@ mod tests {
                      5 1 0:11 / /iso ro - cifs //nas/b ro\n6 1 7:0 / / rw - ext4 /dev/loop0 rw";
         let own = host.foreign(of_tables(table, "").unwrap());
         assert_eq!(Vec::from_iter(own.iter().map(|it| it.point.as_path())), [Path::new("/own")]);
+    }
+
+    #[test]
+    fn only_a_container_that_has_exited_has_no_mount_table() {
+        let proc = tempfile::tempdir().unwrap();
+        let host = Mounts(of_tables("2 1 0:9 / /nas rw - nfs4 nas:/a rw", "").unwrap());
+        let own =
+            || host.of_container(&proc.path().join("7")).map(|it| it.len()).map_err(|it| it.to_string());
+        let write = |path: &str, text: &str| {
+            crate::files::replace(&proc.path().join(path), text.as_bytes(), crate::files::PUBLIC).unwrap();
+        };
+        assert_eq!(own(), Ok(0));
+        write("7/status", "");
+        assert!(own().is_err_and(|cause| cause.contains("7/task/7/children")));
+        write("7/task/7/children", "8 ");
+        assert_eq!(own(), Ok(0));
+        write("8/status", "");
+        assert!(own().is_err_and(|cause| cause.contains("8/mountinfo")));
+        // A bind mount of the host's NFS share needs no lease.
+        write("8/mountinfo", "3 1 0:9 / /bound rw - nfs4 nas:/a rw\n4 1 0:10 / /own rw - cifs //nas/a rw");
+        assert_eq!(own(), Ok(1));
+        write("8/mountinfo", "4 1 0:10 / /own rw - nfs4 nas:/b rw");
+        assert!(own().is_err_and(|cause| cause.contains("8/mountstats")));
     }
 
     #[test]

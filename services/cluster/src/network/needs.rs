@@ -17,7 +17,9 @@ use quorate_proto::{
 };
 use tokio::time::timeout;
 
-use super::{kernel::Snapshot, managers, not_ready, pending::Configs, shares};
+use super::{
+    kernel::Snapshot, managers, not_ready, pending::Configs, risks::Acceptance, running::Running, shares,
+};
 use crate::{LocalNode, error::Result, floating};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,30 +38,33 @@ pub(super) async fn problems(
     configs: &Configs,
     kernel: &Snapshot,
     peers: &[PeerAddress],
+    acceptance: &Acceptance,
 ) -> Vec<Problem> {
     let error = |line, interface, message| Problem {
         file: PENDING_PATH.to_owned(),
         line,
         interface,
         message,
-        warning: false,
+        ..Problem::default()
     };
     if !configs.has_changes() {
         return Vec::new();
     }
-    let needs = match needs(node, kernel, peers).await {
-        _ if configs.is_outdated => Err(outdated()),
-        needs => needs.map_err(|cause| format!("cannot check the changes: {cause}")),
-    };
-    let mut problems = match needs {
-        Ok(needs) => network_core::check(&configs.active, &configs.pending, &kernel.host(), &needs),
-        Err(message) => return vec![error(1, String::new(), message)],
-    };
-    match shares::risks(node, configs, kernel).await {
-        Ok(risks) => problems.extend(risks.problems()),
-        Err(cause) => problems.push(error(1, String::new(), format!("cannot check the changes: {cause}"))),
+    if configs.is_outdated {
+        return vec![error(1, String::new(), outdated())];
     }
-    if let Some(name) = floating::stored(node).await.ok().flatten().and_then(|setting| setting.interface) {
+    let unknown = |cause| error(1, String::new(), format!("cannot check the changes: {cause}"));
+    let (needs, floating) = match tokio::try_join!(needs(node, kernel, peers), floating::stored(node)) {
+        Ok(found) => found,
+        Err(cause) => return vec![unknown(cause)],
+    };
+    let mut problems = network_core::check(&configs.active, &configs.pending, &kernel.host(), &needs);
+    let risks = async { shares::risks(node, configs, kernel, &Running::list(node, kernel).await?).await };
+    match risks.await {
+        Ok(risks) => problems.extend(risks.problems(acceptance)),
+        Err(cause) => problems.push(unknown(cause)),
+    }
+    if let Some(name) = floating.and_then(|setting| setting.interface) {
         let with_address = |config: &Config| {
             let has_address =
                 |(key, value): (&String, &String)| key.starts_with("method") && value != "manual";
@@ -95,7 +100,9 @@ pub(super) fn outdated() -> String {
 
 async fn needs(node: &LocalNode, kernel: &Snapshot, peers: &[PeerAddress]) -> Result<Needs> {
     let mut needs = Needs { ports: ports(node, kernel).await?, ..Needs::default() };
-    for (name, link, ip) in ring_addresses(node).await {
+    for (name, link, ip) in ring_addresses(node).await? {
+        // The trial warns of a name that does not resolve. The change may be the repair.
+        let Some(ip) = ip else { continue };
         if name == node.name.as_str() {
             needs.addresses.push((ip, format!("link {link} of the cluster")));
         } else {
@@ -157,16 +164,25 @@ pub(crate) async fn migration_network(store: &ConfigStore) -> Result<Option<IpNe
     Ok(DatacenterConfig::parse(&text).migration().ok().and_then(|it| Some(it.network?.0)))
 }
 
-/// The node, the link and the address of each entry in corosync.conf.
-pub(super) async fn ring_addresses(node: &LocalNode) -> Vec<(String, String, IpAddr)> {
+/// The node, the link and, if it resolves, the address of each entry in corosync.conf.
+pub(super) async fn ring_addresses(node: &LocalNode) -> Result<Vec<(String, String, Option<IpAddr>)>> {
+    let members = match node.cluster_conf().await {
+        None if is_clustered(node)? => return Err(not_ready("corosync.conf is invalid")),
+        conf => conf.map(|conf| conf.nodes).unwrap_or_default(),
+    };
     let mut lookups = Vec::new();
-    for member in node.cluster_conf().await.map(|conf| conf.nodes).unwrap_or_default() {
+    for member in members {
         for (link, address) in member.addresses {
             let name = member.name.to_string();
-            lookups.push(async move { Some((name, link.to_string(), resolve(&address).await?)) });
+            lookups.push(async move { (name, link.to_string(), resolve(&address).await) });
         }
     }
-    join_all(lookups).await.into_iter().flatten().collect()
+    Ok(join_all(lookups).await)
+}
+
+/// Whether the node has a corosync.conf.
+pub(super) fn is_clustered(node: &LocalNode) -> Result<bool> {
+    Ok(crate::files::read(&node.root.corosync_conf())?.is_some())
 }
 
 pub(super) async fn resolve(host: &str) -> Option<IpAddr> {
@@ -184,7 +200,7 @@ pub(super) async fn peers(node: &LocalNode) -> Vec<String> {
 /// Like [`peers`], but fails if a member of a cluster cannot name them.
 pub(super) async fn known_peers(node: &LocalNode) -> Result<Vec<String>> {
     let nodes = match node.daemons.quorum_status().await {
-        Err(error) if node.local_conf().is_some() => {
+        Err(error) if is_clustered(node)? => {
             return Err(not_ready(format!("its peers are unknown: {error}")));
         }
         status => status.unwrap_or_default().nodes,
@@ -194,16 +210,20 @@ pub(super) async fn known_peers(node: &LocalNode) -> Result<Vec<String>> {
     Ok(members.filter(|name| !name.is_empty() && name != node.name.as_str()).collect())
 }
 
-/// The addresses of the members that respond. A bridge without ports is private to its node.
-pub(super) async fn peer_addresses(node: &LocalNode) -> Vec<PeerAddress> {
+/// The addresses of the `peers` that respond, and the names of the others. A bridge without ports is private to its node.
+pub(super) async fn peer_addresses(node: &LocalNode, peers: &[String]) -> (Vec<PeerAddress>, Vec<String>) {
     let query = |name: String| async move {
         let mut client = NetworkServiceClient::new(node.peer(&name).await.ok()?);
         let response =
             timeout(TIMEOUT, client.get_host_network(GetHostNetworkRequest {})).await.ok()?.ok()?;
-        Some((name, response.into_inner().interfaces))
+        Some(response.into_inner().interfaces)
     };
-    let mut addresses = Vec::new();
-    for (name, interfaces) in join_all(peers(node).await.into_iter().map(query)).await.into_iter().flatten() {
+    let (mut addresses, mut silent) = (Vec::new(), Vec::new());
+    for (name, interfaces) in peers.iter().zip(join_all(peers.iter().cloned().map(query)).await) {
+        let Some(interfaces) = interfaces else {
+            silent.push(name.clone());
+            continue;
+        };
         for interface in interfaces {
             let setting = |key: &str| interface.settings.get(key).map_or("", String::as_str);
             if interface.r#type == "bridge" && matches!(setting("bridge_ports"), "" | "none") {
@@ -219,5 +239,5 @@ pub(super) async fn peer_addresses(node: &LocalNode) -> Vec<PeerAddress> {
             }));
         }
     }
-    addresses
+    (addresses, silent)
 }

@@ -15,6 +15,8 @@ use super::{
     kernel::Snapshot,
     pending::Configs,
     probes::Baseline,
+    risks::Acceptance,
+    running::Running,
     shares,
     trial::{SETTLE_TIME, Trial},
 };
@@ -67,13 +69,14 @@ async fn overlapping<F: Future<Output = ()>>(round: impl Fn() -> F) {
     ticks.for_each_concurrent(ROUNDS_MAX, |()| round()).await;
 }
 
-/// Renews the trial, also while `ifreload` is still running, and returns a cause once it must end. `exposed` and `kernel` are
-/// from before the activation.
+/// Renews the trial, also while `ifreload` is still running, and returns a cause once it must end. `exposed`, `kernel` and
+/// `running` are from before the activation; no guest starts after it.
 pub(super) async fn watch(
     node: &LocalNode,
     trial: &Trial,
     baseline: &Baseline,
-    (configs, kernel): (&Configs, &Snapshot),
+    (configs, kernel, running): (&Configs, &Snapshot, &Running),
+    acceptance: &Acceptance,
     exposed: Option<String>,
 ) -> String {
     let mut is_exposed = exposed.is_some();
@@ -85,11 +88,11 @@ pub(super) async fn watch(
         evidence.lock().probed(start, lost);
     });
     let list = async {
-        // A guest can start during the trial, and a share can be mounted.
+        // A share can be mounted during the trial, and a timeout can change.
         loop {
             let start = since_boot();
-            if let Ok(risks) = timeout(SETTLE_TIME, shares::risks(node, configs, kernel)).await {
-                if let Some(problem) = risks.as_ref().ok().and_then(shares::Risks::objection) {
+            if let Ok(risks) = timeout(SETTLE_TIME, shares::risks(node, configs, kernel, running)).await {
+                if let Some(problem) = risks.as_ref().ok().and_then(|risks| risks.objection(acceptance)) {
                     return format!("a check no longer passes: {problem}");
                 }
                 // A guest that stops can leave cached writes, so it stays exposed.
@@ -164,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outage_ends_early_if_a_guest_starts_or_a_check_fails_or_hangs() {
+    fn an_outage_ends_early_if_a_guest_becomes_exposed_or_a_check_fails_or_hangs() {
         let cut = |second| Some(second <= 2);
         let starts = |second| Some(Ok((second > 20).then(|| "VM 100 runs".to_owned())));
         for (found, second, cause) in [

@@ -88,13 +88,17 @@ pub(super) fn discard(root: &Root) -> Result<()> {
     // The removal of a missing file fails on a read-only file system.
     [below(root, PENDING_PATH), base_path(root)]
         .iter()
-        .filter(|path| path.exists())
+        .filter(|path| !matches!(path.try_exists(), Ok(false)))
         .try_for_each(|path| files::remove(path))
 }
 
 /// Whether a file of the host has exactly this text.
-pub(super) fn holds(root: &Root, path: &str, text: &str) -> bool {
-    fs::read(below(root, path)).is_ok_and(|content| content == text.as_bytes())
+pub(super) fn holds(root: &Root, path: &str, text: &str) -> Result<bool, String> {
+    match fs::read(below(root, path)) {
+        Ok(content) => Ok(content == text.as_bytes()),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(format!("cannot read {path}: {error}")),
+    }
 }
 
 pub(super) fn parse(root: &Root, text: &str) -> Config {
@@ -130,9 +134,18 @@ fn read_text(path: &Path) -> io::Result<Option<String>> {
 struct Sourced<'a>(&'a Root);
 
 impl network_core::Files for Sourced<'_> {
-    fn list(&self, directory: &str) -> Vec<String> {
-        let entries = fs::read_dir(below(self.0, directory)).into_iter().flatten().flatten();
-        entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
+    fn list(&self, directory: &str) -> Result<Vec<String>, String> {
+        let entries = match fs::read_dir(below(self.0, directory)) {
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+                return Ok(Vec::new());
+            }
+            entries => entries.map_err(|error| error.to_string())?,
+        };
+        let name = |entry: io::Result<fs::DirEntry>| {
+            let name = entry.map_err(|error| error.to_string())?.file_name();
+            name.into_string().map_err(|name| format!("the name '{}' is not UTF-8", name.to_string_lossy()))
+        };
+        entries.map(name).collect()
     }
 
     fn read(&self, path: &str) -> Result<Option<String>, String> {
@@ -143,6 +156,16 @@ impl network_core::Files for Sourced<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_missing_directory_of_sourced_files_counts_as_empty() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = Root::new(directory.path());
+        let reason = || parse(&root, "source /parts/*\n").read_only_reason();
+        assert_eq!(reason(), None);
+        std::os::unix::fs::symlink("parts", directory.path().join("parts")).unwrap();
+        assert!(reason().is_some_and(|reason| reason.contains(":1: cannot list /parts")), "{:?}", reason());
+    }
 
     #[test]
     fn a_manual_edit_outdates_the_pending_changes_unless_root_wrote_them_too() {

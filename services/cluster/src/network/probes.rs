@@ -8,7 +8,6 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use quorate_formats::{paths, storage::StorageConfig};
 use quorate_proto::{
     guest::v1::{ListStoragesRequest, storage_service_client::StorageServiceClient},
     membership::v1::ListLinksRequest,
@@ -22,16 +21,23 @@ use tokio::{
 use super::{
     devices,
     kernel::{Snapshot, ip},
-    mounts,
+    mounts::{self, Mounts},
     needs::{self, DEFAULT_MTU, PeerAddress},
+    not_ready, shares,
 };
-use crate::LocalNode;
+use crate::{LocalNode, error::Result};
 
 /// Exceeds the longest round trip that the ring supports.
 const TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The size of an echo request that fits every link.
 const SMALL: u32 = 84;
+
+/// Something that a daemon reports, and that daemon.
+type Subject = (&'static str, &'static str);
+const QUORUM: Subject = ("quorum", "quorumd");
+const LINKS: Subject = ("the cluster's links", "membershipd");
+const STORAGES: Subject = ("whether the storages stay active", "guestd");
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Probe {
@@ -54,20 +60,31 @@ pub(super) struct Baseline {
     /// Each with the name of its target.
     probes: BTreeMap<Probe, String>,
     reported: BTreeSet<String>,
+    /// What the trial cannot check, with the cause.
+    pub(super) gaps: BTreeSet<String>,
 }
 
 impl Baseline {
-    pub(super) async fn take(node: &LocalNode, kernel: &Snapshot) -> Self {
-        let mut probes = candidates(node, kernel).await;
+    pub(super) async fn take(node: &LocalNode, kernel: &Snapshot) -> Result<Self> {
+        let mut gaps = BTreeSet::new();
+        let mut probes = candidates(node, kernel, &mut gaps).await?;
         let (mut dead, mut reached) = (probes.clone(), BTreeSet::new());
+        let mut silent = BTreeSet::from([STORAGES]);
+        if needs::is_clustered(node)? {
+            silent.extend([QUORUM, LINKS]);
+        }
         // One timeout must not exempt a target from the trial.
         for _ in 0..2 {
-            let (failed, reported) = tokio::join!(failed(&dead, kernel), reported(node));
+            let (failed, (reported, answered)) = tokio::join!(failed(&dead, kernel), reported(node));
             dead.retain(|probe, _| failed.contains(probe));
             reached.extend(reported);
+            silent.retain(|subject| !answered.contains(subject));
         }
         probes.retain(|probe, _| !dead.contains_key(probe));
-        Self { probes, reported: reached }
+        gaps.extend(
+            silent.into_iter().map(|(subject, daemon)| format!("{subject}: {daemon} does not respond")),
+        );
+        Ok(Self { probes, reported: reached, gaps })
     }
 
     /// Accepts a lower MTU, although connections to a server then stall until their clients reconnect.
@@ -77,8 +94,11 @@ impl Baseline {
 
     /// The names of the targets that have become unreachable.
     pub(super) async fn lost(&self, node: &LocalNode) -> BTreeSet<String> {
-        let kernel = Snapshot::take().await.unwrap_or_default();
-        let (failed, reported) = tokio::join!(failed(&self.probes, &kernel), reported(node));
+        let kernel = match Snapshot::take().await {
+            Ok(kernel) => kernel,
+            Err(cause) => return [format!("its own network state ({cause})")].into(),
+        };
+        let (failed, (reported, _)) = tokio::join!(failed(&self.probes, &kernel), reported(node));
         let is_implied = |probe: &Probe| match *probe {
             Probe::Echo(ip, size) | Probe::Established(ip, size) => {
                 size > SMALL && failed.contains(&Probe::Echo(ip, SMALL))
@@ -94,11 +114,21 @@ impl Baseline {
     }
 }
 
-async fn candidates(node: &LocalNode, kernel: &Snapshot) -> BTreeMap<Probe, String> {
-    let (mut probes, mut hosts) = (BTreeMap::new(), servers(node).await);
+async fn candidates(
+    node: &LocalNode,
+    kernel: &Snapshot,
+    gaps: &mut BTreeSet<String>,
+) -> Result<BTreeMap<Probe, String>> {
+    let (mut probes, mut hosts) = (BTreeMap::new(), servers(node, gaps).await?);
+    let peers = needs::known_peers(node).await?;
     let sizes = join_all(hosts.iter().map(|(_, ip, port)| timeout(TIMEOUT, segment_size(*ip, *port))));
-    let (peers, addresses, ring, sizes) =
-        tokio::join!(needs::peers(node), needs::peer_addresses(node), needs::ring_addresses(node), sizes);
+    let ((addresses, silent), ring, sizes) =
+        tokio::join!(needs::peer_addresses(node, &peers), needs::ring_addresses(node), sizes);
+    gaps.extend(
+        silent
+            .iter()
+            .map(|name| format!("the MTU and the further addresses of node '{name}': it does not list them")),
+    );
     for ((name, ip, port), size) in hosts.iter().zip(sizes) {
         probes.insert(Probe::Segment(*ip, *port), format!("{name} at {ip} with full-sized packets"));
         if let Ok(Ok(size)) = size {
@@ -106,8 +136,15 @@ async fn candidates(node: &LocalNode, kernel: &Snapshot) -> BTreeMap<Probe, Stri
             probes.insert(Probe::Established(*ip, size), name);
         }
     }
-    let migration = needs::migration_network(&node.store).await.ok().flatten();
-    let mut used: Vec<(String, IpAddr)> = ring.into_iter().map(|(name, _, ip)| (name, ip)).collect();
+    let migration = needs::migration_network(&node.store).await?;
+    let mut used = Vec::new();
+    for (name, link, ip) in ring? {
+        match ip {
+            Some(ip) => used.push((name, ip)),
+            None => gaps
+                .extend([format!("the address of node '{name}' on link {link}: its name does not resolve")]),
+        }
+    }
     used.retain(|(name, _)| peers.contains(name));
     for name in peers {
         if let Some(gateway) =
@@ -135,43 +172,38 @@ async fn candidates(node: &LocalNode, kernel: &Snapshot) -> BTreeMap<Probe, Stri
         let name = format!("the IPv{} gateway", if ip.is_ipv4() { 4 } else { 6 });
         probes.extend([Probe::Gateway(ip), Probe::GatewayEcho(ip)].map(|probe| (probe, name.clone())));
     }
-    probes
+    Ok(probes)
 }
 
 /// The storage servers and the QNetd server, each with a name and its usual port.
-async fn servers(node: &LocalNode) -> Vec<(String, IpAddr, u16)> {
-    // An unreadable mount table has already failed the checks. A storage's name replaces that of its mount.
-    let mut servers = mounts::servers(&node.root).unwrap_or_default();
-    servers.extend(devices::servers(&node.root));
-    let file = node.store.get(paths::STORAGE_CFG).await.ok().flatten();
-    let config = file.and_then(|file| StorageConfig::parse(&file.content).ok()).unwrap_or_default();
-    for storage in config.all().iter().filter(|storage| storage.is_for(node.name.as_str())) {
-        let (key, port) = match storage.kind.as_str() {
-            "nfs" => ("server", 2049),
-            "cifs" => ("server", 445),
-            "pbs" => ("server", 8007),
-            "rbd" | "cephfs" => ("monhost", 3300),
-            _ => ("portal", 3260),
-        };
-        let list = storage.settings.get(key).map_or("", String::as_str);
-        for host in list.split([' ', ',', ';']).filter(|host| !host.is_empty()) {
-            let with_port =
-                host.rsplit_once(':').filter(|(host, _)| !host.contains(':') || host.ends_with(']'));
-            let (host, port) =
-                with_port.and_then(|(host, port)| Some((host, port.parse().ok()?))).unwrap_or((host, port));
-            servers.push((format!("storage '{}'", storage.name), host.to_owned(), port));
+async fn servers(node: &LocalNode, gaps: &mut BTreeSet<String>) -> Result<Vec<(String, IpAddr, u16)>> {
+    // A storage's name replaces that of its mount.
+    let mut servers = Mounts::read(&node.root, &[]).map_err(not_ready)?.servers(&node.root);
+    for server in devices::servers(&node.root) {
+        match server {
+            Ok(server) => servers.push(server),
+            Err(cause) => gaps.extend([format!("the server of a block device: {cause}")]),
         }
+    }
+    for storage in shares::storages(node).await?.all().iter().filter(|it| it.is_for(node.name.as_str())) {
+        let name = format!("storage '{}'", storage.name);
+        servers.extend(mounts::hosts(storage).into_iter().map(|(host, port)| (name.clone(), host, port)));
     }
     let device = node.cluster_conf().await.and_then(|conf| conf.quorum.device?.net);
     servers.extend(device.map(|net| ("the QNetd server".to_owned(), net.host, net.port)));
-    let resolve = |(name, host, port): (String, String, u16)| async move {
-        Some((name, needs::resolve(&host).await?, port))
-    };
-    join_all(servers.into_iter().map(resolve)).await.into_iter().flatten().collect()
+    let resolved = join_all(servers.iter().map(|(_, host, _)| needs::resolve(host))).await;
+    let mut found = Vec::new();
+    for ((name, host, port), ip) in servers.into_iter().zip(resolved) {
+        match ip {
+            Some(ip) => found.push((name, ip, port)),
+            None => gaps.extend([format!("{name}: '{host}' does not resolve")]),
+        }
+    }
+    Ok(found)
 }
 
-/// Quorum, connected links and active storages, as the other daemons report them.
-async fn reported(node: &LocalNode) -> BTreeSet<String> {
+/// Quorum, connected links and active storages, as the other daemons report them, and the subjects of those that responded.
+async fn reported(node: &LocalNode) -> (BTreeSet<String>, Vec<Subject>) {
     let (mut membership, mut guestd) =
         (node.daemons.membership(), StorageServiceClient::new(node.daemons.channel("guestd")));
     let (votes, links, storages) = tokio::join!(
@@ -179,19 +211,22 @@ async fn reported(node: &LocalNode) -> BTreeSet<String> {
         timeout(TIMEOUT, membership.list_links(ListLinksRequest {})),
         timeout(TIMEOUT, guestd.list_storages(ListStoragesRequest::default())),
     );
-    let mut reached = BTreeSet::new();
-    if matches!(votes, Ok(Ok(votes)) if votes.quorate) {
-        reached.insert("quorum".to_owned());
+    let (mut reached, mut answered) = (BTreeSet::new(), Vec::new());
+    if let Ok(Ok(votes)) = votes {
+        answered.push(QUORUM);
+        reached.extend(votes.quorate.then(|| "quorum".to_owned()));
     }
     if let Ok(Ok(response)) = links {
+        answered.push(LINKS);
         let connected = response.into_inner().links.into_iter().filter(|link| link.connected);
         reached.extend(connected.map(|link| format!("node ID {} on link {}", link.node_id, link.link)));
     }
     if let Ok(Ok(response)) = storages {
+        answered.push(STORAGES);
         let active = response.into_inner().storages.into_iter().filter(|storage| storage.active);
         reached.extend(active.map(|storage| format!("storage '{}'", storage.name)));
     }
-    reached
+    (reached, answered)
 }
 
 async fn failed(probes: &BTreeMap<Probe, String>, kernel: &Snapshot) -> Vec<Probe> {

@@ -1,7 +1,7 @@
 //! The procedure that changes several nodes, one trial at a time.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     time::{Duration, Instant},
 };
@@ -19,7 +19,10 @@ use quorate_types::Reason;
 use serde::{Deserialize, Serialize};
 use tonic::Code;
 
-use super::{Network, not_ready};
+use super::{
+    Network, needs, not_ready,
+    risks::{self, Acceptance},
+};
 use crate::{
     LocalNode,
     error::{Error, Result},
@@ -31,9 +34,9 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 const WATCH_TIMEOUT: Duration = Duration::from_secs(8);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Exceeds a trial with the slowest rollback.
-const NODE_TIMEOUT: Duration = Duration::from_secs(180);
+const NODE_TIMEOUT: Duration = Duration::from_secs(210);
 
-/// The procedure's input is the encoded request.
+/// The procedure's input is the encoded request, with the guests that its acceptance covers in `accepted_guests`.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Rollout {
     remaining: Vec<String>,
@@ -57,10 +60,16 @@ pub(super) async fn start(
         .await
         .into_iter()
         .collect::<Result<Vec<_>>>()?;
+    let accepted_guests = accepted(request, &plans)?;
     let remaining: Vec<String> =
         plans.iter().filter(|plan| !plan.diff.is_empty()).map(|plan| plan.node.clone()).collect();
     let mut procedure_id = String::new();
     if !request.dry_run && !remaining.is_empty() {
+        let request = api::ApplyClusterNetworkRequest {
+            accept_interruption: false,
+            accepted_guests,
+            ..request.clone()
+        };
         let (procedure, input) =
             (Rollout { remaining, changed: Vec::new(), trial: None }, request.encode_to_vec().into());
         procedure_id =
@@ -69,12 +78,39 @@ pub(super) async fn start(
     Ok(api::ApplyClusterNetworkResponse { procedure_id, plans })
 }
 
+/// The guests that the request's acceptance covers. Fails with those of all nodes that it does not cover.
+fn accepted(request: &api::ApplyClusterNetworkRequest, plans: &[api::NodeNetworkPlan]) -> Result<Vec<u32>> {
+    let acceptance = Acceptance::new(request.accept_interruption, &request.accepted_guests);
+    let (mut covered, mut lacking) =
+        (BTreeSet::from_iter(request.accepted_guests.iter().copied()), Vec::new());
+    for plan in plans {
+        let guests: BTreeSet<u32> =
+            plan.warnings.iter().flat_map(|problem| &problem.interrupted_guests).copied().collect();
+        let uncovered = acceptance.uncovered(&guests);
+        if !uncovered.is_empty() {
+            lacking.push(format!("node '{}': {}", plan.node, risks::list(&uncovered)));
+        }
+        covered.extend(guests);
+    }
+    if lacking.is_empty() {
+        return Ok(covered.into_iter().collect());
+    }
+    let message = format!(
+        "the change can interrupt the network of running guests ({}), whose own mounts can lose writes in an outage; {} {}; {}",
+        lacking.join("; "),
+        risks::REMEDY,
+        risks::HOW_TO_ACCEPT,
+        crate::checks::NOTHING_CHANGED
+    );
+    Err(Error::new(Code::FailedPrecondition, Reason::NetworkInterruptsGuests, message))
+}
+
 /// The nodes to change. This one is last, so that a mistake does not cut the caller off.
 async fn select(node: &LocalNode, request: &api::ApplyClusterNetworkRequest) -> Result<Vec<String>> {
     let own = node.name.to_string();
     let mut names: Vec<String> = match node.cluster_conf().await {
         Some(conf) => conf.nodes.iter().map(|member| member.name.to_string()).collect(),
-        None if node.local_conf().is_some() => return Err(not_ready("corosync.conf is invalid")),
+        None if needs::is_clustered(node)? => return Err(not_ready("corosync.conf is invalid")),
         None => vec![own.clone()],
     };
     if let Some(name) = request.nodes.iter().find(|name| !names.contains(name)) {
@@ -154,6 +190,9 @@ async fn apply(
         digest: String::new(),
         dry_run,
         edits: edits(request, name),
+        // A dry run only collects the guests, so that one error can name those of all nodes.
+        accept_interruption: dry_run,
+        accepted_guests: request.accepted_guests.clone(),
     };
     let request = Origin { user: user.to_owned(), is_async: false }.apply(deadline(request, CALL_TIMEOUT));
     match NetworkServiceClient::new(channel(node, name).await?).apply_network(request).await {
@@ -278,4 +317,32 @@ async fn watch(
         }
     }
     Ok(None)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_acceptance_covers_the_guests_that_were_named_or_running() {
+        let plan = |node: &str, interrupted_guests| api::NodeNetworkPlan {
+            node: node.to_owned(),
+            warnings: vec![api::NetworkProblem { interrupted_guests, ..Default::default() }],
+            ..Default::default()
+        };
+        let plans = [plan("hp1", vec![100, 101]), plan("hp2", vec![]), plan("hp3", vec![102])];
+        let with = |accept_interruption, accepted_guests| {
+            let request = api::ApplyClusterNetworkRequest {
+                accept_interruption,
+                accepted_guests,
+                ..Default::default()
+            };
+            accepted(&request, &plans)
+        };
+        assert_eq!(with(true, vec![]).unwrap(), [100, 101, 102]);
+        assert_eq!(with(false, vec![7, 100, 101, 102]).unwrap(), [7, 100, 101, 102]);
+        let error = with(false, vec![100]).unwrap_err();
+        assert!(error.is(Reason::NetworkInterruptsGuests));
+        assert!(error.message().contains("(node 'hp1': 101; node 'hp3': 102)"), "{}", error.message());
+    }
 }

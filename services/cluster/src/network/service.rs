@@ -1,6 +1,6 @@
 //! The gRPC methods.
 
-use network_core::Action;
+use network_core::{Action, Problem};
 use quorate_daemon::lease_extension;
 use quorate_proto::cluster::v1::{self as api, network_service_server::NetworkService};
 use quorate_task::{Origin, Spec};
@@ -14,6 +14,7 @@ use super::{
     kernel::Snapshot,
     lease, managers, needs,
     pending::{self, Configs},
+    risks::{self, Acceptance},
     rollout,
 };
 use crate::{
@@ -86,18 +87,26 @@ impl Network {
         if !configs.has_changes() {
             return Ok(api::ApplyNetworkResponse::default());
         }
-        let problems =
-            needs::problems(&self.node, &configs, &kernel, &needs::peer_addresses(&self.node).await).await;
-        let errors: Vec<String> =
-            problems.iter().filter(|problem| !problem.warning).map(ToString::to_string).collect();
-        if !errors.is_empty() {
-            let cause = format!("{}; {NOTHING_CHANGED}", errors[..errors.len().min(ERRORS_MAX)].join("; "));
-            return Err(self.refusal(Code::FailedPrecondition, Reason::NetworkConfigInvalid, &cause));
+        let (peers, _) = needs::peer_addresses(&self.node, &needs::known_peers(&self.node).await?).await;
+        let acceptance = Acceptance::new(request.accept_interruption, &request.accepted_guests);
+        let problems = needs::problems(&self.node, &configs, &kernel, &peers, &acceptance).await;
+        let mut errors: Vec<&Problem> = problems.iter().filter(|problem| !problem.warning).collect();
+        errors.sort_by_key(|problem| !problem.interrupted_guests.is_empty());
+        if let Some(first) = errors.first() {
+            let named: Vec<String> = errors.iter().take(ERRORS_MAX).map(ToString::to_string).collect();
+            let (reason, hint) = match first.interrupted_guests.is_empty() {
+                true => (Reason::NetworkConfigInvalid, String::new()),
+                false => (Reason::NetworkInterruptsGuests, format!(" {}", risks::HOW_TO_ACCEPT)),
+            };
+            let cause = format!("{}{hint}; {NOTHING_CHANGED}", named.join("; "));
+            return Err(self.refusal(Code::FailedPrecondition, reason, &cause));
         }
+        let interrupted = problems.iter().flat_map(|problem| &problem.interrupted_guests);
         let procedure = Apply {
             old: configs.active.text().to_owned(),
             new: configs.pending.text().to_owned(),
             require_confirmation: request.require_confirmation,
+            accepted_guests: interrupted.chain(&request.accepted_guests).copied().collect(),
         };
         let procedure_id = if request.dry_run {
             String::new()
@@ -131,7 +140,7 @@ impl Network {
     }
 }
 
-#[tonic::async_trait]
+#[quorate_service_macro::service]
 impl NetworkService for Network {
     async fn get_host_network(
         &self,
@@ -148,7 +157,7 @@ impl NetworkService for Network {
         let problems = if trial.is_some() {
             Vec::new()
         } else {
-            needs::problems(&self.node, &configs, &kernel, &[]).await
+            needs::problems(&self.node, &configs, &kernel, &[], &Acceptance::NONE).await
         };
         Ok(Response::new(api::GetHostNetworkResponse {
             interfaces: interfaces
@@ -173,7 +182,8 @@ impl NetworkService for Network {
         let (mut configs, kernel) = self.load_for_change(&request.get_ref().digest).await?;
         configs.pending = configs.pending.edit(&edits, &kernel.host()).map_err(convert::error)?;
         configs.save(&self.node.root)?;
-        let problems = convert::problems(needs::problems(&self.node, &configs, &kernel, &[]).await);
+        let problems =
+            convert::problems(needs::problems(&self.node, &configs, &kernel, &[], &Acceptance::NONE).await);
         Ok(Response::new(api::EditNetworkResponse {
             diff: configs.diff(),
             digest: configs.digest(),

@@ -6,16 +6,15 @@
 //! An NFS 4 client renews its lease when a third is left, by default 30 s. After a longer outage, its locks and the cached writes
 //! under them may be lost.
 //!
-//! A VM's own mounts are invisible, so every guest whose uplink changes counts as exposed.
+//! A guest's own mounts are invisible, so [`super::effects`] counts every guest whose network a change can interrupt.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     io,
-    path::PathBuf,
-    time::Duration,
+    net::IpAddr,
+    path::{Path, PathBuf},
 };
 
-use network_core::{Change, Interface, PENDING_PATH, Problem};
 use quorate_daemon::Root;
 use quorate_formats::{
     guest::references::is_disk_key,
@@ -23,23 +22,24 @@ use quorate_formats::{
     storage::{Storage, StorageConfig},
     syntax::{property, section, text},
 };
-use quorate_proto::guest::v1::GuestState;
+use quorate_proto::config::v1::Guest;
 use tokio::{task::spawn_blocking, time::timeout};
 
 use super::{
     devices,
+    effects::Effects,
     kernel::Snapshot,
     mounts::{self, Mount, Mounts},
     pending::Configs,
-    trial::{LONG_OUTAGE, SETTLE_TIME, SHORT_OUTAGE},
+    risks::{Hazard, Risks},
+    running::{Running, TIMEOUT},
+    trial::{LONG_OUTAGE, SHORT_OUTAGE},
 };
 use crate::{
     LocalNode,
     error::{Error, Result},
 };
 
-/// Shorter than the time for which a peer waits for this node's interfaces.
-const TIMEOUT: Duration = Duration::from_secs(3);
 /// In seconds. A renewal that is sent with a third of the lease left is lost in the outage, and TCP next retransmits it after
 /// 25.4 s, since its timer doubles from 0.2 s.
 const LEASE_MIN: u64 = 3 * 26;
@@ -54,159 +54,42 @@ struct Target {
     path: PathBuf,
     /// Its user, for messages.
     name: String,
+    /// That user, if it is a running guest.
     vmid: Option<u32>,
 }
 
-/// Why an outage endangers a running guest. Any hazard shortens the outage to [`SHORT_OUTAGE`].
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Hazard {
-    /// Even that is too long. `subject` follows the word "guests", and `remedy` is an alternative to stopping them.
-    Fragile {
-        subject: String,
-        remedy: Option<String>,
-    },
-    Share,
-    /// A device of this client can fail in a longer outage.
-    Device(String),
-    /// This interface changes, and carries the guest's traffic.
-    Uplink(String),
-    /// The host routes the guest's traffic.
-    Routed,
+/// Adds the shares that a container has mounted itself.
+fn add_own_mounts(risks: &mut Risks, vmid: u32, mounts: &[Mount]) {
+    for mount in mounts {
+        let point = mount.point.display();
+        let hazard = if mount.is_cifs() {
+            Some(fragile(format!("that have mounted {point} from CIFS"), "unmount it".to_owned()))
+        } else if mount.is_soft() {
+            Some(fragile(format!("that have mounted {point} soft"), "mount it 'hard'".to_owned()))
+        } else {
+            short_lease(mount)
+        };
+        hazard.into_iter().for_each(|hazard| risks.add(hazard, [vmid]));
+    }
 }
 
-/// The dangers of a change to the writes of this node's guests.
-#[derive(Default)]
-pub(super) struct Risks {
-    /// The interfaces that change.
-    changed: Vec<Interface>,
-    /// The message for each soft mount of the host.
-    soft: BTreeMap<PathBuf, String>,
-    hazards: BTreeMap<Hazard, BTreeSet<u32>>,
+/// The hazard of a device. It holds for every guest, since the sandbox cannot trace a ZFS pool or a host disk to its devices.
+fn of_device(timeout: devices::Timeout) -> Option<Hazard> {
+    let devices::Timeout { client, setting, place, seconds } = timeout;
+    let needed = BACKOFF * SHORT_OUTAGE.as_secs();
+    match seconds {
+        Err(cause) => Some(unknown(format!("that may use {client}, whose {setting} is unknown: {cause}"))),
+        Ok(seconds) if seconds < needed => Some(fragile(
+            format!("that may use {client}, whose {setting} is only {seconds} s"),
+            format!("raise it to {needed} s in {place}"),
+        )),
+        Ok(seconds) => (seconds < BACKOFF * LONG_OUTAGE.as_secs()).then_some(Hazard::Device(client)),
+    }
 }
 
-impl Risks {
-    /// A soft mount is always an error, since a guest can start during the trial. With running guests on fragile storage,
-    /// changing or removing an interface is an error, and adding one a warning.
-    pub(super) fn problems(&self) -> Vec<Problem> {
-        let error = |message: &String| Problem {
-            file: PENDING_PATH.to_owned(),
-            line: 1,
-            interface: String::new(),
-            message: message.clone(),
-            warning: false,
-        };
-        let problem = |(hazard, vmids): (&Hazard, _)| {
-            let (at, warning, message) = match hazard {
-                Hazard::Fragile { subject, remedy } => {
-                    let at = self.changed.iter().min_by_key(|it| it.pending == Some(Change::Added))?;
-                    let message = format!(
-                        "a failed trial could cause I/O errors in the running guests {subject} ({}); migrate or shut them down first{}",
-                        list(vmids),
-                        remedy.as_ref().map(|it| format!(", or {it}")).unwrap_or_default()
-                    );
-                    (at, at.pending == Some(Change::Added), message)
-                }
-                Hazard::Uplink(name) => {
-                    let message = format!(
-                        "it is the uplink of running guests ({}), whose own mounts can lose writes in an outage; the trial rolls back if its probes fail for {} s, but none tests the guests' network",
-                        list(vmids),
-                        SETTLE_TIME.as_secs()
-                    );
-                    (self.changed.iter().find(|it| it.name == *name)?, true, message)
-                }
-                _ => return None,
-            };
-            Some(Problem {
-                file: if at.pending == Some(Change::Removed) { &at.file } else { PENDING_PATH }.to_owned(),
-                line: at.line,
-                interface: at.name.clone(),
-                message: format!("{}: {message}", at.name),
-                warning,
-            })
-        };
-        self.soft.values().map(error).chain(self.hazards.iter().filter_map(problem)).collect()
-    }
-
-    /// The first problem that rules a trial out.
-    pub(super) fn objection(&self) -> Option<Problem> {
-        self.problems().into_iter().find(|problem| !problem.warning)
-    }
-
-    /// A clause that names the running guests with the gravest hazard, if there are any.
-    pub(super) fn exposed(&self) -> Option<String> {
-        let (hazard, vmids) = self.hazards.first_key_value()?;
-        let clause = match hazard {
-            Hazard::Fragile { subject, .. } => format!("there are running guests {subject}"),
-            Hazard::Share => "running guests write to NFS or CIFS".to_owned(),
-            Hazard::Device(client) => format!("running guests may use {client}"),
-            Hazard::Uplink(name) => format!("'{name}' is the uplink of running guests"),
-            Hazard::Routed => "the host routes the traffic of running guests".to_owned(),
-        };
-        Some(format!("{clause} ({})", list(vmids)))
-    }
-
-    /// Whether running guests depend on connections to storage servers.
-    pub(super) fn involves_storage(&self) -> bool {
-        self.hazards.keys().any(|hazard| !matches!(hazard, Hazard::Uplink(_) | Hazard::Routed))
-    }
-
-    fn add(&mut self, hazard: Hazard, vmids: impl IntoIterator<Item = u32>) {
-        for vmid in vmids {
-            self.hazards.entry(hazard.clone()).or_default().insert(vmid);
-        }
-    }
-
-    /// Adds the hazards of a guest's NICs, and returns whether there are any.
-    fn add_nics(&mut self, vmid: u32, config: &str, kernel: &Snapshot) -> bool {
-        let mut hazards = Vec::new();
-        let lines = text::lines(config).map(str::trim).take_while(|line| !line.starts_with('['));
-        for (_, value) in
-            lines.filter_map(|line| line.split_once(':')).filter(|(key, _)| key.starts_with("net"))
-        {
-            let Some(bridge) = property::find(value.trim(), "bridge") else {
-                hazards.push(Hazard::Routed);
-                continue;
-            };
-            let tagged = format!("{bridge}v{}", property::find(value.trim(), "tag").unwrap_or_default());
-            let (lower, of_tag) = (kernel.lower(bridge), kernel.lower(&tagged));
-            let changed =
-                self.changed.iter().filter(|it| lower.contains(&*it.name) || of_tag.contains(&*it.name));
-            hazards.extend(changed.map(|it| Hazard::Uplink(it.name.clone())));
-            if lower.len() == 1 && kernel.links.get(bridge).is_some_and(|it| it.addresses().next().is_some())
-            {
-                hazards.push(Hazard::Routed);
-            }
-        }
-        hazards.iter().for_each(|hazard| self.add(hazard.clone(), [vmid]));
-        !hazards.is_empty()
-    }
-
-    /// Adds the shares that a container has mounted itself.
-    fn add_own_mounts(&mut self, vmid: u32, mounts: &[Mount]) {
-        for mount in mounts {
-            let point = mount.point.display();
-            let hazard = if mount.is_cifs() {
-                Some(fragile(format!("that have mounted {point} from CIFS"), "unmount it".to_owned()))
-            } else if mount.is_soft() {
-                Some(fragile(format!("that have mounted {point} soft"), "mount it 'hard'".to_owned()))
-            } else {
-                short_lease(mount)
-            };
-            hazard.into_iter().for_each(|hazard| self.add(hazard, [vmid]));
-        }
-    }
-
-    /// Every guest counts, since the sandbox cannot trace a ZFS pool or a host disk to its devices.
-    fn add_device(&mut self, timeout: devices::Timeout, vmids: &[u32]) {
-        let devices::Timeout { client, setting, place, seconds } = timeout;
-        let needed = BACKOFF * SHORT_OUTAGE.as_secs();
-        if seconds < needed {
-            let subject = format!("that may use {client}, whose {setting} is only {seconds} s");
-            self.add(fragile(subject, format!("raise it to {needed} s in {place}")), vmids.iter().copied());
-        } else if seconds < BACKOFF * LONG_OUTAGE.as_secs() {
-            self.add(Hazard::Device(client), vmids.iter().copied());
-        }
-    }
+/// What cannot be checked counts as fragile.
+fn unknown(subject: String) -> Hazard {
+    Hazard::Fragile { subject, remedy: None }
 }
 
 fn fragile(subject: String, remedy: String) -> Hazard {
@@ -221,64 +104,80 @@ fn short_lease(mount: &Mount) -> Option<Hazard> {
     ))
 }
 
-fn list(vmids: &BTreeSet<u32>) -> String {
-    vmids.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
-}
-
-/// A guest counts as running unless guestd reports it as stopped. `kernel` has the active configuration.
-pub(super) async fn risks(node: &LocalNode, configs: &Configs, kernel: &Snapshot) -> Result<Risks> {
+/// `kernel` has the active configuration.
+pub(super) async fn risks(
+    node: &LocalNode,
+    configs: &Configs,
+    kernel: &Snapshot,
+    running: &Running,
+) -> Result<Risks> {
     let (root, name) = (node.root.clone(), node.name.as_str());
-    let mut changed = network_core::list(&configs.active, &configs.pending, &kernel.host());
-    changed.retain(|it| it.pending.is_some());
-    let mut risks = Risks { changed, ..Risks::default() };
-    let storages = StorageConfig::parse(read(node, paths::STORAGE_CFG).await?.as_bytes())
-        .map_err(|error| Error::internal(format!("storage.cfg: {error}")))?;
+    let mut risks = Risks::new(Effects::of(&root, configs, kernel), running);
+    let storages = storages(node).await?;
     let enabled: Vec<Storage> = storages.all().iter().filter(|it| it.is_for(name)).cloned().collect();
     let mut targets = node_targets(&root, name, &enabled, &read(node, MAPPINGS).await?);
     let mapped: Vec<PathBuf> =
         targets.iter().filter(|it| it.name == MAPPINGS).map(|it| it.path.clone()).collect();
-    let (mut vmids, mut containers) = (Vec::new(), BTreeSet::new());
+    let (mut vmids, mut monitors) = (running.vmids(), Vec::new());
+    for vmid in &vmids {
+        risks.add_nics(*vmid, "", kernel);
+    }
     for guest in node.store.guests().await? {
-        if guest.node != name {
+        // A stray instance runs here although another node owns its configuration.
+        if guest.node != name && !vmids.contains(&guest.vmid) {
             continue;
         }
-        let (noun, folder) = if guest.r#type == "lxc" { ("CT", "lxc") } else { ("VM", "qemu-server") };
-        let config = read(node, &format!("nodes/{name}/{folder}/{}.conf", guest.vmid)).await?;
+        let vmid = running.may_run(guest.vmid).then_some(guest.vmid);
+        let (config, is_container) = (config(node, &guest).await?, guest.r#type == "lxc");
         let mut written = guest_paths(&root, &config, &storages);
         // A running VM keeps its directory when a mapping is renamed, so all of them count.
         if text::lines(&config).any(|line| line.trim_start().starts_with("virtiofs")) {
             written.extend_from_slice(&mapped);
         }
-        for path in written {
-            targets.push(Target { path, name: format!("{noun} {}", guest.vmid), vmid: Some(guest.vmid) });
-        }
-        vmids.push(guest.vmid);
-        if risks.add_nics(guest.vmid, &config, kernel) && guest.r#type == "lxc" {
-            containers.insert(guest.vmid);
+        let user = format!("{} {}", if is_container { "CT" } else { "VM" }, guest.vmid);
+        targets.extend(written.into_iter().map(|path| Target { path, name: user.clone(), vmid }));
+        vmids.extend(vmid);
+        if vmid.is_some() && risks.add_nics(guest.vmid, &config, kernel) && is_container {
+            monitors.push((guest.vmid, running.pid(guest.vmid)));
         }
     }
-    let (table, mut risks) = locally(move || {
+    locally(move || {
         let table = Mounts::read(&root, &enabled)?;
         assess(&root, &table, &enabled, &targets, &mut risks);
-        devices::timeouts(&root, storages.all()).into_iter().for_each(|it| risks.add_device(it, &vmids));
-        Ok((table, risks))
-    })
-    .await?;
-    if risks.hazards.is_empty() {
-        return Ok(risks);
-    }
-    let statuses = node.guests_of(name, TIMEOUT).await.unwrap_or_default();
-    locally(move || {
-        for status in statuses {
-            if status.state() == GuestState::Stopped {
-                risks.hazards.retain(|_, vmids| !(vmids.remove(&status.vmid) && vmids.is_empty()));
-            } else if containers.contains(&status.vmid) {
-                risks.add_own_mounts(status.vmid, &table.of_container(status.pid));
+        for hazard in devices::timeouts(&root, storages.all()).into_iter().filter_map(of_device) {
+            risks.add(hazard, vmids.iter().copied());
+        }
+        for (vmid, pid) in monitors {
+            let monitor = pid.ok_or_else(|| io::Error::other("guestd does not respond"));
+            match monitor.and_then(|pid| table.of_container(&Path::new("/proc").join(pid.to_string()))) {
+                Ok(mounts) => add_own_mounts(&mut risks, vmid, &mounts),
+                Err(error) => risks.add(unknown(format!("whose own mounts are unknown: {error}")), [vmid]),
             }
         }
+        risks.servers = servers(&root, &table, &enabled);
         Ok(risks)
     })
     .await
+}
+
+/// The addresses of the host's storage servers; `None` if one is unknown. The mount table has those of shares.
+fn servers(root: &Root, table: &Mounts, enabled: &[Storage]) -> Option<Vec<IpAddr>> {
+    let connected = devices::servers(root).into_iter().chain(table.servers(root).into_iter().map(Ok));
+    let monitors = enabled.iter().filter(|storage| storage.kind == "rbd").flat_map(mounts::hosts);
+    let hosts = connected.map(|server| server.ok().map(|it| it.1)).chain(monitors.map(|it| Some(it.0)));
+    hosts.map(|host| quorate_daemon::scoped::ip_of(&host?)).collect()
+}
+
+/// The definitions in `storage.cfg`.
+pub(super) async fn storages(node: &LocalNode) -> Result<StorageConfig> {
+    StorageConfig::parse(read(node, paths::STORAGE_CFG).await?.as_bytes())
+        .map_err(|error| Error::internal(format!("storage.cfg: {error}")))
+}
+
+/// The text of a guest's configuration; empty if it has just been moved or removed.
+pub(super) async fn config(node: &LocalNode, guest: &Guest) -> Result<String> {
+    let folder = if guest.r#type == "lxc" { "lxc" } else { "qemu-server" };
+    read(node, &format!("nodes/{}/{folder}/{}.conf", guest.node, guest.vmid)).await
 }
 
 /// Runs a step that reads local files.
@@ -295,7 +194,19 @@ async fn read(node: &LocalNode, path: &str) -> Result<String> {
 }
 
 fn assess(root: &Root, table: &Mounts, enabled: &[Storage], targets: &[Target], risks: &mut Risks) {
+    let shares = table.shares_at(root.as_path());
     for target in targets {
+        if !shares.is_empty() && table.is_opaque(&target.path) {
+            risks.add(Hazard::Share, target.vmid);
+            // The soft ones that are not for backups are rejected below.
+            let is_fragile = |it: &&&Mount| !it.is_soft() && (it.is_cifs() || short_lease(it).is_some());
+            if let Some(mount) = shares.iter().find(is_fragile) {
+                let [path, point] = [&target.path, &mount.point].map(|it| it.display());
+                let subject =
+                    format!("that write to {path}, which cannot be examined and may link to {point}");
+                risks.add(unknown(subject), target.vmid);
+            }
+        }
         for mount in table.shares_at(&target.path) {
             risks.add(Hazard::Share, target.vmid);
             if mount.is_soft() {
@@ -319,7 +230,7 @@ fn assess(root: &Root, table: &Mounts, enabled: &[Storage], targets: &[Target], 
         .flat_map(|directory| table.shares_at(&directory))
         .map(|mount| &mount.point)
         .collect();
-    for mount in table.shares_at(root.as_path()) {
+    for mount in shares {
         if mount.is_soft() && mount.planned_in.is_none() && !declared.contains(&mount.point) {
             risks.soft.entry(mount.point.clone()).or_insert_with(|| describe("the host", mount));
         }
@@ -363,12 +274,17 @@ fn guest_paths(root: &Root, config: &str, storages: &StorageConfig) -> Vec<PathB
         let (storage, volume) = source.split_once(':')?;
         Some(images(root, storages.get(storage)?)?.join(volume))
     };
+    writable_sources(config).into_iter().filter_map(locate).collect()
+}
+
+/// The volume IDs and host paths to which a guest writes, now or after its next start.
+pub(super) fn writable_sources(config: &str) -> Vec<String> {
     let (mut found, mut applies) = (Vec::new(), true);
     for line in text::lines(config).map(str::trim) {
         if line.starts_with('[') {
             applies = matches!(line.to_ascii_lowercase().as_str(), "[pending]" | "[pve:pending]");
         } else if applies && let Some((key, value)) = line.split_once([':', '=']) {
-            found.extend(writable_source(key.trim(), value.trim()).and_then(locate));
+            found.extend(writable_source(key.trim(), value.trim()));
         }
     }
     found
@@ -396,23 +312,10 @@ fn writable_source(key: &str, value: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
     use super::*;
-    use crate::network::pending;
+    use crate::network::risks::tests::{changing, errors};
 
     const STORAGES: &[u8] = b"cifs: smb\n\ncifs: dumps\n\tcontent backup,iso\n\nlvm: vg\n";
-
-    /// A change of `bond0`, or with `is_added` its creation.
-    fn changing(is_added: bool) -> Risks {
-        let [old, new] = [if is_added { "" } else { "iface bond0\n" }, "iface bond0\n mtu 1400\n"]
-            .map(|text| pending::parse(&Root::new(Path::new("/nonexistent")), text));
-        Risks { changed: network_core::list(&old, &new, &network_core::Host::default()), ..Risks::default() }
-    }
-
-    fn errors(risks: &Risks) -> String {
-        risks.problems().iter().filter(|it| !it.warning).map(|it| it.message.as_str()).collect()
-    }
 
     fn nfs(options: &str, lease: u64) -> Vec<Mount> {
         let stats = format!(
@@ -446,7 +349,8 @@ mod tests {
             let mut risks = changing(false);
             let client = "iSCSI session1".to_owned();
             let place = "its file".to_owned();
-            risks.add_device(devices::Timeout { client, setting: "recovery_tmo", place, seconds }, &[100]);
+            let timeout = devices::Timeout { client, setting: "recovery_tmo", place, seconds: Ok(seconds) };
+            of_device(timeout).into_iter().for_each(|hazard| risks.add(hazard, [100]));
             assert_eq!(errors(&risks).ends_with("or raise it to 48 s in its file"), is_rejected);
             assert_eq!(risks.involves_storage(), is_exposed);
             assert_eq!(errors(&risks).contains("session1, whose recovery_tmo is only"), is_rejected);
@@ -464,38 +368,28 @@ mod tests {
             (nfs("hard", 90), None),
         ] {
             let mut risks = changing(false);
-            risks.add_own_mounts(200, &mounts);
+            add_own_mounts(&mut risks, 200, &mounts);
             let errors = errors(&risks);
             assert!(cause.map_or(errors.is_empty(), |cause| errors.contains(cause)), "{errors}");
         }
     }
 
     #[test]
-    fn a_guest_is_exposed_if_its_uplink_changes_or_the_host_routes_it() {
-        let kernel = serde_json::json!({ "routes": [], "links": {
-            "bond0.5": { "ifname": "bond0.5", "master": "vmbr0", "link": "bond0" },
-            "eth1": { "ifname": "eth1", "master": "vmbr1" },
-            "vmbr2": { "ifname": "vmbr2", "addr_info": [{ "scope": "global" }] },
-            "tap100i0": { "ifname": "tap100i0", "master": "vmbr2", "linkinfo": { "info_kind": "tun" } },
-        }});
-        let kernel: Snapshot = serde_json::from_value(kernel).unwrap();
-        let routed = Some("the host routes the traffic of running guests (100)");
-        for (config, expected, warnings) in [
-            ("net0: virtio,bridge=vmbr0", Some("'bond0' is the uplink of running guests (100)"), 1),
-            ("net0: virtio,bridge=vmbr1\n[old]\nnet0: virtio,bridge=vmbr0", None, 0),
-            ("net0: virtio,bridge=vmbr2", routed, 0),
-            ("net0: virtio", routed, 0),
-            ("net0: virtio,bridge=private", None, 0),
-        ] {
-            let mut risks = changing(false);
-            risks.add_nics(100, config, &kernel);
-            assert_eq!(
-                (risks.exposed().as_deref(), risks.problems().len()),
-                (expected, warnings),
-                "{config}"
-            );
-            assert_eq!(errors(&risks), "");
-            assert!(!risks.involves_storage());
+    fn a_timeout_or_a_path_that_cannot_be_read_counts_as_fragile() {
+        let (client, place, seconds) = ("iSCSI".to_owned(), String::new(), Err("no access".to_owned()));
+        let mut risks = changing(false);
+        risks.add(of_device(devices::Timeout { client, setting: "timeout", place, seconds }).unwrap(), [100]);
+        assert!(errors(&risks).contains("whose timeout is unknown: no access (100)"));
+
+        // Not even root can examine a name that is too long.
+        let root = Root::new(Path::new("/"));
+        for (length, lease, is_rejected) in [(300, 30, true), (300, 90, false), (30, 30, false)] {
+            let path = format!("/{}", "a".repeat(length)).into();
+            let (target, mut risks) =
+                (Target { path, name: String::new(), vmid: Some(100) }, changing(false));
+            assess(&root, &Mounts::new(&root, nfs("hard", lease), "", &[]), &[], &[target], &mut risks);
+            assert_eq!(errors(&risks).contains("may link to /my nas (100)"), is_rejected);
+            assert_eq!(risks.exposed().is_some(), length == 300);
         }
     }
 

@@ -5,5 +5,6 @@ pub(crate) mod advice;
 pub(crate) mod bridges;
 pub(crate) mod capacity;
 pub(crate) mod firewall;
+pub(crate) mod network_trial;
 pub(crate) mod privileges;
 pub(crate) mod settings;

@@ -45,6 +45,7 @@
 //! | `host_memory.rs` | [`host_memory::HostMemory`]: total and available memory, with the ZFS cache |
 //! | `host_power.rs` | [`host_power::planned`]: whether the host is shutting down or rebooting |
 //! | `lease_extension.rs` | requests to had for a longer node lease |
+//! | `network_interlock.rs` | keeps a network trial and the start of a guest apart |
 //! | `backoff.rs` | [`backoff::Backoff`]: exponential backoff between retries |
 //! | `conf_wait.rs` | waits for an invalid corosync.conf to be fixed |
 //! | `last_error.rs` | why a daemon exited, for the commands that cannot reach it |
@@ -84,6 +85,7 @@ pub mod liveness;
 pub mod local_stream;
 pub mod metrics;
 pub mod multicast;
+pub mod network_interlock;
 pub mod node;
 pub mod node_edit;
 pub mod node_update;

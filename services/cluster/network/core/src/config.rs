@@ -19,7 +19,10 @@ const SOURCED_MAX: usize = 256;
 /// Access to the host's files. Paths are absolute, without `..`.
 pub trait Files {
     /// The names in a directory; empty if it is missing.
-    fn list(&self, directory: &str) -> Vec<String>;
+    ///
+    /// # Errors
+    /// Why it cannot be listed.
+    fn list(&self, directory: &str) -> Result<Vec<String>, String>;
 
     /// The text of a file; `None` if it is missing or a directory.
     ///
@@ -34,7 +37,7 @@ pub struct Config {
     text: String,
     pub(crate) main: File,
     sourced: Vec<(File, String)>,
-    /// The first `source` line that could not be followed.
+    /// The first `source` line that could not be followed, or the failure to read the options of ifupdown2.
     unreadable: Option<Problem>,
     pub(crate) allows_many_aware_bridges: bool,
 }
@@ -43,7 +46,10 @@ impl Config {
     /// Reads the text of the main file, and the files that it sources.
     #[must_use]
     pub fn parse(text: &str, files: &dyn Files) -> Self {
-        let options = files.read(IFUPDOWN2_CONF).ok().flatten().unwrap_or_default();
+        let (options, failure) = match files.read(IFUPDOWN2_CONF) {
+            Ok(options) => (options.unwrap_or_default(), None),
+            Err(cause) => (String::new(), Some(format!("cannot read {IFUPDOWN2_CONF}: {cause}"))),
+        };
         let main = File::parse(PATH, text);
         let mut config = Self {
             text: text.to_owned(),
@@ -54,7 +60,8 @@ impl Config {
                 .lines()
                 .any(|line| line.replace(' ', "") == MANY_AWARE_BRIDGES),
         };
-        config.unreadable = config.follow(&main, files).err();
+        config.unreadable =
+            config.follow(&main, files).err().or(failure.map(|message| Problem::in_file(&main, 1, message)));
         config
     }
 
@@ -65,7 +72,8 @@ impl Config {
             let base = if pattern.starts_with('/') { String::new() } else { format!("{}/../", file.path) };
             let is_directory = line.key == "source-directory";
             let mut paths =
-                expand(&format!("{base}{pattern}{}", if is_directory { "/*" } else { "" }), files);
+                expand(&format!("{base}{pattern}{}", if is_directory { "/*" } else { "" }), files)
+                    .map_err(failed)?;
             let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-".contains(c);
             paths.retain(|path| !is_directory || path.trim_end_matches(is_plain).ends_with('/'));
             for path in paths {
@@ -134,27 +142,28 @@ impl Config {
 }
 
 /// The paths that an absolute glob(7) pattern may stand for, sorted.
-fn expand(pattern: &str, files: &dyn Files) -> Vec<String> {
+fn expand(pattern: &str, files: &dyn Files) -> Result<Vec<String>, String> {
     let mut paths = vec![String::new()];
     for part in pattern.split('/').filter(|part| !["", "."].contains(part)) {
         let step = |path: &String| {
             if part == ".." {
-                return vec![path.rsplit_once('/').unwrap_or_default().0.to_owned()];
+                return Ok(vec![path.rsplit_once('/').unwrap_or_default().0.to_owned()]);
             }
             let mut names = vec![part.to_owned()];
             if part.contains(['*', '?', '[']) {
-                names = files.list(if path.is_empty() { "/" } else { path });
+                let directory = if path.is_empty() { "/" } else { path };
+                names = files.list(directory).map_err(|cause| format!("cannot list {directory}: {cause}"))?;
                 names.retain(|name| {
                     name.starts_with('.') == part.starts_with('.')
                         && is_match(part.as_bytes(), name.as_bytes())
                 });
                 names.sort();
             }
-            names.iter().map(|name| format!("{path}/{name}")).collect()
+            Ok(names.iter().map(|name| format!("{path}/{name}")).collect())
         };
-        paths = paths.iter().flat_map(step).collect();
+        paths = paths.iter().map(step).collect::<Result<Vec<Vec<String>>, String>>()?.concat();
     }
-    paths
+    Ok(paths)
 }
 
 fn is_match(pattern: &[u8], name: &[u8]) -> bool {

@@ -34,6 +34,6 @@ pub use self::{
     definition::Kind,
     edit::{Action, Edit, Error},
     host::{Host, Link, Needs, Port},
-    view::{Change, Interface, diff, list},
+    view::{Change, Interface, changes, diff, list},
     vlans::{Uplink, Vlans},
 };

@@ -113,11 +113,6 @@ pub fn list(active: &Config, pending: &Config, host: &Host) -> Vec<Interface> {
     for old in before.values().filter(|old| !after.contains_key(old.name)) {
         all.insert(old.name, Interface::of(old, Some(Change::Removed)));
     }
-    let content = |it: &Definition<'_>| {
-        let options: Vec<_> =
-            it.options().map(|entry| (entry.line.key.clone(), entry.line.value.clone())).collect();
-        (options, settings::read(it))
-    };
     for new in after.values() {
         let change = before
             .get(new.name)
@@ -125,6 +120,25 @@ pub fn list(active: &Config, pending: &Config, host: &Host) -> Vec<Interface> {
         all.insert(new.name, Interface::of(new, change));
     }
     all.into_values().collect()
+}
+
+/// Like [`list`], but only the interfaces that differ in more than their comments.
+#[must_use]
+pub fn changes(active: &Config, pending: &Config) -> Vec<Interface> {
+    let (before, after) = (active.definitions(), pending.definitions());
+    let effect = |it: &Definition<'_>| {
+        let (options, mut values) = content(it);
+        values.remove("comments");
+        (options, values)
+    };
+    let mut all = list(active, pending, &Host::default());
+    all.retain(|it| before.get(&*it.name).map(effect) != after.get(&*it.name).map(effect));
+    all
+}
+
+fn content(it: &Definition<'_>) -> (Vec<(String, String)>, settings::Values) {
+    let options = it.options().map(|entry| (entry.line.key.clone(), entry.line.value.clone()));
+    (options.collect(), settings::read(it))
 }
 
 /// The unified diff of the main files; empty if they are equal.

@@ -17,7 +17,7 @@
 
 mod process;
 mod reload;
-mod repair;
+pub(super) mod repair;
 
 use std::{
     env,

@@ -12,6 +12,7 @@ use network_core::{Config, PATH};
 use quorate_daemon::{
     atomic_file::{self, AtomicWrite},
     clock::since_boot,
+    network_interlock::{Side, announce, announced},
 };
 use tokio::time::{sleep, timeout};
 
@@ -46,8 +47,16 @@ pub(super) async fn run(trial: &Trial) -> io::Result<()> {
     fs::write(trial.directory.join("lock"), std::process::id().to_string())?;
     let (is_repeated, has_ended) = (trial.has("before"), trial.has("outcome"));
     let Some(plan) = trial.read::<Plan>("plan").filter(|_| !has_ended) else { return Ok(()) };
+    // Holds the starts of guests even if clusterd dies. A rollback goes on without it.
+    let announcement = announce(&trial.root, Side::Trial, &format!("{}-process", trial.id));
+    let (old, new) = (pending::parse(&trial.root, &plan.old), pending::parse(&trial.root, &plan.new));
     let before = if is_repeated {
         trial.read("before").ok_or_else(|| "its files are damaged".to_owned())
+    } else if let Err(error) = &announcement {
+        Err(format!("cannot hold the starts of guests: {error}"))
+    } else if let Some(cause) = old.read_only_reason().or_else(|| new.read_only_reason()) {
+        // Without a sourced file, the reload would disconnect the guests of its bridges.
+        Err(cause)
     } else {
         begin(trial).await
     };
@@ -56,7 +65,6 @@ pub(super) async fn run(trial: &Trial) -> io::Result<()> {
         Err(cause) if is_repeated => return Err(io::Error::other(cause)),
         Err(cause) => return trial.write("outcome", &Outcome::failed(cause)),
     };
-    let (old, new) = (pending::parse(&trial.root, &plan.old), pending::parse(&trial.root, &plan.new));
     let mut process = Process { trial, old, new, before, warnings: Vec::new() };
     let result = if is_repeated {
         Err("the trial's process was killed".to_owned())
@@ -64,7 +72,10 @@ pub(super) async fn run(trial: &Trial) -> io::Result<()> {
         process.attempt(plan.deadline).await
     };
     let was_saved = trial.read::<Verdict>("verdict").is_some_and(|verdict| verdict.failure.is_none())
-        && pending::holds(&trial.root, PATH, &plan.new);
+        && pending::holds(&trial.root, PATH, &plan.new).unwrap_or_else(|cause| {
+            process.warnings.push(cause);
+            false
+        });
     let mut failure = result.err();
     process.warnings.extend(failure.take_if(|_| was_saved));
     let rollback_failure = if failure.is_some() { process.roll_back().await.err() } else { None };
@@ -81,6 +92,12 @@ async fn begin(trial: &Trial) -> Result<Snapshot, String> {
     }
     if let Some(Verdict { failure: Some(cause) }) = trial.read("verdict") {
         return Err(cause);
+    }
+    let trials =
+        announced(&trial.root, Side::Trial).map_err(|error| format!("cannot list the trials: {error}"))?;
+    if !trials.contains(&trial.id) {
+        // A guest may have started before this process was announced.
+        return Err("clusterd stopped before the activation".to_owned());
     }
     let before = Snapshot::take().await?;
     trial.write("before", &before).map_err(|error| format!("cannot record the network's state: {error}"))?;
@@ -115,7 +132,7 @@ impl Process<'_> {
             Err(cause) = self.activate() => return Err(cause),
             verdict = verdict => verdict?,
         }
-        if !pending::holds(&trial.root, PATH, self.old.text()) {
+        if !pending::holds(&trial.root, PATH, self.old.text())? {
             return Err(format!("{PATH} was edited during the trial"));
         }
         self.save().map_err(|error| format!("cannot write {PATH}: {error}"))
@@ -154,7 +171,7 @@ impl Process<'_> {
     async fn roll_back(&mut self) -> Result<(), String> {
         let change = Change::new(&self.new, &self.old);
         super::reload::kill(self.trial);
-        let now = Snapshot::take().await.unwrap_or_default();
+        let now = self.snapshot().await.unwrap_or_default();
         for port in repair::stranded_ports(&self.before, &now, &change) {
             self.warnings.push(format!(
                 "the guest port '{port}' depended on the change and was disconnected; reconnect its NIC"
@@ -164,9 +181,10 @@ impl Process<'_> {
         execute(change.obstacles(&now), &mut self.warnings).await;
         if self.trial.has("active") {
             // Any change of a guest port since then is intended.
-            self.before.links.retain(|_, link| !link.is_guest_port());
-            let links = Snapshot::take().await.unwrap_or_default().links;
-            self.before.links.extend(links.into_iter().filter(|(_, link)| link.is_guest_port()));
+            if let Some(now) = self.snapshot().await {
+                self.before.links.retain(|_, link| !link.is_guest_port());
+                self.before.links.extend(now.links.into_iter().filter(|(_, link)| link.is_guest_port()));
+            }
         } else {
             // An interrupted ifupdown2 has not recorded what it did.
             let _ = self.repair(&change).await;
@@ -188,12 +206,21 @@ impl Process<'_> {
         result
     }
 
+    /// The kernel's state, for a step that a rollback can go on without.
+    async fn snapshot(&mut self) -> Option<Snapshot> {
+        Snapshot::take()
+            .await
+            .map_err(|cause| self.warnings.push(format!("during the rollback, {cause}")))
+            .ok()
+    }
+
     /// Returns to the state before the trial. One step can undo another, as when an address takes its routes with it.
     async fn repair(&self, change: &Change) -> Result<(), String> {
         let mut failures = Vec::new();
         for _ in 0..3 {
             let now = Snapshot::take().await?;
             for name in change.without_ipv6(&self.before, &now) {
+                // If this fails, so does the restoration of its addresses.
                 let _ = fs::write(format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6"), "0");
             }
             let commands =

@@ -251,11 +251,11 @@ pub(super) fn stranded_ports<'a>(before: &Snapshot, now: &'a Snapshot, change: &
 }
 
 /// The ports of a bridge or bond.
-pub(super) fn ports(interface: &Interface) -> impl Iterator<Item = &str> {
+pub(in crate::network) fn ports(interface: &Interface) -> impl Iterator<Item = &str> {
     ["bridge_ports", "slaves"].into_iter().flat_map(|key| setting(interface, key).split_whitespace())
 }
 
-pub(super) fn setting<'a>(interface: &'a Interface, key: &str) -> &'a str {
+pub(in crate::network) fn setting<'a>(interface: &'a Interface, key: &str) -> &'a str {
     interface.settings.get(key).map_or("", String::as_str)
 }
 

@@ -14,7 +14,17 @@ import { client } from "../api/client.js";
 import { sentence } from "../api/errors.js";
 import { scrollable } from "../files/changes.js";
 import { nodes } from "../state/resources.js";
-import { Button, Card, CheckField, confirm, FormDialog, Notice, openDialog, useForm } from "../ui/index.js";
+import {
+  Button,
+  Card,
+  CheckField,
+  confirm,
+  FormDialog,
+  type FormState,
+  Notice,
+  openDialog,
+  useForm,
+} from "../ui/index.js";
 
 /** The node of the page, its configuration as the user saw it, and how to refresh the page. */
 export interface Target {
@@ -33,8 +43,12 @@ function Diff({ node, diff, problems }: { node: string; diff: string; problems: 
     .split("\n");
   return (
     <div class="stack">
-      {problems.map(({ file, line, message, warning }, index) => (
-        <Notice key={index} tone={warning ? "warn" : "bad"} title={`${file}, line ${line}:`}>
+      {problems.map(({ file, line, message, warning, interruptedGuests }, index) => (
+        <Notice
+          key={index}
+          tone={warning || interruptedGuests.length ? "warn" : "bad"}
+          title={`${file}, line ${line}:`}
+        >
           {sentence(message)}
         </Notice>
       ))}
@@ -48,25 +62,63 @@ function Diff({ node, diff, problems }: { node: string; diff: string; problems: 
   );
 }
 
+/** The running guests whose network the changes can interrupt. */
+const interrupted = (problems: NetworkProblem[]) =>
+  [...new Set(problems.flatMap(({ interruptedGuests }) => interruptedGuests))].sort((a, b) => a - b);
+
+/** Why no trial can start yet: `guests` run, and the user has not accepted their interruption. */
+const unaccepted = (guests: number[], accepts: boolean) =>
+  guests.length > 0 && !accepts && "Accept the interruption, or migrate or shut down the guests.";
+
+function Interruption<V extends { accepts: boolean }>({ form, guests }: { form: FormState<V>; guests: number[] }) {
+  if (!guests.length) return null;
+  const names = `${guests.length > 1 ? "guests" : "guest"} ${guests.join(", ")}`;
+  return (
+    <>
+      <Notice tone="warn" title={`The changes can cut off the running ${names}.`}>
+        Shares that a guest has mounted can lose writes in an outage, and no check tests a guest's network. To be safe,
+        migrate or shut down the {names} first.
+      </Notice>
+      <CheckField
+        form={form as FormState<{ accepts: boolean }>}
+        name="accepts"
+        label={`Accept an interruption of the ${names}`}
+      />
+    </>
+  );
+}
+
+function Apply({ node, network, reload, close }: Target & { close: () => void }) {
+  const acceptedGuests = interrupted(network.problems);
+  const request = { digest: network.digest, requireConfirmation: true, acceptedGuests };
+  const form = useForm({
+    initial: { accepts: false },
+    submit: async () =>
+      void (await client(NetworkService, node).applyNetwork(request, { timeoutMs: 30_000 }).finally(reload)),
+  });
+  return (
+    <FormDialog
+      title={`Apply the changes on ${node}`}
+      form={form}
+      close={close}
+      action="Start trial"
+      disabled={unaccepted(acceptedGuests, form.values.accepts)}
+    >
+      <p>
+        {node} tries the changes. It undoes them unless it still reaches its peers, storages and gateway, and you keep
+        them before the countdown ends. No guest starts on it meanwhile.
+      </p>
+      <p>If you are changing the address that this page uses, open the page on another node first.</p>
+      <Interruption form={form} guests={acceptedGuests} />
+    </FormDialog>
+  );
+}
+
 /** The card with a node's pending changes. */
 export function Pending({ node, network, reload, editable }: Target & { editable: boolean }) {
-  const { diff, digest, problems } = network;
+  const { diff, problems } = network;
   const service = client(NetworkService, node);
-  const apply = () =>
-    confirm({
-      title: `Apply the changes on ${node}`,
-      body: (
-        <>
-          <p>
-            {node} tries the changes. It undoes them unless it still reaches its peers, storages and gateway, and you
-            keep them before the countdown ends.
-          </p>
-          <p>If you are changing the address that this page uses, open the page on another node first.</p>
-        </>
-      ),
-      action: "Start trial",
-      run: () => service.applyNetwork({ digest, requireConfirmation: true }, { timeoutMs: 30_000 }).finally(reload),
-    });
+  const apply = () => openDialog((close) => <Apply node={node} network={network} reload={reload} close={close} />);
   const discard = () =>
     confirm({
       title: `Discard the pending changes of ${node}`,
@@ -75,7 +127,7 @@ export function Pending({ node, network, reload, editable }: Target & { editable
       danger: true,
       run: () => service.revertNetwork({}).then(reload),
     });
-  const blocked = problems.some(({ warning }) => !warning) && "Correct the errors first.";
+  const blocked = problems.some((it) => !it.warning && !it.interruptedGuests.length) && "Correct the errors first.";
   const actions = editable && (
     <>
       <Button icon="undo" onClick={discard}>
@@ -93,9 +145,16 @@ export function Pending({ node, network, reload, editable }: Target & { editable
   );
 }
 
-function Review(props: { plans: NodeNetworkPlan[]; start: (asks: boolean) => Promise<void>; close: () => void }) {
-  const form = useForm({ initial: { asks: true }, submit: ({ asks }) => props.start(asks) });
-  const disabled = props.plans.every(({ diff }) => !diff) && "There is nothing to change.";
+function Review(props: {
+  plans: NodeNetworkPlan[];
+  start: (asks: boolean, acceptedGuests: number[]) => Promise<void>;
+  close: () => void;
+}) {
+  const guests = interrupted(props.plans.flatMap(({ warnings }) => warnings));
+  const form = useForm({ initial: { asks: true, accepts: false }, submit: ({ asks }) => props.start(asks, guests) });
+  const disabled =
+    (props.plans.every(({ diff }) => !diff) && "There is nothing to change.") ||
+    unaccepted(guests, form.values.accepts);
   return (
     <FormDialog
       title="Apply on all nodes"
@@ -110,6 +169,7 @@ function Review(props: { plans: NodeNetworkPlan[]; start: (asks: boolean) => Pro
         unchanged.
       </p>
       <CheckField form={form} name="asks" label="Wait for my confirmation on each node" />
+      <Interruption form={form} guests={guests} />
       {props.plans.map(({ node, diff, warnings }) => (
         <section key={node}>
           <h3>{node}</h3>
@@ -134,10 +194,11 @@ export async function submitEdit(
   }
   const names = nodes.value.map(({ name }) => name);
   const request = { nodes: names, nodeEdits: names.map((node) => ({ node, edits: [editOf(node)] })) };
-  const { plans } = await service.applyClusterNetwork({ ...request, dryRun: true });
-  const start = (requireConfirmation: boolean) =>
+  // The dry run names the guests, and the review asks about them.
+  const { plans } = await service.applyClusterNetwork({ ...request, dryRun: true, acceptInterruption: true });
+  const start = (requireConfirmation: boolean, acceptedGuests: number[]) =>
     service
-      .applyClusterNetwork({ ...request, requireConfirmation })
+      .applyClusterNetwork({ ...request, requireConfirmation, acceptedGuests })
       .finally(target.reload)
       .then(closeForm);
   openDialog((close) => <Review plans={plans} start={start} close={close} />);

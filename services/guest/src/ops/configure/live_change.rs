@@ -26,7 +26,12 @@ use quorate_formats::guest::{
 use quorate_types::{GuestKind, Vmid};
 
 use super::change::{self, ConfigUpdate};
-use crate::{checks::firewall, error::Error, ops::disk::templates, registry::Guests};
+use crate::{
+    checks::{firewall, network_trial},
+    error::Error,
+    ops::disk::templates,
+    registry::Guests,
+};
 
 /// Interval between attempts to store an unfinished change.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -37,7 +42,7 @@ enum Failure {
     Rejected(String),
     /// The guest may still release the device.
     NotReleased(String),
-    /// The configuration could not be read or written, or a step failed after QEMU had added the device.
+    /// The configuration could not be read or written, a network trial runs, or a step failed after QEMU had added the device.
     Interrupted(String),
 }
 
@@ -182,6 +187,13 @@ async fn apply_one(guests: &Guests, vm: &Vm, key: &str) -> Result<(), Failure> {
     let config = guests.load_latest_vm_config(vm.vmid).await.map_err(store_failure)?.config;
     let next = applied(&config, key);
     let change = live::change_of(&config, key);
+    let _no_trial = match change {
+        // It is completed after the trial, without keeping the guest lock meanwhile.
+        Some(Change::Plug | Change::Replug | Change::Connection { .. }) => {
+            Some(network_trial::admit(guests, vm.vmid, Duration::ZERO).await.map_err(store_failure)?)
+        }
+        _ => None,
+    };
     if let Some(change) = &change {
         check(guests, vm, change, &next, key).await.map_err(text)?;
     }

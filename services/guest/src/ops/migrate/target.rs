@@ -25,6 +25,7 @@ use crate::{
         vm::{LaunchOptions, launch},
     },
     registry::{Guests, lease},
+    replication::sync,
 };
 
 /// Starts a QEMU that waits for an incoming migration.
@@ -41,6 +42,7 @@ pub(crate) async fn start_incoming(
     let config = VmConfig::parse(&request.config);
     let mut config = config.map_err(|source| Error::ConfigSyntax { vmid: vmid.get(), source })?;
     check_config(vmid, &config, &request.migration_id)?;
+    let _no_trial = checks::network_trial::admit(guests, vmid, checks::network_trial::WAIT).await?;
     let had_qcow2_variables = mirror_targets::has_qcow2_variables(&config);
     map_volumes(&mut config, &request.volumes)?;
     // A source of release 0.1.0 sends only the machine type, which then selects that release's hardware.
@@ -57,11 +59,14 @@ pub(crate) async fn start_incoming(
         vmid,
         config: &config,
         resumed,
-        incoming: Some(request.migration_id),
+        incoming: Some(request.migration_id.clone()),
         guard_epoch,
         timeout: std::time::Duration::ZERO,
     };
-    let vm = launch(guests, what).await?;
+    let vm = match request.swaps_replica {
+        true => sync::receive(guests, vmid, &request.migration_id, what).await?,
+        false => launch(guests, what).await?,
+    };
     if has_hooks {
         hookscript::run_hook(guests, vmid, &config, Phase::PostStart).await?;
     }
@@ -96,6 +101,7 @@ pub(crate) async fn stop_incoming(guests: &Guests, vmid: Vmid, id: &str) -> Resu
     }
     let _guest_lock = guests.lock_guest(vmid).await;
     let Some(vm) = guests.vm(vmid) else {
+        sync::migration_ended(&guests.shared(), vmid).await;
         // The log stays until the next start.
         return Ok((false, vm::stderr(&guests.guest_run_dir(vmid))));
     };
@@ -103,6 +109,7 @@ pub(crate) async fn stop_incoming(guests: &Guests, vmid: Vmid, id: &str) -> Resu
         return Err(mismatch(vmid, "its QEMU on this node does not belong to this migration"));
     }
     vm.terminate().await?;
+    sync::migration_ended(&guests.shared(), vmid).await;
     Ok((true, vm.stderr()))
 }
 
@@ -161,6 +168,7 @@ pub(crate) async fn resume(
         // The lease came with the commit, but the process has since exited.
         None => lease::release(guests, vmid).await,
     }
+    sync::migration_ended(guests, vmid).await;
     if keep_lock || is_unlocked { Ok(()) } else { super::remove_lock(guests, vmid, &mut loaded).await }
 }
 

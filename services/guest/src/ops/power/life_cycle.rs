@@ -103,6 +103,7 @@ pub(crate) async fn start_holding_lock(
     if guests.is_running(vmid) {
         return Err(Error::Running(vmid.get()));
     }
+    let _no_trial = crate::checks::network_trial::admit_start(guests, vmid, &options).await?;
     guests.hold.check_start(vmid)?;
     let ha = check_ha(guests, vmid, options.for_ha).await;
     // The caller would pass the request on to HA and never see the rejection.
@@ -115,6 +116,7 @@ pub(crate) async fn start_holding_lock(
     let mut loaded = guests.load_latest_config(vmid).await?;
     check_lock(vmid, &loaded.config, options.skip_lock)?;
     ha::check_no_instance(guests, vmid, ha).await?;
+    crate::replication::scheduled::before_start(guests, vmid).await?;
     templates::check_startable(guests, vmid, &loaded.config).await?;
     let findings = check_settings(guests, vmid, loaded.kind, &loaded.config, &options).await?;
     if loaded.kind == GuestKind::Container {

@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// The result of a failed check.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Problem {
     /// The active file if the line would be removed, otherwise the pending or a sourced file.
     pub file: String,
@@ -25,11 +25,13 @@ pub struct Problem {
     pub message: String,
     /// Whether the trial may start nevertheless.
     pub warning: bool,
+    /// The running guests whose network the change can interrupt.
+    pub interrupted_guests: Vec<u32>,
 }
 
 impl Problem {
     pub(crate) fn in_file(file: &File, line: u32, message: String) -> Self {
-        Self { file: file.path.clone(), line, interface: String::new(), message, warning: false }
+        Self { file: file.path.clone(), line, message, ..Self::default() }
     }
 
     fn error(at: Entry<'_>, message: impl fmt::Display) -> Self {

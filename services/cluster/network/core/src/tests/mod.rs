@@ -56,10 +56,11 @@ iface vmbr1
 ";
 
 impl<const N: usize> Files for [(&str, &str); N] {
-    fn list(&self, directory: &str) -> Vec<String> {
-        self.iter()
+    fn list(&self, directory: &str) -> Result<Vec<String>, String> {
+        Ok(self
+            .iter()
             .filter_map(|(path, _)| Some(path.strip_prefix(directory)?.strip_prefix('/')?.to_owned()))
-            .collect()
+            .collect())
     }
 
     fn read(&self, path: &str) -> Result<Option<String>, String> {

@@ -17,10 +17,12 @@ use quorate_types::{GuestKind, Vmid};
 
 use super::{live_copy, load_for_change};
 use crate::{
+    checks::network_trial,
     engine::{self, CREATE_LOCK},
     error::Error,
     ops::{backup::stop_mode::pid_of, kind_of},
     registry::{Guests, LoadedConfig},
+    replication::sync::ops::guard,
     task::Task,
 };
 
@@ -59,6 +61,10 @@ pub(crate) async fn move_disk(
         .await;
         drop(guest_lock);
         locked?;
+        let _no_trial = match guests.is_running(vmid) {
+            true => Some(network_trial::admit(guests, vmid, network_trial::WAIT).await?),
+            false => None,
+        };
         let copied = match &plan {
             Plan::Vm(plan) => vm::copy(guests, task, request, &loaded.config, plan).await?,
             Plan::Container(mount) => container::copy(guests, task, request, mount, &old).await?,
@@ -84,6 +90,7 @@ async fn plan_move(
         GuestKind::Vm => {
             let disk = vm::find(guests, &loaded.config, request).await?;
             check_source(guests, vmid, loaded, request, &disk.volume).await?;
+            guard::check_move(guests, vmid, &disk.key, &disk.volume).await?;
             Ok((disk.volume.clone(), Plan::Vm(vm::plan(guests, vmid, &loaded.config, request, disk).await?)))
         }
         GuestKind::Container if guests.is_running(vmid) => Err(Error::Running(vmid.get())),

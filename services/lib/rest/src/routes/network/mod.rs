@@ -32,7 +32,9 @@ pub(super) fn routes() -> Vec<Route> {
         Route::post(ALL, "Add a network interface, as a pending change.", write::create)
             .params([Param::string("iface").required(), write::kind().required()])
             .params(write::params()),
-        Route::put(ALL, "Apply the pending changes, and undo them if they cut the node off.", write::apply),
+        Route::put(ALL, "Apply the pending changes, and undo them if they cut the node off.", write::apply)
+            .params([Param::boolean(write::ACCEPT)
+                .describe("Go on although the changes can interrupt the network of running guests.")]),
         Route::delete(ALL, "Discard the pending changes.", write::revert),
         Route::get(ONE, "Get a network interface.", read::get),
         Route::put(ONE, "Change a network interface, as a pending change.", write::update)

@@ -12,6 +12,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::{Context, Error, Param, Result};
 
+/// The parameter that accepts a network interruption for the running guests.
+pub(super) const ACCEPT: &str = "accept-interruption";
 /// How long a call waits for the end of a trial.
 const TRIAL_WAIT: Duration = Duration::from_secs(90);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -56,7 +58,7 @@ pub(super) async fn revert(c: Context) -> Result<Value> {
 }
 
 pub(super) async fn apply(c: Context) -> Result<Value> {
-    let request = ApplyNetworkRequest::default();
+    let request = ApplyNetworkRequest { accept_interruption: c.flag(ACCEPT), ..Default::default() };
     after_trial(|| c.task(c.channel(), "quorate.cluster.v1.NetworkService/ApplyNetwork", &request)).await
 }
 

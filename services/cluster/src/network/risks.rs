@@ -1,0 +1,232 @@
+//! The dangers of a change to the running guests, and the problems that they amount to. No I/O.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    path::PathBuf,
+};
+
+use network_core::{Change, Interface, PENDING_PATH, Problem};
+use quorate_formats::syntax::{property, text};
+
+use super::{effects::Effects, kernel::Snapshot, running::Running, trial::SETTLE_TIME};
+
+pub(super) const REMEDY: &str = "migrate or shut them down first, or accept the interruption";
+/// Follows [`REMEDY`] in an error.
+pub(super) const HOW_TO_ACCEPT: &str = "with --accept-interruption";
+
+/// The guests for which the caller accepts a network interruption.
+pub(super) enum Acceptance {
+    All,
+    Guests(BTreeSet<u32>),
+}
+
+impl Acceptance {
+    pub(super) const NONE: Self = Self::Guests(BTreeSet::new());
+
+    pub(super) fn new(all: bool, guests: &[u32]) -> Self {
+        if all { Self::All } else { Self::Guests(guests.iter().copied().collect()) }
+    }
+
+    pub(super) fn uncovered(&self, vmids: &BTreeSet<u32>) -> BTreeSet<u32> {
+        match self {
+            Self::All => BTreeSet::new(),
+            Self::Guests(accepted) => vmids - accepted,
+        }
+    }
+}
+
+/// Why an outage endangers a running guest. Any hazard shortens the outage to [`super::trial::SHORT_OUTAGE`].
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Hazard {
+    /// Even that is too long. `subject` follows the word "guests", and `remedy` is an alternative to stopping them.
+    Fragile {
+        subject: String,
+        remedy: Option<String>,
+    },
+    /// The guest is migrating to this node, so its disks are unknown.
+    Incoming,
+    Share,
+    /// A device of this client can fail in a longer outage.
+    Device(String),
+    /// The guest runs on another node, and this one is the server of this storage.
+    Served(String),
+    /// This interface changes, and carries the guest's traffic.
+    Uplink(String),
+    /// The host routes the guest's traffic.
+    Routed,
+}
+
+/// The dangers of a change to the writes of guests.
+#[derive(Default)]
+pub(super) struct Risks {
+    effects: Effects,
+    /// guestd has not reported which guests run.
+    is_blind: bool,
+    /// The host's storage servers; `None` if one is unknown.
+    pub(super) servers: Option<Vec<IpAddr>>,
+    /// The message for each soft mount of the host.
+    pub(super) soft: BTreeMap<PathBuf, String>,
+    hazards: BTreeMap<Hazard, BTreeSet<u32>>,
+}
+
+impl Risks {
+    pub(super) fn new(effects: Effects, running: &Running) -> Self {
+        let mut risks = Self { effects, is_blind: !running.is_known(), ..Self::default() };
+        risks.add(Hazard::Incoming, running.incoming());
+        for (storage, vmids) in &running.served {
+            risks.add(Hazard::Served(storage.clone()), vmids.iter().copied());
+        }
+        risks
+    }
+
+    /// A soft mount is always an error, since a restore or a clone writes to it too. With running guests on fragile storage,
+    /// only a new interface beside it is allowed. An interruption of a guest's network is an error unless it is accepted.
+    pub(super) fn problems(&self, acceptance: &Acceptance) -> Vec<Problem> {
+        let hazards =
+            self.hazards.iter().filter_map(|(hazard, vmids)| self.problem(hazard, vmids, acceptance));
+        self.soft.values().cloned().map(general).chain(hazards).collect()
+    }
+
+    fn problem(&self, hazard: &Hazard, vmids: &BTreeSet<u32>, acceptance: &Acceptance) -> Option<Problem> {
+        let doubt = if self.is_blind { "; guestd does not respond, so all count" } else { "" };
+        let (at, cause) = match hazard {
+            Hazard::Fragile { subject, remedy } => {
+                let (at, warning) = self.effects.on_storage(self.servers.as_deref())?;
+                let message = format!(
+                    "a failed trial could cause I/O errors in the running guests {subject} ({}{doubt}); migrate or shut them down first{}",
+                    list(vmids),
+                    remedy.as_ref().map(|it| format!(", or {it}")).unwrap_or_default()
+                );
+                return Some(Problem { warning, ..about(at, &message) });
+            }
+            Hazard::Incoming => {
+                let vmids = list(vmids);
+                return Some(general(format!(
+                    "guests are migrating to this node ({vmids}); retry afterwards"
+                )));
+            }
+            Hazard::Share | Hazard::Device(_) => return None,
+            Hazard::Served(storage) => (
+                self.effects.on_host()?,
+                format!("it can interrupt storage '{storage}' for other nodes' guests"),
+            ),
+            Hazard::Uplink(name) => {
+                (self.effects.get(name)?, "it can interrupt the uplink of running guests".to_owned())
+            }
+            Hazard::Routed => {
+                (self.effects.on_host()?, "it can interrupt the host's routing for running guests".to_owned())
+            }
+        };
+        let uncovered = acceptance.uncovered(vmids);
+        let (named, ending) = if uncovered.is_empty() {
+            let seconds = SETTLE_TIME.as_secs();
+            (
+                vmids,
+                format!(
+                    "the trial rolls back if its probes fail for {seconds} s, but none tests the guests' network"
+                ),
+            )
+        } else {
+            (&uncovered, REMEDY.to_owned())
+        };
+        let message =
+            format!("{cause} ({}{doubt}), whose mounts can lose writes in an outage; {ending}", list(named));
+        let interrupted_guests = vmids.iter().copied().collect();
+        Some(Problem { warning: uncovered.is_empty(), interrupted_guests, ..about(at, &message) })
+    }
+
+    /// The first problem that rules a trial out.
+    pub(super) fn objection(&self, acceptance: &Acceptance) -> Option<Problem> {
+        self.problems(acceptance).into_iter().find(|problem| !problem.warning)
+    }
+
+    /// A clause that names the running guests with the gravest hazard, if there are any.
+    pub(super) fn exposed(&self) -> Option<String> {
+        let (hazard, vmids) = self.hazards.first_key_value()?;
+        let clause = match hazard {
+            Hazard::Fragile { subject, .. } => format!("there are running guests {subject}"),
+            Hazard::Incoming => "guests are migrating to this node".to_owned(),
+            Hazard::Share => "running guests write to NFS or CIFS".to_owned(),
+            Hazard::Device(client) => format!("running guests may use {client}"),
+            Hazard::Served(storage) => format!("it serves storage '{storage}' to running guests"),
+            Hazard::Uplink(name) => format!("'{name}' is the uplink of running guests"),
+            Hazard::Routed => "the host routes the traffic of running guests".to_owned(),
+        };
+        Some(format!("{clause} ({})", list(vmids)))
+    }
+
+    /// Whether running guests depend on this node's connections to storage servers.
+    pub(super) fn involves_storage(&self) -> bool {
+        self.hazards.keys().any(|it| !matches!(it, Hazard::Served(_) | Hazard::Uplink(_) | Hazard::Routed))
+    }
+
+    pub(super) fn add(&mut self, hazard: Hazard, vmids: impl IntoIterator<Item = u32>) {
+        for vmid in vmids {
+            self.hazards.entry(hazard.clone()).or_default().insert(vmid);
+        }
+    }
+
+    /// Adds the hazards of a running guest's NICs, and returns whether there are any. Both its configuration and its ports in
+    /// the kernel count, since an edit of the file does not move a port.
+    pub(super) fn add_nics(&mut self, vmid: u32, config: &str, kernel: &Snapshot) -> bool {
+        let (mut hazards, mut nics) = (Vec::new(), Vec::new());
+        let uplink = |it: &Interface| Hazard::Uplink(it.name.clone());
+        let lines = text::lines(config).map(str::trim).take_while(|line| !line.starts_with('['));
+        for (key, value) in lines.filter_map(|line| line.split_once(':')) {
+            let option = |key: &str| property::find(value.trim(), key);
+            if key.starts_with("hostpci") {
+                hazards.extend(self.effects.on_functions().map(uplink));
+            } else if key.starts_with("net") {
+                match option("bridge") {
+                    Some(bridge) => nics.push((bridge, option("tag"))),
+                    None => hazards.push(Hazard::Routed),
+                }
+            }
+        }
+        let prefixes = [format!("tap{vmid}i"), format!("veth{vmid}i"), format!("fwpr{vmid}p")];
+        let ports =
+            kernel.links.values().filter(|it| prefixes.iter().any(|prefix| it.ifname.starts_with(prefix)));
+        for bridge in ports.filter_map(|port| port.master.as_deref()) {
+            if nics.iter().all(|(known, _)| *known != bridge) {
+                nics.push((bridge, None));
+            }
+        }
+        for (bridge, tag) in nics {
+            hazards.extend(self.effects.on_bridge(bridge, tag, kernel).into_iter().map(uplink));
+            if kernel.lower(bridge).len() == 1
+                && kernel.links.get(bridge).is_some_and(|it| it.addresses().next().is_some())
+            {
+                hazards.push(Hazard::Routed);
+            }
+        }
+        hazards.iter().for_each(|hazard| self.add(hazard.clone(), [vmid]));
+        !hazards.is_empty()
+    }
+}
+
+fn general(message: String) -> Problem {
+    Problem { file: PENDING_PATH.to_owned(), line: 1, message, ..Problem::default() }
+}
+
+fn about(at: &Interface, message: &str) -> Problem {
+    let is_in_pending = at.file == network_core::PATH && at.pending != Some(Change::Removed);
+    let drift = if at.pending.is_none() {
+        "its state differs from its definition, which a reload applies; "
+    } else {
+        ""
+    };
+    Problem {
+        file: if is_in_pending { PENDING_PATH } else { &at.file }.to_owned(),
+        line: at.line,
+        interface: at.name.clone(),
+        ..general(format!("{}: {drift}{message}", at.name))
+    }
+}
+
+pub(super) fn list(vmids: &BTreeSet<u32>) -> String {
+    vmids.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+pub(super) mod tests;

@@ -1,0 +1,152 @@
+//! Which changes need an acceptance, and which are harmless beside fragile storage.
+
+use std::path::Path;
+
+use quorate_daemon::Root;
+
+use super::*;
+use crate::{
+    files,
+    network::{below, pending},
+};
+
+/// Guests use `vmbr0` on a VLAN of a bond, `vmbr1` on a NIC, and the routed `vmbr2`. The host uses `eth3`, and `eth4` is free.
+const ACTIVE: &str = "iface bond0\n\
+    auto vmbr0\niface vmbr0\n bridge-ports bond0.5\n\
+    auto vmbr1\niface vmbr1\n bridge-ports eth1\n\
+    auto eth3\niface eth3\n address 10.0.0.2/24\n gateway 10.0.0.1\n";
+
+fn kernel() -> Snapshot {
+    let address = |local: &str| serde_json::json!([{ "scope": "global", "local": local, "prefixlen": 24 }]);
+    let kernel = serde_json::json!({
+        "routes": [{ "dst": "default", "gateway": "10.0.0.1", "dev": "eth3" }],
+        "links": {
+            "vmbr0": { "ifname": "vmbr0" },
+            "bond0.5": { "ifname": "bond0.5", "master": "vmbr0", "link": "bond0" },
+            "vmbr1": { "ifname": "vmbr1", "mtu": 1500 },
+            "eth1": { "ifname": "eth1", "master": "vmbr1" },
+            "vmbr2": { "ifname": "vmbr2", "addr_info": address("10.2.0.1") },
+            "eth3": { "ifname": "eth3", "addr_info": address("10.0.0.2") },
+            "eth4": { "ifname": "eth4", "link_type": "ether" },
+            "tap7i0": { "ifname": "tap7i0", "master": "vmbr1", "linkinfo": { "info_kind": "tun" } },
+            "tap8i0": { "ifname": "tap8i0", "master": "vmbr2", "linkinfo": { "info_kind": "tun" } },
+        },
+    });
+    serde_json::from_value(kernel).unwrap()
+}
+
+fn of_files(root: &Path, old: &str, new: &str) -> Risks {
+    let root = Root::new(root);
+    let [active, pending] = [old, new].map(|text| pending::parse(&root, text));
+    let configs = pending::Configs { active, pending, is_outdated: false };
+    Risks { effects: Effects::of(&root, &configs, &kernel()), ..Risks::default() }
+}
+
+/// The risks of adding stanzas, which extend those of the same interface.
+fn adding(stanzas: &str) -> Risks {
+    of_files(Path::new("/nonexistent"), ACTIVE, &format!("{ACTIVE}{stanzas}\n"))
+}
+
+/// A change of `bond0`, or with `is_added` a new bond.
+pub(in crate::network) fn changing(is_added: bool) -> Risks {
+    adding(if is_added { "iface bond1" } else { "iface bond0\n mtu 1400" })
+}
+
+pub(in crate::network) fn errors(risks: &Risks) -> String {
+    let problems = risks.problems(&Acceptance::NONE);
+    problems.iter().filter(|it| !it.warning).map(|it| it.message.as_str()).collect()
+}
+
+#[test]
+fn only_a_change_that_can_interrupt_a_guest_needs_an_acceptance() {
+    let (on_vmbr0, on_vmbr1, nat) =
+        ("net0: virtio,bridge=vmbr0", "net0: virtio,bridge=vmbr1", "net0: virtio");
+    let (new_bridge, new_vlan) =
+        ("auto vmbr9\niface vmbr9\n bridge-ports eth4", "auto eth1.20\niface eth1.20");
+    for (stanzas, config, interface) in [
+        ("iface bond0\n mtu 1400", on_vmbr0, "bond0"),
+        ("iface bond0\n mtu 1400", "net0: virtio,bridge=vmbr1\n[old]\nnet0: virtio,bridge=vmbr0", ""),
+        ("iface bond0\n mtu 1400", "net0: virtio,bridge=private", ""),
+        ("iface vmbr0\n#a comment", on_vmbr0, ""),
+        (new_bridge, on_vmbr0, ""),
+        ("iface vmbr9\n bridge-ports bond0.5", on_vmbr0, "vmbr9"),
+        ("iface bond0.6", on_vmbr0, ""),
+        (new_vlan, on_vmbr1, "eth1.20"),
+        (new_vlan, "net0: virtio,bridge=vmbr1,tag=30", ""),
+        ("iface vmbr9\n bridge-ports eth1.20", on_vmbr1, "vmbr9"),
+        (new_bridge, nat, ""),
+        ("iface eth3\n mtu 1400", nat, "eth3"),
+        ("iface eth3\n mtu 1400", "net0: virtio,bridge=vmbr2", "eth3"),
+        ("iface eth3\n mtu 1400", on_vmbr1, ""),
+        ("iface eth4\n address 10.4.0.1/24", nat, "eth4"),
+    ] {
+        let mut risks = adding(stanzas);
+        risks.add_nics(100, config, &kernel());
+        let found: String = risks.problems(&Acceptance::NONE).into_iter().map(|it| it.interface).collect();
+        assert_eq!(found, interface, "{stanzas}; {config}");
+        assert_eq!(errors(&risks).ends_with(REMEDY), !interface.is_empty());
+        assert!(risks.objection(&Acceptance::All).is_none() && !risks.involves_storage());
+        let is_routed = config == nat || config.ends_with("vmbr2");
+        assert_eq!(risks.exposed().is_some(), is_routed || !interface.is_empty(), "{stanzas}; {config}");
+    }
+}
+
+#[test]
+fn an_acceptance_covers_only_its_guests() {
+    let mut risks = changing(false);
+    for vmid in [100, 101] {
+        risks.add_nics(vmid, "net0: virtio,bridge=vmbr0", &kernel());
+    }
+    let problem = risks.objection(&Acceptance::new(false, &[100])).unwrap();
+    assert!(
+        problem.message.starts_with("bond0: it can interrupt the uplink of running guests (101),"),
+        "{problem}"
+    );
+    assert_eq!(problem.interrupted_guests, [100, 101]);
+    let accepted = risks.problems(&Acceptance::new(false, &[100, 101]));
+    assert!(matches!(&accepted[..], [it] if it.warning && it.message.contains("(100, 101)")), "{accepted:?}");
+}
+
+#[test]
+fn the_kernel_counts_where_it_differs_from_the_files() {
+    // Guest 7 has a port that its configuration does not name.
+    let mut risks = adding("iface vmbr1\n mtu 1400");
+    assert!(risks.add_nics(7, "", &kernel()) && !risks.add_nics(77, "", &kernel()));
+
+    // The reload also applies an earlier edit of the active file.
+    for (mtu, is_interrupted) in [(1400, true), (1500, false)] {
+        let active = format!("{ACTIVE}iface vmbr1\n mtu {mtu}\n");
+        let mut risks = of_files(Path::new("/nonexistent"), &active, &format!("{active}iface bond1\n"));
+        assert_eq!(risks.add_nics(7, "", &kernel()), is_interrupted);
+    }
+}
+
+#[test]
+fn a_nic_with_virtual_functions_is_the_uplink_of_vms_with_passthrough() {
+    let root = tempfile::tempdir().unwrap();
+    for (count, is_interrupted) in [("0\n", false), ("4\n", true)] {
+        let path = below(&Root::new(root.path()), "/sys/class/net/eth4/device/sriov_numvfs");
+        files::replace(&path, count.as_bytes(), files::PUBLIC).unwrap();
+        let mut risks = of_files(root.path(), ACTIVE, &format!("{ACTIVE}iface eth4\n mtu 1400\n"));
+        assert_eq!(risks.add_nics(100, "hostpci0: 0000:01:10.0", &kernel()), is_interrupted);
+    }
+}
+
+#[test]
+fn a_new_interface_is_allowed_beside_fragile_storage_unless_it_can_take_its_route() {
+    let nas = Some(vec![IpAddr::from([10, 9, 0, 9])]);
+    for (options, servers, is_allowed) in [
+        ("bridge-ports eth4", None, true),
+        ("address 10.8.0.1/24", nas.clone(), true),
+        ("address 10.8.0.1/24", None, false),
+        ("address 10.9.0.1/24", nas.clone(), false),
+        ("address 10.8.0.1/24\n address 10.9.0.1/24", nas.clone(), false),
+        ("address 10.0.0.3/29", nas.clone(), false),
+        ("address 10.8.0.1/24\n gateway 10.8.0.2", nas.clone(), false),
+        ("bridge-ports eth3", nas.clone(), false),
+    ] {
+        let mut risks = Risks { servers, ..adding(&format!("iface vmbr9\n {options}")) };
+        risks.add(Hazard::Fragile { subject: "on CIFS".to_owned(), remedy: None }, [100]);
+        assert_eq!(risks.objection(&Acceptance::All).is_none(), is_allowed, "{options}");
+    }
+}
