@@ -6,6 +6,9 @@ import { client } from "../api/client.js";
 import { isMissing, sentence } from "../api/errors.js";
 import type { GuestDialogProps } from "../guests/actions/menu.js";
 import { titleOf } from "../guests/actions/rules.js";
+import { addJob, useJobs } from "../replication/api.js";
+import { ReplicaField } from "../replication/replica-field.js";
+import { JobState } from "../replication/state.js";
 import { AddStorageButton, hasSharedDisks } from "../shell/create.js";
 import { can, canGuest } from "../state/permissions.js";
 import { findGuest, guestLabel, guests, isRunning } from "../state/resources.js";
@@ -86,7 +89,8 @@ function Readiness({ guest }: { guest: GuestResource }) {
       actions={isLocal && !hasSharedDisks() && <AddStorageButton small />}
     >
       {data.warnings.map(sentence).join(" ")}
-      {isLocal && " In its Hardware tab, move disks to shared storage, and remove local CDs and devices."}
+      {isLocal &&
+        " In its Hardware tab, move disks that are not replicated to shared storage, and remove local CDs and devices."}
     </Notice>
   );
 }
@@ -116,13 +120,19 @@ export function ResourceDialog({ guest: given, resource, service, groups, close 
     initial: {
       ...stored,
       failback: stored.failback !== "0",
+      replica: "",
       vmid: String(resource ? vmidOf(resource.sid) : (given?.vmid ?? "")),
     },
     errors: { HA_RESOURCE_EXISTS: "HA already manages this guest." },
     fields: { HA_GROUP_UNKNOWN: "group" },
-    submit: async ({ vmid, failback, ...values }) => {
+    submit: async ({ vmid, failback, replica, ...values }) => {
       const settings = changes(stored, { ...values, failback: failback ? "1" : "0" });
       const added = findGuest(Number(vmid));
+      // Before HA starts the VM, which is replicated only from its next start.
+      if (replica) {
+        await addJob(Number(vmid), { target: replica, mode: "sync" });
+        form.set("replica", "");
+      }
       const { warnings } = await client(HaService).setResource({
         sid: resource?.sid ?? (added ? sidOf(added) : vmid),
         settings,
@@ -132,8 +142,9 @@ export function ResourceDialog({ guest: given, resource, service, groups, close 
       for (const warning of warnings) toast(sentence(warning), "warn");
     },
   });
-  const { vmid, state, group } = form.values;
+  const { vmid, state, group, replica } = form.values;
   const guest = findGuest(Number(vmid));
+  const { data: jobs } = useJobs(guest);
   const effect =
     guest &&
     (isRunning(guest)
@@ -168,7 +179,13 @@ export function ResourceDialog({ guest: given, resource, service, groups, close 
           ]}
         />
       )}
-      {guest && <Readiness key={guest.vmid} guest={guest} />}
+      {guest && jobs?.length === 0 && <ReplicaField key={`replica-${guest.vmid}`} form={form} guest={guest} />}
+      {jobs?.map((job) => (
+        <div key={job.id}>
+          Replica on {job.target}: <JobState job={job} />
+        </div>
+      ))}
+      {guest && !replica && <Readiness key={guest.vmid} guest={guest} />}
       <SelectField form={form} name="state" label="Requested state" options={WANTED} hint={effect || undefined} />
       {groupNames.length > 1 && (
         <SelectField

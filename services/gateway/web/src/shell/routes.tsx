@@ -79,6 +79,12 @@ export const CLUSTER_TABS: Tab<object>[] = [
     show: audits,
   },
   {
+    id: "replication",
+    label: "Replication",
+    view: lazy(() => import("../replication/jobs.js").then((m) => m.ReplicationJobs)),
+    show: () => audits() || canSomewhere("/", "VM.Replicate"),
+  },
+  {
     id: "firewall",
     label: "Firewall",
     view: lazy(() => import("../firewall/firewall.js").then((m) => m.ClusterFirewall)),

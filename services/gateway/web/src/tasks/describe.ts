@@ -37,6 +37,8 @@ const TITLES = new Map(
     vzdump: "Back up guest $",
     resize: "Resize a disk of guest $",
     move_volume: "Move a volume of container $",
+    replverify: "Verify the replica of guest $",
+    replpromote: "Promote the replica of guest $",
     startall: "Start all guests",
     stopall: "Shut down all guests",
     imgcopy: "Upload a file",

@@ -1,9 +1,10 @@
 /** The fields that the forms for a VM and for a container share. Each makes its own default choice. */
-import { useLayoutEffect, useState } from "preact/hooks";
+import { useEffect, useLayoutEffect, useState } from "preact/hooks";
 
 import { PermissionService } from "../../../gen/quorate/access/v1/permission_pb.js";
 import { client } from "../../api/client.js";
 import { errorText } from "../../api/errors.js";
+import { REPLICA_HINT, REPLICA_LABEL, replicaNodes, replicaOptions } from "../../replication/targets.js";
 import { AddStorageButton, hasSharedDisks } from "../../shell/create.js";
 import { can, canAny } from "../../state/permissions.js";
 import { findNode, findStorage, guests, inMaintenance, isRunning, onlineNodes, pools } from "../../state/resources.js";
@@ -276,9 +277,14 @@ export function Extras<V extends Common>({ form, hasNic = true }: Props<V> & { h
 }
 
 /** Whether the new guest is started and protected by HA. `storage` will hold its disks, if that is known. */
-export function Launch<V extends Common>({ form, storage }: Props<V> & { storage: string }) {
+export function Launch<V extends Common>({ form, storage, isVm }: Props<V> & { storage: string; isVm?: boolean }) {
   const { ha, node } = form.values;
-  const isPinned = findStorage(node, storage)?.shared === false;
+  const targets = isVm && ha && mayOnNew(form.values, "VM.Replicate") ? replicaNodes(node, [storage]) : [];
+  const isStale = form.values.replica !== "" && !targets.includes(form.values.replica);
+  useEffect(() => {
+    if (isStale) form.set("replica", "");
+  }, [isStale]);
+  const isPinned = findStorage(node, storage)?.shared === false && !form.values.replica;
   return (
     <>
       <FieldRow>
@@ -292,7 +298,16 @@ export function Launch<V extends Common>({ form, storage }: Props<V> & { storage
           />
         )}
       </FieldRow>
-      {ha && !hasSharedDisks() && (
+      {targets.length > 0 && (
+        <SelectField
+          form={form}
+          name="replica"
+          label={REPLICA_LABEL}
+          options={replicaOptions(targets)}
+          hint={REPLICA_HINT}
+        />
+      )}
+      {ha && !hasSharedDisks() && !form.values.replica && (
         <Notice tone="warn" actions={<AddStorageButton small />}>
           There is no shared storage for disks yet. This form keeps your input while one is added.
         </Notice>

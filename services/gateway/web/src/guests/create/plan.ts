@@ -28,6 +28,8 @@ export const COMMON = {
   onboot: false,
   start: true,
   ha: false,
+  /** The node for a synchronous replica of a VM under HA; empty for none. */
+  replica: "",
 };
 
 /** The values that both forms have. */

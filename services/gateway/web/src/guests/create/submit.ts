@@ -6,6 +6,7 @@ import { BackupService, CloneMode } from "../../../gen/quorate/guest/v1/backup_p
 import { GuestService, GuestType } from "../../../gen/quorate/guest/v1/guest_pb.js";
 import { client } from "../../api/client.js";
 import { type ErrorTexts, errorText, type Failure, reasonOf } from "../../api/errors.js";
+import { addJob } from "../../replication/api.js";
 import { can, refreshPermissions } from "../../state/permissions.js";
 import { findGuest, guests } from "../../state/resources.js";
 import { href } from "../../state/router.js";
@@ -97,11 +98,14 @@ interface Creation {
 async function create({ vmid, type, node, call }: Creation, values: Common, steps: Partial<Setup>): Promise<number> {
   const start = values.start && mayOnNew(values, "VM.PowerMgmt");
   const setup = { entries: [], minDiskMib: {}, ...steps, ha: values.ha && mayUseHa(), start };
+  // A VM is replicated only from its next start, so its job must exist before the first one.
+  const target = setup.ha ? values.replica : "";
+  const first = target ? { ...setup, ha: false, start: false } : setup;
   const isOnNode = node !== undefined && (await runsSetup(node));
   let problem = "";
   try {
     await runTask(`Create ${type === "vm" ? "VM" : "container"} ${vmid}`, (options) =>
-      call(isOnNode ? setup : undefined, options),
+      call(isOnNode ? first : undefined, options),
     );
   } catch (error) {
     if (reasonOf(error) !== "SETUP_FAILED") throw error;
@@ -110,7 +114,11 @@ async function create({ vmid, type, node, call }: Creation, values: Common, step
   await Promise.all([arrival(vmid), refreshPermissions()]);
   const created = `${type === "vm" ? "VM" : "Container"} ${vmid} was created`;
   try {
-    if (!isOnNode) await setUpFromHere(type, vmid, setup);
+    if (!isOnNode) await setUpFromHere(type, vmid, first);
+    if (target && !problem) {
+      await addJob(vmid, { target, mode: "sync" });
+      await setUpFromHere(type, vmid, { ...setup, entries: [], minDiskMib: {} });
+    }
   } catch (error) {
     problem = `${created} and is stopped, but its setup failed. ${errorText(error)}`;
   }
@@ -123,7 +131,7 @@ export async function createVm(values: Vm, inherited?: Config): Promise<number> 
   const { node, pool, source } = values;
   const vmid = Number(values.vmid) || (await nextVmid());
   if (source !== "template") {
-    const entries = entriesOf(vmConfig(values, formatOn(values.storage)));
+    const entries = entriesOf(vmConfig(values, values.ha && values.replica ? "raw" : formatOn(values.storage)));
     const call: Creation["call"] = (setup, options) =>
       client(GuestService, node).create({ vmid, pool, entries, setup }, options);
     const minDiskMib = source === "cloud" ? { [diskOf(values)]: BigInt(Math.ceil(Number(values.size) * 1024)) } : {};

@@ -194,7 +194,7 @@ export function CreateVm(props: CreateProps) {
           <Access form={form} unset={unset} />
         </>
       )}
-      <Launch form={form} storage={isClone ? "" : storage} />
+      <Launch form={form} storage={isClone ? "" : storage} isVm />
       <Advanced>
         {!isClone && <HardwareFields form={form} />}
         <Extras form={form} hasNic={!isClone} />

@@ -4,6 +4,7 @@ import { GuestResource_State } from "../../../gen/quorate/usage/v1/usage_pb.js";
 import { client } from "../../api/client.js";
 import { sentence } from "../../api/errors.js";
 import { GuestCharts } from "../../charts/history.js";
+import { ReplicationCard } from "../../replication/card.js";
 import { can } from "../../state/permissions.js";
 import { findPool, type GuestProps, guestStatus, isContainer, isManaged, isRunning } from "../../state/resources.js";
 import { href } from "../../state/router.js";
@@ -158,6 +159,7 @@ export function GuestSummary({ guest }: GuestProps) {
       <div class="summary-cards">
         <StatusCard guest={guest} subject={subject} />
         <UsageCard guest={guest} />
+        <ReplicationCard guest={guest} />
         {subject && <NetworkCard subject={subject} />}
         {subject && (
           <Card title="Notes" actions={<EditButton subject={subject} setting={NOTES} />}>

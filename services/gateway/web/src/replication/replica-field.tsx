@@ -1,0 +1,53 @@
+// The choice of a node for the synchronous replica of an existing VM, and the check of a new job.
+import { useEffect } from "preact/hooks";
+
+import { GuestService } from "../../gen/quorate/guest/v1/guest_pb.js";
+import type { GuestResource } from "../../gen/quorate/usage/v1/usage_pb.js";
+import { client } from "../api/client.js";
+import { errorText, sentence } from "../api/errors.js";
+import { canGuest } from "../state/permissions.js";
+import { isContainer } from "../state/resources.js";
+import { type FormState, Notice, SelectField, useQuery } from "../ui/index.js";
+import { checkJob } from "./api.js";
+import { REPLICA_HINT, REPLICA_LABEL, replicaOptions } from "./targets.js";
+
+/** Why a new job would be rejected, and what it would not protect. */
+export function JobCheck({ vmid, target, mode }: { vmid: number; target: string; mode: string }) {
+  const { data, error } = useQuery((signal) => checkJob(vmid, { target, mode }, signal), [vmid, target, mode]);
+  if (error !== undefined) {
+    return (
+      <Notice tone="warn" title="Its disks cannot be replicated.">
+        {errorText(error)}
+      </Notice>
+    );
+  }
+  return (
+    <>
+      {data?.warnings.length ? <Notice tone="warn">{data.warnings.map(sentence).join(" ")}</Notice> : null}
+      {data?.restartNeeded && (
+        <Notice tone="warn" title="It needs a reboot.">
+          The first copy begins at the VM's next start.
+        </Notice>
+      )}
+    </>
+  );
+}
+
+/** Shown only for a VM with local disks. */
+export function ReplicaField<V extends { replica: string }>(props: { form: FormState<V>; guest: GuestResource }) {
+  const { form, guest } = props;
+  const { vmid, node } = guest;
+  const { data } = useQuery((signal) => client(GuestService).getMobility({ vmid }, { signal }), [vmid, node], {
+    enabled: !isContainer(guest) && canGuest(guest, "VM.Replicate") && canGuest(guest, "VM.Migrate"),
+  });
+  // The choice must not carry over to another guest.
+  useEffect(() => () => form.set("replica", ""), [vmid]);
+  if (!data?.targets.length || data.localVolumes.every(({ cdrom }) => cdrom)) return null;
+  const options = replicaOptions(data.targets.map((target) => target.node));
+  return (
+    <>
+      <SelectField form={form} name="replica" label={REPLICA_LABEL} options={options} hint={REPLICA_HINT} />
+      {form.values.replica && <JobCheck vmid={vmid} target={form.values.replica} mode="sync" />}
+    </>
+  );
+}
