@@ -15,7 +15,8 @@ use tokio::process::Command;
 /// Addresses of the nodes in the handbook, by network.
 const SUBNETS: [&str; 3] = ["10.77.0.", "10.77.1.", "10.77.2."];
 /// Commands that change nothing, so that they can be repeated until what they show has come about.
-const LOOKS: [&str; 6] = ["pvecm status", "pvecm nodes", "pvecm guests", "pvecm cfg get", "grep ", "ls "];
+const LOOKS: [&str; 7] =
+    ["pvecm status", "pvecm nodes", "pvecm guests", "pvecm cfg get", "pvesr status", "grep ", "ls "];
 /// What begins the part of a page that needs a mount.
 const AS_ROOT: &str = "<!-- as root from here on -->";
 /// What begins the part of a page that needs guests.
@@ -271,6 +272,13 @@ async fn editing_corosync_conf() {
 async fn guests_and_their_migration() {
     if has_qemu() {
         walk("migration.md").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replicating_local_disks() {
+    if has_qemu() {
+        walk("replication.md").await;
     }
 }
 
