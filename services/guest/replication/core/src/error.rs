@@ -53,6 +53,9 @@ pub enum Error {
     /// A migration cannot rely on both copies.
     #[error("a copy of the disks has failed or is unreachable; retry when the replica is current")]
     CopyFailed,
+    /// The source of a migration runs again after it has sent its memory.
+    #[error("the VM was resumed during the switchover; retry the migration")]
+    Resumed,
     /// A former primary can still write to its copy.
     #[error("the VM's old process on node '{node}' has not exited; retry when it has")]
     VmAlive {

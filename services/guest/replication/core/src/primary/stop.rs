@@ -78,7 +78,10 @@ impl Primary {
     }
 
     pub(super) fn switchover(&self, record: &Record, vm: Vm) -> Action {
-        assert_ne!(vm.run, Run::Running, "a VM is paused for its switchover");
+        // The monitor can resume it. Its disks have then moved on from the memory that the target has.
+        if vm.run == Run::Running {
+            return Action::Reject(Error::Resumed);
+        }
         if record.state != State::Current {
             return Action::Reject(Error::NotCurrent {
                 state: record.state,

@@ -183,3 +183,11 @@ fn a_resync_does_not_stamp_a_volume_that_was_recreated_under_the_vm() {
     node.record = Some(current);
     assert_eq!(node.step(Intent::Run, None, Outcome::Done), Some(expected));
 }
+
+#[test]
+fn a_vm_that_was_resumed_during_its_switchover_fails_the_migration() {
+    let (mut node, intent) = (Node::new(current()), Intent::Switchover { migration: 1 });
+    let paused = Some(Vm { run: Run::Paused, ..ATTACHED });
+    assert_eq!(node.step(intent, paused, Outcome::Done), Some(Action::FlushLocal));
+    assert_eq!(node.step(intent, Some(ATTACHED), Outcome::Done), Some(Action::Reject(Error::Resumed)));
+}
