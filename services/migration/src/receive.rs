@@ -141,6 +141,7 @@ async fn prepare(
     node.incoming.write(&entry)?;
     for volume in transferred(begin).filter(|volume| volume.provided) {
         let id = record_provided(node, &mut entry, volume)?;
+        incoming::check_provided(node, &entry, &volume.storage, &id).await?;
         ready.volumes.insert(volume.volume_id.clone(), id);
     }
     for volume in transferred(begin).filter(|volume| !volume.provided) {

@@ -8,6 +8,9 @@
 //! `CBW_TIMEOUT_SECONDS`, the guest's write proceeds. (`blockdev-backup` would fail the write.) Fleecing images are
 //! unlinked once QEMU has opened them, so they vanish with the process.
 //!
+//! The filter of a replicated disk goes between its raw node and its file instead, where replication, which changes the nodes
+//! above, does not meet it. One `blockdev-reopen` inserts all of those at one instant.
+//!
 //! After a crash of guestd, its successor finds leftover nodes by name and removes them.
 
 use std::{collections::BTreeSet, fs, os::unix::fs::OpenOptionsExt as _, path::PathBuf, sync::Arc};
@@ -24,6 +27,13 @@ const CBW_TIMEOUT_SECONDS: u32 = 20;
 const FLEECING_NODE: &str = "kept-copies-";
 const FILTER_NODE: &str = "kept-filter-";
 const ACCESS_NODE: &str = "kept-view-";
+/// A filter below a raw node. That node's `discard` option follows, which QEMU does not report, and then the disk's key.
+const LOWER_FILTER_NODE: &str = "kept-under-";
+
+/// Whether a backup has nodes among these.
+pub(crate) fn is_active(nodes: &crate::replication::Nodes) -> bool {
+    nodes.keys().any(|name| name.starts_with(FLEECING_NODE))
+}
 
 /// The NBD export of one disk.
 #[derive(Debug, Clone)]
@@ -45,6 +55,19 @@ pub struct Disk {
     pub bytes: u64,
     /// The directory for its fleecing image.
     pub directory: PathBuf,
+    /// Whether it has `discard=on`.
+    pub discards: bool,
+}
+
+impl Disk {
+    /// The name of its filter.
+    fn filter(&self, vm: &Vm) -> String {
+        let discard = if self.discards { "unmap" } else { "ignore" };
+        match vm.replication.has_disk(&self.key) {
+            true => format!("{LOWER_FILTER_NODE}{discard}-{}", self.key),
+            false => format!("{FILTER_NODE}{}", self.key),
+        }
+    }
 }
 
 /// Inserts the filters and exports these disks. On failure, the VM is left unchanged.
@@ -66,32 +89,38 @@ async fn try_start(volumes: &Volumes, vm: &Vm, disks: &[Disk]) -> Result<Vec<Exp
             directory: disk.directory.clone(),
         });
         let slot = &disk.key;
-        let filter = json!({
-            "driver": "copy-before-write", "node-name": format!("{FILTER_NODE}{slot}"), "file": format!("drive-{slot}"),
+        let mut filter = json!({
+            "driver": "copy-before-write", "node-name": disk.filter(vm), "file": format!("drive-{slot}"),
             "target": format!("{FLEECING_NODE}{slot}"), "on-cbw-error": "break-snapshot", "cbw-timeout": CBW_TIMEOUT_SECONDS,
         });
+        if vm.replication.has_disk(slot) {
+            (filter["file"], filter["discard"]) = (format!("file-{slot}").into(), "unmap".into());
+        }
         vm.execute("blockdev-add", filter).await?;
     }
     // Keep QEMU alive if the guest shuts down before its disks are read.
     vm.execute("set-action", json!({ "shutdown": "pause" })).await?;
-    let is_running = vm.status() == "running";
+    let (lower, upper): (Vec<&Disk>, Vec<&Disk>) =
+        disks.iter().partition(|disk| vm.replication.has_disk(&disk.key));
+    let is_running = vm.status() == "running" && !upper.is_empty();
     if is_running {
         // Persisted first, so that after a crash the pause is not mistaken for the operator's.
         vm.set_paused_by_daemon(true)?;
         vm.execute("stop", Value::Null).await?;
     }
-    for disk in disks {
-        set_drive(vm, &disk.key, &format!("{FILTER_NODE}{}", disk.key)).await?;
+    for disk in upper {
+        set_drive(vm, &disk.key, &disk.filter(vm)).await?;
     }
+    link_lower_filters(vm, &Vec::from_iter(lower.iter().map(|disk| disk.filter(vm))), true).await?;
     if is_running {
         vm.execute("cont", Value::Null).await?;
         vm.set_paused_by_daemon(false)?;
     }
     let address = json!({ "addr": { "type": "unix", "data": { "path": socket } } });
     vm.execute("nbd-server-start", address).await?;
-    for Export { key, .. } in &exports {
+    for disk @ Disk { key, .. } in disks {
         let access = format!("{ACCESS_NODE}{key}");
-        let node = json!({ "driver": "snapshot-access", "node-name": access, "file": format!("{FILTER_NODE}{key}") });
+        let node = json!({ "driver": "snapshot-access", "node-name": access, "file": disk.filter(vm) });
         vm.execute("blockdev-add", node).await?;
         let export =
             json!({ "type": "nbd", "id": access, "node-name": access, "name": key, "writable": false });
@@ -140,6 +169,31 @@ async fn set_drive(vm: &Vm, device: &str, node: &str) -> Result<(), Error> {
     vm.execute("qom-set", change).await.map(drop)
 }
 
+/// Puts the raw node of each filter's disk on that filter, or back on its file. A reopen resets every option that it omits.
+async fn link_lower_filters(vm: &Vm, filters: &[String], inserts: bool) -> Result<(), Error> {
+    if filters.is_empty() {
+        return Ok(());
+    }
+    let nodes = vm.execute("query-named-block-nodes", json!({ "flat": true })).await?;
+    let options = |filter: &String| {
+        let (discard, key) = filter.strip_prefix(LOWER_FILTER_NODE)?.split_once('-')?;
+        let name = format!("drive-{key}");
+        let node = nodes.as_array()?.iter().find(|node| node["node-name"] == name)?;
+        Some(json!({
+            "driver": "raw", "node-name": name, "file": if inserts { filter.clone() } else { format!("file-{key}") },
+            "discard": discard, "detect-zeroes": node["detect_zeroes"], "read-only": node["ro"],
+            "cache": { "direct": node["cache"]["direct"], "no-flush": node["cache"]["no-flush"] },
+        }))
+    };
+    let Some(options) = filters.iter().map(options).collect::<Option<Vec<Value>>>() else {
+        return Err(Error::Qemu {
+            vmid: vm.vmid.get(),
+            reason: "a replicated disk has no block node".to_owned(),
+        });
+    };
+    vm.execute("blockdev-reopen", json!({ "options": options })).await.map(drop)
+}
+
 /// Undoes a complete or partial [`start`], and resumes the VM if this daemon paused it.
 pub async fn teardown(vm: &Vm) -> Result<(), Error> {
     let nodes = vm.execute("query-named-block-nodes", json!({ "flat": true })).await?;
@@ -150,7 +204,8 @@ pub async fn teardown(vm: &Vm) -> Result<(), Error> {
     if with_prefix(FLEECING_NODE).next().is_none() && !vm.run_state().paused_by_daemon {
         return Ok(());
     }
-    if with_prefix(FILTER_NODE).next().is_some() {
+    let lower = Vec::from_iter(with_prefix(LOWER_FILTER_NODE).map(|(name, _)| name.to_owned()));
+    if with_prefix(FILTER_NODE).next().is_some() || !lower.is_empty() {
         // Fails if the server was never started.
         let _ = vm.execute("nbd-server-stop", Value::Null).await;
     }
@@ -161,6 +216,10 @@ pub async fn teardown(vm: &Vm) -> Result<(), Error> {
         set_drive(vm, key, &format!("drive-{key}")).await?;
         vm.execute("blockdev-del", json!({ "node-name": filter })).await?;
     }
+    link_lower_filters(vm, &lower, false).await?;
+    for filter in lower {
+        vm.execute("blockdev-del", json!({ "node-name": filter })).await?;
+    }
     for (image, _) in with_prefix(FLEECING_NODE) {
         vm.execute("blockdev-del", json!({ "node-name": image })).await?;
     }
@@ -168,7 +227,10 @@ pub async fn teardown(vm: &Vm) -> Result<(), Error> {
         vm.execute("cont", Value::Null).await?;
         vm.set_paused_by_daemon(false)?;
     }
-    vm.execute("set-action", json!({ "shutdown": "poweroff" })).await?;
+    // A replicated VM always waits after its shutdown, for the flush of both copies.
+    if !vm.replication.is_enabled() {
+        vm.execute("set-action", json!({ "shutdown": "poweroff" })).await?;
+    }
     vm.query_status().await.map_err(Error::qmp(vm.vmid))?;
     if vm.status() == "shutdown" {
         // The guest shut down during the backup.

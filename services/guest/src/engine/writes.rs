@@ -18,6 +18,7 @@ use crate::{
     error::{Error, VolumeError},
     ops::{cloud_init, configure::live_change},
     registry::{Guests, LoadedConfig, config::check_lock},
+    replication::sync::ops::guard,
 };
 
 /// Retries of an attach that has lost against a deletion by `pvesm free`.
@@ -198,6 +199,7 @@ pub(super) async fn write(
         changes.put(guests.config_path(loaded.kind, vmid), text, Some(loaded.version));
     }
     changes.append(others);
+    let _permit = guard::admit(guests, vmid, (loaded, config), &mut changes).await?;
     let (journal, mut retries) = (&guests.volumes.journal, 0..DELETION_RETRIES);
     loop {
         let (mut transaction, mut deletions) = (changes.clone(), 0);

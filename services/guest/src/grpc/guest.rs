@@ -84,7 +84,7 @@ fn vmid(number: u32) -> Result<Vmid, Status> {
     Ok(Vmid::try_from(number).map_err(Error::from)?)
 }
 
-#[tonic::async_trait]
+#[quorate_service_macro::service]
 impl GuestService for Service {
     async fn list(&self, _: Request<api::ListRequest>) -> Result<Response<api::ListResponse>, Status> {
         Ok(Response::new(api::ListResponse { guests: self.guests.statuses().await? }))
@@ -347,6 +347,9 @@ impl GuestService for Service {
         self.guests.load_vm_config(vmid).await?;
         fence::check_not_suspended(&self.guests, vmid)?;
         let vm = self.guests.running_vm(vmid)?;
+        if let Some(command) = &request.command {
+            crate::replication::sync::ops::guard::check_monitor(&self.guests, vmid, command).await?;
+        }
         let output = match request.command {
             Some(Command::Human(line)) => monitor::human_monitor(&vm, &line).await.map_err(Error::from)?,
             Some(Command::Qmp(command)) => monitor::qmp_monitor(&vm, &command).await.map_err(Error::from)?,

@@ -30,6 +30,7 @@ use crate::{
         migrate::{self, fd_passing::PassedSocket, flush},
     },
     registry::Guests,
+    replication::sync::ops::migration::before_mirror,
 };
 
 /// Answers that a slow reader may be behind.
@@ -38,6 +39,8 @@ const CHANNEL_CAPACITY: usize = 64;
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The command with which QEMU takes a descriptor.
 const GETFD: &str = "getfd";
+/// The command that begins the copy of a disk.
+const MIRROR: &str = "blockdev-mirror";
 /// An extension that guestd executes itself: it limits the writes to `disk` to `bytes-per-second` until the stream ends.
 const LIMIT_WRITES: &str = "__quorate_limit-writes";
 /// An extension for an incoming VM: it fails with the class `StorageFull` once one of the `storages` is down to its reserve.
@@ -227,9 +230,16 @@ async fn execute(
         Ok(arguments) if execute == LIMIT_WRITES => limit_writes(guests, vm.clone(), arguments, ended).await,
         Ok(arguments) if execute == WATCH_SPACE => watch_space(&guests, &vm, &arguments, &ended).await,
         Ok(arguments) if execute == GETFD => pass_socket(&vm, arguments, timeout).await,
+        // Its copies are flushed, and are about to be recorded as identical.
+        Ok(_) if execute == "cont" && vm.replication.stopping.is_cancelled() => {
+            Err(rejected(&execute, "the VM is being stopped".to_owned()))
+        }
         Ok(arguments) => {
             let reject = |error| step_error(&execute, error);
             let run = async {
+                if execute == MIRROR {
+                    before_mirror(&guests, &vm, &arguments, &ended).await.map_err(reject)?;
+                }
                 flush::before_command(&guests, &vm, &execute).await.map_err(reject)?;
                 let value = connection.execute(&execute, arguments, oob, timeout).await?;
                 flush::after_command(&guests, &vm, &execute).await.map_err(reject)?;

@@ -19,7 +19,7 @@ pub(crate) struct Service {
     pub(crate) guests: Arc<Guests>,
 }
 
-#[tonic::async_trait]
+#[quorate_service_macro::service]
 impl StorageService for Service {
     async fn list_storages(
         &self,
@@ -120,6 +120,7 @@ impl StorageService for Service {
         let unpack =
             |volume, archive| async move { Ok(disk::files::unpack(&self.guests, &volume, archive).await?) };
         let target: VolumeId = first.volume_id.parse().map_err(Error::from)?;
+        crate::replication::sync::ops::guard::check_overwrite(&self.guests, &target).await?;
         let progress =
             Mutex::new(Progress { total: if first.archive { 0 } else { first.file_bytes }, done: 0 });
         let parts = parts.inspect_ok(|part| progress.lock().done = part.offset);

@@ -105,6 +105,11 @@ pub(crate) struct Guests {
     pub(crate) handled_fences: Mutex<BTreeMap<Vmid, u64>>,
     /// For each guest whose start needs an [exemption](crate::ha::exemption), the cause.
     pub(crate) starting_risks: Mutex<BTreeMap<Vmid, String>>,
+    /// The guests with a synchronous replication job.
+    pub(crate) sync_replication: crate::replication::sync::Drivers,
+    this: Weak<Self>,
+    /// The transfers of scheduled replication.
+    pub(crate) scheduled_replication: crate::replication::scheduled::State,
     failures: Mutex<BTreeMap<Vmid, String>>,
     guest_locks: Mutex<BTreeMap<Vmid, Arc<tokio::sync::Mutex<()>>>>,
     hook_locks: Mutex<BTreeMap<Vmid, Arc<tokio::sync::Mutex<()>>>>,
@@ -117,12 +122,18 @@ impl Guests {
     pub(crate) fn new(daemon: &Daemon) -> Arc<Self> {
         Arc::new_cyclic(|owners: &Weak<Self>| {
             let storages = Storages::new(Node::new(daemon));
-            Self::with_volumes(daemon, Volumes::new(storages, &daemon.state_dir(), owners.clone()))
+            Self::with_volumes(
+                daemon,
+                Volumes::new(storages, &daemon.state_dir(), owners.clone()),
+                owners.clone(),
+            )
         })
     }
 
-    fn with_volumes(daemon: &Daemon, volumes: Arc<Volumes>) -> Self {
+    fn with_volumes(daemon: &Daemon, volumes: Arc<Volumes>, this: Weak<Self>) -> Self {
         Self {
+            this,
+            sync_replication: crate::replication::sync::Drivers::default(),
             root: daemon.root.clone(),
             node: daemon.node.name.to_string(),
             settings: daemon.node.clone(),
@@ -146,11 +157,17 @@ impl Guests {
             ha_lease: Mutex::default(),
             handled_fences: Mutex::default(),
             starting_risks: Mutex::default(),
+            scheduled_replication: Default::default(),
             failures: Mutex::default(),
             guest_locks: Mutex::default(),
             hook_locks: Mutex::default(),
             clone_queues: Mutex::default(),
         }
+    }
+
+    /// The shared handle of this state, for a step that may outlive its caller.
+    pub(crate) fn shared(&self) -> Arc<Self> {
+        self.this.upgrade().expect("the state is only used through its Arc")
     }
 
     /// Takes the in-memory lock that serializes operations on one guest. It is unrelated to the `lock` key of a

@@ -21,7 +21,7 @@ use super::{
 };
 
 /// Runs a stop-mode backup of VM 100, whose QEMU exits after `meanwhile`. Returns whether it succeeded.
-async fn stop_mode_backup(node: &Node, meanwhile: impl Future<Output = ()>) -> bool {
+pub(crate) async fn stop_mode_backup(node: &Node, meanwhile: impl Future<Output = ()>) -> bool {
     let qemu = Pid::from_raw(pid(node, "100").await);
     let mut command = Command::from(node.command("vzdump"));
     let mut vzdump =

@@ -3,7 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a helper of a test may fail the test")]
 
-mod backups;
+pub(crate) mod backups;
 mod busy;
 mod containers;
 mod leftovers;

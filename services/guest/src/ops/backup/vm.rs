@@ -23,6 +23,7 @@ use quorate_formats::guest::{
     state_disk::{EFI, TPM},
     volume::Format,
 };
+use quorate_formats::syntax::property;
 use quorate_types::{GuestKind, Vmid};
 
 use super::{
@@ -186,6 +187,8 @@ async fn read(
     let is_copied =
         |disk: &Disk| matches!(disk.key.as_str(), EFI | TPM) && disk.volume.format() == Format::Raw;
     let (mut sources, mut live, mut scratch) = (Vec::new(), Vec::new(), Scratch::default());
+    let config = guests.load_vm_config(vmid).await?.config;
+    let discards = |key: &str| config.get(key).and_then(|line| property::find(line, "discard")) == Some("on");
     for disk in disks {
         let socket = guests.run_dir().join(format!("{vmid}-{}.sock", disk.key));
         let (mut path, bytes) =
@@ -193,7 +196,12 @@ async fn read(
         if !is_copied(disk) {
             // Beside the disk's file, speed and free space are the same.
             let directory = path.parent().filter(|_| disk.volume.is_file()).unwrap_or(directory).to_owned();
-            live.push(fleecing::Disk { key: disk.key.clone(), bytes, directory });
+            live.push(fleecing::Disk {
+                key: disk.key.clone(),
+                bytes,
+                directory,
+                discards: discards(&disk.key),
+            });
         } else if bytes <= state_file::COPY_MAX || !disk.volume.is_file() {
             let copy = socket.with_extension("raw");
             scratch.0.push(copy.clone());
@@ -204,7 +212,12 @@ async fn read(
     }
     for HostDisk { key, path, bytes } in host_disks {
         let socket = guests.run_dir().join(format!("{vmid}-{key}.sock"));
-        live.push(fleecing::Disk { key: key.clone(), bytes: *bytes, directory: directory.to_owned() });
+        live.push(fleecing::Disk {
+            key: key.clone(),
+            bytes: *bytes,
+            directory: directory.to_owned(),
+            discards: false,
+        });
         sources.push((key.clone(), Source::File(path.clone(), Format::Raw, socket)));
     }
     let mut growing = BTreeSet::new();

@@ -16,6 +16,7 @@ use crate::{
     ha::check_not_ha_resource,
     ops::{configure, snapshot::container::native::discard_temporary_snapshot},
     registry::{Guests, config::check_lock},
+    replication::sync::ops::guard,
 };
 
 /// Rejects a template.
@@ -56,6 +57,7 @@ pub(crate) async fn make_template_holding_lock(guests: &Guests, vmid: Vmid) -> R
         let reason = format!("VM {vmid} has snapshots, such as '{name}'; delete them, or clone the VM first");
         return Err(Error::InvalidField { field: "vmid", reason });
     }
+    guard::reject(guests, vmid, "it cannot become a template").await?;
     // A template never starts, so they would wait forever.
     configure::change::apply_pending(&mut loaded.config);
     let mut disks = match references::disks(&loaded.config, |one| is_own_disk(vmid, one)) {
@@ -75,6 +77,7 @@ pub(crate) async fn make_template_holding_lock(guests: &Guests, vmid: Vmid) -> R
             guests.volumes.check_volume(&disk.volume).await.map_err(Error::about_key(&disk.key))?;
         }
     }
+    guard::before_write(guests, vmid, &volumes).await?;
     loaded.config.set("template", "1");
     guests.save_config(vmid, &loaded, loaded.config.to_string()).await?;
     make_bases(guests, vmid, &volumes).await

@@ -11,7 +11,7 @@ use quorate_formats::{
     migration::{Record, State},
     paths,
 };
-use quorate_proto::guest::v1::BeginMigrationResponse;
+use quorate_proto::guest::v1::{BeginMigrationRequest, BeginMigrationResponse};
 use quorate_types::{GuestKind, Vmid};
 
 use super::{
@@ -25,6 +25,10 @@ use crate::{
     ha::check_ha,
     ops::disk::templates::wait_for_renames,
     registry::{self, Guests, config::check_lock},
+    replication::{
+        scheduled,
+        sync::{self, ops::migration as replicated},
+    },
 };
 
 const EARLY_FLUSH_WAIT: Duration = Duration::from_secs(3);
@@ -32,12 +36,10 @@ const EARLY_FLUSH_WAIT: Duration = Duration::from_secs(3);
 /// Locks a guest for a migration, and reports its volumes and obstacles. Idempotent.
 pub(crate) async fn begin_migration(
     guests: &Arc<Guests>,
-    vmid: Vmid,
-    id: &str,
-    for_ha: bool,
-    restart: bool,
-    check_only: bool,
+    request: &BeginMigrationRequest,
 ) -> Result<BeginMigrationResponse, Error> {
+    let &BeginMigrationRequest { for_ha, restart, check_only, .. } = request;
+    let (vmid, id) = (Vmid::try_from(request.vmid)?, request.migration_id.as_str());
     check_id(id)?;
     check_ha(guests, vmid, for_ha).await?;
     if !check_only {
@@ -57,6 +59,8 @@ pub(crate) async fn begin_migration(
         GuestKind::Vm => vm::inspect(guests, vmid, &loaded.config).await?,
         GuestKind::Container => container::inspect(guests, vmid, &loaded.config, restart).await?,
     };
+    replicated::plan(guests, vmid, request, &loaded.config, &mut begun).await?;
+    scheduled::plan_migration(guests, vmid, request, &mut begun).await?;
     // A retry finds its own ID and gets the same response.
     if check_only {
         check_lock(vmid, &loaded.config, false)?;
@@ -98,10 +102,13 @@ pub(crate) async fn end_migration(guests: &Arc<Guests>, vmid: Vmid, id: &str) ->
         return finish_container_migration(guests, vmid, id, loaded).await;
     }
     if loaded.config.get(ID).is_none() && loaded.config.lock() != Some("migrate") {
+        sync::migration_ended(guests, vmid).await;
         return Ok(());
     }
     check_config(vmid, &loaded.config, id)?;
-    super::remove_lock(guests, vmid, &mut loaded).await
+    super::remove_lock(guests, vmid, &mut loaded).await?;
+    sync::migration_ended(guests, vmid).await;
+    Ok(())
 }
 
 /// Shortens the flush of the commit, and continues in the background. That flush repeats any failure that is not awaited here.
@@ -136,12 +143,18 @@ pub(crate) async fn commit(
     let _guest_lock = guests.lock_guest(vmid).await;
     let mut loaded = guests.load_latest_config(vmid).await?;
     check_config(vmid, &loaded.config, id)?;
+    let (shared, mut replicas) = (guests.shared(), Transaction::default());
+    if loaded.kind == GuestKind::Vm {
+        replicated::commit(&shared, vmid, (id, target), (&loaded.config, volumes), &mut replicas).await?;
+    }
+    scheduled::commit_migration(&shared, vmid, id, target, &mut replicas).await?;
     map_volumes(&mut loaded.config, volumes)?;
     guests.store.ensure_dir(&paths::guest_directory(target, loaded.kind)).await?;
     let (from, to) = (guests.config_path(loaded.kind, vmid), paths::guest_config(target, loaded.kind, vmid));
     let mut transaction = Transaction::default();
     transaction.put(&from, loaded.config.to_string(), Some(loaded.version));
     transaction.rename(from, to);
+    transaction.append(replicas);
     let path = lease::path(vmid);
     if let Some(file) = guests.store.get(&path).await? {
         match Lease::parse(&file.content) {
@@ -219,6 +232,7 @@ pub(crate) async fn release_source(
         }
         vm.terminate().await?;
     }
+    sync::migration_ended(&guests.shared(), vmid).await;
     let (mut moved, mut left) = (Vec::new(), Vec::new());
     // A guest that has returned to this node still needs them.
     for volume in volumes.iter().filter(|_| !is_ours) {
@@ -227,6 +241,7 @@ pub(crate) async fn release_source(
             _ => left.push(format!("{volume}: not a guest's volume")),
         }
     }
+    replicated::keep_replica(guests, vmid, &mut moved).await?;
     match guests.orphans.wait_to_free(&moved).await {
         Ok(()) => left.extend(guests.volumes.free_and_report(&moved).await.1),
         Err(error) => left.extend(moved.iter().map(|volume| format!("{volume}: {error}"))),
@@ -276,7 +291,8 @@ mod tests {
         let import = guests.volumes.journal.begin(vmid);
         import.reserve(&["local:100/vm-100-disk-0.raw".parse().unwrap()]).await.unwrap();
 
-        let begun = begin_migration(&guests, vmid, "m-1", false, false, false).await;
+        let request = BeginMigrationRequest { vmid: 100, migration_id: "m-1".into(), ..Default::default() };
+        let begun = begin_migration(&guests, &request).await;
         assert!(matches!(begun, Err(Error::TaskRunning(100))), "{begun:?}");
         assert_eq!(configd.text("nodes/hp1/qemu-server/100.conf").unwrap(), "memory: 16\n");
 

@@ -39,6 +39,7 @@ use crate::{
         },
     },
     registry::{Guests, LoadedConfig, config::check_lock},
+    replication::sync::ops::guard,
 };
 
 /// A validated rollback that has not changed the guest yet.
@@ -200,7 +201,10 @@ pub(crate) async fn roll_back_holding_lock(
     }
     match &reverted {
         Reverted::Vm(disks) => vm::revert(guests, vmid, named, disks).await?,
-        Reverted::Container(volumes) => container::revert(guests, operation, name, volumes).await?,
+        Reverted::Container(volumes) => {
+            guard::before_write(guests, vmid, volumes).await?;
+            container::revert(guests, operation, name, volumes).await?;
+        }
     }
     if has_memory {
         next.set("lock", ROLLBACK_LOCK);

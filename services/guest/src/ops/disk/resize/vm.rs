@@ -8,7 +8,7 @@ use quorate_types::Vmid;
 use serde_json::json;
 
 use super::invalid_disk;
-use crate::{error::Error, registry::Guests};
+use crate::{error::Error, registry::Guests, replication::sync::ops::resize};
 
 /// The drive with this key.
 pub(super) fn find(config: &VmConfig, key: &str) -> Result<Drive, Error> {
@@ -31,8 +31,9 @@ pub(super) async fn grow_drive(
         let reason = "a disk with snapshot=1 grows only while the VM is stopped";
         return Err(KeyError::new(key, reason).into());
     }
-    let grown = grow_disk(guests, vm.as_deref(), &drive.block_node(), volume, bytes).await;
-    grown.map_err(Error::about_key(key))
+    let node = drive.block_node();
+    let grow = grow_disk(guests, vm.as_deref(), &node, volume, bytes);
+    resize::both(guests, vmid, (volume, bytes), grow).await.map_err(Error::about_key(key))
 }
 
 /// Grows a disk, which `vm` has open as the block node `node`. Returns its size, which the storage may have rounded up.

@@ -5,7 +5,7 @@
 //! On LVM-thin, ZFS and RBD, the storage takes the snapshots ([`native`]), and the [`memory`] gets a volume of its own.
 
 pub(crate) mod memory;
-mod together;
+pub(crate) mod together;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -43,6 +43,7 @@ use crate::{
         },
     },
     registry::{Guests, LoadedConfig},
+    replication::sync::ops::{guard, snapshot as replicated},
 };
 
 /// Pause between two looks at a job of QEMU's.
@@ -94,6 +95,7 @@ pub(super) async fn take(
     memory: bool,
 ) -> Result<(), Error> {
     let vmid = operation.vmid();
+    guard::reject(guests, vmid, "it cannot take a snapshot").await?;
     let disks = guests.storages.disks(&loaded.config, is_covered, "detach it to take a snapshot").await?;
     let storages = guests.storages.storage_config().await?;
     let is_native = |disk: &Disk| has_native_snapshots(&storages, &disk.volume);
@@ -140,6 +142,7 @@ pub(super) async fn take(
         snapshot.set("vmstate", &state.to_string());
         vm.running().await?.write(snapshot);
     }
+    replicated::prepare(guests, vmid, name, &native).await?;
     native::prepare_snapshot(guests, operation, loaded, (name, &*snapshot), &native).await?;
     for disk in &unlisted {
         if delete_from_image(guests, vmid, &loaded.config, (&disk.volume, name), false).await? {
@@ -164,7 +167,7 @@ pub(super) async fn take(
     }
     match &vm {
         _ if !native.is_empty() => {
-            together::snapshot_together(guests, vm.as_deref(), (name, &*snapshot), &native, &live).await
+            together::snapshot_together(guests, vmid, vm.as_deref(), (name, &*snapshot), &native, &live).await
         }
         Some(vm) if memory => run_job(vm, "snapshot-save", name, &block_nodes(&live)).await,
         Some(vm) => snapshot_live_disks(guests, vm, name, &live).await,
@@ -206,11 +209,13 @@ pub(crate) async fn erase_snapshot(
     force: bool,
 ) -> Result<(), Error> {
     let snapshot = find_snapshot(vmid, &loaded.config, name)?;
+    crate::replication::scheduled::before_snapshot_deletion(guests, vmid, name).await;
     let unless_forced = |error| if force { Ok(()) } else { Err(error) };
     delete_from_images(guests, vmid, &loaded.config, (name, &snapshot), false)
         .await
         .or_else(unless_forced)?;
     delete_native_snapshots(guests, vmid, name, &snapshot, false).await.or_else(unless_forced)?;
+    replicated::delete(guests, vmid, name, &snapshot).await.or_else(unless_forced)?;
     if let Some(vm) = guests.vm(vmid).filter(|_| memory::volume_of(&snapshot).is_some()) {
         memory::detach(&vm).await?;
     }
@@ -389,6 +394,8 @@ pub(super) async fn plan_rollback(
 ) -> Result<Rollback, Error> {
     let disks = disks_to_revert(guests, vmid, name, snapshot).await?;
     let next = rolled_back(now, name, snapshot);
+    guard::reject(guests, vmid, "it cannot be rolled back").await?;
+    guard::check_rollback(guests, vmid, now, &next).await?;
     if starts {
         let resumed = Running::read(snapshot).filter(|_| has_memory(snapshot));
         check_rollback(guests, vmid, now, &next, resumed).await?;
@@ -406,6 +413,8 @@ pub(super) async fn revert(
     if let Some(vm) = guests.vm(vmid) {
         vm.terminate().await?;
     }
+    let volumes = Vec::from_iter(disks.iter().map(|disk| disk.volume.clone()));
+    let _permit = guard::before_write(guests, vmid, &volumes).await?;
     for disk in disks {
         match tpm_copy(snapshot).filter(|_| is_copied(disk)) {
             Some(copy) => {

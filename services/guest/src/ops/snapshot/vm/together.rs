@@ -6,15 +6,20 @@ use guestd_qemu::{agent, vm::Vm};
 use quorate_client::Priority;
 use quorate_formats::guest::{VmConfig, VolumeId, references::Disk, volume::Access};
 use quorate_storage::SnapshotAction;
+use quorate_types::Vmid;
 use serde_json::Value;
 
 use super::{block_nodes, memory, run_job, snapshot_qcow2_disks};
-use crate::{error::Error, ops::snapshot::native::snapshot_volume, registry::Guests};
+use crate::{
+    error::Error, ops::snapshot::native::snapshot_volume, registry::Guests,
+    replication::sync::ops::snapshot as replicated,
+};
 
 /// Snapshots these volumes, and the qcow2 disks `live` of a running VM, at one instant. The VM is paused meanwhile, which
 /// also flushes QEMU's caches. Its memory is saved if `snapshot` has a `vmstate`.
 pub(super) async fn snapshot_together(
     guests: &Guests,
+    vmid: Vmid,
     vm: Option<&Vm>,
     (name, snapshot): (&str, &VmConfig),
     volumes: &[VolumeId],
@@ -37,7 +42,7 @@ pub(super) async fn snapshot_together(
         for volume in volumes {
             snapshot_volume(guests, volume, SnapshotAction::Create, name).await?;
         }
-        Ok::<_, Error>(())
+        replicated::create(guests, vmid, vm, name, volumes).await
     };
     let Some(vm) = vm else { return create.await };
     if snapshot.get("vmstate").is_some() {
@@ -68,9 +73,14 @@ pub(super) async fn snapshot_together(
     taken
 }
 
-async fn while_paused(vm: &Vm, work: impl Future<Output = Result<(), Error>>) -> Result<(), Error> {
+/// Runs `work` while the VM is paused. The caller holds the guest lock.
+pub(crate) async fn while_paused<T>(
+    vm: &Vm,
+    work: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
     vm.query_status().await.map_err(Error::qmp(vm.vmid))?;
-    if vm.status() != "running" {
+    // Replication ends a pause of its own at any time, unless the VM is also paused from here.
+    if vm.status() != "running" && !vm.replication.should_run() {
         return work.await;
     }
     // Persisted first, so that a restarted guestd resumes the VM.

@@ -1,0 +1,97 @@
+//! Growing a replicated disk. A `quorum` node cannot be resized, so the replica of a running VM is detached meanwhile.
+
+use std::{sync::Arc, time::Duration};
+
+use guestd_volumes::has_native_snapshots;
+use quorate_daemon::client::deadline;
+use quorate_formats::{
+    guest::VolumeId,
+    replication::sync::{Record, State},
+};
+use quorate_proto::guest::v1::{ResizeReplicaRequest, ResizeReplicaResponse};
+use quorate_types::Vmid;
+use tonic::Code;
+
+use super::{is_replicated, own_record};
+use crate::{
+    error::Error,
+    registry::Guests,
+    replication::sync::{self, replica},
+};
+
+/// How long the replica may take to grow a volume.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Runs `grow`, which grows the local `volume` to `bytes`, with the replica prepared for that. The caller holds the guest lock.
+///
+/// A current replica grows first, so a lack of space there rejects the resize. Any other grows in its next resync.
+pub(crate) async fn both<T>(
+    guests: &Guests,
+    vmid: Vmid,
+    (volume, bytes): (&VolumeId, u64),
+    grow: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
+    let stored = own_record(guests, vmid).await?;
+    let Some(record) = stored.map(|stored| stored.value).filter(|record| is_replicated(record, volume))
+    else {
+        return grow.await;
+    };
+    let guests = &guests.shared();
+    // The new extents of a thick LV differ between the nodes, and only a comparison finds that.
+    let is_zeroed =
+        volume.is_file() || has_native_snapshots(&guests.storages.storage_config().await?, volume);
+    let grows_replica = is_zeroed && record.state == State::Current;
+    if guests.is_running(vmid) {
+        let _suspension = sync::suspend(guests, vmid).await?;
+        if grows_replica {
+            grow_replica(guests, vmid, &record, volume, bytes).await?;
+        }
+        return grow.await;
+    }
+    if grows_replica && grow_replica(guests, vmid, &record, volume, bytes).await? {
+        return grow.await;
+    }
+    let _permit = sync::allow_write(guests, vmid).await?;
+    grow.await
+}
+
+/// Returns `false` if the replica does not respond.
+async fn grow_replica(
+    guests: &Guests,
+    vmid: Vmid,
+    record: &Record,
+    volume: &VolumeId,
+    bytes: u64,
+) -> Result<bool, Error> {
+    let request = ResizeReplicaRequest {
+        vmid: vmid.get(),
+        generation: record.generation,
+        volume_id: volume.to_string(),
+        bytes,
+    };
+    match sync::client(guests, &record.replica)?.resize_replica(deadline(request, TIMEOUT)).await {
+        Ok(_) => Ok(true),
+        Err(status)
+            if matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled) =>
+        {
+            Ok(false)
+        }
+        Err(status) => Err(sync::peer_error(vmid, &record.replica, status)),
+    }
+}
+
+/// `ResizeReplica`.
+pub(crate) async fn resize(
+    guests: &Arc<Guests>,
+    caller: &str,
+    request: ResizeReplicaRequest,
+) -> Result<ResizeReplicaResponse, Error> {
+    let vmid = Vmid::try_from(request.vmid)?;
+    let record = replica::authorize(guests, vmid, caller, request.generation).await?;
+    let volume = replica::check_owned(guests, vmid, &record, &request.volume_id).await?;
+    replica::end_export(guests, vmid).await?;
+    if guests.volumes.volume(&volume).await?.virtual_bytes < request.bytes {
+        guests.volumes.grow_volume(&volume, request.bytes).await?;
+    }
+    Ok(ResizeReplicaResponse {})
+}
