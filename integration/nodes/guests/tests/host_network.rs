@@ -202,7 +202,7 @@ async fn long_a_trial_holds_ha_starts_and_migrations_and_no_start_after_its_cras
     ha(node, &["add", "104", "--max_restart", "0", "--max_relocate", "0"]).await;
     let meanwhile = async {
         held(node, 2).await;
-        until(node, "ha-manager status | grep 'must wait for the network trial'").await;
+        until(node, "ha-manager status 2>&1 | grep 'wait for the network trial'").await;
         sh(node, incoming).await;
         network(node, "confirm").await;
     };
