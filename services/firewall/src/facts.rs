@@ -139,10 +139,12 @@ impl FactCollector {
     }
 }
 
-/// The migration network of `datacenter.cfg`, as migrationd reads it; empty if it is not set or the setting is invalid.
+/// The networks for migration and replication in `datacenter.cfg`, without one that is not set or is invalid.
 fn migration_network(text: &str) -> Addresses {
-    let network = DatacenterConfig::parse(text).migration().ok().and_then(|settings| settings.network);
-    network.map(|network| network.0.into()).unwrap_or_default()
+    let config = DatacenterConfig::parse(text);
+    let migration = config.migration().ok().and_then(|settings| settings.network);
+    let networks = migration.into_iter().chain(config.replication_network().ok().flatten());
+    networks.map(|network| Addresses::from(network.0)).collect()
 }
 
 /// UDP ports of a link.
@@ -181,6 +183,7 @@ mod tests {
         assert_eq!(of("\u{feff}migration: secure,network=10.1.0.1/24\r\n"), "10.1.0.0/24");
         assert_eq!(of("keyboard: de\nmigration: secure,network=10.1.0.1/24\n"), "10.1.0.0/24");
         assert_eq!(of("migration: secure\n  migration : secure, network=10.1.0.0/24,\n"), "10.1.0.0/24");
+        assert_eq!(of("replication: network=10.2.0.0/24\n"), "10.2.0.0/24");
         assert_eq!((of("migration: secure\n"), of("migration: network=x\n")), (String::new(), String::new()));
     }
 

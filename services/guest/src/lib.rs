@@ -54,8 +54,11 @@ use quorate_proto::{
         content_service_server::ContentServiceServer, guest_service_server::GuestServiceServer,
         hold_service_server::HoldServiceServer,
         migration_support_service_server::MigrationSupportServiceServer,
+        replication_job_service_server::ReplicationJobServiceServer,
+        replica_migration_service_server::ReplicaMigrationServiceServer,
+        scheduled_replica_service_server::ScheduledReplicaServiceServer,
         storage_config_service_server::StorageConfigServiceServer,
-        storage_service_server::StorageServiceServer,
+        storage_service_server::StorageServiceServer, sync_replica_service_server::SyncReplicaServiceServer,
     },
     system::v1::system_service_server::SystemServiceServer,
     usage::v1::usage_service_server::UsageServiceServer,
@@ -82,7 +85,7 @@ use crate::{
 pub const NAME: &str = "guestd";
 
 /// Its services, by their full names.
-const SERVICES: [&str; 14] = [
+const SERVICES: [&str; 18] = [
     "quorate.system.v1.SystemService",
     "quorate.usage.v1.UsageService",
     "quorate.guest.v1.ArchiveService",
@@ -95,8 +98,12 @@ const SERVICES: [&str; 14] = [
     "quorate.guest.v1.GuestService",
     "quorate.guest.v1.HoldService",
     "quorate.guest.v1.MigrationSupportService",
+    "quorate.guest.v1.ReplicationJobService",
+    "quorate.guest.v1.ReplicaMigrationService",
+    "quorate.guest.v1.ScheduledReplicaService",
     "quorate.guest.v1.StorageConfigService",
     "quorate.guest.v1.StorageService",
+    "quorate.guest.v1.SyncReplicaService",
 ];
 
 /// Entry point of the `guestd` program.
@@ -129,6 +136,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     let catalog = grpc::catalog::Service { contents: guests.contents.clone() };
     let content = grpc::content::Service { guests: guests.clone() };
     let jobs = grpc::jobs::Service { guests: guests.clone() };
+    let replication_jobs = grpc::replication::Service(guests.clone());
     let console = grpc::console::Service { guests: guests.clone(), shutdown: ended.clone() };
     let system = quorate_system::System::new(&daemon.root, daemon.node.name.as_str());
     let checks = findings::Checks::new(guests.clone(), system.clone());
@@ -142,9 +150,13 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
         .service(recorder.wrap(methods.clone(), StorageConfigServiceServer::new(storage_config)))
         .service(recorder.wrap(methods.clone(), ContentServiceServer::new(content)))
         .service(recorder.wrap(methods.clone(), BackupJobServiceServer::new(jobs)))
+        .service(recorder.wrap(methods.clone(), ReplicationJobServiceServer::new(replication_jobs)))
         .service(recorder.wrap(methods.clone(), ConsoleServiceServer::new(console)))
         .service(recorder.wrap(methods.clone(), CatalogServiceServer::new(catalog)))
         .service(recorder.wrap(methods.clone(), ArchiveServiceServer::new(archive)))
+        .service(SyncReplicaServiceServer::new(replication::sync::Service(guests.clone())))
+        .service(ReplicaMigrationServiceServer::new(replication::scheduled::Service(guests.clone())))
+        .service(ScheduledReplicaServiceServer::new(replication::scheduled::Service(guests.clone())))
         .service(SystemServiceServer::new(system))
         .service(HoldServiceServer::new(hold::Service(guests.clone())))
         .service(UsageServiceServer::new(guestd_usage::Service::new(monitor.clone(), ended.clone())))
@@ -167,6 +179,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     tasks.spawn("claim", ha::watch_claim(guests.clone(), ended.clone()));
     tasks.spawn("marks", ha::watch_marks(guests.clone(), ended.clone()));
     tasks.spawn("strays", stray::monitor(guests.clone(), ended.clone()));
+    tasks.spawn("replicas", replication::sync::run(guests.clone(), ended.clone()));
     tasks.spawn("usage", guestd_usage::run(monitor, ended.clone()));
     tasks.spawn("balloons", guestd_qemu::balloon::run(guests.vms.clone(), ended.clone()));
     tasks.spawn("storages", storage_status::monitor(guests.clone(), ended.clone()));
@@ -177,6 +190,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     }
     tasks.spawn("operations", recovery::run(guests.clone(), ended.clone()));
     tasks.spawn("jobs", jobs::run(guests.clone(), daemon.shutdown.clone(), ended.clone()));
+    tasks.spawn("snapshots", replication::scheduled::run(guests.clone(), ended.clone()));
     tasks.spawn("host", from_boot_to_shutdown(daemon, guests, health, ended));
     Ok(tasks.run().await?)
 }

@@ -113,8 +113,8 @@ fn is_of_node(command: &[u8], root: &Path) -> bool {
     let is_guest = name.is_some_and(|name| name.starts_with(b"qemu-system"));
     // A guest's control socket lies below the root.
     let socket = [b"unix:", root.as_os_str().as_encoded_bytes(), b"/run/"].concat();
-    // So does the socket of the qemu-nbd that serves a disk for a backup or restore.
-    let is_nbd = name.is_some_and(|name| name == b"qemu-nbd");
+    // So does the socket of the qemu-nbd that serves a disk for a backup or restore, and the PID file of a replica's export.
+    let is_nbd = name.is_some_and(|name| name == b"qemu-nbd" || name == b"qemu-storage-daemon");
     // And the configuration of Ceph's clients, which wait for ever for a cluster that is gone.
     let ceph_conf = [b"\0--conf\0", &socket[b"unix:".len()..]].concat();
     if command.windows(ceph_conf.len()).any(|window| window == ceph_conf) {

@@ -50,6 +50,7 @@ fn context(vm: &Vm, config: &VmConfig) -> Result<LaunchContext, Error> {
         nics: network::nics(config)?,
         resumed: vm.hardware().map(|hardware| hardware.running()),
         is_incoming: false,
+        replicated: Default::default(),
     })
 }
 

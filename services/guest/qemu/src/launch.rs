@@ -85,6 +85,9 @@ async fn prepare(plan: &Plan, taken: &mut Vec<passthrough::Taken>, scope: &NewSc
     if let Some(hardware) = &plan.hardware {
         hardware.save(directory)?;
     }
+    if let Some(state) = &plan.replication {
+        state.save(directory)?;
+    }
     if plan.settings.get("bios") == Some("ovmf") && plan.context.efi_disk.is_none() {
         efi::create_temporary(&plan.settings, directory)?;
     }

@@ -55,19 +55,27 @@ pub async fn find_process(directory: &Path) -> Option<Process> {
 
 /// Whether the PID file is completely written.
 pub fn has_pid_file(directory: &Path) -> bool {
-    fs::read_to_string(RuntimeFiles(directory).pid()).is_ok_and(|text| text.ends_with('\n'))
+    is_complete(&RuntimeFiles(directory).pid())
+}
+
+fn is_complete(pid_file: &Path) -> bool {
+    fs::read_to_string(pid_file).is_ok_and(|text| text.ends_with('\n'))
 }
 
 /// Waits for the PID file of a QEMU that was starting when the previous guestd died.
 pub async fn wait_for_pid_file(directory: &Path) {
-    let mark = RuntimeFiles(directory).mark();
+    wait_for_pid(&RuntimeFiles(directory).pid(), &RuntimeFiles(directory).mark()).await;
+}
+
+/// Waits for a PID file while a process has the argument `mark`.
+pub(crate) async fn wait_for_pid(pid_file: &Path, mark: &str) {
     let written = async {
-        while !has_pid_file(directory) && process::any_has_argument(&mark) {
+        while !is_complete(pid_file) && process::any_has_argument(mark) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     if tokio::time::timeout(START_TIMEOUT, written).await.is_err() {
-        tracing::error!(path = %directory.display(), "a running QEMU has not written its PID file");
+        tracing::error!(path = %pid_file.display(), "a running QEMU has not written its PID file");
     }
 }
 

@@ -21,6 +21,7 @@
 //! | `monitor.rs` | `qm monitor` |
 //! | `fleecing.rs` | point-in-time exports of a running VM's disks |
 //! | `mirror.rs`, `write_limit.rs` | switching a disk to another image; throttling a guest that outruns the copy |
+//! | `replication/` | the block graph and the bitmaps of synchronously replicated disks; the replica's export |
 //! | `write_back.rs` | syncing the files that QEMU does not flush |
 //! | `leftover.rs` | the processes and files of an earlier guestd or run |
 
@@ -46,6 +47,7 @@ mod parts;
 pub mod passthrough;
 pub mod plan;
 pub mod qmp;
+pub mod replication;
 mod tpm;
 mod virtiofs;
 pub mod vm;

@@ -102,7 +102,7 @@ pub async fn follow<E: From<Error>>(
     let began = Instant::now();
     let (mut least_backlog, mut shrunk_at, mut done_then, mut last_done) = (u64::MAX, Duration::ZERO, 0, 0);
     loop {
-        let job = query(vm).await?;
+        let job = query(vm, JOB).await?;
         let [total, done] =
             ["total-progress", "current-progress"].map(|name| job[name].as_u64().unwrap_or(0));
         report(total, done)?;
@@ -124,21 +124,22 @@ pub async fn follow<E: From<Error>>(
     }
 }
 
-async fn cancel(vm: &Vm) -> Result<(), Error> {
+/// Ends a job and dismisses it.
+pub(crate) async fn cancel(vm: &Vm, id: &str) -> Result<(), Error> {
     // Fails if the job has ended.
-    let _ = vm.execute("job-cancel", json!({ "id": JOB })).await;
-    wait_for(vm, "concluded").await?;
-    vm.execute("job-dismiss", json!({ "id": JOB })).await.map(drop)
+    let _ = vm.execute("job-cancel", json!({ "id": id })).await;
+    wait_for(vm, id, "concluded").await?;
+    vm.execute("job-dismiss", json!({ "id": id })).await.map(drop)
 }
 
 /// Pauses the VM with both images identical. The caller holds the guest lock.
 pub async fn hold(vm: &Vm, key: &str, bytes: u64) -> Result<(), Error> {
     vm.execute("block-job-set-speed", json!({ "device": JOB, "speed": 0 })).await?;
     let is_running = pause(vm).await?;
-    wait_for(vm, "ready").await?;
+    wait_for(vm, JOB, "ready").await?;
     // A mirror that is ready copies the rest and flushes before it ends.
     vm.execute("block-job-cancel", json!({ "device": JOB })).await?;
-    conclude(vm).await?;
+    conclude(vm, JOB).await?;
     vm.execute("blockdev-del", json!({ "node-name": TARGET_NODE })).await?;
     let name = format!("{}{key}", if is_running { HOLD_RUNNING } else { HOLD_PAUSED });
     vm.execute("blockdev-add", json!({ "driver": "null-co", "node-name": name, "size": bytes })).await?;
@@ -182,13 +183,13 @@ async fn clean_up<E: From<Error>>(
     let nodes = vm.execute("query-named-block-nodes", json!({ "flat": true })).await?;
     let nodes: BTreeSet<&str> =
         nodes.as_array().into_iter().flatten().filter_map(|node| node["node-name"].as_str()).collect();
-    let job = query(vm).await?;
+    let job = query(vm, JOB).await?;
     if !job.is_null() {
         // QEMU 10.0 corrupts its heap if the write-blocking mirror of an earlier release ends while the guest writes.
         if job["status"] != "concluded" && !nodes.contains(BACKGROUND_NODE) {
             pause(vm).await?;
         }
-        cancel(vm).await?;
+        cancel(vm, JOB).await?;
     }
     let held = nodes.iter().copied().find(|name| is_placeholder(name));
     if nodes.contains(TARGET_NODE) {
@@ -224,7 +225,7 @@ async fn reopen(
     // The deletion fails unless an interrupted call has left the device on the placeholder.
     if nodes.contains(top.as_str()) && vm.execute("blockdev-del", json!({ "node-name": top })).await.is_err()
     {
-        switch(vm, &top, placeholder).await?;
+        switch(vm, JOB, &top, placeholder).await?;
         vm.execute("blockdev-del", json!({ "node-name": top })).await?;
     }
     if nodes.contains(file.as_str()) {
@@ -232,31 +233,30 @@ async fn reopen(
     }
     let added = parts::add(vm, &of_image(drive, &image)).await;
     added.map_err(|reason| Error::Qemu { vmid: vm.vmid.get(), reason })?;
-    switch(vm, placeholder, &top).await
+    switch(vm, JOB, placeholder, &top).await
 }
 
 /// Moves the device of a paused VM from one node to another, by a mirror that copies nothing. Setting its `drive` property
 /// instead would abort QEMU if the controller has an I/O thread.
-async fn switch(vm: &Vm, from: &str, to: &str) -> Result<(), Error> {
-    let mirror =
-        json!({ "job-id": JOB, "device": from, "target": to, "sync": "none", "auto-dismiss": false });
+pub(crate) async fn switch(vm: &Vm, id: &str, from: &str, to: &str) -> Result<(), Error> {
+    let mirror = json!({ "job-id": id, "device": from, "target": to, "sync": "none", "auto-dismiss": false });
     vm.execute("blockdev-mirror", mirror).await?;
-    wait_for(vm, "ready").await?;
-    vm.execute("job-complete", json!({ "id": JOB })).await?;
-    conclude(vm).await
+    wait_for(vm, id, "ready").await?;
+    vm.execute("job-complete", json!({ "id": id })).await?;
+    conclude(vm, id).await
 }
 
 /// The job; null if there is none.
-async fn query(vm: &Vm) -> Result<Value, Error> {
+pub(crate) async fn query(vm: &Vm, id: &str) -> Result<Value, Error> {
     let jobs = vm.execute("query-jobs", Value::Null).await?;
-    Ok(jobs.as_array().into_iter().flatten().find(|job| job["id"] == JOB).cloned().unwrap_or_default())
+    Ok(jobs.as_array().into_iter().flatten().find(|job| job["id"] == id).cloned().unwrap_or_default())
 }
 
 /// Waits until the job has this status, and returns it. Fails if it ends without having had it.
-async fn wait_for(vm: &Vm, status: &str) -> Result<Value, Error> {
+async fn wait_for(vm: &Vm, id: &str, status: &str) -> Result<Value, Error> {
     let deadline = Instant::now() + STEP_TIMEOUT;
     loop {
-        let job = query(vm).await?;
+        let job = query(vm, id).await?;
         if job["status"] == status {
             return Ok(job);
         }
@@ -268,9 +268,9 @@ async fn wait_for(vm: &Vm, status: &str) -> Result<Value, Error> {
 }
 
 /// Waits for the end of the job and dismisses it. Fails if the job has failed.
-async fn conclude(vm: &Vm) -> Result<(), Error> {
-    let job = wait_for(vm, "concluded").await?;
-    vm.execute("job-dismiss", json!({ "id": JOB })).await?;
+async fn conclude(vm: &Vm, id: &str) -> Result<(), Error> {
+    let job = wait_for(vm, id, "concluded").await?;
+    vm.execute("job-dismiss", json!({ "id": id })).await?;
     if job["error"].is_null() { Ok(()) } else { Err(failure(vm, &job)) }
 }
 

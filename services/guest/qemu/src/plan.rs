@@ -27,7 +27,7 @@ use quorate_types::Vmid;
 
 use crate::{
     aio, bridges, efi, error::Error, hardware::Hardware, host, huge_pages, iothreads, launch::QEMU,
-    passthrough, tpm, virtiofs,
+    passthrough, replication, tpm, virtiofs,
 };
 
 /// How to start a VM on this node.
@@ -42,6 +42,7 @@ pub struct Plan {
     /// The state of its TPM.
     pub(crate) tpm: Option<tpm::State>,
     pub(crate) directories: Vec<SharedDirectory>,
+    pub(crate) replication: Option<replication::State>,
 }
 
 impl Plan {
@@ -52,8 +53,8 @@ impl Plan {
         config: &VmConfig,
         disks: Vec<Disk>,
         nics: Vec<Nic>,
-        resumed: Option<Running>,
-        is_incoming: bool,
+        (resumed, is_incoming): (Option<Running>, bool),
+        replication: Option<replication::State>,
     ) -> Result<Self, Error> {
         let is_legacy = resumed.as_ref().is_some_and(Running::is_legacy);
         let settings = if is_legacy { VmConfig::default() } else { settings::implemented(config) };
@@ -85,6 +86,7 @@ impl Plan {
             nics,
             resumed,
             is_incoming,
+            replicated: replication.as_ref().map(replication::State::replicated).unwrap_or_default(),
         };
         let launch =
             command_line::build(&iothreads::limit(config).await, &context).map_err(Error::setting(vmid))?;
@@ -99,6 +101,7 @@ impl Plan {
             huge_pages: launch.huge_pages,
             tpm,
             directories,
+            replication,
         })
     }
 

@@ -31,6 +31,7 @@ use crate::{
     error::Error,
     hardware::Hardware,
     qmp::{self, Qmp, QmpError},
+    replication::{self, Replication},
 };
 
 /// Timeout of commands that normally take microseconds.
@@ -108,6 +109,8 @@ pub struct Vm {
     pub agent: tokio::sync::Mutex<()>,
     /// Held during a sync of one of its files. Has the descriptors of [`crate::write_back::watch`].
     pub(crate) syncing: Mutex<BTreeMap<PathBuf, std::fs::File>>,
+    /// Its synchronously replicated disks.
+    pub replication: Replication,
     hardware: Mutex<Option<Hardware>>,
     run_state: Mutex<RunState>,
     status: Mutex<String>,
@@ -129,6 +132,7 @@ impl Vm {
         let oob = Qmp::connect(&files.oob()).await?;
         let vm = Self {
             vmid,
+            replication: Replication::load(&directory, &qmp),
             process,
             qmp,
             oob,
@@ -147,8 +151,16 @@ impl Vm {
         Ok(vm)
     }
 
-    /// Executes a QMP command in band, with the default timeout.
+    /// Executes a QMP command in band, with the default timeout. A `cont` takes effect once replication allows it.
     pub async fn execute(&self, name: &str, arguments: Value) -> Result<Value, Error> {
+        if matches!(name, "stop" | "cont") && self.replication.is_enabled() {
+            return replication::power::set_paused(self, name == "stop").await.map(|()| json!({}));
+        }
+        self.send(name, arguments).await
+    }
+
+    /// Like [`Self::execute`], whatever the state of replication.
+    pub(crate) async fn send(&self, name: &str, arguments: Value) -> Result<Value, Error> {
         let response = self.qmp.execute(name, arguments, false, qmp::COMMAND_TIMEOUT).await;
         response.map_err(Error::qmp(self.vmid))
     }
@@ -313,8 +325,17 @@ impl Vm {
         self.exit_expected.store(true, Ordering::Relaxed);
     }
 
-    /// Sends `quit`, kills the process if that times out, and waits for the cleanup.
+    /// Ends the process and waits for the cleanup. Replicated disks are first flushed, so that they need no comparison later.
     pub async fn terminate(&self) -> Result<(), Error> {
+        self.expect_exit();
+        replication::power::request_stop(self).await;
+        self.quit().await?;
+        self.cleaned_up.cancelled().await;
+        Ok(())
+    }
+
+    /// Sends `quit`, and kills the process if that times out.
+    pub async fn quit(&self) -> Result<(), Error> {
         self.expect_exit();
         if RuntimeFiles(&self.directory).frozen().exists() {
             kill_vm(&self.directory, "it was stopped while it was suspended");
@@ -327,7 +348,6 @@ impl Vm {
             tracing::warn!(vmid = self.vmid.get(), "QEMU did not quit in time; killing it");
             self.process.kill().map_err(Error::file(format!("/proc/{}", self.process.pid())))?;
         }
-        self.cleaned_up.cancelled().await;
         Ok(())
     }
 

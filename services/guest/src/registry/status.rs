@@ -158,7 +158,7 @@ impl Guests {
             lock: config.lock().unwrap_or_default().to_owned(),
             failure,
             migration_id: migration.to_owned(),
-            replicable: false,
+            replicable: vm.as_ref().is_some_and(|vm| vm.replication.is_enabled()),
             guarded: pid.is_some() && guard::is_guarded(&self.guest_run_dir(vmid)),
             suspended,
             mount_protection: risk
@@ -185,6 +185,8 @@ fn state(vm: &Vm, is_suspended: bool) -> GuestState {
     match vm.status().as_str() {
         _ if vm.stuck_on.get().is_some() => GuestState::Stopped,
         "running" if !is_suspended => GuestState::Running,
+        // The moment in which a replica is attached or detached.
+        "paused" if !is_suspended && vm.replication.is_holding() => GuestState::Running,
         "postmigrate" => GuestState::Postmigrate,
         _ if vm.run_state().incoming.is_some() => GuestState::Incoming,
         _ => GuestState::Paused,

@@ -11,6 +11,8 @@
 
 use std::sync::Arc;
 
+use quorate_formats::replication::EXPORT_PORTS;
+
 use super::{
     Cluster, NEIGHBOURS, Outcome,
     budget::{Budget, RULES_MAX},
@@ -30,6 +32,8 @@ use crate::{
 
 /// TCP ports on which guests arrive. Source: Proxmox VE's range.
 const MIGRATION: (u16, u16) = (60_000, 60_050);
+/// TCP ports on which synchronous replicas are exported.
+const REPLICAS: (u16, u16) = (*EXPORT_PORTS.start(), *EXPORT_PORTS.end());
 /// TCP ports of who administers a node, beside the gateway's: SSH, SPICE's proxy, consoles.
 const ADMINISTRATION: [(u16, u16); 3] = [(22, 22), (3128, 3128), (5900, 5999)];
 /// UDP ports of rings in the cluster's network, of nodes that are not members yet, too; and that of `pvecm netcheck`.
@@ -98,7 +102,7 @@ impl Maker<'_> {
     fn cluster_lives(&self, towards: fn(Arc<Addresses>) -> Test) -> Chain {
         let members = Arc::new(self.facts.member_addresses());
         let facts = self.facts;
-        let tcp = Ports::new(&[(facts.gateway_port, facts.gateway_port), MIGRATION]);
+        let tcp = Ports::new(&[(facts.gateway_port, facts.gateway_port), MIGRATION, REPLICAS]);
         let of = |protocol, ports| [towards(members.clone()), Test::Protocol(protocol), Test::Ports(ports)];
         let mut rules = vec![
             Rule::new(Policy::Accept, "cluster ring", of(UDP, facts.ring_ports.clone())),
@@ -106,7 +110,7 @@ impl Maker<'_> {
         ];
         if !facts.migration_network.is_empty() {
             let network = towards(Arc::new(facts.migration_network.clone()));
-            let tests = [network, Test::Protocol(TCP), Test::Ports(Ports::new(&[MIGRATION]))];
+            let tests = [network, Test::Protocol(TCP), Test::Ports(Ports::new(&[MIGRATION, REPLICAS]))];
             rules.push(Rule::new(Policy::Accept, "migration network", tests));
         }
         rules

@@ -15,7 +15,7 @@ use quorate_formats::{
 };
 use serde_json::{Value, json};
 
-use super::{Disk, Image, Line, Options, Vm, is_off, is_on, on_off, pci::Device};
+use super::{Disk, Image, Line, Options, Vm, is_off, is_on, on_off, pci::Device, replication};
 
 /// Rejects the drives for which QEMU's own error would not name the cause.
 ///
@@ -39,6 +39,9 @@ pub fn check_drives(disks: &[Disk]) -> Result<(), KeyError> {
 
 pub(super) fn add(vm: &Vm<'_>, line: &mut Line) {
     let mut controllers = BTreeSet::new();
+    if let Some(export) = &vm.context.replicated.export {
+        line.add("", "-object", export.credentials());
+    }
     for disk in &vm.context.disks {
         let key = disk.drive.slot.to_string();
         let mut options = vm.options(&key);
@@ -109,10 +112,25 @@ fn add_device(vm: &Vm<'_>, disk: &Disk, options: &Properties, device: Options, l
         true => add_overlay(drive, image, line),
         false => add_nodes(drive, image, vm.context.is_incoming, line),
     });
+    let is_replicated = vm.context.replicated.keys.contains(&key);
+    let backend = match vm.context.replicated.export.as_ref().filter(|_| is_replicated) {
+        Some(export) => {
+            line.add(&key, "-blockdev", export.node(&export.remote_node(&key), &key));
+            line.add(&key, "-blockdev", export.quorum(&key, &drive.block_node()));
+            Some(replication::quorum_node(&key))
+        }
+        None => backend,
+    };
     let mut device = device.maybe("drive", backend).maybe("write-cache", write_cache(drive));
-    for name in ["serial", "model", "vendor", "product", "wwn", "rerror", "werror"] {
+    for name in ["serial", "model", "vendor", "product", "wwn"] {
         device = device.maybe(name, options.get(name).map(percent_decode));
     }
+    for name in ["rerror", "werror"] {
+        device = device.maybe(name, if is_replicated { Some("stop") } else { options.get(name) });
+    }
+    // `quorum` drops discards. Without UNMAP, Linux frees space by WRITE SAME, which reaches both copies.
+    let discards = drive.slot.bus == Bus::Scsi && options.get("discard") == Some("on");
+    let device = device.when(is_replicated && discards, "max_unmap_size=0");
     // Linux derives /dev/disk/by-id from it. A serial number takes its place.
     let device_id =
         (drive.slot.bus == Bus::Scsi && options.get("serial").is_none()).then(|| drive.block_node());

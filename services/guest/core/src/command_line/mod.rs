@@ -11,6 +11,7 @@
 //! | `cpu.rs`, `memory.rs` | CPU model and flags; topology and NUMA |
 //! | `drives.rs`, `nics.rs`, `boot.rs` | drives, NICs and the boot order |
 //! | `firmware.rs`, `devices.rs`, `passthrough.rs` | OVMF and TPM; display and small devices; devices of the host |
+//! | `replication.rs` | the block nodes of synchronously replicated disks |
 //! | `parts.rs` | the objects of one drive or NIC, for hot plug |
 //! | `legacy.rs` | the hardware of release 0.1.0 |
 
@@ -27,6 +28,7 @@ mod nics;
 pub mod parts;
 mod passthrough;
 mod pci;
+pub mod replication;
 mod running;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -82,6 +84,8 @@ pub struct LaunchContext {
     pub resumed: Option<Running>,
     /// QEMU waits for a migration.
     pub is_incoming: bool,
+    /// The disks that are replicated synchronously.
+    pub replicated: replication::Replicated,
 }
 
 /// What a command line depends on in the node and the cluster.
@@ -226,6 +230,10 @@ pub fn build(config: &VmConfig, context: &LaunchContext) -> Result<Launch, KeyEr
             (Some(running), huge_pages)
         }
     };
+    if !context.replicated.keys.is_empty() {
+        // The copies are flushed between the guest's power-off and QEMU's exit.
+        line.flags(&["-no-shutdown"]);
+    }
     if context.is_incoming {
         line.add("", "-incoming", "defer");
     }

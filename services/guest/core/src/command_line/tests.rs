@@ -51,6 +51,7 @@ fn context(config: &VmConfig) -> LaunchContext {
         nics: network::nics(config).unwrap(),
         resumed: None,
         is_incoming: false,
+        replicated: Default::default(),
     }
 }
 

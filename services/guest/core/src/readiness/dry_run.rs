@@ -42,6 +42,7 @@ pub(super) fn check_vm(vmid: Vmid, config: &VmConfig, cpu_models: String) -> Res
         nics,
         resumed: None,
         is_incoming: false,
+        replicated: Default::default(),
     };
     command_line::build(config, &context).map(drop)
 }

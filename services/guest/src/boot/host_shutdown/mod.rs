@@ -44,6 +44,10 @@ pub(crate) async fn run(guests: &Arc<Guests>, manager: &ServiceManager) {
     if !guests.running_vmids().is_empty() {
         shut_down_all(guests, manager).await;
     }
+    manager.needs_time(MARGIN);
+    crate::replication::sync::leave(guests).await;
+    manager.needs_time(crate::replication::scheduled::LEAVE_WAIT + MARGIN);
+    crate::replication::scheduled::leave(guests).await;
     vote::keep(guests, manager).await;
 }
 

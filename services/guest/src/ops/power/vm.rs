@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use guest_core::command_line::{Disk, Running};
 use guestd_qemu::{
     plan::{Plan, image},
+    replication,
     vm::Vm,
 };
 use quorate_formats::guest::{VmConfig, cloud_init, drive, network, settings};
@@ -20,9 +21,11 @@ use crate::{
         disk::templates,
     },
     registry::{Guests, supervisor},
+    replication::sync,
 };
 
 /// The parameters of a QEMU start.
+#[derive(Clone)]
 pub(crate) struct LaunchOptions<'a> {
     /// The guest.
     pub(crate) vmid: Vmid,
@@ -40,8 +43,17 @@ pub(crate) struct LaunchOptions<'a> {
 
 /// Starts QEMU, paused. The caller completes the start with [`Vm::mark_started`]. On failure, no process is left.
 pub(crate) async fn launch(guests: &Arc<Guests>, options: LaunchOptions<'_>) -> Result<Arc<Vm>, Error> {
+    Box::pin(sync::launch(guests, options)).await
+}
+
+/// The part of [`launch`] after replication has permitted it, and has chosen the block graph.
+pub(crate) async fn launch_qemu(
+    guests: &Arc<Guests>,
+    options: LaunchOptions<'_>,
+    replication: Option<replication::State>,
+) -> Result<Arc<Vm>, Error> {
     let LaunchOptions { vmid, config, resumed, incoming, guard_epoch, timeout } = options;
-    let plan = plan(guests, vmid, config, resumed, incoming.is_some()).await?;
+    let plan = plan(guests, vmid, config, resumed, incoming.is_some(), replication).await?;
     firewall::check(guests, GuestKind::Vm, vmid, config).await?;
     if incoming.is_none() {
         generate_cloud_init(guests, vmid, config).await?;
@@ -69,6 +81,7 @@ async fn plan(
     config: &VmConfig,
     resumed: Option<Running>,
     is_incoming: bool,
+    replication: Option<replication::State>,
 ) -> Result<Plan, Error> {
     let nics = network::nics(config)?;
     let mut disks = Vec::new();
@@ -85,7 +98,7 @@ async fn plan(
         }
         disks.push(Disk { image: image(&guests.volumes, vmid, &drive).await?, drive });
     }
-    Ok(Plan::new(&guests.volumes, vmid, config, disks, nics, resumed, is_incoming).await?)
+    Ok(Plan::new(&guests.volumes, vmid, config, disks, nics, (resumed, is_incoming), replication).await?)
 }
 
 /// The command line of a VM's next cold start.
@@ -93,7 +106,7 @@ pub(crate) async fn next_command_line(guests: &Guests, vmid: Vmid) -> Result<Vec
     let mut config = guests.load_vm_config(vmid).await?.config;
     checks::settings::check(vmid, GuestKind::Vm, &config)?;
     apply_supported_pending(&mut config);
-    Ok(plan(guests, vmid, &config, None, false).await?.words())
+    Ok(plan(guests, vmid, &config, None, false, None).await?.words())
 }
 
 /// Fails if the values, the disks, the devices or the firewall of a running VM would keep it from starting again.
@@ -112,7 +125,8 @@ async fn check_start(
     let mut next = config.clone();
     settings::apply_supported_pending(GuestKind::Vm, &mut next);
     settings::check_runnable(&next).map_err(Error::setting(vmid))?;
-    plan(guests, vmid, &next, resumed, false).await.map(drop)
+    sync::check_start(guests, vmid, &next).await?;
+    plan(guests, vmid, &next, resumed, false, None).await.map(drop)
 }
 
 /// Fails if a VM whose configuration is `now` could not start after a rollback to `next`.
@@ -165,7 +179,12 @@ mod tests {
         let restart = StartOptions { was_running: true, paused: true, ..StartOptions::default() };
 
         life_cycle::start(&guests, vmid, restart).await.unwrap();
-        let begun = migrate::source::begin_migration(&guests, vmid, "m-1", false, false, false).await;
+        let request = quorate_proto::guest::v1::BeginMigrationRequest {
+            vmid: 100,
+            migration_id: "m-1".into(),
+            ..Default::default()
+        };
+        let begun = migrate::source::begin_migration(&guests, &request).await;
         life_cycle::stop(&guests, vmid, true, false).await.unwrap();
 
         let trace = fs::read_to_string(trace).unwrap();

@@ -15,6 +15,7 @@ use crate::{
         power::hookscript::{self, Phase},
     },
     registry::{Guests, lease},
+    replication::sync,
 };
 
 /// The event before QEMU exits because of a shutdown or `quit`.
@@ -42,6 +43,7 @@ pub(crate) fn supervise(guests: &Arc<Guests>, vm: Arc<Vm>) {
     guests.outages.end(vm.vmid);
     guests.update_running_gauge();
     guests.notify_changed(vm.vmid);
+    sync::supervise(guests, &vm);
     tokio::spawn(watch_process(guests.clone(), vm));
 }
 
@@ -51,6 +53,7 @@ async fn handle_exit(guests: &Guests, vm: &Vm) {
     let failure = (!vm.is_exit_expected()).then(|| unexpected_exit(&vm.stderr()));
     let failure = guard::fencing_failure(&vm.directory).or(failure);
     let is_incoming = vm.run_state().incoming.is_some();
+    sync::exited(guests, vm).await;
     let migrated_to = if is_incoming {
         None
     } else {

@@ -140,6 +140,11 @@ impl Primary {
         }
     }
 
+    /// Ends the delay of the next resync, on an operator's request.
+    pub fn retry_now(&mut self) {
+        (self.resync_at, self.backoff) = (Duration::ZERO, Duration::ZERO);
+    }
+
     /// Drops what the view has outdated, and activates the permission of a commit that has taken effect.
     fn observe(&mut self, view: &View<'_>) {
         if let Some(record) = view.record.filter(|record| self.sequence != Some(record.sequence)) {

@@ -1,0 +1,10 @@
+//! Disk replication between real nodes, each with its own `local` storage.
+
+mod copies;
+mod faults;
+mod fixture;
+mod ha;
+mod migrations;
+mod model;
+mod operations;
+mod synchronous;

@@ -1,0 +1,134 @@
+//! Moves the replicated disks between their local nodes and `quorum` nodes.
+//!
+//! A `quorum` node admits no other writer to its children, so the paused device rests on a placeholder in between. Every
+//! function begins with the graph that it finds, and so completes one that was interrupted.
+
+use std::time::Duration;
+
+use guest_core::command_line::replication::{CONNECTION_PREFIX, CREDENTIALS_PREFIX, Endpoint, quorum_node};
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use super::{
+    copy, delete_node, failed, local_node, nodes,
+    observe::{is_inactive, is_migration_active, status, top_node},
+    power, size,
+};
+use crate::{error::Error, mirror, qmp, vm::Vm};
+
+// These names must not change: a later guestd finds leftovers by them.
+pub(super) const PLACEHOLDER_PREFIX: &str = "replica-parked-";
+const JOB: &str = "replica-switch";
+
+/// How long a migration may take to end after it was cancelled.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Closes all connections to the export for good, which fails their requests. Works while QEMU's main loop is blocked.
+pub async fn yank(vm: &Vm) -> Result<(), Error> {
+    vm.replication.update(|state| state.is_broken = state.export.is_some());
+    let execute = async |name, arguments| {
+        vm.oob.execute(name, arguments, true, qmp::COMMAND_TIMEOUT).await.map_err(Error::qmp(vm.vmid))
+    };
+    let instances = execute("query-yank", Value::Null).await?;
+    let is_ours = |instance: &&Value| {
+        instance["node-name"].as_str().is_some_and(|name| name.starts_with(CONNECTION_PREFIX))
+    };
+    let ours: Vec<&Value> = instances.as_array().into_iter().flatten().filter(is_ours).collect();
+    execute("yank", json!({ "instances": ours })).await.map(drop)
+}
+
+/// Pauses the VM, and puts its disks on `quorum` nodes with this export.
+pub async fn attach(vm: &Vm, export: &Endpoint) -> Result<(), Error> {
+    let _gate = vm.replication.gate.lock().await;
+    if is_migration_active(vm).await? {
+        return Err(failed(vm, "it is being migrated"));
+    }
+    vm.replication.forget_failures();
+    vm.replication.update(|state| (state.export, state.is_broken) = (Some(export.clone()), false));
+    vm.send("object-add", export.credentials()).await?;
+    for key in vm.replication.keys() {
+        vm.send("blockdev-add", export.node(&export.remote_node(&key), &key)).await?;
+    }
+    park(vm).await?;
+    unpark(vm).await
+}
+
+/// Pauses the VM, and puts its disks on their local volumes alone. A migration, which relies on the replica, is cancelled.
+pub async fn detach(vm: &Vm) -> Result<(), Error> {
+    yank(vm).await?;
+    let _gate = vm.replication.gate.lock().await;
+    cancel_migration(vm).await?;
+    park(vm).await?;
+    for name in nodes(vm).await?.keys().filter(|name| name.starts_with(CONNECTION_PREFIX)) {
+        delete_node(vm, name).await?;
+    }
+    let objects = vm.send("qom-list", json!({ "path": "/objects" })).await?;
+    let names = objects.as_array().into_iter().flatten().filter_map(|object| object["name"].as_str());
+    for id in names.filter(|name| name.starts_with(CREDENTIALS_PREFIX)).collect::<Vec<_>>() {
+        vm.send("object-del", json!({ "id": id })).await?;
+    }
+    vm.replication.read_failures();
+    vm.replication.update(|state| (state.export, state.is_broken) = (None, false));
+    unpark(vm).await
+}
+
+/// QEMU aborts if a migration deactivates the disks during a switch.
+async fn cancel_migration(vm: &Vm) -> Result<(), Error> {
+    let deadline = Instant::now() + CANCEL_TIMEOUT;
+    while is_migration_active(vm).await? {
+        if Instant::now() > deadline {
+            return Err(failed(vm, "its migration cannot be cancelled"));
+        }
+        vm.send("migrate_cancel", Value::Null).await?;
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Pauses the VM, moves each device to its placeholder, and deletes the `quorum` nodes.
+async fn park(vm: &Vm) -> Result<(), Error> {
+    if is_inactive(&status(vm).await?) {
+        return Err(failed(vm, "it is being migrated"));
+    }
+    power::hold(vm).await?;
+    copy::remove(vm).await?;
+    if !mirror::query(vm, JOB).await?.is_null() {
+        mirror::cancel(vm, JOB).await?;
+    }
+    let (devices, nodes) = (vm.send("query-block", Value::Null).await?, nodes(vm).await?);
+    for key in vm.replication.keys() {
+        let placeholder = format!("{PLACEHOLDER_PREFIX}{key}");
+        if !nodes.contains_key(&placeholder) {
+            // The switch flushes its target, so flushes must pass. The pause has left nothing to flush.
+            let rules = ["read", "write", "write-zeroes", "discard"]
+                .map(|kind| json!({ "event": "none", "iotype": kind, "errno": 5 }));
+            let image = json!({ "driver": "null-co", "size": size(vm, &nodes, &key)? });
+            let node = json!({ "driver": "blkdebug", "node-name": placeholder, "image": image, "inject-error": rules });
+            vm.send("blockdev-add", node).await?;
+        }
+        let top = top_node(&devices, &key).ok_or_else(|| failed(vm, format!("the disk {key} is missing")))?;
+        if top != placeholder {
+            mirror::switch(vm, JOB, top, &placeholder).await?;
+        }
+        if nodes.contains_key(&quorum_node(&key)) {
+            delete_node(vm, &quorum_node(&key)).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Moves each device back: to a new `quorum` node if the VM has an export.
+async fn unpark(vm: &Vm) -> Result<(), Error> {
+    let export = vm.replication.state().export;
+    for key in vm.replication.keys() {
+        let (placeholder, mut top) = (format!("{PLACEHOLDER_PREFIX}{key}"), local_node(&key));
+        if let Some(export) = &export {
+            vm.send("blockdev-add", export.quorum(&key, &top)).await?;
+            top = quorum_node(&key);
+        }
+        mirror::switch(vm, JOB, &placeholder, &top).await?;
+        delete_node(vm, &placeholder).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,249 @@
+//! Compares the copies by the hashes of their blocks, one window at a time, and writes the blocks that differ.
+
+use std::{
+    ops::Range,
+    os::unix::net::UnixStream,
+    path::{Path, PathBuf},
+    sync::{Arc, mpsc},
+    time::{Duration, Instant},
+};
+
+use guest_core::command_line::replication::Endpoint;
+use guestd_qemu::replication::client::Bridge;
+use guestd_volumes::block::nbd::Nbd;
+use quorate_daemon::client::deadline;
+use quorate_formats::guest::VolumeId;
+use quorate_proto::guest::v1 as api;
+use quorate_types::Vmid;
+use replication_core::Record;
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    blocks::{self, Reader},
+    client,
+    driver::Driver,
+    failed, local, peer_error, replica,
+};
+use crate::{error::Error, registry::Guests};
+
+/// The unit of a comparison.
+pub(crate) const BLOCK: u64 = 1 << 20;
+/// The bytes whose hashes are in memory at once.
+pub(crate) const WINDOW: u64 = 256 * BLOCK;
+/// How long the replica may take to hash a window.
+const HASH_TIMEOUT: Duration = Duration::from_secs(300);
+/// The blocks that are read ahead of their write.
+const QUEUE: usize = 4;
+/// The longest sleep of the rate limit between two checks for a cancellation.
+const SLEEP_MAX: Duration = Duration::from_millis(100);
+/// The limits of [`api::HashReplicaRequest`].
+const BLOCK_BYTES: Range<u32> = 4096..(16 << 20) + 1;
+const BLOCKS_MAX: u64 = 4096;
+
+/// The hash of each block on the replica; `None` if it cannot be read.
+type Hashes = Vec<Option<Vec<u8>>>;
+
+/// Hashes a window of this node's copy for the primary.
+pub(super) async fn hash_replica(
+    guests: &Guests,
+    caller: &str,
+    request: api::HashReplicaRequest,
+) -> Result<api::HashReplicaResponse, Error> {
+    let api::HashReplicaRequest { offset, length, block_bytes, .. } = request;
+    let (vmid, block) = (Vmid::try_from(request.vmid)?, u64::from(block_bytes));
+    let is_valid = BLOCK_BYTES.contains(&block_bytes)
+        && block.is_power_of_two()
+        && offset.is_multiple_of(block)
+        && length <= BLOCKS_MAX * block
+        && offset < 1 << 62;
+    if !is_valid {
+        let description = format!("expected at most {BLOCKS_MAX} aligned blocks of 4 KiB to 16 MiB");
+        return Err(quorate_daemon::status::invalid_field("length", description).into());
+    }
+    let record = replica::authorize(guests, vmid, caller, request.generation).await?;
+    let volume = replica::check_owned(guests, vmid, &record, &request.volume_id).await?;
+    let (storage, image) = guests.volumes.open_volume(&volume).await?;
+    let read = move || {
+        let mut reader = Reader::open(&image.path, block).map_err(Error::file(&image.path))?;
+        let mut response = api::HashReplicaResponse { offset, ..api::HashReplicaResponse::default() };
+        for (index, range) in (0..).zip(blocks::split(offset..offset + length, block)) {
+            let hash = reader.read(&range).map(blocks::hash);
+            response.unreadable.extend(hash.is_err().then_some(index));
+            response.hashes.push(hash.unwrap_or_default().into());
+        }
+        Ok::<_, Error>(response)
+    };
+    let response = storage.io_as(read).await?;
+    if let Some(id) = request.export_id {
+        replica::check_export(guests, vmid, id).await?;
+    }
+    Ok(response)
+}
+
+async fn remote_hashes(
+    guests: &Guests,
+    (vmid, record): (Vmid, &Record),
+    export_id: Option<u64>,
+    volume: &VolumeId,
+    range: Range<u64>,
+) -> Result<Hashes, Error> {
+    let (node, length) = (&record.replica, range.end - range.start);
+    let request = api::HashReplicaRequest {
+        vmid: vmid.get(),
+        generation: record.generation,
+        export_id,
+        volume_id: volume.to_string(),
+        offset: range.start,
+        length,
+        block_bytes: BLOCK as u32,
+    };
+    let on_peer = |status| peer_error(vmid, node, status);
+    let opened = client(guests, node)?.hash_replica(deadline(request, HASH_TIMEOUT)).await;
+    let (mut stream, mut hashes) = (opened.map_err(on_peer)?.into_inner(), Hashes::new());
+    let invalid = || failed(vmid, format!("node '{node}' has not sent the hashes of {volume}"));
+    while (hashes.len() as u64) < length.div_ceil(BLOCK) {
+        let message = tokio::time::timeout(HASH_TIMEOUT, stream.message()).await.map_err(|_| invalid())?;
+        let expected = range.start + hashes.len() as u64 * BLOCK;
+        let message =
+            message.map_err(on_peer)?.filter(|message| message.offset == expected).ok_or_else(invalid)?;
+        let readable = |(index, hash): (u32, &bytes::Bytes)| {
+            (!message.unreadable.contains(&index)).then(|| hash.to_vec())
+        };
+        hashes.extend((0..).zip(&message.hashes).map(readable));
+    }
+    Ok(hashes)
+}
+
+/// Passes each block of a window that differs to `found`, with its data, which is empty for a hole. Blocking.
+fn scan(
+    path: &Path,
+    range: Range<u64>,
+    hashes: &Hashes,
+    mut found: impl FnMut(Range<u64>, &[u8]) -> bool,
+) -> Result<(), Error> {
+    let mut reader = Reader::open(path, BLOCK).map_err(Error::file(path))?;
+    for (block, theirs) in blocks::split(range, BLOCK).zip(hashes) {
+        let data = reader.read(&block).map_err(Error::file(path))?;
+        if !theirs.as_ref().is_some_and(|hash| blocks::has_hash(data, hash)) && !found(block, data) {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// The offsets of the blocks that differ in at most a [`WINDOW`]. A block that the VM writes meanwhile may be among them.
+pub(crate) async fn differences(
+    guests: &Guests,
+    vmid: Vmid,
+    record: &Record,
+    volume: &VolumeId,
+    range: Range<u64>,
+) -> Result<Vec<u64>, Error> {
+    let hashes = remote_hashes(guests, (vmid, record), None, volume, range.clone()).await?;
+    let (storage, image) = guests.volumes.open_volume(volume).await?;
+    let compare = move || {
+        let mut offsets = Vec::new();
+        let note = |block: Range<u64>, _: &[u8]| {
+            offsets.push(block.start);
+            true
+        };
+        scan(&image.path, range, &hashes, note).map(|()| offsets)
+    };
+    storage.io_as(compare).await
+}
+
+/// The writes of a comparison to one disk.
+struct Writer {
+    driver: Arc<Driver>,
+    path: PathBuf,
+    export: Nbd<UnixStream>,
+    cancelled: CancellationToken,
+    /// The bytes of the earlier disks, and of all.
+    progress: (u64, u64),
+    written: u64,
+}
+
+impl Writer {
+    /// Writes the blocks of a window that differ, while the next ones are read. Blocking.
+    fn repair(&mut self, range: Range<u64>, hashes: &Hashes) -> Result<(), Error> {
+        let (sender, receiver) = mpsc::sync_channel::<(u64, Vec<u8>)>(QUEUE);
+        let (path, end) = (self.path.clone(), range.end);
+        std::thread::scope(|scope| {
+            let writes =
+                scope.spawn(|| receiver.into_iter().try_for_each(|(offset, data)| self.write(offset, &data)));
+            let scanned = scan(&path, range, hashes, move |block, data| {
+                let mut data = data.to_vec();
+                data.resize((block.end - block.start) as usize, 0);
+                sender.send((block.start, data)).is_ok()
+            });
+            writes.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).and(scanned)
+        })?;
+        self.note_progress(end);
+        Ok(())
+    }
+
+    fn write(&mut self, offset: u64, data: &[u8]) -> Result<(), Error> {
+        let (vmid, began) = (self.driver.vmid, Instant::now());
+        let written = self.export.write(offset, data);
+        written.map_err(|error| failed(vmid, format!("cannot write to the replica: {error}")))?;
+        self.written += data.len() as u64;
+        self.note_progress(offset);
+        while !self.cancelled.is_cancelled() {
+            let rate = self.driver.settings.lock().bytes_per_second;
+            let due = Duration::from_micros((data.len() as u64 * 1_000_000).checked_div(rate).unwrap_or(0));
+            match due.checked_sub(began.elapsed()) {
+                Some(left) => std::thread::sleep(left.min(SLEEP_MAX)),
+                None => return Ok(()),
+            }
+        }
+        Err(failed(vmid, "the comparison was cancelled"))
+    }
+
+    fn note_progress(&self, offset: u64) {
+        if !self.cancelled.is_cancelled() {
+            self.driver.note_progress("comparing", self.progress.0 + offset, self.progress.1);
+        }
+    }
+}
+
+/// Makes the replica equal to this node's copy, except for the blocks that the VM writes meanwhile.
+pub(super) async fn repair(
+    guests: &Guests,
+    driver: &Arc<Driver>,
+    record: &Record,
+    export: &Endpoint,
+    disks: &[api::ReplicaVolume],
+) -> Result<(), Error> {
+    let (vmid, cancelled) = (driver.vmid, CancellationToken::new());
+    let _cancel = cancelled.clone().drop_guard();
+    let (total, mut done, mut written) = (disks.iter().map(|disk| disk.bytes).sum(), 0, 0);
+    driver.note_progress("comparing", 0, total);
+    for disk in disks {
+        let volume = local::parse(&disk.volume_id)?;
+        let (storage, image) = guests.volumes.open_volume(&volume).await?;
+        let opened = Bridge::open(export, &disk.key, &export.key_directory).await;
+        let (_bridge, connection) = opened.map_err(|cause| failed(vmid, cause))?;
+        let mut writer = Writer {
+            driver: driver.clone(),
+            path: image.path,
+            export: connection,
+            cancelled: cancelled.clone(),
+            progress: (done, total),
+            written: 0,
+        };
+        let window = |start: u64| start.min(disk.bytes)..disk.bytes.min(start + WINDOW);
+        let fetch = |start| remote_hashes(guests, (vmid, record), Some(export.id), &volume, window(start));
+        let (mut start, mut hashes) = (0, fetch(0).await?);
+        while start < disk.bytes {
+            let range = window(start);
+            let repaired = storage.io_as(move || writer.repair(range, &hashes).map(|()| writer));
+            start += WINDOW;
+            let next = fetch(start);
+            let next = async move { if start < disk.bytes { next.await } else { Ok(Hashes::new()) } };
+            (writer, hashes) = tokio::try_join!(repaired, next)?;
+        }
+        (done, written) = (done + disk.bytes, written + writer.written);
+    }
+    driver.log(format!("compared {} MiB, of which {} MiB differed", total >> 20, written.div_ceil(1 << 20)));
+    Ok(())
+}

@@ -1,0 +1,255 @@
+//! A guest's replication in memory, and the tasks that keep it going. Without a job, nothing here wakes up.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use guestd_host::run_dir;
+use guestd_qemu::{
+    replication::{FAILURE_EVENT, copy, export::Export, watchdog},
+    vm::Vm,
+};
+use parking_lot::Mutex;
+use quorate_client::Event;
+use quorate_daemon::telemetry::chain;
+use quorate_formats::{
+    paths::REPLICATION_CFG,
+    replication::{self, Mode, promotion::Cluster},
+};
+use quorate_types::Vmid;
+use tokio::{
+    sync::{Notify, broadcast::error::RecvError},
+    time::{Instant, sleep, timeout},
+};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    replica, resync,
+    round::{self, Machine},
+    status::Status,
+    upkeep,
+};
+use crate::{
+    error::Error,
+    registry::Guests,
+    replication::store::{self, Read},
+};
+
+/// The pause after a failure to list the guests.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// How long the cleanup after a VM's exit waits for its stop to be recorded. A later round repeats that.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The events after which the core may have an action.
+const EVENTS: [&str; 5] = ["STOP", "SHUTDOWN", "GUEST_PANICKED", "BLOCK_IO_ERROR", FAILURE_EVENT];
+
+/// The guests that have, or have had, a synchronous job.
+#[derive(Default)]
+pub(crate) struct Drivers {
+    all: Mutex<BTreeMap<Vmid, Arc<Driver>>>,
+    /// Cancelled when the host shuts down, after which no export starts.
+    pub(super) leaving: CancellationToken,
+    ended: CancellationToken,
+}
+
+/// One guest on this node, in either role.
+pub(super) struct Driver {
+    pub(super) vmid: Vmid,
+    pub(super) machine: Arc<tokio::sync::Mutex<Machine>>,
+    /// The export process, once it has been found. Only its handle shows a killed one that has not exited.
+    pub(super) export: tokio::sync::Mutex<Option<Export>>,
+    pub(super) settings: Mutex<Settings>,
+    pub(super) status: Mutex<Status>,
+    pub(super) round_due: Notify,
+    pub(super) upkeep_due: Notify,
+}
+
+/// What a round needs besides the record.
+#[derive(Debug, Default)]
+pub(super) struct Settings {
+    /// The job is disabled, or is being deleted.
+    pub(super) is_inactive: bool,
+    /// The limit of a resync; 0 is unlimited.
+    pub(super) bytes_per_second: u64,
+    pub(super) cluster: Option<Cluster>,
+    /// The operations that keep the replica detached.
+    pub(super) suspensions: usize,
+    /// The replica has asked to stay detached until then.
+    pub(super) suspended_until: Option<Instant>,
+}
+
+impl Settings {
+    pub(super) fn is_suspended(&self) -> bool {
+        self.is_inactive
+            || self.suspensions > 0
+            || self.suspended_until.is_some_and(|until| Instant::now() < until)
+            || self.cluster.is_some_and(|cluster| cluster.obstacle().is_some())
+    }
+}
+
+impl Drivers {
+    pub(super) fn find(&self, vmid: Vmid) -> Option<Arc<Driver>> {
+        self.all.lock().get(&vmid).cloned()
+    }
+
+    pub(super) fn all(&self) -> Vec<Arc<Driver>> {
+        self.all.lock().values().cloned().collect()
+    }
+}
+
+impl Driver {
+    /// The guest's driver, whose tasks begin with its first use.
+    pub(super) fn of(guests: &Guests, vmid: Vmid) -> Arc<Self> {
+        let mut all = guests.sync_replication.all.lock();
+        let create = || {
+            let driver = Arc::new(Self {
+                vmid,
+                machine: Arc::default(),
+                export: tokio::sync::Mutex::default(),
+                settings: Mutex::default(),
+                status: Mutex::default(),
+                round_due: Notify::new(),
+                upkeep_due: Notify::new(),
+            });
+            tokio::spawn(work(guests.shared(), driver.clone()));
+            driver
+        };
+        all.entry(vmid).or_insert_with(create).clone()
+    }
+
+    pub(super) fn wake(&self) {
+        self.round_due.notify_one();
+        self.upkeep_due.notify_one();
+    }
+}
+
+async fn work(guests: Arc<Guests>, driver: Arc<Driver>) {
+    let rounds = async {
+        loop {
+            let pause = Box::pin(round::in_background(&guests, &driver)).await;
+            wait(&driver.round_due, pause).await;
+        }
+    };
+    let upkeep = async {
+        loop {
+            let pause = Box::pin(upkeep::run(&guests, &driver)).await;
+            wait(&driver.upkeep_due, pause).await;
+        }
+    };
+    guests.sync_replication.ended.run_until_cancelled(async { tokio::join!(rounds, upkeep) }).await;
+}
+
+async fn wait(due: &Notify, pause: Option<Duration>) {
+    match pause {
+        Some(pause) => drop(timeout(pause, due.notified()).await),
+        None => due.notified().await,
+    }
+}
+
+/// Wakes each guest's driver when its job or its record changes, until shutdown.
+pub(crate) async fn run(guests: Arc<Guests>, shutdown: CancellationToken) {
+    let mut watch = guests.store.watch([REPLICATION_CFG.to_owned(), replication::directory(Mode::Sync)]);
+    let follow = async {
+        loop {
+            let Event::Message(batch) = watch.next().await else { continue };
+            let guest = |path: &str| replication::parse_path(path).map(|(_, vmid)| vmid);
+            let changed = batch
+                .changes
+                .iter()
+                .map(|change| guest(&change.entry.as_ref()?.path).filter(|_| change.old_path.is_empty()));
+            let mut vmids = changed.collect::<Option<BTreeSet<Vmid>>>().filter(|_| !batch.resync);
+            while vmids.is_none() {
+                match known_guests(&guests).await {
+                    Ok(known) => vmids = Some(known),
+                    Err(error) => {
+                        tracing::debug!(
+                            error = chain(&error),
+                            "cannot list the synchronous jobs; will retry"
+                        );
+                        sleep(RETRY_DELAY).await;
+                    }
+                }
+            }
+            for vmid in vmids.into_iter().flatten() {
+                Driver::of(&guests, vmid).wake();
+            }
+        }
+    };
+    shutdown.run_until_cancelled(follow).await;
+    guests.sync_replication.ended.cancel();
+}
+
+/// The guests with a job, a record, an export or local state.
+async fn known_guests(guests: &Guests) -> Result<BTreeSet<Vmid>, Error> {
+    let directory = replication::directory(Mode::Sync);
+    let records = guests.store.names(&directory).await?;
+    let record =
+        |name: &String| replication::parse_path(&format!("{directory}/{name}")).map(|(_, vmid)| vmid);
+    let mut vmids: BTreeSet<Vmid> = records.iter().filter_map(record).collect();
+    match store::jobs(guests, Read::Local).await {
+        Ok(jobs) => {
+            vmids.extend(jobs.value.jobs().iter().filter(|it| it.mode == Mode::Sync).map(|it| it.id.vmid))
+        }
+        // A malformed file changes nothing for the records, and is a finding.
+        Err(Error::Replication { .. }) => {}
+        Err(error) => return Err(error),
+    }
+    let states = guests.root.state_dir(crate::NAME).join("replication");
+    for directory in [guests.root.replicas_run_dir(), states] {
+        let entries = run_dir::entries(&directory).await;
+        vmids.extend(entries.iter().filter_map(|entry| entry.file_name().to_str()?.parse::<Vmid>().ok()));
+    }
+    vmids.extend(super::destroyed::requests(guests).await?.into_iter().map(|(vmid, _)| vmid));
+    vmids.extend(guests.sync_replication.all().iter().map(|driver| driver.vmid));
+    Ok(vmids)
+}
+
+/// Follows a VM that was started or reattached, until it exits.
+pub(crate) fn supervise(guests: &Guests, vm: &Arc<Vm>) {
+    if !vm.replication.is_enabled() {
+        // Its record must not be current.
+        guests.sync_replication.find(vm.vmid).inspect(|driver| driver.wake());
+        return;
+    }
+    let (driver, vm) = (Driver::of(guests, vm.vmid), vm.clone());
+    let mut events = vm.qmp.subscribe();
+    driver.wake();
+    tokio::spawn(async move {
+        let relay = async {
+            loop {
+                let is_due = tokio::select! {
+                    () = vm.replication.changed.notified() => true,
+                    event = events.recv() => match event {
+                        Ok(event) => EVENTS.contains(&event.name.as_str()) || event.data["device"] == copy::JOB,
+                        Err(RecvError::Lagged(_)) => true,
+                        Err(RecvError::Closed) => return,
+                    },
+                };
+                if is_due {
+                    vm.replication.note_failures();
+                    driver.round_due.notify_one();
+                }
+            }
+        };
+        tokio::select! {
+            () = relay => {}
+            () = watchdog::run(&vm) => {}
+        }
+    });
+}
+
+/// Records a clean stop, and ends the exports that the VM has used. Its lease is released afterwards.
+pub(crate) async fn exited(guests: &Guests, vm: &Vm) {
+    let Some(driver) = guests.sync_replication.find(vm.vmid) else { return };
+    if vm.replication.is_enabled() {
+        if timeout(EXIT_TIMEOUT, Box::pin(round::in_background(guests, &driver))).await.is_err() {
+            tracing::warn!(vmid = vm.vmid.get(), "the stop of the replicated VM is not recorded yet");
+        }
+        if let Some(export) = vm.replication.state().export {
+            resync::close(guests, vm.vmid, export.id);
+        }
+        replica::forget_key(guests, vm.vmid);
+    }
+    driver.wake();
+}

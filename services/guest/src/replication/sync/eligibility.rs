@@ -1,0 +1,123 @@
+//! Finds the disks to replicate, or names everything that prevents it.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use quorate_formats::{
+    guest::{
+        VmConfig, drive,
+        state_disk::{EFI, TPM},
+        volume::Format,
+    },
+    replication::promotion::{Cluster, QuorumRule},
+};
+use quorate_types::{GuestKind, Reason, Vmid};
+use replication_core::eligibility::{Storage, replicated_disks};
+
+use crate::{
+    error::Error,
+    ops::configure::change::apply_supported_pending,
+    registry::{Guests, LoadedConfig},
+    replication::{rejected, store},
+};
+
+/// The types of storage whose volumes have an identity.
+const TYPES: [&str; 4] = ["dir", "lvm", "lvmthin", "zfspool"];
+
+/// The ID of each replicated disk's volume, by its key. An obstacle in the cluster or on the replica's node does not keep the VM
+/// from starting: it only leaves the replica stale.
+pub(super) async fn disks(
+    guests: &Guests,
+    vmid: Vmid,
+    config: &VmConfig,
+) -> Result<BTreeMap<String, String>, Error> {
+    let cluster = Cluster { rule: QuorumRule::Majority, is_upgraded: true, is_overridden: false };
+    let found = select(guests, (vmid, GuestKind::Vm, config), cluster, None).await?;
+    found.map_err(|reasons| {
+        let cause = format!("{reasons}; or disable its replication job");
+        rejected(vmid, Reason::ReplicationUnsupported, cause)
+    })
+}
+
+/// Fails if a replicated VM could not start with this configuration, before it is shut down for that.
+pub(crate) async fn check_start(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
+    let has_record = store::sync_record(guests, vmid, store::Read::Local).await?.is_some();
+    if has_record && !super::upkeep::is_inactive(guests, vmid).await? {
+        disks(guests, vmid, config).await?;
+    }
+    Ok(())
+}
+
+/// Checks a job, from the config store alone. Returns what it does not protect.
+pub(crate) async fn check(
+    guests: &Arc<Guests>,
+    vmid: Vmid,
+    loaded: &LoadedConfig,
+    _owner: &str,
+    target: &str,
+) -> Result<Vec<String>, Error> {
+    let mut config = loaded.config.clone();
+    if loaded.kind == GuestKind::Vm {
+        apply_supported_pending(&mut config);
+    }
+    let cluster = store::cluster(guests).await?;
+    let found = select(guests, (vmid, loaded.kind, &config), cluster, Some(target)).await?;
+    let disks = found.map_err(|reasons| rejected(vmid, Reason::ReplicationUnsupported, reasons))?;
+    let selection = store::selection(guests, vmid, &config).await?;
+    let excluded = selection.excluded.iter().map(|reference| {
+        format!("{reference} has replicate=0, so the VM cannot be recovered on node '{target}'")
+    });
+    let states = selection.volumes.iter().filter(|it| it.is_required && !disks.contains_key(&it.key));
+    let states =
+        states.map(|it| format!("{} is copied every 30 s, so a failover can lose its last change", it.key));
+    Ok(excluded.chain(states).collect())
+}
+
+async fn select(
+    guests: &Guests,
+    (vmid, kind, config): (Vmid, GuestKind, &VmConfig),
+    cluster: Cluster,
+    target: Option<&str>,
+) -> Result<Result<BTreeMap<String, String>, String>, Error> {
+    let (storages, selection) =
+        (guests.storages.storage_config().await?, store::selection(guests, vmid, config).await?);
+    let drives = if kind == GuestKind::Vm { drive::drives(config)? } else { Vec::new() };
+    let class = |name: &str| {
+        let is_there = |target| {
+            storages.get(name).is_some_and(|it| it.is_for(target) && it.flag("disable", false) == Ok(false))
+        };
+        if target.is_none_or(is_there) { Storage::LocalOnBoth } else { Storage::PrimaryOnly }
+    };
+    let mut reasons: Vec<String> = match replicated_disks(cluster, kind, &drives, &selection, class) {
+        Ok(_) => Vec::new(),
+        Err(reasons) => reasons.iter().map(ToString::to_string).collect(),
+    };
+    let mut disks = BTreeMap::new();
+    for selected in selection.volumes.iter().filter(|it| it.is_required && kind == GuestKind::Vm) {
+        let (key, name) = (&selected.key, selected.volume.storage());
+        if let Some(entry) = storages.get(name).filter(|entry| !TYPES.contains(&entry.kind.as_str())) {
+            reasons.push(format!(
+                "{key}: a storage of type {} cannot hold a replica; move the disk",
+                entry.kind
+            ));
+        }
+        let obstacle = match drives.iter().find(|drive| drive.slot.to_string() == *key) {
+            Some(drive) if drive.is_read_only => "a read-only disk cannot be replicated; remove ro=1",
+            Some(_) => {
+                disks.insert(key.clone(), selected.id());
+                continue;
+            }
+            None if key != EFI && key != TPM => {
+                "only attached disks can be replicated; start the VM to apply it"
+            }
+            None if selected.volume.format() != Format::Raw => {
+                "qcow2 images cannot be replicated; move the disk with --format raw"
+            }
+            None if class(name) == Storage::PrimaryOnly => {
+                "its storage is not available on the replica's node; enable it there, or move the disk"
+            }
+            None => continue,
+        };
+        reasons.push(format!("{key}: {obstacle}"));
+    }
+    Ok(if reasons.is_empty() { Ok(disks) } else { Err(reasons.join("; ")) })
+}

@@ -1,0 +1,347 @@
+//! Keeps a guest's job, its record and this node's state consistent. The record decides, and the job follows.
+
+use std::{sync::Arc, time::Duration};
+
+use quorate_client::{Priority, Transaction};
+use quorate_daemon::{client::deadline, clock::now, telemetry::chain};
+use quorate_formats::{
+    migration,
+    paths::REPLICATION_CFG,
+    replication::{self, Config, Job, Mode, Removal},
+};
+use quorate_proto::guest::v1 as api;
+use quorate_types::{Reason, Vmid};
+use replication_core::{Cause, Record, State};
+
+use super::{
+    CALL_TIMEOUT, client, commit, control, destroyed, driver::Driver, local, peer_error, replica, round,
+};
+use crate::{
+    error::Error,
+    registry::Guests,
+    replication::{
+        rejected,
+        store::{self, Read, Stored},
+    },
+};
+
+/// Interval between checks of a guest that has a copy here. It bounds how late a replaced volume is noticed.
+const INTERVAL: Duration = Duration::from_secs(30);
+/// The pause after a failure.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Deadline of the deletion of a replica, which may overwrite its volumes first.
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// A guest's synchronous job in `replication.cfg`.
+pub(super) enum Found {
+    Valid(Box<Job>),
+    /// One of the guest's sections cannot be parsed, and may be that job.
+    Invalid,
+    Absent,
+}
+
+pub(super) fn find_job(config: &Config, vmid: Vmid) -> Found {
+    let mut found = Found::Absent;
+    for definition in config.definitions().into_iter().filter(|it| it.id.is_some_and(|id| id.vmid == vmid)) {
+        match definition.job {
+            Ok(job) if job.mode == Mode::Sync => return Found::Valid(Box::new(job)),
+            Ok(_) => {}
+            Err(_) => found = Found::Invalid,
+        }
+    }
+    found
+}
+
+impl Driver {
+    /// Takes the job's settings. An invalid job changes nothing.
+    pub(super) fn apply(&self, job: &Found) {
+        let mut settings = self.settings.lock();
+        match job {
+            Found::Valid(job) => {
+                (settings.is_inactive, settings.bytes_per_second) =
+                    (!job.is_active(), job.bytes_per_second.unwrap_or(0));
+            }
+            Found::Invalid => {}
+            Found::Absent => settings.is_inactive = true,
+        }
+    }
+}
+
+/// The job; [`Found::Invalid`] if the whole file is.
+async fn job(guests: &Guests, vmid: Vmid) -> Result<Found, Error> {
+    match store::jobs(guests, Read::Local).await {
+        Ok(jobs) => Ok(find_job(&jobs.value, vmid)),
+        Err(Error::Replication { .. }) => Ok(Found::Invalid),
+        Err(error) => Err(error),
+    }
+}
+
+/// Whether the job is disabled or is ending.
+pub(super) async fn is_inactive(guests: &Guests, vmid: Vmid) -> Result<bool, Error> {
+    Ok(match job(guests, vmid).await? {
+        Found::Valid(job) => !job.is_active(),
+        Found::Invalid => false,
+        Found::Absent => true,
+    })
+}
+
+pub(super) async fn refresh_cluster(guests: &Guests, driver: &Driver) -> Result<(), Error> {
+    let cluster = store::cluster(guests).await?;
+    if driver.settings.lock().cluster.replace(cluster) != Some(cluster) {
+        driver.round_due.notify_one();
+    }
+    Ok(())
+}
+
+/// The source of the guest's migration, while that has a record.
+pub(super) async fn migration_source(guests: &Guests, vmid: Vmid) -> Result<Option<String>, Error> {
+    let Some(file) = guests.store.get(&migration::Record::path(vmid.get())).await? else { return Ok(None) };
+    let record = migration::Record::of_guest(vmid.get(), &file.content);
+    Ok(record
+        .map_err(|_| super::failed(vmid, "the record of its migration is invalid"))?
+        .map(|record| record.source))
+}
+
+/// The latest record, after committing what this node knows of writes that it has missed.
+pub(super) async fn corrected_record(
+    guests: &Guests,
+    driver: &Driver,
+) -> Result<Option<Stored<Record>>, Error> {
+    let vmid = driver.vmid;
+    let Some(Stored { value: record, version }) = store::sync_record(guests, vmid, Read::Latest).await?
+    else {
+        return Ok(None);
+    };
+    let (is_primary, is_replica) = (record.primary == guests.node, record.replica == guests.node);
+    let outdated = record.next_generation(Cause::Outdated, now());
+    let is_trusted = record.state != State::Stale || record.is_clean;
+    let is_unreplicated = round::live_vm(guests, vmid).is_some_and(|vm| !vm.replication.is_enabled());
+    // A node of an earlier release runs the VM without the record.
+    let has_old_node = driver.settings.lock().cluster.is_some_and(|cluster| !cluster.is_upgraded);
+    let may_be_alone = is_replica || is_primary && record.state == State::Current;
+    let is_alone = may_be_alone && local::is_alone(guests, vmid, &record).await?;
+    let next = if is_replica && is_alone && record.is_diverged {
+        local::clear_alone(guests, vmid).await?;
+        None
+    } else if is_replica && is_alone && migration_source(guests, vmid).await?.as_ref() != Some(&guests.node) {
+        Some(Record { is_diverged: true, ..outdated })
+    } else if is_primary && (is_alone || is_unreplicated && is_trusted)
+        || (is_primary || is_replica) && has_old_node && is_trusted
+    {
+        Some(outdated)
+    } else {
+        None
+    };
+    let Some(next) = next else { return Ok(Some(Stored { value: record, version })) };
+    commit(guests, vmid, version, &next).await?;
+    driver.announce(guests, Priority::Warning, &format!("the replica is stale: {}", Cause::Outdated));
+    store::sync_record(guests, vmid, Read::Latest).await
+}
+
+/// Gives a job that was written by hand its record, on the guest's node. Returns whether there is such a job.
+pub(super) async fn create_record(guests: &Guests, vmid: Vmid) -> Result<bool, Error> {
+    let jobs = match store::jobs(guests, Read::Local).await {
+        Err(Error::Replication { .. }) => return Ok(false),
+        jobs => jobs?,
+    };
+    let Found::Valid(job) = find_job(&jobs.value, vmid) else { return Ok(false) };
+    let Some(target) = job.target_from(&guests.node).filter(|_| job.removal.is_none()) else {
+        return Ok(false);
+    };
+    let loaded = guests.load_latest_vm_config(vmid).await?;
+    if store::sync_record(guests, vmid, Read::Local).await?.is_some() {
+        return Ok(true);
+    }
+    let volumes = store::selection(guests, vmid, &loaded.config).await?.required();
+    if let Some(stamp) = local::stamp(guests, vmid).await?
+        && stamp.volumes == local::identity(guests, &volumes).await?
+    {
+        let cause = format!(
+            "job {} has lost its record, so it is unknown whether node '{target}' has newer disks; check that, then run \
+             'pvesr delete {} --force'",
+            job.id, job.id
+        );
+        return Err(rejected(vmid, Reason::ReplicationRecordInvalid, cause));
+    }
+    let record =
+        Record { volumes, ..Record::new(&guests.node, target, guests.store.status().await?.version, now()) };
+    let mut transaction = Transaction::default();
+    transaction.check(REPLICATION_CFG, jobs.version);
+    transaction.check(guests.vm_config_path(vmid), loaded.version);
+    store::put_record(guests, &mut transaction, (Mode::Sync, vmid), record.print(), 0).await?;
+    match guests.store.transact(transaction).await {
+        // A start and the upkeep can try at once.
+        Err(error)
+            if error.is_conflict() && store::sync_record(guests, vmid, Read::Latest).await?.is_some() =>
+        {
+            Ok(true)
+        }
+        created => Ok(created.map(|_| true)?),
+    }
+}
+
+/// Does what is due, and returns the pause until the next check.
+pub(super) async fn run(guests: &Arc<Guests>, driver: &Arc<Driver>) -> Option<Duration> {
+    match check(guests, driver).await {
+        Ok(has_copy) => has_copy.then_some(INTERVAL),
+        Err(error) => {
+            tracing::debug!(vmid = driver.vmid.get(), error = chain(&error), "replication: will check again");
+            if let Error::Replication {
+                reason: Reason::ReplicationRecordInvalid | Reason::StateFormatNewer,
+                ..
+            } = error
+            {
+                driver.note_failure(&error);
+                return Some(INTERVAL);
+            }
+            Some(RETRY_DELAY)
+        }
+    }
+}
+
+/// Returns whether this node has one of the copies.
+async fn check(guests: &Arc<Guests>, driver: &Arc<Driver>) -> Result<bool, Error> {
+    let vmid = driver.vmid;
+    let has_role = |record: &Record| [&record.primary, &record.replica].contains(&&guests.node);
+    let is_owner = guests.store.get(&guests.vm_config_path(vmid)).await?.is_some();
+    let known = store::sync_record(guests, vmid, Read::Local).await?;
+    destroyed::delete_replica(guests, driver).await?;
+    let has_leftovers = local::exists(guests, vmid) || driver.export(guests).await.is_some();
+    if !has_leftovers && !known.as_ref().map_or(is_owner, |stored| has_role(&stored.value)) {
+        return Ok(false);
+    }
+    if known.is_some() {
+        refresh_cluster(guests, driver).await?;
+    }
+    replica::supervise(guests, driver).await?;
+    let Some(stored) = corrected_record(guests, driver).await?.filter(|stored| has_role(&stored.value))
+    else {
+        // The read of the record may have brought the request, which needs the state.
+        destroyed::delete_replica(guests, driver).await?;
+        return forget(guests, driver, is_owner).await.map(|()| false);
+    };
+    if stored.value.primary == guests.node && is_owner {
+        match job(guests, vmid).await? {
+            Found::Valid(job) if job.removal.is_none() => follow(guests, driver, &job, &stored.value).await?,
+            Found::Valid(job) => end_job(guests, driver, job.removal == Some(Removal::Full)).await?,
+            Found::Absent => end_job(guests, driver, false).await?,
+            Found::Invalid => {}
+        }
+    }
+    Ok(true)
+}
+
+/// Removes the state of a job that has ended or has left this node. While a job lacks its record, the stamp is evidence.
+async fn forget(guests: &Guests, driver: &Driver, is_owner: bool) -> Result<(), Error> {
+    let vmid = driver.vmid;
+    // Under both locks, so that no new job or migration stamps the copy meanwhile.
+    let (_machine, _export) = (driver.machine.lock().await, driver.export(guests).await);
+    match (store::sync_record(guests, vmid, Read::Latest).await?, job(guests, vmid).await?) {
+        (Some(Stored { value, .. }), _) if value.primary == guests.node || value.replica == guests.node => {
+            Ok(())
+        }
+        (None, Found::Valid(job)) if is_owner && job.removal.is_some() => delete(guests, vmid, 0).await,
+        (None, Found::Valid(_)) if is_owner => create_record(guests, vmid).await.map(drop),
+        (None, Found::Valid(_) | Found::Invalid) => Ok(()),
+        (Some(_), _) | (None, Found::Absent) => {
+            *driver.status.lock() = super::status::Status::default();
+            local::forget(guests, vmid).await
+        }
+    }
+}
+
+/// Writes the roles to the job, and looks for snapshots that the replica lacks.
+async fn follow(guests: &Guests, driver: &Driver, job: &Job, record: &Record) -> Result<(), Error> {
+    let vmid = driver.vmid;
+    let Stored { value: mut jobs, version } = store::jobs(guests, Read::Local).await?;
+    if jobs.follow(job.id, &record.primary, &record.replica) {
+        guests.store.compare_and_swap(REPLICATION_CFG, jobs.to_string(), version).await?;
+    }
+    let config = guests.load_vm_config(vmid).await?.config;
+    let mut names: Vec<String> = config.snapshots().map(|(name, _)| name.to_owned()).collect();
+    if !names.is_empty() {
+        if record.state != State::Current {
+            return Ok(());
+        }
+        let request = deadline(api::InspectReplicaRequest { vmid: vmid.get() }, CALL_TIMEOUT);
+        let found = client(guests, &record.replica)?.inspect_replica(request).await;
+        let found = found.map_err(|status| peer_error(vmid, &record.replica, status))?.into_inner();
+        names.retain(|name| found.volumes.iter().any(|volume| !volume.snapshots.contains(name)));
+    }
+    driver.status.lock().missing_snapshots = names;
+    Ok(())
+}
+
+/// Detaches the replica, deletes its volumes if `is_full`, and then deletes the job and the record.
+async fn end_job(guests: &Guests, driver: &Driver, is_full: bool) -> Result<(), Error> {
+    let vmid = driver.vmid;
+    let _suspension = control::suspend(guests, vmid).await?;
+    if is_full {
+        let left = remove_volumes(guests, vmid).await.inspect_err(|error| driver.note_failure(error))?;
+        for cause in left {
+            driver.announce(
+                guests,
+                Priority::Warning,
+                &format!("a volume of its replica was not deleted: {cause}"),
+            );
+        }
+    }
+    match store::sync_record(guests, vmid, Read::Latest).await? {
+        Some(stored) if stored.value.primary == guests.node => delete(guests, vmid, stored.version).await,
+        _ => Ok(()),
+    }
+}
+
+/// Deletes the record that has this version, and the job, unless that has been restored meanwhile.
+async fn delete(guests: &Guests, vmid: Vmid, version: u64) -> Result<(), Error> {
+    let Stored { value: mut jobs, version: jobs_version } = store::jobs(guests, Read::Local).await?;
+    let (mut transaction, path) = (Transaction::default(), replication::path(Mode::Sync, vmid));
+    match find_job(&jobs, vmid) {
+        Found::Valid(job) if job.removal.is_some() => {
+            jobs.remove(job.id);
+            transaction.put(REPLICATION_CFG, jobs.to_string(), Some(jobs_version));
+        }
+        Found::Absent => transaction.check(REPLICATION_CFG, jobs_version),
+        Found::Valid(_) | Found::Invalid => return Ok(()),
+    }
+    if version == 0 {
+        transaction.check(path, 0)
+    } else {
+        transaction.delete(path, Some(version))
+    }
+    Ok(guests.store.transact(transaction).await.map(drop)?)
+}
+
+/// Has the stale replica delete its volumes and its state. Returns what stays.
+async fn remove_volumes(guests: &Guests, vmid: Vmid) -> Result<Vec<String>, Error> {
+    let stored = store::sync_record(guests, vmid, Read::Latest).await?;
+    let Some(Stored { value: mut record, version }) = stored else { return Ok(Vec::new()) };
+    if !record.is_partial {
+        // Not even an operator may promote it from here on.
+        record = record.next_generation(Cause::CopyReplaced, now());
+        commit(guests, vmid, version, &record).await?;
+    }
+    let Record { replica, generation, volumes, .. } = record;
+    let volume_ids = volumes.into_iter().collect();
+    let request = api::RemoveReplicaRequest { vmid: vmid.get(), generation, volume_ids, end_job: true };
+    let removed = client(guests, &replica)?.remove_replica(deadline(request, REMOVE_TIMEOUT)).await;
+    Ok(removed.map_err(|status| peer_error(vmid, &replica, status))?.into_inner().left_over)
+}
+
+/// Deletes the replica of a guest that is being destroyed. Returns what stays. The caller holds the guest lock.
+pub(crate) async fn remove_replicas(guests: &Arc<Guests>, vmid: Vmid) -> Vec<String> {
+    let removed = async {
+        match store::sync_record(guests, vmid, Read::Local).await? {
+            // If the config was moved here by hand, the other node may have the only good copy.
+            Some(stored) if stored.value.primary != guests.node => {
+                Ok(vec![format!("its disks on node '{}'", stored.value.primary)])
+            }
+            Some(_) => {
+                let _suspension = control::suspend(guests, vmid).await?;
+                remove_volumes(guests, vmid).await
+            }
+            None => Ok(Vec::new()),
+        }
+    };
+    removed.await.unwrap_or_else(|error: Error| vec![format!("its replica: {}", chain(&error))])
+}

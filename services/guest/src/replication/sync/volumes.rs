@@ -1,0 +1,206 @@
+//! The replica's volumes. A job changes only those that it has allocated or was given, never one that merely has the name.
+
+use std::collections::BTreeSet;
+
+use quorate_daemon::telemetry::chain;
+use quorate_formats::guest::{VolumeId, references};
+use quorate_proto::guest::v1 as api;
+use quorate_types::{Reason, Vmid};
+use replication_core::{Error as Refusal, Record, State};
+use tonic::Code;
+
+use super::{
+    driver::Driver,
+    local::{self, Owned},
+    refused, replica,
+};
+use crate::{
+    error::{Error, VolumeError},
+    registry::Guests,
+    replication::rejected,
+};
+
+const SECTOR: u64 = 512;
+
+/// The size of a volume; `None` if it does not exist.
+async fn size(guests: &Guests, volume: &VolumeId) -> Result<Option<u64>, Error> {
+    match guests.volumes.volume(volume).await {
+        Err(VolumeError::VolumeUnknown(_)) => Ok(None),
+        found => Ok(Some(found?.virtual_bytes)),
+    }
+}
+
+/// Deletes a volume, although the guest's config has its ID: that means the primary's.
+pub(super) async fn free(guests: &Guests, id: &str) -> Result<(), Error> {
+    let volume = local::parse(id)?;
+    guests.volumes.check_not_running(&volume, true).await?;
+    Ok(guests.storages.with_plugin(&volume, |plugin, volume| plugin.free(volume)).await.map(drop)?)
+}
+
+/// Allocates and grows the volumes, and deletes those that the guest no longer has.
+pub(super) async fn prepare(
+    guests: &Guests,
+    caller: &str,
+    request: api::PrepareReplicaRequest,
+) -> Result<api::PrepareReplicaResponse, Error> {
+    let vmid = Vmid::try_from(request.vmid)?;
+    let driver = Driver::of(guests, vmid);
+    let mut export = driver.export(guests).await;
+    let record = replica::authorize(guests, vmid, caller, request.generation).await?;
+    if request.volumes.iter().map(|volume| volume.volume_id.clone()).collect::<BTreeSet<_>>()
+        != record.volumes
+    {
+        return Err(rejected(vmid, Reason::ReplicationRoleMismatch, "its volumes have changed; retry"));
+    }
+    let (before, mut sizes) = (local::owned(guests, vmid, &record).await?, Vec::new());
+    for id in request.volumes.iter().map(|volume| &volume.volume_id) {
+        let found = size(guests, &local::parse(id)?).await?;
+        if found.is_some() && !before.volumes.contains(id) && !record.reusable.contains(id) {
+            let node = &guests.node;
+            let message = format!(
+                "guest {vmid}: node '{node}' already has a volume {id}, which is not this job's replica; check it, and \
+                 delete it there with 'pvesm free'"
+            );
+            return Err(Error::Replication {
+                code: Code::AlreadyExists,
+                reason: Reason::ReplicaVolumeExists,
+                message,
+            });
+        }
+        sizes.push(found);
+    }
+    for id in before.volumes.difference(&record.volumes) {
+        replica::end(vmid, &mut export).await?;
+        free(guests, id).await?;
+    }
+    // Before the allocation, so that a crash leaves no volume that the job would reject.
+    let owned = Owned { volumes: record.volumes.clone(), is_replica: true, ..before };
+    if owned != before {
+        local::write_owned(guests, vmid, &owned).await?;
+    }
+    let mut response = api::PrepareReplicaResponse::default();
+    for (wanted, found) in request.volumes.into_iter().zip(sizes) {
+        // A state disk has no key, and any length.
+        if found.is_some_and(|bytes| bytes >= wanted.bytes || wanted.key.is_empty()) {
+            continue;
+        }
+        // No bitmap lists the new blocks, whose content may differ from the primary's.
+        replica::end(vmid, &mut export).await?;
+        local::remove_stamp(guests, vmid).await?;
+        let volume = local::parse(&wanted.volume_id)?;
+        if found.is_some() {
+            guests.volumes.grow_volume(&volume, wanted.bytes).await?;
+            continue;
+        }
+        let name = wanted.volume_id.split_once(':').map_or("", |(_, name)| name);
+        guests.volumes.allocate(volume.storage(), vmid, wanted.bytes.max(SECTOR), None, name).await?;
+        if guests.storages.with_plugin(&volume, |plugin, _| Ok(plugin.zeroes_new_volumes())).await? {
+            response.zeroed.push(wanted.volume_id.clone());
+        }
+        response.allocated.push(wanted.volume_id);
+    }
+    Ok(response)
+}
+
+/// Makes the record's volumes this node's part of the job, on the primary. Replicas that a migration has superseded are deleted.
+pub(super) async fn adopt(guests: &Guests, vmid: Vmid, record: &Record) -> Result<(), Error> {
+    let before = local::owned(guests, vmid, record).await?;
+    let owned = Owned { volumes: record.volumes.clone(), is_replica: false, ..before };
+    if owned == before {
+        return Ok(());
+    }
+    if before.is_replica && !before.volumes.is_subset(&record.volumes) {
+        let config = guests.load_vm_config(vmid).await?.config;
+        let named: BTreeSet<String> = references::all(&config)
+            .iter()
+            .filter_map(|it| Some(it.volume()?.without_base().to_string()))
+            .collect();
+        for id in before.volumes.difference(&record.volumes).filter(|id| !named.contains(*id)) {
+            let freed = async {
+                guests
+                    .storages
+                    .with_plugin(&local::parse(id)?, |plugin, it| plugin.free(it))
+                    .await
+                    .map_err(Error::from)
+            };
+            if let Err(error) = freed.await {
+                tracing::warn!(
+                    vmid = vmid.get(),
+                    id,
+                    error = chain(&error),
+                    "cannot delete a former replica"
+                );
+            }
+        }
+    }
+    local::write_owned(guests, vmid, &owned).await
+}
+
+/// Deletes volumes of the replica, or all its state.
+pub(super) async fn remove(
+    guests: &Guests,
+    caller: &str,
+    request: api::RemoveReplicaRequest,
+) -> Result<api::RemoveReplicaResponse, Error> {
+    let vmid = Vmid::try_from(request.vmid)?;
+    let driver = Driver::of(guests, vmid);
+    let mut export = driver.export(guests).await;
+    let record = replica::record_for(guests, vmid, caller).await?.value;
+    replica::check_role(guests, vmid, &record, request.generation).await?;
+    if record.state != State::Stale {
+        return Err(rejected(vmid, Reason::ReplicationBusy, "its replica is in use; retry"));
+    }
+    replica::end(vmid, &mut export).await?;
+    let is_diverged = record.is_diverged || local::is_alone(guests, vmid, &record).await?;
+    let (owned, mut left_over) = (local::owned(guests, vmid, &record).await?, Vec::new());
+    let mut ids: BTreeSet<String> = request.volume_ids.into_iter().collect();
+    if request.end_job && owned.is_replica && !ids.is_empty() {
+        ids.extend(owned.volumes.iter().cloned());
+    }
+    for id in &ids {
+        if is_diverged {
+            left_over.push(format!("{id}: {}", Refusal::Diverged { node: guests.node.clone() }));
+        } else if owned.volumes.contains(id) || record.reusable.contains(id) {
+            local::remove_stamp(guests, vmid).await?;
+            left_over.extend(free(guests, id).await.err().map(|error| format!("{id}: {}", chain(&error))));
+        }
+    }
+    if request.end_job {
+        local::forget(guests, vmid).await?;
+    } else if is_diverged {
+        return Err(refused(vmid, &Refusal::Diverged { node: guests.node.clone() }));
+    }
+    Ok(api::RemoveReplicaResponse { left_over })
+}
+
+/// Describes this node's copy.
+pub(super) async fn inspect(
+    guests: &Guests,
+    caller: &str,
+    vmid: Vmid,
+) -> Result<api::InspectReplicaResponse, Error> {
+    let record = replica::record_for(guests, vmid, caller).await?.value;
+    let driver = Driver::of(guests, vmid);
+    let export_id = replica::id_of(&*driver.export(guests).await);
+    let mut response = api::InspectReplicaResponse { export_id, ..Default::default() };
+    let described = async {
+        let found = local::identity(guests, &record.volumes).await?;
+        let stamp = local::stamp(guests, vmid).await?.filter(|stamp| stamp.volumes == found);
+        response.generation = stamp.map(|stamp| stamp.generation);
+        for id in found.into_keys() {
+            let volume = local::parse(&id)?;
+            let bytes = guests.volumes.volume(&volume).await?.virtual_bytes;
+            let mut snapshots = Vec::new();
+            if guestd_volumes::has_native_snapshots(&guests.storages.storage_config().await?, &volume) {
+                snapshots =
+                    guests.storages.with_plugin(&volume, |plugin, volume| plugin.snapshots(volume)).await?;
+            }
+            response.volumes.push(api::ReplicaVolume { key: String::new(), volume_id: id, bytes, snapshots });
+        }
+        Ok::<_, Error>(())
+    };
+    if let Err(error) = described.await {
+        response.problem = chain(&error);
+    }
+    Ok(response)
+}
