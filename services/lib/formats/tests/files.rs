@@ -83,7 +83,7 @@ fn every_file_that_a_service_names_is_on_the_reference_page() {
     let page = reference_page();
     paths.retain(|path| !page.contains(path.as_str()));
     // These directories have one row for all their files.
-    for directory in ["priv/lock", "priv/quorate/operations"] {
+    for directory in ["priv/lock", "priv/quorate/operations", "priv/quorate/replication"] {
         assert!(page.contains(&format!("`{directory}`")), "{directory}");
         paths.retain(|path| !Path::new(path).starts_with(directory));
     }
