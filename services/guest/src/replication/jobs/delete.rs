@@ -116,7 +116,7 @@ async fn drop_records(
     match ScheduledRecord::parse(&path, &file.content) {
         Ok(mut record) => match record.jobs.remove(&id.number) {
             None => {}
-            Some(_) if record.jobs.is_empty() && record.rollback.is_none() => {
+            Some(_) if record.jobs.is_empty() => {
                 transaction.delete(path, Some(file.version));
             }
             Some(_) => transaction.put(path, record.print(), Some(file.version)),
