@@ -159,7 +159,7 @@ async fn a_backup_survives_the_replica_and_is_restored_over_the_vm(lab: &Lab) {
             "the backup has ended too early for this test"
         );
     };
-    tokio::join!(run_ok(first, "vzdump", &["100", "--bwlimit", "512"]), disturb);
+    tokio::join!(run_ok(first, "vzdump", &["100", "--bwlimit", "256"]), disturb);
     assert_protected(first, second, "100").await;
     let boot = volume(first, "100", "virtio0").await;
     assert_block(second, &boot, 131, 2);
@@ -192,8 +192,17 @@ async fn verify_finds_a_damaged_replica_and_no_other_difference(lab: &Lab) {
         let copy = fs::OpenOptions::new().write(true).open(disk(second, "103")).expect("a replica");
         copy.write_all_at(b"damage", 5 << 20).and_then(|()| copy.sync_all()).expect("it is writable");
     };
+    // On a loaded host, a comparison may not fit into the pause that it allows itself.
+    let verify = async || {
+        wait::until("the comparison ends", async || {
+            let said = run(first, "pvesr", &["verify", "103-0"]).await;
+            if said.err.contains("REPLICATION_BUSY") { Err(said.err) } else { Ok(said) }
+        })
+        .await
+    };
     for _ in 0..3 {
-        run_ok(first, "pvesr", &["verify", "103-0"]).await;
+        let said = verify().await;
+        assert!(said.ok, "{said:?}");
     }
     writes(first, "103").await;
 
@@ -204,7 +213,7 @@ async fn verify_finds_a_damaged_replica_and_no_other_difference(lab: &Lab) {
         }
         let generation = record(first, "103").await.generation;
         damage();
-        let said = run(first, "pvesr", &["verify", "103-0"]).await;
+        let said = verify().await;
         assert!(
             !said.ok && said.err.contains("REPLICA_DIFFERS") && said.err.contains("byte 5242880"),
             "{said:?}"
