@@ -106,7 +106,7 @@ async fn an_interrupted_migration_to_the_replica_deletes_no_copy() {
         (second, "export"),
     ];
     for (node, victim) in victims {
-        // Without its replica, the migration gets as far as the commit.
+        // Without its replica, the migration fails at the detach, or at the latest in its commit.
         let limit = if victim == "export" { "2048" } else { "256" };
         let interrupt = async {
             wait::until("the memory is copied", async || {
@@ -126,7 +126,7 @@ async fn an_interrupted_migration_to_the_replica_deletes_no_copy() {
         let (said, ()) = tokio::join!(qm(first, &arguments), interrupt);
         assert!(!said.ok, "{victim}: {said:?}");
         if victim == "export" {
-            assert!(said.err.contains("the replica is stale"), "{said:?}");
+            assert!(said.err.contains("the guest remains on the source node"), "{said:?}");
             run_ok(first, "pvesr", &["enable", "100-0"]).await;
         }
         wait::until("the migration is rolled back", async || {
