@@ -4,7 +4,7 @@ TABLES := $(addprefix long-table-,dir nfs cifs shared_lvm lvmthin zfspool)
 RBD_TABLES := $(addprefix long-table-rbd-,TPM container)
 DIRECTORY_MODELS := $(addprefix long-model-dir-,1 2 3 4 5)
 KERNEL_MODELS := $(foreach type,lvmthin zfs nfs ceph,$(addprefix long-model-$(type)-,1 2 3 4 5 6))
-LONG_PARTS := $(addprefix long-,docs seeds gray services sweep units chaos interop cluster guests scale upgrade block-storage) \
+LONG_PARTS := $(addprefix long-,docs seeds gray services sweep units chaos interop cluster guests replication scale upgrade block-storage) \
     $(TABLES) $(RBD_TABLES) long-storage-moves $(DIRECTORY_MODELS) long-model-librbd $(KERNEL_MODELS) \
     $(addprefix long-,kernel browser soak package network host hosts debian-13 bench)
 # Followed by packages, and then by $(IGNORED) and name filters.
@@ -50,7 +50,10 @@ long-cluster: deps-system build ## A fault at every step of each procedure; the 
 
 long-guests: deps-system build ## Gray failures, HA, maintenance and rolling updates with guests
 	[ -x /usr/libexec/virtiofsd ] || { extra=$$(integration/nodes/guests/fetch-virtiofsd) && PATH="$$PATH:$$extra"; }; \
-	    $(LONG_TEST) -p guest-tests $(IGNORED) long_ --skip model:: --skip scale::
+	    $(LONG_TEST) -p guest-tests $(IGNORED) long_ --skip model:: --skip scale:: --skip replication::faults::
+
+long-replication: deps-system build ## A replicated HA guest under 200 random kills, partitions and migrations
+	$(LONG_TEST) -p guest-tests $(IGNORED) --nocapture replication::faults::
 
 long-scale: deps-system release ## 32 whole nodes with HA and 5,000 guests: idle cost, five failures, a rolling update
 	$(WITH_RELEASE) $(LONG_TEST) -p guest-tests $(IGNORED) --nocapture scale::

@@ -108,6 +108,10 @@ pub struct Console {
     last: Option<u32>,
     /// The last record that the disk acknowledged since the last start.
     pub acknowledged: u32,
+    /// The highest record that the disk acknowledged since any start.
+    pub highest: u32,
+    /// The first number that was printed again after its acknowledgement. A guest with `p_resume` has then lost that record.
+    pub repeated: Option<u32>,
     /// Since [`Console::forget`].
     pub printed: Printed,
 }
@@ -116,7 +120,15 @@ impl Console {
     /// Of a file that need not be there yet.
     #[must_use]
     pub fn new(path: PathBuf) -> Self {
-        Self { path, offset: 0, last: None, acknowledged: 0, printed: Printed::default() }
+        Self {
+            path,
+            offset: 0,
+            last: None,
+            acknowledged: 0,
+            highest: 0,
+            repeated: None,
+            printed: Printed::default(),
+        }
     }
 
     /// What was printed until now is done with.
@@ -148,12 +160,16 @@ impl Console {
     fn take(&mut self, text: &str) -> Printed {
         let mut seen = Printed::default();
         for line in text.lines() {
+            let earlier = self.highest;
+            self.highest = earlier.max(number_or(line, "D=", 0));
             // A line may have been begun by a process that was killed.
             if line.contains("HELLO") {
                 seen.boots += 1;
                 (self.last, self.acknowledged) = (None, 0);
+                continue;
             }
             let Some(number) = number(line, "C=") else { continue };
+            self.repeated = self.repeated.or((number <= earlier).then_some(number));
             if let Some(last) = self.last.replace(number)
                 && number != last.wrapping_add(1)
             {
@@ -198,6 +214,15 @@ mod tests {
     fn a_number_that_is_lost_or_comes_twice_is_noticed() {
         assert_eq!(seen(&[line(7), line(9)].concat()).gap, Some((7, 9)));
         assert_eq!(seen(&[line(7), line(8), line(8), line(9)].concat()).gap, Some((8, 8)));
+    }
+
+    #[test]
+    fn a_start_that_repeats_an_acknowledged_record_is_noticed() {
+        for (first, repeated) in [(6, Some(6)), (7, None)] {
+            let mut console = Console::new(PathBuf::new());
+            console.take(&[line(7), "HELLO\r\n".to_owned(), line(first)].concat());
+            assert_eq!(console.repeated, repeated);
+        }
     }
 
     #[test]

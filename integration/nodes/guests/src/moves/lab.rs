@@ -30,6 +30,12 @@ pub struct Lab {
     cluster: cluster_tests::Lab,
 }
 
+impl std::fmt::Debug for Lab {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Lab").field("playground", self.playground()).finish()
+    }
+}
+
 impl Lab {
     /// Makes nodes, a cluster of them, and the guests, off.
     ///

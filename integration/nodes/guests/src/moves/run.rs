@@ -223,7 +223,7 @@ impl<'a> Eyes<'a> {
         let source = lab.playground().node(&before.node)?;
         let others: Vec<&Node> = nodes.iter().copied().filter(|node| node.name() != source.name()).collect();
         let target = others[usize::from(plan.second)];
-        let way = Way { lab, source, target, vmid: plan.guest.vmid() };
+        let way = Way { playground: lab.playground(), source, target, vmid: plan.guest.vmid() };
         let told = migrate(way, &plan).await?;
         let (source, target) = (source.name().to_owned(), target.name().to_owned());
         let is_lost = plan.blow.as_ref().is_some_and(|blow| blow.fault == Fault::Lose);

@@ -8,13 +8,10 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
-use playground::{Error, Node};
+use playground::{Error, Node, Playground};
 use quorate_proto::migration::v1::{CancelRequest, migration_service_client::MigrationServiceClient};
 
-use super::{
-    lab::Lab,
-    plan::{Fault, Side},
-};
+use super::plan::{Fault, Side};
 
 /// The network that carries the guests' data.
 pub const DATA: u8 = 1;
@@ -23,19 +20,13 @@ pub const DATA: u8 = 1;
 #[derive(Debug, Clone, Copy)]
 pub struct Way<'a> {
     /// The nodes.
-    pub lab: &'a Lab,
+    pub playground: &'a Playground,
     /// Where the guest is.
     pub source: &'a Node,
     /// Where it goes.
     pub target: &'a Node,
     /// The guest.
     pub vmid: u32,
-}
-
-impl std::fmt::Debug for Lab {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Lab").field("playground", self.playground()).finish()
-    }
 }
 
 impl<'a> Way<'a> {
@@ -68,12 +59,12 @@ impl<'a> Way<'a> {
                     signal(pid, Signal::SIGSTOP)?;
                 }
             }
-            Fault::CutData => self.lab.playground().cut(DATA)?,
+            Fault::CutData => self.playground.cut(DATA)?,
             Fault::CutOff(side) => {
                 let name = self.node(*side).name();
-                let others = self.lab.nodes().iter().map(Node::name).filter(|other| *other != name);
+                let others = self.playground.nodes().iter().map(Node::name).filter(|other| *other != name);
                 let groups = format!("{name}/{}", others.collect::<Vec<_>>().join(","));
-                self.lab.playground().partition(&groups.parse()?)?;
+                self.playground.partition(&groups.parse()?)?;
             }
             Fault::KillNode(side) => self.node(*side).kill(None).await?,
             Fault::Lose => self.source.kill(None).await?,
@@ -93,7 +84,7 @@ impl<'a> Way<'a> {
                     signal(pid, Signal::SIGCONT)?;
                 }
             }
-            Fault::CutData | Fault::CutOff(_) => self.lab.playground().heal()?,
+            Fault::CutData | Fault::CutOff(_) => self.playground.heal()?,
             Fault::KillNode(side) => start(self.node(*side)).await?,
             Fault::Cancel | Fault::KillQemu(_) | Fault::KillDaemon(..) | Fault::Lose => {}
         }
