@@ -85,6 +85,20 @@ async fn volumes(node: &Node, vmid: u32, storage: &str) -> Result<Vec<String>> {
     Ok(found.into_iter().filter(|volume| !volume.shared).map(|volume| volume.volume_id).collect())
 }
 
+/// Fails unless a volume that was sent before the migration got its entry is still there, and will stay. It has kept its name, so
+/// the cleanup of an earlier migration can hit it.
+pub(crate) async fn check_provided(node: &Node, entry: &Entry, storage: &str, id: &str) -> Result<()> {
+    let is_it = |found: &String| {
+        found
+            .parse()
+            .is_ok_and(|found: quorate_formats::guest::VolumeId| found.without_base().to_string() == id)
+    };
+    if node.incoming.has_other(entry) || !volumes(node, entry.vmid, storage).await?.iter().any(is_it) {
+        return Err(Error::Internal(format!("the cleanup of an earlier migration affects {id}; retry")));
+    }
+    Ok(())
+}
+
 /// The journal of incoming migrations.
 pub(crate) struct Journal {
     directory: PathBuf,
@@ -163,6 +177,11 @@ impl Journal {
     /// Whether the guest has an incoming migration.
     pub(crate) fn expects(&self, vmid: u32) -> bool {
         self.lock().values().any(|entry| entry.vmid == vmid)
+    }
+
+    /// Whether an earlier migration of the guest has yet to be resumed or discarded.
+    fn has_other(&self, entry: &Entry) -> bool {
+        self.lock().values().any(|other| other.vmid == entry.vmid && other.id != entry.id)
     }
 
     /// The number of incoming migrations.

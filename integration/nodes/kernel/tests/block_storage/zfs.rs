@@ -125,7 +125,9 @@ fn long_the_volumes_of_proxmox_ve_are_found_after_a_reboot() -> Result<(), Error
     let clone = id("base-100-disk-0/vm-101-disk-0");
     assert_eq!(plugin.list(clone.owner())?, std::slice::from_ref(&clone));
     assert_eq!(read(&plugin.open(&clone)?), [0; 4]);
-    assert_fails(plugin.check_rollback(&clone, "before"), "__replicate_101-0_1__");
+    assert_eq!(plugin.snapshots(&clone)?, ["before"]);
+    plugin.snapshot(&clone, SnapshotAction::RollBack, "before")?;
+    assert!(!datasets().contains("__replicate_"));
     assert_fails(plugin.open(&id("vm-104-disk-0")), "it is a file system; expected a zvol");
     sh("zfs unmount -a");
     let directory = plugin.open(&id("subvol-102-disk-0"))?.path;

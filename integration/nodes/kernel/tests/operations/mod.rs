@@ -4,6 +4,7 @@
 
 mod cluster;
 mod model;
+mod replication;
 mod table;
 
 use std::{
@@ -36,6 +37,11 @@ const BOOT_DEADLINE: Duration = Duration::from_secs(3600);
 fn cluster(nodes: u8) -> Cluster {
     require_vm();
     start_udev();
+    start_nodes(nodes)
+}
+
+/// Starts a cluster of this many nodes.
+fn start_nodes(nodes: u8) -> Cluster {
     let cluster = Cluster { program: program("playground"), directory: "/run/nodes".into() };
     // Not through the cluster's own pipes, which the daemons would inherit.
     sh(&format!("modprobe ext4; {} --dir /run/nodes up --nodes {nodes}", cluster.program.display()));

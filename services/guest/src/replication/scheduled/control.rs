@@ -1,7 +1,9 @@
 //! The calls behind `pvesr`.
 
-use std::{fs, io, path::PathBuf};
+use std::{fs, io, path::PathBuf, time::Duration};
 
+use quorate_client::Priority;
+use quorate_daemon::telemetry::chain;
 use quorate_formats::replication::{JobId, Mode};
 use quorate_proto::guest::v1::{self as api, replica_purpose::Purpose, task_event::Event};
 use quorate_types::{Reason, Vmid};
@@ -24,6 +26,8 @@ use crate::{
 
 /// The requests for a job that may wait for its next run.
 const REQUESTS_MAX: usize = 64;
+/// How long the shutdown of the host waits for the last runs.
+pub(crate) const LEAVE_WAIT: Duration = Duration::from_secs(120);
 
 /// Rejects a job that could not run, and returns what it would not protect.
 pub(crate) async fn check(
@@ -100,6 +104,26 @@ pub(crate) async fn run_now(guests: &Guests, id: JobId, wait: bool) -> Result<()
         reason: Reason::ReplicationFailed,
         message: message(cause),
     })
+}
+
+/// Replicates the last writes of the guests that were shut down with the host: HA would restart them without those.
+pub(crate) async fn leave(guests: &Guests) {
+    let statuses = guests.scheduled_replication.jobs.lock().keys().copied().collect::<Vec<JobId>>();
+    let last_run = |id: JobId| async move {
+        let run = async {
+            let record = record::read_or_new(guests, id.vmid, Read::Local).await?.value;
+            let has_replica = record.jobs.get(&id.number).is_some_and(|state| state.replica.is_some());
+            if has_replica { run_now(guests, id, true).await } else { Ok(()) }
+        };
+        let cause = match tokio::time::timeout(LEAVE_WAIT, run).await {
+            Ok(Ok(())) => return,
+            Ok(Err(error)) => chain(&error),
+            Err(_) => format!("it takes more than {} s", LEAVE_WAIT.as_secs()),
+        };
+        let message = format!("replication job {id} lacks the last writes before the shutdown: {cause}");
+        guests.cluster_log(Priority::Warning, message).await;
+    };
+    futures_util::future::join_all(statuses.into_iter().map(last_run)).await;
 }
 
 pub(super) fn log_path(guests: &Guests, id: JobId) -> PathBuf {

@@ -41,7 +41,7 @@ use tonic::Code;
 
 use self::{attempt::Status, turn::Turns};
 pub(crate) use self::{
-    control::{check, describe, log, run_now, verify},
+    control::{LEAVE_WAIT, check, describe, leave, log, run_now, verify},
     migration::{commit_migration, migration_ended, plan_migration},
     owner::{before_snapshot_deletion, before_start, before_write},
     removal::remove_replicas,

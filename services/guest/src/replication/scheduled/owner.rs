@@ -9,7 +9,7 @@ use quorate_formats::{
 use quorate_types::{Reason, Vmid};
 use replication_core::scheduled::receiver;
 
-use super::{datasets, record};
+use super::{busy, datasets, record};
 use crate::{
     error::Error,
     registry::Guests,
@@ -26,6 +26,10 @@ pub(crate) async fn before_start(guests: &Guests, vmid: Vmid) -> Result<(), Erro
     if stored.value.source == guests.node && stored.value.rollback.is_none() {
         return Ok(());
     }
+    // The mirror of an uncommitted migration has left any part of its writes in the volumes.
+    if guests.hung(vmid).is_some() || guests.vm(vmid).is_some_and(|vm| vm.run_state().incoming.is_some()) {
+        return Err(busy(vmid, "its takeover waits until an earlier QEMU on this node has ended"));
+    }
     let _turn = guests.scheduled_replication.turns.claim(vmid).await;
     let config = guests.load_latest_config(vmid).await?.config;
     let adopted = record::update(guests, vmid, |record| {
@@ -35,7 +39,7 @@ pub(crate) async fn before_start(guests: &Guests, vmid: Vmid) -> Result<(), Erro
         Ok(())
     });
     let Some(replica) = adopted.await?.and_then(|record| record.rollback) else { return Ok(()) };
-    // An earlier release starts it without regard to the record.
+    // An earlier release has started it without regard to the record, or its migration was complete.
     if !guests.vmids_with_process().contains(&vmid) {
         let required = store::selection(guests, vmid, &config).await?.required();
         for id in required.difference(&replica.volumes) {
@@ -80,6 +84,14 @@ async fn revert(
     {
         // The guest must start, if need be with a copy that was set aside for nothing.
         tracing::warn!(%volume, error = chain(&error), "cannot tell whether a replica has been written to");
+    }
+    if found.is_none() && is_required {
+        let cause = format!(
+            "{volume} does not exist; if 'pvesm list {}' shows it as {}-diverged-TIME, give it back its name with 'zfs rename'",
+            volume.storage(),
+            volume.name()
+        );
+        return Err(rejected(vmid, Reason::ReplicaCopyInvalid, cause));
     }
     match found.and_then(|found| receiver::take_over(&found, &replica.snapshot)) {
         Some(preparation) => datasets::prepare(guests, vmid, volume, preparation).await.map(drop),

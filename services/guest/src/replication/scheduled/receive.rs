@@ -83,7 +83,7 @@ async fn authorize(
         (Purpose::Job(number), _) => {
             Err(mismatch(vmid, format!("job {vmid}-{number} does not replicate it to this node")))
         }
-        (Purpose::MigrationId(_), _) if !writes => Ok(None),
+        (Purpose::MigrationId(id), _) if !writes && (locked_by.is_empty() || locked_by == *id) => Ok(None),
         (Purpose::MigrationId(id), _) => {
             let file = guests.store.get(&Migration::path(vmid.get())).await?;
             let found = file.map(|file| Migration::parse(&file.content)).transpose();
@@ -225,13 +225,14 @@ async fn make_ready(
     }
     let preparation = receiver::prepare(permit.role(), &id, found.as_ref(), base);
     let preparation = preparation.map_err(|obstacle| obstructed(vmid, &obstacle))?;
-    if preparation == Preparation::Create && permit.job.is_none() {
+    {
+        // From now on, the cleanup of an earlier migration deletes nothing.
         let mut all = guests.scheduled_replication.created.lock();
         let (migration, created) = all.entry(vmid).or_default();
         if std::mem::replace(migration, permit.migration.clone()) != permit.migration {
             created.clear();
         }
-        created.push(id);
+        created.extend((preparation == Preparation::Create && permit.job.is_none()).then_some(id));
     }
     permit.turn.check().await?;
     datasets::prepare(guests, vmid, volume, preparation).await
@@ -299,7 +300,10 @@ pub(super) async fn delete(
 
 async fn delete_volume(guests: &Guests, permit: &Permit, id: &str) -> Result<(), Error> {
     let (volume, vmid) = (permit.volume(guests, id).await?, permit.turn.vmid);
-    let Some(found) = datasets::find(guests, vmid, &volume).await? else { return Ok(()) };
+    let Some(mut found) = datasets::find(guests, vmid, &volume).await? else { return Ok(()) };
+    if permit.role().is_some_and(|(_, state)| !receiver::has_run(state)) {
+        datasets::discount_bookkeeping(guests, &volume, &mut found).await?;
+    }
     let allowed = match permit.role() {
         Some(job) => receiver::check_delete(job, &found),
         None => match guests.scheduled_replication.created.lock().get(&vmid) {

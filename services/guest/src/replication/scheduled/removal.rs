@@ -21,6 +21,7 @@ use super::{
 };
 use crate::{
     error::Error,
+    ops::migrate,
     registry::Guests,
     replication::store::{self, Read},
 };
@@ -39,7 +40,7 @@ async fn delete_replica(guests: &Guests, id: JobId, node: &str) -> Result<Vec<St
     let unproven =
         survey.target.iter().filter(|copy| wanted.contains_key(&copy.id) && !copies.contains(&copy.id));
     let mut left: Vec<String> = unproven
-        .map(|copy| format!("{} stays on node '{node}': nothing proves that it is a replica", copy.id))
+        .map(|copy| format!("{} stays on node '{node}': it may have data that the guest lacks", copy.id))
         .collect();
     left.extend(target.delete(guests, copies).await?);
     Ok(left)
@@ -85,6 +86,10 @@ pub(super) async fn delete_snapshots(
 pub(super) async fn remove(guests: &Guests, turn: &Turn, id: JobId, removal: Removal) -> Result<(), Error> {
     let vmid = id.vmid;
     let config = guests.load_latest_config(vmid).await?.config;
+    // The replica may be about to become the guest's only copy.
+    if config.get(migrate::ID).is_some() {
+        return Err(busy(vmid, "it is being migrated"));
+    }
     let record = record::read_or_new(guests, vmid, Read::Latest).await?.value;
     if record.rollback.is_some() && record.source == guests.node {
         return Err(busy(vmid, "its takeover by this node is not complete"));

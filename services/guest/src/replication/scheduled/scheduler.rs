@@ -39,7 +39,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The pause after a change, which merges a burst of them into one round.
 const DEBOUNCE: Duration = Duration::from_millis(200);
 /// The pause after a failed rollback. A start tries it at once.
-const ROLLBACK_RETRY: Duration = Duration::from_secs(30);
+const ROLLBACK_RETRY: Duration = Duration::from_secs(5);
 /// How long the daemon's exit waits for a run, which may have to thaw its guest.
 const EXIT_WAIT: Duration = Duration::from_secs(5);
 
@@ -184,7 +184,7 @@ impl Scheduler {
         let next = self.start(works);
         let pause = next
             .map_or(INTERVAL, |next| Duration::from_secs(next.saturating_sub(now())).max(RETRY_DELAY / 2));
-        Ok(pause.min(if is_settled { INTERVAL } else { RETRY_DELAY }))
+        Ok(pause.min(if is_settled && self.rollbacks.is_empty() { INTERVAL } else { RETRY_DELAY }))
     }
 
     /// What each job of a guest has to do, and when. Makes the jobs in `file` follow the record.

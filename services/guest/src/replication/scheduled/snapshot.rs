@@ -36,6 +36,14 @@ pub(super) async fn take(
     }
 }
 
+/// Whether the guest may be frozen or paused. A backup does both without the guest lock, and a thaw would end its freeze.
+fn check_backup(vmid: Vmid, config: &VmConfig, is_needed: bool) -> Result<bool, Error> {
+    match config.lock() {
+        Some(lock @ "backup") if is_needed => Err(Error::Locked { vmid: vmid.get(), lock: lock.to_owned() }),
+        lock => Ok(lock != Some("backup")),
+    }
+}
+
 async fn create(guests: &Guests, volumes: &[VolumeId], name: &str) -> Result<(), Error> {
     for storage in datasets::storages_of(volumes) {
         let group: Vec<VolumeId> = volumes.iter().filter(|one| one.storage() == storage).cloned().collect();
@@ -55,6 +63,8 @@ async fn of_vm(
     // The page cache of such a disk is written in any order.
     let is_unordered =
         drive::drives(config)?.iter().any(|drive| drive.options.get("cache") == Some("unsafe"));
+    let needs_pause = is_unordered || datasets::storages_of(volumes).len() > 1;
+    let may_freeze = check_backup(vm.vmid, config, needs_pause)?;
     let mut devices = Vec::new();
     for volume in volumes {
         let (storage, image) = guests.volumes.open_volume(volume).await?;
@@ -71,14 +81,14 @@ async fn of_vm(
         }
         create(guests, volumes, name).await
     };
+    if !may_freeze {
+        report.log("the file systems are not frozen, as a backup is running");
+        return flush_and_create.await;
+    }
     if let Some(message) = agent::freeze(vm).await {
         report.log(message);
     }
-    let taken = if is_unordered || datasets::storages_of(volumes).len() > 1 {
-        while_paused(vm, flush_and_create).await
-    } else {
-        flush_and_create.await
-    };
+    let taken = if needs_pause { while_paused(vm, flush_and_create).await } else { flush_and_create.await };
     agent::thaw(vm).await;
     taken
 }
@@ -94,6 +104,7 @@ async fn of_container(
         |volume: &VolumeId| volume.format() == Format::Raw && volumes.contains(&volume.without_base());
     images.retain(|mount| !mount.is_read_only && mount.volume().is_some_and(is_image));
     let has_steps = datasets::storages_of(volumes).len() > 1 || (!images.is_empty() && volumes.len() > 1);
+    check_backup(vmid, config, has_steps || !images.is_empty())?;
     let images = guests.containers.locate_mounts(vmid, images).await?;
     // Both helpers let the container continue when they are dropped.
     let pause = if has_steps { guests.containers.pause(vmid).await? } else { None };

@@ -103,6 +103,14 @@ impl Run<'_> {
             if self.target.iter().any(|copy| copy.guid == volume.guid) {
                 return Err(Obstacle::SameDataset(volume.id.clone()));
             }
+            // No operation on the guest has replaced this volume, so the replica may be all that is left of it.
+            let is_unrelated =
+                |copy: &Volume| volume.snapshots.iter().all(|one| copy.position(one.guid).is_none());
+            if receiver::recorded(self.role(), &volume.id).is_some()
+                && self.copy_of(volume).is_some_and(is_unrelated)
+            {
+                return Err(Obstacle::Foreign(volume.id.clone()));
+            }
             let base = self.base(volume).map(|at| volume.snapshots[at].guid);
             match receiver::prepare(self.role(), &volume.id, self.copy_of(volume), base) {
                 // The run withdraws it first, and the recorded snapshot proves whose it is.
@@ -210,6 +218,17 @@ impl Run<'_> {
         };
         let runs: BTreeSet<u64> = self.source.iter().flat_map(|volume| volume.times(job)).collect();
         let is_copy = |copy: &&Volume| is_proven(copy) || copy.times(job).any(|time| runs.contains(&time));
-        self.target.iter().filter(is_copy).map(|copy| copy.id.clone()).collect()
+        let has_run = self.role().is_some_and(|(_, state)| receiver::has_run(state));
+        let is_ahead = |copy: &Volume| {
+            let own = self.source.iter().find(|volume| volume.id == copy.id);
+            let is_unknown = |one: &&Snapshot| own.is_some_and(|own| own.position(one.guid).is_none());
+            copy.snapshots.iter().rev().take_while(is_unknown).any(|one| one.written_bytes > 0)
+        };
+        self.target
+            .iter()
+            .filter(is_copy)
+            .filter(|copy| has_run || !is_ahead(copy))
+            .map(|copy| copy.id.clone())
+            .collect()
     }
 }

@@ -28,6 +28,12 @@ pub fn is_replica(role: Role<'_>, volume: &Volume) -> bool {
     recorded.is_some_and(|(_, recorded)| volume.times(id).any(|time| time >= recorded))
 }
 
+/// Whether the job's last run has succeeded. Unlike [`is_replica`], this still tells once its removal has withdrawn the replica.
+#[must_use]
+pub const fn has_run(state: &JobState) -> bool {
+    state.last_attempt.is_some() && state.failures == 0
+}
+
 /// The name of the snapshot of this volume that HA may use.
 #[must_use]
 pub fn recorded<'a>(role: Role<'a>, volume: &str) -> Option<&'a str> {
@@ -103,7 +109,9 @@ pub fn check_prune(role: Role<'_>, volume: &Volume, snapshot: &Snapshot) -> Resu
 pub fn check_delete((id, state): (JobId, &JobState), volume: &Volume) -> Result<(), String> {
     if recorded(Some((id, state)), &volume.id).is_some() {
         Err("it is part of the recorded replica".to_owned())
-    } else if state.is_diverged {
+    } else if state.is_diverged
+        || (volume.written_bytes > 0 && !has_run(state) && !is_replica(Some((id, state)), volume))
+    {
         Err("it may have writes that were never replicated".to_owned())
     } else if volume.times(id).next().is_none() {
         Err(format!("it has no snapshot of job {id}"))

@@ -131,10 +131,22 @@ fn a_takeover_after_any_interruption_finds_one_instant_and_the_former_owner_keep
             takeovers += 1;
             world.write();
             world.full_copies = 0;
+            // Only a full copy can give back a snapshot that the former owner has replaced.
+            let first = |node: &str, id: &String| {
+                Some(
+                    world.nodes[node].datasets[id]
+                        .volume
+                        .named("first")
+                        .filter(|_| world.listed.contains("first"))?
+                        .guid,
+                )
+            };
+            let is_replaced = |id: &&String| first("b", id).is_some_and(|guid| first("a", id) != Some(guid));
+            let full_copies = world.volumes.iter().filter(is_replaced).count();
             for mut world in interruptions(&world, 0) {
                 finish(&mut world, 0);
                 assert_eq!(world.nodes["a"].set_aside, Vec::from_iter(lost.values().cloned()), "{name}");
-                assert_eq!((world.full_copies, world.nodes["b"].set_aside.len()), (0, 0), "{name}");
+                assert_eq!((world.full_copies, world.nodes["b"].set_aside.len()), (full_copies, 0), "{name}");
                 finish(&mut world, 0);
                 assert_pruned(&world);
             }
@@ -215,4 +227,27 @@ fn the_receiver_gives_up_nothing_that_ha_may_use() {
     }
     assert!(receiver::check_prune(Some(role), copy, &copy.snapshots[1]).is_err());
     assert!(receiver::check_delete(role, copy).is_err());
+}
+
+#[test]
+fn a_volume_that_was_recreated_by_hand_does_not_replace_its_replica() {
+    let mut world = replicated(&["b"]);
+    world.create("a", "disk-1");
+    assert_eq!(world.run(0, ALL), Err(Obstacle::Foreign("disk-1".to_owned())));
+}
+
+#[test]
+fn deleting_a_job_that_has_not_run_leaves_a_target_with_newer_data() {
+    let mut world = replicated(&["b"]);
+    world.record.source = "b".to_owned();
+    world.write();
+    world.snapshot("newer");
+    world.write();
+    let record = World::new(&["b"]).record;
+    let [source, target] = ["a", "b"]
+        .map(|node| Vec::from_iter(world.nodes[node].datasets.values().map(|it| it.volume.clone())));
+    let run =
+        Run { job: Some(job(0)), record: &record, listed: &world.listed, source: &source, target: &target };
+    assert_eq!(run.copies(job(0)), [""; 0]);
+    assert!(receiver::check_delete((job(0), &record.jobs[&0]), &target[0]).is_err());
 }

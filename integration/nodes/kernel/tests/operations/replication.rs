@@ -1,0 +1,29 @@
+//! Scheduled replication, and migrations with ZFS snapshots. The scenarios are in `replication.sh`.
+
+use std::process::Command;
+
+use kernel_tests::{pools::zfs_pool, require_vm, sh};
+
+use super::{LOCAL, ZFS, start_nodes};
+
+const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/operations");
+const GUEST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../guests/data/guest.bin");
+
+#[test]
+#[ignore = "takes minutes; run-tests --long"]
+fn long_zfs_replicas_follow_their_guests() {
+    require_vm();
+    zfs_pool("tank1", 256);
+    zfs_pool("tank2", 256);
+    sh(&format!(
+        "for tool in /usr/sbin/zfs /usr/sbin/zpool /lib/udev/zvol_id; do
+             mv $tool $tool.real; cp '{DIRECTORY}/per-node-zfs' $tool
+         done"
+    ));
+    // Without udev, whose links would have the pools' real names.
+    let cluster = start_nodes(2);
+    cluster.put("storage.cfg", &format!("{LOCAL}zfspool: zfs\n{ZFS}\tcontent images,rootdir\n"));
+    let mut script = Command::new(format!("{DIRECTORY}/replication.sh"));
+    script.arg(&cluster.directory).arg(cluster.program.parent().unwrap()).arg(GUEST);
+    assert!(script.args(["vm", "container", "without_job", "copies"]).status().unwrap().success());
+}
