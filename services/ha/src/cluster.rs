@@ -314,6 +314,8 @@ struct ReplicationInputs {
     votes: Option<QuorumStatus>,
     /// The config store's level when it was last writable.
     level: Option<u32>,
+    /// The IDs of the nodes that took part in the config store then.
+    replicas: Vec<u32>,
     /// The config store's corosync.conf. The local file may be an override.
     stored: Option<ClusterConf>,
     /// `stored` was read after the last change of the votes and of the local file.
@@ -332,7 +334,12 @@ impl ReplicationInputs {
                 Err(error) => tracing::debug!(%error, "cannot read the stored corosync.conf; will retry"),
             }
         }
-        Some(quorum::for_replication(self.votes.as_ref()?, self.level?, self.stored.as_ref()?))
+        let votes = self.votes.as_ref()?;
+        let cluster = quorum::for_replication(votes, self.level?, self.stored.as_ref()?);
+        // The level counts a node that a configd has not heard since its start as old, so it is proof only if all take part.
+        let is_complete =
+            self.stored.as_ref()?.nodes.iter().all(|node| self.replicas.contains(&node.id.get()));
+        Some(promotion::Cluster { is_upgraded: cluster.is_upgraded || !is_complete, ..cluster })
     }
 }
 
@@ -354,7 +361,9 @@ pub(crate) async fn run(
             let (ring, replica) = tokio::join!(membership.get_status(request), store.status());
             let replica = replica.ok().filter(quorate_client::is_writable);
             cluster.set_replica(replica.as_ref());
-            replication.level = replica.map(|status| status.cluster_level).or(replication.level);
+            if let Some(status) = replica {
+                (replication.level, replication.replicas) = (Some(status.cluster_level), status.members);
+            }
             // After the store's state: that of a node that has left its cluster is writable too.
             let read = conf_file.read().await;
             let ring = ring.map(tonic::Response::into_inner).unwrap_or_default();

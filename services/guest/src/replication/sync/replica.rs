@@ -11,21 +11,21 @@ use guestd_qemu::{
     },
 };
 use quorate_client::Priority;
-use quorate_daemon::{client::deadline, clock::now, telemetry::chain};
+use quorate_daemon::{clock::now, telemetry::chain};
 use quorate_formats::guest::{VolumeId, drive::Slot};
 use quorate_proto::guest::v1 as api;
 use quorate_types::{Reason, Vmid};
 use replication_core::{
-    Error as Refusal, LocalCopy, Record,
+    Cause, Error as Refusal, LocalCopy, Record,
     replica::{self as core, ExportId, Request, Step, View},
 };
 use tokio::sync::MutexGuard;
 
-use super::{CALL_TIMEOUT, client, commit, driver::Driver, failed, local, other_node, peer_error, refused};
+use super::{CALL_TIMEOUT, commit, driver::Driver, failed, local, other_node, refused};
 use crate::{
     error::Error,
     ops::migrate,
-    registry::Guests,
+    registry::{Guests, lease},
     replication::{
         peer, rejected,
         store::{self, Read, Stored},
@@ -34,8 +34,8 @@ use crate::{
 
 /// How long the flush before a stamp may take.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long a primary starts no resync after this node has announced its shutdown.
-const SHUTDOWN_SUSPENSION: prost_types::Duration = prost_types::Duration { seconds: 30, nanos: 0 };
+/// The time in which a primary detaches a replica that has announced its shutdown.
+const DETACH_TIME: Duration = Duration::from_secs(1);
 
 /// The export lock, with the process if there is one.
 pub(super) type ExportLock<'a> = MutexGuard<'a, Option<Export>>;
@@ -333,12 +333,18 @@ pub(crate) async fn leave(guests: &Arc<Guests>) {
             if driver.export(guests).await.is_none() {
                 return Ok(());
             }
-            let Some(stored) = store::sync_record(guests, vmid, Read::Local).await? else { return Ok(()) };
-            let node = other_node(guests, &stored.value);
-            let request =
-                api::SuspendReplicaRequest { vmid: vmid.get(), duration: Some(SHUTDOWN_SUSPENSION) };
-            let suspended = client(guests, node)?.suspend_replica(deadline(request, CALL_TIMEOUT)).await;
-            suspended.map_err(|status| peer_error(vmid, node, status))?;
+            let Some(Stored { value: record, version }) =
+                store::sync_record(guests, vmid, Read::Latest).await?
+            else {
+                return Ok(());
+            };
+            // A primary that is gone needs this replica.
+            if record.replica != guests.node || !lease::is_online(guests, &record.primary).await? {
+                return Ok(());
+            }
+            // This node's gateway has stopped already, so the primary learns of it from the record.
+            commit(guests, vmid, version, &record.stale(Cause::Planned, now())).await?;
+            tokio::time::sleep(DETACH_TIME).await;
             end_export(guests, vmid).await
         };
         if let Ok(Err(error)) = tokio::time::timeout(CALL_TIMEOUT, left).await {

@@ -1,0 +1,76 @@
+//! A replicated VM in maintenance, in the shutdown of its replica's host, in a takeover by hand, and in a node's removal.
+
+use std::{collections::BTreeMap, fs, os::unix::fs::PermissionsExt as _};
+
+use cluster_tests::{Lab, cli, wait};
+use guest_tests::{counted, done, ha, has_qemu, pid, refused, run, run_refused};
+use playground::Node;
+use quorate_formats::replication::sync::{Cause, State};
+use serde_json::Value;
+
+use super::fixture::{self, Replicated};
+
+async fn shows(node: &Node, what: &str, is_wanted: impl Fn(&Value) -> bool) {
+    wait::until(what, async || {
+        let status: Value = serde_json::from_str(&ha(node, &["status", "-o", "json"]).await).expect("JSON");
+        if is_wanted(&status["services"][0]) { Ok(()) } else { Err(status.to_string()) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn planned_work_uses_the_replica_and_an_operator_can_promote_it() {
+    if !has_qemu() {
+        return;
+    }
+    // Every stop of a node is the reboot of its host.
+    let programs = tempfile::tempdir().expect("a directory");
+    let systemctl = programs.path().join("systemctl");
+    fs::write(&systemctl, "#!/bin/sh\necho '1 reboot.target start waiting'\n").expect("our file");
+    fs::set_permissions(&systemctl, fs::Permissions::from_mode(0o755)).expect("our file");
+    let path = format!("{}:{}", programs.path().display(), std::env::var("PATH").expect("a PATH"));
+    let lab = Lab::nodes_with(3, BTreeMap::from([("PATH".to_owned(), path)])).await;
+    lab.form().await;
+    let [one, two, three] = [1, 2, 3].map(|number| lab.node(number));
+    Replicated::start(&lab, "100").await;
+    ha(one, &["add", "vm:100"]).await;
+    shows(three, "it is protected", |it| it["replicas"][0] == two.name()).await;
+    assert!(cli::done(three, &["capacity", one.name()]).await.contains(two.name()));
+
+    cli::done(three, &["maintenance", "enable", one.name()]).await;
+    shows(three, "it is on its replica", |it| it["node"] == two.name() && it["state"] == "started").await;
+    let record = fixture::wait_for(three, "100", State::Current).await;
+    assert_eq!((&*record.primary, &*record.replica), (two.name(), one.name()));
+
+    let qemu = pid(two, "100").await;
+    one.stop().await.expect("the daemons stop");
+    let record = fixture::record(three, "100").await;
+    assert_eq!((record.state, record.unprotected.map(|it| it.cause)), (State::Stale, Some(Cause::Planned)));
+    counted(two, "100", 5).await;
+    shows(three, "it is exempt", |it| it["fencing"] == "exempt" && it["unprotected_since"].is_string()).await;
+    let capacity = run(three, "pvecm", &["capacity"]).await;
+    assert!(!capacity.ok && capacity.err.contains("guest 100 is unprotected since"), "{capacity:?}");
+    assert_eq!(pid(two, "100").await, qemu);
+
+    one.start().await.expect("it boots");
+    lab.settled(&lab.all()).await;
+    cli::done(three, &["maintenance", "disable", one.name()]).await;
+    shows(three, "it is back", |it| it["node"] == one.name() && it["replicas"][0] == two.name()).await;
+    assert_eq!(fixture::record(three, "100").await.generation, record.generation, "no disk was copied");
+
+    ha(three, &["remove", "vm:100"]).await;
+    one.kill(None).await.expect("it is killed");
+    lab.settled(&[two, three]).await;
+    run_refused(three, "pvecm", &["delnode", one.name()], "REPLICATION_ROLE_MISMATCH").await;
+    refused(three, &["start", "100", "--node-is-off", one.name()], "REPLICATION_ROLE_MISMATCH").await;
+    done(two, &["start", "100", "--node-is-off", one.name()]).await;
+    counted(two, "100", 5).await;
+
+    cli::done(three, &["delnode", one.name()]).await;
+    wait::until("the job is deleted", async || {
+        let jobs = run(two, "pvesr", &["list"]).await;
+        if jobs.ok && !jobs.out.contains("100-0") { Ok(()) } else { Err(format!("{jobs:?}")) }
+    })
+    .await;
+    counted(two, "100", 5).await;
+}
