@@ -124,6 +124,8 @@ pub enum Mutation {
     OverlookOverride,
     /// had keeps the usual lease while its host shuts down.
     NoLeaseExtension,
+    /// A takeover overwrites the replication record, whatever its version.
+    PromoteUnchecked,
     /// had does not see `ha/rules.cfg`.
     IgnoreRules,
     /// had does not know the memory of any node.
@@ -142,7 +144,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// All of them.
-    pub const ALL: [Self; 65] = [
+    pub const ALL: [Self; 66] = [
         Self::DropDelivery,
         Self::SwapDeliveries,
         Self::DuplicateDelivery,
@@ -201,6 +203,7 @@ impl Mutation {
         Self::DropExemptions,
         Self::OverlookOverride,
         Self::NoLeaseExtension,
+        Self::PromoteUnchecked,
         Self::IgnoreRules,
         Self::IgnoreMemory,
         Self::AssumeDrained,

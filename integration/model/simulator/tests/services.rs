@@ -7,7 +7,12 @@ use std::time::Duration;
 use simulator::{
     mutation::Mutation,
     outages::{Absence, Pair, ReplicaCase},
-    services::{Return, distant, power_off_all, return_without_replica, sweep::Story},
+    services::{
+        Return, distant, power_off_all,
+        replication::{Race, race},
+        return_without_replica,
+        sweep::Story,
+    },
     simulation::{Options, Report, run, run_caught},
     trace::Lines,
 };
@@ -235,6 +240,49 @@ fn a_replica_that_stays_in_the_group_with_a_hung_disk_costs_the_healthy_node_its
 fn a_stale_replica_that_continues_alone_is_caught() {
     let case = ReplicaCase { pair: Pair::TwoNode, absence: Absence::Down, loses_writer: true };
     breaks("P22.2", [without_replica(case.seed(), Some(Mutation::TrustLoneNode))]);
+}
+
+/// The races around the moment of the takeover.
+fn close_races(has_device: bool, mutation: Option<Mutation>) -> impl Iterator<Item = Report> {
+    let cases = (0..2).flat_map(|seed| (0..4).map(move |ticks| (seed, ticks)));
+    cases.map(move |(seed, ticks)| {
+        race(Race::Fenced(ticks), has_device, Options { mutation, ..options(seed) })
+    })
+}
+
+#[test]
+fn of_a_takeover_and_a_commit_of_stale_either_wins_but_never_both() {
+    for has_device in [false, true] {
+        let moves = close_races(has_device, None).map(|report| {
+            assert_eq!(report.violation, None, "QDevice: {has_device}");
+            report.services.moves
+        });
+        let moves: Vec<u64> = moves.collect();
+        assert!(moves.contains(&0) && moves.contains(&1), "QDevice: {has_device}: {moves:?}");
+    }
+}
+
+#[test]
+fn a_takeover_without_the_compare_and_swap_is_caught() {
+    for has_device in [false, true] {
+        breaks("P23", close_races(has_device, Some(Mutation::PromoteUnchecked)));
+    }
+}
+
+#[test]
+fn a_replica_is_promoted_only_by_the_side_that_knows_it_to_be_current() {
+    // The QDevice sides with the lowest node ID, and the seed selects the primary.
+    for (case, has_device, seed, moves) in [
+        (Race::Partition, false, 0, 1),
+        (Race::Partition, true, 0, 0),
+        (Race::Partition, true, 1, 1),
+        (Race::Outdated, false, 0, 0),
+        (Race::Outdated, true, 0, 0),
+        (Race::Outdated, true, 1, 0),
+    ] {
+        let report = race(case, has_device, options(seed));
+        assert_eq!((report.violation, report.services.moves), (None, moves), "{case:?} {has_device} {seed}");
+    }
 }
 
 #[test]

@@ -394,7 +394,7 @@ async fn run_manager(node: Node) {
             if !edits.is_empty() {
                 let commit = node.clone();
                 let commit = node.spawn(Program::Had, async move {
-                    commit.transact_within(write_timeout(&commit), edits).await
+                    commit.commit_round(write_timeout(&commit), edits).await
                 });
                 // A loss of quorum during the commit restarts the grace period too.
                 let result = node.until(|world| {

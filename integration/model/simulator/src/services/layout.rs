@@ -4,10 +4,14 @@ use std::fmt::Write as _;
 
 use config_store_core::Operation;
 use ha_core::{Edit, Sid, resources};
-use quorate_formats::{ha::rules, paths};
+use quorate_formats::{
+    ha::rules,
+    paths,
+    replication::{Mode, directory},
+};
 use quorate_types::{GuestKind, Vmid};
 
-use super::{store, task::name};
+use super::{replication, store, task::name};
 use crate::rng::{MILLION, Rng};
 
 /// A guest. All are expected to run; those without HA have `onboot`.
@@ -17,6 +21,8 @@ pub(super) struct Guest {
     pub(super) is_ha: bool,
     /// Its disk is on local storage.
     pub(super) is_pinned: bool,
+    /// The node with the current, synchronous replica of its disk, which is then local too.
+    pub(super) replica: Option<usize>,
     /// Fencing suspends it instead of killing it: a VM, or a container on locked images.
     pub(super) is_suspendable: bool,
     /// In GiB.
@@ -30,16 +36,16 @@ impl Guest {
         paths::guest_config(&name(node), self.sid.kind(), self.sid.guest())
     }
 
+    pub(super) fn volume(&self) -> String {
+        let storage = if self.is_pinned || self.replica.is_some() { "local" } else { "nas" };
+        format!("{storage}:{0}/vm-{0}-disk-0.raw", self.sid.vmid())
+    }
+
     /// Its config without a lock.
     pub(super) fn config(&self) -> String {
         let disk = if self.sid.is_container() { "rootfs" } else { "scsi0" };
-        let vmid = self.sid.vmid();
-        let storage = if self.is_pinned { "local" } else { "nas" };
         let onboot = u8::from(!self.is_ha);
-        format!(
-            "cores: 1\nonboot: {onboot}\nmemory: {}\n{disk}: {storage}:{vmid}/vm-{vmid}-disk-0.raw\n",
-            self.memory * 1024
-        )
+        format!("cores: 1\nonboot: {onboot}\nmemory: {}\n{disk}: {}\n", self.memory * 1024, self.volume())
     }
 }
 
@@ -78,7 +84,7 @@ impl Layout {
     pub(super) fn add(&mut self, node: usize, kind: GuestKind, is_ha: bool, memory: u64) -> Sid {
         let sid = Sid::new(kind, Vmid::try_from(100 + self.guests.len() as u32).expect("a valid VMID"));
         let is_suspendable = kind == GuestKind::Vm;
-        self.guests.push(Guest { sid, is_ha, is_pinned: false, is_suspendable, memory, node });
+        self.guests.push(Guest { sid, is_ha, is_pinned: false, replica: None, is_suspendable, memory, node });
         sid
     }
 
@@ -126,6 +132,10 @@ impl Layout {
         for node in (0..self.capacities.len()).map(name) {
             directories.extend(["", "/qemu-server", "/lxc"].map(|below| format!("nodes/{node}{below}")));
         }
+        let records: Vec<_> = self.guests.iter().filter_map(replication::record).collect();
+        if !records.is_empty() {
+            directories.extend([paths::REPLICATION.to_owned(), directory(Mode::Sync)]);
+        }
         let (mut resources, mut rules) = (String::new(), String::new());
         for guest in self.guests.iter().filter(|guest| guest.is_ha) {
             _ = write!(resources, "{}: {}\n\n", guest.sid.prefix(), guest.sid.vmid());
@@ -159,7 +169,8 @@ impl Layout {
             (paths::STORAGE_CFG, storage),
         ];
         let configs = self.guests.iter().map(|guest| (guest.config_path(guest.node), guest.config()));
-        let files = files.into_iter().map(|(path, text)| (path.to_owned(), text)).chain(configs);
+        let files =
+            files.into_iter().map(|(path, text)| (path.to_owned(), text)).chain(configs).chain(records);
         let puts = files.map(|(path, text)| store::operation(Edit::Put { path, text, expected: 0 }));
         directories
             .iter()

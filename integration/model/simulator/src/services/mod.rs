@@ -15,6 +15,7 @@
 //! | `outage.rs` | outages of the whole cluster, with `two_node`, a QDevice and overrides |
 //! | `shutdown.rs` | all hosts power off at once, with slow guests |
 //! | `replica.rs` | a member of the ring without a replica |
+//! | `replication.rs` | the takeover of a replicated VM races a commit of `stale` |
 //! | `distant.rs` | a node failure beside a slow link, and a sudden delay |
 //! | `checker.rs` | the properties |
 //! | `sweep.rs` | a fault at every step |
@@ -28,6 +29,7 @@ mod host;
 mod layout;
 mod outage;
 mod replica;
+pub mod replication;
 mod shutdown;
 mod store;
 mod story;

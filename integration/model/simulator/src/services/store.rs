@@ -17,7 +17,10 @@ use quorate_formats::{
 };
 use update_core::Record;
 
-use super::task::{Node, Result};
+use super::{
+    replication,
+    task::{Node, Result},
+};
 use crate::mutation::Mutation;
 
 /// The deadline of a request, as in had.
@@ -44,6 +47,7 @@ impl Mirror {
     /// The mirror of another version of the tree.
     pub(super) fn follow(&self, tree: &Tree, mutation: Option<Mutation>) -> Self {
         let mut next = Self { version: tree.version(), checksum: tree.checksum(), ..self.clone() };
+        next.inventory = next.inventory.in_cluster(Some(replication::CLUSTER));
         let mut gone = self.all.clone();
         for entry in tree.entries().filter(|entry| !entry.is_directory()) {
             let path = tree.path_of(entry.inode()).expect("an entry of the tree has a path");
@@ -140,6 +144,10 @@ pub(super) fn operation(edit: Edit) -> Operation {
     }
 }
 
+fn version(reply: Option<Reply>) -> Result<u64> {
+    Ok(reply.ok_or("configd does not respond")?.map_err(|error| error.to_string())?.version)
+}
+
 impl Node {
     /// The local replica as last seen. It may be stale.
     pub(super) fn mirror(&self) -> Rc<Mirror> {
@@ -170,7 +178,14 @@ impl Node {
     /// The same with another deadline.
     pub(super) async fn transact_within(&self, timeout: Duration, edits: Vec<Edit>) -> Result<u64> {
         let reply = self.submit_within(timeout, edits.into_iter().map(operation).collect()).await;
-        Ok(reply.ok_or("configd does not respond")?.map_err(|error| error.to_string())?.version)
+        version(reply)
+    }
+
+    /// The same for the manager, whose edits a mutation may change.
+    pub(super) async fn commit_round(&self, timeout: Duration, edits: Vec<Edit>) -> Result<u64> {
+        let operations =
+            self.with(|world| edits.into_iter().map(|edit| replication::operation(world, edit)).collect());
+        version(self.submit_within(timeout, operations).await)
     }
 
     /// A linearizable read.
