@@ -169,8 +169,8 @@ impl Cluster {
 #[test]
 fn a_node_waits_for_its_replicas_before_its_drain_and_its_return_but_not_for_ever() {
     let mut cluster = Cluster::new();
-    for step in [Step::Check, Step::Wait] {
-        cluster.reach("b", step);
+    for (node, before, step) in [("a", Step::Command, Step::Check), ("b", Step::Command, Step::Wait)] {
+        cluster.reach(node, before);
         cluster.host("b").local.resyncing = vec!["guest 100 on node 'b'".to_owned()];
         (0..1000).for_each(|_| cluster.tick());
         assert_eq!((cluster.record.state, cluster.steps()[1]), (State::Running, step));
