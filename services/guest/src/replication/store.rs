@@ -115,8 +115,22 @@ pub(crate) async fn selection(guests: &Guests, vmid: Vmid, config: &VmConfig) ->
     Ok(Selection::of(vmid, config, |name| storages.get(name).is_some_and(|storage| storage.is_shared())))
 }
 
-/// What replication may assume of the cluster.
+/// What an existing job may assume of the cluster, which was upgraded when the job began.
+///
+/// The config store counts a node that it has not heard since its start as old, as after a power failure. Its level therefore
+/// proves a downgrade only while all nodes take part.
 pub(crate) async fn cluster(guests: &Guests) -> Result<Cluster, Error> {
+    let (cluster, is_complete) = observe_cluster(guests).await?;
+    Ok(Cluster { is_upgraded: cluster.is_upgraded || !is_complete, ..cluster })
+}
+
+/// What a new job may assume of the cluster.
+pub(crate) async fn proven_cluster(guests: &Guests) -> Result<Cluster, Error> {
+    Ok(observe_cluster(guests).await?.0)
+}
+
+/// The cluster, and whether all its nodes take part in the config store.
+async fn observe_cluster(guests: &Guests) -> Result<(Cluster, bool), Error> {
     let Some(conf) = quorate_pki::nodes::cluster_conf(&guests.store, &guests.root).await else {
         return Err(Error::Replication {
             code: Code::FailedPrecondition,
@@ -124,6 +138,8 @@ pub(crate) async fn cluster(guests: &Guests) -> Result<Cluster, Error> {
             message: "replication needs a cluster, but this node has no valid corosync.conf".to_owned(),
         });
     };
-    let level = guests.store.status().await?.cluster_level;
-    Ok(quorum::for_replication(&guests.quorum_status().await?, level, &conf))
+    let status = guests.store.status().await?;
+    let is_complete = quorate_client::is_writable(&status)
+        && conf.nodes.iter().all(|node| status.members.contains(&node.id.get()));
+    Ok((quorum::for_replication(&guests.quorum_status().await?, status.cluster_level, &conf), is_complete))
 }

@@ -4,6 +4,7 @@ mod copies;
 mod faults;
 mod fixture;
 mod ha;
+mod last_copy;
 mod migrations;
 mod model;
 mod operations;

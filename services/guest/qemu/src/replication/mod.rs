@@ -71,6 +71,8 @@ pub struct State {
 struct Failures {
     local: bool,
     replica: bool,
+    /// The replica's error was a lack of space.
+    is_replica_full: bool,
     /// No guestd was listening for a part of that time.
     may_be_missed: bool,
 }
@@ -217,11 +219,18 @@ impl Replication {
                 failures.local |= node == local_node(key);
                 if node == export.remote_node(key) {
                     failures.replica = true;
+                    failures.is_replica_full |= event.data["error"] == "No space left on device";
                     // A failed flush does not always pause the VM, and its retry could succeed.
                     self.update(|state| state.is_broken = true);
                 }
             }
         }
+    }
+
+    /// Whether the replica has rejected an outstanding request for lack of space.
+    #[must_use]
+    pub fn is_replica_full(&self) -> bool {
+        self.read_failures().is_replica_full
     }
 
     /// The VM runs, so no earlier failure is outstanding.

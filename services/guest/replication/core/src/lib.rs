@@ -12,11 +12,13 @@
 //! | `watchdog.rs` | the detection of a replica that hangs |
 //! | `replica.rs` | the life cycle of the export |
 //! | `eligibility.rs` | the guests that cannot be protected |
+//! | `scheduled/` | the other mode, which sends ZFS snapshots |
 
 pub mod eligibility;
 mod error;
 pub mod primary;
 pub mod replica;
+pub mod scheduled;
 mod stamp;
 mod watchdog;
 

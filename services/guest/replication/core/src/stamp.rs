@@ -35,12 +35,12 @@ pub enum Mismatch {
     Offline,
     /// There is no stamp for these volumes.
     #[error(
-        "its volumes were recreated, or its stamp is lost; delete the replication job, then restore the guest from a backup"
+        "its volumes were recreated, or its stamp is lost; delete the replication job with --keep, then restore the guest from a backup"
     )]
     Replaced,
     /// The stamp is too old.
     #[error(
-        "it was reverted to an earlier state; delete the replication job, then restore the guest from a backup"
+        "it was reverted to an earlier state; delete the replication job with --keep, then restore the guest from a backup"
     )]
     Reverted,
     /// The stamp is from a history of the config store that was discarded, so this copy may have the newest data.
@@ -68,7 +68,10 @@ impl Stamp {
 
 impl LocalCopy {
     /// The stamp's generation, if it describes the existing volumes and is within `min..=max`.
-    pub(crate) fn check(&self, min: u64, max: u64) -> Result<u64, Mismatch> {
+    ///
+    /// # Errors
+    /// If it does not.
+    pub fn check(&self, min: u64, max: u64) -> Result<u64, Mismatch> {
         let volumes = self.volumes.as_ref().ok_or(Mismatch::Offline)?;
         let stamp =
             self.stamp.as_ref().filter(|stamp| stamp.volumes == *volumes).ok_or(Mismatch::Replaced)?;

@@ -27,7 +27,7 @@ use super::{
 };
 use crate::{
     error::Error,
-    registry::{Guests, config::check_lock},
+    registry::{Guests, config::check_lock, lease},
     replication::{peer, store},
 };
 
@@ -125,7 +125,14 @@ async fn hand_over(step: &Step<'_>, next: &Record) -> Result<(), Error> {
     // Only this node can finish or undo the operation that has locked it.
     check_lock(vmid, &loaded.config, false)?;
     let selection = store::selection(guests, vmid, &loaded.config).await?;
-    if let Err(rejection) = selection.check_within(&next.volumes) {
+    // A running VM is not killed for a node that could not start it: it only pauses until its own disk works again.
+    let rejection = match (selection.check_within(&next.volumes), step.vm) {
+        (Err(rejection), _) => Some(rejection.to_string()),
+        (Ok(()), Some(vm)) if vm.replication.is_replica_full() => Some("its storage is full".to_owned()),
+        (Ok(()), Some(_)) if !lease::is_online(guests, target).await? => Some("it is offline".to_owned()),
+        (Ok(()), _) => None,
+    };
+    if let Some(rejection) = rejection {
         let cause = format!("its local disk has failed, but it cannot move to node '{target}': {rejection}");
         if step.vm.is_none() {
             return Err(failed(vmid, cause));

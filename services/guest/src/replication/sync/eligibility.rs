@@ -59,7 +59,7 @@ pub(crate) async fn check(
     if loaded.kind == GuestKind::Vm {
         apply_supported_pending(&mut config);
     }
-    let cluster = store::cluster(guests).await?;
+    let cluster = store::proven_cluster(guests).await?;
     let found = select(guests, (vmid, loaded.kind, &config), cluster, Some(target)).await?;
     let disks = found.map_err(|reasons| rejected(vmid, Reason::ReplicationUnsupported, reasons))?;
     let selection = store::selection(guests, vmid, &config).await?;

@@ -21,7 +21,7 @@ use quorate_daemon::{
 use quorate_formats::guest::VolumeId;
 use quorate_state::Format;
 use quorate_types::{Reason, Vmid};
-use replication_core::{LocalCopy, Record, Stamp, VolumeIdentity};
+use replication_core::{LocalCopy, Mismatch, Record, Stamp, VolumeIdentity};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{driver::Driver, failed};
@@ -140,6 +140,16 @@ pub(super) async fn identity(guests: &Guests, ids: &BTreeSet<String>) -> Result<
         }
     }
     Ok(found)
+}
+
+/// Why the volumes of a stopped primary are not the copy that the record means. The replica may then be the only good one.
+pub(super) async fn mismatch(
+    guests: &Guests,
+    vmid: Vmid,
+    record: &Record,
+) -> Result<Option<Mismatch>, Error> {
+    let Some(min) = record.min_stamp.filter(|_| !guests.is_running(vmid)) else { return Ok(None) };
+    Ok(copy(guests, vmid, record).await?.check(min, record.generation).err())
 }
 
 /// This node's copy of the record's volumes.

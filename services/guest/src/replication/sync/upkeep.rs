@@ -276,7 +276,14 @@ async fn follow(guests: &Guests, driver: &Driver, job: &Job, record: &Record) ->
 async fn end_job(guests: &Guests, driver: &Driver, is_full: bool) -> Result<(), Error> {
     let vmid = driver.vmid;
     let _suspension = control::suspend(guests, vmid).await?;
-    if is_full {
+    let mismatch = match store::sync_record(guests, vmid, Read::Latest).await? {
+        Some(stored) if is_full => local::mismatch(guests, vmid, &stored.value).await?,
+        _ => None,
+    };
+    if mismatch.is_some() {
+        let message = "its replica was kept, because the disks on this node are missing or were replaced";
+        driver.announce(guests, Priority::Warning, message);
+    } else if is_full {
         let left = remove_volumes(guests, vmid).await.inspect_err(|error| driver.note_failure(error))?;
         for cause in left {
             driver.announce(

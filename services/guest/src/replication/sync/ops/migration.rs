@@ -74,6 +74,10 @@ pub(crate) async fn plan(
         })
     };
     let Some(found) = found.filter(fits) else {
+        // The target would stamp the copy, and overwrite the replica with it.
+        if let Some(mismatch) = sync::local::mismatch(guests, vmid, &record).await? {
+            begun.obstacles.push(format!("its copy on node '{}' is not valid: {mismatch}", guests.node));
+        }
         // A migration expects the target to have such a disk, and a stale replica could pass for it.
         begun.obstacles.extend(volumes.iter().filter(|volume| volume.read_only).map(|volume| {
             format!(
@@ -100,7 +104,11 @@ pub(crate) async fn plan(
 }
 
 /// The replica's volumes, if they are the copy that the record describes.
-async fn inspect(guests: &Guests, vmid: Vmid, record: &Record) -> Result<Option<Vec<ReplicaVolume>>, Error> {
+pub(super) async fn inspect(
+    guests: &Guests,
+    vmid: Vmid,
+    record: &Record,
+) -> Result<Option<Vec<ReplicaVolume>>, Error> {
     let request = deadline(InspectReplicaRequest { vmid: vmid.get() }, DEADLINE);
     let found = sync::client(guests, &record.replica)?.inspect_replica(request).await;
     let found = found.map_err(|status| sync::peer_error(vmid, &record.replica, status))?.into_inner();

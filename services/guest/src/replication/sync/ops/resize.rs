@@ -3,10 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use guestd_volumes::has_native_snapshots;
-use quorate_daemon::client::deadline;
+use quorate_daemon::{client::deadline, clock::now};
 use quorate_formats::{
     guest::VolumeId,
-    replication::sync::{Record, State},
+    replication::sync::{Cause, Record, State},
 };
 use quorate_proto::guest::v1::{ResizeReplicaRequest, ResizeReplicaResponse};
 use quorate_types::Vmid;
@@ -16,7 +16,10 @@ use super::{is_replicated, own_record};
 use crate::{
     error::Error,
     registry::Guests,
-    replication::sync::{self, replica},
+    replication::{
+        store::Stored,
+        sync::{self, replica},
+    },
 };
 
 /// How long the replica may take to grow a volume.
@@ -40,11 +43,13 @@ pub(crate) async fn both<T>(
     // The new extents of a thick LV differ between the nodes, and only a comparison finds that.
     let is_zeroed =
         volume.is_file() || has_native_snapshots(&guests.storages.storage_config().await?, volume);
-    let grows_replica = is_zeroed && record.state == State::Current;
+    let grows_replica =
+        is_zeroed && record.state == State::Current && has_same_size(guests, vmid, &record, volume).await?;
     if guests.is_running(vmid) {
         let _suspension = sync::suspend(guests, vmid).await?;
-        if grows_replica {
-            grow_replica(guests, vmid, &record, volume, bytes).await?;
+        let has_grown = grows_replica && grow_replica(guests, vmid, &record, volume, bytes).await?;
+        if !has_grown && let Some(Stored { value, version }) = own_record(guests, vmid).await? {
+            sync::commit(guests, vmid, version, &value.next_generation(Cause::OfflineWrite, now())).await?;
         }
         return grow.await;
     }
@@ -53,6 +58,18 @@ pub(crate) async fn both<T>(
     }
     let _permit = sync::allow_write(guests, vmid).await?;
     grow.await
+}
+
+/// A larger replica has old data where the grown disk has zeroes. One that does not respond may be larger.
+async fn has_same_size(
+    guests: &Guests,
+    vmid: Vmid,
+    record: &Record,
+    volume: &VolumeId,
+) -> Result<bool, Error> {
+    let (id, bytes) = (volume.to_string(), guests.volumes.volume(volume).await?.virtual_bytes);
+    let found = super::migration::inspect(guests, vmid, record).await;
+    Ok(found.is_ok_and(|found| found.iter().flatten().any(|it| it.volume_id == id && it.bytes == bytes)))
 }
 
 /// Returns `false` if the replica does not respond.

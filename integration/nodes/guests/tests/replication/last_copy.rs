@@ -1,0 +1,71 @@
+//! The replica is the only good copy: after a power failure of all nodes, and after the primary's volume was replaced.
+
+use std::fs;
+
+use cluster_tests::{Lab, wait};
+use guest_tests::{done, ha, has_qemu, run, run_ok};
+use playground::Node;
+use serde_json::Value;
+
+use super::fixture::{self, Replicated};
+
+async fn service_shows(node: &Node, what: &str, is_wanted: impl Fn(&Value) -> bool) {
+    wait::until(what, async || {
+        let said = run(node, "ha-manager", &["status", "-o", "json"]).await;
+        let status = serde_json::from_str::<Value>(&said.out);
+        if status.is_ok_and(|it| is_wanted(&it["services"][0])) { Ok(()) } else { Err(format!("{said:?}")) }
+    })
+    .await;
+}
+
+async fn a_replaced_primary_is_not_copied_and_its_replica_outlives_the_job(lab: &Lab) {
+    let Replicated { primary, replica, vmid } = Replicated::start(lab, "101").await;
+    done(primary, &["stop", vmid]).await;
+    let (disk, copy) = (fixture::disk(primary, vmid), fixture::disk(replica, vmid));
+    let (data, blank) = (fs::read(&copy).expect("the copy exists"), disk.with_extension("new"));
+    fs::write(&blank, vec![0; data.len()]).expect("our file");
+    fs::rename(&blank, &disk).expect("our file");
+
+    let moved = run(primary, "qm", &["migrate", vmid, lab.node(3).name()]).await;
+    assert!(!moved.ok && moved.err.contains("its volumes were recreated"), "{moved:?}");
+    run_ok(primary, "pvesr", &["delete", "101-0"]).await;
+    wait::until("the job has ended", async || match fixture::find_record(primary, vmid).await {
+        None => Ok(()),
+        Some(record) => Err(format!("{record:?}")),
+    })
+    .await;
+    assert!(fs::read(&copy).expect("the replica was kept") == data);
+}
+
+/// A restarted config store has not heard the absent node, and reports the level of release 0.2.0.
+async fn ha_recovers_a_guest_whose_node_does_not_return_after_a_power_failure(lab: &Lab) {
+    let Replicated { primary, replica, vmid } = Replicated::start(lab, "100").await;
+    let third = lab.node(3);
+    ha(primary, &["add", "vm:100"]).await;
+    service_shows(third, "it is protected", |it| it["replicas"][0] == replica.name()).await;
+    let acknowledged = fixture::acknowledged(primary, vmid);
+    for node in [primary, replica, third] {
+        node.kill(None).await.expect("it is killed");
+    }
+    for node in [replica, third] {
+        node.start().await.expect("it boots");
+    }
+    service_shows(third, "it runs on its replica", |it| {
+        it["node"] == replica.name() && it["state"] == "started"
+    })
+    .await;
+    fixture::writes(replica, vmid).await;
+    assert!(
+        !acknowledged.is_empty() && acknowledged.is_subset(&fixture::blocks(&fixture::disk(replica, vmid)))
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_only_good_copy_is_kept_and_used() {
+    if !has_qemu() {
+        return;
+    }
+    let lab = Lab::cluster(3).await;
+    a_replaced_primary_is_not_copied_and_its_replica_outlives_the_job(&lab).await;
+    ha_recovers_a_guest_whose_node_does_not_return_after_a_power_failure(&lab).await;
+}
