@@ -41,6 +41,8 @@ fn every_package_has_the_workspace_features_as_a_dev_dependency() {
     };
     let without: Vec<String> = members()
         .into_iter()
+        // As a dependency of a macro, it would give all build scripts its features.
+        .filter(|(_, manifest)| manifest.get("lib").and_then(|lib| lib.get("proc-macro")).is_none())
         .filter(|(directory, manifest)| directory != "integration/support/features" && !has_it(manifest))
         .map(|(directory, _)| directory)
         .collect();

@@ -57,7 +57,7 @@ impl Service {
     }
 }
 
-#[tonic::async_trait]
+#[quorate_service_macro::service]
 impl NodeOptionsService for Service {
     async fn get_node_options(
         &self,

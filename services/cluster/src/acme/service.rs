@@ -121,7 +121,7 @@ impl Acme {
     }
 }
 
-#[tonic::async_trait]
+#[quorate_service_macro::service]
 impl AcmeService for Acme {
     async fn get_acme_directory(
         &self,

@@ -25,7 +25,7 @@ pub(super) async fn list(node: &LocalNode) -> Result<Vec<api::Certificate>> {
     Ok(all)
 }
 
-#[tonic::async_trait]
+#[quorate_service_macro::service]
 impl CertificateService for Service {
     async fn list_certificates(
         &self,

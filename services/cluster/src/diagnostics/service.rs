@@ -40,7 +40,7 @@ fn subject(parts: [&str; 3]) -> String {
     parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(" ")
 }
 
-#[tonic::async_trait]
+#[quorate_service_macro::service]
 impl DiagnosticsService for Monitor {
     async fn examine_node(
         &self,

@@ -56,7 +56,7 @@ impl Service {
     }
 }
 
-#[tonic::async_trait]
+#[quorate_service_macro::service]
 impl EvacuationService for Service {
     type PlanEvacuationStream = Pin<Box<dyn Stream<Item = Result<PlanEvacuationResponse, Status>> + Send>>;
 

@@ -158,7 +158,7 @@ async fn remove(node: &LocalNode, caller: &Caller) -> Result<bool> {
     Ok(removed)
 }
 
-#[tonic::async_trait]
+#[quorate_service_macro::service]
 impl FloatingAddressService for Floating {
     async fn get_floating_address(
         &self,

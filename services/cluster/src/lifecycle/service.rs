@@ -69,7 +69,7 @@ fn token_of<T>(request: &Request<T>) -> Result<TokenId, Status> {
     }
 }
 
-#[tonic::async_trait]
+#[quorate_service_macro::service]
 impl ClusterService for Service {
     async fn create_cluster(
         &self,

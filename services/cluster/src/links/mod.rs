@@ -117,7 +117,7 @@ impl Links {
     }
 }
 
-#[tonic::async_trait]
+#[quorate_service_macro::service]
 impl LinkService for Links {
     async fn list_links(&self, _: Request<ListLinksRequest>) -> Result<Response<ListLinksResponse>, Status> {
         let conf = self.env.store.conf().await?.conf;

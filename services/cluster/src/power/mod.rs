@@ -42,7 +42,7 @@ impl Power {
     }
 }
 
-#[tonic::async_trait]
+#[quorate_service_macro::service]
 impl PowerService for Power {
     async fn set_node_power(
         &self,

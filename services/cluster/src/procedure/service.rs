@@ -32,7 +32,7 @@ fn is_visible<T>(request: &Request<T>, context: &Context) -> bool {
     caller::sees_private(request) || !context.record().root_only
 }
 
-#[tonic::async_trait]
+#[quorate_service_macro::service]
 impl ProcedureService for Procedures {
     type WatchProcedureStream = ReceiverStream<Result<WatchProcedureResponse, Status>>;
 

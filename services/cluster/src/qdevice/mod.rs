@@ -129,7 +129,7 @@ fn plan(request: &SetUpQdeviceRequest) -> Result<edit::Plan> {
     Ok(edit::Plan { host, port, algorithm, is_encrypted: !request.insecure, force: request.force })
 }
 
-#[tonic::async_trait]
+#[quorate_service_macro::service]
 impl QdeviceService for Qdevice {
     async fn create_qdevice_csr(
         &self,

@@ -72,7 +72,7 @@ impl Service {
     }
 }
 
-#[tonic::async_trait]
+#[quorate_service_macro::service]
 impl RestoreService for Service {
     type PlanRestoreStream = tokio_stream::Iter<std::vec::IntoIter<Result<PlanRestoreResponse, Status>>>;
 

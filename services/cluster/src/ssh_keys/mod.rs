@@ -52,7 +52,7 @@ impl SshKeys {
     }
 }
 
-#[tonic::async_trait]
+#[quorate_service_macro::service]
 impl SshKeyService for SshKeys {
     async fn update_ssh_keys(
         &self,

@@ -231,7 +231,7 @@ fn with_task<T>(message: T, record: &Record) -> Response<T> {
     response
 }
 
-#[tonic::async_trait]
+#[quorate_service_macro::service]
 impl UpdateService for Updates {
     async fn plan_rolling_update(
         &self,

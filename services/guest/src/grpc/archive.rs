@@ -78,7 +78,7 @@ impl Service {
     }
 }
 
-#[tonic::async_trait]
+#[quorate_service_macro::service]
 impl ArchiveService for Service {
     type DumpGuestStream = ResponseStream<api::DumpGuestResponse>;
 

@@ -64,7 +64,7 @@ fn vmid(number: u32) -> Result<Vmid, Status> {
     Ok(Vmid::try_from(number).map_err(Error::from)?)
 }
 
-#[tonic::async_trait]
+#[quorate_service_macro::service]
 impl BackupService for Service {
     type BackupStream = ResponseStream<api::BackupResponse>;
 

@@ -19,7 +19,7 @@ pub(crate) struct Service {
     pub(crate) contents: Arc<Contents>,
 }
 
-#[tonic::async_trait]
+#[quorate_service_macro::service]
 impl CatalogService for Service {
     async fn list_catalog(
         &self,

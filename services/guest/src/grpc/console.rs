@@ -69,7 +69,7 @@ impl Service {
     }
 }
 
-#[tonic::async_trait]
+#[quorate_service_macro::service]
 impl ConsoleService for Service {
     type OpenConsoleStream = ResponseStream<api::OpenConsoleResponse>;
 

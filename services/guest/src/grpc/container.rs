@@ -32,7 +32,7 @@ pub(crate) struct Service {
     pub(crate) shutdown: CancellationToken,
 }
 
-#[tonic::async_trait]
+#[quorate_service_macro::service]
 impl ContainerService for Service {
     type AttachStream = ResponseStream<api::AttachResponse>;
 

@@ -22,7 +22,7 @@ pub(crate) struct Service {
     pub(crate) guests: Arc<Guests>,
 }
 
-#[tonic::async_trait]
+#[quorate_service_macro::service]
 impl ContentService for Service {
     async fn list_content(
         &self,

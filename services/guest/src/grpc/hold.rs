@@ -13,7 +13,7 @@ use crate::{
 
 pub(crate) struct Service(pub(crate) Arc<Guests>);
 
-#[tonic::async_trait]
+#[quorate_service_macro::service]
 impl HoldService for Service {
     async fn hold_guests(
         &self,

@@ -17,7 +17,7 @@ pub(crate) struct Service {
     pub(crate) guests: Arc<Guests>,
 }
 
-#[tonic::async_trait]
+#[quorate_service_macro::service]
 impl BackupJobService for Service {
     async fn list_backup_jobs(
         &self,

@@ -12,6 +12,7 @@ pub(crate) mod jobs;
 pub(crate) mod long_methods;
 pub(crate) mod migration;
 mod qmp_stream;
+pub(crate) mod replication;
 pub(crate) mod storage;
 pub(crate) mod storage_config;
 pub(crate) mod storage_status;

@@ -25,7 +25,7 @@ fn check_update(access: Access, request: &api::UpdateStorageRequest) -> Result<(
     }
 }
 
-#[tonic::async_trait]
+#[quorate_service_macro::service]
 impl StorageConfigService for Service {
     async fn get_storage_status(
         &self,

@@ -7,7 +7,7 @@ use quorate_formats::guest::{
     VmConfig, VolumeId, drive,
     references::{self, Reference, Target},
 };
-use quorate_proto::guest::v1::GuestVolume;
+use quorate_proto::guest::v1::{GuestVolume, VolumeTransfer};
 use quorate_types::Vmid;
 
 use crate::{
@@ -55,12 +55,14 @@ pub(super) async fn foreign_volume_obstacles(
     }
     let users = guests.volumes.volume_users().await?;
     let (mut obstacles, mut files) = (Vec::new(), Vec::new());
-    for GuestVolume { key, volume_id, .. } in moved {
+    for moved @ GuestVolume { key, volume_id, .. } in moved {
         let volume: VolumeId = volume_id.parse()?;
-        if let Some(name) = native_snapshots(guests, &volume).await?.first() {
+        if moved.transfer() == VolumeTransfer::Unspecified
+            && let Some(name) = native_snapshots(guests, &volume).await?.first()
+        {
             obstacles.push(format!(
                 "disk {key} ({volume}) has snapshots on its storage, such as '{name}', which a migration would lose; \
-                 delete them first"
+                 delete them first, or migrate from ZFS to ZFS"
             ));
         }
         let whose = match (volume.owner().filter(|owner| *owner != vmid), users.check(&volume, Some(vmid))) {

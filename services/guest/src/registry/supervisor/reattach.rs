@@ -24,7 +24,12 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Rejects the task and run files of a newer guestd, before anything acts on them.
 pub(crate) fn check_formats(guests: &Guests) -> Result<(), Newer> {
     for entry in fs::read_dir(guests.run_dir()).into_iter().flatten().flatten() {
-        for name in [vm::RUN_STATE_FILE, hardware::FILE, guestd_qemu::replication::FILE, guestd_container::RUN_STATE_FILE] {
+        for name in [
+            vm::RUN_STATE_FILE,
+            hardware::FILE,
+            guestd_qemu::replication::FILE,
+            guestd_container::RUN_STATE_FILE,
+        ] {
             crate::task::reject_newer(&entry.path().join(name))?;
         }
     }
