@@ -19,7 +19,7 @@ const CLUSTER: Cluster = Cluster { rule: QuorumRule::Majority, is_upgraded: true
 const DISK: &str = "scsi0: zfs:vm-100-disk-0\n";
 
 fn id(text: &str) -> JobId {
-    text.parse().unwrap()
+    text.parse().expect("a valid ID")
 }
 
 fn vmid() -> Vmid {
@@ -29,11 +29,13 @@ fn vmid() -> Vmid {
 /// `;` begins a setting, and `|` a job.
 fn config(text: &str) -> Config {
     Config::parse(format!("local: {}\n", text.replace(';', "\n\t").replace('|', "\n\nlocal: ")).as_bytes())
-        .unwrap()
+        .expect("a valid file")
 }
 
 fn select(text: &str) -> Selection {
-    Selection::of(vmid(), &VmConfig::parse(text.as_bytes()).unwrap(), |storage| storage == "nfs")
+    Selection::of(vmid(), &VmConfig::parse(text.as_bytes()).expect("a valid config"), |storage| {
+        storage == "nfs"
+    })
 }
 
 fn replica(job: &str, time: u64) -> Replica {

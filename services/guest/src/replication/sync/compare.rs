@@ -182,6 +182,7 @@ impl Writer {
         Ok(())
     }
 
+    #[expect(clippy::disallowed_methods, reason = "the rate limit of a thread without a runtime")]
     fn write(&mut self, offset: u64, data: &[u8]) -> Result<(), Error> {
         let (vmid, began) = (self.driver.vmid, Instant::now());
         let written = self.export.write(offset, data);
