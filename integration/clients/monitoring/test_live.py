@@ -135,6 +135,9 @@ class Live(unittest.TestCase):
         self.assertGreater(len(read), 20)
         # Told only while a node that was removed is heard; cluster-tests' removed.rs removes one.
         read = [(alert, selector) for alert, selector in read if "removed_node_transmitting" not in selector]
+        # The metrics of replication exist only for a job.
+        self.cluster.pvecm("hp1", "cfg", "put", "replication.cfg", stdin="local: 100-0\n\ttarget hp2\n")
+        self.addCleanup(self.cluster.pvecm, "hp1", "cfg", "put", "replication.cfg", stdin="\n")
         until("alerts without data", lambda: self.silent(read))
 
     def page(self, path, accept):

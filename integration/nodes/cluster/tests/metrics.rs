@@ -76,9 +76,9 @@ async fn the_page_has_the_documented_names_and_no_others(lab: &Lab) {
     .await;
     let seen: BTreeSet<String> = page.names().map(|sample| family(sample).to_owned()).collect();
     let mut documented = documented();
-    // No guest runs here; the usage test of guest-tests reads those metrics.
-    documented
-        .retain(|name| !ONLY_WHEN_IT_HAPPENS.contains(&name.as_str()) && !name.starts_with("usage_guest_"));
+    // No guest exists here; the usage test of guest-tests and the monitoring test read those metrics.
+    let needs_guest = |name: &str| name.starts_with("usage_guest_") || name.starts_with("guest_replication_");
+    documented.retain(|name| !ONLY_WHEN_IT_HAPPENS.contains(&name.as_str()) && !needs_guest(name));
     assert!(documented.len() > 20, "the table was read: {documented:?}");
     documented.insert("quorate_daemon_up".to_owned());
 
