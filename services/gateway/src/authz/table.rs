@@ -578,7 +578,7 @@ fn guest_services() -> Services {
             [
                 each("PrepareReplica OpenReplica SealReplica CloseReplica InspectReplica", || only(Root)),
                 each("HashReplica ResizeReplica SnapshotReplica WriteReplicaState", || only(Root)),
-                each("SuspendReplica RemoveReplica", || only(Root)),
+                each("RemoveReplica", || only(Root)),
             ],
         ),
         service(

@@ -1,22 +1,18 @@
 //! `SyncReplicaService`: the calls between the two nodes of a synchronous job.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use quorate_proto::guest::v1::{self as api, sync_replica_service_server::SyncReplicaService};
 use quorate_types::Vmid;
-use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{compare, control, driver::Driver, ops, refused, replica, state_disks, volumes};
+use super::{compare, driver::Driver, ops, replica, state_disks, volumes};
 use crate::{
     error::Error,
     grpc::{ResponseStream, run_to_completion},
     registry::Guests,
     replication::peer,
 };
-
-/// The longest suspension that a replica may request.
-const SUSPENSION_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// The service.
 pub(crate) struct Service(pub(crate) Arc<Guests>);
@@ -38,22 +34,6 @@ async fn close(guests: &Guests, caller: &str, request: api::CloseReplicaRequest)
     } else {
         Ok(())
     }
-}
-
-async fn suspend(guests: &Guests, caller: &str, request: api::SuspendReplicaRequest) -> Result<(), Error> {
-    let vmid = Vmid::try_from(request.vmid)?;
-    let record = replica::record_for(guests, vmid, caller).await?.value;
-    if record.primary != guests.node {
-        let refusal =
-            replication_core::Error::NotPrimary { node: guests.node.clone(), primary: record.primary };
-        return Err(refused(vmid, &refusal));
-    }
-    let duration =
-        request.duration.and_then(|duration| Duration::try_from(duration).ok()).unwrap_or_default();
-    let driver = Driver::of(guests, vmid);
-    driver.settings.lock().suspended_until = Some(Instant::now() + duration.min(SUSPENSION_MAX));
-    driver.round_due.notify_one();
-    if duration.is_zero() { Ok(()) } else { control::detach(guests, &driver).await.map(drop) }
 }
 
 #[quorate_service_macro::service]
@@ -136,17 +116,6 @@ impl SyncReplicaService for Service {
         let write =
             async move { state_disks::receive(&guests, &caller, stream).await.map(|()| Default::default()) };
         run_to_completion(write).await
-    }
-
-    async fn suspend_replica(
-        &self,
-        request: Request<api::SuspendReplicaRequest>,
-    ) -> Result<Response<api::SuspendReplicaResponse>, Status> {
-        let (guests, caller, request) = self.accept(request)?;
-        run_to_completion(
-            async move { suspend(&guests, &caller, request).await.map(|()| Default::default()) },
-        )
-        .await
     }
 
     async fn remove_replica(

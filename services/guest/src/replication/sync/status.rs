@@ -156,7 +156,6 @@ pub(crate) async fn run_now(guests: &Arc<Guests>, id: JobId, wait: bool) -> Resu
     let failures = {
         let mut machine = driver.machine.lock().await;
         machine.primary.retry_now();
-        driver.settings.lock().suspended_until = None;
         driver.status.lock().failures
     };
     driver.wake();
