@@ -16,8 +16,6 @@ SWEEP ?= quick
 export PROPTEST_RNG_SEED ?= 1
 # Targets that `make test-system` runs in the idle time of its tests with whole nodes. `.ci/run` passes `linters`.
 BESIDE ?=
-# The packages that `make docs` documents. `make linters` takes the public API.
-DOCUMENTED ?= --workspace
 
 FLAGS := --workspace --locked
 BUILD_RELEASE := scripts/build-rocksdb $(CARGO) build --locked --release
@@ -35,9 +33,9 @@ export CARGO
 export MALLOC_CONF ?= thp:always,metadata_thp:always
 export PATH := $(PATH):$(HOME)/.cargo/bin
 
-.PHONY: help demo install package check test test-parts test-timed test-idle test-system system-parts system-timed system-package system-idle programs build \
+.PHONY: help demo install package check test test-parts test-timed test-idle test-system system-parts system-timed system-package system-idle test-extended programs build \
     prepare-system prepare-build fetch dev-package build-tests release deps deps-lint deps-system format linters lint clippy lint-other quick-unit docs doc-tests licences unit cores \
-    tools simulate cluster nodes-quick nodes-alone nodes-rest interop python ecosystem browser monitoring kernel \
+    tools simulate cluster nodes-quick nodes-alone nodes-extended nodes-rest interop python ecosystem browser monitoring kernel \
     test-package test-tutorial test-install test-scripts test-docker test-demo bench bench-short web clean
 
 help: ## List the targets
@@ -86,7 +84,7 @@ system-parts: prepare-system
 system-timed:
 	status=0; \
 	    $(MAKE) -j2 --output-sync=target $(BUILT) nodes-rest system-package || status=1; \
-	    $(MAKE) -j3 --output-sync=target $(BUILT) browser ecosystem test-tutorial bench-short python test-package \
+	    $(MAKE) -j3 --output-sync=target $(BUILT) browser ecosystem test-tutorial python test-package \
 	        monitoring test-demo test-install test-scripts && exit $$status
 
 system-package:
@@ -94,6 +92,9 @@ system-package:
 
 system-idle:
 	$(IDLE) $(MAKE) -j1 $(BUILT) tools $(BESIDE) doc-tests test-docker
+
+test-extended: deps-system build ## Run the slow tests with whole nodes that CI leaves out; on a disposable machine only
+	@$(REPORT) $(MAKE) -j1 $(BUILT) nodes-extended bench-short
 
 include integration/long.mk
 
@@ -137,19 +138,22 @@ deps-system:
 format: ## Check the format
 	$(PART) $(CARGO) fmt --all --check
 
-linters: DOCUMENTED = -p quorate-proto -p workspace-features
-linters: format lint docs licences ## Run format, lint, docs and licences
+linters: format lint licences ## Run format, lint and licences
 
 lint: lint-other clippy ## Run clippy, buf, tsc, shellcheck, ruff, mypy and biome; warnings are errors
 
 clippy: deps
+ifeq ($(notdir $(RUSTC_WORKSPACE_WRAPPER)),lint-while-compiling)
+	$(PART) $(RUSTC_WORKSPACE_WRAPPER) --report $(CARGO) build $(FLAGS) --bins --tests
+else
 	$(PART) $(CARGO) clippy $(FLAGS) --all-targets --keep-going -- -D warnings
+endif
 
 lint-other: deps-lint
 	$(PART) scripts/lint
 
 docs: deps ## Build the API documentation; broken links are errors
-	RUSTDOCFLAGS="-D warnings" $(PART) $(CARGO) doc --locked $(DOCUMENTED) --no-deps --keep-going
+	RUSTDOCFLAGS="-D warnings" $(PART) $(CARGO) doc $(FLAGS) --no-deps --keep-going
 
 licences: deps ## Check licences, sources and banned crates; with cargo-deny, too, if it is installed
 	$(PART) $(CARGO) test --locked -p style-tests --test main licences::
@@ -168,10 +172,10 @@ quick-unit: deps
 unit cores tools nodes-quick: programs
 	$(PART) scripts/run-tests $@
 
-nodes-alone nodes-rest: deps-system build
+nodes-alone nodes-extended nodes-rest: deps-system build
 	$(PART) scripts/run-tests $@
 
-cluster: deps-system nodes-quick nodes-alone nodes-rest ## Run all tests with whole nodes
+cluster: deps-system nodes-quick nodes-alone nodes-rest nodes-extended ## Run all tests with whole nodes
 
 interop: deps-system build ## Of these, only the rings with corosync: make interop INTEROP_ROUNDS=200
 	$(PART) $(CARGO) test --locked -p interop-tests --test main --no-fail-fast -- --test-threads 2

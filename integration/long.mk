@@ -4,7 +4,7 @@ TABLES := $(addprefix long-table-,dir nfs cifs shared_lvm lvmthin zfspool)
 RBD_TABLES := $(addprefix long-table-rbd-,TPM container)
 DIRECTORY_MODELS := $(addprefix long-model-dir-,1 2 3 4 5)
 KERNEL_MODELS := $(foreach type,lvmthin zfs nfs ceph,$(addprefix long-model-$(type)-,1 2 3 4 5 6))
-LONG_PARTS := $(addprefix long-,docs seeds gray services sweep units chaos interop cluster guests replication scale upgrade block-storage) \
+LONG_PARTS := $(addprefix long-,docs extended seeds gray services sweep units chaos interop cluster guests replication scale upgrade block-storage) \
     $(TABLES) $(RBD_TABLES) long-storage-moves $(DIRECTORY_MODELS) long-model-librbd $(KERNEL_MODELS) \
     $(addprefix long-,kernel browser soak package network host hosts debian-13 bench)
 # Followed by packages, and then by $(IGNORED) and name filters.
@@ -19,6 +19,8 @@ test-long: deps-system ## Run every long-* part below; that takes hours
 	@$(REPORT) $(MAKE) -j1 --keep-going -o deps-system $(LONG_PARTS)
 
 long-docs: docs ## The API documentation of all crates
+
+long-extended: nodes-extended bench-short ## What `make test-extended` runs
 
 long-seeds: build ## 5,000 seeds of the ring, quorum and the config store
 	$(PART) $(BIN)/simulate --seeds 1..5000
