@@ -29,6 +29,17 @@ pub const FILE: &str = "export.json";
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a port is chosen, if another process takes it first.
 const PORT_ATTEMPTS: usize = 8;
+/// The group `ffdhe2048` of RFC 7919. Without such a file, QEMU searches for a prime at each start, for up to many seconds.
+const DH_PARAMETERS: &str = "\
+-----BEGIN DH PARAMETERS-----
+MIIBCAKCAQEA//////////+t+FRYortKmq/cViAnPTzx2LnFg84tNpWp4TZBFGQz
++8yTnc4kmz75fS/jY2MMddj2gbICrsRhetPfHtXV/WVhJDP1H18GbtCFY2VVPe0a
+87VXE15/V8k1mE8McODmi3fipona8+/och3xWKE2rec1MKzKT0g6eXq8CrGCsyT7
+YdEIqUuyyOP7uWrat2DX9GgdT0Kj3jlN9K5W7edjcrsZCwenyO4KbXCeAvzhzffi
+7MA0BM0oNC9hkXL+nOmFg/+OTxIy7vKBg8P+OxtMb61zO7X8vC7CIAXFjvGDfRaD
+ssbzSibBsu/6iGtCOGEoXJf//////////wIBAg==
+-----END DH PARAMETERS-----
+";
 
 /// A volume to export.
 #[derive(Debug, Clone)]
@@ -41,7 +52,7 @@ pub struct Disk {
     pub bytes: u64,
 }
 
-/// What an export serves.
+/// The content of [`FILE`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Description {
     /// How this node reaches it.
@@ -167,7 +178,9 @@ impl Export {
 async fn spawn(directory: &Path, description: &Description, disks: &[Disk]) -> Result<(), String> {
     let (Endpoint { host, port, .. }, log) = (&description.endpoint, directory.join("export.log"));
     let text = serde_json::to_vec(&Format::V1.marked(description)).expect("strings and numbers are JSON");
-    let stderr = fs::write(directory.join(FILE), text).and_then(|()| fs::File::create(&log));
+    let stderr = fs::write(directory.join(FILE), text)
+        .and_then(|()| fs::write(directory.join("dh-params.pem"), DH_PARAMETERS))
+        .and_then(|()| fs::File::create(&log));
     let stderr = stderr.map_err(|error| format!("cannot write to {}: {error}", directory.display()))?;
     let credentials =
         json!({ "qom-type": "tls-creds-psk", "id": "key", "endpoint": "server", "dir": directory });
