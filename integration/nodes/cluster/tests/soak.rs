@@ -192,7 +192,10 @@ impl Route {
             let result = tokio::time::timeout(PATIENCE, method.call(self.channel.clone(), self.vmid)).await;
             if let Err(status) = result.unwrap_or_else(|_| panic!("{context}: no response")) {
                 assert!(!is_transport_error(&status), "{context}: {status:?}");
-                let must_succeed = method.is_routed_by_guest && method.name.starts_with("Get");
+                // The guests have no replication job.
+                let lacks_job =
+                    status::reason(&status).is_some_and(|it| it.reason == "REPLICATION_JOB_UNKNOWN");
+                let must_succeed = method.is_routed_by_guest && method.name.starts_with("Get") && !lacks_job;
                 assert!(!must_succeed, "{context}: {status:?}");
             }
         }

@@ -10,7 +10,7 @@ use std::{
 use cluster_tests::{Lab, cli, wait};
 use guest_tests::{
     agent::Agent,
-    containers::{SYSTEM, allow_unprivileged, has_lxc, has_users, image, install_system, sh, status_is},
+    containers::{SYSTEM, allow_unprivileged, has_lxc, has_users, image, install_system, status_is},
     done, has_qemu,
     linux::{self, Image},
     run, run_ok,
@@ -28,6 +28,25 @@ async fn reports(node: &Node, line: &str, succeeds: bool, text: &str) {
     let words: Vec<&str> = line.split_whitespace().collect();
     let said = run(node, words[0], &words[1..]).await;
     assert!(said.ok == succeeds && said.err.contains(text), "{line}: {said:?}");
+}
+
+/// Runs a script in a container, which must succeed.
+///
+/// Without AppArmor, `lxc-attach` loses the `mknod` filter of about one session in a hundred, and then reports a failure whatever
+/// the script does. Such a session is repeated before the script begins.
+async fn sh(node: &Node, vmid: &str, script: &str) -> String {
+    const LOST: &str = "LXC has lost the filter";
+    let script = format!(
+        "if mknod /none/none c 1 3 2>&1 | grep -q 'not implemented'; then echo {LOST}; exit; fi; {script}"
+    );
+    for _ in 0..5 {
+        let said = run(node, "pct", &["exec", vmid, "--", "sh", "-ec", &script]).await;
+        if said.out.trim() != LOST {
+            assert!(said.ok, "{script}: {said:?}");
+            return said.out;
+        }
+    }
+    panic!("container {vmid} has no handler for mknod");
 }
 
 async fn restart_guestd(node: &Node) {
@@ -101,7 +120,8 @@ async fn a_container_creates_only_harmless_nodes(node: &Node) {
     let script = "cd /tmp; ln -s / up; mknod up/../zero c 1 5; mknod fifo p; stat -c %u:%a:%t,%T /zero; head -c3 /zero | wc -c";
     assert_eq!(sh(node, "102", script).await, "0:644:1,5\n3\n");
     for device in ["c 1 1", "c 5 1", "b 1 3"] {
-        reports(node, &format!("pct exec 102 mknod /tmp/no {device}"), false, "not permitted").await;
+        let said = sh(node, "102", &format!("! mknod /tmp/no {device} 2>&1")).await;
+        assert!(said.contains("not permitted"), "{device}: {said}");
     }
     sh(node, "102", "chmod 777 /tmp; su web -c 'touch /tmp/own && ! mknod /tmp/no c 1 3'").await;
 }
