@@ -34,7 +34,7 @@ pub(in crate::pvenode) struct Options {
     /// Only show and check the change
     #[arg(long)]
     pub(super) dry_run: bool,
-    /// Go on although the change can interrupt the network of running guests, whose own mounts can then lose writes
+    /// Go on although the change can interrupt the network or storage of running guests, which can then lose writes
     #[arg(long)]
     pub(super) accept_interruption: bool,
 }

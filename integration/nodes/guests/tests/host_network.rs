@@ -17,6 +17,7 @@ use playground::Node;
 const GATEWAY: &str = "192.168.30.254";
 /// Moves the uplink to another network.
 const CUT_OFF: &str = "set vmbr0 --bridge-ports eth2";
+const ACCEPTED: &str = "apply --yes --accept-interruption";
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// Nodes without a cluster, behind a gateway, whose network ifupdown2 has not set up itself.
@@ -182,6 +183,21 @@ async fn a_running_guest_needs_an_acceptance_and_a_start_or_a_hot_plug_waits_for
     network(node, "revert").await;
     network(node, "create vmbr1 --type bridge --bridge-ports eth2").await;
     network(node, "apply --dry-run").await;
+
+    // A server on the host has clients that no configuration names.
+    network(node, "set vmbr1 --cidr 10.4.0.1/24").await;
+    for vmid in ["101", "102"] {
+        done(node, &["stop", vmid]).await;
+    }
+    network(node, "apply --dry-run").await;
+    sh(node, "qemu-nbd --fork --persistent --pid-file $PWD/nbd.pid --format raw null-co:// >/dev/null 2>&1")
+        .await;
+    let rejected = run(node, "pvenode", &words("apply --yes")).await;
+    let accepted = run(node, "pvenode", &words("apply --dry-run --accept-interruption")).await;
+    sh(node, "kill $(cat nbd.pid)").await;
+    let expected = ["NETWORK_INTERRUPTS_GUESTS", "NBD on this node (unknown storage clients)"];
+    assert!(!rejected.ok && expected.iter().all(|part| rejected.err.contains(part)), "{rejected:?}");
+    assert!(accepted.ok, "{accepted:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -501,8 +517,9 @@ async fn long_a_mistake_is_undone_before_the_nfs_lease_of_a_running_guest_can_ex
     let before = state(node).await;
 
     network(node, "set eth0 --gateway 192.168.30.253").await;
+    fails(node, "apply --yes", &["NETWORK_INTERRUPTS_GUESTS", "the shares of running guests (101)"]).await;
     let began = Instant::now();
-    fails(node, "apply --yes", &["NETWORK_ROLLED_BACK", "write to NFS or CIFS (101)"]).await;
+    fails(node, ACCEPTED, &["NETWORK_ROLLED_BACK", "write to NFS or CIFS (101)"]).await;
     assert!(began.elapsed() < MINUTE / 2, "{:?}", began.elapsed());
     assert_eq!(state(node).await, before);
 
@@ -512,8 +529,9 @@ async fn long_a_mistake_is_undone_before_the_nfs_lease_of_a_running_guest_can_ex
         .await;
     cli::put(node, path, &format!("{config}virtiofs0: data\n")).await;
     sh(node, r"printf 'auto vmbr9\niface vmbr9\n bridge-ports none\n post-up sleep 300\n' >>etc/network/interfaces.new").await;
+    fails(node, "apply --yes", &["NETWORK_INTERRUPTS_GUESTS", "the shares of running guests (101)"]).await;
     let began = Instant::now();
-    fails(node, "apply --yes", &["NETWORK_ROLLED_BACK", "write to NFS or CIFS (101)"]).await;
+    fails(node, ACCEPTED, &["NETWORK_ROLLED_BACK", "write to NFS or CIFS (101)"]).await;
     assert!(began.elapsed() < MINUTE / 2, "{:?}", began.elapsed());
     assert_eq!(state(node).await, before);
 }
@@ -570,7 +588,9 @@ async fn long_an_outage_ends_early_for_a_guest_on_the_uplink_on_iscsi_or_in_an_u
     fails(node, "apply --yes", &["NETWORK_CONFIG_INVALID", "session1, whose recovery_tmo is only 5 s (101)"])
         .await;
     sh(node, "echo 60 >sys/class/iscsi_session/session1/recovery_tmo").await;
-    ends_early("true", "the iSCSI portal at 192.168.30.254, and running guests may use iSCSI session1").await;
+    fails(node, "apply --yes", &["NETWORK_INTERRUPTS_GUESTS", "interrupt iSCSI for running guests (101)"])
+        .await;
+    ends_early("true", "the iSCSI portal at 192.168.30.254, and running guests may use iSCSI (101)").await;
     ends_early("echo 5 >sys/class/iscsi_session/session1/recovery_tmo", "a check no longer passes").await;
 }
 
@@ -597,15 +617,15 @@ async fn long_an_mtu_is_undone_only_if_it_breaks_large_packets_of_a_storage_serv
 
     // The switch has an MTU of 1500, which the MSS respects as long as the server does.
     network(node, "set eth0 --mtu 9000").await;
-    network(node, "apply --yes").await;
+    network(node, ACCEPTED).await;
     network(node, "set eth0 --mtu 1500").await;
-    network(node, "apply --yes").await;
+    network(node, ACCEPTED).await;
     sh(server, "ip link set eth0 mtu 9000").await;
     network(node, "set eth0 --mtu 9000").await;
-    fails(node, "apply --yes", &["NETWORK_ROLLED_BACK", "the iSCSI portal", "with full-sized packets"]).await;
+    fails(node, ACCEPTED, &["NETWORK_ROLLED_BACK", "the iSCSI portal", "with full-sized packets"]).await;
 
     network(node, "set eth0 --mtu 1300").await;
-    fails(node, "apply --yes", &["NETWORK_ROLLED_BACK", "the packet size of established connections"]).await;
+    fails(node, ACCEPTED, &["NETWORK_ROLLED_BACK", "the packet size of established connections"]).await;
     sh(node, "grep -qx 1500 /sys/class/net/eth0/mtu").await;
     done(node, &["stop", "101"]).await;
     network(node, "apply --yes").await;

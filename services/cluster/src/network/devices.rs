@@ -73,6 +73,29 @@ pub(super) fn timeouts(root: &Root, storages: &[Storage]) -> Vec<Timeout> {
     found
 }
 
+/// The kernel's clients of network block storage, whatever their timeouts. One that cannot be listed counts as present.
+pub(super) fn clients(root: &Root) -> Vec<&'static str> {
+    let is_present = |listed: Result<Entries, String>| listed.map_or(true, |entries| !entries.is_empty());
+    let disks = |is_client: fn(&str, &Path) -> bool| {
+        let mut disks = entries(root, "/sys/block")?;
+        disks.retain(|(name, path)| is_client(name, path));
+        Ok(disks)
+    };
+    // An NBD device exists without a connection, too.
+    let is_nbd = |name: &str, path: &Path| name.starts_with("nbd") && read(path, "pid") != Ok(String::new());
+    [
+        ("iSCSI", entries(root, "/sys/class/iscsi_session")),
+        ("NVMe over Fabrics", nvme_controllers(root)),
+        ("the kernel's Ceph client", ceph_clients(root)),
+        ("DRBD", disks(|name, _| name.starts_with("drbd"))),
+        ("AoE", disks(|name, _| name.starts_with("etherd"))),
+        ("NBD", disks(is_nbd)),
+    ]
+    .into_iter()
+    .filter_map(|(name, listed)| is_present(listed).then_some(name))
+    .collect()
+}
+
 /// The iSCSI portals and NVMe targets, each with a name and its port, or why one is unknown.
 pub(super) fn servers(root: &Root) -> Vec<Result<(String, String, u16), String>> {
     let portal = |(_, path): (String, PathBuf)| {
@@ -128,7 +151,7 @@ fn seconds(directory: &Path, name: &str) -> Result<Option<u64>, String> {
     match &*read(directory, name)? {
         "" | "off" | "-1" => Ok(None),
         text => {
-            text.parse().map(Some).map_err(|_| format!("{} is no number", directory.join(name).display()))
+            text.parse().map(Some).map_err(|_| format!("{} is not a number", directory.join(name).display()))
         }
     }
 }
@@ -215,6 +238,23 @@ mod tests {
             servers(&root).into_iter().map(Result::unwrap).map(|(_, host, port)| format!("{host} {port}")),
         );
         assert_eq!(found, ["10.0.0.9 3261", "fd00::9 4421"]);
+        assert_eq!(clients(&root), ["iSCSI", "NVMe over Fabrics", "the kernel's Ceph client"]);
+    }
+
+    #[test]
+    fn a_block_device_is_a_client_only_if_it_uses_the_network() {
+        for (path, expected) in [
+            ("sda/size", ""),
+            ("nbd0/size", ""),
+            ("nbd0/pid", "NBD"),
+            ("drbd1000/size", "DRBD"),
+            ("etherd!e0.0/size", "AoE"),
+        ] {
+            let directory = tempfile::tempdir().unwrap();
+            let root = Root::new(directory.path());
+            files::replace(&below(&root, &format!("sys/block/{path}")), b"7\n", files::PUBLIC).unwrap();
+            assert_eq!(clients(&root).concat(), expected, "{path}");
+        }
     }
 
     #[test]
@@ -222,7 +262,7 @@ mod tests {
         for (paths, cause) in [
             ("sys/class/iscsi_session", "cannot list /sys/class/iscsi_session"),
             ("sys/class/iscsi_session/session1/recovery_tmo/file", "cannot read"),
-            ("sys/class/iscsi_session/session1/recovery_tmo", "is no number"),
+            ("sys/class/iscsi_session/session1/recovery_tmo", "is not a number"),
             ("sys/class/nvme/nvme0/transport/file", "cannot read"),
             ("sys/module/libceph/refcnt sys/kernel/debug/ceph/a/client_options/file", "cannot read"),
             ("sys/module/libceph/refcnt sys/bus/rbd/devices/0/name", "debugfs is not mounted"),

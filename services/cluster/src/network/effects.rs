@@ -7,18 +7,23 @@ use quorate_daemon::Root;
 
 use super::{
     below,
-    kernel::Snapshot,
+    kernel::{Link, Snapshot},
     pending::Configs,
     trial::repair::{ports, setting},
 };
+
+/// What ifupdown2 sets on a link without an `mtu`.
+const DEFAULT_MTU: u32 = 1500;
 
 /// The interfaces that a reload changes.
 #[derive(Default)]
 pub(super) struct Effects {
     /// Without `pending` if only the kernel differs from the file, as after an edit that was never applied.
     changed: Vec<Interface>,
-    /// The links with an address, and those below them.
+    /// See [`Snapshot::host_links`].
     host_links: BTreeSet<String>,
+    /// The links that are up.
+    up_links: BTreeSet<String>,
     /// The next hops of the host's routes.
     gateways: Vec<IpAddr>,
     /// The NICs that may have SR-IOV functions.
@@ -29,10 +34,12 @@ impl Effects {
     /// `kernel` has the active configuration.
     pub(super) fn of(root: &Root, configs: &Configs, kernel: &Snapshot) -> Self {
         let mut changed = network_core::changes(&configs.active, &configs.pending);
-        let mut drifted = configs.pending.interfaces();
-        drifted.retain(|it| changed.iter().all(|other| other.name != it.name) && has_drifted(it, kernel));
+        let defined = configs.pending.interfaces();
+        let is_drifted = |it: &&Interface| {
+            changed.iter().all(|other| other.name != it.name) && has_drifted(it, &defined, kernel)
+        };
+        let drifted: Vec<Interface> = defined.iter().filter(is_drifted).cloned().collect();
         changed.extend(drifted);
-        let addressed = kernel.links.iter().filter(|(_, link)| link.addresses().next().is_some());
         let has_functions = |name: &&String| match fs::read_to_string(below(
             root,
             &format!("/sys/class/net/{name}/device/sriov_numvfs"),
@@ -43,7 +50,8 @@ impl Effects {
         let nics = kernel.links.iter().filter(|(_, link)| link.is_nic()).map(|(name, _)| name);
         Self {
             changed,
-            host_links: addressed.flat_map(|(name, _)| kernel.lower(name)).map(str::to_owned).collect(),
+            host_links: kernel.host_links().into_iter().map(str::to_owned).collect(),
+            up_links: kernel.links.values().filter(|it| it.is_up()).map(|it| it.ifname.clone()).collect(),
             gateways: kernel.routes.iter().filter_map(|route| route.gateway).collect(),
             shared_nics: nics.filter(has_functions).cloned().collect(),
         }
@@ -77,6 +85,21 @@ impl Effects {
     /// A change that can interrupt the host's traffic to an unknown destination, which any new network may contain.
     pub(super) fn on_host(&self) -> Option<&Interface> {
         self.changed.iter().find(|it| self.diverts(it, None))
+    }
+
+    /// Likewise, also for traffic that needs no route, as with AoE or a link-local address.
+    pub(super) fn on_any_traffic(&self) -> Option<&Interface> {
+        self.on_host()
+            .or_else(|| self.changed.iter().find(|it| touches(it, |name| self.up_links.contains(name))))
+    }
+
+    /// A change that can interrupt the host's traffic to one of the `servers`, which are `None` if unknown.
+    pub(super) fn on_route_to(&self, servers: Option<&[IpAddr]>) -> Option<&Interface> {
+        let is_link_local = |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+        match servers.filter(|all| !all.iter().any(is_link_local)) {
+            Some(servers) => self.changed.iter().find(|it| self.diverts(it, Some(servers))),
+            None => self.on_any_traffic(),
+        }
     }
 
     /// The change that is the most dangerous for the host's storage, and whether it only adds an interface beside the way to
@@ -113,21 +136,46 @@ fn networks(interface: &Interface) -> impl Iterator<Item = IpNet> {
         .filter_map(|it| it.parse().ok())
 }
 
-/// Whether a reload would change a link whose definition stays the same.
-fn has_drifted(interface: &Interface, kernel: &Snapshot) -> bool {
-    let value = |key: &str| setting(interface, key);
-    let Some(link) = kernel.links.get(&interface.name) else { return false };
-    let is_detached =
-        |port: &str| kernel.links.get(port).is_some_and(|it| it.master.as_ref() != Some(&interface.name));
+/// Whether a reload would change a link whose definition stays the same. `defined` has all definitions.
+fn has_drifted(interface: &Interface, defined: &[Interface], kernel: &Snapshot) -> bool {
+    let starts = setting(interface, "autostart") == "1";
+    // An alias has no link of its own.
+    let Some(link) = kernel.links.get(&interface.name) else {
+        return starts && !interface.name.contains(':');
+    };
     let is_missing = |gateway: IpAddr| kernel.default_routes().all(|route| route.gateway != Some(gateway));
-    (value("autostart") == "1" || link.is_up())
-        && (ports(interface).any(is_detached)
-            || value("mtu").parse::<u32>().is_ok_and(|mtu| mtu != link.mtu)
+    let mut gateways = ["gateway", "gateway6"].iter().filter_map(|key| setting(interface, key).parse().ok());
+    (starts || link.is_up())
+        && (has_other_ports(interface, kernel)
+            || has_other_mtu(interface, link, kernel)
+            || has_other_addresses(interface, defined, link)
             || (interface.kind == Kind::Bridge
-                && (value("bridge_vlan_aware") == "1") != link.is_vlan_aware())
-            || networks(interface).any(|network| {
-                let cidr = network.to_string();
-                link.addr_info.iter().all(|address| address.cidr() != cidr)
-            })
-            || ["gateway", "gateway6"].iter().filter_map(|key| value(key).parse().ok()).any(is_missing))
+                && (setting(interface, "bridge_vlan_aware") == "1") != link.is_vlan_aware())
+            || gateways.any(is_missing))
+}
+
+fn has_other_ports(interface: &Interface, kernel: &Snapshot) -> bool {
+    let differs = |link: &Link| {
+        let is_attached = link.master.as_ref() == Some(&interface.name) && !link.is_guest_port();
+        is_attached != ports(interface).any(|port| port == link.ifname)
+    };
+    matches!(interface.kind, Kind::Bridge | Kind::Bond) && kernel.links.values().any(differs)
+}
+
+/// Without an `mtu`, a VLAN has that of its parent, and a bond's port that of its bond.
+fn has_other_mtu(interface: &Interface, link: &Link, kernel: &Snapshot) -> bool {
+    let master = link.master.as_ref().and_then(|name| kernel.links.get(name));
+    let is_reset = matches!(interface.kind, Kind::Bridge | Kind::Bond)
+        || link.is_nic() && master.is_none_or(|master| master.kind() != "bond");
+    let expected = setting(interface, "mtu").parse().ok().or(is_reset.then_some(DEFAULT_MTU));
+    expected.is_some_and(|mtu| mtu != link.mtu)
+}
+
+fn has_other_addresses(interface: &Interface, defined: &[Interface], link: &Link) -> bool {
+    let is_present = |network: IpNet| link.addr_info.iter().any(|it| it.cidr() == network.to_string());
+    let aliases = defined.iter().filter(|it| it.name.split(':').next() == Some(&interface.name));
+    let expected: Vec<String> = aliases.flat_map(networks).map(|network| network.to_string()).collect();
+    let uses_dhcp = ["method", "method6"].iter().any(|key| setting(interface, key) == "dhcp");
+    !networks(interface).all(is_present)
+        || !uses_dhcp && link.addresses().any(|it| !it.dynamic && !expected.contains(&it.cidr()))
 }

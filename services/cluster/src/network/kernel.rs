@@ -61,11 +61,19 @@ pub(super) struct Route {
     pub(super) dev: String,
     pub(super) metric: Option<u32>,
     pub(super) protocol: Option<String>,
+    /// The paths of a multipath route, which has no `dev` itself.
+    nexthops: Vec<NextHop>,
     /// The remaining lifetime in seconds.
     expires: Option<i64>,
     prefsrc: Option<String>,
     flags: Vec<String>,
     is_ipv6: bool,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct NextHop {
+    dev: String,
 }
 
 impl Snapshot {
@@ -81,6 +89,15 @@ impl Snapshot {
 
     pub(super) fn default_routes(&self) -> impl Iterator<Item = &Route> {
         self.routes.iter().filter(|route| route.dst == "default")
+    }
+
+    /// The links that have an address or a route of the host, and all links below them.
+    pub(super) fn host_links(&self) -> BTreeSet<&str> {
+        let addressed = self.links.iter().filter(|(_, link)| link.addresses().next().is_some());
+        // The kernel's own routes follow from addresses, of which every link has a link-local one.
+        let routes = self.routes.iter().filter(|route| route.protocol.as_deref() != Some("kernel"));
+        let routed = routes.flat_map(|route| route.nexthops.iter().map(|hop| &hop.dev).chain([&route.dev]));
+        addressed.map(|(name, _)| name).chain(routed).flat_map(|name| self.lower(name)).collect()
     }
 
     /// A link and all links below it, without the ports of guests.

@@ -9,6 +9,7 @@
 //! | `risks.rs` | the guests whose writes a trial endangers, and the caller's acceptance |
 //! | `running.rs`, `effects.rs` | the running guests; the traffic that a change can interrupt |
 //! | `shares.rs`, `mounts.rs`, `devices.rs` | the guests' storage; the mounts; the network block devices |
+//! | `exports.rs` | the host's own storage servers |
 //! | `outage.rs` | the early rollback for those guests |
 //! | `apply.rs`, `rollout.rs` | the procedures for one node and for several |
 //! | `lease.rs` | the HA leases during a trial |
@@ -19,6 +20,7 @@ mod apply;
 mod convert;
 mod devices;
 mod effects;
+mod exports;
 mod kernel;
 mod lease;
 mod managers;

@@ -128,6 +128,15 @@ impl Mounts {
 
     /// The writable shares that hold `path` or are mounted below it. Files stay open under a second mount on the same point.
     pub(super) fn shares_at(&self, path: &Path) -> Vec<&Mount> {
+        self.at(path).filter(|mount| mount.is_writable_share()).collect()
+    }
+
+    /// Likewise, the other file systems that can depend on the network. Their servers and timeouts are unknown.
+    pub(super) fn other_remote_at(&self, path: &Path) -> Vec<&Mount> {
+        self.at(path).filter(|mount| mount.can_hang() && !mount.is_share()).collect()
+    }
+
+    fn at(&self, path: &Path) -> impl Iterator<Item = &Mount> + use<'_> {
         let path = self.resolve(path);
         let (mut found, mut deepest) = (Vec::new(), 0);
         for mount in self.0.iter().rev() {
@@ -139,8 +148,7 @@ impl Mounts {
                 found.push(mount);
             }
         }
-        found.retain(|mount| mount.is_writable_share());
-        found
+        found.into_iter()
     }
 
     /// Whether a link in `path` may be hidden from clusterd, as below `/home` or in another user's private directory.

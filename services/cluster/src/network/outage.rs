@@ -54,7 +54,7 @@ impl Evidence {
     fn failure(&self, now: Duration) -> Option<String> {
         (now >= self.harmless_at + SETTLE_TIME).then(|| {
             format!(
-                "{}, and {}; if the change needs more than {} s to settle, migrate or shut down the guests first",
+                "{}, and {}; if the change needs more than {} s to settle, first migrate or shut down the guests, and stop any storage server on the node",
                 if self.lost.is_empty() { "the probes did not finish".to_owned() } else { describe(&self.lost) },
                 self.exposure.as_deref().unwrap_or("its running guests could not be listed in time"),
                 SETTLE_TIME.as_secs()

@@ -11,11 +11,12 @@ use quorate_formats::syntax::{property, text};
 
 use super::{effects::Effects, kernel::Snapshot, running::Running, trial::SETTLE_TIME};
 
-pub(super) const REMEDY: &str = "migrate or shut them down first, or accept the interruption";
-/// Follows [`REMEDY`] in an error.
+/// Follows a [`remedy`] in an error.
 pub(super) const HOW_TO_ACCEPT: &str = "with --accept-interruption";
+/// Stands in a list of VMIDs for the clients of the host's own storage servers.
+pub(super) const STORAGE_CLIENTS: u32 = 0;
 
-/// The guests for which the caller accepts a network interruption.
+/// The guests for which the caller accepts an interruption.
 pub(super) enum Acceptance {
     All,
     Guests(BTreeSet<u32>),
@@ -47,10 +48,12 @@ pub(super) enum Hazard {
     /// The guest is migrating to this node, so its disks are unknown.
     Incoming,
     Share,
-    /// A device of this client can fail in a longer outage.
+    /// This client of network storage can fail I/O in a longer outage.
     Device(String),
     /// The guest runs on another node, and this one is the server of this storage.
     Served(String),
+    /// The host serves these protocols to [`STORAGE_CLIENTS`].
+    Exported(String),
     /// This interface changes, and carries the guest's traffic.
     Uplink(String),
     /// The host routes the guest's traffic.
@@ -81,7 +84,8 @@ impl Risks {
     }
 
     /// A soft mount is always an error, since a restore or a clone writes to it too. With running guests on fragile storage,
-    /// only a new interface beside it is allowed. An interruption of a guest's network is an error unless it is accepted.
+    /// only a new interface beside it is allowed. Any other interruption of a guest's network or storage is an error
+    /// unless it is accepted, since a switch can prolong it beyond the rollback.
     pub(super) fn problems(&self, acceptance: &Acceptance) -> Vec<Problem> {
         let hazards =
             self.hazards.iter().filter_map(|(hazard, vmids)| self.problem(hazard, vmids, acceptance));
@@ -89,7 +93,8 @@ impl Risks {
     }
 
     fn problem(&self, hazard: &Hazard, vmids: &BTreeSet<u32>, acceptance: &Acceptance) -> Option<Problem> {
-        let doubt = if self.is_blind { "; guestd does not respond, so all count" } else { "" };
+        let is_blind = self.is_blind && !matches!(hazard, Hazard::Exported(_));
+        let doubt = if is_blind { "; guestd does not respond, so all count" } else { "" };
         let (at, cause) = match hazard {
             Hazard::Fragile { subject, remedy } => {
                 let (at, warning) = self.effects.on_storage(self.servers.as_deref())?;
@@ -106,7 +111,18 @@ impl Risks {
                     "guests are migrating to this node ({vmids}); retry afterwards"
                 )));
             }
-            Hazard::Share | Hazard::Device(_) => return None,
+            Hazard::Share => (
+                self.effects.on_route_to(self.servers.as_deref())?,
+                "it can interrupt the shares of running guests".to_owned(),
+            ),
+            // Only some of its servers are known.
+            Hazard::Device(client) => {
+                (self.effects.on_any_traffic()?, format!("it can interrupt {client} for running guests"))
+            }
+            Hazard::Exported(protocols) => (
+                self.effects.on_any_traffic()?,
+                format!("it can interrupt the users of {protocols} on this node"),
+            ),
             Hazard::Served(storage) => (
                 self.effects.on_host()?,
                 format!("it can interrupt storage '{storage}' for other nodes' guests"),
@@ -121,17 +137,16 @@ impl Risks {
         let uncovered = acceptance.uncovered(vmids);
         let (named, ending) = if uncovered.is_empty() {
             let seconds = SETTLE_TIME.as_secs();
-            (
-                vmids,
-                format!(
-                    "the trial rolls back if its probes fail for {seconds} s, but none tests the guests' network"
-                ),
-            )
+            let gap = match hazard {
+                Hazard::Share | Hazard::Device(_) => "a switch can block its port for longer",
+                _ => "none tests their network",
+            };
+            (vmids, format!("the trial rolls back if its probes fail for {seconds} s, but {gap}"))
         } else {
-            (&uncovered, REMEDY.to_owned())
+            (&uncovered, remedy(&uncovered))
         };
         let message =
-            format!("{cause} ({}{doubt}), whose mounts can lose writes in an outage; {ending}", list(named));
+            format!("{cause} ({}{doubt}), which can lose writes in an outage; {ending}", list(named));
         let interrupted_guests = vmids.iter().copied().collect();
         Some(Problem { warning: uncovered.is_empty(), interrupted_guests, ..about(at, &message) })
     }
@@ -150,6 +165,7 @@ impl Risks {
             Hazard::Share => "running guests write to NFS or CIFS".to_owned(),
             Hazard::Device(client) => format!("running guests may use {client}"),
             Hazard::Served(storage) => format!("it serves storage '{storage}' to running guests"),
+            Hazard::Exported(protocols) => format!("it serves {protocols}"),
             Hazard::Uplink(name) => format!("'{name}' is the uplink of running guests"),
             Hazard::Routed => "the host routes the traffic of running guests".to_owned(),
         };
@@ -158,7 +174,10 @@ impl Risks {
 
     /// Whether running guests depend on this node's connections to storage servers.
     pub(super) fn involves_storage(&self) -> bool {
-        self.hazards.keys().any(|it| !matches!(it, Hazard::Served(_) | Hazard::Uplink(_) | Hazard::Routed))
+        let is_client = |hazard: &Hazard| {
+            matches!(hazard, Hazard::Fragile { .. } | Hazard::Incoming | Hazard::Share | Hazard::Device(_))
+        };
+        self.hazards.keys().any(is_client)
     }
 
     pub(super) fn add(&mut self, hazard: Hazard, vmids: impl IntoIterator<Item = u32>) {
@@ -224,8 +243,22 @@ fn about(at: &Interface, message: &str) -> Problem {
     }
 }
 
+/// What to do about the guests that an acceptance does not cover.
+pub(super) fn remedy(vmids: &BTreeSet<u32>) -> String {
+    let step = match (vmids.contains(&STORAGE_CLIENTS), vmids.len()) {
+        (false, _) => "migrate or shut them down",
+        (true, 1) => "stop the storage server",
+        (true, _) => "stop the storage server, and migrate or shut down the guests",
+    };
+    format!("{step} first, or accept the interruption")
+}
+
 pub(super) fn list(vmids: &BTreeSet<u32>) -> String {
-    vmids.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+    let name = |vmid: &u32| match *vmid {
+        STORAGE_CLIENTS => "unknown storage clients".to_owned(),
+        vmid => vmid.to_string(),
+    };
+    vmids.iter().map(name).collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]

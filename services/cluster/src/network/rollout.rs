@@ -96,9 +96,9 @@ fn accepted(request: &api::ApplyClusterNetworkRequest, plans: &[api::NodeNetwork
         return Ok(covered.into_iter().collect());
     }
     let message = format!(
-        "the change can interrupt the network of running guests ({}), whose own mounts can lose writes in an outage; {} {}; {}",
+        "the change can interrupt the network or storage of running guests ({}), which can lose writes in an outage; {} {}; {}",
         lacking.join("; "),
-        risks::REMEDY,
+        risks::remedy(&acceptance.uncovered(&covered)),
         risks::HOW_TO_ACCEPT,
         crate::checks::NOTHING_CHANGED
     );

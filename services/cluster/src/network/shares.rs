@@ -28,12 +28,13 @@ use tokio::{task::spawn_blocking, time::timeout};
 use super::{
     devices,
     effects::Effects,
+    exports,
     kernel::Snapshot,
     mounts::{self, Mount, Mounts},
     pending::Configs,
-    risks::{Hazard, Risks},
+    risks::{Hazard, Risks, STORAGE_CLIENTS},
     running::{Running, TIMEOUT},
-    trial::{LONG_OUTAGE, SHORT_OUTAGE},
+    trial::SHORT_OUTAGE,
 };
 use crate::{
     LocalNode,
@@ -73,7 +74,7 @@ fn add_own_mounts(risks: &mut Risks, vmid: u32, mounts: &[Mount]) {
     }
 }
 
-/// The hazard of a device. It holds for every guest, since the sandbox cannot trace a ZFS pool or a host disk to its devices.
+/// The hazard of a timeout that is too short. It holds for every guest, since the sandbox cannot trace a ZFS pool or a host disk to its devices.
 fn of_device(timeout: devices::Timeout) -> Option<Hazard> {
     let devices::Timeout { client, setting, place, seconds } = timeout;
     let needed = BACKOFF * SHORT_OUTAGE.as_secs();
@@ -83,7 +84,7 @@ fn of_device(timeout: devices::Timeout) -> Option<Hazard> {
             format!("that may use {client}, whose {setting} is only {seconds} s"),
             format!("raise it to {needed} s in {place}"),
         )),
-        Ok(seconds) => (seconds < BACKOFF * LONG_OUTAGE.as_secs()).then_some(Hazard::Device(client)),
+        Ok(_) => None,
     }
 }
 
@@ -137,6 +138,9 @@ pub(super) async fn risks(
         let user = format!("{} {}", if is_container { "CT" } else { "VM" }, guest.vmid);
         targets.extend(written.into_iter().map(|path| Target { path, name: user.clone(), vmid }));
         vmids.extend(vmid);
+        for storage in rbd_storages(&config, &storages) {
+            risks.add(Hazard::Device(format!("storage '{storage}'")), vmid);
+        }
         if vmid.is_some() && risks.add_nics(guest.vmid, &config, kernel) && is_container {
             monitors.push((guest.vmid, running.pid(guest.vmid)));
         }
@@ -146,6 +150,13 @@ pub(super) async fn risks(
         assess(&root, &table, &enabled, &targets, &mut risks);
         for hazard in devices::timeouts(&root, storages.all()).into_iter().filter_map(of_device) {
             risks.add(hazard, vmids.iter().copied());
+        }
+        for client in devices::clients(&root) {
+            risks.add(Hazard::Device(client.to_owned()), vmids.iter().copied());
+        }
+        let served = Vec::from_iter(exports::protocols()?);
+        if !served.is_empty() {
+            risks.add(Hazard::Exported(served.join(" and ")), [STORAGE_CLIENTS]);
         }
         for (vmid, pid) in monitors {
             let monitor = pid.ok_or_else(|| io::Error::other("guestd does not respond"));
@@ -158,6 +169,13 @@ pub(super) async fn risks(
         Ok(risks)
     })
     .await
+}
+
+/// The Ceph storages to which a guest writes. Their monitors can set timeouts that no file on the host shows.
+fn rbd_storages(config: &str, storages: &StorageConfig) -> Vec<String> {
+    let storage = |source: String| Some(source.split_once(':')?.0.to_owned());
+    let is_rbd = |name: &String| storages.get(name).is_some_and(|storage| storage.kind == "rbd");
+    writable_sources(config).into_iter().filter_map(storage).filter(is_rbd).collect()
 }
 
 /// The addresses of the host's storage servers; `None` if one is unknown. The mount table has those of shares.
@@ -206,6 +224,9 @@ fn assess(root: &Root, table: &Mounts, enabled: &[Storage], targets: &[Target], 
                     format!("that write to {path}, which cannot be examined and may link to {point}");
                 risks.add(unknown(subject), target.vmid);
             }
+        }
+        for mount in table.other_remote_at(&target.path) {
+            risks.add(Hazard::Device(format!("the mount {}", mount.point.display())), target.vmid);
         }
         for mount in table.shares_at(&target.path) {
             risks.add(Hazard::Share, target.vmid);
@@ -342,19 +363,32 @@ mod tests {
     }
 
     #[test]
-    fn the_timeout_of_a_device_prevents_or_shortens_a_trial() {
-        for (seconds, is_rejected, is_exposed) in
-            [(47, true, true), (48, false, true), (119, false, true), (120, false, false)]
-        {
+    fn a_guest_on_ceph_or_another_remote_file_system_is_exposed_without_a_known_timeout() {
+        let storages = StorageConfig::parse(b"rbd: pool\n\nlvm: vg\n").unwrap();
+        let config = "scsi0: vg:vm-100-disk-0\nscsi1: pool:vm-100-disk-1\nscsi2: /dev/a:b";
+        assert_eq!(rbd_storages(config, &storages), ["pool"]);
+
+        let root = Root::new(Path::new("/nonexistent"));
+        for (kind, is_exposed) in [("ceph", true), ("fuse.glusterfs", true), ("ext4", false)] {
+            let present = mounts::of_tables(&format!("2 1 0:9 / /a rw - {kind} a rw"), "").unwrap();
+            let target = Target { path: "/a/disk".into(), name: String::new(), vmid: Some(100) };
+            let mut risks = changing(false);
+            assess(&root, &Mounts::new(&root, present, "", &[]), &[], &[target], &mut risks);
+            let expected = is_exposed.then_some("running guests may use the mount /a (100)");
+            assert_eq!(risks.exposed().as_deref(), expected, "{kind}");
+        }
+    }
+
+    #[test]
+    fn a_short_timeout_of_a_device_prevents_a_trial() {
+        for (seconds, is_rejected) in [(47, true), (48, false)] {
             let mut risks = changing(false);
             let client = "iSCSI session1".to_owned();
             let place = "its file".to_owned();
             let timeout = devices::Timeout { client, setting: "recovery_tmo", place, seconds: Ok(seconds) };
             of_device(timeout).into_iter().for_each(|hazard| risks.add(hazard, [100]));
             assert_eq!(errors(&risks).ends_with("or raise it to 48 s in its file"), is_rejected);
-            assert_eq!(risks.involves_storage(), is_exposed);
             assert_eq!(errors(&risks).contains("session1, whose recovery_tmo is only"), is_rejected);
-            assert_eq!(risks.exposed().is_some(), is_exposed, "{seconds}");
         }
     }
 

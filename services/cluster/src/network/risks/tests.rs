@@ -10,6 +10,7 @@ use crate::{
     network::{below, pending},
 };
 
+const REMEDY: &str = "migrate or shut them down first, or accept the interruption";
 /// Guests use `vmbr0` on a VLAN of a bond, `vmbr1` on a NIC, and the routed `vmbr2`. The host uses `eth3`, and `eth4` is free.
 const ACTIVE: &str = "iface bond0\n\
     auto vmbr0\niface vmbr0\n bridge-ports bond0.5\n\
@@ -17,29 +18,39 @@ const ACTIVE: &str = "iface bond0\n\
     auto eth3\niface eth3\n address 10.0.0.2/24\n gateway 10.0.0.1\n";
 
 fn kernel() -> Snapshot {
+    kernel_with(|_| {})
+}
+
+fn kernel_with(change: impl FnOnce(&mut serde_json::Value)) -> Snapshot {
     let address = |local: &str| serde_json::json!([{ "scope": "global", "local": local, "prefixlen": 24 }]);
-    let kernel = serde_json::json!({
+    let mut kernel = serde_json::json!({
         "routes": [{ "dst": "default", "gateway": "10.0.0.1", "dev": "eth3" }],
         "links": {
             "vmbr0": { "ifname": "vmbr0" },
             "bond0.5": { "ifname": "bond0.5", "master": "vmbr0", "link": "bond0" },
-            "vmbr1": { "ifname": "vmbr1", "mtu": 1500 },
+            "vmbr1": { "ifname": "vmbr1" },
             "eth1": { "ifname": "eth1", "master": "vmbr1" },
             "vmbr2": { "ifname": "vmbr2", "addr_info": address("10.2.0.1") },
-            "eth3": { "ifname": "eth3", "addr_info": address("10.0.0.2") },
+            "eth3": { "ifname": "eth3", "link_type": "ether", "addr_info": address("10.0.0.2") },
             "eth4": { "ifname": "eth4", "link_type": "ether" },
             "tap7i0": { "ifname": "tap7i0", "master": "vmbr1", "linkinfo": { "info_kind": "tun" } },
             "tap8i0": { "ifname": "tap8i0", "master": "vmbr2", "linkinfo": { "info_kind": "tun" } },
         },
     });
+    kernel["links"].as_object_mut().unwrap().values_mut().for_each(|link| link["mtu"] = 1500.into());
+    change(&mut kernel);
     serde_json::from_value(kernel).unwrap()
 }
 
 fn of_files(root: &Path, old: &str, new: &str) -> Risks {
+    on_kernel(&kernel(), root, old, new)
+}
+
+fn on_kernel(kernel: &Snapshot, root: &Path, old: &str, new: &str) -> Risks {
     let root = Root::new(root);
     let [active, pending] = [old, new].map(|text| pending::parse(&root, text));
     let configs = pending::Configs { active, pending, is_outdated: false };
-    Risks { effects: Effects::of(&root, &configs, &kernel()), ..Risks::default() }
+    Risks { effects: Effects::of(&root, &configs, kernel), ..Risks::default() }
 }
 
 /// The risks of adding stanzas, which extend those of the same interface.
@@ -148,5 +159,99 @@ fn a_new_interface_is_allowed_beside_fragile_storage_unless_it_can_take_its_rout
         let mut risks = Risks { servers, ..adding(&format!("iface vmbr9\n {options}")) };
         risks.add(Hazard::Fragile { subject: "on CIFS".to_owned(), remedy: None }, [100]);
         assert_eq!(risks.objection(&Acceptance::All).is_none(), is_allowed, "{options}");
+    }
+}
+
+#[test]
+fn a_change_of_the_way_to_a_guests_storage_needs_an_acceptance() {
+    let nas = Some(vec![IpAddr::from([10, 9, 0, 9])]);
+    for (stanzas, servers, on_share, on_device) in [
+        ("iface eth3\n mtu 1400", nas.clone(), true, true),
+        ("iface vmbr9\n bridge-ports eth3", nas.clone(), true, true),
+        ("iface vmbr9\n address 10.9.0.1/24", nas.clone(), true, true),
+        ("iface vmbr9\n address 10.8.0.1/24", None, true, true),
+        ("iface vmbr9\n address 10.8.0.1/24", nas.clone(), false, true),
+        ("iface bond0\n mtu 1400", None, false, false),
+    ] {
+        for (hazard, is_interrupted) in
+            [(Hazard::Share, on_share), (Hazard::Device("iSCSI".to_owned()), on_device)]
+        {
+            let mut risks = Risks { servers: servers.clone(), ..adding(stanzas) };
+            risks.add(hazard, [100]);
+            assert_eq!(errors(&risks).ends_with(REMEDY), is_interrupted, "{stanzas}");
+            assert!(risks.objection(&Acceptance::new(false, &[100])).is_none());
+            assert!(risks.involves_storage() && risks.exposed().is_some());
+        }
+    }
+}
+
+#[test]
+fn the_clients_of_the_hosts_own_server_need_an_acceptance_of_their_own() {
+    for (stanzas, is_interrupted) in [("iface eth3\n mtu 1400", true), ("iface bond0\n mtu 1400", false)] {
+        let mut risks = adding(stanzas);
+        risks.add(Hazard::Exported("NFS".to_owned()), [STORAGE_CLIENTS]);
+        let objection = risks.objection(&Acceptance::new(false, &[100])).map(|problem| problem.message);
+        let expected = "eth3: it can interrupt the users of NFS on this node (unknown storage clients), which can lose \
+                        writes in an outage; stop the storage server first, or accept the interruption";
+        assert_eq!(objection.as_deref(), is_interrupted.then_some(expected));
+        assert!(risks.objection(&Acceptance::new(false, &[STORAGE_CLIENTS])).is_none());
+        assert!(!risks.involves_storage() && risks.exposed().is_some());
+    }
+}
+
+#[test]
+fn what_a_reload_would_remove_from_the_kernel_counts_as_a_change() {
+    let second = serde_json::json!({ "scope": "global", "local": "10.9.0.1", "prefixlen": 24 });
+    let add_address = |kernel: &mut serde_json::Value| {
+        kernel["links"]["eth3"]["addr_info"].as_array_mut().unwrap().push(second.clone());
+    };
+    let add_port = |kernel: &mut serde_json::Value| {
+        kernel["links"]["vmbr1"]["addr_info"] = [second.clone()].into();
+        kernel["links"]["eth4"]["master"] = "vmbr1".into();
+    };
+    let unchanged = |_: &mut serde_json::Value| {};
+    type Change<'a> = &'a dyn Fn(&mut serde_json::Value);
+    let cases: [(Change<'_>, &str, &str); 8] = [
+        (&unchanged, "", ""),
+        (&add_address, "", "eth3"),
+        (&add_address, "auto eth3:1\niface eth3:1\n address 10.9.0.1/24", ""),
+        (&|kernel| kernel["links"]["eth3"]["mtu"] = 9000.into(), "", "eth3"),
+        (&add_port, "iface vmbr1\n address 10.9.0.1/24", "vmbr1"),
+        (&unchanged, "auto vmbr8\niface vmbr8\n bridge-ports eth3", "vmbr8"),
+        (&unchanged, "iface vmbr8\n bridge-ports eth3", ""),
+        (&unchanged, "auto vmbr8\niface vmbr8\n bridge-ports eth4", ""),
+    ];
+    for (change, stanzas, interface) in cases {
+        let active = format!("{ACTIVE}{stanzas}\n");
+        let pending = format!("{active}auto vmbr9\niface vmbr9\n bridge-ports none\n");
+        let mut risks = on_kernel(&kernel_with(change), Path::new("/nonexistent"), &active, &pending);
+        risks.servers = Some(vec![IpAddr::from([10, 9, 0, 9])]);
+        risks.add(Hazard::Share, [100]);
+        let found = risks.objection(&Acceptance::NONE).map(|problem| problem.interface);
+        assert_eq!(found.unwrap_or_default(), interface, "{stanzas}");
+    }
+}
+
+#[test]
+fn a_link_without_an_address_can_carry_storage() {
+    let (nas, link_local) = (IpAddr::from([10, 9, 0, 9]), "fe80::9".parse().unwrap());
+    let multipath =
+        serde_json::json!({ "dst": "10.9.0.9", "protocol": "ospf", "nexthops": [{ "dev": "eth4" }] });
+    let own = serde_json::json!({ "dst": "fe80::/64", "protocol": "kernel", "dev": "eth4" });
+    for (hazard, server, route, is_interrupted) in [
+        (Hazard::Share, nas, &own, false),
+        (Hazard::Share, nas, &multipath, true),
+        (Hazard::Share, link_local, &own, true),
+        (Hazard::Device("AoE".to_owned()), nas, &own, true),
+    ] {
+        let kernel = kernel_with(|kernel| {
+            kernel["links"]["eth4"]["flags"] = ["UP"].into();
+            kernel["routes"].as_array_mut().unwrap().push(route.clone());
+        });
+        let pending = format!("{ACTIVE}iface vmbr9\n bridge-ports eth4\n");
+        let mut risks = on_kernel(&kernel, Path::new("/nonexistent"), ACTIVE, &pending);
+        risks.servers = Some(vec![server]);
+        risks.add(hazard, [100]);
+        assert_eq!(risks.objection(&Acceptance::NONE).is_some(), is_interrupted, "{server} {route}");
     }
 }

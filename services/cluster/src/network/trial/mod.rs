@@ -45,8 +45,6 @@ const GRACE: Duration = Duration::from_secs(1);
 const ROLLBACK_TIME: Duration = Duration::from_secs(15);
 /// The longest outage of a trial that ends early.
 pub(super) const SHORT_OUTAGE: Duration = SETTLE_TIME.saturating_add(GRACE).saturating_add(ROLLBACK_TIME);
-/// The longest outage of any other trial.
-pub(super) const LONG_OUTAGE: Duration = WINDOW.saturating_add(ROLLBACK_TIME);
 /// The first argument of the process.
 const FLAG: &str = "--run-network-trial";
 const POLL_INTERVAL: Duration = Duration::from_millis(25);

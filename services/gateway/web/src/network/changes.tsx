@@ -62,22 +62,35 @@ function Diff({ node, diff, problems }: { node: string; diff: string; problems: 
   );
 }
 
-/** The running guests whose network the changes can interrupt. */
+/** Stands among VMIDs for the unknown clients of a storage server on the node. */
+const STORAGE_CLIENTS = 0;
+
+/** The running guests whose network or storage the changes can interrupt. */
 const interrupted = (problems: NetworkProblem[]) =>
   [...new Set(problems.flatMap(({ interruptedGuests }) => interruptedGuests))].sort((a, b) => a - b);
 
+/** What makes an acceptance unnecessary. */
+const precaution = (guests: number[]) =>
+  [
+    ...(guests.includes(STORAGE_CLIENTS) ? ["stop the storage server"] : []),
+    ...(guests.some((vmid) => vmid !== STORAGE_CLIENTS) ? ["migrate or shut down the guests"] : []),
+  ].join(" and ");
+
 /** Why no trial can start yet: `guests` run, and the user has not accepted their interruption. */
 const unaccepted = (guests: number[], accepts: boolean) =>
-  guests.length > 0 && !accepts && "Accept the interruption, or migrate or shut down the guests.";
+  guests.length > 0 && !accepts && `Accept the interruption, or ${precaution(guests)}.`;
 
 function Interruption<V extends { accepts: boolean }>({ form, guests }: { form: FormState<V>; guests: number[] }) {
   if (!guests.length) return null;
-  const names = `${guests.length > 1 ? "guests" : "guest"} ${guests.join(", ")}`;
+  const vmids = guests.filter((vmid) => vmid !== STORAGE_CLIENTS);
+  const running = vmids.length ? [`${vmids.length > 1 ? "guests" : "guest"} ${vmids.join(", ")}`] : [];
+  const clients = vmids.length < guests.length ? ["clients of the node's storage server"] : [];
+  const names = [...running, ...clients].join(" and the ");
   return (
     <>
-      <Notice tone="warn" title={`The changes can cut off the running ${names}.`}>
-        Shares that a guest has mounted can lose writes in an outage, and no check tests a guest's network. To be safe,
-        migrate or shut down the {names} first.
+      <Notice tone="warn" title={`The changes can cut off the ${running.length ? "running " : ""}${names}.`}>
+        Network disks and mounted shares can lose writes in an outage, and no check tests a guest's network. To be safe,
+        {` ${precaution(guests)} first.`}
       </Notice>
       <CheckField
         form={form as FormState<{ accepts: boolean }>}

@@ -228,7 +228,7 @@ reasons! {
         NetworkEditInvalid = "NETWORK_EDIT_INVALID": "A name or setting of an interface is invalid, or the interface must be edited by hand.",
         NetworkInterfaceExists = "NETWORK_INTERFACE_EXISTS": "The node already has an interface of that name.",
         NetworkInterfaceUnknown = "NETWORK_INTERFACE_UNKNOWN": "The node has no such interface.",
-        NetworkInterruptsGuests = "NETWORK_INTERRUPTS_GUESTS": "The change can interrupt the network of running guests; migrate or stop them, or accept that.",
+        NetworkInterruptsGuests = "NETWORK_INTERRUPTS_GUESTS": "The change can interrupt the network or storage of running guests; migrate or stop them, or accept that.",
         NetworkNotReady = "NETWORK_NOT_READY": "A network trial cannot start, as when the HA leases cannot be extended; nothing was applied.",
         NetworkReadOnly = "NETWORK_READ_ONLY": "ifupdown2 does not configure the host's network, or its file cannot be edited safely.",
         NetworkRollbackFailed = "NETWORK_ROLLBACK_FAILED": "A network change failed its trial and was not fully undone; a reboot restores the previous configuration.",

@@ -34,7 +34,7 @@ pub(super) fn routes() -> Vec<Route> {
             .params(write::params()),
         Route::put(ALL, "Apply the pending changes, and undo them if they cut the node off.", write::apply)
             .params([Param::boolean(write::ACCEPT)
-                .describe("Go on although the changes can interrupt the network of running guests.")]),
+                .describe("Go on although the changes can interrupt running guests' network or storage.")]),
         Route::delete(ALL, "Discard the pending changes.", write::revert),
         Route::get(ONE, "Get a network interface.", read::get),
         Route::put(ONE, "Change a network interface, as a pending change.", write::update)
