@@ -32,6 +32,8 @@ pub struct Snapshot {
     pub name: String,
     /// The same in all copies.
     pub guid: u64,
+    /// When it was taken, in Unix seconds; the same in all copies.
+    pub created: u64,
     /// Bytes written between the previous snapshot and this one.
     pub written_bytes: u64,
     /// The size limit of a file system at that time; 0 for none, and for a zvol.

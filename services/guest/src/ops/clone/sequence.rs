@@ -83,6 +83,10 @@ pub(super) async fn clone_guest(
             }
             let cloned = async {
                 let current = engine::lock_to_read(guests, &task.operation, kind, LOCK, None).await?;
+                if let Some(section) = current.snapshot(&request.snapshot) {
+                    crate::replication::scheduled::check_snapshot(guests, vmid, &request.snapshot, &section)
+                        .await?;
+                }
                 let state = state_to_clone(kind, vmid, current, &request.snapshot)?;
                 match kind {
                     GuestKind::Vm => access.check_clone(vmid, &state)?,

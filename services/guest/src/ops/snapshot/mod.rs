@@ -185,6 +185,7 @@ pub(crate) async fn roll_back_holding_lock(
     let snapshot = find_snapshot(vmid, &loaded.config, name)?;
     check_not_template(vmid, &loaded.config)?;
     native::check_complete(name, &snapshot)?;
+    crate::replication::scheduled::check_snapshot(guests, vmid, name, &snapshot).await?;
     let has_memory = kind == GuestKind::Vm && vm::has_memory(&snapshot);
     let (named, starts) = ((name, &snapshot), start || has_memory);
     let for_ha = starts && through_ha::check_start_after_rollback(guests, vmid).await?;

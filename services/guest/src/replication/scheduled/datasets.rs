@@ -51,7 +51,7 @@ async fn list_storage(guests: &Guests, vmid: Vmid, name: &str) -> Result<Vec<Vol
 }
 
 fn convert(history: History) -> Volume {
-    let snapshot = |datasets::Snapshot { name, guid, written_bytes, quota_bytes, clones }| Snapshot {
+    let snapshot = |datasets::Snapshot { name, guid, written_bytes, quota_bytes, clones, .. }| Snapshot {
         name,
         guid,
         written_bytes,
@@ -106,6 +106,19 @@ pub(super) async fn list_all(
 pub(super) async fn find(guests: &Guests, vmid: Vmid, volume: &VolumeId) -> Result<Option<Volume>, Error> {
     let id = volume.without_base().to_string();
     Ok(list_storage(guests, vmid, volume.storage()).await?.into_iter().find(|found| found.id == id))
+}
+
+/// When a volume's snapshot was taken; `None` if either does not exist.
+pub(super) async fn snapshot_time(
+    guests: &Guests,
+    volume: &VolumeId,
+    name: &str,
+) -> Result<Option<u64>, Error> {
+    let Some(owner) = volume.owner() else { return Ok(None) };
+    let histories = call(guests, volume, move |zfs, _| zfs.histories(owner)).await?;
+    let history = histories.into_iter().find(|history| history.volume == volume.without_base());
+    let snapshot = history.and_then(|history| history.snapshots.into_iter().find(|it| it.name == name));
+    Ok(snapshot.map(|snapshot| snapshot.created))
 }
 
 /// Clears `written_bytes` if no data has changed: ZFS also counts the header that it rewrites for an idle zvol. In doubt it stays.

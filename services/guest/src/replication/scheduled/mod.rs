@@ -43,7 +43,7 @@ use self::{attempt::Status, turn::Turns};
 pub(crate) use self::{
     control::{LEAVE_WAIT, check, describe, leave, log, run_now, verify},
     migration::{commit_migration, migration_ended, plan_migration},
-    owner::{before_snapshot_deletion, before_start, before_write},
+    owner::{before_snapshot_deletion, before_start, before_write, check_snapshot},
     removal::remove_replicas,
     scheduler::run,
     service::Service,

@@ -3,7 +3,7 @@
 use quorate_client::Priority;
 use quorate_daemon::telemetry::chain;
 use quorate_formats::{
-    guest::{VolumeId, references},
+    guest::{VmConfig, VolumeId, references},
     replication::scheduled::Replica,
 };
 use quorate_types::{Reason, Vmid};
@@ -18,6 +18,9 @@ use crate::{
         store::{self, Read},
     },
 };
+
+/// How much earlier than its section a snapshot may seem to be, as after a correction of the clock.
+const CLOCK_SLACK_SECONDS: u64 = 1;
 
 /// Completes a takeover, or a move of the configuration by hand: reverses the job, and reverts all volumes to the recorded
 /// snapshot. The caller has just read the configuration linearizably.
@@ -133,4 +136,34 @@ pub(crate) async fn before_snapshot_deletion(guests: &Guests, vmid: Vmid, name: 
     if turns.is_sending(vmid, name) {
         drop(turns.claim(vmid).await);
     }
+}
+
+/// Rejects the use of a snapshot whose volumes have an earlier one of that name instead. A failover leaves such a one if the
+/// snapshot was deleted and taken again after the last run.
+pub(crate) async fn check_snapshot(
+    guests: &Guests,
+    vmid: Vmid,
+    name: &str,
+    section: &VmConfig,
+) -> Result<(), Error> {
+    // A synchronous replica never has one, and takes its snapshots by its own clock.
+    if store::sync_record(guests, vmid, Read::Local).await?.is_some() {
+        return Ok(());
+    }
+    let (storages, taken) = (guests.storages.storage_config().await?, section.number("snaptime", 0));
+    let disks = references::active(section);
+    let volumes =
+        disks.iter().filter(|one| one.is_attached() && !one.is_read_only).filter_map(|one| one.volume());
+    for volume in volumes.filter(|volume| datasets::is_zfs(&storages, volume.storage())) {
+        let created = datasets::snapshot_time(guests, volume, name).await?;
+        if let Some(created) = created.filter(|created| created.saturating_add(CLOCK_SLACK_SECONDS) < taken) {
+            let cause = format!(
+                "{volume} has an earlier snapshot '{name}', taken {} s before the guest's, which was not replicated before a \
+                 failover; delete the snapshot, or remove its 'snaptime' from the configuration to use the earlier disks",
+                taken - created
+            );
+            return Err(rejected(vmid, Reason::ReplicaCopyInvalid, cause));
+        }
+    }
+    Ok(())
 }

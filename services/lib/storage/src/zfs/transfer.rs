@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// The properties of a [`Row`].
-const PROPERTIES: &str = "name,guid,written,quorate:refquota,clones";
+const PROPERTIES: &str = "name,guid,creation,written,quorate:refquota,clones";
 
 /// A line of `zfs list`, for a dataset or a snapshot.
 #[derive(Debug, PartialEq, Eq)]
@@ -22,6 +22,7 @@ struct Row<'a> {
     dataset: &'a str,
     snapshot: Option<&'a str>,
     guid: u64,
+    created: u64,
     written_bytes: u64,
     saved_quota: Option<u64>,
     clones: Vec<String>,
@@ -29,7 +30,7 @@ struct Row<'a> {
 
 impl<'a> Row<'a> {
     fn parse(line: &'a str) -> Option<Self> {
-        let [name, guid, written, saved, clones] = line.split('\t').collect::<Vec<_>>()[..] else {
+        let [name, guid, created, written, saved, clones] = line.split('\t').collect::<Vec<_>>()[..] else {
             return None;
         };
         let (dataset, snapshot) = name.split_once('@').map_or((name, None), |(of, name)| (of, Some(name)));
@@ -37,6 +38,7 @@ impl<'a> Row<'a> {
             dataset,
             snapshot,
             guid: guid.parse().ok()?,
+            created: created.parse().ok()?,
             written_bytes: written.parse().ok()?,
             saved_quota: saved.parse().ok(),
             clones: clones.split(',').filter(|one| !matches!(*one, "" | "-")).map(str::to_owned).collect(),
@@ -67,6 +69,7 @@ impl Zfs {
             Some(Snapshot {
                 name: row.snapshot?.to_owned(),
                 guid: row.guid,
+                created: row.created,
                 written_bytes: row.written_bytes,
                 quota_bytes: dataset.block_bytes.map_or(row.saved_quota.unwrap_or(dataset.bytes), |_| 0),
                 clones: row.clones,
@@ -250,19 +253,19 @@ mod tests {
 
     #[test]
     fn a_row_is_a_dataset_or_a_snapshot() {
-        let dataset = Row::parse("a/vm-100-disk-0\t18446744073709551615\t8192\t-\t-").unwrap();
+        let dataset = Row::parse("a/vm-100-disk-0\t18446744073709551615\t1700000000\t8192\t-\t-").unwrap();
         assert_eq!((dataset.snapshot, dataset.guid, dataset.written_bytes), (None, u64::MAX, 8192));
-        assert_eq!((dataset.saved_quota, dataset.clones.len()), (None, 0));
-        let snapshot = Row::parse("a b/subvol-100-disk-0@s\t7\t0\t1024\ta/x,a/y").unwrap();
+        assert_eq!((dataset.created, dataset.saved_quota, dataset.clones.len()), (1_700_000_000, None, 0));
+        let snapshot = Row::parse("a b/subvol-100-disk-0@s\t7\t1\t0\t1024\ta/x,a/y").unwrap();
         assert_eq!((snapshot.dataset, snapshot.snapshot), ("a b/subvol-100-disk-0", Some("s")));
         assert_eq!((snapshot.saved_quota, snapshot.clones), (Some(1024), vec!["a/x".into(), "a/y".into()]));
-        assert!(Row::parse("a@s\t7\t0\t-\t").unwrap().clones.is_empty());
-        assert_eq!(Row::parse("a@s\t7\t-\t-\t"), None, "unknown writes are not none");
+        assert!(Row::parse("a@s\t7\t1\t0\t-\t").unwrap().clones.is_empty());
+        assert_eq!(Row::parse("a@s\t7\t1\t-\t-\t"), None, "unknown writes are not none");
     }
 
     proptest! {
         #[test]
-        fn no_row_has_an_empty_clone(line in "((-|[0-9]{1,21}|é@,)\t){3,5}[a,-]{0,4}") {
+        fn no_row_has_an_empty_clone(line in "((-|[0-9]{1,21}|é@,)\t){4,6}[a,-]{0,4}") {
             prop_assert!(Row::parse(&line).is_none_or(|row| row.clones.iter().all(|one| !one.is_empty())));
         }
     }
