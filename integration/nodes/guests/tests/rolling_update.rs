@@ -30,7 +30,7 @@ reboot_command = "touch reboot"
 /// VM N runs on node N; the first is an HA resource.
 const VMS: [&str; 3] = ["101", "102", "103"];
 
-fn file(node: &Node, name: &str) -> PathBuf {
+pub(crate) fn file(node: &Node, name: &str) -> PathBuf {
     node.root().as_path().join(name)
 }
 
@@ -38,11 +38,11 @@ fn touch(node: &Node, name: &str) {
     fs::write(file(node, name), "").expect("a writable root");
 }
 
-fn remove(node: &Node, name: &str) {
+pub(crate) fn remove(node: &Node, name: &str) {
     fs::remove_file(file(node, name)).expect("the file exists");
 }
 
-fn configure(node: &Node) {
+pub(crate) fn configure(node: &Node) {
     let path = node.root().node_toml();
     fs::write(&path, fs::read_to_string(&path).expect("node.toml") + SETTINGS).expect("node.toml");
 }
@@ -53,7 +53,7 @@ fn runs(lab: &Lab) -> Vec<usize> {
     lab.all().into_iter().map(runs).collect()
 }
 
-async fn update(node: &Node, line: &str, code: i32) -> String {
+pub(crate) async fn update(node: &Node, line: &str, code: i32) -> String {
     let arguments: Vec<&str> = ["rolling-update"].into_iter().chain(line.split(' ')).collect();
     let said = cli::pvecm(node, &arguments).await;
     assert_eq!(said.code, Some(code), "{line}: {said:?}");
@@ -61,7 +61,7 @@ async fn update(node: &Node, line: &str, code: i32) -> String {
 }
 
 /// The update as a node sees it; null while its daemons restart.
-async fn status(node: &Node) -> Value {
+pub(crate) async fn status(node: &Node) -> Value {
     let said = cli::pvecm(node, &["rolling-update", "status", "-o", "json"]).await;
     serde_json::from_str(&said.out).unwrap_or_default()
 }

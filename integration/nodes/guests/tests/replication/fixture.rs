@@ -8,9 +8,10 @@ use std::{
 };
 
 use cluster_tests::{Lab, cli, wait};
-use guest_tests::{done, printed, run_ok, status};
+use guest_tests::{done, printed, run, run_ok, status};
 use playground::Node;
 use quorate_formats::replication::sync::{Record, State};
+use serde_json::Value;
 
 /// The offset of the ring of numbered blocks, and its sectors: enough for a quarter of an hour.
 pub(crate) const RING_OFFSET: u64 = 1 << 20;
@@ -81,6 +82,16 @@ pub(crate) async fn wait_for_record(
         if is_wanted(&record) { Ok(record) } else { Err(format!("{record:?}")) }
     })
     .await
+}
+
+/// Waits for a state of the only HA resource. That may take a takeover with a QDevice.
+pub(crate) async fn service_shows(node: &Node, what: &str, is_wanted: impl Fn(&Value) -> bool) {
+    wait::within(what, 2 * cluster_tests::PATIENCE, async || {
+        let said = run(node, "ha-manager", &["status", "-o", "json"]).await;
+        let status = serde_json::from_str::<Value>(&said.out);
+        if status.is_ok_and(|it| is_wanted(&it["services"][0])) { Ok(()) } else { Err(format!("{said:?}")) }
+    })
+    .await;
 }
 
 /// The file of a node's copy.

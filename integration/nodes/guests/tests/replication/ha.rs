@@ -1,22 +1,13 @@
-//! A replicated VM in maintenance, in the shutdown of its replica's host, in a takeover by hand, and in a node's removal.
+//! A replicated VM in maintenance, a rolling update, the shutdown of its replica's host, a takeover by hand, and a node's removal.
 
 use std::{collections::BTreeMap, fs, os::unix::fs::PermissionsExt as _};
 
 use cluster_tests::{Lab, cli, wait};
 use guest_tests::{counted, done, ha, has_qemu, pid, refused, run, run_refused};
-use playground::Node;
 use quorate_formats::replication::sync::{Cause, State};
-use serde_json::Value;
 
-use super::fixture::{self, Replicated};
-
-async fn shows(node: &Node, what: &str, is_wanted: impl Fn(&Value) -> bool) {
-    wait::until(what, async || {
-        let status: Value = serde_json::from_str(&ha(node, &["status", "-o", "json"]).await).expect("JSON");
-        if is_wanted(&status["services"][0]) { Ok(()) } else { Err(status.to_string()) }
-    })
-    .await;
-}
+use super::fixture::{self, Replicated, service_shows};
+use crate::rolling_update;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn planned_work_uses_the_replica_and_an_operator_can_promote_it() {
@@ -34,11 +25,12 @@ async fn planned_work_uses_the_replica_and_an_operator_can_promote_it() {
     let [one, two, three] = [1, 2, 3].map(|number| lab.node(number));
     Replicated::start(&lab, "100").await;
     ha(one, &["add", "vm:100"]).await;
-    shows(three, "it is protected", |it| it["replicas"][0] == two.name()).await;
+    service_shows(three, "it is protected", |it| it["replicas"][0] == two.name()).await;
     assert!(cli::done(three, &["capacity", one.name()]).await.contains(two.name()));
 
     cli::done(three, &["maintenance", "enable", one.name()]).await;
-    shows(three, "it is on its replica", |it| it["node"] == two.name() && it["state"] == "started").await;
+    service_shows(three, "it is on its replica", |it| it["node"] == two.name() && it["state"] == "started")
+        .await;
     let record = fixture::wait_for(three, "100", State::Current).await;
     assert_eq!((&*record.primary, &*record.replica), (two.name(), one.name()));
 
@@ -47,7 +39,10 @@ async fn planned_work_uses_the_replica_and_an_operator_can_promote_it() {
     let record = fixture::record(three, "100").await;
     assert_eq!((record.state, record.unprotected.map(|it| it.cause)), (State::Stale, Some(Cause::Planned)));
     counted(two, "100", 5).await;
-    shows(three, "it is exempt", |it| it["fencing"] == "exempt" && it["unprotected_since"].is_string()).await;
+    service_shows(three, "it is exempt", |it| {
+        it["fencing"] == "exempt" && it["unprotected_since"].is_string()
+    })
+    .await;
     let capacity = run(three, "pvecm", &["capacity"]).await;
     assert!(!capacity.ok && capacity.err.contains("guest 100 is unprotected since"), "{capacity:?}");
     assert_eq!(pid(two, "100").await, qemu);
@@ -55,7 +50,8 @@ async fn planned_work_uses_the_replica_and_an_operator_can_promote_it() {
     one.start().await.expect("it boots");
     lab.settled(&lab.all()).await;
     cli::done(three, &["maintenance", "disable", one.name()]).await;
-    shows(three, "it is back", |it| it["node"] == one.name() && it["replicas"][0] == two.name()).await;
+    service_shows(three, "it is back", |it| it["node"] == one.name() && it["replicas"][0] == two.name())
+        .await;
     assert_eq!(fixture::record(three, "100").await.generation, record.generation, "no disk was copied");
 
     ha(three, &["remove", "vm:100"]).await;
@@ -73,4 +69,42 @@ async fn planned_work_uses_the_replica_and_an_operator_can_promote_it() {
     })
     .await;
     counted(two, "100", 5).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "restarts three nodes"]
+async fn long_a_rolling_update_neither_restarts_a_replicated_vm_nor_copies_its_disk() {
+    if !has_qemu() {
+        return;
+    }
+    let lab = Lab::cluster(3).await;
+    let Replicated { primary, replica, vmid } = Replicated::start(&lab, "100").await;
+    ha(primary, &["add", "vm:100"]).await;
+    service_shows(primary, "it is protected", |it| it["replicas"][0] == replica.name()).await;
+    lab.all().into_iter().for_each(rolling_update::configure);
+    let generation = fixture::record(primary, vmid).await.generation;
+
+    rolling_update::update(primary, "start --detach", 0).await;
+    let mut rebooted = 0;
+    wait::within("the update has ended", 10 * cluster_tests::PATIENCE, async || {
+        for node in lab.all().into_iter().filter(|node| rolling_update::file(node, "reboot").exists()) {
+            assert!(!guest_tests::process::can_run(node, vmid), "{} reboots under the VM", node.name());
+            node.stop().await.expect("the node stops");
+            node.kill(None).await.expect("the node is off");
+            ["reboot", "run/reboot-required"].into_iter().for_each(|name| rolling_update::remove(node, name));
+            node.start().await.expect("the node starts");
+            rebooted += 1;
+        }
+        let status = rolling_update::status(lab.node(3)).await;
+        assert_ne!(status["state"], "failed", "{status:#}");
+        if status["state"] == "succeeded" { Ok(()) } else { Err(status.to_string()) }
+    })
+    .await;
+
+    assert_eq!(rebooted, 3);
+    let record = fixture::wait_for(primary, vmid, State::Current).await;
+    // A restart of the VM, like a copy, would have begun a new generation.
+    assert_eq!((&*record.primary, record.generation), (primary.name(), generation));
+    fixture::writes(primary, vmid).await;
+    fixture::assert_equal(primary, replica, vmid).await;
 }

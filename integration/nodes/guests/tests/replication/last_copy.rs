@@ -4,19 +4,8 @@ use std::fs;
 
 use cluster_tests::{Lab, wait};
 use guest_tests::{done, ha, has_qemu, run, run_ok};
-use playground::Node;
-use serde_json::Value;
 
-use super::fixture::{self, Replicated};
-
-async fn service_shows(node: &Node, what: &str, is_wanted: impl Fn(&Value) -> bool) {
-    wait::until(what, async || {
-        let said = run(node, "ha-manager", &["status", "-o", "json"]).await;
-        let status = serde_json::from_str::<Value>(&said.out);
-        if status.is_ok_and(|it| is_wanted(&it["services"][0])) { Ok(()) } else { Err(format!("{said:?}")) }
-    })
-    .await;
-}
+use super::fixture::{self, Replicated, service_shows};
 
 async fn a_replaced_primary_is_not_copied_and_its_replica_outlives_the_job(lab: &Lab) {
     let Replicated { primary, replica, vmid } = Replicated::start(lab, "101").await;

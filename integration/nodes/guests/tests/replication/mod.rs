@@ -9,3 +9,4 @@ mod migrations;
 mod model;
 mod operations;
 mod synchronous;
+mod votes;

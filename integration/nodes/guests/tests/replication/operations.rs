@@ -39,6 +39,7 @@ async fn operations_keep_the_replica_true_or_are_rejected() {
                 a_disk_grows_on_both_nodes,
                 a_backup_survives_the_replica_and_is_restored_over_the_vm,
                 verify_finds_a_damaged_replica_and_no_other_difference,
+                the_replica_gets_changed_uefi_variables_at_once,
             ]
         );
     }
@@ -279,4 +280,38 @@ async fn a_forced_promotion_keeps_the_former_primarys_copy() {
     run_ok(second, "pvesr", &words("update 100-0 --discard-replica")).await;
     assert_protected(second, first, "100").await;
     assert_block(first, &boot, 100, 1);
+}
+
+async fn the_replica_gets_changed_uefi_variables_at_once(lab: &Lab) {
+    if !crate::firmware::has_firmware() {
+        return;
+    }
+    let (first, second) = (lab.node(1), lab.node(2));
+    create(first, "104", second).await;
+    // Frozen, its firmware changes nothing by itself.
+    qm_line(first, "set 104 --memory 128 --bios ovmf --efidisk0 local:0,efitype=4m --freeze 1").await;
+    qm_line(first, "start 104").await;
+    wait_for(first, "104", State::Current).await;
+    let variables = volume(first, "104", "efidisk0").await;
+    let change = async |byte: u8| {
+        let line = format!("qemu-io drive-efidisk0 \"write -q -P {byte} {BLOCK} {BLOCK}\"");
+        assert_eq!(done(first, &["monitor", "104", &line]).await.trim(), "");
+    };
+    // Two changes in a row cannot both be due to the periodic flush.
+    for byte in [1, 2] {
+        change(byte).await;
+        wait::within("the replica has the change", std::time::Duration::from_secs(10), async || {
+            let copy = fs::read(path(second, &variables)).expect("a replica");
+            if copy[BLOCK..][..BLOCK] == [byte; BLOCK] { Ok(()) } else { Err("it has not") }
+        })
+        .await;
+    }
+
+    // A replica that cannot store a change is no longer current.
+    let copy = path(second, &variables);
+    fs::remove_file(&copy).and_then(|()| fs::create_dir(&copy)).expect("our file");
+    change(3).await;
+    wait_for(first, "104", State::Stale).await;
+    fs::remove_dir(&copy).expect("our directory");
+    destroy(first, "104").await;
 }

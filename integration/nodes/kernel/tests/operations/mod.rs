@@ -4,6 +4,7 @@
 
 mod cluster;
 mod model;
+mod replicated;
 mod replication;
 mod table;
 

@@ -1,4 +1,4 @@
-//! Scheduled replication, and migrations with ZFS snapshots. The scenarios are in `replication.sh`.
+//! Replication on ZFS, and migrations with its snapshots. The scenarios are in `replication.sh`.
 
 use std::process::Command;
 
@@ -11,7 +11,23 @@ const GUEST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../guests/data/guest.b
 
 #[test]
 #[ignore = "takes minutes; run-tests --long"]
-fn long_zfs_replicas_follow_their_guests() {
+fn long_zfs_replicas_follow_their_vms() {
+    play(&["vm", "namesake"]);
+}
+
+#[test]
+#[ignore = "takes minutes; run-tests --long"]
+fn long_zfs_replicas_follow_containers_migrations_and_copies() {
+    play(&["container", "without_job", "copies"]);
+}
+
+#[test]
+#[ignore = "takes minutes; run-tests --long"]
+fn long_a_scheduled_zfs_job_becomes_synchronous() {
+    play(&["synchronous"]);
+}
+
+fn play(scenarios: &[&str]) {
     require_vm();
     zfs_pool("tank1", 256);
     zfs_pool("tank2", 256);
@@ -24,6 +40,6 @@ fn long_zfs_replicas_follow_their_guests() {
     let cluster = start_nodes(2);
     cluster.put("storage.cfg", &format!("{LOCAL}zfspool: zfs\n{ZFS}\tcontent images,rootdir\n"));
     let mut script = Command::new(format!("{DIRECTORY}/replication.sh"));
-    script.arg(&cluster.directory).arg(cluster.program.parent().unwrap()).arg(GUEST);
-    assert!(script.args(["vm", "container", "without_job", "copies"]).status().unwrap().success());
+    script.arg(&cluster.directory).arg(cluster.program.parent().expect("a directory")).arg(GUEST);
+    assert!(script.args(scenarios).status().expect("bash starts").success());
 }

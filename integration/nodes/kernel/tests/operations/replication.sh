@@ -1,5 +1,5 @@
 #!/bin/bash
-# Scheduled replication and migrations between the nodes hp1 and hp2, which have the pools tank1 and tank2. See replication.rs.
+# Replication and migrations between the nodes hp1 and hp2, which have the pools tank1 and tank2. See replication.rs.
 #
 #   replication.sh NODES_DIRECTORY PROGRAM_DIRECTORY GUEST_IMAGE SCENARIO...
 set -Eeuo pipefail
@@ -42,6 +42,7 @@ write() { same "$(on "$1" qm monitor "$2" "qemu-io -d $3 \"write -q -P $4 $5 64k
 run() { on "$1" pvesr schedule-now "$2" --wait; }
 assert_incremental() { on "$1" pvesr log "$2" | tee log && grep -q "as the difference" log && ! grep "in full" log; }
 has_target() { on 1 pvecm cfg get replication.cfg | grep -A 9 "local: $1" | grep -m 1 target | grep -q "$2"; }
+is_stale() { on 1 pvecm cfg get "priv/quorate/replication/sync/$1.json" | grep -q '"state":"stale"'; }
 directory() { zfs mount "tank$1/data/$2" 2>/dev/null || true && zfs list -H -o mountpoint "tank$1/data/$2"; }
 
 create_vm() {
@@ -131,6 +132,66 @@ vm() {
     mapfile -t kept < <(on 2 pvesm list zfs | grep -o 'zfs:vm-100-disk-.-diverged-[0-9]*')
     for volume in "${kept[@]}"; do on 2 pvesm free "$volume"; done
     same "$(names 1 100)$(names 2 100)" ""
+}
+
+# A snapshot is taken again under its name after the last run, and the guest is taken over.
+namesake() {
+    create_vm 104
+    on 1 qm snapshot 104 daily
+    on 1 qm snapshot 104 kept
+    on 1 pvesr create-local-job 104-0 hp2 --schedule '2099-01-01 00:00'
+    run 1 104-0
+    on 1 qm delsnapshot 104 daily
+    sleep 2
+    on 1 qm snapshot 104 daily
+    on 1 pvesr disable 104-0
+    on 1 pvecm cfg mv nodes/hp1/qemu-server/104.conf nodes/hp2/qemu-server/104.conf
+    fails "has an earlier snapshot 'daily'" on 2 qm rollback 104 daily
+    fails "has an earlier snapshot 'daily'" on 2 qm clone 104 105 --snapname daily
+    on 2 qm delsnapshot 104 daily
+    on 2 qm rollback 104 kept
+}
+
+synchronous() {
+    local disk=vm-106-disk-0 guid
+    create_vm 106
+    on 1 pvesr create-local-job 106-0 hp2 --schedule '2099-01-01 00:00'
+    run 1 106-0
+    guid="$(zfs list -Hp -o guid tank2/data/$disk)"
+    on 1 pvesr update 106-0 --mode sync
+    on 1 qm start 106
+    run 1 106-0
+    same "$(zfs list -Hp -o guid tank2/data/$disk)" "$guid"
+    write 1 106 scsi0 1 1M
+    holds 2 $disk 1 1M
+
+    on 1 qm snapshot 106 both
+    same "$(names 2 both)" "$disk@both"
+    on 1 qm disk resize 106 scsi0 16M
+    run 1 106-0
+    write 1 106 scsi0 2 12M
+    holds 2 $disk 2 12M
+
+    # The replica misses a write, and gets it later.
+    kill -KILL "$(cat "$nodes/hp2/run/quorate/replicas/106/export.pid")"
+    on 1 pvesr disable 106-0
+    eventually is_stale 106
+    write 1 106 scsi0 3 1M
+    on 1 pvesr enable 106-0
+    run 1 106-0
+    holds 2 $disk 3 1M
+
+    on 1 qm migrate 106 hp2 --online
+    write 2 106 scsi0 4 2M
+    holds 1 $disk 4 2M
+    on 2 pvesr verify 106-0
+    on 2 qm rollback 106 both --start
+    run 2 106-0
+    holds 1 $disk 1 1M
+    holds 1 $disk 0 2M
+    on 2 qm stop 106
+    on 2 qm destroy 106
+    same "$(names 1 106)$(names 2 106)" ""
 }
 
 container() {

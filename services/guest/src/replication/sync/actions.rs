@@ -21,9 +21,10 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use super::{
-    commit, failed, local, resync,
+    check_no_override, commit, failed, local, resync,
     round::{Machine, Step},
-    state_disks, volumes,
+    state_disks::{self, Unsent},
+    volumes,
 };
 use crate::{
     error::Error,
@@ -100,6 +101,9 @@ async fn interruptible<T>(step: &Step<'_>, work: impl Future<Output = Result<T, 
 
 async fn commit_record(step: &Step<'_>, next: &Record) -> Result<(), Error> {
     let (guests, stored) = (step.guests, step.stored()?);
+    if next.state != State::Current {
+        check_no_override(guests, step.vmid(), &stored.value).await?;
+    }
     if next.state == State::Current && stored.value.state == State::Syncing {
         local::clear_alone(guests, step.vmid()).await?;
     }
@@ -203,7 +207,7 @@ async fn flush_local(guests: &Guests, vm: &Arc<Vm>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Also sends the state disks. Only a resync depends on that, so a restart of the other guestd does not end the protection.
+/// Also sends the state disks. A restart of the other guestd only delays that, and does not end the protection.
 async fn flush_replica(step: &Step<'_>, machine: &mut Machine) -> Result<(), Error> {
     let (vmid, state) = (step.vmid(), step.vm()?.replication.state());
     let export = state.export.as_ref().ok_or_else(|| failed(vmid, "its replica is not attached"))?;
@@ -211,9 +215,11 @@ async fn flush_replica(step: &Step<'_>, machine: &mut Machine) -> Result<(), Err
     let keys: Vec<String> = state.disks.keys().cloned().collect();
     let limit = if is_syncing { FIRST_FLUSH_TIMEOUT } else { FLUSH_TIMEOUT };
     client::flush(export, &keys, limit).await.map_err(|cause| failed(vmid, cause))?;
-    match state_disks::send(step, machine, &state, export.id).await {
-        Err(error) if step.intent == Intent::Run && !is_syncing => step.driver.note_failure(&error),
-        sent => sent.map(|()| step.driver.note_success())?,
+    match state_disks::send((step.guests, vmid), &step.stored()?.value, machine, &state, export.id).await {
+        Err(Unsent::Delayed(error)) if step.intent == Intent::Run && !is_syncing => {
+            step.driver.note_failure(&error)
+        }
+        sent => sent.map(|()| step.driver.note_success()).map_err(Unsent::into_error)?,
     }
     Ok(())
 }

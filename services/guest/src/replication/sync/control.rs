@@ -149,6 +149,7 @@ async fn prepare(guests: &Guests, driver: &Driver, required: BTreeSet<String>) -
             ));
         }
     }
+    super::check_no_override(guests, vmid, &record).await?;
     volumes::adopt(guests, vmid, &record).await?;
     commit(guests, vmid, version, &record.with_volumes(required, now())).await
 }
@@ -240,13 +241,14 @@ pub(crate) async fn suspend(guests: &Guests, vmid: Vmid) -> Result<Suspension, E
         && value.primary == guests.node
         && value.state != State::Stale
     {
+        super::check_no_override(guests, vmid, &value).await?;
         commit(guests, vmid, version, &value.stale(Cause::Planned, now())).await?;
     }
     Ok(suspension)
 }
 
 /// Runs a round for a suspended replica, and fails if the VM still depends on it.
-pub(super) async fn detach(guests: &Guests, driver: &Arc<Driver>) -> Result<OwnedMutexGuard<Machine>, Error> {
+async fn detach(guests: &Guests, driver: &Arc<Driver>) -> Result<OwnedMutexGuard<Machine>, Error> {
     let vmid = driver.vmid;
     let mut machine = driver.machine.clone().lock_owned().await;
     Box::pin(round::run(guests, driver, &mut machine, Goal::FOLLOW)).await?;

@@ -21,13 +21,14 @@ use quorate_formats::{
 use quorate_types::Vmid;
 use tokio::{
     sync::{Notify, broadcast::error::RecvError},
-    time::{Instant, sleep, timeout},
+    time::{sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
 
 use super::{
     replica, resync,
     round::{self, Machine},
+    state_disks,
     status::Status,
     upkeep,
 };
@@ -75,15 +76,12 @@ pub(super) struct Settings {
     pub(super) cluster: Option<Cluster>,
     /// The operations that keep the replica detached.
     pub(super) suspensions: usize,
-    /// The replica has asked to stay detached until then.
-    pub(super) suspended_until: Option<Instant>,
 }
 
 impl Settings {
     pub(super) fn is_suspended(&self) -> bool {
         self.is_inactive
             || self.suspensions > 0
-            || self.suspended_until.is_some_and(|until| Instant::now() < until)
             || self.cluster.is_some_and(|cluster| cluster.obstacle().is_some())
     }
 }
@@ -212,7 +210,7 @@ pub(crate) fn supervise(guests: &Guests, vm: &Arc<Vm>) {
         guests.sync_replication.find(vm.vmid).inspect(|driver| driver.wake());
         return;
     }
-    let (driver, vm) = (Driver::of(guests, vm.vmid), vm.clone());
+    let (driver, vm, guests) = (Driver::of(guests, vm.vmid), vm.clone(), guests.shared());
     let mut events = vm.qmp.subscribe();
     driver.wake();
     tokio::spawn(async move {
@@ -235,6 +233,7 @@ pub(crate) fn supervise(guests: &Guests, vm: &Arc<Vm>) {
         tokio::select! {
             () = relay => {}
             () = watchdog::run(&vm) => {}
+            () = Box::pin(state_disks::follow(&guests, &driver, &vm)) => {}
         }
     });
 }

@@ -67,8 +67,9 @@ pub(crate) async fn check(
         format!("{reference} has replicate=0, so the VM cannot be recovered on node '{target}'")
     });
     let states = selection.volumes.iter().filter(|it| it.is_required && !disks.contains_key(&it.key));
-    let states =
-        states.map(|it| format!("{} is copied every 30 s, so a failover can lose its last change", it.key));
+    let states = states.map(|it| {
+        format!("{} is copied up to a second after each change, which a failover in that time loses", it.key)
+    });
     Ok(excluded.chain(states).collect())
 }
 

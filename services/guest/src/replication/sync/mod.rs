@@ -86,6 +86,24 @@ pub(crate) async fn commit(guests: &Guests, vmid: Vmid, version: u64, next: &Rec
     Ok(guests.store.transact(transaction).await.map(drop)?)
 }
 
+/// Under an override, only an operator may give up a current replica. The absent nodes can form a majority that never learns of
+/// it, and promote that replica.
+async fn check_no_override(guests: &Guests, vmid: Vmid, record: &Record) -> Result<(), Error> {
+    let is_current = record.state == replication_core::State::Current;
+    if !is_current
+        || !store::cluster(guests).await?.is_overridden
+        || upkeep::is_inactive(guests, vmid).await?
+    {
+        return Ok(());
+    }
+    let cause = format!(
+        "quorum is overridden, so the absent nodes would still take the replica on node '{}' for current; restore a majority, \
+         or continue without the replica by 'pvesr disable', and then start the absent nodes only while they reach this one",
+        record.replica
+    );
+    Err(rejected(vmid, Reason::ReplicaNotCurrent, cause))
+}
+
 /// The node with the other copy.
 fn other_node<'a>(guests: &Guests, record: &'a Record) -> &'a str {
     if record.primary == guests.node { &record.replica } else { &record.primary }

@@ -342,7 +342,8 @@ pub(crate) async fn leave(guests: &Arc<Guests>) {
             if record.replica != guests.node || !lease::is_online(guests, &record.primary).await? {
                 return Ok(());
             }
-            // This node's gateway has stopped already, so the primary learns of it from the record.
+            super::check_no_override(guests, vmid, &record).await?;
+            // This node's gateway may have stopped already, so the primary learns of it from the record.
             commit(guests, vmid, version, &record.stale(Cause::Planned, now())).await?;
             tokio::time::sleep(DETACH_TIME).await;
             end_export(guests, vmid).await

@@ -1,16 +1,30 @@
 //! Copies the UEFI variables and the TPM's state, whose writes do not pass through a `quorum` node.
 
-use guestd_qemu::replication::State;
+use std::{
+    fs,
+    path::PathBuf,
+    time::{Duration, SystemTime},
+};
+
+use guestd_qemu::{
+    replication::{State, graph},
+    vm::Vm,
+};
 use quorate_daemon::client::deadline;
 use quorate_proto::guest::v1 as api;
 use quorate_types::Vmid;
-use tonic::Streaming;
+use replication_core::Record;
+use tokio::time::sleep;
+use tonic::{Code, Streaming};
 
 use super::{
-    CALL_TIMEOUT, blocks, client, failed, local, peer_error, replica,
-    round::{Machine, Step},
+    CALL_TIMEOUT, blocks, client, driver::Driver, failed, local, peer_error, replica, round::Machine,
 };
-use crate::{error::Error, registry::Guests};
+use crate::{
+    error::Error,
+    registry::Guests,
+    replication::store::{self, Read},
+};
 
 /// The head of a volume that holds the state. The rest is the storage's rounding.
 const BYTES_MAX: u64 = 8 << 20;
@@ -18,22 +32,113 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// Reads of a state that changes meanwhile.
 const READ_ATTEMPTS: usize = 5;
 
+/// Interval between the checks for a change. swtpm writes through a mapping, of which inotify reports nothing.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Why the replica lacks a state.
+pub(super) enum Unsent {
+    /// The other `guestd` does not respond, or this node's volume cannot be read. The replica's copy is intact.
+    Delayed(Error),
+    /// The replica has failed to store it, and may have a part of it.
+    Rejected(Error),
+}
+
+impl From<Error> for Unsent {
+    fn from(error: Error) -> Self {
+        Self::Delayed(error)
+    }
+}
+
+impl Unsent {
+    pub(super) fn into_error(self) -> Error {
+        let (Self::Delayed(error) | Self::Rejected(error)) = self;
+        error
+    }
+}
+
+fn volumes(state: &State) -> impl Iterator<Item = &String> {
+    state.volumes.keys().filter(|id| !state.disks.values().any(|disk| disk == *id))
+}
+
+/// Sends the states of a running VM after each write, and never returns.
+pub(super) async fn follow(guests: &Guests, driver: &Driver, vm: &Vm) {
+    let follow_one = async |id: &String| {
+        let mut path = None;
+        // A write sets the time before it changes the data, so each change is sent twice.
+        let mut times = [None; 2];
+        loop {
+            sleep(POLL_INTERVAL).await;
+            let checked = async {
+                let time = Some(modified(guests, id, &mut path).await?);
+                if times != [time; 2] {
+                    send_if_current(guests, driver, vm).await?;
+                }
+                times = [times[1], time];
+                Ok(())
+            };
+            match checked.await {
+                Ok(()) => {}
+                Err(Unsent::Delayed(error)) => driver.note_failure(&error),
+                // The driver makes a disconnected replica stale.
+                Err(Unsent::Rejected(error)) => {
+                    driver.note_failure(&error);
+                    graph::yank(vm).await.unwrap_or_else(|error| driver.note_failure(&error.into()));
+                    driver.round_due.notify_one();
+                }
+            }
+        }
+    };
+    let state = vm.replication.state();
+    futures_util::future::join_all(volumes(&state).map(follow_one)).await;
+    std::future::pending().await
+}
+
+/// The time of the last write to a volume's file or device. `path` caches its location.
+async fn modified(guests: &Guests, id: &str, path: &mut Option<PathBuf>) -> Result<SystemTime, Error> {
+    let volume = local::parse(id)?;
+    let file = match path.take() {
+        Some(file) => file,
+        None => guests.storages.with_plugin(&volume, |plugin, volume| plugin.locate(volume)).await?,
+    };
+    *path = Some(file.clone());
+    let storage = guests.storages.storage(volume.storage()).await?;
+    storage.io_as(move || fs::metadata(&file).and_then(|it| it.modified()).map_err(Error::file(&file))).await
+}
+
+/// Sends the changed states of a running VM, unless its replica is not current.
+pub(super) async fn send_if_current(guests: &Guests, driver: &Driver, vm: &Vm) -> Result<(), Unsent> {
+    let mut machine = driver.machine.lock().await;
+    let (state, stored) = (vm.replication.state(), store::sync_record(guests, vm.vmid, Read::Local).await?);
+    let is_current =
+        |record: &Record| record.state == replication_core::State::Current && record.primary == guests.node;
+    let Some((export, record)) = state.export.as_ref().zip(stored.map(|it| it.value).filter(is_current))
+    else {
+        return Ok(());
+    };
+    tokio::select! {
+        biased;
+        // The VM needs the driver, and the next resync sends the states.
+        () = vm.replication.broken() => Ok(()),
+        () = vm.replication.stopping.cancelled() => Ok(()),
+        sent = send((guests, vm.vmid), &record, &mut machine, &state, export.id) => sent,
+    }
+}
+
 /// Sends each state that has changed since it was last sent during this export.
 pub(super) async fn send(
-    step: &Step<'_>,
+    (guests, vmid): (&Guests, Vmid),
+    record: &Record,
     machine: &mut Machine,
     state: &State,
     export: u64,
-) -> Result<(), Error> {
-    let (guests, vmid) = (step.guests, step.vmid());
-    for id in state.volumes.keys().filter(|id| !state.disks.values().any(|disk| disk == *id)) {
+) -> Result<(), Unsent> {
+    for id in volumes(state) {
         let data = read(guests, vmid, id).await?;
         let sent = (export, blocks::hash(&data));
         if machine.sent_states.get(id) == Some(&sent) {
             continue;
         }
         machine.sent_states.remove(id);
-        let record = &step.stored()?.value;
         let (generation, volume_id) = (record.generation, id.clone());
         let first =
             api::WriteReplicaStateRequest { vmid: vmid.get(), generation, volume_id, ..Default::default() };
@@ -45,7 +150,12 @@ pub(super) async fn send(
         messages.push(api::WriteReplicaStateRequest { complete: true, ..Default::default() });
         let request = deadline(tokio_stream::iter(messages), CALL_TIMEOUT);
         let written = client(guests, &record.replica)?.write_replica_state(request).await;
-        written.map_err(|status| peer_error(vmid, &record.replica, status))?;
+        written.map_err(|status| {
+            let is_unanswered = std::error::Error::source(&status).is_some()
+                || matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled);
+            let error = peer_error(vmid, &record.replica, status);
+            if is_unanswered { Unsent::Delayed(error) } else { Unsent::Rejected(error) }
+        })?;
         machine.sent_states.insert(id.clone(), sent);
     }
     Ok(())
@@ -84,7 +194,7 @@ pub(super) async fn receive(
         }
     }
     // A start on this node waits for that lock, so the role cannot change during the write.
-    let driver = super::driver::Driver::of(guests, vmid);
+    let driver = Driver::of(guests, vmid);
     let _export = driver.export(guests).await;
     let record = replica::authorize(guests, vmid, caller, first.generation).await?;
     let volume = replica::check_owned(guests, vmid, &record, &first.volume_id).await?;

@@ -15,6 +15,7 @@ use replication_core::{Cause, Record, State};
 
 use super::{
     CALL_TIMEOUT, client, commit, control, destroyed, driver::Driver, local, peer_error, replica, round,
+    volumes,
 };
 use crate::{
     error::Error,
@@ -220,6 +221,7 @@ async fn check(guests: &Arc<Guests>, driver: &Arc<Driver>) -> Result<bool, Error
         destroyed::delete_replica(guests, driver).await?;
         return forget(guests, driver, is_owner).await.map(|()| false);
     };
+    volumes::inherit(guests, driver, &stored.value).await?;
     if stored.value.primary == guests.node && is_owner {
         match job(guests, vmid).await? {
             Found::Valid(job) if job.removal.is_none() => follow(guests, driver, &job, &stored.value).await?,

@@ -102,6 +102,21 @@ pub(super) async fn prepare(
     Ok(response)
 }
 
+/// Makes the volumes that the record gives to this replica a part of the job. The record forgets one that the guest loses before
+/// the first resync, which must still delete it.
+pub(super) async fn inherit(guests: &Guests, driver: &Driver, record: &Record) -> Result<(), Error> {
+    if record.replica != guests.node || record.reusable.is_empty() || record.is_diverged {
+        return Ok(());
+    }
+    let _export = driver.export(guests).await;
+    let before = local::owned(guests, driver.vmid, record).await?;
+    if record.reusable.is_subset(&before.volumes) {
+        return Ok(());
+    }
+    let owned = Owned { volumes: &before.volumes | &record.reusable, is_replica: true, ..before };
+    local::write_owned(guests, driver.vmid, &owned).await
+}
+
 /// Makes the record's volumes this node's part of the job, on the primary. Replicas that a migration has superseded are deleted.
 pub(super) async fn adopt(guests: &Guests, vmid: Vmid, record: &Record) -> Result<(), Error> {
     let before = local::owned(guests, vmid, record).await?;

@@ -95,7 +95,6 @@ pub(super) async fn take(
     memory: bool,
 ) -> Result<(), Error> {
     let vmid = operation.vmid();
-    guard::reject(guests, vmid, "it cannot take a snapshot").await?;
     let disks = guests.storages.disks(&loaded.config, is_covered, "detach it to take a snapshot").await?;
     let storages = guests.storages.storage_config().await?;
     let is_native = |disk: &Disk| has_native_snapshots(&storages, &disk.volume);
@@ -126,6 +125,7 @@ pub(super) async fn take(
     snapshot.remove(TPM_COPY);
     Running::default().write(snapshot);
     if let Some(vm) = vm.as_ref().filter(|_| memory) {
+        guard::reject(guests, vmid, "a snapshot cannot include its memory").await?;
         if let Some(key) = guest_core::shared_directory::first_key(&loaded.config) {
             let reason =
                 format!("a rollback would not revert the files of {key}; take the snapshot without memory");
@@ -365,7 +365,9 @@ async fn disks_to_revert(
         if is_kept {
             templates::check_writable(guests, vmid, &disk.volume).await?;
             disks.push(disk);
-        } else if is_always_covered(&disk) {
+        } else if is_always_covered(&disk)
+            || is_native(&disk) && guard::is_copied(guests, vmid, &disk.volume).await?
+        {
             let reason = format!("it has no snapshot '{name}'; nothing was rolled back");
             return Err(VolumeError::VolumeFailed { volume: disk.volume.to_string(), reason }.into());
         } else {
@@ -394,7 +396,9 @@ pub(super) async fn plan_rollback(
 ) -> Result<Rollback, Error> {
     let disks = disks_to_revert(guests, vmid, name, snapshot).await?;
     let next = rolled_back(now, name, snapshot);
-    guard::reject(guests, vmid, "it cannot be rolled back").await?;
+    if has_memory(snapshot) {
+        guard::reject(guests, vmid, "it cannot be rolled back to a snapshot with memory").await?;
+    }
     guard::check_rollback(guests, vmid, now, &next).await?;
     if starts {
         let resumed = Running::read(snapshot).filter(|_| has_memory(snapshot));

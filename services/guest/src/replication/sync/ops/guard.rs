@@ -145,17 +145,21 @@ fn command_name(command: &Command) -> Option<String> {
     }
 }
 
-/// Rejects a rollback to a configuration that cannot be replicated. [`admit`] would do so only after the disks are reverted.
+/// Rejects a rollback that the replica rules out. [`before_write`] and [`admit`] would do so only after the VM is stopped.
 pub(crate) async fn check_rollback(
     guests: &Guests,
     vmid: Vmid,
     now: &VmConfig,
     next: &VmConfig,
 ) -> Result<(), Error> {
-    match own_record(guests, vmid).await? {
-        Some(stored) => check_replicable(&guests.shared(), vmid, &stored.value, now, next).await,
-        None => Ok(()),
-    }
+    let Some(stored) = own_record(guests, vmid).await? else { return Ok(()) };
+    sync::check_no_override(guests, vmid, &stored.value).await?;
+    check_replicable(&guests.shared(), vmid, &stored.value, now, next).await
+}
+
+/// Whether a synchronous job copies this volume of the guest.
+pub(crate) async fn is_copied(guests: &Guests, vmid: Vmid, volume: &VolumeId) -> Result<bool, Error> {
+    Ok(own_record(guests, vmid).await?.is_some_and(|stored| super::is_replicated(&stored.value, volume)))
 }
 
 /// A VM that cannot be replicated as it is passes, so that it can be repaired in several steps.

@@ -74,6 +74,9 @@ pub(crate) async fn plan(
         })
     };
     let Some(found) = found.filter(fits) else {
+        if let Err(error) = sync::check_no_override(guests, vmid, &record).await {
+            begun.obstacles.push(quorate_daemon::telemetry::chain(&error));
+        }
         // The target would stamp the copy, and overwrite the replica with it.
         if let Some(mismatch) = sync::local::mismatch(guests, vmid, &record).await? {
             begun.obstacles.push(format!("its copy on node '{}' is not valid: {mismatch}", guests.node));
@@ -146,7 +149,10 @@ pub(crate) async fn commit(
                 "disk {key} was not copied, and its replication has ended; retry"
             )));
         }
-        (Some(stored), None) => (moved(&stored.value, target, &selection.required(), copied), stored.version),
+        (Some(stored), None) => {
+            sync::check_no_override(guests, vmid, &stored.value).await?;
+            (moved(&stored.value, target, &selection.required(), copied), stored.version)
+        }
         (Some(stored), Some(_)) => {
             if selection.required() != stored.value.volumes {
                 return Err(not_current("its disks have changed during the migration; retry".to_owned()));

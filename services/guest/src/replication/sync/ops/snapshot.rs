@@ -29,7 +29,12 @@ use crate::{
     replication::{
         rejected,
         store::{self, Read},
-        sync::{self, replica},
+        sync::{
+            self,
+            driver::Driver,
+            replica,
+            state_disks::{self, Unsent},
+        },
     },
 };
 
@@ -106,9 +111,14 @@ pub(crate) async fn create(
     } else if !is_settled {
         "the VM has unfinished writes".to_owned()
     } else {
-        let Err(error) = call(guests, vmid, &record, (Action::Create, name), volumes).await else {
-            return Ok(());
+        let created = async {
+            if let Some(vm) = vm {
+                let sent = state_disks::send_if_current(guests, &Driver::of(guests, vmid), vm).await;
+                sent.map_err(Unsent::into_error)?;
+            }
+            call(guests, vmid, &record, (Action::Create, name), volumes).await
         };
+        let Err(error) = created.await else { return Ok(()) };
         // The call may still take effect. The replica then finds this commit, and deletes its snapshot.
         drop(sync::suspend(guests, vmid).await?);
         chain(&error)
