@@ -5,7 +5,7 @@ RBD_TABLES := $(addprefix long-table-rbd-,TPM container)
 DIRECTORY_MODELS := $(addprefix long-model-dir-,1 2 3 4 5)
 KERNEL_MODELS := $(foreach type,lvmthin zfs nfs ceph,$(addprefix long-model-$(type)-,1 2 3 4 5 6))
 LONG_PARTS := $(addprefix long-,docs extended seeds gray services sweep units chaos interop cluster guests replication scale upgrade block-storage) \
-    $(TABLES) $(RBD_TABLES) long-storage-moves $(DIRECTORY_MODELS) long-model-librbd $(KERNEL_MODELS) \
+    $(TABLES) $(RBD_TABLES) long-storage-moves $(DIRECTORY_MODELS) long-model-librbd long-model-replicas $(KERNEL_MODELS) \
     $(addprefix long-,kernel browser soak package network host hosts debian-13 bench)
 # Followed by packages, and then by $(IGNORED) and name filters.
 LONG_TEST = $(PART) $(CARGO) test --locked --tests --no-fail-fast
@@ -52,7 +52,7 @@ long-cluster: deps-system build ## A fault at every step of each procedure; the 
 
 long-guests: deps-system build ## Gray failures, HA, maintenance and rolling updates with guests
 	[ -x /usr/libexec/virtiofsd ] || { extra=$$(integration/nodes/guests/fetch-virtiofsd) && PATH="$$PATH:$$extra"; }; \
-	    $(LONG_TEST) -p guest-tests $(IGNORED) long_ --skip model:: --skip scale:: --skip replication::faults::
+	    $(LONG_TEST) -p guest-tests $(IGNORED) long_ --skip data_safety::model:: --skip scale:: --skip replication::faults::
 
 long-replication: deps-system build ## A replicated HA guest under 200 random kills, partitions and migrations
 	$(LONG_TEST) -p guest-tests $(IGNORED) --nocapture replication::faults::
@@ -88,6 +88,9 @@ $(DIRECTORY_MODELS): long-model-dir-%: deps-system build
 
 long-model-librbd: deps-system build ## 300 with VMs on RBD
 	$(LONG_TEST) -p guest-tests $(IGNORED) model::long_no_data_is_lost_on_librbd
+
+long-model-replicas: deps-system build ## 300 with synchronously replicated VMs
+	$(LONG_TEST) -p guest-tests $(IGNORED) model::long_no_data_is_lost_on_replicas
 
 long-model-kernel: $(KERNEL_MODELS) ## 300 each on lvmthin, zfs, nfs and ceph in the kernel VM, in parts long-model-TYPE-1 to -6
 

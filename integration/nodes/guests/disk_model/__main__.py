@@ -14,6 +14,7 @@ from .cluster import BLOCK, PROBE, Cluster, Mismatch, data_file, sections, tool,
 from .commands import Archive, Chooser, Command, Effect
 from .full import FullStorages
 from .model import Invalid, World
+from .replicas import LIMIT, Replicas
 
 ARCHIVES_MAX = 3
 # Of the invalid commands that are drawn, this share is run.
@@ -31,11 +32,15 @@ class Run:
         self.archives: dict[Path, Archive] = {}
         self.seconds: dict[str, float] = {}
         self.counts: Counter[str] = Counter()
+        self.replicas = Replicas(self.cluster, self.counts) if options.replicated else None
 
     def write(self, vmid: int) -> None:
         """Changes each disk of a guest, through the guest if it runs."""
         guest, run = self.world.guests.get(vmid), self.cluster.run
         if not guest or guest.is_template or not (guest.is_vm or guest.is_running):
+            return
+        # A write behind the back of guestd would miss the replica.
+        if vmid in self.cluster.replicated and not guest.is_running:
             return
         appends = []
         for key, volume in sorted(guest.disks.items()):
@@ -123,6 +128,7 @@ class Run:
         is_full = self.full is not None and self.rng.random() < self.options.full
         if self.full and is_full:
             self.full.begin()
+        limits = command.limits + (LIMIT,) * (vmid in cluster.replicated)
         worlds, began = self.results(command.effects), time.monotonic()
         process = cluster.spawn(node, command.line)
         if is_interrupted:
@@ -145,7 +151,7 @@ class Run:
             if not is_interrupted:
                 self.seconds[kind] = time.monotonic() - began
         elif outcome == "rejected":
-            if "error[" not in errors or (worlds and not any(limit in errors for limit in command.limits)):
+            if "error[" not in errors or (worlds and not any(limit in errors for limit in limits)):
                 raise Mismatch(f"the command failed: {errors}")
             worlds = [self.world]
         elif outcome == "out of space":
@@ -169,6 +175,9 @@ class Run:
         if is_full:
             self.restart_failed_containers()
         self.write(vmid)
+        if self.replicas:
+            self.replicas.check(self.world)
+            self.replicas.protect(self.world)
 
     def restart_failed_containers(self) -> None:
         """A container's file system stays read-only if its own journal has hit the full storage."""
@@ -220,6 +229,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=300)
     parser.add_argument("--containers", action="store_true", help="needs root, LXC and a static busybox")
     parser.add_argument("--emulated", action="store_true", help="keep new VMs idle, to spare an emulated host")
+    parser.add_argument("--replicated", action="store_true", help="prefer local raw disks, and replicate them")
     parser.add_argument("--crashes", type=float, default=0.1, help="the share of commands that guestd is killed in")
     parser.add_argument("--full", type=float, default=0, help="the share of commands on full storages; needs tmpfs")
     parser.add_argument("--repeatable", action="store_true", help="kill guestd after commands instead of during them")

@@ -96,6 +96,8 @@ class Cluster:
         self.settings = dict(re.findall(r"^\s+(\S+) (.*)", config.split(f": {storage}\n")[1].split("\n\n")[0], re.M))
         # The guests whose backup or clone was interrupted, which may leave the temporary snapshot until the next one.
         self.interrupted: set[int] = set()
+        # The VMs with a synchronous job.
+        self.replicated: set[int] = set()
         self.paths: dict[tuple[str, str], str] = {}
         # The results of probes by VMID and snapshot. They are too slow to repeat for guests that a step leaves alone.
         self.probed: dict[int, dict[str, dict[str, Content]]] = {}
@@ -307,9 +309,13 @@ class Cluster:
             texts = [text for vmid, text in configs.items() if storage != "local" or views[vmid].get("node") == node]
             pattern = rf"\b{storage}:(?:[^\s,]*/)?((?:vm|base|subvol|basevol)-[^\s,]+)"
             present = re.findall(pattern, self.run(node, f"pvesm list {storage}"))
+            # A stale replica keeps its volumes until the next resync.
+            replicas = tuple(f"vm-{vmid}-" for vmid in self.replicated & configs.keys() if views[vmid].get("node") != node)
+            present = [name for name in present if storage != "local" or not name.startswith(replicas)]
             if leaked := set(present) - set(re.findall(pattern, "".join(texts))):
                 raise Mismatch(f"{node}: no guest refers to {leaked} on {storage}: {json.dumps(configs, indent=1)}")
         self.interrupted &= configs.keys()
+        self.replicated &= configs.keys()
         if self.native:
             self.check_snapshots(configs)
         self.configs = configs

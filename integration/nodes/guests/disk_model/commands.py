@@ -63,6 +63,9 @@ class Chooser:
         self.guest = world.guests.get(self.vmid) or Guest(not containers or self.often(), rng.choice(cluster.nodes), {})
         self.tool = tool(self.guest.is_vm)
         self.storage = cluster.storage if self.often() else "local"
+        self.prefers_replicable = options.replicated and rng.random() < 0.85
+        if self.prefers_replicable:
+            self.storage = "local"
         self.slot = rng.choice(("scsi0", "scsi1")) if self.guest.is_vm else "mp0"
         self.disk = rng.choice(sorted(self.guest.disks) or [self.slot])
         self.name = rng.choice(sorted(self.guest.snapshots) * 4 + list(SNAPSHOTS))
@@ -90,6 +93,8 @@ class Chooser:
         return Command(f"{self.tool} {verb} {self.vmid} {rest}", [self.on_guest(change)], limits)
 
     def format(self) -> str:
+        if self.prefers_replicable:
+            return "raw"
         return "raw" if self.storage in self.cluster.native or self.rng.random() < 0.15 else "qcow2"
 
     def new_disk(self, key: str) -> tuple[str, Volume]:

@@ -58,6 +58,15 @@ async fn long_random_sequences_with_containers_and_crashes_lose_no_data() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes"]
+async fn long_no_data_is_lost_on_replicas() {
+    if has_qemu() {
+        let options = std::env::var("QUORATE_MODEL").unwrap_or_default();
+        run_model(&format!("--replicated --require replica migrate {options}")).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes minutes"]
 async fn long_no_data_is_lost_on_librbd() {
     let Some(ceph) = has_qemu().then(|| Ceph::start(Ipv4Addr::LOCALHOST)).flatten() else { return };
     let lab = Lab::cluster(2).await;
