@@ -72,7 +72,7 @@ async fn round(node: &Node, from: &str, to: &str) -> anyhow::Result<(f64, f64)> 
 }
 
 /// Runs a command line without quoting, once earlier writes and deletions are on disk, and returns its duration in seconds.
-async fn execute(node: &Node, line: &str) -> anyhow::Result<f64> {
+pub(crate) async fn execute(node: &Node, line: &str) -> anyhow::Result<f64> {
     run_program(node, "sync", &[], "").await;
     let (words, began) = (line.split(' ').collect::<Vec<_>>(), Instant::now());
     let ran = run_program(node, words[0], &words[1..], "").await;
@@ -80,7 +80,8 @@ async fn execute(node: &Node, line: &str) -> anyhow::Result<f64> {
     Ok(began.elapsed().as_secs_f64())
 }
 
-fn write_image(path: &Path, mebibytes: u64) -> anyhow::Result<()> {
+/// Writes an image of twice `mebibytes`, of which every other MiB holds data.
+pub(crate) fn write_image(path: &Path, mebibytes: u64) -> anyhow::Result<()> {
     let (file, mut data) = (File::create(path)?, vec![0; 1 << 20]);
     File::open("/dev/urandom")?.read_exact(&mut data)?;
     file.set_len(mebibytes << 21)?;

@@ -18,6 +18,7 @@ mod placement;
 mod qemu;
 mod reads;
 mod recovery;
+mod replication;
 mod report;
 mod resources;
 mod rest;
@@ -196,6 +197,15 @@ enum What {
         #[arg(long, default_value_t = 2048)]
         data: u64,
     },
+    /// A synchronously replicated disk beside an unreplicated one and a QEMU graph built by hand; its first copy beside a migration.
+    Replication {
+        /// How often each is measured.
+        #[arg(long, default_value_t = 5)]
+        rounds: usize,
+        /// Data of the first copy, in MiB. It has as many holes.
+        #[arg(long, default_value_t = 2048)]
+        data: u64,
+    },
     /// Group messages and idle daemons beside corosync (Debian's), as root: a ring of three nodes of each, in network
     /// namespaces of their own, in turns. Medians and their ratios, as a table. It needs no playground.
     Ring {
@@ -260,6 +270,7 @@ async fn main() -> anyhow::Result<()> {
             migration::run(&playground()?, migration::Load { rounds, memory }).await
         }
         What::Disks { rounds, data } => disks::run(&playground()?, rounds, data).await,
+        What::Replication { rounds, data } => replication::run(&playground()?, rounds, data).await,
         What::Recovery { files, size, rounds } => {
             recovery::run(&playground()?, recovery::Load { files, size, rounds }).await
         }

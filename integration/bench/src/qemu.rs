@@ -55,6 +55,11 @@ impl Qemu {
     pub(crate) async fn spawn(mut command: Command, directory: &Path) -> anyhow::Result<Self> {
         command.current_dir(directory).stdin(Stdio::null()).stdout(Stdio::null());
         ensure!(command.status().await.context("cannot run QEMU")?.success(), "QEMU does not start");
+        Self::connect(directory).await
+    }
+
+    /// Connects to a process that listens on `qmp.sock` in `directory`.
+    pub(crate) async fn connect(directory: &Path) -> anyhow::Result<Self> {
         let (reader, commands) = UnixStream::connect(directory.join("qmp.sock")).await?.into_split();
         let lines = BufReader::new(reader).lines();
         let mut qemu = Self { lines, commands, events: Vec::new(), directory: directory.to_owned() };

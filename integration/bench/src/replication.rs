@@ -1,0 +1,234 @@
+//! Synchronous replication: a VM's disk beside an unreplicated one and beside the same QEMU graph built by hand, and the first copy
+//! beside a migration of that disk.
+//!
+//! An emulated guest would be the bottleneck, so `qemu-img bench` drives each disk's top node through QEMU's own NBD server.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use anyhow::{Context as _, ensure};
+use playground::{Node, Playground, shell::run_program};
+use serde_json::json;
+use tokio::{process::Command, time::Instant};
+
+use crate::{
+    disks::{execute, write_image},
+    qemu::{PATIENCE, Qemu},
+    report::median,
+};
+
+const PLAIN: u32 = 902;
+const REPLICATED: u32 = 903;
+/// The size of the disks under load.
+const DISK_MEBIBYTES: u64 = 64;
+/// Outside the range of Quorate's exports.
+const PORT: &str = "10809";
+
+/// A row of the table.
+struct Load {
+    name: &'static str,
+    /// For `qemu-img bench`.
+    options: &'static str,
+    /// The requests of a round at full scale.
+    requests: u64,
+}
+
+const LOADS: [Load; 5] = [
+    Load { name: "read 4 KiB, depth 32", options: "-s 4k -d 32", requests: 30_000 },
+    Load { name: "read 1 MiB, depth 4", options: "-s 1M -d 4", requests: 1_000 },
+    Load { name: "write 4 KiB, flushed", options: "-w -s 4k -d 1 --flush-interval 1", requests: 1_000 },
+    Load { name: "write 4 KiB, depth 32", options: "-w -s 4k -d 32", requests: 10_000 },
+    Load { name: "write 1 MiB, depth 4", options: "-w -s 1M -d 4", requests: 250 },
+];
+
+/// `mebibytes` is the data of the first copy. Below 1,024, the loads shrink with it.
+pub(crate) async fn run(playground: &Playground, rounds: usize, mebibytes: u64) -> anyhow::Result<()> {
+    let nodes = [playground.node("hp1")?, playground.node("hp2")?];
+    let directory = nodes[0].root().as_path().join("bench");
+    fs::create_dir_all(&directory)?;
+    // Firmware that only halts.
+    fs::write(directory.join("halt"), [0xf4; 1 << 16])?;
+    requests(nodes, &directory, rounds, mebibytes.min(1024)).await?;
+    first_copy(nodes, &directory, rounds, mebibytes).await?;
+    Ok(fs::remove_dir_all(directory)?)
+}
+
+async fn requests(nodes: [&Node; 2], directory: &Path, rounds: usize, scale: u64) -> anyhow::Result<()> {
+    let [primary, replica] = nodes;
+    let image = directory.join("full.raw");
+    fs::write(&image, vec![7; (DISK_MEBIBYTES << 20) as usize])?;
+    for vmid in [PLAIN, REPLICATED] {
+        create(primary, vmid, directory, &image).await?;
+    }
+    execute(primary, &format!("pvesr create-local-job {REPLICATED}-0 {} --mode sync", replica.name()))
+        .await?;
+    let mut sockets = Vec::new();
+    for (vmid, top) in [(PLAIN, "drive-virtio0"), (REPLICATED, "replica-both-virtio0")] {
+        execute(primary, &format!("qm start {vmid}")).await?;
+        if vmid == REPLICATED {
+            execute(primary, &format!("pvesr schedule-now {vmid}-0 --wait")).await?;
+        }
+        let own = directory.join(vmid.to_string());
+        sockets.push(serve(&mut Qemu::connect(&own).await?, &own, top).await?);
+    }
+    let by_hand = directory.join("by-hand");
+    let (mut qemu, mut export) = build_by_hand(nodes, &by_hand, &image).await?;
+    sockets.push(serve(&mut qemu, &by_hand, "both").await?);
+
+    println!("| requests per second | unreplicated | by hand | replicated | to unreplicated | to by hand |");
+    println!("|---|---:|---:|---:|---:|---:|");
+    for load in &LOADS {
+        let mut rates = [const { Vec::new() }; 3];
+        for round in 0..rounds {
+            // None is always the first.
+            for index in (0..3).map(|index| (index + round) % 3) {
+                rates[index].push(rate(primary, &sockets[index], load, scale).await?);
+            }
+        }
+        let [plain, ours, theirs] = rates.map(median);
+        let (name, to_plain, to_theirs) = (load.name, ours / plain, ours / theirs);
+        println!("| {name} | {plain:.0} | {theirs:.0} | {ours:.0} | {to_plain:.2} | {to_theirs:.2} |");
+    }
+    // A replica that was detached meanwhile would have made the writes cheap.
+    execute(primary, &format!("pvesr verify {REPLICATED}-0")).await?;
+    qemu.quit().await;
+    export.kill().await?;
+    for line in
+        [PLAIN, REPLICATED].iter().flat_map(|vmid| ["stop", "destroy"].map(|it| format!("qm {it} {vmid}")))
+    {
+        execute(primary, &line).await?;
+    }
+    Ok(())
+}
+
+/// Creates a VM that does nothing, with a second control socket in its own subdirectory.
+async fn create(node: &Node, vmid: u32, directory: &Path, image: &Path) -> anyhow::Result<()> {
+    let own = directory.join(vmid.to_string());
+    fs::create_dir_all(&own)?;
+    let disk = format!("local:0,import-from={},cache=none,aio=threads", image.display());
+    execute(node, &format!("qm create {vmid} --memory 16 --vga none --kvm 0 --virtio0 {disk}")).await?;
+    let arguments = format!(
+        "-bios {}/halt -global virtio-blk-device.share-rw=on -qmp unix:{}/qmp.sock,server=on,wait=off",
+        directory.display(),
+        own.display()
+    );
+    let set = run_program(node, "qm", &["set", &vmid.to_string(), "--args", &arguments], "").await;
+    ensure!(set.code == Some(0), "cannot configure VM {vmid}: {}", set.err);
+    Ok(())
+}
+
+/// Starts an export on the second node, and on the first a QEMU with the node `both` over it and a local file.
+async fn build_by_hand(
+    [primary, replica]: [&Node; 2],
+    directory: &Path,
+    image: &Path,
+) -> anyhow::Result<(Qemu, tokio::process::Child)> {
+    fs::create_dir_all(directory)?;
+    fs::write(directory.join("keys.psk"), format!("qemu:{}\n", "5a".repeat(32)))?;
+    let file = |name: &str| -> anyhow::Result<_> {
+        let path = directory.join(name);
+        fs::copy(image, &path)?;
+        let file = json!({ "driver": "file", "filename": path, "cache": { "direct": true } });
+        Ok(json!({ "driver": "raw", "node-name": name, "file": file }).to_string())
+    };
+    let key = |endpoint: &str| {
+        json!({ "qom-type": "tls-creds-psk", "id": "key", "endpoint": endpoint, "dir": directory })
+            .to_string()
+    };
+    let address = json!({ "type": "inet", "host": replica.address().to_string(), "port": PORT });
+    let mut export = Command::from(replica.command("qemu-storage-daemon"));
+    export.args(["--object", &key("server"), "--blockdev", &file("far")?]);
+    export.args(["--nbd-server", &json!({ "addr": address, "tls-creds": "key" }).to_string()]);
+    export.args(["--export", "type=nbd,id=far,node-name=far,writable=on"]);
+    let export = export.kill_on_drop(true).spawn().context("cannot run qemu-storage-daemon")?;
+
+    let remote = json!({
+        "driver": "nbd", "node-name": "far", "export": "far", "tls-creds": "key", "server": address,
+        "open-timeout": PATIENCE.as_secs(),
+    });
+    let both = json!({
+        "driver": "quorum", "node-name": "both", "children": ["near", "far"], "vote-threshold": 2, "read-pattern": "fifo",
+    });
+    let mut command = Command::from(primary.command("qemu-system-x86_64"));
+    command.args(["-daemonize", "-nodefaults", "-no-user-config", "-display", "none", "-machine", "none"]);
+    command.args(["-qmp", "unix:qmp.sock,server=on,wait=off", "-object", &key("client")]);
+    for node in [file("near")?, remote.to_string(), both.to_string()] {
+        command.args(["-blockdev", &node]);
+    }
+    Ok((Qemu::spawn(command, directory).await?, export))
+}
+
+/// Exports a block node, and returns the socket.
+async fn serve(qemu: &mut Qemu, directory: &Path, node: &str) -> anyhow::Result<PathBuf> {
+    let socket = directory.join("nbd.sock");
+    qemu.execute("nbd-server-start", json!({ "addr": { "type": "unix", "data": { "path": socket } } }))
+        .await?;
+    let export = json!({ "type": "nbd", "id": "bench", "name": "disk", "node-name": node, "writable": true });
+    qemu.execute("block-export-add", export).await?;
+    Ok(socket)
+}
+
+/// Requests per second, by the clock of `qemu-img`.
+async fn rate(node: &Node, socket: &Path, load: &Load, scale: u64) -> anyhow::Result<f64> {
+    let count = (load.requests * scale).div_ceil(1024);
+    let line = format!(
+        "bench -f raw --pattern 9 -c {count} {} nbd+unix:///disk?socket={}",
+        load.options,
+        socket.display()
+    );
+    let ran = run_program(node, "qemu-img", &Vec::from_iter(line.split(' ')), "").await;
+    let seconds = ran
+        .out
+        .split("Run completed in ")
+        .nth(1)
+        .and_then(|rest| rest.split(' ').next()?.parse::<f64>().ok());
+    let seconds = seconds.with_context(|| format!("qemu-img {line}: {}{}", ran.out, ran.err))?;
+    Ok(count as f64 / seconds.max(0.001))
+}
+
+/// Both copies are encrypted, and end on stable storage.
+async fn first_copy(
+    mut nodes: [&Node; 2],
+    directory: &Path,
+    rounds: usize,
+    mebibytes: u64,
+) -> anyhow::Result<()> {
+    let (image, job) = (directory.join("half.raw"), format!("{REPLICATED}-0"));
+    write_image(&image, mebibytes)?;
+    create(nodes[0], REPLICATED, directory, &image).await?;
+    // Two QEMUs cannot share a control socket.
+    let firmware = format!("-bios {}/halt", directory.display());
+    let set = run_program(nodes[0], "qm", &["set", &REPLICATED.to_string(), "--args", &firmware], "").await;
+    ensure!(set.code == Some(0), "cannot configure VM {REPLICATED}: {}", set.err);
+    let (mut copies, mut migrations) = (Vec::new(), Vec::new());
+    for _ in 0..rounds {
+        let [source, target] = nodes;
+        let name = target.name();
+        execute(source, &format!("pvesr create-local-job {job} {name} --mode sync --disable 1")).await?;
+        execute(source, &format!("qm start {REPLICATED}")).await?;
+        let enabled = execute(source, &format!("pvesr enable {job}")).await?;
+        copies.push(enabled + execute(source, &format!("pvesr schedule-now {job} --wait")).await?);
+        execute(source, &format!("pvesr delete {job}")).await?;
+        let deadline = Instant::now() + PATIENCE;
+        while run_program(source, "pvesr", &["list"], "").await.out.contains(&job) {
+            ensure!(Instant::now() < deadline, "the job {job} does not end");
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        migrations.push(
+            execute(source, &format!("qm migrate {REPLICATED} {name} --online --with-local-disks")).await?,
+        );
+        execute(target, &format!("qm stop {REPLICATED}")).await?;
+        nodes.reverse();
+    }
+    execute(nodes[0], &format!("qm destroy {REPLICATED}")).await?;
+    let megabytes = (mebibytes << 20) as f64 / 1e6;
+    let [ours, theirs] = [copies, migrations].map(|seconds| megabytes / median(seconds));
+    println!(
+        "\nfirst copy: {ours:.0} MB/s; migration with the disk: {theirs:.0} MB/s; ratio {:.2}",
+        ours / theirs
+    );
+    Ok(())
+}
