@@ -307,7 +307,20 @@ async fn the_replica_gets_changed_uefi_variables_at_once(lab: &Lab) {
         .await;
     }
 
-    // A replica that cannot store a change is no longer current.
+    // A replica that cannot receive a change is no longer current. The supervisor would replace a stopped guestd.
+    let signal = |signal| {
+        for daemon in ["quorate-node", "guestd"] {
+            kill(Pid::from_raw(second.pid(daemon).expect("it runs")), signal).expect("it is ours");
+        }
+    };
+    signal(Signal::SIGSTOP);
+    change(4).await;
+    wait_for(first, "104", State::Stale).await;
+    signal(Signal::SIGCONT);
+    wait_for(first, "104", State::Current).await;
+    assert_block(second, &variables, 1, 4);
+
+    // Nor is one that cannot store it.
     let copy = path(second, &variables);
     fs::remove_file(&copy).and_then(|()| fs::create_dir(&copy)).expect("our file");
     change(3).await;

@@ -23,6 +23,12 @@ fn long_zfs_replicas_follow_containers_migrations_and_copies() {
 
 #[test]
 #[ignore = "takes minutes; run-tests --long"]
+fn long_ha_recovers_a_vm_from_its_zfs_replica() {
+    play(&["recovery"]);
+}
+
+#[test]
+#[ignore = "takes minutes; run-tests --long"]
 fn long_a_scheduled_zfs_job_becomes_synchronous() {
     play(&["synchronous"]);
 }

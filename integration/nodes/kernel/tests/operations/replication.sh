@@ -152,6 +152,37 @@ namesake() {
     on 2 qm rollback 104 kept
 }
 
+# HA starts a VM from the last run. With two votes, hp2 is a majority by itself.
+recovery() {
+    local disk=vm-107-disk-0
+    on 1 pvecm cfg get corosync.conf |
+        sed -E '/name: hp2/,/quorum_votes/s/(quorum_votes: )1/\12/; s/config_version: /&1/' >corosync.conf
+    grep -q 'quorum_votes: 2' corosync.conf
+    on 1 pvecm cfg put corosync.conf corosync.conf
+    create_vm 107
+    on 1 qm start 107
+    write 1 107 scsi0 1 1M
+    on 1 pvesr create-local-job 107-0 hp2 --schedule '2099-01-01 00:00'
+    run 1 107-0
+    on 1 ha-manager add vm:107
+    eventually eval 'on 2 ha-manager status -o json | tr -d " \n" | grep -q "\"replicas\":\[\"hp2\""'
+    write 1 107 scsi0 2 1M
+
+    playground --dir "$nodes" kill hp1
+    eventually eval 'on 2 qm status 107 | grep -q running'
+    holds 2 $disk 1 1M
+    on 2 pvecm log | grep "vm:107 is recovered from its replica on 'hp2', which is [0-9]* s old"
+    write 2 107 scsi0 3 2M
+
+    # The former node becomes the replica, and keeps the write that was lost.
+    playground --dir "$nodes" start hp1 >/dev/null 2>&1
+    eventually run 2 107-0
+    assert_incremental 2 107-0
+    holds 1 $disk 1 1M
+    holds 1 $disk 3 2M
+    holds 1 "$(on 1 pvesm list zfs | grep -o "$disk-diverged-[0-9]*")" 2 1M
+}
+
 synchronous() {
     local disk=vm-106-disk-0 guid
     create_vm 106

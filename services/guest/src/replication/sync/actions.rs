@@ -216,7 +216,9 @@ async fn flush_replica(step: &Step<'_>, machine: &mut Machine) -> Result<(), Err
     let limit = if is_syncing { FIRST_FLUSH_TIMEOUT } else { FLUSH_TIMEOUT };
     client::flush(export, &keys, limit).await.map_err(|cause| failed(vmid, cause))?;
     match state_disks::send((step.guests, vmid), &step.stored()?.value, machine, &state, export.id).await {
-        Err(Unsent::Delayed(error)) if step.intent == Intent::Run && !is_syncing => {
+        Err(Unsent::Unreadable(error) | Unsent::Unanswered(error))
+            if step.intent == Intent::Run && !is_syncing =>
+        {
             step.driver.note_failure(&error)
         }
         sent => sent.map(|()| step.driver.note_success()).map_err(Unsent::into_error)?,

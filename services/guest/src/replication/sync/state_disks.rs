@@ -14,7 +14,7 @@ use quorate_daemon::client::deadline;
 use quorate_proto::guest::v1 as api;
 use quorate_types::Vmid;
 use replication_core::Record;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tonic::{Code, Streaming};
 
 use super::{
@@ -35,23 +35,28 @@ const READ_ATTEMPTS: usize = 5;
 /// Interval between the checks for a change. swtpm writes through a mapping, of which inotify reports nothing.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// How long a current replica may lack a change. It covers a restart of the other `guestd`.
+const DELAY_MAX: Duration = Duration::from_secs(5);
+
 /// Why the replica lacks a state.
 pub(super) enum Unsent {
-    /// The other `guestd` does not respond, or this node's volume cannot be read. The replica's copy is intact.
-    Delayed(Error),
+    /// This node's volume cannot be read, so the replica may have the better copy.
+    Unreadable(Error),
+    /// The other `guestd` does not respond.
+    Unanswered(Error),
     /// The replica has failed to store it, and may have a part of it.
     Rejected(Error),
 }
 
 impl From<Error> for Unsent {
     fn from(error: Error) -> Self {
-        Self::Delayed(error)
+        Self::Unreadable(error)
     }
 }
 
 impl Unsent {
     pub(super) fn into_error(self) -> Error {
-        let (Self::Delayed(error) | Self::Rejected(error)) = self;
+        let (Self::Unreadable(error) | Self::Unanswered(error) | Self::Rejected(error)) = self;
         error
     }
 }
@@ -65,7 +70,7 @@ pub(super) async fn follow(guests: &Guests, driver: &Driver, vm: &Vm) {
     let follow_one = async |id: &String| {
         let mut path = None;
         // A write sets the time before it changes the data, so each change is sent twice.
-        let mut times = [None; 2];
+        let (mut times, mut sent_at) = ([None; 2], Instant::now());
         loop {
             sleep(POLL_INTERVAL).await;
             let checked = async {
@@ -77,10 +82,13 @@ pub(super) async fn follow(guests: &Guests, driver: &Driver, vm: &Vm) {
                 Ok(())
             };
             match checked.await {
-                Ok(()) => {}
-                Err(Unsent::Delayed(error)) => driver.note_failure(&error),
+                Ok(()) => sent_at = Instant::now(),
+                Err(Unsent::Unreadable(error)) => driver.note_failure(&error),
+                Err(Unsent::Unanswered(error)) if sent_at.elapsed() < DELAY_MAX => {
+                    driver.note_failure(&error)
+                }
                 // The driver makes a disconnected replica stale.
-                Err(Unsent::Rejected(error)) => {
+                Err(Unsent::Unanswered(error) | Unsent::Rejected(error)) => {
                     driver.note_failure(&error);
                     graph::yank(vm).await.unwrap_or_else(|error| driver.note_failure(&error.into()));
                     driver.round_due.notify_one();
@@ -154,7 +162,7 @@ pub(super) async fn send(
             let is_unanswered = std::error::Error::source(&status).is_some()
                 || matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled);
             let error = peer_error(vmid, &record.replica, status);
-            if is_unanswered { Unsent::Delayed(error) } else { Unsent::Rejected(error) }
+            if is_unanswered { Unsent::Unanswered(error) } else { Unsent::Rejected(error) }
         })?;
         machine.sent_states.insert(id.clone(), sent);
     }
