@@ -310,7 +310,8 @@ class Cluster:
             pattern = rf"\b{storage}:(?:[^\s,]*/)?((?:vm|base|subvol|basevol)-[^\s,]+)"
             present = re.findall(pattern, self.run(node, f"pvesm list {storage}"))
             # A stale replica keeps its volumes until the next resync.
-            replicas = tuple(f"vm-{vmid}-" for vmid in self.replicated & configs.keys() if views[vmid].get("node") != node)
+            remote = (vmid for vmid in self.replicated & configs.keys() if views[vmid].get("node") != node)
+            replicas = tuple(f"vm-{vmid}-" for vmid in remote)
             present = [name for name in present if storage != "local" or not name.startswith(replicas)]
             if leaked := set(present) - set(re.findall(pattern, "".join(texts))):
                 raise Mismatch(f"{node}: no guest refers to {leaked} on {storage}: {json.dumps(configs, indent=1)}")

@@ -5,7 +5,7 @@ from collections import Counter
 from typing import Any
 
 from .cluster import BLOCK, Cluster, Mismatch, sections, volumes
-from .model import World
+from .model import Content, World
 
 # With this, a replicated VM may reject a valid command.
 LIMIT = "REPLICATION_UNSUPPORTED"
@@ -40,7 +40,8 @@ class Replicas:
         cluster = self.cluster
         for vmid in sorted(cluster.replicated):
             guest = world.guests[vmid]
-            if guest.is_running and (cluster.directory / guest.node / f"run/quorate/guests/{vmid}/replication.json").exists():
+            state = cluster.directory / guest.node / f"run/quorate/guests/{vmid}/replication.json"
+            if guest.is_running and state.exists():
                 self.synchronize(vmid, guest.node)
             record = self.record(vmid, guest.node)
             if record["primary"] != guest.node:
@@ -54,12 +55,12 @@ class Replicas:
                     continue
                 found = cluster.read(record["replica"], True, volume)
                 # A replica does not shrink with its disk.
-                if found.mib < expected.content.mib or within(found.marks, expected.content.mib) != expected.content.marks:
+                if truncated(found, expected.content.mib) != expected.content:
                     raise Mismatch(f"the replica of {volume} holds {found} instead of {expected.content}")
 
     def synchronize(self, vmid: int, node: str) -> None:
         self.cluster.eventually(lambda: self.cluster.run(node, f"pvesr schedule-now {vmid}-0 --wait"))
 
 
-def within(marks: tuple[tuple[int, int], ...], mib: int) -> tuple[tuple[int, int], ...]:
-    return tuple(mark for mark in marks if mark[0] * BLOCK < mib << 20)
+def truncated(content: Content, mib: int) -> Content:
+    return Content(min(content.mib, mib), tuple(mark for mark in content.marks if mark[0] * BLOCK < mib << 20))

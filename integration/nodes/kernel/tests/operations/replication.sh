@@ -156,9 +156,9 @@ namesake() {
 recovery() {
     local disk=vm-107-disk-0
     on 1 pvecm cfg get corosync.conf |
-        sed -E '/name: hp2/,/quorum_votes/s/(quorum_votes: )1/\12/; s/config_version: /&1/' >corosync.conf
-    grep -q 'quorum_votes: 2' corosync.conf
-    on 1 pvecm cfg put corosync.conf corosync.conf
+        sed -E '/name: hp2/,/quorum_votes/s/(quorum_votes: )1/\12/; s/config_version: /&1/' >edited
+    grep -q 'quorum_votes: 2' edited
+    on 1 pvecm cfg put corosync.conf edited
     create_vm 107
     on 1 qm start 107
     write 1 107 scsi0 1 1M

@@ -12,7 +12,7 @@ use rand_chacha::ChaCha8Rng;
 const DAEMONS: [&str; 8] =
     ["membershipd", "quorumd", "configd", "guestd", "migrationd", "had", "clusterd", "gatewayd"];
 
-/// What fails.
+/// The fault of a round.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Failure {
     Nothing,
