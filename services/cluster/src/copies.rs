@@ -95,6 +95,27 @@ pub async fn unless_rolled_back(
     outcome
 }
 
+/// Waits for the end of the trial of `config_version`, in which the loss of any member rolls it back. `limit` covers all trials.
+///
+/// # Errors
+/// As [`unless_rolled_back`].
+pub async fn wait_for_trial(
+    store: &ConfigStore,
+    what: &str,
+    config_version: u64,
+    limit: Duration,
+) -> Result<()> {
+    let end = Instant::now() + limit;
+    let ended = async {
+        while Instant::now() < end
+            && store.status().await.map_or(true, |status| status.conf_state.is_some_and(|it| it.changing))
+        {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    unless_rolled_back(store, what, config_version, ended).await
+}
+
 fn is_rollback(error: &Error) -> bool {
     error.is(Reason::ConfRolledBack)
 }

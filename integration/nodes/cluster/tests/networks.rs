@@ -227,6 +227,11 @@ async fn links_come_move_and_go_with_one_command_each_and_the_ring_never_notices
     let conf = cli::done(lab.node(3), &["cfg", "get", "corosync.conf"]).await;
     assert!(conf.contains("ring1_addr") && !conf.contains("ring0_addr"), "{conf}");
     assert_eq!(ring_id(lab.node(1)).await, before);
+
+    // A change that was reported as done has passed its trial of 10 s, so the loss of a node no longer undoes it.
+    lab.node(3).kill(None).await.unwrap();
+    tokio::time::sleep(std::time::Duration::from_secs(11)).await;
+    assert_eq!(cli::done(lab.node(1), &["cfg", "get", "corosync.conf"]).await, conf);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -153,7 +153,7 @@ impl Procedure for LinkChange {
     }
 
     async fn run(mut self, env: Env, context: Context) -> Result<Any> {
-        if let Err(error) = self.apply(env, &context).await {
+        if let Err(error) = self.apply(env.clone(), &context).await {
             let (left, part) =
                 (self.remaining.len(), if self.failure.is_some() { "rollback" } else { "change" });
             context.warn(format!(
@@ -161,10 +161,12 @@ impl Procedure for LinkChange {
             ));
             return Err(error);
         }
-        match self.failure {
-            Some(failure) => Err(failure.into()),
-            None => Ok(pack("LinkChangeResult", &LinkChangeResult { config_version: self.config_version })),
+        if let Some(failure) = self.failure {
+            return Err(failure.into());
         }
+        let config_version = self.config_version;
+        env.store.wait_for_conf_trial(&self.description, config_version, APPLY_TIMEOUT).await?;
+        Ok(pack("LinkChangeResult", &LinkChangeResult { config_version }))
     }
 }
 

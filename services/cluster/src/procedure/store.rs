@@ -132,6 +132,14 @@ impl Store {
         crate::copies::require_same(&self.client, self.root.as_ref(), what, None).await
     }
 
+    /// [`crate::copies::wait_for_trial`].
+    ///
+    /// # Errors
+    /// `CONF_ROLLED_BACK`; configd's.
+    pub async fn wait_for_conf_trial(&self, what: &str, config_version: u64, limit: Duration) -> Result<()> {
+        crate::copies::wait_for_trial(&self.client, what, config_version, limit).await
+    }
+
     /// Writes a file if it has the expected version (0: does not exist). Its directory must exist.
     ///
     /// # Errors
