@@ -29,6 +29,8 @@ pub const FILE: &str = "export.json";
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a port is chosen, if another process takes it first.
 const PORT_ATTEMPTS: usize = 8;
+/// A pre-shared key rules out AES-256 in TLS 1.3. GnuTLS would fall back to ChaCha20, which is several times slower than AES-128.
+const TLS_PRIORITY: &str = "NORMAL:-CHACHA20-POLY1305";
 /// The group `ffdhe2048` of RFC 7919. Without such a file, QEMU searches for a prime at each start, for up to many seconds.
 const DH_PARAMETERS: &str = "\
 -----BEGIN DH PARAMETERS-----
@@ -182,8 +184,7 @@ async fn spawn(directory: &Path, description: &Description, disks: &[Disk]) -> R
         .and_then(|()| fs::write(directory.join("dh-params.pem"), DH_PARAMETERS))
         .and_then(|()| fs::File::create(&log));
     let stderr = stderr.map_err(|error| format!("cannot write to {}: {error}", directory.display()))?;
-    let credentials =
-        json!({ "qom-type": "tls-creds-psk", "id": "key", "endpoint": "server", "dir": directory });
+    let credentials = json!({ "qom-type": "tls-creds-psk", "id": "key", "endpoint": "server", "dir": directory, "priority": TLS_PRIORITY });
     let server =
         json!({ "addr": { "type": "inet", "host": host, "port": port.to_string() }, "tls-creds": "key" });
     let mut command = Command::new(PROGRAM);
