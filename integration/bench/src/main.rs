@@ -14,6 +14,7 @@ mod guests;
 mod idle;
 mod migration;
 mod multicast;
+mod nbd;
 mod placement;
 mod qemu;
 mod reads;
@@ -203,7 +204,7 @@ enum What {
         #[arg(long, default_value_t = 5)]
         rounds: usize,
         /// Data of the first copy, in MiB. It has as many holes.
-        #[arg(long, default_value_t = 2048)]
+        #[arg(long, default_value_t = 512)]
         data: u64,
     },
     /// Group messages and idle daemons beside corosync (Debian's), as root: a ring of three nodes of each, in network

@@ -1,7 +1,7 @@
 //! Synchronous replication: a VM's disk beside an unreplicated one and beside the same QEMU graph built by hand, and the first copy
 //! beside a migration of that disk.
 //!
-//! An emulated guest would be the bottleneck, so `qemu-img bench` drives each disk's top node through QEMU's own NBD server.
+//! An emulated guest would be the bottleneck, so the requests reach each disk's top node through QEMU's own NBD server.
 
 use std::{
     fs,
@@ -16,6 +16,7 @@ use tokio::{process::Command, time::Instant};
 
 use crate::{
     disks::{execute, write_image},
+    nbd::{self, Access, Load},
     qemu::{PATIENCE, Qemu},
     report::median,
 };
@@ -27,31 +28,23 @@ const DISK_MEBIBYTES: u64 = 64;
 /// Outside the range of Quorate's exports.
 const PORT: &str = "10809";
 
-/// A row of the table.
-struct Load {
-    name: &'static str,
-    /// For `qemu-img bench`.
-    options: &'static str,
-    /// The requests of a round at full scale.
-    requests: u64,
-}
-
-const LOADS: [Load; 5] = [
-    Load { name: "read 4 KiB, depth 32", options: "-s 4k -d 32", requests: 30_000 },
-    Load { name: "read 1 MiB, depth 4", options: "-s 1M -d 4", requests: 1_000 },
-    Load { name: "write 4 KiB, flushed", options: "-w -s 4k -d 1 --flush-interval 1", requests: 1_000 },
-    Load { name: "write 4 KiB, depth 32", options: "-w -s 4k -d 32", requests: 10_000 },
-    Load { name: "write 1 MiB, depth 4", options: "-w -s 1M -d 4", requests: 250 },
+/// The rows of the table, with the requests of a round at full scale.
+const LOADS: [(&str, Load); 5] = [
+    ("read 4 KiB, depth 32", Load { access: Access::Read, bytes: 4096, depth: 32, requests: 10_000 }),
+    ("read 1 MiB, depth 4", Load { access: Access::Read, bytes: 1 << 20, depth: 4, requests: 400 }),
+    ("write 4 KiB, flushed", Load { access: Access::FlushedWrite, bytes: 4096, depth: 1, requests: 600 }),
+    ("write 4 KiB, depth 32", Load { access: Access::Write, bytes: 4096, depth: 32, requests: 4_000 }),
+    ("write 1 MiB, depth 4", Load { access: Access::Write, bytes: 1 << 20, depth: 4, requests: 150 }),
 ];
 
-/// `mebibytes` is the data of the first copy. Below 1,024, the loads shrink with it.
+/// `mebibytes` is the data of the first copy. Below 512, the loads shrink with it.
 pub(crate) async fn run(playground: &Playground, rounds: usize, mebibytes: u64) -> anyhow::Result<()> {
     let nodes = [playground.node("hp1")?, playground.node("hp2")?];
     let directory = nodes[0].root().as_path().join("bench");
     fs::create_dir_all(&directory)?;
     // Firmware that only halts.
     fs::write(directory.join("halt"), [0xf4; 1 << 16])?;
-    requests(nodes, &directory, rounds, mebibytes.min(1024)).await?;
+    requests(nodes, &directory, rounds, mebibytes.min(512)).await?;
     first_copy(nodes, &directory, rounds, mebibytes).await?;
     Ok(fs::remove_dir_all(directory)?)
 }
@@ -80,16 +73,17 @@ async fn requests(nodes: [&Node; 2], directory: &Path, rounds: usize, scale: u64
 
     println!("| requests per second | unreplicated | by hand | replicated | to unreplicated | to by hand |");
     println!("|---|---:|---:|---:|---:|---:|");
-    for load in &LOADS {
+    for (name, load) in LOADS {
+        let load = Load { requests: (load.requests * scale).div_ceil(512), ..load };
         let mut rates = [const { Vec::new() }; 3];
         for round in 0..rounds {
             // None is always the first.
             for index in (0..3).map(|index| (index + round) % 3) {
-                rates[index].push(rate(primary, &sockets[index], load, scale).await?);
+                rates[index].push(nbd::rate(&sockets[index], load)?);
             }
         }
         let [plain, ours, theirs] = rates.map(median);
-        let (name, to_plain, to_theirs) = (load.name, ours / plain, ours / theirs);
+        let (to_plain, to_theirs) = (ours / plain, ours / theirs);
         println!("| {name} | {plain:.0} | {theirs:.0} | {ours:.0} | {to_plain:.2} | {to_theirs:.2} |");
     }
     // A replica that was detached meanwhile would have made the writes cheap.
@@ -134,8 +128,10 @@ async fn build_by_hand(
         let file = json!({ "driver": "file", "filename": path, "cache": { "direct": true } });
         Ok(json!({ "driver": "raw", "node-name": name, "file": file }).to_string())
     };
+    // The cipher of Quorate's exports.
+    let priority = "NORMAL:-CHACHA20-POLY1305";
     let key = |endpoint: &str| {
-        json!({ "qom-type": "tls-creds-psk", "id": "key", "endpoint": endpoint, "dir": directory })
+        json!({ "qom-type": "tls-creds-psk", "id": "key", "endpoint": endpoint, "dir": directory, "priority": priority })
             .to_string()
     };
     let address = json!({ "type": "inet", "host": replica.address().to_string(), "port": PORT });
@@ -166,27 +162,9 @@ async fn serve(qemu: &mut Qemu, directory: &Path, node: &str) -> anyhow::Result<
     let socket = directory.join("nbd.sock");
     qemu.execute("nbd-server-start", json!({ "addr": { "type": "unix", "data": { "path": socket } } }))
         .await?;
-    let export = json!({ "type": "nbd", "id": "bench", "name": "disk", "node-name": node, "writable": true });
+    let export = json!({ "type": "nbd", "id": "bench", "name": "", "node-name": node, "writable": true });
     qemu.execute("block-export-add", export).await?;
     Ok(socket)
-}
-
-/// Requests per second, by the clock of `qemu-img`.
-async fn rate(node: &Node, socket: &Path, load: &Load, scale: u64) -> anyhow::Result<f64> {
-    let count = (load.requests * scale).div_ceil(1024);
-    let line = format!(
-        "bench -f raw --pattern 9 -c {count} {} nbd+unix:///disk?socket={}",
-        load.options,
-        socket.display()
-    );
-    let ran = run_program(node, "qemu-img", &Vec::from_iter(line.split(' ')), "").await;
-    let seconds = ran
-        .out
-        .split("Run completed in ")
-        .nth(1)
-        .and_then(|rest| rest.split(' ').next()?.parse::<f64>().ok());
-    let seconds = seconds.with_context(|| format!("qemu-img {line}: {}{}", ran.out, ran.err))?;
-    Ok(count as f64 / seconds.max(0.001))
 }
 
 /// Both copies are encrypted, and end on stable storage.
