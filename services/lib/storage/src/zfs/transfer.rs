@@ -222,6 +222,8 @@ impl Datasets for Zfs {
         let (snapshot, mut tool) = (self.snapshot_name(volume, name)?, self.pool.zfs(&["receive", "-u"]));
         if let Some(dataset) = self.get(volume)? {
             self.unmount(volume, &dataset)?;
+            // The caller has just rewound it, but a mount in another namespace can still write access times.
+            tool = tool.args(&["-F"]);
             let has_grown = dataset.bytes != 0 && (quota_bytes == 0 || quota_bytes > dataset.bytes);
             if dataset.block_bytes.is_none() && has_grown {
                 self.set(volume, &dataset.name, &quota(quota_bytes))?;
