@@ -189,6 +189,7 @@ async fn first_copy(
         execute(source, &format!("qm start {REPLICATED}")).await?;
         let enabled = execute(source, &format!("pvesr enable {job}")).await?;
         copies.push(enabled + execute(source, &format!("pvesr schedule-now {job} --wait")).await?);
+        execute(source, &format!("pvesr verify {job}")).await?;
         execute(source, &format!("pvesr delete {job}")).await?;
         let deadline = Instant::now() + PATIENCE;
         while run_program(source, "pvesr", &["list"], "").await.out.contains(&job) {

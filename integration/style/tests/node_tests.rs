@@ -9,7 +9,9 @@ fn every_listed_node_test_exists() {
     let rust = sources(".rs").expect("the sources can be read");
     let list = fs::read_to_string(top().join(".config/node-tests")).expect("the list can be read");
     let is_valid = |line: &str| {
-        let ["quick" | "alone" | "extended", package, filter] = line.split_whitespace().collect::<Vec<_>>()[..] else {
+        let ["quick" | "alone" | "extended", package, filter] =
+            line.split_whitespace().collect::<Vec<_>>()[..]
+        else {
             return false;
         };
         let Some((module, name)) = filter.rsplit_once("::") else { return false };
@@ -21,5 +23,8 @@ fn every_listed_node_test_exists() {
     };
     let entries = list.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     let invalid: Vec<&str> = entries.filter(|line| !is_valid(line)).collect();
-    assert!(invalid.is_empty(), "expected 'quick|alone|extended PACKAGE MODULE::NAME' of a test: {invalid:#?}");
+    assert!(
+        invalid.is_empty(),
+        "expected 'quick|alone|extended PACKAGE MODULE::NAME' of a test: {invalid:#?}"
+    );
 }

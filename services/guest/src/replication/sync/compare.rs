@@ -32,8 +32,11 @@ pub(crate) const BLOCK: u64 = 1 << 20;
 pub(crate) const WINDOW: u64 = 256 * BLOCK;
 /// How long the replica may take to hash a window.
 const HASH_TIMEOUT: Duration = Duration::from_secs(300);
-/// The blocks that are read ahead of their write.
-const QUEUE: usize = 4;
+/// The blocks that are read ahead for each connection.
+const QUEUE: usize = 1;
+/// A connection has one write in flight. A disk gets another for each of these, up to [`CONNECTIONS_MAX`].
+const BYTES_PER_CONNECTION: u64 = 64 * BLOCK;
+const CONNECTIONS_MAX: u64 = 4;
 /// The longest sleep of the rate limit between two checks for a cancellation.
 const SLEEP_MAX: Duration = Duration::from_millis(100);
 /// The limits of [`api::HashReplicaRequest`].
@@ -156,7 +159,7 @@ pub(crate) async fn differences(
 struct Writer {
     driver: Arc<Driver>,
     path: PathBuf,
-    export: Nbd<UnixStream>,
+    connections: Vec<Nbd<UnixStream>>,
     cancelled: CancellationToken,
     /// The bytes of the earlier disks, and of all.
     progress: (u64, u64),
@@ -164,40 +167,57 @@ struct Writer {
 }
 
 impl Writer {
-    /// Writes the blocks of a window that differ, while the next ones are read. Blocking.
+    /// Writes the blocks of a window that differ, while the next ones are read. Returns when all are acknowledged. Blocking.
     fn repair(&mut self, range: Range<u64>, hashes: &Hashes) -> Result<(), Error> {
-        let (sender, receiver) = mpsc::sync_channel::<(u64, Vec<u8>)>(QUEUE);
-        let (path, end) = (self.path.clone(), range.end);
+        let (vmid, path, end) = (self.driver.vmid, self.path.clone(), range.end);
+        let mut connections = std::mem::take(&mut self.connections);
         std::thread::scope(|scope| {
-            let writes =
-                scope.spawn(|| receiver.into_iter().try_for_each(|(offset, data)| self.write(offset, &data)));
-            let scanned = scan(&path, range, hashes, move |block, data| {
+            let (mut senders, mut threads) = (Vec::new(), Vec::new());
+            for connection in &mut connections {
+                let (sender, receiver) = mpsc::sync_channel::<(u64, Vec<u8>)>(QUEUE);
+                senders.push(sender);
+                threads.push(scope.spawn(move || {
+                    receiver.into_iter().try_for_each(|(offset, data)| connection.write(offset, &data))
+                }));
+            }
+            let (mut paced, mut count) = (Ok(()), 0);
+            let scanned = scan(&path, range, hashes, |block, data| {
+                let (began, bytes) = (Instant::now(), block.end - block.start);
                 let mut data = data.to_vec();
-                data.resize((block.end - block.start) as usize, 0);
-                sender.send((block.start, data)).is_ok()
+                data.resize(bytes as usize, 0);
+                count += 1;
+                // A send fails only after a failed write, which its thread returns.
+                senders[count % senders.len()].send((block.start, data)).is_ok() && {
+                    paced = self.pace(block.start, bytes, began);
+                    paced.is_ok()
+                }
             });
-            writes.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).and(scanned)
+            drop(senders);
+            for thread in threads {
+                let written = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+                written.map_err(|error| failed(vmid, format!("cannot write to the replica: {error}")))?;
+            }
+            paced.and(scanned)
         })?;
+        self.connections = connections;
         self.note_progress(end);
         Ok(())
     }
 
+    /// Counts a write that was queued at `began`, and waits until the rate limit allows the next.
     #[expect(clippy::disallowed_methods, reason = "the rate limit of a thread without a runtime")]
-    fn write(&mut self, offset: u64, data: &[u8]) -> Result<(), Error> {
-        let (vmid, began) = (self.driver.vmid, Instant::now());
-        let written = self.export.write(offset, data);
-        written.map_err(|error| failed(vmid, format!("cannot write to the replica: {error}")))?;
-        self.written += data.len() as u64;
+    fn pace(&mut self, offset: u64, bytes: u64, began: Instant) -> Result<(), Error> {
+        self.written += bytes;
         self.note_progress(offset);
         while !self.cancelled.is_cancelled() {
             let rate = self.driver.settings.lock().bytes_per_second;
-            let due = Duration::from_micros((data.len() as u64 * 1_000_000).checked_div(rate).unwrap_or(0));
+            let due = Duration::from_micros((bytes * 1_000_000).checked_div(rate).unwrap_or(0));
             match due.checked_sub(began.elapsed()) {
                 Some(left) => std::thread::sleep(left.min(SLEEP_MAX)),
                 None => return Ok(()),
             }
         }
-        Err(failed(vmid, "the comparison was cancelled"))
+        Err(failed(self.driver.vmid, "the comparison was cancelled"))
     }
 
     fn note_progress(&self, offset: u64) {
@@ -222,12 +242,14 @@ pub(super) async fn repair(
     for disk in disks {
         let volume = local::parse(&disk.volume_id)?;
         let (storage, image) = guests.volumes.open_volume(&volume).await?;
-        let opened = Bridge::open(export, &disk.key, &export.key_directory).await;
-        let (_bridge, connection) = opened.map_err(|cause| failed(vmid, cause))?;
+        let count = (1 + disk.bytes / BYTES_PER_CONNECTION).min(CONNECTIONS_MAX);
+        let opened = (0..count).map(|_| Bridge::open(export, &disk.key, &export.key_directory));
+        let opened = futures_util::future::try_join_all(opened).await.map_err(|cause| failed(vmid, cause))?;
+        let (_bridges, connections): (Vec<_>, Vec<_>) = opened.into_iter().unzip();
         let mut writer = Writer {
             driver: driver.clone(),
             path: image.path,
-            export: connection,
+            connections,
             cancelled: cancelled.clone(),
             progress: (done, total),
             written: 0,

@@ -209,15 +209,15 @@ impl<S: Read + Write> Nbd<S> {
         data: &[u8],
     ) -> Result<(), NbdError> {
         self.cookie += 1;
-        let mut request = Vec::with_capacity(28 + data.len());
+        let mut request = Vec::with_capacity(28);
         request.extend(REQUEST.to_be_bytes());
         request.extend(flags.to_be_bytes());
         request.extend((command as u16).to_be_bytes());
         request.extend(self.cookie.to_be_bytes());
         request.extend(offset.to_be_bytes());
         request.extend(length.to_be_bytes());
-        request.extend(data);
-        Ok(self.stream.write_all(&request)?)
+        self.stream.write_all(&request)?;
+        Ok(self.stream.write_all(data)?)
     }
 
     /// Reads the next reply header. An error reply becomes [`NbdError::Failed`].
