@@ -16,10 +16,11 @@ fn every_listed_node_test_exists() {
         };
         let Some((module, name)) = filter.rsplit_once("::") else { return false };
         let directory = package.trim_end_matches("-tests").replace("guest", "guests");
-        let path = format!("integration/nodes/{directory}/tests/{}.rs", module.replace("::", "/"));
+        let stem = format!("integration/nodes/{directory}/tests/{}", module.replace("::", "/"));
+        let paths = [format!("{stem}.rs"), format!("{stem}/mod.rs")];
         let item =
             if name == "scenarios_without_faults" { "scenarios!".into() } else { format!("fn {name}") };
-        rust.iter().any(|file| file.path == path && file.text.contains(&item))
+        rust.iter().any(|file| paths.contains(&file.path) && file.text.contains(&item))
     };
     let entries = list.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     let invalid: Vec<&str> = entries.filter(|line| !is_valid(line)).collect();
