@@ -7,7 +7,7 @@ nodes="$1" PATH="$2:$PATH" guest="$3"
 shift 3
 cd "$(mktemp -d)"
 trap 'echo "failed in line $LINENO: $BASH_COMMAND" >&2' ERR
-trap '[ $? = 0 ] || for pool in tank1 tank2; do zpool history -i $pool | tail -n 40; done >&2' EXIT
+trap '[ $? = 0 ] || { zpool history -i tank1 | tail -n 40; zpool history -i tank2 | tail -n 40; } >&2' EXIT
 
 # on NODE PROGRAM ARGUMENT...
 on() {
