@@ -193,8 +193,5 @@ class Tutorial(Lab):
         crash = r"quorate-\S+: (Failed with|Watchdog timeout)|panicked|ordering cycle"
         # EPERM, EACCES, EROFS and EAFNOSUPPORT.
         denial = r"os error (1|13|30|97)\)"
-        # guestd has no sandbox. A container can still deny it pidfd_getfd.
-        expected = "cannot access QEMU's descriptor"
         for node in self.nodes:
-            lines = (line for line in node.journal().splitlines() if expected not in line)
-            self.assertEqual([line for line in lines if re.search(f"{crash}|{denial}", line)], [])
+            self.assertEqual([line for line in node.journal().splitlines() if re.search(f"{crash}|{denial}", line)], [])
