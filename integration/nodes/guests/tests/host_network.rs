@@ -630,3 +630,38 @@ async fn long_an_mtu_is_undone_only_if_it_breaks_large_packets_of_a_storage_serv
     done(node, &["stop", "101"]).await;
     network(node, "apply --yes").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes a minute"]
+async fn long_a_replicated_vm_needs_an_acceptance_on_both_nodes_and_outlives_a_mistake() {
+    if !has_qemu() {
+        return;
+    }
+    let Some(lab) = hosts(3).await else { return };
+    lab.form().await;
+    let (primary, replica) = (lab.node(1), lab.node(2));
+    network(primary, "convert --all-nodes --yes").await;
+    let is_current = "pvesr status --guest 100 | grep -qiw current";
+    sh(
+        primary,
+        "qm create 100 --memory 16 --vga none --kvm 0 --virtio0 local:0.004
+        pvesr create-local-job 100-0 hp2 --mode sync; qm start 100",
+    )
+    .await;
+    until(primary, is_current).await;
+    let qemu = pid(primary, "100").await;
+    for node in lab.all() {
+        network(node, CUT_OFF).await;
+    }
+    network(lab.node(3), "apply --dry-run").await;
+    for node in [primary, replica] {
+        fails(node, "apply --yes", &["NETWORK_INTERRUPTS_GUESTS", "replication of running VMs (100)"]).await;
+    }
+
+    fails(replica, ACCEPTED, &["NETWORK_ROLLED_BACK"]).await;
+    wait::quorate_with(&lab.all(), &[1, 2, 3]).await;
+    until(primary, &format!("pvesr schedule-now 100-0; {is_current}")).await;
+    status_is(primary, "100", "running").await;
+    assert_eq!(pid(primary, "100").await, qemu);
+    run_ok(primary, "pvesr", &["verify", "100-0"]).await;
+}

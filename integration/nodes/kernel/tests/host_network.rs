@@ -3,26 +3,46 @@
 use cluster_tests::{Lab, cli, findings::sh, networks};
 use kernel_tests::{require_vm, shares};
 
-/// One node with ifupdown2; `None` if that is not available.
-async fn host() -> Option<Lab> {
+/// Nodes with ifupdown2; `None` if that is not available.
+async fn hosts(count: u8) -> Option<Lab> {
     require_vm();
-    // The node has its own mount namespace, as under systemd.
+    // Each node has its own mount namespace, as under systemd.
     kernel_tests::sh("mount --make-rshared /");
-    let lab = Lab::nodes_apart(1).await;
-    networks::install_ifupdown2(lab.node(1), "").then_some(lab)
+    let lab = Lab::nodes_apart(count).await;
+    let is_installed = lab.all().into_iter().all(|node| networks::install_ifupdown2(node, ""));
+    is_installed.then_some(lab)
 }
 
 #[tokio::test]
 #[ignore = "needs a boot of its own; run-tests --long"]
 async fn long_guests_keep_their_vlans_through_changes_of_a_bond_and_a_rollback() {
-    let Some(lab) = host().await else { return };
+    let Some(lab) = hosts(1).await else { return };
     sh(lab.node(1), concat!("sh ", env!("CARGO_MANIFEST_DIR"), "/tests/host_network.sh")).await;
 }
 
 #[tokio::test]
 #[ignore = "needs a boot of its own; run-tests --long"]
+async fn long_one_request_creates_a_vlan_on_all_nodes_or_on_some() {
+    let Some(lab) = hosts(2).await else { return };
+    lab.form().await;
+    let (first, second) = (lab.node(1), lab.node(2));
+    sh(first, "pvenode network create eth2.50 --type vlan --all-nodes --yes").await;
+    sh(first, "pvenode network create eth2.60 --type vlan --nodes hp2 --yes").await;
+    for (node, host) in [(first, 1), (second, 2)] {
+        let script = format!(
+            "grep 'iface eth2.50' etc/network/interfaces; ip -d link show eth2.50 | grep 'id 50'
+            ip address add 10.50.0.{host}/24 dev eth2.50"
+        );
+        sh(node, &script).await;
+    }
+    sh(first, "ping -c 1 -w 30 10.50.0.2; test ! -e /sys/class/net/eth2.60").await;
+    sh(second, "grep 'iface eth2.60' etc/network/interfaces; test -e /sys/class/net/eth2.60").await;
+}
+
+#[tokio::test]
+#[ignore = "needs a boot of its own; run-tests --long"]
 async fn long_a_soft_mount_or_a_short_lease_prevents_a_trial_only_if_guests_can_write_to_it() {
-    let Some(lab) = host().await else { return };
+    let Some(lab) = hosts(1).await else { return };
     let node = lab.node(1);
     shares::cifs_section("soft");
     shares::nfs_section("soft");

@@ -171,7 +171,7 @@ fn ceph_option(text: &str, key: &str) -> Option<u64> {
 type Entries = Vec<(String, PathBuf)>;
 
 /// The directory is missing unless its driver is loaded.
-fn entries(root: &Root, directory: &str) -> Result<Entries, String> {
+pub(super) fn entries(root: &Root, directory: &str) -> Result<Entries, String> {
     let named = |entry: fs::DirEntry| (entry.file_name().to_string_lossy().into_owned(), entry.path());
     match fs::read_dir(below(root, directory)).and_then(|entries| entries.map(|it| it.map(named)).collect()) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),

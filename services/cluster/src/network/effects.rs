@@ -9,16 +9,17 @@ use super::{
     below,
     kernel::{Link, Snapshot},
     pending::Configs,
+    scripts,
     trial::repair::{ports, setting},
 };
 
-/// What ifupdown2 sets on a link without an `mtu`.
+/// The MTU of a link without an `mtu`.
 const DEFAULT_MTU: u32 = 1500;
 
 /// The interfaces that a reload changes.
 #[derive(Default)]
 pub(super) struct Effects {
-    /// Without `pending` if only the kernel differs from the file, as after an edit that was never applied.
+    /// Without `pending` if only the kernel differs from the file, as after an edit that was never applied, or if only its hooks run.
     changed: Vec<Interface>,
     /// See [`Snapshot::host_links`].
     host_links: BTreeSet<String>,
@@ -34,12 +35,26 @@ impl Effects {
     /// `kernel` has the active configuration.
     pub(super) fn of(root: &Root, configs: &Configs, kernel: &Snapshot) -> Self {
         let mut changed = network_core::changes(&configs.active, &configs.pending);
+        // A rollback runs the hooks that the change removes.
+        for old in configs.active.interfaces().iter().filter(|it| it.has_hooks) {
+            changed.iter_mut().filter(|it| it.name == old.name).for_each(|it| it.has_hooks = true);
+        }
         let defined = configs.pending.interfaces();
         let is_drifted = |it: &&Interface| {
             changed.iter().all(|other| other.name != it.name) && has_drifted(it, &defined, kernel)
         };
         let drifted: Vec<Interface> = defined.iter().filter(is_drifted).cloned().collect();
         changed.extend(drifted);
+        // A reload runs the hooks of every interface that it starts. One suffices here, since it counts as a change of every link.
+        let starts = |it: &Interface| {
+            setting(it, "autostart") == "1"
+                || kernel.links.get(&it.name).is_some_and(Link::is_up)
+                || defined.iter().any(|upper| is_above(upper, &it.name))
+        };
+        if !changed.iter().any(|it| it.has_hooks) {
+            let hooked = defined.iter().find(|it| it.has_hooks && starts(it)).cloned();
+            changed.extend(hooked.or_else(|| scripts::find_local(root)));
+        }
         let has_functions = |name: &&String| match fs::read_to_string(below(
             root,
             &format!("/sys/class/net/{name}/device/sriov_numvfs"),
@@ -122,10 +137,18 @@ impl Effects {
     }
 }
 
-/// Whether an interface is, or takes as a port, a link that `is_used`.
+/// Whether an interface is, or takes as a port, a link that `is_used`. A hook can change any link or route.
 fn touches(interface: &Interface, is_used: impl Fn(&str) -> bool) -> bool {
     // An alias is named `DEVICE:LABEL`.
-    interface.name.split(':').take(1).chain(ports(interface)).any(is_used)
+    interface.has_hooks || interface.name.split(':').take(1).chain(ports(interface)).any(is_used)
+}
+
+/// Whether an interface has `name` as a port or as the parent of a VLAN.
+fn is_above(interface: &Interface, name: &str) -> bool {
+    let mut links = ports(interface).chain([interface.name.as_str()]);
+    setting(interface, "vlan-raw-device") == name
+        || ports(interface).any(|port| port == name)
+        || links.any(|link| link.rsplit_once('.').is_some_and(|(parent, _)| parent == name))
 }
 
 fn networks(interface: &Interface) -> impl Iterator<Item = IpNet> {

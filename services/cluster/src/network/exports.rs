@@ -1,12 +1,20 @@
 //! The storage servers that run on the host. Their clients are unknown, and so are those clients' timeouts.
+//!
+//! A server is recognized by its standard TCP port, or by its program or kernel target on any port and transport.
 
 use std::{
     collections::BTreeSet,
-    fs::File,
+    fs::{self, File},
     io::{self, BufRead, BufReader, ErrorKind},
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
     ops::RangeInclusive,
+    os::unix::fs::MetadataExt as _,
+    path::Path,
 };
+
+use quorate_daemon::Root;
+
+use super::{below, devices::entries};
 
 /// The standard TCP ports of each protocol.
 const PORTS: [(&str, RangeInclusive<u16>); 9] = [
@@ -20,12 +28,24 @@ const PORTS: [(&str, RangeInclusive<u16>); 9] = [
     ("NBD", 10809..=10809),
     ("GlusterFS", 24007..=24007),
 ];
+/// The names of the processes and kernel threads that serve each protocol.
+const PROGRAMS: [(&str, &[&str]); 7] = [
+    ("SMB", &["smbd", "ksmbd.mountd"]),
+    ("NFS", &["nfsd", "ganesha.nfsd", "unfsd"]),
+    ("iSCSI", &["iscsi_np", "tgtd", "iscsi-scstd"]),
+    ("Ceph", &["ceph-mon", "ceph-osd", "ceph-mds"]),
+    ("NBD", &["nbd-server", "nbdkit"]),
+    ("GlusterFS", &["glusterfsd"]),
+    ("AoE", &["vblade"]),
+];
+/// The ports of the kernel's NVMe target, which has no thread of its own.
+const NVME_PORTS: &str = "/sys/kernel/config/nvmet/ports";
 /// The state of a listening socket.
 const LISTEN: &str = "0A";
 
-/// The protocols that the host serves beyond its loopback interface.
-pub(super) fn protocols() -> io::Result<BTreeSet<&'static str>> {
-    let mut found = BTreeSet::new();
+/// The protocols that the host serves.
+pub(super) fn protocols(root: &Root) -> io::Result<BTreeSet<&'static str>> {
+    let mut found = running(root)?;
     for path in ["/proc/self/net/tcp", "/proc/self/net/tcp6"] {
         match File::open(path).and_then(|table| served(BufReader::new(table))) {
             Ok(served) => found.extend(served),
@@ -33,6 +53,24 @@ pub(super) fn protocols() -> io::Result<BTreeSet<&'static str>> {
             Err(error) if error.kind() == ErrorKind::NotFound && path.ends_with('6') => {}
             Err(error) => return Err(io::Error::new(error.kind(), format!("cannot read {path}: {error}"))),
         }
+    }
+    Ok(found)
+}
+
+/// The protocols of the known servers that run in this network namespace.
+fn running(root: &Root) -> io::Result<BTreeSet<&'static str>> {
+    // Unlike `ns/net`, this file needs no permission to trace the process.
+    let namespace = |process: &Path| fs::metadata(process.join("net/dev")).map(|file| file.ino()).ok();
+    let (own, mut found) = (namespace(&below(root, "/proc/self")), BTreeSet::new());
+    let processes = entries(root, "/proc").map_err(io::Error::other)?;
+    for (_, path) in processes.iter().filter(|(name, _)| name.parse::<u32>().is_ok()) {
+        // It may have exited.
+        let Ok(name) = fs::read_to_string(path.join("comm")) else { continue };
+        let known = PROGRAMS.iter().filter(|(_, programs)| programs.contains(&name.trim_end()));
+        found.extend(known.filter(|_| namespace(path) == own).map(|(protocol, _)| *protocol));
+    }
+    if !entries(root, NVME_PORTS).map_err(io::Error::other)?.is_empty() {
+        found.insert("NVMe");
     }
     Ok(found)
 }
@@ -99,6 +137,25 @@ mod tests {
         ];
         let table = format!("  sl  local_address rem_address   st\n{}", rows.concat());
         assert_eq!(served(table.as_bytes()).unwrap(), ["NFS", "iSCSI"].into());
+    }
+
+    #[test]
+    fn a_known_server_counts_on_any_port_unless_it_is_in_a_container() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = Root::new(directory.path());
+        assert_eq!(running(&root).unwrap(), [].into());
+        let table = |pid: &str| below(&root, &format!("/proc/{pid}/net/dev"));
+        for (pid, name, is_ours) in
+            [("self", "clusterd", false), ("7", "nfsd", true), ("8", "smbd", false), ("9", "sshd", true)]
+        {
+            fs::create_dir_all(table(pid).parent().unwrap()).unwrap();
+            fs::write(below(&root, &format!("/proc/{pid}/comm")), format!("{name}\n")).unwrap();
+            if is_ours { fs::hard_link(table("self"), table(pid)) } else { fs::write(table(pid), "") }
+                .unwrap();
+        }
+        assert_eq!(running(&root).unwrap(), ["NFS"].into());
+        fs::create_dir_all(below(&root, NVME_PORTS).join("1")).unwrap();
+        assert_eq!(running(&root).unwrap(), ["NFS", "NVMe"].into());
     }
 
     #[test]

@@ -9,7 +9,7 @@
 //! | `risks.rs` | the guests whose writes a trial endangers, and the caller's acceptance |
 //! | `running.rs`, `effects.rs` | the running guests; the traffic that a change can interrupt |
 //! | `shares.rs`, `mounts.rs`, `devices.rs` | the guests' storage; the mounts; the network block devices |
-//! | `exports.rs` | the host's own storage servers |
+//! | `exports.rs`, `scripts.rs` | the host's own storage servers; its own scripts for ifupdown2 |
 //! | `outage.rs` | the early rollback for those guests |
 //! | `apply.rs`, `rollout.rs` | the procedures for one node and for several |
 //! | `lease.rs` | the HA leases during a trial |
@@ -32,6 +32,7 @@ mod probes;
 mod risks;
 mod rollout;
 mod running;
+mod scripts;
 mod service;
 mod shares;
 pub mod trial;

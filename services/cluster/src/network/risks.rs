@@ -54,6 +54,8 @@ pub(super) enum Hazard {
     Served(String),
     /// The host serves these protocols to [`STORAGE_CLIENTS`].
     Exported(String),
+    /// This node has the VM's disks or their synchronous replica.
+    Replicated,
     /// This interface changes, and carries the guest's traffic.
     Uplink(String),
     /// The host routes the guest's traffic.
@@ -77,6 +79,7 @@ impl Risks {
     pub(super) fn new(effects: Effects, running: &Running) -> Self {
         let mut risks = Self { effects, is_blind: !running.is_known(), ..Self::default() };
         risks.add(Hazard::Incoming, running.incoming());
+        risks.add(Hazard::Replicated, running.replicated.iter().copied());
         for (storage, vmids) in &running.served {
             risks.add(Hazard::Served(storage.clone()), vmids.iter().copied());
         }
@@ -127,6 +130,9 @@ impl Risks {
                 self.effects.on_host()?,
                 format!("it can interrupt storage '{storage}' for other nodes' guests"),
             ),
+            Hazard::Replicated => {
+                (self.effects.on_any_traffic()?, "it can interrupt the replication of running VMs".to_owned())
+            }
             Hazard::Uplink(name) => {
                 (self.effects.get(name)?, "it can interrupt the uplink of running guests".to_owned())
             }
@@ -138,15 +144,17 @@ impl Risks {
         let (named, ending) = if uncovered.is_empty() {
             let seconds = SETTLE_TIME.as_secs();
             let gap = match hazard {
-                Hazard::Share | Hazard::Device(_) => "a switch can block its port for longer",
+                Hazard::Share | Hazard::Device(_) | Hazard::Replicated => {
+                    "a switch can block its port for longer"
+                }
                 _ => "none tests their network",
             };
             (vmids, format!("the trial rolls back if its probes fail for {seconds} s, but {gap}"))
         } else {
             (&uncovered, remedy(&uncovered))
         };
-        let message =
-            format!("{cause} ({}{doubt}), which can lose writes in an outage; {ending}", list(named));
+        let harm = if *hazard == Hazard::Replicated { "pause" } else { "lose writes" };
+        let message = format!("{cause} ({}{doubt}), which can {harm} in an outage; {ending}", list(named));
         let interrupted_guests = vmids.iter().copied().collect();
         Some(Problem { warning: uncovered.is_empty(), interrupted_guests, ..about(at, &message) })
     }
@@ -166,6 +174,7 @@ impl Risks {
             Hazard::Device(client) => format!("running guests may use {client}"),
             Hazard::Served(storage) => format!("it serves storage '{storage}' to running guests"),
             Hazard::Exported(protocols) => format!("it serves {protocols}"),
+            Hazard::Replicated => "running VMs are replicated to or from it".to_owned(),
             Hazard::Uplink(name) => format!("'{name}' is the uplink of running guests"),
             Hazard::Routed => "the host routes the traffic of running guests".to_owned(),
         };
@@ -230,20 +239,20 @@ fn general(message: String) -> Problem {
 
 fn about(at: &Interface, message: &str) -> Problem {
     let is_in_pending = at.file == network_core::PATH && at.pending != Some(Change::Removed);
-    let drift = if at.pending.is_none() {
-        "its state differs from its definition, which a reload applies; "
-    } else {
-        ""
+    let cause = match at {
+        Interface { has_hooks: true, .. } => "each reload runs its hooks, whose effects are unknown; ",
+        Interface { pending: None, .. } => "its state differs from its definition, which a reload applies; ",
+        _ => "",
     };
     Problem {
         file: if is_in_pending { PENDING_PATH } else { &at.file }.to_owned(),
         line: at.line,
         interface: at.name.clone(),
-        ..general(format!("{}: {drift}{message}", at.name))
+        ..general(format!("{}: {cause}{message}", at.name))
     }
 }
 
-/// What to do about the guests that an acceptance does not cover.
+/// The remedy for the guests that an acceptance does not cover.
 pub(super) fn remedy(vmids: &BTreeSet<u32>) -> String {
     let step = match (vmids.contains(&STORAGE_CLIENTS), vmids.len()) {
         (false, _) => "migrate or shut them down",

@@ -11,7 +11,7 @@ use quorate_daemon::{
     Root,
     network_interlock::{Announcement, Side, announce, announced},
 };
-use quorate_formats::storage::Storage;
+use quorate_formats::{paths, replication, storage::Storage};
 use quorate_proto::guest::v1::{GuestState, GuestStatus};
 use tokio::time::{Instant, sleep};
 
@@ -52,12 +52,15 @@ pub(super) struct Running {
     local: Option<Vec<GuestStatus>>,
     /// Those of other nodes, by the storage that this node serves to them.
     pub(super) served: BTreeMap<String, BTreeSet<u32>>,
+    /// The VMs of any node that replicate synchronously from or to this one.
+    pub(super) replicated: BTreeSet<u32>,
 }
 
 impl Running {
     pub(super) async fn list(node: &LocalNode, kernel: &Snapshot) -> Result<Self> {
-        let (local, served) = tokio::join!(running_on(node, node.name.as_str()), served(node, kernel));
-        Ok(Self { local, served: served? })
+        let (local, served, replicated) =
+            tokio::join!(running_on(node, node.name.as_str()), served(node, kernel), replicated(node));
+        Ok(Self { local, served: served?, replicated: replicated? })
     }
 
     pub(super) fn is_known(&self) -> bool {
@@ -89,7 +92,52 @@ async fn running_on(node: &LocalNode, name: &str) -> Option<Vec<GuestStatus>> {
     Some(statuses)
 }
 
-/// A guest counts as running unless its node reports otherwise.
+/// The running ones of these guests, given with their nodes. A guest counts as running unless its node reports otherwise.
+async fn running_among(node: &LocalNode, guests: &[(String, u32)]) -> BTreeSet<u32> {
+    let owners: BTreeSet<&str> = guests.iter().map(|(owner, _)| owner.as_str()).collect();
+    let lists = join_all(owners.iter().map(|owner| running_on(node, owner))).await;
+    let running: BTreeMap<&str, _> = owners.into_iter().zip(lists).collect();
+    let may_run = |(owner, vmid): &&(String, u32)| {
+        running[owner.as_str()].as_ref().is_none_or(|all| all.iter().any(|status| status.vmid == *vmid))
+    };
+    guests.iter().filter(may_run).map(|(_, vmid)| *vmid).collect()
+}
+
+async fn replicated(node: &LocalNode) -> Result<BTreeSet<u32>> {
+    let (name, jobs) = (node.name.as_str(), shares::read(node, paths::REPLICATION_CFG).await?);
+    if jobs.is_empty() {
+        return Ok(BTreeSet::new());
+    }
+    let jobs = SyncJobs::parse(&jobs);
+    let mut guests = node.store.guests().await?;
+    guests.retain(|guest| guest.r#type != "lxc" && jobs.involves(guest.vmid, &guest.node, name));
+    let guests: Vec<_> = guests.into_iter().map(|guest| (guest.node, guest.vmid)).collect();
+    Ok(running_among(node, &guests).await)
+}
+
+/// The synchronous jobs by VMID, with `None` for an invalid job or file, since either keeps its replicas.
+struct SyncJobs(Option<BTreeMap<u32, Option<replication::Job>>>);
+
+impl SyncJobs {
+    fn parse(text: &str) -> Self {
+        let is_sync = |job: &replication::Job| job.mode == replication::Mode::Sync && job.is_active();
+        Self(replication::Config::parse(text.as_bytes()).ok().map(|config| {
+            let all =
+                config.definitions().into_iter().filter_map(|it| Some((it.id?.vmid.get(), it.job.ok())));
+            all.filter(|(_, job)| job.as_ref().is_none_or(is_sync)).collect()
+        }))
+    }
+
+    /// Whether `node` may have a copy of a VM of `owner`.
+    fn involves(&self, vmid: u32, owner: &str, node: &str) -> bool {
+        match self.0.as_ref().map(|jobs| jobs.get(&vmid)) {
+            Some(None) => false,
+            Some(Some(Some(job))) => owner == node || job.target_from(owner) == Some(node),
+            Some(Some(None)) | None => true,
+        }
+    }
+}
+
 async fn served(node: &LocalNode, kernel: &Snapshot) -> Result<BTreeMap<String, BTreeSet<u32>>> {
     let (name, storages) = (node.name.as_str(), shares::storages(node).await?);
     let own: Vec<&Storage> = storages.all().iter().filter(|it| is_served_by(it, name, kernel)).collect();
@@ -103,14 +151,11 @@ async fn served(node: &LocalNode, kernel: &Snapshot) -> Result<BTreeMap<String, 
             }
         }
     }
-    let owners: BTreeSet<&str> = users.iter().map(|(_, owner, _)| owner.as_str()).collect();
-    let lists = join_all(owners.iter().map(|owner| running_on(node, owner))).await;
-    let running: BTreeMap<&str, _> = owners.into_iter().zip(lists).collect();
+    let guests: Vec<_> = users.iter().map(|(_, owner, vmid)| (owner.clone(), *vmid)).collect();
+    let running = running_among(node, &guests).await;
     let mut served: BTreeMap<String, BTreeSet<u32>> = BTreeMap::new();
-    for (storage, owner, vmid) in &users {
-        if running[owner.as_str()].as_ref().is_none_or(|all| all.iter().any(|status| status.vmid == *vmid)) {
-            served.entry(storage.clone()).or_default().insert(*vmid);
-        }
+    for (storage, _, vmid) in users.into_iter().filter(|(.., vmid)| running.contains(vmid)) {
+        served.entry(storage).or_default().insert(vmid);
     }
     Ok(served)
 }
@@ -145,6 +190,25 @@ mod tests {
         let (held, ()) = tokio::join!(biased; hold_starts(&root, "b", STARTS_TIMEOUT), finish);
         let _held = held.unwrap();
         assert_eq!(trials(), ["b"]);
+    }
+
+    #[test]
+    fn a_synchronous_job_involves_both_of_its_nodes_and_an_invalid_one_all() {
+        let job = |vmid: u32, options: &str| format!("local: {vmid}-0\n\ttarget hp2\n{options}\n");
+        let jobs = [
+            job(100, "\tmode sync\n"),
+            job(101, ""),
+            job(102, "\tmode sync\n\tdisable 1\n"),
+            job(103, "\tmode sync\n\trate fast\n"),
+        ];
+        let involved = |text: &str, node: &str| {
+            let jobs = SyncJobs::parse(text);
+            Vec::from_iter((100..105).filter(|vmid| jobs.involves(*vmid, "hp1", node)))
+        };
+        for (node, vmids) in [("hp1", &[100, 103][..]), ("hp2", &[100, 103]), ("hp3", &[103])] {
+            assert_eq!(involved(&jobs.concat(), node), vmids, "{node}");
+        }
+        assert_eq!(involved("\ttarget hp2\n", "hp3").len(), 5);
     }
 
     #[test]

@@ -154,7 +154,7 @@ pub(super) async fn risks(
         for client in devices::clients(&root) {
             risks.add(Hazard::Device(client.to_owned()), vmids.iter().copied());
         }
-        let served = Vec::from_iter(exports::protocols()?);
+        let served = Vec::from_iter(exports::protocols(&root)?);
         if !served.is_empty() {
             risks.add(Hazard::Exported(served.join(" and ")), [STORAGE_CLIENTS]);
         }
@@ -207,7 +207,7 @@ async fn locally<T: Send + 'static>(step: impl FnOnce() -> io::Result<T> + Send 
     result.map_err(|error| Error::internal(format!("the guests' mounts are unknown: {error}")))
 }
 
-async fn read(node: &LocalNode, path: &str) -> Result<String> {
+pub(super) async fn read(node: &LocalNode, path: &str) -> Result<String> {
     Ok(node.store.get(path).await?.map(|file| file.text()).unwrap_or_default())
 }
 

@@ -328,7 +328,7 @@ fn take_over(config: &Config, out: &mut Rewriter<'_>, values: &mut Values, host:
 }
 
 /// Whether a hook only tunes the hardware.
-fn is_ethtool(hook: &Line) -> bool {
+pub(crate) fn is_ethtool(hook: &Line) -> bool {
     hook.words().next().is_some_and(|program| program.ends_with("ethtool"))
         && !hook.value.contains([';', '&', '|'])
 }

@@ -7,6 +7,7 @@ use similar::TextDiff;
 use crate::{
     config::{Config, PATH, PENDING_PATH},
     definition::{Definition, Kind},
+    edit::is_ethtool,
     host::Host,
     settings::{self, SETTINGS},
     syntax::{Entry, Line},
@@ -23,6 +24,8 @@ pub struct Interface {
     pub settings: BTreeMap<String, String>,
     /// The options that the settings do not cover.
     pub other_options: Vec<String>,
+    /// Whether one of those is a command, such as `post-up`, that may change a link or a route.
+    pub has_hooks: bool,
     /// The file of its first stanza; empty for an unconfigured NIC.
     pub file: String,
     /// The line of that stanza.
@@ -65,6 +68,7 @@ impl Interface {
                 .map(|(key, value)| (key.into(), value.into()))
                 .into(),
             other_options: Vec::new(),
+            has_hooks: false,
             file: String::new(),
             line: 0,
             read_only_reason: None,
@@ -84,6 +88,7 @@ impl Interface {
         let mut interface = Self {
             kind: definition.kind(),
             other_options: definition.options().filter(is_other).map(text).collect(),
+            has_hooks: definition.options().any(|entry| entry.line.is_hook() && !sets_offloads(entry.line)),
             file: definition.header().stanza.file.path.clone(),
             line: definition.header().line.number,
             read_only_reason: definition.read_only_reason(),
@@ -94,6 +99,11 @@ impl Interface {
         interface.settings.extend(values.map(|(key, value)| (key.to_owned(), value)));
         interface
     }
+}
+
+/// Whether a hook only sets a NIC's offloads, which has no effect when it is repeated.
+fn sets_offloads(hook: &Line) -> bool {
+    is_ethtool(hook) && hook.words().nth(1).is_some_and(|it| ["-K", "--offload", "--features"].contains(&it))
 }
 
 impl Config {

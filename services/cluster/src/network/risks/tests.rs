@@ -255,3 +255,60 @@ fn a_link_without_an_address_can_carry_storage() {
         assert_eq!(risks.objection(&Acceptance::NONE).is_some(), is_interrupted, "{server} {route}");
     }
 }
+
+#[test]
+fn a_hook_on_any_interface_can_interrupt_everything() {
+    let active = format!("{ACTIVE}auto eth4\niface eth4\n post-up ip route replace 10.7.0.0/24 dev vmbr9\n");
+    let pending = format!("{active}auto vmbr9\niface vmbr9\n bridge-ports none\n");
+    for hazard in [None, Some(Hazard::Share), Some(Hazard::Routed), Some(Hazard::Device("iSCSI".into()))] {
+        let mut risks = of_files(Path::new("/nonexistent"), &active, &pending);
+        assert_eq!(errors(&risks), "", "no guest runs");
+        risks.servers = Some(vec!["10.7.0.1".parse().unwrap()]);
+        match hazard {
+            Some(hazard) => risks.add(hazard, [100]),
+            None => assert!(risks.add_nics(100, "net0: virtio,bridge=vmbr1", &kernel())),
+        }
+        let errors = errors(&risks);
+        assert!(
+            errors.starts_with("eth4: each reload runs its hooks") && errors.ends_with(REMEDY),
+            "{errors}"
+        );
+        assert!(risks.objection(&Acceptance::All).is_none());
+    }
+}
+
+#[test]
+fn a_removed_hook_and_a_local_script_count_too() {
+    let pending = format!("{ACTIVE}auto eth4\niface eth4\n");
+    let hooked = format!("{pending} post-up ip route flush all\n");
+    let directory = tempfile::tempdir().unwrap();
+    let first_error = |active: &str| {
+        let mut risks = of_files(directory.path(), active, &pending);
+        risks.add(Hazard::Routed, [100]);
+        risks.objection(&Acceptance::NONE).map(|problem| format!("{}: {}", problem.file, problem.message))
+    };
+    assert!(first_error(&hooked).unwrap().contains("eth4: each reload runs its hooks"));
+    assert_eq!(first_error(ACTIVE), None);
+    let scripts = directory.path().join("etc/network/if-up.d");
+    std::fs::create_dir_all(&scripts).unwrap();
+    std::os::unix::fs::symlink("/bin/sh", scripts.join("routes")).unwrap();
+    let error = first_error(ACTIVE).unwrap();
+    assert!(error.starts_with("/etc/network/if-up.d/routes: if-up.d: each reload runs its hooks"), "{error}");
+}
+
+#[test]
+fn a_hook_that_sets_offloads_or_never_runs_is_harmless() {
+    for (stanza, is_harmless) in [
+        ("auto eth4\niface eth4\n post-up /sbin/ethtool -K eth4 tso off", true),
+        ("auto eth4\niface eth4\n post-up ethtool -s eth4 speed 100", false),
+        ("auto eth4\niface eth4\n post-up ethtool -K eth4 tso off; ip route flush all", false),
+        ("iface eth4\n post-up ip route flush all", true),
+        ("iface eth1\n post-up ip route flush all", false),
+        ("iface bond0\n post-up ip route flush all", false),
+    ] {
+        let active = format!("{ACTIVE}{stanza}\n");
+        let mut risks = of_files(Path::new("/nonexistent"), &active, &format!("{active}iface vmbr9\n"));
+        risks.add(Hazard::Routed, [100]);
+        assert_eq!(errors(&risks).is_empty(), is_harmless, "{stanza}");
+    }
+}
