@@ -98,22 +98,31 @@ pub async fn unless_rolled_back(
 /// Waits for the end of the trial of `config_version`, in which the loss of any member rolls it back. `limit` covers all trials.
 ///
 /// # Errors
-/// As [`unless_rolled_back`].
+/// As [`unless_rolled_back`], and if the trial outlasts `limit`.
 pub async fn wait_for_trial(
     store: &ConfigStore,
     what: &str,
     config_version: u64,
     limit: Duration,
 ) -> Result<()> {
-    let end = Instant::now() + limit;
+    let (end, mut is_on_trial) = (Instant::now() + limit, true);
     let ended = async {
-        while Instant::now() < end
-            && store.status().await.map_or(true, |status| status.conf_state.is_some_and(|it| it.changing))
-        {
+        loop {
+            is_on_trial =
+                store.status().await.map_or(true, |status| status.conf_state.is_some_and(|it| it.changing));
+            if !is_on_trial || Instant::now() >= end {
+                return;
+            }
             sleep(POLL_INTERVAL).await;
         }
     };
-    unless_rolled_back(store, what, config_version, ended).await
+    unless_rolled_back(store, what, config_version, ended).await?;
+    if is_on_trial {
+        let message =
+            format!("{what}: its trial has not ended, so it can still be rolled back; check 'pvecm status'");
+        return Err(Error::new(Code::DeadlineExceeded, Reason::RingTimeout, message));
+    }
+    Ok(())
 }
 
 fn is_rollback(error: &Error) -> bool {

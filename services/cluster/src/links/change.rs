@@ -27,6 +27,8 @@ pub(super) const EXAMINE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time for an edit to take effect on all nodes. configd reverts a file with which no ring forms within two trials, each of
 /// 10 s or four failure detection times.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(120);
+/// Time for the trial of the last edit, which always lasts four failure detection times: minutes with a long token timeout.
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(900);
 /// Time for which a working link may still be reported as down: knet's detection time plus a margin.
 const OTHER_LINK_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -165,7 +167,11 @@ impl Procedure for LinkChange {
             return Err(failure.into());
         }
         let config_version = self.config_version;
-        env.store.wait_for_conf_trial(&self.description, config_version, APPLY_TIMEOUT).await?;
+        let limit = TRIAL_TIMEOUT.max(self.timeout.unwrap_or_default());
+        let tried = env.store.wait_for_conf_trial(&self.description, config_version, limit).await;
+        tried.inspect_err(|_| {
+            context.warn("earlier steps may remain; 'pvecm link list' shows the current links")
+        })?;
         Ok(pack("LinkChangeResult", &LinkChangeResult { config_version }))
     }
 }
