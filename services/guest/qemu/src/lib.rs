@@ -23,6 +23,7 @@
 //! | `mirror.rs`, `write_limit.rs` | switching a disk to another image; throttling a guest that outruns the copy |
 //! | `replication/` | the block graph and the bitmaps of synchronously replicated disks; the replica's export |
 //! | `write_back.rs` | syncing the files that QEMU does not flush |
+//! | `descriptors.rs` | duplicating QEMU's file descriptors |
 //! | `leftover.rs` | the processes and files of an earlier guestd or run |
 
 pub mod agent;
@@ -30,6 +31,7 @@ pub mod aio;
 pub mod balloon;
 pub mod bridges;
 pub mod cgroup;
+mod descriptors;
 pub mod efi;
 mod error;
 pub mod fleecing;

@@ -27,7 +27,7 @@ use tokio::{
     },
     sync::{broadcast, oneshot, watch},
 };
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// Default timeout of a command.
 pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
@@ -103,9 +103,16 @@ impl Qmp {
             version,
         };
         tokio::spawn(qmp.clone().read_messages(reader));
+        let unfinished = qmp.close_on_drop();
         let enable = if oob { json!({ "enable": ["oob"] }) } else { Value::Null };
         qmp.execute("qmp_capabilities", enable, false, GREETING_TIMEOUT).await?;
+        unfinished.disarm();
         Ok(qmp)
+    }
+
+    /// Ends the session unless the guard is disarmed. QEMU serves one client, so a leaked session would block all later ones.
+    pub(crate) fn close_on_drop(&self) -> DropGuard {
+        self.closed.clone().drop_guard()
     }
 
     /// QEMU's version.
@@ -219,7 +226,7 @@ impl Qmp {
     }
 
     async fn read_messages(self, mut reader: BufReader<OwnedReadHalf>) {
-        while let Some(line) = line(&mut reader).await {
+        while let Some(line) = self.closed.run_until_cancelled(line(&mut reader)).await.flatten() {
             match Message::parse(&line) {
                 Ok(Message::Reply { id, result }) => {
                     if let Some(caller) = self.lock().remove(&id) {

@@ -25,7 +25,7 @@ use quorate_types::Vmid;
 use rustix::process::Pid;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::{
     error::Error,
@@ -129,7 +129,9 @@ impl Vm {
     ) -> Result<Self, QmpError> {
         let files = RuntimeFiles(&directory);
         let qmp = Qmp::connect(&files.qmp()).await?;
+        let unfinished = qmp.close_on_drop();
         let oob = Qmp::connect(&files.oob()).await?;
+        let unfinished = [unfinished, oob.close_on_drop()];
         let vm = Self {
             vmid,
             replication: Replication::load(&directory, &qmp),
@@ -148,6 +150,7 @@ impl Vm {
             directory,
         };
         vm.query_status().await?;
+        drop(unfinished.map(DropGuard::disarm));
         Ok(vm)
     }
 

@@ -12,13 +12,10 @@ use std::{
 };
 
 use guestd_volumes::Error as VolumeError;
-use rustix::{
-    io::Errno,
-    process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open},
-};
+use rustix::io::Errno;
 use serde_json::{Value, json};
 
-use crate::{error::Error, vm::Vm};
+use crate::{descriptors, error::Error, vm::Vm};
 
 /// The cause that is on record while QEMU's descriptor is synced.
 pub const UNKNOWN: &str = "presumably, because a check for write errors did not finish";
@@ -107,24 +104,12 @@ fn reachable_duplicates(pid: u32, path: &Path, file: &File) -> io::Result<Vec<Fi
 /// Duplicates a process's descriptors of `file`.
 fn duplicates(pid: u32, path: &Path, file: &File) -> io::Result<Vec<File>> {
     let (wanted, path) = (file.metadata()?, path.canonicalize()?);
-    let descriptors = format!("/proc/{pid}/fd");
-    let pid = pid.try_into().ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::InvalidInput)?;
-    let (process, mut found) = (pidfd_open(pid, PidfdFlags::empty())?, Vec::new());
-    for entry in fs::read_dir(descriptors)? {
-        let link = entry?.path();
-        let name = match fs::read_link(&link) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            name => name?,
-        };
-        // The name comes first, because other files may be on a hung storage.
-        if name.file_name() == path.file_name()
-            && let Some(number) = link.file_name().and_then(|number| number.to_str()?.parse().ok())
-            && fs::metadata(&link).map(|open| (open.dev(), open.ino()))? == (wanted.dev(), wanted.ino())
-        {
-            found.push(pidfd_getfd(&process, number, PidfdGetfdFlags::empty())?.into());
-        }
-    }
-    Ok(found)
+    // The name comes first, because other files may be on a hung storage.
+    let is_same = |link: &Path, target: &Path| {
+        Ok(target.file_name() == path.file_name()
+            && fs::metadata(link).map(|open| (open.dev(), open.ino()))? == (wanted.dev(), wanted.ino()))
+    };
+    Ok(descriptors::duplicate(pid, is_same)?.into_iter().map(File::from).collect())
 }
 
 /// Fails if a [`sync`] or [`verify`] of this file has found lost writes.

@@ -151,6 +151,18 @@ async fn a_vm_outlives_its_replica_and_the_daemons_and_only_changed_blocks_are_c
             wait_for_guestd(primary, Some(guestd)).await;
         })
         .await;
+
+    // The dead daemon's probe blocks QEMU's main loop, so its successor gets no QMP session until it has disconnected the replica.
+    guest
+        .recovers_from_bitmap(async || {
+            let guestd = primary.pid("guestd").expect("guestd runs");
+            signal(guest.export(), Signal::SIGSTOP);
+            tokio::time::sleep(Duration::from_millis(1500)).await;
+            signal(guestd, Signal::SIGKILL);
+            wait_for_guestd(primary, Some(guestd)).await;
+            writes(primary, vmid).await;
+        })
+        .await;
     assert_eq!(pid(primary, vmid).await, qemu);
 
     // A resync does not resume a VM that its user has paused.

@@ -105,6 +105,19 @@ impl State {
         Replicated { keys: self.disks.keys().cloned().collect(), export: self.export.clone() }
     }
 
+    /// A VM whose file is unreadable counts as not replicated, which makes its replica stale.
+    fn load(directory: &Path) -> Option<Self> {
+        let path = directory.join(FILE);
+        match fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
+            Ok(state) => Some(state),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            Err(error) => {
+                tracing::error!(path = %path.display(), %error, "cannot read the VM's state of replication; restart the VM");
+                None
+            }
+        }
+    }
+
     pub(crate) fn save(&self, directory: &Path) -> Result<(), Error> {
         let path = directory.join(FILE);
         let text = serde_json::to_vec(&Format::V1.marked(self)).expect("strings and numbers are JSON");
@@ -117,18 +130,8 @@ impl State {
 }
 
 impl Replication {
-    /// A VM whose file is unreadable counts as not replicated, which makes its replica stale.
     pub(crate) fn load(directory: &Path, qmp: &Qmp) -> Self {
-        let path = directory.join(FILE);
-        let state: Option<State> = match fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?))
-        {
-            Ok(state) => Some(state),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            Err(error) => {
-                tracing::error!(path = %path.display(), %error, "cannot read the VM's state of replication; restart the VM");
-                None
-            }
-        };
+        let state = State::load(directory);
         let unknown = Failures { may_be_missed: true, ..Failures::default() };
         Self {
             directory: directory.to_owned(),

@@ -4,15 +4,20 @@
 //! returns at once if they are idle. It thus tests the guest's own requests, on its own connections. A local disk that stalls
 //! looks the same, and costs a short resync once it responds again.
 
-use std::time::Duration;
+use std::{
+    io,
+    net::{IpAddr, Shutdown, SocketAddr, TcpStream},
+    path::Path,
+    time::Duration,
+};
 
 use quorate_formats::guest::runtime::RuntimeFiles;
 use replication_core::{Watchdog, replica::ExportId};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{copy, device, graph};
-use crate::{qmp::QmpError, vm::Vm};
+use super::{State, copy, device, graph};
+use crate::{descriptors, error::Error, qmp::QmpError, vm::Vm};
 
 /// The pause between two probes.
 const INTERVAL: Duration = Duration::from_millis(400);
@@ -60,6 +65,28 @@ async fn disconnect(vm: &Vm) {
         tracing::debug!(vmid = vm.vmid.get(), error, "cannot disconnect the replica");
     }
     vm.replication.changed.notify_one();
+}
+
+/// Disconnects the replica of a QEMU that does not accept a QMP session, and returns whether it was connected.
+///
+/// A probe of an earlier guestd blocks the main loop while the replica stalls, and a new session cannot enable `yank` without
+/// that loop.
+pub fn disconnect_hung(directory: &Path, pid: u32) -> Result<bool, Error> {
+    let Some(state) = State::load(directory) else { return Ok(false) };
+    let Some(export) = state.export.clone() else { return Ok(false) };
+    let host = quorate_daemon::scoped::ip_of(&export.host).map(|ip| IpAddr::to_canonical(&ip));
+    let is_export = |peer: SocketAddr| peer.port() == export.port && Some(peer.ip().to_canonical()) == host;
+    let is_socket = |_: &Path, target: &Path| Ok(target.to_string_lossy().starts_with("socket:"));
+    let failed = |error: io::Error| Error::file(format!("/proc/{pid}/fd"))(error);
+    let sockets = descriptors::duplicate(pid, is_socket).map_err(failed)?.into_iter().map(TcpStream::from);
+    let connections: Vec<TcpStream> = sockets.filter(|it| it.peer_addr().is_ok_and(is_export)).collect();
+    if connections.is_empty() {
+        return Ok(false);
+    }
+    // As in `yank`, a full `/run` must not keep the VM blocked.
+    let saved = State { is_broken: true, ..state }.save(directory);
+    connections.iter().try_for_each(|it| it.shutdown(Shutdown::Both)).map_err(failed)?;
+    saved.map(|()| true)
 }
 
 /// Runs one probe.

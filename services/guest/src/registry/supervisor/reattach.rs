@@ -2,10 +2,12 @@
 
 use std::{fs, path::Path, sync::Arc, time::Duration};
 
+use futures_util::future::join_all;
 use guestd_host::{guard, run_dir};
 use guestd_qemu::{
     agent, fleecing, hardware,
     leftover::{self, HungVm, find_process, has_pid_file, remove_migration_sockets, wait_for_pid_file},
+    replication::watchdog,
     vm::{self, Vm},
 };
 use quorate_formats::guest::runtime::RuntimeFiles;
@@ -38,9 +40,9 @@ pub(crate) fn check_formats(guests: &Guests) -> Result<(), Newer> {
 
 /// Reattaches to every running QEMU. A hung one is retried until it responds or exits.
 pub(crate) async fn reattach_all(guests: &Arc<Guests>) {
-    for entry in run_dir::entries(&guests.run_dir()).await {
+    let reattach = async |entry: fs::DirEntry| {
         let Some(vmid) = entry.file_name().to_str().and_then(|name| name.parse::<Vmid>().ok()) else {
-            continue;
+            return;
         };
         let directory = entry.path();
         wait_for_pid_file(&directory).await;
@@ -52,7 +54,9 @@ pub(crate) async fn reattach_all(guests: &Arc<Guests>) {
             guests.vms.set_hung(vmid, Some(hung.clone()));
             tokio::spawn(retry_attach(guests.clone(), hung));
         }
-    }
+    };
+    // One hung storage or replica can block many VMs, and each takes a timeout.
+    join_all(run_dir::entries(&guests.run_dir()).await.into_iter().map(reattach)).await;
 }
 
 /// Attaches to the VM or cleans up after it. Returns `false` if its QEMU is hung.
@@ -111,6 +115,16 @@ async fn attach(guests: &Arc<Guests>, vmid: Vmid, directory: &Path) -> bool {
         Err(error) => {
             let error = quorate_daemon::telemetry::chain(&error);
             tracing::error!(vmid = vmid.get(), pid, error, "QEMU is running but not responding");
+            match watchdog::disconnect_hung(directory, pid) {
+                Ok(false) => {}
+                Ok(true) => {
+                    tracing::warn!(vmid = vmid.get(), "disconnected the replica, which may have stalled")
+                }
+                Err(error) => {
+                    let error = quorate_daemon::telemetry::chain(&error);
+                    tracing::error!(vmid = vmid.get(), error, "cannot disconnect the replica");
+                }
+            }
             false
         }
     }

@@ -1,0 +1,28 @@
+//! Duplicates the file descriptors of a QEMU process, for what QMP cannot do. That needs the permission to trace it.
+
+use std::{fs, io, os::fd::OwnedFd, path::Path};
+
+use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
+
+/// Duplicates each descriptor that `is_wanted` selects by its link in `/proc` and that link's target.
+pub(crate) fn duplicate(
+    pid: u32,
+    is_wanted: impl Fn(&Path, &Path) -> io::Result<bool>,
+) -> io::Result<Vec<OwnedFd>> {
+    let descriptors = format!("/proc/{pid}/fd");
+    let pid = pid.try_into().ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::InvalidInput)?;
+    let (process, mut found) = (pidfd_open(pid, PidfdFlags::empty())?, Vec::new());
+    for entry in fs::read_dir(descriptors)? {
+        let link = entry?.path();
+        let target = match fs::read_link(&link) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            target => target?,
+        };
+        if let Some(number) = link.file_name().and_then(|number| number.to_str()?.parse().ok())
+            && is_wanted(&link, &target)?
+        {
+            found.push(pidfd_getfd(&process, number, PidfdGetfdFlags::empty())?);
+        }
+    }
+    Ok(found)
+}
