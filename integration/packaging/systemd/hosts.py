@@ -134,6 +134,8 @@ class Container(Host):
         """Boots the host, and boots it again whenever it reboots."""
         command = ["sh", "-c", f'echo $$ >{self.cgroup}/cgroup.procs && exec "$@"', "sh", "systemd-nspawn"]
         command += ["--quiet", "--boot", "--console=pipe", "--register=no", "--keep-unit", "--bind=/dev/fuse"]
+        # A real host allows it, and guestd checks QEMU's files for write errors with it.
+        command += ["--system-call-filter=pidfd_getfd"]
         command += [f"--directory={self.root}", f"--machine={self.name}", *self.options]
         command += [f"--network-veth-extra={port}:eth{index}" for index, port in enumerate(self.ports)]
         command += [f"--bind-ro={os.environ['QUORATE_PACKAGE']}:/quorate.deb"]

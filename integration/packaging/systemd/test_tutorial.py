@@ -31,6 +31,7 @@ class Containers(Tutorial):
         self.check_the_names_of_the_guest_units(self.nodes[0])
         self.migrate_the_vm()
         self.back_up_the_vm()
+        self.check_a_replicated_vm(*self.nodes[:2])
         self.fail_over()
         self.check_the_journals()
         self.check_that_a_tighter_sandbox_is_noticed(self.nodes[1])
@@ -39,6 +40,31 @@ class Containers(Tutorial):
         """A glob for the daemons must not match the guest's scope or slice."""
         units = node.sh("systemctl list-units --plain --no-legend --type scope,slice 'quorate*' 'guest*'")
         self.assertEqual([line.split()[0] for line in units.splitlines()], ["guest-vm-100.scope", "guests.slice"])
+
+    def check_a_replicated_vm(self, first, second):
+        """The export outlives a restart of its unit."""
+
+        def write(node, byte):
+            for command in (f"write -q -P {byte} 1M 64k", "flush"):
+                node.sh(f"qm monitor 300 'qemu-io -d virtio0/virtio-backend \"{command}\"'")
+
+        def assert_holds(node, byte):
+            node.sh(f"qemu-io -r -U -f raw -c 'read -P {byte} 1M 64k' /var/lib/vz/images/300/vm-300-disk-0.raw")
+
+        first.sh("qm create 300 --memory 16 --vga none --kvm 0 --virtio0 local:0.004")
+        first.sh(f"pvesr create-local-job 300-0 {second.name} --mode sync; qm start 300")
+        first.sh("pvesr schedule-now 300-0 --wait")
+        export = second.sh("cat /run/quorate/replicas/300/export.pid")
+        for node in (first, second):
+            node.sh("systemctl restart quorate-guestd")
+            node.wait_for("qm list")
+        write(first, 1)
+        assert_holds(second, 1)
+        self.assertEqual(second.sh("cat /run/quorate/replicas/300/export.pid"), export)
+        first.sh(f"qm migrate 300 {second.name} --online")
+        write(second, 2)
+        assert_holds(first, 2)
+        second.sh("qm stop 300; qm destroy 300")
 
     def check_the_recommendations(self, node):
         """With a mirror, apt would have installed what these hosts have in advance."""
