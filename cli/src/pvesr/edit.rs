@@ -23,6 +23,10 @@ struct Settings {
     /// Bandwidth limit in MB/s. In a synchronous job it limits resyncs, but not the VM's writes
     #[arg(long, value_name = "MB/s")]
     rate: Option<String>,
+    /// Accept that a synchronous job copies UEFI variables and TPM state after each change, so a failover can lose the latest
+    #[arg(long, value_name = "BOOLEAN", num_args = 0..=1, require_equals = true, default_missing_value = "1",
+        value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    async_efi_tpm: Option<bool>,
     /// Description
     #[arg(long)]
     comment: Option<String>,
@@ -87,20 +91,20 @@ fn request(id: JobId, entries: Vec<ConfigEntry>) -> SetReplicationJobRequest {
     SetReplicationJobRequest { vmid: id.vmid.get(), number: Some(id.number), entries, ..Default::default() }
 }
 
-fn disabled(is_disabled: bool) -> String {
-    if is_disabled { "1" } else { "" }.to_owned()
+fn flag(is_set: bool) -> String {
+    if is_set { "1" } else { "" }.to_owned()
 }
 
 impl Settings {
     fn entries(self) -> impl Iterator<Item = ConfigEntry> {
-        let Self { mode, schedule, rate, comment, disable } = self;
-        let disable = disable.map(disabled);
+        let Self { mode, schedule, rate, async_efi_tpm, comment, disable } = self;
         let all = [
             ("mode", mode),
             ("schedule", schedule),
             ("rate", rate),
+            ("async-efi-tpm", async_efi_tpm.map(flag)),
             ("comment", comment),
-            ("disable", disable),
+            ("disable", disable.map(flag)),
         ];
         all.into_iter().filter_map(|(key, value)| Some(entry(key, value?)))
     }
@@ -130,7 +134,7 @@ impl TryFrom<UpdateArgs> for SetReplicationJobRequest {
 
 /// The request that enables or disables a job.
 pub(super) fn switch(id: JobId, is_enabled: bool) -> SetReplicationJobRequest {
-    request(id, vec![entry("disable", disabled(!is_enabled))])
+    request(id, vec![entry("disable", flag(!is_enabled))])
 }
 
 pub(super) async fn set(

@@ -139,6 +139,8 @@ mod tests {
         for (line, expected) in [
             ("pvesr create-local-job 100-0 hp2 --schedule */5 --rate 10", "target=hp2 schedule=*/5 rate=10"),
             ("pvesr cr 100-0 hp2 -disable --source hp1 --mode sync", "target=hp2 mode=sync disable=1"),
+            ("pvesr update 100-0 --async-efi-tpm", "async-efi-tpm=1"),
+            ("pvesr update 100-0 --async-efi-tpm 0", "async-efi-tpm="),
             ("pvesr update 100-0 --disable 0 --delete rate,comment", "disable= rate= comment="),
         ] {
             assert_eq!(entries(line).as_deref(), Ok(expected));

@@ -38,8 +38,13 @@ class Replication(Case):
         page.sees("To hp2", "Reboot needed", within="main")
         page.picture("replication-reboot-needed")
         on("hp1", "ha-manager remove vm:400")
+        on("hp1", "qm disk resize 400 virtio0 32M")
+        on("hp1", "qm monitor 400", 'qemu-io -d virtio0/virtio-backend "write -P 1 1M 30M"')
+        on("hp1", "pvesr update 400-0 --rate 0.5")
         on("hp1", "qm stop 400")
         on("hp1", "qm start 400")
+        page.wait("the progress", "!!document.querySelector('main [role=progressbar][aria-valuetext*=\" of \"]')")
+        on("hp1", "pvesr update 400-0 --delete rate")
         page.sees("Current", within="main")
 
         page.click("Jobs", "link")
@@ -62,6 +67,24 @@ class Replication(Case):
         page.choose("Target node", "hp3")
         page.click("Create", within=DIALOG)
         page.sees("hp1 → hp3", "Reboot needed", within="main table")
+
+    def test_uefi_variables_need_an_acceptance(self):
+        page = self.page
+        disks = "--virtio0 local:0.001,format=raw --efidisk0 local:0,efitype=4m,format=raw"
+        on("hp1", f"qm create 402 --memory 32 --kvm 0 --bios ovmf {disks}")
+        self.addCleanup(self.destroy, 402)
+        self.as_root("/guest/402/summary")
+        page.menu("More", "High availability")
+        page.choose(REPLICA, "hp2")
+        page.choose("Requested state", "Stopped")
+        page.sees("a failover can lose the latest one", within=DIALOG)
+        page.click("Add to HA")
+        page.sees("This field is required", within=DIALOG)
+        self.assertNotIn("402-0", on("hp1", "pvesr list"))
+        page.click("Accept a delay for UEFI and TPM state", "checkbox")
+        page.click("Add to HA")
+        page.sees("To hp2", within="main")
+        self.assertEqual(json.loads(on("hp1", "pvesr read 402-0"))["async-efi-tpm"], 1)
 
     def test_a_new_vm_is_replicated_from_its_first_start(self):
         page = self.page

@@ -6,8 +6,10 @@
 //! | `sync/` | synchronous replication, which drives [`replication_core`] |
 //! | `scheduled/` | ZFS snapshots that are sent on a schedule or for a migration |
 //! | `store.rs` | the jobs and records in the config store |
+//! | `files.rs` | this node's state files |
 //! | `peer.rs` | calls and data between the nodes |
 
+mod files;
 pub(crate) mod jobs;
 pub(crate) mod peer;
 pub(crate) mod scheduled;

@@ -40,6 +40,7 @@ async fn operations_keep_the_replica_true_or_are_rejected() {
                 a_backup_survives_the_replica_and_is_restored_over_the_vm,
                 verify_finds_a_damaged_replica_and_no_other_difference,
                 the_replica_gets_changed_uefi_variables_at_once,
+                the_state_of_a_tpm_needs_an_acceptance_and_reaches_the_replica,
             ]
         );
     }
@@ -289,9 +290,31 @@ async fn the_replica_gets_changed_uefi_variables_at_once(lab: &Lab) {
     let (first, second) = (lab.node(1), lab.node(2));
     create(first, "104", second).await;
     // Frozen, its firmware changes nothing by itself.
-    qm_line(first, "set 104 --memory 128 --bios ovmf --efidisk0 local:0,efitype=4m --freeze 1").await;
+    let uefi = "set 104 --memory 128 --bios ovmf --efidisk0 local:0,efitype=4m --freeze 1";
+    let why = refused(first, &words(uefi), "REPLICATION_UNSUPPORTED").await;
+    assert!(why.contains("efidisk0") && why.contains("--async-efi-tpm"), "{why}");
+    run_ok(first, "pvesr", &words("update 104-0 --async-efi-tpm")).await;
+    qm_line(first, uefi).await;
+    let withdrawn = guest_tests::run(first, "pvesr", &words("update 104-0 --async-efi-tpm 0")).await;
+    assert!(!withdrawn.ok && withdrawn.err.contains("efidisk0"), "{withdrawn:?}");
     qm_line(first, "start 104").await;
     wait_for(first, "104", State::Current).await;
+
+    // An edit by hand would keep the VM from starting after a failover.
+    let jobs = cli::done(first, &["cfg", "get", "replication.cfg"]).await;
+    cli::put(first, "replication.cfg", &jobs.replace("async-efi-tpm 1", "async-efi-tpm 0")).await;
+    wait::until("doctor names the disk", async || {
+        let report = cli::pvecm(first, &["doctor"]).await.out;
+        if report.contains("job 104-0 cannot run: ") && report.contains("efidisk0") {
+            Ok(())
+        } else {
+            Err(report)
+        }
+    })
+    .await;
+    cli::put(first, "replication.cfg", &jobs).await;
+    wait_for(first, "104", State::Current).await;
+
     let variables = volume(first, "104", "efidisk0").await;
     let change = async |byte: u8| {
         let line = format!("qemu-io drive-efidisk0 \"write -q -P {byte} {BLOCK} {BLOCK}\"");
@@ -327,4 +350,23 @@ async fn the_replica_gets_changed_uefi_variables_at_once(lab: &Lab) {
     wait_for(first, "104", State::Stale).await;
     fs::remove_dir(&copy).expect("our directory");
     destroy(first, "104").await;
+}
+
+async fn the_state_of_a_tpm_needs_an_acceptance_and_reaches_the_replica(lab: &Lab) {
+    if !crate::firmware::has_firmware() {
+        return;
+    }
+    let (first, second) = (lab.node(1), lab.node(2));
+    create(first, "105", second).await;
+    let tpm = "set 105 --tpmstate0 local:1,version=v2.0";
+    let why = refused(first, &words(tpm), "REPLICATION_UNSUPPORTED").await;
+    assert!(why.contains("tpmstate0") && why.contains("--async-efi-tpm"), "{why}");
+    run_ok(first, "pvesr", &words("update 105-0 --async-efi-tpm")).await;
+    qm_line(first, tpm).await;
+    start(first, "105").await;
+    qm_line(first, "stop 105").await;
+    assert_protected(first, second, "105").await;
+    let state = fs::read(path(second, &volume(first, "105", "tpmstate0").await)).expect("a replica");
+    assert!(state.windows(13).any(|it| it == b"swtpm-localca"), "the copy lacks the TPM's certificate");
+    qm_line(first, "destroy 105").await;
 }

@@ -17,10 +17,12 @@ async fn under_an_override_only_an_operator_gives_up_the_replica() {
     }
     let lab = Lab::cluster(3).await;
     let Replicated { primary, replica, vmid } = Replicated::start(&lab, "100").await;
-    fixture::create(primary, "101", replica).await;
-    done(primary, &["start", "101"]).await;
-    wait_for(primary, "101", State::Current).await;
-    done(primary, &["stop", "101"]).await;
+    for stopped in ["101", "102"] {
+        fixture::create(primary, stopped, replica).await;
+        done(primary, &["start", stopped]).await;
+        wait_for(primary, stopped, State::Current).await;
+        done(primary, &["stop", stopped]).await;
+    }
     // The third node goes first, so that no majority sees the loss of the replica.
     for node in [lab.node(3), replica] {
         node.kill(None).await.expect("it is killed");
@@ -52,6 +54,18 @@ async fn under_an_override_only_an_operator_gives_up_the_replica() {
         writes(primary, vmid).await;
         assert_eq!(record(primary, vmid).await.state, State::Stale);
     }
+
+    // Two of three nodes are a majority again, although the override lasts.
+    refused(primary, &["start", "102"], "REPLICA_NOT_CURRENT").await;
+    lab.node(3).start().await.expect("it starts");
+    wait::quorate_with(&[primary, lab.node(3)], &[1, 3]).await;
+    wait::until("the VM starts without its replica", async || {
+        let started = run(primary, "qm", &["start", "102"]).await;
+        if started.ok { Ok(()) } else { Err(started.err) }
+    })
+    .await;
+    writes(primary, "102").await;
+    assert_eq!(record(lab.node(3), "102").await.state, State::Stale);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -99,4 +113,16 @@ async fn long_with_a_qdevice_either_node_survives_the_other_and_a_stale_replica_
     status_is(second, vmid, "running").await;
     writes(second, vmid).await;
     assert!(written.is_subset(&fixture::blocks(&fixture::disk(second, vmid))));
+
+    // The former primary returns alone, and its outdated record calls it the primary of a current replica.
+    second.kill(None).await.expect("it is killed");
+    first.start().await.expect("it boots");
+    wait::votes_until(first, "it has a ring", |votes| votes.ring_present).await;
+    cli::done(first, &["expected", "2"]).await;
+    wait::within("the start is rejected", Duration::from_secs(120), async || {
+        let log = cli::pvecm(first, &["log"]).await.out;
+        if log.contains("quorum is overridden") { Ok(()) } else { Err(log) }
+    })
+    .await;
+    assert!(!guest_tests::process::can_run(first, vmid), "an outdated copy was started");
 }

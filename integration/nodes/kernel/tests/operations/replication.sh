@@ -153,6 +153,54 @@ namesake() {
     on 2 qm rollback 104 kept
 }
 
+# A merge of the config store undoes a takeover, and a volume disappears from the source. Neither costs the only copy of a write.
+undone() {
+    local disk=vm-108-disk-0 record=priv/quorate/replication/scheduled/108.json
+    local here=nodes/hp1/qemu-server/108.conf there=nodes/hp2/qemu-server/108.conf
+    create_vm 108 --scsi1 zfs:0.004
+    on 1 qm set 108 --delete scsi1
+    on 1 pvesr create-local-job 108-0 hp2 --schedule '2099-01-01 00:00'
+    run 1 108-0
+    on 1 pvesr disable 108-0
+    on 1 pvecm cfg get $record >record
+    on 1 pvecm cfg get replication.cfg >job
+    on 1 pvecm cfg mv $here $there
+    on 2 qm start 108
+    write 2 108 scsi0 5 1M
+    on 2 qm stop 108
+
+    on 1 pvecm cfg mv $there $here
+    on 1 pvecm cfg put $record record
+    on 1 pvecm cfg put replication.cfg job
+    on 1 pvesr enable 108-0
+    eventually run 1 108-0
+    holds 2 $disk 0 1M
+    holds 2 "$(on 2 pvesm list zfs | grep -o "$disk-diverged-[0-9]*")" 5 1M
+
+    zfs destroy -r tank1/data/vm-108-disk-1
+    fails vm-108-disk-1 run 1 108-0
+    zfs list tank2/data/vm-108-disk-1
+
+    # The same for a migration, and for the deletion of the job.
+    record=${record/108/109} here=${here/108/109} there=${there/108/109}
+    create_vm 109
+    on 1 pvesr create-local-job 109-0 hp2 --schedule '2099-01-01 00:00'
+    run 1 109-0
+    on 1 pvesr disable 109-0
+    on 1 pvecm cfg get $record >record
+    on 1 pvecm cfg get replication.cfg >job
+    on 1 qm migrate 109 hp2
+    on 2 qm start 109
+    write 2 109 scsi0 6 1M
+    on 2 qm stop 109
+    on 1 pvecm cfg mv $there $here
+    on 1 pvecm cfg put $record record
+    on 1 pvecm cfg put replication.cfg job
+    on 1 pvesr delete 109-0
+    eventually fails 109-0 on 1 pvesr read 109-0
+    holds 2 vm-109-disk-0 6 1M
+}
+
 # HA starts a VM from the last run. With two votes, hp2 is a majority by itself.
 recovery() {
     local disk=vm-107-disk-0

@@ -7,6 +7,7 @@ import { isMissing, sentence } from "../api/errors.js";
 import type { GuestDialogProps } from "../guests/actions/menu.js";
 import { titleOf } from "../guests/actions/rules.js";
 import { addJob, useJobs } from "../replication/api.js";
+import { syncJob } from "../replication/async-state.js";
 import { ReplicaField } from "../replication/replica-field.js";
 import { JobState } from "../replication/state.js";
 import { AddStorageButton, hasSharedDisks } from "../shell/create.js";
@@ -121,16 +122,17 @@ export function ResourceDialog({ guest: given, resource, service, groups, close 
       ...stored,
       failback: stored.failback !== "0",
       replica: "",
+      asyncState: false,
       vmid: String(resource ? vmidOf(resource.sid) : (given?.vmid ?? "")),
     },
     errors: { HA_RESOURCE_EXISTS: "HA already manages this guest." },
     fields: { HA_GROUP_UNKNOWN: "group" },
-    submit: async ({ vmid, failback, replica, ...values }) => {
+    submit: async ({ vmid, failback, replica, asyncState, ...values }) => {
       const settings = changes(stored, { ...values, failback: failback ? "1" : "0" });
       const added = findGuest(Number(vmid));
       // Before HA starts the VM, which is replicated only from its next start.
       if (replica) {
-        await addJob(Number(vmid), { target: replica, mode: "sync" });
+        await addJob(Number(vmid), syncJob(replica, asyncState));
         form.set("replica", "");
       }
       const { warnings } = await client(HaService).setResource({

@@ -1,5 +1,6 @@
 // Creating, editing and removing a job, and its log.
 import type { ReplicationJob } from "../../gen/quorate/guest/v1/replication_pb.js";
+import { isOn } from "../api/properties.js";
 import { canGuest } from "../state/permissions.js";
 import { findGuest, guestLabel, guests, nodes } from "../state/resources.js";
 import {
@@ -14,6 +15,7 @@ import {
   useQuery,
 } from "../ui/index.js";
 import { addJob, changeJob, jobsApi, REFRESH, settingsOf } from "./api.js";
+import { ASYNC_STATE, AsyncStateField, syncJob } from "./async-state.js";
 import { JobCheck } from "./replica-field.js";
 import { isSync } from "./state.js";
 
@@ -31,7 +33,9 @@ const SCHEDULES = ["*/1", "*/5", "*/15", "*/30", "hourly", "daily"];
 
 /** Creates a job, or edits `job`. */
 export function JobDialog({ job, saved, close }: Omit<Props, "job"> & { job?: ReplicationJob }) {
-  const { mode: storedMode = "scheduled", schedule = "", rate = "", comment = "" } = job ? settingsOf(job) : {};
+  const present = job ? settingsOf(job) : {};
+  const { mode: storedMode = "scheduled", schedule = "", rate = "", comment = "" } = present;
+  const wasAsync = isOn(present[ASYNC_STATE]);
   const stored = { mode: storedMode, schedule, rate, comment };
   const form = useForm({
     initial: {
@@ -39,16 +43,18 @@ export function JobDialog({ job, saved, close }: Omit<Props, "job"> & { job?: Re
       mode: job ? storedMode : "sync",
       vmid: job ? String(job.vmid) : "",
       target: job?.target ?? "",
+      asyncState: wasAsync,
     },
-    submit: async ({ vmid, target, ...values }) => {
+    submit: async ({ vmid, target, asyncState, ...values }) => {
       if (values.mode === "sync") values.schedule = "";
       const changed = Object.entries(values).filter(([key, value]) => value !== stored[key as keyof typeof stored]);
       const settings = Object.fromEntries(changed);
+      if (values.mode === "sync" && asyncState !== wasAsync) settings[ASYNC_STATE] = asyncState ? "1" : "";
       await (job ? changeJob(job, settings) : addJob(Number(vmid), { target, ...settings }));
       await saved();
     },
   });
-  const { vmid, target, mode } = form.values;
+  const { vmid, target, mode, asyncState } = form.values;
   const guest = findGuest(Number(vmid));
   const candidates = guests.value.filter((guest) => canGuest(guest, "VM.Replicate"));
   const title = job ? `Edit replication job ${job.id}` : "Create a replication job";
@@ -80,7 +86,10 @@ export function JobDialog({ job, saved, close }: Omit<Props, "job"> & { job?: Re
         disabled={job !== undefined && isSync(job)}
         hint={mode === "sync" ? "A failover loses no write." : "A failover loses the writes since the last run."}
       />
-      {!job && guest && target && <JobCheck vmid={guest.vmid} target={target} mode={mode} />}
+      {mode === "sync" && <AsyncStateField form={form} />}
+      {!job && guest && target && (
+        <JobCheck vmid={guest.vmid} settings={mode === "sync" ? syncJob(target, asyncState) : { target, mode }} />
+      )}
       <FieldRow>
         {mode !== "sync" && (
           <TextField form={form} name="schedule" label="Schedule" placeholder="*/15" suggestions={SCHEDULES} mono />

@@ -8,12 +8,13 @@ import { errorText, sentence } from "../api/errors.js";
 import { canGuest } from "../state/permissions.js";
 import { isContainer } from "../state/resources.js";
 import { type FormState, Notice, SelectField, useQuery } from "../ui/index.js";
-import { checkJob } from "./api.js";
+import { checkJob, type Settings } from "./api.js";
+import { AsyncStateField, STATE_DISKS, syncJob } from "./async-state.js";
 import { REPLICA_HINT, REPLICA_LABEL, replicaOptions } from "./targets.js";
 
 /** Why a new job would be rejected, and what it would not protect. */
-export function JobCheck({ vmid, target, mode }: { vmid: number; target: string; mode: string }) {
-  const { data, error } = useQuery((signal) => checkJob(vmid, { target, mode }, signal), [vmid, target, mode]);
+export function JobCheck({ vmid, settings }: { vmid: number; settings: Settings }) {
+  const { data, error } = useQuery((signal) => checkJob(vmid, settings, signal), [vmid, JSON.stringify(settings)]);
   if (error !== undefined) {
     return (
       <Notice tone="warn" title="Its disks cannot be replicated.">
@@ -34,20 +35,32 @@ export function JobCheck({ vmid, target, mode }: { vmid: number; target: string;
 }
 
 /** Shown only for a VM with local disks. */
-export function ReplicaField<V extends { replica: string }>(props: { form: FormState<V>; guest: GuestResource }) {
+export function ReplicaField<V extends { replica: string; asyncState: boolean }>(props: {
+  form: FormState<V>;
+  guest: GuestResource;
+}) {
   const { form, guest } = props;
   const { vmid, node } = guest;
   const { data } = useQuery((signal) => client(GuestService).getMobility({ vmid }, { signal }), [vmid, node], {
     enabled: !isContainer(guest) && canGuest(guest, "VM.Replicate") && canGuest(guest, "VM.Migrate"),
   });
   // The choice must not carry over to another guest.
-  useEffect(() => () => form.set("replica", ""), [vmid]);
+  useEffect(
+    () => () => {
+      form.set("replica", "");
+      form.set("asyncState", false);
+    },
+    [vmid],
+  );
   if (!data?.targets.length || data.localVolumes.every(({ cdrom }) => cdrom)) return null;
   const options = replicaOptions(data.targets.map((target) => target.node));
+  const { replica } = form.values;
+  const hasState = data.localVolumes.some(({ key }) => STATE_DISKS.includes(key));
   return (
     <>
       <SelectField form={form} name="replica" label={REPLICA_LABEL} options={options} hint={REPLICA_HINT} />
-      {form.values.replica && <JobCheck vmid={vmid} target={form.values.replica} mode="sync" />}
+      {replica && hasState && <AsyncStateField form={form} required />}
+      {replica && <JobCheck vmid={vmid} settings={syncJob(replica, hasState)} />}
     </>
   );
 }

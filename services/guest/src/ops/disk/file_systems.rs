@@ -36,6 +36,7 @@ pub(super) async fn load_idle(guests: &Guests, vmid: Vmid) -> Result<LoadedConfi
             return Err(Error::container(vmid, ROOTFS)(reason));
         }
     }
+    crate::replication::scheduled::before_start(guests, vmid).await?;
     Ok(loaded)
 }
 

@@ -233,6 +233,13 @@ pub(crate) async fn release_source(
         vm.terminate().await?;
     }
     sync::migration_ended(&guests.shared(), vmid).await;
+    if !is_ours
+        && !nocheck
+        && let Err(error) = scheduled::takeover::forget(guests, vmid).await
+    {
+        let error = quorate_daemon::telemetry::chain(&error);
+        tracing::warn!(vmid = vmid.get(), error, "cannot record that the guest has left this node");
+    }
     let (mut moved, mut left) = (Vec::new(), Vec::new());
     // A guest that has returned to this node still needs them.
     for volume in volumes.iter().filter(|_| !is_ours) {

@@ -86,6 +86,7 @@ async fn create_holding_lock(
         return Err(Error::SnapshotExists { vmid: vmid.get(), name: name.to_owned() });
     }
     check_not_template(vmid, &loaded.config)?;
+    crate::replication::scheduled::before_start(guests, vmid).await?;
     let mut snapshot = match kind {
         GuestKind::Vm => loaded.config.without_sections(),
         GuestKind::Container => container::section(&loaded.config),

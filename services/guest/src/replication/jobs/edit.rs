@@ -33,7 +33,7 @@ use crate::{
 };
 
 /// The keys that a request may set. Replication itself maintains the others.
-const KEYS: [&str; 6] = ["target", "mode", "schedule", "rate", "comment", "disable"];
+const KEYS: [&str; 7] = ["target", "mode", "schedule", "rate", "async-efi-tpm", "comment", "disable"];
 /// The longest comment, in bytes, as in Proxmox VE.
 const COMMENT_MAX: usize = 4096;
 /// How long the guest's node may take to report whether the VM needs a restart.
@@ -71,6 +71,8 @@ pub(super) struct Change {
     pub(super) begins: bool,
     /// It was disabled or invalid, and runs from now on.
     pub(super) resumes: bool,
+    /// The active synchronous job loses `async-efi-tpm`.
+    pub(super) ends_async_state: bool,
 }
 
 /// Creates or changes a job.
@@ -78,7 +80,7 @@ pub(crate) async fn set(
     guests: &Arc<Guests>,
     request: &SetReplicationJobRequest,
 ) -> Result<SetReplicationJobResponse, Error> {
-    let (Change { job, begins, resumes }, owner, mut warnings) =
+    let (Change { job, begins, resumes, .. }, owner, mut warnings) =
         commit(guests, || plan(guests, request)).await?;
     let id = job.id;
     if !request.check_only {
@@ -132,16 +134,22 @@ async fn plan(
     if change.begins {
         check_lock(vmid, &loaded.config, false)?;
     }
-    if change.begins || change.resumes {
+    let sets = |key: &str| request.entries.iter().any(|it| it.key == key && !it.value.is_empty());
+    if change.begins || change.resumes || change.ends_async_state {
         check_target(guests, job, &owner).await?;
         warnings = match job.mode {
-            Mode::Sync => sync::check(guests, vmid, &loaded, &owner, &job.target).await?,
+            Mode::Sync => sync::check(guests, vmid, &loaded, &job.target, job.allows_async_state).await?,
             Mode::Scheduled => scheduled::check(guests, vmid, &loaded, &owner, &job.target).await?,
         };
     }
-    if job.mode == Mode::Sync && request.entries.iter().any(|it| it.key == "schedule" && !it.value.is_empty())
-    {
-        warnings.push("'schedule' has no effect on a synchronous job".to_owned());
+    match job.mode {
+        Mode::Sync if sets("schedule") => {
+            warnings.push("'schedule' has no effect on a synchronous job".to_owned());
+        }
+        Mode::Scheduled if sets("async-efi-tpm") => {
+            warnings.push("'async-efi-tpm' has no effect on a scheduled job".to_owned());
+        }
+        Mode::Sync | Mode::Scheduled => {}
     }
     let record = if change.begins && job.mode == Mode::Sync {
         let reusable = inherited_volumes(job, &owner, &records, request.add)?;
@@ -250,8 +258,16 @@ pub(super) fn apply(
     if begins {
         check_no_leftovers(&job, records, request.add)?;
     }
-    let was_active = old.is_some_and(|old| old.job.is_ok_and(|job| job.is_active()));
-    Ok(Change { resumes: !begins && !was_active && job.is_active(), begins, job })
+    let active = old.and_then(|old| old.job.ok()).filter(Job::is_active);
+    let is_active_sync = job.is_active() && job.mode == Mode::Sync;
+    Ok(Change {
+        resumes: !begins && active.is_none() && job.is_active(),
+        ends_async_state: is_active_sync
+            && !job.allows_async_state
+            && active.is_some_and(|old| old.allows_async_state),
+        begins,
+        job,
+    })
 }
 
 fn check_entries(id: JobId, entries: &[ConfigEntry]) -> Result<(), Error> {

@@ -19,7 +19,7 @@ use super::{
     before_start, busy, datasets, failed, record,
     report::Report,
     run::{Survey, Transfer, Wanted, job_volumes},
-    scheduler,
+    scheduler, takeover,
     target::Target,
     tracker,
     turn::Turn,
@@ -251,6 +251,7 @@ pub(crate) fn migration_ended(guests: &Guests, vmid: Vmid) {
     guests.scheduled_replication.created.lock().remove(&vmid);
     let guests = guests.shared();
     tokio::spawn(async move {
+        takeover::note_if_source(&guests, vmid).await;
         if let Err(error) = delete_own_snapshots(&guests, vmid).await {
             tracing::info!(
                 vmid = vmid.get(),

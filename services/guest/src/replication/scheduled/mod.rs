@@ -6,7 +6,7 @@
 //! | `run.rs`, `snapshot.rs` | one run; its consistent snapshot |
 //! | `target.rs`, `stream.rs` | the calls to the other node; the data |
 //! | `service.rs`, `receive.rs` | that node's side |
-//! | `owner.rs` | what starts, rollbacks and deletions of the guest must do first |
+//! | `owner.rs`, `takeover.rs` | what starts, rollbacks and deletions of the guest must do first; the evidence of a takeover |
 //! | `removal.rs` | the end of a job |
 //! | `migration.rs`, `tracker.rs` | migrations; the writes of a running VM after its snapshot |
 //! | `control.rs`, `report.rs` | the calls behind `pvesr`; a run's log and progress |
@@ -26,6 +26,7 @@ mod scheduler;
 mod service;
 mod snapshot;
 mod stream;
+pub(crate) mod takeover;
 mod target;
 mod tracker;
 mod turn;

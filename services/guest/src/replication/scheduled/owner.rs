@@ -1,4 +1,4 @@
-//! What the guest's node must do before it starts the guest, or deletes or reverts its volumes. All need the guest lock.
+//! What the guest's node must do before it starts the guest, or changes, deletes or reverts its volumes. All need the guest lock.
 
 use quorate_client::Priority;
 use quorate_daemon::telemetry::chain;
@@ -9,7 +9,7 @@ use quorate_formats::{
 use quorate_types::{Reason, Vmid};
 use replication_core::scheduled::receiver;
 
-use super::{busy, datasets, record};
+use super::{busy, datasets, record, takeover};
 use crate::{
     error::Error,
     registry::Guests,
@@ -21,12 +21,15 @@ use crate::{
 
 /// How much earlier than its section a snapshot may seem to be, as after a correction of the clock.
 const CLOCK_SLACK_SECONDS: u64 = 1;
+/// The same with a synchronous job, whose replica takes its snapshots by its own clock.
+const SYNC_CLOCK_SLACK_SECONDS: u64 = 60;
 
 /// Completes a takeover, or a move of the configuration by hand: reverses the job, and reverts all volumes to the recorded
 /// snapshot. The caller has just read the configuration linearizably.
 pub(crate) async fn before_start(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
     let Some(stored) = store::scheduled_record(guests, vmid, Read::Local).await? else { return Ok(()) };
     if stored.value.source == guests.node && stored.value.rollback.is_none() {
+        takeover::note_if_source(guests, vmid).await;
         return Ok(());
     }
     // The mirror of an uncommitted migration has left any part of its writes in the volumes.
@@ -67,6 +70,7 @@ pub(crate) async fn before_start(guests: &Guests, vmid: Vmid) -> Result<(), Erro
         );
         guests.cluster_log(Priority::Notice, message).await;
     }
+    takeover::note(guests, vmid, &replica).await?;
     let cleared = record::update(guests, vmid, |record| {
         record.rollback.take_if(|pending| record.source == guests.node && *pending == replica);
         Ok(())
@@ -96,7 +100,8 @@ async fn revert(
         );
         return Err(rejected(vmid, Reason::ReplicaCopyInvalid, cause));
     }
-    match found.and_then(|found| receiver::take_over(&found, &replica.snapshot)) {
+    let has_run_here = takeover::follows(guests, vmid, replica).await?;
+    match found.and_then(|found| receiver::take_over(&found, &replica.snapshot, has_run_here)) {
         Some(preparation) => datasets::prepare(guests, vmid, volume, preparation).await.map(drop),
         None if !is_required => Ok(()),
         None => {
@@ -146,17 +151,15 @@ pub(crate) async fn check_snapshot(
     name: &str,
     section: &VmConfig,
 ) -> Result<(), Error> {
-    // A synchronous replica never has one, and takes its snapshots by its own clock.
-    if store::sync_record(guests, vmid, Read::Local).await?.is_some() {
-        return Ok(());
-    }
+    let is_sync = store::sync_record(guests, vmid, Read::Local).await?.is_some();
+    let slack = if is_sync { SYNC_CLOCK_SLACK_SECONDS } else { CLOCK_SLACK_SECONDS };
     let (storages, taken) = (guests.storages.storage_config().await?, section.number("snaptime", 0));
     let disks = references::active(section);
     let volumes =
         disks.iter().filter(|one| one.is_attached() && !one.is_read_only).filter_map(|one| one.volume());
     for volume in volumes.filter(|volume| datasets::is_zfs(&storages, volume.storage())) {
         let created = datasets::snapshot_time(guests, volume, name).await?;
-        if let Some(created) = created.filter(|created| created.saturating_add(CLOCK_SLACK_SECONDS) < taken) {
+        if let Some(created) = created.filter(|created| created.saturating_add(slack) < taken) {
             let cause = format!(
                 "{volume} has an earlier snapshot '{name}', taken {} s before the guest's, which was not replicated before a \
                  failover; delete the snapshot, or remove its 'snaptime' from the configuration to use the earlier disks",

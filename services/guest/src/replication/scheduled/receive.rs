@@ -26,6 +26,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 use super::{
     busy, datasets, failed, obstructed,
     stream::{self, Process, STALL},
+    takeover,
     turn::Turn,
 };
 use crate::{
@@ -109,7 +110,12 @@ impl Permit {
         authorize(guests, (vmid, caller), &purpose, writes).await?;
         let turn = guests.scheduled_replication.turns.claim(vmid).await;
         // Again: a takeover waits only for those that have the turn.
-        let job = turn.run(authorize(guests, (vmid, caller), &purpose, writes)).await?;
+        let mut job = turn.run(authorize(guests, (vmid, caller), &purpose, writes)).await?;
+        if let Some((_, state)) = &mut job {
+            let has_run_here = takeover::reconcile(guests, vmid, state).await?;
+            // Without a replica, a run overwrites no data anyway, and must not set another guest's volume aside.
+            state.is_diverged |= has_run_here && (state.replica.is_some() || !writes);
+        }
         let migration = if let Purpose::MigrationId(id) = purpose { id } else { String::new() };
         Ok(Self { turn, job, migration })
     }

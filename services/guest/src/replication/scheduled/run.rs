@@ -157,9 +157,14 @@ impl Transfer<'_> {
         }
         let required = store::selection(guests, vmid, &config).await?.required();
         let is_missing = |id: &&String| !survey.source.iter().any(|volume| volume.id == **id);
-        if let Some(id) =
-            wanted.keys().filter(is_missing).find(|id| self.volumes.is_some() || required.contains(*id))
-        {
+        // A removal withdraws a volume first. Without that, the replica may be all that is left of it.
+        let replica = survey.job.and_then(|job| survey.record.jobs.get(&job.number)?.replica.as_ref());
+        let is_needed = |id: &&String| {
+            self.volumes.is_some()
+                || required.contains(*id)
+                || replica.is_some_and(|it| it.volumes.contains(*id))
+        };
+        if let Some(id) = wanted.keys().filter(is_missing).find(is_needed) {
             return Err(VolumeError::VolumeUnknown(wanted[id].to_string()).into());
         }
         survey.run().check().map_err(|obstacle| obstructed(vmid, &obstacle))?;

@@ -134,6 +134,10 @@ async fn hand_over(step: &Step<'_>, next: &Record) -> Result<(), Error> {
         (Err(rejection), _) => Some(rejection.to_string()),
         (Ok(()), Some(vm)) if vm.replication.is_replica_full() => Some("its storage is full".to_owned()),
         (Ok(()), Some(_)) if !lease::is_online(guests, target).await? => Some("it is offline".to_owned()),
+        // Its start there would have to give up this copy.
+        (Ok(()), Some(_)) if store::can_minority_commit(guests).await? => {
+            Some("quorum is overridden".to_owned())
+        }
         (Ok(()), _) => None,
     };
     if let Some(rejection) = rejection {
@@ -142,8 +146,9 @@ async fn hand_over(step: &Step<'_>, next: &Record) -> Result<(), Error> {
             return Err(failed(vmid, cause));
         }
         // Without a current replica, the core retries the request.
+        commit_record(step, &step.stored()?.value.stale(Cause::DiskFailed, now())).await?;
         step.driver.announce(guests, Priority::Error, &cause);
-        return commit_record(step, &step.stored()?.value.stale(Cause::DiskFailed, now())).await;
+        return Ok(());
     }
     guests.store.ensure_dir(&paths::guest_directory(target, GuestKind::Vm)).await?;
     let (mut transaction, path) = (Transaction::default(), guests.vm_config_path(vmid));

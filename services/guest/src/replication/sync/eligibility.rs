@@ -13,6 +13,7 @@ use quorate_formats::{
 use quorate_types::{GuestKind, Reason, Vmid};
 use replication_core::eligibility::{Storage, replicated_disks};
 
+use super::upkeep::{self, Found};
 use crate::{
     error::Error,
     ops::configure::change::apply_supported_pending,
@@ -31,17 +32,26 @@ pub(super) async fn disks(
     config: &VmConfig,
 ) -> Result<BTreeMap<String, String>, Error> {
     let cluster = Cluster { rule: QuorumRule::Majority, is_upgraded: true, is_overridden: false };
-    let found = select(guests, (vmid, GuestKind::Vm, config), cluster, None).await?;
+    let allows_async_state = allows_async_state(guests, vmid).await?;
+    let found = select(guests, (vmid, GuestKind::Vm, config), cluster, None, allows_async_state).await?;
     found.map_err(|reasons| {
         let cause = format!("{reasons}; or disable its replication job");
         rejected(vmid, Reason::ReplicationUnsupported, cause)
     })
 }
 
+/// The job's `async-efi-tpm`. An invalid job cannot withdraw it.
+pub(super) async fn allows_async_state(guests: &Guests, vmid: Vmid) -> Result<bool, Error> {
+    Ok(match upkeep::job(guests, vmid).await? {
+        Found::Valid(job) => job.allows_async_state,
+        Found::Invalid | Found::Absent => true,
+    })
+}
+
 /// Fails if a replicated VM could not start with this configuration, before it is shut down for that.
 pub(crate) async fn check_start(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
     let has_record = store::sync_record(guests, vmid, store::Read::Local).await?.is_some();
-    if has_record && !super::upkeep::is_inactive(guests, vmid).await? {
+    if has_record && !upkeep::is_inactive(guests, vmid).await? {
         disks(guests, vmid, config).await?;
     }
     Ok(())
@@ -52,15 +62,16 @@ pub(crate) async fn check(
     guests: &Arc<Guests>,
     vmid: Vmid,
     loaded: &LoadedConfig,
-    _owner: &str,
     target: &str,
+    allows_async_state: bool,
 ) -> Result<Vec<String>, Error> {
     let mut config = loaded.config.clone();
     if loaded.kind == GuestKind::Vm {
         apply_supported_pending(&mut config);
     }
     let cluster = store::proven_cluster(guests).await?;
-    let found = select(guests, (vmid, loaded.kind, &config), cluster, Some(target)).await?;
+    let found =
+        select(guests, (vmid, loaded.kind, &config), cluster, Some(target), allows_async_state).await?;
     let disks = found.map_err(|reasons| rejected(vmid, Reason::ReplicationUnsupported, reasons))?;
     let selection = store::selection(guests, vmid, &config).await?;
     let excluded = selection.excluded.iter().map(|reference| {
@@ -78,6 +89,7 @@ async fn select(
     (vmid, kind, config): (Vmid, GuestKind, &VmConfig),
     cluster: Cluster,
     target: Option<&str>,
+    allows_async_state: bool,
 ) -> Result<Result<BTreeMap<String, String>, String>, Error> {
     let (storages, selection) =
         (guests.storages.storage_config().await?, store::selection(guests, vmid, config).await?);
@@ -115,6 +127,10 @@ async fn select(
             }
             None if class(name) == Storage::PrimaryOnly => {
                 "its storage is not available on the replica's node; enable it there, or move the disk"
+            }
+            None if !allows_async_state => {
+                "it can only be copied after each change, so a failover can lose the latest one; accept that with the \
+                 job's option --async-efi-tpm, or move it to a shared storage"
             }
             None => continue,
         };

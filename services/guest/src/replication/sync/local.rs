@@ -14,13 +14,9 @@ use guestd_qemu::{
     vm::Vm,
 };
 use guestd_volumes::blocking;
-use quorate_daemon::{
-    atomic_file::{self, AtomicWrite},
-    telemetry::chain,
-};
+use quorate_daemon::{atomic_file, telemetry::chain};
 use quorate_formats::guest::VolumeId;
-use quorate_state::Format;
-use quorate_types::{Reason, Vmid};
+use quorate_types::Vmid;
 use replication_core::{LocalCopy, Mismatch, Record, Stamp, VolumeIdentity};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
@@ -28,7 +24,7 @@ use super::{driver::Driver, failed};
 use crate::{
     error::{Error, VolumeError},
     registry::Guests,
-    replication::rejected,
+    replication::files,
 };
 
 const STAMP: &str = "stamp.json";
@@ -60,20 +56,7 @@ pub(super) fn parse(id: &str) -> Result<VolumeId, Error> {
 
 /// `None` if the file is missing or damaged.
 async fn read<T: DeserializeOwned>(guests: &Guests, vmid: Vmid, name: &str) -> Result<Option<T>, Error> {
-    let path = directory(guests, vmid).join(name);
-    let file = path.clone();
-    let content = match blocking(move || fs::read(file)).await {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        content => content.map_err(Error::file(&path))?,
-    };
-    match Format::V1.parse(path.display(), &content) {
-        Ok(value) => Ok(Some(value)),
-        Err(quorate_state::Error::Newer(newer)) => Err(rejected(vmid, Reason::StateFormatNewer, newer)),
-        Err(error) => {
-            tracing::error!(path = %path.display(), error = chain(&error), "a file of replication is damaged");
-            Ok(None)
-        }
-    }
+    files::read(vmid, directory(guests, vmid).join(name)).await
 }
 
 async fn write(
@@ -82,9 +65,7 @@ async fn write(
     name: &str,
     value: &(impl Serialize + Sync),
 ) -> Result<(), Error> {
-    let path = directory(guests, vmid).join(name);
-    let text = serde_json::to_vec(&Format::V1.marked(value)).expect("strings and numbers are JSON");
-    blocking(move || AtomicWrite::new().create_parents().write(&path, text).map_err(Error::file(&path))).await
+    files::write(directory(guests, vmid).join(name), value).await
 }
 
 async fn remove(guests: &Guests, vmid: Vmid, name: &str) -> Result<(), Error> {
@@ -255,6 +236,8 @@ pub(super) async fn load_bitmaps(guests: &Guests, vm: &Vm, generation: u64) -> R
 
 #[cfg(test)]
 mod tests {
+    use quorate_state::Format;
+
     use super::*;
 
     #[test]

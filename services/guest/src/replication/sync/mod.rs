@@ -90,10 +90,7 @@ pub(crate) async fn commit(guests: &Guests, vmid: Vmid, version: u64, next: &Rec
 /// it, and promote that replica.
 async fn check_no_override(guests: &Guests, vmid: Vmid, record: &Record) -> Result<(), Error> {
     let is_current = record.state == replication_core::State::Current;
-    if !is_current
-        || !store::cluster(guests).await?.is_overridden
-        || upkeep::is_inactive(guests, vmid).await?
-    {
+    if !is_current || !store::can_minority_commit(guests).await? || upkeep::is_inactive(guests, vmid).await? {
         return Ok(());
     }
     let cause = format!(

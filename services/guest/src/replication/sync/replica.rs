@@ -136,8 +136,8 @@ pub(crate) async fn check_owned(
     record: &Record,
     id: &str,
 ) -> Result<VolumeId, Error> {
-    let is_owned =
-        record.reusable.contains(id) || local::owned(guests, vmid, record).await?.volumes.contains(id);
+    let is_owned = super::volumes::reusable(guests, vmid, record).await?.contains(id)
+        || local::owned(guests, vmid, record).await?.volumes.contains(id);
     if record.volumes.contains(id) && is_owned {
         return local::parse(id);
     }

@@ -69,7 +69,7 @@ impl Driver {
 }
 
 /// The job; [`Found::Invalid`] if the whole file is.
-async fn job(guests: &Guests, vmid: Vmid) -> Result<Found, Error> {
+pub(super) async fn job(guests: &Guests, vmid: Vmid) -> Result<Found, Error> {
     match store::jobs(guests, Read::Local).await {
         Ok(jobs) => Ok(find_job(&jobs.value, vmid)),
         Err(Error::Replication { .. }) => Ok(Found::Invalid),

@@ -17,7 +17,7 @@ use super::{
 use crate::{
     error::{Error, VolumeError},
     registry::Guests,
-    replication::rejected,
+    replication::{rejected, scheduled::takeover},
 };
 
 const SECTOR: u64 = 512;
@@ -37,6 +37,16 @@ pub(super) async fn free(guests: &Guests, id: &str) -> Result<(), Error> {
     Ok(guests.storages.with_plugin(&volume, |plugin, volume| plugin.free(volume)).await.map(drop)?)
 }
 
+/// The existing volumes that the record gives to this replica. A merge may have hidden from it that the guest has run on them.
+pub(super) async fn reusable(
+    guests: &Guests,
+    vmid: Vmid,
+    record: &Record,
+) -> Result<BTreeSet<String>, Error> {
+    let has_run_here = !record.reusable.is_empty() && takeover::is_noted(guests, vmid).await?;
+    Ok(if has_run_here { BTreeSet::new() } else { record.reusable.clone() })
+}
+
 /// Allocates and grows the volumes, and deletes those that the guest no longer has.
 pub(super) async fn prepare(
     guests: &Guests,
@@ -53,9 +63,10 @@ pub(super) async fn prepare(
         return Err(rejected(vmid, Reason::ReplicationRoleMismatch, "its volumes have changed; retry"));
     }
     let (before, mut sizes) = (local::owned(guests, vmid, &record).await?, Vec::new());
+    let reusable = reusable(guests, vmid, &record).await?;
     for id in request.volumes.iter().map(|volume| &volume.volume_id) {
         let found = size(guests, &local::parse(id)?).await?;
-        if found.is_some() && !before.volumes.contains(id) && !record.reusable.contains(id) {
+        if found.is_some() && !before.volumes.contains(id) && !reusable.contains(id) {
             let node = &guests.node;
             let message = format!(
                 "guest {vmid}: node '{node}' already has a volume {id}, which is not this job's replica; check it, and \
@@ -110,10 +121,11 @@ pub(super) async fn inherit(guests: &Guests, driver: &Driver, record: &Record) -
     }
     let _export = driver.export(guests).await;
     let before = local::owned(guests, driver.vmid, record).await?;
-    if record.reusable.is_subset(&before.volumes) {
+    let reusable = reusable(guests, driver.vmid, record).await?;
+    if reusable.is_subset(&before.volumes) {
         return Ok(());
     }
-    let owned = Owned { volumes: &before.volumes | &record.reusable, is_replica: true, ..before };
+    let owned = Owned { volumes: &before.volumes | &reusable, is_replica: true, ..before };
     local::write_owned(guests, driver.vmid, &owned).await
 }
 
@@ -148,7 +160,8 @@ pub(super) async fn adopt(guests: &Guests, vmid: Vmid, record: &Record) -> Resul
             }
         }
     }
-    local::write_owned(guests, vmid, &owned).await
+    local::write_owned(guests, vmid, &owned).await?;
+    takeover::forget(guests, vmid).await
 }
 
 /// Deletes volumes of the replica, or all its state.
@@ -172,10 +185,11 @@ pub(super) async fn remove(
     if request.end_job && owned.is_replica && !ids.is_empty() {
         ids.extend(owned.volumes.iter().cloned());
     }
+    let reusable = reusable(guests, vmid, &record).await?;
     for id in &ids {
         if is_diverged {
             left_over.push(format!("{id}: {}", Refusal::Diverged { node: guests.node.clone() }));
-        } else if owned.volumes.contains(id) || record.reusable.contains(id) {
+        } else if owned.volumes.contains(id) || reusable.contains(id) {
             local::remove_stamp(guests, vmid).await?;
             left_over.extend(free(guests, id).await.err().map(|error| format!("{id}: {}", chain(&error))));
         }

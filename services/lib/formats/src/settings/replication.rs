@@ -37,6 +37,11 @@ pub static REPLICATION: SectionSchema = SectionSchema {
                 Form("a number from 0.001", |text| parse_rate(text).is_some()),
                 "MB/s; in a synchronous job, only for resyncs",
             ),
+            implemented(
+                "async-efi-tpm",
+                Boolean,
+                "a synchronous job may copy UEFI variables and TPM state after each change; not a key of Proxmox VE",
+            ),
             implemented("disable", Boolean, "the job copies nothing, and HA does not use its replica"),
             implemented("comment", Any, "stored and shown"),
             implemented(

@@ -22,6 +22,9 @@ pub(super) fn routes() -> Vec<Route> {
             Param::choice("mode", &["scheduled", "sync"]).describe("Not a parameter of Proxmox VE."),
             Param::string("schedule").describe("A calendar event. Default: */15."),
             Param::number("rate").describe("In MB/s."),
+            Param::boolean("async-efi-tpm").describe(
+                "Accept that a failover can lose the latest UEFI variables and TPM state. Not a parameter of Proxmox VE.",
+            ),
             Param::string("comment"),
             Param::boolean("disable"),
             Param::string("source").describe("No effect: the source is the guest's node."),

@@ -4,6 +4,7 @@ import { useEffect, useLayoutEffect, useState } from "preact/hooks";
 import { PermissionService } from "../../../gen/quorate/access/v1/permission_pb.js";
 import { client } from "../../api/client.js";
 import { errorText } from "../../api/errors.js";
+import { AsyncStateField } from "../../replication/async-state.js";
 import { REPLICA_HINT, REPLICA_LABEL, replicaNodes, replicaOptions } from "../../replication/targets.js";
 import { AddStorageButton, hasSharedDisks } from "../../shell/create.js";
 import { can, canAny } from "../../state/permissions.js";
@@ -277,7 +278,8 @@ export function Extras<V extends Common>({ form, hasNic = true }: Props<V> & { h
 }
 
 /** Whether the new guest is started and protected by HA. `storage` will hold its disks, if that is known. */
-export function Launch<V extends Common>({ form, storage, isVm }: Props<V> & { storage: string; isVm?: boolean }) {
+export function Launch<V extends Common>(props: Props<V> & { storage: string; isVm?: boolean; hasStateDisk?: boolean }) {
+  const { form, storage, isVm, hasStateDisk } = props;
   const { ha, node } = form.values;
   const targets = isVm && ha && mayOnNew(form.values, "VM.Replicate") ? replicaNodes(node, [storage]) : [];
   const isStale = form.values.replica !== "" && !targets.includes(form.values.replica);
@@ -307,6 +309,7 @@ export function Launch<V extends Common>({ form, storage, isVm }: Props<V> & { s
           hint={REPLICA_HINT}
         />
       )}
+      {form.values.replica && hasStateDisk && <AsyncStateField form={form} required />}
       {ha && !hasSharedDisks() && !form.values.replica && (
         <Notice tone="warn" actions={<AddStorageButton small />}>
           There is no shared storage for disks yet. This form keeps your input while one is added.

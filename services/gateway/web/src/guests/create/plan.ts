@@ -30,6 +30,8 @@ export const COMMON = {
   ha: false,
   /** The node for a synchronous replica of a VM under HA; empty for none. */
   replica: "",
+  /** That replica may get UEFI variables and TPM state late. */
+  asyncState: false,
 };
 
 /** The values that both forms have. */

@@ -7,6 +7,7 @@ import { GuestService, GuestType } from "../../../gen/quorate/guest/v1/guest_pb.
 import { client } from "../../api/client.js";
 import { type ErrorTexts, errorText, type Failure, reasonOf } from "../../api/errors.js";
 import { addJob } from "../../replication/api.js";
+import { syncJob } from "../../replication/async-state.js";
 import { can, refreshPermissions } from "../../state/permissions.js";
 import { findGuest, guests } from "../../state/resources.js";
 import { href } from "../../state/router.js";
@@ -116,7 +117,7 @@ async function create({ vmid, type, node, call }: Creation, values: Common, step
   try {
     if (!isOnNode) await setUpFromHere(type, vmid, first);
     if (target && !problem) {
-      await addJob(vmid, { target, mode: "sync" });
+      await addJob(vmid, syncJob(target, values.asyncState));
       await setUpFromHere(type, vmid, { ...setup, entries: [], minDiskMib: {} });
     }
   } catch (error) {

@@ -144,6 +144,7 @@ export function CreateVm(props: CreateProps) {
   const hosts = isClone
     ? original && template.data && cloneTargets(original.node, template.data.next, form.values.copy)
     : (offer ?? images?.find((one) => source !== "empty" && one.volume === image))?.nodes;
+  const hasStateDisk = form.values.bios === "ovmf" || form.values.tpm;
   const unset = isClone ? "As the template" : undefined;
 
   return (
@@ -194,7 +195,7 @@ export function CreateVm(props: CreateProps) {
           <Access form={form} unset={unset} />
         </>
       )}
-      <Launch form={form} storage={isClone ? "" : storage} isVm />
+      <Launch form={form} storage={isClone ? "" : storage} isVm hasStateDisk={hasStateDisk} />
       <Advanced>
         {!isClone && <HardwareFields form={form} />}
         <Extras form={form} hasNic={!isClone} />

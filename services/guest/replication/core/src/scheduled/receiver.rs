@@ -73,11 +73,13 @@ pub fn prepare(
 
 /// Decides how the new owner reverts a volume to the recorded snapshot; `None` if the volume lacks it.
 ///
-/// Newer snapshots are from an interrupted run. Writes that follow them were made on this node, and are kept.
+/// Newer snapshots are from an interrupted run, unless the guest `has_run_here` since. Writes that follow them were made on this
+/// node, and are kept.
 #[must_use]
-pub fn take_over(volume: &Volume, snapshot: &str) -> Option<Preparation> {
+pub fn take_over(volume: &Volume, snapshot: &str, has_run_here: bool) -> Option<Preparation> {
     let at = volume.snapshots.iter().position(|one| one.name == snapshot)?;
-    Some(revert(snapshot, &volume.snapshots[at + 1..], volume.written_bytes > 0))
+    let newer = &volume.snapshots[at + 1..];
+    Some(revert(snapshot, newer, volume.written_bytes > 0 || (has_run_here && !newer.is_empty())))
 }
 
 fn revert(name: &str, newer: &[Snapshot], must_keep: bool) -> Preparation {

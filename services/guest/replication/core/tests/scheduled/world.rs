@@ -269,8 +269,8 @@ impl World {
         self.record = self.record.taken_over(&target);
         assert_eq!(self.record.rollback.take(), Some(replica.clone()));
         for id in self.volumes.clone() {
-            let preparation =
-                receiver::take_over(&self.own(&id).volume, &replica.snapshot).expect("it has the snapshot");
+            let preparation = receiver::take_over(&self.own(&id).volume, &replica.snapshot, false)
+                .expect("it has the snapshot");
             self.prepare(&target, &id, preparation);
             assert_eq!(
                 self.own(&id).content.clone(),

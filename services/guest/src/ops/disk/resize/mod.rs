@@ -29,6 +29,7 @@ pub(crate) async fn resize(guests: &Guests, vmid: Vmid, request: &ResizeDiskRequ
     let _guest_lock = guests.lock_guest(vmid).await;
     let mut loaded = load_for_change(guests, vmid, kind, &request.digest, request.skip_lock).await?;
     check_not_template(vmid, &loaded.config)?;
+    crate::replication::scheduled::before_start(guests, vmid).await?;
     let line = match kind {
         GuestKind::Vm => Line::Drive(vm::find(&loaded.config, key)?),
         GuestKind::Container => Line::Mount(container::find(vmid, &loaded.config, key)?),

@@ -32,7 +32,7 @@ use crate::{
     replication::{
         rejected, scheduled,
         store::{self, Read},
-        sync::{self, WritePermit},
+        sync::{self, WritePermit, eligibility},
     },
 };
 
@@ -176,9 +176,11 @@ async fn check_replicable(
         text: Bytes::new(),
         version: 0,
     };
-    let (primary, replica) = (&record.primary, &record.replica);
-    let Err(error) = sync::check(guests, vmid, &loaded(new), primary, replica).await else { return Ok(()) };
-    if error.is_retryable() || sync::check(guests, vmid, &loaded(old), primary, replica).await.is_ok() {
+    let allows_async_state = eligibility::allows_async_state(guests, vmid).await?;
+    let (old, new) = (loaded(old), loaded(new));
+    let check = |loaded| sync::check(guests, vmid, loaded, &record.replica, allows_async_state);
+    let Err(error) = check(&new).await else { return Ok(()) };
+    if error.is_retryable() || check(&old).await.is_ok() {
         return Err(error);
     }
     Ok(())

@@ -1,1 +1,0 @@
-import{r,u as s}from"./chunk-MWPBC2NT.js";var a="Replicate local disks to",c="Every write goes to both nodes, so HA can restart the VM there without losing one.";function p(t,n){let o=e=>n.every(i=>s(e,i)?.shared===!1);return o(t)?r.value.filter(e=>e!==t&&o(e)):[]}var g=t=>[{value:"",label:"No other node"},...t];export{a,c as b,p as c,g as d};

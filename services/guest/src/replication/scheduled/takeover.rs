@@ -1,0 +1,137 @@
+//! This node's own evidence that it has taken a guest over, by any means, and may have the only copy of its writes.
+//!
+//! After an override, a merge of the config store can undo a failover or a migration. The record then calls the volumes a replica
+//! again, although the guest has written to them, and the job would revert or delete them.
+
+use std::path::PathBuf;
+
+use guestd_volumes::blocking;
+use quorate_daemon::{atomic_file, telemetry::chain};
+use quorate_formats::replication::{
+    JobId,
+    scheduled::{JobState, Replica},
+};
+use quorate_types::Vmid;
+use replication_core::scheduled::receiver::has_run;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    error::Error,
+    registry::Guests,
+    replication::{
+        files,
+        store::{self, Read},
+    },
+};
+
+/// It stays until the guest has migrated away, or this node has received a later replica.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct Takeover {
+    /// The time in the name of the snapshot from which the guest continued.
+    snapshot_time: u64,
+}
+
+impl Takeover {
+    fn of(replica: &Replica) -> Self {
+        Self { snapshot_time: JobId::of_snapshot(&replica.snapshot).map_or(replica.time, |(_, time)| time) }
+    }
+
+    /// Whether a job has filled this node's volumes since. Its removal withdraws the replica, but keeps the time of the run.
+    fn is_outdated_by(&self, state: &JobState) -> bool {
+        match &state.replica {
+            Some(replica) => Self::of(replica) > *self,
+            None => has_run(state) && state.last_attempt > Some(self.snapshot_time),
+        }
+    }
+}
+
+fn path(guests: &Guests, vmid: Vmid) -> PathBuf {
+    guests.root.replication_dir(vmid).join("takeover.json")
+}
+
+async fn read(guests: &Guests, vmid: Vmid) -> Result<Option<Takeover>, Error> {
+    files::read(vmid, path(guests, vmid)).await
+}
+
+/// Precedes the first write to the volumes of `replica`.
+pub(super) async fn note(guests: &Guests, vmid: Vmid, replica: &Replica) -> Result<(), Error> {
+    let takeover = Takeover::of(replica);
+    if read(guests, vmid).await?.is_some_and(|last| last >= takeover) {
+        return Ok(());
+    }
+    files::write(path(guests, vmid), &takeover).await
+}
+
+/// The same for a guest that may have migrated to this node. A failure must not keep it from running.
+pub(super) async fn note_if_source(guests: &Guests, vmid: Vmid) {
+    let noted = async {
+        let record = store::scheduled_record(guests, vmid, Read::Local).await?.map(|stored| stored.value);
+        let states = record.iter().filter(|it| it.source == guests.node).flat_map(|it| it.jobs.values());
+        match states.filter_map(|state| state.replica.as_ref()).max_by_key(|replica| Takeover::of(replica)) {
+            Some(replica) => note(guests, vmid, replica).await,
+            None => Ok(()),
+        }
+    };
+    if let Err(error) = noted.await {
+        tracing::warn!(
+            vmid = vmid.get(),
+            error = chain(&error),
+            "cannot record that the guest runs on this node"
+        );
+    }
+}
+
+/// Whether the guest may have run on this node since `replica` arrived.
+pub(super) async fn follows(guests: &Guests, vmid: Vmid, replica: &Replica) -> Result<bool, Error> {
+    Ok(read(guests, vmid).await?.is_some_and(|last| last >= Takeover::of(replica)))
+}
+
+/// The same for the job that replicates to this node. Removes evidence that the job has outdated. Needs the turn.
+pub(super) async fn reconcile(guests: &Guests, vmid: Vmid, state: &JobState) -> Result<bool, Error> {
+    match read(guests, vmid).await? {
+        Some(last) if last.is_outdated_by(state) => forget(guests, vmid).await.map(|()| false),
+        last => Ok(last.is_some()),
+    }
+}
+
+/// Whether this node's volumes may have writes that no other node has received.
+pub(crate) async fn is_noted(guests: &Guests, vmid: Vmid) -> Result<bool, Error> {
+    Ok(read(guests, vmid).await?.is_some())
+}
+
+/// Follows a migration to another node, or the start of a synchronous job, which has its own evidence.
+pub(crate) async fn forget(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
+    let path = path(guests, vmid);
+    blocking(move || atomic_file::remove(&path).map_err(Error::file(&path))).await
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_state::Format;
+
+    use super::*;
+
+    #[test]
+    fn only_a_later_complete_run_outdates_a_takeover() {
+        let takeover = Takeover { snapshot_time: 50 };
+        for (time, is_outdated) in [(49, false), (50, false), (51, true)] {
+            let (mut state, snapshot) = (JobState::new("hp2"), format!("__replicate_100-0_{time}__"));
+            assert!(!takeover.is_outdated_by(&state));
+            state.succeed(Replica { snapshot, time, volumes: [].into() }, 1);
+            assert_eq!(takeover.is_outdated_by(&state), is_outdated);
+            state.replica = None;
+            assert_eq!(takeover.is_outdated_by(&state), is_outdated);
+            state.fail(60, 1, "timed out");
+            assert!(!takeover.is_outdated_by(&state));
+        }
+    }
+
+    #[test]
+    fn the_file_is_read_and_written_in_format_1() {
+        let text = r#"{"format_version":1,"snapshot_time":1767225600}"#;
+        let takeover: Takeover = Format::V1.parse("takeover.json", text.as_bytes()).unwrap();
+        let snapshot = "__replicate_100-0_1767225600__".to_owned();
+        assert_eq!(takeover, Takeover::of(&Replica { snapshot, time: 7, volumes: [].into() }));
+        assert_eq!(serde_json::to_string(&Format::V1.marked(&takeover)).unwrap(), text);
+    }
+}
