@@ -641,7 +641,7 @@ async fn long_a_replicated_vm_needs_an_acceptance_on_both_nodes_and_outlives_a_m
     lab.form().await;
     let (primary, replica) = (lab.node(1), lab.node(2));
     network(primary, "convert --all-nodes --yes").await;
-    let is_current = "pvesr status --guest 100 | grep -qiw current";
+    let is_current = r#"pvecm cfg get priv/quorate/replication/sync/100.json | grep -q '"state":"current"'"#;
     sh(
         primary,
         "qm create 100 --memory 16 --vga none --kvm 0 --virtio0 local:0.004
