@@ -5,6 +5,7 @@ mod faults;
 mod fixture;
 mod ha;
 mod last_copy;
+mod memory;
 mod migrations;
 mod model;
 mod operations;
