@@ -7,7 +7,8 @@ use quorate_daemon::Root;
 
 use super::{below, devices::entries};
 
-const DIRECTORIES: [&str; 4] = ["if-pre-up.d", "if-up.d", "if-down.d", "if-post-down.d"];
+const DIRECTORIES: [&str; 6] =
+    ["if-pre-up.d", "if-up.d", "if-post-up.d", "if-pre-down.d", "if-down.d", "if-post-down.d"];
 /// Quorate's script, which `make install` leaves to the admin to copy.
 const OURS: &str = "/etc/network/if-pre-up.d/quorate";
 /// Lists the configuration files of all packages, one per line.
