@@ -199,6 +199,32 @@ undone() {
     on 1 pvesr delete 109-0
     eventually fails 109-0 on 1 pvesr read 109-0
     holds 2 vm-109-disk-0 6 1M
+
+    # And for a start after the job was deleted by force.
+    record=${record/109/110} here=${here/109/110} there=${there/109/110}
+    create_vm 110
+    on 1 pvesr create-local-job 110-0 hp2 --schedule '2099-01-01 00:00'
+    run 1 110-0
+    on 1 pvesr disable 110-0
+    on 1 pvecm cfg get $record >record
+    on 1 pvecm cfg get replication.cfg >job
+    on 1 pvecm cfg mv $here $there
+    on 2 pvesr delete 110-0 --force
+    on 2 qm start 110
+    write 2 110 scsi0 7 1M
+    on 2 qm stop 110
+    on 1 pvecm cfg mv $there $here
+    on 1 pvecm cfg put replication.cfg job
+    on 1 pvecm cfg put $record record
+    on 1 pvesr enable 110-0
+    eventually run 1 110-0
+    holds 2 "$(on 2 pvesm list zfs | grep -o "vm-110-disk-0-diverged-[0-9]*")" 7 1M
+
+    # A new replica outdates that evidence at once, so the job can become synchronous.
+    on 1 pvesr update 110-0 --mode sync
+    on 1 qm start 110
+    run 1 110-0
+    on 1 qm stop 110
 }
 
 # HA starts a VM from the last run. With two votes, hp2 is a majority by itself.

@@ -4,7 +4,10 @@ use std::{collections::BTreeSet, process::Stdio};
 
 use quorate_client::Priority;
 use quorate_daemon::{clock::now, telemetry::chain};
-use quorate_formats::{guest::VolumeId, storage::StorageConfig};
+use quorate_formats::{
+    guest::{VolumeId, references},
+    storage::StorageConfig,
+};
 use quorate_storage::{
     Error as PluginError,
     datasets::{self, Datasets, History},
@@ -157,6 +160,15 @@ pub(super) async fn discount_bookkeeping(
 
 pub(super) fn storages_of<'a>(volumes: impl IntoIterator<Item = &'a VolumeId>) -> BTreeSet<String> {
     volumes.into_iter().map(|volume| volume.storage().to_owned()).collect()
+}
+
+/// The ZFS storages that the configuration of one of this node's guests names.
+pub(super) async fn zfs_storages(guests: &Guests, vmid: Vmid) -> Result<BTreeSet<String>, Error> {
+    let (storages, config) =
+        (guests.storages.storage_config().await?, guests.load_config(vmid).await?.config);
+    let mut names = storages_of(references::all(&config).iter().filter_map(|one| one.volume()));
+    names.retain(|name| is_zfs(&storages, name));
+    Ok(names)
 }
 
 pub(super) async fn delete_snapshot(guests: &Guests, volume: &VolumeId, name: &str) -> Result<(), Error> {

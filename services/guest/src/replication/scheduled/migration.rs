@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_client::{Priority, Transaction};
 use quorate_daemon::telemetry::chain;
 use quorate_formats::{
-    guest::{VmConfig, VolumeId, references},
+    guest::{VmConfig, VolumeId},
     replication::{Job, JobId, Mode, scheduled::Record},
 };
 use quorate_proto::guest::v1::{self as api, VolumeTransfer, replica_purpose::Purpose};
@@ -251,7 +251,7 @@ pub(crate) fn migration_ended(guests: &Guests, vmid: Vmid) {
     guests.scheduled_replication.created.lock().remove(&vmid);
     let guests = guests.shared();
     tokio::spawn(async move {
-        takeover::note_if_source(&guests, vmid).await;
+        takeover::note_newest(&guests, vmid).await;
         if let Err(error) = delete_own_snapshots(&guests, vmid).await {
             tracing::info!(
                 vmid = vmid.get(),
@@ -266,10 +266,7 @@ pub(crate) fn migration_ended(guests: &Guests, vmid: Vmid) {
 }
 
 async fn delete_own_snapshots(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
-    let (storages, config) =
-        (guests.storages.storage_config().await?, guests.load_config(vmid).await?.config);
-    let mut names = datasets::storages_of(references::all(&config).iter().filter_map(|one| one.volume()));
-    names.retain(|name| datasets::is_zfs(&storages, name));
+    let names = datasets::zfs_storages(guests, vmid).await?;
     let has_any = |volume: &replication_core::scheduled::Volume| {
         volume.snapshots.iter().any(|snapshot| is_migration_snapshot(&snapshot.name))
     };

@@ -27,11 +27,15 @@ const SYNC_CLOCK_SLACK_SECONDS: u64 = 60;
 /// Completes a takeover, or a move of the configuration by hand: reverses the job, and reverts all volumes to the recorded
 /// snapshot. The caller has just read the configuration linearizably.
 pub(crate) async fn before_start(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
-    let Some(stored) = store::scheduled_record(guests, vmid, Read::Local).await? else { return Ok(()) };
-    if stored.value.source == guests.node && stored.value.rollback.is_none() {
-        takeover::note_if_source(guests, vmid).await;
-        return Ok(());
+    let record = store::scheduled_record(guests, vmid, Read::Local).await?.map(|stored| stored.value);
+    if record.is_some_and(|record| record.source != guests.node || record.rollback.is_some()) {
+        complete_takeover(guests, vmid).await?;
     }
+    takeover::note_newest(guests, vmid).await;
+    Ok(())
+}
+
+async fn complete_takeover(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
     // The mirror of an uncommitted migration has left any part of its writes in the volumes.
     if guests.hung(vmid).is_some() || guests.vm(vmid).is_some_and(|vm| vm.run_state().incoming.is_some()) {
         return Err(busy(vmid, "its takeover waits until an earlier QEMU on this node has ended"));

@@ -16,6 +16,7 @@ use super::{
     control::log_path,
     datasets, record,
     run::{Survey, job_volumes},
+    takeover,
     target::Target,
     turn::Turn,
 };
@@ -48,6 +49,13 @@ async fn delete_replica(guests: &Guests, id: JobId, node: &str) -> Result<Vec<St
 
 /// Deletes the replicas of a guest that is being destroyed, and returns why some stay. Needs the guest lock.
 pub(crate) async fn remove_replicas(guests: &Guests, vmid: Vmid) -> Vec<String> {
+    if let Err(error) = takeover::forget(guests, vmid).await {
+        tracing::warn!(
+            vmid = vmid.get(),
+            error = chain(&error),
+            "cannot record that the guest has left this node"
+        );
+    }
     let record = match store::scheduled_record(guests, vmid, Read::Local).await {
         Ok(Some(stored)) => stored.value,
         Ok(None) => return Vec::new(),

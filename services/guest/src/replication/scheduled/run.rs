@@ -196,7 +196,7 @@ impl Transfer<'_> {
 
     async fn execute(
         &self,
-        steps: Vec<Step>,
+        mut steps: Vec<Step>,
         wanted: &Wanted,
         (replica, began): (Replica, Instant),
     ) -> Result<(), Error> {
@@ -206,6 +206,14 @@ impl Transfer<'_> {
                 self.turn.check().await?;
                 streams.push(self.open(volume, &wanted[volume], base.clone(), snapshot.clone()).await?);
             }
+        }
+        // The target learns from a request after the record, even an empty one, that its takeover is outdated.
+        let ends_silently = matches!(
+            steps.iter().rfind(|it| matches!(it, Step::Record | Step::PruneTarget(..))),
+            Some(Step::Record)
+        );
+        if ends_silently {
+            steps.extend(wanted.keys().next().map(|id| Step::PruneTarget(id.clone(), Vec::new())));
         }
         let (mut streams, mut is_complete) = (streams.into_iter(), false);
         for step in steps {

@@ -15,14 +15,8 @@ use quorate_types::Vmid;
 use replication_core::scheduled::receiver::has_run;
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    error::Error,
-    registry::Guests,
-    replication::{
-        files,
-        store::{self, Read},
-    },
-};
+use super::datasets;
+use crate::{error::Error, registry::Guests, replication::files};
 
 /// It stays until the guest has migrated away, or this node has received a later replica.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -53,22 +47,26 @@ async fn read(guests: &Guests, vmid: Vmid) -> Result<Option<Takeover>, Error> {
     files::read(vmid, path(guests, vmid)).await
 }
 
-/// Precedes the first write to the volumes of `replica`.
-pub(super) async fn note(guests: &Guests, vmid: Vmid, replica: &Replica) -> Result<(), Error> {
-    let takeover = Takeover::of(replica);
+async fn write(guests: &Guests, vmid: Vmid, takeover: Takeover) -> Result<(), Error> {
     if read(guests, vmid).await?.is_some_and(|last| last >= takeover) {
         return Ok(());
     }
     files::write(path(guests, vmid), &takeover).await
 }
 
-/// The same for a guest that may have migrated to this node. A failure must not keep it from running.
-pub(super) async fn note_if_source(guests: &Guests, vmid: Vmid) {
+/// Precedes the first write to the volumes of `replica`.
+pub(super) async fn note(guests: &Guests, vmid: Vmid, replica: &Replica) -> Result<(), Error> {
+    write(guests, vmid, Takeover::of(replica)).await
+}
+
+/// The same for the newest snapshot of any job, which may have been deleted since. A failure must not keep the guest from running.
+pub(super) async fn note_newest(guests: &Guests, vmid: Vmid) {
     let noted = async {
-        let record = store::scheduled_record(guests, vmid, Read::Local).await?.map(|stored| stored.value);
-        let states = record.iter().filter(|it| it.source == guests.node).flat_map(|it| it.jobs.values());
-        match states.filter_map(|state| state.replica.as_ref()).max_by_key(|replica| Takeover::of(replica)) {
-            Some(replica) => note(guests, vmid, replica).await,
+        let storages = datasets::zfs_storages(guests, vmid).await?;
+        let volumes = datasets::list(guests, vmid, &storages).await?;
+        let snapshots = volumes.iter().flat_map(|volume| &volume.snapshots);
+        match snapshots.filter_map(|snapshot| Some(JobId::of_snapshot(&snapshot.name)?.1)).max() {
+            Some(snapshot_time) => write(guests, vmid, Takeover { snapshot_time }).await,
             None => Ok(()),
         }
     };
@@ -99,7 +97,7 @@ pub(crate) async fn is_noted(guests: &Guests, vmid: Vmid) -> Result<bool, Error>
     Ok(read(guests, vmid).await?.is_some())
 }
 
-/// Follows a migration to another node, or the start of a synchronous job, which has its own evidence.
+/// Follows the guest's destruction or migration to another node, or the start of a synchronous job, which has its own evidence.
 pub(crate) async fn forget(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
     let path = path(guests, vmid);
     blocking(move || atomic_file::remove(&path).map_err(Error::file(&path))).await

@@ -129,20 +129,19 @@ async fn hand_over(step: &Step<'_>, next: &Record) -> Result<(), Error> {
     // Only this node can finish or undo the operation that has locked it.
     check_lock(vmid, &loaded.config, false)?;
     let selection = store::selection(guests, vmid, &loaded.config).await?;
+    // Its start there would have to give up this copy, and here it may not give up the replica.
+    let is_overridden = step.vm.is_some() && store::can_minority_commit(guests).await?;
     // A running VM is not killed for a node that could not start it: it only pauses until its own disk works again.
     let rejection = match (selection.check_within(&next.volumes), step.vm) {
         (Err(rejection), _) => Some(rejection.to_string()),
         (Ok(()), Some(vm)) if vm.replication.is_replica_full() => Some("its storage is full".to_owned()),
         (Ok(()), Some(_)) if !lease::is_online(guests, target).await? => Some("it is offline".to_owned()),
-        // Its start there would have to give up this copy.
-        (Ok(()), Some(_)) if store::can_minority_commit(guests).await? => {
-            Some("quorum is overridden".to_owned())
-        }
+        (Ok(()), Some(_)) if is_overridden => Some("quorum is overridden".to_owned()),
         (Ok(()), _) => None,
     };
     if let Some(rejection) = rejection {
         let cause = format!("its local disk has failed, but it cannot move to node '{target}': {rejection}");
-        if step.vm.is_none() {
+        if step.vm.is_none() || is_overridden {
             return Err(failed(vmid, cause));
         }
         // Without a current replica, the core retries the request.
