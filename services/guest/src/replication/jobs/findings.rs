@@ -7,7 +7,7 @@ use jiff::{Timestamp, tz::TimeZone};
 use quorate_daemon::findings::{Finding, error, info, warning};
 use quorate_formats::replication::{Job, Mode, sync::Cause};
 use quorate_proto::guest::v1::{ReplicationJob, ReplicationState};
-use quorate_types::{Reason, Vmid};
+use quorate_types::Reason;
 
 use super::list::View;
 use crate::{error::Error, registry::Guests, replication::sync};
@@ -27,7 +27,7 @@ pub(crate) async fn check(guests: &Guests) -> Result<Vec<Finding>, Error> {
         let mut status = view.status(guests, definition).await?;
         if let Ok(job) = &definition.job {
             if job.mode == Mode::Sync && job.is_active() && status.problem.is_empty() {
-                status.problem = start_obstacle(guests, job.id.vmid).await.unwrap_or_default();
+                status.problem = sync::start_obstacle(guests, job.id.vmid).await.unwrap_or_default();
             }
             findings.extend(of_job(job, &status, guests.is_running(job.id.vmid), now));
         }
@@ -35,15 +35,6 @@ pub(crate) async fn check(guests: &Guests) -> Result<Vec<Finding>, Error> {
     }
     guests.metrics.replication.set(&own);
     Ok(findings)
-}
-
-/// Why an edit by hand would keep the VM from starting after a failover. Other findings cover an unreadable configuration.
-async fn start_obstacle(guests: &Guests, vmid: Vmid) -> Option<String> {
-    let config = guests.load_vm_config(vmid).await.ok()?.config;
-    match sync::check_start(guests, vmid, &config).await {
-        Err(Error::Replication { reason: Reason::ReplicationUnsupported, message, .. }) => Some(message),
-        _ => None,
-    }
 }
 
 fn time(time: &prost_types::Timestamp) -> String {

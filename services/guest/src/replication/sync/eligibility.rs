@@ -57,6 +57,15 @@ pub(crate) async fn check_start(guests: &Guests, vmid: Vmid, config: &VmConfig) 
     Ok(())
 }
 
+/// Why an edit by hand would keep the VM from starting after a failover. Other findings cover an unreadable configuration.
+pub(crate) async fn start_obstacle(guests: &Guests, vmid: Vmid) -> Option<String> {
+    let config = guests.load_vm_config(vmid).await.ok()?.config;
+    match check_start(guests, vmid, &config).await {
+        Err(Error::Replication { reason: Reason::ReplicationUnsupported, message, .. }) => Some(message),
+        _ => None,
+    }
+}
+
 /// Checks a job, from the config store alone. Returns what it does not protect.
 pub(crate) async fn check(
     guests: &Arc<Guests>,
