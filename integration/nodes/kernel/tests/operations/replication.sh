@@ -162,15 +162,15 @@ undone() {
     on 1 pvesr create-local-job 108-0 hp2 --schedule '2099-01-01 00:00'
     run 1 108-0
     on 1 pvesr disable 108-0
-    on 1 pvecm cfg get $record >record
+    on 1 pvecm cfg get "$record" >state.json
     on 1 pvecm cfg get replication.cfg >job
-    on 1 pvecm cfg mv $here $there
+    on 1 pvecm cfg mv "$here" "$there"
     on 2 qm start 108
     write 2 108 scsi0 5 1M
     on 2 qm stop 108
 
-    on 1 pvecm cfg mv $there $here
-    on 1 pvecm cfg put $record record
+    on 1 pvecm cfg mv "$there" "$here"
+    on 1 pvecm cfg put "$record" state.json
     on 1 pvecm cfg put replication.cfg job
     on 1 pvesr enable 108-0
     eventually run 1 108-0
@@ -187,14 +187,14 @@ undone() {
     on 1 pvesr create-local-job 109-0 hp2 --schedule '2099-01-01 00:00'
     run 1 109-0
     on 1 pvesr disable 109-0
-    on 1 pvecm cfg get $record >record
+    on 1 pvecm cfg get "$record" >state.json
     on 1 pvecm cfg get replication.cfg >job
     on 1 qm migrate 109 hp2
     on 2 qm start 109
     write 2 109 scsi0 6 1M
     on 2 qm stop 109
-    on 1 pvecm cfg mv $there $here
-    on 1 pvecm cfg put $record record
+    on 1 pvecm cfg mv "$there" "$here"
+    on 1 pvecm cfg put "$record" state.json
     on 1 pvecm cfg put replication.cfg job
     on 1 pvesr delete 109-0
     eventually fails 109-0 on 1 pvesr read 109-0
@@ -206,16 +206,16 @@ undone() {
     on 1 pvesr create-local-job 110-0 hp2 --schedule '2099-01-01 00:00'
     run 1 110-0
     on 1 pvesr disable 110-0
-    on 1 pvecm cfg get $record >record
+    on 1 pvecm cfg get "$record" >state.json
     on 1 pvecm cfg get replication.cfg >job
-    on 1 pvecm cfg mv $here $there
+    on 1 pvecm cfg mv "$here" "$there"
     on 2 pvesr delete 110-0 --force
     on 2 qm start 110
     write 2 110 scsi0 7 1M
     on 2 qm stop 110
-    on 1 pvecm cfg mv $there $here
+    on 1 pvecm cfg mv "$there" "$here"
     on 1 pvecm cfg put replication.cfg job
-    on 1 pvecm cfg put $record record
+    on 1 pvecm cfg put "$record" state.json
     on 1 pvesr enable 110-0
     eventually run 1 110-0
     holds 2 "$(on 2 pvesm list zfs | grep -o "vm-110-disk-0-diverged-[0-9]*")" 7 1M
