@@ -1,25 +1,23 @@
 //! The admin's own scripts that a reload runs. Like hooks, they can change any link or route.
 
-use std::{fs, os::unix::fs::PermissionsExt as _, path::Path};
+use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, process::Command};
 
 use network_core::{Interface, Kind};
 use quorate_daemon::Root;
 
-use super::{below, devices::entries};
+use super::devices::entries;
 
 const DIRECTORIES: [&str; 6] =
     ["if-pre-up.d", "if-up.d", "if-post-up.d", "if-pre-down.d", "if-down.d", "if-post-down.d"];
 /// Quorate's script, which `make install` leaves to the admin to copy.
 const OURS: &str = "/etc/network/if-pre-up.d/quorate";
-/// Lists the configuration files of all packages, one per line.
-const PACKAGES: &str = "/var/lib/dpkg/status";
 
 /// A stand-in for the first script that belongs to no package, named after its directory.
 pub(super) fn find_local(root: &Root) -> Option<Interface> {
     let mut packages = None;
     // A script counts as local unless it is known not to be.
     let mut is_packaged = |file: &str| {
-        let text = packages.get_or_insert_with(|| fs::read(below(root, PACKAGES)).unwrap_or_default());
+        let text = packages.get_or_insert_with(|| packaged_files(root));
         let line = format!(" {file} ");
         text.split(|byte| *byte == b'\n').any(|it| it.starts_with(line.as_bytes()))
     };
@@ -48,6 +46,13 @@ pub(super) fn find_local(root: &Root) -> Option<Interface> {
     })
 }
 
+/// The configuration files of all packages, one per line with its checksum; empty if dpkg cannot list them.
+fn packaged_files(root: &Root) -> Vec<u8> {
+    let mut query = Command::new("dpkg-query");
+    query.arg("--root").arg(root.as_path()).args(["--show", "--showformat", "${Conffiles}\n"]);
+    query.output().map(|output| output.stdout).unwrap_or_default()
+}
+
 fn is_executable(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
 }
@@ -67,6 +72,7 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     use super::*;
+    use crate::network::below;
 
     #[test]
     fn only_an_executable_script_without_a_package_counts() {
@@ -85,7 +91,9 @@ mod tests {
         write("/etc/network/if-up.d/chrony", "", 0o755);
         symlink("/usr/lib/../bin/env", below(&root, "/etc/network/if-up.d/bridge")).unwrap();
         assert_eq!(found().as_deref(), Some("/etc/network/if-up.d/chrony"), "no list of packages");
-        write(PACKAGES, "Package: chrony\nConffiles:\n /etc/network/if-up.d/chrony 0123\n", 0o644);
+        let package = "Package: chrony\nStatus: install ok installed\nVersion: 1\nArchitecture: all\n\
+                       Conffiles:\n /etc/network/if-up.d/chrony 0123\n";
+        write("/var/lib/dpkg/status", package, 0o644);
         assert_eq!(found(), None);
         write("/etc/network/if-up.d/chron", "", 0o700);
         assert_eq!(found().as_deref(), Some("/etc/network/if-up.d/chron"));
