@@ -9,7 +9,6 @@ use super::{
     below,
     kernel::{Link, Snapshot},
     pending::Configs,
-    scripts,
     trial::repair::{ports, setting},
 };
 
@@ -32,8 +31,8 @@ pub(super) struct Effects {
 }
 
 impl Effects {
-    /// `kernel` has the active configuration.
-    pub(super) fn of(root: &Root, configs: &Configs, kernel: &Snapshot) -> Self {
+    /// `kernel` has the active configuration. `script` is from [`super::scripts::find_local`].
+    pub(super) fn of(root: &Root, configs: &Configs, kernel: &Snapshot, script: Option<Interface>) -> Self {
         let mut changed = network_core::changes(&configs.active, &configs.pending);
         // A rollback runs the hooks that the change removes.
         for old in configs.active.interfaces().iter().filter(|it| it.has_hooks) {
@@ -53,7 +52,7 @@ impl Effects {
         };
         if !changed.iter().any(|it| it.has_hooks) {
             let hooked = defined.iter().find(|it| it.has_hooks && starts(it)).cloned();
-            changed.extend(hooked.or_else(|| scripts::find_local(root)));
+            changed.extend(hooked.or(script));
         }
         let has_functions = |name: &&String| match fs::read_to_string(below(
             root,

@@ -12,7 +12,7 @@ const DIRECTORIES: [&str; 6] =
 /// Quorate's script, which `make install` leaves to the admin to copy.
 const OURS: &str = "/etc/network/if-pre-up.d/quorate";
 
-/// A stand-in for the first script that belongs to no package, named after its directory.
+/// A stand-in for the first script that belongs to no package, named after its directory. Blocks.
 pub(super) fn find_local(root: &Root) -> Option<Interface> {
     let mut packages = None;
     // A script counts as local unless it is known not to be.

@@ -34,6 +34,7 @@ use super::{
     pending::Configs,
     risks::{Hazard, Risks, STORAGE_CLIENTS},
     running::{Running, TIMEOUT},
+    scripts,
     trial::SHORT_OUTAGE,
 };
 use crate::{
@@ -113,7 +114,9 @@ pub(super) async fn risks(
     running: &Running,
 ) -> Result<Risks> {
     let (root, name) = (node.root.clone(), node.name.as_str());
-    let mut risks = Risks::new(Effects::of(&root, configs, kernel), running);
+    let host = root.clone();
+    let script = locally(move || Ok(scripts::find_local(&host))).await?;
+    let mut risks = Risks::new(Effects::of(&root, configs, kernel, script), running);
     let storages = storages(node).await?;
     let enabled: Vec<Storage> = storages.all().iter().filter(|it| it.is_for(name)).cloned().collect();
     let mut targets = node_targets(&root, name, &enabled, &read(node, MAPPINGS).await?);

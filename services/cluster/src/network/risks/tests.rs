@@ -7,7 +7,7 @@ use quorate_daemon::Root;
 use super::*;
 use crate::{
     files,
-    network::{below, pending},
+    network::{below, pending, scripts},
 };
 
 const REMEDY: &str = "migrate or shut them down first, or accept the interruption";
@@ -50,7 +50,7 @@ fn on_kernel(kernel: &Snapshot, root: &Path, old: &str, new: &str) -> Risks {
     let root = Root::new(root);
     let [active, pending] = [old, new].map(|text| pending::parse(&root, text));
     let configs = pending::Configs { active, pending, is_outdated: false };
-    Risks { effects: Effects::of(&root, &configs, kernel), ..Risks::default() }
+    Risks { effects: Effects::of(&root, &configs, kernel, scripts::find_local(&root)), ..Risks::default() }
 }
 
 /// The risks of adding stanzas, which extend those of the same interface.
