@@ -56,6 +56,8 @@ pub(crate) struct Inputs {
     pub(crate) fence_delay: Duration,
     pub(crate) metrics: HaMetrics,
     pub(crate) snapshots: watch::Receiver<Arc<Snapshot>>,
+    /// See [`crate::mirror::Outputs::agent_changes`].
+    pub(crate) changes: watch::Receiver<()>,
     pub(crate) clusters: watch::Receiver<Cluster>,
     pub(crate) processes: watch::Receiver<Processes>,
 }
@@ -113,8 +115,6 @@ struct Driver {
     lease_is_unpublished: bool,
     /// The files of the last round.
     files: Files,
-    /// The inventory of that snapshot.
-    seen: Inventory,
     /// The inventory from which the agent has its pinned guests.
     inventory: Inventory,
     /// The VMIDs that it pins.
@@ -154,7 +154,6 @@ impl Driver {
             lease,
             lease_is_unpublished: false,
             files: Files::default(),
-            seen: Inventory::default(),
             inventory: Inventory::default(),
             pinned: BTreeSet::new(),
             unprotected,
@@ -218,7 +217,7 @@ impl Driver {
                         self.handle_completion(completion);
                     }
                 }
-                () = files_changed(&mut self.inputs.snapshots, &self.files, &self.seen) => {}
+                Ok(()) = self.inputs.changes.changed() => {}
                 Ok(()) = self.inputs.clusters.changed() => {}
                 Ok(()) = self.inputs.processes.changed() => {}
                 Ok(()) = intents.changed() => {
@@ -246,8 +245,9 @@ impl Driver {
 
     /// Runs one round of the agent, and returns when the next is due.
     fn round(&mut self, lease_min: Duration) -> Moment {
-        let snapshot = self.inputs.snapshots.borrow_and_update().clone();
-        self.seen = snapshot.inventory.clone();
+        // In this order, because the mirror signals a change after it has published the snapshot.
+        self.inputs.changes.mark_unchanged();
+        let snapshot = self.inputs.snapshots.borrow().clone();
         let (lifetime, quorum, unsynced, inventory) = {
             let cluster = self.inputs.clusters.borrow_and_update();
             self.agent.set_peer(cluster.peer(&self.inputs.name));
@@ -472,15 +472,5 @@ async fn write(store: &Store, edit: &Edit, attempt: u64) -> WriteResult {
                 WriteResult::Unknown
             }
         }
-    }
-}
-
-/// Waits for a snapshot that differs from `files` by more than heartbeats, or whose replicas may change an exemption.
-async fn files_changed(snapshots: &mut watch::Receiver<Arc<Snapshot>>, files: &Files, seen: &Inventory) {
-    let differs = |snapshot: &Arc<Snapshot>| {
-        !snapshot.files.is_unchanged_since(files) || !snapshot.inventory.has_same_replication(seen)
-    };
-    if snapshots.wait_for(differs).await.is_err() {
-        std::future::pending().await
     }
 }

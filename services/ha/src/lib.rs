@@ -97,6 +97,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     let (process_sender, processes) = watch::channel(None);
     let (view_sender, views) = watch::channel(status::StatusView::default());
     let (mirrored_sender, mirrored) = watch::channel(0);
+    let (agent_change_sender, agent_changes) = watch::channel(());
     let models = model::Models::new(
         daemon.node.name.to_string(),
         store.clone(),
@@ -161,13 +162,26 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
         snapshots: snapshots.clone(),
     };
     let fence_delay = watchdog.fence_delay();
-    let inputs =
-        driver::Inputs { root: root.clone(), name, fence_delay, metrics, snapshots, clusters, processes };
+    let inputs = driver::Inputs {
+        root: root.clone(),
+        name: name.clone(),
+        fence_delay,
+        metrics,
+        snapshots,
+        changes: agent_changes,
+        clusters,
+        processes,
+    };
+    let outputs = mirror::Outputs {
+        snapshots: snapshot_sender,
+        mirrored: mirrored_sender,
+        agent_changes: agent_change_sender,
+    };
     let mut tasks = Tasks::new(drained.clone());
     tasks.spawn("grpc", server.serve(drained.clone()));
     tasks.spawn("watchdog", watchdog.run(drained.clone()));
     tasks.spawn("cluster", cluster::run(root.clone(), store.client.clone(), cluster_sender, drained.clone()));
-    tasks.spawn("mirror", mirror::run(store, snapshot_sender, mirrored_sender, drained.clone()));
+    tasks.spawn("mirror", mirror::run(name, store, outputs, drained.clone()));
     tasks.spawn("facts", models.clone().run(drained.clone()));
     let capacity = daemon.metrics.register(placement::CapacityMetrics::register);
     tasks.spawn("capacity", capacity.run(placement, drained.clone()));

@@ -1,7 +1,9 @@
 //! A mirror of the files that HA and the placement engine read, fed by a watch on the config store.
 //!
 //! Only the files that a change names are fetched. The store is listed at the start, after a gap in the watch, and when the
-//! set of resources may have changed.
+//! set of resources may have changed. All nodes renew their leases at the same time, so routine renewals are fetched together.
+
+mod renewals;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,7 +18,8 @@ use ha_core::{
     files::{agent_of, config_of, lease_of},
     model::{Inventory, MIGRATIONS},
 };
-use quorate_client::{Changes, Event};
+use quorate_client::{Changes, Event, Watch};
+use quorate_daemon::clock::since_boot;
 use quorate_formats::{
     paths::{DATACENTER_CFG, HA_RESOURCES, HA_RULES, LEASES, REPLICATION, REPLICATION_CFG, STORAGE_CFG},
     replication,
@@ -28,6 +31,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
+use self::renewals::Renewals;
 use crate::{
     error::Result,
     store::{READS_MAX, Store},
@@ -43,6 +47,8 @@ pub(crate) const PREFIXES: [&str; 8] =
 const CATCH_UP_MAX: Duration = Duration::from_secs(2);
 /// How long a snapshot that has only a part of some transaction is held back.
 const PARTIAL_WAIT: Duration = Duration::from_millis(250);
+/// How long routine renewals wait for those of further nodes.
+const RENEWALS_WAIT: Duration = Duration::from_millis(50);
 /// Delay after a failed read.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Events of the watch that one catch-up covers.
@@ -62,11 +68,19 @@ pub(crate) struct Snapshot {
     pub(crate) config_errors: ConfigErrors,
 }
 
+/// What the mirror publishes.
+pub(crate) struct Outputs {
+    pub(crate) snapshots: watch::Sender<Arc<Snapshot>>,
+    /// The store version up to which the published snapshot has all changes.
+    pub(crate) mirrored: watch::Sender<u64>,
+    /// Signals a published snapshot that differs from the previous one by more than heartbeats, or whose replicas may change an
+    /// exemption.
+    pub(crate) agent_changes: watch::Sender<()>,
+}
+
 struct Mirror {
     store: Store,
-    snapshots: watch::Sender<Arc<Snapshot>>,
-    /// The store version up to which the published snapshot has all changes.
-    mirrored: watch::Sender<u64>,
+    outputs: Outputs,
     files: Files,
     inventory: Inventory,
     /// The versions of the inventory's files, by path.
@@ -76,6 +90,9 @@ struct Mirror {
     needs_listing: bool,
     /// The files to fetch, each with whether it should exist.
     changed: BTreeMap<String, bool>,
+    /// One of these changes is not a routine renewal.
+    is_urgent: bool,
+    renewals: Renewals,
     /// The store version up to which the watch has reported all changes.
     watched: u64,
     /// The watch must reach this version before the files are known to be consistent: a read may return a later state than
@@ -84,22 +101,16 @@ struct Mirror {
 }
 
 /// Publishes a snapshot after each change, until shutdown.
-pub(crate) async fn run(
-    store: Store,
-    snapshots: watch::Sender<Arc<Snapshot>>,
-    mirrored: watch::Sender<u64>,
-    shutdown: CancellationToken,
-) {
-    let mirror = Mirror::new(store, snapshots, mirrored);
+pub(crate) async fn run(node: String, store: Store, outputs: Outputs, shutdown: CancellationToken) {
+    let mirror = Mirror::new(node, store, outputs);
     shutdown.run_until_cancelled(mirror.run()).await;
 }
 
 impl Mirror {
-    fn new(store: Store, snapshots: watch::Sender<Arc<Snapshot>>, mirrored: watch::Sender<u64>) -> Self {
+    fn new(node: String, store: Store, outputs: Outputs) -> Self {
         Self {
             store,
-            snapshots,
-            mirrored,
+            outputs,
             files: Files::default(),
             inventory: Inventory::default(),
             inventoried: BTreeMap::new(),
@@ -107,6 +118,8 @@ impl Mirror {
             is_connected: false,
             needs_listing: false,
             changed: BTreeMap::new(),
+            is_urgent: false,
+            renewals: Renewals::new(node),
             watched: 0,
             consistent_at: 0,
         }
@@ -126,19 +139,22 @@ impl Mirror {
                 self.handle_event(next);
                 event = if count < EVENTS_MAX { changes.next().now_or_never() } else { None };
             }
+            if deadline.is_none() {
+                self.gather_renewals(&mut changes).await;
+            }
             if !self.is_connected {
                 deadline = None;
-                mark_stale(&self.snapshots);
+                mark_stale(&self.outputs.snapshots);
                 continue;
             }
             let is_idle = self.changed.is_empty() && !self.needs_listing && deadline.is_none();
-            if is_idle && (self.snapshots.borrow().is_current || self.watched == 0) {
-                self.mirrored.send_replace(self.watched);
+            if is_idle && (self.outputs.snapshots.borrow().is_current || self.watched == 0) {
+                self.outputs.mirrored.send_replace(self.watched);
                 continue;
             }
             if let Err(error) = self.catch_up().await {
                 tracing::debug!(reason = %error, "cannot read the config store");
-                mark_stale(&self.snapshots);
+                mark_stale(&self.outputs.snapshots);
                 self.needs_listing = true;
                 deadline = Some(Instant::now() + RETRY_DELAY);
             } else if self.watched < self.consistent_at
@@ -148,9 +164,24 @@ impl Mirror {
             } else {
                 (deadline, self.consistent_at) = (None, 0);
                 self.publish(true);
-                self.mirrored.send_replace(self.watched);
+                self.outputs.mirrored.send_replace(self.watched);
             }
         }
+    }
+
+    /// Handles further events for at most [`RENEWALS_WAIT`], as long as only routine renewals are to be fetched.
+    async fn gather_renewals(&mut self, changes: &mut Watch<Changes>) {
+        let end = Instant::now() + RENEWALS_WAIT;
+        while self.has_only_renewals() && Instant::now() < end {
+            let Ok(event) = timeout_at(end, changes.next()).await else { return };
+            self.handle_event(event);
+        }
+    }
+
+    fn has_only_renewals(&self) -> bool {
+        self.is_connected
+            && !(self.changed.is_empty() || self.is_urgent || self.needs_listing)
+            && self.outputs.snapshots.borrow().is_current
     }
 
     fn handle_event(&mut self, event: Event<Changes>) {
@@ -168,9 +199,10 @@ impl Mirror {
                 }
                 for change in batch.changes {
                     let exists = change.kind() != Kind::Deleted;
-                    self.note_change(change.old_path, false);
+                    let is_routine = self.renewals.is_routine(since_boot(), &change, &self.files);
+                    self.note_change(change.old_path, false, false);
                     match change.entry {
-                        Some(entry) => self.note_change(entry.path, exists),
+                        Some(entry) => self.note_change(entry.path, exists, is_routine),
                         None => self.needs_listing = true,
                     }
                 }
@@ -186,10 +218,11 @@ impl Mirror {
         }
     }
 
-    fn note_change(&mut self, path: String, exists: bool) {
+    fn note_change(&mut self, path: String, exists: bool, is_routine: bool) {
         self.needs_listing |= path == HA_RESOURCES;
         if self.is_needed(&path) || Inventory::wants(&path) {
             self.changed.insert(path, exists);
+            self.is_urgent |= !is_routine;
         }
     }
 
@@ -203,7 +236,7 @@ impl Mirror {
 
     /// Fetches what has changed. The published snapshot stays current unless that takes too long.
     async fn catch_up(&mut self) -> Result<()> {
-        let snapshots = self.snapshots.clone();
+        let snapshots = self.outputs.snapshots.clone();
         let mut reading = pin!(self.read_changes());
         if let Ok(result) = timeout(CATCH_UP_MAX, &mut reading).await {
             return result;
@@ -214,6 +247,7 @@ impl Mirror {
 
     async fn read_changes(&mut self) -> Result<()> {
         let changed = std::mem::take(&mut self.changed);
+        self.is_urgent = false;
         if std::mem::take(&mut self.needs_listing) {
             self.read_all().await
         } else {
@@ -258,7 +292,7 @@ impl Mirror {
             .partition(|(path, _)| can_wait(path));
         self.fetch(others).await?;
         // After a crash, the lease must not wait for thousands of configs.
-        if !self.snapshots.borrow().is_loaded {
+        if !self.outputs.snapshots.borrow().is_loaded {
             self.publish(false);
         }
         self.fetch(configs).await
@@ -306,7 +340,9 @@ impl Mirror {
                     .await?;
         }
         let was_newer = self.files.is_newer(path);
+        let previous = self.files.version(path);
         self.files.set(path, file);
+        self.renewals.record(since_boot(), path, self.files.version(path) > previous);
         if let Some(newer) = self.files.newer().find(|newer| !was_newer && newer.file == path) {
             tracing::error!("{newer}");
         }
@@ -319,13 +355,19 @@ impl Mirror {
     fn publish(&self, is_current: bool) {
         let (files, config_errors) = (self.files.clone(), self.config_errors.clone());
         let inventory = self.inventory.clone();
-        self.snapshots.send_replace(Arc::new(Snapshot {
+        let previous = self.outputs.snapshots.send_replace(Arc::new(Snapshot {
             is_loaded: true,
             is_current,
             files,
             inventory,
             config_errors,
         }));
+        // Compared here, so that heartbeats do not wake the agent's thread.
+        if !self.files.is_unchanged_since(&previous.files)
+            || !self.inventory.has_same_replication(&previous.inventory)
+        {
+            self.outputs.agent_changes.send_replace(());
+        }
     }
 }
 

@@ -12,9 +12,18 @@ const AGENT: &str = "nodes/hp1/lrm_status";
 struct Lab {
     fake: FakeStore,
     snapshots: watch::Receiver<Arc<Snapshot>>,
+    agent_changes: watch::Receiver<()>,
     server: Option<DropGuard>,
     _mirror: DropGuard,
     _directory: tempfile::TempDir,
+}
+
+fn outputs() -> Outputs {
+    Outputs {
+        snapshots: watch::channel(Arc::default()).0,
+        mirrored: watch::channel(0).0,
+        agent_changes: watch::channel(()).0,
+    }
 }
 
 impl Lab {
@@ -30,10 +39,18 @@ impl Lab {
         {
             fake.put(path, "");
         }
-        let (sender, snapshots) = watch::channel(Arc::default());
+        let outputs = outputs();
+        let (snapshots, agent_changes) = (outputs.snapshots.subscribe(), outputs.agent_changes.subscribe());
         let stop = CancellationToken::new();
-        tokio::spawn(run(Store::new(&root), sender, watch::channel(0).0, stop.clone()));
-        let mut lab = Self { fake, snapshots, server, _mirror: stop.drop_guard(), _directory: directory };
+        tokio::spawn(run("hp2".to_owned(), Store::new(&root), outputs, stop.clone()));
+        let mut lab = Self {
+            fake,
+            snapshots,
+            agent_changes,
+            server,
+            _mirror: stop.drop_guard(),
+            _directory: directory,
+        };
         lab.has(&[HA_RESOURCES, AGENT, CONFIG]).await;
         lab
     }
@@ -125,11 +142,24 @@ async fn it_stays_current_and_advances_under_continuous_changes() {
 }
 
 #[tokio::test]
+async fn every_renewal_is_shown_but_a_heartbeat_does_not_wake_the_agent() {
+    let mut lab = Lab::new().await;
+    for (state, timestamp, wakes) in [("active", 1, true), ("active", 2, false), ("fenced", 2, true)] {
+        let text = format!(r#"{{"state":"{state}","timestamp":{timestamp},"lifetime_ms":10000}}"#);
+        lab.agent_changes.mark_unchanged();
+
+        lab.fake.put(AGENT, text.clone());
+        lab.until(|snapshot| snapshot.is_current && snapshot.files.text(AGENT) == text).await;
+
+        assert_eq!(lab.agent_changes.has_changed().unwrap(), wakes, "{text}");
+    }
+}
+
+#[tokio::test]
 async fn a_merge_replaces_a_guest_lease_that_has_the_same_version() {
     let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let roots = directories.each_ref().map(|directory| Root::new(directory.path()));
-    let mut mirror =
-        Mirror::new(Store::new(&roots[0]), watch::channel(Arc::default()).0, watch::channel(0).0);
+    let mut mirror = Mirror::new("hp2".to_owned(), Store::new(&roots[0]), outputs());
     for (root, holder) in roots.iter().zip(["hp1", "hp2"]) {
         let fake = FakeStore::default();
         let _server = fake.serve(root).drop_guard();
