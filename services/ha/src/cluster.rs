@@ -25,6 +25,7 @@ use quorate_daemon::{
     Root,
     client::{daemon_channel, deadline},
     clock::since_boot,
+    tick,
 };
 use quorate_formats::{datacenter::DatacenterConfig, replication::promotion};
 use quorate_proto::{
@@ -383,18 +384,23 @@ pub(crate) async fn run(
 
             let is_synced = cluster.writable && ring.synchronised && cluster.unsynced.is_empty();
             let interval = if cluster.quorate && !is_synced { SYNC_POLL_INTERVAL } else { POLL_INTERVAL };
-            match tokio::time::timeout(interval, quorum.next()).await {
-                Ok(Event::Message(status)) => {
+            let event = tokio::select! {
+                biased;
+                event = quorum.next() => Some(event),
+                () = tick(interval) => None,
+            };
+            match event {
+                Some(Event::Message(status)) => {
                     cluster.set_quorum(&status);
                     cluster.track_entries(since_boot(), &status);
                     (replication.votes, replication.is_fresh) = (Some(status), false);
                 }
-                Ok(Event::Disconnected(error)) => {
+                Some(Event::Disconnected(error)) => {
                     tracing::debug!(reason = error.message(), "cannot watch quorumd");
                     cluster.quorate = false;
                     cluster.entered.clear();
                 }
-                Ok(Event::Connected) | Err(_) => {}
+                Some(Event::Connected) | None => {}
             }
         }
     };

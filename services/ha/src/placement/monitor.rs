@@ -7,6 +7,7 @@ use prometheus_client::{
     metrics::{family::Family, gauge::Gauge},
     registry::Registry,
 };
+use quorate_daemon::tick;
 use tokio_util::sync::CancellationToken;
 
 use super::Service;
@@ -43,7 +44,7 @@ impl CapacityMetrics {
     /// Updates the metrics until shutdown.
     pub(crate) async fn run(self, service: Service, shutdown: CancellationToken) {
         let mut labels: Vec<NodeLabel> = Vec::new();
-        while shutdown.run_until_cancelled(tokio::time::sleep(INTERVAL)).await.is_some() {
+        while shutdown.run_until_cancelled(tick(INTERVAL)).await.is_some() {
             let view = service.models.view();
             // A partition without quorum recovers nothing, but its view says nothing about the rest of the cluster.
             let (is_quorate, has_resources) =
