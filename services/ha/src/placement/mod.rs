@@ -122,7 +122,8 @@ impl Service {
         let (inputs, request) =
             (view.clone(), api::GetCapacityRequest { summary_only: true, ..Default::default() });
         let started = Instant::now();
-        let response = compute(move || answers::capacity(&failover_model(&inputs), &request)).await?;
+        let response =
+            compute(move || answers::capacity(&failover_model(&inputs, &request), &request)).await?;
         *last =
             Some(Summary { view, time: Instant::now(), cost: started.elapsed(), response: response.clone() });
         Ok(response)
@@ -139,8 +140,13 @@ impl Service {
 }
 
 /// The model for the failover capacity. HA recovers a container only on a node whose agent manages containers.
-fn failover_model(view: &View) -> placement_core::Cluster {
-    let mut model = view.model();
+fn failover_model(view: &View, request: &api::GetCapacityRequest) -> placement_core::Cluster {
+    // A plan also lists the nodes that only a stopped guest names.
+    let mut model = if request.summary_only {
+        view.inputs.failover_model(&view.snapshot.files, &view.cluster.nodes, &view.cluster.members)
+    } else {
+        view.model()
+    };
     for (name, node) in &mut model.nodes {
         node.lacks_lxc |= !view.snapshot.files.manages_containers(name);
     }
@@ -225,7 +231,7 @@ impl PlacementService for Service {
             let age_max = if request.cached { monitor::AGE_MAX } else { SUMMARY_AGE_MAX };
             self.summary(view, age_max).await?
         } else {
-            compute(move || answers::capacity(&failover_model(&view), &request)).await?
+            compute(move || answers::capacity(&failover_model(&view, &request), &request)).await?
         };
         self.count_quorum(&mut response).await;
         Ok(Response::new(api::GetCapacityResponse { required, ..response }))

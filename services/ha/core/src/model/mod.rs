@@ -110,6 +110,28 @@ impl Inputs {
     /// The cluster with these `nodes`, of which `members` are online. Linear in the number of guests.
     #[must_use]
     pub fn model(&self, files: &Files, nodes: &BTreeSet<String>, members: &BTreeSet<String>) -> Cluster {
+        self.assemble(files, nodes, members, true)
+    }
+
+    /// The [model](Self::model) for failover plans, which place only active guests. It omits the stopped guests that have no
+    /// effect on them.
+    #[must_use]
+    pub fn failover_model(
+        &self,
+        files: &Files,
+        nodes: &BTreeSet<String>,
+        members: &BTreeSet<String>,
+    ) -> Cluster {
+        self.assemble(files, nodes, members, false)
+    }
+
+    fn assemble(
+        &self,
+        files: &Files,
+        nodes: &BTreeSet<String>,
+        members: &BTreeSet<String>,
+        includes_all: bool,
+    ) -> Cluster {
         let maintenance = Maintenance::parse(files.text(maintenance::PATH)).unwrap_or_default();
         let state = |name: &String| {
             if !members.contains(name) {
@@ -128,14 +150,25 @@ impl Inputs {
         let sticky = files.groups().sections().map(|section| section.name.as_str());
         let sticky: BTreeSet<&str> =
             sticky.filter(|name| files.groups().get(name).is_some_and(|group| group.no_failback)).collect();
+        let affinity = affinity(files, nodes);
+        let is_included = |it: &GuestState<'_>| {
+            includes_all
+                || it.is_running
+                || it.starts_on_boot
+                || it.migrating_to.is_some()
+                || reserved.contains_key(&it.vmid)
+                || affinity.names(it.vmid)
+                || Vmid::try_from(it.vmid).is_ok_and(|vmid| files.resources().contains_key(&Sid::from(vmid)))
+        };
         let guest =
             |it: GuestState<'_>| (it.vmid, self.guest(files, it, reserved.get(&it.vmid).copied(), &sticky));
+        let guests = self.inventory.guests().filter(is_included).map(guest).collect();
         let crs = self.inventory.datacenter().get("crs").and_then(|value| property::find(value, "ha"));
         Cluster {
             nodes: nodes.union(members).map(|name| (name.clone(), self.node(name, state(name)))).collect(),
-            guests: self.inventory.guests().map(guest).collect(),
+            guests,
             shared_storages: self.storages().filter(|it| it.is_shared()).map(|it| it.name.clone()).collect(),
-            affinity: Arc::new(affinity(files, nodes)),
+            affinity: Arc::new(affinity),
             scheduler: match crs {
                 Some("static") => Scheduler::Static,
                 Some("dynamic") => Scheduler::Dynamic,

@@ -97,6 +97,25 @@ fn a_node_that_sees_a_shared_directory_empty_is_chosen_last_and_keeps_its_guests
 }
 
 #[test]
+fn the_failover_model_omits_only_guests_without_an_effect_on_the_plans() {
+    let mut lab = Lab::new();
+    for vmid in 100..105 {
+        lab.write(&format!("nodes/hp2/qemu-server/{vmid}.conf"), "memory: 100\n");
+    }
+    lab.write("nodes/hp1/qemu-server/105.conf", "memory: 100\n");
+    lab.write("ha/resources.cfg", "vm: 105\n");
+    lab.write("priv/lease/100", "node: hp2\nsince: 1\n");
+    lab.write("nodes/hp2/qemu-server/101.conf", "onboot: 1\n");
+    lab.write("ha/rules.cfg", "node-affinity: r\n\tresources vm:102\n\tnodes hp2\n");
+    let nodes = BTreeSet::from(["hp1", "hp2", "hp3"].map(str::to_owned));
+
+    let (reduced, whole) = (lab.inputs.failover_model(&lab.files, &nodes, &nodes), lab.model());
+
+    assert_eq!(reduced.guests.keys().copied().collect::<Vec<_>>(), [100, 101, 102, 105]);
+    assert_eq!(Planner::new(&reduced).capacity(), Planner::new(&whole).capacity());
+}
+
+#[test]
 fn running_wanted_and_arriving_guests_take_memory() {
     let mut lab = Lab::new();
     for node in ["hp1", "hp2"] {

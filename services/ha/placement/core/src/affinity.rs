@@ -85,6 +85,12 @@ impl Affinity {
         &self.errors
     }
 
+    /// Whether a rule or group in force names a guest.
+    #[must_use]
+    pub fn names(&self, vmid: u32) -> bool {
+        self.bundle_of.contains_key(&vmid)
+    }
+
     /// The index of a guest's bundle, if a rule or group names it.
     pub(crate) fn bundle_of(&self, vmid: u32) -> Option<usize> {
         self.bundle_of.get(&vmid).copied()
