@@ -151,6 +151,11 @@ pub fn find_guard(directory: &Path) -> Option<Process> {
     find(directory, PID_FILE)
 }
 
+/// The PID that [`find_guard`] would look up. It may be another program's by now.
+pub fn guard_pid(directory: &Path) -> Option<u32> {
+    fs::read_to_string(directory.join(PID_FILE)).ok()?.trim().parse().ok()
+}
+
 /// Whether the guest's guard is alive and not stopped.
 pub fn is_guarded(directory: &Path) -> bool {
     find_guard(directory).as_ref().is_some_and(Process::is_active)

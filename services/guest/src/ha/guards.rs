@@ -1,9 +1,18 @@
 //! Starts the guards of HA guests, and replaces dead, stopped and outdated ones.
 
-use std::{collections::BTreeSet, fs, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
 
+use futures_util::FutureExt as _;
 use guestd_host::{
-    guard::{self, MIN_LEASE_LEFT, arm, find_guard, guard_epoch, is_current, lasts, try_guard_epoch},
+    guard::{
+        self, MIN_LEASE_LEFT, arm, find_guard, guard_epoch, guard_pid, is_current, lasts, try_guard_epoch,
+    },
     process::Process,
 };
 use quorate_daemon::{clock::since_boot, telemetry::chain, tick};
@@ -12,16 +21,14 @@ use quorate_formats::{
     ha::{
         LocalLease, Sid,
         local_lease::{LEASE_MAX, Verdict},
-        resources,
     },
-    paths::STORAGE_CFG,
 };
 use quorate_types::Vmid;
 use tokio_util::sync::CancellationToken;
 
 use super::{
+    config_files::ConfigFiles,
     late_writes::{Examiner, open_risk},
-    managed_resources,
     volume_marks::prepare_guard,
 };
 use crate::{error::Error, registry::Guests};
@@ -31,39 +38,46 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A VM's open files are listed at one check in this many, and at each change of its status.
 const CHECKS_PER_LISTING: u32 = 5;
 
+/// The guards that were sound at their last check. Their pidfds save the next lookup.
+#[derive(Default)]
+struct SoundGuards(BTreeMap<Vmid, Process>);
+
+impl SoundGuards {
+    /// Whether the guest's guard is alive, not stopped and of this release. A stopped (SIGSTOP) one would fence too late.
+    fn check(&mut self, vmid: Vmid, directory: &Path) -> bool {
+        let held = self.0.remove(&vmid).filter(|guard| {
+            guard.exited().now_or_never().is_none() && guard_pid(directory) == Some(guard.pid())
+        });
+        let guard = held.or_else(|| find_guard(directory));
+        let Some(guard) = guard.filter(|guard| guard.is_active() && is_current(guard)) else { return false };
+        self.0.insert(vmid, guard);
+        true
+    }
+}
+
 /// Checks all guards periodically, until shutdown.
 pub(crate) async fn supervise_guards(guests: Arc<Guests>, shutdown: CancellationToken) {
-    // The file as last parsed, and its resources. Parsing thousands of them takes far longer than reading the file.
-    let mut parsed = (None, Some(Vec::new()));
+    let (mut files, mut sound) = (ConfigFiles::new(&guests), SoundGuards::default());
     let mut was_revocable = false;
     let (mut turn, mut at_risk) = (0, BTreeSet::new());
     let mut examiner = Examiner::default();
     let mut is_first = true;
-    while std::mem::take(&mut is_first) || shutdown.run_until_cancelled(tick(CHECK_INTERVAL)).await.is_some()
+    while std::mem::take(&mut is_first)
+        || shutdown.run_until_cancelled(files.watch_until(tick(CHECK_INTERVAL))).await.is_some()
     {
-        if guests.vmids_with_process().is_empty() {
+        let vmids = guests.vmids_with_process();
+        sound.0.retain(|vmid, _| vmids.contains(vmid));
+        if vmids.is_empty() {
             continue;
         }
-        let mut storages_version = None;
-        let read = async {
-            if parsed.0.is_some() {
-                storages_version = guests.store.get(STORAGE_CFG).await?.map(|file| file.version);
+        // If the files are not read, no guard is removed, and dead ones are still replaced.
+        let (mut managed, mut storages_version) = (None, None);
+        if !files.is_settled(&guests, &vmids) {
+            let read = tokio::time::timeout(CHECK_INTERVAL, files.read(&guests)).await;
+            if let Ok(Ok(version)) = read {
+                (managed, storages_version) = (files.managed(), version);
             }
-            Ok::<_, Error>((guests.store.get(resources::PATH).await?, super::ignores_all(&guests).await?))
-        };
-        // If the files cannot be read, no guard is removed, and dead ones are still replaced.
-        let managed = match tokio::time::timeout(CHECK_INTERVAL, read).await {
-            Ok(Ok((_, true))) => Some(&[][..]),
-            Ok(Ok((file, false))) => {
-                if file != parsed.0 {
-                    let resources =
-                        file.as_ref().map_or(Some(Vec::new()), |file| managed_resources(&file.content));
-                    parsed = (file, resources);
-                }
-                parsed.1.as_deref()
-            }
-            _ => None,
-        };
+        }
         let mut lease = super::local_lease(&guests);
         let kill_reasons_changed = std::mem::replace(&mut was_revocable, lease.revocable) != lease.revocable;
         turn = (turn + 1) % CHECKS_PER_LISTING;
@@ -74,7 +88,7 @@ pub(crate) async fn supervise_guards(guests: Arc<Guests>, shutdown: Cancellation
                 } else {
                     at_risk.remove(&vmid)
                 };
-            let has_new_guard = check_guard(&guests, vmid, &lease, managed).await;
+            let has_new_guard = check_guard(&guests, vmid, &lease, managed, &mut sound).await;
             let container =
                 guests.containers.get(vmid).filter(|_| guard_epoch(&guests.guest_run_dir(vmid)).is_some());
             if container.is_some_and(|container| container.scan_mounts())
@@ -102,7 +116,13 @@ pub(super) fn is_written_within(guests: &Guests, time: Duration) -> bool {
 }
 
 /// Returns whether it has started or ended a guard.
-async fn check_guard(guests: &Arc<Guests>, vmid: Vmid, lease: &LocalLease, managed: Option<&[Sid]>) -> bool {
+async fn check_guard(
+    guests: &Arc<Guests>,
+    vmid: Vmid,
+    lease: &LocalLease,
+    managed: Option<&BTreeSet<Sid>>,
+    sound: &mut SoundGuards,
+) -> bool {
     let (sid, directory) = (Sid::from(vmid), guests.guest_run_dir(vmid));
     let files = RuntimeFiles(&directory);
     let epoch = match try_guard_epoch(&directory) {
@@ -131,9 +151,7 @@ async fn check_guard(guests: &Arc<Guests>, vmid: Vmid, lease: &LocalLease, manag
         Some(epoch) if verdict != Verdict::Kill => epoch,
         _ => return false,
     };
-    // A stopped (SIGSTOP) guard would fence the guest too late.
-    let is_sound = find_guard(&directory).is_some_and(|guard| guard.is_active() && is_current(&guard));
-    if is_sound && epoch == Some(new_epoch) {
+    if sound.check(vmid, &directory) && epoch == Some(new_epoch) {
         return false;
     }
     // The replacement of a dead guard must not wait for the config store.
@@ -154,4 +172,34 @@ async fn check_guard(guests: &Arc<Guests>, vmid: Vmid, lease: &LocalLease, manag
         tracing::error!(vmid = vmid.get(), error = chain(&error), "cannot start the HA guard");
     }
     true
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Stdio;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_held_guard_is_sound_only_while_it_runs_and_its_file_names_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let (directory, vmid) = (directory.path(), Vmid::try_from(100).unwrap());
+        let mut command = tokio::process::Command::new("sh");
+        command.args(["-c", "read line"]).arg(directory).args(["--guest", "new"]);
+        let mut child = command.stdin(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+        let (pid_file, pid) = (directory.join("guard.pid"), child.id().unwrap().to_string());
+        fs::write(&pid_file, &pid).unwrap();
+        let (mut sound, deadline) = (SoundGuards::default(), since_boot() + Duration::from_secs(30));
+        while !sound.check(vmid, directory) {
+            assert!(since_boot() < deadline, "the guard is found");
+            tokio::task::yield_now().await;
+        }
+
+        fs::remove_file(&pid_file).unwrap();
+        assert!(!sound.check(vmid, directory));
+        fs::write(&pid_file, &pid).unwrap();
+        assert!(sound.check(vmid, directory));
+        child.kill().await.unwrap();
+        assert!(!sound.check(vmid, directory));
+    }
 }

@@ -6,6 +6,7 @@
 //! | file | holds |
 //! |---|---|
 //! | `guards.rs` | starting and replacing guards |
+//! | `config_files.rs` | reading the config files that decide which guests need a guard |
 //! | `claim.rs` | correcting this node's last renewal while had is down |
 //! | `instances.rs` | querying the other members for an instance before a start |
 //! | `discarded.rs` | finding a silent member's discarded renewal in the status store |
@@ -18,6 +19,7 @@
 //! | `volume_marks.rs` | reading the marks on block volumes for the guard |
 
 mod claim;
+mod config_files;
 mod discarded;
 pub(crate) mod exemption;
 pub(crate) mod fence;
@@ -29,7 +31,10 @@ pub(crate) mod suspension;
 pub(crate) mod takeover;
 mod volume_marks;
 
-use std::{collections::BTreeMap, fs};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+};
 
 use quorate_daemon::{clock::since_boot, status};
 use quorate_formats::ha::{
@@ -167,7 +172,7 @@ fn is_managed(resource: &Resource) -> bool {
 }
 
 /// The HA-managed resources; `None` if the file is invalid.
-fn managed_resources(file: &[u8]) -> Option<Vec<Sid>> {
+fn managed_resources(file: &[u8]) -> Option<BTreeSet<Sid>> {
     Some(listed_resources(file)?.into_iter().filter(|(_, it)| is_managed(it)).map(|(sid, _)| sid).collect())
 }
 

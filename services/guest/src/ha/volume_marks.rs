@@ -61,7 +61,8 @@ pub(crate) async fn watch_marks(guests: Arc<Guests>, shutdown: CancellationToken
     while shutdown.run_until_cancelled(tick(POLL_INTERVAL)).await.is_some() {
         let mut vmids = guests.vmids_with_process();
         vmids.retain(|vmid| {
-            guests.containers.get(*vmid).is_none() && guard_epoch(&guests.guest_run_dir(*vmid)).is_some()
+            guests.containers.get(*vmid).is_none()
+                && RuntimeFiles(&guests.guest_run_dir(*vmid)).guard_epoch().exists()
         });
         tasks.retain(|vmid, _| vmids.contains(vmid));
         for vmid in vmids {

@@ -1,0 +1,135 @@
+//! Reads the config files for the supervision of the guards, but only while they may call for an action.
+//!
+//! The last reading serves only to skip the next. A guard is never started or ended because of it, since the watch may lag.
+
+use std::{collections::BTreeSet, pin::pin};
+
+use quorate_client::{Changes, Event, File, Watch};
+use quorate_formats::{
+    guest::runtime::RuntimeFiles,
+    ha::{Sid, disarm, resources},
+    paths::STORAGE_CFG,
+};
+use quorate_types::Vmid;
+
+use super::{ignores_all, managed_resources};
+use crate::{error::Error, registry::Guests};
+
+/// The files as last read, and their watch.
+pub(super) struct ConfigFiles {
+    watch: Watch<Changes>,
+    is_connected: bool,
+    /// The last read has succeeded, and the watch has been connected and silent since.
+    is_current: bool,
+    /// The resources as last parsed. Parsing thousands of them takes far longer than reading the file.
+    resources: Option<File>,
+    is_ignored: bool,
+    managed: Option<BTreeSet<Sid>>,
+}
+
+impl ConfigFiles {
+    pub(super) fn new(guests: &Guests) -> Self {
+        Self {
+            watch: guests.store.watch([resources::PATH, disarm::PATH, STORAGE_CFG]),
+            is_connected: false,
+            is_current: false,
+            resources: None,
+            is_ignored: false,
+            managed: Some(BTreeSet::new()),
+        }
+    }
+
+    /// Follows the watch until `end` completes.
+    pub(super) async fn watch_until(&mut self, end: impl Future<Output = ()>) {
+        let mut end = pin!(end);
+        loop {
+            tokio::select! {
+                biased;
+                () = &mut end => return,
+                event = self.watch.next() => {
+                    self.is_connected = !matches!(event, Event::Disconnected(_));
+                    self.is_current = false;
+                }
+            }
+        }
+    }
+
+    /// Whether the files are unchanged, and exactly the managed ones among these guests are guarded.
+    pub(super) fn is_settled(&self, guests: &Guests, vmids: &BTreeSet<Vmid>) -> bool {
+        let is_guarded = |vmid| RuntimeFiles(&guests.guest_run_dir(vmid)).guard_epoch().exists();
+        self.is_current
+            && self.managed.as_ref().is_none_or(|managed| {
+                vmids.iter().all(|vmid| managed.contains(&Sid::from(*vmid)) == is_guarded(*vmid))
+            })
+    }
+
+    /// Reads the files, and returns the version of storage.cfg if it exists. Cancel-safe.
+    pub(super) async fn read(&mut self, guests: &Guests) -> Result<Option<u64>, Error> {
+        self.is_current = false;
+        let storages = guests.store.get(STORAGE_CFG).await?;
+        let file = guests.store.get(resources::PATH).await?;
+        let is_ignored = ignores_all(guests).await?;
+        if file != self.resources || is_ignored != self.is_ignored {
+            self.managed = match &file {
+                Some(file) if !is_ignored => managed_resources(&file.content),
+                _ => Some(BTreeSet::new()),
+            };
+        }
+        (self.resources, self.is_ignored, self.is_current) = (file, is_ignored, self.is_connected);
+        Ok(storages.map(|file| file.version))
+    }
+
+    /// The HA-managed resources as last read; `None` if their file is invalid.
+    pub(super) fn managed(&self) -> Option<&BTreeSet<Sid>> {
+        self.managed.as_ref()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, time::Duration};
+
+    use quorate_formats::ha::disarm::Disarm;
+    use tokio::time::{Instant, sleep};
+
+    use super::*;
+    use crate::testing::{FakeStore, guests};
+
+    /// Follows the watch until the files are settled, or are not. Only the former needs reads.
+    async fn wait_for(files: &mut ConfigFiles, guests: &Guests, is_settled: bool) {
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while files.is_settled(guests, &BTreeSet::new()) != is_settled {
+            assert!(Instant::now() < deadline, "is_settled becomes {is_settled}");
+            if is_settled {
+                files.read(guests).await.unwrap();
+            }
+            files.watch_until(sleep(Duration::from_millis(20))).await;
+        }
+    }
+
+    #[tokio::test]
+    async fn the_files_are_read_after_a_change_and_before_a_guard_starts_or_ends() {
+        let configd = FakeStore::default();
+        configd.put(resources::PATH, "vm: 100\n");
+        let (_root, guests) = guests("hp1", &configd);
+        let mut files = ConfigFiles::new(&guests);
+        wait_for(&mut files, &guests, true).await;
+
+        for (vmid, is_managed) in [(100, true), (101, false)] {
+            let vmid = Vmid::try_from(vmid).unwrap();
+            let (directory, vmids) = (guests.guest_run_dir(vmid), BTreeSet::from([vmid]));
+            assert_eq!(files.is_settled(&guests, &vmids), !is_managed);
+            fs::create_dir_all(&directory).unwrap();
+            fs::write(RuntimeFiles(&directory).guard_epoch(), "1").unwrap();
+            assert_eq!(files.is_settled(&guests, &vmids), is_managed);
+        }
+
+        configd.put(disarm::PATH, Disarm::Ignore.print());
+        wait_for(&mut files, &guests, false).await;
+        wait_for(&mut files, &guests, true).await;
+        assert_eq!(files.managed(), Some(&BTreeSet::new()));
+
+        configd.disconnect_watchers();
+        wait_for(&mut files, &guests, false).await;
+    }
+}
