@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use guest_core::balloon;
-use quorate_daemon::host_memory::HostMemory;
+use quorate_daemon::{host_memory::HostMemory, tick};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
@@ -17,7 +17,7 @@ const QMP_TIMEOUT: Duration = Duration::from_secs(2);
 pub async fn run(running: Arc<Vms>, shutdown: CancellationToken) {
     let rounds = async {
         loop {
-            tokio::time::sleep(INTERVAL).await;
+            tick(INTERVAL).await;
             adjust(&running).await;
         }
     };

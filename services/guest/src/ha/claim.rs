@@ -21,6 +21,8 @@ use crate::{error::Error, registry::Guests};
 const ATTEMPTS: u32 = 4;
 /// Interval between checks. After a merge, a manager gives the members 6 s to renew.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval while the next check could have nothing to correct.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// A had that has written the local lease this recently replaces the file itself. It renews every 2 s.
 const RENEWAL_GAP: Duration = Duration::from_secs(3);
 
@@ -33,11 +35,14 @@ pub(crate) async fn withdraw_guard_claim(guests: &Guests, vmid: Vmid, ha: HaStat
 /// Corrects the renewal while had does not renew, until shutdown.
 pub(crate) async fn watch_claim(guests: Arc<Guests>, shutdown: CancellationToken) {
     let work = async {
+        let mut is_idle = false;
         loop {
-            tick(CHECK_INTERVAL).await;
-            if !guests.vmids_with_process().is_empty()
+            tick(if is_idle { IDLE_INTERVAL } else { CHECK_INTERVAL }).await;
+            is_idle = guests.vmids_with_process().is_empty()
+                || is_written_within(&guests, RENEWAL_GAP.saturating_sub(CHECK_INTERVAL))
+                || local_lease(&guests).epoch == 0;
+            if !is_idle
                 && !is_written_within(&guests, RENEWAL_GAP)
-                && local_lease(&guests).epoch > 0
                 && let Err(error) = correct_stored(&guests, None).await
             {
                 tracing::debug!(%error, "cannot check this node's HA status; will retry");

@@ -15,6 +15,7 @@ use quorate_client::{Event, Priority};
 use quorate_daemon::{
     client::{daemon_channel, deadline},
     status::has_reason,
+    tick,
 };
 use quorate_formats::paths::{self, GuestPath};
 use quorate_proto::guest::v1::{
@@ -33,6 +34,8 @@ pub(crate) use self::identity::Identity;
 
 /// Interval between checks of the guests that are new, changed or stray.
 const INTERVAL: Duration = Duration::from_millis(500);
+/// Interval between looks for unannounced processes, while all known ones are verified.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Deadline of the query to the rival.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// A conflict is reported, and a guest paused, only after this long. A restore or a rename takes several transactions.
@@ -115,14 +118,15 @@ pub(crate) async fn monitor(guests: Arc<Guests>, shutdown: CancellationToken) {
     let mut tracked: BTreeMap<(Vmid, u32), Tracked> = BTreeMap::new();
     let mut ticks = tokio::time::interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut changes = guests.changes.subscribe();
     let work = async {
+        let mut is_idle = false;
         loop {
+            let (mut is_check_due, mut has_changed) = (false, false);
             tokio::select! {
-                _ = ticks.tick() => {
-                    check_all(&guests, &mut tracked).await;
-                    // Leaves time for the watch after a slow check.
-                    ticks.reset();
-                }
+                _ = ticks.tick(), if !is_idle => is_check_due = true,
+                () = tick(IDLE_INTERVAL), if is_idle => is_check_due = true,
+                _ = changes.recv(), if is_idle => has_changed = true,
                 event = watch.next() => if let Event::Message(batch) = event {
                     // A merge can restore the lease of a guest that has stopped.
                     if batch.resync {
@@ -133,8 +137,22 @@ pub(crate) async fn monitor(guests: Arc<Guests>, shutdown: CancellationToken) {
                     });
                     for ((vmid, _), state) in &mut tracked {
                         state.is_verified &= !batch.resync && !paths.clone().any(|path| affects(path, &guests, *vmid));
+                        has_changed |= !state.is_verified;
                     }
                 },
+            }
+            if is_check_due {
+                changes = changes.resubscribe();
+                check_all(&guests, &mut tracked).await;
+                is_idle = tracked.values().all(|state| state.is_verified);
+                if !is_idle {
+                    // Leaves time for the watch after a slow check.
+                    ticks.reset();
+                }
+            } else if is_idle && has_changed {
+                is_idle = false;
+                // One check serves a burst of changes.
+                ticks.reset_after(INTERVAL / 2);
             }
         }
     };

@@ -7,9 +7,9 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use parking_lot::{Mutex, MutexGuard};
-use quorate_daemon::telemetry::chain;
+use quorate_daemon::{telemetry::chain, tick};
 use quorate_formats::guest::{VolumeId, references};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::{Error, Volumes, is_shared};
@@ -136,7 +136,7 @@ impl Volumes {
             loop {
                 has_inherited = has_inherited || self.note_inherited_volumes().await.is_ok();
                 self.close_idle_volumes().await;
-                sleep(INTERVAL).await;
+                tick(INTERVAL).await;
             }
         };
         ended.run_until_cancelled(rounds).await;
