@@ -19,7 +19,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use quorate_daemon::{atomic_file, client::deadline, status::has_reason};
+use quorate_daemon::{atomic_file, client::deadline, status::has_reason, tick};
 use quorate_proto::guest::v1::{
     FreeVolumeRequest, GetConfigRequest, GetOwnerRequest, GetOwnerResponse, GuestState, ListVolumesRequest,
     ResumeRequest, StopIncomingRequest,
@@ -221,7 +221,7 @@ impl Journal {
 
 /// Resumes or discards incoming guests according to the config store, until shutdown.
 pub(crate) async fn reconcile_loop(node: Arc<Node>, shutdown: CancellationToken) {
-    while shutdown.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
+    while shutdown.run_until_cancelled(tick(POLL_INTERVAL)).await.is_some() {
         let waiting: Vec<Entry> = node.incoming.lock().values().cloned().collect();
         // Skip locked migrations so that they do not delay the others.
         for entry in waiting.into_iter().filter(|entry| !node.incoming.is_busy(&entry.id)) {

@@ -121,6 +121,11 @@ pub(crate) async fn delete_archived(store: &ConfigStore, id: &str) -> Result<boo
     Ok(store.delete(&archive_path(id), None).await?)
 }
 
+/// Whether the local replica has a record, archived or not.
+pub(crate) async fn any_exists(store: &ConfigStore) -> Result<bool> {
+    Ok(store.list_recursive(DIRECTORY).await?.iter().any(|entry| entry.kind() != EntryKind::Directory))
+}
+
 /// All records in the local replica, except archived ones.
 pub(crate) async fn list(store: &ConfigStore) -> Result<Vec<Record>> {
     list_directory(store, DIRECTORY).await
@@ -167,11 +172,13 @@ mod tests {
         let root = Root::new(directory.path());
         let _server = FakeStore::default().serve(&root).drop_guard();
         let store = ConfigStore::local(&root);
+        assert!(!any_exists(&store).await.unwrap());
         let mut first = StoredRecord::create(&store, record("m1", "committed")).await.unwrap();
         let next = record("m2", "preparing");
         assert!(matches!(StoredRecord::create(&store, next.clone()).await, Err(Error::AlreadyRunning(100))));
 
         first.archive(&store).await.unwrap();
+        assert!(any_exists(&store).await.unwrap());
         assert!(matches!(first.clone().write(&store).await, Err(Error::RecordDeleted)));
         StoredRecord::create(&store, next.clone()).await.unwrap();
 

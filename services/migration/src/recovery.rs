@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_daemon::{client::deadline, status::has_reason};
+use quorate_daemon::{client::deadline, status::has_reason, tick};
 use quorate_formats::migration::{Record, State};
 use quorate_proto::guest::v1::{EndMigrationRequest, GetOwnerRequest, ReleaseSourceRequest};
 use quorate_types::Reason;
@@ -31,10 +31,12 @@ const MAX_ABSENT_ROUNDS: u32 = 10;
 /// Scans the migration records until shutdown.
 pub(crate) async fn reconcile_loop(node: Arc<Node>, shutdown: CancellationToken) {
     let (mut pause, mut absent) = (STARTUP_INTERVAL, AbsentNodes::default());
-    while shutdown.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
+    while shutdown.run_until_cancelled(tick(pause)).await.is_some() {
         let (count, idle) = node.active.count();
         node.metrics.set_active(count, node.incoming.count(), idle);
-        let Ok(records) = records::list(&node.local.store).await else { continue };
+        let Ok(has_records) = records::any_exists(&node.local.store).await else { continue };
+        let listed = if has_records { records::list(&node.local.store).await } else { Ok(Vec::new()) };
+        let Ok(records) = listed else { continue };
         pause = INTERVAL;
         absent.next_round(|name| records.iter().any(|record| record.source == name));
         for record in records {
@@ -55,6 +57,9 @@ pub(crate) async fn reconcile_loop(node: Arc<Node>, shutdown: CancellationToken)
         }
         if let Err(error) = tasks::end_orphans(&node).await {
             tracing::info!(error = error.message(), "cannot end the interrupted tasks yet; retrying");
+        }
+        if !has_records {
+            continue;
         }
         let archived = records::list_archived(&node.local.store).await.unwrap_or_default();
         for record in archived.into_iter().filter(|record| record.source == node.name) {
