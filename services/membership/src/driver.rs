@@ -25,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     active::ActiveRing,
+    alarm::Alarm,
     clients::Clients,
     config::RingConfig,
     error::Error,
@@ -56,7 +57,7 @@ const CONFIGURATION_EVENTS_MAX: usize = 256;
 /// Starts the ring thread. [`RingHandle::configure`] starts the ring itself. `bind` creates the server that shares the thread.
 ///
 /// # Errors
-/// [`Error::Thread`] if the thread or its runtime cannot be created; [`Error::GroupsSocket`].
+/// [`Error::Thread`] if the thread, its runtime or its timer cannot be created; [`Error::GroupsSocket`].
 pub fn start(
     state_dir: PathBuf,
     bind: impl FnOnce(RingHandle) -> Result<BoundServer, ListenError>,
@@ -82,13 +83,14 @@ pub fn start(
         .map_err(Error::Thread)?;
     let bound = {
         let _runtime_guard = runtime.enter();
-        bind(handle.clone())
+        let server = bind(handle.clone()).map_err(Error::GroupsSocket);
+        server.and_then(|server| Ok((server, Alarm::new().map_err(Error::Thread)?)))
     };
-    let server = match bound {
-        Ok(server) => server,
+    let (server, alarm) = match bound {
+        Ok(bound) => bound,
         Err(error) => {
             runtime.shutdown_background();
-            return Err(Error::GroupsSocket(error));
+            return Err(error);
         }
     };
     let thread = std::thread::Builder::new()
@@ -97,6 +99,7 @@ pub fn start(
             lock_memory();
             let driver = Driver {
                 state_dir,
+                alarm,
                 commands: command_queue,
                 multicasts: multicast_queue,
                 unsent: None,
@@ -198,6 +201,7 @@ impl Publisher {
 
 struct Driver {
     state_dir: PathBuf,
+    alarm: Alarm,
     commands: mpsc::Receiver<Command>,
     multicasts: mpsc::Receiver<Multicast>,
     /// The remainder of a request that did not fit into the ring's send queue.
@@ -231,10 +235,10 @@ enum Event {
     Command(Option<Command>),
     Multicast(Option<Multicast>),
     Datagrams,
+    /// A timer of the ring is due or, if the ring has failed, its restart.
     Deadline,
     /// The write of the ring id file has ended.
     Stored,
-    Retry,
     /// No other event was pending after [`DATAGRAM_TURNS_MAX`] turns for datagrams.
     Idle,
 }
@@ -254,17 +258,15 @@ impl Driver {
                         ring.receive(now, DATAGRAMS_PER_TURN, &mut self.clients, &self.publisher);
                     }
                 }
-                Event::Deadline => {
-                    if let Some(ring) = &mut self.ring {
-                        ring.handle_deadline(now, &mut self.clients, &self.publisher);
-                    }
-                }
+                Event::Deadline => match &mut self.ring {
+                    Some(ring) => ring.handle_deadline(now, &mut self.clients, &self.publisher),
+                    None => self.retry(now),
+                },
                 Event::Stored => {
                     if let Some(ring) = &mut self.ring {
                         ring.handle_stored(now, &mut self.clients, &self.publisher);
                     }
                 }
-                Event::Retry => self.retry(now),
             }
             self.finish_turn();
             self.publish_snapshot(now);
@@ -273,9 +275,9 @@ impl Driver {
     }
 
     async fn wait(&mut self) -> Event {
-        let deadline = self.ring.as_ref().and_then(ActiveRing::next_deadline);
-        let sending = self.takes_messages();
         let retry = self.failed.as_ref().map(|failed| failed.retry);
+        let deadline = self.ring.as_ref().map_or(retry, ActiveRing::next_deadline);
+        let sending = self.takes_messages();
         let transport = self.ring.as_ref().map(ActiveRing::transport);
         let writer = self.ring.as_ref().map(ActiveRing::ring_id_writer);
         let flooded = self.datagram_turns >= DATAGRAM_TURNS_MAX;
@@ -283,8 +285,7 @@ impl Driver {
             biased;
             () = readable(transport), if !flooded => Event::Datagrams,
             () = stored(writer) => Event::Stored,
-            () = until(deadline) => Event::Deadline,
-            () = until(retry) => Event::Retry,
+            () = self.alarm.until(deadline) => Event::Deadline,
             command = self.commands.recv() => Event::Command(command),
             Some(multicast) = next_multicast(&mut self.unsent, &mut self.multicasts), if sending => Event::Multicast(Some(multicast)),
             () = std::future::ready(()), if flooded => Event::Idle,
@@ -541,15 +542,6 @@ async fn stored(writer: Option<&RingIdWriter>) {
 
 fn log_runtime_end(error: &io::Error) {
     tracing::debug!(%error, "the runtime is shutting down");
-}
-
-async fn until(deadline: Option<Instant>) {
-    match deadline {
-        // tokio's timers have millisecond resolution, and would round an expired deadline up.
-        Some(deadline) if deadline <= Instant::now() => {}
-        Some(deadline) => tokio::time::sleep_until(deadline.into()).await,
-        None => std::future::pending().await,
-    }
 }
 
 #[cfg(test)]

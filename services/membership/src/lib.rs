@@ -12,6 +12,7 @@
 //! |---|---|
 //! | `config.rs` | corosync.conf and node.toml, checked, as this daemon needs them |
 //! | `driver.rs` | the ring's thread: wait, feed the stack, carry out its outputs |
+//! | `alarm.rs` | that thread's timer |
 //! | `active.rs` | a ring that is up: stack, socket, ring id file, what is known of each node |
 //! | `clients.rs` | group members and attached engines, one batch of events per turn each |
 //! | `transport/` | sockets: knet, udpu, udp |
@@ -25,6 +26,7 @@
 //! Sources: the Totem paper (Amir et al., 1995); corosync 3.1.7; corosync.conf(5).
 
 mod active;
+mod alarm;
 mod clients;
 pub mod config;
 mod counters;
