@@ -229,6 +229,7 @@ impl ActiveRing {
         clients: &mut Clients,
         publisher: &Publisher,
     ) {
+        self.transport.begin_turn();
         for _ in 0..max {
             let Some((from, datagram)) = self.transport.receive(now) else { break };
             if is_leave(&datagram) {

@@ -207,6 +207,8 @@ pub(crate) struct Knet {
     changing_crypto: bool,
     delivered: VecDeque<(NodeId, Bytes)>,
     buffers: [Vec<u8>; BATCH_SIZE],
+    /// The sender and length of what each buffer has received.
+    meta: [RecvMeta; BATCH_SIZE],
 }
 
 impl Knet {
@@ -229,6 +231,7 @@ impl Knet {
             changing_crypto: false,
             delivered: VecDeque::new(),
             buffers: std::array::from_fn(|_| vec![0; socket::DATAGRAM_MAX]),
+            meta: [RecvMeta::default(); BATCH_SIZE],
         })
     }
 
@@ -308,6 +311,12 @@ impl Knet {
         Poll::Pending
     }
 
+    pub(super) fn begin_turn(&mut self) {
+        for link in self.sockets.values_mut() {
+            link.socket.begin_turn();
+        }
+    }
+
     pub(super) fn receive(&mut self, now: Instant) -> Option<(NodeId, Bytes)> {
         for _ in 0..READS_PER_TURN {
             if let Some(delivered) = self.delivered.pop_front() {
@@ -339,13 +348,13 @@ impl Knet {
     }
 
     fn read_link(&mut self, now: Instant, link: u8) -> bool {
-        let Some(LinkSocket { socket, state, .. }) = self.sockets.get(&link) else { return false };
-        let mut meta = [RecvMeta::default(); BATCH_SIZE];
-        let mut slices = self.buffers.each_mut().map(|buffer| IoSliceMut::new(buffer));
-        let Some(count) = socket.read(|socket| state.recv(socket.into(), &mut slices, &mut meta)) else {
-            return false;
-        };
-        for (buffer, meta) in self.buffers.iter_mut().zip(&meta[..count]) {
+        let Some(LinkSocket { socket, state, .. }) = self.sockets.get_mut(&link) else { return false };
+        let count = socket.read_batch(now, |socket| {
+            let mut slices = self.buffers.each_mut().map(|buffer| IoSliceMut::new(buffer));
+            state.recv(socket.into(), &mut slices, &mut self.meta)
+        });
+        let Some(count) = count else { return false };
+        for (buffer, meta) in self.buffers.iter_mut().zip(&self.meta[..count]) {
             let whole = &mut buffer[..meta.len.min(socket::DATAGRAM_MAX)];
             // An empty datagram yields no chunk, but must still be counted.
             if whole.is_empty() {

@@ -115,6 +115,13 @@ impl Transport {
         }
     }
 
+    /// Must precede [`receive`](Self::receive) in each turn of the event loop.
+    pub(crate) fn begin_turn(&mut self) {
+        if let Wire::Knet(knet) = &mut self.wire {
+            knet.begin_turn();
+        }
+    }
+
     /// The next packet of the ring with the node it came from, or `None` if nothing is waiting.
     pub(crate) fn receive(&mut self, now: Instant) -> Option<(NodeId, Bytes)> {
         match &mut self.wire {

@@ -6,7 +6,7 @@ use std::{
     net::{SocketAddr, UdpSocket},
     os::fd::AsRawFd as _,
     task::{Context, Poll},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -29,6 +29,8 @@ const SOCKET_BUFFER: usize = 4 << 20;
 /// Ahead of bulk traffic in the queues of this host. Source: socket(7), `SO_PRIORITY` (6 is the highest value
 /// that needs no privilege).
 const PRIORITY: u32 = 6;
+/// How long a socket that was found empty is assumed to stay so.
+const DRAINED_FOR: Duration = Duration::from_millis(1);
 
 /// A socket that is not bound yet, with the buffers and the priority of the ring.
 pub(super) fn unbound(address: SocketAddr) -> io::Result<Socket> {
@@ -63,6 +65,8 @@ pub(super) struct RingSocket {
     socket: UdpSocket,
     /// A second descriptor. The end of a pipe is all that the runtime watches in one direction alone; nothing is read through it.
     input: Receiver,
+    /// When the last read of this turn emptied the socket, if it did.
+    drained_at: Option<Instant>,
 }
 
 impl RingSocket {
@@ -78,7 +82,7 @@ impl RingSocket {
     pub(super) fn bind(socket: Socket, address: SocketAddr) -> io::Result<Self> {
         socket.bind(&address.into())?;
         let input = Receiver::from_owned_fd_unchecked(socket.try_clone()?.into())?;
-        Ok(Self { socket: socket.into(), input })
+        Ok(Self { socket: socket.into(), input, drained_at: None })
     }
 
     pub(super) fn get(&self) -> &UdpSocket {
@@ -90,7 +94,7 @@ impl RingSocket {
     }
 
     /// What `read` takes from the socket, or `None` if nothing is waiting.
-    pub(super) fn read<T>(&self, read: impl FnOnce(&UdpSocket) -> io::Result<T>) -> Option<T> {
+    fn read<T>(&self, read: impl FnOnce(&UdpSocket) -> io::Result<T>) -> Option<T> {
         match self.input.try_io(|| read(&self.socket)) {
             Ok(read) => Some(read),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => None,
@@ -100,6 +104,28 @@ impl RingSocket {
                 None
             }
         }
+    }
+
+    /// The number of datagrams that `read` takes from the socket, or `None` if nothing is waiting. `read` must have room for
+    /// several.
+    ///
+    /// A lone datagram has emptied the socket, and the runtime reports the next one, so the following read of this turn needs no
+    /// system call. After a delay it makes one anyway: a token that has arrived meanwhile must precede its timeout.
+    pub(super) fn read_batch(
+        &mut self,
+        now: Instant,
+        read: impl FnOnce(&UdpSocket) -> io::Result<usize>,
+    ) -> Option<usize> {
+        let is_empty = self.drained_at.take().is_some_and(|at| at.elapsed() <= DRAINED_FOR);
+        let count =
+            self.read(|socket| if is_empty { Err(io::ErrorKind::WouldBlock.into()) } else { read(socket) })?;
+        self.drained_at = (count == 1).then_some(now);
+        Some(count)
+    }
+
+    /// Must precede [`RingSocket::read_batch`] whenever the runtime has run, because it may have reported new input.
+    pub(super) fn begin_turn(&mut self) {
+        self.drained_at = None;
     }
 
     /// The next datagram from a known node, or `None` if nothing is waiting. `buffer` has [`DATAGRAM_MAX`] bytes.
@@ -171,6 +197,22 @@ mod tests {
         let mut buffer = [0; 16];
         let length = socket.recv(&mut buffer).expect("a datagram");
         buffer[..length].to_vec()
+    }
+
+    #[tokio::test]
+    async fn the_read_after_a_lone_datagram_is_skipped_unless_it_is_late_or_in_another_turn() {
+        let mut socket = RingSocket::open("127.0.0.1:0".parse().expect("address")).expect("bind");
+        socket.get().send_to(b"a", socket.get().local_addr().expect("bound")).expect("sent");
+        std::future::poll_fn(|context| socket.poll_readable(context)).await.expect("runtime is up");
+        let stale = Instant::now().checked_sub(2 * DRAINED_FOR).expect("after the boot");
+        let fresh = Instant::now() + Duration::from_hours(1);
+
+        assert_eq!(socket.read_batch(stale, |_| Ok(1)), Some(1));
+        assert_eq!(socket.read_batch(fresh, |_| Ok(2)), Some(2));
+        assert_eq!(socket.read_batch(fresh, |_| Ok(1)), Some(1));
+        socket.begin_turn();
+        assert_eq!(socket.read_batch(fresh, |_| Ok(1)), Some(1));
+        assert_eq!(socket.read_batch(fresh, |_| Ok(1)), None);
     }
 
     #[tokio::test]
