@@ -172,6 +172,25 @@ impl Link {
         is_due
     }
 
+    /// Whether a ping is due after a whole `calm_interval`.
+    #[must_use]
+    pub(super) fn begins_round(&self, now: Instant) -> bool {
+        self.is_resting() && self.next_ping <= now
+    }
+
+    /// Makes a ping due if half of `calm_interval` has passed. A repeated ping shifts a link's phase, and each phase costs its
+    /// own wake-ups.
+    pub(super) fn join_round(&mut self, now: Instant) {
+        if self.is_resting() && self.last_ping + self.settings.calm_interval / 2 <= now {
+            self.next_ping = now;
+        }
+    }
+
+    /// Whether it is calm, and has received a pong since its last ping.
+    fn is_resting(&self) -> bool {
+        self.is_calm() && self.next_ping == self.last_ping + self.settings.calm_interval
+    }
+
     fn is_calm(&self) -> bool {
         self.up && self.is_last && self.settings.calm_interval > self.settings.ping_interval
     }

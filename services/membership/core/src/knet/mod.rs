@@ -277,22 +277,31 @@ impl Links {
         self.hosts.iter_mut().filter_map(with_number).find(|(_, link)| link.remote == to)
     }
 
-    /// A wrong MTU at one port affects all paths of its node, so the paths to the next nodes reveal it at a constant cost.
-    fn rechecks_mtu(&self, node: NodeId, number: u8) -> bool {
+    /// The nodes whose path over this link is probed more often. A wrong MTU at one port affects all paths of its node, so the
+    /// paths to the next nodes reveal it at a constant cost.
+    fn rechecked_paths(&self, number: u8) -> Vec<NodeId> {
         let up = || self.all_links().filter(|(_, other, link)| *other == number && link.is_up());
         let next = up().map(|(id, ..)| id).min_by_key(|id| (*id < self.config.config.me, *id));
+        let widest = up().map(|(.., link)| link.assumed_mtu()).max().unwrap_or(0);
         // Sizes within one cipher block are the same probe.
-        let limit = up().find(|(id, ..)| *id == node).map(|(.., link)| link.assumed_mtu().saturating_add(16));
-        next == Some(node) || limit.is_some_and(|limit| up().any(|(.., link)| link.assumed_mtu() > limit))
+        let narrow = up().filter(|(.., link)| link.assumed_mtu().saturating_add(16) < widest);
+        narrow.map(|(id, ..)| id).chain(next).collect()
     }
 
     fn handle_timers(&mut self, now: Instant) {
+        if self.all_links().any(|(.., link)| link.begins_round(now)) {
+            for link in self.hosts.values_mut().flat_map(|host| host.links.values_mut()) {
+                link.join_round(now);
+            }
+        }
         let is_due = |link: &Link| link.deadline(now) <= now;
         let due = self.all_links().filter(|(_, _, link)| is_due(link));
         let due: Vec<(NodeId, u8)> = due.map(|(node, number, _)| (node, number)).collect();
         let mut has_changed = false;
+        let mut rechecked: BTreeMap<u8, Vec<NodeId>> = BTreeMap::new();
         for (node, number) in due {
-            let recheck = self.config.config.pmtud_recheck.filter(|_| self.rechecks_mtu(node, number));
+            let paths = rechecked.entry(number).or_insert_with(|| self.rechecked_paths(number));
+            let recheck = self.config.config.pmtud_recheck.filter(|_| paths.contains(&node));
             let Some(host) = self.hosts.get_mut(&node) else { continue };
             // Its other link may have gone down just now.
             host.mark_last_link();

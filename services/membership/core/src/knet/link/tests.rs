@@ -176,6 +176,22 @@ fn the_only_link_is_pinged_seven_times_a_second_and_not_twelve() {
 }
 
 #[test]
+fn only_an_answered_link_begins_a_round_or_joins_one_in_the_second_half_of_its_interval() {
+    let start = Instant::now();
+    let mut link = only(start);
+    assert!(link.take_ping_due(start));
+    assert!(!link.begins_round(start + 200 * MS));
+
+    link.take_pong(start, MS);
+    assert_eq!([140, 142].map(|ms| link.begins_round(start + ms * MS)), [false, true]);
+    let joins = [70, 72].map(|ms| {
+        link.join_round(start + ms * MS);
+        link.take_ping_due(start + ms * MS)
+    });
+    assert_eq!(joins, [false, true]);
+}
+
+#[test]
 fn the_only_link_outlasts_nine_lost_pings_and_any_silence_that_the_token_outlasts_but_not_its_timeout() {
     let start = Instant::now();
     let outlasts =
