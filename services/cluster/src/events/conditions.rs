@@ -7,9 +7,11 @@ use std::{
 
 use events_core::{Board, Boards, Observation, Planner, State, TICK};
 use futures_util::future::join_all;
+use quorate_client::{Event, Watch};
 use quorate_daemon::{client::deadline, tick};
 use quorate_proto::config::v1::{FetchRequest, PublishRequest};
 use quorate_state::Format;
+use tokio::sync::watch;
 
 use super::{
     observe::{Sources, observe},
@@ -27,6 +29,16 @@ pub(super) async fn run(node: &LocalNode, monitor: &Monitor) {
     let mut stored = Stored::<State>::open(node, "conditions.json");
     let mut planner = Planner::new(node.name.as_str(), stored.value.clone().unwrap_or_default());
     let (started, snapshots) = (Instant::now(), monitor.subscribe());
+    let (reported, votes) = watch::channel(None);
+    let follow_votes = async {
+        let mut quorum = Watch::quorum(node.daemons.channel("quorumd"));
+        loop {
+            reported.send_replace(match quorum.next().await {
+                Event::Message(status) => Some(status),
+                Event::Connected | Event::Disconnected(_) => None,
+            });
+        }
+    };
     let steps = async {
         let (mut published, mut verified) = (None, started);
         // The sources of the last step, if that left nothing to do.
@@ -34,7 +46,8 @@ pub(super) async fn run(node: &LocalNode, monitor: &Monitor) {
         let mut others = Others::default();
         loop {
             let snapshot = snapshots.borrow().clone();
-            let sources = Sources::read(node, snapshot.as_deref().filter(|_| planner.is_idle())).await;
+            let votes = votes.borrow().clone();
+            let sources = Sources::read(node, snapshot.as_deref().filter(|_| planner.is_idle()), votes).await;
             if sources.is_some() && sources == settled {
                 tick(TICK).await;
                 continue;
@@ -63,7 +76,11 @@ pub(super) async fn run(node: &LocalNode, monitor: &Monitor) {
             tick(TICK).await;
         }
     };
-    node.shutdown.run_until_cancelled(steps).await;
+    tokio::select! {
+        () = steps => {}
+        () = follow_votes => {}
+        () = node.shutdown.cancelled() => {}
+    }
     let mut board = planner.board();
     board.stopped = true;
     publish(node, &board).await;

@@ -35,8 +35,12 @@ pub(super) struct Sources {
 }
 
 impl Sources {
-    pub(super) async fn read(node: &LocalNode, snapshot: Option<&Snapshot>) -> Option<Self> {
-        let (examined, votes) = (snapshot?.examined, node.daemons.quorum_status().await.ok()?);
+    pub(super) async fn read(
+        node: &LocalNode,
+        snapshot: Option<&Snapshot>,
+        votes: Option<QuorumStatus>,
+    ) -> Option<Self> {
+        let (examined, votes) = (snapshot?.examined, votes?);
         let text = node.store.get(status::MANAGER).await.ok()?.map(|file| file.text()).unwrap_or_default();
         let (head, tail) = text.split_once("\"timestamp\":").unwrap_or((&text, ""));
         let manager = [head, tail.trim_start().trim_start_matches(char::is_numeric)].concat();

@@ -3,28 +3,39 @@
 //! No ring forms with such a node, so the config store cannot deliver the file. If it still reaches some members, its attempts
 //! also disturb their ring.
 
-use std::{sync::Arc, time::Duration};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use corosync_conf::{ClusterConf, Node, Totem};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use quorate_client::ConfigStore;
+use quorate_client::{ConfigStore, Event, Watch};
+use quorate_daemon::tick;
 use quorate_proto::config::v1::get_status_response::State;
-use tokio::time::sleep;
+use tokio::{sync::watch, time::sleep};
+use tonic_health::pb::{
+    HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
+};
 
 use super::conf;
 use crate::{LocalNode, corosync::COROSYNC_CONF, error::Result};
 
-/// Interval of the local check. The members are queried after two consecutive failures, so not while a ring merely re-forms.
+/// Interval of the local check while configd is not serving. The members are queried after two consecutive failures, so not
+/// while a ring merely re-forms.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Upper bound of the interval, which grows while the node has no quorum.
 const INTERVAL_MAX: Duration = Duration::from_secs(15);
 
 /// Runs until the shutdown.
 pub async fn run(node: Arc<LocalNode>) {
-    let watch = async {
+    let (health, mut serving) = watch::channel(false);
+    let checks = async {
         let mut failures = 0_u32;
         loop {
-            sleep(INTERVAL.saturating_mul(failures / 4 + 1).min(INTERVAL_MAX)).await;
+            if failures == 0 {
+                let _ = serving.wait_for(|is_serving| !*is_serving).await;
+                tick(INTERVAL).await;
+            } else {
+                sleep(INTERVAL.saturating_mul(failures / 4 + 1).min(INTERVAL_MAX)).await;
+            }
             failures = if is_cut_off(&node).await { failures.saturating_add(1) } else { 0 };
             if failures > 1
                 && let Err(error) = fetch(&node).await
@@ -33,7 +44,24 @@ pub async fn run(node: Arc<LocalNode>) {
             }
         }
     };
-    node.shutdown.run_until_cancelled(watch).await;
+    tokio::select! {
+        () = checks => {}
+        never = follow_health(&node, &health) => match never {},
+        () = node.shutdown.cancelled() => {}
+    }
+}
+
+/// Reports whether configd is serving, which it is only while its replica is in sync or standalone.
+async fn follow_health(node: &LocalNode, serving: &watch::Sender<bool>) -> Infallible {
+    let client = HealthClient::new(node.daemons.channel("configd"));
+    let mut health = Watch::new(move || {
+        let mut client = client.clone();
+        async move { client.watch(HealthCheckRequest::default()).await }
+    });
+    loop {
+        let event = health.next().await;
+        serving.send_replace(matches!(event, Event::Message(it) if it.status() == ServingStatus::Serving));
+    }
 }
 
 async fn is_cut_off(node: &LocalNode) -> bool {
