@@ -21,6 +21,7 @@
 //! | `name_probe/` | detection of another cluster with the same name |
 //! | `corosync.rs`, `copies.rs` | compare-and-swap updates of corosync.conf; the check that its copies agree |
 //! | `node.rs`, `daemons.rs`, `files.rs` | [`LocalNode`], the context of every operation |
+//! | `read_cache.rs` | the files that the periodic examination need not read again |
 //! | `caller.rs` | the authenticated caller |
 //! | `error.rs`, `checks.rs` | the error type; preconditions that are reported together |
 //!
@@ -50,6 +51,7 @@ pub mod power;
 pub mod procedure;
 pub mod qdevice;
 mod quorum_guard;
+mod read_cache;
 pub mod restore;
 pub mod ssh_keys;
 pub mod update;

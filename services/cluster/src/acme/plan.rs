@@ -11,7 +11,7 @@ use super::{
     record::Record,
     unusable,
 };
-use crate::{LocalNode, certificates::Slot, error::Result, floating};
+use crate::{LocalNode, certificates::Slot, error::Result, floating, read_cache};
 
 /// An account and domains that this node can order with.
 pub(super) struct Plan {
@@ -41,7 +41,7 @@ impl Plan {
 pub(super) async fn config(node: &LocalNode, slot: Slot, record: &Record) -> Result<OrderConfig> {
     if slot == Slot::Node {
         let path = node_options::path(node.name.as_str());
-        let text = node.store.get(&path).await?.map(|file| file.text()).unwrap_or_default();
+        let text = read_cache::get(&node.store, &path).await?.map(|file| file.text()).unwrap_or_default();
         return OrderConfig::of_node(&NodeOptions::parse(&text).entries())
             .map_err(|why| unusable(why).context(path));
     }

@@ -14,6 +14,7 @@ use crate::{
     LocalNode,
     certificates::{self, Author, Slot},
     error::{Error, Result},
+    read_cache,
 };
 
 /// The content of the file at [`path`].
@@ -46,7 +47,7 @@ pub(super) struct SlotState {
 impl SlotState {
     pub(super) async fn read(node: &LocalNode, slot: Slot) -> Result<Self> {
         let ([chain, _], path) = (slot.paths(node.name.as_str()), path(node, slot));
-        let Some(version) = node.store.get(&chain).await?.map(|file| file.version) else {
+        let Some(version) = read_cache::get(&node.store, &chain).await?.map(|file| file.version) else {
             return Ok(Self { slot, version: 0, certificate: None, record: Record::default() });
         };
         let record = match node.store.get(&path).await?.map(|file| Format::V1.parse(&path, &file.content)) {

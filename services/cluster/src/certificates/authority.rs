@@ -27,6 +27,7 @@ use crate::{
     corosync,
     error::{Error, Result},
     lifecycle::online,
+    read_cache,
 };
 
 /// Time for the other nodes to report their release, and to switch to a new CA.
@@ -82,7 +83,8 @@ impl From<Problem> for Error {
 
 /// The stored CA. The outer error is the config store's.
 pub(crate) async fn load(node: &LocalNode) -> Result<Result<Authority, Problem>> {
-    let (text, key) = match (node.store.get(CA_CERTIFICATE).await?, node.store.get(CA_KEY).await?) {
+    let certificate = read_cache::get(&node.store, CA_CERTIFICATE).await?;
+    let (text, key) = match (certificate, read_cache::get(&node.store, CA_KEY).await?) {
         (Some(certificate), Some(key)) => (certificate.text(), key.text()),
         (Some(_), None) => return Ok(Err(Problem::NoKey)),
         (None, Some(_)) => return Ok(Err(Problem::NoCertificate)),

@@ -16,6 +16,7 @@ use crate::{
     checks::NOTHING_CHANGED,
     error::{Context as _, Error, Result},
     procedure::Store,
+    read_cache,
 };
 
 /// Largest chain, and largest key, in bytes.
@@ -37,6 +38,10 @@ pub enum Author {
 /// # Errors
 /// A config store error.
 pub async fn installed(node: &LocalNode, slot: Slot) -> Result<Option<Certificate>> {
+    let [chain_path, _] = slot.paths(node.name.as_str());
+    if read_cache::status().is_some() && read_cache::get(&node.store, &chain_path).await?.is_none() {
+        return Ok(None);
+    }
     let read = async || slot.read(&node.store, node.name.as_str()).await;
     let inspect = |[chain, key]: [String; 2]| inspect(node, slot, &chain, &key);
     match read().await?.map(inspect) {

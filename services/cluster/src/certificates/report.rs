@@ -7,7 +7,7 @@ use quorate_proto::cluster::v1::{Certificate, certificate::Kind};
 use quorate_types::Reason;
 
 use super::{authority, fault::Fault, service::list};
-use crate::{LocalNode, error::Result, lifecycle::maintenance};
+use crate::{LocalNode, error::Result, lifecycle::maintenance, read_cache};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const UPDATE: &str = "check the node's clock, and run 'pvecm updatecerts' on it";
@@ -29,7 +29,7 @@ pub async fn findings(node: &LocalNode) -> Result<Vec<Finding>> {
     }
     // A replica without corosync.conf has not received the cluster's files yet.
     if node.identity.current().ca().is_some()
-        && node.store.get("corosync.conf").await?.is_some()
+        && read_cache::get(&node.store, "corosync.conf").await?.is_some()
         && let Err(problem) = authority::load(node).await?
     {
         let reason = format!("no node can join or renew its certificate: {problem}");

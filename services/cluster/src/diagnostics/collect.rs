@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use corosync_conf::Node;
+use corosync_conf::{ClusterConf, Node};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use quorate_client::Counters;
@@ -28,7 +28,7 @@ use super::{
     policies::firewall_status,
     store, strays,
 };
-use crate::{LocalNode, error::Error};
+use crate::{LocalNode, corosync::COROSYNC_CONF, error::Error, read_cache};
 
 /// Timeout for one node.
 const LIMIT: Duration = Duration::from_secs(10);
@@ -100,7 +100,7 @@ impl Peers {
         request: &ExamineNodeRequest,
         counters: &Counters,
     ) -> (Option<Node>, Vec<NodeReport>) {
-        let (conf, votes) = tokio::join!(node.cluster_conf(), node.daemons.quorum_status());
+        let (conf, votes) = tokio::join!(cluster_conf(node), node.daemons.quorum_status());
         let (Some(conf), votes) = (conf, votes.unwrap_or_default()) else {
             self.0.lock().clear();
             return (None, Vec::new());
@@ -195,6 +195,15 @@ impl Peers {
         }
         Ok(response)
     }
+}
+
+/// [`LocalNode::cluster_conf`] through the cache.
+async fn cluster_conf(node: &LocalNode) -> Option<ClusterConf> {
+    let text = match read_cache::get(&node.store, COROSYNC_CONF).await {
+        Ok(file) => file?.text(),
+        Err(_) => node.local_conf()?,
+    };
+    ClusterConf::parse(&text).ok()
 }
 
 fn endpoint_of(member: &Node, is_absent: bool) -> u64 {

@@ -24,15 +24,16 @@ use super::{
     settings::Scanner,
     storages, store, updates,
 };
-use crate::{LocalNode, error::Result};
+use crate::{LocalNode, error::Result, read_cache::ReadCache};
 
-/// Without the counters, an examination reads everything.
+/// Without the counters and the status of the config store, an examination reads everything.
 const COUNTERS_LIMIT: Duration = Duration::from_secs(1);
 
 /// Runs the checks, and caches their expensive results.
 pub(super) struct Examiner {
     node: Arc<LocalNode>,
     pub(super) local: Collector,
+    pub(super) cache: Arc<ReadCache>,
     peers: Peers,
     faults: Announcement,
     settings: Scanner,
@@ -52,6 +53,7 @@ impl Examiner {
         Self {
             local: Collector::new(node.clone()),
             node,
+            cache: Arc::default(),
             peers: Peers::default(),
             faults: Announcement::default(),
             settings: Scanner::default(),
@@ -60,11 +62,23 @@ impl Examiner {
 
     /// `proposed`, unless empty, is validated in place of the cluster's corosync.conf.
     pub(super) async fn examine(&self, depth: Depth, proposed: &str) -> Examination {
-        let node = &*self.node;
-        let counters = match depth {
-            Depth::Periodic => timeout(COUNTERS_LIMIT, node.store.counters()).await.unwrap_or_default(),
-            Depth::Full => Counters::default(),
+        let store = &self.node.store;
+        let (counters, status) = match depth {
+            Depth::Periodic => {
+                let (counters, status) = tokio::join!(
+                    timeout(COUNTERS_LIMIT, store.counters()),
+                    timeout(COUNTERS_LIMIT, store.status())
+                );
+                (counters.unwrap_or_default(), status.ok().and_then(std::result::Result::ok))
+            }
+            Depth::Full => (Counters::default(), None),
         };
+        let checks: BoxFuture<'_, Examination> = Box::pin(self.run_all(depth, proposed, counters));
+        self.cache.clone().scope(status, checks).await
+    }
+
+    async fn run_all(&self, depth: Depth, proposed: &str, counters: Counters) -> Examination {
+        let node = &*self.node;
         let shared = join_all([
             self.run("had", Box::pin(self.ha(depth))),
             self.run("logins", Box::pin(logins::findings(node))),

@@ -16,7 +16,7 @@ use quorate_daemon::{
 };
 use quorate_pki::ca::CertificateFacts;
 use quorate_proto::{
-    config::v1::get_status_response::State,
+    config::v1::{GetStatusResponse, get_status_response::State},
     gateway::v1::{LinkFacts, NodeFacts},
     guest::v1::RescanVolumesResponse,
     membership::v1::{CheckConfigurationRequest, ListLinksRequest},
@@ -37,6 +37,7 @@ use crate::{
     daemons::READ,
     error::{Error, Result},
     lifecycle::{STATE_DIR, address},
+    read_cache,
 };
 
 /// The checks that yield facts. The findings that follow from those facts have the same path.
@@ -147,7 +148,7 @@ impl Collector {
             Ok(tokio::time::timeout(LOCAL, test).await.unwrap_or(Some(LOCAL)))
         };
         let sync_time = async {
-            let store = node.daemons.store_status().await.unwrap_or_default();
+            let store = store_status(node).await.unwrap_or_default();
             let is_responsive = disk::is_responsive(&state_dir, self.disk_test.clone()).await;
             self.sync_time
                 .get(depth, digest_of((disk::symptoms(&state_dir, &store), is_responsive)), timed_sync)
@@ -221,8 +222,8 @@ impl Collector {
         let mut found = Found { node: node.name.as_str(), list: Vec::new() };
         let (votes, tree, conf) = tokio::join!(
             node.daemons.quorum_status(),
-            node.daemons.store_status(),
-            node.store.get(COROSYNC_CONF)
+            store_status(node),
+            read_cache::get(&node.store, COROSYNC_CONF)
         );
         let votes = found.fact("quorumd", votes).unwrap_or_default();
         let tree = found.fact("configd", tree).unwrap_or_default();
@@ -268,6 +269,13 @@ impl Collector {
             findings: found.list,
             ..NodeFacts::default()
         }
+    }
+}
+
+async fn store_status(node: &LocalNode) -> Result<GetStatusResponse> {
+    match read_cache::status() {
+        Some(status) => Ok(status),
+        None => node.daemons.store_status().await,
     }
 }
 

@@ -9,14 +9,14 @@ use quorate_proto::gateway::v1::{Finding, ListUsersRequest, access_service_clien
 use quorate_types::Reason;
 
 use super::evaluate::finding;
-use crate::{LocalNode, daemons::READ, error::Result};
+use crate::{LocalNode, daemons::READ, error::Result, read_cache};
 
 /// Most users or lines that one finding names.
 const NAMED_MAX: usize = 10;
 
 /// The findings, and a warning if the restrictions could not be checked.
 pub(super) async fn findings(node: &LocalNode) -> Result<Vec<Finding>> {
-    let Some(file) = node.store.get(USER_CFG).await? else { return Ok(Vec::new()) };
+    let Some(file) = read_cache::get(&node.store, USER_CFG).await? else { return Ok(Vec::new()) };
     let config = UserConfig::parse(&file.content);
     let invalid = config.lines().enumerate().filter(|(_, line)| matches!(line, Line::Invalid(_)));
     let invalid = invalid.map(|(index, _)| (index + 1).to_string()).collect();

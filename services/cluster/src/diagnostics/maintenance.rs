@@ -7,10 +7,11 @@ use quorate_proto::gateway::v1::Finding;
 use quorate_types::Reason;
 
 use super::evaluate::finding;
-use crate::error::Result;
+use crate::{error::Result, read_cache};
 
 pub(super) async fn findings(store: &ConfigStore) -> Result<Vec<Finding>> {
-    let (errors, warnings) = of_file(&store.get(PATH).await?.map(|file| file.text()).unwrap_or_default());
+    let (errors, warnings) =
+        of_file(&read_cache::get(store, PATH).await?.map(|file| file.text()).unwrap_or_default());
     Ok([errors, warnings].concat())
 }
 

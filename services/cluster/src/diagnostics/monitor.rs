@@ -127,6 +127,7 @@ impl Monitor {
         tokio::select! {
             () = examine => {}
             () = self.save_changes() => {}
+            never = self.examiner.cache.follow(&self.node.store) => match never {},
             () = self.node.shutdown.cancelled() => {}
         }
     }

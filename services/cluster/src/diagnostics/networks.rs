@@ -203,9 +203,10 @@ fn of_bridge(nodes: &Nodes<'_>, name: &str, nics: &[Nic]) -> Vec<Finding> {
         ));
     }
     // A tag works on both kinds of bridge, a trunk only on a VLAN-aware one.
-    let has_trunks = nics.iter().any(|nic| nic.trunks.is_some());
+    let is_mixed = peers.iter().any(|(_, it)| it.vlan_aware != peers[0].1.vlan_aware);
+    let breaks_trunks = is_mixed && nics.iter().any(|nic| nic.trunks.is_some());
     let awareness = |it: &InterfaceFacts| {
-        has_trunks.then(|| if it.vlan_aware { "VLAN-aware" } else { "not VLAN-aware" }.to_owned())
+        breaks_trunks.then(|| if it.vlan_aware { "VLAN-aware" } else { "not VLAN-aware" }.to_owned())
     };
     let trunks = peers.iter().any(|(_, it)| it.trunk_vlans != peers[0].1.trunk_vlans).then(|| {
         let used: BTreeSet<_> =

@@ -2,12 +2,13 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 
 use corosync_conf::ClusterConf;
 use futures_util::{StreamExt as _, stream};
-use quorate_client::{ConfigStore, Counters};
+use quorate_client::{ConfigStore, Counters, File};
 use quorate_daemon::findings::{error, warning};
 use quorate_formats::{guest::VmConfig, node_options, paths::GuestPath, settings as table};
 use quorate_proto::{
@@ -24,6 +25,7 @@ use super::{
 use crate::{
     corosync::COROSYNC_CONF,
     error::{Error, Result},
+    read_cache,
 };
 
 /// Time for reading and checking all files.
@@ -36,17 +38,17 @@ const REMOVE: &str = "remove or change the setting; docs/reference/settings.md l
 const REMOVE_FROM_GUEST: &str = "remove or change the setting with 'qm set' or 'pct set'; until then the guest does not start, but keeps running if it runs";
 
 /// The result of the check.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 pub(super) struct Report {
     findings: Bounded,
     warnings: Bounded,
     /// The host requirements of the VMs.
-    pub(super) hardware: Needs,
+    pub(super) hardware: Arc<Needs>,
     /// The networks that guests and migrations use.
-    pub(super) networks: networks::Uses,
+    pub(super) networks: Arc<networks::Uses>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 struct Bounded {
     listed: Vec<Finding>,
     omitted: usize,
@@ -72,18 +74,25 @@ pub(super) struct Scanner(tokio::sync::Mutex<Scan>);
 
 #[derive(Default)]
 struct Scan {
-    /// Version and checksum of the config store before the last complete scan.
+    /// Version and checksum of the config store before the last complete scan, unless that used the read cache.
     store: Option<(u64, String)>,
     /// The counters at that time. With HA, the store changes constantly.
     counters: Counters,
     conf: String,
     migration_network: Option<network_core::IpNet>,
-    files: BTreeMap<String, CheckedFile>,
+    /// The files of the cluster, and the nodes' options.
+    shared: BTreeMap<String, CheckedFile>,
+    guests: BTreeMap<String, CheckedFile>,
+    /// The report on the fields above, until one of them changes.
+    report: Option<Report>,
 }
 
+#[derive(Default)]
 struct CheckedFile {
-    /// `None` for all but the guests' files.
+    /// The listed entry of a guest's file.
     entry: Option<Entry>,
+    /// Any other file itself.
+    source: Option<File>,
     found: Vec<table::Finding>,
     vm: Option<VmNeeds>,
     nics: Vec<Nic>,
@@ -99,6 +108,10 @@ impl Scanner {
             Ok(result) => result.err().map(|error| error.message().to_owned()),
             Err(_) => Some(format!("it takes more than {} s", LIMIT.as_secs())),
         };
+        if failure.is_none() && proposed.is_empty() {
+            let kept = scan.report.take().unwrap_or_else(|| scan.add_to(report, &scan.conf));
+            return scan.report.insert(kept).clone();
+        }
         if let Some(cause) = failure {
             let reason = format!("not all files were checked for unsupported settings: {cause}");
             report.warnings.push(warning(
@@ -109,62 +122,98 @@ impl Scanner {
                 "run 'pvecm doctor' again",
             ));
         }
-        report.add_conf(if proposed.is_empty() { &scan.conf } else { proposed });
-        report.networks.migration = scan.migration_network;
-        // The cluster's files first, so that the limit does not cut them off.
-        let (shared, of_nodes): (Vec<_>, Vec<_>) =
-            scan.files.iter().partition(|(_, file)| file.entry.is_none());
-        for (path, file) in shared.into_iter().chain(of_nodes) {
-            if let Some((guest, needs)) = GuestPath::parse(path).zip(file.vm) {
-                report.hardware.add(guest, needs);
-            }
-            report.networks.add(&file.nics);
-            file.found.iter().for_each(|one| report.add(path, one));
-        }
-        report
+        scan.add_to(report, if proposed.is_empty() { &scan.conf } else { proposed })
     }
 }
 
 impl Scan {
+    fn add_to(&self, mut report: Report, conf: &str) -> Report {
+        let (mut hardware, mut uses) = (Needs::default(), networks::Uses::default());
+        report.add_conf(conf);
+        uses.migration = self.migration_network;
+        // The cluster's files first, so that the limit does not cut them off.
+        for (path, file) in self.shared.iter().chain(&self.guests) {
+            if let Some((guest, needs)) = GuestPath::parse(path).zip(file.vm) {
+                hardware.add(guest, needs);
+            }
+            uses.add(&file.nics);
+            file.found.iter().for_each(|one| report.add(path, one));
+        }
+        Report { hardware: Arc::new(hardware), networks: Arc::new(uses), ..report }
+    }
+
     async fn update(&mut self, store: &ConfigStore, counters: &Counters) -> Result<()> {
-        let status = store.status().await?;
-        let state = Some((status.version, status.checksum));
-        let is_unchanged = |name: &str| counters.is_unchanged(&self.counters, name);
+        // Cached files can be older than the status, so it cannot stand for them.
+        let state = if read_cache::status().is_some() {
+            None
+        } else {
+            let status = store.status().await?;
+            Some((status.version, status.checksum))
+        };
         // The counters are older than the status, so a change can show in them one scan later.
         let is_counted = |name: &str| counters.get(name) != self.counters.get(name);
-        if self.store == state && !is_counted("vmlist") && !table::checked_files().any(is_counted) {
+        if state.is_some()
+            && self.store == state
+            && !is_counted("vmlist")
+            && !table::checked_files().any(is_counted)
+        {
             return Ok(());
         }
-        self.conf = store.get(COROSYNC_CONF).await?.map(|file| file.text()).unwrap_or_default();
-        self.migration_network = networks::migration_network(store).await?;
-        let mut wanted: BTreeMap<_, _> = table::checked_files().map(|path| (path.to_owned(), None)).collect();
-        for node in store.list("nodes").await? {
-            if node.kind() == EntryKind::Directory {
-                wanted.insert(node_options::path(node.path.trim_start_matches("nodes/")), None);
-            }
-        }
-        let has_same_guests = is_unchanged("vmlist");
-        if !has_same_guests {
-            for entry in store.list_recursive("nodes").await? {
-                if GuestPath::parse(&entry.path).is_some() {
-                    wanted.insert(entry.path.clone(), Some(entry));
-                }
-            }
-        }
-        self.files
-            .retain(|path, file| (has_same_guests && file.entry.is_some()) || wanted.contains_key(path));
-        wanted.retain(|path, entry| match self.files.get(path) {
-            Some(file) if entry.is_some() => file.entry != *entry,
-            Some(_) => !is_unchanged(path),
-            None => true,
-        });
-        let mut files = stream::iter(wanted)
-            .map(|(path, entry)| read_and_check(store, path, entry))
-            .buffered(CONCURRENCY);
-        while let Some(file) = files.next().await {
-            self.files.extend([file?]);
+        self.update_shared(store, counters).await?;
+        if !counters.is_unchanged(&self.counters, "vmlist") {
+            self.update_guests(store).await?;
         }
         (self.store, self.counters) = (state, counters.clone());
+        Ok(())
+    }
+
+    async fn update_shared(&mut self, store: &ConfigStore, counters: &Counters) -> Result<()> {
+        let conf = read_cache::get(store, COROSYNC_CONF).await?.map(|file| file.text()).unwrap_or_default();
+        let migration_network = networks::migration_network(store).await?;
+        let mut wanted: BTreeSet<String> = table::checked_files().map(str::to_owned).collect();
+        for node in read_cache::nodes(store).await? {
+            if node.kind() == EntryKind::Directory {
+                wanted.insert(node_options::path(node.path.trim_start_matches("nodes/")));
+            }
+        }
+        if conf != self.conf || migration_network != self.migration_network || !self.shared.keys().eq(&wanted)
+        {
+            (self.conf, self.migration_network, self.report) = (conf, migration_network, None);
+            self.shared.retain(|path, _| wanted.contains(path));
+        }
+        wanted.retain(|path| !self.shared.contains_key(path) || !counters.is_unchanged(&self.counters, path));
+        let mut files =
+            stream::iter(wanted).map(|path| read_shared(store, path, counters)).buffered(CONCURRENCY);
+        while let Some(read) = files.next().await {
+            let (path, source) = read?;
+            if self.shared.get(&path).is_none_or(|file| file.source != source) {
+                self.report = None;
+                self.shared.extend(check_all(vec![(path, None, source)]).await?);
+            }
+        }
+        Ok(())
+    }
+
+    async fn update_guests(&mut self, store: &ConfigStore) -> Result<()> {
+        let mut wanted = BTreeMap::new();
+        for entry in store.list_recursive("nodes").await? {
+            if GuestPath::parse(&entry.path).is_some() {
+                wanted.insert(entry.path.clone(), entry);
+            }
+        }
+        self.report = None;
+        self.guests.retain(|path, _| wanted.contains_key(path));
+        wanted.retain(|path, entry| {
+            self.guests.get(path).is_none_or(|file| file.entry.as_ref() != Some(&*entry))
+        });
+        let mut batches = stream::iter(wanted)
+            .map(|(path, entry)| read_guest(store, path, entry))
+            .buffered(CONCURRENCY)
+            .ready_chunks(CONCURRENCY);
+        while let Some(batch) = batches.next().await {
+            let files = batch.into_iter().collect::<Result<Vec<_>>>()?;
+            self.guests.extend(check_all(files).await?);
+        }
         Ok(())
     }
 }
@@ -239,26 +288,44 @@ impl Report {
     }
 }
 
-async fn read_and_check(
+/// A path, its entry if it is a guest's, and the file if it exists.
+type ReadFile = (String, Option<Entry>, Option<File>);
+
+async fn read_shared(
     store: &ConfigStore,
     path: String,
-    entry: Option<Entry>,
-) -> Result<(String, CheckedFile)> {
-    let Some(file) = store.get(&path).await? else {
-        return Ok((path, CheckedFile { entry: None, found: Vec::new(), vm: None, nics: Vec::new() }));
+    counters: &Counters,
+) -> Result<(String, Option<File>)> {
+    // A counter stands only for a read that is newer than it.
+    let file = match counters.get(&path) {
+        Some(_) => store.get(&path).await?,
+        None => read_cache::get(store, &path).await?,
     };
-    let checked = tokio::task::spawn_blocking(move || {
-        let found = table::check_file(&path, &file.content);
-        let (mut vm, mut nics) = (None, Vec::new());
-        if let Some(guest) = GuestPath::parse(&path)
-            && let Ok(config) = VmConfig::parse(&file.content)
-        {
-            vm = (guest.kind == GuestKind::Vm).then(|| VmNeeds::of(&config));
-            nics = Nic::all(guest.vmid, &config);
-        }
-        (path, CheckedFile { entry, found, vm, nics })
-    });
+    Ok((path, file))
+}
+
+async fn read_guest(store: &ConfigStore, path: String, entry: Entry) -> Result<ReadFile> {
+    let file = store.get(&path).await?;
+    Ok((path, Some(entry), file))
+}
+
+async fn check_all(files: Vec<ReadFile>) -> Result<Vec<(String, CheckedFile)>> {
+    let checked = tokio::task::spawn_blocking(move || files.into_iter().map(check).collect::<Vec<_>>());
     checked.await.map_err(|error| Error::internal(error.to_string()))
+}
+
+fn check((path, entry, file): ReadFile) -> (String, CheckedFile) {
+    let Some(file) = file else { return (path, CheckedFile::default()) };
+    let found = table::check_file(&path, &file.content);
+    let (mut vm, mut nics) = (None, Vec::new());
+    if let Some(guest) = GuestPath::parse(&path)
+        && let Ok(config) = VmConfig::parse(&file.content)
+    {
+        vm = (guest.kind == GuestKind::Vm).then(|| VmNeeds::of(&config));
+        nics = Nic::all(guest.vmid, &config);
+    }
+    let source = entry.is_none().then_some(file);
+    (path, CheckedFile { entry, source, found, vm, nics })
 }
 
 #[cfg(test)]

@@ -17,6 +17,7 @@ use super::{
 use crate::{
     LocalNode,
     error::{Context as _, Result},
+    read_cache,
     restore::Hold,
 };
 
@@ -29,9 +30,13 @@ const NAMED_MAX: usize = 10;
 
 /// The fill level, and a held import.
 pub(super) async fn findings(node: &LocalNode) -> Result<Vec<Finding>> {
-    let mut findings =
-        Vec::from_iter(node.store.get(IMPORT_HOLD).await?.map(|file| held_import(&file.content)));
-    let status = node.store.status().await?;
+    let mut findings = Vec::from_iter(
+        read_cache::get(&node.store, IMPORT_HOLD).await?.map(|file| held_import(&file.content)),
+    );
+    let status = match read_cache::status() {
+        Some(status) => status,
+        None => node.store.status().await?,
+    };
     if !status.capacity_note.is_empty() {
         let remedy = "delete files from /etc/pve, or raise 'total' or 'entries' in /etc/pve/limits.cfg";
         let graded = if status.full { error } else { warning };

@@ -18,6 +18,7 @@ use super::{Floating, session};
 use crate::{
     LocalNode,
     error::{Context as _, Result},
+    read_cache,
 };
 
 const OFFLINE: &str = "it is offline";
@@ -135,6 +136,9 @@ async fn failover_time(node: &LocalNode, votes: &QuorumStatus) -> Option<Duratio
 
 /// The findings and the warnings. A missing quorum and an offline node have findings of their own.
 pub(crate) async fn examine(node: &LocalNode) -> Result<Vec<Finding>> {
+    if matches!(read_cache::get(&node.store, PATH).await, Ok(None)) {
+        return Ok(Vec::new());
+    }
     let mut client = api::floating_address_service_client::FloatingAddressServiceClient::new(
         node.daemons.channel(crate::NAME),
     );

@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use super::{
     kernel::Snapshot, managers, not_ready, pending::Configs, risks::Acceptance, running::Running, shares,
 };
-use crate::{LocalNode, error::Result, floating};
+use crate::{LocalNode, error::Result, floating, read_cache};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const DEFAULT_MTU: u32 = 1500;
@@ -160,7 +160,8 @@ async fn ports(node: &LocalNode, kernel: &Snapshot) -> Result<Vec<Port>> {
 
 /// `None` also if the setting is invalid.
 pub(crate) async fn migration_network(store: &ConfigStore) -> Result<Option<IpNet>> {
-    let text = store.get(paths::DATACENTER_CFG).await?.map(|file| file.text()).unwrap_or_default();
+    let text =
+        read_cache::get(store, paths::DATACENTER_CFG).await?.map(|file| file.text()).unwrap_or_default();
     Ok(DatacenterConfig::parse(&text).migration().ok().and_then(|it| Some(it.network?.0)))
 }
 

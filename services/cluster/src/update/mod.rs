@@ -31,6 +31,7 @@ use crate::{
     LocalNode,
     error::{Error, Result},
     floating::Floating,
+    read_cache,
 };
 
 /// This node's part in rolling updates. Cheap to clone.
@@ -70,7 +71,7 @@ impl Updates {
 
 /// The record in this node's replica.
 pub(crate) async fn stored(node: &LocalNode) -> Result<Option<Record>> {
-    Ok(parse(node.store.get(PATH).await?)?.map(|(record, _)| record))
+    Ok(parse(read_cache::get(&node.store, PATH).await?)?.map(|(record, _)| record))
 }
 
 fn parse(file: Option<File>) -> Result<Option<(Record, u64)>> {

@@ -31,6 +31,7 @@ use crate::{
     error::{Error, Result},
     lifecycle::{maintenance, remove::references},
     procedure::{CONF_LOCK, Context, Procedure, Runner, Store, pack},
+    read_cache,
 };
 
 /// A longer wait for quorum is reported.
@@ -98,8 +99,9 @@ pub(super) async fn start(
 /// The unfinished renames in the cluster: the old name for each new one.
 pub(crate) async fn markers(store: &ConfigStore) -> Result<BTreeMap<String, String>> {
     let mut markers = BTreeMap::new();
-    for new in store.names("nodes").await? {
-        match store.get(&paths::renaming(&new)).await {
+    for entry in read_cache::nodes(store).await? {
+        let new = entry.path.rsplit('/').next().unwrap_or_default().to_owned();
+        match read_cache::get(store, &paths::renaming(&new)).await {
             // `nodes/` may contain files.
             Err(error) if matches!(error.kind(), ErrorKind::NotADirectory | ErrorKind::IsADirectory) => {}
             file => markers.extend(file?.map(|file| (new, file.text().trim().to_owned()))),
