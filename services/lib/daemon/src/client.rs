@@ -11,21 +11,17 @@ use std::{
     time::Duration,
 };
 
-use hyper_util::rt::TokioIo;
-use tonic::{
-    Request,
-    body::Body,
-    transport::{Channel, Endpoint, Uri},
-};
+use tonic::{Request, body::Body, transport::Channel};
 use tower::{Layer as _, Service, ServiceExt as _};
 
 use crate::{
-    coalesce::{Coalesced, Writes},
+    coalesce::Writes,
     local_stream::LocalStream,
     paths::Root,
     rpc::{
         client::{ClientLayer, ClientService},
-        unary::client::UnaryClient,
+        local::{LocalClient, Pings},
+        unary::client::{Calls, UnaryClient},
     },
     server::Boxed,
     tasks::BoxError,
@@ -44,42 +40,67 @@ pub const STORE: &str = "store";
 /// default has 16 KiB.
 pub(crate) const FRAME_MAX: u32 = 1 << 20;
 
-/// How long a connection may take to be established.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Interval and timeout of pings while calls are open. A hung process keeps its socket open, so only pings detect it. Their
-/// sum bounds how long a stale state, such as "quorate", is believed.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// A channel with spans and trace context; generated clients are made from it.
 pub type DaemonChannel = ClientService<Transport>;
 
 /// The connections behind a [`DaemonChannel`].
 #[derive(Debug, Clone)]
 pub struct Transport {
-    http2: Channel,
+    http2: Http2,
     unary: Option<Arc<UnaryClient>>,
 }
 
+/// The connection that can carry every call.
+#[derive(Debug, Clone)]
+pub(crate) enum Http2 {
+    Local(Arc<LocalClient>),
+    Other(Channel),
+}
+
+impl Http2 {
+    /// Waits until the connection is ready, and makes the call.
+    pub(crate) fn call(self, request: http::Request<Body>) -> Boxed<Result<http::Response<Body>, BoxError>> {
+        match self {
+            Self::Local(client) => Box::pin(client.call(request)),
+            Self::Other(channel) => boxed(channel.oneshot(request)),
+        }
+    }
+}
+
 impl From<Channel> for Transport {
-    fn from(http2: Channel) -> Self {
-        Self { http2, unary: None }
+    fn from(channel: Channel) -> Self {
+        Self { http2: Http2::Other(channel), unary: None }
     }
 }
 
 impl Transport {
     /// HTTP/2 over the connections that `dial` opens. It sends no pings, so a call waits for a busy peer until its deadline.
     #[must_use]
-    pub fn dialing(dial: impl Fn() -> Boxed<io::Result<LocalStream>> + Send + 'static) -> Self {
-        channel(&endpoint(), Writes::Coalesced, Box::new(dial)).into()
+    pub fn dialing(dial: impl Fn() -> Boxed<io::Result<LocalStream>> + Send + Sync + 'static) -> Self {
+        Self::local(LocalClient::new(Box::new(dial), Writes::Coalesced, Pings::Off))
+    }
+
+    /// HTTP/2 with pings, which detect a hung server.
+    pub(crate) fn probed(socket: PathBuf, writes: Writes) -> Self {
+        let dial = move || -> Boxed<_> { Box::pin(LocalStream::connect(socket.clone())) };
+        Self::local(LocalClient::new(Box::new(dial), writes, Pings::On))
+    }
+
+    fn local(client: LocalClient) -> Self {
+        Self { http2: Http2::Local(Arc::new(client)), unary: None }
     }
 
     /// Sends small unary calls to the daemon's [unary socket](crate::BoundServer::with_unary_socket), whenever `dial` can
     /// connect to it. That connection has no pings.
     #[must_use]
     pub fn with_unary(self, dial: impl Fn() -> Option<LocalStream> + Send + Sync + 'static) -> Self {
-        Self { unary: Some(Arc::new(UnaryClient::new(Box::new(dial)))), ..self }
+        Self { unary: Some(Arc::new(UnaryClient::new(Box::new(dial), Calls::All))), ..self }
+    }
+
+    /// The same for reads only. While one waits, the pings of the other connection detect a hung server.
+    pub(crate) fn with_unary_reads(self, socket: PathBuf) -> Self {
+        let dial = Box::new(move || LocalStream::try_connect(&socket).ok());
+        Self { unary: Some(Arc::new(UnaryClient::new(dial, Calls::ProbedReads))), ..self }
     }
 
     /// Adds spans and trace context.
@@ -95,20 +116,20 @@ impl Service<http::Request<Body>> for Transport {
     type Future = Boxed<Result<Self::Response, BoxError>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
-        match self.unary {
-            // Which connection has to be ready depends on the request.
-            Some(_) => Poll::Ready(Ok(())),
-            None => self.http2.poll_ready(context).map_err(BoxError::from),
+        match (&self.unary, &mut self.http2) {
+            (None, Http2::Other(channel)) => channel.poll_ready(context).map_err(BoxError::from),
+            // The call itself waits for the connection that it needs.
+            _ => Poll::Ready(Ok(())),
         }
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        match &self.unary {
-            Some(unary) if UnaryClient::accepts(&request) => {
-                Box::pin(unary.clone().call(request, self.http2.clone()))
+        match (&self.unary, &mut self.http2) {
+            (Some(unary), http2) if unary.accepts(&request) => {
+                Box::pin(unary.clone().call(request, http2.clone()))
             }
-            Some(_) => boxed(self.http2.clone().oneshot(request)),
-            None => boxed(self.http2.call(request)),
+            (None, Http2::Other(channel)) => boxed(channel.call(request)),
+            (_, http2) => http2.clone().call(request),
         }
     }
 }
@@ -119,37 +140,20 @@ fn boxed<T>(
     Box::pin(async move { call.await.map_err(BoxError::from) })
 }
 
-/// The channel to a daemon of this node.
+/// The channel to a daemon of this node. Needs a runtime.
 #[must_use]
 pub fn daemon_channel(root: &Root, daemon: &str) -> DaemonChannel {
-    probed_channel(root.socket(daemon), if daemon == GROUPS { Writes::Immediate } else { Writes::Coalesced })
+    let writes = if daemon == GROUPS { Writes::Immediate } else { Writes::Coalesced };
+    let transport = Transport::probed(root.socket(daemon), writes);
+    let transport =
+        if daemon == "configd" { transport.with_unary_reads(root.socket(STORE)) } else { transport };
+    transport.traced()
 }
 
-/// The channel to the server of a Unix socket.
+/// The channel to the server of a Unix socket. Needs a runtime.
 #[must_use]
 pub fn socket_channel(socket: PathBuf) -> DaemonChannel {
-    probed_channel(socket, Writes::Coalesced)
-}
-
-fn probed_channel(socket: PathBuf, writes: Writes) -> DaemonChannel {
-    let endpoint =
-        endpoint().http2_keep_alive_interval(KEEP_ALIVE_INTERVAL).keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
-    traced(channel(&endpoint, writes, Box::new(move || Box::pin(LocalStream::connect(socket.clone())))))
-}
-
-fn endpoint() -> Endpoint {
-    crate::transport::endpoint("http://localhost").connect_timeout(CONNECT_TIMEOUT).max_frame_size(FRAME_MAX)
-}
-
-type Dial = Box<dyn Fn() -> Boxed<io::Result<LocalStream>> + Send>;
-
-// Not generic, so that the HTTP/2 client is compiled once.
-fn channel(endpoint: &Endpoint, writes: Writes, dial: Dial) -> Channel {
-    let connect = tower::service_fn(move |_: Uri| {
-        let stream = dial();
-        async move { stream.await.map(|stream| TokioIo::new(Coalesced::new(stream, writes))) }
-    });
-    endpoint.connect_with_connector_lazy(connect)
+    Transport::probed(socket, Writes::Coalesced).traced()
 }
 
 /// Gives any channel spans and trace context.

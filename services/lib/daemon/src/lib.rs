@@ -119,4 +119,4 @@ pub use server::{BoundServer, Server};
 pub use service_manager::ServiceManager;
 pub use start::{Daemon, EXIT_CONFIGURATION, EXIT_FAILED_START, Failure, daemon_main, daemon_main_with};
 pub use tasks::Tasks;
-pub use tick::tick;
+pub use tick::{sleep_to_tick, tick};

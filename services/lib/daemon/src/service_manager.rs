@@ -96,7 +96,7 @@ impl ServiceManager {
                 return std::future::pending().await;
             };
             loop {
-                tokio::time::sleep(interval).await;
+                crate::sleep_to_tick(interval).await;
                 if daemon.probe(interval).await == Liveness::Responsive {
                     self.feed_watchdog();
                 }

@@ -29,6 +29,19 @@ pub fn parse(text: &str) -> Option<Duration> {
     }
 }
 
+/// The timeout of a request, if it has a valid one.
+pub(crate) fn of_headers(headers: &http::HeaderMap) -> Option<Duration> {
+    parse(headers.get(GRPC_TIMEOUT)?.to_str().ok()?)
+}
+
+/// Runs `work` until `limit`, if there is one.
+pub(crate) async fn within<T>(limit: Option<Duration>, work: impl Future<Output = T>) -> Option<T> {
+    match limit {
+        Some(limit) => tokio::time::timeout(limit, work).await.ok(),
+        None => Some(work.await),
+    }
+}
+
 /// Writes a timeout, in the smallest unit that has room for it; years become three of them.
 #[must_use]
 pub fn print(timeout: Duration) -> String {

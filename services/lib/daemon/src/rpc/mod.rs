@@ -6,11 +6,13 @@
 //! - `names.rs`: every name that dashboards and trace queries rely on
 //! - `oversize.rs`: size limits of metadata and error statuses
 //! - `metrics.rs`: durations of served calls
+//! - `local.rs`: the HTTP/2 client of a Unix socket
 //! - `unary/`: a transport for unary calls within a node, without HTTP/2
 
 pub mod body;
 mod call;
 pub mod client;
+pub(crate) mod local;
 pub mod metrics;
 pub mod names;
 pub mod oversize;

@@ -12,24 +12,42 @@ use std::{
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     task::Poll,
+    time::Duration,
 };
 
 use bytes::Bytes;
 use http::{Method, Request, Response};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
-use tonic::{Status, TimeoutExpired, body::Body, transport::Channel};
-use tower::ServiceExt as _;
+use tonic::{Status, TimeoutExpired, body::Body};
 
 use super::{
     body::{Collected, complete},
     frame::{Frame, Framed, Message},
-    timeout_of, within,
 };
-use crate::{local_stream::LocalStream, rpc::names, tasks::BoxError};
+use crate::{
+    client::Http2,
+    local_stream::LocalStream,
+    rpc::{local::PING_INTERVAL, names},
+    tasks::BoxError,
+    timeout::{of_headers, within},
+    trace_context::{BACKGROUND, TRACEPARENT},
+};
 
 /// Largest request body that is sent as a frame, in bytes.
 pub(super) const REQUEST_MAX: usize = 64 * 1024;
+
+/// How long a read waits before it begins to probe the server.
+const PROBE_DELAY: Duration = Duration::from_millis(250);
+
+/// The calls that a client takes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Calls {
+    /// Every unary call. It waits for a hung server until its deadline.
+    All,
+    /// Those of `Get*` and `List*`. They fail when the fallback's pings do.
+    ProbedReads,
+}
 
 type Dial = Box<dyn Fn() -> Option<LocalStream> + Send + Sync>;
 /// A request and the receiver of its response, or a reset.
@@ -37,6 +55,7 @@ type Outgoing = (Frame, Option<oneshot::Sender<Message>>);
 
 pub(crate) struct UnaryClient {
     dial: Dial,
+    calls: Calls,
     connection: Mutex<Option<Arc<Connection>>>,
     next_id: AtomicU64,
 }
@@ -55,32 +74,36 @@ impl fmt::Debug for UnaryClient {
 }
 
 impl UnaryClient {
-    pub(crate) fn new(dial: Dial) -> Self {
-        Self { dial, connection: Mutex::default(), next_id: AtomicU64::default() }
+    pub(crate) fn new(dial: Dial, calls: Calls) -> Self {
+        Self { dial, calls, connection: Mutex::default(), next_id: AtomicU64::default() }
     }
 
     /// Whether this is a unary call of a Quorate service. Health checks must probe the daemon's main socket.
-    pub(crate) fn accepts(request: &Request<Body>) -> bool {
+    pub(crate) fn accepts(&self, request: &Request<Body>) -> bool {
         let path = request.uri().path();
-        request.method() == Method::POST && path.starts_with("/quorate.") && !names::is_stream(path)
+        let is_taken = self.calls == Calls::All || path.contains("/Get") || path.contains("/List");
+        is_taken
+            && request.method() == Method::POST
+            && path.starts_with("/quorate.")
+            && !names::is_stream(path)
     }
 
     /// Makes a call within its `grpc-timeout`. Dropping the future cancels it.
     pub(crate) async fn call(
         self: Arc<Self>,
         request: Request<Body>,
-        fallback: Channel,
+        fallback: Http2,
     ) -> Result<Response<Body>, BoxError> {
-        let limit = timeout_of(request.headers());
+        let limit = of_headers(request.headers());
         within(limit, self.exchange(request, fallback)).await.ok_or(TimeoutExpired(()))?
     }
 
-    async fn exchange(&self, request: Request<Body>, fallback: Channel) -> Result<Response<Body>, BoxError> {
+    async fn exchange(&self, request: Request<Body>, fallback: Http2) -> Result<Response<Body>, BoxError> {
         let (parts, body) = request.into_parts();
         let body = Collected::read(body, REQUEST_MAX).await?;
         let connection = if body.remainder.is_none() { self.connect() } else { None };
         let Some(connection) = connection else {
-            return Ok(Box::pin(fallback.oneshot(Request::from_parts(parts, Body::new(body)))).await?);
+            return fallback.call(Request::from_parts(parts, Body::new(body))).await;
         };
         let path = Bytes::copy_from_slice(parts.uri.path().as_bytes());
         let message =
@@ -89,7 +112,11 @@ impl UnaryClient {
         // A failure drops `responder`.
         let _ = connection.outgoing.send((Frame { id, message }, Some(responder)));
         let mut guard = ResetOnDrop { id, connection: Some(connection) };
-        let response = response.await;
+        let response = tokio::select! {
+            biased;
+            response = response => response,
+            error = probe(fallback), if self.calls == Calls::ProbedReads => return Err(error),
+        };
         guard.connection.take();
         let Message { headers, data, trailers, .. } = response.map_err(aborted)?;
         let mut response = Response::new(complete(data, trailers));
@@ -108,6 +135,25 @@ impl UnaryClient {
             *current = Some(Arc::new(Connection { outgoing, is_full }));
         }
         current.as_ref().filter(|connection| !connection.is_full.load(Relaxed)).cloned()
+    }
+}
+
+/// Keeps a health check open on `http2`, so that it sends pings. Returns once a check gets no response.
+async fn probe(http2: Http2) -> BoxError {
+    /// The gRPC frame of an empty message.
+    const EMPTY: &[u8] = &[0; 5];
+    tokio::time::sleep(PROBE_DELAY).await;
+    loop {
+        let check = Request::post("/grpc.health.v1.Health/Check")
+            .header(http::header::CONTENT_TYPE, "application/grpc")
+            .header(TRACEPARENT, BACKGROUND)
+            .body(complete(Bytes::from_static(EMPTY), http::HeaderMap::new()))
+            .expect("a valid path and valid headers");
+        match http2.clone().call(check).await {
+            Ok(response) => drop(response),
+            Err(error) => return error,
+        }
+        tokio::time::sleep(PING_INTERVAL).await;
     }
 }
 

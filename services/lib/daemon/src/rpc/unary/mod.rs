@@ -17,19 +17,3 @@ mod frame;
 pub(crate) mod server;
 #[cfg(test)]
 mod tests;
-
-use std::time::Duration;
-
-use crate::timeout::{self, GRPC_TIMEOUT};
-
-/// Runs `work` until `limit`, if there is one.
-async fn within<T>(limit: Option<Duration>, work: impl Future<Output = T>) -> Option<T> {
-    match limit {
-        Some(limit) => tokio::time::timeout(limit, work).await.ok(),
-        None => Some(work.await),
-    }
-}
-
-fn timeout_of(headers: &http::HeaderMap) -> Option<Duration> {
-    timeout::parse(headers.get(GRPC_TIMEOUT)?.to_str().ok()?)
-}

@@ -25,9 +25,12 @@ use tower::ServiceExt as _;
 use super::{
     body::{Collected, complete},
     frame::{DATA_MAX, Frame, Framed, Message},
-    timeout_of, within,
 };
-use crate::{local_stream::LocalStream, rpc::names};
+use crate::{
+    local_stream::LocalStream,
+    rpc::names,
+    timeout::{of_headers, within},
+};
 
 /// Pause after a failed accept, such as for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -97,7 +100,7 @@ async fn serve_connection(stream: LocalStream, router: Router, shutdown: Cancell
 
 /// An expired call gets no frame: the client's timer started earlier, and reports it.
 async fn call(id: u64, request: Message, router: Router, peer: UdsConnectInfo) -> (u64, Option<Frame>) {
-    let response = within(timeout_of(&request.headers), respond(request, router, peer)).await;
+    let response = within(of_headers(&request.headers), respond(request, router, peer)).await;
     (id, response.map(|message| Frame { id, message }))
 }
 

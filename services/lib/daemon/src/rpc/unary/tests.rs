@@ -227,3 +227,31 @@ proptest! {
         Frame::decode(bytes.freeze());
     }
 }
+
+#[tokio::test]
+async fn a_daemon_sends_only_reads_as_frames_and_probes_the_server_while_they_wait() {
+    let mut fixture = Fixture::new();
+    fixture.serve();
+    let directory = fixture.dir.path().to_owned();
+    let channel = |main: &str| {
+        Transport::probed(directory.join(main), Writes::Coalesced)
+            .with_unary_reads(directory.join("unary"))
+            .traced()
+    };
+    fixture.channel = channel("http2");
+    assert_eq!(fixture.echo("/quorate.config.v1.ConfigService/Put", 10).await, "http2");
+
+    // A server that responds to its health check is only slow.
+    let (call, read) = fixture.start().await;
+    let check = fixture.received.recv().await.unwrap();
+    assert_eq!((read.transport, check.transport), ("unary", "http2"));
+    check.respond.send(Bytes::new()).unwrap();
+    let _next_check = fixture.received.recv().await.unwrap();
+    read.respond.send(Bytes::from_static(b"late")).unwrap();
+    assert_eq!(call.await.unwrap(), Ok(Bytes::from_static(b"late")));
+
+    let _hung = listen(&directory.join("hung")).unwrap();
+    fixture.channel = channel("hung");
+    let (call, _read) = fixture.start().await;
+    assert_eq!(call.await.unwrap(), Err(Code::Unavailable));
+}

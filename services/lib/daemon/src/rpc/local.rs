@@ -1,0 +1,190 @@
+//! The HTTP/2 client of a Unix socket: one connection for all calls, opened by the first call and again after a failure.
+//!
+//! tonic's `Channel` cannot take a timer, so each connection would wake both of its processes for a ping at its own time. It also
+//! passes each call through a worker task.
+
+use std::{
+    fmt, io,
+    pin::Pin,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use http::{
+    Request, Response, Uri,
+    uri::{Authority, Scheme},
+};
+use hyper::{
+    client::conn::http2::{Builder, SendRequest},
+    rt::{Sleep, Timer},
+};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use tokio::{runtime::Handle, sync::Mutex};
+use tonic::{ConnectError, TimeoutExpired, body::Body};
+
+use crate::{
+    client::FRAME_MAX,
+    coalesce::{Coalesced, Writes},
+    local_stream::LocalStream,
+    server::Boxed,
+    tasks::BoxError,
+    tick::{self, PHASE},
+    timeout::{of_headers, within},
+    transport::{CONNECTION_WINDOW, HEADER_LIST_MAX},
+};
+
+/// How long a connection may take to be established.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Interval and timeout of pings while calls are open. A hung process keeps its socket open, so only pings detect it. Their
+/// sum bounds how long a stale state, such as "quorate", is believed.
+pub(crate) const PING_INTERVAL: Duration = PHASE;
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(crate) type Dial = Box<dyn Fn() -> Boxed<io::Result<LocalStream>> + Send + Sync>;
+
+/// Whether a connection detects a hung server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Pings {
+    On,
+    Off,
+}
+
+/// A call got no response. `Status::from_error` derives the code from the source.
+#[derive(Debug, thiserror::Error)]
+#[error("transport error")]
+struct TransportError(#[source] BoxError);
+
+pub(crate) struct LocalClient {
+    dial: Dial,
+    writes: Writes,
+    pings: Pings,
+    /// The runtime that created the client serves its connections, whichever one makes a call.
+    runtime: Handle,
+    sender: Mutex<Option<SendRequest<Body>>>,
+}
+
+impl fmt::Debug for LocalClient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("LocalClient")
+    }
+}
+
+impl LocalClient {
+    /// Needs a runtime.
+    pub(crate) fn new(dial: Dial, writes: Writes, pings: Pings) -> Self {
+        Self { dial, writes, pings, runtime: Handle::current(), sender: Mutex::default() }
+    }
+
+    /// Makes a call, whose response must begin within its `grpc-timeout`. Dropping the future cancels it.
+    pub(crate) async fn call(self: Arc<Self>, request: Request<Body>) -> Result<Response<Body>, BoxError> {
+        let response = within(of_headers(request.headers()), self.send(request)).await;
+        let response = response.unwrap_or_else(|| Err(TimeoutExpired(()).into()));
+        Ok(response.map_err(TransportError)?)
+    }
+
+    async fn send(&self, mut request: Request<Body>) -> Result<Response<Body>, BoxError> {
+        let mut uri = std::mem::take(request.uri_mut()).into_parts();
+        (uri.scheme, uri.authority) = (Some(Scheme::HTTP), Some(Authority::from_static("localhost")));
+        *request.uri_mut() = Uri::from_parts(uri)?;
+        let response = {
+            let mut current = self.sender.lock().await;
+            let sender = match current.take().filter(|sender| !sender.is_closed()) {
+                Some(sender) => sender,
+                None => self.runtime.spawn(connect((self.dial)(), self.writes, self.pings)).await??,
+            };
+            current.insert(sender).send_request(request)
+        };
+        Ok(response.await?.map(Body::new))
+    }
+}
+
+async fn connect(
+    stream: Boxed<io::Result<LocalStream>>,
+    writes: Writes,
+    pings: Pings,
+) -> Result<SendRequest<Body>, BoxError> {
+    let stream = within(Some(CONNECT_TIMEOUT), stream).await;
+    let stream = stream.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into()));
+    let stream = stream.map_err(|error| ConnectError(error.into()))?;
+    let handshake = Builder::new(TokioExecutor::new())
+        .timer(PingTimer)
+        .keep_alive_interval((pings == Pings::On).then_some(PING_INTERVAL))
+        .keep_alive_timeout(PING_TIMEOUT)
+        .initial_connection_window_size(CONNECTION_WINDOW)
+        .max_local_error_reset_streams(None)
+        .max_header_list_size(HEADER_LIST_MAX)
+        .max_frame_size(FRAME_MAX)
+        .handshake(TokioIo::new(Coalesced::new(stream, writes)));
+    let (sender, connection) = handshake.await?;
+    tokio::spawn(async move {
+        if let Err(error) = connection.await {
+            tracing::debug!(%error, "local connection closed");
+        }
+    });
+    Ok(sender)
+}
+
+/// Sends each ping on the last tick before it is due. The wait for its response is longer, and is never shortened.
+struct PingTimer;
+
+impl PingTimer {
+    fn adjust(&self, deadline: Instant) -> Instant {
+        let now = self.now();
+        let wait = deadline.saturating_duration_since(now);
+        if wait <= PING_INTERVAL { now + tick::align(wait) } else { deadline }
+    }
+}
+
+impl Timer for PingTimer {
+    fn sleep(&self, duration: Duration) -> Pin<Box<dyn Sleep>> {
+        TokioTimer::new().sleep(duration)
+    }
+
+    fn sleep_until(&self, deadline: Instant) -> Pin<Box<dyn Sleep>> {
+        TokioTimer::new().sleep_until(self.adjust(deadline))
+    }
+
+    fn now(&self) -> Instant {
+        TokioTimer::new().now()
+    }
+
+    fn reset(&self, sleep: &mut Pin<Box<dyn Sleep>>, deadline: Instant) {
+        TokioTimer::new().reset(sleep, self.adjust(deadline));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::UnixListener;
+    use tonic::Code;
+    use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
+
+    use super::*;
+    use crate::client::socket_channel;
+
+    #[test]
+    fn a_ping_is_never_late_and_its_timeout_is_never_early() {
+        let now = PingTimer.now();
+        assert!(PingTimer.adjust(now + PING_INTERVAL) <= now + PING_INTERVAL);
+        let timeout = PingTimer.now() + PING_TIMEOUT * 100;
+        assert_eq!(PingTimer.adjust(timeout), timeout);
+    }
+
+    #[tokio::test]
+    async fn calls_to_a_missing_or_hung_server_fail_without_a_deadline() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("socket");
+        let mut client = HealthClient::new(socket_channel(socket.clone()));
+        let missing = client.check(HealthCheckRequest::default()).await.unwrap_err();
+        assert!(
+            missing.code() == Code::Unavailable && missing.message().contains("No such file"),
+            "{missing}"
+        );
+
+        let (_hung, began) = (UnixListener::bind(socket).unwrap(), Instant::now());
+        let hung = client.check(HealthCheckRequest::default()).await.unwrap_err();
+        assert_eq!(hung.code(), Code::Unavailable, "{hung}");
+        assert!(began.elapsed() >= PING_TIMEOUT);
+    }
+}
