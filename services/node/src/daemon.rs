@@ -192,7 +192,7 @@ impl Daemon {
     async fn main_thread_exits(&self, pid: Option<u32>) {
         let Some(pid) = pid.filter(|_| self.name == "configd") else { return std::future::pending().await };
         loop {
-            tokio::time::sleep(EXIT_POLL_INTERVAL).await;
+            quorate_daemon::tick(EXIT_POLL_INTERVAL).await;
             if process::is_exiting(pid) {
                 return;
             }

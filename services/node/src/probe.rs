@@ -1,55 +1,59 @@
-//! Whether a daemon still gives signs of life: a process may be there and hang.
+//! Detects a daemon that runs but hangs.
 //!
-//! Each daemon is asked for its health through its socket, again and again. Any answer will do, "not serving" and errors
-//! too: that is a daemon that knows what it lacks. Only one that has answered before, still takes the connection and then
-//! says nothing, several times in a row, hangs.
+//! Each daemon gets periodic health checks on its socket. Any response counts, including NOT_SERVING and errors. A daemon is
+//! hung only if it has responded before, still accepts the connection, and then fails to respond several times in a row.
 
 use std::time::Duration;
 
 use quorate_daemon::{
     Root,
     liveness::{Liveness, LivenessProbe},
+    sleep_to_tick,
 };
 
-/// So many questions in a row without an answer mean that a daemon hangs.
-const SILENT_MAX: u32 = 3;
+/// Consecutive probes without a response that mark a daemon as hung.
+const FAILURES_MAX: u32 = 3;
 
-/// The questions to one run of one daemon.
+/// The probes of one process.
 #[derive(Debug)]
 pub(crate) struct Probe {
     daemon: LivenessProbe,
-    /// Time between two questions, and for an answer.
-    every: Duration,
-    has_answered: bool,
-    silent: u32,
+    /// The pause between two probes, and the timeout of each.
+    interval: Duration,
+    has_responded: bool,
+    failures: u32,
 }
 
 impl Probe {
-    /// Questions to a daemon that was just started. Needs a runtime.
-    pub(crate) fn new(root: &Root, daemon: &str, every: Duration) -> Self {
-        Self { daemon: LivenessProbe::new(root, daemon), every, has_answered: false, silent: 0 }
+    /// For a daemon that was just started. Needs a runtime.
+    pub(crate) fn new(root: &Root, daemon: &str, interval: Duration) -> Self {
+        Self { daemon: LivenessProbe::new(root, daemon), interval, has_responded: false, failures: 0 }
     }
 
-    /// Ends when the daemon hangs; gives for how long at least.
+    /// Returns when the daemon hangs, with the approximate duration.
     pub(crate) async fn hangs(mut self) -> Duration {
         loop {
-            tokio::time::sleep(self.every).await;
-            let sign = self.daemon.probe(self.every).await;
-            if self.counts(sign) {
-                return self.every * SILENT_MAX;
+            if self.failures == 0 {
+                sleep_to_tick(self.interval).await;
+            } else {
+                tokio::time::sleep(self.interval).await;
+            }
+            let result = self.daemon.probe(self.interval).await;
+            if self.record(result) {
+                return self.interval * FAILURES_MAX;
             }
         }
     }
 
-    /// Counts a sign; whether it was the last that was missing.
-    fn counts(&mut self, sign: Liveness) -> bool {
-        match sign {
-            Liveness::Responsive => (self.has_answered, self.silent) = (true, 0),
-            Liveness::NotListening => self.silent = 0,
-            Liveness::Unresponsive if self.has_answered => self.silent += 1,
+    /// Records a result, and returns whether the daemon is hung.
+    fn record(&mut self, result: Liveness) -> bool {
+        match result {
+            Liveness::Responsive => (self.has_responded, self.failures) = (true, 0),
+            Liveness::NotListening => self.failures = 0,
+            Liveness::Unresponsive if self.has_responded => self.failures += 1,
             Liveness::Unresponsive => {}
         }
-        self.silent >= SILENT_MAX
+        self.failures >= FAILURES_MAX
     }
 }
 
@@ -61,7 +65,7 @@ mod tests {
     async fn three_silences_in_a_row_after_an_answer_are_a_daemon_that_hangs() {
         let mut probe = Probe::new(&Root::new("/nowhere"), "configd", Duration::from_secs(1));
         let mut counts =
-            |signs: &[Liveness]| signs.iter().map(|sign| probe.counts(*sign)).collect::<Vec<_>>();
+            |signs: &[Liveness]| signs.iter().map(|sign| probe.record(*sign)).collect::<Vec<_>>();
         use Liveness::{NotListening, Responsive, Unresponsive};
 
         assert_eq!(

@@ -34,8 +34,7 @@ type Failure = (u8, Box<dyn std::error::Error>);
 fn supervise(settings: Settings) -> Result<(), Failure> {
     let root = settings.root();
     let node = NodeConfig::load(&root).map_err(|error| (EXIT_CONFIGURATION, error.into()))?;
-    // Two workers: one may block while the last spans are exported.
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(failed_start)?.block_on(async {
         let telemetry = Telemetry::start(NAME, &node).map_err(|error| (EXIT_CONFIGURATION, error.into()))?;
         let shutdown = CancellationToken::new();
