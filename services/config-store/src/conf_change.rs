@@ -14,11 +14,11 @@ use config_store_core::{
     status::CONF_WORD,
 };
 use prometheus_client::metrics::gauge::Gauge;
-use quorate_daemon::{Metrics, Root, telemetry::chain};
+use quorate_daemon::{Metrics, Root, telemetry::chain, tick};
 use quorate_types::NodeName;
 use tokio::{
     sync::{mpsc, watch},
-    time::{Interval, MissedTickBehavior, interval, sleep_until},
+    time::sleep_until,
 };
 use tokio_util::sync::CancellationToken;
 
@@ -155,7 +155,8 @@ impl Task {
         mut words: mpsc::UnboundedReceiver<ConfInput>,
     ) {
         let shutdown = self.parts.shutdown.clone();
-        let mut look = every(LOOK);
+        // The first look is at once.
+        let mut look = std::pin::pin!(tick(Duration::from_millis(1)));
         self.read_local_file().await;
         self.report();
         loop {
@@ -174,12 +175,13 @@ impl Task {
                     Err(_) => return,
                 },
                 () = until(self.change.next_deadline()) => self.feed(ConfInput::Timer),
-                _ = look.tick() => {
+                () = &mut look => {
                     self.put_back().await;
                     self.prepare_again().await;
                     if self.read_local_file().await {
                         self.reconcile().await;
                     }
+                    look.set(tick(LOOK));
                 }
             }
             self.drain().await;
@@ -420,12 +422,6 @@ impl Back {
         let file = file.with_version(instead_of.version.checked_add(1)?)?;
         Some(Self { instead_of, file })
     }
-}
-
-fn every(period: Duration) -> Interval {
-    let mut interval = interval(period);
-    interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    interval
 }
 
 async fn until(deadline: Option<Instant>) {

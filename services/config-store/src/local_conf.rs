@@ -9,6 +9,7 @@
 use std::{
     fs, io,
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
@@ -76,7 +77,7 @@ pub(crate) enum Unusable {
 pub(crate) struct ConfFile {
     pub(crate) id: ConfId,
     pub(crate) text: String,
-    pub(crate) conf: ClusterConf,
+    pub(crate) conf: Arc<ClusterConf>,
 }
 
 impl ConfFile {
@@ -84,7 +85,15 @@ impl ConfFile {
     pub(crate) fn parse(content: &[u8]) -> Result<Self, Unusable> {
         let text = String::from_utf8_lossy(content).into_owned();
         let conf = ClusterConf::parse(&text).map_err(Unusable::Mistakes)?;
-        Ok(Self { id: ConfId::of(conf.totem.config_version, text.as_bytes()), text, conf })
+        Ok(Self { id: ConfId::of(conf.totem.config_version, text.as_bytes()), text, conf: Arc::new(conf) })
+    }
+
+    /// Like [`Self::parse`], but reuses `known` if it has this content. Both copies are compared every second.
+    fn parse_or_reuse(content: &[u8], known: Option<&Self>) -> Result<Self, Unusable> {
+        match known.filter(|known| known.text.as_bytes() == content) {
+            Some(known) => Ok(known.clone()),
+            None => Self::parse(content),
+        }
     }
 
     /// What the decision between the two copies needs of it.
@@ -186,12 +195,17 @@ pub(crate) enum LocalFile {
 
 impl LocalFile {
     pub(crate) fn read(root: &Root) -> Self {
+        Self::reread(root, None)
+    }
+
+    /// Parses the file only if it differs from `known`.
+    pub(crate) fn reread(root: &Root, known: Option<&ConfFile>) -> Self {
         let content = match fs::read(root.corosync_conf()) {
             Ok(content) => content,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Self::Missing,
             Err(error) => return Self::Invalid { text: String::new(), errors: error.to_string() },
         };
-        ConfFile::parse(&content).map_or_else(
+        ConfFile::parse_or_reuse(&content, known).map_or_else(
             |error| {
                 let errors = std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
                 let text = String::from_utf8_lossy(&content).into_owned();
@@ -263,11 +277,16 @@ pub(crate) struct StoredConf {
 impl StoredConf {
     /// `None` if the store has none that parses.
     pub(crate) fn read(tree: &config_store_core::Tree) -> Option<Self> {
+        Self::reread(tree, None)
+    }
+
+    /// Parses the file only if it differs from `known`.
+    pub(crate) fn reread(tree: &config_store_core::Tree, known: Option<&ConfFile>) -> Option<Self> {
         let entry = |path: &str| tree.get(&path.parse::<ConfigPath>().ok()?);
         let content = |path: &str| entry(path).map(|entry| entry.content().clone());
         let conf = entry(COROSYNC_CONF)?;
         Some(Self {
-            file: ConfFile::parse(conf.content()).ok()?,
+            file: ConfFile::parse_or_reuse(conf.content(), known).ok()?,
             version: conf.head().version,
             is_from_local_mode: conf.head().writer == 0,
             key: content(RING_KEY_PATH),

@@ -24,7 +24,7 @@ impl Task {
     /// Reads the local file, which an operator may have edited. Returns whether it is unchanged since the previous call: a
     /// file that is still being written must not be acted on.
     pub(super) async fn read_local_file(&mut self) -> bool {
-        let local = LocalFile::read(&self.parts.root);
+        let local = LocalFile::reread(&self.parts.root, self.local.valid());
         let active = match &local {
             LocalFile::Missing => None,
             LocalFile::Valid(file) if !self.is_unloaded_edit(file).await => Some(ConfFile::clone(file)),
@@ -78,7 +78,7 @@ impl Task {
     /// The store's copy and the winner; `None` unless both copies exist.
     pub(super) fn compare(&self) -> Option<(StoredConf, Winner)> {
         let local = self.local_copy()?;
-        let stored = StoredConf::read(&self.parts.view.tree())?;
+        let stored = StoredConf::reread(&self.parts.view.tree(), self.local.valid())?;
         let winner = winner(self.parts.name.as_str(), &local, &stored.file.to_copy(), self.change.members());
         Some((stored, winner))
     }
