@@ -42,7 +42,7 @@ pub async fn watch(daemons: Daemons, metrics: Metrics, shutdown: CancellationTok
             Ok(nodes) => update(&family, &nodes),
             Err(status) => tracing::debug!(reason = status.message(), "cannot list the removed nodes"),
         }
-        if shutdown.run_until_cancelled(tokio::time::sleep(INTERVAL)).await.is_none() {
+        if shutdown.run_until_cancelled(quorate_daemon::sleep_to_tick(INTERVAL)).await.is_none() {
             return;
         }
     }

@@ -67,7 +67,7 @@ pub async fn listen(
             }
             tokio::select! {
                 _ = changes.changed() => {}
-                () = sleep(SCAN_INTERVAL), if setting.iter().any(IpAddr::is_unspecified) => {
+                () = quorate_daemon::tick(SCAN_INTERVAL), if setting.iter().any(IpAddr::is_unspecified) => {
                     host = host_addresses().await.unwrap_or(host);
                 }
             }
