@@ -57,11 +57,16 @@ impl Health {
         self.reporter.set_service_status("", status(waiting.is_empty())).await;
     }
 
-    /// Sets all services to not serving: the first step of a shutdown.
+    /// Sets all services to not serving, and ends the watches, which would otherwise delay the shutdown.
     pub(crate) async fn set_none_serving(&self) {
         let services: Vec<_> = self.services.lock().keys().copied().collect();
-        for service in services {
+        for service in &services {
             self.set(service, false).await;
+        }
+        let mut reporter = self.reporter();
+        for service in services.into_iter().chain([""]) {
+            reporter.clear_service_status(service).await;
+            reporter.set_service_status(service, ServingStatus::NotServing).await;
         }
     }
 }
@@ -73,4 +78,34 @@ fn line(waiting: &[&str]) -> String {
 
 fn status(serving: bool) -> ServingStatus {
     if serving { ServingStatus::Serving } else { ServingStatus::NotServing }
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic_health::pb::{HealthCheckRequest, health_check_response, health_client::HealthClient};
+
+    use crate::{Daemon, Root, Server, client::daemon_channel, node::NodeConfig};
+
+    #[tokio::test]
+    async fn a_shutdown_ends_health_watches_instead_of_waiting_for_them() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = Root::new(dir.path());
+        std::fs::create_dir_all(root.run_dir()).unwrap();
+        let mut client = HealthClient::new(daemon_channel(&root, "quorumd"));
+        let daemon = Daemon::new("quorumd", root, NodeConfig::named("hp1".parse().unwrap()));
+        let server = Server::new(&daemon).bind(&daemon.socket()).unwrap();
+        let served = tokio::spawn(server.serve(daemon.shutdown.clone()));
+        let mut watch = client.watch(HealthCheckRequest::default()).await.unwrap().into_inner();
+        assert_eq!(
+            watch.message().await.unwrap().unwrap().status(),
+            health_check_response::ServingStatus::Serving
+        );
+
+        daemon.shutdown.cancel();
+
+        // After the shutdown's timeout, the stream would stay open or fail.
+        let end = async { while watch.message().await.unwrap().is_some() {} };
+        tokio::time::timeout(std::time::Duration::from_secs(30), end).await.unwrap();
+        served.await.unwrap().unwrap();
+    }
 }

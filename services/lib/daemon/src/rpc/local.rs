@@ -108,7 +108,7 @@ async fn connect(
     let stream = stream.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into()));
     let stream = stream.map_err(|error| ConnectError(error.into()))?;
     let handshake = Builder::new(TokioExecutor::new())
-        .timer(PingTimer)
+        .timer(PingTimer::default())
         .keep_alive_interval((pings == Pings::On).then_some(PING_INTERVAL))
         .keep_alive_timeout(PING_TIMEOUT)
         .initial_connection_window_size(CONNECTION_WINDOW)
@@ -125,14 +125,22 @@ async fn connect(
     Ok(sender)
 }
 
-/// Sends each ping on the last tick before it is due. The wait for its response is longer, and is never shortened.
-struct PingTimer;
+/// Sends each ping on the last tick before it is due. Its timeout still counts from when it was due.
+#[derive(Default)]
+struct PingTimer {
+    due: parking_lot::Mutex<Option<Instant>>,
+}
 
 impl PingTimer {
+    /// hyper alternates between the deadlines of a ping and of its response. Only the latter is over an interval away.
     fn adjust(&self, deadline: Instant) -> Instant {
-        let now = self.now();
+        let (now, mut due) = (self.now(), self.due.lock());
         let wait = deadline.saturating_duration_since(now);
-        if wait <= PING_INTERVAL { now + tick::align(wait) } else { deadline }
+        if wait > PING_INTERVAL {
+            return due.map_or(deadline, |due| deadline.max(due + PING_TIMEOUT));
+        }
+        *due = Some(deadline);
+        now + tick::align(wait)
     }
 }
 
@@ -165,10 +173,15 @@ mod tests {
 
     #[test]
     fn a_ping_is_never_late_and_its_timeout_is_never_early() {
-        let now = PingTimer.now();
-        assert!(PingTimer.adjust(now + PING_INTERVAL) <= now + PING_INTERVAL);
-        let timeout = PingTimer.now() + PING_TIMEOUT * 100;
-        assert_eq!(PingTimer.adjust(timeout), timeout);
+        let timer = PingTimer::default();
+        let now = timer.now();
+        assert!(timer.adjust(now + PING_INTERVAL) <= now + PING_INTERVAL);
+        let timeout = now + PING_TIMEOUT * 100;
+        assert_eq!(timer.adjust(timeout), timeout);
+
+        // The ping was sent before it was due.
+        *timer.due.lock() = Some(timeout);
+        assert_eq!(timer.adjust(timeout), timeout + PING_TIMEOUT);
     }
 
     #[tokio::test]
@@ -185,6 +198,6 @@ mod tests {
         let (_hung, began) = (UnixListener::bind(socket).unwrap(), Instant::now());
         let hung = client.check(HealthCheckRequest::default()).await.unwrap_err();
         assert_eq!(hung.code(), Code::Unavailable, "{hung}");
-        assert!(began.elapsed() >= PING_TIMEOUT);
+        assert!(began.elapsed() >= PING_INTERVAL + PING_TIMEOUT);
     }
 }

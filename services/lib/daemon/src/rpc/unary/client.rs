@@ -18,7 +18,10 @@ use std::{
 use bytes::Bytes;
 use http::{Method, Request, Response};
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot};
+use tokio::{
+    runtime::Handle,
+    sync::{mpsc, oneshot},
+};
 use tonic::{Status, TimeoutExpired, body::Body};
 
 use super::{
@@ -56,6 +59,8 @@ type Outgoing = (Frame, Option<oneshot::Sender<Message>>);
 pub(crate) struct UnaryClient {
     dial: Dial,
     calls: Calls,
+    /// The runtime that created the client serves its connections, whichever one makes a call.
+    runtime: Handle,
     connection: Mutex<Option<Arc<Connection>>>,
     next_id: AtomicU64,
 }
@@ -75,7 +80,13 @@ impl fmt::Debug for UnaryClient {
 
 impl UnaryClient {
     pub(crate) fn new(dial: Dial, calls: Calls) -> Self {
-        Self { dial, calls, connection: Mutex::default(), next_id: AtomicU64::default() }
+        Self {
+            dial,
+            calls,
+            runtime: Handle::current(),
+            connection: Mutex::default(),
+            next_id: AtomicU64::default(),
+        }
     }
 
     /// Whether this is a unary call of a Quorate service. Health checks must probe the daemon's main socket.
@@ -129,6 +140,7 @@ impl UnaryClient {
     fn connect(&self) -> Option<Arc<Connection>> {
         let mut current = self.connection.lock();
         if current.as_ref().is_none_or(|connection| connection.outgoing.is_closed()) {
+            let _entered = self.runtime.enter();
             let framed = Framed::new((self.dial)()?);
             let ((outgoing, queue), is_full) = (mpsc::unbounded_channel(), Arc::<AtomicBool>::default());
             tokio::spawn(drive(framed, queue, is_full.clone()));
@@ -138,7 +150,7 @@ impl UnaryClient {
     }
 }
 
-/// Keeps a health check open on `http2`, so that it sends pings. Returns once a check gets no response.
+/// Sends periodic health checks on `http2`, which pings while one is open. Returns once a check gets no response.
 async fn probe(http2: Http2) -> BoxError {
     /// The gRPC frame of an empty message.
     const EMPTY: &[u8] = &[0; 5];
