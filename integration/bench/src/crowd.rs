@@ -14,7 +14,7 @@ use interop_tests::until;
 use playground::{Node, Playground};
 use prost::Message;
 use quorate_client::{ConfigStore, Transaction};
-use quorate_daemon::client::{DaemonChannel, socket_channel};
+use quorate_daemon::client::{DaemonChannel, STORE, socket_channel};
 use quorate_proto::{
     config::v1::{self as config, status_service_client::StatusServiceClient},
     quorum::v1::{self as quorum, quorum_node, quorum_service_client::QuorumServiceClient},
@@ -184,26 +184,31 @@ where
     tonic::server::Grpc::new(tonic_prost::ProstCodec::<B, A>::default()).unary(service, call).await
 }
 
-/// A proxy on the socket of a daemon. Dropping it puts the daemon's own socket back.
-struct Proxy {
+/// A daemon's socket under another name. Dropping it restores the name.
+struct MovedSocket {
     socket: PathBuf,
     moved: PathBuf,
 }
 
-impl Proxy {
-    fn start(node: &Node, daemon: &str, crowd: Crowd) -> anyhow::Result<Self> {
-        let socket = node.root().socket(daemon);
-        let proxy = Self { moved: socket.with_extension("real"), socket };
-        fs::rename(&proxy.socket, &proxy.moved).with_context(|| format!("does {daemon} run?"))?;
-        let (real, listener) = (socket_channel(proxy.moved.clone()), UnixListener::bind(&proxy.socket)?);
+impl MovedSocket {
+    fn new(node: &Node, name: &str) -> anyhow::Result<Self> {
+        let socket = node.root().socket(name);
+        let moved = socket.with_extension("real");
+        fs::rename(&socket, &moved).with_context(|| format!("cannot rename {}", socket.display()))?;
+        Ok(Self { socket, moved })
+    }
+
+    /// Serves a proxy under the socket's name.
+    fn behind_proxy(self, crowd: Crowd) -> anyhow::Result<Self> {
+        let (real, listener) = (socket_channel(self.moved.clone()), UnixListener::bind(&self.socket)?);
         let service = service_fn(move |call: http::Request<Body>| crowd.serve(real.clone(), call));
         let server = tonic::transport::Server::builder();
         tokio::spawn(server.serve_with_incoming(service, UnixListenerStream::new(listener)));
-        Ok(proxy)
+        Ok(self)
     }
 }
 
-impl Drop for Proxy {
+impl Drop for MovedSocket {
     fn drop(&mut self) {
         drop(fs::rename(&self.moved, &self.socket));
     }
@@ -242,7 +247,12 @@ pub(crate) async fn run(
         }
         store.transact(transaction).await?;
     }
-    let _proxies = [Proxy::start(node, "configd", crowd)?, Proxy::start(node, "quorumd", crowd)?];
+    let _sockets = [
+        MovedSocket::new(node, "configd")?.behind_proxy(crowd)?,
+        MovedSocket::new(node, "quorumd")?.behind_proxy(crowd)?,
+        // Reads on it would bypass the proxy.
+        MovedSocket::new(node, STORE)?,
+    ];
     // Its supervisor restarts it, and then it connects to the proxies.
     node.kill(Some("guestd")).await?;
     let serves = || async { snapshot(node).await.map(drop).map_err(|error| format!("{error:#}")) };
