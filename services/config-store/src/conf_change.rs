@@ -14,7 +14,7 @@ use config_store_core::{
     status::CONF_WORD,
 };
 use prometheus_client::metrics::gauge::Gauge;
-use quorate_daemon::{Metrics, Root, telemetry::chain, tick};
+use quorate_daemon::{Metrics, Root, sleep_to_tick, telemetry::chain};
 use quorate_types::NodeName;
 use tokio::{
     sync::{mpsc, watch},
@@ -155,8 +155,7 @@ impl Task {
         mut words: mpsc::UnboundedReceiver<ConfInput>,
     ) {
         let shutdown = self.parts.shutdown.clone();
-        // The first look is at once.
-        let mut look = std::pin::pin!(tick(Duration::from_millis(1)));
+        let mut look = std::pin::pin!(look_after(Duration::ZERO));
         self.read_local_file().await;
         self.report();
         loop {
@@ -181,7 +180,7 @@ impl Task {
                     if self.read_local_file().await {
                         self.reconcile().await;
                     }
-                    look.set(tick(LOOK));
+                    look.set(look_after(LOOK));
                 }
             }
             self.drain().await;
@@ -422,6 +421,11 @@ impl Back {
         let file = file.with_version(instead_of.version.checked_add(1)?)?;
         Some(Self { instead_of, file })
     }
+}
+
+/// Waits for the tick that is nearest to the end of `pause`. Two looks must stay apart, or a half-written file would seem stable.
+async fn look_after(pause: Duration) {
+    sleep_to_tick(pause + pause / 2).await;
 }
 
 async fn until(deadline: Option<Instant>) {
