@@ -4,9 +4,9 @@
 
 use std::{collections::BTreeSet, pin::pin};
 
+use guestd_host::guard::guard_epoch;
 use quorate_client::{Changes, Event, File, Watch};
 use quorate_formats::{
-    guest::runtime::RuntimeFiles,
     ha::{Sid, disarm, resources},
     paths::STORAGE_CFG,
 };
@@ -56,7 +56,7 @@ impl ConfigFiles {
 
     /// Whether the files are unchanged, and exactly the managed ones among these guests are guarded.
     pub(super) fn is_settled(&self, guests: &Guests, vmids: &BTreeSet<Vmid>) -> bool {
-        let is_guarded = |vmid| RuntimeFiles(&guests.guest_run_dir(vmid)).guard_epoch().exists();
+        let is_guarded = |vmid| guard_epoch(&guests.guest_run_dir(vmid)).is_some();
         self.is_current
             && self.managed.as_ref().is_none_or(|managed| {
                 vmids.iter().all(|vmid| managed.contains(&Sid::from(*vmid)) == is_guarded(*vmid))
@@ -89,7 +89,7 @@ impl ConfigFiles {
 mod tests {
     use std::{fs, time::Duration};
 
-    use quorate_formats::ha::disarm::Disarm;
+    use quorate_formats::{guest::runtime::RuntimeFiles, ha::disarm::Disarm};
     use tokio::time::{Instant, sleep};
 
     use super::*;

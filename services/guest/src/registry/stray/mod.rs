@@ -120,12 +120,15 @@ pub(crate) async fn monitor(guests: Arc<Guests>, shutdown: CancellationToken) {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut changes = guests.changes.subscribe();
     let work = async {
-        let mut is_idle = false;
+        let (mut is_idle, mut idle_tick) = (false, std::pin::pin!(tick(IDLE_INTERVAL)));
         loop {
             let (mut is_check_due, mut has_changed) = (false, false);
             tokio::select! {
                 _ = ticks.tick(), if !is_idle => is_check_due = true,
-                () = tick(IDLE_INTERVAL), if is_idle => is_check_due = true,
+                () = &mut idle_tick, if is_idle => {
+                    idle_tick.set(tick(IDLE_INTERVAL));
+                    is_check_due = true;
+                }
                 _ = changes.recv(), if is_idle => has_changed = true,
                 event = watch.next() => if let Event::Message(batch) = event {
                     // A merge can restore the lease of a guest that has stopped.
