@@ -44,17 +44,14 @@ pub(super) async fn run(node: &LocalNode) {
     };
     loop {
         let store = Store::new(&node.root);
-        let modified = store.finished_modified();
-        if index.needs_scan(modified) {
-            let scan = tokio::task::spawn_blocking(move || {
-                if let Err(error) = index.scan(&store, modified) {
-                    tracing::debug!(%error, "cannot list the tasks; will retry");
-                }
-                index
-            });
-            let Ok(scanned) = scan.await else { return };
-            index = scanned;
-        }
+        let scan = tokio::task::spawn_blocking(move || {
+            if let Err(error) = index.scan(&store) {
+                tracing::debug!(%error, "cannot list the tasks; will retry");
+            }
+            index
+        });
+        let Ok(scanned) = scan.await else { return };
+        index = scanned;
         let backups = index.pending.values_mut().filter(|task| task.kind == "vzdump");
         let backups = backups.map(|task| &mut task.settings).collect();
         super::add_defaults(node, backups).await;
@@ -72,13 +69,12 @@ pub(super) async fn run(node: &LocalNode) {
 }
 
 impl Index {
-    /// Whether a task has ended, or a result waits for its series.
-    fn needs_scan(&self, modified: Option<SystemTime>) -> bool {
-        self.modified != [modified; 2] || self.pending.values().any(|task| task.ended.is_some())
-    }
-
-    /// Reads the new tasks.
-    fn scan(&mut self, store: &Store, modified: Option<SystemTime>) -> io::Result<()> {
+    /// Reads the new tasks, if one has ended or a result waits for its series.
+    fn scan(&mut self, store: &Store) -> io::Result<()> {
+        let modified = store.finished_modified();
+        if self.modified == [modified; 2] && self.pending.values().all(|task| task.ended.is_none()) {
+            return Ok(());
+        }
         let names = store.names()?;
         self.modified = [self.modified[1], modified];
         self.results.reported.retain(|name| names.contains(name));
