@@ -1,4 +1,4 @@
-//! Spares the periodic health examination from reading files that have not changed.
+//! A cache of unchanged files for the periodic health examination.
 //!
 //! The functions use the cache only within [`ReadCache::scope`], and otherwise call configd, so the checks can share their code
 //! with operations. Their `store` must be the local one. A watch invalidates the cache, which can thus lag by a moment: nothing
@@ -17,7 +17,7 @@ use quorate_client::{ConfigStore, Error, Event, File, is_writable};
 use quorate_proto::config::v1::{Entry, GetStatusResponse};
 use tokio::sync::{OnceCell, watch};
 
-/// The paths of one watch; configd limits their number.
+/// Maximum paths per watch; configd limits their number.
 const WATCH_PATHS_MAX: usize = 64;
 /// The delay before new paths are watched, in which an examination requests the rest of them.
 const WATCH_DELAY: Duration = Duration::from_secs(1);
@@ -26,7 +26,7 @@ tokio::task_local! {
     static SCOPE: Arc<Scope>;
 }
 
-/// What the checks of one examination share.
+/// The state that the checks of one examination share.
 struct Scope {
     cache: Arc<ReadCache>,
     status: GetStatusResponse,
@@ -45,7 +45,7 @@ pub(crate) struct ReadCache {
 struct State {
     watched: BTreeSet<String>,
     files: BTreeMap<String, Option<File>>,
-    /// Rises with each invalidation, including each change of `watched`.
+    /// Incremented on each invalidation, including each change of `watched`.
     generation: u64,
 }
 

@@ -33,12 +33,12 @@ use crate::{
     view::View,
 };
 
-/// The minimum time that a ring may take to form with a new file. It grows with the failure detection time.
+/// Lower bound of the timeout for a ring to form with a new file. The timeout grows with the failure detection time.
 const BOUND: Duration = Duration::from_secs(10);
-/// That time as a multiple of the failure detection time.
+/// That timeout as a multiple of the failure detection time.
 const DETECTIONS: u32 = 4;
 /// Interval for polling the local file, which an operator may edit.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between attempts to reconcile the copies.
 const RETRY: Duration = Duration::from_secs(3);
 /// Timeout of a write that rolls a file back.
@@ -82,7 +82,7 @@ pub(crate) struct Parts {
 /// Follows the config store's corosync.conf until shutdown.
 ///
 /// `contents` is that file, once it is known to be the cluster's; `words` are the members' messages, in total order.
-pub(crate) async fn keep_in_force(
+pub(crate) async fn follow_store(
     parts: Parts,
     contents: watch::Receiver<Option<OfferedConf>>,
     words: mpsc::UnboundedReceiver<ConfInput>,
@@ -138,7 +138,7 @@ struct Task {
     /// Why the winning copy has not replaced the other.
     obstacle: Option<String>,
     rollback: Option<Rollback>,
-    /// As it is on disk.
+    /// The journal as stored on disk.
     journal: Journal,
     /// The last time at which this node was seen quorate, or else the start.
     last_quorate: Instant,
@@ -155,7 +155,7 @@ impl Task {
         mut words: mpsc::UnboundedReceiver<ConfInput>,
     ) {
         let shutdown = self.parts.shutdown.clone();
-        let mut look = std::pin::pin!(look_after(Duration::ZERO));
+        let mut next_poll = std::pin::pin!(sleep_until_poll(Duration::ZERO));
         self.read_local_file().await;
         self.report();
         loop {
@@ -174,13 +174,13 @@ impl Task {
                     Err(_) => return,
                 },
                 () = until(self.change.next_deadline()) => self.feed(ConfInput::Timer),
-                () = &mut look => {
-                    self.put_back().await;
+                () = &mut next_poll => {
+                    self.write_rollback().await;
                     self.prepare_again().await;
                     if self.read_local_file().await {
                         self.reconcile().await;
                     }
-                    look.set(look_after(LOOK));
+                    next_poll.set(sleep_until_poll(POLL_INTERVAL));
                 }
             }
             self.drain().await;
@@ -224,12 +224,12 @@ impl Task {
         (self.unusable, self.obstacle, self.retry) = (None, None, Instant::now());
         let file = match ConfFile::parse(&content) {
             Ok(file) => file,
-            Err(error) => return self.not_used(&error),
+            Err(error) => return self.mark_unusable(&error),
         };
         if file.conf.node_named(self.parts.name.as_str()).is_some()
             && let Err(error) = install_credentials(&self.parts.root, device.as_ref())
         {
-            self.not_used(&error);
+            self.mark_unusable(&error);
         }
         if self.active.as_ref().is_some_and(|active| active.id == file.id) {
             self.running = Some(file.clone());
@@ -248,7 +248,7 @@ impl Task {
         self.feed(ConfInput::Offered { conf, nodes, is_risky });
     }
 
-    fn not_used(&mut self, error: &Unusable) {
+    fn mark_unusable(&mut self, error: &Unusable) {
         let why = chain(error);
         tracing::error!(error = why, "the cluster's corosync.conf is not applied on this node");
         self.unusable = Some(why);
@@ -258,9 +258,9 @@ impl Task {
         while let Some(output) = self.change.poll_output() {
             match output {
                 ConfOutput::Prepare(conf) => self.prepare(conf).await,
-                ConfOutput::Say(word) => self.say(&word),
+                ConfOutput::Say(word) => self.publish_state(&word),
                 ConfOutput::Activate(conf) => self.activate(conf).await,
-                ConfOutput::TakeBack { conf, reason } => self.take_back(conf, reason).await,
+                ConfOutput::TakeBack { conf, reason } => self.abort_change(conf, reason).await,
                 ConfOutput::RollBack { conf, reason } => self.roll_back(conf, reason).await,
                 ConfOutput::Confirmed(conf) => {
                     tracing::info!(
@@ -272,7 +272,7 @@ impl Task {
         }
     }
 
-    fn say(&self, word: &Word) {
+    fn publish_state(&self, word: &Word) {
         if let Err(error) = self.parts.status.publish(CONF_WORD, Bytes::from(word.to_string())) {
             tracing::warn!(%error, "cannot publish this node's corosync.conf state");
         }
@@ -287,7 +287,7 @@ impl Task {
         self.change.set_overridden(self.parts.readers.is_overridden().await);
         let result = self.store(&file).await;
         if let Err(error) = &result {
-            self.not_used(error);
+            self.mark_unusable(error);
             self.next_prepare = Instant::now() + RETRY;
         }
         self.feed(ConfInput::Prepared { conf, result: result.map_err(|error| chain(&error)) });
@@ -295,8 +295,8 @@ impl Task {
 
     /// Retries a rejected file that no member aborts, such as the result of a rollback: the cause may be fixed by now.
     async fn prepare_again(&mut self) {
-        let is_taken_back = self.change.rejection().is_some() && self.file_to_restore().is_some();
-        if is_taken_back || Instant::now() < self.next_prepare {
+        let is_aborted = self.change.rejection().is_some() && self.file_to_restore().is_some();
+        if is_aborted || Instant::now() < self.next_prepare {
             return;
         }
         let refused = self.change.refused_here();
@@ -320,8 +320,8 @@ impl Task {
         if file.conf.node_named(self.parts.name.as_str()).is_none() {
             return Err(Unusable::NotListed(self.parts.name.clone()));
         }
-        let judged = self.parts.committer.ask_ring(file.text.clone(), Instant::now() + WRITE).await;
-        judged.map_err(|error| match error {
+        let checked = self.parts.committer.ask_ring(file.text.clone(), Instant::now() + WRITE).await;
+        checked.map_err(|error| match error {
             Error::ConfNotRunnable(why) => Unusable::NotRunnable(why),
             other => Unusable::NotRunnable(other.to_string()),
         })
@@ -330,30 +330,30 @@ impl Task {
     async fn activate(&mut self, conf: ConfId) {
         let Some(file) = self.offered.clone().filter(|file| file.id == conf) else { return };
         self.before.clone_from(&self.running);
-        // A crash came before the rollback, and now all members accept the file.
+        // A crash prevented the rollback, and now all members accept the file.
         self.rollback.take_if(|rollback| rollback.config_version == conf.version && conf.version > 0);
         self.save_journal();
-        match self.put_in_force(&file, "the cluster's file changed before the edit took effect") {
+        match self.activate_staged(&file, "the cluster's file changed before the edit took effect") {
             Ok(()) => self.parts.readers.reload(&self.parts.shutdown).await,
-            Err(error) => self.not_used(&error),
+            Err(error) => self.mark_unusable(&error),
         }
     }
 
     /// The file that replaces a rejected offer. `None` if they differ only in their version: another try would end the same way.
     fn file_to_restore(&self) -> Option<&ConfFile> {
         let is_new =
-            |file: &&ConfFile| self.offered.as_ref().is_none_or(|it| !it.is_same_beside_version(file));
-        // A node that was away in the middle of its rename rejects every file with its old name, and its own is outdated.
+            |file: &&ConfFile| self.offered.as_ref().is_none_or(|it| !it.equals_ignoring_version(file));
+        // A node that was offline during its rename rejects every file with its old name, and its own is outdated.
         let is_renaming =
             crate::conf_guard::is_being_renamed_to(&self.parts.view.tree(), self.parts.name.as_str());
         self.running.as_ref().filter(is_new).filter(|_| !is_renaming)
     }
 
-    async fn take_back(&mut self, conf: ConfId, reason: String) {
+    async fn abort_change(&mut self, conf: ConfId, reason: String) {
         self.back = self.file_to_restore().and_then(|file| Back::of(conf, file));
         if self.back.is_some() {
             self.announce_rollback(conf, reason);
-            self.put_back().await;
+            self.write_rollback().await;
         }
     }
 
@@ -367,16 +367,16 @@ impl Task {
         self.parts.metrics.rolled_back.inc();
         let Some(back) = self.before.take().and_then(|file| Back::of(conf, &file)) else { return };
         let stored = back.file.store(&self.parts.root, None);
-        if let Err(error) = stored.and_then(|()| self.put_in_force(&back.file, "a rollback came first")) {
-            return self.not_used(&error);
+        if let Err(error) = stored.and_then(|()| self.activate_staged(&back.file, "a rollback came first")) {
+            return self.mark_unusable(&error);
         }
         self.back = Some(back);
         self.announce_rollback(conf, reason);
         self.parts.readers.reload(&self.parts.shutdown).await;
-        self.put_back().await;
+        self.write_rollback().await;
     }
 
-    /// At once: the store may not be writable for a long time.
+    /// Reports and records a rollback immediately, because the store may stay read-only for a long time.
     fn announce_rollback(&mut self, conf: ConfId, reason: String) {
         let note = Notable::ConfTakenBack { version: conf.version, reason };
         self.parts.status.note(&note);
@@ -387,7 +387,7 @@ impl Task {
 
     /// Writes the rollback to the config store, unless the file has changed there. Retries until this node is
     /// writable.
-    async fn put_back(&mut self) {
+    async fn write_rollback(&mut self) {
         let Some(back) = &self.back else { return };
         let stored = StoredConf::read(&self.parts.view.tree());
         if let Some(stored) = stored.filter(|stored| stored.file.id == back.instead_of) {
@@ -423,8 +423,9 @@ impl Back {
     }
 }
 
-/// Waits for the tick that is nearest to the end of `pause`. Two looks must stay apart, or a half-written file would seem stable.
-async fn look_after(pause: Duration) {
+/// Sleeps until the tick nearest to the end of `pause`. Consecutive polls must be spaced apart, or a partly written
+/// file would appear stable.
+async fn sleep_until_poll(pause: Duration) {
     sleep_to_tick(pause + pause / 2).await;
 }
 

@@ -262,7 +262,7 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
             metrics: ConfMetrics::register(&daemon.metrics),
             shutdown: shutdown(),
         };
-        tasks.spawn("conf-change", conf_change::keep_in_force(change, conf_changes, words));
+        tasks.spawn("conf-change", conf_change::follow_store(change, conf_changes, words));
     }
     health.set(STATUS_SERVICE, true).await;
     let mount = mount::Settings::new(&daemon, mounted, view, committer, generated);

@@ -1,10 +1,10 @@
-//! `etc/corosync/corosync.conf`: the local copy of the tree's corosync.conf, from which the daemons start.
+//! `etc/corosync/corosync.conf`: the local copy of the config store's corosync.conf, from which the daemons start.
 //!
-//! The copy with the higher valid version wins ([`config_store_core::conf_change::winner`]). A new file is stored beside the
-//! one in use first, and replaces it in one step later: when, says `conf_change.rs`.
+//! The copy with the higher valid version wins ([`config_store_core::conf_change::winner`]). A new file is first staged
+//! next to the active one, and later replaces it atomically; `conf_change.rs` decides when.
 //!
-//! A new key of the ring comes with the version from which on it is used ([`RingKey`]): it is stored with that version, and
-//! is in its file before that version is.
+//! A new ring key carries the first config version that uses it ([`RingKey`]). It is staged with that version, and
+//! installed before that version is.
 
 use std::{
     fs, io,
@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 
 /// A reload resolves host names, which may take a while.
 const RELOAD_DEADLINE: Duration = Duration::from_secs(10);
-/// Attempts to tell a daemon; one that stays away reads the file when it starts.
+/// Attempts to request a reload. A daemon that stays down reads the file when it starts.
 const RELOAD_ATTEMPTS: u32 = 8;
 
 /// The daemons that read corosync.conf.
@@ -40,7 +40,7 @@ pub(crate) struct Readers {
     pub(crate) quorum: DaemonChannel,
 }
 
-/// What the tree holds for this node's `etc/corosync`.
+/// The config store's files for this node's `etc/corosync`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct OfferedConf {
     /// corosync.conf.
@@ -51,7 +51,7 @@ pub(crate) struct OfferedConf {
     pub(crate) device: Option<Bytes>,
 }
 
-/// Mode of the ring's key.
+/// File mode of the ring key.
 const KEY_MODE: u32 = 0o400;
 const CONF_MODE: u32 = 0o644;
 /// The last local file that was edited and then replaced, in configd's state directory.
@@ -61,7 +61,7 @@ const REPLACED: &str = "corosync.conf.replaced";
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Unusable {
     #[error("it is invalid")]
-    Mistakes(#[source] corosync_conf::ConfErrors),
+    Invalid(#[source] corosync_conf::ConfErrors),
     #[error("it does not list this node, '{0}': this node was removed from the cluster")]
     NotListed(NodeName),
     #[error("{0}")]
@@ -72,7 +72,7 @@ pub(crate) enum Unusable {
     Device(#[source] io::Error),
 }
 
-/// A corosync.conf that can be read.
+/// A parsed corosync.conf.
 #[derive(Debug, Clone)]
 pub(crate) struct ConfFile {
     pub(crate) id: ConfId,
@@ -81,10 +81,10 @@ pub(crate) struct ConfFile {
 }
 
 impl ConfFile {
-    /// Reads a text.
+    /// Parses and validates the content of a file.
     pub(crate) fn parse(content: &[u8]) -> Result<Self, Unusable> {
         let text = String::from_utf8_lossy(content).into_owned();
-        let conf = ClusterConf::parse(&text).map_err(Unusable::Mistakes)?;
+        let conf = ClusterConf::parse(&text).map_err(Unusable::Invalid)?;
         Ok(Self { id: ConfId::of(conf.totem.config_version, text.as_bytes()), text, conf: Arc::new(conf) })
     }
 
@@ -96,7 +96,7 @@ impl ConfFile {
         }
     }
 
-    /// What the decision between the two copies needs of it.
+    /// The fields that are needed to decide which of the two copies wins.
     pub(crate) fn to_copy(&self) -> ConfCopy {
         let listed = |node: &corosync_conf::Node| ListedNode {
             id: node.id,
@@ -114,20 +114,20 @@ impl ConfFile {
         Self::parse(&fs::read(root.corosync_conf()).ok()?).ok()
     }
 
-    /// The same with another version. Every node makes the same text of it.
+    /// A copy with another `config_version`. The resulting text is identical on every node.
     pub(crate) fn with_version(&self, version: u64) -> Option<Self> {
         let mut tree = Tree::parse(&self.text).ok()?;
         tree.set("totem.config_version", &version.to_string()).ok()?;
         Self::parse(tree.print().as_bytes()).ok()
     }
 
-    /// Whether nothing but the version differs.
-    pub(crate) fn is_same_beside_version(&self, other: &Self) -> bool {
+    /// Whether the files are equal except for their version.
+    pub(crate) fn equals_ignoring_version(&self, other: &Self) -> bool {
         let text = |file: &Self| file.with_version(0).map(|file| file.text);
         text(self) == text(other)
     }
 
-    /// Whether using this file after another one can break the ring: anything but who is a member, and with which votes.
+    /// Whether switching from `before` to this file can break the ring. Only changes to membership and votes are safe.
     pub(crate) fn is_risky_after(&self, before: &Self) -> bool {
         let totem = |file: &Self| corosync_conf::Totem { config_version: 0, ..file.conf.totem.clone() };
         let has_moved = |node: &corosync_conf::Node| {
@@ -138,7 +138,8 @@ impl ConfFile {
             || self.conf.nodes.iter().any(has_moved)
     }
 
-    /// A warning if all nodes together are no majority of the expected votes. Under an override, no trial notices that.
+    /// A warning if the votes of all nodes are not a majority of the expected votes. A trial cannot detect this while
+    /// the expected votes are overridden.
     pub(crate) fn lack_of_votes(&self) -> Option<String> {
         let of_nodes: u64 = self.conf.nodes.iter().map(|node| u64::from(node.votes)).sum();
         let votes = of_nodes + u64::from(self.conf.device_votes().unwrap_or(0));
@@ -150,12 +151,13 @@ impl ConfFile {
         })
     }
 
-    /// Stores it beside the file in use, and a key of the ring that is used from it on beside the key.
+    /// Stages this file next to the active one, and likewise a ring key that takes effect with it.
     pub(crate) fn store(&self, root: &Root, key: Option<&Bytes>) -> Result<(), Unusable> {
         self.store_after(Self::local(root).as_ref(), root, key)
     }
 
-    /// The same where the daemons use `active`, which an edit of the local file may have left behind.
+    /// Like [`Self::store`], but relative to `active`, the file that the daemons use. The local file may have been
+    /// edited since they loaded it.
     pub(crate) fn store_after(
         &self,
         active: Option<&Self>,
@@ -172,9 +174,9 @@ impl ConfFile {
         stored.and_then(|()| store(&path, self.text.as_bytes(), CONF_MODE)).map_err(Unusable::Write)
     }
 
-    /// Puts what was stored in the place of the files in use, the key first: each whole or not at all, also through a
-    /// loss of power.
-    pub(crate) fn put_in_force(root: &Root) -> Result<(), Unusable> {
+    /// Replaces the active files with the staged ones, the key first. Each replacement is atomic, even across a power
+    /// loss.
+    pub(crate) fn activate_staged(root: &Root) -> Result<(), Unusable> {
         let path = root.corosync_conf();
         let key = match fs::rename(prepared(&root.authkey()), root.authkey()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -227,7 +229,7 @@ impl LocalFile {
         }
     }
 
-    /// Its `config_version`, also of a file that does not parse.
+    /// The `config_version`, even if the file does not parse.
     pub(crate) fn version(&self) -> Option<u64> {
         let of_line = |line: &str| {
             let (key, value) = line.split_once(':')?;
@@ -244,7 +246,8 @@ impl LocalFile {
         }
     }
 
-    /// Saves it before `successor` replaces it, unless it is merely older and no edit of the `running` file. Returns the path of the copy.
+    /// Backs up the file before `successor` replaces it, unless it is merely older and not an edit of the `running`
+    /// file. Returns the path of the backup.
     pub(crate) fn keep_if_edited(
         &self,
         root: &Root,
@@ -298,15 +301,15 @@ impl StoredConf {
         self.file.conf.node_named(name.as_str()).is_some_and(|node| node.votes > 0)
     }
 
-    /// Stores it for [`ConfFile::put_in_force`].
+    /// Stages the file for [`ConfFile::activate_staged`].
     pub(crate) fn prepare(&self, root: &Root) -> Result<(), Unusable> {
         install_credentials(root, self.device.as_ref())?;
         self.file.store(root, self.key.as_ref())
     }
 }
 
-/// Makes the certificates for the quorum device what the tree holds, before the version that needs them is used; quorumd
-/// reads them whenever it connects.
+/// Syncs the QDevice certificates from the config store, before the version that needs them is activated. quorumd reads
+/// them whenever it connects.
 pub(crate) fn install_credentials(root: &Root, offered: Option<&Bytes>) -> Result<(), Unusable> {
     let path = root.qdevice_credentials();
     let present = match fs::read(&path) {
@@ -325,7 +328,8 @@ pub(crate) fn install_credentials(root: &Root, offered: Option<&Bytes>) -> Resul
     written.map_err(Unusable::Device)
 }
 
-/// The key that is used from a version between these on. What is none is logged: the ring goes on with the key it has.
+/// The key, if it takes effect between the versions `local` and `version`. An invalid key is logged, and the ring keeps
+/// its current key.
 fn new_key(text: &[u8], local: u64, version: u64) -> Option<RingKey> {
     match RingKey::parse(&String::from_utf8_lossy(text)) {
         Ok(key) => Some(key).filter(|key| key.is_due(local, version)),
@@ -336,7 +340,7 @@ fn new_key(text: &[u8], local: u64, version: u64) -> Option<RingKey> {
     }
 }
 
-/// Where a file waits until all members have it.
+/// The path at which a file is staged until all members have it.
 fn prepared(path: &Path) -> PathBuf {
     path.with_added_extension("prepared")
 }
@@ -346,7 +350,7 @@ fn store(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
 }
 
 impl Readers {
-    /// Has the daemons read the file in use.
+    /// Makes the daemons reload the active file.
     pub(crate) async fn reload(&self, shutdown: &CancellationToken) {
         let mut backoff = Backoff::new();
         for _ in 0..RELOAD_ATTEMPTS {
@@ -362,15 +366,15 @@ impl Readers {
         }
     }
 
-    /// The same, if the ring runs with an older version than this: this daemon may have died between replacing the file
-    /// and telling the readers.
+    /// Reloads if the ring's config version is older than `version`: configd may have crashed between replacing the
+    /// file and notifying the readers.
     pub(crate) async fn reload_if_behind(&self, version: u64, shutdown: &CancellationToken) {
         if self.ring().await.is_some_and(|ring| version > ring.config_version) {
             self.reload(shutdown).await;
         }
     }
 
-    /// What membershipd says of its ring. A daemon that does not answer reads the file when it starts.
+    /// The ring status from membershipd; `None` if it does not respond, in which case it reads the file when it starts.
     pub(crate) async fn ring(&self) -> Option<membership::v1::GetStatusResponse> {
         use membership::v1::{GetStatusRequest, membership_service_client::MembershipServiceClient};
         let request = deadline(GetStatusRequest {}, RELOAD_DEADLINE);
@@ -391,7 +395,7 @@ impl Readers {
         use quorum::v1::quorum_service_client::QuorumServiceClient;
         let request = deadline(membership::v1::ReloadRequest {}, RELOAD_DEADLINE);
         let ring = MembershipServiceClient::new(self.membership.clone()).reload(request).await;
-        // Votes follow the file also where the ring cannot.
+        // quorumd reloads the votes even if the ring's reload has failed.
         let request = deadline(quorum::v1::ReloadRequest {}, RELOAD_DEADLINE);
         QuorumServiceClient::new(self.quorum.clone()).reload(request).await?;
         ring.map(drop)
@@ -418,21 +422,21 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_in_force_only_after_it_was_stored_and_put_there() {
+    fn a_file_is_active_only_after_it_is_staged_and_activated() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let root = Root::new(dir.path());
         conf(2, "").store(&root, None).expect("stored");
         assert!(ConfFile::local(&root).is_none());
-        ConfFile::put_in_force(&root).expect("replaced");
+        ConfFile::activate_staged(&root).expect("replaced");
         assert_eq!(ConfFile::local(&root).map(|file| file.id), Some(conf(2, "").id));
         assert!(
-            matches!(ConfFile::put_in_force(&root), Err(Unusable::Write(_))),
+            matches!(ConfFile::activate_staged(&root), Err(Unusable::Write(_))),
             "nothing is stored any more"
         );
     }
 
     #[test]
-    fn a_new_key_comes_once_with_its_version_and_for_its_owner_alone() {
+    fn a_new_key_is_installed_once_at_its_version_with_mode_0400() {
         use std::os::unix::fs::PermissionsExt as _;
         let dir = tempfile::tempdir().expect("temporary directory");
         let root = Root::new(dir.path());
@@ -440,7 +444,7 @@ mod tests {
         let take = |version, config_version, byte| {
             let key = RingKey { config_version, key: vec![byte; 256] };
             conf(version, "").store(&root, Some(&key.print().into())).expect("stored");
-            ConfFile::put_in_force(&root).expect("in force");
+            ConfFile::activate_staged(&root).expect("in force");
         };
         take(2, 3, 7);
         assert_eq!(in_use(), None, "its version has not come");
@@ -458,16 +462,16 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_key_leaves_the_key_alone_and_the_configuration_goes_on() {
+    fn an_invalid_key_is_ignored_and_the_configuration_is_still_activated() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let root = Root::new(dir.path());
         conf(2, "").store(&root, Some(&Bytes::from_static(b"key: none"))).expect("stored");
-        ConfFile::put_in_force(&root).expect("in force");
+        ConfFile::activate_staged(&root).expect("in force");
         assert!(!root.authkey().exists() && root.corosync_conf().exists());
     }
 
     #[test]
-    fn certificates_for_the_quorum_device_come_and_go_with_the_trees() {
+    fn qdevice_certificates_follow_the_config_store() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let root = Root::new(dir.path());
         install_credentials(&root, None).expect("nothing to do");
@@ -479,9 +483,9 @@ mod tests {
     }
 
     #[test]
-    fn content_that_cannot_be_read_says_why() {
-        assert!(matches!(ConfFile::parse(b"totem {"), Err(Unusable::Mistakes(_))));
-        assert!(matches!(ConfFile::parse(b"\xff"), Err(Unusable::Mistakes(_))));
+    fn unparsable_content_is_a_validation_error() {
+        assert!(matches!(ConfFile::parse(b"totem {"), Err(Unusable::Invalid(_))));
+        assert!(matches!(ConfFile::parse(b"\xff"), Err(Unusable::Invalid(_))));
     }
 
     #[test]
@@ -503,7 +507,7 @@ mod tests {
     }
 
     #[test]
-    fn expected_votes_that_all_nodes_cannot_reach_get_a_warning() {
+    fn an_unreachable_quorum_causes_a_warning() {
         let warns = |expected: u32| {
             let text = conf(4, &node(2, "127.0.0.2", 1)).text;
             let text = text.replace("provider:", &format!("expected_votes: {expected}\n provider:"));
@@ -513,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_taken_back_is_the_old_one_with_a_higher_version() {
+    fn a_rollback_is_the_old_file_with_a_higher_version() {
         let old = conf(4, "");
         let back = old.with_version(6).expect("printable");
         assert_eq!((back.id.version, back.is_risky_after(&old)), (6, false));

@@ -118,7 +118,7 @@ mod tests {
     /// The result while nodes 1 and 2 are online.
     fn check(root: &Root, stored: &ConfFile, local: &ConfFile, has_device_vote: bool) -> bool {
         local.store(root, None).expect("stored");
-        ConfFile::put_in_force(root).expect("activated");
+        ConfFile::activate_staged(root).expect("activated");
         let online = [1, 2].into_iter().map(|id| NodeId::new(id).expect("not 0")).collect();
         overriding_file(root, stored, &online, has_device_vote).is_some()
     }
@@ -187,7 +187,7 @@ mod tests {
             ("a pending reload", five(), status(3, 3, &[1, 1]), false),
         ] {
             local.store(&root, None).expect("stored");
-            ConfFile::put_in_force(&root).expect("activated");
+            ConfFile::activate_staged(&root).expect("activated");
             let digest = detect(&root, &tree, &status).map(|(_, digest)| digest);
             assert_eq!(digest, expected.then_some(REMOTE_EDIT), "{case}");
         }

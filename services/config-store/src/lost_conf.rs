@@ -61,7 +61,7 @@ fn replace(
         return false;
     }
     let replaced = stored.prepare(root).and_then(|()| local.keep_if_edited(root, None, &stored.file));
-    let replaced = replaced.and_then(|kept| ConfFile::put_in_force(root).map(|()| kept));
+    let replaced = replaced.and_then(|kept| ConfFile::activate_staged(root).map(|()| kept));
     let path = root.corosync_conf();
     let path = path.display();
     match &replaced {

@@ -16,7 +16,7 @@
 //! | `model.rs`, `placement/` | the inputs of the placement engine; explanations, plans and the failover capacity |
 //! | `mirror.rs`, `cluster.rs`, `processes.rs` | their inputs: files; quorum, members and timeouts; local guest processes |
 //! | `store.rs` | reads files from the config store and commits edits |
-//! | `validation.rs`, `unsupported.rs` | invalid files; entries and rules that are not in force |
+//! | `validation.rs`, `unsupported.rs` | invalid files; entries and rules that are inactive |
 //! | `executor.rs` | starts, stops and migrates guests |
 //! | `lease_file.rs`, `watchdog.rs` | self-fencing: the file that the guards read; the watchdog as the last resort |
 //! | `arming.rs`, `fencing.rs` | disarming HA; fencing in the log and the status |

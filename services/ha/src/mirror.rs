@@ -39,7 +39,7 @@ use crate::{
     validation::{self, ConfigErrors},
 };
 
-/// What the mirror watches.
+/// The paths that the mirror watches.
 pub(crate) const PREFIXES: [&str; 8] =
     ["ha", "nodes", LEASES, MIGRATIONS, REPLICATION, STORAGE_CFG, DATACENTER_CFG, REPLICATION_CFG];
 
@@ -47,7 +47,7 @@ pub(crate) const PREFIXES: [&str; 8] =
 const CATCH_UP_MAX: Duration = Duration::from_secs(2);
 /// How long a snapshot that has only a part of some transaction is held back.
 const PARTIAL_WAIT: Duration = Duration::from_millis(250);
-/// How long routine renewals wait for those of further nodes.
+/// How long routine renewals are delayed, to batch them with those of other nodes.
 const RENEWALS_WAIT: Duration = Duration::from_millis(50);
 /// Delay after a failed read.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -68,7 +68,7 @@ pub(crate) struct Snapshot {
     pub(crate) config_errors: ConfigErrors,
 }
 
-/// What the mirror publishes.
+/// The mirror's output channels.
 pub(crate) struct Outputs {
     pub(crate) snapshots: watch::Sender<Arc<Snapshot>>,
     /// The store version up to which the published snapshot has all changes.

@@ -1,4 +1,4 @@
-//! A ring that is up: the stack, its transport, its ring id file, and what is remembered of each node.
+//! A running ring: the stack, its transport, its ring id file, and the per-node state.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,7 +31,7 @@ use crate::{
     view::{ConfigurationEvent, MemberView, StrangerView, UpSnapshot},
 };
 
-/// What is remembered of a node that was seen.
+/// The recorded state of a node that has been seen.
 #[derive(Debug, Clone, Copy)]
 struct Seen {
     online: bool,
@@ -39,7 +39,7 @@ struct Seen {
     left_cleanly: bool,
 }
 
-/// A ring that is up.
+/// A running ring.
 pub(crate) struct ActiveRing {
     config: Arc<RingConfig>,
     stack: Stack,
@@ -54,7 +54,7 @@ pub(crate) struct ActiveRing {
     seen: BTreeMap<NodeId, Seen>,
     said_good_bye: BTreeSet<NodeId>,
     installed: Option<SystemTime>,
-    /// A new key is loaded; until then its use waits for the others to have it, too.
+    /// A new key is loaded. Its use is deferred until this time at most, so that the other members can load it too.
     key_change: Option<Instant>,
     /// The new key is in use, and the old one is accepted until then.
     old_key_until: Option<Instant>,
@@ -113,7 +113,7 @@ impl ActiveRing {
         publisher: &Publisher,
     ) -> Result<(), Error> {
         let stored_ring_seq = self.ring_id_file.load().map_err(|source| self.ring_id_error(source))?;
-        // A disk that takes no ring id is found out now, before the others form a ring with this node in vain.
+        // Detects an unwritable disk now, before the other nodes form a ring with this node in vain.
         self.ring_id_file.store(stored_ring_seq).map_err(|source| self.ring_id_error(source))?;
         for service in attached {
             self.feed(now, Input::ServiceAttach { service }, clients, publisher);
@@ -126,7 +126,7 @@ impl ActiveRing {
         Error::RingId { path: self.ring_id_file.path().to_owned(), source }
     }
 
-    /// The configuration in force.
+    /// The active configuration.
     pub(crate) fn config(&self) -> &Arc<RingConfig> {
         &self.config
     }
@@ -142,7 +142,7 @@ impl ActiveRing {
             .min()
     }
 
-    /// Something is due: at the ring, at its links, or at both.
+    /// Handles the expired timers of the ring and its links.
     pub(crate) fn handle_deadline(&mut self, now: Instant, clients: &mut Clients, publisher: &Publisher) {
         if self.transport.next_deadline().is_some_and(|due| due <= now) {
             self.transport.handle_timer(now);
@@ -156,7 +156,7 @@ impl ActiveRing {
         self.advance_key_change(now, clients, publisher);
     }
 
-    /// Uses the new key once every member of the ring has it: whoever had it not would hear nobody.
+    /// Switches to the new key once every member has it. A member without it could not decrypt any packet.
     fn advance_key_change(&mut self, now: Instant, clients: &mut Clients, publisher: &Publisher) {
         let Some(until) = self.key_change else { return };
         let status = self.stack.status();
@@ -178,8 +178,8 @@ impl ActiveRing {
         }
     }
 
-    /// Sends with a new key at once, if one waits. After `corosync-cfgtool -R` corosync refuses the old one within two rotations,
-    /// maybe sooner than the file is read here: then no token comes with which anything could be agreed.
+    /// Switches to a pending key immediately. After `corosync-cfgtool -R`, corosync rejects the old key within two
+    /// rotations, possibly before this node reads the file. No token would then arrive to agree on the switch.
     pub(crate) fn hurry_key_change(&mut self, now: Instant) {
         if self.key_change.take().is_some() {
             self.transport.crypto_phase(now, 1);
@@ -188,7 +188,7 @@ impl ActiveRing {
         }
     }
 
-    /// Whether messages of group members may be taken now.
+    /// Whether messages from group members can be accepted now.
     pub(crate) fn takes_messages(&self) -> bool {
         self.flow_open
     }
@@ -221,7 +221,7 @@ impl ActiveRing {
         Ok(Vec::new())
     }
 
-    /// Takes up to `max` waiting datagrams.
+    /// Receives up to `max` pending datagrams.
     pub(crate) fn receive(
         &mut self,
         mut now: Instant,
@@ -242,7 +242,7 @@ impl ActiveRing {
         self.advance_key_change(now, clients, publisher);
     }
 
-    /// Says good-bye to the other members.
+    /// Sends the leave message to the other members.
     pub(crate) fn leave(&mut self, now: Instant) {
         self.stack.handle_input(now, Input::Leave);
         while let Some(output) = self.stack.poll_output() {
@@ -252,12 +252,12 @@ impl ActiveRing {
         }
     }
 
-    /// Why the ring cannot go on, if so.
+    /// The ring's fatal error, if any.
     pub(crate) fn take_failure(&mut self) -> Option<Error> {
         self.failure.take()
     }
 
-    /// Gives the stack one input and carries out all outputs, in order.
+    /// Feeds one input to the stack and executes all outputs in order.
     pub(crate) fn feed(&mut self, now: Instant, input: Input, clients: &mut Clients, publisher: &Publisher) {
         self.stack.handle_input(now, input);
         while let Some(output) = self.stack.poll_output() {
@@ -425,12 +425,12 @@ impl ActiveRing {
     }
 }
 
-/// The configured parameters, with what only the sockets know.
+/// The configured parameters, plus those that depend on the sockets.
 fn params(config: &RingConfig, transport: &Transport) -> Params {
     Params { socket_buffer: transport.buffer(), ..config.params.clone() }
 }
 
-/// Whether a datagram says good-bye: only for display, so a forged one does no harm.
+/// Whether a datagram is a leave message. Used only for display, so a forged one is harmless.
 fn is_leave(datagram: &Bytes) -> bool {
     datagram.get(TYPE_OFFSET) != Some(&TYPE_MCAST)
         && matches!(decode(datagram), Ok(Packet::MembJoin(join)) if join.is_leave())

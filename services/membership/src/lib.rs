@@ -1,10 +1,11 @@
-//! membershipd: who is in the ring, in which order messages are delivered, and process groups on top.
+//! membershipd: ring membership, totally ordered message delivery, and process groups on top of them.
 //!
-//! It owns the Totem single ring protocol ([`membership_core`]), the UDP socket and the ring id file. It counts
-//! no votes and reads no file of the replicated tree. It calls nobody; quorumd, configd and gatewayd call it.
+//! It owns the Totem single ring protocol ([`membership_core`]), the UDP socket and the ring id file. It does not count
+//! votes or read the config store. It calls no other daemon; quorumd, configd and gatewayd call it.
 //!
-//! The ring runs on a thread of its own ([`driver`]): the token waits for nobody. What the rest of the daemon
-//! wants of it goes through [`handle::RingHandle`], in bounded queues. That thread serves one call itself, `Group`, at a second socket.
+//! The ring runs on a dedicated thread ([`driver`]), so that nothing delays the token. The rest of the daemon reaches
+//! it through the bounded queues of [`handle::RingHandle`]. That thread serves one call itself, `Group`, on a second
+//! socket.
 //!
 //! # Map
 //!
@@ -13,15 +14,15 @@
 //! | `config.rs` | corosync.conf and node.toml, checked, as this daemon needs them |
 //! | `driver.rs` | the ring's thread: wait, feed the stack, carry out its outputs |
 //! | `alarm.rs` | that thread's timer |
-//! | `active.rs` | a ring that is up: stack, socket, ring id file, what is known of each node |
+//! | `active.rs` | a running ring: stack, socket, ring id file, per-node state |
 //! | `clients.rs` | group members and attached engines, one batch of events per turn each |
 //! | `transport/` | sockets: knet, udpu, udp |
-//! | `reload.rs` | corosync.conf is read again when a member asks for it |
+//! | `reload.rs` | reloads corosync.conf at a member's request |
 //! | `unusable.rs` | a corosync.conf that cannot be used at the start |
 //! | `ring_id_file.rs` | the reserved ring sequences, on disk |
-//! | `handle.rs`, `view.rs` | the way into the thread, and what it shows of itself |
+//! | `handle.rs`, `view.rs` | requests to the thread, and its published state |
 //! | `grpc/` | `MembershipService` |
-//! | `metrics.rs`, `error.rs` | what observers and callers see |
+//! | `metrics.rs`, `error.rs` | metrics and error types |
 //!
 //! Sources: the Totem paper (Amir et al., 1995); corosync 3.1.7; corosync.conf(5).
 
@@ -48,7 +49,7 @@ use quorate_daemon::{Daemon, Failure, Health, Server, Tasks, client::GROUPS, ser
 use quorate_proto::membership::v1::membership_service_server::{MembershipServiceServer, SERVICE_NAME};
 use tokio_util::sync::CancellationToken;
 
-/// Largest gRPC message that is taken: a batch of group messages of 1 MiB each and their frame.
+/// Maximum size of a received gRPC message: a batch of group messages of 1 MiB each and their frame.
 const MESSAGE_MAX: usize = 64 << 20;
 /// A hung process leaves its groups after this time. The other members may need its votes, and their HA leases last 10 s.
 const HUNG_CLIENT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(4);
@@ -58,7 +59,7 @@ pub fn main() -> std::process::ExitCode {
     quorate_daemon::daemon_main("membershipd", run)
 }
 
-/// Runs the daemon until it is told to stop.
+/// Runs the daemon until shutdown.
 ///
 /// # Errors
 /// A socket that cannot be bound, or a task that failed.
@@ -117,8 +118,8 @@ async fn report_health(ring: RingHandle, health: Health, shutdown: CancellationT
     }
 }
 
-/// Leaves the ring as soon as the daemon is to stop. All streams end with it: who holds one learns at once that there is no
-/// ring, and nobody waits for calls to end that never would.
+/// Leaves the ring as soon as shutdown begins. That ends all streams, so clients learn immediately that there is no
+/// ring, and the shutdown does not wait for calls that would never end.
 async fn say_good_bye(ring: RingHandle, shutdown: CancellationToken) {
     shutdown.cancelled().await;
     ring.stop().await;

@@ -67,7 +67,7 @@ enum StartError {
     WritePid(#[from] crate::Error),
 }
 
-/// A daemon that runs, and what must live as long as it does.
+/// A running daemon, and the resources that must live as long as it does.
 struct Run {
     child: Child,
     /// Closed when this process ends, however it ends. Taken from the child, which would close it when waited for.
@@ -75,7 +75,7 @@ struct Run {
     _pid_file: files::PidFile,
 }
 
-/// A run that is over: how, or `None` if it was to stop.
+/// The outcome of a finished run, or `None` if a stop was requested.
 type Ended = Option<Option<ExitStatus>>;
 
 impl Daemon {

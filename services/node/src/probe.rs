@@ -14,7 +14,7 @@ use quorate_daemon::{
 /// Consecutive probes without a response that mark a daemon as hung.
 const FAILURES_MAX: u32 = 3;
 
-/// The probes of one process.
+/// The liveness probe state of one process.
 #[derive(Debug)]
 pub(crate) struct Probe {
     daemon: LivenessProbe,
@@ -25,12 +25,12 @@ pub(crate) struct Probe {
 }
 
 impl Probe {
-    /// For a daemon that was just started. Needs a runtime.
+    /// Creates the probe for a newly started daemon. Must be called inside a tokio runtime.
     pub(crate) fn new(root: &Root, daemon: &str, interval: Duration) -> Self {
         Self { daemon: LivenessProbe::new(root, daemon), interval, has_responded: false, failures: 0 }
     }
 
-    /// Returns when the daemon hangs, with the approximate duration.
+    /// Completes once the daemon is hung, and returns approximately how long it has been unresponsive.
     pub(crate) async fn hangs(mut self) -> Duration {
         loop {
             if self.failures == 0 {
@@ -62,10 +62,10 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn three_silences_in_a_row_after_an_answer_are_a_daemon_that_hangs() {
+    async fn three_consecutive_timeouts_after_a_response_mark_a_daemon_as_hung() {
         let mut probe = Probe::new(&Root::new("/nowhere"), "configd", Duration::from_secs(1));
         let mut counts =
-            |signs: &[Liveness]| signs.iter().map(|sign| probe.record(*sign)).collect::<Vec<_>>();
+            |results: &[Liveness]| results.iter().map(|result| probe.record(*result)).collect::<Vec<_>>();
         use Liveness::{NotListening, Responsive, Unresponsive};
 
         assert_eq!(

@@ -143,7 +143,7 @@ impl Scan {
     }
 
     async fn update(&mut self, store: &ConfigStore, counters: &Counters) -> Result<()> {
-        // Cached files can be older than the status, so it cannot stand for them.
+        // Cached files can be older than the status, so the status does not identify their version.
         let state = if read_cache::status().is_some() {
             None
         } else {
@@ -296,7 +296,7 @@ async fn read_shared(
     path: String,
     counters: &Counters,
 ) -> Result<(String, Option<File>)> {
-    // A counter stands only for a read that is newer than it.
+    // A counter is valid only for a read that is newer than it.
     let file = match counters.get(&path) {
         Some(_) => store.get(&path).await?,
         None => read_cache::get(store, &path).await?,

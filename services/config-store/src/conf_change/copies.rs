@@ -97,7 +97,8 @@ impl Task {
         // The replica offers its copy only once that is known to be the cluster's.
         let is_offered = self.offered.as_ref().is_some_and(|offered| offered.id == stored.file.id);
         let is_idle = self.change.waits_for().is_none();
-        // A crash can leave a file in the store that a member has refused. Once active here, it could not be taken back.
+        // A crash can leave a file in the store that a member has rejected. Once active here, it could not be rolled
+        // back.
         let was_refused =
             self.rollback.as_ref().is_some_and(|it| it.config_version == stored.file.id.version);
         // The node missed the activation, and the others may no longer be reachable with its old file.
@@ -136,7 +137,8 @@ impl Task {
         (self.retry, self.obstacle) = (Instant::now() + RETRY, Some(why));
     }
 
-    /// Has the daemons use a newer local file while the store cannot be written: it may be what restores the quorum.
+    /// Makes the daemons load a newer local file while the store is read-only, because that file may restore the
+    /// quorum.
     async fn load(&mut self, local: &ConfFile) -> Result<(), Unusable> {
         let ring = self.parts.readers.ring().await;
         if ring.is_none_or(|ring| ring.config_version >= local.id.version) {
@@ -204,16 +206,16 @@ impl Task {
             return Ok(());
         }
         stored.prepare(&self.parts.root)?;
-        self.put_in_force(&stored.file, reason)?;
+        self.activate_staged(&stored.file, reason)?;
         self.parts.readers.reload(&self.parts.shutdown).await;
         Ok(())
     }
 
     /// Activates the prepared `file`. If that discards an operator's edit, the edit is kept and reported with `reason`.
-    pub(super) fn put_in_force(&mut self, file: &ConfFile, reason: &str) -> Result<(), Unusable> {
+    pub(super) fn activate_staged(&mut self, file: &ConfFile, reason: &str) -> Result<(), Unusable> {
         let replaced = LocalFile::read(&self.parts.root);
         let kept = replaced.keep_if_edited(&self.parts.root, self.running.as_ref(), file)?;
-        ConfFile::put_in_force(&self.parts.root)?;
+        ConfFile::activate_staged(&self.parts.root)?;
         tracing::info!(config_version = file.id.version, "replaced the local corosync.conf");
         if let Some(kept) = kept {
             let (node, reason) = (self.parts.name.to_string(), reason.to_owned());

@@ -21,7 +21,7 @@ use crate::{error::Error, registry::Guests};
 const ATTEMPTS: u32 = 4;
 /// Interval between checks. After a merge, a manager gives the members 6 s to renew.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval while the next check could have nothing to correct.
+/// Interval between checks while no correction can be needed.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// A had that has written the local lease this recently replaces the file itself. It renews every 2 s.
 const RENEWAL_GAP: Duration = Duration::from_secs(3);

@@ -1,6 +1,7 @@
 //! Reads the config files for the supervision of the guards, but only while they may call for an action.
 //!
-//! The last reading serves only to skip the next. A guard is never started or ended because of it, since the watch may lag.
+//! The cached result is used only to skip the next read. It never causes a guard to be started or ended, since the
+//! watch may lag.
 
 use std::{collections::BTreeSet, pin::pin};
 

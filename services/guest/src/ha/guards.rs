@@ -38,7 +38,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A VM's open files are listed at one check in this many, and at each change of its status.
 const CHECKS_PER_LISTING: u32 = 5;
 
-/// The guards that were sound at their last check. Their pidfds save the next lookup.
+/// The guards that were healthy at their last check. Their pidfds avoid the next lookup.
 #[derive(Default)]
 struct SoundGuards(BTreeMap<Vmid, Process>);
 

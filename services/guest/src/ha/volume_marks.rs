@@ -25,9 +25,9 @@ use crate::{
     registry::Guests,
 };
 
-/// Interval between looks for new and frozen VMs, and between the attempts of a check.
+/// Interval between scans for new and frozen VMs, and between the attempts of a check.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between looks for hot-plugged and moved disks.
+/// Interval between scans for hot-plugged and moved disks.
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a start waits for the marks.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(2);

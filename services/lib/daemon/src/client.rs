@@ -97,7 +97,8 @@ impl Transport {
         Self { unary: Some(Arc::new(UnaryClient::new(Box::new(dial), Calls::All))), ..self }
     }
 
-    /// The same for reads only. While one waits, the pings of the other connection detect a hung server.
+    /// Uses the unary socket for reads only. While a read is pending, the pings of the other connection detect a hung
+    /// server.
     pub(crate) fn with_unary_reads(self, socket: PathBuf) -> Self {
         let dial = Box::new(move || LocalStream::try_connect(&socket).ok());
         Self { unary: Some(Arc::new(UnaryClient::new(dial, Calls::ProbedReads))), ..self }

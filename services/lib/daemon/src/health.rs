@@ -1,7 +1,7 @@
-//! Health of each service, after the gRPC health checking protocol.
+//! Per-service health, following the gRPC health checking protocol.
 //!
-//! A service is SERVING when it will answer correctly. The empty name stands for the daemon: SERVING
-//! when all of its services are.
+//! A service is SERVING when it can handle requests correctly. The empty service name denotes the whole daemon, which
+//! is SERVING when all of its services are.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -10,7 +10,7 @@ use tonic_health::{ServingStatus, server::HealthReporter};
 
 use crate::service_manager::ServiceManager;
 
-/// Tells the world which services of a daemon will answer correctly.
+/// Publishes the serving status of a daemon's services.
 #[derive(Debug, Clone)]
 pub struct Health {
     reporter: HealthReporter,
@@ -27,12 +27,12 @@ impl Health {
         self.reporter.clone()
     }
 
-    /// Declares a service, not serving as yet.
+    /// Registers a service, initially as not serving.
     pub(crate) fn declare(&self, service: &'static str) {
         self.services.lock().insert(service, false);
     }
 
-    /// Publishes what was declared.
+    /// Publishes the status of all registered services.
     pub(crate) async fn publish(&self) {
         let services = self.services.lock().clone();
         for (service, serving) in services {
@@ -40,8 +40,8 @@ impl Health {
         }
     }
 
-    /// Sets whether a service, by its full name such as `quorate.quorum.v1.QuorumService`, will answer
-    /// correctly. Watchers are told if that changes.
+    /// Sets the serving status of a service, given by its full name such as `quorate.quorum.v1.QuorumService`. Watchers
+    /// are notified of a change.
     pub async fn set(&self, service: &'static str, serving: bool) {
         let (changed, waiting) = {
             let mut services = self.services.lock();
@@ -71,7 +71,7 @@ impl Health {
     }
 }
 
-/// What `systemctl status` shows.
+/// The status line for `systemctl status`.
 fn line(waiting: &[&str]) -> String {
     if waiting.is_empty() { "serving".to_owned() } else { format!("not serving yet: {}", waiting.join(", ")) }
 }
@@ -103,7 +103,7 @@ mod tests {
 
         daemon.shutdown.cancel();
 
-        // After the shutdown's timeout, the stream would stay open or fail.
+        // If the shutdown ran into its timeout instead, the stream would stay open or fail.
         let end = async { while watch.message().await.unwrap().is_some() {} };
         tokio::time::timeout(std::time::Duration::from_secs(30), end).await.unwrap();
         served.await.unwrap().unwrap();

@@ -1,6 +1,6 @@
-//! What every daemon of Quorate is made of: its paths, sockets, telemetry, health, tasks and shutdown.
+//! The common runtime of Quorate's daemons: paths, sockets, telemetry, health, tasks and shutdown.
 //!
-//! It knows no ring, no vote and no file of the cluster. A daemon is a library with
+//! It is independent of the ring, quorum and config store. A daemon is a library with
 //! `pub async fn run(daemon: Daemon) -> Result<(), Failure>` and a `main` of one line:
 //!
 //! ```no_run

@@ -202,7 +202,7 @@ mod tests {
         let shutdown = daemon.shutdown.clone();
         let sign = LivenessProbe::new(&root, "quorumd");
         let signs = tokio::spawn(async move { watched.run_watchdog(sign, shutdown).await });
-        // The socket is bound and nobody answers yet: the first message is that somebody does.
+        // The socket is bound but not served yet, so the first message reports that the daemon responds.
         let served = tokio::spawn(server.serve(daemon.shutdown.clone()));
         let told = next(&socket).await;
         assert_eq!(told, "READY=1");

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::clock::since_boot;
 
-/// The distance between the ticks that all daemons share.
+/// The interval between the ticks that all daemons share.
 pub(crate) const PHASE: Duration = Duration::from_secs(1);
 
 /// Sleeps until the next multiple of `interval` since the boot, so for at most `interval`.

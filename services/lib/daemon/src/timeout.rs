@@ -1,7 +1,7 @@
-//! `grpc-timeout`: how long a caller waits, and answering a little before that.
+//! The `grpc-timeout` header: parsing, formatting, and the margin for responding before the caller's deadline.
 //!
-//! Whoever stands between a caller and another daemon gives the answer first: it knows who did not answer, the caller
-//! knows only that time is over.
+//! A proxy between a caller and another daemon must time out first: it can report which daemon did not respond, whereas
+//! the caller only sees an expired deadline.
 //!
 //! Source: gRPC over HTTP/2, "Timeout": up to 8 digits and a unit.
 
@@ -10,10 +10,10 @@ use std::time::Duration;
 /// Name of the metadata entry.
 pub const GRPC_TIMEOUT: &str = "grpc-timeout";
 
-/// How long before the caller's deadline the answer is given, at most.
-const AHEAD: Duration = Duration::from_millis(500);
+/// Maximum margin between the response and the caller's deadline.
+const MARGIN_MAX: Duration = Duration::from_millis(500);
 
-/// Reads a timeout; `None` if it is none.
+/// Parses a header value; `None` if it is invalid.
 #[must_use]
 pub fn parse(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
@@ -34,7 +34,7 @@ pub(crate) fn of_headers(headers: &http::HeaderMap) -> Option<Duration> {
     parse(headers.get(GRPC_TIMEOUT)?.to_str().ok()?)
 }
 
-/// Runs `work` until `limit`, if there is one.
+/// Runs `work` with an optional timeout; `None` if it expires.
 pub(crate) async fn within<T>(limit: Option<Duration>, work: impl Future<Output = T>) -> Option<T> {
     match limit {
         Some(limit) => tokio::time::timeout(limit, work).await.ok(),
@@ -42,7 +42,7 @@ pub(crate) async fn within<T>(limit: Option<Duration>, work: impl Future<Output 
     }
 }
 
-/// Writes a timeout, in the smallest unit that has room for it; years become three of them.
+/// Formats a timeout in the smallest unit that fits in 8 digits. It saturates at about three years.
 #[must_use]
 pub fn print(timeout: Duration) -> String {
     const MAX: u128 = 99_999_999;
@@ -51,10 +51,10 @@ pub fn print(timeout: Duration) -> String {
     format!("{}{}", fitting.0, fitting.1)
 }
 
-/// How long to work for a caller that waits so long: a tenth less, but at most half a second less.
+/// The time budget for a call with this timeout: 10% less, but at most 500 ms less.
 #[must_use]
 pub fn ahead_of(timeout: Duration) -> Duration {
-    timeout.saturating_sub((timeout / 10).min(AHEAD))
+    timeout.saturating_sub((timeout / 10).min(MARGIN_MAX))
 }
 
 #[cfg(test)]
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_unit_is_read() {
+    fn units_are_parsed_and_invalid_values_are_rejected() {
         assert_eq!(parse("5S"), Some(Duration::from_secs(5)));
         assert_eq!(parse("250m"), Some(Duration::from_millis(250)));
         assert_eq!(parse("1H"), Some(Duration::from_secs(3600)));
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn the_answer_comes_before_the_caller_gives_up() {
+    fn the_budget_ends_before_the_callers_deadline() {
         assert_eq!(ahead_of(Duration::from_secs(2)), Duration::from_millis(1800));
         assert_eq!(ahead_of(Duration::from_secs(60)), Duration::from_millis(59_500));
         assert_eq!(ahead_of(Duration::ZERO), Duration::ZERO);
@@ -82,7 +82,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read_and_never_longer(seconds in 0u64..=99_999_999, nanos in 0u32..1_000_000_000) {
+        fn a_timeout_round_trips_and_is_never_rounded_up(seconds in 0u64..=99_999_999, nanos in 0u32..1_000_000_000) {
             let timeout = Duration::new(seconds, nanos);
             let read = parse(&print(timeout)).unwrap();
             prop_assert!(read <= timeout && timeout - read <= timeout / 1000 + Duration::from_secs(1), "{:?}", read);

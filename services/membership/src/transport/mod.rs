@@ -1,4 +1,4 @@
-//! How the ring's packets travel: one of corosync's three transports, chosen by `totem.transport`.
+//! The ring's packet transport: one of corosync's three, selected by `totem.transport`.
 //!
 //! | transport | to all | protection | links |
 //! |---|---|---|---|
@@ -6,7 +6,7 @@
 //! | `udpu` | one datagram per member | none | 1 |
 //! | `udp` | one datagram | none | 1 |
 //!
-//! All of them lose packets without a word: the ring asks for them again.
+//! All of them can drop packets silently; the ring requests retransmission.
 
 mod knet;
 mod multicast;
@@ -39,7 +39,7 @@ const NOT_LOCAL: &str = "that address is not on this host: assign it to an inter
 const WAY_OUT: &str = "another program may be using the port, or the address may not be on this host: see \
                        ringX_addr and totem.interface.mcastport in corosync.conf";
 
-/// Why packets of this transport are not safe on a network that others use, too.
+/// The warning that this transport is insecure on a shared network.
 const UNPROTECTED: &str = "packets of the ring are neither authenticated nor encrypted: use a trusted network, or knet with secauth: on";
 
 /// The sockets of the ring.
@@ -82,13 +82,13 @@ impl Transport {
         Ok(Self { wire, local, buffer: socket::buffer(local).map_err(failed)? })
     }
 
-    /// Bytes of packets that each socket holds.
+    /// The usable buffer size of each socket, in bytes.
     pub(crate) fn buffer(&self) -> u32 {
         self.buffer
     }
 
-    /// Whether a ring that is bound to `present` could open the sockets of another configuration: an address that this
-    /// machine does not have, or a port in use, is found before the ring depends on it.
+    /// Checks that a ring bound to `present` could open the sockets of another configuration. This detects a non-local
+    /// address or a port in use before the ring depends on it.
     ///
     /// # Errors
     /// [`Error::Bind`] names the address.
@@ -99,7 +99,7 @@ impl Transport {
         Ok(())
     }
 
-    /// Waits until a datagram may be there.
+    /// Waits until a socket may be readable.
     ///
     /// # Errors
     /// Only if the runtime is shutting down.
@@ -131,7 +131,7 @@ impl Transport {
         }
     }
 
-    /// Sends a packet; what cannot be sent is lost.
+    /// Sends a packet. A failed send is treated as packet loss.
     pub(crate) fn send(&mut self, now: Instant, to: Destination, packet: Bytes) {
         match (&mut self.wire, to) {
             (Wire::Knet(knet), to) => knet.send(now, to, packet),
@@ -142,7 +142,7 @@ impl Transport {
         }
     }
 
-    /// When [`handle_timer`](Self::handle_timer) has something to do.
+    /// The next deadline for [`handle_timer`](Self::handle_timer).
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         match &self.wire {
             Wire::Knet(knet) => knet.next_deadline(),
@@ -150,18 +150,18 @@ impl Transport {
         }
     }
 
-    /// Pings, and finds out which links are down.
+    /// Sends pings and detects failed links.
     pub(crate) fn handle_timer(&mut self, now: Instant) {
         if let Wire::Knet(knet) = &mut self.wire {
             knet.handle_timer(now);
         }
     }
 
-    /// Takes over other members, and what else changes while the ring runs. Says whether a change of keys has
-    /// begun, whose steps are to be told with [`crypto_phase`](Self::crypto_phase).
+    /// Applies the member list and the other settings that can change at runtime. Returns whether a key change has
+    /// begun, whose phases must be passed to [`crypto_phase`](Self::crypto_phase).
     ///
     /// # Errors
-    /// As [`open`](Self::open); everything is as before then.
+    /// As [`open`](Self::open); the configuration is then unchanged.
     pub(crate) fn reconfigure(&mut self, now: Instant, config: &RingConfig) -> Result<bool, Error> {
         let begins = match (&mut self.wire, &config.transport) {
             (Wire::Knet(knet), TransportConfig::Knet(settings)) => knet.reconfigure(now, config, settings)?,
@@ -181,14 +181,14 @@ impl Transport {
         Ok(begins)
     }
 
-    /// The ring runs with another token timeout: links are found down sooner or later, too.
+    /// Applies a new token timeout, which also scales link failure detection.
     pub(crate) fn set_token_timeout(&mut self, now: Instant, config: &RingConfig, token: Duration) {
         if let (Wire::Knet(knet), TransportConfig::Knet(settings)) = (&mut self.wire, &config.transport) {
             knet.set_token_timeout(now, config, settings, token);
         }
     }
 
-    /// A step of a change of keys came back in the order of the ring.
+    /// Handles a key change phase that the ring has delivered in total order.
     pub(crate) fn crypto_phase(&mut self, now: Instant, phase: u32) {
         if let Wire::Knet(knet) = &mut self.wire {
             knet.crypto_phase(now, phase);
@@ -223,7 +223,7 @@ impl Transport {
             .collect()
     }
 
-    /// Who sends from an address that is not configured.
+    /// Senders whose address is not configured.
     pub(crate) fn strangers(&self) -> &Strangers {
         match &self.wire {
             Wire::Knet(knet) => knet.strangers(),

@@ -1,4 +1,4 @@
-//! UDP sockets as all transports open them.
+//! The UDP sockets that all transports use.
 
 use std::{
     io::{self, IoSlice},
@@ -20,19 +20,19 @@ use tokio::net::unix::pipe::Receiver;
 
 use super::peers::{Peer, Peers};
 
-/// Largest datagram that is accepted, whatever our own MTU setting.
+/// Maximum size of a received datagram, regardless of the local MTU setting.
 pub(super) const DATAGRAM_MAX: usize = 65_536;
-/// Most datagrams of strangers that are passed over before timers have their turn.
-const STRANGERS_PER_TURN: usize = 64;
+/// Maximum datagrams from unknown senders that are skipped before yielding to the timers.
+const UNKNOWN_DATAGRAMS_PER_TURN: usize = 64;
 /// Kernel buffers in bytes: a few rotations of full windows from many members.
 const SOCKET_BUFFER: usize = 4 << 20;
-/// Ahead of bulk traffic in the queues of this host. Source: socket(7), `SO_PRIORITY` (6 is the highest value
-/// that needs no privilege).
+/// Prioritizes ring packets over bulk traffic in this host's queues. Source: socket(7), `SO_PRIORITY` (6 is the highest
+/// unprivileged value).
 const PRIORITY: u32 = 6;
-/// How long a socket that was found empty is assumed to stay so.
+/// How long a drained socket is assumed to stay empty.
 const DRAINED_FOR: Duration = Duration::from_millis(1);
 
-/// A socket that is not bound yet, with the buffers and the priority of the ring.
+/// Creates an unbound socket with the ring's buffer sizes and priority.
 pub(super) fn unbound(address: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
     // Without CAP_NET_ADMIN the kernel may grant less (net.core.rmem_max): that only means more retransmissions.
@@ -50,7 +50,7 @@ pub(super) fn unbound(address: SocketAddr) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Bytes of packets that the buffers of such a socket hold: half of what the kernel grants is for its bookkeeping.
+/// The usable buffer size of such a socket, in bytes. The kernel reserves half of the granted size for bookkeeping.
 /// Source: socket(7).
 pub(super) fn buffer(address: SocketAddr) -> io::Result<u32> {
     let socket = unbound(address)?;
@@ -58,12 +58,13 @@ pub(super) fn buffer(address: SocketAddr) -> io::Result<u32> {
     Ok(u32::try_from(granted / 2).unwrap_or(u32::MAX))
 }
 
-/// A socket of the ring. The runtime watches it for input alone: room to write would be reported after every datagram, and
-/// what finds no room is lost like any other packet.
+/// A ring socket. The runtime polls it only for readability, because writability would be signaled after every
+/// datagram. A packet that does not fit into the send buffer is treated as lost.
 #[derive(Debug)]
 pub(super) struct RingSocket {
     socket: UdpSocket,
-    /// A second descriptor. The end of a pipe is all that the runtime watches in one direction alone; nothing is read through it.
+    /// A duplicate descriptor, used only for readiness. A pipe end is the only type that the runtime registers for a
+    /// single direction.
     input: Receiver,
     /// When the last read of this turn emptied the socket, if it did.
     drained_at: Option<Instant>,
@@ -73,7 +74,7 @@ impl RingSocket {
     /// Binds a new socket to one address and port.
     ///
     /// # Errors
-    /// Whatever the operating system says: address in use, address not local, no permission.
+    /// The OS error: address in use, address not local, or permission denied.
     pub(super) fn open(address: SocketAddr) -> io::Result<Self> {
         Self::bind(unbound(address)?, address)
     }
@@ -93,12 +94,12 @@ impl RingSocket {
         self.input.poll_read_ready(context)
     }
 
-    /// What `read` takes from the socket, or `None` if nothing is waiting.
+    /// The result of `read`, or `None` if no datagram is pending.
     fn read<T>(&self, read: impl FnOnce(&UdpSocket) -> io::Result<T>) -> Option<T> {
         match self.input.try_io(|| read(&self.socket)) {
             Ok(read) => Some(read),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => None,
-            // Such as a port unreachable for an earlier send: the next turn reads on.
+            // For example, ICMP port unreachable for an earlier send. Reading continues in the next turn.
             Err(error) => {
                 tracing::trace!(%error, "receive");
                 None
@@ -106,11 +107,11 @@ impl RingSocket {
         }
     }
 
-    /// The number of datagrams that `read` takes from the socket, or `None` if nothing is waiting. `read` must have room for
-    /// several.
+    /// The number of datagrams that `read` receives, or `None` if none is pending. `read` must have room for several.
     ///
-    /// A lone datagram has emptied the socket, and the runtime reports the next one, so the following read of this turn needs no
-    /// system call. After a delay it makes one anyway: a token that has arrived meanwhile must precede its timeout.
+    /// A batch of one means that the socket is drained, and the runtime signals the next datagram, so the next read in
+    /// this turn skips the system call. After a delay it does not: a token that has arrived meanwhile must be handled
+    /// before its timeout.
     pub(super) fn read_batch(
         &mut self,
         now: Instant,
@@ -128,14 +129,14 @@ impl RingSocket {
         self.drained_at = None;
     }
 
-    /// The next datagram from a known node, or `None` if nothing is waiting. `buffer` has [`DATAGRAM_MAX`] bytes.
+    /// The next datagram from a known node, or `None` if none is pending. `buffer` has [`DATAGRAM_MAX`] bytes.
     pub(super) fn receive(
         &self,
         buffer: &mut [u8],
         peers: &mut Peers,
         now: Instant,
     ) -> Option<(NodeId, Bytes)> {
-        for _ in 0..STRANGERS_PER_TURN {
+        for _ in 0..UNKNOWN_DATAGRAMS_PER_TURN {
             let (length, from) = self.read(|socket| socket.recv_from(buffer))?;
             if let Some(node) = peers.received(now, from, length) {
                 return Some((node, Bytes::copy_from_slice(&buffer[..length])));
@@ -144,8 +145,8 @@ impl RingSocket {
         None
     }
 
-    /// Sends the same bytes to each address, with one call to the kernel unless that refuses some; returns those, with the
-    /// reason. With a `segment` the kernel cuts the bytes into datagrams of that length (GSO).
+    /// Sends the same bytes to each address, in one system call unless some sends fail. Returns the failed addresses
+    /// with their errors. With `segment`, the kernel splits the bytes into datagrams of that length (GSO).
     pub(super) fn send(
         &self,
         to: &[SocketAddr],
@@ -158,7 +159,8 @@ impl RingSocket {
         let (mut next, mut refused) = (0, Vec::new());
         while next < to.len() {
             let (socket, each, flags) = (self.socket.as_raw_fd(), iter::repeat(&contents), MsgFlags::empty());
-            // The kernel stops at a refusal, and tells the reason only if it is the first. Source: sendmmsg(2).
+            // The kernel stops at a failed message, and returns its error only if it is first in the batch. Source:
+            // sendmmsg(2).
             match sendmmsg(socket, &mut headers, each, &addresses[next..], cut.as_slice(), flags) {
                 Ok(sent) => next += sent.count(),
                 Err(error) => {
@@ -171,7 +173,7 @@ impl RingSocket {
         refused
     }
 
-    /// Sends a packet to each of these nodes, and counts it. An error is a lost packet.
+    /// Sends a packet to each peer and updates its counters. A failed send is treated as packet loss.
     pub(super) fn send_to<'a>(&self, peers: impl IntoIterator<Item = &'a mut Peer>, packet: &[u8]) {
         let peers: Vec<&mut Peer> = peers.into_iter().collect();
         let addresses: Vec<SocketAddr> = peers.iter().map(|peer| peer.address).collect();
@@ -216,7 +218,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_address_that_is_refused_costs_the_others_nothing() {
+    async fn a_failed_send_does_not_affect_the_other_addresses() {
         let sender = RingSocket::open("127.0.0.1:0".parse().expect("address")).expect("bind");
         let ((one, first), (other, last)) = (listener(), listener());
         let no_port = "127.0.0.1:0".parse().expect("address");

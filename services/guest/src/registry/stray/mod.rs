@@ -34,7 +34,7 @@ pub(crate) use self::identity::Identity;
 
 /// Interval between checks of the guests that are new, changed or stray.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// Interval between looks for unannounced processes, while all known ones are verified.
+/// Interval between scans for unannounced processes, while all known ones are verified.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Deadline of the query to the rival.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{Error, Volumes, is_shared};
 
-/// Interval between looks for idle volumes.
+/// Interval between scans for idle volumes.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The time that a caller who holds no lock on the volume's owner has to open its device.
 const GRACE: Duration = Duration::from_secs(10);

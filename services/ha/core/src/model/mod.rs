@@ -28,7 +28,7 @@ use crate::{
     status::{Mode, State},
 };
 
-/// What the nodes report about themselves. The default knows nothing.
+/// The nodes' reports about themselves. The default is empty.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Facts {
     /// By name. A node without a recent report is missing.
@@ -77,7 +77,7 @@ impl PartialEq for Inputs {
     }
 }
 
-/// The rules and groups in force in a cluster with these nodes.
+/// The active rules and groups in a cluster with these nodes.
 #[must_use]
 pub fn affinity(files: &Files, nodes: &BTreeSet<String>) -> Affinity {
     let mut members: BTreeMap<&str, BTreeSet<u32>> = BTreeMap::new();

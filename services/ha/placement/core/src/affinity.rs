@@ -1,4 +1,4 @@
-//! The rules and groups in force, indexed by guest.
+//! The active rules and groups, indexed by guest.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,7 @@ pub struct GroupUse {
     pub guests: BTreeSet<u32>,
 }
 
-/// The rules and groups in force. They apply to every guest that they name, HA-managed or not.
+/// The active rules and groups. They apply to every guest that they name, HA-managed or not.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Affinity {
     pub(crate) node_rules: Vec<NodeRule>,
@@ -59,7 +59,7 @@ pub(crate) struct ApartRule {
 
 impl Affinity {
     /// Combines rules and groups for a cluster with these nodes. Invalid and contradictory rules are left out; see
-    /// [`errors`](Self::errors). Groups always stay in force.
+    /// [`errors`](Self::errors). Groups always stay active.
     #[must_use]
     pub fn new(rules: &Rules, groups: &[GroupUse], nodes: &BTreeSet<String>) -> Self {
         let (mut rules, mut errors) = rules.enabled();
@@ -79,13 +79,13 @@ impl Affinity {
         affinity
     }
 
-    /// The rules that are not in force because they are invalid or contradict others.
+    /// The rules that are inactive because they are invalid or contradict others.
     #[must_use]
     pub fn errors(&self) -> &[RuleError] {
         &self.errors
     }
 
-    /// Whether a rule or group in force names a guest.
+    /// Whether an active rule or group names a guest.
     #[must_use]
     pub fn names(&self, vmid: u32) -> bool {
         self.bundle_of.contains_key(&vmid)

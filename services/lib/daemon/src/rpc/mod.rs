@@ -1,4 +1,4 @@
-//! What each call gets on its way: a span, a trace context, a duration.
+//! Per-call instrumentation: a span, a trace context and a duration.
 //!
 //! - `call.rs`: the life of one call, from its headers to the end of its last stream
 //! - `body.rs`: a response body that sees the status in the trailers

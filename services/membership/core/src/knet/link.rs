@@ -1,16 +1,15 @@
-//! One link to one host: pings and pongs, up and down, and the discovery of its MTU.
+//! One link to one host: ping/pong heartbeats, link state, and path MTU discovery.
 //!
-//! - a ping goes out every `ping_interval`, whatever the state; but see `calm_interval`
+//! - a ping is sent every `ping_interval` in any state; but see `calm_interval`
 //! - the pong after `pong_count` good ones brings the link up, if the average latency is below the
 //!   adjusted timeout
 //! - no pong for the adjusted timeout takes it down
 //!
-//! The adjusted timeout is `ping_timeout · backoff + 2 · latency`. The backoff is 10 after a link
-//! went down, and becomes less by 1 per second until it is 1, so that it does not flap. Source:
-//! `docs/internals/knet.md`.
+//! The adjusted timeout is `ping_timeout · backoff + 2 · latency`. To prevent flapping, the backoff is set to 10 when a
+//! link goes down, and decreases by 1 per second to 1. Source: `docs/internals/knet.md`.
 //!
-//! Differs: the reference has the same patience with a link that is new; its loss would then be noticed
-//! only after that of the token. And it looks at its links every 200 ms; here each deadline is exact.
+//! Differs: the reference also applies the backoff to a new link, whose failure would then be detected only after the
+//! token loss. It also polls its links every 200 ms, whereas each deadline here is exact.
 
 use std::{
     net::SocketAddr,
@@ -23,19 +22,19 @@ use super::{
     stats::LinkStats,
 };
 
-/// Factor of the timeout of a link that has just gone down.
+/// Timeout multiplier of a link that has just gone down.
 const BACKOFF_MAX: u32 = 10;
-/// The backoff becomes less by one after this long.
+/// Interval at which the backoff decreases by one.
 const BACKOFF_STEP: Duration = Duration::from_secs(1);
-/// Probes of a size that should pass, before it counts as failed.
+/// Probe attempts for a size that is expected to pass, before it counts as failed.
 const ATTEMPTS: u8 = 2;
 
-/// How a link comes to its MTU.
+/// How a link's MTU is determined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum MtuPolicy {
-    /// It is given, in bytes on the wire.
+    /// Configured, in bytes on the wire.
     Fixed(u16),
-    /// It is searched for when the link comes up, and again after each interval.
+    /// Discovered when the link comes up, and again after each interval.
     Discover(Duration),
 }
 
@@ -52,7 +51,7 @@ pub(super) struct Link {
     pub(super) is_last: bool,
     policy: MtuPolicy,
     up: bool,
-    /// `false` after a discovery in which not even the least size passed.
+    /// `false` after a discovery in which not even the minimum size passed.
     mtu_valid: bool,
     mtu: u16,
     last_ping: Instant,
@@ -72,7 +71,7 @@ enum Discovery {
 }
 
 impl Link {
-    /// A link that is down and pings at once.
+    /// Creates a link that is down, with its first ping due immediately.
     #[must_use]
     pub(super) fn new(now: Instant, remote: SocketAddr, settings: LinkSettings, policy: MtuPolicy) -> Self {
         let mut link = Self {
@@ -95,7 +94,8 @@ impl Link {
         link
     }
 
-    /// Takes other settings. With shorter timers it has its time from now on: it was pinged at the old pace.
+    /// Applies new settings. Shorter timers restart the timeout, because the link was pinged at the old interval until
+    /// now.
     pub(super) fn set_settings(&mut self, now: Instant, settings: LinkSettings) {
         let was = self.settings;
         if settings.ping_timeout < was.ping_timeout || settings.calm_interval < was.calm_interval {
@@ -105,31 +105,31 @@ impl Link {
         self.settings = settings;
     }
 
-    /// Pongs arrive.
+    /// Whether the link is receiving pongs.
     #[must_use]
     pub(super) fn is_up(&self) -> bool {
         self.up
     }
 
-    /// Data may go over it.
+    /// Whether the link can carry data.
     #[must_use]
     pub(super) fn is_usable(&self) -> bool {
         self.up && self.mtu_valid
     }
 
-    /// Its MTU in bytes on the wire; `None` when not even the least size passes.
+    /// Its MTU in bytes on the wire; `None` when not even the minimum size passes.
     #[must_use]
     pub(super) fn mtu(&self) -> Option<u16> {
         Some(self.mtu).filter(|_| self.mtu_valid)
     }
 
-    /// The MTU to reckon with, whether valid or not.
+    /// The MTU to assume, even if it is not valid.
     #[must_use]
     pub(super) fn assumed_mtu(&self) -> u16 {
         self.mtu
     }
 
-    /// Without a pong for this long the link is down.
+    /// The time without a pong after which the link goes down.
     #[must_use]
     pub(super) fn adjusted_timeout(&self, now: Instant) -> Duration {
         let least = if self.is_last { self.settings.last_link_timeout } else { Duration::ZERO };
@@ -144,7 +144,7 @@ impl Link {
         BACKOFF_MAX.saturating_sub(u32::try_from(steps).unwrap_or(BACKOFF_MAX)).max(1)
     }
 
-    /// The earliest time at which it wants to be looked at.
+    /// The link's next timer deadline.
     #[must_use]
     pub(super) fn deadline(&self, now: Instant) -> Instant {
         let probe = match &self.discovery {
@@ -154,7 +154,7 @@ impl Link {
         [self.down_check(now), probe].into_iter().flatten().fold(self.next_ping, Instant::min)
     }
 
-    /// When the link goes down, or when its backoff changes and with it that time.
+    /// The time at which the link times out, or at which its backoff, and thus its timeout, changes.
     fn down_check(&self, now: Instant) -> Option<Instant> {
         let silent = self.last_pong.filter(|_| self.up)? + self.adjusted_timeout(now);
         let backoff = self.backoff(now);
@@ -162,7 +162,7 @@ impl Link {
         Some(if backoff > 1 { silent.min(step) } else { silent })
     }
 
-    /// Whether a ping is due; the next one is scheduled then.
+    /// Returns whether a ping is due, and if so schedules the next one.
     pub(super) fn take_ping_due(&mut self, now: Instant) -> bool {
         let is_due = self.next_ping <= now;
         if is_due {
@@ -186,7 +186,7 @@ impl Link {
         }
     }
 
-    /// Whether it is calm, and has received a pong since its last ping.
+    /// Whether the link uses `calm_interval` and has received a pong since its last ping.
     fn is_resting(&self) -> bool {
         self.is_calm() && self.next_ping == self.last_ping + self.settings.calm_interval
     }
@@ -195,7 +195,7 @@ impl Link {
         self.up && self.is_last && self.settings.calm_interval > self.settings.ping_interval
     }
 
-    /// Takes the link down if it was silent for too long; `true` if so.
+    /// Marks the link as down if its pong timeout has expired, and returns whether it did.
     pub(super) fn take_silence(&mut self, now: Instant) -> bool {
         let is_silent =
             self.last_pong.is_some_and(|pong| self.up && now >= pong + self.adjusted_timeout(now));
@@ -209,9 +209,9 @@ impl Link {
         is_silent
     }
 
-    /// The longest round trip of a pong that counts. With fast timers a congested link is given up if there is another, but
-    /// a link that is merely long is not. The last link then stays up to twice the round trip at which it comes up:
-    /// the ring measures the delay, and decides whether the host stays.
+    /// The maximum round-trip time of a valid pong. With fast timers, a congested link is dropped if there is another,
+    /// but a link with a high base latency is not. The last link then stays up at up to twice the round-trip time at
+    /// which it comes up: the ring measures the delay, and decides whether the host remains a member.
     fn latency_max(&self) -> Duration {
         let LinkSettings { ping_timeout, last_link_timeout, last_link_latency, .. } = self.settings;
         let most = ping_timeout.max(last_link_timeout);
@@ -225,7 +225,7 @@ impl Link {
         }
     }
 
-    /// Takes a pong; `None` if it came too late to count, else whether it brought the link up.
+    /// Handles a pong. Returns `None` if it is too late to count, otherwise whether it brought the link up.
     pub(super) fn take_pong(&mut self, now: Instant, latency: Duration) -> Option<bool> {
         if latency > self.latency_max() {
             if self.stats.up_count == 0 {
@@ -237,7 +237,7 @@ impl Link {
         self.stats.latency.add(latency, self.settings.ping_precision);
         self.last_pong = Some(now);
         if self.is_calm() {
-            // From the ping on, so that those to all hosts keep leaving together.
+            // Measured from the ping, so that the pings to all hosts stay in phase.
             self.next_ping = self.last_ping + self.settings.calm_interval;
         }
         if self.up || self.stats.latency.average >= self.adjusted_timeout(now) {
@@ -254,20 +254,20 @@ impl Link {
         Some(true)
     }
 
-    /// Another way to the MTU; `true` if it must be found anew.
+    /// Sets the MTU policy, and returns whether the MTU must be determined again.
     pub(super) fn set_policy(&mut self, policy: MtuPolicy) -> bool {
         let discovers = |policy| matches!(policy, MtuPolicy::Discover(_));
-        let goes_on = self.policy == policy || discovers(self.policy) && discovers(policy);
+        let is_unchanged = self.policy == policy || discovers(self.policy) && discovers(policy);
         self.policy = policy;
-        if !goes_on {
+        if !is_unchanged {
             self.mtu_valid = true;
             self.discovery = Discovery::Off;
             self.fall_back();
         }
-        !goes_on
+        !is_unchanged
     }
 
-    /// Assumes what is sure to pass.
+    /// Falls back to the safe MTU: the configured one, or else the minimum.
     fn fall_back(&mut self) {
         self.mtu = match self.policy {
             MtuPolicy::Fixed(mtu) => mtu,
@@ -276,8 +276,8 @@ impl Link {
         self.stats.mtu = self.mtu;
     }
 
-    /// Assumes what is sure to pass and begins to search anew, since datagrams have other lengths now;
-    /// returns the size to probe.
+    /// Falls back to the safe MTU and restarts discovery, because datagram sizes have changed. Returns the size to
+    /// probe.
     pub(super) fn restart_discovery(&mut self, now: Instant) -> Option<u16> {
         self.fall_back();
         self.begin_discovery(now)
@@ -293,7 +293,7 @@ impl Link {
         }
     }
 
-    /// Begins to search for the MTU if it is to be discovered; returns the size to probe.
+    /// Starts MTU discovery if the policy calls for it. Returns the size to probe.
     pub(super) fn begin_discovery(&mut self, now: Instant) -> Option<u16> {
         if !self.up || matches!(self.policy, MtuPolicy::Fixed(_)) {
             return None;
@@ -304,14 +304,13 @@ impl Link {
         Some(size)
     }
 
-    /// Differs: the reference waits for the timeout with the backoff in it. A reply takes one round
-    /// trip however new the link is.
+    /// Differs: the reference includes the backoff in this timeout. A reply takes one round trip regardless of the
+    /// link's age.
     fn probe_timeout(&self) -> Duration {
         self.settings.ping_timeout + 2 * self.stats.latency.average.max(self.stats.latency.last)
     }
 
-    /// Begins a discovery that is due, or goes on with one whose probe was not answered; returns the
-    /// size to probe.
+    /// Starts a discovery that is due, or continues one whose probe has timed out. Returns the size to probe.
     pub(super) fn take_probe_due(&mut self, now: Instant) -> Option<u16> {
         let timeout = self.probe_timeout();
         match &mut self.discovery {
@@ -326,7 +325,7 @@ impl Link {
                 let failed = search.probing();
                 let step = search.probe_failed();
                 if failed <= self.mtu {
-                    // It passed before: the path has changed, and nothing above is sure any more.
+                    // This size passed before, so the path has changed and larger sizes are no longer known to pass.
                     self.mtu = search.passed().unwrap_or(floor(&self.remote));
                 }
                 self.follow(now, step)
@@ -335,7 +334,7 @@ impl Link {
         }
     }
 
-    /// Takes the reply to a probe. `Err` if nobody waits for it, else the next size to probe.
+    /// Handles a probe reply. Returns the next size to probe, or `Err` if the reply is unexpected.
     ///
     /// # Errors
     /// `()` when the reply is to be dropped; nothing was changed.
@@ -360,7 +359,7 @@ impl Link {
         }
     }
 
-    /// The kernel refused a probe; returns the next size to probe.
+    /// Handles a probe that the kernel has rejected. Returns the next size to probe.
     pub(super) fn take_probe_refused(&mut self, now: Instant, interface_mtu: Option<usize>) -> Option<u16> {
         let Discovery::Probing { search, .. } = &mut self.discovery else {
             return None;
@@ -369,12 +368,12 @@ impl Link {
         self.follow(now, step)
     }
 
-    /// The kernel refused data: assumes what the interface carries or what is sure to pass, and
-    /// searches anew; returns the size to probe.
+    /// Handles data that the kernel has rejected: falls back to the interface's MTU or the minimum, and restarts
+    /// discovery. Returns the size to probe.
     pub(super) fn take_data_refused(&mut self, now: Instant, interface_mtu: Option<usize>) -> Option<u16> {
         let floor = floor(&self.remote);
-        let told = interface_mtu.and_then(|mtu| u16::try_from(mtu).ok()).filter(|mtu| *mtu >= floor);
-        self.mtu = told.filter(|mtu| *mtu < self.mtu).unwrap_or(floor);
+        let reported = interface_mtu.and_then(|mtu| u16::try_from(mtu).ok()).filter(|mtu| *mtu >= floor);
+        self.mtu = reported.filter(|mtu| *mtu < self.mtu).unwrap_or(floor);
         self.stats.mtu = self.mtu;
         self.begin_discovery(now)
     }

@@ -43,12 +43,12 @@ pub(super) const REQUEST_MAX: usize = 64 * 1024;
 /// How long a read waits before it begins to probe the server.
 const PROBE_DELAY: Duration = Duration::from_millis(250);
 
-/// The calls that a client takes.
+/// The calls that a client handles.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Calls {
     /// Every unary call. It waits for a hung server until its deadline.
     All,
-    /// Those of `Get*` and `List*`. They fail when the fallback's pings do.
+    /// Only `Get*` and `List*` calls. They fail when the fallback's pings time out.
     ProbedReads,
 }
 

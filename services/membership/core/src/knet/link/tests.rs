@@ -1,4 +1,4 @@
-//! One link with a clock that the test moves.
+//! Tests of one link with a simulated clock.
 
 use super::*;
 
@@ -142,7 +142,8 @@ fn a_long_spare_link_comes_up_under_the_fast_timers() {
     assert_eq!(taken, [None, Some(false), Some(false), Some(true)]);
 }
 
-/// Lets time pass, with a pong for each ping that `is_answered` (its number, when). How many pings there were; `None` if the link went down.
+/// Advances time, with a pong for each ping that `is_answered` accepts by its number and time. Returns the number of
+/// pings, or `None` if the link went down.
 fn pings(
     link: &mut Link,
     start: Instant,
@@ -234,7 +235,7 @@ fn a_second_link_does_not_take_down_the_one_that_was_pinged_rarely() {
     assert!(pings(&mut link, start + 140 * MS, 1000, |number, _| number > 0).is_some());
 }
 
-/// A link that went down and came up again at once, and when.
+/// A link that went down and immediately came up again, and the time of that.
 fn back_up() -> (Link, Instant) {
     let begin = Instant::now();
     let mut link = up(begin);
@@ -247,7 +248,7 @@ fn back_up() -> (Link, Instant) {
 }
 
 #[test]
-fn a_link_that_went_down_is_given_ten_times_as_long() {
+fn a_link_that_went_down_has_ten_times_the_timeout() {
     let (mut link, start) = back_up();
     assert_eq!(link.adjusted_timeout(start), 15_002 * MS);
     assert_eq!(link.adjusted_timeout(start + 8500 * MS), 3002 * MS);
@@ -294,7 +295,7 @@ fn a_discovery_without_any_reply_makes_the_link_unusable_and_a_later_one_usable(
 }
 
 #[test]
-fn a_path_that_carries_less_than_before_is_noticed_at_the_next_discovery() {
+fn a_reduced_path_mtu_is_detected_at_the_next_discovery() {
     let start = Instant::now();
     let mut link = up(start);
     link.begin_discovery(start);
@@ -328,7 +329,7 @@ fn data_that_the_kernel_refuses_lowers_the_mtu_at_once() {
 }
 
 #[test]
-fn a_fixed_mtu_is_not_searched_for() {
+fn a_fixed_mtu_disables_discovery() {
     let start = Instant::now();
     let mut link = up(start);
     link.set_policy(MtuPolicy::Fixed(1200));
