@@ -23,6 +23,7 @@ use crate::{
     commit::{Ask, Committer},
     conf_change::ConfNotes,
     convert,
+    digests::Query,
     error::Error,
     handle::{Burst, ReplicaHandle, Resume, Watch},
     mount::{Links, Mounted},
@@ -130,12 +131,12 @@ impl Grpc {
 
     /// The value of [`caller::DIGESTS_HEADER`].
     fn digests(&self, access: Access, paths: &str) -> Result<String, Error> {
-        let (tree, mut digests) = (self.view.tree(), String::new());
-        for path in paths.split(',') {
-            if let Some(file) = tree.get(&access.path(path)?).filter(|file| !file.content().is_empty()) {
-                data_encoding::HEXLOWER.encode_append(file.digest(), &mut digests);
-            }
-            digests.push(',');
+        let text = paths.to_owned();
+        let paths = paths.split(',').map(|path| access.path(path)).collect::<Result<_, _>>()?;
+        let query = Query { text, paths };
+        let digests = query.digests(&self.view.tree());
+        if access == Access::Full {
+            self.view.track_digests(query);
         }
         Ok(digests)
     }

@@ -11,6 +11,7 @@
 //! |---|---|
 //! | `driver.rs` | the one task that owns the replica |
 //! | `view.rs` | the tree as readers see it |
+//! | `digests.rs` | the digests by which the gateway notices a changed account |
 //! | `rocks.rs`, `store_thread.rs`, `opening.rs` | RocksDB, the thread that writes to it, and how it is opened |
 //! | `rocks/format.rs` | the pinned file format, and how an unsupported one is recognized |
 //! | `scrub.rs` | damage of a store that is in use |
@@ -40,6 +41,7 @@ mod conf_change;
 mod conf_guard;
 mod conflicts;
 mod convert;
+mod digests;
 mod discarded_renewal;
 mod driver;
 mod error;
@@ -138,6 +140,7 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
     let _lock = Lock::take(&daemon.root, if flags.local { Who::Pmxcfs } else { Who::Configd }).await?;
     let (commands, command_queue) = mpsc::channel(COMMANDS_MAX);
     let view = View::new(Tree::new());
+    view.set_digest_file(digests::DigestFile::new(&daemon.root));
     let replica = ReplicaHandle { commands };
     let identities = IdentitySource::new(&daemon, flags.local);
     let membership = daemon_channel(&daemon.root, "membershipd");

@@ -13,6 +13,8 @@ use config_store_core::{Replacement, Touch, Tree};
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use tokio::sync::broadcast;
 
+use crate::digests::{DigestFile, Query};
+
 /// Notices that may wait for a subscriber; one that falls further behind is told so ([`broadcast::error::RecvError::Lagged`])
 /// and must look at everything again, as after [`Notice::Reset`].
 const NOTICES_MAX: usize = 4096;
@@ -37,6 +39,8 @@ struct Inner {
     tree: RwLock<Tree>,
     /// A tree that was loaded anew and is older than what readers have seen: the next steps start from it.
     behind: Mutex<Option<Tree>>,
+    /// Locked after `tree`.
+    digest_file: Mutex<Option<DigestFile>>,
     writable: AtomicBool,
     notices: broadcast::Sender<Notice>,
 }
@@ -48,6 +52,7 @@ impl View {
         Self(Arc::new(Inner {
             tree: RwLock::new(tree),
             behind: Mutex::new(None),
+            digest_file: Mutex::new(None),
             writable: AtomicBool::new(false),
             notices,
         }))
@@ -56,6 +61,25 @@ impl View {
     /// The tree. Keep the guard for a moment only: the driver waits for it.
     pub(crate) fn tree(&self) -> RwLockReadGuard<'_, Tree> {
         self.0.tree.read()
+    }
+
+    /// Keeps this file current.
+    pub(crate) fn set_digest_file(&self, file: DigestFile) {
+        *self.0.digest_file.lock() = Some(file);
+    }
+
+    /// Makes the digest file follow `query`.
+    pub(crate) fn track_digests(&self, query: Query) {
+        let tree = self.tree();
+        if let Some(file) = self.0.digest_file.lock().as_mut() {
+            file.track(query, &tree);
+        }
+    }
+
+    fn update_digest_file(&self, tree: &Tree) {
+        if let Some(file) = self.0.digest_file.lock().as_mut() {
+            file.update(tree);
+        }
     }
 
     /// Whether the tree may be written: quorate, or stand-alone.
@@ -83,6 +107,7 @@ impl View {
         for step in steps {
             touches.extend(tree.follow(step));
         }
+        self.update_digest_file(&tree);
         // Under the lock: whoever has seen a change finds its notice.
         self.tell(Notice::Touched(Arc::new(touches)));
     }
@@ -92,6 +117,7 @@ impl View {
         *self.behind() = None;
         let mut own = self.0.tree.write();
         *own = tree;
+        self.update_digest_file(&own);
         self.tell(Notice::Reset);
     }
 
@@ -157,6 +183,34 @@ mod tests {
         let Ok(Notice::Touched(touches)) = notices.try_recv() else { panic!("no notice") };
         assert_eq!((touches.len(), touches[0].inode), (1, effect.inode));
         assert_eq!(view.tree().checksum(), leader.checksum());
+    }
+
+    #[test]
+    fn the_digest_file_follows_every_change_and_does_not_outlast_a_restart() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let root = quorate_daemon::Root::new(directory.path());
+        std::fs::create_dir_all(root.run_dir()).expect("a directory");
+        let text =
+            || std::fs::read_to_string(root.run_dir().join(quorate_daemon::caller::DIGESTS_HEADER)).ok();
+        let (mut leader, path) =
+            (Tree::new(), "user.cfg".parse::<config_store_core::ConfigPath>().expect("a path"));
+        let view = View::new(leader.clone());
+        view.set_digest_file(DigestFile::new(&root));
+        view.track_digests(Query { text: "user.cfg".to_owned(), paths: vec![path.clone()] });
+        assert_eq!(text().as_deref(), Some("user.cfg\n,\n"));
+
+        let put = Operation::Put { path, expect: Expect::Any, content: Bytes::from_static(b"abc") };
+        let effect = leader.apply(1, 7, &put).expect("allowed");
+        let entries = leader.entry(effect.inode).cloned().into_iter().collect();
+        view.follow(vec![Replacement { root: leader.root(), entries, removed: Vec::new() }]);
+        let sha256 = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
+        assert_eq!(text(), Some(format!("user.cfg\n{sha256},\n")));
+
+        view.reset(Tree::new());
+        assert_eq!(text().as_deref(), Some("user.cfg\n,\n"));
+
+        view.set_digest_file(DigestFile::new(&root));
+        assert_eq!(text(), None);
     }
 
     #[test]

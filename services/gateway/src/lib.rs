@@ -201,7 +201,7 @@ fn local_node(daemon: &Daemon, address: SocketAddr) -> Result<Arc<LocalNode>, Fa
 fn proxy(daemon: &Daemon, node: &Arc<LocalNode>) -> Proxy {
     let members = Members::new(daemon.root.clone(), node.store.clone());
     let owner = nix::unistd::geteuid().as_raw();
-    let sessions = Sessions::new(node.store.clone());
+    let sessions = Sessions::new(&daemon.root, node.store.clone());
     let authenticator = Authenticator::new(owner, members.clone(), node.store.clone(), sessions.clone());
     let health = NodeHealth::new(node.daemons.clone(), daemon.shutdown.clone());
     let peers = Peers::new(node.clone(), members.clone());

@@ -5,7 +5,10 @@
 
 use std::{
     collections::BTreeMap,
+    fs,
+    path::Path,
     sync::{Arc, LazyLock},
+    time::{Duration, Instant},
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -14,6 +17,7 @@ use data_encoding::HEXLOWER;
 use parking_lot::Mutex;
 use quorate_client::{ConfigStore, File};
 use quorate_daemon::{
+    Root,
     caller::DIGESTS_HEADER,
     client::{DEADLINE, deadline},
 };
@@ -35,6 +39,8 @@ use crate::error::Error;
 pub const SESSIONS: &str = "priv/quorate/sessions";
 /// Attempts of an update that conflicts with concurrent writes.
 const ATTEMPTS: usize = 5;
+/// How long after a call to configd its digest file is trusted, in case configd can neither update nor remove it.
+const DIGEST_FILE_TRUST: Duration = Duration::from_secs(1);
 /// The key for all users in [`Record::generations`].
 const ALL_USERS: &str = "*";
 
@@ -94,6 +100,7 @@ impl Record {
 #[derive(Clone)]
 pub struct Sessions {
     store: ConfigStore,
+    digest_file: Arc<Path>,
     cache: Arc<Mutex<Cache>>,
 }
 
@@ -102,6 +109,8 @@ pub struct Sessions {
 struct Cache {
     /// The most recently read snapshot.
     snapshot: Option<Arc<Snapshot>>,
+    /// The start of the last call that configd answered with a stamp.
+    stamped: Option<Instant>,
     /// Sessions revoked on this node. They stay revoked here even if the write to the config store fails.
     ended: BTreeMap<String, u64>,
 }
@@ -149,8 +158,8 @@ pub(crate) fn content(file: Option<File>) -> Bytes {
 impl Sessions {
     /// Sessions backed by this config store.
     #[must_use]
-    pub fn new(store: ConfigStore) -> Self {
-        Self { store, cache: Arc::default() }
+    pub fn new(root: &Root, store: ConfigStore) -> Self {
+        Self { store, digest_file: root.run_dir().join(DIGESTS_HEADER).into(), cache: Arc::default() }
     }
 
     fn cache(&self) -> parking_lot::MutexGuard<'_, Cache> {
@@ -159,7 +168,22 @@ impl Sessions {
 
     /// The current files, or the last ones read while configd is unavailable.
     async fn snapshot(&self) -> Result<Arc<Snapshot>, Error> {
+        if let Some(snapshot) = self.unchanged() {
+            return Ok(snapshot);
+        }
         self.refresh().await.or_else(|error| self.cache().snapshot.clone().ok_or(error))
+    }
+
+    /// The last snapshot, if configd's digest file shows that it is current. configd updates that file before it exposes a change.
+    fn unchanged(&self) -> Option<Arc<Snapshot>> {
+        let snapshot = {
+            let cache = self.cache();
+            cache.stamped.filter(|stamped| stamped.elapsed() < DIGEST_FILE_TRUST)?;
+            cache.snapshot.clone()?
+        };
+        let Stamp::Digests(digests) = &snapshot.stamp else { return None };
+        let text = fs::read_to_string(&self.digest_file).ok()?;
+        text.lines().eq([PATHS.to_str().ok()?, digests.as_str()]).then_some(snapshot)
     }
 
     async fn stamp(&self) -> Result<Stamp, quorate_client::Error> {
@@ -175,7 +199,9 @@ impl Sessions {
 
     /// The files are read again only if their stamp has changed, and parsed only if they have.
     async fn refresh(&self) -> Result<Arc<Snapshot>, Error> {
+        let began = Instant::now();
         let mut stamp = self.stamp().await?;
+        self.cache().stamped = Some(began);
         let known = self.cache().snapshot.clone();
         if let Some(known) = known.as_ref().filter(|known| known.stamp == stamp) {
             return Ok(known.clone());
