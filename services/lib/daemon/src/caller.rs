@@ -32,6 +32,9 @@ pub const OWNER_OFFLINE_HEADER: &str = "quorate-owner-offline";
 /// Header with which the gateway limits `ConfigService.GetStatus` to the files that it lists, separated by commas. Only the
 /// response's header of the same name is then set: their SHA-256 digests in hex, each followed by a comma. The digest of a missing
 /// or empty file is omitted. Release 0.2.0 ignores it.
+///
+/// It is also the name of a file in the run directory. configd keeps the last request's header and its current result there, as
+/// two lines.
 pub const DIGESTS_HEADER: &str = "quorate-digests";
 
 /// Names of users that are remembered: looking one up reads `/etc/passwd`, which is too much for every write.
