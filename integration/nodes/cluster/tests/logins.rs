@@ -318,6 +318,19 @@ async fn imported_users_have_exactly_their_rights_and_pveum_changes_them() {
         let error = pveum(node, line, "").await.unwrap_err();
         assert!(error.contains(reason), "{line}: {error}");
     }
-    ok("pool modify test --vms 100 --allow-move").await;
-    assert_eq!(visible(&al).await, [0; 0]);
+
+    // A busy caller is checked without a query to configd, and still loses a privilege with its next call.
+    let queries = async || {
+        Page::of(node).await.unwrap().sum(&["seconds_count", "configd", "ConfigService/GetStatus\""])
+    };
+    let before = queries().await;
+    for _ in 0..200 {
+        assert_eq!(visible(&al).await, [100]);
+    }
+    let after = queries().await;
+    assert!(before > 0.0 && after - before < 100.0, "{before}, then {after} queries");
+    for (pool, guests) in [("test", &[][..]), ("dev", &[100]), ("test", &[])] {
+        ok(&format!("pool modify {pool} --vms 100 --allow-move")).await;
+        assert_eq!(visible(&al).await, guests);
+    }
 }

@@ -109,8 +109,8 @@ pub struct Sessions {
 struct Cache {
     /// The most recently read snapshot.
     snapshot: Option<Arc<Snapshot>>,
-    /// The start of the last call that configd answered with a stamp.
-    stamped: Option<Instant>,
+    /// The start of the last query that showed the snapshot to be current.
+    confirmed: Option<Instant>,
     /// Sessions revoked on this node. They stay revoked here even if the write to the config store fails.
     ended: BTreeMap<String, u64>,
 }
@@ -178,7 +178,7 @@ impl Sessions {
     fn unchanged(&self) -> Option<Arc<Snapshot>> {
         let snapshot = {
             let cache = self.cache();
-            cache.stamped.filter(|stamped| stamped.elapsed() < DIGEST_FILE_TRUST)?;
+            cache.confirmed.filter(|confirmed| confirmed.elapsed() < DIGEST_FILE_TRUST)?;
             cache.snapshot.clone()?
         };
         let Stamp::Digests(digests) = &snapshot.stamp else { return None };
@@ -201,9 +201,9 @@ impl Sessions {
     async fn refresh(&self) -> Result<Arc<Snapshot>, Error> {
         let began = Instant::now();
         let mut stamp = self.stamp().await?;
-        self.cache().stamped = Some(began);
         let known = self.cache().snapshot.clone();
         if let Some(known) = known.as_ref().filter(|known| known.stamp == stamp) {
+            self.cache().confirmed = Some(began);
             return Ok(known.clone());
         }
         let (record, files) = tokio::try_join!(self.store.get(SESSIONS), self.files())?;
@@ -215,7 +215,8 @@ impl Sessions {
         let same = known.filter(|known| known.sources == sources).map(|known| known.accounts.clone());
         let accounts = same.unwrap_or_else(|| Arc::new(Accounts::parse(&sources)));
         let snapshot = Arc::new(Snapshot { stamp, record, sources, accounts });
-        self.cache().snapshot = Some(snapshot.clone());
+        let mut cache = self.cache();
+        (cache.snapshot, cache.confirmed) = (Some(snapshot.clone()), Some(began));
         Ok(snapshot)
     }
 
