@@ -17,7 +17,7 @@ use super::{
     observer::Observer,
     phase::{Exchange, Group, Phase},
     storing::InFlight,
-    stragglers::{QUICK_STEP, StepTimer},
+    stragglers::{QUICK_RANKS, StepTimer, stagger},
 };
 use crate::{
     electorate::Proposal,
@@ -110,11 +110,10 @@ impl Replica {
     pub(super) fn arm(&mut self, now: Instant, wait: Duration) {
         let members = self.group.as_ref().map(|group| group.members.as_slice()).unwrap_or_default();
         let rank = members.iter().position(|member| *member == self.settings.node).unwrap_or_default();
-        let rank = u32::try_from(rank).expect("a group has far fewer than 2^32 members");
         // Writes are blocked until the round starts, and lower members may be slow.
         let is_urgent = wait.is_zero() && self.begun.is_some() && self.support_learners([]);
-        let step = if is_urgent { self.settings.step.min(QUICK_STEP) } else { self.settings.step };
-        self.start_at = Some(now + wait + step * rank);
+        let quick_ranks = if is_urgent { QUICK_RANKS } else { 0 };
+        self.start_at = Some(now + wait + stagger(rank, quick_ranks, self.settings.step));
     }
 
     /// The longest time without progress while members exchange their states.

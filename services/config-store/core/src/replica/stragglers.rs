@@ -18,11 +18,19 @@ use crate::{
 };
 
 /// How much longer each further member waits before it acts in place of a slow one.
-pub(super) const QUICK_STEP: Duration = Duration::from_millis(50);
+const QUICK_STEP: Duration = Duration::from_millis(50);
+/// The ranks that follow each other so quickly. A start is answered by every member, and so is each further one that is sent before
+/// it arrives; on a large and busy ring, those responses would in turn delay the delivery.
+pub(super) const QUICK_RANKS: usize = 3;
 /// The largest transfer that the other participants wait for, in bytes.
 const ROUND_TRANSFER_MAX: usize = 64 * 1024;
 /// About the size of a log record, or of an entry without its content.
 const ITEM_BYTES: usize = 128;
+
+/// How long a member waits for the `rank` lower ones to act: a quick step for each of the first `quick_ranks`, then `step`.
+pub(super) fn stagger(rank: usize, quick_ranks: usize, step: Duration) -> Duration {
+    (0..rank).map(|lower| if lower < quick_ranks { step.min(QUICK_STEP) } else { step }).sum()
+}
 
 /// How to restart a round that is delayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -122,6 +130,7 @@ impl Replica {
     /// Restarts a round that a minority delays. The stragglers get at least as long again as the others took.
     pub(super) fn watch_stragglers(&mut self, now: Instant) {
         let (remedy, me, wait) = (self.remedy(), self.settings.node, self.settings.straggler_wait);
+        let step = self.settings.step;
         let Some(timer) = self.step_timer() else { return };
         let Some((remedy, responded)) = remedy.filter(|_| !timer.has_restarted) else {
             timer.due = None;
@@ -129,8 +138,8 @@ impl Replica {
         };
         let at = timer.due.filter(|(planned, _)| *planned == remedy).map(|(_, at)| at).unwrap_or_else(|| {
             let wait = wait.max(now.saturating_duration_since(timer.started));
-            let rank = u32::try_from(responded.range(..me).count()).expect("a group is far below 2^32");
-            now + if remedy == Remedy::Widen { wait * 2 } else { wait } + QUICK_STEP * rank
+            let wait = if remedy == Remedy::Widen { wait * 2 } else { wait };
+            now + wait + stagger(responded.range(..me).count(), QUICK_RANKS, step)
         });
         timer.due = Some((remedy, at)).filter(|_| at > now);
         if at > now {
@@ -185,5 +194,17 @@ impl Replica {
         tracing::info!(node = %self.settings.node, ?without, cause, "continuing without members; they catch up on their own");
         self.stats.rounds_narrowed += 1;
         self.start_round_of(participants.into_iter().collect());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_first_ranks_follow_each_other_quickly() {
+        let millis = |rank, quick_ranks| stagger(rank, quick_ranks, Duration::from_millis(500)).as_millis();
+        assert_eq!([0, 1, 3, 4, 6].map(|rank| millis(rank, QUICK_RANKS)), [0, 50, 150, 650, 1650]);
+        assert_eq!(millis(2, 0), 1000);
     }
 }
