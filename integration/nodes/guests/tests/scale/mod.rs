@@ -18,6 +18,7 @@ use guest_tests::{count_slowly, counts_in, create, done, ha, has_qemu, process::
 use playground::Node;
 use quorate_client::{ConfigStore, Transaction};
 use quorate_formats::ha::local_lease::LocalLease;
+use rustix::process::{Pid, setpriority_process};
 use serde_json::Value;
 use test_support::host::Reservation;
 use tokio::{task::JoinSet, time::sleep};
@@ -28,6 +29,7 @@ const CPU_PERCENT_MAX: f64 = 2.0;
 const MEMORY_MIB_MAX: f64 = 150.0;
 const RECOVERY_MAX: Duration = Duration::from_secs(30);
 const FAILURES: usize = 5;
+const RING_NICE: i32 = -15;
 const SCREEN_LINES: usize = 24;
 /// Deadline of a step. All nodes share one host.
 const STEP: Duration = Duration::from_secs(600);
@@ -42,6 +44,18 @@ fn setting(name: &str, default: usize, min: usize) -> usize {
 
 fn file(node: &Node, name: &str) -> PathBuf {
     node.root().as_path().join(name)
+}
+
+/// Raises the priority of a node's ring thread, if permitted. At normal priority, the other nodes' bursts of work would delay the
+/// token, and the resulting probes would take another core.
+fn prioritize_ring(node: &Node) {
+    let pid = node.pid("membershipd").expect("membershipd runs");
+    for thread in fs::read_dir(format!("/proc/{pid}/task")).expect("its threads").flatten() {
+        if fs::read_to_string(thread.path().join("comm")).is_ok_and(|name| name.trim_end() == "ring") {
+            let id = thread.file_name().to_string_lossy().parse().ok().and_then(Pid::from_raw);
+            let _ = setpriority_process(Some(id.expect("a thread ID")), RING_NICE);
+        }
+    }
 }
 
 /// The epoch of each node's HA lease, which must be valid. A renewal after an expiry begins a new epoch.
@@ -64,6 +78,7 @@ struct Cluster {
 impl Cluster {
     async fn start(nodes: usize) -> Self {
         let lab = Lab::crowd(nodes.try_into().expect("at most 32 nodes")).await;
+        lab.all().into_iter().for_each(prioritize_ring);
         lab.form().await;
         let (first, shared) = (lab.node(1), lab.playground().dir().join("shared"));
         fs::create_dir(&shared).expect("a directory");
@@ -186,6 +201,7 @@ impl Cluster {
 
         for victim in victims {
             victim.start().await.expect("the node starts");
+            prioritize_ring(victim);
         }
         wait::quorate_with(&nodes, &(1..).take(nodes.len()).collect::<Vec<u32>>()).await;
         self.all_started().await;
@@ -218,6 +234,7 @@ impl Cluster {
                     fs::remove_file(file(node, name)).expect("a marker");
                 }
                 node.start().await.expect("the node starts");
+                prioritize_ring(node);
                 (last_reboot, reboots) = (Instant::now(), reboots + 1);
                 println!("{} rebooted after {:.0?}", node.name(), began.elapsed());
             }
