@@ -1,5 +1,5 @@
-//! The one way of a write, whoever asks for it: the ring judges a new corosync.conf, a span begins whose context travels
-//! with the operation, and the driver takes it.
+//! The write path for all callers: membershipd validates a new corosync.conf, a span starts whose context is propagated
+//! with the operation, and the write goes to the driver.
 
 use std::{
     collections::BTreeMap,
@@ -30,17 +30,17 @@ use crate::{
     view::View,
 };
 
-/// How long the ring may take to judge a corosync.conf, host names looked up included.
+/// Timeout for membershipd to validate a corosync.conf, including host name resolution.
 const CHECK_DEADLINE: Duration = Duration::from_secs(5);
 
-/// How a write is asked for.
+/// The metadata of a write request.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Ask<'a> {
+pub(crate) struct WriteContext<'a> {
     /// Identifies it across retries.
     pub(crate) id: RequestId,
-    /// When the answer must be there.
+    /// The deadline for the response.
     pub(crate) deadline: Instant,
-    /// Who asks; empty if that is not known.
+    /// The caller's identity; empty if unknown.
     pub(crate) caller: &'a str,
 }
 
@@ -61,9 +61,9 @@ impl Committer {
     pub(crate) async fn commit(
         &self,
         operation: Operation,
-        ask: Ask<'_>,
+        context: WriteContext<'_>,
     ) -> Result<(Applied, Option<Entry>), Error> {
-        let (write, span) = self.prepared(operation, ask).await?;
+        let (write, span) = self.prepared(operation, context).await?;
         self.replica.write(write).instrument(span).await
     }
 
@@ -76,15 +76,19 @@ impl Committer {
     pub(crate) async fn transact(
         &self,
         operation: Operation,
-        ask: Ask<'_>,
+        context: WriteContext<'_>,
     ) -> Result<(Applied, Vec<Change>), Error> {
-        let (write, span) = self.prepared(operation, ask).await?;
+        let (write, span) = self.prepared(operation, context).await?;
         self.replica.transact(write).instrument(span).await
     }
 
-    /// A write with the span whose context travels with the operation to every node.
-    async fn prepared(&self, operation: Operation, ask: Ask<'_>) -> Result<(Write, Span), Error> {
-        let Ask { id, deadline, caller } = ask;
+    /// Validates a write and starts the span whose context is propagated to every node.
+    async fn prepared(
+        &self,
+        operation: Operation,
+        context: WriteContext<'_>,
+    ) -> Result<(Write, Span), Error> {
+        let WriteContext { id, deadline, caller } = context;
         if let Some(content) = self.new_content(&operation, LIMITS_CFG) {
             limits::check_line_ends(&content).map_err(|error| Error::Entry(OperationError::Limits(error)))?;
         }
@@ -106,7 +110,7 @@ impl Committer {
                 Operation::Put { path, content, .. } => drop(written.insert(path, content.clone())),
                 Operation::Rename { from, to, .. } if to.as_str() == file => {
                     let before = || read::get(&self.view.tree(), from).ok().map(|(_, content)| content);
-                    // One that is not there makes the rename itself fail, which says what is wrong.
+                    // A missing source fails the rename itself, with a specific error.
                     conf = written.get(from).cloned().or_else(before).or(conf);
                 }
                 _ => {}
@@ -115,8 +119,8 @@ impl Committer {
         conf
     }
 
-    /// Asks the ring whether it could run with what is to become corosync.conf: only it knows transports, timers, keys
-    /// and addresses. A daemon that does not answer says nothing against it.
+    /// Validates a new corosync.conf with membershipd, which alone knows transports, timers, keys and addresses.
+    /// The check passes if membershipd does not respond.
     async fn check_conf(&self, operation: &Operation, until: Instant) -> Result<(), Error> {
         let Some(content) = self.new_content(operation, COROSYNC_CONF) else { return Ok(()) };
         let corosync_conf = String::from_utf8(content.into()).map_err(|error| {
@@ -126,13 +130,13 @@ impl Committer {
                 "line {line} is not UTF-8; retype it, or convert the file with iconv"
             ))
         })?;
-        // What cannot be read is refused by the guard, in its own words.
+        // `conf_guard` rejects an unparsable file with its own error.
         let Ok(conf) = ClusterConf::parse(&corosync_conf) else { return Ok(()) };
         if let Some(unnamed) = conf.unnamed_node() {
             return Err(Error::ConfNotRunnable(unnamed.to_string()));
         }
         self.check_syntax_level(&conf).await?;
-        self.ask_ring(corosync_conf, until).await
+        self.check_with_ring(corosync_conf, until).await
     }
 
     /// Rejects syntax that release 0.1.0 cannot read while a member may run it. Syntax that the current file has already
@@ -153,15 +157,15 @@ impl Committer {
         )))
     }
 
-    /// Asks the ring of this node whether it could run with a corosync.conf.
-    pub(crate) async fn ask_ring(&self, corosync_conf: String, until: Instant) -> Result<(), Error> {
+    /// Checks whether this node's ring could run with a corosync.conf.
+    pub(crate) async fn check_with_ring(&self, corosync_conf: String, until: Instant) -> Result<(), Error> {
         let within = until.saturating_duration_since(Instant::now()).min(CHECK_DEADLINE);
         let request = client::deadline(CheckConfigurationRequest { corosync_conf }, within);
         let checked =
             MembershipServiceClient::new(self.membership.clone()).check_configuration(request).await;
         match checked {
-            Err(refusal) if refusal.code() == Code::FailedPrecondition => {
-                Err(Error::ConfNotRunnable(refusal.message().to_owned()))
+            Err(status) if status.code() == Code::FailedPrecondition => {
+                Err(Error::ConfNotRunnable(status.message().to_owned()))
             }
             Ok(_) | Err(_) => Ok(()),
         }

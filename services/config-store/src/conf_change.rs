@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use self::journal::{Journal, Rollback, SavedTrial};
 pub(crate) use self::report::ConfNotes;
 use crate::{
-    commit::{Ask, Committer},
+    commit::{Committer, WriteContext},
     conf_guard::COROSYNC_CONF,
     error::Error,
     local_conf::{ConfFile, LocalFile, OfferedConf, Readers, StoredConf, Unusable, install_credentials},
@@ -81,11 +81,11 @@ pub(crate) struct Parts {
 
 /// Follows the config store's corosync.conf until shutdown.
 ///
-/// `contents` is that file, once it is known to be the cluster's; `words` are the members' messages, in total order.
+/// `contents` is that file, once it is known to be the cluster's; `inputs` are the members' messages, in total order.
 pub(crate) async fn follow_store(
     parts: Parts,
     contents: watch::Receiver<Option<OfferedConf>>,
-    words: mpsc::UnboundedReceiver<ConfInput>,
+    inputs: mpsc::UnboundedReceiver<ConfInput>,
 ) {
     let now = Instant::now();
     let journal = Journal::read(&parts.root);
@@ -108,7 +108,7 @@ pub(crate) async fn follow_store(
         next_prepare: now,
     };
     task.resume_trial();
-    task.run(contents, words).await;
+    task.run(contents, inputs).await;
 }
 
 /// A file that replaces a rejected one in the config store.
@@ -152,7 +152,7 @@ impl Task {
     async fn run(
         mut self,
         mut contents: watch::Receiver<Option<OfferedConf>>,
-        mut words: mpsc::UnboundedReceiver<ConfInput>,
+        mut inputs: mpsc::UnboundedReceiver<ConfInput>,
     ) {
         let shutdown = self.parts.shutdown.clone();
         let mut next_poll = std::pin::pin!(sleep_until_poll(Duration::ZERO));
@@ -162,8 +162,8 @@ impl Task {
             tokio::select! {
                 biased;
                 () = shutdown.cancelled() => return,
-                word = words.recv() => match word {
-                    Some(word) => self.feed(word),
+                input = inputs.recv() => match input {
+                    Some(input) => self.feed(input),
                     None => return,
                 },
                 changed = contents.changed() => match changed {
@@ -258,7 +258,7 @@ impl Task {
         while let Some(output) = self.change.poll_output() {
             match output {
                 ConfOutput::Prepare(conf) => self.prepare(conf).await,
-                ConfOutput::Say(word) => self.publish_state(&word),
+                ConfOutput::Say(state) => self.publish_state(&state),
                 ConfOutput::Activate(conf) => self.activate(conf).await,
                 ConfOutput::TakeBack { conf, reason } => self.abort_change(conf, reason).await,
                 ConfOutput::RollBack { conf, reason } => self.roll_back(conf, reason).await,
@@ -272,8 +272,8 @@ impl Task {
         }
     }
 
-    fn publish_state(&self, word: &Word) {
-        if let Err(error) = self.parts.status.publish(CONF_WORD, Bytes::from(word.to_string())) {
+    fn publish_state(&self, state: &Word) {
+        if let Err(error) = self.parts.status.publish(CONF_WORD, Bytes::from(state.to_string())) {
             tracing::warn!(%error, "cannot publish this node's corosync.conf state");
         }
     }
@@ -320,7 +320,7 @@ impl Task {
         if file.conf.node_named(self.parts.name.as_str()).is_none() {
             return Err(Unusable::NotListed(self.parts.name.clone()));
         }
-        let checked = self.parts.committer.ask_ring(file.text.clone(), Instant::now() + WRITE).await;
+        let checked = self.parts.committer.check_with_ring(file.text.clone(), Instant::now() + WRITE).await;
         checked.map_err(|error| match error {
             Error::ConfNotRunnable(why) => Unusable::NotRunnable(why),
             other => Unusable::NotRunnable(other.to_string()),
@@ -411,8 +411,9 @@ impl Task {
             expect: Expect::Version(replaces),
             content: Bytes::from(file.text.clone()),
         };
-        let ask = Ask { id: RequestId(rand::random()), deadline: Instant::now() + WRITE, caller };
-        self.parts.committer.commit(operation, ask).await.map(drop)
+        let context =
+            WriteContext { id: RequestId(rand::random()), deadline: Instant::now() + WRITE, caller };
+        self.parts.committer.commit(operation, context).await.map(drop)
     }
 }
 

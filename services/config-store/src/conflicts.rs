@@ -6,7 +6,7 @@ use config_store_core::{Operation, RestoreStep, Transaction, UndoneChanges};
 use quorate_proto::config::v1::{Conflict, RestoreConflictRequest, RestoreConflictResponse, UndoneChange};
 
 use crate::{
-    commit::{Ask, Committer},
+    commit::{Committer, WriteContext},
     error::Error,
     grpc::fresh_id,
     handle::ReplicaHandle,
@@ -80,8 +80,8 @@ impl Conflicts {
     }
 
     async fn commit(&self, transaction: Transaction, caller: &str) -> Result<(), Error> {
-        let ask = Ask { id: fresh_id(), deadline: Instant::now() + TIMEOUT, caller };
-        self.committer.transact(Operation::Transaction(transaction), ask).await.map(drop)
+        let context = WriteContext { id: fresh_id(), deadline: Instant::now() + TIMEOUT, caller };
+        self.committer.transact(Operation::Transaction(transaction), context).await.map(drop)
     }
 
     async fn read(&self, number: u64) -> Result<UndoneChanges, Error> {

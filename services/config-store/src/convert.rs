@@ -1,4 +1,4 @@
-//! Between the core's words and messages.
+//! Conversions between core types and protobuf messages.
 
 use bytes::Bytes;
 use config_store_core::{
@@ -31,8 +31,8 @@ fn kind(kind: Kind) -> EntryKind {
     }
 }
 
-/// The entry that a change left, if it left one. `present` is the entry as it is now; of it come what no change of
-/// itself says: the size, unless it is known, and for a rename whether it is a directory.
+/// The entry after a change; `None` for a deletion. `present` is the current entry, which supplies the fields that a
+/// change lacks: the size, unless given, and the kind after a rename.
 pub(crate) fn written(change: &Change, size: Option<u64>, present: Option<&Entry>) -> Option<proto::Entry> {
     let kind_now = present.map_or(Kind::File, |present| present.head().kind);
     let kind_then = match change.kind {
@@ -52,7 +52,7 @@ pub(crate) fn written(change: &Change, size: Option<u64>, present: Option<&Entry
     })
 }
 
-/// A change; the size of an entry that is still there is its present one.
+/// A change; an entry that still exists has its current size.
 pub(crate) fn change(change: &Change, tree: &Tree) -> proto::Change {
     let kind = match change.kind {
         ChangeKind::Created(_) | ChangeKind::Written | ChangeKind::Touched => change::Kind::Put,
@@ -102,23 +102,23 @@ pub(crate) fn version(version: &FileVersion) -> proto::FileVersion {
     }
 }
 
-/// The sign that everything must be read again.
+/// The event that makes a watcher reread everything.
 pub(crate) fn reloaded(version: u64) -> proto::Change {
     proto::Change { kind: change::Kind::Reloaded.into(), version, ..proto::Change::default() }
 }
 
-/// Whether a change is of interest below a prefix, before or after it.
+/// Whether a change's old or new path is below a prefix.
 pub(crate) fn concerns(change: &Change, prefix: &ConfigPath) -> bool {
     is_below(&change.path, prefix) || change.from.as_ref().is_some_and(|from| is_below(from, prefix))
 }
 
-/// Whether a path is the prefix or lies below it.
+/// Whether a path is the prefix or is below it.
 pub(crate) fn is_below(path: &ConfigPath, prefix: &ConfigPath) -> bool {
     let rest = path.as_str().strip_prefix(prefix.as_str());
     prefix.is_root() || rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// What a replica does, for clients.
+/// The replica state as reported to clients.
 pub(crate) fn state(state: State) -> get_status_response::State {
     use get_status_response::State as Wire;
     match state {
@@ -140,7 +140,7 @@ pub(crate) fn catch_up(progress: Progress) -> proto::CatchUp {
     }
 }
 
-/// From the text of W3C trace context to what travels in an operation.
+/// Parses a W3C `traceparent` into the context that an operation carries.
 pub(crate) fn trace_context(traceparent: &str) -> Option<TraceContext> {
     let context = quorate_daemon::trace_context::parse(traceparent)?;
     Some(TraceContext {
@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_written_is_told_as_of_then_though_others_have_written_it_since() {
+    fn a_written_entry_is_reported_at_its_own_version_despite_later_writes() {
         let path: ConfigPath = "storage.cfg".parse().expect("a path");
         let mut tree = Tree::new();
         let put = |content: &'static [u8]| config_store_core::Operation::Put {
@@ -184,19 +184,19 @@ mod tests {
             more: false,
         };
 
-        let told = written(&change, Some(3), tree.entry(first.inode)).expect("it was there");
-        assert_eq!((told.version, told.size, told.writer), (version, 3, 1));
-        let told = written(&change, Some(3), None).expect("it was there");
-        assert_eq!((told.version, told.kind()), (version, EntryKind::File));
-        let told = super::change(&change, &tree).entry.expect("an entry");
-        assert_eq!((told.version, told.writer), (version, 1));
+        let reported = written(&change, Some(3), tree.entry(first.inode)).expect("it was there");
+        assert_eq!((reported.version, reported.size, reported.writer), (version, 3, 1));
+        let reported = written(&change, Some(3), None).expect("it was there");
+        assert_eq!((reported.version, reported.kind()), (version, EntryKind::File));
+        let reported = super::change(&change, &tree).entry.expect("an entry");
+        assert_eq!((reported.version, reported.writer), (version, 1));
         assert_eq!(written(&Change { kind: ChangeKind::Deleted, ..change }, None, None), None);
     }
 
-    /// GHSA-xg4h-6gfc-h4m8: whoever may list may watch, so a change must not say more than a listing.
+    /// GHSA-xg4h-6gfc-h4m8: list access implies watch access, so a change must not reveal more than a listing.
     #[test]
-    fn a_change_tells_a_watcher_nothing_of_a_content_but_its_size() {
-        let told = |secret: &'static str| {
+    fn a_change_reveals_only_the_size_of_the_content() {
+        let reported = |secret: &'static str| {
             let (path, mut tree) = ("pve-www.key".parse::<ConfigPath>().expect("a path"), Tree::new());
             let (expect, content) = (config_store_core::Expect::Any, secret.into());
             let put = config_store_core::Operation::Put { path: path.clone(), expect, content };
@@ -220,7 +220,7 @@ mod tests {
             )
         };
 
-        assert_eq!(told("one secret"), told("or another"));
+        assert_eq!(reported("one secret"), reported("or another"));
     }
 
     #[test]
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trace_context_survives_the_way_through_an_operation() {
+    fn a_trace_context_round_trips() {
         let text = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
         let context = trace_context(text).expect("valid");
         assert_eq!(traceparent(&context), text);

@@ -90,9 +90,9 @@ impl PendingReply {
     /// Returns the error to the caller, unless it has disconnected.
     fn fail(self, error: Error) {
         match self {
-            Self::Write(_, answer) => drop(answer.send(Err(error))),
-            Self::Transaction(answer) => drop(answer.send(Err(error))),
-            Self::Barrier(answer) => drop(answer.send(Err(error))),
+            Self::Write(_, responder) => drop(responder.send(Err(error))),
+            Self::Transaction(responder) => drop(responder.send(Err(error))),
+            Self::Barrier(responder) => drop(responder.send(Err(error))),
         }
     }
 }
@@ -224,39 +224,43 @@ impl Driver {
 
     async fn command(&mut self, command: Command) {
         match command {
-            Command::Write { write, answer } => {
+            Command::Write { write, responder } => {
                 let size = match &write.operation {
                     Operation::Put { content, .. } => Some(content.len() as u64),
                     _ => None,
                 };
-                self.write(write, PendingReply::Write(size, answer));
+                self.write(write, PendingReply::Write(size, responder));
             }
-            Command::Transact { write, answer } => self.write(write, PendingReply::Transaction(answer)),
-            Command::Barrier { deadline, answer } => {
-                let handle = self.next_handle(PendingReply::Barrier(answer));
+            Command::Transact { write, responder } => self.write(write, PendingReply::Transaction(responder)),
+            Command::Barrier { deadline, responder } => {
+                let handle = self.next_handle(PendingReply::Barrier(responder));
                 self.feed(Input::Barrier { handle, id: RequestId(rand::random()), deadline });
             }
-            Command::Watch { prefixes, after, answer } => {
-                let _ =
-                    answer.send(self.watchers.add(&self.replica, &self.parts.view.tree(), prefixes, after));
+            Command::Watch { prefixes, after, responder } => {
+                let _ = responder.send(self.watchers.add(
+                    &self.replica,
+                    &self.parts.view.tree(),
+                    prefixes,
+                    after,
+                ));
             }
-            Command::Versions { path, before, limit, answer } => {
-                let _ = answer.send(self.versions(&path, before, limit));
+            Command::Versions { path, before, limit, responder } => {
+                let _ = responder.send(self.versions(&path, before, limit));
             }
             Command::ReadStore { read } => self.store.read(read),
             Command::Scrub => self.store.scrub(),
             Command::ConflictDropped { entries } => {
                 self.conflict_entries = self.conflict_entries.saturating_sub(entries);
             }
-            Command::Serve { request, answer } => {
-                let _ = answer.send(self.replica.serve(request).map_err(Error::SnapshotRequest));
+            Command::Serve { request, responder } => {
+                let _ = responder.send(self.replica.serve(request).map_err(Error::SnapshotRequest));
             }
-            Command::Status { answer } => {
-                let _ = answer.send(self.status());
+            Command::Status { responder } => {
+                let _ = responder.send(self.status());
             }
-            Command::Reload { discard_tree, answer } => {
+            Command::Reload { discard_tree, responder } => {
                 self.drain().await;
-                let _ = answer.send(self.reload(discard_tree).await);
+                let _ = responder.send(self.reload(discard_tree).await);
             }
         }
     }
@@ -443,7 +447,7 @@ impl Driver {
 
     /// Opens the store and replaces the replica. `resumes` means that the node remains the same member of the same cluster.
     fn install(&mut self, identity: Identity, resumes: bool) -> Result<(), Error> {
-        // A damaged store is given up only if other copies are known to exist.
+        // A damaged store is discarded only if other copies are known to exist.
         let repair = self.parts.identities.has_peers().unwrap_or(false);
         let place = Place { path: &self.parts.store_path, repair };
         let opened = opening::open(place, &identity)?;
@@ -614,7 +618,7 @@ impl Driver {
         let reply = reply
             .map_err(|error| refusal::explain(error, self.votes.as_ref(), self.store_failure.as_deref()));
         match pending {
-            PendingReply::Write(size, answer) => {
+            PendingReply::Write(size, responder) => {
                 // Return the entry as this request wrote it. With the version of a later write, the caller's next
                 // compare-and-swap would overwrite data that it never read.
                 let tree = self.parts.view.tree();
@@ -622,12 +626,12 @@ impl Driver {
                     let record = self.replica.log().get(applied.version)?;
                     convert::written(&record.change, size, tree.entry(applied.inode))
                 };
-                let _ = answer.send(reply.map(|applied| (applied.clone(), entry(&applied))));
+                let _ = responder.send(reply.map(|applied| (applied.clone(), entry(&applied))));
             }
-            PendingReply::Transaction(answer) => {
-                let _ = answer.send(reply.map(|applied| (applied.clone(), self.changes_of(&applied))));
+            PendingReply::Transaction(responder) => {
+                let _ = responder.send(reply.map(|applied| (applied.clone(), self.changes_of(&applied))));
             }
-            PendingReply::Barrier(answer) => drop(answer.send(reply.map(|_| ()))),
+            PendingReply::Barrier(responder) => drop(responder.send(reply.map(|_| ()))),
         }
     }
 

@@ -1,7 +1,7 @@
 //! The process groups of all configd processes, through membershipd: one of the replicas, one of the status stores.
 //!
-//! A task for each keeps the stream open: it connects, joins, hands batches over, and tells when the stream is lost. What
-//! was to be sent on a lost stream is lost with it; who is above starts afresh with the next one.
+//! A task for each keeps the stream open: it connects, joins, forwards batches, and reports a lost stream. Messages
+//! queued on a lost stream are dropped; the consumer starts over on the next one.
 
 use std::sync::Arc;
 
@@ -18,36 +18,36 @@ use tokio_util::sync::CancellationToken;
 pub(crate) const CONFIG_GROUP: &str = "quorate_config_v1";
 /// Name of the status stores' group.
 pub(crate) const STATUS_GROUP: &str = "quorate_status_v1";
-/// Batches that may wait between the stream and who is above, either way.
+/// Capacity of the stream's request queue, in batches.
 const BATCHES_MAX: usize = 256;
-/// Messages of one multicast request, so that no request exceeds what membershipd takes.
+/// Maximum messages per multicast request, to stay within membershipd's size limit.
 const MESSAGES_PER_REQUEST: usize = 32;
-/// Largest gRPC message: a batch of what one token visit delivers.
+/// Largest gRPC message: the deliveries of one token visit.
 const RESPONSE_MAX: usize = 64 << 20;
 
-/// What goes into a group.
+/// A request to a group.
 #[derive(Debug)]
 pub(crate) enum Outgoing {
     /// Messages, in order.
     Multicast(Vec<Bytes>),
-    /// What needs no order, and may be lost.
+    /// An unordered, best-effort message.
     Hint(Bytes),
-    /// Whether the ring is still whole: a question with a number that rises.
+    /// A request to confirm that the ring is intact, with an increasing sequence number.
     Confirm(u64),
 }
 
-/// What a group tells who is above.
+/// An event from a group to its consumer.
 #[derive(Debug)]
 pub(crate) enum GroupInput {
-    /// A stream is open: what is to be sent goes here.
+    /// A stream is open: outgoing messages go to this sender.
     Joined(mpsc::UnboundedSender<Outgoing>),
-    /// What one token visit delivered.
+    /// The deliveries of one token visit.
     Batch(Vec<GroupEvent>),
     /// The stream is lost.
     Lost,
 }
 
-/// Keeps the group joined until shutdown; `rejoin` ends the present membership, and the next begins once `is_wanted` is true.
+/// Keeps the group joined until shutdown; `rejoin` ends the current membership, and the next begins once `is_wanted` is true.
 pub(crate) async fn keep_joined(
     group: &'static str,
     channel: DaemonChannel,
@@ -79,7 +79,7 @@ pub(crate) async fn keep_joined(
         if inputs.send(GroupInput::Lost).await.is_err() {
             return;
         }
-        // After a create or a join the ring is about to come up, however long there was none.
+        // After a create or a join the ring is about to come up, so reset the backoff.
         tokio::select! {
             () = backoff.sleep() => {}
             () = rejoin.notified() => backoff = Backoff::new(),
@@ -106,8 +106,8 @@ async fn join_once(
         .max_decoding_message_size(RESPONSE_MAX)
         .max_encoding_message_size(RESPONSE_MAX);
     let mut responses = client.group(ReceiverStream::new(request_stream)).await?.into_inner();
-    // Unbounded, but what is in it is bounded by who sends: the replica and the status store
-    // hold back what exceeds their windows.
+    // Bounded in practice: the replica and the status store limit their messages in flight
+    // to their send windows.
     let (messages, mut outgoing) = mpsc::unbounded_channel();
     if inputs.send(GroupInput::Joined(messages)).await.is_err() {
         return Ok(());

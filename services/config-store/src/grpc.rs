@@ -20,7 +20,7 @@ use tonic::{Request, Response, Status};
 
 use crate::{
     access::{Access, Current},
-    commit::{Ask, Committer},
+    commit::{Committer, WriteContext},
     conf_change::ConfNotes,
     convert,
     digests::Query,
@@ -38,10 +38,10 @@ const PAGE_SIZE_MAX: usize = 10_000;
 const WRITE_DEADLINE: Duration = Duration::from_secs(30);
 /// The heartbeat interval of an idle watch.
 const WATCH_HEARTBEAT: Duration = Duration::from_secs(30);
-/// How long a watch that resumes at a version of the future waits for it.
+/// How long a watch that resumes at a future version waits for it.
 const CATCH_UP: Duration = Duration::from_secs(2);
 /// Capacity of a watch's response queue.
-const WATCH_ANSWERS_MAX: usize = 16;
+const WATCH_RESPONSES_MAX: usize = 16;
 /// Maximum additional prefixes of a watch. Every change is compared with each.
 const MORE_PREFIXES_MAX: usize = 64;
 /// A new cluster has these directories. Scripts for 0.2.0 create them, so `Mkdir` succeeds if they exist.
@@ -70,8 +70,12 @@ impl Grpc {
         Self { replica, view, committer, mount, notes, links }
     }
 
-    async fn commit(&self, operation: Operation, ask: Ask<'_>) -> Result<(u64, Option<Entry>), Error> {
-        let (applied, entry) = self.committer.commit(operation, ask).await?;
+    async fn commit(
+        &self,
+        operation: Operation,
+        context: WriteContext<'_>,
+    ) -> Result<(u64, Option<Entry>), Error> {
+        let (applied, entry) = self.committer.commit(operation, context).await?;
         Ok((applied.version, entry))
     }
 
@@ -85,19 +89,19 @@ impl Grpc {
         &self,
         operation: Operation,
         parent: &ConfigPath,
-        ask: Ask<'_>,
+        context: WriteContext<'_>,
     ) -> Result<(u64, Option<Entry>), Error> {
         let has_parent = || self.view.tree().resolve(parent).is_ok();
         if has_parent() {
-            match self.commit(operation.clone(), ask).await {
+            match self.commit(operation.clone(), context).await {
                 // A rejected request is not logged, so its id can be used again.
                 Err(Error::Entry(error))
                     if matches!(error, OperationError::NotFound { .. }) || !has_parent() => {}
                 result => return result,
             }
         }
-        self.make_directories(parent, ask.deadline, ask.caller).await?;
-        self.commit(operation, ask).await
+        self.make_directories(parent, context.deadline, context.caller).await?;
+        self.commit(operation, context).await
     }
 
     /// Creates `path` and its missing ancestors. Returns its entry if it is new.
@@ -112,7 +116,8 @@ impl Grpc {
         for name in path.names() {
             at = at.join(name).map_err(|source| Error::Path { path: path.to_string(), source })?;
             let id = fresh_id();
-            let make = || self.commit(Operation::Mkdir { path: at.clone() }, Ask { id, deadline, caller });
+            let make =
+                || self.commit(Operation::Mkdir { path: at.clone() }, WriteContext { id, deadline, caller });
             let mut made = make().await;
             // If a node was lost meanwhile, an existing directory is reported as an unknown outcome.
             if made.as_ref().is_err_and(Error::is_outcome_unknown)
@@ -197,7 +202,7 @@ impl ConfigService for Grpc {
         let request = request.into_inner();
         let path = access.path(&self.links.through(&request.path))?;
         let id = request_id(&request.request_id)?;
-        // Before missing directories are made for it.
+        // Before missing directories are created for it.
         let (size, max) = (request.content.len(), self.view.tree().file_max(&path));
         if size > max {
             return Err(Error::Entry(OperationError::FileTooLarge { path, size, max }).into());
@@ -211,10 +216,10 @@ impl ConfigService for Grpc {
             content: request.content,
         };
         let operation = self.authorize(access, operation)?;
-        let ask = Ask { id, deadline, caller: &caller };
+        let context = WriteContext { id, deadline, caller: &caller };
         let (_, entry) = match parent {
-            Some(parent) => self.commit_with_parents(operation, &parent, ask).await?,
-            None => self.commit(operation, ask).await?,
+            Some(parent) => self.commit_with_parents(operation, &parent, context).await?,
+            None => self.commit(operation, context).await?,
         };
         Ok(Response::new(PutResponse { entry }))
     }
@@ -252,8 +257,8 @@ impl ConfigService for Grpc {
         let entry = if request.parents || is_precreated {
             self.make_directories(&path, deadline, &caller).await?
         } else {
-            let ask = Ask { id: request_id(&request.request_id)?, deadline, caller: &caller };
-            self.commit(Operation::Mkdir { path: path.clone() }, ask).await?.1
+            let context = WriteContext { id: request_id(&request.request_id)?, deadline, caller: &caller };
+            self.commit(Operation::Mkdir { path: path.clone() }, context).await?.1
         };
         let entry = match entry {
             Some(entry) => entry,
@@ -271,8 +276,8 @@ impl ConfigService for Grpc {
         );
         let operation = Operation::Rename { from, to, expect: Expect::Any, no_replace: false };
         let operation = self.authorize(access, operation)?;
-        let ask = Ask { id: request_id(&request.request_id)?, deadline, caller: &caller };
-        let (_, entry) = self.commit(operation, ask).await?;
+        let context = WriteContext { id: request_id(&request.request_id)?, deadline, caller: &caller };
+        let (_, entry) = self.commit(operation, context).await?;
         Ok(Response::new(RenameResponse { entry }))
     }
 
@@ -284,8 +289,8 @@ impl ConfigService for Grpc {
             expect: request.expected_version.map_or(Expect::Any, Expect::Version),
         };
         let operation = self.authorize(access, operation)?;
-        let ask = Ask { id: request_id(&request.request_id)?, deadline, caller: &caller };
-        let (version, _) = self.commit(operation, ask).await?;
+        let context = WriteContext { id: request_id(&request.request_id)?, deadline, caller: &caller };
+        let (version, _) = self.commit(operation, context).await?;
         Ok(Response::new(DeleteResponse { version }))
     }
 
@@ -294,11 +299,11 @@ impl ConfigService for Grpc {
         let request = request.into_inner();
         let seconds = request.modified.unwrap_or_else(|| SystemTime::now().into()).seconds;
         let mtime = u32::try_from(seconds).map_err(|_| Error::Time(seconds))?;
-        // Alone: as part of a transaction it would break no lock.
+        // Sent on its own: inside a transaction it would not break a lock.
         let operation = Operation::SetMtime { path: access.path(&self.links.follow(&request.path))?, mtime };
         let operation = self.authorize(access, operation)?;
-        let ask = Ask { id: request_id(&request.request_id)?, deadline, caller: &caller };
-        let (version, _) = self.commit(operation, ask).await?;
+        let context = WriteContext { id: request_id(&request.request_id)?, deadline, caller: &caller };
+        let (version, _) = self.commit(operation, context).await?;
         Ok(Response::new(TouchResponse { version }))
     }
 
@@ -308,10 +313,10 @@ impl ConfigService for Grpc {
     ) -> Result<Response<TransactResponse>, Status> {
         let (access, deadline, caller) = (Access::of(&request), deadline(&request), caller::of(&request));
         let request = request.into_inner();
-        let ask = Ask { id: request_id(&request.request_id)?, deadline, caller: &caller };
+        let context = WriteContext { id: request_id(&request.request_id)?, deadline, caller: &caller };
         let operation = transact::operation(request.operations, &self.links)?;
         let operation = self.authorize(access, operation)?;
-        let (applied, changes) = self.committer.transact(operation, ask).await?;
+        let (applied, changes) = self.committer.transact(operation, context).await?;
         Ok(Response::new(TransactResponse { version: applied.version, changes }))
     }
 
@@ -335,11 +340,11 @@ impl ConfigService for Grpc {
             prefixes.map(|prefix| access.path(&self.links.follow(prefix))).collect::<Result<_, _>>()?;
         let after = request.after_version.map(|version| Resume { version, history: request.after_history });
         if after.is_some_and(|after| after.version > self.view.tree().version()) {
-            // Another node may be a moment ahead. Without an answer the watcher is at worst told to read again.
+            // Another node may be slightly ahead. If the barrier fails, the watcher at worst has to reread.
             let _ = self.replica.barrier(Instant::now() + CATCH_UP).await;
         }
         let watch = self.replica.watch(prefixes, after).await?;
-        let (sender, receiver) = mpsc::channel(WATCH_ANSWERS_MAX);
+        let (sender, receiver) = mpsc::channel(WATCH_RESPONSES_MAX);
         tokio::spawn(forward(watch, access, sender));
         Ok(Response::new(ReceiverStream::new(receiver)))
     }
@@ -373,7 +378,7 @@ impl ConfigService for Grpc {
 
 /// Sends the backlog, then each burst, and heartbeats while idle.
 async fn forward(watch: Watch, access: Access, sender: mpsc::Sender<Result<WatchResponse, Status>>) {
-    let answer = |Burst { changes, version, history }| {
+    let to_response = |Burst { changes, version, history }| {
         let changes = changes.into_iter().filter_map(|change| access.redact(change)).collect();
         WatchResponse { changes, version, history }
     };
@@ -381,7 +386,7 @@ async fn forward(watch: Watch, access: Access, sender: mpsc::Sender<Result<Watch
     let (mut version, mut history) = (0, 0);
     for missed in backlog {
         (version, history) = (missed.version, missed.history);
-        if sender.send(Ok(answer(missed))).await.is_err() {
+        if sender.send(Ok(to_response(missed))).await.is_err() {
             return;
         }
     }
@@ -396,7 +401,7 @@ async fn forward(watch: Watch, access: Access, sender: mpsc::Sender<Result<Watch
             (version, history) = (burst.version, burst.history);
         }
         let ended = next.is_err();
-        if sender.send(next.map(answer).map_err(Status::from)).await.is_err() || ended {
+        if sender.send(next.map(to_response).map_err(Status::from)).await.is_err() || ended {
             return;
         }
     }
@@ -409,38 +414,39 @@ mod tests {
     use super::*;
     use crate::handle::Command;
 
-    /// A service, and what it asks of its replica.
+    /// A service and the receiver of its replica commands.
     fn service() -> (Grpc, mpsc::Receiver<Command>) {
-        let (commands, asked) = mpsc::channel(1);
+        let (commands, received) = mpsc::channel(1);
         let (replica, view) = (ReplicaHandle { commands }, View::new(config_store_core::Tree::new()));
-        let nobody = quorate_daemon::client::socket_channel("/nonexistent".into());
-        let committer = Committer::new(replica.clone(), view.clone(), nobody);
+        let unreachable_channel = quorate_daemon::client::socket_channel("/nonexistent".into());
+        let committer = Committer::new(replica.clone(), view.clone(), unreachable_channel);
         let links = Links("hp1".parse().expect("a name"));
-        (Grpc::new(replica, view, committer, Mounted::default(), ConfNotes::default(), links), asked)
+        (Grpc::new(replica, view, committer, Mounted::default(), ConfNotes::default(), links), received)
     }
 
-    /// Makes one directory with a replica that gives these answers, all of which must be asked for under one id.
-    async fn make_directory(answers: Vec<Result<(), Error>>) -> Result<(), Error> {
-        let (grpc, mut asked) = service();
+    /// Creates one directory against a replica that returns these responses. All attempts must use the same request id.
+    async fn make_directory(responses: Vec<Result<(), Error>>) -> Result<(), Error> {
+        let (grpc, mut received) = service();
         let make = async move {
             grpc.make_directories(&Access::Full.path("a")?, Instant::now(), "").await.map(drop)
         };
         let replica = async move {
             let mut first = None;
-            for given in answers {
-                let Some(Command::Write { write, answer }) = asked.recv().await else { panic!("not asked") };
+            for response in responses {
+                let Some(Command::Write { write, responder }) = received.recv().await else {
+                    panic!("not asked")
+                };
                 assert_eq!(*first.get_or_insert(write.id), write.id);
                 let applied = Applied { version: 1, epoch: Epoch::LOCAL, inode: 1 };
-                answer.send(given.map(|()| (applied, None))).expect("the caller waits");
+                responder.send(response.map(|()| (applied, None))).expect("the caller waits");
             }
-            assert!(asked.recv().await.is_none(), "asked once more");
+            assert!(received.recv().await.is_none(), "asked once more");
         };
         tokio::join!(make, replica).0
     }
 
     #[tokio::test]
-    async fn a_directory_whose_fate_is_unknown_is_asked_for_once_more_and_only_certainty_replaces_the_doubt()
-    {
+    async fn a_mkdir_with_an_unknown_outcome_is_retried_once_and_only_a_definite_result_replaces_it() {
         let failed =
             |error| Err(Error::Request { context: String::new(), error: Box::new(error), metadata: vec![] });
         let unknown = || failed(RequestError::OutcomeUnknown);
@@ -475,12 +481,12 @@ mod tests {
             let put = async move { grpc.put(Request::new(request)).await };
             let replica = async move {
                 for (expected, result) in script {
-                    let Some(Command::Write { write, answer }) = commands.recv().await else {
+                    let Some(Command::Write { write, responder }) = commands.recv().await else {
                         panic!("no write")
                     };
                     assert_eq!(write.operation.path().as_str(), expected);
                     let applied = Applied { version: 1, epoch: Epoch::LOCAL, inode: 1 };
-                    answer.send(result.map(|()| (applied, None)).map_err(Error::Entry)).unwrap();
+                    responder.send(result.map(|()| (applied, None)).map_err(Error::Entry)).unwrap();
                 }
                 assert!(commands.recv().await.is_none(), "an extra write");
             };
@@ -489,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn the_answer_comes_before_the_caller_gives_up() {
+    fn the_deadline_expires_before_the_callers_timeout() {
         let mut request = Request::new(());
         request.set_timeout(Duration::from_secs(2));
         let left = deadline(&request).saturating_duration_since(Instant::now());
@@ -497,29 +503,29 @@ mod tests {
     }
 
     #[test]
-    fn only_a_directory_may_stand_where_one_is_to_be_made() {
+    fn mkdir_accepts_an_existing_entry_only_if_it_is_a_directory() {
         let present = |kind: EntryKind| Entry { kind: kind.into(), ..Entry::default() };
         let path = || "a/b".parse::<ConfigPath>().expect("a path");
         assert!(must_be_directory(present(EntryKind::Directory), path()).is_ok());
-        let refused = must_be_directory(present(EntryKind::File), path());
-        assert!(matches!(refused, Err(Error::Entry(OperationError::NotADirectory { .. }))));
+        let rejected = must_be_directory(present(EntryKind::File), path());
+        assert!(matches!(rejected, Err(Error::Entry(OperationError::NotADirectory { .. }))));
     }
 
     #[test]
-    fn a_request_id_has_sixteen_bytes_or_is_chosen() {
+    fn a_request_id_has_sixteen_bytes_or_is_generated() {
         assert!(request_id(&Bytes::new()).is_ok());
         assert_eq!(request_id(&Bytes::from_static(&[7; 16])).ok(), Some(RequestId([7; 16])));
         assert!(matches!(request_id(&Bytes::from_static(b"short")), Err(Error::RequestId(5))));
     }
 
-    fn of_a_session<T>(message: T) -> Request<T> {
+    fn session_request<T>(message: T) -> Request<T> {
         let mut request = Request::new(message);
         request.metadata_mut().insert(caller::ACCESS_HEADER, caller::PUBLIC.parse().expect("ASCII"));
         request
     }
 
     #[tokio::test]
-    async fn a_link_opens_nothing_to_a_session() {
+    async fn a_symlink_does_not_bypass_session_restrictions() {
         use quorate_proto::config::v1::{TransactOperation, transact_operation as wire};
 
         let (grpc, _) = service();
@@ -533,17 +539,17 @@ mod tests {
             ..PutRequest::default()
         };
         let operation = Some(wire::Operation::Mkdir(wire::Mkdir { path: secret() }));
-        let together = TransactRequest {
+        let transaction = TransactRequest {
             operations: vec![TransactOperation { operation }],
             ..TransactRequest::default()
         };
-        for refused in [
-            grpc.get(of_a_session(get)).await.unwrap_err(),
-            grpc.rename(of_a_session(rename)).await.unwrap_err(),
-            grpc.put(of_a_session(put)).await.unwrap_err(),
-            grpc.transact(of_a_session(together)).await.unwrap_err(),
+        for rejected in [
+            grpc.get(session_request(get)).await.unwrap_err(),
+            grpc.rename(session_request(rename)).await.unwrap_err(),
+            grpc.put(session_request(put)).await.unwrap_err(),
+            grpc.transact(session_request(transaction)).await.unwrap_err(),
         ] {
-            assert_eq!(refused.code(), tonic::Code::PermissionDenied, "{refused:?}");
+            assert_eq!(rejected.code(), tonic::Code::PermissionDenied, "{rejected:?}");
         }
     }
 }

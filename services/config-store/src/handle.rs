@@ -1,4 +1,4 @@
-//! The way to the driver: a handle with async methods that hides the channel.
+//! The driver's handle: async methods that wrap its command channel.
 
 use std::time::Instant;
 
@@ -15,90 +15,90 @@ use crate::{
     rocks::{Store, StoreError},
 };
 
-/// Calls that may wait for the driver: it answers within microseconds, so more means it is stuck.
+/// Capacity of the command queue. The driver responds within microseconds, so a full queue means it is stuck.
 pub(crate) const COMMANDS_MAX: usize = 1024;
-/// Bursts of changes that may wait for a slow watcher.
+/// Capacity of a watcher's queue, in bursts of changes.
 pub(crate) const BURSTS_MAX: usize = 1024;
 
-type Answer<T> = oneshot::Sender<Result<T, Error>>;
+type Responder<T> = oneshot::Sender<Result<T, Error>>;
 
-/// A write as it comes from a caller.
+/// A caller's write request.
 #[derive(Debug)]
 pub(crate) struct Write {
     pub(crate) id: RequestId,
     pub(crate) operation: Operation,
-    /// Who asks; empty if that is not known.
+    /// The caller's identity; empty if unknown.
     pub(crate) caller: String,
     pub(crate) trace: Option<TraceContext>,
     pub(crate) deadline: Instant,
 }
 
-/// What the driver is asked to do.
+/// A request to the driver.
 pub(crate) enum Command {
     Write {
         write: Write,
-        answer: Answer<(Applied, Option<Entry>)>,
+        responder: Responder<(Applied, Option<Entry>)>,
     },
     Transact {
         write: Write,
-        answer: Answer<(Applied, Vec<Change>)>,
+        responder: Responder<(Applied, Vec<Change>)>,
     },
     Barrier {
         deadline: Instant,
-        answer: Answer<()>,
+        responder: Responder<()>,
     },
     Watch {
         prefixes: Vec<ConfigPath>,
         after: Option<Resume>,
-        answer: Answer<Watch>,
+        responder: Responder<Watch>,
     },
     Versions {
         path: ConfigPath,
         before: u64,
         limit: usize,
-        answer: oneshot::Sender<Vec<FileVersion>>,
+        responder: oneshot::Sender<Vec<FileVersion>>,
     },
-    /// Something is read from the store, in its thread; whatever answers is inside.
+    /// Runs a read on the store thread; the closure sends its own response.
     ReadStore {
         read: Box<dyn FnOnce(&Store) + Send>,
     },
     /// A read of the store failed: it may be damaged.
     Scrub,
-    /// Entries of a conflict copy are gone.
+    /// A conflict copy with this many entries was removed.
     ConflictDropped {
         entries: u64,
     },
-    /// A learner on another node wants a piece of its snapshot.
+    /// A learner on another node requests a chunk of its snapshot.
     Serve {
         request: Bytes,
-        answer: Answer<Bytes>,
+        responder: Responder<Bytes>,
     },
     Status {
-        answer: oneshot::Sender<GetStatusResponse>,
+        responder: oneshot::Sender<GetStatusResponse>,
     },
     Reload {
         discard_tree: bool,
-        answer: Answer<String>,
+        responder: Responder<String>,
     },
 }
 
-/// A burst of changes, and the version up to which everything has been told.
+/// A burst of changes, and the version up to which all changes have been published.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Burst {
     pub(crate) changes: Vec<Change>,
     pub(crate) version: u64,
-    /// Stands for all that led to the version; 0 if it is not known.
+    /// Identifies the history up to the version; 0 if unknown.
     pub(crate) history: u64,
 }
 
-/// Where a watch goes on: what its last burst said.
+/// The resume point of a watch, from its last burst.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Resume {
     pub(crate) version: u64,
     pub(crate) history: u64,
 }
 
-/// A watch: what it missed, then what comes.
+/// A watch: the missed changes, then the live ones.
 #[derive(Debug)]
 pub(crate) struct Watch {
     /// Never empty: the last one has the version of the tree.
@@ -113,23 +113,23 @@ pub(crate) struct ReplicaHandle {
 }
 
 impl ReplicaHandle {
-    async fn ask<T>(&self, make: impl FnOnce(oneshot::Sender<T>) -> Command) -> Result<T, Error> {
-        let (answer, answered) = oneshot::channel();
-        self.commands.send(make(answer)).await.map_err(|_| Error::Stopped)?;
-        answered.await.map_err(|_| Error::Stopped)
+    async fn call<T>(&self, make: impl FnOnce(oneshot::Sender<T>) -> Command) -> Result<T, Error> {
+        let (responder, response) = oneshot::channel();
+        self.commands.send(make(responder)).await.map_err(|_| Error::Stopped)?;
+        response.await.map_err(|_| Error::Stopped)
     }
 
     pub(crate) async fn write(&self, write: Write) -> Result<(Applied, Option<Entry>), Error> {
-        self.ask(|answer| Command::Write { write, answer }).await?
+        self.call(|responder| Command::Write { write, responder }).await?
     }
 
     pub(crate) async fn transact(&self, write: Write) -> Result<(Applied, Vec<Change>), Error> {
-        self.ask(|answer| Command::Transact { write, answer }).await?
+        self.call(|responder| Command::Transact { write, responder }).await?
     }
 
     /// After this, a read is no older than any write that was acknowledged before.
     pub(crate) async fn barrier(&self, deadline: Instant) -> Result<(), Error> {
-        self.ask(|answer| Command::Barrier { deadline, answer }).await?
+        self.call(|responder| Command::Barrier { deadline, responder }).await?
     }
 
     pub(crate) async fn watch(
@@ -137,34 +137,34 @@ impl ReplicaHandle {
         prefixes: Vec<ConfigPath>,
         after: Option<Resume>,
     ) -> Result<Watch, Error> {
-        self.ask(|answer| Command::Watch { prefixes, after, answer }).await?
+        self.call(|responder| Command::Watch { prefixes, after, responder }).await?
     }
 
-    /// Certain versions of a path below `before`, the newest first.
+    /// Committed versions of a path below `before`, the newest first.
     pub(crate) async fn versions(
         &self,
         path: ConfigPath,
         before: u64,
         limit: usize,
     ) -> Result<Vec<FileVersion>, Error> {
-        self.ask(|answer| Command::Versions { path, before, limit, answer }).await
+        self.call(|responder| Command::Versions { path, before, limit, responder }).await
     }
 
     async fn read_store<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Store) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, Error> {
-        let (answer, answered) = oneshot::channel();
-        let read = Box::new(move |store: &Store| drop(answer.send(read(store))));
+        let (responder, response) = oneshot::channel();
+        let read = Box::new(move |store: &Store| drop(responder.send(read(store))));
         self.commands.send(Command::ReadStore { read }).await.map_err(|_| Error::Stopped)?;
-        let read: Result<T, StoreError> = answered.await.map_err(|_| Error::Stopped)?;
+        let read: Result<T, StoreError> = response.await.map_err(|_| Error::Stopped)?;
         if read.is_err() {
             let _ = self.commands.send(Command::Scrub).await;
         }
         Ok(read?)
     }
 
-    /// A content of the history; `None` if it is not there any more.
+    /// A file's content from the history; `None` if it is no longer stored.
     pub(crate) async fn kept_content(&self, inode: u64, kept: KeptContent) -> Result<Option<Bytes>, Error> {
         self.read_store(move |store| store.content(inode, kept)).await
     }
@@ -183,7 +183,7 @@ impl ReplicaHandle {
         Ok(conflicts.into_iter().map(conflict).collect())
     }
 
-    /// Some items of a conflict copy from an index on; none at its end.
+    /// One page of a conflict copy's items, starting at an index; empty at the end.
     pub(crate) async fn conflict_items(
         &self,
         number: u64,
@@ -203,7 +203,7 @@ impl ReplicaHandle {
         }
     }
 
-    /// Removes a conflict copy; says how many entries it had.
+    /// Removes a conflict copy and returns its number of entries.
     pub(crate) async fn drop_conflict(&self, number: u64) -> Result<u64, Error> {
         let dropped = self.read_store(move |store| store.drop_conflict(number)).await?;
         let entries = dropped.ok_or(Error::NoConflict { number })?;
@@ -212,14 +212,14 @@ impl ReplicaHandle {
     }
 
     pub(crate) async fn serve(&self, request: Bytes) -> Result<Bytes, Error> {
-        self.ask(|answer| Command::Serve { request, answer }).await?
+        self.call(|responder| Command::Serve { request, responder }).await?
     }
 
     pub(crate) async fn status(&self) -> Result<GetStatusResponse, Error> {
-        self.ask(|answer| Command::Status { answer }).await
+        self.call(|responder| Command::Status { responder }).await
     }
 
     pub(crate) async fn reload(&self, discard_tree: bool) -> Result<String, Error> {
-        self.ask(|answer| Command::Reload { discard_tree, answer }).await?
+        self.call(|responder| Command::Reload { discard_tree, responder }).await?
     }
 }

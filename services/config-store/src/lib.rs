@@ -1,6 +1,6 @@
 //! configd: the replicated tree of configuration files.
 //!
-//! It owns this node's replica ([`config_store_core`]) and the RocksDB that keeps it. It decides neither
+//! It owns this node's replica ([`config_store_core`]) and the RocksDB that stores it. It decides neither
 //! membership nor quorum: it joins a process group of membershipd and watches quorumd. gatewayd calls it.
 //! When the tree's corosync.conf changes, it installs the new one on this node and has membershipd and quorumd
 //! read it.
@@ -14,24 +14,24 @@
 //! | `digests.rs` | the digests by which the gateway notices a changed account |
 //! | `rocks.rs`, `store_thread.rs`, `opening.rs` | RocksDB, the thread that writes to it, and how it is opened |
 //! | `rocks/format.rs` | the pinned file format, and how an unsupported one is recognized |
-//! | `scrub.rs` | damage of a store that is in use |
+//! | `scrub.rs` | corruption checks of an open store |
 //! | `group.rs`, `group_events.rs` | the process groups of all replicas and of all status stores |
-//! | `quorum.rs`, `votes.rs`, `local_override.rs` | the votes; a quorum that only the local corosync.conf gives |
-//! | `identity.rs` | which node of which cluster this is |
-//! | `lock.rs`, `local_mode.rs` | one process at a time; the tree alone, as `pmxcfs -l` |
-//! | `conf_guard.rs`, `conf_change.rs`, `local_conf.rs`, `lost_conf.rs` | what may become the cluster's corosync.conf; how all members take it together; the local copy; its replacement at startup |
+//! | `quorum.rs`, `votes.rs`, `local_override.rs` | the votes; quorum overrides in the local corosync.conf |
+//! | `identity.rs` | node and cluster identity |
+//! | `lock.rs`, `local_mode.rs` | the process lock; local mode, as `pmxcfs -l` |
+//! | `conf_guard.rs`, `conf_change.rs`, `local_conf.rs`, `lost_conf.rs` | validation of corosync.conf; its cluster-wide activation; the local copy; its replacement at startup |
 //! | `mount/` | the tree as a file system, `/etc/pve` |
-//! | `commit.rs` | the way of a write |
+//! | `commit.rs` | the write path |
 //! | `grpc.rs`, `handle.rs`, `read.rs`, `transact.rs`, `watchers.rs`, `convert.rs` | `ConfigService` |
 //! | `history_grpc.rs` | `HistoryService` |
 //! | `conflicts.rs`, `discarded_renewal.rs` | conflict copies; the HA renewal in them |
 //! | `replication.rs` | a learner's calls to other nodes, and `ReplicationService` |
-//! | `access.rs` | what a browser's session may not touch |
-//! | `generated.rs`, `generated/` | the files that are made up when they are read |
-//! | `status/` | what nodes tell each other beside the tree, and `StatusService` |
-//! | `guests.rs`, `token_file.rs` | what local programs ask of guests' configurations and of API tokens |
-//! | `refusal.rs`, `error.rs` | what a refused write says |
-//! | `metrics.rs` | what observers see |
+//! | `access.rs` | access restrictions for browser sessions |
+//! | `generated.rs`, `generated/` | virtual files, generated on read |
+//! | `status/` | status that nodes exchange outside the tree, and `StatusService` |
+//! | `guests.rs`, `token_file.rs` | guest configuration queries and API token checks for local programs |
+//! | `refusal.rs`, `error.rs` | errors for rejected writes |
+//! | `metrics.rs` | Prometheus metrics |
 
 mod access;
 mod aside;
@@ -98,7 +98,7 @@ use driver::{Driver, Parts};
 use handle::{COMMANDS_MAX, ReplicaHandle};
 use identity::IdentitySource;
 use local_conf::Readers;
-use lock::{Lock, Who};
+use lock::{Lock, Program};
 use metrics::StoreMetrics;
 use mount::{Links, Mounted};
 use status::Status;
@@ -106,13 +106,13 @@ use view::View;
 
 /// The service whose health this daemon reports.
 pub(crate) const SERVICE: &str = SERVICE_NAME;
-/// The service that answers from memory, quorate or not.
+/// The service that responds from memory, with or without quorum.
 const STATUS_SERVICE: &str = status_service_server::SERVICE_NAME;
 /// Largest gRPC message: the largest file and its attributes, or a page of a long list.
 const MESSAGE_MAX: usize = 8 << 20;
-/// Largest answer of the status service: properties of all guests.
+/// Largest response of the status service: properties of all guests.
 const LIST_MAX: usize = 64 << 20;
-/// Batches and states that may wait for the driver.
+/// Capacity of the driver's group and quorum input queues.
 const INPUTS_MAX: usize = 256;
 
 /// Flags of configd, besides those of all daemons.
@@ -128,7 +128,7 @@ pub fn main() -> std::process::ExitCode {
     mount::stuck::main().unwrap_or_else(|| quorate_daemon::daemon_main_with("configd", run))
 }
 
-/// Runs the daemon until it is told to stop.
+/// Runs the daemon until shutdown.
 ///
 /// # Errors
 /// Another process that has the tree open, a configuration or store that cannot be used, a socket that cannot be bound, or
@@ -137,7 +137,8 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
     if flags.local {
         local_mode::take_name();
     }
-    let _lock = Lock::take(&daemon.root, if flags.local { Who::Pmxcfs } else { Who::Configd }).await?;
+    let _lock =
+        Lock::take(&daemon.root, if flags.local { Program::Pmxcfs } else { Program::Configd }).await?;
     let (commands, command_queue) = mpsc::channel(COMMANDS_MAX);
     let view = View::new(Tree::new());
     view.set_digest_file(digests::DigestFile::new(&daemon.root));
@@ -175,7 +176,7 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
     let server =
         Server::new(&daemon).service(service).service(history).service(status_service).service(replication);
     let health = server.health();
-    // What is past can be read in every state.
+    // The history is readable in every state.
     health.set(HISTORY_SERVICE, true).await;
     health.set(replication_service_server::SERVICE_NAME, true).await;
     let server = server.bind(&daemon.socket())?.with_unary_socket(&daemon.root.socket(STORE))?;
@@ -188,7 +189,7 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
     let (newest_conflict, conflicts) = watch::channel(None);
     let store_path = daemon.state_dir().join("tree");
     let was_lost = lost_conf::restore(&identities, &store_path, &status);
-    // What a write needs ends only when the mount has sent what it still has.
+    // The write path shuts down only after the mount has flushed its pending writes.
     let flushed = CancellationToken::new();
     let parts = Parts {
         store_path,
@@ -219,18 +220,18 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
     let (status_inputs, status_group) = mpsc::channel(INPUTS_MAX);
     let status_rejoin = Arc::new(Notify::new());
     let generated = Arc::new(status.clone());
-    let (conf_words, words) = mpsc::unbounded_channel();
+    let (conf_sender, conf_inputs) = mpsc::unbounded_channel();
     let in_group = status::keep_running(
         status.clone(),
         identities,
         status_group,
         Arc::clone(&status_rejoin),
-        conf_words,
+        conf_sender,
         shutdown(),
     );
     tasks.spawn("status", in_group);
     if flags.local {
-        let unused = (group_inputs, status_inputs, quorum_inputs, words);
+        let unused = (group_inputs, status_inputs, quorum_inputs, conf_inputs);
         tasks.spawn("local-mode", local_mode::stay(unused, mounted.clone(), view.clone(), flushed.clone()));
     } else {
         let groups = daemon_channel(&daemon.root, GROUPS);
@@ -249,7 +250,7 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
             conflicts,
         ));
         if was_lost {
-            // They have started without it.
+            // Both daemons started without corosync.conf.
             let readers = Readers { membership: membership.clone(), quorum: votes.clone() };
             let shutdown = shutdown();
             tokio::spawn(async move { readers.reload(&shutdown).await });
@@ -265,7 +266,7 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
             metrics: ConfMetrics::register(&daemon.metrics),
             shutdown: shutdown(),
         };
-        tasks.spawn("conf-change", conf_change::follow_store(change, conf_changes, words));
+        tasks.spawn("conf-change", conf_change::follow_store(change, conf_changes, conf_inputs));
     }
     health.set(STATUS_SERVICE, true).await;
     let mount = mount::Settings::new(&daemon, mounted, view, committer, generated);

@@ -27,9 +27,9 @@ const DIR_MODE: u32 = 0o750;
 const FILE_MODE: u32 = 0o640;
 const FILE_NAME: &str = "configd.lock";
 
-/// Who opens the tree.
+/// The program that opens the tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Who {
+pub(crate) enum Program {
     /// The daemon of a node.
     Configd,
     /// The tree alone, in local mode.
@@ -65,7 +65,7 @@ pub(crate) struct Lock {
     _file: Flock<File>,
 }
 
-impl Who {
+impl Program {
     /// The name of the process.
     pub(crate) const fn name(self) -> &'static str {
         match self {
@@ -77,7 +77,7 @@ impl Who {
 
 impl Lock {
     /// Takes the lock. configd waits for a pmxcfs that ends: `killall pmxcfs` does not. Both wait for a holder that is exiting.
-    pub(crate) async fn take(root: &Root, who: Who) -> Result<Self, LockError> {
+    pub(crate) async fn take(root: &Root, program: Program) -> Result<Self, LockError> {
         let path = root.run_dir().join(FILE_NAME);
         let failed = |source| LockError::File { path: path.clone(), source };
         DirBuilder::new().recursive(true).mode(DIR_MODE).create(root.run_dir()).map_err(failed)?;
@@ -88,7 +88,7 @@ impl Lock {
         loop {
             file = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
                 Ok(file) => {
-                    let owner = format!("{} process {}\n", who.name(), std::process::id());
+                    let owner = format!("{} process {}\n", program.name(), std::process::id());
                     file.set_len(0).and_then(|()| file.write_all_at(owner.as_bytes(), 0)).map_err(failed)?;
                     return Ok(Self { _file: file });
                 }
@@ -108,7 +108,9 @@ impl Lock {
                 continue;
             }
             match holder.trim_end().split_once(' ') {
-                Some(("pmxcfs", _)) if who == Who::Configd && Instant::now() < end => sleep(PAUSE).await,
+                Some(("pmxcfs", _)) if program == Program::Configd && Instant::now() < end => {
+                    sleep(PAUSE).await
+                }
                 Some(("pmxcfs", process)) => return Err(LockError::Pmxcfs(process.to_owned())),
                 Some((_, process)) => return Err(LockError::Configd(process.to_owned())),
                 // It has the lock and is just writing its name.
@@ -135,15 +137,15 @@ mod tests {
     async fn who_has_the_tree_open_is_named_with_the_way_to_end_it() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let root = Root::new(dir.path());
-        let configd = Lock::take(&root, Who::Configd).await.expect("nobody else");
+        let configd = Lock::take(&root, Program::Configd).await.expect("nobody else");
         assert_eq!(last_holder(&root), Some(std::process::id()));
-        let refused = Lock::take(&root, Who::Pmxcfs).await.expect_err("configd has it").to_string();
+        let refused = Lock::take(&root, Program::Pmxcfs).await.expect_err("configd has it").to_string();
         let process = format!("(process {})", std::process::id());
         assert!(refused.contains(&process) && refused.contains("systemctl stop pve-cluster"), "{refused}");
 
         drop(configd);
-        let _pmxcfs = Lock::take(&root, Who::Pmxcfs).await.expect("configd has ended");
-        let refused = Lock::take(&root, Who::Pmxcfs).await.expect_err("another has it").to_string();
+        let _pmxcfs = Lock::take(&root, Program::Pmxcfs).await.expect("configd has ended");
+        let refused = Lock::take(&root, Program::Pmxcfs).await.expect_err("another has it").to_string();
         assert!(refused.contains("killall pmxcfs"), "{refused}");
     }
 
@@ -151,10 +153,10 @@ mod tests {
     async fn configd_waits_for_a_pmxcfs_that_ends() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let root = Root::new(dir.path());
-        let pmxcfs = Lock::take(&root, Who::Pmxcfs).await.expect("nobody else");
+        let pmxcfs = Lock::take(&root, Program::Pmxcfs).await.expect("nobody else");
         let waiting = tokio::spawn({
             let root = root.clone();
-            async move { Lock::take(&root, Who::Configd).await.map(drop).map_err(|error| error.to_string()) }
+            async move { Lock::take(&root, Program::Configd).await.map(drop).map_err(|error| error.to_string()) }
         });
         tokio::task::yield_now().await;
         assert!(!waiting.is_finished());

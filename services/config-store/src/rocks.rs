@@ -1,13 +1,13 @@
 //! The RocksDB store of a replica.
 //!
 //! One column family per key space of the core. A batch is one atomic write, synced before it is
-//! reported; batches arrive one after the other, each already holding everything that one burst of the
-//! ring delivered.
+//! reported; batches arrive sequentially, each holding all deliveries of one burst from the
+//! ring.
 //!
-//! RocksDB reads its write-ahead log up to the first bad record. That is right for a batch that a power failure tore, and
-//! loses acknowledged ones if the record went bad later; none of its modes of recovery tells the two apart. So after each
-//! sync the file `SYNCED` notes how far the store has come. It is synced in the background: it may lag, but is never
-//! ahead, and a store that has less than it says is damaged.
+//! RocksDB reads its write-ahead log up to the first bad record. That is correct for a torn write after a power failure, but
+//! loses acknowledged batches if the record was corrupted later; no recovery mode distinguishes the two. So after each
+//! sync the file `SYNCED` records the last sequence number. It is synced in the background: it may lag, but is never
+//! ahead, and a store that is behind it is damaged.
 
 mod format;
 mod marker;
@@ -47,7 +47,7 @@ const SYNCED: &str = "SYNCED";
 /// Why the store cannot be opened, read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// RocksDB refused to open.
+    /// RocksDB failed to open.
     #[error("cannot open the store in {path}")]
     Open {
         /// Its directory.
@@ -83,7 +83,7 @@ pub enum StoreError {
     Lost {
         /// Its directory.
         path: PathBuf,
-        /// RocksDB's sequence number of the last write that is there.
+        /// RocksDB's sequence number of the last write that is present.
         found: u64,
         /// That of the last one that is known to have been synced.
         synced: u64,
@@ -232,7 +232,7 @@ impl Store {
             options.set_wal_recovery_mode(mode);
             DB::open_cf_descriptors_read_only(&options, path, families(), false)
         };
-        // Only the strict mode reports a log record of an unknown kind; the other takes it for the torn end of the log.
+        // Only the strict mode reports a log record of an unknown kind; the other treats it as the torn end of the log.
         let db = match open(DBRecoveryMode::AbsoluteConsistency) {
             Err(error) if !format::is_unsupported(&error) => open(DBRecoveryMode::PointInTime),
             opened => opened,
@@ -244,7 +244,7 @@ impl Store {
         Self { db, path: path.to_owned(), synced: None }.checked(synced)
     }
 
-    /// The store, if its format is known and it has all that was synced.
+    /// Validates that the format is known and no synced write is missing.
     fn checked(self, synced: Option<u64>) -> Result<Self, StoreError> {
         let meta =
             self.db.get_cf(self.family(Space::Meta), META_KEY).map_err(|source| self.unread(source))?;
@@ -293,9 +293,9 @@ impl Store {
         &self.path
     }
 
-    /// Reads the files as the next start would, beside the writes: through a second instance, which has nothing cached.
-    /// `go_on` is asked now and then, and may take its time.
-    pub(crate) fn scrub(&self, mut go_on: impl FnMut() -> bool) -> Result<(), StoreError> {
+    /// Reads the files as the next start would, concurrently with writes, through a second, uncached instance.
+    /// `should_continue` is called periodically and may block.
+    pub(crate) fn scrub(&self, mut should_continue: impl FnMut() -> bool) -> Result<(), StoreError> {
         // Once it is open, it holds all its files.
         self.db.disable_file_deletions().map_err(|source| self.unread(source))?;
         let second = Self::open_read_only(&self.path);
@@ -312,7 +312,7 @@ impl Store {
                 bytes += key.len() + value.len();
                 if bytes >= SCRUB_BYTES {
                     bytes = 0;
-                    if !go_on() {
+                    if !should_continue() {
                         return Ok(());
                     }
                 }
@@ -321,7 +321,7 @@ impl Store {
         Ok(())
     }
 
-    /// Fills a new store with `whole`, and with what can still be read here of these contents and of the conflict copies.
+    /// Fills a new store with `whole`, plus those of `contents` and of the conflict copies that are still readable.
     pub(crate) fn rewrite(&self, new: &Self, whole: Batch, contents: Vec<Bytes>) -> Result<(), StoreError> {
         let contents = contents.into_iter().filter_map(|key| {
             let value = self.db.get_cf(self.family(Space::Content), &key).ok()??;
@@ -357,7 +357,7 @@ impl Store {
     /// Writes a batch atomically, and syncs it.
     ///
     /// # Errors
-    /// [`StoreError::Write`]; nothing of the batch is there then.
+    /// [`StoreError::Write`]; no part of the batch is stored then.
     pub fn write(&self, batch: &Batch) -> Result<(), StoreError> {
         let mut writes =
             WriteBatch::with_capacity_bytes(batch.size() + (batch.writes.len() + 1) * RECORD_OVERHEAD);
@@ -394,7 +394,7 @@ impl Store {
         Ok(content.filter(intact).map(Bytes::from))
     }
 
-    /// The headers of all conflict copies, each with how many entries and records follow. What cannot be read is an
+    /// The headers of all conflict copies, each with how many entries and records follow. An unreadable item counts as an
     /// entry, as in [`Store::conflict_entries`].
     ///
     /// # Errors
@@ -478,7 +478,7 @@ impl Store {
         }
     }
 
-    /// How many entries of the tree are kept as conflict copies; what cannot be read counts as one.
+    /// How many entries of the tree are kept as conflict copies; an unreadable item counts as one.
     ///
     /// # Errors
     /// [`StoreError::Read`].
@@ -553,7 +553,7 @@ mod tests {
         Settings::new(NodeId::new(1).expect("not 0"), 7)
     }
 
-    /// Hands every batch to the store and every completion back.
+    /// Writes every batch to the store and feeds its completion back.
     fn drain(replica: &mut Replica, store: &Store) -> Vec<Output> {
         let mut seen = Vec::new();
         while let Some(output) = replica.poll_output() {
@@ -603,14 +603,14 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_is_open_elsewhere_is_refused() {
+    fn opening_a_store_twice_fails() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let _open = Store::open(dir.path()).expect("a new store");
         assert!(matches!(Store::open(dir.path()), Err(StoreError::Open { .. })));
     }
 
     #[test]
-    fn a_damaged_value_is_reported_with_the_way_out() {
+    fn a_damaged_value_is_reported_with_a_remedy() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let store = Store::open(dir.path()).expect("a new store");
         store.db.put_cf(store.family(Space::Entry), b"short", b"x").expect("written");
@@ -619,7 +619,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_conflict_copy_entries_count_and_its_header_does_not() {
+    fn the_conflict_entry_count_excludes_headers() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let store = Store::open(dir.path()).expect("a new store");
         let header = Bytes::from([&[1][..], &[0; 64][..]].concat());
@@ -683,8 +683,8 @@ mod tests {
         fs::read_dir(store).expect("a directory").map(|entry| entry.expect("an entry").path()).collect()
     }
 
-    /// A store whose power failed while the last of three batches was synced, and whose log this happened to.
-    fn after_power_failure(harm: impl FnOnce(&mut Vec<u8>)) -> tempfile::TempDir {
+    /// A store whose power failed while the last of three batches was synced, with `corrupt` applied to its log.
+    fn after_power_failure(corrupt: impl FnOnce(&mut Vec<u8>)) -> tempfile::TempDir {
         let dir = tempfile::tempdir().expect("temporary directory");
         let store = Store::open(dir.path()).expect("a new store");
         for id in 1..=2 {
@@ -696,7 +696,7 @@ mod tests {
         let is_log = |path: &PathBuf| path.extension().is_some_and(|ending| ending == "log");
         let log = files(dir.path()).into_iter().filter(is_log).max().expect("a log");
         let mut bytes = fs::read(&log).expect("readable");
-        harm(&mut bytes);
+        corrupt(&mut bytes);
         fs::write(&log, bytes).expect("writable");
         dir
     }
@@ -728,7 +728,7 @@ mod tests {
     }
 
     #[test]
-    fn a_last_batch_that_is_torn_is_no_damage() {
+    fn a_torn_last_batch_is_not_damage() {
         for dir in [
             after_power_failure(|log| log.truncate(2500)),
             after_power_failure(|log| log[2500] ^= 1),
@@ -745,7 +745,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_space_that_is_not_known_is_of_a_newer_version() {
+    fn an_unknown_key_space_indicates_a_newer_version() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let mut store = Store::open(dir.path()).expect("a new store");
         store.db.create_cf("later", &Options::default()).expect("made");
@@ -754,7 +754,7 @@ mod tests {
     }
 
     #[test]
-    fn the_room_of_what_is_removed_comes_back_by_itself() {
+    fn the_space_of_deleted_data_is_reclaimed_automatically() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let store = Store::open(dir.path()).expect("a new store");
         let noise: Bytes = std::iter::repeat_with(rand::random::<u8>).take(512 << 10).collect();
@@ -769,8 +769,8 @@ mod tests {
         assert!(bytes < 40 << 20, "{bytes}");
     }
 
-    /// Changes a byte of the newest file with this ending; gives its name.
-    fn harm(store: &Path, ending: &str) -> String {
+    /// Changes a byte of the newest file with this extension, and returns its name.
+    fn corrupt(store: &Path, ending: &str) -> String {
         let is_meant = |path: &PathBuf| path.extension().is_some_and(|own| own == ending);
         let path = files(store).into_iter().filter(is_meant).max().expect("such a file");
         let byte = fs::read(&path).expect("readable")[10];
@@ -795,7 +795,7 @@ mod tests {
         read().expect("undamaged");
         store.scrub(|| true).expect("undamaged");
 
-        let name = harm(dir.path(), "sst");
+        let name = corrupt(dir.path(), "sst");
 
         read().expect("cached");
         let error = store.scrub(|| true).expect_err("damaged");
@@ -803,7 +803,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scrub_beside_writes_and_compactions_finds_nothing() {
+    fn a_scrub_concurrent_with_writes_and_compactions_finds_nothing() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let store = Store::open(dir.path()).expect("a new store");
         std::thread::scope(|scope| {
@@ -820,7 +820,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_with_a_damaged_log_is_rewritten_with_its_past_and_takes_the_next_batch() {
+    fn a_store_with_a_damaged_log_is_rewritten_with_its_history_and_accepts_the_next_batch() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let [old, new] = ["old", "new"].map(|name| Store::open(&dir.path().join(name)).expect("a new store"));
         let mut replica = Replica::load(settings(), old.load().expect("empty"));
@@ -830,7 +830,7 @@ mod tests {
         }
         drain(&mut replica, &old);
         old.db.put_cf(old.family(Space::Conflict), conflict_key(0, 1), b"an entry").expect("written");
-        harm(old.path(), "log");
+        corrupt(old.path(), "log");
         assert!(old.scrub(|| true).expect_err("damaged").is_damage());
 
         old.rewrite(&new, replica.whole(), replica.file_history().past_contents()).expect("written");

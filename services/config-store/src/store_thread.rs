@@ -92,7 +92,7 @@ impl StoreThread {
 
 impl Drop for StoreThread {
     fn drop(&mut self) {
-        // Closes the queue, which is what the thread ends on.
+        // Closing the queue stops the thread.
         self.jobs = mpsc::unbounded_channel().0;
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();

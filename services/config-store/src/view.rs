@@ -1,8 +1,8 @@
-//! The tree as readers see it: what can no longer be lost, behind a lock that is held for moments only.
+//! The readers' view of the tree: committed state only, behind a briefly held lock.
 //!
-//! The driver follows the replica's certain steps here before it answers the writes that made them. Readers (gRPC
-//! calls, the mount, the generated files) never wait for the driver, and none of them sees what is certain go back while
-//! the process lives, unless an operator overrides the quorum.
+//! The driver applies the replica's committed steps here before it acknowledges their writes. Readers (gRPC
+//! calls, the mount, the generated files) never wait for the driver, and never see committed state roll back while
+//! the process runs, unless an operator overrides the quorum.
 
 use std::sync::{
     Arc,
@@ -15,18 +15,18 @@ use tokio::sync::broadcast;
 
 use crate::digests::{DigestFile, Query};
 
-/// Notices that may wait for a subscriber; one that falls further behind is told so ([`broadcast::error::RecvError::Lagged`])
-/// and must look at everything again, as after [`Notice::Reset`].
+/// Capacity of the notice channel. A subscriber that falls further behind gets [`broadcast::error::RecvError::Lagged`]
+/// and must reread everything, as after [`Notice::Reset`].
 const NOTICES_MAX: usize = 4096;
 
-/// What happened to the tree. The view has it already when the notice arrives, and perhaps more.
+/// A change notification. When it arrives, the view already has the change, and possibly later ones.
 #[derive(Debug, Clone)]
 pub(crate) enum Notice {
     /// These entries changed, in this order.
     Touched(Arc<Vec<Touch>>),
-    /// Everything may be different.
+    /// Any entry may have changed.
     Reset,
-    /// The tree can be written from now on, or no longer: modes of all entries change.
+    /// The tree became writable or read-only, which changes the mode of every entry.
     Writable(bool),
 }
 
@@ -37,7 +37,7 @@ pub(crate) struct View(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     tree: RwLock<Tree>,
-    /// A tree that was loaded anew and is older than what readers have seen: the next steps start from it.
+    /// A reloaded tree that is older than the one readers have seen. The next steps apply to it.
     behind: Mutex<Option<Tree>>,
     /// Locked after `tree`.
     digest_file: Mutex<Option<DigestFile>>,
@@ -58,7 +58,7 @@ impl View {
         }))
     }
 
-    /// The tree. Keep the guard for a moment only: the driver waits for it.
+    /// The tree. Hold the guard briefly: it blocks the driver.
     pub(crate) fn tree(&self) -> RwLockReadGuard<'_, Tree> {
         self.0.tree.read()
     }
@@ -87,12 +87,12 @@ impl View {
         self.0.writable.load(Ordering::Acquire)
     }
 
-    /// What happens from now on.
+    /// Subscribes to future changes.
     pub(crate) fn subscribe(&self) -> broadcast::Receiver<Notice> {
         self.0.notices.subscribe()
     }
 
-    /// Takes steps that have become certain.
+    /// Applies newly committed steps.
     pub(crate) fn follow(&self, steps: Vec<Replacement>) {
         let behind = self.behind().take();
         if let Some(mut tree) = behind {
@@ -108,21 +108,21 @@ impl View {
             touches.extend(tree.follow(step));
         }
         self.update_digest_file(&tree);
-        // Under the lock: whoever has seen a change finds its notice.
-        self.tell(Notice::Touched(Arc::new(touches)));
+        // Under the lock: a reader that has seen a change also finds its notice.
+        self.publish(Notice::Touched(Arc::new(touches)));
     }
 
-    /// Takes another tree.
+    /// Replaces the tree.
     pub(crate) fn reset(&self, tree: Tree) {
         *self.behind() = None;
         let mut own = self.0.tree.write();
         *own = tree;
         self.update_digest_file(&own);
-        self.tell(Notice::Reset);
+        self.publish(Notice::Reset);
     }
 
-    /// Takes the tree of the same replica, loaded anew. Its disk may lack what was certain by those of others: then readers
-    /// keep what they have until it has caught up.
+    /// Installs the same replica's reloaded tree. If it lacks writes that were committed on other nodes' disks, readers
+    /// keep the current tree until it has caught up.
     pub(crate) fn resume(&self, tree: Tree) {
         let shown = self.tree().version();
         if tree.version() < shown {
@@ -132,7 +132,7 @@ impl View {
         }
     }
 
-    /// The replica is in sync with this tree. True if readers had to go back to it: after an override of the quorum there may
+    /// Marks `tree` as synchronized. Returns true if readers were rolled back to it: after a quorum override there may
     /// be nothing to catch up with.
     pub(crate) fn in_sync(&self, tree: &Tree) -> bool {
         let behind = self.behind().take_if(|behind| behind.checksum() == tree.checksum());
@@ -145,15 +145,15 @@ impl View {
         self.0.behind.lock()
     }
 
-    /// Says whether the tree may be written.
+    /// Sets whether the tree may be written.
     pub(crate) fn set_writable(&self, writable: bool) {
         if self.0.writable.swap(writable, Ordering::AcqRel) != writable {
-            self.tell(Notice::Writable(writable));
+            self.publish(Notice::Writable(writable));
         }
     }
 
-    fn tell(&self, notice: Notice) {
-        // Nobody listens: nothing to tell.
+    fn publish(&self, notice: Notice) {
+        // Fails only if there are no subscribers.
         let _ = self.0.notices.send(notice);
     }
 }
@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_notice_comes_after_the_view_has_what_it_is_about() {
+    fn a_notice_is_published_after_the_view_is_updated() {
         let mut leader = Tree::new();
         let view = View::new(leader.clone());
         let mut notices = view.subscribe();
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_change_of_writability_is_told() {
+    fn only_a_change_of_writability_is_published() {
         let view = View::new(Tree::new());
         let mut notices = view.subscribe();
         view.set_writable(false);
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn readers_do_not_go_back_with_a_store_that_is_opened_again() {
+    fn reopening_the_store_does_not_roll_readers_back() {
         let (shown, cluster) = (tree_of(&["a"]), tree_of(&["a", "b"]));
         let view = View::new(shown.clone());
 
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn readers_go_back_if_the_cluster_does() {
+    fn readers_roll_back_if_the_cluster_does() {
         let view = View::new(tree_of(&["a"]));
         view.resume(Tree::new());
         assert!(view.in_sync(&Tree::new()));

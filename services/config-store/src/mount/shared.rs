@@ -29,7 +29,7 @@ use super::{
     retries::Retries,
 };
 use crate::{
-    commit::{Ask, Committer},
+    commit::{Committer, WriteContext},
     error::Error,
     generated::Generated,
     view::View,
@@ -172,9 +172,9 @@ impl Shared {
     /// The same, unless a request with this id was performed: then it tells of that.
     pub(super) async fn commit_as(&self, id: RequestId, operation: Operation) -> Result<Applied, Refused> {
         let caller = caller();
-        let ask = ask(id, &caller);
-        let committed = self.committer.commit(operation, ask);
-        let answered = timeout_at((ask.deadline + PATIENCE).into(), committed).await;
+        let context = write_context(id, &caller);
+        let committed = self.committer.commit(operation, context);
+        let answered = timeout_at((context.deadline + PATIENCE).into(), committed).await;
         let (applied, _) = answered.map_err(|_| Refused::NoAnswer)??;
         Ok(applied)
     }
@@ -188,9 +188,9 @@ impl Shared {
     ) -> Result<Applied, Refused> {
         let transaction = Transaction::new(operations).map_err(Error::Transaction)?;
         let caller = caller();
-        let ask = ask(id, &caller);
-        let committed = self.committer.transact(Operation::Transaction(transaction), ask);
-        let answered = timeout_at((ask.deadline + PATIENCE).into(), committed).await;
+        let context = write_context(id, &caller);
+        let committed = self.committer.transact(Operation::Transaction(transaction), context);
+        let answered = timeout_at((context.deadline + PATIENCE).into(), committed).await;
         let (applied, _) = answered.map_err(|_| Refused::NoAnswer)??;
         Ok(applied)
     }
@@ -288,8 +288,8 @@ pub(super) fn fresh_id() -> RequestId {
 }
 
 /// How the mount asks for a write.
-fn ask(id: RequestId, caller: &str) -> Ask<'_> {
-    Ask { id, deadline: Instant::now() + DEADLINE, caller }
+fn write_context(id: RequestId, caller: &str) -> WriteContext<'_> {
+    WriteContext { id, deadline: Instant::now() + DEADLINE, caller }
 }
 
 /// The process whose request this is; of what is sent later by itself only the mount is known.

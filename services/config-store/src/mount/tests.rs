@@ -133,7 +133,9 @@ async fn who_has_a_lock_sees_what_its_last_holder_wrote() {
         let (last, lock) = (at.join(format!("{round}-999")), at.join(format!("priv/lock/{round}")));
         assert!(!last.exists());
         let locked = tokio::task::spawn_blocking(move || fs::create_dir(lock).map(|()| last.exists()));
-        let Some(Command::Write { write, answer }) = world.commands.recv().await else { panic!("no mkdir") };
+        let Some(Command::Write { write, responder }) = world.commands.recv().await else {
+            panic!("no mkdir")
+        };
 
         // A node that lags gets it all in one step: the other's lock, its work, the release, and the own lock.
         let mut steps = vec![mkdir("priv/lock/other")];
@@ -144,7 +146,9 @@ async fn who_has_a_lock_sees_what_its_last_holder_wrote() {
             world.view.reset(world.leader.clone());
         }
         let version = world.leader.version();
-        answer.send(Ok((Applied { version, epoch: Epoch::LOCAL, inode: version }, None))).expect("it waits");
+        responder
+            .send(Ok((Applied { version, epoch: Epoch::LOCAL, inode: version }, None)))
+            .expect("it waits");
 
         assert!(locked.await.expect("no panic").expect("the lock is free"), "round {round}");
     }
@@ -256,8 +260,8 @@ async fn the_rename_of_an_exclusive_temporary_file_fails_if_another_node_took_it
             )
         };
         match command {
-            Command::Transact { write, answer } => drop(answer.send(Err(rejected(write)))),
-            Command::Write { write, answer } => drop(answer.send(Err(rejected(write)))),
+            Command::Transact { write, responder } => drop(responder.send(Err(rejected(write)))),
+            Command::Write { write, responder } => drop(responder.send(Err(rejected(write)))),
             _ => panic!("not a write"),
         }
     };
