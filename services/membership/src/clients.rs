@@ -1,6 +1,6 @@
-//! Who listens to the ring: members of process groups and attached engines.
+//! The ring's clients: members of process groups and attached engines.
 //!
-//! Events are collected during a turn of the ring and handed over as one batch at its end.
+//! Events are collected during a turn of the ring and sent as one batch at its end.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ impl<T: Send + 'static> Listener<T> {
         Self { events, batch: Vec::new() }
     }
 
-    /// Hands the batch over; false if the listener is gone or too slow.
+    /// Sends the batch; returns false if the listener is gone or too slow.
     fn flush(&mut self) -> bool {
         if self.batch.is_empty() {
             return !self.events.is_closed();
@@ -40,7 +40,7 @@ impl<T: Send + 'static> Listener<T> {
     }
 }
 
-/// Ends a stream with an error once its reader has taken what waits before it.
+/// Ends a stream with an error once its reader has received the queued events.
 fn end<T: Send + 'static>(events: &EventSender<T>, error: Error) {
     if let Err(TrySendError::Full(error)) = events.try_send(Err(error)) {
         let events = events.clone();
@@ -87,7 +87,7 @@ impl Clients {
         }
     }
 
-    /// Ends the stream of a member whose message was refused.
+    /// Ends the stream of a member whose message was rejected.
     pub(crate) fn refused(&mut self, client: ClientId, reason: String) {
         if let Some(mut listener) = self.members.remove(&client) {
             listener.flush();
@@ -105,17 +105,17 @@ impl Clients {
         self.next_attachment
     }
 
-    /// True if this attachment was the present one.
+    /// True if this attachment was the current one.
     pub(crate) fn detach(&mut self, service: u16, attachment: u64) -> bool {
-        let present = self.is_attached(service, attachment);
-        if present {
+        let current = self.is_attached(service, attachment);
+        if current {
             self.services.remove(&service);
         }
-        present
+        current
     }
 
     pub(crate) fn is_attached(&self, service: u16, attachment: u64) -> bool {
-        self.services.get(&service).is_some_and(|present| present.number == attachment)
+        self.services.get(&service).is_some_and(|current| current.number == attachment)
     }
 
     pub(crate) fn attached(&self) -> Vec<u16> {
@@ -135,14 +135,14 @@ impl Clients {
         }
     }
 
-    /// Tells all attached engines that the ring has another configuration.
+    /// Notifies all attached engines of a configuration reload.
     pub(crate) fn configuration_reloaded(&mut self, config_version: u64) {
         for attachment in self.services.values_mut() {
             attachment.listener.batch.push(ServiceEvent::ConfigurationReloaded { config_version });
         }
     }
 
-    /// Hands every batch over; whoever is gone or too slow is listed for [`Self::take_lost`].
+    /// Sends every batch; disconnected or slow members are recorded for [`Self::take_lost`].
     pub(crate) fn flush(&mut self) {
         let lost = &mut self.lost;
         self.members.retain(|&client, listener| {
@@ -161,7 +161,7 @@ impl Clients {
         std::mem::take(&mut self.lost)
     }
 
-    /// Group members lose their streams; attached engines stay and are told.
+    /// Group members lose their streams; attached engines stay and are notified.
     pub(crate) fn ring_down(&mut self, why: &str) {
         for (_, mut listener) in std::mem::take(&mut self.members) {
             listener.flush();

@@ -11,14 +11,14 @@
 //!
 //! | file | holds |
 //! |---|---|
-//! | `config.rs` | corosync.conf and node.toml, checked, as this daemon needs them |
-//! | `driver.rs` | the ring's thread: wait, feed the stack, carry out its outputs |
+//! | `config.rs` | corosync.conf and node.toml, parsed and validated |
+//! | `driver.rs` | the ring's thread: wait, feed the stack, execute its outputs |
 //! | `alarm.rs` | that thread's timer |
 //! | `active.rs` | a running ring: stack, socket, ring id file, per-node state |
 //! | `clients.rs` | group members and attached engines, one batch of events per turn each |
 //! | `transport/` | sockets: knet, udpu, udp |
 //! | `reload.rs` | reloads corosync.conf at a member's request |
-//! | `unusable.rs` | a corosync.conf that cannot be used at the start |
+//! | `unusable.rs` | a corosync.conf that cannot be used at startup |
 //! | `ring_id_file.rs` | the reserved ring sequences, on disk |
 //! | `handle.rs`, `view.rs` | requests to the thread, and its published state |
 //! | `grpc/` | `MembershipService` |
@@ -94,7 +94,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     tasks.spawn("grpc", server.serve(daemon.shutdown.clone()));
     tasks.spawn("health", report_health(ring.clone(), health, daemon.shutdown.clone()));
     tasks.spawn("reload", reload::follow(ring.clone(), source, daemon.shutdown.clone()));
-    tasks.spawn("good-bye", say_good_bye(ring, daemon.shutdown.clone()));
+    tasks.spawn("good-bye", leave_on_shutdown(ring, daemon.shutdown.clone()));
     let outcome = tasks.run().await;
     // Joined on a blocking thread: the leave message is on the wire before the process ends.
     let _ = tokio::task::spawn_blocking(move || thread.join()).await;
@@ -120,7 +120,7 @@ async fn report_health(ring: RingHandle, health: Health, shutdown: CancellationT
 
 /// Leaves the ring as soon as shutdown begins. That ends all streams, so clients learn immediately that there is no
 /// ring, and the shutdown does not wait for calls that would never end.
-async fn say_good_bye(ring: RingHandle, shutdown: CancellationToken) {
+async fn leave_on_shutdown(ring: RingHandle, shutdown: CancellationToken) {
     shutdown.cancelled().await;
     ring.stop().await;
 }

@@ -1,6 +1,6 @@
-//! The ring's numbers for Prometheus.
+//! The ring's Prometheus metrics.
 //!
-//! The ring publishes a snapshot about once a second; a scrape reads the last one and never asks the ring.
+//! The ring publishes a snapshot about once a second; a scrape reads the last one and never queries the ring.
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -249,7 +249,7 @@ fn links(encoder: &mut DescriptorEncoder<'_>, links: &[LinkView]) -> Encoded {
     Ok(())
 }
 
-/// A histogram, so that whoever reads it has any quantile over any time.
+/// A histogram, so that any quantile can be computed over any period.
 fn round_trips(encoder: &mut DescriptorEncoder<'_>, links: &[LinkView]) -> Encoded {
     let mut family = encoder.encode_descriptor(
         "membership_link_round_trip",

@@ -1,4 +1,4 @@
-//! What the ring shows of itself: a small view that is always at hand, and a full snapshot on demand.
+//! The ring's published state: a small view that is always available, and a full snapshot on demand.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,10 +11,10 @@ use quorate_types::{NodeId, RingId};
 
 use crate::transport::LinkCounters;
 
-/// The present configuration.
+/// The current configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RingView {
-    /// Whether there is a ring at all on this node.
+    /// Whether this node has a ring.
     pub up: bool,
     /// The last regular configuration.
     pub ring: RingId,
@@ -29,11 +29,11 @@ pub struct RingView {
 pub enum ConfigurationEvent {
     /// Members of the old ring that move together.
     Transitional {
-        /// The ring to come.
+        /// The next ring.
         ring: RingId,
-        /// Those that come along.
+        /// Members that move to it.
         members: Vec<NodeId>,
-        /// Those that do not.
+        /// Members that have left.
         left: Vec<NodeId>,
     },
     /// The new ring.
@@ -42,7 +42,7 @@ pub enum ConfigurationEvent {
         ring: RingId,
         /// Its members.
         members: Vec<NodeId>,
-        /// Those that are new.
+        /// Members that have joined.
         joined: Vec<NodeId>,
     },
     /// The synchronisation after a regular configuration is complete.
@@ -67,9 +67,9 @@ pub struct MemberView {
     pub addresses: Vec<String>,
     /// Whether it is in the ring.
     pub online: bool,
-    /// When it came or went, if it was seen at all.
+    /// When it last joined or left, if ever.
     pub since: Option<SystemTime>,
-    /// Whether it said good-bye.
+    /// Whether it sent a leave message.
     pub left_cleanly: bool,
     /// Its configuration version, if announced.
     pub config_version: u64,
@@ -84,11 +84,11 @@ pub struct LinkView {
     pub node: NodeId,
     /// The link's number.
     pub link: u8,
-    /// Our end.
+    /// The local address.
     pub local: SocketAddr,
-    /// The other end.
+    /// The remote address.
     pub remote: SocketAddr,
-    /// Whether pings are answered; without pings, whether something arrived within the token timeout.
+    /// Whether pings are answered; without pings, whether a packet arrived within the token timeout.
     pub connected: bool,
     /// Traffic.
     pub counters: LinkCounters,
@@ -101,27 +101,27 @@ pub struct LinkView {
 /// Ping statistics of a link.
 #[derive(Debug, Clone, Copy)]
 pub struct PingView {
-    /// Time from a ping to its answer: average of the last ones.
+    /// Average of the recent round-trip times.
     pub latency: Duration,
-    /// The shortest since the link is known.
+    /// Minimum since the link was configured.
     pub latency_min: Duration,
-    /// The shortest of the last eight.
+    /// Minimum of the last eight.
     pub latency_recent_min: Duration,
-    /// The longest since the link is known.
+    /// Maximum since the link was configured.
     pub latency_max: Duration,
-    /// Mean difference between two answers' times in a row.
+    /// Mean difference between consecutive round-trip times.
     pub jitter: Duration,
-    /// All times together.
+    /// Sum of all round-trip times.
     pub total: Duration,
-    /// How many there were in each range of [`knet::LATENCY_BOUNDS_US`].
+    /// Sample count per bucket of [`knet::LATENCY_BOUNDS_US`].
     pub ranges: [u64; knet::LATENCY_BOUNDS_US.len() + 1],
-    /// Pings sent since the link is known.
+    /// Pings sent since the link was configured.
     pub sent: u64,
-    /// Answers received; what is missing was lost on either way, or is on its way.
+    /// Pongs received; the rest were lost in either direction, or are in flight.
     pub answered: u64,
-    /// Bytes of the largest packet that the path carries, with IP header.
+    /// Path MTU in bytes, including the IP header.
     pub mtu: u32,
-    /// Bytes of data in such a packet.
+    /// Payload bytes in a packet of that size.
     pub data_mtu: u32,
     /// Times the link came up.
     pub ups: u64,
@@ -129,25 +129,25 @@ pub struct PingView {
     pub downs: u64,
 }
 
-/// Somebody who sends from an address that is not configured.
+/// A sender whose address is not configured.
 #[derive(Debug, Clone, Copy)]
 pub struct StrangerView {
     /// The address.
     pub address: IpAddr,
     /// Datagrams that were dropped.
     pub packets: u64,
-    /// Since the last one.
+    /// Time since the last one.
     pub silence: Duration,
 }
 
-/// Everything about a ring that is up.
+/// The full state of a running ring.
 #[derive(Debug, Clone)]
 pub struct UpSnapshot {
     /// Name of the cluster.
     pub cluster_name: String,
-    /// Version of corosync.conf in force.
+    /// Version of the active corosync.conf.
     pub config_version: u64,
-    /// How packets travel: knet, udpu or udp.
+    /// The transport: knet, udpu or udp.
     pub transport: &'static str,
     /// Whether packets are authenticated.
     pub secure: bool,
@@ -155,11 +155,11 @@ pub struct UpSnapshot {
     pub me: NodeId,
     /// State of the Totem machine.
     pub state: StateName,
-    /// When the present configuration was installed.
+    /// When the current configuration was installed.
     pub installed: Option<SystemTime>,
-    /// Token timeout in force.
+    /// Effective token timeout.
     pub token_timeout: Duration,
-    /// Longest time to notice a silent death and install the next configuration.
+    /// Maximum time to detect a node failure and install the next configuration.
     pub detection_worst_case: Duration,
     /// Feature level of the ring: the lowest of its members; 0 until they have synchronised.
     pub feature_level: u32,
@@ -173,24 +173,24 @@ pub struct UpSnapshot {
     pub links: Vec<LinkView>,
     /// The longest time between two tokens of one ring since the daemon started.
     pub token_rotation_max: Duration,
-    /// Messages that wait at all members together, as the last token told.
+    /// Total messages queued on all members, according to the last token.
     pub backlog: u32,
-    /// Most packets that this node sends on its next token visit.
+    /// Maximum packets that this node sends on its next token visit.
     pub visit_max: u32,
     /// Counters by corosync's names.
     pub counters: BTreeMap<String, u64>,
     /// Dropped packets by reason.
     pub dropped: BTreeMap<String, u64>,
-    /// Who sends from an address that is not configured.
+    /// Senders whose address is not configured.
     pub strangers: Vec<StrangerView>,
     /// Names of the running nodes that are kept out of the ring; this node's, if the others keep it out.
     pub quarantined: Vec<String>,
 }
 
-/// The view, and the rest if the ring is up.
+/// The view, and the details if the ring is up.
 #[derive(Debug, Clone)]
 pub struct RingSnapshot {
-    /// The present configuration.
+    /// The current configuration.
     pub view: RingView,
     /// Details of a ring that is up.
     pub up: Option<UpSnapshot>,

@@ -1,4 +1,4 @@
-//! From the ring's own types to messages.
+//! Conversions from the ring's types to protobuf messages.
 
 use std::time::SystemTime;
 
@@ -135,7 +135,7 @@ pub(super) fn groups(table: &cpg::ProcessTable) -> Vec<proto::ProcessGroup> {
         .collect()
 }
 
-/// The events of a group, with the messages of one sender and packet as one.
+/// Converts group events, merging the messages of one sender and packet.
 pub(super) fn packed_group_events(events: Vec<stack::GroupEvent>) -> Vec<proto::GroupEvent> {
     let mut packed: Vec<proto::GroupEvent> = Vec::new();
     for event in events {
@@ -156,7 +156,7 @@ pub(super) fn packed_group_events(events: Vec<stack::GroupEvent>) -> Vec<proto::
     packed
 }
 
-/// An event of a group; `None` for the join itself, which the first `Members` tells as well.
+/// Converts a group event; `None` for the join itself, which the first `Members` also reports.
 pub(super) fn group_event(event: stack::GroupEvent) -> Option<proto::GroupEvent> {
     let event = match event {
         stack::GroupEvent::Joined { .. } => return None,
@@ -228,7 +228,7 @@ mod tests {
 
     use super::*;
 
-    /// Few values of each field, so that neighbours often differ in one of them alone.
+    /// Few values per field, so that adjacent events often differ in only one field.
     fn event() -> impl Strategy<Value = stack::GroupEvent> {
         let message = (0..2_u64, 0..2_u32, 1..3_u32, 0..2_u32, any::<[u8; 2]>()).prop_map(
             |(ring, seq, origin, pid, payload)| stack::GroupEvent::Message {
@@ -254,7 +254,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn packed_events_tell_the_same_as_single_ones(events in prop::collection::vec(event(), 0..100)) {
+        fn packed_events_are_equivalent_to_single_ones(events in prop::collection::vec(event(), 0..100)) {
             let single: Vec<_> = events.iter().cloned().filter_map(group_event).collect();
             let packed: Vec<_> = packed_group_events(events).into_iter().flat_map(unpacked).collect();
             prop_assert_eq!(packed, single);

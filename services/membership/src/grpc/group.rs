@@ -20,10 +20,10 @@ use crate::{
     handle::{Multicast, RingHandle},
 };
 
-/// Largest message of a group member, as in corosync's CPG library.
+/// Maximum size of a group message, as in corosync's CPG library.
 const MESSAGE_MAX: usize = 1_047_552;
 
-/// Joins as the first message says, then moves messages both ways until either side ends.
+/// Joins the group in the first request, then forwards messages both ways until either side closes.
 pub(super) async fn serve(
     ring: RingHandle,
     mut requests: Streaming<GroupRequest>,
@@ -39,7 +39,7 @@ pub(super) async fn serve(
     tokio::spawn(async move {
         let reason = tokio::select! {
             _ = reader_gone => LeaveReason::ProcessDown,
-            reason = take(&ring, client, requests) => reason,
+            reason = forward_requests(&ring, client, requests) => reason,
         };
         ring.leave_group(client, reason).await;
     });
@@ -72,8 +72,12 @@ fn response(batch: Result<Vec<GroupEvent>, Error>, packed: bool) -> Result<Group
     Ok(GroupResponse { events })
 }
 
-/// Takes messages from the member; says how it left.
-async fn take(ring: &RingHandle, client: ClientId, mut requests: Streaming<GroupRequest>) -> LeaveReason {
+/// Forwards the member's requests to the ring; returns why it left.
+async fn forward_requests(
+    ring: &RingHandle,
+    client: ClientId,
+    mut requests: Streaming<GroupRequest>,
+) -> LeaveReason {
     loop {
         let (payloads, are_hints) = match requests.message().await.map(|next| next.map(|it| it.request)) {
             Ok(Some(Some(Request::Multicast(multicast)))) => (multicast.payloads, false),

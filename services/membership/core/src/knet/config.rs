@@ -1,4 +1,4 @@
-//! Which nodes, links and timers there are, and the rules that they must keep.
+//! Configuration of nodes, links and timers, and its validation.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,18 +10,18 @@ use quorate_types::NodeId;
 
 /// Links are numbered from 0 to one less than this.
 pub const LINKS_MAX: u8 = 8;
-/// The least MTU that may be set by hand: what every IPv4 network must carry.
+/// Minimum configurable MTU: the size that every IPv4 network must carry.
 pub const FIXED_MTU_MIN: u16 = 576;
 
-/// `totem.link_mode`: which of its usable links a host is sent data over.
+/// `totem.link_mode`: which of a host's usable links carry data.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum LinkMode {
-    /// The one of the highest priority; the lowest number among equals.
+    /// The link with the highest priority; the lowest number breaks ties.
     #[default]
     Passive,
-    /// All of them; the receiver drops the copies.
+    /// All of them; the receiver drops duplicates.
     Active,
-    /// One after the other, packet by packet.
+    /// Each link in turn, per packet.
     RoundRobin,
 }
 
@@ -30,18 +30,18 @@ pub enum LinkMode {
 pub struct LinkSettings {
     /// `knet_link_priority`, default 1: the higher wins in passive mode.
     pub priority: u8,
-    /// `knet_ping_interval`: between two pings.
+    /// `knet_ping_interval`: time between pings.
     pub ping_interval: Duration,
-    /// `knet_ping_timeout`: without a pong for this long, and a little for the latency, it is down.
+    /// `knet_ping_timeout`: the link goes down after this time, plus a latency margin, without a pong.
     pub ping_timeout: Duration,
     /// The last usable link to a host is kept for at least this long without a pong: there is nothing to fail over to.
     pub last_link_timeout: Duration,
-    /// The last usable link to a host comes up at this round trip, even if its timeouts are shorter.
+    /// The last usable link to a host comes up at this round-trip time, even if its timeouts are shorter.
     pub last_link_latency: Duration,
-    /// The next ping waits for this long while all are answered, if that is longer than `ping_interval`; after one that is not, they
-    /// follow each other at half of `ping_interval`. For a link that stays a host's last one.
+    /// The ping interval while no pong is missing, if longer than `ping_interval`; after a missed pong, pings are
+    /// sent every half `ping_interval`. For a link that remains a host's last one.
     pub calm_interval: Duration,
-    /// `knet_ping_precision`, default 2048: samples that the average latency is taken over.
+    /// `knet_ping_precision`, default 2048: samples in the average latency.
     pub ping_precision: u32,
     /// `knet_pong_count`, default 2: good pongs before the one that brings the link up.
     pub pong_count: u8,
@@ -67,8 +67,8 @@ impl LinkSettings {
         }
     }
 
-    /// For the only link that there is: nothing is gained by early news of it, and every ping wakes two nodes. It is pinged so
-    /// rarely that it still outlasts a silence of 2.5 times `ping_timeout`: by default a quarter more than the token does.
+    /// For a single link: early failure detection gains nothing, and every ping wakes two nodes. It is pinged so
+    /// rarely that it still outlasts a silence of 2.5 times `ping_timeout`: by default 25 % more than the token timeout.
     #[must_use]
     pub fn as_only_link(self) -> Self {
         Self { calm_interval: self.last_link_timeout.saturating_sub(self.ping_timeout * 5 / 2), ..self }
@@ -82,7 +82,7 @@ impl Default for LinkSettings {
     }
 }
 
-/// What the links are told from outside. [`CheckedConfig`] is the one that is used.
+/// The unvalidated link configuration; see [`CheckedConfig`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
     /// This node.
@@ -97,16 +97,16 @@ pub struct Config {
     pub links: BTreeMap<u8, LinkSettings>,
     /// `knet_mtu`: the MTU of all links in bytes, IP and UDP headers included; `None` = discover.
     pub mtu: Option<u16>,
-    /// `knet_pmtud_interval`, default 30 s: between two discoveries of a link's MTU.
+    /// `knet_pmtud_interval`, default 30 s: time between path MTU discoveries.
     pub pmtud_interval: Duration,
     /// A shorter interval for the path to the next node, and for paths with a lower MTU than others. Differs: knet has none.
     pub pmtud_recheck: Option<Duration>,
-    /// `block_unlisted_ips`, default yes: drop what comes from addresses that are not configured.
+    /// `block_unlisted_ips`, default yes: drop datagrams from addresses that are not configured.
     pub block_unlisted_ips: bool,
 }
 
 impl Config {
-    /// A node without others, with all defaults.
+    /// A node without peers, with all defaults.
     #[must_use]
     pub fn new(me: NodeId) -> Self {
         Self {
@@ -122,10 +122,10 @@ impl Config {
         }
     }
 
-    /// Checks it.
+    /// Validates the configuration.
     ///
     /// # Errors
-    /// [`ConfigError`] names the first thing that does not hold.
+    /// [`ConfigError`] names the first invalid setting.
     pub fn check(self) -> Result<CheckedConfig, ConfigError> {
         let me = wire_id(self.me)?;
         for (&node, links) in &self.hosts {
@@ -153,13 +153,13 @@ impl Config {
     }
 }
 
-/// A configuration that holds.
+/// A validated configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckedConfig {
     pub(super) config: Config,
-    /// This node's id as it travels.
+    /// This node's id on the wire.
     pub(super) me: u16,
-    /// The access list: who may send to which link.
+    /// The access list: allowed source addresses by link.
     pub(super) listed: BTreeSet<(u8, IpAddr)>,
 }
 
@@ -171,13 +171,13 @@ impl CheckedConfig {
     }
 }
 
-/// Why a configuration was refused.
+/// Why a configuration was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
     /// Node ids have 16 bits on this transport.
     #[error("node id {0} is too large for knet, the largest is 65535")]
     NodeIdTooLarge(NodeId),
-    /// This node is in the list of the others.
+    /// This node is listed as its own peer.
     #[error("node {0} is this node itself")]
     OwnNode(NodeId),
     /// A link number that does not exist.
@@ -194,7 +194,7 @@ pub enum ConfigError {
     /// An MTU that is too small.
     #[error("knet_mtu is {0}, it must be 0 or at least {FIXED_MTU_MIN}")]
     Mtu(u16),
-    /// Discovery without a pause.
+    /// A discovery interval of 0.
     #[error("knet_pmtud_interval must not be 0")]
     PmtudInterval,
 }
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_configuration_that_does_not_hold_is_refused_by_name() {
+    fn an_invalid_configuration_is_rejected_with_a_specific_error() {
         assert!(with_host(2, 7).check().is_ok());
         assert_eq!(with_host(65_536, 0).check(), Err(ConfigError::NodeIdTooLarge(id(65_536))));
         assert_eq!(Config::new(id(70_000)).check(), Err(ConfigError::NodeIdTooLarge(id(70_000))));

@@ -6,8 +6,8 @@
 //! ```
 //!
 //! The salt is the IV. The AES key is the beginning of the key file, the HMAC key is all of it. A
-//! packet is authenticated, in constant time, before anything in it is decrypted or looked at.
-//! What CBC and HMAC need of the key is computed once, not per packet.
+//! packet is authenticated, in constant time, before anything in it is decrypted or parsed.
+//! The AES key schedule and the HMAC state are computed once, not per packet.
 //!
 //! The format has no replay protection or key derivation; `aead.rs` has both. Source: kronosnet `libknet/crypto_nss.c`.
 
@@ -105,11 +105,11 @@ impl fmt::Debug for Key {
 /// How packets are protected.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CryptoConfig {
-    /// The cipher. One needs a hash, too.
+    /// The cipher. It requires a hash.
     pub cipher: Cipher,
     /// The hash.
     pub hash: Hash,
-    /// The whole key file, [`KEY_MIN`] to [`KEY_MAX`] bytes; not looked at when both are `None`.
+    /// The whole key file, [`KEY_MIN`] to [`KEY_MAX`] bytes; ignored when both are `None`.
     pub key: Key,
 }
 
@@ -130,13 +130,13 @@ pub enum CryptoError {
     NothingLoaded,
 }
 
-/// Why a datagram was not opened. It is dropped and counted.
+/// Why a datagram was rejected. It is dropped and counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
     /// Too short to hold salt, a block and the HMAC.
     #[error("the datagram is too short to be authenticated")]
     TooShort,
-    /// The HMAC is not that of the key.
+    /// The HMAC does not match.
     #[error("the datagram failed authentication")]
     NotAuthentic,
     /// Authentic, but the encrypted part is not whole blocks, or its padding is wrong.
@@ -169,7 +169,7 @@ enum Aes {
     Aes256(Box<Aes256>),
 }
 
-/// The state is as good as the key to a forger. Boxed, so that a move leaves no copy behind.
+/// The state is as sensitive as the key. Boxed, so that a move leaves no copy behind.
 #[derive(Clone)]
 enum Mac {
     Md5(Box<Hmac<Md5>>),
@@ -187,7 +187,7 @@ impl fmt::Debug for Protection {
 }
 
 impl Protection {
-    /// Checks the settings and prepares the key; `None` when packets travel in clear.
+    /// Validates the settings and prepares the key; `None` for cleartext.
     ///
     /// # Errors
     /// [`CryptoError`] for a cipher without a hash or a key of a wrong length.
@@ -240,8 +240,8 @@ impl Protection {
         out.freeze()
     }
 
-    /// The same as [`Protection::seal`] for each packet, in less time: CBC waits for every block before it begins the next, and
-    /// meanwhile the processor can work on those of other packets.
+    /// The same as [`Protection::seal`] for each packet, but faster: CBC is serial within a packet, so
+    /// interleaving the blocks of several packets keeps the CPU's pipeline full.
     pub(super) fn seal_all<'a>(
         &self,
         packets: impl Iterator<Item = ([u8; SALT], [&'a [u8]; 3])>,
@@ -249,14 +249,14 @@ impl Protection {
         let mut all: Vec<BytesMut> = packets.map(|(salt, pieces)| self.lay_out(salt, &pieces)).collect();
         for some in all.chunks_mut(LANES) {
             if let Some(cipher) = &self.cipher {
-                cipher.encrypt_side_by_side(some);
+                cipher.encrypt_interleaved(some);
             }
             some.iter_mut().for_each(|out| self.mac.append(out));
         }
         all.into_iter().map(BytesMut::freeze).collect()
     }
 
-    /// Salt, packet and padding, still in clear, with room for the HMAC.
+    /// Salt, packet and padding, still in cleartext, with room for the HMAC.
     fn lay_out(&self, salt: [u8; SALT], pieces: &[&[u8]]) -> BytesMut {
         let length: usize = pieces.iter().map(|piece| piece.len()).sum();
         let mut out = BytesMut::with_capacity(SALT + length + BLOCK + self.mac.length());
@@ -277,7 +277,7 @@ impl Protection {
     /// if nothing else refers to it.
     ///
     /// # Errors
-    /// [`OpenError`]; unless the datagram is authentic, nothing in it was looked at.
+    /// [`OpenError`]; nothing is parsed before authentication.
     pub fn open(&self, datagram: Bytes) -> Result<Bytes, OpenError> {
         self.verify(&datagram)?;
         self.decrypt(datagram)
@@ -288,13 +288,13 @@ impl Protection {
     /// # Errors
     /// [`OpenError::TooShort`] or [`OpenError::NotAuthentic`].
     pub(super) fn verify(&self, datagram: &[u8]) -> Result<(), OpenError> {
-        let least = if self.cipher.is_some() { SALT + BLOCK } else { 1 };
-        let covered = datagram.len().checked_sub(self.mac.length()).filter(|covered| *covered >= least);
+        let length_min = if self.cipher.is_some() { SALT + BLOCK } else { 1 };
+        let covered = datagram.len().checked_sub(self.mac.length()).filter(|covered| *covered >= length_min);
         let (covered, digest) = datagram.split_at(covered.ok_or(OpenError::TooShort)?);
-        if self.mac.is_of(covered, digest) { Ok(()) } else { Err(OpenError::NotAuthentic) }
+        if self.mac.verify(covered, digest) { Ok(()) } else { Err(OpenError::NotAuthentic) }
     }
 
-    /// The packet of a datagram that was verified.
+    /// Decrypts a verified datagram.
     pub(super) fn decrypt(&self, datagram: Bytes) -> Result<Bytes, OpenError> {
         let end = datagram.len() - self.mac.length();
         let Some(cipher) = &self.cipher else {
@@ -331,7 +331,7 @@ impl Aes {
     }
 
     /// Encrypts up to [`LANES`] packets in place, each of which is its IV and whole blocks.
-    fn encrypt_side_by_side(&self, packets: &mut [BytesMut]) {
+    fn encrypt_interleaved(&self, packets: &mut [BytesMut]) {
         match self {
             _ if packets.len() < LANES_MIN => {
                 for (iv, blocks) in packets.iter_mut().filter_map(|packet| packet.split_first_chunk_mut()) {
@@ -372,7 +372,7 @@ macro_rules! with_mac {
 
 impl Drop for Mac {
     fn drop(&mut self) {
-        // Both crates wipe nothing and hide their fields: the state of a key of zeros takes their place.
+        // Neither crate zeroizes or exposes its state, so overwrite it with that of an all-zero key.
         fn wipe<M: KeyInit>(mac: &mut M) {
             *mac = M::new(&Default::default());
             zeroize::optimization_barrier(&*mac);
@@ -399,14 +399,14 @@ impl Mac {
         if !(KEY_MIN..=KEY_MAX).contains(&length) {
             return Err(CryptoError::KeyLength { length });
         }
-        let refused = |_| CryptoError::KeyLength { length };
+        let invalid_length = |_| CryptoError::KeyLength { length };
         Ok(Some(match config.hash {
             Hash::None => return Ok(None),
-            Hash::Md5 => Self::Md5(Box::new(KeyInit::new_from_slice(key).map_err(refused)?)),
-            Hash::Sha1 => Self::Sha1(Box::new(KeyInit::new_from_slice(key).map_err(refused)?)),
+            Hash::Md5 => Self::Md5(Box::new(KeyInit::new_from_slice(key).map_err(invalid_length)?)),
+            Hash::Sha1 => Self::Sha1(Box::new(KeyInit::new_from_slice(key).map_err(invalid_length)?)),
             Hash::Sha256 => Self::Sha256(Box::new(RingKey::new(HMAC_SHA256, key))),
-            Hash::Sha384 => Self::Sha384(Box::new(KeyInit::new_from_slice(key).map_err(refused)?)),
-            Hash::Sha512 => Self::Sha512(Box::new(KeyInit::new_from_slice(key).map_err(refused)?)),
+            Hash::Sha384 => Self::Sha384(Box::new(KeyInit::new_from_slice(key).map_err(invalid_length)?)),
+            Hash::Sha512 => Self::Sha512(Box::new(KeyInit::new_from_slice(key).map_err(invalid_length)?)),
         }))
     }
 
@@ -420,7 +420,7 @@ impl Mac {
         }
     }
 
-    /// Appends the HMAC of what is there.
+    /// Appends the HMAC of the buffer's contents.
     fn append(&self, out: &mut BytesMut) {
         with_mac!(self, mac => {
             let mut mac = (**mac).clone();
@@ -432,8 +432,8 @@ impl Mac {
         });
     }
 
-    /// Whether `digest` is the HMAC of `covered`. Takes the same time for every digest.
-    fn is_of(&self, covered: &[u8], digest: &[u8]) -> bool {
+    /// Whether `digest` is the HMAC of `covered`. Compares in constant time.
+    fn verify(&self, covered: &[u8], digest: &[u8]) -> bool {
         with_mac!(self, mac => {
             let mut mac = (**mac).clone();
             mac.update(covered);

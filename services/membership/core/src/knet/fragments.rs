@@ -1,7 +1,7 @@
 //! Fragmentation and reassembly of packets that exceed the path MTU.
 //!
-//! All pieces of a packet but the last have one size, which its sender chooses anew for every packet:
-//! a receiver learns it from any piece that is not the last. What one sender can make us keep is
+//! All fragments of a packet but the last have the same size, which the sender chooses per packet:
+//! a receiver learns it from any fragment but the last. Memory use per sender is
 //! bounded: [`BUFFERS`] packets of at most [`PACKET_MAX`] bytes.
 //!
 //! Source: kronosnet `libknet/threads_rx.c`.
@@ -10,30 +10,30 @@ use bytes::{Bytes, BytesMut};
 
 use super::window::Window;
 
-/// The longest packet in bytes.
+/// Maximum packet length in bytes.
 pub(super) const PACKET_MAX: usize = 65_536;
-/// Most pieces of one packet.
+/// Maximum fragments per packet.
 pub(super) const FRAGMENTS_MAX: usize = 255;
-/// Packets of one sender that may be incomplete at a time.
+/// Maximum incomplete packets per sender.
 pub(super) const BUFFERS: usize = 32;
-/// A packet that is this far behind a new one is given up.
+/// A packet that is this far behind a new one is abandoned.
 const STALE: u16 = 33;
 
-/// How many pieces of `size` bytes a packet takes; `None` if it is too long.
+/// The number of fragments of `size` bytes in a packet; `None` if it is too long.
 #[must_use]
 pub(super) fn count(length: usize, size: usize) -> Option<u8> {
     let count = length.div_ceil(size.max(1)).max(1);
     u8::try_from(count).ok().filter(|_| count <= FRAGMENTS_MAX && length <= PACKET_MAX)
 }
 
-/// A piece of a packet.
+/// A fragment of a packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Fragment<P = Bytes> {
     /// The packet's sequence number.
     pub(super) seq: u16,
-    /// Which piece, from 1.
+    /// The fragment number, from 1.
     pub(super) number: u8,
-    /// How many there are, at least 2.
+    /// The fragment count, at least 2.
     pub(super) count: u8,
     /// Its bytes.
     pub(super) piece: P,
@@ -41,14 +41,14 @@ pub(super) struct Fragment<P = Bytes> {
 
 /// The result of adding a fragment.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Taken {
-    /// It was kept; others are missing.
-    Kept,
-    /// It was the last one missing: the packet.
+pub(super) enum FragmentOutcome {
+    /// It was buffered; others are missing.
+    Buffered,
+    /// It completed this packet.
     Complete(Bytes),
-    /// It was there before, or belongs to a packet that was given up.
+    /// It is a duplicate, or belongs to an abandoned packet.
     Duplicate,
-    /// It does not fit the others of its packet.
+    /// It is inconsistent with its packet's other fragments.
     Bad,
 }
 
@@ -56,9 +56,9 @@ pub(super) enum Taken {
 #[derive(Debug, Default)]
 pub(super) struct Reassembly {
     buffers: Vec<Buffer>,
-    /// Counts fragments: the order in which buffers were used.
+    /// Fragment counter, for LRU eviction of buffers.
     clock: u64,
-    given_up: u64,
+    abandoned: u64,
 }
 
 #[derive(Debug)]
@@ -66,51 +66,57 @@ struct Buffer {
     seq: u16,
     count: u8,
     used: u64,
-    /// A bit per piece that is there.
+    /// Bitmap of the received fragments.
     have: [u64; 4],
     missing: u8,
-    /// Size of all pieces but the last, once known.
+    /// Size of all fragments but the last, once known.
     size: Option<usize>,
-    /// The packet as far as it is known, without the last piece.
+    /// The data received so far, without the last fragment.
     bytes: BytesMut,
     last: Option<Bytes>,
 }
 
 impl Reassembly {
-    /// Takes a fragment whose number is not a duplicate in `window`.
-    pub(super) fn take(&mut self, window: &mut Window, fragment: &Fragment<impl AsRef<[u8]>>) -> Taken {
+    /// Adds a fragment whose number is not a duplicate in `window`.
+    pub(super) fn take(
+        &mut self,
+        window: &mut Window,
+        fragment: &Fragment<impl AsRef<[u8]>>,
+    ) -> FragmentOutcome {
         let Fragment { seq, number, count, .. } = *fragment;
         let fragment = &Fragment { seq, number, count, piece: fragment.piece.as_ref() };
         if count < 2 || number == 0 || number > count || fragment.piece.is_empty() {
-            return Taken::Bad;
+            return FragmentOutcome::Bad;
         }
         self.clock += 1;
         let index = match self.buffers.iter().position(|buffer| buffer.seq == seq) {
             Some(index) => index,
-            None if !window.begin(seq) => return Taken::Duplicate,
+            None if !window.begin(seq) => return FragmentOutcome::Duplicate,
             None => self.new_buffer(seq, count),
         };
         let buffer = &mut self.buffers[index];
         buffer.used = self.clock;
         match buffer.put(fragment) {
-            Taken::Kept if buffer.missing == 0 => Taken::Complete(self.buffers.swap_remove(index).finish()),
+            FragmentOutcome::Buffered if buffer.missing == 0 => {
+                FragmentOutcome::Complete(self.buffers.swap_remove(index).finish())
+            }
             taken => taken,
         }
     }
 
-    /// Forgets everything that is incomplete.
+    /// Discards all incomplete packets.
     pub(super) fn clear(&mut self) {
-        self.given_up += self.buffers.len() as u64;
+        self.abandoned += self.buffers.len() as u64;
         self.buffers.clear();
     }
 
-    /// Packets of which some fragments came and others did not.
+    /// Packets abandoned with fragments missing.
     #[must_use]
-    pub(super) fn given_up(&self) -> u64 {
-        self.given_up
+    pub(super) fn abandoned(&self) -> u64 {
+        self.abandoned
     }
 
-    /// Bytes that are kept for incomplete packets.
+    /// Bytes buffered for incomplete packets.
     #[must_use]
     pub(super) fn bytes(&self) -> usize {
         let last = |buffer: &Buffer| buffer.last.as_ref().map_or(0, Bytes::len);
@@ -125,7 +131,7 @@ impl Reassembly {
         {
             self.buffers.swap_remove(oldest);
         }
-        self.given_up += (before - self.buffers.len()) as u64;
+        self.abandoned += (before - self.buffers.len()) as u64;
         self.buffers.push(Buffer {
             seq,
             count,
@@ -141,13 +147,13 @@ impl Reassembly {
 }
 
 impl Buffer {
-    fn put(&mut self, fragment: &Fragment<&[u8]>) -> Taken {
+    fn put(&mut self, fragment: &Fragment<&[u8]>) -> FragmentOutcome {
         let (word, bit) = (usize::from(fragment.number) / 64, 1 << (fragment.number % 64));
         if fragment.count != self.count {
-            return Taken::Bad;
+            return FragmentOutcome::Bad;
         }
         if self.have[word] & bit != 0 {
-            return Taken::Duplicate;
+            return FragmentOutcome::Duplicate;
         }
         let fits = if fragment.number == self.count {
             self.put_last(fragment.piece)
@@ -155,11 +161,11 @@ impl Buffer {
             self.put_inner(fragment)
         };
         if !fits {
-            return Taken::Bad;
+            return FragmentOutcome::Bad;
         }
         self.have[word] |= bit;
         self.missing -= 1;
-        Taken::Kept
+        FragmentOutcome::Buffered
     }
 
     fn put_last(&mut self, piece: &[u8]) -> bool {
@@ -192,7 +198,7 @@ impl Buffer {
         true
     }
 
-    /// Whether the packet would keep its limit and its last piece be no longer than the others.
+    /// Whether the packet stays within the limit and its last fragment is no longer than the others.
     fn fits(&self, size: usize, last: usize) -> bool {
         last <= size && size * (usize::from(self.count) - 1) + last <= PACKET_MAX
     }

@@ -32,7 +32,7 @@ impl Host {
                 usable.map(|(&number, link)| (number, link.remote)).collect()
             }
             LinkMode::Passive => {
-                // Of equal ones the first.
+                // The lowest number breaks ties.
                 let best = usable.rev().max_by_key(|(_, link)| link.settings.priority);
                 best.map(|(&number, link)| (number, link.remote)).into_iter().collect()
             }
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_source_is_known_by_address_and_port() {
+    fn a_source_is_identified_by_address_and_port() {
         let host = host([1, 1, 1]);
         assert_eq!(host.link_of(address(1), 0), Some(1));
         assert_eq!(host.link_of(SocketAddr::new(address(1).ip(), 5405), 1), None);

@@ -18,21 +18,21 @@ pub enum Input {
     Datagram {
         /// The link whose socket received it.
         link: u8,
-        /// Where it came from.
+        /// The source address.
         from: SocketAddr,
         /// Its payload.
         datagram: Bytes,
     },
-    /// A packet of the ring is to be sent. Dropped where no link is usable.
+    /// Send a ring packet. Dropped where no link is usable.
     Send {
         /// The destination; "all" means all other reachable nodes.
         to: Destination,
         /// The packet.
         packet: Bytes,
     },
-    /// The time of [`Links::next_deadline`](super::Links::next_deadline) has come.
+    /// [`Links::next_deadline`](super::Links::next_deadline) has been reached.
     Timer,
-    /// The kernel refused a datagram because it is longer than the interface carries (EMSGSIZE).
+    /// The kernel rejected a datagram that exceeds the interface's MTU (EMSGSIZE).
     TooLong {
         /// The link.
         link: u8,
@@ -68,7 +68,7 @@ pub enum Output {
         /// Length of each datagram; the last may be shorter. Never 0.
         segment: usize,
     },
-    /// Hand a packet to the ring.
+    /// Deliver a packet to the ring.
     Deliver {
         /// The sender, authenticated if crypto is on.
         from: NodeId,
@@ -84,11 +84,11 @@ pub enum Output {
         /// Up.
         up: bool,
     },
-    /// A host has a usable link now, or has none any more.
+    /// A host became reachable or unreachable.
     HostChanged {
         /// The host.
         node: NodeId,
-        /// It has one.
+        /// Whether it has a usable link.
         reachable: bool,
     },
     /// The fragment size has changed.
@@ -98,7 +98,7 @@ pub enum Output {
     },
 }
 
-/// Where a datagram goes; cheap to clone.
+/// A datagram's destinations; cheap to clone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Recipients {
     /// To one address.
@@ -129,19 +129,19 @@ pub struct LinkStatus {
     pub local: Option<SocketAddr>,
     /// The host's address on it.
     pub remote: SocketAddr,
-    /// This node has the link, too.
+    /// The link is also configured on this node.
     pub enabled: bool,
     /// It is up.
     pub connected: bool,
-    /// Data is sent over it now; of a round robin, in its turn.
+    /// It currently carries data; in round-robin mode, in its turn.
     pub active: bool,
-    /// Its MTU in bytes, IP and UDP headers included, down to whole blocks of the cipher; `None` when not even the least size
+    /// Its MTU in bytes, IP and UDP headers included, rounded down to whole cipher blocks; `None` when not even the minimum size
     /// arrives.
     pub mtu: Option<u16>,
     /// The bytes of data that fit a packet of that size.
     pub data_mtu: Option<usize>,
     /// The cipher of data sent to the host: [`AEAD_CIPHER`], or knet's, such as `aes256-cbc`. `None` without encryption.
     pub cipher: Option<&'static str>,
-    /// Average time from a ping to its pong; zero before the first.
+    /// Average round-trip time; zero before the first pong.
     pub latency: Duration,
 }

@@ -3,7 +3,7 @@
 //! [`Links`] is the layer between the ring and the sockets. It monitors up to eight links per host, encrypts, fragments and drops duplicates.
 //!
 //! The contract is that of all cores: [`Links::handle_input`], or one of the three calls for a
-//! change of keys, then [`Links::poll_output`] until it returns `None`, then wait for the next input
+//! key rotation, then [`Links::poll_output`] until it returns `None`, then wait for the next input
 //! or for [`Links::next_deadline`], which is [`Input::Timer`].
 //!
 //! ```text
@@ -103,7 +103,7 @@ pub struct Links {
 }
 
 impl Links {
-    /// All links down; the first pings are due at once.
+    /// All links down; the first pings are due immediately.
     ///
     /// `seed` generates the session id, the ping challenge and knet's salts. It must be random, secret and new for every call.
     ///
@@ -177,7 +177,7 @@ impl Links {
         self.deadline
     }
 
-    /// First step of a change of keys: accepts packets of the new settings, too. When crypto is
+    /// First step of a key rotation: accepts packets of the new settings, too. When crypto is
     /// switched on or off, clear packets are accepted from now on until [`Links::drop_old`].
     ///
     /// # Errors
@@ -224,7 +224,7 @@ impl Links {
     /// The counters of all links together.
     #[must_use]
     pub fn stats(&self) -> Stats {
-        let incomplete = self.hosts.values().map(|host| host.reassembly.given_up()).sum::<u64>();
+        let incomplete = self.hosts.values().map(|host| host.reassembly.abandoned()).sum::<u64>();
         let reassembly_bytes = self.hosts.values().map(|host| host.reassembly.bytes()).sum();
         Stats { incomplete: self.stats.incomplete + incomplete, reassembly_bytes, ..self.stats.clone() }
     }

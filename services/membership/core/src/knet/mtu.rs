@@ -1,8 +1,8 @@
-//! How much a datagram may carry: the arithmetic, and the search for a path's MTU.
+//! Datagram size calculations, and the search for a path's MTU.
 //!
 //! Sizes *on the wire* include IP and UDP headers. The search probes sizes between a floor that
-//! every network carries and 65535: the largest first, since the kernel answers at once with what
-//! the interface carries, then that, then by halves. Source: `docs/internals/knet.md`.
+//! every network carries and 65535: the largest first, since the kernel immediately reports the
+//! interface's MTU, then that MTU, then by bisection. Source: `docs/internals/knet.md`.
 
 use std::net::SocketAddr;
 
@@ -27,7 +27,7 @@ pub(super) fn floor(address: &SocketAddr) -> u16 {
     PAYLOAD_MIN + ip_overhead(address)
 }
 
-/// The longest packet in clear, header included, whose datagram is no longer than `size` on the wire.
+/// The longest cleartext packet, header included, whose datagram is no longer than `size` on the wire.
 #[must_use]
 pub(super) fn packet_max(size: u16, address: &SocketAddr, crypto: Overhead) -> usize {
     let sealed = usize::from(size.saturating_sub(ip_overhead(address))).saturating_sub(crypto.fixed);
@@ -60,7 +60,7 @@ pub(super) fn sealed_length(packet: usize, crypto: Overhead) -> usize {
     packet + padding + crypto.fixed
 }
 
-/// How much of `size` the longest datagram fills on the wire: a cipher's blocks leave a rest, which no probe has tried.
+/// How much of `size` the longest datagram fills on the wire: cipher blocks leave a remainder, which no probe has tried.
 #[must_use]
 pub(super) fn filled(size: u16, address: &SocketAddr, crypto: Overhead) -> u16 {
     let length = sealed_length(packet_max(size, address, crypto), crypto) + usize::from(ip_overhead(address));
@@ -76,16 +76,16 @@ pub(super) struct Search {
     /// The smallest size that did not; one more than the largest before any failed.
     failed: u32,
     probing: u16,
-    /// What the kernel said that the interface carries.
+    /// The interface's MTU, as reported by the kernel.
     interface: Option<u16>,
 }
 
-/// What a search wants next.
+/// The next step of a search.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Step {
     /// Probe this size.
     Probe(u16),
-    /// It is over: the largest size that passes, or `None` if not even the floor does.
+    /// Finished: the largest size that passes, or `None` if not even the floor does.
     Done(Option<u16>),
 }
 
@@ -108,7 +108,7 @@ impl Search {
         Some(self.passed).filter(|passed| *passed >= self.floor)
     }
 
-    /// Whether the size being probed is what the kernel says that the interface carries.
+    /// Whether the size being probed is the interface's reported MTU.
     #[must_use]
     pub(super) fn is_at_interface(&self) -> bool {
         self.interface == Some(self.probing)
@@ -126,7 +126,7 @@ impl Search {
         self.next()
     }
 
-    /// The kernel refused the probe, and may have told what the interface carries.
+    /// The kernel rejected the probe, and may have reported the interface's MTU.
     pub(super) fn probe_refused(&mut self, interface_mtu: Option<usize>) -> Step {
         self.failed = u32::from(self.probing);
         let known = interface_mtu.and_then(|mtu| u16::try_from(mtu).ok()).filter(|mtu| self.is_open(*mtu));
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_are_those_that_were_captured() {
+    fn sizes_match_the_captures() {
         assert_eq!(data_mtu(1500, &v4(), CLEAR), 1446);
         assert_eq!(data_mtu(1500, &v4(), AES_SHA256), 1397);
         assert_eq!(data_mtu(1500, &v6(), CLEAR), 1426);
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_kernel_says_saves_the_search() {
+    fn a_reported_interface_mtu_shortens_the_search() {
         let mut search = Search::new(536);
 
         assert_eq!(search.probing(), 65_535);
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_from_the_kernel_is_no_more_than_a_failed_probe() {
+    fn an_invalid_interface_mtu_counts_as_a_failed_probe() {
         for nonsense in [None, Some(0), Some(535), Some(65_535), Some(1 << 20)] {
             let mut search = Search::new(536);
             assert_eq!(search.probe_refused(nonsense), Step::Probe(33_035), "{nonsense:?}");

@@ -1,7 +1,7 @@
-//! The five packets of kronosnet, in clear: header, data, ping, pong, path MTU probe and its reply.
+//! The five packets of kronosnet, in cleartext: header, data, ping, pong, path MTU probe and its reply.
 //!
 //! Every packet begins with six bytes; the rest is listed at each type. Node id and sequence number
-//! are big endian, the size of a probe is little endian, a time stamp means something to its sender
+//! are big endian, the size of a probe is little endian, a timestamp is meaningful to its sender
 //! alone.
 //!
 //! | offset | size | field |
@@ -18,7 +18,7 @@ use bytes::Bytes;
 
 /// The one version of the wire format.
 pub const VERSION: u8 = 1;
-/// Bytes before what depends on the type.
+/// Length of the common header.
 pub const HEADER: usize = 6;
 /// Bytes of a data packet before its payload.
 pub const DATA_HEADER: usize = 14;
@@ -26,7 +26,7 @@ pub const DATA_HEADER: usize = 14;
 pub const PING_LENGTH: usize = 26;
 /// Length of a path MTU reply, and of a probe without its padding.
 pub const PMTUD_LENGTH: usize = 9;
-/// A packet that is shorter is none.
+/// Minimum packet length.
 pub const PACKET_MIN: usize = 7;
 
 const TYPE_DATA: u8 = 0;
@@ -74,11 +74,11 @@ pub struct DataHeader {
     pub compression: u8,
     /// 1 = to all, 0 = to one node. Informational.
     pub to_all: u8,
-    /// How many fragments there are; 1 = the packet is not cut.
+    /// The fragment count; 1 = not fragmented.
     pub fragments: u8,
-    /// Which one this is, from 1; 0 when the packet is not cut.
+    /// The fragment number, from 1; 0 when not fragmented.
     pub fragment: u8,
-    /// The channel; corosync uses 0 alone.
+    /// The channel; corosync uses only 0.
     pub channel: i8,
 }
 
@@ -91,9 +91,9 @@ pub struct DataHeader {
 pub struct Ping {
     /// The link, the same number on both ends.
     pub link: u8,
-    /// The pinging node's clock, echoed as it is.
+    /// The pinging node's clock, echoed unchanged.
     pub time: [u8; 16],
-    /// The sender's present data sequence number; 0 before its first data packet.
+    /// The sender's current data sequence number; 0 before its first data packet.
     pub seq: u16,
     /// 1 = periodic, 0 = forced, because many data packets went out.
     pub timed: u8,
@@ -111,10 +111,10 @@ pub struct Pmtud {
 /// Why a packet does not decode. It is dropped and counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PacketError {
-    /// Shorter than its type needs.
+    /// Too short for its type.
     #[error("truncated packet header")]
     TooShort,
-    /// Another version of the wire format.
+    /// An unsupported wire format version.
     #[error("unsupported version {0}")]
     BadVersion(u8),
     /// A type that is not one of the five.
@@ -126,10 +126,10 @@ pub enum PacketError {
 }
 
 impl Packet {
-    /// Decodes a packet in clear. Bytes after a ping, a pong or a reply are ignored.
+    /// Decodes a cleartext packet. Bytes after a ping, a pong or a reply are ignored.
     ///
     /// # Errors
-    /// [`PacketError`] when the layout does not hold; nothing of the packet may be used then.
+    /// [`PacketError`] if the packet is malformed.
     pub fn from_wire(packet: &Bytes) -> Result<Self, PacketError> {
         if packet.len() < PACKET_MIN {
             return Err(PacketError::TooShort);
@@ -154,7 +154,7 @@ impl Packet {
         Ok(Self { node, max_version, body })
     }
 
-    /// Encodes it: head, and what follows as it is (a payload or padding, else nothing).
+    /// Encodes the packet as its header and the unchanged payload or padding, if any.
     #[must_use]
     pub fn to_wire(&self) -> (Head, Bytes) {
         let mut head = match &self.body {
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn the_fields_are_where_the_specification_has_them() {
+    fn field_offsets_match_the_specification() {
         let time = *b"0123456789abcdef";
         let ping = Packet {
             node: 0x0102,
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_packet_is_refused_by_name() {
+    fn a_malformed_packet_is_rejected_with_a_specific_error() {
         let refused = |bytes: &[u8]| Packet::from_wire(&Bytes::copy_from_slice(bytes)).unwrap_err();
 
         assert_eq!(refused(&[1, 0, 0, 1, 0, 0]), PacketError::TooShort);

@@ -12,7 +12,7 @@ use super::{
     aead::Header,
     config::LinkMode,
     crypto::OpenError,
-    fragments::{Fragment, Taken},
+    fragments::{Fragment, FragmentOutcome},
     host::Host,
     io::Output,
     packet::{Body, DataHeader, PING_LENGTH, Packet, PacketError, Ping, Pmtud, parse_data},
@@ -138,10 +138,10 @@ impl Links {
             let DataHeader { seq, fragment: number, fragments: count, .. } = header;
             let fragment = Fragment { seq, number, count, piece: payload };
             match host.reassembly.take(&mut host.window, &fragment) {
-                Taken::Kept => return Ok(()),
-                Taken::Complete(packet) => packet,
-                Taken::Duplicate => return Err(Drop::DuplicateFragment),
-                Taken::Bad => return Err(Drop::BadFragment),
+                FragmentOutcome::Buffered => return Ok(()),
+                FragmentOutcome::Complete(packet) => packet,
+                FragmentOutcome::Duplicate => return Err(Drop::DuplicateFragment),
+                FragmentOutcome::Bad => return Err(Drop::BadFragment),
             }
         };
         host.window.set_delivered(header.seq);

@@ -1,4 +1,4 @@
-//! Another configuration: hosts and links come, go or change, and the others do not notice.
+//! Reconfiguration: adds, removes or changes hosts and links without affecting the others.
 
 use std::{net::SocketAddr, time::Instant};
 
@@ -11,7 +11,7 @@ use super::{
 };
 
 impl Links {
-    /// Takes over another configuration. This node's id stays what it was.
+    /// Applies a new configuration. This node's id is unchanged.
     pub(super) fn reconfigure(&mut self, now: Instant, config: CheckedConfig) {
         let me = self.config.me;
         self.config = CheckedConfig { me, ..config };
@@ -21,7 +21,7 @@ impl Links {
         for node in gone.collect::<Vec<_>>() {
             self.remove_links(node, |_, _| true);
             self.refresh();
-            let incomplete = self.hosts.remove(&node).map_or(0, |host| host.reassembly.given_up());
+            let incomplete = self.hosts.remove(&node).map_or(0, |host| host.reassembly.abandoned());
             self.stats.incomplete += incomplete;
         }
         for (node, addresses) in wanted {

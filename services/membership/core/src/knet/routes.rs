@@ -33,9 +33,9 @@ pub(super) struct Routes {
     links: BTreeMap<NodeId, Vec<(u8, SocketAddr)>>,
     /// The hosts with an AEAD session.
     aead: BTreeSet<NodeId>,
-    /// To all, by turn; empty when nobody is reachable.
+    /// Broadcast routes by turn; empty when no host is reachable.
     all: Vec<Arc<[Route]>>,
-    /// To one host, by turn.
+    /// Unicast routes by host and turn.
     single: BTreeMap<NodeId, Vec<Arc<[Route]>>>,
     turn: usize,
 }
@@ -65,7 +65,7 @@ impl Routes {
         self.turn = 0;
     }
 
-    /// The routes of the next packet to all; empty when nobody is reachable.
+    /// The routes of the next broadcast; empty when no host is reachable.
     pub(super) fn next_to_all(&mut self) -> Arc<[Route]> {
         Self::take_turn(&self.all, &mut self.turn)
     }

@@ -1,11 +1,11 @@
 //! The two slots of crypto settings that key rotation needs, and the salt generator.
 //!
 //! 1. [`Slots::load`] puts the new settings into the free slot: they are accepted from now on
-//! 2. [`Slots::switch`] makes them those that packets are sent with
-//! 3. [`Slots::drop_old`] ends the acceptance of the old ones
+//! 2. [`Slots::switch`] starts sending with them
+//! 3. [`Slots::drop_old`] stops accepting the old ones
 //!
 //! Received packets are tried with the settings in use first, then with the other ones. When crypto
-//! is being switched on or off, one of the two is "in clear", and clear packets are accepted until
+//! is being switched on or off, one of the two is cleartext, and such packets are accepted until
 //! step 3. Source: corosync `exec/cfg.c` and `exec/totemknet.c`.
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -128,7 +128,7 @@ impl Slots {
     /// Authenticates and decrypts a datagram in knet's format.
     ///
     /// # Errors
-    /// [`OpenError`] when no accepted settings fit; nothing in it was looked at unless authentic.
+    /// [`OpenError`] if no accepted settings match; nothing is parsed before authentication.
     pub(super) fn open(&self, datagram: Bytes) -> Result<Bytes, OpenError> {
         let mut rejection = OpenError::TooShort;
         let keys = [self.sending.as_ref(), self.other.as_ref().and_then(Option::as_ref)];

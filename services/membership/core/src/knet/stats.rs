@@ -11,41 +11,41 @@ pub enum Drop {
     NotAuthentic,
     /// It is authentic but does not decrypt.
     BadCiphertext,
-    /// Shorter than its kind needs.
+    /// Too short for its type.
     TooShort,
-    /// Another version of the wire format.
+    /// An unsupported wire format version.
     BadVersion,
-    /// A packet type that does not exist.
+    /// An unknown packet type.
     UnknownType,
     /// Its sender is not configured, or is this node.
     NoSuchHost,
-    /// It names a link that its sender does not have, or came over another one.
+    /// It names a link that its sender does not have, or arrived on another one.
     WrongLink,
     /// Its source address is not that of its sender.
     WrongAddress,
     /// Data from a host that has no usable link.
     UnreachableSource,
-    /// Data to a host that has no usable link, or to nobody.
+    /// Data to a host that has no usable link, or without recipients.
     UnreachableTarget,
     /// A data packet that was delivered already.
     Duplicate,
-    /// A fragment that was there already, or of a packet that was given up.
+    /// A duplicate fragment, or one of an abandoned packet.
     DuplicateFragment,
-    /// A fragment that does not fit the others.
+    /// A fragment that is inconsistent with the others.
     BadFragment,
     /// A channel other than 0.
     BadChannel,
     /// It is compressed.
     Compressed,
-    /// What it carries is no packet of the ring.
+    /// Its payload is not a Totem packet.
     NotTotem,
     /// It is for another node.
     ForeignTarget,
-    /// A pong whose time stamp this node did not give, or gave too long ago.
+    /// A pong whose timestamp this node did not issue, or is too old.
     BadTime,
-    /// A path MTU reply that nobody waits for.
+    /// A path MTU reply without a pending probe.
     UnexpectedReply,
-    /// A packet to be sent that takes too many fragments.
+    /// An outgoing packet that needs too many fragments.
     TooLong,
     /// An AEAD datagram of another session or key. Normal for a moment after a restart.
     UnknownSession,
@@ -119,13 +119,13 @@ impl Drop {
 /// Counters of all links together, from the start of the process.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// Packets of the ring that were sent; "to all" counts once, fragments do not count.
+    /// Ring packets sent; a broadcast counts once, fragments do not count.
     pub sent: u64,
-    /// Packets of the ring that were delivered.
+    /// Ring packets delivered.
     pub delivered: u64,
-    /// Packets of which some fragments came and others did not. A high value means loss.
+    /// Packets abandoned with fragments missing. A high value means loss.
     pub incomplete: u64,
-    /// Bytes that are kept for packets that are incomplete now. Bounded: 32 packets per host.
+    /// Bytes currently buffered for reassembly. Bounded: 32 packets per host.
     pub reassembly_bytes: usize,
     pub(super) dropped: [u64; Drop::ALL.len()],
 }
@@ -151,7 +151,7 @@ impl Stats {
 /// Datagrams of one kind.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Traffic {
-    /// How many.
+    /// The number of datagrams.
     pub packets: u64,
     /// Their length in bytes, without IP and UDP headers.
     pub bytes: u64,
@@ -177,38 +177,38 @@ pub struct Direction {
     pub pmtud: Traffic,
 }
 
-/// Upper ends of the ranges in which [`Latency`] counts, in microseconds; what is longer has a range of its own.
+/// Upper bounds of the histogram buckets of [`Latency`], in microseconds; one more bucket counts longer times.
 pub const LATENCY_BOUNDS_US: [u32; 12] =
     [50, 100, 200, 500, 1_000, 2_000, 5_000, 10_000, 20_000, 50_000, 100_000, 1_000_000];
 
-/// Differences that the jitter is taken over.
+/// Smoothing divisor of the jitter estimate.
 const JITTER_SAMPLES: u32 = 16;
 
-/// Times from a ping to its pong.
+/// Ping round-trip times.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Latency {
-    /// The shortest.
+    /// The minimum.
     pub min: Duration,
-    /// The average of the last ones, up to the configured precision.
+    /// The average of the recent samples, up to the configured precision.
     pub average: Duration,
-    /// The longest.
+    /// The maximum.
     pub max: Duration,
-    /// Mean difference of two in a row, in which each counts a sixteenth. Source: RFC 3550, 6.4.1.
+    /// Mean difference of consecutive samples, with a gain of 1/16. Source: RFC 3550, 6.4.1.
     pub jitter: Duration,
-    /// The last one.
+    /// The latest sample.
     pub last: Duration,
     /// The last eight, newest first.
     pub recent: [Duration; 8],
-    /// How many the average is taken over.
+    /// The number of samples in the average.
     pub samples: u32,
-    /// All of them together.
+    /// The sum of all samples.
     pub total: Duration,
-    /// How many there were in each range of [`LATENCY_BOUNDS_US`].
+    /// Sample count per bucket of [`LATENCY_BOUNDS_US`].
     pub ranges: [u64; LATENCY_BOUNDS_US.len() + 1],
 }
 
 impl Latency {
-    /// The shortest of the recent ones. Unlike the average, it ignores scheduling delays and follows a change within seconds.
+    /// The minimum of the recent samples. Unlike the average, it ignores scheduling delays and follows a change within seconds.
     #[must_use]
     pub fn recent_min(&self) -> Duration {
         self.recent.into_iter().min().unwrap_or_default()
@@ -238,11 +238,11 @@ impl Latency {
 /// Source: the `stats.knet` keys of corosync's cmap_keys(7).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LinkStats {
-    /// What was sent.
+    /// Sent datagrams.
     pub tx: Direction,
-    /// What was received, after authentication.
+    /// Received datagrams, after authentication.
     pub rx: Direction,
-    /// Datagrams that the kernel refused.
+    /// Datagrams that the kernel rejected.
     pub tx_errors: u64,
     /// How often the link went up.
     pub up_count: u64,
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn jitter_is_the_mean_difference_of_neighbours_and_none_if_they_are_alike() {
+    fn jitter_is_the_mean_difference_of_consecutive_samples() {
         let millis = Duration::from_millis;
         let mut steady = Latency::default();
         let mut shaky = Latency::default();

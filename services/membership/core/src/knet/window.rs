@@ -1,12 +1,12 @@
-//! Which data packets of one sender were seen: a window of 4096 sequence numbers.
+//! Duplicate detection for one sender's data packets: a window of 4096 sequence numbers.
 //!
 //! Numbers are 16 bits, grow by one per packet and skip 0. The window ends at the highest number
-//! taken. A number inside is new unless its bit is set; one that is ahead by less than a window
+//! received. A number inside is new unless its bit is set; one that is ahead by less than a window
 //! moves the window; any other number is a jump and begins a new window, since its sender must have
-//! gone on without us, or have begun again.
+//! advanced while unreachable, or have restarted.
 //!
 //! Two bits are kept per number: *delivered*, and *begun* for a packet that arrives in fragments, so
-//! that a late fragment of a packet that was given up is not mistaken for a new packet.
+//! that a late fragment of an abandoned packet is not mistaken for a new packet.
 //!
 //! Source: kronosnet `libknet/host.c`.
 
@@ -15,10 +15,10 @@ pub(super) const WINDOW: u16 = 4096;
 
 const WORDS: usize = WINDOW as usize / 64;
 
-/// What was seen of one sender.
+/// The sequence numbers received from one sender.
 #[derive(Debug, Clone)]
 pub(super) struct Window {
-    /// The highest number taken; `None` before the first.
+    /// The highest number received; `None` before the first.
     highest: Option<u16>,
     delivered: Bits,
     begun: Bits,
@@ -29,12 +29,12 @@ pub(super) struct Window {
     data_since_forced: bool,
 }
 
-/// What a data packet's number says.
+/// The result of looking up a sequence number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Seen {
     /// Not delivered yet.
     New,
-    /// Not delivered yet, and so far from the numbers before that nothing of them counts any more.
+    /// Not delivered yet, and so far from the previous numbers that the window is reset.
     Jump,
     /// Delivered already.
     Duplicate,
@@ -84,32 +84,32 @@ impl Window {
     }
 
     /// Notes that fragments of this number are being collected. `false` if that was noted before:
-    /// they were given up.
+    /// they were abandoned.
     pub(super) fn begin(&mut self, seq: u16) -> bool {
         let is_first = !self.begun.has(seq);
         self.begun.set(seq);
         is_first
     }
 
-    /// Takes a ping. `true` if the sender has begun again, so that its window was forgotten and its
+    /// Handles a ping. `true` if the sender has restarted, so that its window was reset and its
     /// fragments must be: a timed ping with number 0, after another number or after data, or a forced
     /// ping with a new number and no data since the forced ping before.
     ///
-    /// Differs: the reference does not look at data, and misses a sender that begins again before
+    /// Differs: the reference does not look at data, and misses a sender that restarts before
     /// its first data was followed by a ping.
     pub(super) fn take_ping(&mut self, seq: u16, is_timed: bool) -> bool {
-        let begins_again = if is_timed {
+        let has_restarted = if is_timed {
             let is_new = self.timed.replace(seq) != Some(seq);
             seq == 0 && (is_new || self.highest.is_some())
         } else {
             let is_new = self.forced.replace(seq) != Some(seq);
             is_new && !std::mem::take(&mut self.data_since_forced)
         };
-        if begins_again {
+        if has_restarted {
             self.highest = None;
             self.clear_bits();
         }
-        begins_again
+        has_restarted
     }
 
     fn clear_bits(&mut self) {
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn each_number_is_taken_once_in_any_order() {
+    fn each_number_is_accepted_once_in_any_order() {
         let mut window = Window::default();
 
         assert!([10, 8, 12, 11].into_iter().all(|seq| take(&mut window, seq)));
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn the_counter_skips_zero_and_the_window_follows_it_round() {
+    fn the_counter_skips_zero_and_the_window_wraps_around() {
         let mut window = Window::default();
         let mut seq = 65_000;
         for _ in 0..70_000 {
@@ -199,13 +199,13 @@ mod tests {
     }
 
     #[test]
-    fn a_sender_that_begins_again_is_noticed_by_its_pings() {
+    fn a_sender_restart_is_detected_by_its_pings() {
         // given a sender at 100 that was pinging
         let mut window = Window::default();
         assert!(window.take_ping(0, true) && !window.take_ping(0, true));
         assert!((1..=100).all(|seq| take(&mut window, seq)));
         assert!(!window.take_ping(100, true));
-        // when it begins again
+        // when it restarts
         assert!(window.take_ping(0, true));
         assert!(!window.take_ping(0, true), "the same ping over another link");
         // then its low numbers are new
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sender_that_begins_again_right_after_its_first_data_is_noticed() {
+    fn a_sender_restart_right_after_its_first_data_is_detected() {
         let mut window = Window::default();
         window.take_ping(0, true);
         assert!(take(&mut window, 1));
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forced_ping_without_data_in_between_begins_again() {
+    fn a_forced_ping_without_data_in_between_resets_the_window() {
         let mut window = Window::default();
         assert!(window.take_ping(8191, false), "no data yet");
         assert!(take(&mut window, 8192));
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_begun_and_given_up_is_remembered() {
+    fn an_abandoned_packet_is_remembered() {
         let mut window = Window::default();
         window.look_up(5);
         assert!(window.begin(5) && !window.begin(5));

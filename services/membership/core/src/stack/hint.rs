@@ -1,9 +1,9 @@
-//! Hints: short messages that go to the other members of a group at once, without the token and outside the order.
+//! Hints: short messages sent to the other members of a group immediately, without the token and unordered.
 //!
-//! To send in order, a member must fetch the token, which wakes every node on its way. What is true whenever it arrives, such as
-//! "this is on my disk", needs no order. A hint may be lost, repeated or overtaken; who sends one says the same in order later.
+//! An ordered send needs the token, which wakes every node on its way. A fact that holds whenever it arrives, such as
+//! "this is on my disk", needs no ordering. A hint may be lost, duplicated or reordered; its sender repeats it in order later.
 //!
-//! Only a small ring whose members have all agreed to it has hints. On any other, a hint is sent as an ordinary message.
+//! Hints need a small ring whose members have all negotiated them. Otherwise, a hint is sent as an ordinary message.
 //!
 //! | offset | size | field |
 //! |---:|---:|---|
@@ -26,7 +26,7 @@ use crate::{
     },
 };
 
-/// Longest payload of a hint in bytes: it fits into one datagram on any link. A longer one is sent as an ordinary message.
+/// Maximum payload of a hint in bytes: it fits into one datagram on any link. A longer one is sent as an ordinary message.
 pub const HINT_MAX: usize = 256;
 /// Packet type: far from corosync's, which end at 5.
 pub(super) const TYPE_HINT: u8 = 64;
@@ -34,7 +34,7 @@ pub(super) const TYPE_HINT: u8 = 64;
 const HEAD: [u8; 5] = [MAGIC[0], MAGIC[1], VERSION, TYPE_HINT, 0];
 const NAME_AT: usize = 30;
 
-/// A hint as it travels.
+/// A hint's wire fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Hint {
     from: Member,
@@ -72,7 +72,7 @@ impl Hint {
 }
 
 impl Stack {
-    /// In a large ring all members would send to all at the same moment; there the token takes turns for them.
+    /// In a large ring all members would send to all simultaneously; there the token serializes them.
     fn has_hints(&self) -> bool {
         !self.waiting && self.features.agreed().has_hints() && self.members.len() <= FEW_NODES
     }
@@ -84,20 +84,20 @@ impl Stack {
         let ((pid, group), _) = self.clients.sender(client)?;
         let (from, ring) = (Member { node: self.me, pid: *pid }, self.ring.progress().ring);
         let packet = Hint { from, ring, group: group.clone(), payload }.encode();
-        // Not to all: a configured node outside of the ring may be corosync.
+        // No broadcast: a configured node outside the ring may be corosync.
         for &member in self.members.iter().filter(|member| **member != self.me) {
             self.outputs.push_back(Output::Send { to: Destination::Node(member), packet: packet.clone() });
         }
         Ok(())
     }
 
-    /// Only what another member of the group sent on the present ring is passed on.
+    /// Delivers a hint only if another member of the group sent it on the current ring.
     pub(super) fn handle_hint(&mut self, datagram: &Bytes) {
         let Some(Hint { from, ring, group, payload }) = Hint::decode(datagram) else {
             return self.stats.malformed += 1;
         };
-        let is_present = self.has_hints() && ring == self.ring.progress().ring;
-        if is_present && from.node != self.me && self.cpg.table().has(&group, from) {
+        let is_current = self.has_hints() && ring == self.ring.progress().ring;
+        if is_current && from.node != self.me && self.cpg.table().has(&group, from) {
             let event = GroupEvent::Hint { origin: from.node, pid: from.pid, payload };
             self.clients.tell_at_once(&group, &event, &mut self.outputs);
         }
@@ -112,7 +112,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_hint_is_read_as_it_was_written(
+        fn a_hint_round_trips(
             node in 1..u32::MAX,
             pid in any::<u32>(),
             (rep, seq) in any::<(u32, u64)>(),
@@ -126,7 +126,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_a_short_hint_or_none(rest in vec(any::<u8>(), 0..600)) {
+        fn arbitrary_bytes_decode_to_a_short_hint_or_none(rest in vec(any::<u8>(), 0..600)) {
             let hint = Hint::decode(&[&HEAD[..], &rest].concat().into());
             prop_assert!(hint.is_none_or(|hint| hint.payload.len() <= HINT_MAX));
         }

@@ -24,12 +24,12 @@ struct Receiver {
 }
 
 impl Receiver {
-    fn take(&mut self, fragment: &Fragment) -> Option<Taken> {
+    fn take(&mut self, fragment: &Fragment) -> Option<FragmentOutcome> {
         if self.window.look_up(fragment.seq) == Seen::Duplicate {
             return None;
         }
         let taken = self.reassembly.take(&mut self.window, fragment);
-        if let Taken::Complete(packet) = &taken {
+        if let FragmentOutcome::Complete(packet) = &taken {
             self.window.set_delivered(fragment.seq);
             self.delivered.push((fragment.seq, packet.clone()));
         }
@@ -64,8 +64,8 @@ fn a_fragment_that_does_not_fit_the_others_is_refused() {
     let fragment = |number, count, length| Fragment { seq: 5, number, count, piece: packet(length, 0) };
     let mut take = |f: Fragment| receiver.take(&f).unwrap();
 
-    assert_eq!(take(fragment(1, 3, 100)), Taken::Kept);
-    assert_eq!(take(fragment(1, 3, 100)), Taken::Duplicate);
+    assert_eq!(take(fragment(1, 3, 100)), FragmentOutcome::Buffered);
+    assert_eq!(take(fragment(1, 3, 100)), FragmentOutcome::Duplicate);
     for bad in [
         fragment(2, 4, 100),
         fragment(2, 3, 99),
@@ -75,10 +75,10 @@ fn a_fragment_that_does_not_fit_the_others_is_refused() {
         fragment(2, 1, 100),
         fragment(2, 3, 0),
     ] {
-        assert_eq!(take(bad.clone()), Taken::Bad, "{bad:?}");
+        assert_eq!(take(bad.clone()), FragmentOutcome::Bad, "{bad:?}");
     }
-    assert_eq!(take(fragment(2, 3, 100)), Taken::Kept);
-    assert!(matches!(take(fragment(3, 3, 100)), Taken::Complete(whole) if whole.len() == 300));
+    assert_eq!(take(fragment(2, 3, 100)), FragmentOutcome::Buffered);
+    assert!(matches!(take(fragment(3, 3, 100)), FragmentOutcome::Complete(whole) if whole.len() == 300));
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn a_packet_beyond_the_limit_is_refused_before_it_is_kept() {
     let mut receiver = Receiver::default();
     let huge = Fragment { seq: 1, number: 1, count: 255, piece: packet(60_000, 0) };
 
-    assert_eq!(receiver.take(&huge), Some(Taken::Bad));
+    assert_eq!(receiver.take(&huge), Some(FragmentOutcome::Bad));
     assert_eq!(receiver.reassembly.bytes(), 0);
 }
 
@@ -102,8 +102,8 @@ fn late_fragments_of_a_packet_that_was_given_up_are_no_new_packet() {
     // when the missing one arrives
     let taken = receiver.take(&late[1]);
     // then it is too late
-    assert_eq!(taken, Some(Taken::Duplicate));
-    assert_eq!((receiver.delivered.len(), receiver.reassembly.given_up()), (33, 1));
+    assert_eq!(taken, Some(FragmentOutcome::Duplicate));
+    assert_eq!((receiver.delivered.len(), receiver.reassembly.abandoned()), (33, 1));
 }
 
 #[test]
