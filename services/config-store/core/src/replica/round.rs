@@ -17,7 +17,7 @@ use super::{
     observer::Observer,
     phase::{Exchange, Group, Phase},
     storing::InFlight,
-    stragglers::{QUICK_RANKS, StepTimer, stagger},
+    stragglers::{StepTimer, stagger},
 };
 use crate::{
     electorate::Proposal,
@@ -112,8 +112,8 @@ impl Replica {
         let rank = members.iter().position(|member| *member == self.settings.node).unwrap_or_default();
         // Writes are blocked until the round starts, and lower members may be slow.
         let is_urgent = wait.is_zero() && self.begun.is_some() && self.support_learners([]);
-        let quick_ranks = if is_urgent { QUICK_RANKS } else { 0 };
-        self.start_at = Some(now + wait + stagger(rank, quick_ranks, self.settings.step));
+        let (rank, step) = (u32::try_from(rank).expect("far fewer than 2^32 members"), self.settings.step);
+        self.start_at = Some(now + wait + if is_urgent { stagger(rank, step) } else { step * rank });
     }
 
     /// The longest time without progress while members exchange their states.

@@ -19,17 +19,18 @@ use crate::{
 
 /// How much longer each further member waits before it acts in place of a slow one.
 const QUICK_STEP: Duration = Duration::from_millis(50);
-/// The ranks that follow each other so quickly. A start is answered by every member, and so is each further one that is sent before
-/// it arrives; on a large and busy ring, those responses would in turn delay the delivery.
-pub(super) const QUICK_RANKS: usize = 3;
 /// The largest transfer that the other participants wait for, in bytes.
 const ROUND_TRANSFER_MAX: usize = 64 * 1024;
 /// About the size of a log record, or of an entry without its content.
 const ITEM_BYTES: usize = 128;
 
-/// How long a member waits for the `rank` lower ones to act: a quick step for each of the first `quick_ranks`, then `step`.
-pub(super) fn stagger(rank: usize, quick_ranks: usize, step: Duration) -> Duration {
-    (0..rank).map(|lower| if lower < quick_ranks { step.min(QUICK_STEP) } else { step }).sum()
+/// How long a member waits for the `rank` lower ones to act, while writes are blocked.
+///
+/// A start is answered by every member, and so is each further one that is sent before it arrives; on a large and busy ring, those
+/// responses would in turn delay the delivery. So only the first four ranks follow each other quickly. The others follow in groups of
+/// doubling size, each a `step` later, which keeps the last rank's wait well within an HA lease.
+pub(super) fn stagger(rank: u32, step: Duration) -> Duration {
+    step.min(QUICK_STEP) * rank + step * rank.saturating_sub(2).max(1).ilog2()
 }
 
 /// How to restart a round that is delayed.
@@ -139,7 +140,8 @@ impl Replica {
         let at = timer.due.filter(|(planned, _)| *planned == remedy).map(|(_, at)| at).unwrap_or_else(|| {
             let wait = wait.max(now.saturating_duration_since(timer.started));
             let wait = if remedy == Remedy::Widen { wait * 2 } else { wait };
-            now + wait + stagger(responded.range(..me).count(), QUICK_RANKS, step)
+            let rank = u32::try_from(responded.range(..me).count()).expect("far fewer than 2^32 members");
+            now + wait + stagger(rank, step)
         });
         timer.due = Some((remedy, at)).filter(|_| at > now);
         if at > now {
@@ -202,9 +204,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_first_ranks_follow_each_other_quickly() {
-        let millis = |rank, quick_ranks| stagger(rank, quick_ranks, Duration::from_millis(500)).as_millis();
-        assert_eq!([0, 1, 3, 4, 6].map(|rank| millis(rank, QUICK_RANKS)), [0, 50, 150, 650, 1650]);
-        assert_eq!(millis(2, 0), 1000);
+    fn the_first_ranks_follow_quickly_and_the_last_within_a_lease() {
+        let millis = |rank| stagger(rank, Duration::from_millis(500)).as_millis();
+        assert_eq!([0, 1, 3, 4, 5, 6, 15, 31].map(millis), [0, 50, 150, 700, 750, 1300, 2250, 3550]);
     }
 }
