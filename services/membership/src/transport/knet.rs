@@ -167,7 +167,7 @@ fn links_config(config: &RingConfig, knet: &KnetConfig, token: Duration) -> Resu
     links.check().map_err(Error::Links)
 }
 
-/// Unlike a generator in this process, the kernel's is reseeded when a VM is cloned or restored from a snapshot.
+/// Unlike a generator in this process, the kernel's is reseeded when a VM with a generation id is cloned or restored.
 fn kernel_random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     OsRng.try_fill_bytes(&mut bytes).expect("getrandom(2) does not fail for up to 256 bytes");
@@ -339,6 +339,8 @@ impl Knet {
     }
 
     pub(super) fn handle_timer(&mut self, now: Instant) {
+        // The pong to a ping can start a new session, which needs a salt from after a snapshot.
+        self.links.set_nonce_salt(kernel_random);
         self.feed(now, Input::Timer);
     }
 

@@ -158,7 +158,7 @@ impl Links {
         self.find_deadline(now);
     }
 
-    /// Sets the random part of the next AEAD nonces. With fresh bytes from the kernel before each [`Input::Send`], not even a
+    /// Sets the random part of the next AEAD nonces. With bytes from a reseeded kernel before each [`Input::Send`], not even a
     /// process that is restored from a memory snapshot repeats a nonce. Otherwise, the counter alone keeps them unique.
     pub fn set_nonce_salt(&mut self, random: impl FnOnce() -> [u8; 8]) {
         if self.crypto.sending_master().is_some() {

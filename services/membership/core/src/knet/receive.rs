@@ -203,10 +203,14 @@ impl Links {
 
     /// Updates the AEAD sessions from a valid pong.
     fn negotiate(&mut self, now: Instant, sent_at: Instant, node: NodeId, offer: Option<Offer>) {
-        if offer.is_some_and(|offer| self.session.is_rolled_back(&offer)) {
+        if let Some(offer) = offer.filter(|offer| self.session.is_rolled_back(offer)) {
             tracing::warn!(peer = %node, "this node's memory was rolled back or cloned; starting a new AEAD session");
-            self.session.renew(self.config.me, self.crypto.random());
+            self.session.renew(self.config.me, self.session.salted(self.crypto.random()));
+            // The clock was rolled back too, so this pong and others can be replays from after the snapshot.
+            self.clock.renew(self.session.salted(self.crypto.random()));
+            self.hosts.entry(node).and_modify(|host| host.aead.skip_to(&offer));
             self.hosts.values_mut().for_each(|host| host.aead.is_stale = true);
+            return;
         }
         let (Some(host), Ok(id)) = (self.hosts.get_mut(&node), u16::try_from(node.get())) else { return };
         if let Some(offer) = offer.filter(|_| !host.reachable || host.aead.is_stale) {

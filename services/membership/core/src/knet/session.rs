@@ -5,7 +5,10 @@
 //!
 //! Source: `docs/internals/knet.md`.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::VecDeque,
+    time::{Duration, Instant},
+};
 
 use bytes::{BufMut, Bytes};
 
@@ -18,6 +21,8 @@ use super::{
 const OFFER_REQUEST: u8 = b'Q';
 /// Encoded length of an [`Offer`].
 const OFFER_LENGTH: usize = 36;
+/// How many of a peer's earlier sessions are remembered.
+const RETIRED_MAX: usize = 16;
 
 /// Issues and validates the timestamps of pings: nanoseconds since the start, 7 random bytes, and [`OFFER_REQUEST`].
 #[derive(Debug)]
@@ -30,6 +35,11 @@ impl PingClock {
     pub(super) fn new(start: Instant, mut random: [u8; 16]) -> Self {
         random[15] = OFFER_REQUEST;
         Self { start, template: random }
+    }
+
+    /// Rejects the pongs of all earlier pings from now on.
+    pub(super) fn renew(&mut self, random: [u8; 16]) {
+        *self = Self::new(self.start, random);
     }
 
     pub(super) fn stamp(&self, now: Instant) -> [u8; 16] {
@@ -107,9 +117,14 @@ impl Outbound {
         offer.peer_session == short_id(self.keys.id()) && offer.peer_counter > self.counter
     }
 
-    /// Starts another session. The salt is mixed in because the generator of `id` was rolled back too.
-    pub(super) fn renew(&mut self, node: u16, mut id: SessionId) {
-        id.iter_mut().zip(self.salt).for_each(|(byte, salt)| *byte ^= salt);
+    /// Mixes the salt into bytes from a generator that was rolled back too.
+    pub(super) fn salted(&self, mut random: [u8; 16]) -> [u8; 16] {
+        random.iter_mut().zip(self.salt.iter().cycle()).for_each(|(byte, salt)| *byte ^= salt);
+        random
+    }
+
+    /// Starts another session.
+    pub(super) fn renew(&mut self, node: u16, id: SessionId) {
         self.keys = SessionKeys::new(node, id);
     }
 
@@ -150,6 +165,8 @@ pub(super) struct Negotiation {
     /// This node was rolled back, so the replay window lacks datagrams that were delivered. The next offer closes the gap.
     pub(super) is_stale: bool,
     changed_at: Option<Instant>,
+    /// The peer's earlier sessions with the ends of their windows, the latest first. A memory snapshot can bring one back.
+    retired: VecDeque<(SessionId, u64)>,
 }
 
 impl Negotiation {
@@ -162,9 +179,14 @@ impl Negotiation {
             return false;
         }
         self.changed_at = Some(now);
-        self.session = offer.map(|offer| Inbound {
-            keys: SessionKeys::new(node, offer.session),
-            window: ReplayWindow::new(offer.counter),
+        if let Some(old) = &self.session {
+            self.retired.push_front((*old.keys.id(), old.window.end()));
+            self.retired.truncate(RETIRED_MAX);
+        }
+        self.session = offer.map(|offer| {
+            let seen = self.retired.iter().find(|(id, _)| *id == offer.session).map_or(0, |(_, end)| *end);
+            let window = ReplayWindow::new(offer.counter.max(seen));
+            Inbound { keys: SessionKeys::new(node, offer.session), window }
         });
         true
     }

@@ -51,6 +51,12 @@ fn restart(network: &mut Network, node: u32) {
     network.run(1502);
 }
 
+/// Replaces node 2 with that of `snapshot`.
+fn restore(network: &mut Network, mut snapshot: Network) {
+    network.now = network.now.max(snapshot.now);
+    network.nodes.insert(2, snapshot.nodes.remove(&2).unwrap());
+}
+
 #[test]
 fn replays_are_rejected_in_every_link_mode_and_after_either_end_restarts() {
     for mode in [LinkMode::Passive, LinkMode::Active, LinkMode::RoundRobin] {
@@ -138,11 +144,42 @@ fn a_node_that_is_restored_from_a_memory_snapshot_repeats_no_nonce_and_is_heard_
     assert_eq!((&original[..10], &original[18..]), (&copy[..10], &copy[18..]));
     assert_ne!(original[10..22], copy[10..22]);
 
-    network.now = network.now.max(snapshot.now);
-    network.nodes.insert(2, snapshot.nodes.remove(&2).unwrap());
+    restore(&mut network, snapshot);
     network.settle();
 
     replay_everything(&mut network);
+}
+
+#[test]
+fn a_snapshot_from_before_a_restart_does_not_reopen_its_session() {
+    let mut network = settled(encrypted(2));
+    exchange(&mut network);
+    restart(&mut network, 2);
+    exchange(&mut network);
+
+    restore(&mut network, settled(encrypted(2)));
+    network.settle();
+    network.run(5000);
+
+    replay_everything(&mut network);
+}
+
+#[test]
+fn a_node_that_detects_its_rollback_accepts_only_pongs_for_new_pings() {
+    let mut network = settled(encrypted(2));
+    exchange(&mut network);
+    restore(&mut network, settled(encrypted(2)));
+    let rejected = |network: &Network| network.nodes[&2].stats().dropped(Drop::BadTime);
+
+    // Each datagram to node 2 is repeated at once. Only the pong that reveals the rollback is invalid the second time.
+    for _ in 0..5000 {
+        network.recorded.clear();
+        network.run(1);
+        network.recorded.clone().into_iter().for_each(|input| network.input(2, input));
+    }
+
+    assert_eq!(rejected(&network), 1);
+    exchange(&mut network);
 }
 
 #[test]
