@@ -12,6 +12,7 @@
 //! | `provider_login.rs`, `openid_login.rs` | logins by PAM or a directory; by OpenID Connect |
 //! | `console_tickets.rs` | ConsoleTicketService: tickets for the WebSockets of consoles |
 //! | `ticket.rs`, `sessions.rs` | signed tickets; the key, the revocation list and the cache of the accounts |
+//! | `digest_file.rs` | whether that cache is current |
 //! | `links.rs`, `throttle.rs` | login links; limits on failed logins |
 //! | `passwords.rs`, `hashing.rs` | password hashes; bounded concurrency for them |
 //! | `second_factor.rs`, `codes.rs` | second factors at a login, and their lockout; TOTP codes and recovery keys |
@@ -28,6 +29,7 @@ mod caller;
 pub mod codes;
 pub mod compat;
 pub mod console_tickets;
+mod digest_file;
 pub mod elevation;
 pub mod factors;
 pub mod hashing;

@@ -5,8 +5,6 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
-    path::Path,
     sync::{Arc, LazyLock},
     time::{Duration, Instant},
 };
@@ -31,6 +29,7 @@ use tonic::metadata::AsciiMetadataValue;
 use super::{
     Role,
     accounts::{Accounts, FILES, Sources},
+    digest_file::DigestFile,
     ticket::{Key, LIFETIME_MAX, Purpose, Ticket},
 };
 use crate::error::Error;
@@ -100,7 +99,7 @@ impl Record {
 #[derive(Clone)]
 pub struct Sessions {
     store: ConfigStore,
-    digest_file: Arc<Path>,
+    digest_file: Arc<DigestFile>,
     cache: Arc<Mutex<Cache>>,
 }
 
@@ -159,7 +158,8 @@ impl Sessions {
     /// Sessions backed by this config store.
     #[must_use]
     pub fn new(root: &Root, store: ConfigStore) -> Self {
-        Self { store, digest_file: root.run_dir().join(DIGESTS_HEADER).into(), cache: Arc::default() }
+        let digest_file = Arc::new(DigestFile::new(root.run_dir().join(DIGESTS_HEADER)));
+        Self { store, digest_file, cache: Arc::default() }
     }
 
     fn cache(&self) -> parking_lot::MutexGuard<'_, Cache> {
@@ -182,8 +182,8 @@ impl Sessions {
             cache.snapshot.clone()?
         };
         let Stamp::Digests(digests) = &snapshot.stamp else { return None };
-        let text = fs::read_to_string(&self.digest_file).ok()?;
-        text.lines().eq([PATHS.to_str().ok()?, digests.as_str()]).then_some(snapshot)
+        let lines = [PATHS.to_str().ok()?, digests.as_str()];
+        self.digest_file.has(lines).then_some(snapshot)
     }
 
     async fn stamp(&self) -> Result<Stamp, quorate_client::Error> {
