@@ -112,7 +112,7 @@ async fn time_from_sigkill_to_the_next_quorate_membership() -> anyhow::Result<()
             ring[victim].start().await?;
         }
         times.sort_unstable();
-        println!("{nodes} nodes: {times:?} ms; wanted: under {wanted_seconds} s");
+        println!("{nodes} nodes: {times:?} ms");
         anyhow::ensure!(times.iter().all(|time| *time < wanted_seconds * 1000), "too slow at {nodes} nodes");
     }
     Ok(())
