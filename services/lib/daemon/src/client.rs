@@ -33,6 +33,12 @@ pub const DEADLINE: Duration = Duration::from_secs(5);
 /// Where membershipd serves `Group` from the ring's own thread: a name for [`daemon_channel`] and [`Root::socket`].
 pub const GROUPS: &str = "groups";
 
+/// Where membershipd serves the same stream to configd without HTTP/2: a name for [`Root::socket`]. See [`crate::rpc::duplex`].
+pub const RING: &str = "ring";
+
+/// How long a client waits for the response to a ping. This plus a second bounds how long a stale state, such as "quorate", is believed.
+pub const PING_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Where configd serves unary calls without HTTP/2: a name for [`Root::socket`]. See [`Transport::with_unary`].
 pub const STORE: &str = "store";
 

@@ -19,11 +19,12 @@ use hyper::{
     rt::{Sleep, Timer},
 };
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use tokio::{runtime::Handle, sync::Mutex};
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tonic::{ConnectError, TimeoutExpired, body::Body};
 
 use crate::{
-    client::FRAME_MAX,
+    client::{FRAME_MAX, PING_TIMEOUT},
     coalesce::{Coalesced, Writes},
     local_stream::LocalStream,
     server::Boxed,
@@ -36,10 +37,8 @@ use crate::{
 /// How long a connection may take to be established.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Interval and timeout of pings while calls are open. A hung process keeps its socket open, so only pings detect it. Their
-/// sum bounds how long a stale state, such as "quorate", is believed.
+/// Interval of pings while calls are open. A hung process keeps its socket open, so only pings detect it.
 pub(crate) const PING_INTERVAL: Duration = PHASE;
-const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) type Dial = Box<dyn Fn() -> Boxed<io::Result<LocalStream>> + Send + Sync>;
 
@@ -87,15 +86,23 @@ impl LocalClient {
         let mut uri = std::mem::take(request.uri_mut()).into_parts();
         (uri.scheme, uri.authority) = (Some(Scheme::HTTP), Some(Authority::from_static("localhost")));
         *request.uri_mut() = Uri::from_parts(uri)?;
-        let response = {
-            let mut current = self.sender.lock().await;
-            let sender = match current.take().filter(|sender| !sender.is_closed()) {
-                Some(sender) => sender,
-                None => self.runtime.spawn(connect((self.dial)(), self.writes, self.pings)).await??,
-            };
-            current.insert(sender).send_request(request)
-        };
+        let response = self.sender().await?.send_request(request);
         Ok(response.await?.map(Body::new))
+    }
+
+    /// The open connection. No lock is held while connecting: a call that its owner does not poll would block all others.
+    async fn sender(&self) -> Result<SendRequest<Body>, BoxError> {
+        let open = self.sender.lock().clone().filter(|sender| !sender.is_closed());
+        if let Some(sender) = open {
+            return Ok(sender);
+        }
+        let new = self.runtime.spawn(connect((self.dial)(), self.writes, self.pings)).await?;
+        let mut current = self.sender.lock();
+        match current.clone().filter(|sender| !sender.is_closed()) {
+            // Another call has connected meanwhile, so the new connection is closed.
+            Some(sender) => Ok(sender),
+            None => Ok(current.insert(new?).clone()),
+        }
     }
 }
 
@@ -128,7 +135,7 @@ async fn connect(
 /// Sends each ping on the last tick before it is due. Its timeout still counts from when it was due.
 #[derive(Default)]
 struct PingTimer {
-    due: parking_lot::Mutex<Option<Instant>>,
+    due: Mutex<Option<Instant>>,
 }
 
 impl PingTimer {
@@ -199,5 +206,17 @@ mod tests {
         let hung = client.check(HealthCheckRequest::default()).await.unwrap_err();
         assert_eq!(hung.code(), Code::Unavailable, "{hung}");
         assert!(began.elapsed() >= PING_INTERVAL + PING_TIMEOUT);
+    }
+
+    #[tokio::test]
+    async fn a_call_that_is_not_polled_blocks_no_other() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut client = HealthClient::new(socket_channel(dir.path().join("socket")));
+        let mut other = client.clone();
+        let mut parked = std::pin::pin!(other.check(HealthCheckRequest::default()));
+        assert!(std::future::poll_fn(|context| parked.as_mut().poll(context).is_pending().into()).await);
+
+        let call = tokio::time::timeout(CONNECT_TIMEOUT, client.check(HealthCheckRequest::default()));
+        assert_eq!(call.await.expect("the call is blocked").unwrap_err().code(), Code::Unavailable);
     }
 }
