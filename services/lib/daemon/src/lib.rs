@@ -29,7 +29,7 @@
 //! | `paths.rs` | [`Root`]: the paths of a node |
 //! | `node.rs`, `node_edit.rs` | [`NodeConfig`]: `etc/quorate/node.toml`; changes to it |
 //! | `restart.rs` | restarts a daemon after such a change |
-//! | `server.rs`, `listen.rs`, `health.rs`, `reflection.rs` | [`Server`]: gRPC, reflection, health and `/metrics` on one Unix socket |
+//! | `server.rs`, `listen.rs`, `accept.rs`, `health.rs`, `reflection.rs` | [`Server`]: gRPC, reflection, health and `/metrics` on one Unix socket |
 //! | `findings.rs` | the problems that a daemon reports to clusterd |
 //! | `client.rs` | [`client::daemon_channel`]: a channel to another daemon of this node |
 //! | `transport.rs`, `local_stream.rs` | HTTP/2 settings and the Unix stream of servers and clients |
@@ -64,6 +64,7 @@
 //! Sources: OpenTelemetry semantic conventions for RPC 1.44; W3C Trace Context 1; gRPC health checking
 //! protocol; OpenMetrics 1.0.
 
+mod accept;
 pub mod atomic_file;
 pub mod backoff;
 pub mod caller;

@@ -25,6 +25,7 @@ use tonic::{
 use tonic_health::{pb::health_server::HealthServer, server::HealthService};
 
 use crate::{
+    accept::{self, Handler},
     coalesce::{Coalesced, Writes},
     findings::{Finding, Reporter},
     health::Health,
@@ -125,7 +126,7 @@ impl Server {
             router: self.into_router(),
             writes: Writes::Coalesced,
             ping_timeout: None,
-            unary: None,
+            second: None,
         })
     }
 }
@@ -140,8 +141,11 @@ pub struct BoundServer {
     router: Router,
     writes: Writes,
     ping_timeout: Option<Duration>,
-    unary: Option<(UnixListener, BoundSocket)>,
+    second: Option<SecondSocket>,
 }
+
+/// A socket without HTTP/2.
+type SecondSocket = (UnixListener, BoundSocket, Handler);
 
 impl BoundServer {
     /// A further socket that serves only one streaming method, on the current runtime.
@@ -171,7 +175,7 @@ impl BoundServer {
             router,
             writes: Writes::Immediate,
             ping_timeout: None,
-            unary: None,
+            second: None,
         })
     }
 
@@ -180,7 +184,24 @@ impl BoundServer {
     /// # Errors
     /// [`ListenError`].
     pub fn with_unary_socket(self, socket: &Path) -> Result<Self, ListenError> {
-        Ok(Self { unary: Some((listen(socket)?, BoundSocket::new(socket))), ..self })
+        let handler = unary::server::handler(self.router.clone());
+        self.with_second_socket(socket, handler)
+    }
+
+    /// Listens on a second socket and passes each connection to `serve`, for a [`duplex`](crate::rpc::duplex) stream. Replaces a unary socket.
+    ///
+    /// # Errors
+    /// [`ListenError`].
+    pub fn with_stream_socket(
+        self,
+        socket: &Path,
+        serve: impl Fn(LocalStream) -> Boxed<()> + Send + Sync + 'static,
+    ) -> Result<Self, ListenError> {
+        self.with_second_socket(socket, Box::new(move |stream, _| serve(stream)))
+    }
+
+    fn with_second_socket(self, socket: &Path, handler: Handler) -> Result<Self, ListenError> {
+        Ok(Self { second: Some((listen(socket)?, BoundSocket::new(socket), handler)), ..self })
     }
 
     /// Pings each client that has been silent for a second, and closes its connection unless it responds within `timeout`.
@@ -194,7 +215,7 @@ impl BoundServer {
     /// # Errors
     /// [`ServeError`] if the socket can no longer be served.
     pub async fn serve(self, shutdown: CancellationToken) -> Result<(), ServeError> {
-        let Self { listener, socket, health, manager, router, writes, ping_timeout, unary } = self;
+        let Self { listener, socket, health, manager, router, writes, ping_timeout, second } = self;
         health.publish().await;
         tracing::info!(socket = %socket.path.display(), "serving");
         manager.ready();
@@ -209,9 +230,9 @@ impl BoundServer {
             .max_frame_size(crate::client::FRAME_MAX)
             .http2_keepalive_interval(ping_timeout.map(|_| PING_INTERVAL))
             .http2_keepalive_timeout(ping_timeout);
-        let unary = serve_unary(unary, router.clone(), shutdown.clone());
+        let second = serve_second(second, shutdown.clone());
         let http2 = serve_socket(settings, router, listener, writes, Box::pin(stopping));
-        let served = async { tokio::try_join!(http2, unary).map(drop) };
+        let served = async { tokio::try_join!(http2, second).map(drop) };
         let drained = async {
             shutdown.cancelled().await;
             tokio::time::sleep(DRAIN).await;
@@ -242,14 +263,13 @@ pub fn serve_socket(
     Box::pin(settings.add_routes(Routes::from(router)).serve_with_incoming_shutdown(connections, stopping))
 }
 
-fn serve_unary(
-    socket: Option<(UnixListener, BoundSocket)>,
-    router: Router,
+fn serve_second(
+    socket: Option<SecondSocket>,
     shutdown: CancellationToken,
 ) -> Boxed<Result<(), tonic::transport::Error>> {
     Box::pin(async move {
-        if let Some((listener, _socket)) = socket {
-            unary::server::serve(listener, router, shutdown).await;
+        if let Some((listener, _socket, handler)) = socket {
+            accept::serve(listener, handler, shutdown).await;
         }
         Ok(())
     })

@@ -7,11 +7,14 @@
 //! - `oversize.rs`: size limits of metadata and error statuses
 //! - `metrics.rs`: durations of served calls
 //! - `local.rs`: the HTTP/2 client of a Unix socket
-//! - `unary/`: a transport for unary calls within a node, without HTTP/2
+//! - `unary/`, `duplex.rs`: transports within a node without HTTP/2, for unary calls and for one busy stream
+//! - `framing.rs`: their buffers
 
 pub mod body;
 mod call;
 pub mod client;
+pub mod duplex;
+mod framing;
 pub(crate) mod local;
 pub mod metrics;
 pub mod names;

@@ -12,7 +12,6 @@ use std::{
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     task::Poll,
-    time::Duration,
 };
 
 use bytes::Bytes;
@@ -27,21 +26,18 @@ use tonic::{Status, TimeoutExpired, body::Body};
 use super::{
     body::{Collected, complete},
     frame::{Frame, Framed, Message},
+    probe::Probe,
 };
 use crate::{
     client::Http2,
     local_stream::LocalStream,
-    rpc::{local::PING_INTERVAL, names},
+    rpc::names,
     tasks::BoxError,
     timeout::{of_headers, within},
-    trace_context::{BACKGROUND, TRACEPARENT},
 };
 
 /// Largest request body that is sent as a frame, in bytes.
 pub(super) const REQUEST_MAX: usize = 64 * 1024;
-
-/// How long a read waits before it begins to probe the server.
-const PROBE_DELAY: Duration = Duration::from_millis(250);
 
 /// The calls that a client handles.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,6 +59,7 @@ pub(crate) struct UnaryClient {
     runtime: Handle,
     connection: Mutex<Option<Arc<Connection>>>,
     next_id: AtomicU64,
+    probe: Probe,
 }
 
 struct Connection {
@@ -86,6 +83,7 @@ impl UnaryClient {
             runtime: Handle::current(),
             connection: Mutex::default(),
             next_id: AtomicU64::default(),
+            probe: Probe::default(),
         }
     }
 
@@ -126,7 +124,9 @@ impl UnaryClient {
         let response = tokio::select! {
             biased;
             response = response => response,
-            error = probe(fallback), if self.calls == Calls::ProbedReads => return Err(error),
+            status = self.probe.failure(fallback, &self.runtime), if self.calls == Calls::ProbedReads => {
+                return Err(status.into());
+            }
         };
         guard.connection.take();
         let Message { headers, data, trailers, .. } = response.map_err(aborted)?;
@@ -147,25 +147,6 @@ impl UnaryClient {
             *current = Some(Arc::new(Connection { outgoing, is_full }));
         }
         current.as_ref().filter(|connection| !connection.is_full.load(Relaxed)).cloned()
-    }
-}
-
-/// Sends periodic health checks on `http2`, which pings while one is open. Returns once a check gets no response.
-async fn probe(http2: Http2) -> BoxError {
-    /// The gRPC frame of an empty message.
-    const EMPTY: &[u8] = &[0; 5];
-    tokio::time::sleep(PROBE_DELAY).await;
-    loop {
-        let check = Request::post("/grpc.health.v1.Health/Check")
-            .header(http::header::CONTENT_TYPE, "application/grpc")
-            .header(TRACEPARENT, BACKGROUND)
-            .body(complete(Bytes::from_static(EMPTY), http::HeaderMap::new()))
-            .expect("a valid path and valid headers");
-        match http2.clone().call(check).await {
-            Ok(response) => drop(response),
-            Err(error) => return error,
-        }
-        tokio::time::sleep(PING_INTERVAL).await;
     }
 }
 

@@ -14,25 +14,19 @@
 
 use std::{
     io,
-    pin::{Pin, pin},
     task::{Context, Poll, ready},
 };
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue};
-use tokio::io::{AsyncReadExt as _, AsyncWrite as _};
 
-use crate::local_stream::LocalStream;
+use crate::{
+    local_stream::LocalStream,
+    rpc::framing::{FRAME_MAX, Input, Output, malformed, put_field},
+};
 
-/// Largest body, in bytes; far above the message limit of any service.
-pub(super) const DATA_MAX: usize = 256 << 20;
-const FRAME_MAX: usize = 2 * DATA_MAX;
-/// Bytes of a field's length.
-const PREFIX: usize = 4;
-/// Free bytes in the input buffer before each read.
-const READ_MIN: usize = 16 * 1024;
-/// A buffer that grew beyond this many bytes is released after use.
-const RETAINED_MAX: usize = 256 * 1024;
+/// Largest body, in bytes.
+pub(super) const DATA_MAX: usize = FRAME_MAX / 2;
 
 /// A whole request or response.
 #[derive(Debug, Default, PartialEq)]
@@ -83,14 +77,6 @@ impl Frame {
     }
 }
 
-fn put_field(output: &mut BytesMut, content: impl FnOnce(&mut BytesMut)) {
-    output.put_u32(0);
-    let start = output.len();
-    content(output);
-    let length = u32::try_from(output.len() - start).expect("bodies and headers are limited");
-    output[start - PREFIX..start].copy_from_slice(&length.to_be_bytes());
-}
-
 fn put_bytes(output: &mut BytesMut, bytes: &[u8]) {
     put_field(output, |output| output.put_slice(bytes));
 }
@@ -119,60 +105,29 @@ fn take_headers(input: &mut Bytes) -> Option<HeaderMap> {
     Some(headers)
 }
 
-/// A connection. Frames that are queued together leave in one write.
+/// A connection.
 pub(super) struct Framed {
     stream: LocalStream,
-    input: BytesMut,
-    output: BytesMut,
-    is_output_large: bool,
+    input: Input,
+    output: Output,
 }
 
 impl Framed {
     pub(super) fn new(stream: LocalStream) -> Self {
-        Self { stream, input: BytesMut::new(), output: BytesMut::new(), is_output_large: false }
+        Self { stream, input: Input::default(), output: Output::default() }
     }
 
     pub(super) fn queue(&mut self, frame: &Frame) {
-        frame.encode(&mut self.output);
-        self.is_output_large |= self.output.len() > RETAINED_MAX;
+        self.output.queue(|output| frame.encode(output));
     }
 
     pub(super) fn poll_flush(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while !self.output.is_empty() {
-            match ready!(Pin::new(&mut self.stream).poll_write(context, &self.output))? {
-                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                written => self.output.advance(written),
-            }
-        }
-        if std::mem::take(&mut self.is_output_large) {
-            self.output = BytesMut::new();
-        }
-        Poll::Ready(Ok(()))
+        self.output.poll_flush(&mut self.stream, context)
     }
 
     /// The next frame. The end of the stream is an error.
     pub(super) fn poll_receive(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Frame>> {
-        let malformed = || io::Error::new(io::ErrorKind::InvalidData, "malformed frame");
-        loop {
-            let length = self.input.first_chunk().map_or(0, |prefix| u32::from_be_bytes(*prefix) as usize);
-            if length > FRAME_MAX {
-                return Poll::Ready(Err(malformed()));
-            }
-            let missing = (PREFIX + length).saturating_sub(self.input.len());
-            if missing == 0 {
-                let frame = self.input.split_to(PREFIX + length).freeze();
-                if length > RETAINED_MAX {
-                    self.input = BytesMut::from(&self.input[..]);
-                }
-                return Poll::Ready(Frame::decode(frame).ok_or_else(malformed));
-            }
-            if self.input.capacity() - self.input.len() < missing.max(READ_MIN) {
-                self.input.reserve(missing + 2 * READ_MIN);
-            }
-            let read = pin!(self.stream.read_buf(&mut self.input));
-            if ready!(read.poll(context))? == 0 {
-                return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
-            }
-        }
+        let frame = ready!(self.input.poll_frame(&mut self.stream, context))?;
+        Poll::Ready(Frame::decode(frame).ok_or_else(malformed))
     }
 }

@@ -10,10 +10,12 @@
 //! - `frame.rs`: the wire format, and a buffered connection
 //! - `body.rs`: collecting and replaying a body
 //! - `client.rs`, `server.rs`: the two ends
+//! - `probe.rs`: detecting a hung server
 
 mod body;
 pub(crate) mod client;
 mod frame;
+mod probe;
 pub(crate) mod server;
 #[cfg(test)]
 mod tests;

@@ -6,15 +6,11 @@ use std::{
     io,
     pin::pin,
     task::{Poll, ready},
-    time::Duration,
 };
 
 use axum::Router;
 use http::{Method, Request, Uri, Version};
-use tokio::{
-    net::UnixListener,
-    task::{AbortHandle, JoinSet},
-};
+use tokio::task::{AbortHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tonic::{
     body::Body,
@@ -27,37 +23,18 @@ use super::{
     frame::{DATA_MAX, Frame, Framed, Message},
 };
 use crate::{
+    accept::Handler,
     local_stream::LocalStream,
     rpc::names,
     timeout::{of_headers, within},
 };
 
-/// Pause after a failed accept, such as for lack of file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-
-/// Serves calls until `shutdown`, and then waits for those that are running.
-pub(crate) async fn serve(listener: UnixListener, router: Router, shutdown: CancellationToken) {
-    let mut connections = JoinSet::new();
-    loop {
-        let accepted = tokio::select! {
-            () = shutdown.cancelled() => break,
-            Some(_) = connections.join_next() => continue,
-            accepted = listener.accept() => accepted,
-        };
-        match accepted.and_then(|(stream, _)| LocalStream::new(stream)) {
-            Ok(stream) => drop(connections.spawn(serve_connection(stream, router.clone(), shutdown.clone()))),
-            Err(error) => {
-                tracing::warn!(%error, "cannot accept a connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
-            }
-        }
-    }
-    drop(listener);
-    while connections.join_next().await.is_some() {}
+pub(crate) fn handler(router: Router) -> Handler {
+    Box::new(move |stream, shutdown| Box::pin(serve(stream, router.clone(), shutdown)))
 }
 
-/// The end of the connection cancels its calls.
-async fn serve_connection(stream: LocalStream, router: Router, shutdown: CancellationToken) {
+/// Serves a connection until `shutdown`, and then waits for the running calls. The end of the connection cancels them.
+async fn serve(stream: LocalStream, router: Router, shutdown: CancellationToken) {
     let peer = stream.connect_info();
     let (mut framed, mut stopping) = (Framed::new(stream), pin!(shutdown.cancelled()));
     let (mut tasks, mut running) =

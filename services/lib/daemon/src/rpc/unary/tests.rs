@@ -87,7 +87,14 @@ impl Fixture {
 
     fn serve(&self) -> (JoinHandle<()>, CancellationToken) {
         let shutdown = CancellationToken::new();
-        (tokio::spawn(server::serve(self.listen(), self.router("unary"), shutdown.clone())), shutdown)
+        (
+            tokio::spawn(crate::accept::serve(
+                self.listen(),
+                server::handler(self.router("unary")),
+                shutdown.clone(),
+            )),
+            shutdown,
+        )
     }
 
     fn call(&self, path: &str, data: Bytes, timeout: &str) -> JoinHandle<Result<Bytes, Code>> {
@@ -246,7 +253,10 @@ async fn a_daemon_sends_only_reads_as_frames_and_probes_the_server_while_they_wa
     let check = fixture.received.recv().await.unwrap();
     assert_eq!((read.transport, check.transport), ("unary", "http2"));
     check.respond.send(Bytes::new()).unwrap();
+    // A second read shares the probe: the next check remains the only one.
+    let (_second_call, _second_read) = fixture.start().await;
     let _next_check = fixture.received.recv().await.unwrap();
+    assert!(tokio::time::timeout(crate::rpc::local::PING_INTERVAL, fixture.received.recv()).await.is_err());
     read.respond.send(Bytes::from_static(b"late")).unwrap();
     assert_eq!(call.await.unwrap(), Ok(Bytes::from_static(b"late")));
 
