@@ -3,23 +3,30 @@
 //! A task for each keeps the stream open: it connects, joins, forwards batches, and reports a lost stream. Messages
 //! queued on a lost stream are dropped; the consumer starts over on the next one.
 
-use std::sync::Arc;
+use std::{path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
-use quorate_daemon::{backoff::Backoff, client::DaemonChannel};
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use quorate_daemon::{
+    Root,
+    backoff::Backoff,
+    client::{DaemonChannel, GROUPS, PING_TIMEOUT, RING, daemon_channel},
+    local_stream::LocalStream,
+    rpc::duplex,
+};
 use quorate_proto::membership::v1::{
-    Delivery, GroupEvent, GroupRequest, group_request, membership_service_client::MembershipServiceClient,
+    Delivery, GroupEvent, GroupRequest, GroupResponse, group_request,
+    membership_service_client::MembershipServiceClient,
 };
 use tokio::sync::{Notify, mpsc, watch};
-use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
+use tokio_stream::wrappers::UnboundedReceiverStream;
 use tokio_util::sync::CancellationToken;
+use tonic::Status;
 
 /// Name of the replicas' group. The number changes when its messages do.
 pub(crate) const CONFIG_GROUP: &str = "quorate_config_v1";
 /// Name of the status stores' group.
 pub(crate) const STATUS_GROUP: &str = "quorate_status_v1";
-/// Capacity of the stream's request queue, in batches.
-const BATCHES_MAX: usize = 256;
 /// Maximum messages per multicast request, to stay within membershipd's size limit.
 const MESSAGES_PER_REQUEST: usize = 32;
 /// Largest gRPC message: the deliveries of one token visit.
@@ -47,10 +54,24 @@ pub(crate) enum GroupInput {
     Lost,
 }
 
+/// The two transports to membershipd's ring thread.
+#[derive(Clone)]
+pub(crate) struct Ring {
+    socket: PathBuf,
+    /// For a membershipd of 0.2.0, which lacks that socket.
+    channel: DaemonChannel,
+}
+
+impl Ring {
+    pub(crate) fn new(root: &Root) -> Self {
+        Self { socket: root.socket(RING), channel: daemon_channel(root, GROUPS) }
+    }
+}
+
 /// Keeps the group joined until shutdown; `rejoin` ends the current membership, and the next begins once `is_wanted` is true.
 pub(crate) async fn keep_joined(
     group: &'static str,
-    channel: DaemonChannel,
+    ring: Ring,
     inputs: mpsc::Sender<GroupInput>,
     rejoin: Arc<Notify>,
     mut is_wanted: watch::Receiver<bool>,
@@ -63,7 +84,7 @@ pub(crate) async fn keep_joined(
             if is_wanted.wait_for(|is_wanted| *is_wanted).await.is_err() {
                 return std::future::pending().await;
             }
-            join_once(group, channel.clone(), &inputs).await
+            join_once(group, &ring, &inputs).await
         };
         let outcome = tokio::select! {
             outcome = join => outcome,
@@ -90,49 +111,54 @@ pub(crate) async fn keep_joined(
 
 async fn join_once(
     group: &'static str,
-    channel: DaemonChannel,
+    ring: &Ring,
     inputs: &mpsc::Sender<GroupInput>,
-) -> Result<(), tonic::Status> {
-    let (requests, request_stream) = mpsc::channel(BATCHES_MAX);
+) -> Result<(), Status> {
     let join = group_request::Join {
         group: group.to_owned(),
         pid: std::process::id(),
         delivery: Delivery::Agreed.into(),
         packed: false,
     };
-    // The channel is new and has room.
-    let _ = requests.try_send(GroupRequest { request: Some(group_request::Request::Join(join)) });
-    let mut client = MembershipServiceClient::new(channel)
-        .max_decoding_message_size(RESPONSE_MAX)
-        .max_encoding_message_size(RESPONSE_MAX);
-    let mut responses = client.group(ReceiverStream::new(request_stream)).await?.into_inner();
     // Bounded in practice: the replica and the status store limit their messages in flight
     // to their send windows.
-    let (messages, mut outgoing) = mpsc::unbounded_channel();
-    if inputs.send(GroupInput::Joined(messages)).await.is_err() {
-        return Ok(());
-    }
-    let forward = async {
-        while let Some(next) = outgoing.recv().await {
-            for request in in_requests(next) {
-                if requests.send(GroupRequest { request: Some(request) }).await.is_err() {
-                    return;
-                }
-            }
-        }
+    let (messages, outgoing) = mpsc::unbounded_channel();
+    let requests = stream::iter([group_request::Request::Join(join)])
+        .chain(UnboundedReceiverStream::new(outgoing).map(in_requests).flat_map(stream::iter))
+        .map(|request| GroupRequest { request: Some(request) });
+    let connection = LocalStream::try_connect(&ring.socket)
+        .inspect_err(|error| tracing::debug!(%error, group, "cannot connect to ring.sock; using gRPC"));
+    let Ok(connection) = connection else {
+        let mut client = MembershipServiceClient::new(ring.channel.clone())
+            .max_decoding_message_size(RESPONSE_MAX)
+            .max_encoding_message_size(RESPONSE_MAX);
+        return deliver(messages, client.group(requests).await?.into_inner(), inputs).await;
     };
+    let (sender, mut responses) = duplex::split(connection, PING_TIMEOUT);
     let receive = async {
-        while let Some(response) = responses.next().await {
-            if inputs.send(GroupInput::Batch(response?.events)).await.is_err() {
-                break;
-            }
-        }
-        Ok(())
+        // The first response only confirms the join.
+        responses.try_next().await?;
+        deliver(messages, responses, inputs).await
     };
     tokio::select! {
-        () = forward => Ok(()),
+        biased;
         received = receive => received,
+        sent = sender.forward(requests.map(Ok)) => Ok(sent?),
     }
+}
+
+/// Reports a successful join, and then each batch.
+async fn deliver(
+    messages: mpsc::UnboundedSender<Outgoing>,
+    mut responses: impl Stream<Item = Result<GroupResponse, Status>> + Unpin,
+    inputs: &mpsc::Sender<GroupInput>,
+) -> Result<(), Status> {
+    let mut input = GroupInput::Joined(messages);
+    while inputs.send(input).await.is_ok() {
+        let Some(response) = responses.try_next().await? else { break };
+        input = GroupInput::Batch(response.events);
+    }
+    Ok(())
 }
 
 fn in_requests(outgoing: Outgoing) -> Vec<group_request::Request> {

@@ -81,7 +81,7 @@ use std::sync::Arc;
 use config_store_core::Tree;
 use quorate_daemon::{
     Daemon, Failure, Server, Tasks,
-    client::{GROUPS, STORE, daemon_channel},
+    client::{STORE, daemon_channel},
 };
 use quorate_proto::config::v1::{
     config_service_server::{ConfigServiceServer, SERVICE_NAME},
@@ -234,9 +234,9 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
         let unused = (group_inputs, status_inputs, quorum_inputs, conf_inputs);
         tasks.spawn("local-mode", local_mode::stay(unused, mounted.clone(), view.clone(), flushed.clone()));
     } else {
-        let groups = daemon_channel(&daemon.root, GROUPS);
+        let ring = group::Ring::new(&daemon.root);
         let join = |name, inputs, rejoin, is_wanted| {
-            group::keep_joined(name, groups.clone(), inputs, rejoin, is_wanted, flushed.clone())
+            group::keep_joined(name, ring.clone(), inputs, rejoin, is_wanted, flushed.clone())
         };
         tasks.spawn("group", join(group::CONFIG_GROUP, group_inputs, rejoin, is_wanted));
         let (_, always) = watch::channel(true);

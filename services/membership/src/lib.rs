@@ -4,8 +4,8 @@
 //! votes or read the config store. It calls no other daemon; quorumd, configd and gatewayd call it.
 //!
 //! The ring runs on a dedicated thread ([`driver`]), so that nothing delays the token. The rest of the daemon reaches
-//! it through the bounded queues of [`handle::RingHandle`]. That thread serves one call itself, `Group`, on a second
-//! socket.
+//! it through the bounded queues of [`handle::RingHandle`]. That thread serves one call itself, `Group`, on two further
+//! sockets: with gRPC, and for configd without HTTP/2.
 //!
 //! # Map
 //!
@@ -45,13 +45,18 @@ pub mod view;
 use config::ConfigSource;
 use error::Error;
 use handle::RingHandle;
-use quorate_daemon::{Daemon, Failure, Health, Server, Tasks, client::GROUPS, server::BoundServer};
+use quorate_daemon::{
+    Daemon, Failure, Health, Server, Tasks,
+    client::{GROUPS, RING},
+    server::BoundServer,
+};
 use quorate_proto::membership::v1::membership_service_server::{MembershipServiceServer, SERVICE_NAME};
 use tokio_util::sync::CancellationToken;
 
 /// Maximum size of a received gRPC message: a batch of group messages of 1 MiB each and their frame.
 const MESSAGE_MAX: usize = 64 << 20;
 /// A hung process leaves its groups after this time. The other members may need its votes, and their HA leases last 10 s.
+/// On `ring.sock`, it starts once the ring has accepted what that process sent; no leave could be delivered earlier.
 const HUNG_CLIENT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(4);
 
 /// Entry point of the `membershipd` program.
@@ -76,8 +81,11 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     };
     let (socket, group) = (daemon.root.socket(GROUPS), format!("/{SERVICE_NAME}/Group"));
     let (ring, thread) = driver::start(state_dir, |ring| {
-        BoundServer::of_method(&daemon, &socket, &group, service(ring))
-            .map(|server| server.dropping_hung_clients(HUNG_CLIENT_TIMEOUT))
+        BoundServer::of_method(&daemon, &socket, &group, service(ring.clone()))?
+            .dropping_hung_clients(HUNG_CLIENT_TIMEOUT)
+            .with_stream_socket(&daemon.root.socket(RING), move |stream| {
+                Box::pin(grpc::group::serve_connection(ring.clone(), stream))
+            })
     })?;
 
     let server = Server::new(&daemon).service(service(ring.clone()));

@@ -1,7 +1,11 @@
 //! A daemon that is killed is started again, and its node finds back by itself: on an idle cluster, during writes,
 //! right after the loss of another node. No acknowledged write is lost, and all replicas are equal afterwards.
 
-use std::time::{Duration, Instant};
+use std::{
+    fs,
+    os::unix::net::UnixListener,
+    time::{Duration, Instant},
+};
 
 use cluster_tests::{
     Lab, PATIENCE, cli, replicas, wait,
@@ -12,6 +16,7 @@ use nix::{
     unistd::Pid,
 };
 use playground::{Node, votes::members};
+use quorate_daemon::client::RING;
 use quorate_node::DAEMONS;
 use quorate_proto::config::v1::get_status_response::State;
 
@@ -71,6 +76,25 @@ async fn quorumd_is_not_quorate_at_once_when_its_membershipd_dies_and_recovers()
         status.quorate && members(status) == [1, 2, 3] && status.ring_present
     });
     recovered.await.expect("the same stream tells the recovery");
+    lab.settled(&lab.all()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn configd_joins_through_grpc_while_the_ring_socket_is_stale_or_missing() {
+    let lab = Lab::cluster(3).await;
+    let (stale, missing) = (lab.node(2), lab.node(3));
+    for node in [stale, missing] {
+        fs::remove_file(node.root().socket(RING)).expect("membershipd serves it");
+    }
+    // As after a downgrade of membershipd.
+    drop(UnixListener::bind(stale.root().socket(RING)).expect("a free name"));
+
+    for node in [stale, missing] {
+        kill(node, "configd").await;
+        lab.settled(&lab.all()).await;
+        cli::put(node, &format!("after/{}", node.name()), "written through groups.sock\n").await;
+    }
+
     lab.settled(&lab.all()).await;
 }
 
@@ -139,12 +163,12 @@ async fn a_daemon_that_is_killed_right_after_the_loss_of_a_node_comes_back() {
 fn damage_store(node: &Node) {
     let store = node.root().state_dir("configd").join("tree");
     let mut damaged = 0;
-    for entry in std::fs::read_dir(&store).expect("the node has a store") {
+    for entry in fs::read_dir(&store).expect("the node has a store") {
         let path = entry.expect("readable").path();
         if path.extension().is_some_and(|extension| extension == "sst") {
-            let mut bytes = std::fs::read(&path).expect("readable");
+            let mut bytes = fs::read(&path).expect("readable");
             bytes[0] ^= 0xff;
-            std::fs::write(&path, bytes).expect("writable");
+            fs::write(&path, bytes).expect("writable");
             damaged += 1;
         }
     }

@@ -1,21 +1,26 @@
 //! One membership of one process group: a stream in each direction.
 
-use futures_util::{StreamExt as _, stream::BoxStream};
+use futures_util::{
+    Stream, StreamExt as _, TryStreamExt as _,
+    stream::{self, BoxStream},
+};
 use membership_core::{
     cpg::GroupName,
     srp::Guarantee,
     stack::{ClientId, GroupEvent, LeaveReason},
 };
+use quorate_daemon::{local_stream::LocalStream, rpc::duplex};
 use quorate_proto::membership::v1::{
     Delivery, GroupRequest, GroupResponse,
     group_request::{Join, Request},
 };
 use tokio::sync::oneshot;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use super::convert;
 use crate::{
+    HUNG_CLIENT_TIMEOUT,
     error::Error,
     handle::{Multicast, RingHandle},
 };
@@ -26,9 +31,9 @@ const MESSAGE_MAX: usize = 1_047_552;
 /// Joins the group in the first request, then forwards messages both ways until either side closes.
 pub(super) async fn serve(
     ring: RingHandle,
-    mut requests: Streaming<GroupRequest>,
+    mut requests: impl Stream<Item = Result<GroupRequest, Status>> + Unpin + Send + 'static,
 ) -> Result<BoxStream<'static, Result<GroupResponse, Status>>, Status> {
-    let join = match requests.message().await?.and_then(|first| first.request) {
+    let join = match requests.try_next().await?.and_then(|first| first.request) {
         Some(Request::Join(join)) => join,
         _ => return Err(Error::Protocol("the first message of a group stream must be join").into()),
     };
@@ -49,6 +54,22 @@ pub(super) async fn serve(
         response(batch, join.packed)
     });
     Ok(responses.boxed())
+}
+
+/// The same without HTTP/2. An empty response takes the place of the headers, and confirms the join.
+pub(crate) async fn serve_connection(ring: RingHandle, connection: LocalStream) {
+    let (sender, requests) = duplex::split(connection, HUNG_CLIENT_TIMEOUT);
+    // Lazy, so that a client that gave up while this process was stopped does not join.
+    let responses = stream::once(async move {
+        let (first, rest) = match serve(ring, requests).await {
+            Ok(responses) => (Ok(GroupResponse::default()), responses),
+            Err(status) => (Err(status), stream::empty().boxed()),
+        };
+        stream::iter([first]).chain(rest)
+    });
+    if let Err(error) = sender.forward(responses.flatten()).await {
+        tracing::debug!(%error, "a group member has closed its connection");
+    }
 }
 
 fn check(join: &Join) -> Result<(GroupName, Guarantee), Error> {
@@ -76,10 +97,10 @@ fn response(batch: Result<Vec<GroupEvent>, Error>, packed: bool) -> Result<Group
 async fn forward_requests(
     ring: &RingHandle,
     client: ClientId,
-    mut requests: Streaming<GroupRequest>,
+    mut requests: impl Stream<Item = Result<GroupRequest, Status>> + Unpin,
 ) -> LeaveReason {
     loop {
-        let (payloads, are_hints) = match requests.message().await.map(|next| next.map(|it| it.request)) {
+        let (payloads, are_hints) = match requests.try_next().await.map(|next| next.map(|it| it.request)) {
             Ok(Some(Some(Request::Multicast(multicast)))) => (multicast.payloads, false),
             Ok(Some(Some(Request::Hint(payload)))) => (vec![payload], true),
             Ok(Some(Some(Request::Confirm(confirm)))) => {

@@ -2,7 +2,7 @@
 
 mod attach;
 mod convert;
-mod group;
+pub(crate) mod group;
 mod watch;
 
 use futures_util::stream::BoxStream;
