@@ -31,6 +31,8 @@ use self::marker::Marker;
 
 /// Memory for writes that are not yet in a table file, per column family: the tree is small.
 const WRITE_BUFFER_BYTES: usize = 4 << 20;
+/// The same for all column families together. Lease renewals fill them even on an idle node.
+const WRITE_BUFFERS_BYTES: usize = 8 << 20;
 /// Maximum size of the write-ahead log, which bounds the recovery time after a crash.
 const WAL_BYTES_MAX: u64 = 32 << 20;
 /// Upper bound of the bytes that a `WriteBatch` adds for its header, and for each key.
@@ -204,7 +206,7 @@ impl Store {
         options.create_missing_column_families(true);
         options.set_max_total_wal_size(WAL_BYTES_MAX);
         options.set_keep_log_file_num(LOG_FILES_KEPT);
-        options.set_db_write_buffer_size(WRITE_BUFFER_BYTES * Space::ALL.len());
+        options.set_db_write_buffer_size(WRITE_BUFFERS_BYTES);
         options.set_max_background_jobs(2);
         let db = DB::open_cf_descriptors(&options, path, families())
             .map_err(|source| StoreError::open(path, source))?;
