@@ -1,4 +1,4 @@
-//! Attaches an open file to a loop device. This is the project's only `unsafe` code.
+//! Attaches an open file to a loop device.
 //!
 //! `losetup` opens the image again, and so drops its lock. The loop device crates use two calls, so a crash between them would
 //! leave the device attached. Source: `LOOP_CONFIGURE` in loop(4).

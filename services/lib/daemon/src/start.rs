@@ -1,6 +1,6 @@
 //! How every daemon starts: flags, node.toml, telemetry, signals; and with which exit code it ends.
 
-use std::{error::Error, ffi::OsString, future::Future, path::PathBuf, process::ExitCode};
+use std::{error::Error, ffi::OsString, future::Future, path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::{Arg, Args, Command, value_parser};
 use tokio_util::sync::CancellationToken;
@@ -24,6 +24,8 @@ use crate::{
 pub const EXIT_CONFIGURATION: u8 = 64;
 /// Exit code when the daemon could not start or gave up: starting again may help.
 pub const EXIT_FAILED_START: u8 = 1;
+/// How often a daemon returns its free memory to the kernel.
+const TRIM_INTERVAL: Duration = Duration::from_secs(30);
 
 /// What every daemon has: who it is, where its files are, its metrics, and when to stop.
 #[derive(Clone)]
@@ -196,6 +198,7 @@ where
         shutdown::cancel_on_signal(daemon.shutdown.clone())?;
         shutdown::cancel_without_supervisor(daemon.shutdown.clone())?;
         tokio::spawn(restart::watch(daemon.root.clone(), name, daemon.shutdown.clone()));
+        tokio::spawn(trim_heap());
         daemon.manager = connect_service_manager(&daemon);
         let ended = match run(daemon.clone()).await {
             Err(Failure::CorosyncConf(error)) if daemon.manager.is_present() => {
@@ -212,6 +215,13 @@ where
         }
         ended
     })
+}
+
+async fn trim_heap() {
+    loop {
+        crate::tick(TRIM_INTERVAL).await;
+        quorate_heap::trim();
+    }
 }
 
 /// Connects to the service manager and starts feeding its watchdog.
