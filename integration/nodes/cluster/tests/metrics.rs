@@ -119,6 +119,8 @@ async fn the_loss_of_one_node_and_of_two_is_shown() {
     const SEQUENCE: &str = "membership_ring_sequence{daemon=\"membershipd\"}";
     let lab = Lab::cluster(3).await;
     let first = lab.node(1);
+    // The ring's metrics are up to a second old, and so can still show the ring before the third join.
+    shows(first, &[("membership_ring_members{daemon=\"membershipd\"}", 3.0)]).await;
     let before = page(first).await;
 
     lab.node(3).kill(None).await.expect("the node runs");
