@@ -14,7 +14,8 @@ pub fn trim() {
 #[cfg(not(target_env = "gnu"))]
 pub fn trim() {}
 
-#[cfg(all(test, target_env = "gnu"))]
+#[cfg(test)]
+#[cfg(target_env = "gnu")]
 mod tests {
     use std::{fs, hint::black_box};
 
