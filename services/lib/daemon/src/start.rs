@@ -198,7 +198,10 @@ where
         shutdown::cancel_on_signal(daemon.shutdown.clone())?;
         shutdown::cancel_without_supervisor(daemon.shutdown.clone())?;
         tokio::spawn(restart::watch(daemon.root.clone(), name, daemon.shutdown.clone()));
-        tokio::spawn(trim_heap());
+        // Trimming locks each thread's heap, and so could block the real-time ring thread.
+        if name != "membershipd" {
+            tokio::spawn(trim_heap());
+        }
         daemon.manager = connect_service_manager(&daemon);
         let ended = match run(daemon.clone()).await {
             Err(Failure::CorosyncConf(error)) if daemon.manager.is_present() => {
