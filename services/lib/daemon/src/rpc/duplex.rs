@@ -136,7 +136,7 @@ pub struct Receiver<T> {
 /// What has arrived since the silence timer was set.
 #[derive(Clone, Copy)]
 enum Heard {
-    Frame,
+    Data,
     Nothing,
     /// The timer has expired once, and now runs for [`RECHECK`].
     Overdue,
@@ -144,18 +144,23 @@ enum Heard {
 
 impl<T: Message + Default> Receiver<T> {
     fn poll_message(&mut self, context: &mut Context<'_>) -> Poll<io::Result<T>> {
+        let buffered = self.input.buffered();
         while let Poll::Ready(frame) = self.input.poll_frame(&mut self.stream, context)? {
-            self.heard = Heard::Frame;
+            self.heard = Heard::Data;
             if frame.len() > PREFIX {
                 return Poll::Ready(decode(frame));
             }
         }
+        // A large frame can take several reads.
+        if self.input.buffered() != buffered {
+            self.heard = Heard::Data;
+        }
         loop {
-            if !matches!(self.heard, Heard::Frame) {
+            if !matches!(self.heard, Heard::Data) {
                 ready!(self.silence.as_mut().poll(context));
             }
             let (heard, wait) = match self.heard {
-                Heard::Frame => (Heard::Nothing, self.silence_max),
+                Heard::Data => (Heard::Nothing, self.silence_max),
                 Heard::Nothing => (Heard::Overdue, RECHECK),
                 Heard::Overdue => break,
             };
@@ -266,6 +271,17 @@ mod tests {
         sender.forward(iter([Ok(Bytes::from_static(b"late"))])).await.unwrap();
 
         assert_eq!(next(&mut receiver).await.unwrap(), "late");
+    }
+
+    #[tokio::test]
+    async fn a_part_of_a_frame_keeps_the_peer() {
+        let [mut writer, reader] = sockets();
+        let (_sender, mut receiver) = split::<Bytes>(reader, TIMEOUT);
+        receiver.silence.as_mut().reset(Instant::now());
+
+        writer.write_all(&[0, 0, 0, 9, MESSAGE]).await.unwrap();
+
+        assert!(timeout(10 * RECHECK, receiver.next()).await.is_err());
     }
 
     #[tokio::test]

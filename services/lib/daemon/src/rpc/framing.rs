@@ -73,6 +73,11 @@ pub(super) struct Input {
 }
 
 impl Input {
+    /// The bytes that were read but not yet returned.
+    pub(super) fn buffered(&self) -> usize {
+        self.buffer.len()
+    }
+
     /// The next frame, with its length. The end of the stream is an error.
     pub(super) fn poll_frame(
         &mut self,
