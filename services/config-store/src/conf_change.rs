@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use config_store_core::{
     ConfigPath, Expect, Operation, RequestId,
-    conf_change::{ConfChange, ConfId, ConfInput, ConfOutput, Word},
+    conf_change::{ConfChange, ConfId, ConfInput, ConfOutput, MemberState},
     status::CONF_WORD,
 };
 use prometheus_client::metrics::gauge::Gauge;
@@ -258,9 +258,9 @@ impl Task {
         while let Some(output) = self.change.poll_output() {
             match output {
                 ConfOutput::Prepare(conf) => self.prepare(conf).await,
-                ConfOutput::Say(state) => self.publish_state(&state),
+                ConfOutput::Publish(state) => self.publish_state(&state),
                 ConfOutput::Activate(conf) => self.activate(conf).await,
-                ConfOutput::TakeBack { conf, reason } => self.abort_change(conf, reason).await,
+                ConfOutput::Abort { conf, reason } => self.abort_change(conf, reason).await,
                 ConfOutput::RollBack { conf, reason } => self.roll_back(conf, reason).await,
                 ConfOutput::Confirmed(conf) => {
                     tracing::info!(
@@ -272,7 +272,7 @@ impl Task {
         }
     }
 
-    fn publish_state(&self, state: &Word) {
+    fn publish_state(&self, state: &MemberState) {
         if let Err(error) = self.parts.status.publish(CONF_WORD, Bytes::from(state.to_string())) {
             tracing::warn!(%error, "cannot publish this node's corosync.conf state");
         }
@@ -299,7 +299,7 @@ impl Task {
         if is_aborted || Instant::now() < self.next_prepare {
             return;
         }
-        let refused = self.change.refused_here();
+        let refused = self.change.rejected_here();
         let Some(file) = self.offered.as_ref().filter(|file| Some(file.id) == refused).cloned() else {
             return;
         };

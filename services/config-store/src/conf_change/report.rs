@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use config_store_core::conf_change::{Phase, Winner, Word};
+use config_store_core::conf_change::{MemberState, Phase, Winner};
 use parking_lot::Mutex;
 use quorate_proto::config::v1::{ConfDifference, ConfRollback, ConfState};
 
@@ -97,18 +97,18 @@ impl Task {
 
     /// Online voting members that neither use nor have prepared the store's copy. A joining node has no votes yet.
     fn differences(&self, stored: &StoredConf) -> Vec<ConfDifference> {
-        let of_member = |(id, word): (_, &Word)| {
+        let of_member = |(id, state): (_, &MemberState)| {
             let node = stored.file.conf.node(id).filter(|node| node.votes > 0)?;
-            let (version, wanted) = (word.conf.version, stored.file.id.version);
-            let description = match &word.phase {
-                Phase::Refused(why) => format!("it cannot use config_version {version}: {why}"),
-                _ if word.conf == stored.file.id => return None,
+            let (version, wanted) = (state.conf.version, stored.file.id.version);
+            let description = match &state.phase {
+                Phase::Rejected(why) => format!("it cannot use config_version {version}: {why}"),
+                _ if state.conf == stored.file.id => return None,
                 _ if version == wanted => format!("other content under the same config_version {version}"),
                 _ => format!("config_version {version}, the cluster's is {wanted}"),
             };
             Some(ConfDifference { node: node.name.to_string(), config_version: version, description })
         };
-        self.change.words().filter_map(of_member).collect()
+        self.change.states().filter_map(of_member).collect()
     }
 
     /// Also sets the metrics.

@@ -152,7 +152,9 @@ impl Task {
                     self.status.note_members(self.node, &before, &now);
                     let _ = self.conf.send(ConfInput::Members(now));
                 }
-                Some(StatusOutput::ConfWord { node, value }) => self.conf_word(node, value.as_ref()),
+                Some(StatusOutput::ConfState { node, value }) => {
+                    self.forward_conf_state(node, value.as_ref())
+                }
                 None => break,
             }
         }
@@ -165,10 +167,10 @@ impl Task {
 
 impl Task {
     /// Hands on what a member says of corosync.conf; who follows it and has ended is ending as well.
-    fn conf_word(&self, node: NodeId, value: Option<&Bytes>) {
+    fn forward_conf_state(&self, node: NodeId, value: Option<&Bytes>) {
         let Some(value) = value else { return };
         match String::from_utf8_lossy(value).parse() {
-            Ok(word) => _ = self.conf.send(ConfInput::Said { node, word }),
+            Ok(state) => _ = self.conf.send(ConfInput::Delivered { node, state }),
             Err(error) => tracing::warn!(%node, %error, "cannot parse a node's corosync.conf state"),
         }
     }

@@ -21,7 +21,7 @@
 //! pmxcfs sleeps for one second instead, which does not ensure that every node has the file.
 
 mod copies;
-mod word;
+mod state;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -31,7 +31,7 @@ use std::{
 use quorate_types::NodeId;
 
 pub use copies::{ConfCopy, ListedNode, LocalCopy, Objection, Winner, winner};
-pub use word::{ConfId, Phase, Word, WordError};
+pub use state::{ConfId, MemberState, ParseStateError, Phase};
 
 /// An input of the state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,11 +57,11 @@ pub enum ConfInput {
     /// The group has these members.
     Members(Vec<NodeId>),
     /// A member's message was delivered. This node's own messages are delivered too.
-    Said {
+    Delivered {
         /// The sender.
         node: NodeId,
         /// The message.
-        word: Word,
+        state: MemberState,
     },
     /// Whether this node is quorate.
     Quorate(bool),
@@ -75,11 +75,11 @@ pub enum ConfOutput {
     /// Validate this file, and stage it beside the active one.
     Prepare(ConfId),
     /// Multicast this message to the group.
-    Say(Word),
+    Publish(MemberState),
     /// Activate this staged file.
     Activate(ConfId),
     /// Abort: write the active file back to the config store, with the version after the rejected file's.
-    TakeBack {
+    Abort {
         /// The rejected file.
         conf: ConfId,
         /// The reason.
@@ -103,7 +103,7 @@ struct Offer {
     nodes: BTreeSet<NodeId>,
     is_risky: bool,
     prepared: bool,
-    refused: bool,
+    aborted: bool,
 }
 
 /// The trial of an active file that may break the ring. The driver persists it, because the other members roll back without
@@ -142,8 +142,8 @@ pub struct ConfChange {
     trial: Option<(Trial, Instant)>,
     repeat: Repeat,
     members: BTreeSet<NodeId>,
-    said: BTreeMap<NodeId, Word>,
-    told: Option<Word>,
+    states: BTreeMap<NodeId, MemberState>,
+    published: Option<MemberState>,
     quorate: bool,
     is_overridden: bool,
     outputs: VecDeque<ConfOutput>,
@@ -161,8 +161,8 @@ impl ConfChange {
             trial: None,
             repeat: Repeat::Unneeded,
             members: BTreeSet::new(),
-            said: BTreeMap::new(),
-            told: None,
+            states: BTreeMap::new(),
+            published: None,
             quorate: false,
             is_overridden: false,
             outputs: VecDeque::new(),
@@ -188,7 +188,7 @@ impl ConfChange {
     /// Processes one input.
     pub fn handle_input(&mut self, now: Instant, input: ConfInput) {
         match input {
-            ConfInput::Local(local) => self.local_is(local),
+            ConfInput::Local(local) => self.set_local(local),
             ConfInput::Offered { conf, nodes, is_risky } => self.offered(conf, nodes, is_risky),
             ConfInput::Prepared { conf, result } => self.prepared(conf, result),
             ConfInput::Members(members) => {
@@ -198,11 +198,11 @@ impl ConfChange {
                     self.repeat = Repeat::Allowed;
                 }
                 self.members = members.into_iter().collect();
-                self.said.retain(|node, _| self.members.contains(node));
+                self.states.retain(|node, _| self.members.contains(node));
             }
-            ConfInput::Said { node, word } => drop(self.said.insert(node, word)),
+            ConfInput::Delivered { node, state } => drop(self.states.insert(node, state)),
             ConfInput::Quorate(quorate) => self.quorate = quorate,
-            ConfInput::Timer => self.judge(now),
+            ConfInput::Timer => self.end_trial(now),
         }
         self.decide(now);
     }
@@ -234,21 +234,21 @@ impl ConfChange {
     #[must_use]
     pub fn waits_for(&self) -> Option<(ConfId, Vec<NodeId>)> {
         let offer = self.offer.as_ref()?;
-        Some((offer.conf, self.counting(offer).filter(|node| !self.is_ready(offer, *node)).collect()))
+        Some((offer.conf, self.voters(offer).filter(|node| !self.is_ready(offer, *node)).collect()))
     }
 
     /// The pending file and the reason for its rejection, if a member has rejected it and none has activated it.
     #[must_use]
     pub fn rejection(&self) -> Option<(ConfId, String)> {
         let offer = self.offer.as_ref().filter(|offer| !self.is_decided(offer))?;
-        Some((offer.conf, self.refusal(offer)?))
+        Some((offer.conf, self.rejection_reason(offer)?))
     }
 
     /// The pending file, if this node has rejected it. Another [`ConfInput::Prepared`] withdraws the rejection.
     #[must_use]
-    pub fn refused_here(&self) -> Option<ConfId> {
-        let told = self.told.as_ref().filter(|word| matches!(word.phase, Phase::Refused(_)))?;
-        self.offer.as_ref().map(|offer| offer.conf).filter(|conf| *conf == told.conf)
+    pub fn rejected_here(&self) -> Option<ConfId> {
+        let published = self.published.as_ref().filter(|state| matches!(state.phase, Phase::Rejected(_)))?;
+        self.offer.as_ref().map(|offer| offer.conf).filter(|conf| *conf == published.conf)
     }
 
     /// The members of the group.
@@ -258,8 +258,8 @@ impl ConfChange {
     }
 
     /// The last message of each member.
-    pub fn words(&self) -> impl Iterator<Item = (NodeId, &Word)> {
-        self.said.iter().map(|(node, word)| (*node, word))
+    pub fn states(&self) -> impl Iterator<Item = (NodeId, &MemberState)> {
+        self.states.iter().map(|(node, state)| (*node, state))
     }
 
     /// The active file, if any.
@@ -271,35 +271,35 @@ impl ConfChange {
     /// Members whose active file differs from this node's while no change is pending, each with its file.
     pub fn differing(&self) -> impl Iterator<Item = (NodeId, ConfId)> + '_ {
         let settled = self.offer.is_none();
-        self.said.iter().filter_map(move |(node, word)| {
-            let differs = word.phase == Phase::Active && self.local.is_some_and(|local| local != word.conf);
-            (settled && differs).then_some((*node, word.conf))
+        self.states.iter().filter_map(move |(node, state)| {
+            let differs = state.phase == Phase::Active && self.local.is_some_and(|local| local != state.conf);
+            (settled && differs).then_some((*node, state.conf))
         })
     }
 
-    fn say(&mut self, conf: ConfId, phase: Phase) {
-        let word = Word { conf, phase };
-        if self.told.as_ref() != Some(&word) {
-            self.told = Some(word.clone());
-            self.outputs.push_back(ConfOutput::Say(word));
+    fn publish(&mut self, conf: ConfId, phase: Phase) {
+        let state = MemberState { conf, phase };
+        if self.published.as_ref() != Some(&state) {
+            self.published = Some(state.clone());
+            self.outputs.push_back(ConfOutput::Publish(state));
         }
     }
 
-    fn local_is(&mut self, local: Option<ConfId>) {
+    fn set_local(&mut self, local: Option<ConfId>) {
         self.local = local;
         self.trial.take_if(|(trial, _)| Some(trial.conf) != local);
-        if self.offer.as_ref().is_some_and(|offer| !self.is_news(offer.conf)) {
+        if self.offer.as_ref().is_some_and(|offer| !self.is_newer(offer.conf)) {
             self.offer = None;
         }
         if self.offer.is_none()
             && let Some(conf) = local
         {
-            self.say(conf, Phase::Active);
+            self.publish(conf, Phase::Active);
         }
     }
 
     /// As in pmxcfs: higher, or equal with other bytes.
-    fn is_news(&self, conf: ConfId) -> bool {
+    fn is_newer(&self, conf: ConfId) -> bool {
         self.local.is_none_or(|local| conf != local && conf.version >= local.version)
     }
 
@@ -308,11 +308,11 @@ impl ConfChange {
             return;
         }
         self.offer = None;
-        if self.is_news(conf) {
-            self.offer = Some(Offer { conf, nodes, is_risky, prepared: false, refused: false });
+        if self.is_newer(conf) {
+            self.offer = Some(Offer { conf, nodes, is_risky, prepared: false, aborted: false });
             self.outputs.push_back(ConfOutput::Prepare(conf));
         } else if let Some(local) = self.local {
-            self.say(local, Phase::Active);
+            self.publish(local, Phase::Active);
         }
     }
 
@@ -320,40 +320,40 @@ impl ConfChange {
         let Some(offer) = self.offer.as_mut().filter(|offer| offer.conf == conf) else { return };
         offer.prepared = result.is_ok();
         match result {
-            Ok(()) => self.say(conf, Phase::Prepared),
-            Err(reason) => self.say(conf, Phase::Refused(reason)),
+            Ok(()) => self.publish(conf, Phase::Prepared),
+            Err(reason) => self.publish(conf, Phase::Rejected(reason)),
         }
     }
 
     /// Members that the new file lists.
-    fn counting<'a>(&'a self, offer: &'a Offer) -> impl Iterator<Item = NodeId> + 'a {
+    fn voters<'a>(&'a self, offer: &'a Offer) -> impl Iterator<Item = NodeId> + 'a {
         self.members.intersection(&offer.nodes).copied()
     }
 
     /// A member that has already activated a later file ignores this one, and is not awaited.
     fn is_ready(&self, offer: &Offer, node: NodeId) -> bool {
-        self.said.get(&node).is_some_and(|word| match word.phase {
-            Phase::Prepared => word.conf == offer.conf,
-            Phase::Active => word.conf == offer.conf || word.conf.version > offer.conf.version,
-            Phase::Refused(_) => false,
+        self.states.get(&node).is_some_and(|state| match state.phase {
+            Phase::Prepared => state.conf == offer.conf,
+            Phase::Active => state.conf == offer.conf || state.conf.version > offer.conf.version,
+            Phase::Rejected(_) => false,
         })
     }
 
     fn decide(&mut self, now: Instant) {
         let Some(offer) = &self.offer else { return };
         if let Some((conf, reason)) = self.rejection() {
-            let speaks = self.counting(offer).next() == self.me && self.me.is_some();
+            let is_lowest = self.voters(offer).next() == self.me && self.me.is_some();
             // Only the lowest member aborts. If it leaves before its write commits, the next one does.
-            if let Some(offer) = self.offer.as_mut().filter(|offer| speaks && !offer.refused)
+            if let Some(offer) = self.offer.as_mut().filter(|offer| is_lowest && !offer.aborted)
                 && self.local.is_some()
             {
-                offer.refused = true;
-                self.outputs.push_back(ConfOutput::TakeBack { conf, reason });
+                offer.aborted = true;
+                self.outputs.push_back(ConfOutput::Abort { conf, reason });
             }
             return;
         }
-        let counting: Vec<NodeId> = self.counting(offer).collect();
-        let all = !counting.is_empty() && counting.iter().all(|node| self.is_ready(offer, *node));
+        let voters: Vec<NodeId> = self.voters(offer).collect();
+        let all = !voters.is_empty() && voters.iter().all(|node| self.is_ready(offer, *node));
         if offer.prepared && (self.is_decided(offer) || all) {
             self.activate(now);
         }
@@ -361,13 +361,13 @@ impl ConfChange {
 
     /// A file that any member has activated is never aborted: a returning node would replace it with its outdated one.
     fn is_decided(&self, offer: &Offer) -> bool {
-        self.said.values().any(|word| word.conf == offer.conf && word.phase == Phase::Active)
+        self.states.values().any(|state| state.conf == offer.conf && state.phase == Phase::Active)
     }
 
     /// The reason, if a member has rejected the file.
-    fn refusal(&self, offer: &Offer) -> Option<String> {
-        self.counting(offer).find_map(|node| match self.said.get(&node) {
-            Some(Word { conf, phase: Phase::Refused(reason) }) if *conf == offer.conf => {
+    fn rejection_reason(&self, offer: &Offer) -> Option<String> {
+        self.voters(offer).find_map(|node| match self.states.get(&node) {
+            Some(MemberState { conf, phase: Phase::Rejected(reason) }) if *conf == offer.conf => {
                 Some(format!("node {node}: {reason}"))
             }
             _ => None,
@@ -376,7 +376,7 @@ impl ConfChange {
 
     fn activate(&mut self, now: Instant) {
         let Some(offer) = self.offer.take() else { return };
-        let together: BTreeSet<NodeId> = self.counting(&offer).collect();
+        let together: BTreeSet<NodeId> = self.voters(&offer).collect();
         let was_quorate = self.quorate && !self.is_overridden;
         let is_watched = offer.is_risky && self.local.is_some() && (was_quorate || together.len() > 1);
         self.trial = None;
@@ -385,14 +385,15 @@ impl ConfChange {
         }
         self.local = Some(offer.conf);
         self.outputs.push_back(ConfOutput::Activate(offer.conf));
-        self.say(offer.conf, Phase::Active);
+        self.publish(offer.conf, Phase::Active);
     }
 
-    fn judge(&mut self, now: Instant) {
+    fn end_trial(&mut self, now: Instant) {
         let Some((trial, _)) = self.trial.take_if(|(_, deadline)| *deadline <= now) else { return };
-        let away: Vec<String> = trial.together.difference(&self.members).map(ToString::to_string).collect();
-        let reason = if !away.is_empty() {
-            format!("the ring did not re-form with it; missing: node {}", away.join(", "))
+        let missing: Vec<String> =
+            trial.together.difference(&self.members).map(ToString::to_string).collect();
+        let reason = if !missing.is_empty() {
+            format!("the ring did not re-form with it; missing: node {}", missing.join(", "))
         } else if trial.was_quorate && !self.quorate {
             "the cluster has no quorum with it".to_owned()
         } else {

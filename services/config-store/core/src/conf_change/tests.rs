@@ -1,4 +1,4 @@
-//! Members of a group that the test plays: what one says, all hear in one order.
+//! State machines in a simulated group that delivers messages in total order.
 
 use super::*;
 
@@ -16,12 +16,12 @@ fn conf(version: u64) -> ConfId {
     ConfId::of(version, b"text")
 }
 
-/// Members that hear each other: what one says, all hear in one order.
+/// Connected members. All receive each message, in the same order.
 struct Group {
     now: Instant,
     members: Vec<(NodeId, ConfChange)>,
-    /// Said, and not delivered yet.
-    words: VecDeque<(NodeId, Word)>,
+    /// Published, and not delivered yet.
+    in_flight: VecDeque<(NodeId, MemberState)>,
     done: Vec<(u32, ConfOutput)>,
 }
 
@@ -34,8 +34,12 @@ impl Group {
             change.set_node(Some(id(*node)));
             (id(*node), change)
         };
-        let mut group =
-            Self { now, members: nodes.iter().map(member).collect(), words: VecDeque::new(), done: vec![] };
+        let mut group = Self {
+            now,
+            members: nodes.iter().map(member).collect(),
+            in_flight: VecDeque::new(),
+            done: vec![],
+        };
         group.all(&ConfInput::Local(Some(conf(4))));
         group.all(&ConfInput::Quorate(true));
         group.all(&ConfInput::Members(ids(nodes)));
@@ -54,15 +58,15 @@ impl Group {
         change.handle_input(self.now, input);
         while let Some(output) = change.poll_output() {
             match output {
-                ConfOutput::Say(word) => self.words.push_back((*node, word)),
+                ConfOutput::Publish(state) => self.in_flight.push_back((*node, state)),
                 output => self.done.push((node.get(), output)),
             }
         }
     }
 
     fn deliver(&mut self) {
-        while let Some((node, word)) = self.words.pop_front() {
-            self.all(&ConfInput::Said { node, word });
+        while let Some((node, state)) = self.in_flight.pop_front() {
+            self.all(&ConfInput::Delivered { node, state });
         }
     }
 
@@ -92,7 +96,7 @@ impl Group {
 }
 
 #[test]
-fn nobody_uses_the_new_file_before_all_have_stored_it_and_then_all_do_at_one_place() {
+fn all_members_activate_the_file_when_the_last_vote_is_delivered() {
     let mut group = Group::of(&[1, 2, 3]);
     group.offer(5, &[1, 2, 3], true);
     group.prepared(0, 5, Ok(()));
@@ -102,14 +106,14 @@ fn nobody_uses_the_new_file_before_all_have_stored_it_and_then_all_do_at_one_pla
     assert_eq!(group.members[0].1.waits_for(), Some((conf(5), ids(&[2]))));
 
     group.prepared(1, 5, Ok(()));
-    assert!(group.activated(5).is_empty(), "its word is not delivered yet");
-    let (node, word) = group.words.pop_front().expect("said");
-    group.all(&ConfInput::Said { node, word });
+    assert!(group.activated(5).is_empty(), "its vote is not delivered yet");
+    let (node, state) = group.in_flight.pop_front().expect("published");
+    group.all(&ConfInput::Delivered { node, state });
     assert_eq!(group.activated(5), [1, 2, 3], "with the delivery of one message");
 }
 
 #[test]
-fn who_is_off_or_not_listed_any_more_is_not_waited_for() {
+fn offline_and_unlisted_nodes_are_not_awaited() {
     let mut group = Group::of(&[1, 2, 3]);
     group.offer(5, &[1, 2, 9], false);
     group.prepared(0, 5, Ok(()));
@@ -131,7 +135,7 @@ fn a_member_that_leaves_is_not_waited_for_any_more() {
 }
 
 #[test]
-fn one_refusal_stops_the_change_and_the_lowest_member_takes_it_back_once() {
+fn one_rejection_makes_the_lowest_member_abort_the_change_once() {
     let mut group = Group::of(&[1, 2, 3]);
     group.offer(5, &[1, 2, 3], true);
     group.prepared(0, 5, Ok(()));
@@ -141,8 +145,8 @@ fn one_refusal_stops_the_change_and_the_lowest_member_takes_it_back_once() {
 
     assert!(group.activated(5).is_empty());
     let reason = "node 2: no such host".to_owned();
-    let taken_back = group.take(|output| matches!(output, ConfOutput::TakeBack { .. }));
-    assert_eq!(taken_back, [(1, ConfOutput::TakeBack { conf: conf(5), reason })]);
+    let aborts = group.take(|output| matches!(output, ConfOutput::Abort { .. }));
+    assert_eq!(aborts, [(1, ConfOutput::Abort { conf: conf(5), reason })]);
 
     group.offer(6, &[1, 2, 3], false);
     (0..3).for_each(|at| group.prepared(at, 6, Ok(())));
@@ -151,7 +155,7 @@ fn one_refusal_stops_the_change_and_the_lowest_member_takes_it_back_once() {
 }
 
 #[test]
-fn who_comes_when_it_is_decided_follows_without_the_others() {
+fn a_member_that_joins_after_the_decision_activates_the_file_alone() {
     let mut group = Group::of(&[1, 2]);
     group.offer(5, &[1, 2, 3], false);
     (0..2).for_each(|at| group.prepared(at, 5, Ok(())));
@@ -161,8 +165,8 @@ fn who_comes_when_it_is_decided_follows_without_the_others() {
     late.handle_input(group.now, ConfInput::Local(Some(conf(4))));
     group.members.push((id(3), late));
     group.all(&ConfInput::Members(ids(&[1, 2, 3])));
-    let active = Word { conf: conf(5), phase: Phase::Active };
-    group.feed(2, ConfInput::Said { node: id(1), word: active });
+    let active = MemberState { conf: conf(5), phase: Phase::Active };
+    group.feed(2, ConfInput::Delivered { node: id(1), state: active });
     let nodes = ids(&[1, 2, 3]).into_iter().collect();
     group.feed(2, ConfInput::Offered { conf: conf(5), nodes, is_risky: false });
     group.prepared(2, 5, Ok(()));
@@ -170,7 +174,7 @@ fn who_comes_when_it_is_decided_follows_without_the_others() {
 }
 
 #[test]
-fn a_ring_that_does_not_form_again_brings_the_old_file_back_on_all_sides() {
+fn all_partitions_roll_back_if_the_ring_does_not_re_form() {
     let mut group = Group::of(&[1, 2, 3]);
     group.offer(5, &[1, 2, 3], true);
     (0..3).for_each(|at| group.prepared(at, 5, Ok(())));
@@ -187,7 +191,7 @@ fn a_ring_that_does_not_form_again_brings_the_old_file_back_on_all_sides() {
 }
 
 #[test]
-fn votes_that_cost_the_quorum_bring_the_old_file_back_and_a_ring_that_works_is_confirmed() {
+fn a_trial_rolls_back_without_quorum_and_is_confirmed_with_it() {
     for (nodes, quorate) in [(&[1, 2][..], false), (&[1, 2], true), (&[1], false), (&[1], true)] {
         let mut group = Group::of(nodes);
         group.offer(5, nodes, true);
@@ -221,14 +225,14 @@ fn members_with_another_file_are_named() {
 }
 
 #[test]
-fn a_returning_member_that_cannot_use_the_active_file_does_not_take_it_back() {
+fn a_returning_member_that_rejects_the_active_file_does_not_abort_it() {
     let mut group = Group::of(&[1, 2]);
     group.feed(1, ConfInput::Local(Some(conf(5))));
     group.deliver();
     group.offer(5, &[1, 2], false);
     group.prepared(0, 5, Err("no such host"));
     group.deliver();
-    assert_eq!(group.take(|output| matches!(output, ConfOutput::TakeBack { .. })), []);
+    assert_eq!(group.take(|output| matches!(output, ConfOutput::Abort { .. })), []);
     assert_eq!(group.members[0].1.rejection(), None);
 }
 
@@ -290,9 +294,9 @@ fn a_member_that_can_store_the_file_after_all_lets_the_change_proceed() {
     group.prepared(0, 5, Ok(()));
     group.prepared(1, 5, Err("the disk is full"));
     group.deliver();
-    assert_eq!([0, 1].map(|at| group.members[at].1.refused_here()), [None, Some(conf(5))]);
+    assert_eq!([0, 1].map(|at| group.members[at].1.rejected_here()), [None, Some(conf(5))]);
 
     group.prepared(1, 5, Ok(()));
     group.deliver();
-    assert_eq!((group.activated(5), group.members[1].1.refused_here()), (vec![1, 2], None));
+    assert_eq!((group.activated(5), group.members[1].1.rejected_here()), (vec![1, 2], None));
 }

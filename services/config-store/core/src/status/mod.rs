@@ -87,11 +87,11 @@ pub enum StatusOutput {
         /// Who is online now; empty while this node is not in the group.
         now: Vec<NodeId>,
     },
-    /// A member, or this node itself, said a word on corosync.conf, at this place of the group's order.
-    ConfWord {
+    /// A member, possibly this node, published its corosync.conf state at this point in the total order.
+    ConfState {
         /// Who.
         node: NodeId,
-        /// What; `None` if it took its word back.
+        /// The encoded state; `None` if the member removed it.
         value: Option<Bytes>,
     },
 }
@@ -319,7 +319,7 @@ impl StatusStore {
             match message {
                 StatusMessage::Begin { log_sum, .. } => self.log_sum(from, log_sum),
                 StatusMessage::Values(items) => {
-                    items.into_iter().for_each(|item| self.conf_word(from, &item))
+                    items.into_iter().for_each(|item| self.forward_conf_state(from, &item))
                 }
                 _ => {}
             }
@@ -350,7 +350,7 @@ impl StatusStore {
 
     fn peer_values(&mut self, from: NodeId, incarnation: u64, items: Vec<ValueItem>) {
         for item in items {
-            self.conf_word(from, &item);
+            self.forward_conf_state(from, &item);
             let peer = self.peers.entry(from).or_default();
             let moved = item.key == NODE_IP && peer.get(NODE_IP) != item.value.as_ref();
             self.changes += u64::from(moved);
@@ -358,10 +358,10 @@ impl StatusStore {
         }
     }
 
-    fn conf_word(&mut self, node: NodeId, item: &ValueItem) {
+    fn forward_conf_state(&mut self, node: NodeId, item: &ValueItem) {
         if item.key == CONF_WORD {
             let value = item.value.clone().filter(|value| !value.is_empty());
-            self.outputs.push_back(StatusOutput::ConfWord { node, value });
+            self.outputs.push_back(StatusOutput::ConfState { node, value });
         }
     }
 

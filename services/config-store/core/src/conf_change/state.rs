@@ -1,13 +1,13 @@
-//! What a member says of its corosync.conf, as the text of a status value: `PHASE VERSION DIGEST[ REASON]`.
+//! A member's corosync.conf state, encoded as a status value: `PHASE VERSION DIGEST[ REASON]`.
 
 use std::{fmt, str::FromStr};
 
 use crate::sha256::sha256;
 
-/// Longest reason that is told, in bytes.
+/// Maximum length of a published reason, in bytes.
 const REASON_MAX: usize = 1024;
 
-/// Which corosync.conf: files of one version may differ.
+/// Identifies a corosync.conf. Files with the same version may differ.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConfId {
     /// `config_version`.
@@ -32,37 +32,37 @@ impl fmt::Display for ConfId {
     }
 }
 
-/// How far a member is with a corosync.conf.
+/// A member's progress with a corosync.conf.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Phase {
-    /// It is on the member's disk and can be used there.
+    /// The file is validated and staged on the member's disk.
     Prepared,
-    /// The member's daemons have been told to use it.
+    /// The member's daemons have been notified to use the file.
     Active,
-    /// The member cannot use it, because.
-    Refused(String),
+    /// The member cannot use the file, for this reason. Encoded as `refused`.
+    Rejected(String),
 }
 
-/// What a member says.
+/// The state that a member publishes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Word {
-    /// Of which file.
+pub struct MemberState {
+    /// The file.
     pub conf: ConfId,
-    /// How far it is with it.
+    /// The member's progress with it.
     pub phase: Phase,
 }
 
-/// A text that is no [`Word`].
+/// The text is not a valid [`MemberState`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("expected 'PHASE VERSION DIGEST'")]
-pub struct WordError;
+pub struct ParseStateError;
 
-impl fmt::Display for Word {
+impl fmt::Display for MemberState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.phase {
             Phase::Prepared => write!(f, "prepared {}", self.conf),
             Phase::Active => write!(f, "active {}", self.conf),
-            Phase::Refused(reason) => {
+            Phase::Rejected(reason) => {
                 let end = (0..=reason.len().min(REASON_MAX)).rev().find(|end| reason.is_char_boundary(*end));
                 write!(f, "refused {} {}", self.conf, &reason[..end.unwrap_or(0)])
             }
@@ -70,20 +70,20 @@ impl fmt::Display for Word {
     }
 }
 
-impl FromStr for Word {
-    type Err = WordError;
+impl FromStr for MemberState {
+    type Err = ParseStateError;
 
-    fn from_str(text: &str) -> Result<Self, WordError> {
+    fn from_str(text: &str) -> Result<Self, ParseStateError> {
         let mut parts = text.splitn(4, ' ');
-        let mut next = || parts.next().ok_or(WordError);
+        let mut next = || parts.next().ok_or(ParseStateError);
         let (phase, version, digest) = (next()?, next()?, next()?);
-        let version = version.parse().map_err(|_| WordError)?;
-        let digest = u64::from_str_radix(digest, 16).map_err(|_| WordError)?;
+        let version = version.parse().map_err(|_| ParseStateError)?;
+        let digest = u64::from_str_radix(digest, 16).map_err(|_| ParseStateError)?;
         let phase = match (phase, parts.next()) {
             ("prepared", None) => Phase::Prepared,
             ("active", None) => Phase::Active,
-            ("refused", reason) => Phase::Refused(reason.unwrap_or_default().to_owned()),
-            _ => return Err(WordError),
+            ("refused", reason) => Phase::Rejected(reason.unwrap_or_default().to_owned()),
+            _ => return Err(ParseStateError),
         };
         Ok(Self { conf: ConfId { version, digest }, phase })
     }
@@ -103,27 +103,27 @@ mod tests {
     }
 
     #[test]
-    fn a_long_reason_is_cut_between_characters() {
-        let word = Word { conf: ConfId::of(1, b""), phase: Phase::Refused("ä".repeat(REASON_MAX)) };
-        let read: Word = word.to_string().parse().expect("a word");
-        assert_eq!(read.phase, Phase::Refused("ä".repeat(REASON_MAX / 2)));
+    fn a_long_reason_is_truncated_at_a_character_boundary() {
+        let state = MemberState { conf: ConfId::of(1, b""), phase: Phase::Rejected("ä".repeat(REASON_MAX)) };
+        let read: MemberState = state.to_string().parse().expect("a valid state");
+        assert_eq!(read.phase, Phase::Rejected("ä".repeat(REASON_MAX / 2)));
     }
 
     proptest! {
         #[test]
-        fn a_word_is_read_as_it_was_said(version: u64, text: Vec<u8>, reason in "[a-z :]{0,40}", phase in 0..3) {
+        fn a_state_round_trips(version: u64, text: Vec<u8>, reason in "[a-z :]{0,40}", phase in 0..3) {
             let phase = match phase {
                 0 => Phase::Prepared,
                 1 => Phase::Active,
-                _ => Phase::Refused(reason),
+                _ => Phase::Rejected(reason),
             };
-            let word = Word { conf: ConfId::of(version, &text), phase };
-            prop_assert_eq!(word.to_string().parse::<Word>(), Ok(word));
+            let state = MemberState { conf: ConfId::of(version, &text), phase };
+            prop_assert_eq!(state.to_string().parse::<MemberState>(), Ok(state));
         }
 
         #[test]
-        fn no_text_makes_the_reader_panic(text in "\\PC{0,60}") {
-            let _ = text.parse::<Word>();
+        fn no_text_makes_the_parser_panic(text in "\\PC{0,60}") {
+            let _ = text.parse::<MemberState>();
         }
     }
 }
