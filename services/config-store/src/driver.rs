@@ -542,7 +542,7 @@ impl Driver {
                 Output::Performed { envelope, result, .. } => {
                     self.record_operation(&envelope, result.is_ok())
                 }
-                Output::Certain(steps) => {
+                Output::Committed(steps) => {
                     self.parts.view.follow(steps);
                     if std::mem::take(&mut self.exposes_discarded_writes) {
                         self.watchers.reset(self.parts.view.tree().version(), self.replica.log());

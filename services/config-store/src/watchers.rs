@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watcher_that_resumes_ahead_of_what_is_certain_here_is_told_nothing_twice() {
+    fn a_watcher_that_resumes_ahead_of_the_committed_version_gets_no_duplicates() {
         let node = quorate_types::NodeId::new(1).expect("not 0");
         let replica =
             Replica::load(config_store_core::Settings::new(node, 1), config_store_core::Image::default());

@@ -121,7 +121,7 @@ pub struct Meta {
     pub checksum: Checksum,
     /// How many conflict copies were made: the number of the next one.
     pub conflicts: u64,
-    /// The version up to which everything is known to be certain.
+    /// The version up to which everything is known to be committed.
     pub committed: u64,
     /// Whose votes count in these epochs.
     pub electorates: Electorates,

@@ -146,8 +146,8 @@ mod tests {
         let winner = Epochs::new(vec![(epoch(4), 2), (epoch(8), 11)]);
         let loser = Epochs::new(vec![(epoch(4), 2), (Epoch::LOCAL, 8)]);
         assert_eq!(winner.common(20, &loser, 30), 7);
-        let strangers = Epochs::new(vec![(Epoch::LOCAL, 2)]);
-        assert_eq!(strangers.common(9, &strangers.clone(), 9), EMPTY_VERSION);
+        let unrelated = Epochs::new(vec![(Epoch::LOCAL, 2)]);
+        assert_eq!(unrelated.common(9, &unrelated.clone(), 9), EMPTY_VERSION);
     }
 
     #[test]

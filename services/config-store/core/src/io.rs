@@ -145,7 +145,7 @@ pub enum Output {
         reply: Reply,
     },
     /// An operation was performed here, or refused, or recognised as a repetition. Emitted in the
-    /// group's order, before it is certain: for spans, and for state derived from the tree.
+    /// group's order, before it is committed: for spans, and for state derived from the tree.
     Performed {
         /// The operation with its trace context.
         envelope: Envelope,
@@ -154,11 +154,11 @@ pub enum Output {
         /// Whether its request had been performed before.
         repeated: bool,
     },
-    /// Steps of the tree that can no longer be lost, in order: for readers, who follow them ([`Tree::follow`]). Before
-    /// the replies and the changes that they are about.
+    /// Committed steps of the tree, in order, for readers to apply ([`Tree::follow`]). Emitted before the corresponding replies
+    /// and changes.
     ///
     /// [`Tree::follow`]: crate::Tree::follow
-    Certain(Vec<Replacement>),
+    Committed(Vec<Replacement>),
     /// Changes that can no longer be lost, each version once and in order: for watchers.
     Changed(Vec<Change>),
     /// The watchers' place in history is gone (compacted, or the history was replaced after an override

@@ -16,7 +16,7 @@ pub struct Stats {
     /// Messages that could not be read.
     pub messages_malformed: u64,
     /// Messages of nodes that are not in the group.
-    pub messages_of_strangers: u64,
+    pub messages_of_non_members: u64,
     /// Messages of other rounds or in other phases than they are meant for.
     pub messages_out_of_place: u64,
     /// Rounds of synchronisation that began.

@@ -61,7 +61,7 @@ fn an_acknowledged_write_survives_the_crash_of_any_minority_and_a_restart_of_all
 }
 
 #[test]
-fn what_comes_while_a_batch_is_not_certain_is_stored_as_one_and_needs_no_slow_minority() {
+fn writes_behind_an_uncommitted_batch_form_one_batch_and_need_no_slow_minority() {
     let mut world = synced(3);
     let batches = |world: &World| world.replica(node(1)).stats().batches;
     let before = batches(&world);
@@ -98,7 +98,7 @@ fn a_node_shows_and_answers_what_its_own_disk_has_unless_that_hangs() {
 }
 
 #[test]
-fn what_is_certain_when_the_ring_ends_does_not_wait_for_the_own_disk() {
+fn a_write_that_is_committed_when_the_ring_ends_does_not_wait_for_the_local_disk() {
     let mut world = synced(3);
     world.put(node(2), "f", b"x");
     world.drain_but(|_, id| id == node(1));
@@ -107,7 +107,7 @@ fn what_is_certain_when_the_ring_ends_does_not_wait_for_the_own_disk() {
 }
 
 #[test]
-fn a_refusal_too_waits_until_it_is_certain() {
+fn a_rejection_also_waits_until_it_is_committed() {
     let mut world = synced(3);
     let made = world.put(node(1), "f", b"x");
     let create = Operation::Create { path: "f".parse().unwrap() };
@@ -319,7 +319,7 @@ fn two_nodes_write_together_and_the_survivor_alone() {
 }
 
 #[test]
-fn what_an_older_epoch_left_open_is_certain_only_once_the_new_epoch_is_stored() {
+fn writes_of_an_older_epoch_commit_only_once_the_new_epoch_is_stored() {
     // given: X reached node 1's disk only, in the first epoch
     let mut world = synced(3);
     world.cut_off = true;
@@ -435,7 +435,7 @@ fn an_expectation_decides_between_two_writers() {
 /// A new node is given its first votes by a write. Those who have it already count by it at once, so the ring needs votes
 /// that the new node does not know it has: it must learn of them though the ring is not quorate, or nobody ever is again.
 #[test]
-fn what_became_certain_is_shown_though_the_quorum_is_lost_meanwhile_in_the_same_ring() {
+fn committed_writes_become_visible_although_quorum_is_lost_in_the_same_ring() {
     // given: performed everywhere, stored nowhere
     let mut world = synced(3);
     let handle = world.put(node(1), "corosync.conf", b"votes");

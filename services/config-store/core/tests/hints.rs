@@ -109,7 +109,7 @@ fn a_write_whose_hints_are_all_lost_is_acknowledged_a_moment_later() {
 }
 
 #[test]
-fn a_change_of_the_configuration_is_certain_everywhere_without_any_hint() {
+fn a_configuration_change_commits_everywhere_without_any_hint() {
     let mut world = synced(Hints::Direct { lost: 100 });
     world.put(node(1), "corosync.conf", b"without node 3");
     world.drain();
@@ -143,7 +143,7 @@ fn a_hint_that_overtakes_its_operation_counts_when_that_has_come() {
 }
 
 #[test]
-fn a_hint_of_an_earlier_epoch_or_of_a_stranger_vouches_for_nothing() {
+fn a_hint_of_an_earlier_epoch_or_of_a_non_member_acknowledges_nothing() {
     let mut world = synced(Hints::Direct { lost: 0 });
     let hint_of_2 = |world: &mut World| {
         let handle = world.put(node(1), "f", b"x");

@@ -428,7 +428,7 @@ impl ConfigDaemon {
                     self.observe(Event::Performed(write));
                 }
             }
-            Output::Certain(steps) => {
+            Output::Committed(steps) => {
                 if let Some(view) = &mut self.view {
                     for step in steps {
                         view.follow(step);

@@ -132,7 +132,7 @@ impl Replica {
         if records.iter().any(|record| record.change.path.as_str() == COROSYNC_CONF) {
             self.report_next_in_order();
         }
-        self.uncertain.performed(&self.tree, &steps);
+        self.uncommitted.performed(&self.tree, &steps);
         self.epoch = epoch;
         if self.epochs.note(epoch, records[0].version()) {
             self.builder.put_epochs(&self.epochs);

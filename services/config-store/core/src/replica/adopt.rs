@@ -215,7 +215,7 @@ impl Replica {
         self.builder.touch_meta();
         let (from, version) = (self.tree.version(), tree.version());
         self.tree = tree;
-        self.uncertain.replaced(&self.tree, changed.iter().chain(&removed).copied());
+        self.uncommitted.replaced(&self.tree, changed.iter().chain(&removed).copied());
         self.lock_ages.forget_all();
         self.publish_committed();
         self.log = log;

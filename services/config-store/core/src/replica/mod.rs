@@ -20,7 +20,6 @@
 mod active;
 mod adopt;
 mod barriers;
-mod certain;
 mod forgotten;
 mod learner;
 mod levels;
@@ -37,6 +36,7 @@ mod staging;
 mod storing;
 mod stragglers;
 mod succession;
+mod uncommitted;
 mod update;
 mod withdrawal;
 mod witness;
@@ -54,13 +54,13 @@ use quorate_types::{NodeId, RingId};
 
 use self::{
     barriers::Barriers,
-    certain::Uncertain,
     levels::Levels,
     locks::LockAges,
     phase::{Group, Phase},
     reporting::{LocalEdit, Reported},
     staging::Staging,
     storing::InFlight,
+    uncommitted::Uncommitted,
     withdrawal::Withdrawal,
     witness::Tenure,
 };
@@ -171,7 +171,7 @@ pub struct Replica {
     committed: u64,
     /// The version at startup. The stored `committed` lags, so any write up to here may have been acknowledged.
     loaded_version: u64,
-    uncertain: Uncertain,
+    uncommitted: Uncommitted,
     lock_ages: LockAges,
     history: History,
     phase: Phase,
@@ -259,7 +259,7 @@ impl Replica {
             conflicts: image.conflicts,
             committed: image.committed,
             loaded_version,
-            uncertain: Uncertain::default(),
+            uncommitted: Uncommitted::default(),
             lock_ages: LockAges::default(),
             history,
             phase: Phase::Detached,
@@ -478,7 +478,7 @@ impl Replica {
             Some(group) if group.members.contains(&from) => {
                 self.dispatch(now, from, incarnation, serial, message);
             }
-            _ => self.stats.messages_of_strangers += 1,
+            _ => self.stats.messages_of_non_members += 1,
         }
     }
 

@@ -57,7 +57,7 @@ impl Tree {
             match self.step(quota, origin, mtime, operation) {
                 Ok(step) => steps.extend(step),
                 Err(source) => {
-                    self.take_back(steps, root);
+                    self.roll_back(steps, root);
                     let (path, source) = (operation.path().clone(), Box::new(source));
                     return Err(OperationError::InTransaction { index, path, source });
                 }
@@ -116,7 +116,7 @@ impl Tree {
     }
 
     /// Undoes steps, the last first, so that every directory is there again before what was in it.
-    fn take_back(&mut self, steps: Vec<Step>, root: Root) {
+    fn roll_back(&mut self, steps: Vec<Step>, root: Root) {
         for step in steps.into_iter().rev() {
             if let Some(after) = step.after {
                 self.take(after.inode());

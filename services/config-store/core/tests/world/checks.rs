@@ -22,7 +22,7 @@ pub struct Checks {
     shown: BTreeMap<u64, Change>,
     watched: BTreeMap<NodeId, u64>,
     readers: BTreeMap<NodeId, Tree>,
-    /// Up to where a node's tree was certain when it was loaded, and its version.
+    /// A node's committed version and its tree's version when it was loaded.
     loaded: BTreeMap<NodeId, (u64, u64)>,
     read: BTreeMap<u64, Checksum>,
     asked: BTreeMap<Handle, (Option<RequestId>, u64)>,
@@ -64,7 +64,7 @@ impl Checks {
                 self.resets += 1;
                 self.watched.insert(id, *version);
             }
-            Output::Certain(steps) => self.certain(id, steps),
+            Output::Committed(steps) => self.committed(id, steps),
             Output::ConflictKept { .. } => self.conflicts += 1,
             Output::DivergenceDetected { .. } => self.divergences += 1,
             Output::Store(batch) => self.kept(id, batch),
@@ -130,7 +130,7 @@ impl Checks {
     }
 
     /// A reader starts from what its node loaded and follows from there.
-    fn certain(&mut self, id: NodeId, steps: &[Replacement]) {
+    fn committed(&mut self, id: NodeId, steps: &[Replacement]) {
         let Some(reader) = self.readers.get_mut(&id) else { return };
         for step in steps {
             let before = reader.version();
@@ -138,12 +138,12 @@ impl Checks {
             if self.resets > 0 || self.broken_on_purpose || self.lawless {
                 continue;
             }
-            // What a node loads from its disk may be more than is certain: only that may be taken back.
-            let (certain, loaded) = self.loaded[&id];
-            let taken_back = before == loaded && reader.version() >= certain;
+            // A node may load uncommitted versions from its disk. Only those may be rolled back.
+            let (committed, loaded) = self.loaded[&id];
+            let rolled_back = before == loaded && reader.version() >= committed;
             let now = reader.version();
             assert!(
-                now >= before || taken_back,
+                now >= before || rolled_back,
                 "node {id}: readers see the tree go back from {before} to {now}"
             );
             let known = *self.read.entry(reader.version()).or_insert(reader.checksum());
@@ -156,7 +156,7 @@ impl Checks {
         }
     }
 
-    /// When everything is certain, readers see all of it.
+    /// Once everything is committed, readers see all of it.
     pub fn readers_see(&self, id: NodeId, replica: &Replica) {
         let reader = &self.readers[&id];
         assert_eq!(

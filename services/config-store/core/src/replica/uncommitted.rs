@@ -1,8 +1,8 @@
-//! What readers see: every step of the tree, handed out once it can no longer be lost.
+//! Holds back changes of the tree from readers until they are committed.
 //!
-//! The replica performs an operation when the group delivers it and stores it; whether it stays is known only when
-//! members with enough votes have stored it too. A reader who saw it earlier would see the tree go back if the group
-//! went on without it. So each step waits here, in order, until it is certain.
+//! The replica applies and stores an operation when the group delivers it. The operation is committed only when members with
+//! enough votes have stored it too. A reader that saw it earlier would see a rollback if the group continued without it, so
+//! each step is queued here, in order, until then.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -12,12 +12,12 @@ use crate::{
     tree::{Replacement, Step, Tree},
 };
 
-/// Steps that were performed and are not yet certain, oldest first.
+/// Steps that are applied and not yet committed, oldest first.
 #[derive(Debug, Default)]
-pub(super) struct Uncertain(VecDeque<Replacement>);
+pub(super) struct Uncommitted(VecDeque<Replacement>);
 
-impl Uncertain {
-    /// An operation was performed, in these steps: `tree` is the result. Readers go from before it to after it.
+impl Uncommitted {
+    /// Queues the `steps` of one operation as a single step, so that readers see it atomically. `tree` is the result.
     pub(super) fn performed(&mut self, tree: &Tree, steps: &[Step]) {
         let entries = if let [step] = steps {
             step.after.iter().cloned().collect()
@@ -29,8 +29,8 @@ impl Uncertain {
         self.0.push_back(Replacement { root: tree.root(), entries, removed });
     }
 
-    /// Another tree was taken over; `touched` differs between it and the one before. What waited is part of the one
-    /// step that leads there, whether it is in the new tree's history or not.
+    /// Records that another tree was adopted, which differs from the previous one in `touched`. All queued steps are merged
+    /// into the one step that leads to it, whether or not they are in its history.
     pub(super) fn replaced(&mut self, tree: &Tree, touched: impl Iterator<Item = u64>) {
         let mut inodes: BTreeSet<u64> = touched.collect();
         for step in self.0.drain(..) {
@@ -49,11 +49,11 @@ impl Uncertain {
 }
 
 impl Replica {
-    /// Hands out what has become certain.
+    /// Emits the steps that have been committed since the last call.
     pub(super) fn publish_committed(&mut self) {
-        let steps = self.uncertain.up_to(self.committed);
+        let steps = self.uncommitted.up_to(self.committed);
         if !steps.is_empty() {
-            self.outputs.push_back(Output::Certain(steps));
+            self.outputs.push_back(Output::Committed(steps));
         }
     }
 }
