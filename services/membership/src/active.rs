@@ -16,7 +16,7 @@ use membership_core::{
         message::{Packet, TYPE_MCAST, TYPE_OFFSET, decode},
     },
     stack::{Input, Output, Stack, StackConfig, StackStatus},
-    strangers::Stranger,
+    unlisted::UnlistedSender,
 };
 use quorate_types::NodeId;
 
@@ -28,7 +28,7 @@ use crate::{
     error::Error,
     ring_id_file::{RingIdFile, RingIdWriter},
     transport::Transport,
-    view::{ConfigurationEvent, MemberView, StrangerView, UpSnapshot},
+    view::{ConfigurationEvent, MemberView, UnlistedSenderView, UpSnapshot},
 };
 
 /// The recorded state of a node that has been seen.
@@ -393,7 +393,7 @@ impl ActiveRing {
             visit_max: self.stack.visit_max(),
             counters: counters::counters(self.stack.ring_stats()),
             dropped,
-            strangers: self.strangers(now),
+            unlisted_senders: self.unlisted_senders(now),
             quarantined: quarantined.map(|member| member.name.clone()).collect(),
         }
     }
@@ -402,12 +402,12 @@ impl ActiveRing {
         self.stack.groups()
     }
 
-    fn strangers(&self, now: Instant) -> Vec<StrangerView> {
-        let view = |(address, it): (_, Stranger)| {
+    fn unlisted_senders(&self, now: Instant) -> Vec<UnlistedSenderView> {
+        let view = |(address, it): (_, UnlistedSender)| {
             let silence = now.saturating_duration_since(it.last);
-            StrangerView { address, packets: it.packets, silence }
+            UnlistedSenderView { address, packets: it.packets, silence }
         };
-        self.transport.strangers().iter().map(view).collect()
+        self.transport.unlisted_senders().iter().map(view).collect()
     }
 
     fn member_view(&self, member: &crate::config::MemberConfig, status: &StackStatus) -> MemberView {

@@ -131,7 +131,7 @@ pub struct PingView {
 
 /// A sender whose address is not configured.
 #[derive(Debug, Clone, Copy)]
-pub struct StrangerView {
+pub struct UnlistedSenderView {
     /// The address.
     pub address: IpAddr,
     /// Datagrams that were dropped.
@@ -182,7 +182,7 @@ pub struct UpSnapshot {
     /// Dropped packets by reason.
     pub dropped: BTreeMap<String, u64>,
     /// Senders whose address is not configured.
-    pub strangers: Vec<StrangerView>,
+    pub unlisted_senders: Vec<UnlistedSenderView>,
     /// Names of the running nodes that are kept out of the ring; this node's, if the others keep it out.
     pub quarantined: Vec<String>,
 }

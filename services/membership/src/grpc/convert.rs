@@ -15,7 +15,7 @@ use quorate_types::NodeId;
 
 use crate::{
     handle::ServiceEvent,
-    view::{LinkView, RingSnapshot, StrangerView, UpSnapshot},
+    view::{LinkView, RingSnapshot, UnlistedSenderView, UpSnapshot},
 };
 
 pub(super) fn status(snapshot: RingSnapshot, node_name: &str) -> GetStatusResponse {
@@ -43,7 +43,7 @@ pub(super) fn status(snapshot: RingSnapshot, node_name: &str) -> GetStatusRespon
         response.fast_detection = up.fast_detection;
         response.counters = up.counters.into_iter().collect();
         response.dropped = up.dropped.into_iter().collect();
-        response.strangers = up.strangers.into_iter().map(stranger).collect();
+        response.strangers = up.unlisted_senders.into_iter().map(unlisted_sender).collect();
         response.quarantined = up.quarantined;
     }
     response
@@ -59,11 +59,11 @@ fn state(state: StateName) -> RingState {
     }
 }
 
-fn stranger(stranger: StrangerView) -> proto::Stranger {
+fn unlisted_sender(sender: UnlistedSenderView) -> proto::Stranger {
     proto::Stranger {
-        address: stranger.address.to_string(),
-        packets: stranger.packets,
-        silence: stranger.silence.try_into().ok(),
+        address: sender.address.to_string(),
+        packets: sender.packets,
+        silence: sender.silence.try_into().ok(),
     }
 }
 

@@ -18,7 +18,7 @@ use corosync_conf::{Cipher, Hash, LinkMode, Protection, Totem};
 use membership_core::{
     knet::{self, CheckedConfig, CryptoConfig, Input, Key, LinkSettings, Links, Output},
     srp::Destination,
-    strangers::Strangers,
+    unlisted::UnlistedSenders,
 };
 use nix::errno::Errno;
 use quinn_udp::{BATCH_SIZE, RecvMeta, UdpSocketState};
@@ -457,8 +457,8 @@ impl Knet {
         views.collect()
     }
 
-    pub(super) fn strangers(&self) -> &Strangers {
-        self.links.strangers()
+    pub(super) fn unlisted_senders(&self) -> &UnlistedSenders {
+        self.links.unlisted_senders()
     }
 
     pub(super) fn dropped(&self) -> Vec<(&'static str, u64)> {

@@ -24,7 +24,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use membership_core::{srp::Destination, strangers::Strangers};
+use membership_core::{srp::Destination, unlisted::UnlistedSenders};
 use quorate_types::NodeId;
 
 use self::{knet::Knet, multicast::Multicast, peers::Peers, udpu::Udpu};
@@ -224,11 +224,11 @@ impl Transport {
     }
 
     /// Senders whose address is not configured.
-    pub(crate) fn strangers(&self) -> &Strangers {
+    pub(crate) fn unlisted_senders(&self) -> &UnlistedSenders {
         match &self.wire {
-            Wire::Knet(knet) => knet.strangers(),
-            Wire::Udpu(udpu) => udpu.peers().strangers(),
-            Wire::Multicast(multicast) => multicast.peers().strangers(),
+            Wire::Knet(knet) => knet.unlisted_senders(),
+            Wire::Udpu(udpu) => udpu.peers().unlisted_senders(),
+            Wire::Multicast(multicast) => multicast.peers().unlisted_senders(),
         }
     }
 

@@ -6,7 +6,7 @@ use std::{
     time::Instant,
 };
 
-use membership_core::strangers::Strangers;
+use membership_core::unlisted::UnlistedSenders;
 use quorate_types::NodeId;
 
 /// What went over the link to one node.
@@ -51,7 +51,7 @@ pub(super) struct Peers {
     by_address: BTreeMap<IpAddr, NodeId>,
     /// Datagrams from addresses that are not configured.
     unlisted: u64,
-    strangers: Strangers,
+    unlisted_senders: UnlistedSenders,
 }
 
 impl Peers {
@@ -63,7 +63,7 @@ impl Peers {
             self.peers.insert(node, Peer { address, counters });
         }
         self.by_address = peers.iter().map(|(&node, address)| (address.ip(), node)).collect();
-        peers.values().for_each(|address| self.strangers.forget(address.ip()));
+        peers.values().for_each(|address| self.unlisted_senders.forget(address.ip()));
     }
 
     /// The node that sends from `from`, with the datagram counted. Only the address counts, as with
@@ -72,7 +72,7 @@ impl Peers {
         let node = self.by_address.get(&from.ip()).copied();
         let Some(peer) = node.and_then(|node| self.peers.get_mut(&node)) else {
             self.unlisted += 1;
-            self.strangers.heard(now, from.ip());
+            self.unlisted_senders.record(now, from.ip());
             return None;
         };
         peer.counters.rx_packets += 1;
@@ -93,9 +93,9 @@ impl Peers {
         self.peers.iter().map(|(&node, peer)| (node, peer))
     }
 
-    /// Who sends from an address that is not configured.
-    pub(super) fn strangers(&self) -> &Strangers {
-        &self.strangers
+    /// Senders whose address is not configured.
+    pub(super) fn unlisted_senders(&self) -> &UnlistedSenders {
+        &self.unlisted_senders
     }
 
     /// Datagrams dropped because their source address is not configured.

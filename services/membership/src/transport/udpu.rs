@@ -109,12 +109,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn datagrams_from_strangers_are_counted_and_dropped() {
-        let stranger = open();
+    async fn datagrams_from_unlisted_addresses_are_counted_and_dropped() {
+        let outsider = open();
         let mut udpu = open();
         let address = udpu.socket.get().local_addr().expect("bound");
 
-        stranger.socket.get().send_to(b"hello", address).expect("sent");
+        outsider.socket.get().send_to(b"hello", address).expect("sent");
         readable(&udpu).await;
 
         assert_eq!(udpu.receive(Instant::now()), None);

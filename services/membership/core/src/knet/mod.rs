@@ -79,7 +79,7 @@ use self::{
     session::{Outbound, PingClock},
     slots::Slots,
 };
-use crate::strangers::Strangers;
+use crate::unlisted::UnlistedSenders;
 
 /// This node's links to all others: one input, then drain all outputs, in order.
 #[derive(Debug)]
@@ -96,7 +96,7 @@ pub struct Links {
     data_mtu: usize,
     outputs: VecDeque<Output>,
     stats: Stats,
-    strangers: Strangers,
+    unlisted_senders: UnlistedSenders,
     deadline: Option<Instant>,
     /// The deadline must be recomputed.
     deadline_moved: bool,
@@ -126,7 +126,7 @@ impl Links {
             data_mtu: 1,
             outputs: VecDeque::new(),
             stats: Stats::default(),
-            strangers: Strangers::default(),
+            unlisted_senders: UnlistedSenders::default(),
             deadline: None,
             deadline_moved: true,
             config: config.clone(),
@@ -231,8 +231,8 @@ impl Links {
 
     /// Senders whose address is not configured.
     #[must_use]
-    pub fn strangers(&self) -> &Strangers {
-        &self.strangers
+    pub fn unlisted_senders(&self) -> &UnlistedSenders {
+        &self.unlisted_senders
     }
 
     /// The counters of each link, by host and link.

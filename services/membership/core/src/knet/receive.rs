@@ -51,7 +51,7 @@ impl Links {
     ) -> Result<(), Drop> {
         let listed = &self.config.listed;
         if self.config.config.block_unlisted_ips && !listed.contains(&(link, from.ip().to_canonical())) {
-            self.strangers.heard(now, from.ip());
+            self.unlisted_senders.record(now, from.ip());
             return Err(Drop::UnlistedAddress);
         }
         if let Some(header) = Header::parse(datagram)
