@@ -296,9 +296,9 @@ impl Driver {
 
     fn handle_command(&mut self, now: Instant, command: Command) {
         match command {
-            Command::Configure { config, answer } => {
+            Command::Configure { config, responder } => {
                 let result = self.configure(now, config.map(|config| *config));
-                let _ = answer.send(result);
+                let _ = responder.send(result);
             }
             Command::StandBy { reason } => {
                 if self.ring.is_none() {
@@ -306,20 +306,21 @@ impl Driver {
                     self.down_reason = reason;
                 }
             }
-            Command::ConfigureInPlace { config, answer } => {
-                let _ = answer.send(self.configure_in_place(now, *config));
+            Command::ConfigureInPlace { config, responder } => {
+                let _ = responder.send(self.configure_in_place(now, *config));
             }
-            Command::Snapshot { answer } => {
-                let _ = answer.send(self.snapshot(now));
+            Command::Snapshot { responder } => {
+                let _ = responder.send(self.snapshot(now));
             }
-            Command::Groups { answer } => {
-                let _ = answer.send(self.ring.as_ref().map(ActiveRing::groups).cloned().unwrap_or_default());
+            Command::Groups { responder } => {
+                let _ =
+                    responder.send(self.ring.as_ref().map(ActiveRing::groups).cloned().unwrap_or_default());
             }
-            Command::LeaveRing { answer } => {
+            Command::LeaveRing { responder } => {
                 self.take_down("it has left the ring");
-                let _ = answer.send(());
+                let _ = responder.send(());
             }
-            Command::Join { group, pid, delivery, events, answer } => {
+            Command::Join { group, pid, delivery, events, responder } => {
                 let result = if self.ring.is_some() {
                     let client = self.clients.add_member(events);
                     self.feed(now, Input::GroupJoin { client, pid, group, delivery });
@@ -327,7 +328,7 @@ impl Driver {
                 } else {
                     Err(Error::NoRing(self.down_reason.clone().into()))
                 };
-                let _ = answer.send(result);
+                let _ = responder.send(result);
             }
             Command::Confirm { client, question } => {
                 self.feed(now, Input::GroupConfirm { client, question });
@@ -336,13 +337,13 @@ impl Driver {
                 self.clients.remove_member(client);
                 self.feed(now, Input::GroupLeave { client, reason });
             }
-            Command::Attach { service, events, answer } => {
+            Command::Attach { service, events, responder } => {
                 let attachment = self.clients.attach(service, events);
                 match self.ring {
                     Some(_) => self.feed(now, Input::ServiceAttach { service }),
                     None => self.clients.ring_down_to(service, &self.down_reason),
                 }
-                let _ = answer.send(attachment);
+                let _ = responder.send(attachment);
             }
             Command::Detach { service, attachment } => {
                 if self.clients.detach(service, attachment) {

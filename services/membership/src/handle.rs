@@ -1,7 +1,7 @@
-//! The way into the ring's thread: a handle with async methods that hides the channels.
+//! The async handle to the ring's thread. It hides the channels.
 //!
-//! Two bounded queues lead in. Commands are always read; messages to be multicast are read only
-//! while the ring's send queue has room, so a fast sender waits on its own stream.
+//! The thread has two bounded input queues. Commands are always read. Multicasts are read only
+//! while the ring's send queue has room, so a fast sender gets backpressure on its own stream.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -20,23 +20,23 @@ use crate::{
     view::{ConfigurationEvent, RingSnapshot, RingView},
 };
 
-/// Commands that may wait: one per RPC in progress, so hundreds mean a stuck ring, not load.
+/// Capacity of the command queue. Each RPC in progress uses one slot, so hundreds mean a stuck ring, not load.
 pub(crate) const COMMANDS_MAX: usize = 256;
-/// Batches of messages that may wait for room in the ring, all group members together.
+/// Capacity of the multicast queue in batches, shared by all group members.
 pub(crate) const MULTICASTS_MAX: usize = 64;
-/// Batches of events that may wait for a slow reader before its stream is ended.
+/// Maximum number of event batches queued for a slow reader before its stream is closed.
 pub(crate) const EVENT_BATCHES_MAX: usize = 4096;
 
-/// What a group member or an attached engine receives: batches, then at most one error.
+/// The event stream of a group member or an attached engine: batches, then at most one error.
 pub(crate) type Events<T> = mpsc::Receiver<Result<Vec<T>, Error>>;
 pub(crate) type EventSender<T> = mpsc::Sender<Result<Vec<T>, Error>>;
 
-/// What the ring's thread is asked to do.
+/// A request to the ring's thread.
 #[derive(Debug)]
 pub(crate) enum Command {
     Configure {
         config: Option<Box<RingConfig>>,
-        answer: oneshot::Sender<Result<Vec<String>, Error>>,
+        responder: oneshot::Sender<Result<Vec<String>, Error>>,
     },
     /// There is no ring, for this reason.
     StandBy {
@@ -44,20 +44,20 @@ pub(crate) enum Command {
     },
     ConfigureInPlace {
         config: Box<RingConfig>,
-        answer: oneshot::Sender<Result<bool, Error>>,
+        responder: oneshot::Sender<Result<bool, Error>>,
     },
     Snapshot {
-        answer: oneshot::Sender<RingSnapshot>,
+        responder: oneshot::Sender<RingSnapshot>,
     },
     Groups {
-        answer: oneshot::Sender<ProcessTable>,
+        responder: oneshot::Sender<ProcessTable>,
     },
     Join {
         group: GroupName,
         pid: u32,
         delivery: Guarantee,
         events: EventSender<membership_core::stack::GroupEvent>,
-        answer: oneshot::Sender<Result<ClientId, Error>>,
+        responder: oneshot::Sender<Result<ClientId, Error>>,
     },
     Confirm {
         client: ClientId,
@@ -70,7 +70,7 @@ pub(crate) enum Command {
     Attach {
         service: u16,
         events: EventSender<ServiceEvent>,
-        answer: oneshot::Sender<u64>,
+        responder: oneshot::Sender<u64>,
     },
     Detach {
         service: u16,
@@ -88,13 +88,13 @@ pub(crate) enum Command {
         message: Bytes,
     },
     LeaveRing {
-        answer: oneshot::Sender<()>,
+        responder: oneshot::Sender<()>,
     },
     Stop,
 }
 
-/// What an attached engine is told: the stack's events, that there is no ring, and that another member had the ring
-/// read its configuration again.
+/// An event for an attached engine: one from the stack, the absence of a ring, or a configuration reload that another
+/// member requested.
 #[derive(Debug)]
 pub(crate) enum ServiceEvent {
     Stack(membership_core::stack::ServiceEvent),
@@ -110,11 +110,11 @@ pub(crate) enum ServiceEvent {
 pub(crate) struct Multicast {
     pub(crate) client: ClientId,
     pub(crate) payloads: VecDeque<Bytes>,
-    /// They need no order. They wait for room like the others, as the ring may have no hints.
+    /// Hints need no ordering. They are still subject to backpressure, because the ring may not support hints.
     pub(crate) are_hints: bool,
 }
 
-/// The ring as the rest of the daemon sees it. Cheap to clone.
+/// The daemon's interface to the ring. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct RingHandle {
     pub(crate) commands: mpsc::Sender<Command>,
@@ -126,58 +126,58 @@ pub struct RingHandle {
 }
 
 impl RingHandle {
-    async fn ask<T>(&self, make: impl FnOnce(oneshot::Sender<T>) -> Command) -> Result<T, Error> {
-        let (answer, answered) = oneshot::channel();
-        self.commands.send(make(answer)).await.map_err(|_| Error::Stopped)?;
-        answered.await.map_err(|_| Error::Stopped)
+    async fn request<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Result<T, Error> {
+        let (responder, response) = oneshot::channel();
+        self.commands.send(command(responder)).await.map_err(|_| Error::Stopped)?;
+        response.await.map_err(|_| Error::Stopped)
     }
 
-    async fn tell(&self, command: Command) {
-        // A ring that has stopped has forgotten every client already.
+    async fn send(&self, command: Command) {
+        // A stopped ring has already dropped all its clients.
         let _ = self.commands.send(command).await;
     }
 
-    /// Brings the ring up, down (`None`) or to other settings; names what needs a restart.
+    /// Starts, stops (`None`) or reconfigures the ring. Returns the settings that need a restart.
     ///
     /// # Errors
     /// [`Error::Bind`], [`Error::RingId`], [`Error::Stopped`].
     pub async fn configure(&self, config: Option<RingConfig>) -> Result<Vec<String>, Error> {
-        self.ask(|answer| Command::Configure { config: config.map(Box::new), answer }).await?
+        self.request(|responder| Command::Configure { config: config.map(Box::new), responder }).await?
     }
 
-    /// Says why there is no ring while there is none.
+    /// Sets the reason that is reported while there is no ring.
     pub(crate) async fn stand_by(&self, reason: String) {
-        self.tell(Command::StandBy { reason }).await;
+        self.send(Command::StandBy { reason }).await;
     }
 
-    /// Brings a ring that is up to settings that need neither new sockets nor another identity, and tells attached
-    /// engines; false, and nothing done, if there is no such ring.
+    /// Applies settings that need neither new sockets nor another identity to a running ring, and notifies attached
+    /// engines. Returns false, and changes nothing, if there is no such ring.
     ///
     /// # Errors
     /// [`Error::Links`], [`Error::Crypto`], [`Error::Stopped`].
     pub(crate) async fn configure_in_place(&self, config: RingConfig) -> Result<bool, Error> {
-        self.ask(|answer| Command::ConfigureInPlace { config: Box::new(config), answer }).await?
+        self.request(|responder| Command::ConfigureInPlace { config: Box::new(config), responder }).await?
     }
 
-    /// Waits until a member asks all nodes to read corosync.conf again. Requests that come meanwhile are one.
+    /// Waits until a member requests that all nodes reload corosync.conf. Pending requests are coalesced.
     pub(crate) async fn reload_wanted(&self) {
         self.reload_wanted.notified().await;
     }
 
-    /// Everything that the ring can tell of itself.
+    /// The ring's complete state.
     ///
     /// # Errors
     /// [`Error::Stopped`].
     pub async fn snapshot(&self) -> Result<RingSnapshot, Error> {
-        self.ask(|answer| Command::Snapshot { answer }).await
+        self.request(|responder| Command::Snapshot { responder }).await
     }
 
-    /// Who is in which process group; nobody without a ring.
+    /// The members of each process group; empty without a ring.
     pub(crate) async fn groups(&self) -> Result<ProcessTable, Error> {
-        self.ask(|answer| Command::Groups { answer }).await
+        self.request(|responder| Command::Groups { responder }).await
     }
 
-    /// The present configuration, and each one after it.
+    /// The current configuration, and a stream of all later ones.
     #[must_use]
     pub fn configurations(&self) -> (RingView, broadcast::Receiver<ConfigurationEvent>) {
         let receiver = self.configurations.subscribe();
@@ -190,7 +190,7 @@ impl RingHandle {
         self.view.clone()
     }
 
-    /// A snapshot that is at most about a second old while the ring turns.
+    /// A snapshot that is at most about a second old while the ring runs.
     #[must_use]
     pub fn published(&self) -> watch::Receiver<Option<Arc<RingSnapshot>>> {
         self.published.clone()
@@ -203,7 +203,8 @@ impl RingHandle {
         delivery: Guarantee,
     ) -> Result<(ClientId, Events<membership_core::stack::GroupEvent>), Error> {
         let (events, receiver) = mpsc::channel(EVENT_BATCHES_MAX);
-        let client = self.ask(|answer| Command::Join { group, pid, delivery, events, answer }).await??;
+        let client =
+            self.request(|responder| Command::Join { group, pid, delivery, events, responder }).await??;
         Ok((client, receiver))
     }
 
@@ -211,23 +212,23 @@ impl RingHandle {
         self.multicasts.send(multicast).await.map_err(|_| Error::Stopped)
     }
 
-    /// Asks whether the ring is still whole; the client gets the answer as an event.
+    /// Requests confirmation that the ring is intact. The client receives the result as an event.
     pub(crate) async fn confirm(&self, client: ClientId, question: u64) {
-        self.tell(Command::Confirm { client, question }).await;
+        self.send(Command::Confirm { client, question }).await;
     }
 
     pub(crate) async fn leave_group(&self, client: ClientId, reason: LeaveReason) {
-        self.tell(Command::LeaveGroup { client, reason }).await;
+        self.send(Command::LeaveGroup { client, reason }).await;
     }
 
     pub(crate) async fn attach(&self, service: u16) -> Result<(u64, Events<ServiceEvent>), Error> {
         let (events, receiver) = mpsc::channel(EVENT_BATCHES_MAX);
-        let attachment = self.ask(|answer| Command::Attach { service, events, answer }).await?;
+        let attachment = self.request(|responder| Command::Attach { service, events, responder }).await?;
         Ok((attachment, receiver))
     }
 
     pub(crate) async fn detach(&self, service: u16, attachment: u64) {
-        self.tell(Command::Detach { service, attachment }).await;
+        self.send(Command::Detach { service, attachment }).await;
     }
 
     pub(crate) async fn sync_messages(
@@ -237,11 +238,11 @@ impl RingHandle {
         ring: RingId,
         messages: Vec<Bytes>,
     ) {
-        self.tell(Command::SyncMessages { service, attachment, ring, messages }).await;
+        self.send(Command::SyncMessages { service, attachment, ring, messages }).await;
     }
 
     pub(crate) async fn service_multicast(&self, service: u16, attachment: u64, message: Bytes) {
-        self.tell(Command::ServiceMulticast { service, attachment, message }).await;
+        self.send(Command::ServiceMulticast { service, attachment, message }).await;
     }
 
     /// Leaves the ring with a leave message, so that the others need not wait.
@@ -249,11 +250,11 @@ impl RingHandle {
     /// # Errors
     /// [`Error::Stopped`].
     pub async fn leave_ring(&self) -> Result<(), Error> {
-        self.ask(|answer| Command::LeaveRing { answer }).await
+        self.request(|responder| Command::LeaveRing { responder }).await
     }
 
-    /// Leaves the ring and ends its thread.
+    /// Leaves the ring and stops its thread.
     pub async fn stop(&self) {
-        self.tell(Command::Stop).await;
+        self.send(Command::Stop).await;
     }
 }

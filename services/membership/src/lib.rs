@@ -18,7 +18,7 @@
 //! | `clients.rs` | group members and attached engines, one batch of events per turn each |
 //! | `transport/` | sockets: knet, udpu, udp |
 //! | `reload.rs` | reloads corosync.conf at a member's request |
-//! | `unusable.rs` | a corosync.conf that cannot be used at startup |
+//! | `startup.rs` | starts the ring, and retries while corosync.conf is unusable |
 //! | `ring_id_file.rs` | the reserved ring sequences, on disk |
 //! | `handle.rs`, `view.rs` | requests to the thread, and its published state |
 //! | `grpc/` | `MembershipService` |
@@ -38,8 +38,8 @@ pub mod handle;
 mod metrics;
 mod reload;
 pub mod ring_id_file;
+mod startup;
 pub mod transport;
-mod unusable;
 pub mod view;
 
 use config::ConfigSource;
@@ -94,10 +94,10 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     metrics::register(&daemon.metrics, &ring);
 
     let mut tasks = Tasks::new(daemon.shutdown.clone());
-    if let Err(obstacle) = unusable::bring_up(&ring, config).await? {
-        unusable::tell(&ring, &obstacle).await;
-        let mended = unusable::follow(ring.clone(), source.clone(), obstacle, daemon.shutdown.clone());
-        tasks.spawn("mended-conf", mended);
+    if let Err(failure) = startup::start_ring(&ring, config).await? {
+        startup::report(&ring, &failure).await;
+        let retry = startup::retry(ring.clone(), source.clone(), failure, daemon.shutdown.clone());
+        tasks.spawn("mended-conf", retry);
     }
     tasks.spawn("grpc", server.serve(daemon.shutdown.clone()));
     tasks.spawn("health", report_health(ring.clone(), health, daemon.shutdown.clone()));
