@@ -9,7 +9,7 @@ use fuser::{FileAttr, FileType, INodeNo};
 
 /// Bits of a mode that chmod can change.
 const MODE_BITS: u32 = 0o7777;
-/// What `st_blksize` says.
+/// The value of `st_blksize`.
 pub(super) const BLOCK: u32 = 4096;
 
 /// Whether only root may read this path: `priv` and `nodes/*/priv`, and all below.
@@ -22,7 +22,7 @@ pub(crate) fn is_private(path: &ConfigPath) -> bool {
     }
 }
 
-/// The permissions of an entry. Without quorum nothing can be written, and the modes say so.
+/// The permissions of an entry. Without quorum, the write bits are cleared.
 pub(super) fn permissions(kind: FileType, private: bool, writable: bool) -> u16 {
     let full = match (kind, private) {
         (FileType::Directory, true) => 0o700,
@@ -41,10 +41,10 @@ pub(super) fn is_own_mode(kind: FileType, private: bool, mode: u32) -> bool {
     mode == implied(FileType::RegularFile) || mode == implied(kind)
 }
 
-/// What the attributes of one entry are made of.
+/// The fields from which an entry's attributes are built.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Facts {
-    /// The number that the kernel knows it by.
+    /// The kernel's inode number.
     pub(super) ino: u64,
     pub(super) kind: FileType,
     pub(super) perm: u16,
@@ -57,7 +57,7 @@ pub(super) struct Facts {
 }
 
 impl Facts {
-    /// As the kernel wants it, of the group `gid`.
+    /// Converts to FUSE attributes, with the group `gid`.
     pub(super) fn attr(self, gid: u32) -> FileAttr {
         let time = SystemTime::UNIX_EPOCH + Duration::from_secs(self.mtime.into());
         let size = self.size as u64;
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn private_is_what_lies_in_the_two_kinds_of_priv() {
+    fn only_paths_below_the_two_kinds_of_priv_are_private() {
         for path in ["priv", "priv/authkey.key", "priv/lock/x", "nodes/hp1/priv", "nodes/hp1/priv/a/b"] {
             assert!(private(path), "{path}");
         }

@@ -1,6 +1,6 @@
-//! Requests that change names: making, removing, renaming. Each becomes one operation of the cluster, and is answered
-//! when that is durable on a majority. Only a new ordinary file waits until something was written to it, and one with a
-//! temporary name until it gets its own (`flush.rs`).
+//! Namespace operations: create, remove, rename. Each becomes one cluster operation, and gets its reply when that is durable on
+//! a majority. The exceptions: a new regular file is deferred until it is written, and one with a temporary name until it is
+//! renamed (`flush.rs`).
 
 use std::{ffi::OsStr, sync::Arc};
 
@@ -21,11 +21,11 @@ use super::{
 };
 use crate::error::Error;
 
-/// Names that a request is changing. While it lasts, notices leave them alone; at its end, they are compared with the
-/// tree.
+/// Guards the names that a request is changing. They are not invalidated while it exists, and are compared with the tree when
+/// it is dropped.
 struct Change {
     shared: Arc<Shared>,
-    /// Each with what the kernel believes it stands for when the request is done.
+    /// Each name, with the inode that the kernel will have cached for it after the reply.
     names: Vec<(Key, Option<u64>)>,
 }
 
@@ -58,15 +58,15 @@ impl Drop for Change {
     }
 }
 
-/// What came of a request to create a file.
+/// The result of a create request.
 pub(super) enum Created {
     Open(Told, Opened),
-    /// The cluster decides.
+    /// The file must be created in the cluster first.
     Asked(Place),
 }
 
 impl Shared {
-    /// A place where something is to be changed.
+    /// Resolves a name that is about to be changed, and checks that the store is writable.
     pub(super) fn writable_place(&self, parent: u64, name: &OsStr) -> Result<Place, Refused> {
         let table = self.table();
         let place = table.place(&self.view.tree(), parent, name)?;
@@ -74,9 +74,9 @@ impl Shared {
         Ok(place)
     }
 
-    /// Opens a file that the kernel takes for a new one. Whether the name is free is the cluster's to decide if it must
-    /// be, or if the name is a guest's; else the file is this mount's own until it is written. So is `FILE.tmp.PID` with
-    /// `O_EXCL`, which is no lock: its name is checked when it is sent.
+    /// Opens a file that the kernel considers new. With `O_EXCL`, or for a guest's configuration, the cluster must decide
+    /// whether the name is free. Otherwise the file is local to this mount until it is written. So is `FILE.tmp.PID` with
+    /// `O_EXCL`, which is not a lock: its name is checked when it is sent.
     pub(super) fn create(
         self: &Arc<Self>,
         parent: u64,
@@ -145,7 +145,7 @@ impl Shared {
             let told = self.facts(&mut table, &self.view.tree(), ino)?;
             self.tell(&mut table, &self.view.tree(), ino, place.key.clone());
             change.believed(0, Some(ino));
-            // The change locks the table when it ends.
+            // Dropping the change locks the table.
             drop(table);
             Ok((told, (handle, FopenFlags::FOPEN_DIRECT_IO)))
         }
@@ -161,7 +161,7 @@ impl Shared {
                 return Err(Refused::Exists);
             }
             let applied = self.commit(Operation::Mkdir { path: place.path.clone() }).await?;
-            // Who has a lock must see what its last holder wrote, and not what the kernel has kept of before.
+            // A lock's holder must see the previous holder's writes, not the kernel's stale cache.
             if Self::holds_locks(&self.view.tree(), place.key.0) {
                 self.jobs.caught_up().await;
             }
@@ -186,7 +186,7 @@ impl Shared {
             if directory {
                 self.must_hold_nothing_unsent(ino)?;
             }
-            // What is under way comes first.
+            // Wait for a flush in progress.
             let turn = self.table().files.get(ino).map(|file| Arc::clone(&file.turn));
             let _turn = match &turn {
                 Some(turn) => Some(turn.lock().await),
@@ -205,7 +205,7 @@ impl Shared {
         .await
     }
 
-    /// A file that nobody else has seen is gone without a word to anybody. False if it is none.
+    /// Discards an unsent file, without a cluster operation. Returns false if the file is not unsent.
     fn drop_unsent(&self, ino: u64) -> bool {
         let mut table = self.table();
         let is_unsent = |home: &Home| matches!(home, Home::Unsent { .. });
@@ -246,7 +246,7 @@ impl Shared {
         let source = change.names[0].1.ok_or(Refused::NotFound)?;
         self.must_hold_nothing_unsent(source)?;
         let replaced = change.names[1].1.filter(|ino| *ino != source);
-        // Who writes to the file that is replaced must not come after the rename with it.
+        // A flush of the replaced file must not be ordered after the rename.
         let turn = replaced.and_then(|ino| self.table().files.get(ino).map(|file| Arc::clone(&file.turn)));
         let _turn = match &turn {
             Some(turn) => Some(turn.lock().await),
@@ -258,7 +258,7 @@ impl Shared {
         self.must_not_be_spoilt(from)?;
         if !self.flush_renamed(source, to, no_replace).await? {
             self.flush_all(source).await?;
-            // It may have been under way, and refused just now.
+            // A flush that was in flight may have just been rejected.
             self.must_not_be_spoilt(from)?;
             let (from, to) = (from.path.clone(), to.path.clone());
             self.commit(Operation::Rename { from, to, expect: Expect::Any, no_replace }).await?;
@@ -274,16 +274,16 @@ impl Shared {
         Ok(())
     }
 
-    /// Sends what waits of a file, whoever wrote it, and says what came of it.
+    /// Flushes a file's buffered writes from all handles, and returns the result.
     pub(super) async fn flush_all(self: &Arc<Self>, ino: u64) -> Result<(), Refused> {
         self.flush_told(ino, false).await
     }
 
-    /// Sends the files that only this mount sees, of one directory of the tree or of all, up to the first that fails.
+    /// Flushes the unsent files of one directory, or of all. Stops at the first failure.
     pub(super) async fn flush_unsent(self: &Arc<Self>, directory: Option<u64>) -> Result<(), Refused> {
         let unsent = self.table().files.all_unsent(directory);
         for ino in unsent {
-            // They may be those of other programs, which would not learn that they are lost.
+            // Keep them on failure: they may belong to other programs, which would not learn of the loss.
             self.flush_told(ino, true).await?;
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Open files: what waits to be sent of each, and what was seen of it last, so that a file can be read after it is gone.
+//! Open files: their buffered writes, and their last known content, which stays readable after they are removed.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -13,36 +13,36 @@ use tokio::sync::Mutex as Turn;
 
 use super::{inodes::Key, listings::Listed, pending::Pending};
 
-/// Names of lost temporary files that are remembered.
+/// Maximum number of remembered names of lost temporary files.
 const SPOILT_MAX: usize = 1024;
 
-/// What becomes of a file that only this mount sees when another node was faster with one of the same name.
+/// Handling of an unsent file when another node has created the same name first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Clash {
-    /// It is written into the other one, as if that had been there when it was opened.
+    /// Write into the other file, as if it had existed at the open.
     Joins,
-    /// It takes its place: whoever made it wanted it empty (`O_TRUNC`).
+    /// Replace the other file (`O_TRUNC`).
     Replaces,
-    /// It is rejected: whoever made it wanted a name of its own (`O_EXCL`).
+    /// Reject the unsent file (`O_EXCL`).
     Fails,
 }
 
-/// Where an open file is.
+/// The location of an open file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Home {
     /// In the tree, under this inode.
     Tree(u64),
-    /// Made here and not sent yet: only this mount sees it.
+    /// Created here and not sent yet. Only this mount sees it.
     Unsent {
         at: Key,
-        /// Should another node make one of the same name.
+        /// Applies if another node creates the same name.
         clash: Clash,
     },
-    /// Nowhere: removed, replaced, or refused.
+    /// Removed, replaced, or rejected.
     Lost,
 }
 
-/// Who opened a file with `O_TRUNC`.
+/// The handle and process that opened a file with `O_TRUNC`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Emptier {
     pub(super) handle: u64,
@@ -53,30 +53,30 @@ pub(super) struct Emptier {
 #[derive(Debug)]
 pub(super) struct File {
     pub(super) home: Home,
-    /// Whether it was removed through this mount: then, as everywhere, whoever has it open goes on without being told.
+    /// Whether it was removed through this mount. Open handles then keep working, as on any POSIX file system.
     pub(super) removed_here: bool,
-    /// Its content when it was seen last.
+    /// Its last known content.
     pub(super) last: Bytes,
-    /// Its modification time at that time, whole UTC seconds.
+    /// Its last known modification time, in whole UTC seconds.
     pub(super) mtime: u32,
     pub(super) pending: Pending,
-    /// Who emptied it and has it open, until the cluster has taken that or the content is changed again.
+    /// The open handle that truncated it. Cleared when the truncation commits or the content changes again.
     pub(super) emptied_by: Option<Emptier>,
-    /// Whether a close did not wait for it, because its rename will.
+    /// Whether a close skipped the flush, because the rename will do it.
     pub(super) awaits_rename: bool,
-    /// What is on its way to the cluster.
+    /// The writes that are being sent to the cluster.
     pub(super) in_flight: Option<Pending>,
-    /// The request as which that is to be sent again: it failed, or nobody knows whether it did.
+    /// The request ID for a retry of `in_flight`, after a failure or an unknown outcome.
     pub(super) again: Option<RequestId>,
-    /// How often a write that had been accepted failed, and how the last one did.
+    /// The number of accepted writes that failed later, and the last error.
     pub(super) failures: u64,
     pub(super) failure: Errno,
-    /// Whether a timer runs that sends what waits.
+    /// Whether a write-back timer is running.
     pub(super) timer: bool,
-    /// Since when something waits.
+    /// The time of the oldest buffered write.
     pub(super) since: Option<Instant>,
     pub(super) handles: usize,
-    /// One sends at a time.
+    /// Serializes flushes.
     pub(super) turn: Arc<Turn<()>>,
 }
 
@@ -101,7 +101,7 @@ impl File {
         }
     }
 
-    /// Looks at the file in the tree. False if it is not there.
+    /// Updates the last known content from the tree. Returns false if the file is not in it.
     pub(super) fn refresh(&mut self, tree: &Tree) -> bool {
         let Home::Tree(inode) = self.home else { return false };
         let Some(entry) = tree.entry(inode) else { return false };
@@ -118,18 +118,18 @@ impl File {
         tree.entry(inode).map(|entry| entry.head().version)
     }
 
-    /// Whether something waits or is under way.
+    /// Whether it has buffered or in-flight changes.
     pub(super) fn is_dirty(&self) -> bool {
         !self.pending.is_empty() || self.in_flight.is_some() || matches!(self.home, Home::Unsent { .. })
     }
 
-    /// Its size with all that was written here.
+    /// Its size, including local writes.
     pub(super) fn size(&self) -> usize {
         let sent = self.in_flight.as_ref().map_or(self.last.len(), |sent| sent.size_over(self.last.len()));
         self.pending.size_over(sent)
     }
 
-    /// Its content with all that was written here.
+    /// Its content, including local writes.
     pub(super) fn content(&self) -> Bytes {
         match &self.in_flight {
             Some(sent) => self.pending.over(&sent.over(&self.last)),
@@ -137,15 +137,15 @@ impl File {
         }
     }
 
-    /// What is under way from now on, the content that it makes, and its request if it was tried before. What was written
-    /// since such an attempt goes on waiting, as the request may turn out to be done.
+    /// Marks the buffered writes as in flight. Returns them, the resulting content, and the request ID if this is a retry.
+    /// Writes since the first attempt stay buffered, because that attempt may have succeeded.
     pub(super) fn take(&mut self) -> (Pending, Bytes, Option<RequestId>) {
         self.since = None;
         let sent = self.in_flight.get_or_insert_with(|| std::mem::take(&mut self.pending));
         (sent.clone(), sent.over(&self.last), self.again.take())
     }
 
-    /// It is nowhere any more; what was written can still be read here.
+    /// Detaches the file from its name. Its content stays readable here.
     pub(super) fn lose(&mut self, removed_here: bool) {
         self.last = self.content();
         self.pending = Pending::default();
@@ -157,13 +157,13 @@ impl File {
     }
 }
 
-/// What a handle of the kernel stands for.
+/// The object behind a FUSE file handle.
 #[derive(Debug, Clone)]
 pub(super) enum Handle {
     File {
         ino: u64,
         writes: bool,
-        /// Failures of the file that this handle was told, or that came before it.
+        /// The number of the file's failures that were reported to this handle or preceded it.
         told: u64,
     },
     /// A generated file as it was when it was opened.
@@ -176,30 +176,30 @@ pub(super) enum Handle {
     },
 }
 
-/// All open files, and those with something that waits.
+/// All files that are open or dirty.
 #[derive(Debug, Default)]
 pub(super) struct Files {
     files: HashMap<u64, File>,
     unsent: HashMap<Key, u64>,
     unsent_changes: u64,
-    /// Names whose file was lost after a close that did not wait, the oldest first.
+    /// Names whose file was lost after a close that skipped the flush, oldest first.
     spoilt: VecDeque<Key>,
     handles: HashMap<u64, Handle>,
     last_handle: u64,
 }
 
-/// When what waits of a file is to be sent, by the timer that runs for it.
+/// The time at which a file's write-back timer must flush it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Due {
     Now,
     In(Duration),
-    /// Nothing waits, or what comes will start another timer.
+    /// Nothing needs a flush, or the next write starts another timer.
     Never,
 }
 
 impl Files {
-    /// Asked when the timer of a file has run; what waits may wait for `hold`. A file that was emptied to be written anew is not sent
-    /// empty: others keep the old content until the new one, or the end of who writes it, comes.
+    /// Called when a file's timer expires. Writes may stay buffered for `hold`. A file that was only truncated is not flushed
+    /// while it has a writer: other nodes keep the old content until it is written or closed.
     pub(super) fn due(&mut self, ino: u64, hold: Duration) -> Due {
         let is_written =
             |handle: &Handle| matches!(handle, Handle::File { ino: of, writes: true, .. } if *of == ino);
@@ -218,7 +218,7 @@ impl Files {
         if is_known && has_writer && file.pending.only_empties() { Due::Never } else { Due::Now }
     }
 
-    /// Who emptied a file of the tree by opening it, as long as nothing else was done to the file.
+    /// The opener that truncated a file of the tree, if the file has not been changed since.
     pub(super) fn about_to_write(&self, ino: u64) -> Option<Emptier> {
         let file = self.files.get(&ino).filter(|file| matches!(file.home, Home::Tree(_)))?;
         file.emptied_by.filter(|_| file.pending.only_empties() && file.pending.mtime.is_none())
@@ -232,42 +232,42 @@ impl Files {
         self.files.get_mut(&ino)
     }
 
-    /// The file of this number, which is in the tree.
+    /// The open file with this number, which is added if needed. It must be in the tree.
     pub(super) fn of_tree(&mut self, ino: u64, inode: u64, tree: &Tree) -> &mut File {
         let file = self.files.entry(ino).or_insert_with(|| File::new(Home::Tree(inode), 0));
         file.refresh(tree);
         file
     }
 
-    /// A file that left the tree while it was being opened.
+    /// Adds a file that was removed from the tree while it was being opened.
     pub(super) fn revive(&mut self, ino: u64, last: Bytes, mtime: u32) {
         self.files.insert(ino, File { last, ..File::new(Home::Lost, mtime) });
     }
 
-    /// A new file that nobody else sees yet.
+    /// Adds a new, unsent file.
     pub(super) fn make(&mut self, ino: u64, at: Key, clash: Clash, mtime: u32) {
         self.unsent.insert(at.clone(), ino);
         self.unsent_changes += 1;
         self.files.insert(ino, File::new(Home::Unsent { at, clash }, mtime));
     }
 
-    /// The file of this name that nobody else sees yet.
+    /// The unsent file with this name.
     pub(super) fn unsent(&self, key: &Key) -> Option<u64> {
         self.unsent.get(key).copied()
     }
 
-    /// How often the set of names that nobody else sees has changed.
+    /// A counter of changes to the set of unsent files.
     pub(super) fn unsent_changes(&self) -> u64 {
         self.unsent_changes
     }
 
-    /// The names in a directory that nobody else sees yet.
+    /// The unsent files in a directory, with their names.
     pub(super) fn unsent_in(&self, directory: u64) -> impl Iterator<Item = (&Arc<str>, u64)> {
         let own = self.unsent.iter().filter(move |((parent, _), _)| *parent == directory);
         own.map(|((_, name), ino)| (name, *ino))
     }
 
-    /// The files that nobody else sees yet, of one directory or of all.
+    /// The unsent files of one directory, or of all.
     pub(super) fn all_unsent(&self, directory: Option<u64>) -> Vec<u64> {
         match directory {
             Some(directory) => self.unsent_in(directory).map(|(_, ino)| ino).collect(),
@@ -275,7 +275,7 @@ impl Files {
         }
     }
 
-    /// The file is in the tree now.
+    /// Records that an unsent file was committed under this inode.
     pub(super) fn entered(&mut self, ino: u64, inode: u64) {
         let Some(file) = self.files.get_mut(&ino) else { return };
         if let Home::Unsent { at, .. } = &file.home {
@@ -285,13 +285,13 @@ impl Files {
         }
     }
 
-    /// The file is nowhere any more.
+    /// Records that the file was removed, replaced or rejected.
     pub(super) fn lose(&mut self, ino: u64, removed_here: bool) {
         let Some(file) = self.files.get_mut(&ino) else { return };
         if let Home::Unsent { at, clash } = &file.home {
             self.unsent.remove(at);
             self.unsent_changes += 1;
-            // Its rename must not take another node's file of the same name instead.
+            // Its rename must not move another node's file of the same name instead.
             if (file.awaits_rename || *clash == Clash::Fails) && !removed_here {
                 if self.spoilt.len() == SPOILT_MAX {
                     self.spoilt.pop_front();
@@ -302,17 +302,17 @@ impl Files {
         file.lose(removed_here);
     }
 
-    /// Whether a file of this name lacks what was written under it and closed: it is another node's, or a later part.
+    /// Whether data written and closed under this name was lost. A file of that name is then another node's, or incomplete.
     pub(super) fn is_spoilt(&self, key: &Key) -> bool {
         self.spoilt.contains(key)
     }
 
-    /// Nobody wants any more what was written under this name.
+    /// Forgets the loss, because the data written under this name is obsolete.
     pub(super) fn begin_anew(&mut self, key: &Key) {
         self.spoilt.retain(|spoilt| spoilt != key);
     }
 
-    /// A handle for a file that exists here.
+    /// Opens a handle for a known file.
     pub(super) fn open(&mut self, ino: u64, writes: bool) -> u64 {
         let told = self.files.get_mut(&ino).map_or(0, |file| {
             file.handles += 1;
@@ -321,7 +321,7 @@ impl Files {
         self.add(Handle::File { ino, writes, told })
     }
 
-    /// A handle.
+    /// Registers a handle, and returns its number.
     pub(super) fn add(&mut self, handle: Handle) -> u64 {
         self.last_handle += 1;
         self.handles.insert(self.last_handle, handle);
@@ -336,7 +336,7 @@ impl Files {
         self.handles.get_mut(&handle)
     }
 
-    /// The handle is closed.
+    /// Closes a handle.
     pub(super) fn close(&mut self, handle: u64) {
         if let Some(Handle::File { ino, .. }) = self.handles.remove(&handle) {
             if let Some(file) = self.files.get_mut(&ino) {
@@ -347,14 +347,14 @@ impl Files {
         }
     }
 
-    /// Drops what is neither open nor waits.
+    /// Drops the file if it is neither open nor dirty.
     pub(super) fn tidy(&mut self, ino: u64) {
         if self.files.get(&ino).is_some_and(|file| file.handles == 0 && !file.is_dirty()) {
             self.files.remove(&ino);
         }
     }
 
-    /// What became of earlier writes, once for each handle.
+    /// The error of an earlier write. Each handle receives it once.
     pub(super) fn failure(&mut self, handle: u64) -> Option<Errno> {
         let Handle::File { ino, told, .. } = self.handles.get_mut(&handle)? else { return None };
         let file = self.files.get(ino)?;
@@ -363,7 +363,7 @@ impl Files {
         failed.then_some(file.failure)
     }
 
-    /// All of them.
+    /// All files, with their numbers.
     pub(super) fn all(&self) -> impl Iterator<Item = (u64, &File)> {
         self.files.iter().map(|(ino, file)| (*ino, file))
     }
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_seen_before_and_while_it_is_sent() {
+    fn buffered_and_in_flight_writes_are_readable() {
         let (tree, inode) = tree("old text");
         let mut files = Files::default();
         let file = files.of_tree(300, inode, &tree);
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_not_sent_empty_while_somebody_is_about_to_write_it() {
+    fn a_truncation_is_not_flushed_alone_while_the_file_has_a_writer() {
         let (tree, inode) = tree("text");
         let mut files = Files::default();
         files.of_tree(300, inode, &tree);
@@ -415,14 +415,14 @@ mod tests {
         assert_eq!(files.due(300, Duration::ZERO), Due::Never);
         waits(&mut files, &|pending| pending.write(0, b"new"));
         assert_eq!(files.due(300, Duration::ZERO), Due::Now);
-        // By name, with nobody who would close it.
+        // Truncated by path, so no close will follow.
         files.close(handle);
         waits(&mut files, &|pending| pending.set_size(0));
         assert_eq!(files.due(300, Duration::ZERO), Due::Now);
     }
 
     #[test]
-    fn a_file_that_is_gone_can_still_be_read_by_who_has_it_open() {
+    fn a_removed_file_stays_readable_through_an_open_handle() {
         let (tree, inode) = tree("text");
         let mut files = Files::default();
         files.of_tree(300, inode, &tree);
@@ -447,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_not_be_sent_is_sent_again_as_it_was_before_what_came_later() {
+    fn a_failed_batch_is_retried_unchanged_before_later_writes() {
         let home = Home::Unsent { at: (ROOT, Arc::from("new.tmp")), clash: Clash::Joins };
         let (mut file, id) = (File::new(home.clone(), 7), Some(RequestId([1; 16])));
         file.pending.write(0, b"first");
@@ -462,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn every_handle_is_told_once_of_a_failure() {
+    fn every_handle_receives_a_failure_once() {
         let (tree, inode) = tree("text");
         let mut files = Files::default();
         files.of_tree(300, inode, &tree);

@@ -1,5 +1,5 @@
-//! The requests of the kernel: what can be answered from memory is answered at once, everything else by a task that
-//! takes the reply with it. No thread that takes requests ever waits.
+//! The FUSE request handlers. Requests that can be served from memory get their reply at once. For all others, a spawned task
+//! takes over the reply, so the FUSE threads never block.
 
 use std::{ffi::OsStr, future::Future, io, path::Path, sync::Arc, time::SystemTime};
 
@@ -22,7 +22,7 @@ use super::{
 };
 use crate::generated::GeneratedFile;
 
-/// Largest write of the kernel: a whole file.
+/// Maximum size of a FUSE write: a whole file.
 const WRITE_MAX: u32 = 1 << 20;
 
 /// Whether this file counts changes of the tree.
@@ -43,7 +43,7 @@ impl Pve {
         reply.entry_with_ttls(&ttl, &LONG, &facts.attr(self.0.gid), generation);
     }
 
-    /// Says that there is no such name, for as long as nobody makes one.
+    /// Replies with a negative entry, which the kernel caches until the name is created.
     fn nothing(&self, reply: ReplyEntry) {
         let kind = fuser::FileType::RegularFile;
         let nothing = Facts { ino: 0, kind, perm: 0, size: 0, mtime: 0, linked: true };
@@ -52,7 +52,7 @@ impl Pve {
 
     /// Handles a request of a process.
     fn spawn(&self, request: &Request, task: impl Future<Output = ()> + Send + 'static) {
-        // A process outside of configd's own namespace of processes has the number 0.
+        // A process outside of configd's PID namespace has PID 0.
         let pid = i32::try_from(request.pid()).ok().filter(|pid| *pid > 0);
         self.0.runtime.spawn(CALLER.scope(caller::local(request.uid(), pid), task));
     }
@@ -61,7 +61,7 @@ impl Pve {
         self.0.refuse(operation, what, refused)
     }
 
-    /// Answers when everything that was written through a handle is durable, and says what came of it.
+    /// Replies with the result of a handle's writes, once they are durable or have failed.
     fn settle(&self, request: &Request, closes: bool, ino: u64, handle: u64, reply: ReplyEmpty) {
         let Some(file) = self.0.unsettled(handle) else { return reply.ok() };
         let operation = if closes { "close" } else { "fsync" };
@@ -274,7 +274,7 @@ impl Filesystem for Pve {
 
     fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
         match self.0.open(ino.0, flags, request.pid()) {
-            // The content is fixed by now. Who caches by its counters must not read something older afterwards.
+            // The content is fixed by now. A program that caches by these counters must not read older data afterwards.
             Ok((handle, flags)) if has_counters(ino.0) => {
                 let shared = Arc::clone(&self.0);
                 self.0.runtime.spawn(async move {
@@ -354,8 +354,8 @@ impl Filesystem for Pve {
         _: bool,
         reply: ReplyEmpty,
     ) {
-        // Written after the last close, as through a mapping, emptied while another handle is open, or soon to be
-        // renamed: nobody waits for it.
+        // The file is still dirty if it was written after the last close (through a mapping), truncated while another handle is
+        // open, or is about to be renamed. It is flushed in the background.
         let wait = self.0.unsettled(handle.0).map(|file| self.0.may_wait(file));
         self.0.table().files.close(handle.0);
         reply.ok();
@@ -365,7 +365,7 @@ impl Filesystem for Pve {
                 if is_renamed_soon {
                     tokio::time::sleep(RENAMED_WITHIN).await;
                 }
-                // A release may come after the next writer's open, which is that one's to send.
+                // A release may arrive after the next writer's open. That writer then flushes its own truncation.
                 let is_anothers = shared.table().files.about_to_write(ino).is_some();
                 if !is_anothers {
                     shared.flush(ino).await;
@@ -400,7 +400,7 @@ impl Filesystem for Pve {
     }
 
     fn fsyncdir(&self, request: &Request, ino: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        // All names but those of new files are durable when the request that made them was answered.
+        // Except for unsent files, every name is durable once the request that created it has returned.
         let Some(directory) = self.0.table().inodes.entry_of(ino.0) else { return reply.ok() };
         let shared = Arc::clone(&self.0);
         self.spawn(request, async move {
@@ -423,7 +423,7 @@ impl Filesystem for Pve {
         reply.statfs(blocks, free, free, files, files.saturating_sub(entries), BLOCK, names, BLOCK);
     }
 
-    // The kernel remembers that there are none.
+    // The kernel caches ENOSYS, and sends no further xattr requests.
     fn setxattr(&self, _: &Request, _: INodeNo, _: &OsStr, _: &[u8], _: i32, _: u32, reply: ReplyEmpty) {
         reply.error(Errno::ENOSYS);
     }

@@ -1,4 +1,4 @@
-//! What exists in the mount's root and nowhere in the tree: links to this node's directories, and generated files.
+//! Entries of the mount's root that are not in the tree: links to this node's directories, and generated files.
 //!
 //! They shadow entries of the tree of the same name, and cannot be written over, renamed or removed. Source:
 //! pmxcfs(8).
@@ -11,7 +11,7 @@ use quorate_types::NodeName;
 
 use crate::generated::GeneratedFile;
 
-/// The number of the first one; the root has 1.
+/// The first entry's inode number. The root's is 1.
 const FIRST: u64 = 2;
 
 /// An entry of the root that is not in the tree.
@@ -72,12 +72,12 @@ impl Fixed {
     }
 }
 
-/// The links of one node, for callers whose paths no kernel resolves. Access is judged by where a path leads.
+/// Resolves a node's links for callers that bypass the kernel. Access is checked on the resolved path.
 #[derive(Debug, Clone)]
 pub(crate) struct Links(pub(crate) NodeName);
 
 impl Links {
-    /// Where a path leads.
+    /// Resolves a path.
     pub(crate) fn follow<'a>(&self, path: &'a str) -> Cow<'a, str> {
         let (first, rest) = path.split_at(path.find('/').unwrap_or(path.len()));
         match Fixed::named(first) {
@@ -86,13 +86,14 @@ impl Links {
         }
     }
 
-    /// The same, but a link itself stays: who removes, renames or replaces it does not mean its directory.
+    /// Like [`Self::follow`], but leaves a link in the last component: removing, renaming or replacing it must not affect its
+    /// target.
     pub(crate) fn through<'a>(&self, path: &'a str) -> Cow<'a, str> {
         if path.contains('/') { self.follow(path) } else { Cow::Borrowed(path) }
     }
 }
 
-/// Whether no mount would show what the tree has at this path.
+/// Whether a fixed entry hides this path in every mount.
 pub(crate) fn is_shadowed(path: &ConfigPath) -> bool {
     path.names().next().and_then(Fixed::named).is_some()
 }

@@ -1,13 +1,13 @@
-//! Sending what waits: one file at a time, each in the order in which it was written.
+//! Write-back: sends each file's buffered writes to the cluster, in order.
 //!
-//! Usually it is one operation. Where it must be more than one, it is one all the same as long as nobody else changed
-//! the file: the whole content, on condition that its version is still the one it was written on.
+//! They usually form one operation. Several extents are also sent as one: the whole content, conditional on the file's version.
+//! Only if another writer has changed the file are they sent separately.
 //!
-//! A new file that is given another name before it was sent goes with that name, as one transaction. So that this happens
-//! to files that are replaced as programs do it (write `storage.cfg.tmp.4711`, rename it), nobody waits for one with such a
-//! name when it is closed: it is sent with its new name, with `fsync`, or a moment later.
+//! A new file that is renamed before it was sent is created and renamed in one transaction. To allow that for the usual atomic
+//! replace (write `storage.cfg.tmp.4711`, rename it), closing a file with such a name does not flush it. It is sent with the
+//! rename, with `fsync`, or after a short delay.
 //!
-//! A new file that is sent again keeps its request id: of all the ways in which it may get into the tree, one is performed.
+//! A retry of a new file keeps its request ID, so at most one attempt is applied.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -30,13 +30,13 @@ use super::{
 };
 use crate::{conf_guard::COROSYNC_CONF, error::Error};
 
-/// How long what was written may wait while the file stays open.
+/// Maximum time for which writes stay buffered while the file is open.
 const HOLD: Duration = Duration::from_secs(1);
 
-/// How long a closed file with a temporary name waits for its new one.
+/// Maximum time for which a closed file with a temporary name waits for its rename.
 pub(super) const RENAMED_WITHIN: Duration = Duration::from_millis(50);
 
-/// Whether a name is that of a file which is about to get another one, as Proxmox VE's tools and many others write it.
+/// Whether this is a temporary name, as Proxmox VE's tools and many others use before a rename.
 pub(super) fn is_temporary(name: &str) -> bool {
     name.ends_with(".tmp") || name.contains(".tmp.")
 }
@@ -47,7 +47,7 @@ pub(super) fn is_temporary_of_process(name: &str) -> bool {
     name.rsplit_once(".tmp.").is_some_and(|(file, pid)| !file.is_empty() && is_number(pid))
 }
 
-/// What is sent of one file.
+/// The changes of one file that are sent together.
 #[derive(Debug)]
 struct Batch {
     path: ConfigPath,
@@ -55,7 +55,7 @@ struct Batch {
     content: Bytes,
     kind: Kind,
     id: RequestId,
-    /// Whether it was tried before, and may be done.
+    /// Whether this is a retry of an attempt that may have succeeded.
     is_repeated: bool,
 }
 
@@ -63,12 +63,12 @@ struct Batch {
 enum Kind {
     /// A file that is not in the tree yet.
     New { at: Key, clash: Clash },
-    /// A file of the tree with the version that it has.
+    /// An existing file, with its current version.
     Old { version: u64 },
 }
 
 impl Shared {
-    /// Sends what waits of a file when it has waited for some time, unless it was sent by then.
+    /// Starts the file's write-back timer, unless it is running.
     pub(super) fn arm(self: &Arc<Self>, ino: u64, file: &mut File) {
         file.since.get_or_insert_with(Instant::now);
         if std::mem::replace(&mut file.timer, true) {
@@ -89,12 +89,12 @@ impl Shared {
         });
     }
 
-    /// Sends all that waits of a file. What comes of it, its handles are told: see [`Self::outcome`].
+    /// Flushes a file. Its handles receive the result through [`Self::outcome`].
     pub(super) async fn flush(self: &Arc<Self>, ino: u64) {
         self.flush_or_keep(ino, false).await;
     }
 
-    /// The same; with `keep` a new file that cannot be sent now stays for later even if it is open.
+    /// Like [`Self::flush`]. With `keep`, a new file that cannot be sent now is kept for a retry even if it is open.
     pub(super) async fn flush_or_keep(self: &Arc<Self>, ino: u64, keep: bool) {
         let Some(turn) = self.table().files.get(ino).map(|file| Arc::clone(&file.turn)) else { return };
         let _turn = turn.lock().await;
@@ -122,7 +122,7 @@ impl Shared {
             Ok(Some(batch)) => {
                 let span = span("write", &batch.path);
                 let sent = self.send(&batch).instrument(span).await;
-                // Who has closed the file is told nothing any more.
+                // An error cannot be reported once the file is closed.
                 let keep = keep || self.table().files.get(ino).is_some_and(|file| file.handles == 0);
                 self.sent(ino, &batch, sent, After { renamed: false, keep });
             }
@@ -133,7 +133,7 @@ impl Shared {
         }
     }
 
-    /// Whether what was written through a handle has become part of the tree.
+    /// The result of a handle's earlier writes.
     pub(super) fn outcome(&self, handle: u64) -> Result<(), Refused> {
         match self.table().files.failure(handle) {
             Some(errno) => Err(Refused::Earlier(errno)),
@@ -141,7 +141,7 @@ impl Shared {
         }
     }
 
-    /// The file of a handle that may write, if something of it waits or failed.
+    /// The file of a writable handle, if it is dirty or has an unreported failure.
     pub(super) fn unsettled(&self, handle: u64) -> Option<u64> {
         let table = self.table();
         let Some(Handle::File { ino, writes: true, told }) = table.files.handle(handle) else { return None };
@@ -149,17 +149,17 @@ impl Shared {
         (file.is_dirty() || file.failures > *told).then_some(*ino)
     }
 
-    /// Whether a close leaves the file to a later one: its handle has only emptied it, and another descriptor is open.
-    /// A shell's `>` opens, duplicates and closes before anything is written.
+    /// Whether a close leaves the flush to a later close: its handle has only truncated the file, and another descriptor is
+    /// open. A shell's `>` opens, duplicates and closes before anything is written.
     pub(super) async fn is_closed_later(&self, ino: u64, handle: u64, pid: u32) -> bool {
         let emptier = self.table().files.about_to_write(ino).filter(|by| by.handle == handle);
         let (Some(emptier), Some(device)) = (emptier, self.device.get()) else { return false };
-        // The opener first: who closes may be its child, in the middle of `execve`.
+        // Check the opener first: the closing process may be its child, in the middle of `execve`.
         holders::is_held(device.clone(), ino, [emptier.pid, pid]).await
     }
 
-    /// Whether nobody waits for a file when it is closed: it is new, its name says that it will have another one, and the
-    /// tree would take it as it is. The file remembers that.
+    /// Whether a close may skip the flush: the file is new, has a temporary name, and the tree would accept it. If so, the file
+    /// is marked as awaiting its rename.
     pub(super) fn may_wait(&self, ino: u64) -> bool {
         let mut table = self.table();
         let tree = self.view.tree();
@@ -176,8 +176,8 @@ impl Shared {
         may_wait
     }
 
-    /// Sends a file that nobody else has seen, and gives it another name in the same step. False if that cannot be one
-    /// step, and the file has still to be renamed.
+    /// Creates and renames an unsent file in one transaction. Returns false if that is impossible, and the file still has to be
+    /// renamed.
     pub(super) async fn flush_renamed(
         self: &Arc<Self>,
         ino: u64,
@@ -207,12 +207,12 @@ impl Shared {
         operations.push(Operation::Rename { from, to: to_path, expect: Expect::Any, no_replace });
         let (sent, renamed) = match self.transact(batch.id, operations).await {
             Ok(applied) => (Ok(Some(applied.inode)), true),
-            // The two steps alone say what is wrong with which of them.
+            // Run the steps separately, so that each reports its own error.
             Err(refused) if is_final(&refused) => (self.send(&batch).await, false),
             Err(refused) => (Err(refused), false),
         };
         let failed = sent.as_ref().err().map(Refused::errno);
-        // The file keeps its old name when it does not get the new one.
+        // If the rename failed, the file keeps its old name.
         self.sent(ino, &batch, sent, After { renamed, keep: true });
         self.table().files.tidy(ino);
         match failed {
@@ -227,7 +227,7 @@ impl Shared {
             Kind::Old { version } => self.send_old(batch, *version).await?,
         };
         let inode = applied.map(|applied| applied.inode);
-        // The rename was done after all: what is written under the old name must not reach the file with the new one.
+        // The earlier rename did succeed. Writes under the old name must not reach the renamed file.
         if batch.is_repeated && self.view.tree().resolve(&batch.path).ok() != inode {
             return Err(Refused::NotFound);
         }
@@ -254,7 +254,7 @@ impl Shared {
     }
 
     async fn send_old(&self, batch: &Batch, version: u64) -> Result<Option<Applied>, Refused> {
-        // What may become the cluster's corosync.conf is judged as a whole.
+        // corosync.conf is validated as a whole.
         if batch.path.as_str() == COROSYNC_CONF {
             return self.commit(batch.put(Expect::Any)).await.map(Some);
         }
@@ -272,7 +272,7 @@ impl Shared {
         let pieces = pending.pieces();
         let count = pieces.len();
         for (at, piece) in pieces.into_iter().enumerate() {
-            // The batch is done when its last piece is.
+            // The batch is complete when its last piece is.
             let id = if at + 1 == count { batch.id } else { fresh_id() };
             let operation = Operation::Write {
                 path: batch.path.clone(),
@@ -285,7 +285,7 @@ impl Shared {
         Ok(last)
     }
 
-    /// Books what became of it.
+    /// Records the result of sending a batch.
     fn sent(self: &Arc<Self>, ino: u64, batch: &Batch, sent: Result<Option<u64>, Refused>, after: After) {
         let mut jobs = Vec::new();
         let failed = sent.as_ref().err().map(|refused| self.refuse("write", &batch.path, refused));
@@ -325,7 +325,7 @@ impl Shared {
             }
             if let Some(errno) = failed {
                 fail(&mut table, ino, errno);
-                // Whoever read what is not to be may have it in the kernel's pages.
+                // The page cache may hold the rejected data.
                 jobs.push(Job::Data(ino));
             }
         }
@@ -333,16 +333,16 @@ impl Shared {
     }
 }
 
-/// What holds after a file was sent, or could not be.
+/// Options for recording the result of a flush.
 #[derive(Debug, Clone, Copy)]
 struct After {
-    /// It has another name now: its old one belongs to nobody.
+    /// The file was renamed, so its old name is free.
     renamed: bool,
-    /// If it is new and was not sent for a reason that may pass, it stays and is sent later.
+    /// Keep a new file for a retry after a transient error.
     keep: bool,
 }
 
-/// Whether what was refused once would be refused again.
+/// Whether a retry would fail in the same way.
 fn is_final(refused: &Refused) -> bool {
     matches!(
         refused,
@@ -359,7 +359,7 @@ impl Batch {
     }
 }
 
-/// Every handle of the file is told of this.
+/// Records a failure, which every handle of the file will receive.
 pub(super) fn fail(table: &mut Table, ino: u64, errno: Errno) {
     if let Some(file) = table.files.get_mut(ino) {
         file.failures += 1;
@@ -367,7 +367,7 @@ pub(super) fn fail(table: &mut Table, ino: u64, errno: Errno) {
     }
 }
 
-/// Takes what waits of a file; it is under way from now on.
+/// Takes a file's buffered writes, and marks them as in flight.
 fn take(table: &mut Table, tree: &Tree, ino: u64) -> Result<Option<Batch>, Refused> {
     let Some(file) = table.files.get_mut(ino).filter(|file| file.is_dirty()) else { return Ok(None) };
     file.refresh(tree);

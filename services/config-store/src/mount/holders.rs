@@ -1,8 +1,8 @@
-//! Whether a close is not the last of its file. FUSE tells that only with the release, for which no program waits.
+//! Detects whether a close is the last of its file. FUSE reports that only with the release, which is asynchronous.
 //!
-//! The kernel takes a descriptor from its process before it asks for the flush. So one that `/proc` still shows has its own
-//! flush to come, and of several closes at once at least one finds none. What cannot be seen counts as not there.
-//! Nothing here goes through the mount.
+//! The kernel removes a descriptor from its process before it sends the flush. So a descriptor that `/proc` still shows will
+//! get its own flush, and of several concurrent closes at least one finds none. A descriptor that is not visible counts as
+//! closed. This module never accesses the mount.
 //!
 //! Sources: proc_pid_fdinfo(5), proc_tid_children(5); Linux, fs/file.c.
 
@@ -13,11 +13,11 @@ use tokio::{task::spawn_blocking, time::timeout};
 
 use super::point;
 
-/// Processes that are looked at for one close.
+/// Maximum number of processes inspected for one close.
 const PROCESSES_MAX: usize = 64;
-/// Descriptors, and threads, that are looked at of one process.
+/// Maximum number of descriptors, and of threads, inspected per process.
 const ENTRIES_MAX: usize = 256;
-/// How long that may take. A process that closes in `execve` may keep its part of `/proc` locked until it is answered.
+/// Timeout of the search. A process that closes in `execve` may keep its `/proc` entry locked until it gets the reply.
 const WITHIN: Duration = Duration::from_secs(1);
 
 /// Whether one of these processes or of their descendants is seen to have a file of this device open for writing.
@@ -27,7 +27,7 @@ pub(super) async fn is_held(device: String, ino: u64, processes: [u32; 2]) -> bo
 }
 
 fn search(device: &str, ino: u64, first: [u32; 2]) -> bool {
-    // A process outside of configd's namespace has the number 0, of which /proc has nothing.
+    // A process outside of configd's PID namespace has PID 0, which has no entry in /proc.
     let mut processes = first.to_vec();
     processes.dedup();
     for next in 0..PROCESSES_MAX {

@@ -1,14 +1,14 @@
-//! Which number the kernel knows an entry by, and what it has been told of entries and names.
+//! Maps entries to the kernel's inode numbers, and tracks the kernel's cached attributes and names.
 //!
-//! | number | what |
+//! | number | use |
 //! |---|---|
 //! | 1 | the root |
-//! | 2 to 11 | what exists in the root alone (`fixed.rs`) |
-//! | from 0x100 | entries of the tree: their inode and 0x100 |
-//! | from 2^62 | files that were made here and were not in the tree at that time; entries whose number a lost file has kept |
+//! | 2 to 11 | links and generated files in the root (`fixed.rs`) |
+//! | from 0x100 | entries of the tree: their inode plus 0x100 |
+//! | from 2^62 | files that were created here before they were in the tree; entries whose number a lost file has kept |
 //!
-//! A number means the same until the kernel forgets it. When the whole tree was replaced, numbers that do not mean what
-//! they did get a new generation: the kernel then takes them for other files, and fails who holds the old ones.
+//! A number is stable until the kernel forgets it. When the whole tree is replaced, numbers whose meaning changed get a new
+//! generation. The kernel then treats them as different files, and fails operations on the old ones.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -27,15 +27,15 @@ pub(super) type Key = (u64, Arc<str>);
 
 #[derive(Debug, Default)]
 struct Known {
-    /// How often the kernel was told of it and has not forgotten it.
+    /// The FUSE lookup count.
     lookups: u64,
-    /// Where the kernel was told last that it is.
+    /// The name that the kernel last received for it.
     place: Option<Key>,
-    /// Version of the entry whose attributes the kernel was told last; 0 if they were none of the tree.
+    /// Version of the attributes that the kernel last received; 0 if they were not from the tree.
     told: u64,
     /// Version of the entry that the kernel's pages may hold.
     pages: u64,
-    /// Where it was before: the notice of that may be among those that were given up.
+    /// Its previous names. Their invalidations may have been dropped.
     left: HashSet<Key>,
     generation: u64,
 }
@@ -48,22 +48,22 @@ impl Known {
     }
 }
 
-/// What the kernel has of a file at the moment when it is opened.
+/// The validity of the kernel's cache of a file when it is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Cached {
-    /// Perhaps another size: its pages must not be used.
+    /// The size may be stale, so the page cache must be bypassed.
     Wrong,
-    /// The right size, and perhaps pages of before.
+    /// The size is current, but the pages may be stale.
     Attributes,
-    /// All of it is right.
+    /// Attributes and pages are current.
     Pages,
 }
 
-/// What the kernel knows.
+/// The inodes that the kernel knows.
 #[derive(Debug, Default)]
 pub(super) struct Inodes {
     known: HashMap<u64, Known>,
-    /// Inodes in the tree of files that were made here, by number.
+    /// Inodes in the tree of files that were created here, by number.
     entered: HashMap<u64, u64>,
     /// The reverse.
     numbers: HashMap<u64, u64>,
@@ -73,7 +73,7 @@ pub(super) struct Inodes {
     substituted: HashMap<u64, u64>,
     made: u64,
     renumberings: u64,
-    /// Names that requests under way are changing: the kernel learns from their answers what becomes of them.
+    /// Names that requests in progress are changing. The kernel learns their new state from the replies.
     busy: HashMap<Key, usize>,
 }
 
@@ -83,7 +83,7 @@ impl Inodes {
         self.known.get(&ino).map_or(0, |known| known.generation)
     }
 
-    /// How often an entry of the tree may have got another number.
+    /// A counter of events that may have renumbered an entry.
     pub(super) fn renumberings(&self) -> u64 {
         self.renumberings
     }
@@ -93,7 +93,7 @@ impl Inodes {
         self.numbers.get(&inode).copied().unwrap_or_else(|| self.own(inode))
     }
 
-    /// The number of an entry that was not made here.
+    /// The number of an entry that was not created here.
     fn own(&self, inode: u64) -> u64 {
         if inode == ROOT {
             return ROOT_INO;
@@ -111,7 +111,7 @@ impl Inodes {
         self.renumberings += 1;
     }
 
-    /// All numbers by which the kernel may know an entry: a file that was made here may have two.
+    /// All numbers by which the kernel may know an entry. A file that was created here may have two.
     pub(super) fn all_of_entry(&self, inode: u64) -> impl Iterator<Item = u64> {
         [Some(self.own(inode)), self.numbers.get(&inode).copied()].into_iter().flatten()
     }
@@ -126,13 +126,13 @@ impl Inodes {
         }
     }
 
-    /// A number for a file that is not in the tree yet.
+    /// Allocates a number for a file that is not in the tree yet.
     pub(super) fn make(&mut self) -> u64 {
         self.made += 1;
         OURS + self.made
     }
 
-    /// A file that was made here is in the tree now.
+    /// Records that a file created here was committed under this inode.
     pub(super) fn entered(&mut self, ino: u64, inode: u64) {
         self.entered.insert(ino, inode);
         self.numbers.insert(inode, ino);
@@ -149,12 +149,12 @@ impl Inodes {
         previous.filter(|previous| !self.is_busy(previous))
     }
 
-    /// The kernel is told the attributes of an entry at this version; 0 if they are none of the tree.
+    /// Records that the kernel received an entry's attributes at this version; 0 if they are not from the tree.
     pub(super) fn told(&mut self, ino: u64, version: u64) {
         self.known.entry(ino).or_default().told = version;
     }
 
-    /// What the kernel has of a file that is at this version and is being opened. It drops pages that are not right.
+    /// The validity of the kernel's cache of a file that is being opened at this version. The kernel drops stale pages.
     pub(super) fn opened(&mut self, ino: u64, version: u64) -> Cached {
         let Some(known) = self.known.get_mut(&ino) else { return Cached::Wrong };
         if known.told != version {
@@ -171,7 +171,7 @@ impl Inodes {
         }
     }
 
-    /// The kernel has forgotten an entry so many times.
+    /// Decrements an entry's lookup count by `times`.
     pub(super) fn forget(&mut self, ino: u64, times: u64) {
         let Some(known) = self.known.get_mut(&ino) else { return };
         known.lookups = known.lookups.saturating_sub(times);
@@ -192,12 +192,12 @@ impl Inodes {
         ino == ROOT_INO || self.known.contains_key(&ino)
     }
 
-    /// Where the kernel was told last that an entry is.
+    /// The name that the kernel last received for an entry.
     pub(super) fn place(&self, ino: u64) -> Option<&Key> {
         self.known.get(&ino)?.place.as_ref()
     }
 
-    /// All numbers that the kernel knows, the root's apart.
+    /// All numbers that the kernel knows, except the root's.
     pub(super) fn all(&self) -> impl Iterator<Item = u64> {
         self.known.keys().copied()
     }
@@ -207,12 +207,12 @@ impl Inodes {
         self.known.values().flat_map(|known| known.place.iter().chain(&known.left))
     }
 
-    /// A request changes a name until [`Self::leave`].
+    /// Marks a name as being changed by a request, until [`Self::leave`].
     pub(super) fn enter(&mut self, key: &Key) {
         *self.busy.entry(key.clone()).or_default() += 1;
     }
 
-    /// The request is done.
+    /// Reverses [`Self::enter`].
     pub(super) fn leave(&mut self, key: &Key) {
         if let Some(count) = self.busy.get_mut(key) {
             *count -= 1;
@@ -227,7 +227,7 @@ impl Inodes {
         self.busy.contains_key(key)
     }
 
-    /// The whole tree is another one: all numbers but those that are kept may mean other entries.
+    /// Records that the whole tree was replaced. All numbers that are not `kept` may now mean other entries.
     pub(super) fn renew(&mut self, kept: &HashSet<u64>) {
         self.entered.retain(|ino, _| kept.contains(ino));
         self.numbers.retain(|_, ino| kept.contains(&*ino));
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_made_here_keeps_its_number_until_it_is_forgotten() {
+    fn a_file_created_here_keeps_its_number_until_it_is_forgotten() {
         let mut inodes = Inodes::default();
         let ino = inodes.make();
         inodes.tell(ino, Some(key("a")));

@@ -43,7 +43,7 @@ pub(super) struct Listed {
     pub(super) name: Arc<str>,
 }
 
-/// The state of everything that listings are made of. While it stays the same, no listing changes.
+/// The state of all inputs of listings. While it stays the same, no listing changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Stamp {
     tree: Checksum,
@@ -237,7 +237,7 @@ impl Shared {
             (Use::Keep | Use::Bypass, _) => {}
         }
         let is_cached = is_dropped || decision == Use::Keep;
-        // It is listed when the kernel first asks for entries.
+        // It is listed at the first `readdir`.
         let handle = table.files.add(Handle::Directory { entries: Arc::default(), is_cached });
         let cached = FopenFlags::FOPEN_CACHE_DIR | FopenFlags::FOPEN_KEEP_CACHE;
         Ok((handle, if is_cached { cached } else { FopenFlags::empty() }))

@@ -1,23 +1,23 @@
-//! `/etc/pve`: the tree as a file system, through FUSE.
+//! `/etc/pve`: the config store as a FUSE file system.
 //!
-//! Readers are answered from the [`View`](crate::view::View), that is from what can no longer be lost, and the kernel
-//! keeps what it was told until something changes. Writers' requests become operations of the cluster. Without the right
-//! to mount, configd goes on without, and says so once.
+//! Reads are served from the [`View`](crate::view::View), which holds committed data only. The kernel caches replies until they
+//! are invalidated. Writes become cluster operations. Without permission to mount, configd logs that once and continues without
+//! a mount.
 //!
 //! | file | holds |
 //! |---|---|
-//! | `point.rs` | the directory that is mounted on |
-//! | `filesystem.rs` | the requests of the kernel, and who answers them |
-//! | `shared.rs` | what they share |
-//! | `reading.rs` | those that are answered at once |
+//! | `point.rs` | the mount point |
+//! | `filesystem.rs` | the FUSE request handlers |
+//! | `shared.rs` | their shared state |
+//! | `reading.rs` | requests that are served from memory |
 //! | `listings.rs` | directories, and the kernel's cache of them |
-//! | `changes.rs`, `writing.rs`, `flush.rs` | those that change something |
+//! | `changes.rs`, `writing.rs`, `flush.rs` | namespace operations, writes, write-back |
 //! | `retries.rs` | files that are replaced while they are being opened |
 //! | `holders.rs` | whether a close is the last of its file |
 //! | `stuck.rs` | releasing a killed configd that cannot exit |
-//! | `notices.rs` | what the kernel is told of changes that it did not ask for |
-//! | `inodes.rs`, `files.rs`, `pending.rs` | what the kernel knows, has open, and has written |
-//! | `attributes.rs`, `fixed.rs`, `errno.rs` | modes, made-up entries, errors |
+//! | `notices.rs` | invalidation of the kernel's caches |
+//! | `inodes.rs`, `files.rs`, `pending.rs` | inode numbers, open files, buffered writes |
+//! | `attributes.rs`, `fixed.rs`, `errno.rs` | modes, links and generated files, errors |
 //!
 //! Sources: pmxcfs(8); Linux, Documentation/filesystems/fuse, and fs/fuse for which
 //! lock is held when.
@@ -69,17 +69,17 @@ use crate::{commit::Committer, generated::Generated, view::View};
 use filesystem::Pve;
 use shared::Shared;
 
-/// The group of all entries, and its number where there is none of that name. Source: Debian's base-passwd.
+/// The group of all entries, and its GID if it does not exist. Source: Debian's base-passwd.
 const GROUP: &str = "www-data";
 const GROUP_DEFAULT: u32 = 33;
-/// Threads that take requests: one may be busy with a large write.
+/// Number of FUSE threads. One may be busy with a large write.
 const THREADS: usize = 2;
-/// How long new files may take to be sent at shutdown.
+/// Timeout for flushing unsent files at shutdown.
 const LAST_FLUSH: Duration = Duration::from_secs(3);
-/// How long a session may take to end after it was unmounted.
+/// Timeout for the session to end after the unmount.
 const END: Duration = Duration::from_secs(1);
 
-/// Where the tree is mounted, or why it is not; for whoever asks. Cheap to clone.
+/// The mount point, or the reason why there is no mount. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Mounted(Arc<watch::Sender<String>>);
 
@@ -88,7 +88,7 @@ impl Mounted {
         self.0.send_replace(text);
     }
 
-    /// The same, as soon as it is known.
+    /// Waits until the mount has succeeded or failed, and returns the text.
     pub(crate) async fn decided(&self) -> String {
         let mut text = self.0.subscribe();
         let decided = text.wait_for(|text| !text.is_empty()).await;
@@ -108,7 +108,7 @@ impl fmt::Display for Mounted {
     }
 }
 
-/// What a mount needs.
+/// The settings and dependencies of a mount.
 pub(crate) struct Settings {
     at: PathBuf,
     wanted: bool,
@@ -119,7 +119,7 @@ pub(crate) struct Settings {
     generated: Arc<dyn Generated>,
 }
 
-/// Why there is no mount.
+/// The reason why there is no mount.
 #[derive(Debug, thiserror::Error)]
 enum MountError {
     #[error("node.toml sets mount = false")]
@@ -136,11 +136,11 @@ enum MountError {
     Panicked(#[from] JoinError),
 }
 
-/// A mount that is there.
+/// An active mount.
 struct Running {
     at: PathBuf,
     shared: Arc<Shared>,
-    /// Comes when the session has ended.
+    /// Resolves when the session has ended.
     ended: oneshot::Receiver<io::Result<()>>,
     /// Closes when the threads that send notices have exited.
     notifying: mpsc::Receiver<()>,
@@ -159,7 +159,7 @@ impl Settings {
     }
 }
 
-/// Mounts the tree, and unmounts it at shutdown; drops `writing` when it has nothing more to send.
+/// Mounts the config store, and unmounts it at shutdown. Drops `writing` after the last flush.
 pub(crate) async fn keep_mounted(settings: Settings, shutdown: CancellationToken, writing: DropGuard) {
     let mounted = settings.mounted.clone();
     let running = match mount(settings).await {
@@ -220,7 +220,7 @@ async fn mount(settings: Settings) -> Result<Running, MountError> {
     Ok(Running { at, shared, ended, notifying })
 }
 
-/// The group's number.
+/// The GID of [`GROUP`].
 fn group() -> u32 {
     match Group::from_name(GROUP) {
         Ok(Some(group)) => group.gid.as_raw(),

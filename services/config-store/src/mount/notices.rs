@@ -1,13 +1,13 @@
-//! Telling the kernel what it must look at again.
+//! Invalidates the kernel's caches when the tree changes.
 //!
-//! A thread of its own does it: to drop a name the kernel takes the lock of the directory, which a request that waits
-//! for its answer may hold. So nothing that answers requests waits for this thread, but for who opens a file
-//! of counters, and who takes a lock below `priv/lock`. Both wait for a bounded time. The first holds no directory's lock; for
-//! the one that the second holds there is a second thread.
+//! This runs on its own thread: to invalidate a name, the kernel takes the directory's lock, which a request may hold until its
+//! reply. So no request handler waits for this thread, except for opening a file of counters and taking a lock below
+//! `priv/lock`. Both waits are bounded. The first holds no directory lock. The second does, so a second thread handles that
+//! directory.
 //!
-//! A name that a request of this mount is changing is left alone: the kernel learns from the answer what becomes of it,
-//! and to drop the name of a directory into which somebody has just changed would take its path from him. When the
-//! request is done, its names are compared with the tree.
+//! A name that a request of this mount is changing is not invalidated. The kernel learns its new state from the reply, and
+//! invalidating a directory that a process has just entered would disconnect its working directory. When the request completes,
+//! its names are compared with the tree.
 
 use std::{
     collections::{HashSet, VecDeque},
@@ -41,25 +41,26 @@ use super::{
 };
 use crate::view::Notice;
 
-/// Jobs that may wait, for a kernel that holds a directory's lock for long; with more of them, all is looked at again.
+/// Capacity of the queue, which fills while the kernel holds a directory's lock. On overflow, everything is invalidated.
 const JOBS_MAX: usize = 65_536;
-/// How long a reader of counters, or the new holder of a lock, waits for the kernel: a write that is stuck holds its directory's lock for much longer.
+/// Maximum time that a reader of counters or a lock's new holder waits for invalidations. A stuck write holds its directory's
+/// lock much longer.
 const TOLD_WITHIN: Duration = Duration::from_secs(1);
-/// A name that no directory has: to drop it takes and leaves the directory's lock.
+/// A name that never exists. Invalidating it acquires and releases the directory's lock.
 const NOBODY: &str = "\u{1}";
 
-/// Something to tell the kernel.
+/// A cache invalidation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Job {
-    /// This name may stand for something else.
+    /// Invalidate this name.
     Entry(Key),
-    /// Content and attributes of this number may be others.
+    /// Invalidate this inode's content and attributes.
     Data(u64),
-    /// Attributes of this number may be others.
+    /// Invalidate this inode's attributes.
     Attributes(u64),
-    /// Look-ups in this directory that are under way have been answered before the jobs that follow.
+    /// Wait for the lookups in progress in this directory before running the following jobs.
     Barrier(u64),
-    /// Anything may be different.
+    /// Invalidate everything.
     Everything,
 }
 
@@ -69,18 +70,18 @@ struct Queue {
     jobs: VecDeque<(u64, Job)>,
     /// The number of the newest job.
     last: u64,
-    /// Who wants to know that number once all notices so far have become jobs.
+    /// Callers that wait for that number, which is sent once all pending notices have become jobs.
     askers: Vec<oneshot::Sender<u64>>,
     closed: bool,
 }
 
-/// What waits to be told.
+/// The queue of invalidations.
 #[derive(Debug, Default)]
 pub(super) struct Jobs {
     queue: Mutex<Queue>,
     filled: Condvar,
     asked: Notify,
-    /// The number of the job that was done last.
+    /// The number of the last completed job.
     done: watch::Sender<u64>,
 }
 
@@ -104,7 +105,7 @@ impl Jobs {
         self.filled.notify_one();
     }
 
-    /// Waits until the kernel was told of all that the tree has now, or for [`TOLD_WITHIN`].
+    /// Waits until all changes so far are invalidated in the kernel, for at most [`TOLD_WITHIN`].
     pub(super) async fn caught_up(&self) {
         let (asker, answer) = oneshot::channel();
         self.lock().askers.push(asker);
@@ -119,13 +120,13 @@ impl Jobs {
         }
     }
 
-    /// No more is told.
+    /// Closes the queue.
     pub(super) fn close(&self) {
         self.lock().closed = true;
         self.filled.notify_all();
     }
 
-    /// Waits for the next one; `None` when no more is told.
+    /// Waits for the next job. Returns `None` once the queue is closed.
     fn next(&self) -> Option<(u64, Job)> {
         let mut queue = self.lock();
         loop {
@@ -140,7 +141,7 @@ impl Jobs {
     }
 }
 
-/// Turns what happens to the tree into jobs, until the view is gone.
+/// Turns changes of the tree into jobs, until the view is dropped.
 pub(super) async fn follow(shared: Arc<Shared>, mut notices: Receiver<Notice>) {
     loop {
         tokio::select! {
@@ -154,7 +155,7 @@ pub(super) async fn follow(shared: Arc<Shared>, mut notices: Receiver<Notice>) {
     }
 }
 
-/// Tells those who have asked which job they must wait for.
+/// Queues the pending notices, and sends each waiter the number of the last job.
 fn answer(shared: &Shared, notices: &mut Receiver<Notice>) {
     let askers = std::mem::take(&mut shared.jobs.lock().askers);
     for _ in 0..notices.len() {
@@ -166,7 +167,7 @@ fn answer(shared: &Shared, notices: &mut Receiver<Notice>) {
     }
     let last = shared.jobs.lock().last;
     for asker in askers {
-        // It may have given up.
+        // The waiter may have timed out.
         let _ = asker.send(last);
     }
 }
@@ -198,11 +199,11 @@ fn touched(shared: &Shared, touches: &[Touch]) {
     shared.lock_jobs.push(lock_jobs);
 }
 
-/// What the kernel must be told of one touched entry.
+/// Appends the invalidations for one changed entry to `jobs`.
 fn jobs_of(table: &mut Table, tree: &Tree, touch: &Touch, jobs: &mut Vec<Job>) {
     let numbers: Vec<u64> = table.inodes.all_of_entry(touch.inode).collect();
     for &ino in numbers.iter().filter(|ino| table.inodes.knows(**ino)) {
-        // The kernel may be about to take in what it was told before.
+        // The kernel may be about to cache an earlier lookup reply.
         let parent = touch.after.as_ref().or(touch.before.as_ref()).map(|place| place.parent);
         jobs.extend(parent.map(|parent| Job::Barrier(table.inodes.of_entry(parent))));
         jobs.push(if touch.content { Job::Data(ino) } else { Job::Attributes(ino) });
@@ -226,7 +227,7 @@ fn jobs_of(table: &mut Table, tree: &Tree, touch: &Touch, jobs: &mut Vec<Job>) {
             jobs.extend([Job::Barrier(directory), Job::Data(directory)]);
         }
     }
-    // Of all directories only the root has a time that follows its entries.
+    // The root is the only directory whose mtime changes with its entries.
     if [&touch.before, &touch.after].into_iter().flatten().any(|place| place.parent == ROOT) {
         jobs.push(Job::Data(ROOT_INO));
     }
@@ -250,7 +251,7 @@ fn key(place: &Place) -> Key {
     (place.parent, Arc::clone(&place.name))
 }
 
-/// Does the jobs until no more is told.
+/// Runs jobs until the queue is closed.
 pub(super) fn run(shared: &Shared, jobs: &Jobs, notifier: &Notifier) {
     while let Some((number, job)) = jobs.next() {
         match job {
@@ -297,8 +298,8 @@ fn tell(shared: &Shared, notifier: &Notifier, job: &Job) {
     }
 }
 
-/// The tree may be another one, and numbers may mean other entries. What is still where the kernel knows it keeps its
-/// generation and its name, for those who have it open or work in it; all other names are dropped.
+/// Handles a replaced tree, in which numbers may mean other entries. An entry that is still at its cached path keeps its
+/// generation and name, so open files and working directories survive. All other names are invalidated.
 fn everything(shared: &Shared) -> Vec<Job> {
     let mut table = shared.table();
     let tree = shared.view.tree();
@@ -312,7 +313,7 @@ fn everything(shared: &Shared) -> Vec<Job> {
             give_up(&mut table, ino);
         }
     }
-    // What was found in the old tree must not come back under a number of the new one.
+    // Files kept from the old tree must not reappear under numbers of the new one.
     table.retries = Retries::default();
     let mut names: HashSet<Key> = table.inodes.names().cloned().collect();
     table.inodes.renew(&kept);
@@ -321,7 +322,7 @@ fn everything(shared: &Shared) -> Vec<Job> {
     for &ino in &numbers {
         let Ok(directory) = table.directory(&tree, ino) else { continue };
         jobs.push(Job::Barrier(ino));
-        // Any of them may have been looked up in vain.
+        // Any of them may be cached as a negative entry.
         names.extend(tree.children(directory).map(|entry| (directory, Arc::clone(&entry.head().name))));
     }
     names.retain(|name| table.truth(&tree, name).is_none_or(|ino| table.inodes.place(ino) != Some(name)));
@@ -330,7 +331,7 @@ fn everything(shared: &Shared) -> Vec<Job> {
     jobs
 }
 
-/// Whether an open file is still there, in a tree that may be another one.
+/// Whether an open file still exists after the tree was replaced.
 fn outlasts(table: &Table, tree: &Tree, ino: u64) -> bool {
     let Some(file) = table.files.get(ino) else { return false };
     let Home::Tree(inode) = file.home else { return file.home != Home::Lost };
@@ -338,12 +339,12 @@ fn outlasts(table: &Table, tree: &Tree, ino: u64) -> bool {
     let head = entry.head();
     match table.inodes.place(ino) {
         Some((parent, name)) => (*parent, name) == (head.parent, &head.name),
-        // Another node renamed or removed it: the inode alone may be a stranger's.
+        // Another node renamed or removed it, and the inode may now belong to an unrelated file.
         None => head.mtime == file.mtime && *entry.content() == file.last,
     }
 }
 
-/// Leaves a file and its number to those who have it open.
+/// Detaches an open file from the tree. It keeps its number.
 fn give_up(table: &mut Table, ino: u64) {
     if let Some(file) = table.files.get(ino).filter(|file| file.home != Home::Lost) {
         if !file.pending.is_empty() {
@@ -383,7 +384,7 @@ mod tests {
             Self { table: Table::default(), leader: Tree::new(), tree: Tree::new() }
         }
 
-        /// Performs an operation and gives the jobs.
+        /// Applies an operation and returns the jobs.
         fn perform(&mut self, operation: &Operation) -> (u64, Vec<Job>) {
             let effect = self.leader.apply(1, 1, operation).expect("allowed");
             let step = Replacement {
@@ -419,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_name_may_have_been_looked_up_in_vain() {
+    fn a_new_name_invalidates_its_negative_entry() {
         let (_, jobs) = World::new().put("a", "1");
         assert_eq!(jobs, [Job::Data(ROOT_INO), Job::Entry(named("a"))]);
     }
@@ -447,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_somebody_else_changed_meanwhile_is_dropped_afterwards() {
+    fn a_concurrently_changed_name_is_invalidated_after_the_request() {
         let mut world = World::new();
         world.table.inodes.enter(&named("d"));
         let (inode, _) = world.perform(&Operation::Mkdir { path: "d".parse().expect("a path") });
@@ -475,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn too_much_that_waits_becomes_one_job() {
+    fn a_queue_overflow_collapses_into_one_job() {
         let jobs = Jobs::default();
         jobs.push(vec![Job::Data(1); JOBS_MAX]);
         jobs.push(vec![Job::Data(2)]);
@@ -485,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn who_wrote_to_a_file_that_a_reload_took_away_is_told() {
+    fn a_writer_gets_an_error_if_a_reload_removed_its_file() {
         let mut world = World::new();
         let (inode, _) = world.put("a", "1");
         let ino = world.look_up(inode, "a");
@@ -496,7 +497,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_for_a_second_attempt_follows_the_file() {
+    fn a_file_kept_for_a_retry_is_updated() {
         let mut world = World::new();
         let (inode, _) = world.put("a", "1");
         let ino = world.look_up(inode, "a");

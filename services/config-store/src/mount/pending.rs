@@ -1,63 +1,63 @@
-//! What was written to an open file and not yet sent: parts in order, and perhaps a new end.
+//! The buffered writes of an open file: sorted extents, and an optional truncation.
 //!
-//! Programs write a file in many small pieces. They are joined here, so that the cluster gets one operation for them and
-//! no other node ever sees the file half written or empty.
+//! Programs write a file in many small pieces. They are coalesced here, so that the cluster gets one operation and other nodes
+//! never see the file half written or empty.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-/// Parts that lie apart, after which they are sent: nobody writes configuration like that.
+/// Number of disjoint extents above which they are flushed. Configuration files are rarely written like that.
 const EXTENTS_MAX: usize = 64;
 
-/// The end of the file, when it was set: all bytes from `at` on are known.
+/// The end of a truncated file. All bytes from `at` on are known.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Tail {
     at: usize,
     bytes: Vec<u8>,
 }
 
-/// Writes that wait. Empty: nothing waits.
+/// Buffered writes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Pending {
-    /// Parts by offset: apart from each other, and before the tail.
+    /// Disjoint extents by offset, all before the tail.
     extents: BTreeMap<usize, Vec<u8>>,
     tail: Option<Tail>,
-    /// The size of the file to whose end everything that waits was appended, if nothing else waits.
+    /// The file's size before the buffered writes, if all of them are appends.
     appended_to: Option<usize>,
     /// The modification time that was set, whole UTC seconds.
     pub(super) mtime: Option<u32>,
 }
 
-/// One write as the cluster gets it.
+/// One write operation for the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Piece {
     pub(super) offset: usize,
-    /// Whether the file ends behind it.
+    /// Whether the file ends after it.
     pub(super) truncate: bool,
     pub(super) content: Bytes,
 }
 
 impl Pending {
-    /// Whether nothing waits.
+    /// Whether nothing is buffered.
     pub(super) fn is_empty(&self) -> bool {
         self.extents.is_empty() && self.tail.is_none() && self.mtime.is_none()
     }
 
-    /// Whether the file is emptied, and nothing was written since.
+    /// Whether the file was truncated to zero, and not written since.
     pub(super) fn only_empties(&self) -> bool {
         self.extents.is_empty()
             && self.tail.as_ref().is_some_and(|tail| tail.at == 0 && tail.bytes.is_empty())
     }
 
-    /// Whether so much waits that it must be sent before more is taken: as much as a file may hold.
+    /// Whether the buffer must be flushed before it accepts more: it holds a whole file, or too many extents.
     pub(super) fn is_full(&self, file_max: usize) -> bool {
         let tail = self.tail.as_ref().map_or(0, |tail| tail.bytes.len());
         let bytes: usize = self.extents.values().map(Vec::len).sum();
         bytes + tail >= file_max || self.extents.len() > EXTENTS_MAX
     }
 
-    /// Bytes at the end of a file that has this size, with what waits, at present.
+    /// Appends to a file whose `size` includes the buffered writes.
     pub(super) fn append(&mut self, size: usize, data: &[u8]) {
         let only_appended =
             self.appended_to.or((self.extents.is_empty() && self.tail.is_none()).then_some(size));
@@ -65,7 +65,7 @@ impl Pending {
         self.appended_to = only_appended;
     }
 
-    /// The file has another size than when it was appended to: another node was faster, and its bytes come first.
+    /// Moves buffered appends to the file's new end, after another node has changed its size.
     pub(super) fn rebase(&mut self, size: usize) {
         let Some(before) = self.appended_to.filter(|before| *before != size) else { return };
         if let Some(bytes) = self.extents.remove(&before) {
@@ -74,7 +74,7 @@ impl Pending {
         self.appended_to = Some(size);
     }
 
-    /// Bytes at an offset. The caller has checked that the file may be so large.
+    /// Writes at an offset. The caller has checked the size limit.
     pub(super) fn write(&mut self, offset: usize, data: &[u8]) {
         if data.is_empty() {
             return;
@@ -94,7 +94,7 @@ impl Pending {
         }
     }
 
-    /// Joins the part with those that it touches.
+    /// Merges the extent with those that it overlaps or adjoins.
     fn write_extent(&mut self, offset: usize, data: &[u8]) {
         let end = offset + data.len();
         let before = self.extents.range_mut(..=offset).next_back();
@@ -114,7 +114,7 @@ impl Pending {
         self.extents.insert(at, bytes);
     }
 
-    /// Sets the end of the file, as ftruncate does: what lies behind is gone, what was not there is zero.
+    /// Sets the file's size as ftruncate(2) does: it discards the excess, or extends with zeros.
     pub(super) fn set_size(&mut self, size: usize) {
         self.appended_to = None;
         if let Some(tail) = self.tail.as_mut().filter(|tail| tail.at <= size) {
@@ -128,7 +128,7 @@ impl Pending {
         self.tail = Some(Tail { at: size, bytes: Vec::new() });
     }
 
-    /// The size of a file of `base` bytes with what waits.
+    /// The size of a file of `base` bytes after the buffered writes.
     pub(super) fn size_over(&self, base: usize) -> usize {
         match &self.tail {
             Some(tail) => tail.at + tail.bytes.len(),
@@ -136,7 +136,7 @@ impl Pending {
         }
     }
 
-    /// A file's content with what waits.
+    /// A file's content after the buffered writes.
     pub(super) fn over(&self, base: &Bytes) -> Bytes {
         if self.extents.is_empty() && self.tail.is_none() {
             return base.clone();
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_was_emptied_and_written_is_one_write() {
+    fn a_truncation_and_its_writes_form_one_operation() {
         let mut pending = Pending::default();
         pending.set_size(0);
         pending.write(0, b"first\n");
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn neighbours_are_joined_and_what_lies_apart_is_not() {
+    fn only_adjacent_extents_are_merged() {
         let mut pending = Pending::default();
         pending.write(4, b"b");
         pending.write(2, b"xx");
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_that_ends_where_the_file_was_cut_goes_with_the_rest() {
+    fn an_extent_that_ends_at_the_truncation_point_merges_with_the_tail() {
         let mut pending = Pending::default();
         pending.set_size(4);
         pending.write(2, b"abcdef");
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_appended_comes_after_what_others_appended_meanwhile() {
+    fn appends_are_rebased_after_concurrent_appends() {
         let mut pending = Pending::default();
         pending.append(3, b"one ");
         pending.append(7, b"two");
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn much_and_scattered_is_full() {
+    fn the_buffer_is_full_at_the_byte_or_extent_limit() {
         let mut pending = Pending::default();
         assert!(pending.is_empty() && !pending.is_full(FILE_MAX));
         (0..=EXTENTS_MAX).for_each(|at| pending.write(at * 2, b"x"));

@@ -1,5 +1,4 @@
-//! The directory that is mounted on: made if it is missing, taken over from a configd that was killed, refused if it
-//! holds somebody else's files.
+//! The mount point. It is created if missing, taken over from a killed configd, and rejected if it contains files.
 
 use std::{
     fs, io,
@@ -9,24 +8,24 @@ use std::{
 
 use nix::mount::{MntFlags, umount2};
 
-/// What our mounts are called in the list of mounts.
+/// The source name of our mounts in the mount table.
 pub(super) const SOURCE: &str = "quorate";
-/// Mounts one upon another that are taken away.
+/// Maximum number of stacked stale mounts that are removed.
 const LAYERS_MAX: usize = 16;
-/// Names that are told of a directory that is in the way.
+/// Maximum number of names in the error for a non-empty mount point.
 const TOLD: usize = 3;
 
-/// Why nothing can be mounted.
+/// The reason why the mount point is unusable.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum PointError {
-    /// The directory cannot be made or looked at.
+    /// The directory cannot be created or read.
     #[error("cannot use {path}")]
     Directory {
         path: PathBuf,
         #[source]
         source: io::Error,
     },
-    /// A mount that a killed configd left cannot be taken away.
+    /// The stale mount of a killed configd cannot be removed.
     #[error("cannot remove the stale mount of an earlier configd at {path}")]
     Leftover {
         path: PathBuf,
@@ -43,9 +42,9 @@ pub(super) enum PointError {
     NotEmpty { path: PathBuf, names: String },
 }
 
-/// Makes the directory ready to be mounted on; gives its path without symbolic links above it.
+/// Prepares the mount point. Returns its path, with symbolic links in its parents resolved.
 ///
-/// It is never looked into while something is mounted on it: a daemon that hangs would make this one hang, too.
+/// It is never accessed while something is mounted on it: a hung daemon would hang this one too.
 pub(super) fn prepare(path: &Path) -> Result<PathBuf, PointError> {
     let directory = |source| PointError::Directory { path: path.to_owned(), source };
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
@@ -61,7 +60,7 @@ pub(super) fn prepare(path: &Path) -> Result<PathBuf, PointError> {
     Ok(path)
 }
 
-/// Takes our mount away, lazily: who has files open there keeps them until they are closed.
+/// Unmounts lazily. Open files stay usable until they are closed.
 pub(super) fn detach(path: &Path) -> nix::Result<()> {
     umount2(path, MntFlags::MNT_DETACH)
 }
@@ -136,7 +135,7 @@ fn parse(line: &str) -> Option<Mounted> {
     Some(Mounted { id, device, at: at.into(), source })
 }
 
-/// Blanks, newlines and backslashes stand as `\` and three octal digits.
+/// Decodes spaces, newlines and backslashes, which are escaped as `\` and three octal digits.
 fn unescape(text: &str) -> String {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -177,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_directory_is_made() {
+    fn a_missing_mount_point_is_created() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let path = prepare(&dir.path().join("etc/pve")).expect("an empty directory");
         assert!(path.is_dir());
@@ -193,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn what_stands_there_and_is_no_directory_is_an_error() {
+    fn a_mount_point_that_is_not_a_directory_is_an_error() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let path = dir.path().join("pve");
         fs::write(&path, "").expect("writable");

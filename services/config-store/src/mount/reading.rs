@@ -1,4 +1,4 @@
-//! Requests that are answered at once from what is in memory: looking up, attributes, opening, reading.
+//! Requests that are served from memory: lookup, getattr, open, read.
 
 use std::{ffi::OsStr, sync::Arc, time::Duration};
 
@@ -15,7 +15,7 @@ use super::{
 };
 use crate::generated::GeneratedFile;
 
-/// A handle for the kernel and how it may use it.
+/// A file handle and its FUSE open flags.
 pub(super) type Opened = (u64, FopenFlags);
 
 /// Whether one of the flags is set.
@@ -23,16 +23,16 @@ pub(super) fn has(flags: OpenFlags, flag: OFlag) -> bool {
     flags.0 & flag.bits() != 0
 }
 
-/// Whether whoever opens so may write.
+/// Whether the flags allow writing.
 pub(super) fn writes(flags: OpenFlags) -> bool {
     flags.acc_mode() != OpenAccMode::O_RDONLY
 }
 
 impl Shared {
-    /// What a name stands for; `None` if there is no such name.
+    /// Resolves a name; `None` if it does not exist.
     pub(super) fn lookup(&self, parent: u64, name: &OsStr, pid: u32) -> Result<Option<Told>, Refused> {
         let name = match errno::name(name) {
-            // There is none, so it is not found.
+            // Such a name cannot exist.
             Err(Refused::NotText) => return Ok(None),
             name => name?,
         };
@@ -66,7 +66,7 @@ impl Shared {
         Ok((facts, Duration::ZERO))
     }
 
-    /// The same for a thread that may be opening the file: the kernel asks in order to check its permissions.
+    /// Like [`Self::attributes`], for a thread that may be opening the file: the kernel requests them for its permission check.
     pub(super) fn attributes_for(&self, ino: u64, handle: Option<u64>, pid: u32) -> Result<Told, Refused> {
         match self.attributes(ino, handle) {
             Err(Refused::Stale) => {
@@ -96,7 +96,7 @@ impl Shared {
         self.open_known(&mut table, ino, flags, empties, pid)
     }
 
-    /// Opens an existing file, and perhaps empties it: nobody else sees that before it is written or closed.
+    /// Opens an existing file, and optionally truncates it. Other nodes see the truncation only after a write or the close.
     pub(super) fn open_known(
         self: &Arc<Self>,
         table: &mut Table,
@@ -128,7 +128,7 @@ impl Shared {
             self.arm(ino, file);
         }
         if writes(flags) || empties {
-            // What is written here goes to the cluster as it is written, not through the kernel's pages.
+            // Writes bypass the page cache.
             return Ok((handle, FopenFlags::FOPEN_DIRECT_IO));
         }
         let version = file.version(&tree).filter(|_| !file.is_dirty());

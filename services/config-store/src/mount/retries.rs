@@ -1,7 +1,7 @@
 //! Second attempts to open a file.
 //!
-//! `ESTALE` makes the kernel look a name up again, so that it finds the file that has replaced the one it knew; but only
-//! once. What a thread finds then is kept for it, in case that is replaced, too, before it is opened.
+//! `ESTALE` makes the kernel repeat a lookup, so that it finds the file that replaced the cached one, but only once. The result
+//! of that lookup is kept for the thread, in case the file is replaced again before it is opened.
 
 use std::collections::VecDeque;
 
@@ -9,13 +9,13 @@ use bytes::Bytes;
 
 use super::{attributes::Facts, errno::Refused};
 
-/// Threads that are remembered: not every one comes back to open something.
+/// Maximum number of tracked threads. Not every thread follows its lookup with an open.
 const THREADS_MAX: usize = 256;
 
-/// A file that was looked up, as it was seen last.
+/// The last known state of a file that was looked up.
 type Found = (Facts, Bytes);
 
-/// Threads that were told `ESTALE` and have opened nothing since, the oldest first.
+/// Threads that received `ESTALE` and have opened nothing since, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Retries(VecDeque<(u32, Option<Found>)>);
 
@@ -27,7 +27,7 @@ impl Retries {
         }
     }
 
-    /// A file has changed. A thread that only asked for attributes may open it much later, and must not go back in time.
+    /// Updates a kept file. A thread that only requested attributes may open it much later, and must not read stale data.
     pub(super) fn changed(&mut self, ino: u64, content: &Bytes, mtime: u32) {
         for (facts, kept) in self.0.iter_mut().filter_map(|(_, found)| found.as_mut()) {
             if facts.ino == ino {
@@ -37,7 +37,7 @@ impl Retries {
         }
     }
 
-    /// A thread asks for a file that is gone: it gets it at its second attempt.
+    /// Handles a request for a removed file: `ESTALE` at the first attempt, and the kept file at the second.
     pub(super) fn gone(&mut self, pid: u32, ino: u64) -> Result<Found, Refused> {
         let found = self.0.iter().find(|(of, _)| *of == pid).and_then(|(_, found)| found.as_ref());
         if let Some(found) = found.filter(|(facts, _)| facts.ino == ino) {

@@ -1,8 +1,7 @@
-//! What all requests share: the readers' tree, what the kernel knows, the open files, and the way to write.
+//! The state that all requests share: the committed tree, the kernel's inodes, the open files, and the committer.
 //!
-//! Two locks, always taken in this order and for moments only: the table's, then the tree's. Nothing that waits is done
-//! under them, generated files are not made up under them, and no thread that takes requests waits for the one
-//! that sends notices to it (`notices.rs`).
+//! Two locks are held briefly and always taken in this order: the table's, then the tree's. Nothing blocks or renders a
+//! generated file under them, and no FUSE thread waits for the invalidation thread (`notices.rs`).
 
 use std::{
     ffi::OsStr,
@@ -35,15 +34,15 @@ use crate::{
     view::View,
 };
 
-/// How long the kernel may keep what it was told: it is told when something changes.
+/// TTL of the kernel's cached entries and attributes. It can be long, because changes invalidate them.
 pub(super) const LONG: Duration = Duration::from_secs(3600);
-/// How long a write waits until it is durable on a majority.
+/// Deadline for a write to become durable on a majority.
 const DEADLINE: Duration = Duration::from_secs(30);
-/// How much longer the replica may take to say that it was not.
+/// Additional time for the replica to report a missed deadline.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Who changed something through the mount if no process did it at that moment, for the history.
+/// The caller that the history records for a write-back without a calling process.
 const MOUNT: &str = "mount";
-/// Refusals that are logged within [`WINDOW`].
+/// Maximum number of rejections logged within [`WINDOW`].
 const LOGGED_MAX: u32 = 20;
 const WINDOW: Duration = Duration::from_secs(10);
 
@@ -52,7 +51,7 @@ tokio::task_local! {
     pub(super) static CALLER: String;
 }
 
-/// What the kernel knows and has open.
+/// The kernel's inodes and open files.
 #[derive(Debug, Default)]
 pub(super) struct Table {
     pub(super) inodes: Inodes,
@@ -68,10 +67,10 @@ pub(super) struct Place {
     pub(super) path: ConfigPath,
 }
 
-/// An entry for the kernel, and how long its attributes hold.
+/// An entry's attributes and their TTL.
 pub(super) type Told = (Facts, Duration);
 
-/// What the requests share.
+/// The state that all requests share.
 pub(super) struct Shared {
     pub(super) view: View,
     pub(super) committer: Committer,
@@ -80,11 +79,11 @@ pub(super) struct Shared {
     /// Group of all entries.
     pub(super) gid: u32,
     pub(super) runtime: Runtime,
-    /// What the kernel must be told, but for names of locks.
+    /// Pending invalidations, except for names of locks.
     pub(super) jobs: Jobs,
-    /// The same for names of locks. They wait for a `mkdir` there, which in turn waits for `jobs`.
+    /// Pending invalidations for names of locks. They wait for a `mkdir` there, which in turn waits for `jobs`.
     pub(super) lock_jobs: Jobs,
-    /// Whether configd is stopping: nothing is left for later any more.
+    /// Whether configd is stopping. No flush is deferred then.
     pub(super) is_ending: AtomicBool,
     /// The device of the mount, as `major:minor`.
     pub(super) device: OnceLock<String>,
@@ -129,7 +128,7 @@ impl Shared {
         tree.get(&PATH).is_some_and(|entry| entry.inode() == directory)
     }
 
-    /// Where jobs wait that concern a name in this directory of the tree.
+    /// The queue for invalidations of names in this directory.
     pub(super) fn jobs_in(&self, tree: &Tree, directory: u64) -> &Jobs {
         if Self::holds_locks(tree, directory) { &self.lock_jobs } else { &self.jobs }
     }
@@ -141,7 +140,7 @@ impl Shared {
         }
     }
 
-    /// The kernel is told nothing more.
+    /// Stops all invalidations.
     pub(super) fn end_notices(&self) {
         self.jobs.close();
         self.lock_jobs.close();
@@ -152,14 +151,14 @@ impl Shared {
         *self.notifier.lock() = notifier;
     }
 
-    /// Has the kernel drop its pages of an entry now; false if that failed. It waits for pages that are in use, so the caller
-    /// must know that there are none.
+    /// Invalidates an entry's page cache synchronously, and returns whether that succeeded. It blocks on pages that are in use,
+    /// so the caller must ensure that there are none.
     pub(super) fn drop_pages(&self, ino: u64) -> bool {
         let notifier = self.notifier.lock().clone();
         notifier.is_some_and(|notifier| notifier.inval_inode(INodeNo(ino), 0, 0).is_ok())
     }
 
-    /// Whether something may be written now.
+    /// Checks that the store is writable.
     pub(super) fn must_be_writable(&self) -> Result<(), Refused> {
         if self.view.writable() { Ok(()) } else { Err(Refused::ReadOnly) }
     }
@@ -169,7 +168,7 @@ impl Shared {
         self.commit_as(fresh_id(), operation).await
     }
 
-    /// The same, unless a request with this id was performed: then it tells of that.
+    /// Like [`Self::commit`], but idempotent: if a request with this ID was applied, returns its result.
     pub(super) async fn commit_as(&self, id: RequestId, operation: Operation) -> Result<Applied, Refused> {
         let caller = caller();
         let context = write_context(id, &caller);
@@ -179,8 +178,7 @@ impl Shared {
         Ok(applied)
     }
 
-    /// Performs several operations, or none of them; they are durable on a majority when this returns.
-    /// Tells of the last.
+    /// Applies several operations atomically, and returns the last one's result. They are durable on a majority by then.
     pub(super) async fn transact(
         &self,
         id: RequestId,
@@ -195,7 +193,7 @@ impl Shared {
         Ok(applied)
     }
 
-    /// Tells the log of a refusal; not of all, if there are many.
+    /// Logs a rejection, with a rate limit, and returns its errno.
     pub(super) fn refuse(&self, operation: &str, path: impl std::fmt::Display, refused: &Refused) -> Errno {
         let errno = refused.errno();
         if refused.is_ordinary() || matches!(refused, Refused::Earlier(_)) {
@@ -219,7 +217,7 @@ impl Shared {
         *count < LOGGED_MAX
     }
 
-    /// The path of an entry, for people.
+    /// The path of an entry, for log messages.
     pub(super) fn path_text(&self, ino: u64) -> String {
         if let Some(fixed) = Fixed::of(ino) {
             return fixed.name().to_owned();
@@ -233,13 +231,13 @@ impl Shared {
         path.map_or_else(|| "a deleted file".to_owned(), |path| path.to_string())
     }
 
-    /// The path of a name in a directory, for people.
+    /// The path of a name in a directory, for log messages.
     pub(super) fn name_text(&self, parent: u64, name: &OsStr) -> String {
         let directory = if parent == ROOT_INO { String::new() } else { self.path_text(parent) + "/" };
         directory + &name.to_string_lossy()
     }
 
-    /// What is known of an entry that is not in the tree.
+    /// The attributes of a link or a generated file.
     pub(super) fn fixed_facts(&self, ino: u64, fixed: Fixed) -> Facts {
         let (perm, size) = match fixed {
             Fixed::Link { .. } => {
@@ -251,7 +249,7 @@ impl Shared {
         Facts { ino, kind: fixed.kind(), perm, size, mtime, linked: true }
     }
 
-    /// What is known of an entry of the tree, or of a file that was made here.
+    /// The attributes of an entry of the tree, or of a file that was created here.
     pub(super) fn facts(&self, table: &mut Table, tree: &Tree, ino: u64) -> Result<Told, Refused> {
         let writable = self.view.writable();
         if ino == ROOT_INO {
@@ -282,22 +280,22 @@ impl Shared {
     }
 }
 
-/// An id that no request had.
+/// A new, random request ID.
 pub(super) fn fresh_id() -> RequestId {
     RequestId(rand::random())
 }
 
-/// How the mount asks for a write.
+/// The context of a write through the mount.
 fn write_context(id: RequestId, caller: &str) -> WriteContext<'_> {
     WriteContext { id, deadline: Instant::now() + DEADLINE, caller }
 }
 
-/// The process whose request this is; of what is sent later by itself only the mount is known.
+/// The process that made the current request, or [`MOUNT`] for a background flush.
 fn caller() -> String {
     CALLER.try_with(Clone::clone).unwrap_or_else(|_| MOUNT.to_owned())
 }
 
-/// Where a file is now.
+/// A file's current path.
 pub(super) fn path_of(home: &Home, tree: &Tree) -> Option<ConfigPath> {
     match home {
         Home::Tree(inode) => tree.path_of(*inode),
@@ -318,7 +316,7 @@ impl Table {
         }
     }
 
-    /// A name that is to be changed.
+    /// Validates a name that is about to be changed, and resolves its path.
     pub(super) fn place(&self, tree: &Tree, parent: u64, name: &OsStr) -> Result<Place, Refused> {
         let name = errno::name(name)?;
         if parent == ROOT_INO && Fixed::named(name).is_some() {
@@ -329,14 +327,14 @@ impl Table {
         Ok(Place { key: (directory, Arc::from(name)), path })
     }
 
-    /// The number of what has this name now.
+    /// The number of the entry that currently has this name.
     pub(super) fn truth(&self, tree: &Tree, key: &Key) -> Option<u64> {
         let in_tree = || tree.child(key.0, &key.1).map(|entry| self.inodes.of_entry(entry.inode()));
         self.files.unsent(key).or_else(in_tree)
     }
 
-    /// A request that changed a name is done, and the kernel now believes that `believed` has it. Gives the name if that
-    /// is not so: somebody else changed it meanwhile.
+    /// Ends a request's change of a name, which the kernel now maps to `cached`. Returns the name if that is stale because of a
+    /// concurrent change.
     pub(super) fn settle(&mut self, tree: &Tree, key: &Key, believed: Option<u64>) -> Option<Key> {
         self.inodes.leave(key);
         if let Some(ino) = believed {

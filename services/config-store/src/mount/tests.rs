@@ -1,6 +1,6 @@
 //! A real mount of a view that the test changes itself, faster than a cluster could.
 //!
-//! Needs root and /dev/fuse; says so and passes where they are missing.
+//! Needs root and /dev/fuse. Without them, the tests report a skip and pass.
 
 use std::{
     fs,
@@ -35,7 +35,7 @@ struct World {
     leader: Tree,
     view: View,
     running: Running,
-    /// What the mount asks of the driver.
+    /// The mount's commands to the driver.
     commands: mpsc::Receiver<Command>,
     _directory: tempfile::TempDir,
 }
@@ -111,10 +111,10 @@ async fn a_renamed_file_loses_its_old_name_although_the_new_one_is_looked_up_bef
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_the_counters_count_can_be_read() {
+async fn changes_are_readable_once_the_counters_include_them() {
     let Some((mut world, at)) = World::mounted().await else { return };
     for (round, counters) in [".version", ".vmlist"].repeat(5).into_iter().enumerate() {
-        // The kernel remembers that it is missing, and hears of it last.
+        // The kernel caches a negative entry, whose invalidation comes last.
         let last = at.join(format!("{round}-999"));
         assert!(!last.exists());
         let puts: Vec<_> = (0..1000).map(|file| put(&format!("{round}-{file}"), "new")).collect();
@@ -125,7 +125,7 @@ async fn what_the_counters_count_can_be_read() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_has_a_lock_sees_what_its_last_holder_wrote() {
+async fn a_lock_holder_sees_the_writes_of_the_previous_one() {
     let Some((mut world, at)) = World::mounted().await else { return };
     world.perform(&[mkdir("priv"), mkdir("priv/lock")]);
     world.view.set_writable(true);
@@ -241,7 +241,7 @@ async fn the_rename_of_an_exclusive_temporary_file_fails_if_another_node_took_it
     assert_eq!(visible.kind(), io::ErrorKind::AlreadyExists, "a committed file fails the open");
 
     let (temporary, path) = (at.join("f.tmp.7"), at.join("f"));
-    // Nothing answers the mount yet, so none of this waits for the cluster.
+    // Nothing replies to the mount yet, so none of this waits for the cluster.
     let mut file = fs::File::create_new(&temporary).expect("the name is free here");
     file.write_all(b"ours").expect("buffered");
     world.perform(&[put("f.tmp.7", "theirs")]);
@@ -305,7 +305,7 @@ async fn a_listing_is_cached_and_never_older_than_the_view() {
     let at = at.join("d");
     assert_eq!(names(&at), ["a"]);
 
-    // The kernel does not ask for the entries again, also after a change elsewhere.
+    // The kernel does not request the entries again, even after a change elsewhere.
     world.perform(&[put("elsewhere", "1")]);
     let directory = fs::File::open(&at).expect("a directory");
     assert_eq!(reread(&directory), 3);

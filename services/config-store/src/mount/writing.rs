@@ -19,7 +19,7 @@ use super::{
 };
 use crate::generated::GeneratedFile;
 
-/// What is to be set of an entry's attributes.
+/// The attributes that a `setattr` changes.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Wanted {
     pub(super) mode: Option<u32>,
@@ -30,18 +30,18 @@ pub(super) struct Wanted {
     pub(super) handle: Option<u64>,
 }
 
-/// What is left to do after attributes were set.
+/// The asynchronous work that remains after a `setattr`.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Left {
     Nothing,
-    /// Send what waits of the file.
+    /// Flush the file.
     Flush,
     /// Set the time of this path.
     Mtime(ConfigPath, u32),
 }
 
 impl Shared {
-    /// Takes bytes. Gives the file if they must be sent before the answer.
+    /// Buffers a write. Returns the file if it must be flushed before the reply.
     pub(super) fn write(
         self: &Arc<Self>,
         handle: u64,
@@ -58,11 +58,11 @@ impl Shared {
         let mut table = self.table();
         let file = table.files.get_mut(ino).ok_or(Refused::Handle)?;
         self.must_be_there(file)?;
-        // The emptying may have gone alone, at a close that seemed the last, and be refused: the old end must not stay.
+        // The truncation may have been flushed alone, at an apparent last close, and rejected. The old tail must not survive.
         if file.emptied_by.take().is_some_and(|by| by.handle == handle) {
             file.pending.set_size(0);
         }
-        // Where the end is, is known here and not in the kernel: another node may have written, too.
+        // The kernel's size may be stale, because another node may have written too.
         let appends = has(flags, OFlag::O_APPEND);
         let offset =
             if appends { file.size() } else { usize::try_from(offset).map_err(|_| Refused::TooLarge)? };
@@ -86,7 +86,7 @@ impl Shared {
         Ok(at_once.then_some(ino))
     }
 
-    /// How many bytes a file may have.
+    /// The file's size limit, in bytes.
     fn file_max(&self, home: &Home) -> usize {
         let tree = self.view.tree();
         path_of(home, &tree).map_or_else(|| tree.limits().file, |path| tree.file_max(&path))
@@ -101,14 +101,13 @@ impl Shared {
         Ok(())
     }
 
-    /// A file that another node removed cannot be written any more; one that was removed here can, in vain, as
-    /// everywhere.
+    /// Rejects writes to a file that another node removed. A file that was removed here stays writable, as POSIX specifies.
     fn must_be_there(&self, file: &mut File) -> Result<(), Refused> {
         let is_there = file.refresh(&self.view.tree()) || matches!(file.home, Home::Unsent { .. });
         if is_there || file.removed_here { Ok(()) } else { Err(Refused::Gone) }
     }
 
-    /// Sets attributes as far as they can be set at all.
+    /// Sets the attributes that can be changed.
     pub(super) fn set_attributes(self: &Arc<Self>, ino: u64, wanted: Wanted) -> Result<Left, Refused> {
         if let Some(fixed) = Fixed::of(ino) {
             let only_cuts = wanted.mode.is_none() && wanted.uid.is_none() && wanted.gid.is_none();
@@ -124,7 +123,7 @@ impl Shared {
         let mut left = Left::Nothing;
         if let Some(size) = wanted.size {
             self.set_size(ino, kind, size)?;
-            // Through a handle it is sent with what is written next, and only then.
+            // A truncation through a handle is sent with the next write, not before.
             if wanted.handle.is_none() {
                 left = Left::Flush;
             }
@@ -134,7 +133,7 @@ impl Shared {
             match (table.files.get_mut(ino).filter(|file| file.is_dirty()), path) {
                 (Some(file), _) => {
                     file.pending.mtime = Some(mtime);
-                    // The rest may be under way already, with nobody left to close the file.
+                    // The other changes may be in flight already, with no close to follow.
                     self.arm(ino, file);
                 }
                 (None, Some(path)) => left = Left::Mtime(path, mtime),
@@ -155,7 +154,7 @@ impl Shared {
         Ok((facts.kind, path))
     }
 
-    /// Modes and owners are what the path implies: they can be set to that, and to nothing else.
+    /// Modes and owners are derived from the path. Setting them to any other value is rejected.
     fn must_be_implied(
         &self,
         kind: FileType,
@@ -190,7 +189,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Does what is left, and says what the attributes are then.
+    /// Does the remaining work, and returns the resulting attributes.
     pub(super) async fn finish(self: &Arc<Self>, ino: u64, left: Left) -> Result<Told, Refused> {
         match left {
             Left::Nothing => {}
@@ -204,7 +203,7 @@ impl Shared {
     }
 }
 
-/// Whole UTC seconds; what lies before 1970 or after 2106 is the first or last of them.
+/// Whole UTC seconds, clamped to the years 1970 to 2106.
 fn seconds(time: TimeOrNow) -> u32 {
     match time {
         TimeOrNow::Now => clock::now() as u32,
