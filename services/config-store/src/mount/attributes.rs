@@ -43,7 +43,7 @@ pub(super) fn is_own_mode(kind: FileType, private: bool, mode: u32) -> bool {
 
 /// The fields from which an entry's attributes are built.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Facts {
+pub(super) struct Stat {
     /// The kernel's inode number.
     pub(super) ino: u64,
     pub(super) kind: FileType,
@@ -56,7 +56,7 @@ pub(super) struct Facts {
     pub(super) linked: bool,
 }
 
-impl Facts {
+impl Stat {
     /// Converts to FUSE attributes, with the group `gid`.
     pub(super) fn attr(self, gid: u32) -> FileAttr {
         let time = SystemTime::UNIX_EPOCH + Duration::from_secs(self.mtime.into());
@@ -133,10 +133,10 @@ mod tests {
 
     #[test]
     fn a_file_without_a_name_has_no_links() {
-        let facts =
-            Facts { ino: 9, kind: FileType::RegularFile, perm: 0o640, size: 513, mtime: 7, linked: false };
-        let attr = facts.attr(33);
+        let stat =
+            Stat { ino: 9, kind: FileType::RegularFile, perm: 0o640, size: 513, mtime: 7, linked: false };
+        let attr = stat.attr(33);
         assert_eq!((attr.nlink, attr.blocks, attr.uid, attr.gid), (0, 2, 0, 33));
-        assert_eq!(Facts { linked: true, kind: FileType::Directory, ..facts }.attr(33).nlink, 2);
+        assert_eq!(Stat { linked: true, kind: FileType::Directory, ..stat }.attr(33).nlink, 2);
     }
 }

@@ -11,13 +11,13 @@ use quorate_daemon::clock;
 use tracing::Instrument as _;
 
 use super::{
-    errno::Refused,
-    files::{Clash, Home},
+    errno::FsError,
+    files::{Location, OnConflict},
     flush::is_temporary_of_process,
     inodes::Key,
     notices::Job,
     reading::{Opened, has},
-    shared::{Place, Shared, Told, span},
+    shared::{Place, Shared, StatWithTtl, span},
 };
 use crate::error::Error;
 
@@ -36,12 +36,12 @@ impl Change {
         let mut names = Vec::with_capacity(keys.len());
         for key in keys.iter().copied() {
             table.inodes.enter(key);
-            names.push((key.clone(), table.truth(&tree, key)));
+            names.push((key.clone(), table.resolve(&tree, key)));
         }
         Self { shared: Arc::clone(shared), names }
     }
 
-    fn believed(&mut self, at: usize, ino: Option<u64>) {
+    fn set_cached(&mut self, at: usize, ino: Option<u64>) {
         self.names[at].1 = ino;
     }
 }
@@ -50,8 +50,8 @@ impl Drop for Change {
     fn drop(&mut self) {
         let mut table = self.shared.table();
         let tree = self.shared.view.tree();
-        for (key, believed) in &self.names {
-            if let Some(name) = table.settle(&tree, key, *believed) {
+        for (key, cached) in &self.names {
+            if let Some(name) = table.finish_change(&tree, key, *cached) {
                 self.shared.jobs_in(&tree, key.0).push(vec![Job::Entry(name)]);
             }
         }
@@ -60,17 +60,17 @@ impl Drop for Change {
 
 /// The result of a create request.
 pub(super) enum Created {
-    Open(Told, Opened),
+    Open(StatWithTtl, Opened),
     /// The file must be created in the cluster first.
-    Asked(Place),
+    NeedsCommit(Place),
 }
 
 impl Shared {
     /// Resolves a name that is about to be changed, and checks that the store is writable.
-    pub(super) fn writable_place(&self, parent: u64, name: &OsStr) -> Result<Place, Refused> {
+    pub(super) fn writable_place(&self, parent: u64, name: &OsStr) -> Result<Place, FsError> {
         let table = self.table();
         let place = table.place(&self.view.tree(), parent, name)?;
-        self.must_be_writable()?;
+        self.check_writable()?;
         Ok(place)
     }
 
@@ -83,82 +83,84 @@ impl Shared {
         name: &OsStr,
         flags: OpenFlags,
         pid: u32,
-    ) -> Result<Created, Refused> {
+    ) -> Result<Created, FsError> {
         let mut table = self.table();
         let place = table.place(&self.view.tree(), parent, name)?;
-        let (exclusive, empties) = (has(flags, OFlag::O_EXCL), has(flags, OFlag::O_TRUNC));
-        let present = table.truth(&self.view.tree(), &place.key);
+        let (exclusive, truncates) = (has(flags, OFlag::O_EXCL), has(flags, OFlag::O_TRUNC));
+        let present = table.resolve(&self.view.tree(), &place.key);
         if present.is_some() && exclusive {
-            return Err(Refused::Exists);
+            return Err(FsError::Exists);
         }
-        if present.is_none() || empties {
-            self.must_be_writable()?;
+        if present.is_none() || truncates {
+            self.check_writable()?;
         }
-        if empties || exclusive {
-            table.files.begin_anew(&place.key);
+        if truncates || exclusive {
+            table.files.clear_lost_data(&place.key);
         }
-        let clash = match (exclusive, empties) {
-            (true, _) => Clash::Fails,
-            (false, true) => Clash::Replaces,
-            (false, false) => Clash::Joins,
+        let on_conflict = match (exclusive, truncates) {
+            (true, _) => OnConflict::Fail,
+            (false, true) => OnConflict::Replace,
+            (false, false) => OnConflict::Merge,
         };
         let is_lock = exclusive && !is_temporary_of_process(&place.key.1);
-        let is_asked = is_lock || GuestConfig::of(&place.path).is_some();
+        let needs_commit = is_lock || GuestConfig::of(&place.path).is_some();
         let ino = match present {
             Some(ino) => ino,
-            None if is_asked => return Ok(Created::Asked(place)),
+            None if needs_commit => return Ok(Created::NeedsCommit(place)),
             None => {
-                let ino = table.inodes.make();
-                table.files.make(ino, place.key.clone(), clash, clock::now() as u32);
+                let ino = table.inodes.allocate();
+                table.files.create(ino, place.key.clone(), on_conflict, clock::now() as u32);
                 ino
             }
         };
-        let (handle, _) = self.open_known(&mut table, ino, flags, empties && present.is_some(), pid)?;
-        if let Some(file) = table.files.get_mut(ino).filter(|file| matches!(file.home, Home::Unsent { .. })) {
+        let (handle, _) = self.open_known(&mut table, ino, flags, truncates && present.is_some(), pid)?;
+        if let Some(file) =
+            table.files.get_mut(ino).filter(|file| matches!(file.location, Location::Unsent { .. }))
+        {
             self.arm(ino, file);
         }
-        let told = self.facts(&mut table, &self.view.tree(), ino)?;
-        self.tell(&mut table, &self.view.tree(), ino, place.key);
-        Ok(Created::Open(told, (handle, FopenFlags::FOPEN_DIRECT_IO)))
+        let attrs = self.stat(&mut table, &self.view.tree(), ino)?;
+        self.record_lookup(&mut table, &self.view.tree(), ino, place.key);
+        Ok(Created::Open(attrs, (handle, FopenFlags::FOPEN_DIRECT_IO)))
     }
 
     /// Creates a file in the cluster and opens it.
-    pub(super) async fn create_asked(
+    pub(super) async fn create_committed(
         self: &Arc<Self>,
         place: Place,
         flags: OpenFlags,
         pid: u32,
-    ) -> Result<(Told, Opened), Refused> {
+    ) -> Result<(StatWithTtl, Opened), FsError> {
         let span = span("create", &place.path);
         async {
             let mut change = Change::of(self, &[&place.key]);
             match self.commit(Operation::Create { path: place.path.clone() }).await {
                 Ok(_) => {}
-                Err(Refused::Write(Error::Entry(OperationError::AlreadyExists { .. })))
+                Err(FsError::Write(Error::Entry(OperationError::AlreadyExists { .. })))
                     if !has(flags, OFlag::O_EXCL) => {}
-                Err(refused) => return Err(refused),
+                Err(error) => return Err(error),
             }
             let mut table = self.table();
-            let ino = table.truth(&self.view.tree(), &place.key).ok_or(Refused::NotFound)?;
-            let empties = has(flags, OFlag::O_TRUNC);
-            let (handle, _) = self.open_known(&mut table, ino, flags, empties, pid)?;
-            let told = self.facts(&mut table, &self.view.tree(), ino)?;
-            self.tell(&mut table, &self.view.tree(), ino, place.key.clone());
-            change.believed(0, Some(ino));
+            let ino = table.resolve(&self.view.tree(), &place.key).ok_or(FsError::NotFound)?;
+            let truncates = has(flags, OFlag::O_TRUNC);
+            let (handle, _) = self.open_known(&mut table, ino, flags, truncates, pid)?;
+            let attrs = self.stat(&mut table, &self.view.tree(), ino)?;
+            self.record_lookup(&mut table, &self.view.tree(), ino, place.key.clone());
+            change.set_cached(0, Some(ino));
             // Dropping the change locks the table.
             drop(table);
-            Ok((told, (handle, FopenFlags::FOPEN_DIRECT_IO)))
+            Ok((attrs, (handle, FopenFlags::FOPEN_DIRECT_IO)))
         }
         .instrument(span)
         .await
     }
 
-    pub(super) async fn mkdir(self: &Arc<Self>, place: Place) -> Result<Told, Refused> {
+    pub(super) async fn mkdir(self: &Arc<Self>, place: Place) -> Result<StatWithTtl, FsError> {
         let span = span("mkdir", &place.path);
         async {
             let mut change = Change::of(self, &[&place.key]);
             if self.table().files.unsent(&place.key).is_some() {
-                return Err(Refused::Exists);
+                return Err(FsError::Exists);
             }
             let applied = self.commit(Operation::Mkdir { path: place.path.clone() }).await?;
             // A lock's holder must see the previous holder's writes, not the kernel's stale cache.
@@ -167,38 +169,38 @@ impl Shared {
             }
             let mut table = self.table();
             let ino = table.inodes.of_entry(applied.inode);
-            let told = self.facts(&mut table, &self.view.tree(), ino).map_err(|_| Refused::NotFound)?;
-            self.tell(&mut table, &self.view.tree(), ino, place.key.clone());
-            change.believed(0, Some(ino));
+            let attrs = self.stat(&mut table, &self.view.tree(), ino).map_err(|_| FsError::NotFound)?;
+            self.record_lookup(&mut table, &self.view.tree(), ino, place.key.clone());
+            change.set_cached(0, Some(ino));
             drop(table);
-            Ok(told)
+            Ok(attrs)
         }
         .instrument(span)
         .await
     }
 
     /// Removes a file, or an empty directory.
-    pub(super) async fn remove(self: &Arc<Self>, place: Place, directory: bool) -> Result<(), Refused> {
+    pub(super) async fn remove(self: &Arc<Self>, place: Place, directory: bool) -> Result<(), FsError> {
         let span = span(if directory { "rmdir" } else { "unlink" }, &place.path);
         async {
             let mut change = Change::of(self, &[&place.key]);
-            let ino = change.names[0].1.ok_or(Refused::NotFound)?;
+            let ino = change.names[0].1.ok_or(FsError::NotFound)?;
             if directory {
-                self.must_hold_nothing_unsent(ino)?;
+                self.check_no_unsent_files(ino)?;
             }
             // Wait for a flush in progress.
-            let turn = self.table().files.get(ino).map(|file| Arc::clone(&file.turn));
-            let _turn = match &turn {
-                Some(turn) => Some(turn.lock().await),
+            let flush_lock = self.table().files.get(ino).map(|file| Arc::clone(&file.flush_lock));
+            let _guard = match &flush_lock {
+                Some(flush_lock) => Some(flush_lock.lock().await),
                 None => None,
             };
             if !self.drop_unsent(ino) {
                 self.commit(Operation::Delete { path: place.path.clone(), expect: Expect::Any }).await?;
-                self.table().files.lose(ino, true);
+                self.table().files.mark_lost(ino, true);
             }
-            change.believed(0, None);
-            self.table().files.begin_anew(&place.key);
-            self.table().files.tidy(ino);
+            change.set_cached(0, None);
+            self.table().files.clear_lost_data(&place.key);
+            self.table().files.remove_if_unused(ino);
             Ok(())
         }
         .instrument(span)
@@ -208,23 +210,23 @@ impl Shared {
     /// Discards an unsent file, without a cluster operation. Returns false if the file is not unsent.
     fn drop_unsent(&self, ino: u64) -> bool {
         let mut table = self.table();
-        let is_unsent = |home: &Home| matches!(home, Home::Unsent { .. });
-        let unsent = table.files.get(ino).is_some_and(|file| is_unsent(&file.home));
+        let is_unsent = |location: &Location| matches!(location, Location::Unsent { .. });
+        let unsent = table.files.get(ino).is_some_and(|file| is_unsent(&file.location));
         if unsent {
-            table.files.lose(ino, true);
+            table.files.mark_lost(ino, true);
         }
         unsent
     }
 
-    fn must_hold_nothing_unsent(&self, ino: u64) -> Result<(), Refused> {
+    fn check_no_unsent_files(&self, ino: u64) -> Result<(), FsError> {
         let table = self.table();
         let holds =
             table.inodes.entry_of(ino).is_some_and(|inode| table.files.unsent_in(inode).next().is_some());
-        if holds { Err(Refused::NotEmpty) } else { Ok(()) }
+        if holds { Err(FsError::NotEmpty) } else { Ok(()) }
     }
 
-    fn must_not_be_spoilt(&self, place: &Place) -> Result<(), Refused> {
-        if self.table().files.is_spoilt(&place.key) { Err(Refused::Spoilt) } else { Ok(()) }
+    fn check_no_lost_data(&self, place: &Place) -> Result<(), FsError> {
+        if self.table().files.has_lost_data(&place.key) { Err(FsError::DataLost) } else { Ok(()) }
     }
 
     pub(super) async fn rename(
@@ -232,64 +234,65 @@ impl Shared {
         from: Place,
         to: Place,
         flags: RenameFlags,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), FsError> {
         if flags.intersects(RenameFlags::RENAME_EXCHANGE | RenameFlags::RENAME_WHITEOUT) {
-            return Err(Refused::Flags);
+            return Err(FsError::Flags);
         }
         let span = span("rename", &from.path);
         let rename = self.rename_at(&from, &to, flags.contains(RenameFlags::RENAME_NOREPLACE));
         rename.instrument(span).await
     }
 
-    async fn rename_at(self: &Arc<Self>, from: &Place, to: &Place, no_replace: bool) -> Result<(), Refused> {
+    async fn rename_at(self: &Arc<Self>, from: &Place, to: &Place, no_replace: bool) -> Result<(), FsError> {
         let mut change = Change::of(self, &[&from.key, &to.key]);
-        let source = change.names[0].1.ok_or(Refused::NotFound)?;
-        self.must_hold_nothing_unsent(source)?;
+        let source = change.names[0].1.ok_or(FsError::NotFound)?;
+        self.check_no_unsent_files(source)?;
         let replaced = change.names[1].1.filter(|ino| *ino != source);
         // A flush of the replaced file must not be ordered after the rename.
-        let turn = replaced.and_then(|ino| self.table().files.get(ino).map(|file| Arc::clone(&file.turn)));
-        let _turn = match &turn {
-            Some(turn) => Some(turn.lock().await),
+        let flush_lock =
+            replaced.and_then(|ino| self.table().files.get(ino).map(|file| Arc::clone(&file.flush_lock)));
+        let _guard = match &flush_lock {
+            Some(flush_lock) => Some(flush_lock.lock().await),
             None => None,
         };
         if no_replace && replaced.is_some() {
-            return Err(Refused::Exists);
+            return Err(FsError::Exists);
         }
-        self.must_not_be_spoilt(from)?;
+        self.check_no_lost_data(from)?;
         if !self.flush_renamed(source, to, no_replace).await? {
             self.flush_all(source).await?;
             // A flush that was in flight may have just been rejected.
-            self.must_not_be_spoilt(from)?;
+            self.check_no_lost_data(from)?;
             let (from, to) = (from.path.clone(), to.path.clone());
             self.commit(Operation::Rename { from, to, expect: Expect::Any, no_replace }).await?;
         }
-        self.table().files.begin_anew(&to.key);
+        self.table().files.clear_lost_data(&to.key);
         if let Some(replaced) = replaced {
             let mut table = self.table();
-            table.files.lose(replaced, true);
-            table.files.tidy(replaced);
+            table.files.mark_lost(replaced, true);
+            table.files.remove_if_unused(replaced);
         }
-        change.believed(0, None);
-        change.believed(1, Some(source));
+        change.set_cached(0, None);
+        change.set_cached(1, Some(source));
         Ok(())
     }
 
     /// Flushes a file's buffered writes from all handles, and returns the result.
-    pub(super) async fn flush_all(self: &Arc<Self>, ino: u64) -> Result<(), Refused> {
-        self.flush_told(ino, false).await
+    pub(super) async fn flush_all(self: &Arc<Self>, ino: u64) -> Result<(), FsError> {
+        self.flush_checked(ino, false).await
     }
 
     /// Flushes the unsent files of one directory, or of all. Stops at the first failure.
-    pub(super) async fn flush_unsent(self: &Arc<Self>, directory: Option<u64>) -> Result<(), Refused> {
+    pub(super) async fn flush_unsent(self: &Arc<Self>, directory: Option<u64>) -> Result<(), FsError> {
         let unsent = self.table().files.all_unsent(directory);
         for ino in unsent {
             // Keep them on failure: they may belong to other programs, which would not learn of the loss.
-            self.flush_told(ino, true).await?;
+            self.flush_checked(ino, true).await?;
         }
         Ok(())
     }
 
-    async fn flush_told(self: &Arc<Self>, ino: u64, keep: bool) -> Result<(), Refused> {
+    async fn flush_checked(self: &Arc<Self>, ino: u64, keep: bool) -> Result<(), FsError> {
         let handle = {
             let mut table = self.table();
             match table.files.get(ino).filter(|file| file.is_dirty()) {

@@ -11,7 +11,7 @@ use crate::error::Error;
 
 /// The reason why a request failed.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Refused {
+pub(super) enum FsError {
     /// No quorum.
     #[error("the config store is read-only: no quorum")]
     ReadOnly,
@@ -23,7 +23,7 @@ pub(super) enum Refused {
     Name(#[from] PathError),
     /// The name is not UTF-8.
     #[error("its name is not UTF-8")]
-    NotText,
+    NotUtf8,
     /// There is no such entry, or no longer.
     #[error("it does not exist")]
     NotFound,
@@ -32,12 +32,12 @@ pub(super) enum Refused {
     Stale,
     /// Another node removed the file while it was open.
     #[error("another node removed the file while it was open; what was written is lost")]
-    Gone,
+    Removed,
     /// A temporary file of this name was rejected after it was closed.
     #[error(
         "the data written to the temporary file was lost after close; remove the file and write it again"
     )]
-    Spoilt,
+    DataLost,
     /// The name is taken.
     #[error("it already exists")]
     Exists,
@@ -73,13 +73,13 @@ pub(super) enum Refused {
     Earlier(Errno),
     /// The replica did not respond.
     #[error("the replica did not respond in time; the outcome is unknown")]
-    NoAnswer,
+    NoResponse,
     /// The write was rejected.
     #[error(transparent)]
     Write(#[from] Error),
 }
 
-impl Refused {
+impl FsError {
     /// The errno that the calling program receives.
     pub(super) fn errno(&self) -> Errno {
         match self {
@@ -87,8 +87,8 @@ impl Refused {
             Self::Name(PathError::NameTooLong { .. } | PathError::PathTooLong { .. }) => Errno::ENAMETOOLONG,
             // pmxcfs returns this for `.`, `..` and the empty name.
             Self::Name(_) => Errno::EACCES,
-            Self::NotText => Errno::EILSEQ,
-            Self::NotFound | Self::Gone => Errno::ENOENT,
+            Self::NotUtf8 => Errno::EILSEQ,
+            Self::NotFound | Self::Removed => Errno::ENOENT,
             Self::Stale => Errno::ESTALE,
             Self::Exists => Errno::EEXIST,
             Self::NotADirectory => Errno::ENOTDIR,
@@ -97,20 +97,20 @@ impl Refused {
             Self::TooLarge => Errno::EFBIG,
             Self::Implied | Self::NotSupported => Errno::EPERM,
             Self::Flags => Errno::EINVAL,
-            Self::Debug | Self::Spoilt => Errno::EIO,
+            Self::Debug | Self::DataLost => Errno::EIO,
             Self::Handle => Errno::EBADF,
             Self::Earlier(errno) => *errno,
-            Self::NoAnswer => Errno::EBUSY,
+            Self::NoResponse => Errno::EBUSY,
             Self::Write(error) => of_error(error),
         }
     }
 
     /// Whether programs expect this error in normal use, as when a lock is taken. It then needs no warning.
-    pub(super) fn is_ordinary(&self) -> bool {
+    pub(super) fn is_expected(&self) -> bool {
         matches!(
             self.errno(),
             Errno::ENOENT | Errno::ESTALE | Errno::EEXIST | Errno::ENOTEMPTY | Errno::ENOTDIR | Errno::EISDIR
-        ) && !matches!(self, Self::Gone | Self::Write(Error::Entry(OperationError::GuestExists { .. })))
+        ) && !matches!(self, Self::Removed | Self::Write(Error::Entry(OperationError::GuestExists { .. })))
     }
 
     /// The reason with its causes.
@@ -161,11 +161,11 @@ fn of_operation(error: &OperationError) -> Errno {
 }
 
 /// Validates a name from the kernel: its length, and that it is UTF-8.
-pub(super) fn name(name: &std::ffi::OsStr) -> Result<&str, Refused> {
+pub(super) fn name(name: &std::ffi::OsStr) -> Result<&str, FsError> {
     if name.len() > NAME_MAX {
         return Err(PathError::NameTooLong { length: name.len() }.into());
     }
-    name.to_str().ok_or(Refused::NotText)
+    name.to_str().ok_or(FsError::NotUtf8)
 }
 
 #[cfg(test)]
@@ -181,7 +181,7 @@ mod tests {
     }
 
     fn request(error: RequestError) -> Errno {
-        Refused::Write(Error::Request {
+        FsError::Write(Error::Request {
             context: String::new(),
             error: Box::new(error),
             metadata: Vec::new(),
@@ -190,19 +190,19 @@ mod tests {
     }
 
     fn operation(error: OperationError) -> Errno {
-        Refused::Write(Error::Entry(error)).errno()
+        FsError::Write(Error::Entry(error)).errno()
     }
 
     #[test]
     fn request_errors_map_to_their_errno() {
         assert_eq!(request(RequestError::NotQuorate(Shortfall::default())), Errno::EACCES);
-        assert_eq!(Refused::ReadOnly.errno(), Errno::EACCES);
+        assert_eq!(FsError::ReadOnly.errno(), Errno::EACCES);
         assert_eq!(request(RequestError::OutcomeUnknown), Errno::EBUSY);
-        assert_eq!(Refused::NoAnswer.errno(), Errno::EBUSY);
+        assert_eq!(FsError::NoResponse.errno(), Errno::EBUSY);
         assert_eq!(request(RequestError::StoreFailed), Errno::EIO);
         assert_eq!(request(RequestError::DeadlineExceeded), Errno::ETIMEDOUT);
         assert_eq!(request(RequestError::Overloaded), Errno::EAGAIN);
-        assert_eq!(Refused::Write(Error::Stopped).errno(), Errno::EIO);
+        assert_eq!(FsError::Write(Error::Stopped).errno(), Errno::EIO);
     }
 
     #[test]
@@ -228,23 +228,23 @@ mod tests {
 
     #[test]
     fn a_bad_corosync_conf_is_not_permitted() {
-        let refused = Refused::Write(Error::ConfRefused(crate::conf_guard::ConfRefusal::NotText));
-        assert_eq!(refused.errno(), Errno::EPERM);
-        assert!(refused.reason().contains("not UTF-8"), "{}", refused.reason());
+        let rejection = FsError::Write(Error::ConfRefused(crate::conf_guard::ConfRefusal::NotText));
+        assert_eq!(rejection.errno(), Errno::EPERM);
+        assert!(rejection.reason().contains("not UTF-8"), "{}", rejection.reason());
     }
 
     #[test]
     fn a_taken_lock_is_expected_and_a_taken_vmid_is_not() {
-        let refused = |error| Refused::Write(Error::Entry(error));
-        assert!(refused(OperationError::AlreadyExists { path: path() }).is_ordinary());
-        assert!(!refused(OperationError::GuestExists { vmid: 100, path: path() }).is_ordinary());
-        assert!(!Refused::ReadOnly.is_ordinary() && !Refused::Gone.is_ordinary());
+        let rejection = |error| FsError::Write(Error::Entry(error));
+        assert!(rejection(OperationError::AlreadyExists { path: path() }).is_expected());
+        assert!(!rejection(OperationError::GuestExists { vmid: 100, path: path() }).is_expected());
+        assert!(!FsError::ReadOnly.is_expected() && !FsError::Removed.is_expected());
     }
 
     #[test]
     fn names_are_text_of_at_most_255_bytes() {
         assert_eq!(name(OsStr::new("a.conf")).ok(), Some("a.conf"));
-        let errno = |text: &[u8]| name(OsStr::from_bytes(text)).err().map(|refused| refused.errno());
+        let errno = |text: &[u8]| name(OsStr::from_bytes(text)).err().map(|rejection| rejection.errno());
         assert_eq!(errno(&[b'n'; 255]), None);
         assert_eq!(errno(&[b'n'; 256]), Some(Errno::ENAMETOOLONG));
         assert_eq!(errno(b"\xff"), Some(Errno::EILSEQ));

@@ -9,34 +9,34 @@ use std::{
 use bytes::Bytes;
 use config_store_core::{RequestId, Tree};
 use fuser::Errno;
-use tokio::sync::Mutex as Turn;
+use tokio::sync::Mutex as AsyncMutex;
 
 use super::{inodes::Key, listings::Listed, pending::Pending};
 
 /// Maximum number of remembered names of lost temporary files.
-const SPOILT_MAX: usize = 1024;
+const LOST_NAMES_MAX: usize = 1024;
 
 /// Handling of an unsent file when another node has created the same name first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Clash {
+pub(super) enum OnConflict {
     /// Write into the other file, as if it had existed at the open.
-    Joins,
+    Merge,
     /// Replace the other file (`O_TRUNC`).
-    Replaces,
+    Replace,
     /// Reject the unsent file (`O_EXCL`).
-    Fails,
+    Fail,
 }
 
 /// The location of an open file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Home {
+pub(super) enum Location {
     /// In the tree, under this inode.
     Tree(u64),
     /// Created here and not sent yet. Only this mount sees it.
     Unsent {
         at: Key,
         /// Applies if another node creates the same name.
-        clash: Clash,
+        on_conflict: OnConflict,
     },
     /// Removed, replaced, or rejected.
     Lost,
@@ -44,7 +44,7 @@ pub(super) enum Home {
 
 /// The handle and process that opened a file with `O_TRUNC`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Emptier {
+pub(super) struct Truncator {
     pub(super) handle: u64,
     pub(super) pid: u32,
 }
@@ -52,7 +52,7 @@ pub(super) struct Emptier {
 /// An open file.
 #[derive(Debug)]
 pub(super) struct File {
-    pub(super) home: Home,
+    pub(super) location: Location,
     /// Whether it was removed through this mount. Open handles then keep working, as on any POSIX file system.
     pub(super) removed_here: bool,
     /// Its last known content.
@@ -61,13 +61,13 @@ pub(super) struct File {
     pub(super) mtime: u32,
     pub(super) pending: Pending,
     /// The open handle that truncated it. Cleared when the truncation commits or the content changes again.
-    pub(super) emptied_by: Option<Emptier>,
+    pub(super) truncated_by: Option<Truncator>,
     /// Whether a close skipped the flush, because the rename will do it.
     pub(super) awaits_rename: bool,
     /// The writes that are being sent to the cluster.
     pub(super) in_flight: Option<Pending>,
     /// The request ID for a retry of `in_flight`, after a failure or an unknown outcome.
-    pub(super) again: Option<RequestId>,
+    pub(super) retry_id: Option<RequestId>,
     /// The number of accepted writes that failed later, and the last error.
     pub(super) failures: u64,
     pub(super) failure: Errno,
@@ -77,33 +77,33 @@ pub(super) struct File {
     pub(super) since: Option<Instant>,
     pub(super) handles: usize,
     /// Serializes flushes.
-    pub(super) turn: Arc<Turn<()>>,
+    pub(super) flush_lock: Arc<AsyncMutex<()>>,
 }
 
 impl File {
-    fn new(home: Home, mtime: u32) -> Self {
+    fn new(location: Location, mtime: u32) -> Self {
         Self {
-            home,
+            location,
             removed_here: false,
             last: Bytes::new(),
             mtime,
             pending: Pending::default(),
-            emptied_by: None,
+            truncated_by: None,
             awaits_rename: false,
             in_flight: None,
-            again: None,
+            retry_id: None,
             failures: 0,
             failure: Errno::EIO,
             timer: false,
             since: None,
             handles: 0,
-            turn: Arc::default(),
+            flush_lock: Arc::default(),
         }
     }
 
     /// Updates the last known content from the tree. Returns false if the file is not in it.
     pub(super) fn refresh(&mut self, tree: &Tree) -> bool {
-        let Home::Tree(inode) = self.home else { return false };
+        let Location::Tree(inode) = self.location else { return false };
         let Some(entry) = tree.entry(inode) else { return false };
         self.last = entry.content().clone();
         self.mtime = entry.head().mtime;
@@ -114,13 +114,15 @@ impl File {
 
     /// Version of its last change; `None` if it is not in the tree.
     pub(super) fn version(&self, tree: &Tree) -> Option<u64> {
-        let Home::Tree(inode) = self.home else { return None };
+        let Location::Tree(inode) = self.location else { return None };
         tree.entry(inode).map(|entry| entry.head().version)
     }
 
     /// Whether it has buffered or in-flight changes.
     pub(super) fn is_dirty(&self) -> bool {
-        !self.pending.is_empty() || self.in_flight.is_some() || matches!(self.home, Home::Unsent { .. })
+        !self.pending.is_empty()
+            || self.in_flight.is_some()
+            || matches!(self.location, Location::Unsent { .. })
     }
 
     /// Its size, including local writes.
@@ -142,17 +144,17 @@ impl File {
     pub(super) fn take(&mut self) -> (Pending, Bytes, Option<RequestId>) {
         self.since = None;
         let sent = self.in_flight.get_or_insert_with(|| std::mem::take(&mut self.pending));
-        (sent.clone(), sent.over(&self.last), self.again.take())
+        (sent.clone(), sent.over(&self.last), self.retry_id.take())
     }
 
     /// Detaches the file from its name. Its content stays readable here.
-    pub(super) fn lose(&mut self, removed_here: bool) {
+    pub(super) fn mark_lost(&mut self, removed_here: bool) {
         self.last = self.content();
         self.pending = Pending::default();
-        if self.again.take().is_some() {
+        if self.retry_id.take().is_some() {
             self.in_flight = None;
         }
-        self.home = Home::Lost;
+        self.location = Location::Lost;
         self.removed_here = removed_here;
     }
 }
@@ -164,7 +166,7 @@ pub(super) enum Handle {
         ino: u64,
         writes: bool,
         /// The number of the file's failures that were reported to this handle or preceded it.
-        told: u64,
+        reported: u64,
     },
     /// A generated file as it was when it was opened.
     Generated { content: Bytes },
@@ -183,7 +185,7 @@ pub(super) struct Files {
     unsent: HashMap<Key, u64>,
     unsent_changes: u64,
     /// Names whose file was lost after a close that skipped the flush, oldest first.
-    spoilt: VecDeque<Key>,
+    lost_names: VecDeque<Key>,
     handles: HashMap<u64, Handle>,
     last_handle: u64,
 }
@@ -214,14 +216,14 @@ impl Files {
             return Due::In(left);
         }
         (file.timer, file.since) = (false, None);
-        let is_known = matches!(file.home, Home::Tree(_));
-        if is_known && has_writer && file.pending.only_empties() { Due::Never } else { Due::Now }
+        let is_known = matches!(file.location, Location::Tree(_));
+        if is_known && has_writer && file.pending.only_truncates() { Due::Never } else { Due::Now }
     }
 
     /// The opener that truncated a file of the tree, if the file has not been changed since.
-    pub(super) fn about_to_write(&self, ino: u64) -> Option<Emptier> {
-        let file = self.files.get(&ino).filter(|file| matches!(file.home, Home::Tree(_)))?;
-        file.emptied_by.filter(|_| file.pending.only_empties() && file.pending.mtime.is_none())
+    pub(super) fn about_to_write(&self, ino: u64) -> Option<Truncator> {
+        let file = self.files.get(&ino).filter(|file| matches!(file.location, Location::Tree(_)))?;
+        file.truncated_by.filter(|_| file.pending.only_truncates() && file.pending.mtime.is_none())
     }
 
     pub(super) fn get(&self, ino: u64) -> Option<&File> {
@@ -234,21 +236,21 @@ impl Files {
 
     /// The open file with this number, which is added if needed. It must be in the tree.
     pub(super) fn of_tree(&mut self, ino: u64, inode: u64, tree: &Tree) -> &mut File {
-        let file = self.files.entry(ino).or_insert_with(|| File::new(Home::Tree(inode), 0));
+        let file = self.files.entry(ino).or_insert_with(|| File::new(Location::Tree(inode), 0));
         file.refresh(tree);
         file
     }
 
     /// Adds a file that was removed from the tree while it was being opened.
     pub(super) fn revive(&mut self, ino: u64, last: Bytes, mtime: u32) {
-        self.files.insert(ino, File { last, ..File::new(Home::Lost, mtime) });
+        self.files.insert(ino, File { last, ..File::new(Location::Lost, mtime) });
     }
 
     /// Adds a new, unsent file.
-    pub(super) fn make(&mut self, ino: u64, at: Key, clash: Clash, mtime: u32) {
+    pub(super) fn create(&mut self, ino: u64, at: Key, on_conflict: OnConflict, mtime: u32) {
         self.unsent.insert(at.clone(), ino);
         self.unsent_changes += 1;
-        self.files.insert(ino, File::new(Home::Unsent { at, clash }, mtime));
+        self.files.insert(ino, File::new(Location::Unsent { at, on_conflict }, mtime));
     }
 
     /// The unsent file with this name.
@@ -278,47 +280,47 @@ impl Files {
     /// Records that an unsent file was committed under this inode.
     pub(super) fn entered(&mut self, ino: u64, inode: u64) {
         let Some(file) = self.files.get_mut(&ino) else { return };
-        if let Home::Unsent { at, .. } = &file.home {
+        if let Location::Unsent { at, .. } = &file.location {
             self.unsent.remove(at);
             self.unsent_changes += 1;
-            file.home = Home::Tree(inode);
+            file.location = Location::Tree(inode);
         }
     }
 
     /// Records that the file was removed, replaced or rejected.
-    pub(super) fn lose(&mut self, ino: u64, removed_here: bool) {
+    pub(super) fn mark_lost(&mut self, ino: u64, removed_here: bool) {
         let Some(file) = self.files.get_mut(&ino) else { return };
-        if let Home::Unsent { at, clash } = &file.home {
+        if let Location::Unsent { at, on_conflict } = &file.location {
             self.unsent.remove(at);
             self.unsent_changes += 1;
             // Its rename must not move another node's file of the same name instead.
-            if (file.awaits_rename || *clash == Clash::Fails) && !removed_here {
-                if self.spoilt.len() == SPOILT_MAX {
-                    self.spoilt.pop_front();
+            if (file.awaits_rename || *on_conflict == OnConflict::Fail) && !removed_here {
+                if self.lost_names.len() == LOST_NAMES_MAX {
+                    self.lost_names.pop_front();
                 }
-                self.spoilt.push_back(at.clone());
+                self.lost_names.push_back(at.clone());
             }
         }
-        file.lose(removed_here);
+        file.mark_lost(removed_here);
     }
 
     /// Whether data written and closed under this name was lost. A file of that name is then another node's, or incomplete.
-    pub(super) fn is_spoilt(&self, key: &Key) -> bool {
-        self.spoilt.contains(key)
+    pub(super) fn has_lost_data(&self, key: &Key) -> bool {
+        self.lost_names.contains(key)
     }
 
     /// Forgets the loss, because the data written under this name is obsolete.
-    pub(super) fn begin_anew(&mut self, key: &Key) {
-        self.spoilt.retain(|spoilt| spoilt != key);
+    pub(super) fn clear_lost_data(&mut self, key: &Key) {
+        self.lost_names.retain(|name| name != key);
     }
 
     /// Opens a handle for a known file.
     pub(super) fn open(&mut self, ino: u64, writes: bool) -> u64 {
-        let told = self.files.get_mut(&ino).map_or(0, |file| {
+        let reported = self.files.get_mut(&ino).map_or(0, |file| {
             file.handles += 1;
             file.failures
         });
-        self.add(Handle::File { ino, writes, told })
+        self.add(Handle::File { ino, writes, reported })
     }
 
     /// Registers a handle, and returns its number.
@@ -341,14 +343,14 @@ impl Files {
         if let Some(Handle::File { ino, .. }) = self.handles.remove(&handle) {
             if let Some(file) = self.files.get_mut(&ino) {
                 file.handles -= 1;
-                file.emptied_by = file.emptied_by.filter(|by| by.handle != handle);
+                file.truncated_by = file.truncated_by.filter(|by| by.handle != handle);
             }
-            self.tidy(ino);
+            self.remove_if_unused(ino);
         }
     }
 
     /// Drops the file if it is neither open nor dirty.
-    pub(super) fn tidy(&mut self, ino: u64) {
+    pub(super) fn remove_if_unused(&mut self, ino: u64) {
         if self.files.get(&ino).is_some_and(|file| file.handles == 0 && !file.is_dirty()) {
             self.files.remove(&ino);
         }
@@ -356,10 +358,10 @@ impl Files {
 
     /// The error of an earlier write. Each handle receives it once.
     pub(super) fn failure(&mut self, handle: u64) -> Option<Errno> {
-        let Handle::File { ino, told, .. } = self.handles.get_mut(&handle)? else { return None };
+        let Handle::File { ino, reported, .. } = self.handles.get_mut(&handle)? else { return None };
         let file = self.files.get(ino)?;
-        let failed = file.failures > *told;
-        *told = file.failures;
+        let failed = file.failures > *reported;
+        *reported = file.failures;
         failed.then_some(file.failure)
     }
 
@@ -437,27 +439,30 @@ mod tests {
     fn a_new_file_is_known_by_name_until_it_is_sent_or_lost() {
         let key: Key = (ROOT, Arc::from("new"));
         let mut files = Files::default();
-        files.make(1 << 62, key.clone(), Clash::Joins, 7);
+        files.create(1 << 62, key.clone(), OnConflict::Merge, 7);
         assert_eq!(files.unsent(&key), Some(1 << 62));
         files.entered(1 << 62, 9);
-        assert_eq!((files.unsent(&key), &files.get(1 << 62).expect("kept").home), (None, &Home::Tree(9)));
-        files.make(2, key.clone(), Clash::Joins, 7);
-        files.lose(2, true);
+        assert_eq!(
+            (files.unsent(&key), &files.get(1 << 62).expect("kept").location),
+            (None, &Location::Tree(9))
+        );
+        files.create(2, key.clone(), OnConflict::Merge, 7);
+        files.mark_lost(2, true);
         assert_eq!(files.unsent(&key), None);
     }
 
     #[test]
     fn a_failed_batch_is_retried_unchanged_before_later_writes() {
-        let home = Home::Unsent { at: (ROOT, Arc::from("new.tmp")), clash: Clash::Joins };
-        let (mut file, id) = (File::new(home.clone(), 7), Some(RequestId([1; 16])));
+        let location = Location::Unsent { at: (ROOT, Arc::from("new.tmp")), on_conflict: OnConflict::Merge };
+        let (mut file, id) = (File::new(location.clone(), 7), Some(RequestId([1; 16])));
         file.pending.write(0, b"first");
         let (first, ..) = file.take();
         file.pending.write(5, b", second");
-        file.again = id;
+        file.retry_id = id;
         assert_eq!(file.take(), (first, Bytes::from_static(b"first"), id));
-        assert_eq!((file.content(), &file.home), (Bytes::from_static(b"first, second"), &home));
-        file.again = id;
-        file.lose(true);
+        assert_eq!((file.content(), &file.location), (Bytes::from_static(b"first, second"), &location));
+        file.retry_id = id;
+        file.mark_lost(true);
         assert!(!file.is_dirty(), "what is removed is not tried again");
     }
 

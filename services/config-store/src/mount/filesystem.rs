@@ -12,13 +12,13 @@ use fuser::{
 use quorate_daemon::caller;
 
 use super::{
-    attributes::{BLOCK, Facts},
+    attributes::{BLOCK, Stat},
     changes::Created,
-    errno::Refused,
+    errno::FsError,
     fixed::Fixed,
-    flush::RENAMED_WITHIN,
-    shared::{CALLER, LONG, Shared, Told},
-    writing::{Left, Wanted},
+    flush::RENAME_GRACE,
+    shared::{CACHE_TTL, CALLER, Shared, StatWithTtl},
+    writing::{Remaining, SetAttr},
 };
 use crate::generated::GeneratedFile;
 
@@ -38,16 +38,16 @@ impl Pve {
         Generation(self.0.table().inodes.generation(ino))
     }
 
-    fn entry(&self, reply: ReplyEntry, (facts, ttl): Told) {
-        let generation = self.generation(facts.ino);
-        reply.entry_with_ttls(&ttl, &LONG, &facts.attr(self.0.gid), generation);
+    fn entry(&self, reply: ReplyEntry, (stat, ttl): StatWithTtl) {
+        let generation = self.generation(stat.ino);
+        reply.entry_with_ttls(&ttl, &CACHE_TTL, &stat.attr(self.0.gid), generation);
     }
 
     /// Replies with a negative entry, which the kernel caches until the name is created.
-    fn nothing(&self, reply: ReplyEntry) {
+    fn negative_entry(&self, reply: ReplyEntry) {
         let kind = fuser::FileType::RegularFile;
-        let nothing = Facts { ino: 0, kind, perm: 0, size: 0, mtime: 0, linked: true };
-        reply.entry(&LONG, &nothing.attr(self.0.gid), Generation(0));
+        let absent = Stat { ino: 0, kind, perm: 0, size: 0, mtime: 0, linked: true };
+        reply.entry(&CACHE_TTL, &absent.attr(self.0.gid), Generation(0));
     }
 
     /// Handles a request of a process.
@@ -57,13 +57,13 @@ impl Pve {
         self.0.runtime.spawn(CALLER.scope(caller::local(request.uid(), pid), task));
     }
 
-    fn refuse(&self, operation: &str, what: impl std::fmt::Display, refused: &Refused) -> Errno {
-        self.0.refuse(operation, what, refused)
+    fn reject(&self, operation: &str, what: impl std::fmt::Display, error: &FsError) -> Errno {
+        self.0.reject(operation, what, error)
     }
 
     /// Replies with the result of a handle's writes, once they are durable or have failed.
-    fn settle(&self, request: &Request, closes: bool, ino: u64, handle: u64, reply: ReplyEmpty) {
-        let Some(file) = self.0.unsettled(handle) else { return reply.ok() };
+    fn flush_handle(&self, request: &Request, closes: bool, ino: u64, handle: u64, reply: ReplyEmpty) {
+        let Some(file) = self.0.unflushed(handle) else { return reply.ok() };
         let operation = if closes { "close" } else { "fsync" };
         let (shared, pid) = (Arc::clone(&self.0), request.pid());
         self.spawn(request, async move {
@@ -73,7 +73,7 @@ impl Pve {
             shared.flush(file).await;
             match shared.outcome(handle) {
                 Ok(()) => reply.ok(),
-                Err(refused) => reply.error(shared.refuse(operation, shared.path_text(ino), &refused)),
+                Err(error) => reply.error(shared.reject(operation, shared.path_text(ino), &error)),
             }
         });
     }
@@ -82,8 +82,8 @@ impl Pve {
         let operation = if directory { "rmdir" } else { "unlink" };
         let place = match self.0.writable_place(parent.0, name) {
             Ok(place) => place,
-            Err(refused) => {
-                return reply.error(self.refuse(operation, self.0.name_text(parent.0, name), &refused));
+            Err(error) => {
+                return reply.error(self.reject(operation, self.0.name_text(parent.0, name), &error));
             }
         };
         let shared = Arc::clone(&self.0);
@@ -91,7 +91,7 @@ impl Pve {
             let path = place.path.clone();
             match shared.remove(place, directory).await {
                 Ok(()) => reply.ok(),
-                Err(refused) => reply.error(shared.refuse(operation, path, &refused)),
+                Err(error) => reply.error(shared.reject(operation, path, &error)),
             }
         });
     }
@@ -99,12 +99,12 @@ impl Pve {
 
 impl Filesystem for Pve {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        let wanted = [
+        let requested = [
             InitFlags::FUSE_ATOMIC_O_TRUNC,
             InitFlags::FUSE_EXPLICIT_INVAL_DATA,
             InitFlags::FUSE_PARALLEL_DIROPS,
         ];
-        for flag in wanted {
+        for flag in requested {
             if config.add_capabilities(flag).is_err() {
                 tracing::warn!(?flag, "the kernel's FUSE is older than expected");
             }
@@ -115,9 +115,9 @@ impl Filesystem for Pve {
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         match self.0.lookup(parent.0, name, request.pid()) {
-            Ok(Some(told)) => self.entry(reply, told),
-            Ok(None) => self.nothing(reply),
-            Err(refused) => reply.error(refused.errno()),
+            Ok(Some(attrs)) => self.entry(reply, attrs),
+            Ok(None) => self.negative_entry(reply),
+            Err(error) => reply.error(error.errno()),
         }
     }
 
@@ -131,8 +131,8 @@ impl Filesystem for Pve {
 
     fn getattr(&self, request: &Request, ino: INodeNo, handle: Option<FileHandle>, reply: ReplyAttr) {
         match self.0.attributes_for(ino.0, handle.map(|handle| handle.0), request.pid()) {
-            Ok((facts, ttl)) => reply.attr(&ttl, &facts.attr(self.0.gid)),
-            Err(refused) => reply.error(refused.errno()),
+            Ok((stat, ttl)) => reply.attr(&ttl, &stat.attr(self.0.gid)),
+            Err(error) => reply.error(error.errno()),
         }
     }
 
@@ -154,19 +154,20 @@ impl Filesystem for Pve {
         _: Option<BsdFileFlags>,
         reply: ReplyAttr,
     ) {
-        let wanted = Wanted { mode, uid, gid, size, mtime, handle: handle.map(|handle| handle.0) };
+        let requested = SetAttr { mode, uid, gid, size, mtime, handle: handle.map(|handle| handle.0) };
         let (ino, shared) = (ino.0, Arc::clone(&self.0));
-        let answer = move |shared: &Shared, told: Result<Told, Refused>, reply: ReplyAttr| match told {
-            Ok((facts, ttl)) => reply.attr(&ttl, &facts.attr(shared.gid)),
-            Err(refused) => reply.error(shared.refuse("setattr", shared.path_text(ino), &refused)),
-        };
-        match shared.set_attributes(ino, wanted) {
-            Ok(Left::Nothing) => answer(&shared, shared.attributes(ino, wanted.handle), reply),
-            Ok(left) => self.spawn(request, async move {
-                let told = shared.finish(ino, left).await;
-                answer(&shared, told, reply);
+        let respond =
+            move |shared: &Shared, attrs: Result<StatWithTtl, FsError>, reply: ReplyAttr| match attrs {
+                Ok((stat, ttl)) => reply.attr(&ttl, &stat.attr(shared.gid)),
+                Err(error) => reply.error(shared.reject("setattr", shared.path_text(ino), &error)),
+            };
+        match shared.set_attributes(ino, requested) {
+            Ok(Remaining::Nothing) => respond(&shared, shared.attributes(ino, requested.handle), reply),
+            Ok(remaining) => self.spawn(request, async move {
+                let attrs = shared.finish(ino, remaining).await;
+                respond(&shared, attrs, reply);
             }),
-            Err(refused) => answer(&shared, Err(refused), reply),
+            Err(error) => respond(&shared, Err(error), reply),
         }
     }
 
@@ -178,30 +179,30 @@ impl Filesystem for Pve {
     }
 
     fn mknod(&self, _: &Request, at: INodeNo, name: &OsStr, _: u32, _: u32, _: u32, reply: ReplyEntry) {
-        reply.error(self.refuse("mknod", self.0.name_text(at.0, name), &Refused::NotSupported));
+        reply.error(self.reject("mknod", self.0.name_text(at.0, name), &FsError::NotSupported));
     }
 
     fn symlink(&self, _: &Request, at: INodeNo, name: &OsStr, _: &Path, reply: ReplyEntry) {
-        reply.error(self.refuse("symlink", self.0.name_text(at.0, name), &Refused::NotSupported));
+        reply.error(self.reject("symlink", self.0.name_text(at.0, name), &FsError::NotSupported));
     }
 
     fn link(&self, _: &Request, _: INodeNo, at: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        reply.error(self.refuse("link", self.0.name_text(at.0, name), &Refused::NotSupported));
+        reply.error(self.reject("link", self.0.name_text(at.0, name), &FsError::NotSupported));
     }
 
     fn mkdir(&self, request: &Request, parent: INodeNo, name: &OsStr, _: u32, _: u32, reply: ReplyEntry) {
         let place = match self.0.writable_place(parent.0, name) {
             Ok(place) => place,
-            Err(refused) => {
-                return reply.error(self.refuse("mkdir", self.0.name_text(parent.0, name), &refused));
+            Err(error) => {
+                return reply.error(self.reject("mkdir", self.0.name_text(parent.0, name), &error));
             }
         };
         let pve = Self(Arc::clone(&self.0));
         self.spawn(request, async move {
             let path = place.path.clone();
             match pve.0.mkdir(place).await {
-                Ok(told) => pve.entry(reply, told),
-                Err(refused) => reply.error(pve.refuse("mkdir", path, &refused)),
+                Ok(attrs) => pve.entry(reply, attrs),
+                Err(error) => reply.error(pve.reject("mkdir", path, &error)),
             }
         });
     }
@@ -228,8 +229,8 @@ impl Filesystem for Pve {
         let to = self.0.writable_place(new_parent.0, new_name);
         let (from, to) = match (from, to) {
             (Ok(from), Ok(to)) => (from, to),
-            (Err(refused), _) | (_, Err(refused)) => {
-                return reply.error(self.refuse("rename", self.0.name_text(parent.0, name), &refused));
+            (Err(error), _) | (_, Err(error)) => {
+                return reply.error(self.reject("rename", self.0.name_text(parent.0, name), &error));
             }
         };
         let shared = Arc::clone(&self.0);
@@ -237,7 +238,7 @@ impl Filesystem for Pve {
             let path = to.path.clone();
             match shared.rename(from, to, flags).await {
                 Ok(()) => reply.ok(),
-                Err(refused) => reply.error(shared.refuse("rename", path, &refused)),
+                Err(error) => reply.error(shared.reject("rename", path, &error)),
             }
         });
     }
@@ -254,21 +255,21 @@ impl Filesystem for Pve {
     ) {
         let pve = Self(Arc::clone(&self.0));
         let created =
-            |pve: &Self, (facts, ttl): Told, (handle, flags): (u64, FopenFlags), reply: ReplyCreate| {
-                let generation = pve.generation(facts.ino);
-                reply.created(&ttl, &facts.attr(pve.0.gid), generation, FileHandle(handle), flags);
+            |pve: &Self, (stat, ttl): StatWithTtl, (handle, flags): (u64, FopenFlags), reply: ReplyCreate| {
+                let generation = pve.generation(stat.ino);
+                reply.created(&ttl, &stat.attr(pve.0.gid), generation, FileHandle(handle), flags);
             };
         let pid = request.pid();
         match pve.0.create(parent.0, name, OpenFlags(flags), pid) {
-            Ok(Created::Open(told, opened)) => created(&pve, told, opened, reply),
-            Ok(Created::Asked(place)) => self.spawn(request, async move {
+            Ok(Created::Open(attrs, opened)) => created(&pve, attrs, opened, reply),
+            Ok(Created::NeedsCommit(place)) => self.spawn(request, async move {
                 let path = place.path.clone();
-                match pve.0.create_asked(place, OpenFlags(flags), pid).await {
-                    Ok((told, opened)) => created(&pve, told, opened, reply),
-                    Err(refused) => reply.error(pve.refuse("create", path, &refused)),
+                match pve.0.create_committed(place, OpenFlags(flags), pid).await {
+                    Ok((attrs, opened)) => created(&pve, attrs, opened, reply),
+                    Err(error) => reply.error(pve.reject("create", path, &error)),
                 }
             }),
-            Err(refused) => reply.error(self.refuse("create", self.0.name_text(parent.0, name), &refused)),
+            Err(error) => reply.error(self.reject("create", self.0.name_text(parent.0, name), &error)),
         }
     }
 
@@ -283,7 +284,7 @@ impl Filesystem for Pve {
                 });
             }
             Ok((handle, flags)) => reply.opened(FileHandle(handle), flags),
-            Err(refused) => reply.error(self.refuse("open", self.0.path_text(ino.0), &refused)),
+            Err(error) => reply.error(self.reject("open", self.0.path_text(ino.0), &error)),
         }
     }
 
@@ -300,7 +301,7 @@ impl Filesystem for Pve {
     ) {
         match self.0.read(handle.0, offset, size) {
             Ok(bytes) => reply.data(&bytes),
-            Err(refused) => reply.error(refused.errno()),
+            Err(error) => reply.error(error.errno()),
         }
     }
 
@@ -325,23 +326,23 @@ impl Filesystem for Pve {
                     shared.flush(file).await;
                     match shared.outcome(handle.0) {
                         Ok(()) => reply.written(length),
-                        Err(refused) => reply.error(shared.refuse("write", shared.path_text(file), &refused)),
+                        Err(error) => reply.error(shared.reject("write", shared.path_text(file), &error)),
                     }
                 });
             }
-            Err(refused) => reply.error(self.refuse("write", self.0.path_text(ino.0), &refused)),
+            Err(error) => reply.error(self.reject("write", self.0.path_text(ino.0), &error)),
         }
     }
 
     fn flush(&self, request: &Request, ino: INodeNo, handle: FileHandle, _: LockOwner, reply: ReplyEmpty) {
-        if self.0.may_wait(ino.0) {
+        if self.0.may_defer(ino.0) {
             return reply.ok();
         }
-        self.settle(request, true, ino.0, handle.0, reply);
+        self.flush_handle(request, true, ino.0, handle.0, reply);
     }
 
     fn fsync(&self, request: &Request, ino: INodeNo, handle: FileHandle, _: bool, reply: ReplyEmpty) {
-        self.settle(request, false, ino.0, handle.0, reply);
+        self.flush_handle(request, false, ino.0, handle.0, reply);
     }
 
     fn release(
@@ -356,18 +357,18 @@ impl Filesystem for Pve {
     ) {
         // The file is still dirty if it was written after the last close (through a mapping), truncated while another handle is
         // open, or is about to be renamed. It is flushed in the background.
-        let wait = self.0.unsettled(handle.0).map(|file| self.0.may_wait(file));
+        let wait = self.0.unflushed(handle.0).map(|file| self.0.may_defer(file));
         self.0.table().files.close(handle.0);
         reply.ok();
         if let Some(is_renamed_soon) = wait {
             let (shared, ino) = (Arc::clone(&self.0), ino.0);
             self.spawn(request, async move {
                 if is_renamed_soon {
-                    tokio::time::sleep(RENAMED_WITHIN).await;
+                    tokio::time::sleep(RENAME_GRACE).await;
                 }
                 // A release may arrive after the next writer's open. That writer then flushes its own truncation.
-                let is_anothers = shared.table().files.about_to_write(ino).is_some();
-                if !is_anothers {
+                let has_new_writer = shared.table().files.about_to_write(ino).is_some();
+                if !has_new_writer {
                     shared.flush(ino).await;
                 }
             });
@@ -377,14 +378,14 @@ impl Filesystem for Pve {
     fn opendir(&self, _: &Request, ino: INodeNo, _: OpenFlags, reply: ReplyOpen) {
         match self.0.open_directory(ino.0) {
             Ok((handle, flags)) => reply.opened(FileHandle(handle), flags),
-            Err(refused) => reply.error(refused.errno()),
+            Err(error) => reply.error(error.errno()),
         }
     }
 
     fn readdir(&self, _: &Request, ino: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectory) {
         let (entries, position) = match self.0.listing(ino.0, handle.0, offset) {
             Ok(listing) => listing,
-            Err(refused) => return reply.error(refused.errno()),
+            Err(error) => return reply.error(error.errno()),
         };
         for entry in &entries[position..] {
             if reply.add(INodeNo(entry.ino), entry.offset, entry.kind, &*entry.name) {
@@ -406,7 +407,7 @@ impl Filesystem for Pve {
         self.spawn(request, async move {
             match shared.flush_unsent(Some(directory)).await {
                 Ok(()) => reply.ok(),
-                Err(refused) => reply.error(shared.refuse("fsync", shared.path_text(ino.0), &refused)),
+                Err(error) => reply.error(shared.reject("fsync", shared.path_text(ino.0), &error)),
             }
         });
     }

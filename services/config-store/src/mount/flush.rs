@@ -20,8 +20,8 @@ use fuser::Errno;
 use tracing::Instrument as _;
 
 use super::{
-    errno::Refused,
-    files::{Clash, Due, File, Handle, Home},
+    errno::FsError,
+    files::{Due, File, Handle, Location, OnConflict},
     holders,
     inodes::Key,
     notices::Job,
@@ -31,10 +31,10 @@ use super::{
 use crate::{conf_guard::COROSYNC_CONF, error::Error};
 
 /// Maximum time for which writes stay buffered while the file is open.
-const HOLD: Duration = Duration::from_secs(1);
+const WRITEBACK_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum time for which a closed file with a temporary name waits for its rename.
-pub(super) const RENAMED_WITHIN: Duration = Duration::from_millis(50);
+pub(super) const RENAME_GRACE: Duration = Duration::from_millis(50);
 
 /// Whether this is a temporary name, as Proxmox VE's tools and many others use before a rename.
 pub(super) fn is_temporary(name: &str) -> bool {
@@ -56,13 +56,13 @@ struct Batch {
     kind: Kind,
     id: RequestId,
     /// Whether this is a retry of an attempt that may have succeeded.
-    is_repeated: bool,
+    is_retry: bool,
 }
 
 #[derive(Debug)]
 enum Kind {
     /// A file that is not in the tree yet.
-    New { at: Key, clash: Clash },
+    New { at: Key, on_conflict: OnConflict },
     /// An existing file, with its current version.
     Old { version: u64 },
 }
@@ -76,10 +76,10 @@ impl Shared {
         }
         let shared = Arc::clone(self);
         self.runtime.spawn(async move {
-            let mut wait = HOLD;
+            let mut wait = WRITEBACK_DELAY;
             loop {
                 tokio::time::sleep(wait).await;
-                match shared.table().files.due(ino, HOLD) {
+                match shared.table().files.due(ino, WRITEBACK_DELAY) {
                     Due::In(time) => wait = time,
                     Due::Now => break,
                     Due::Never => return,
@@ -96,19 +96,21 @@ impl Shared {
 
     /// Like [`Self::flush`]. With `keep`, a new file that cannot be sent now is kept for a retry even if it is open.
     pub(super) async fn flush_or_keep(self: &Arc<Self>, ino: u64, keep: bool) {
-        let Some(turn) = self.table().files.get(ino).map(|file| Arc::clone(&file.turn)) else { return };
-        let _turn = turn.lock().await;
-        if self.is_to_be_repeated(ino) {
+        let Some(flush_lock) = self.table().files.get(ino).map(|file| Arc::clone(&file.flush_lock)) else {
+            return;
+        };
+        let _guard = flush_lock.lock().await;
+        if self.needs_retry(ino) {
             self.flush_batch(ino, true).await;
         }
-        if !self.is_to_be_repeated(ino) {
+        if !self.needs_retry(ino) {
             self.flush_batch(ino, keep).await;
         }
-        self.table().files.tidy(ino);
+        self.table().files.remove_if_unused(ino);
     }
 
-    fn is_to_be_repeated(&self, ino: u64) -> bool {
-        self.table().files.get(ino).is_some_and(|file| file.again.is_some())
+    fn needs_retry(&self, ino: u64) -> bool {
+        self.table().files.get(ino).is_some_and(|file| file.retry_id.is_some())
     }
 
     async fn flush_batch(self: &Arc<Self>, ino: u64, keep: bool) {
@@ -124,56 +126,60 @@ impl Shared {
                 let sent = self.send(&batch).instrument(span).await;
                 // An error cannot be reported once the file is closed.
                 let keep = keep || self.table().files.get(ino).is_some_and(|file| file.handles == 0);
-                self.sent(ino, &batch, sent, After { renamed: false, keep });
+                self.sent(ino, &batch, sent, AfterSend { renamed: false, keep });
             }
-            Err(refused) => {
-                let errno = self.refuse("write", self.path_text(ino), &refused);
+            Err(error) => {
+                let errno = self.reject("write", self.path_text(ino), &error);
                 fail(&mut self.table(), ino, errno);
             }
         }
     }
 
     /// The result of a handle's earlier writes.
-    pub(super) fn outcome(&self, handle: u64) -> Result<(), Refused> {
+    pub(super) fn outcome(&self, handle: u64) -> Result<(), FsError> {
         match self.table().files.failure(handle) {
-            Some(errno) => Err(Refused::Earlier(errno)),
+            Some(errno) => Err(FsError::Earlier(errno)),
             None => Ok(()),
         }
     }
 
     /// The file of a writable handle, if it is dirty or has an unreported failure.
-    pub(super) fn unsettled(&self, handle: u64) -> Option<u64> {
+    pub(super) fn unflushed(&self, handle: u64) -> Option<u64> {
         let table = self.table();
-        let Some(Handle::File { ino, writes: true, told }) = table.files.handle(handle) else { return None };
+        let Some(Handle::File { ino, writes: true, reported }) = table.files.handle(handle) else {
+            return None;
+        };
         let file = table.files.get(*ino)?;
-        (file.is_dirty() || file.failures > *told).then_some(*ino)
+        (file.is_dirty() || file.failures > *reported).then_some(*ino)
     }
 
     /// Whether a close leaves the flush to a later close: its handle has only truncated the file, and another descriptor is
     /// open. A shell's `>` opens, duplicates and closes before anything is written.
     pub(super) async fn is_closed_later(&self, ino: u64, handle: u64, pid: u32) -> bool {
-        let emptier = self.table().files.about_to_write(ino).filter(|by| by.handle == handle);
-        let (Some(emptier), Some(device)) = (emptier, self.device.get()) else { return false };
+        let truncator = self.table().files.about_to_write(ino).filter(|by| by.handle == handle);
+        let (Some(truncator), Some(device)) = (truncator, self.device.get()) else { return false };
         // Check the opener first: the closing process may be its child, in the middle of `execve`.
-        holders::is_held(device.clone(), ino, [emptier.pid, pid]).await
+        holders::is_held(device.clone(), ino, [truncator.pid, pid]).await
     }
 
     /// Whether a close may skip the flush: the file is new, has a temporary name, and the tree would accept it. If so, the file
     /// is marked as awaiting its rename.
-    pub(super) fn may_wait(&self, ino: u64) -> bool {
+    pub(super) fn may_defer(&self, ino: u64) -> bool {
         let mut table = self.table();
         let tree = self.view.tree();
         let Some(file) = table.files.get_mut(ino).filter(|file| file.timer) else { return false };
-        if file.in_flight.is_some() || self.is_ending.load(Ordering::SeqCst) {
+        if file.in_flight.is_some() || self.is_stopping.load(Ordering::SeqCst) {
             return false;
         }
-        let is_temporary = matches!(&file.home, Home::Unsent { at: (_, name), .. } if is_temporary(name));
+        let is_temporary =
+            matches!(&file.location, Location::Unsent { at: (_, name), .. } if is_temporary(name));
         let takes = |path: ConfigPath| {
             tree.allows(&Operation::Put { path, expect: Expect::Absent, content: file.content() })
         };
-        let may_wait = is_temporary && self.view.writable() && path_of(&file.home, &tree).is_some_and(takes);
-        file.awaits_rename |= may_wait;
-        may_wait
+        let may_defer =
+            is_temporary && self.view.writable() && path_of(&file.location, &tree).is_some_and(takes);
+        file.awaits_rename |= may_defer;
+        may_defer
     }
 
     /// Creates and renames an unsent file in one transaction. Returns false if that is impossible, and the file still has to be
@@ -183,17 +189,18 @@ impl Shared {
         ino: u64,
         to: &Place,
         no_replace: bool,
-    ) -> Result<bool, Refused> {
-        let Some(turn) = self.table().files.get(ino).map(|file| Arc::clone(&file.turn)) else {
+    ) -> Result<bool, FsError> {
+        let Some(flush_lock) = self.table().files.get(ino).map(|file| Arc::clone(&file.flush_lock)) else {
             return Ok(false);
         };
-        let _turn = turn.lock().await;
-        if self.is_to_be_repeated(ino) {
+        let _guard = flush_lock.lock().await;
+        if self.needs_retry(ino) {
             return Ok(false);
         }
         let batch = {
             let mut table = self.table();
-            let is_new = table.files.get(ino).is_some_and(|file| matches!(file.home, Home::Unsent { .. }));
+            let is_new =
+                table.files.get(ino).is_some_and(|file| matches!(file.location, Location::Unsent { .. }));
             if !is_new {
                 return Ok(false);
             }
@@ -208,28 +215,28 @@ impl Shared {
         let (sent, renamed) = match self.transact(batch.id, operations).await {
             Ok(applied) => (Ok(Some(applied.inode)), true),
             // Run the steps separately, so that each reports its own error.
-            Err(refused) if is_final(&refused) => (self.send(&batch).await, false),
-            Err(refused) => (Err(refused), false),
+            Err(error) if is_permanent(&error) => (self.send(&batch).await, false),
+            Err(error) => (Err(error), false),
         };
-        let failed = sent.as_ref().err().map(Refused::errno);
+        let failed = sent.as_ref().err().map(FsError::errno);
         // If the rename failed, the file keeps its old name.
-        self.sent(ino, &batch, sent, After { renamed, keep: true });
-        self.table().files.tidy(ino);
+        self.sent(ino, &batch, sent, AfterSend { renamed, keep: true });
+        self.table().files.remove_if_unused(ino);
         match failed {
-            Some(errno) => Err(Refused::Earlier(errno)),
+            Some(errno) => Err(FsError::Earlier(errno)),
             None => Ok(renamed),
         }
     }
 
-    async fn send(&self, batch: &Batch) -> Result<Option<u64>, Refused> {
+    async fn send(&self, batch: &Batch) -> Result<Option<u64>, FsError> {
         let applied = match &batch.kind {
-            Kind::New { clash, .. } => Some(self.send_new(batch, *clash).await?),
+            Kind::New { on_conflict, .. } => Some(self.send_new(batch, *on_conflict).await?),
             Kind::Old { version } => self.send_old(batch, *version).await?,
         };
         let inode = applied.map(|applied| applied.inode);
         // The earlier rename did succeed. Writes under the old name must not reach the renamed file.
-        if batch.is_repeated && self.view.tree().resolve(&batch.path).ok() != inode {
-            return Err(Refused::NotFound);
+        if batch.is_retry && self.view.tree().resolve(&batch.path).ok() != inode {
+            return Err(FsError::NotFound);
         }
         if let Some(mtime) = batch.pending.mtime {
             self.commit(Operation::SetMtime { path: batch.path.clone(), mtime }).await?;
@@ -237,37 +244,41 @@ impl Shared {
         Ok(inode)
     }
 
-    async fn send_new(&self, batch: &Batch, clash: Clash) -> Result<Applied, Refused> {
-        match (self.commit_as(batch.id, batch.put(Expect::Absent)).await, clash) {
-            (Err(Refused::Write(Error::Entry(OperationError::AlreadyExists { .. }))), Clash::Replaces) => {
-                self.commit_as(batch.id, batch.put(Expect::Any)).await
-            }
-            (Err(Refused::Write(Error::Entry(OperationError::AlreadyExists { path }))), Clash::Joins) => {
+    async fn send_new(&self, batch: &Batch, on_conflict: OnConflict) -> Result<Applied, FsError> {
+        match (self.commit_as(batch.id, batch.put(Expect::Absent)).await, on_conflict) {
+            (
+                Err(FsError::Write(Error::Entry(OperationError::AlreadyExists { .. }))),
+                OnConflict::Replace,
+            ) => self.commit_as(batch.id, batch.put(Expect::Any)).await,
+            (
+                Err(FsError::Write(Error::Entry(OperationError::AlreadyExists { path }))),
+                OnConflict::Merge,
+            ) => {
                 let size = self.view.tree().get(&path).map_or(0, |entry| entry.content().len());
                 let mut pending = batch.pending.clone();
                 pending.rebase(size);
-                let exists = || Refused::Write(Error::Entry(OperationError::AlreadyExists { path }));
+                let exists = || FsError::Write(Error::Entry(OperationError::AlreadyExists { path }));
                 self.send_pieces(batch, &pending).await?.ok_or_else(exists)
             }
             (committed, _) => committed,
         }
     }
 
-    async fn send_old(&self, batch: &Batch, version: u64) -> Result<Option<Applied>, Refused> {
+    async fn send_old(&self, batch: &Batch, version: u64) -> Result<Option<Applied>, FsError> {
         // corosync.conf is validated as a whole.
         if batch.path.as_str() == COROSYNC_CONF {
             return self.commit(batch.put(Expect::Any)).await.map(Some);
         }
         if batch.pending.pieces().len() > 1 {
             match self.commit(batch.put(Expect::Version(version))).await {
-                Err(Refused::Write(Error::Entry(OperationError::Changed { .. }))) => {}
+                Err(FsError::Write(Error::Entry(OperationError::Changed { .. }))) => {}
                 committed => return committed.map(Some),
             }
         }
         self.send_pieces(batch, &batch.pending).await
     }
 
-    async fn send_pieces(&self, batch: &Batch, pending: &Pending) -> Result<Option<Applied>, Refused> {
+    async fn send_pieces(&self, batch: &Batch, pending: &Pending) -> Result<Option<Applied>, FsError> {
         let mut last = None;
         let pieces = pending.pieces();
         let count = pieces.len();
@@ -276,7 +287,7 @@ impl Shared {
             let id = if at + 1 == count { batch.id } else { fresh_id() };
             let operation = Operation::Write {
                 path: batch.path.clone(),
-                offset: u32::try_from(piece.offset).map_err(|_| Refused::TooLarge)?,
+                offset: u32::try_from(piece.offset).map_err(|_| FsError::TooLarge)?,
                 truncate: piece.truncate,
                 content: piece.content,
             };
@@ -286,16 +297,16 @@ impl Shared {
     }
 
     /// Records the result of sending a batch.
-    fn sent(self: &Arc<Self>, ino: u64, batch: &Batch, sent: Result<Option<u64>, Refused>, after: After) {
+    fn sent(self: &Arc<Self>, ino: u64, batch: &Batch, sent: Result<Option<u64>, FsError>, after: AfterSend) {
         let mut jobs = Vec::new();
-        let failed = sent.as_ref().err().map(|refused| self.refuse("write", &batch.path, refused));
+        let failed = sent.as_ref().err().map(|error| self.reject("write", &batch.path, error));
         {
             let mut table = self.table();
             let tree = self.view.tree();
-            let again = after.keep && sent.as_ref().is_err_and(|refused| !is_final(refused));
+            let will_retry = after.keep && sent.as_ref().is_err_and(|error| !is_permanent(error));
             match table.files.get_mut(ino) {
-                Some(file) if again && matches!(file.home, Home::Unsent { .. }) => {
-                    file.again = Some(batch.id);
+                Some(file) if will_retry && matches!(file.location, Location::Unsent { .. }) => {
+                    file.retry_id = Some(batch.id);
                     self.arm(ino, file);
                 }
                 Some(file) => file.in_flight = None,
@@ -306,21 +317,21 @@ impl Shared {
                     table.inodes.entered(ino, inode);
                     table.files.entered(ino, inode);
                     jobs.extend(
-                        table.settle(&tree, at, Some(ino).filter(|_| !after.renamed)).map(Job::Entry),
+                        table.finish_change(&tree, at, Some(ino).filter(|_| !after.renamed)).map(Job::Entry),
                     );
                 }
                 (Kind::New { at, .. }, _) => {
-                    if !again {
-                        table.files.lose(ino, false);
+                    if !will_retry {
+                        table.files.mark_lost(ino, false);
                     }
-                    jobs.extend(table.settle(&tree, at, Some(ino)).map(Job::Entry));
+                    jobs.extend(table.finish_change(&tree, at, Some(ino)).map(Job::Entry));
                 }
                 (Kind::Old { .. }, _) => {}
             }
             if let Some(file) = table.files.get_mut(ino) {
                 file.refresh(&tree);
-                if failed.is_none() && !file.pending.only_empties() {
-                    file.emptied_by = None;
+                if failed.is_none() && !file.pending.only_truncates() {
+                    file.truncated_by = None;
                 }
             }
             if let Some(errno) = failed {
@@ -335,7 +346,7 @@ impl Shared {
 
 /// Options for recording the result of a flush.
 #[derive(Debug, Clone, Copy)]
-struct After {
+struct AfterSend {
     /// The file was renamed, so its old name is free.
     renamed: bool,
     /// Keep a new file for a retry after a transient error.
@@ -343,11 +354,11 @@ struct After {
 }
 
 /// Whether a retry would fail in the same way.
-fn is_final(refused: &Refused) -> bool {
+fn is_permanent(error: &FsError) -> bool {
     matches!(
-        refused,
-        Refused::NotFound
-            | Refused::Write(
+        error,
+        FsError::NotFound
+            | FsError::Write(
                 Error::Entry(_) | Error::Transaction(_) | Error::ConfRefused(_) | Error::ConfNotRunnable(_)
             )
     )
@@ -368,20 +379,20 @@ pub(super) fn fail(table: &mut Table, ino: u64, errno: Errno) {
 }
 
 /// Takes a file's buffered writes, and marks them as in flight.
-fn take(table: &mut Table, tree: &Tree, ino: u64) -> Result<Option<Batch>, Refused> {
+fn take(table: &mut Table, tree: &Tree, ino: u64) -> Result<Option<Batch>, FsError> {
     let Some(file) = table.files.get_mut(ino).filter(|file| file.is_dirty()) else { return Ok(None) };
     file.refresh(tree);
-    let kind = match &file.home {
-        Home::Unsent { at, clash } => Some(Kind::New { at: at.clone(), clash: *clash }),
-        Home::Tree(inode) => tree.entry(*inode).map(|entry| Kind::Old { version: entry.head().version }),
-        Home::Lost => None,
+    let kind = match &file.location {
+        Location::Unsent { at, on_conflict } => Some(Kind::New { at: at.clone(), on_conflict: *on_conflict }),
+        Location::Tree(inode) => tree.entry(*inode).map(|entry| Kind::Old { version: entry.head().version }),
+        Location::Lost => None,
     };
-    let (Some(kind), Some(path)) = (kind, path_of(&file.home, tree)) else {
-        let is_nobodys = file.removed_here;
-        table.files.lose(ino, is_nobodys);
-        return if is_nobodys { Ok(None) } else { Err(Refused::Gone) };
+    let (Some(kind), Some(path)) = (kind, path_of(&file.location, tree)) else {
+        let removed_here = file.removed_here;
+        table.files.mark_lost(ino, removed_here);
+        return if removed_here { Ok(None) } else { Err(FsError::Removed) };
     };
-    let (pending, content, again) = file.take();
+    let (pending, content, retry_id) = file.take();
     if let Kind::New { at, .. } = &kind {
         table.inodes.enter(at);
     }
@@ -390,8 +401,8 @@ fn take(table: &mut Table, tree: &Tree, ino: u64) -> Result<Option<Batch>, Refus
         pending,
         content,
         kind,
-        id: again.unwrap_or_else(fresh_id),
-        is_repeated: again.is_some(),
+        id: retry_id.unwrap_or_else(fresh_id),
+        is_retry: retry_id.is_some(),
     }))
 }
 

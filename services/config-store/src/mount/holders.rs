@@ -18,12 +18,12 @@ const PROCESSES_MAX: usize = 64;
 /// Maximum number of descriptors, and of threads, inspected per process.
 const ENTRIES_MAX: usize = 256;
 /// Timeout of the search. A process that closes in `execve` may keep its `/proc` entry locked until it gets the reply.
-const WITHIN: Duration = Duration::from_secs(1);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether one of these processes or of their descendants is seen to have a file of this device open for writing.
 pub(super) async fn is_held(device: String, ino: u64, processes: [u32; 2]) -> bool {
     let found = spawn_blocking(move || search(&device, ino, processes));
-    matches!(timeout(WITHIN, found).await, Ok(Ok(true)))
+    matches!(timeout(SEARCH_TIMEOUT, found).await, Ok(Ok(true)))
 }
 
 fn search(device: &str, ino: u64, first: [u32; 2]) -> bool {

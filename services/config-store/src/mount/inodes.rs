@@ -32,7 +32,7 @@ struct Known {
     /// The name that the kernel last received for it.
     place: Option<Key>,
     /// Version of the attributes that the kernel last received; 0 if they were not from the tree.
-    told: u64,
+    attr_version: u64,
     /// Version of the entry that the kernel's pages may hold.
     pages: u64,
     /// Its previous names. Their invalidations may have been dropped.
@@ -52,7 +52,7 @@ impl Known {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Cached {
     /// The size may be stale, so the page cache must be bypassed.
-    Wrong,
+    Stale,
     /// The size is current, but the pages may be stale.
     Attributes,
     /// Attributes and pages are current.
@@ -71,7 +71,7 @@ pub(super) struct Inodes {
     substitutes: HashMap<u64, u64>,
     /// The reverse.
     substituted: HashMap<u64, u64>,
-    made: u64,
+    allocated: u64,
     renumberings: u64,
     /// Names that requests in progress are changing. The kernel learns their new state from the replies.
     busy: HashMap<Key, usize>,
@@ -104,7 +104,7 @@ impl Inodes {
     /// A lost file keeps this number: an entry that has its inode, now or later, gets another one.
     pub(super) fn retire(&mut self, ino: u64) {
         let Some(inode) = self.entry_of(ino).filter(|inode| self.own(*inode) == ino) else { return };
-        let substitute = self.make();
+        let substitute = self.allocate();
         self.substituted.remove(&ino);
         self.substituted.insert(substitute, inode);
         self.substitutes.insert(inode, substitute);
@@ -127,9 +127,9 @@ impl Inodes {
     }
 
     /// Allocates a number for a file that is not in the tree yet.
-    pub(super) fn make(&mut self) -> u64 {
-        self.made += 1;
-        OURS + self.made
+    pub(super) fn allocate(&mut self) -> u64 {
+        self.allocated += 1;
+        OURS + self.allocated
     }
 
     /// Records that a file created here was committed under this inode.
@@ -141,7 +141,7 @@ impl Inodes {
 
     /// Records a lookup reply for an entry and its name. Returns the entry's previous name if that must be invalidated: the
     /// notice of the rename is still queued, and will no longer find the entry under that name.
-    pub(super) fn tell(&mut self, ino: u64, place: Option<Key>) -> Option<Key> {
+    pub(super) fn record_lookup(&mut self, ino: u64, place: Option<Key>) -> Option<Key> {
         let known = self.known.entry(ino).or_default();
         let previous = known.place.clone().filter(|previous| Some(previous) != place.as_ref());
         known.lookups += 1;
@@ -150,15 +150,15 @@ impl Inodes {
     }
 
     /// Records that the kernel received an entry's attributes at this version; 0 if they are not from the tree.
-    pub(super) fn told(&mut self, ino: u64, version: u64) {
-        self.known.entry(ino).or_default().told = version;
+    pub(super) fn record_attributes(&mut self, ino: u64, version: u64) {
+        self.known.entry(ino).or_default().attr_version = version;
     }
 
     /// The validity of the kernel's cache of a file that is being opened at this version. The kernel drops stale pages.
     pub(super) fn opened(&mut self, ino: u64, version: u64) -> Cached {
-        let Some(known) = self.known.get_mut(&ino) else { return Cached::Wrong };
-        if known.told != version {
-            return Cached::Wrong;
+        let Some(known) = self.known.get_mut(&ino) else { return Cached::Stale };
+        if known.attr_version != version {
+            return Cached::Stale;
         }
         let before = std::mem::replace(&mut known.pages, version);
         if before == version { Cached::Pages } else { Cached::Attributes }
@@ -233,7 +233,7 @@ impl Inodes {
         self.numbers.retain(|_, ino| kept.contains(&*ino));
         self.renumberings += 1;
         for (ino, known) in &mut self.known {
-            (known.told, known.pages) = (0, 0);
+            (known.attr_version, known.pages) = (0, 0);
             known.left.clear();
             if *ino >= TREE && !kept.contains(ino) {
                 known.place = None;
@@ -263,19 +263,19 @@ mod tests {
     #[test]
     fn a_file_created_here_keeps_its_number_until_it_is_forgotten() {
         let mut inodes = Inodes::default();
-        let ino = inodes.make();
-        inodes.tell(ino, Some(key("a")));
+        let ino = inodes.allocate();
+        inodes.record_lookup(ino, Some(key("a")));
         inodes.entered(ino, 7);
         assert_eq!((inodes.of_entry(7), inodes.entry_of(ino)), (ino, Some(7)));
         assert_eq!(inodes.all_of_entry(7).collect::<Vec<_>>(), [TREE + 7, ino]);
 
-        inodes.tell(ino, Some(key("a")));
+        inodes.record_lookup(ino, Some(key("a")));
         inodes.forget(ino, 1);
         assert!(inodes.knows(ino));
         inodes.forget(ino, 1);
         assert!(!inodes.knows(ino));
         assert_eq!((inodes.of_entry(7), inodes.entry_of(ino)), (TREE + 7, None));
-        assert_ne!(inodes.make(), ino);
+        assert_ne!(inodes.allocate(), ino);
     }
 
     #[test]
@@ -292,12 +292,12 @@ mod tests {
     #[test]
     fn pages_are_kept_only_for_the_version_that_the_kernel_knows() {
         let mut inodes = Inodes::default();
-        assert_eq!(inodes.opened(300, 5), Cached::Wrong);
-        inodes.tell(300, Some(key("a")));
-        inodes.told(300, 5);
+        assert_eq!(inodes.opened(300, 5), Cached::Stale);
+        inodes.record_lookup(300, Some(key("a")));
+        inodes.record_attributes(300, 5);
         assert_eq!((inodes.opened(300, 5), inodes.opened(300, 5)), (Cached::Attributes, Cached::Pages));
-        assert_eq!(inodes.opened(300, 6), Cached::Wrong, "it changed, and the kernel does not know yet");
-        inodes.told(300, 6);
+        assert_eq!(inodes.opened(300, 6), Cached::Stale, "it changed, and the kernel does not know yet");
+        inodes.record_attributes(300, 6);
         assert_eq!((inodes.opened(300, 6), inodes.opened(300, 6)), (Cached::Attributes, Cached::Pages));
     }
 
@@ -305,7 +305,7 @@ mod tests {
     fn another_tree_is_another_generation() {
         let mut inodes = Inodes::default();
         let ino = inodes.of_entry(3);
-        inodes.tell(ino, Some(key("a")));
+        inodes.record_lookup(ino, Some(key("a")));
         inodes.renew(&HashSet::from([ino]));
         assert_eq!((inodes.generation(ino), inodes.place(ino)), (0, Some(&key("a"))));
         inodes.renew(&HashSet::new());

@@ -19,7 +19,7 @@ use config_store_core::{Checksum, ROOT, Tree};
 use fuser::{FileType, FopenFlags};
 
 use super::{
-    errno::Refused,
+    errno::FsError,
     files::Handle,
     fixed::Fixed,
     reading::Opened,
@@ -174,7 +174,7 @@ impl Table {
     }
 
     /// Decides how a new handle of a directory uses the cache, and counts it as a reader if it does.
-    fn use_of_cache(&mut self, tree: &Tree, ino: u64) -> Result<Use, Refused> {
+    fn use_of_cache(&mut self, tree: &Tree, ino: u64) -> Result<Use, FsError> {
         let (inode, now) = (self.directory(tree, ino)?, self.stamp(tree));
         let known = self.listings.directories.get(&ino).map_or(Cache::Unknown, |directory| directory.cache);
         let cache = match known {
@@ -201,7 +201,7 @@ impl Table {
     }
 
     /// The entries of a directory by name. With `is_cached`, the kernel may add them to its cache.
-    fn list(&mut self, tree: &Tree, ino: u64, is_cached: bool) -> Result<Vec<Listed>, Refused> {
+    fn list(&mut self, tree: &Tree, ino: u64, is_cached: bool) -> Result<Vec<Listed>, FsError> {
         let (mut list, mut sum) = (Vec::new(), 0_u64);
         self.each_entry(tree, self.directory(tree, ino)?, |ino, kind, name| {
             sum = sum.wrapping_add(self.listings.share(ino, kind, name));
@@ -226,7 +226,7 @@ impl Table {
 }
 
 impl Shared {
-    pub(super) fn open_directory(&self, ino: u64) -> Result<Opened, Refused> {
+    pub(super) fn open_directory(&self, ino: u64) -> Result<Opened, FsError> {
         let decision = self.table().use_of_cache(&self.view.tree(), ino)?;
         // Explicitly, because some kernels keep the cache of a directory even without `FOPEN_KEEP_CACHE`.
         let is_dropped = decision == Use::DropFirst && self.drop_pages(ino);
@@ -250,10 +250,10 @@ impl Shared {
         ino: u64,
         handle: u64,
         offset: u64,
-    ) -> Result<(Arc<Vec<Listed>>, usize), Refused> {
+    ) -> Result<(Arc<Vec<Listed>>, usize), FsError> {
         let mut table = self.table();
         let Some(Handle::Directory { mut entries, is_cached }) = table.files.handle(handle).cloned() else {
-            return Err(Refused::Handle);
+            return Err(FsError::Handle);
         };
         // A reader may seek first, or have begun in the cache. No listing is empty: it has `.` and `..`.
         if offset == 0 || entries.is_empty() {
@@ -280,7 +280,7 @@ mod tests {
     use config_store_core::{Expect, Operation};
 
     use super::*;
-    use crate::mount::{files::Clash, inodes::ROOT_INO};
+    use crate::mount::{files::OnConflict, inodes::ROOT_INO};
 
     fn put(tree: &mut Tree, path: &str) {
         let put =
@@ -315,10 +315,10 @@ mod tests {
         put(&mut tree, "b");
         assert_eq!([read(&mut table, &tree), read(&mut table, &tree)], [Use::DropFirst, Use::Keep]);
 
-        let ino = table.inodes.make();
-        table.files.make(ino, (ROOT, Arc::from("unsent")), Clash::Joins, 1);
+        let ino = table.inodes.allocate();
+        table.files.create(ino, (ROOT, Arc::from("unsent")), OnConflict::Merge, 1);
         assert_eq!(read(&mut table, &tree), Use::DropFirst);
-        table.files.lose(ino, false);
+        table.files.mark_lost(ino, false);
         assert_eq!(read(&mut table, &tree), Use::DropFirst);
     }
 
@@ -360,8 +360,8 @@ mod tests {
     fn cached_or_not_a_listing_is_sorted_and_each_offset_leads_to_the_next_entry() {
         let (mut table, mut tree) = (Table::default(), Tree::new());
         (0..50).for_each(|number| put(&mut tree, &format!("file-{number}")));
-        let ino = table.inodes.make();
-        table.files.make(ino, (ROOT, Arc::from("+unsent")), Clash::Joins, 1);
+        let ino = table.inodes.allocate();
+        table.files.create(ino, (ROOT, Arc::from("+unsent")), OnConflict::Merge, 1);
         read(&mut table, &tree);
         for is_cached in [false, true] {
             let list = table.list(&tree, ROOT_INO, is_cached).expect("a directory");

@@ -75,9 +75,9 @@ const GROUP_DEFAULT: u32 = 33;
 /// Number of FUSE threads. One may be busy with a large write.
 const THREADS: usize = 2;
 /// Timeout for flushing unsent files at shutdown.
-const LAST_FLUSH: Duration = Duration::from_secs(3);
+const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for the session to end after the unmount.
-const END: Duration = Duration::from_secs(1);
+const SESSION_END_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The mount point, or the reason why there is no mount. Cheap to clone.
 #[derive(Debug, Clone, Default)]
@@ -184,19 +184,19 @@ pub(crate) async fn keep_mounted(settings: Settings, shutdown: CancellationToken
         }
         () = shutdown.cancelled() => {}
     }
-    shared.is_ending.store(true, Ordering::SeqCst);
-    if !matches!(timeout(LAST_FLUSH, shared.flush_unsent(None)).await, Ok(Ok(()))) {
+    shared.is_stopping.store(true, Ordering::SeqCst);
+    if !matches!(timeout(FINAL_FLUSH_TIMEOUT, shared.flush_unsent(None)).await, Ok(Ok(()))) {
         tracing::warn!("cannot commit buffered changes before shutdown");
     }
     drop(writing);
     shared.end_notices();
     // The process cannot exit while a notice waits for a request that gets no reply (`stuck.rs`).
-    let is_stuck = timeout(END, notifying.recv()).await.is_err();
+    let is_stuck = timeout(SESSION_END_TIMEOUT, notifying.recv()).await.is_err();
     if let Err(error) = if is_stuck { point::abort(&at) } else { point::detach(&at) } {
         tracing::warn!(at = %at.display(), %error, "cannot unmount the config store");
     }
     // Programs that have files open keep the session until they close them, or this process ends.
-    let _ = timeout(END, ended).await;
+    let _ = timeout(SESSION_END_TIMEOUT, ended).await;
 }
 
 async fn mount(settings: Settings) -> Result<Running, MountError> {

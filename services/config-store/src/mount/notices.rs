@@ -32,8 +32,8 @@ use tokio::{
 };
 
 use super::{
-    errno::Refused,
-    files::Home,
+    errno::FsError,
+    files::Location,
     flush::fail,
     inodes::{Key, ROOT_INO},
     retries::Retries,
@@ -45,9 +45,9 @@ use crate::view::Notice;
 const JOBS_MAX: usize = 65_536;
 /// Maximum time that a reader of counters or a lock's new holder waits for invalidations. A stuck write holds its directory's
 /// lock much longer.
-const TOLD_WITHIN: Duration = Duration::from_secs(1);
+const INVALIDATION_TIMEOUT: Duration = Duration::from_secs(1);
 /// A name that never exists. Invalidating it acquires and releases the directory's lock.
-const NOBODY: &str = "\u{1}";
+const BARRIER_NAME: &str = "\u{1}";
 
 /// A cache invalidation.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,7 +71,7 @@ struct Queue {
     /// The number of the newest job.
     last: u64,
     /// Callers that wait for that number, which is sent once all pending notices have become jobs.
-    askers: Vec<oneshot::Sender<u64>>,
+    waiters: Vec<oneshot::Sender<u64>>,
     closed: bool,
 }
 
@@ -80,7 +80,7 @@ struct Queue {
 pub(super) struct Jobs {
     queue: Mutex<Queue>,
     filled: Condvar,
-    asked: Notify,
+    has_waiters: Notify,
     /// The number of the last completed job.
     done: watch::Sender<u64>,
 }
@@ -105,17 +105,17 @@ impl Jobs {
         self.filled.notify_one();
     }
 
-    /// Waits until all changes so far are invalidated in the kernel, for at most [`TOLD_WITHIN`].
+    /// Waits until all changes so far are invalidated in the kernel, for at most [`INVALIDATION_TIMEOUT`].
     pub(super) async fn caught_up(&self) {
-        let (asker, answer) = oneshot::channel();
-        self.lock().askers.push(asker);
-        self.asked.notify_one();
+        let (waiter, last_job) = oneshot::channel();
+        self.lock().waiters.push(waiter);
+        self.has_waiters.notify_one();
         let mut done = self.done.subscribe();
-        let told = async move {
-            let Ok(last) = answer.await else { return false };
+        let invalidated = async move {
+            let Ok(last) = last_job.await else { return false };
             done.wait_for(|done| *done >= last).await.is_ok()
         };
-        if !matches!(timeout(TOLD_WITHIN, told).await, Ok(true)) {
+        if !matches!(timeout(INVALIDATION_TIMEOUT, invalidated).await, Ok(true)) {
             tracing::warn!("replying to a request before earlier cache invalidations reached the kernel");
         }
     }
@@ -146,33 +146,33 @@ pub(super) async fn follow(shared: Arc<Shared>, mut notices: Receiver<Notice>) {
     loop {
         tokio::select! {
             notice = notices.recv() => match notice {
-                Ok(notice) => take(&shared, notice),
-                Err(RecvError::Lagged(_)) => take(&shared, Notice::Reset),
+                Ok(notice) => handle_notice(&shared, notice),
+                Err(RecvError::Lagged(_)) => handle_notice(&shared, Notice::Reset),
                 Err(RecvError::Closed) => return,
             },
-            () = shared.jobs.asked.notified() => answer(&shared, &mut notices),
+            () = shared.jobs.has_waiters.notified() => reply_to_waiters(&shared, &mut notices),
         }
     }
 }
 
 /// Queues the pending notices, and sends each waiter the number of the last job.
-fn answer(shared: &Shared, notices: &mut Receiver<Notice>) {
-    let askers = std::mem::take(&mut shared.jobs.lock().askers);
+fn reply_to_waiters(shared: &Shared, notices: &mut Receiver<Notice>) {
+    let waiters = std::mem::take(&mut shared.jobs.lock().waiters);
     for _ in 0..notices.len() {
         match notices.try_recv() {
-            Ok(notice) => take(shared, notice),
-            Err(TryRecvError::Lagged(_)) => take(shared, Notice::Reset),
+            Ok(notice) => handle_notice(shared, notice),
+            Err(TryRecvError::Lagged(_)) => handle_notice(shared, Notice::Reset),
             Err(TryRecvError::Empty | TryRecvError::Closed) => break,
         }
     }
     let last = shared.jobs.lock().last;
-    for asker in askers {
+    for waiter in waiters {
         // The waiter may have timed out.
-        let _ = asker.send(last);
+        let _ = waiter.send(last);
     }
 }
 
-fn take(shared: &Shared, notice: Notice) {
+fn handle_notice(shared: &Shared, notice: Notice) {
     let jobs = match notice {
         Notice::Touched(touches) => return touched(shared, &touches),
         Notice::Writable(writable) => {
@@ -260,13 +260,13 @@ pub(super) fn run(shared: &Shared, jobs: &Jobs, notifier: &Notifier) {
                 let (of_locks, others): (Vec<_>, _) =
                     everything(shared).into_iter().partition(|job| needs_locks(shared, job));
                 if std::ptr::eq(jobs, &shared.lock_jobs) {
-                    of_locks.iter().for_each(|job| tell(shared, notifier, job));
+                    of_locks.iter().for_each(|job| invalidate(shared, notifier, job));
                 } else {
                     shared.lock_jobs.push(of_locks);
                 }
-                others.iter().for_each(|job| tell(shared, notifier, job));
+                others.iter().for_each(|job| invalidate(shared, notifier, job));
             }
-            job => tell(shared, notifier, &job),
+            job => invalidate(shared, notifier, &job),
         }
         jobs.done.send_replace(number);
     }
@@ -282,18 +282,18 @@ fn needs_locks(shared: &Shared, job: &Job) -> bool {
     directory.is_some_and(|directory| Shared::holds_locks(&shared.view.tree(), directory))
 }
 
-fn tell(shared: &Shared, notifier: &Notifier, job: &Job) {
-    let told = match job {
+fn invalidate(shared: &Shared, notifier: &Notifier, job: &Job) {
+    let invalidated = match job {
         Job::Entry((parent, name)) => {
             let parent = shared.table().inodes.of_entry(*parent);
             notifier.inval_entry(INodeNo(parent), OsStr::new(&**name))
         }
         Job::Data(ino) => notifier.inval_inode(INodeNo(*ino), 0, 0),
         Job::Attributes(ino) => notifier.inval_inode(INodeNo(*ino), -1, 0),
-        Job::Barrier(directory) => notifier.inval_entry(INodeNo(*directory), OsStr::new(NOBODY)),
+        Job::Barrier(directory) => notifier.inval_entry(INodeNo(*directory), OsStr::new(BARRIER_NAME)),
         Job::Everything => Ok(()),
     };
-    if let Err(error) = told {
+    if let Err(error) = invalidated {
         tracing::debug!(?job, %error, "the kernel rejected a cache invalidation");
     }
 }
@@ -306,11 +306,11 @@ fn everything(shared: &Shared) -> Vec<Job> {
     let mut kept: HashSet<u64> = table.inodes.all().filter(|ino| is_in_place(&table, &tree, *ino)).collect();
     let open: Vec<u64> = table.files.all().map(|(ino, _)| ino).collect();
     for ino in open {
-        if outlasts(&table, &tree, ino) {
+        if survives_reset(&table, &tree, ino) {
             kept.insert(ino);
         } else {
             kept.remove(&ino);
-            give_up(&mut table, ino);
+            orphan(&mut table, ino);
         }
     }
     // Files kept from the old tree must not reappear under numbers of the new one.
@@ -325,16 +325,16 @@ fn everything(shared: &Shared) -> Vec<Job> {
         // Any of them may be cached as a negative entry.
         names.extend(tree.children(directory).map(|entry| (directory, Arc::clone(&entry.head().name))));
     }
-    names.retain(|name| table.truth(&tree, name).is_none_or(|ino| table.inodes.place(ino) != Some(name)));
+    names.retain(|name| table.resolve(&tree, name).is_none_or(|ino| table.inodes.place(ino) != Some(name)));
     jobs.extend(names.into_iter().map(Job::Entry));
     jobs.extend(numbers.into_iter().map(Job::Data));
     jobs
 }
 
 /// Whether an open file still exists after the tree was replaced.
-fn outlasts(table: &Table, tree: &Tree, ino: u64) -> bool {
+fn survives_reset(table: &Table, tree: &Tree, ino: u64) -> bool {
     let Some(file) = table.files.get(ino) else { return false };
-    let Home::Tree(inode) = file.home else { return file.home != Home::Lost };
+    let Location::Tree(inode) = file.location else { return file.location != Location::Lost };
     let Some(entry) = tree.entry(inode).filter(|entry| !entry.is_directory()) else { return false };
     let head = entry.head();
     match table.inodes.place(ino) {
@@ -345,12 +345,12 @@ fn outlasts(table: &Table, tree: &Tree, ino: u64) -> bool {
 }
 
 /// Detaches an open file from the tree. It keeps its number.
-fn give_up(table: &mut Table, ino: u64) {
-    if let Some(file) = table.files.get(ino).filter(|file| file.home != Home::Lost) {
+fn orphan(table: &mut Table, ino: u64) {
+    if let Some(file) = table.files.get(ino).filter(|file| file.location != Location::Lost) {
         if !file.pending.is_empty() {
-            fail(table, ino, Refused::Gone.errno());
+            fail(table, ino, FsError::Removed.errno());
         }
-        table.files.lose(ino, false);
+        table.files.mark_lost(ino, false);
     }
     table.inodes.retire(ino);
 }
@@ -359,7 +359,7 @@ fn give_up(table: &mut Table, ino: u64) {
 fn is_in_place(table: &Table, tree: &Tree, mut ino: u64) -> bool {
     while ino != ROOT_INO {
         match table.inodes.place(ino) {
-            Some(place) if table.truth(tree, place) == Some(ino) => ino = table.inodes.of_entry(place.0),
+            Some(place) if table.resolve(tree, place) == Some(ino) => ino = table.inodes.of_entry(place.0),
             _ => return false,
         }
     }
@@ -371,7 +371,7 @@ mod tests {
     use config_store_core::{Expect, Operation, Replacement};
 
     use super::*;
-    use crate::mount::attributes::Facts;
+    use crate::mount::attributes::Stat;
 
     struct World {
         table: Table,
@@ -410,7 +410,7 @@ mod tests {
 
         fn look_up(&mut self, inode: u64, name: &str) -> u64 {
             let ino = self.table.inodes.of_entry(inode);
-            self.table.inodes.tell(ino, Some(named(name)));
+            self.table.inodes.record_lookup(ino, Some(named(name)));
             ino
         }
     }
@@ -444,7 +444,11 @@ mod tests {
         let (inode, jobs) = world.perform(&mkdir);
         assert_eq!(jobs, [Job::Data(ROOT_INO)]);
         let ino = world.look_up(inode, "d");
-        assert_eq!(world.table.settle(&world.tree, &named("d"), Some(ino)), None, "the kernel is right");
+        assert_eq!(
+            world.table.finish_change(&world.tree, &named("d"), Some(ino)),
+            None,
+            "the kernel is right"
+        );
     }
 
     #[test]
@@ -454,7 +458,7 @@ mod tests {
         let (inode, _) = world.perform(&Operation::Mkdir { path: "d".parse().expect("a path") });
         let ino = world.look_up(inode, "d");
         world.perform(&Operation::Delete { path: "d".parse().expect("a path"), expect: Expect::Any });
-        assert_eq!(world.table.settle(&world.tree, &named("d"), Some(ino)), Some(named("d")));
+        assert_eq!(world.table.finish_change(&world.tree, &named("d"), Some(ino)), Some(named("d")));
     }
 
     #[test]
@@ -492,8 +496,8 @@ mod tests {
         let ino = world.look_up(inode, "a");
         world.table.files.of_tree(ino, inode, &world.tree).pending.write(0, b"2");
         let handle = world.table.files.open(ino, true);
-        give_up(&mut world.table, ino);
-        assert_eq!(world.table.files.failure(handle), Some(Refused::Gone.errno()));
+        orphan(&mut world.table, ino);
+        assert_eq!(world.table.files.failure(handle), Some(FsError::Removed.errno()));
     }
 
     #[test]
@@ -502,11 +506,10 @@ mod tests {
         let (inode, _) = world.put("a", "1");
         let ino = world.look_up(inode, "a");
         assert!(world.table.retries.gone(7, ino + 1).is_err());
-        let facts =
-            Facts { ino, kind: fuser::FileType::RegularFile, perm: 0, size: 1, mtime: 1, linked: true };
-        world.table.retries.found(7, facts, &bytes::Bytes::from_static(b"1"));
+        let stat = Stat { ino, kind: fuser::FileType::RegularFile, perm: 0, size: 1, mtime: 1, linked: true };
+        world.table.retries.found(7, stat, &bytes::Bytes::from_static(b"1"));
         world.put("a", "newer");
-        let (facts, content) = world.table.retries.gone(7, ino).expect("kept");
-        assert_eq!((facts.size, content), (5, bytes::Bytes::from_static(b"newer")));
+        let (stat, content) = world.table.retries.gone(7, ino).expect("kept");
+        assert_eq!((stat.size, content), (5, bytes::Bytes::from_static(b"newer")));
     }
 }

@@ -45,7 +45,7 @@ impl Pending {
     }
 
     /// Whether the file was truncated to zero, and not written since.
-    pub(super) fn only_empties(&self) -> bool {
+    pub(super) fn only_truncates(&self) -> bool {
         self.extents.is_empty()
             && self.tail.as_ref().is_some_and(|tail| tail.at == 0 && tail.bytes.is_empty())
     }
@@ -184,10 +184,10 @@ mod tests {
     use super::*;
 
     fn pieces(pending: &Pending) -> Vec<(usize, bool, String)> {
-        let told = |piece: Piece| {
+        let describe = |piece: Piece| {
             (piece.offset, piece.truncate, String::from_utf8_lossy(&piece.content).into_owned())
         };
-        pending.pieces().into_iter().map(told).collect()
+        pending.pieces().into_iter().map(describe).collect()
     }
 
     #[test]

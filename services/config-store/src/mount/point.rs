@@ -13,7 +13,7 @@ pub(super) const SOURCE: &str = "quorate";
 /// Maximum number of stacked stale mounts that are removed.
 const LAYERS_MAX: usize = 16;
 /// Maximum number of names in the error for a non-empty mount point.
-const TOLD: usize = 3;
+const REPORTED_NAMES_MAX: usize = 3;
 
 /// The reason why the mount point is unusable.
 #[derive(Debug, thiserror::Error)]
@@ -27,7 +27,7 @@ pub(super) enum PointError {
     },
     /// The stale mount of a killed configd cannot be removed.
     #[error("cannot remove the stale mount of an earlier configd at {path}")]
-    Leftover {
+    StaleMount {
         path: PathBuf,
         #[source]
         source: nix::Error,
@@ -56,7 +56,7 @@ pub(super) fn prepare(path: &Path) -> Result<PathBuf, PointError> {
     let path = parent.canonicalize().map_err(directory)?.join(name);
     take_over(&path)?;
     builder.create(&path).map_err(directory)?;
-    refuse_files(&path)?;
+    check_empty(&path)?;
     Ok(path)
 }
 
@@ -101,16 +101,19 @@ fn take_over(path: &Path) -> Result<(), PointError> {
             return Err(PointError::Occupied { path: path.to_owned(), source_name: mount.source });
         }
         tracing::info!(path = %path.display(), "taking over the mount of an earlier configd");
-        detach(path).map_err(|source| PointError::Leftover { path: path.to_owned(), source })?;
+        detach(path).map_err(|source| PointError::StaleMount { path: path.to_owned(), source })?;
     }
-    Err(PointError::Leftover { path: path.to_owned(), source: nix::Error::EBUSY })
+    Err(PointError::StaleMount { path: path.to_owned(), source: nix::Error::EBUSY })
 }
 
-fn refuse_files(path: &Path) -> Result<(), PointError> {
+fn check_empty(path: &Path) -> Result<(), PointError> {
     let directory = |source| PointError::Directory { path: path.to_owned(), source };
     let entries = fs::read_dir(path).map_err(directory)?;
-    let names: Vec<String> =
-        entries.flatten().take(TOLD).map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
+    let names: Vec<String> = entries
+        .flatten()
+        .take(REPORTED_NAMES_MAX)
+        .map(|entry| entry.file_name().to_string_lossy().into_owned())
+        .collect();
     if names.is_empty() {
         return Ok(());
     }

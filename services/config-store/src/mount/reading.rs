@@ -7,11 +7,11 @@ use fuser::{FopenFlags, OpenAccMode, OpenFlags};
 use nix::fcntl::OFlag;
 
 use super::{
-    errno::{self, Refused},
-    files::{Emptier, Handle},
+    errno::{self, FsError},
+    files::{Handle, Truncator},
     fixed::Fixed,
     inodes::{Cached, ROOT_INO},
-    shared::{Shared, Table, Told},
+    shared::{Shared, StatWithTtl, Table},
 };
 use crate::generated::GeneratedFile;
 
@@ -30,49 +30,54 @@ pub(super) fn writes(flags: OpenFlags) -> bool {
 
 impl Shared {
     /// Resolves a name; `None` if it does not exist.
-    pub(super) fn lookup(&self, parent: u64, name: &OsStr, pid: u32) -> Result<Option<Told>, Refused> {
+    pub(super) fn lookup(&self, parent: u64, name: &OsStr, pid: u32) -> Result<Option<StatWithTtl>, FsError> {
         let name = match errno::name(name) {
             // Such a name cannot exist.
-            Err(Refused::NotText) => return Ok(None),
+            Err(FsError::NotUtf8) => return Ok(None),
             name => name?,
         };
         if let Some((ino, fixed)) = Fixed::named(name).filter(|_| parent == ROOT_INO) {
-            let facts = self.fixed_facts(ino, fixed);
-            self.table().inodes.tell(ino, None);
-            return Ok(Some((facts, Duration::ZERO)));
+            let stat = self.fixed_stat(ino, fixed);
+            self.table().inodes.record_lookup(ino, None);
+            return Ok(Some((stat, Duration::ZERO)));
         }
         let mut table = self.table();
         let tree = self.view.tree();
         let key = (table.directory(&tree, parent)?, Arc::from(name));
-        let Some(ino) = table.truth(&tree, &key) else { return Ok(None) };
-        let told = self.facts(&mut table, &tree, ino)?;
+        let Some(ino) = table.resolve(&tree, &key) else { return Ok(None) };
+        let attrs = self.stat(&mut table, &tree, ino)?;
         if let Some(entry) = tree.child(key.0, &key.1).filter(|entry| !entry.is_directory()) {
-            table.retries.found(pid, told.0, entry.content());
+            table.retries.found(pid, attrs.0, entry.content());
         }
-        self.tell(&mut table, &tree, ino, key);
-        Ok(Some(told))
+        self.record_lookup(&mut table, &tree, ino, key);
+        Ok(Some(attrs))
     }
 
-    pub(super) fn attributes(&self, ino: u64, handle: Option<u64>) -> Result<Told, Refused> {
+    pub(super) fn attributes(&self, ino: u64, handle: Option<u64>) -> Result<StatWithTtl, FsError> {
         let Some(fixed) = Fixed::of(ino) else {
             let mut table = self.table();
             let tree = self.view.tree();
-            return self.facts(&mut table, &tree, ino);
+            return self.stat(&mut table, &tree, ino);
         };
-        let mut facts = self.fixed_facts(ino, fixed);
+        let mut stat = self.fixed_stat(ino, fixed);
         if let Some(Handle::Generated { content }) = handle.and_then(|handle| self.handle(handle)) {
-            facts.size = content.len();
+            stat.size = content.len();
         }
-        Ok((facts, Duration::ZERO))
+        Ok((stat, Duration::ZERO))
     }
 
     /// Like [`Self::attributes`], for a thread that may be opening the file: the kernel requests them for its permission check.
-    pub(super) fn attributes_for(&self, ino: u64, handle: Option<u64>, pid: u32) -> Result<Told, Refused> {
+    pub(super) fn attributes_for(
+        &self,
+        ino: u64,
+        handle: Option<u64>,
+        pid: u32,
+    ) -> Result<StatWithTtl, FsError> {
         match self.attributes(ino, handle) {
-            Err(Refused::Stale) => {
-                self.table().retries.gone(pid, ino).map(|(facts, _)| (facts, Duration::ZERO))
+            Err(FsError::Stale) => {
+                self.table().retries.gone(pid, ino).map(|(stat, _)| (stat, Duration::ZERO))
             }
-            told => told,
+            attrs => attrs,
         }
     }
 
@@ -81,19 +86,19 @@ impl Shared {
     }
 
     /// Opens an existing file.
-    pub(super) fn open(self: &Arc<Self>, ino: u64, flags: OpenFlags, pid: u32) -> Result<Opened, Refused> {
+    pub(super) fn open(self: &Arc<Self>, ino: u64, flags: OpenFlags, pid: u32) -> Result<Opened, FsError> {
         if let Some(fixed) = Fixed::of(ino) {
             return self.open_fixed(fixed, flags);
         }
-        let empties = has(flags, OFlag::O_TRUNC);
-        if empties {
-            self.must_be_writable()?;
+        let truncates = has(flags, OFlag::O_TRUNC);
+        if truncates {
+            self.check_writable()?;
         }
         let mut table = self.table();
-        if empties && let Some(key) = table.inodes.place(ino).cloned() {
-            table.files.begin_anew(&key);
+        if truncates && let Some(key) = table.inodes.place(ino).cloned() {
+            table.files.clear_lost_data(&key);
         }
-        self.open_known(&mut table, ino, flags, empties, pid)
+        self.open_known(&mut table, ino, flags, truncates, pid)
     }
 
     /// Opens an existing file, and optionally truncates it. Other nodes see the truncation only after a write or the close.
@@ -102,50 +107,50 @@ impl Shared {
         table: &mut Table,
         ino: u64,
         flags: OpenFlags,
-        empties: bool,
+        truncates: bool,
         pid: u32,
-    ) -> Result<Opened, Refused> {
+    ) -> Result<Opened, FsError> {
         let tree = self.view.tree();
         if table.files.get(ino).is_none() {
             match table.inodes.entry_of(ino).and_then(|inode| tree.entry(inode)) {
-                Some(entry) if entry.is_directory() => return Err(Refused::IsADirectory),
+                Some(entry) if entry.is_directory() => return Err(FsError::IsADirectory),
                 Some(entry) => {
                     table.files.of_tree(ino, entry.inode(), &tree);
                 }
                 None => {
-                    let (facts, content) = table.retries.gone(pid, ino)?;
-                    table.files.revive(ino, content, facts.mtime);
+                    let (stat, content) = table.retries.gone(pid, ino)?;
+                    table.files.revive(ino, content, stat.mtime);
                 }
             }
         }
         table.retries.end(pid);
-        let handle = table.files.open(ino, writes(flags) || empties);
-        let file = table.files.get_mut(ino).ok_or(Refused::Stale)?;
+        let handle = table.files.open(ino, writes(flags) || truncates);
+        let file = table.files.get_mut(ino).ok_or(FsError::Stale)?;
         file.refresh(&tree);
-        if empties {
+        if truncates {
             file.pending.set_size(0);
-            file.emptied_by = Some(Emptier { handle, pid });
+            file.truncated_by = Some(Truncator { handle, pid });
             self.arm(ino, file);
         }
-        if writes(flags) || empties {
+        if writes(flags) || truncates {
             // Writes bypass the page cache.
             return Ok((handle, FopenFlags::FOPEN_DIRECT_IO));
         }
         let version = file.version(&tree).filter(|_| !file.is_dirty());
-        let cached = version.map_or(Cached::Wrong, |version| table.inodes.opened(ino, version));
+        let cached = version.map_or(Cached::Stale, |version| table.inodes.opened(ino, version));
         let flags = FopenFlags::FOPEN_NOFLUSH
             | match cached {
-                Cached::Wrong => FopenFlags::FOPEN_DIRECT_IO,
+                Cached::Stale => FopenFlags::FOPEN_DIRECT_IO,
                 Cached::Attributes => FopenFlags::empty(),
                 Cached::Pages => FopenFlags::FOPEN_KEEP_CACHE,
             };
         Ok((handle, flags))
     }
 
-    fn open_fixed(&self, fixed: Fixed, flags: OpenFlags) -> Result<Opened, Refused> {
-        let Fixed::Generated(file) = fixed else { return Err(Refused::Fixed) };
+    fn open_fixed(&self, fixed: Fixed, flags: OpenFlags) -> Result<Opened, FsError> {
+        let Fixed::Generated(file) = fixed else { return Err(FsError::Fixed) };
         if writes(flags) && file != GeneratedFile::Debug {
-            return Err(Refused::Fixed);
+            return Err(FsError::Fixed);
         }
         let content = self.generated.content(file);
         let handle = self.table().files.add(Handle::Generated { content });
@@ -153,15 +158,15 @@ impl Shared {
     }
 
     /// Up to `size` bytes from an offset.
-    pub(super) fn read(&self, handle: u64, offset: u64, size: u32) -> Result<Bytes, Refused> {
+    pub(super) fn read(&self, handle: u64, offset: u64, size: u32) -> Result<Bytes, FsError> {
         let content = {
             let mut table = self.table();
-            match table.files.handle(handle).cloned().ok_or(Refused::Handle)? {
+            match table.files.handle(handle).cloned().ok_or(FsError::Handle)? {
                 Handle::Generated { content } => content,
-                Handle::Directory { .. } => return Err(Refused::IsADirectory),
+                Handle::Directory { .. } => return Err(FsError::IsADirectory),
                 Handle::File { ino, .. } => {
                     let tree = self.view.tree();
-                    let file = table.files.get_mut(ino).ok_or(Refused::Handle)?;
+                    let file = table.files.get_mut(ino).ok_or(FsError::Handle)?;
                     file.refresh(&tree);
                     file.content()
                 }

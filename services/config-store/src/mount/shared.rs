@@ -18,9 +18,9 @@ use tokio::{runtime::Handle as Runtime, time::timeout_at};
 use tracing::Span;
 
 use super::{
-    attributes::{Facts, is_private, permissions},
-    errno::{self, Refused},
-    files::{Files, Home},
+    attributes::{Stat, is_private, permissions},
+    errno::{self, FsError},
+    files::{Files, Location},
     fixed::{self, Fixed},
     inodes::{Inodes, Key, ROOT_INO},
     listings::Listings,
@@ -35,11 +35,11 @@ use crate::{
 };
 
 /// TTL of the kernel's cached entries and attributes. It can be long, because changes invalidate them.
-pub(super) const LONG: Duration = Duration::from_secs(3600);
+pub(super) const CACHE_TTL: Duration = Duration::from_secs(3600);
 /// Deadline for a write to become durable on a majority.
 const DEADLINE: Duration = Duration::from_secs(30);
 /// Additional time for the replica to report a missed deadline.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REPLY_GRACE: Duration = Duration::from_secs(5);
 /// The caller that the history records for a write-back without a calling process.
 const MOUNT: &str = "mount";
 /// Maximum number of rejections logged within [`WINDOW`].
@@ -68,7 +68,7 @@ pub(super) struct Place {
 }
 
 /// An entry's attributes and their TTL.
-pub(super) type Told = (Facts, Duration);
+pub(super) type StatWithTtl = (Stat, Duration);
 
 /// The state that all requests share.
 pub(super) struct Shared {
@@ -84,7 +84,7 @@ pub(super) struct Shared {
     /// Pending invalidations for names of locks. They wait for a `mkdir` there, which in turn waits for `jobs`.
     pub(super) lock_jobs: Jobs,
     /// Whether configd is stopping. No flush is deferred then.
-    pub(super) is_ending: AtomicBool,
+    pub(super) is_stopping: AtomicBool,
     /// The device of the mount, as `major:minor`.
     pub(super) device: OnceLock<String>,
     /// `None` outside of the session, whose device it keeps open.
@@ -110,7 +110,7 @@ impl Shared {
             runtime: Runtime::current(),
             jobs: Jobs::default(),
             lock_jobs: Jobs::default(),
-            is_ending: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
             device: OnceLock::new(),
             notifier: Mutex::default(),
             table: Mutex::default(),
@@ -134,8 +134,8 @@ impl Shared {
     }
 
     /// Records that a reply gives the kernel this entry under this name.
-    pub(super) fn tell(&self, table: &mut Table, tree: &Tree, ino: u64, name: Key) {
-        if let Some(previous) = table.inodes.tell(ino, Some(name)) {
+    pub(super) fn record_lookup(&self, table: &mut Table, tree: &Tree, ino: u64, name: Key) {
+        if let Some(previous) = table.inodes.record_lookup(ino, Some(name)) {
             self.jobs_in(tree, previous.0).push(vec![Job::Entry(previous)]);
         }
     }
@@ -159,22 +159,22 @@ impl Shared {
     }
 
     /// Checks that the store is writable.
-    pub(super) fn must_be_writable(&self) -> Result<(), Refused> {
-        if self.view.writable() { Ok(()) } else { Err(Refused::ReadOnly) }
+    pub(super) fn check_writable(&self) -> Result<(), FsError> {
+        if self.view.writable() { Ok(()) } else { Err(FsError::ReadOnly) }
     }
 
     /// Performs one operation; it is durable on a majority when this returns.
-    pub(super) async fn commit(&self, operation: Operation) -> Result<Applied, Refused> {
+    pub(super) async fn commit(&self, operation: Operation) -> Result<Applied, FsError> {
         self.commit_as(fresh_id(), operation).await
     }
 
     /// Like [`Self::commit`], but idempotent: if a request with this ID was applied, returns its result.
-    pub(super) async fn commit_as(&self, id: RequestId, operation: Operation) -> Result<Applied, Refused> {
+    pub(super) async fn commit_as(&self, id: RequestId, operation: Operation) -> Result<Applied, FsError> {
         let caller = caller();
         let context = write_context(id, &caller);
         let committed = self.committer.commit(operation, context);
-        let answered = timeout_at((context.deadline + PATIENCE).into(), committed).await;
-        let (applied, _) = answered.map_err(|_| Refused::NoAnswer)??;
+        let response = timeout_at((context.deadline + REPLY_GRACE).into(), committed).await;
+        let (applied, _) = response.map_err(|_| FsError::NoResponse)??;
         Ok(applied)
     }
 
@@ -183,23 +183,23 @@ impl Shared {
         &self,
         id: RequestId,
         operations: Vec<Operation>,
-    ) -> Result<Applied, Refused> {
+    ) -> Result<Applied, FsError> {
         let transaction = Transaction::new(operations).map_err(Error::Transaction)?;
         let caller = caller();
         let context = write_context(id, &caller);
         let committed = self.committer.transact(Operation::Transaction(transaction), context);
-        let answered = timeout_at((context.deadline + PATIENCE).into(), committed).await;
-        let (applied, _) = answered.map_err(|_| Refused::NoAnswer)??;
+        let response = timeout_at((context.deadline + REPLY_GRACE).into(), committed).await;
+        let (applied, _) = response.map_err(|_| FsError::NoResponse)??;
         Ok(applied)
     }
 
     /// Logs a rejection, with a rate limit, and returns its errno.
-    pub(super) fn refuse(&self, operation: &str, path: impl std::fmt::Display, refused: &Refused) -> Errno {
-        let errno = refused.errno();
-        if refused.is_ordinary() || matches!(refused, Refused::Earlier(_)) {
-            tracing::debug!(operation, %path, errno = errno.code(), reason = refused.reason(), "rejected");
+    pub(super) fn reject(&self, operation: &str, path: impl std::fmt::Display, error: &FsError) -> Errno {
+        let errno = error.errno();
+        if error.is_expected() || matches!(error, FsError::Earlier(_)) {
+            tracing::debug!(operation, %path, errno = errno.code(), reason = error.reason(), "rejected");
         } else if self.may_log() {
-            tracing::warn!(operation, %path, errno = errno.code(), reason = refused.reason(), "rejected");
+            tracing::warn!(operation, %path, errno = errno.code(), reason = error.reason(), "rejected");
         }
         errno
     }
@@ -225,7 +225,7 @@ impl Shared {
         let table = self.table();
         let tree = self.view.tree();
         let path = match table.files.get(ino) {
-            Some(file) => path_of(&file.home, &tree),
+            Some(file) => path_of(&file.location, &tree),
             None => table.inodes.entry_of(ino).and_then(|inode| tree.path_of(inode)),
         };
         path.map_or_else(|| "a deleted file".to_owned(), |path| path.to_string())
@@ -238,7 +238,7 @@ impl Shared {
     }
 
     /// The attributes of a link or a generated file.
-    pub(super) fn fixed_facts(&self, ino: u64, fixed: Fixed) -> Facts {
+    pub(super) fn fixed_stat(&self, ino: u64, fixed: Fixed) -> Stat {
         let (perm, size) = match fixed {
             Fixed::Link { .. } => {
                 (permissions(FileType::Symlink, false, self.view.writable()), fixed.target(&self.node).len())
@@ -246,37 +246,37 @@ impl Shared {
             Fixed::Generated(file) => (fixed::permissions(file), self.generated.content(file).len()),
         };
         let mtime = if fixed.kind() == FileType::Symlink { 0 } else { clock::now() as u32 };
-        Facts { ino, kind: fixed.kind(), perm, size, mtime, linked: true }
+        Stat { ino, kind: fixed.kind(), perm, size, mtime, linked: true }
     }
 
     /// The attributes of an entry of the tree, or of a file that was created here.
-    pub(super) fn facts(&self, table: &mut Table, tree: &Tree, ino: u64) -> Result<Told, Refused> {
+    pub(super) fn stat(&self, table: &mut Table, tree: &Tree, ino: u64) -> Result<StatWithTtl, FsError> {
         let writable = self.view.writable();
         if ino == ROOT_INO {
             let perm = permissions(FileType::Directory, false, true);
             let mtime = tree.root().mtime;
-            let root = Facts { ino, kind: FileType::Directory, perm, size: 0, mtime, linked: true };
-            return Ok((root, LONG));
+            let root = Stat { ino, kind: FileType::Directory, perm, size: 0, mtime, linked: true };
+            return Ok((root, CACHE_TTL));
         }
         if let Some(file) = table.files.get_mut(ino) {
-            let linked = file.refresh(tree) || matches!(file.home, Home::Unsent { .. });
-            let private = path_of(&file.home, tree).is_some_and(|path| is_private(&path));
+            let linked = file.refresh(tree) || matches!(file.location, Location::Unsent { .. });
+            let private = path_of(&file.location, tree).is_some_and(|path| is_private(&path));
             let (kind, mtime) = (FileType::RegularFile, file.pending.mtime.unwrap_or(file.mtime));
             let perm = permissions(kind, private, writable);
             let settled = linked && !file.is_dirty();
-            let facts = Facts { ino, kind, perm, size: file.size(), mtime, linked };
+            let stat = Stat { ino, kind, perm, size: file.size(), mtime, linked };
             let version = file.version(tree).filter(|_| settled);
-            table.inodes.told(ino, version.unwrap_or_default());
-            return Ok((facts, if settled { LONG } else { Duration::ZERO }));
+            table.inodes.record_attributes(ino, version.unwrap_or_default());
+            return Ok((stat, if settled { CACHE_TTL } else { Duration::ZERO }));
         }
-        let inode = table.inodes.entry_of(ino).ok_or(Refused::Stale)?;
-        let entry = tree.entry(inode).ok_or(Refused::Stale)?;
+        let inode = table.inodes.entry_of(ino).ok_or(FsError::Stale)?;
+        let entry = tree.entry(inode).ok_or(FsError::Stale)?;
         let private = tree.path_of(inode).is_some_and(|path| is_private(&path));
         let kind = if entry.is_directory() { FileType::Directory } else { FileType::RegularFile };
         let perm = permissions(kind, private, writable);
         let (size, mtime) = (entry.content().len(), entry.head().mtime);
-        table.inodes.told(ino, entry.head().version);
-        Ok((Facts { ino, kind, perm, size, mtime, linked: true }, LONG))
+        table.inodes.record_attributes(ino, entry.head().version);
+        Ok((Stat { ino, kind, perm, size, mtime, linked: true }, CACHE_TTL))
     }
 }
 
@@ -296,51 +296,51 @@ fn caller() -> String {
 }
 
 /// A file's current path.
-pub(super) fn path_of(home: &Home, tree: &Tree) -> Option<ConfigPath> {
-    match home {
-        Home::Tree(inode) => tree.path_of(*inode),
-        Home::Unsent { at: (parent, name), .. } => tree.path_of(*parent)?.join(name).ok(),
-        Home::Lost => None,
+pub(super) fn path_of(location: &Location, tree: &Tree) -> Option<ConfigPath> {
+    match location {
+        Location::Tree(inode) => tree.path_of(*inode),
+        Location::Unsent { at: (parent, name), .. } => tree.path_of(*parent)?.join(name).ok(),
+        Location::Lost => None,
     }
 }
 
 impl Table {
     /// The inode of a directory of the tree.
-    pub(super) fn directory(&self, tree: &Tree, ino: u64) -> Result<u64, Refused> {
-        let inode = self.inodes.entry_of(ino).ok_or(Refused::NotADirectory)?;
+    pub(super) fn directory(&self, tree: &Tree, ino: u64) -> Result<u64, FsError> {
+        let inode = self.inodes.entry_of(ino).ok_or(FsError::NotADirectory)?;
         match tree.entry(inode) {
             _ if inode == ROOT => Ok(inode),
-            None => Err(Refused::NotFound),
+            None => Err(FsError::NotFound),
             Some(entry) if entry.is_directory() => Ok(inode),
-            Some(_) => Err(Refused::NotADirectory),
+            Some(_) => Err(FsError::NotADirectory),
         }
     }
 
     /// Validates a name that is about to be changed, and resolves its path.
-    pub(super) fn place(&self, tree: &Tree, parent: u64, name: &OsStr) -> Result<Place, Refused> {
+    pub(super) fn place(&self, tree: &Tree, parent: u64, name: &OsStr) -> Result<Place, FsError> {
         let name = errno::name(name)?;
         if parent == ROOT_INO && Fixed::named(name).is_some() {
-            return Err(Refused::Fixed);
+            return Err(FsError::Fixed);
         }
         let directory = self.directory(tree, parent)?;
-        let path = tree.path_of(directory).ok_or(Refused::NotFound)?.join(name)?;
+        let path = tree.path_of(directory).ok_or(FsError::NotFound)?.join(name)?;
         Ok(Place { key: (directory, Arc::from(name)), path })
     }
 
     /// The number of the entry that currently has this name.
-    pub(super) fn truth(&self, tree: &Tree, key: &Key) -> Option<u64> {
+    pub(super) fn resolve(&self, tree: &Tree, key: &Key) -> Option<u64> {
         let in_tree = || tree.child(key.0, &key.1).map(|entry| self.inodes.of_entry(entry.inode()));
         self.files.unsent(key).or_else(in_tree)
     }
 
     /// Ends a request's change of a name, which the kernel now maps to `cached`. Returns the name if that is stale because of a
     /// concurrent change.
-    pub(super) fn settle(&mut self, tree: &Tree, key: &Key, believed: Option<u64>) -> Option<Key> {
+    pub(super) fn finish_change(&mut self, tree: &Tree, key: &Key, cached: Option<u64>) -> Option<Key> {
         self.inodes.leave(key);
-        if let Some(ino) = believed {
+        if let Some(ino) = cached {
             self.inodes.moved(ino, Some(key.clone()));
         }
-        (self.truth(tree, key) != believed).then(|| key.clone())
+        (self.resolve(tree, key) != cached).then(|| key.clone())
     }
 }
 
