@@ -29,7 +29,7 @@ use crate::{
     conf_guard::COROSYNC_CONF,
     error::Error,
     local_conf::{ConfFile, LocalFile, OfferedConf, Readers, StoredConf, Unusable, install_credentials},
-    status::{Notable, Status},
+    status::{LogEvent, Status},
     view::View,
 };
 
@@ -378,8 +378,8 @@ impl Task {
 
     /// Reports and records a rollback immediately, because the store may stay read-only for a long time.
     fn announce_rollback(&mut self, conf: ConfId, reason: String) {
-        let note = Notable::ConfTakenBack { version: conf.version, reason };
-        self.parts.status.note(&note);
+        let note = LogEvent::ConfRolledBack { version: conf.version, reason };
+        self.parts.status.log_event(&note);
         self.record_rollback(conf.version, conf.version.saturating_add(1), &note);
         self.report();
         self.save_journal();

@@ -39,7 +39,7 @@ use crate::{
     refusal,
     replication::{Fetch, Fetched, Fetcher},
     rocks::StoreError,
-    status::{Notable, Status},
+    status::{LogEvent, Status},
     store_thread::{Report, StoreThread},
     view::View,
     votes,
@@ -367,7 +367,7 @@ impl Driver {
             Report::Rewritten { kept, conflict_entries } => {
                 tracing::warn!(kept = %kept.display(), "the store was rewritten");
                 self.conflict_entries = conflict_entries;
-                self.parts.status.note(&Notable::StoreRewritten { kept });
+                self.parts.status.log_event(&LogEvent::StoreRewritten { kept });
             }
             Report::Closed(error) => self.store_failed(Some(NO_BATCH), &error),
         }
@@ -377,7 +377,7 @@ impl Driver {
     /// produced has reached the store thread.
     fn repair(&self, damage: String) {
         tracing::error!(damage, "the store is corrupt: rewriting it from memory");
-        self.parts.status.note(&Notable::DamageFound { damage });
+        self.parts.status.log_event(&LogEvent::DamageFound { damage });
         self.store.rewrite(self.replica.whole(), self.replica.file_history().past_contents());
     }
 
@@ -562,7 +562,7 @@ impl Driver {
                         removed = removed.len(),
                         "synchronized the config store from the cluster"
                     );
-                    self.parts.status.note(&Notable::TreeTakenOver { from, version });
+                    self.parts.status.log_event(&LogEvent::Synchronized { from, version });
                     self.check_local_override();
                     self.follow_conf();
                 }
@@ -589,7 +589,7 @@ impl Driver {
                         first = paths.first().map(ToString::to_string),
                         "local writes made outside the cluster were kept as a conflict copy"
                     );
-                    self.parts.status.note(&Notable::ConflictKept { entries: paths.len() });
+                    self.parts.status.log_event(&LogEvent::ConflictKept { entries: paths.len() });
                 }
                 Output::DivergenceDetected { node, version } => {
                     tracing::error!(%node, version, "a replica diverged at the same version; resynchronizing");
@@ -766,7 +766,7 @@ async fn until(deadline: Option<Instant>) {
 /// Records in the cluster log that this node's corrupt store was replaced.
 fn log_repair(status: &Status, damaged: Option<&Path>) {
     if let Some(path) = damaged {
-        status.note(&Notable::StoreDamaged { path: path.to_owned() });
+        status.log_event(&LogEvent::StoreDamaged { path: path.to_owned() });
     }
 }
 

@@ -16,7 +16,7 @@ use crate::{
     identity::{Identity, IdentitySource},
     local_conf::{ConfFile, LocalFile, StoredConf},
     opening,
-    status::{Notable, Status},
+    status::{LogEvent, Status},
 };
 
 /// Restores a missing or damaged file, before the replica is opened. True if it did: then the daemons that read it must reload.
@@ -69,8 +69,8 @@ fn replace(
             tracing::warn!(%path, ?kept, "the local corosync.conf {why}: restored it from the config store");
             if let Some(kept) = kept.clone() {
                 let (node, by, reason) = (name.to_string(), stored.file.id.version, format!("it {why}"));
-                let note = Notable::LocalConfReplaced { node, by, reason, kept };
-                status.note(&note);
+                let note = LogEvent::LocalConfReplaced { node, by, reason, kept };
+                status.log_event(&note);
                 let rollback = Rollback { config_version: 0, restored: by, description: note.to_string() };
                 Journal { rollback: Some(rollback), ..Journal::read(root) }.write(root);
             }

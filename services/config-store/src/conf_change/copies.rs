@@ -14,7 +14,7 @@ use crate::{
     conf_guard::is_being_renamed_to,
     error::Error,
     local_conf::{ConfFile, LocalFile, StoredConf, Unusable},
-    status::Notable,
+    status::LogEvent,
 };
 
 /// The writer of a local file, in the history of the store's copy, unless the file overrides the quorum.
@@ -164,7 +164,9 @@ impl Task {
                     config_version = local.id.version,
                     "wrote the local corosync.conf to the store"
                 );
-                self.parts.status.note(&Notable::LocalConfPublished { version: local.id.version, dropped });
+                self.parts
+                    .status
+                    .log_event(&LogEvent::LocalConfPublished { version: local.id.version, dropped });
             }
             Err(error @ (Error::ConfRefused(_) | Error::ConfNotRunnable(_))) => self.blocked(chain(&error)),
             // Typically, another member has just written the same file.
@@ -219,8 +221,8 @@ impl Task {
         tracing::info!(config_version = file.id.version, "replaced the local corosync.conf");
         if let Some(kept) = kept {
             let (node, reason) = (self.parts.name.to_string(), reason.to_owned());
-            let note = Notable::LocalConfReplaced { node, by: file.id.version, reason, kept };
-            self.parts.status.note(&note);
+            let note = LogEvent::LocalConfReplaced { node, by: file.id.version, reason, kept };
+            self.parts.status.log_event(&note);
             self.record_rollback(0, file.id.version, &note);
         }
         (self.local, self.obstacle) = (LocalFile::Valid(Box::new(file.clone())), None);

@@ -10,7 +10,7 @@ use quorate_proto::config::v1::{ConfDifference, ConfRollback, ConfState};
 use super::{Task, journal::Rollback};
 use crate::{
     local_conf::{ConfFile, LocalFile, StoredConf},
-    status::Notable,
+    status::LogEvent,
 };
 
 /// The last published state. Cheap to clone.
@@ -35,7 +35,7 @@ impl ConfNotes {
 
 impl Task {
     /// `config_version` is 0 if the discarded file never was in the store.
-    pub(super) fn record_rollback(&mut self, config_version: u64, restored: u64, note: &Notable) {
+    pub(super) fn record_rollback(&mut self, config_version: u64, restored: u64, note: &LogEvent) {
         self.rollback = Some(Rollback { config_version, restored, description: note.to_string() });
     }
 
@@ -67,7 +67,7 @@ impl Task {
         if let Some((conf, reason)) = self.change.rejection()
             && self.file_to_restore().is_some()
         {
-            let note = Notable::ConfTakenBack { version: conf.version, reason };
+            let note = LogEvent::ConfRolledBack { version: conf.version, reason };
             self.record_rollback(conf.version, conf.version.saturating_add(1), &note);
         }
         self.rollback.take_if(|rollback| stored.is_none_or(|it| it.file.id.version > rollback.restored));

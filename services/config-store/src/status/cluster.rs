@@ -7,7 +7,7 @@ use quorate_types::NodeId;
 
 use crate::conf_guard::COROSYNC_CONF;
 
-/// The cluster by corosync.conf.
+/// The cluster as corosync.conf defines it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Cluster {
     /// `cluster_name`.

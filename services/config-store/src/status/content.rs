@@ -34,7 +34,7 @@ impl Generated for Status {
 }
 
 impl Status {
-    /// Whether debug messages are asked for.
+    /// Whether debug logging is enabled.
     pub(crate) fn debug(&self) -> bool {
         self.0.debug.load(Ordering::Relaxed)
     }
@@ -52,8 +52,8 @@ impl Status {
         generated::version(&Version { start: self.0.start, cluster, guests, paths, values })
     }
 
-    /// Keys and counters of each node that has told anything, this one first. Nodes that corosync.conf does not list
-    /// are left out.
+    /// Keys and counters of each node that has published a value, this one first. Nodes that corosync.conf does not list are
+    /// omitted.
     fn values(&self, cluster: Option<&Cluster>) -> Vec<(String, Vec<(String, u64)>)> {
         let store = self.store();
         let keys =
@@ -61,10 +61,10 @@ impl Status {
         let nodes = cluster.map(Cluster::nodes).unwrap_or_default();
         let own = self.0.identities.name();
         let others = nodes.iter().filter(|node| node.name != *own);
-        let told = others
+        let published = others
             .map(|node| (node.name.to_string(), keys(Some(node.id))))
             .filter(|(_, keys)| !keys.is_empty());
-        std::iter::once((own.to_string(), keys(None))).chain(told).collect()
+        std::iter::once((own.to_string(), keys(None))).chain(published).collect()
     }
 
     fn members_text(&self) -> String {

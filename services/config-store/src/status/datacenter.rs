@@ -1,14 +1,14 @@
-//! Logs the mistakes of a datacenter.cfg that was written on this node. A write through the mount cannot return a warning.
+//! Logs validation errors of a datacenter.cfg that was written on this node. A write through the mount cannot return a warning.
 
 use config_store_core::{ConfigPath, Touch};
 use quorate_formats::{datacenter, paths::DATACENTER_CFG};
 use quorate_types::NodeId;
 use tokio::sync::broadcast::{Receiver, error::RecvError};
 
-use super::{Notable, Status};
+use super::{LogEvent, Status};
 use crate::view::Notice;
 
-/// The most mistakes that are logged for one write. `pvecm doctor` lists all.
+/// Maximum number of errors logged for one write. `pvecm doctor` lists all.
 const LOGGED_MAX: usize = 4;
 
 /// Waits until a file of that name is written or moved into place, and returns its inode.
@@ -31,8 +31,8 @@ pub(super) async fn written(notices: &mut Receiver<Notice>) -> u64 {
 }
 
 impl Status {
-    /// Logs the mistakes of the file, if it is the cluster's and this node wrote it.
-    pub(super) fn note_datacenter(&self, own: Option<NodeId>, inode: u64) {
+    /// Logs the file's validation errors, if it is the cluster's and this node wrote it.
+    pub(super) fn log_datacenter_errors(&self, own: Option<NodeId>, inode: u64) {
         let path: ConfigPath = DATACENTER_CFG.parse().expect("a plain name is a path");
         let content = self.0.view.tree().get(&path).and_then(|entry| {
             let is_ours = entry.head().inode == inode && entry.head().writer == own.map_or(0, NodeId::get);
@@ -41,7 +41,7 @@ impl Status {
         let Some(content) = content else { return };
         for mistake in datacenter::mistakes(&content).into_iter().take(LOGGED_MAX) {
             tracing::warn!(%mistake, "a file was written with a mistake");
-            self.note(&Notable::DatacenterMistake { mistake });
+            self.log_event(&LogEvent::DatacenterInvalid { mistake });
         }
     }
 }

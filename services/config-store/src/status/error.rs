@@ -1,20 +1,20 @@
-//! What a question to the status service can be refused for, and the one mapping of it to gRPC.
+//! Errors of the status service, and their mapping to gRPC.
 
 use config_store_core::status::StatusError;
 use quorate_daemon::status;
 use quorate_types::Reason;
 use tonic::{Code, Status};
 
-/// A refusal.
+/// The reason why a request failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum QueryError {
-    /// The store refuses it.
+    /// The status store rejected the request.
     #[error(transparent)]
     Store(#[from] StatusError),
     /// No such node is in corosync.conf.
     #[error("there is no node '{node}'")]
     NodeUnknown {
-        /// What was asked for.
+        /// The requested node.
         node: String,
     },
     /// The node has no such key.
@@ -25,25 +25,25 @@ pub(crate) enum QueryError {
         /// The key.
         key: String,
     },
-    /// No guest may have this number.
+    /// The VMID is out of range.
     #[error("invalid VMID {vmid}: expected 100 or higher, or 0 for all guests")]
     VmidInvalid {
-        /// What was asked for.
+        /// The requested VMID.
         vmid: u32,
     },
     /// There is no such guest.
     #[error("there is no guest {vmid}")]
     GuestUnknown {
-        /// What was asked for.
+        /// The requested VMID.
         vmid: u32,
     },
-    /// No property may have this name, or too few or too many were asked for.
+    /// A property name is invalid, or the number of names is out of range.
     #[error("invalid property name '{name}': expected 1 to 255 names, each starting with a lowercase letter")]
     PropertyInvalid {
-        /// The first wrong one; empty if it is the number of them.
+        /// The first invalid name; empty if their number is wrong.
         name: String,
     },
-    /// A token or its secret is no single word.
+    /// The token's ID or secret is empty or contains whitespace.
     #[error("invalid API token: the ID and the secret must be non-empty and contain no whitespace")]
     TokenInvalid,
     /// The token is not in priv/token.cfg.
@@ -52,13 +52,13 @@ pub(crate) enum QueryError {
     /// There is no such generated file.
     #[error("there is no generated file '{name}'")]
     FileUnknown {
-        /// What was asked for.
+        /// The requested name.
         name: String,
     },
 }
 
 impl QueryError {
-    /// The code, the reason that programs may rely on, and the number that pmxcfs gives.
+    /// The gRPC code, the stable reason code, and pmxcfs's errno.
     fn kind(&self) -> (Code, Reason, &'static str) {
         use Code::{InvalidArgument, NotFound, ResourceExhausted};
         match self {
@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_refusal_carries_the_number_of_pmxcfs() {
+    fn each_error_carries_the_errno_of_pmxcfs() {
         let too_large = StatusError::ValueTooLarge { key: "k".into(), size: 40_000 };
         for (error, code, errno) in [
             (QueryError::from(too_large), Code::ResourceExhausted, "EFBIG"),

@@ -1,4 +1,4 @@
-//! `StatusService`: converts requests and answers; everything is answered from memory.
+//! `StatusService`: converts requests and responses. Everything is served from memory.
 
 use config_store_core::status::{LogDraft, LogEntry};
 use quorate_proto::config::v1::{
@@ -43,29 +43,29 @@ fn log_entry(entry: LogEntry) -> proto::LogEntry {
     }
 }
 
-type Answer<T> = Result<Response<T>, GrpcStatus>;
+type RpcResult<T> = Result<Response<T>, GrpcStatus>;
 
 #[tonic::async_trait]
 impl StatusService for Grpc {
-    async fn publish(&self, request: Request<PublishRequest>) -> Answer<PublishResponse> {
+    async fn publish(&self, request: Request<PublishRequest>) -> RpcResult<PublishResponse> {
         let request = request.into_inner();
         self.status.publish(&request.key, request.value)?;
         Ok(Response::new(PublishResponse {}))
     }
 
-    async fn fetch(&self, request: Request<FetchRequest>) -> Answer<FetchResponse> {
+    async fn fetch(&self, request: Request<FetchRequest>) -> RpcResult<FetchResponse> {
         let request = request.into_inner();
         let value = self.status.fetch(&request.key, &request.node)?;
         Ok(Response::new(FetchResponse { value }))
     }
 
-    async fn append_log(&self, request: Request<AppendLogRequest>) -> Answer<AppendLogResponse> {
+    async fn append_log(&self, request: Request<AppendLogRequest>) -> RpcResult<AppendLogResponse> {
         let AppendLogRequest { user, tag, pid, priority, message } = request.into_inner();
         self.status.log(LogDraft { ident: user, tag, pid, priority, message })?;
         Ok(Response::new(AppendLogResponse {}))
     }
 
-    async fn read_log(&self, request: Request<ReadLogRequest>) -> Answer<ReadLogResponse> {
+    async fn read_log(&self, request: Request<ReadLogRequest>) -> RpcResult<ReadLogResponse> {
         let request = request.into_inner();
         let max = match request.max {
             0 => LOG_ENTRIES,
@@ -75,7 +75,7 @@ impl StatusService for Grpc {
         Ok(Response::new(ReadLogResponse { entries }))
     }
 
-    async fn list_guests(&self, _: Request<ListGuestsRequest>) -> Answer<ListGuestsResponse> {
+    async fn list_guests(&self, _: Request<ListGuestsRequest>) -> RpcResult<ListGuestsResponse> {
         let (version, guests) = self.status.guests();
         let guests = guests.into_iter().map(|line| Guest {
             vmid: line.vmid,
@@ -89,7 +89,7 @@ impl StatusService for Grpc {
     async fn get_guest_properties(
         &self,
         request: Request<GetGuestPropertiesRequest>,
-    ) -> Answer<GetGuestPropertiesResponse> {
+    ) -> RpcResult<GetGuestPropertiesResponse> {
         let request = request.into_inner();
         let found = guests::properties(&self.view.tree(), request.vmid, &request.properties)?;
         let guests = found
@@ -101,24 +101,24 @@ impl StatusService for Grpc {
     async fn get_next_vmid(
         &self,
         request: Request<proto::GetNextVmidRequest>,
-    ) -> Answer<proto::GetNextVmidResponse> {
+    ) -> RpcResult<proto::GetNextVmidResponse> {
         let used = self.status.guests().1.into_iter().map(|line| line.vmid).collect();
         let vmid = super::next_vmid::find(&self.view.tree(), &used, request.into_inner().vmid)?;
         Ok(Response::new(proto::GetNextVmidResponse { vmid }))
     }
 
-    async fn verify_token(&self, request: Request<VerifyTokenRequest>) -> Answer<VerifyTokenResponse> {
+    async fn verify_token(&self, request: Request<VerifyTokenRequest>) -> RpcResult<VerifyTokenResponse> {
         let request = request.into_inner();
         token_file::verify(&self.view.tree(), &request.user_id, &request.secret)?;
         Ok(Response::new(VerifyTokenResponse {}))
     }
 
-    async fn set_debug(&self, request: Request<SetDebugRequest>) -> Answer<SetDebugResponse> {
+    async fn set_debug(&self, request: Request<SetDebugRequest>) -> RpcResult<SetDebugResponse> {
         self.status.set_debug(request.into_inner().enabled);
         Ok(Response::new(SetDebugResponse {}))
     }
 
-    async fn get_generated(&self, request: Request<GetGeneratedRequest>) -> Answer<GetGeneratedResponse> {
+    async fn get_generated(&self, request: Request<GetGeneratedRequest>) -> RpcResult<GetGeneratedResponse> {
         let name = request.into_inner().name;
         let file = GeneratedFile::named(&name).ok_or(QueryError::FileUnknown { name })?;
         Ok(Response::new(GetGeneratedResponse { content: self.status.content(file) }))

@@ -1,7 +1,7 @@
-//! What of the tree's changes the generated files count: paths, guests, and corosync.conf.
+//! Change counters for the generated files: tracked paths, guests, and corosync.conf.
 //!
-//! The index is brought up to date when somebody reads. Who writes a file and then reads `.version` therefore finds it
-//! counted, and a daemon that nobody asks counts nothing.
+//! The index is updated lazily, on read. A program that writes a file and then reads `.version` therefore sees the change
+//! counted, and a daemon without readers does no work.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::{
     view::{Notice, View},
 };
 
-/// Place of corosync.conf in [`TRACKED`].
+/// Index of corosync.conf in [`TRACKED`].
 const CONF: usize = 0;
 
 /// Counters over the tree.
@@ -23,7 +23,7 @@ const CONF: usize = 0;
 pub(super) struct TreeIndex {
     notices: Receiver<Notice>,
     paths: [u64; TRACKED.len()],
-    /// Inodes of the tracked files that are there.
+    /// Inodes of the tracked files that exist.
     tracked: BTreeMap<u64, usize>,
     /// Guests by the inodes of their configurations.
     guests: BTreeMap<u64, u32>,
@@ -48,11 +48,11 @@ impl TreeIndex {
             cluster: None,
             cluster_changes: 0,
         };
-        index.look_again(&view.tree(), root);
+        index.rebuild(&view.tree(), root);
         index
     }
 
-    /// Counts what has happened since the last time.
+    /// Counts the changes since the last call.
     pub(super) fn catch_up(&mut self, view: &View, root: &Root) {
         loop {
             match self.notices.try_recv() {
@@ -90,23 +90,23 @@ impl TreeIndex {
         tree.guests().iter().filter_map(line).collect()
     }
 
-    /// The cluster by corosync.conf; `None` while this node is in none.
+    /// The cluster as corosync.conf defines it; `None` while this node is in none.
     pub(super) fn cluster(&self) -> Option<&Cluster> {
         self.cluster.as_ref()
     }
 
-    /// Rises when the cluster by corosync.conf changes.
+    /// Increases when that definition changes.
     pub(super) fn cluster_changes(&self) -> u64 {
         self.cluster_changes
     }
 
-    /// Another tree: every counter rises.
+    /// Handles a replaced tree: every counter increases.
     fn reset(&mut self, tree: &Tree, root: &Root) {
         self.paths.iter_mut().for_each(|count| *count += 1);
-        self.look_again(tree, root);
+        self.rebuild(tree, root);
     }
 
-    fn look_again(&mut self, tree: &Tree, root: &Root) {
+    fn rebuild(&mut self, tree: &Tree, root: &Root) {
         let inode = |path: &str| Some(tree.get(&path.parse().ok()?)?.inode());
         let present = TRACKED.iter().enumerate().filter_map(|(index, path)| Some((inode(path)?, index)));
         self.tracked = present.collect();
@@ -133,7 +133,7 @@ impl TreeIndex {
     fn touched(&mut self, touches: &[Touch], tree: &Tree, root: &Root) {
         let conf = self.paths[CONF];
         for (number, touch) in touches.iter().enumerate() {
-            // A file that another one replaces by its name: one change of that name.
+            // A rename over an existing file counts as one change of that name.
             let replaced = touch.after.is_none()
                 && touches
                     .get(number + 1)
@@ -196,7 +196,7 @@ fn place_of(place: Option<&Place>, tree: &Tree) -> Option<ConfigPath> {
 
 fn tracked(place: Option<&Place>, tree: &Tree) -> Option<usize> {
     let name: &str = &place?.name;
-    // Most names are those of no tracked path: then the path need not be put together.
+    // Most names match no tracked path, so avoid building the path.
     TRACKED.iter().any(|path| path.rsplit('/').next() == Some(name)).then_some(())?;
     let path = place_of(place, tree)?;
     TRACKED.iter().position(|tracked| *tracked == path.as_str())

@@ -1,16 +1,16 @@
-//! What nodes tell each other beside the tree: the status store of this node, and everything that is read from it.
+//! This node's status store, which holds the data that nodes exchange outside of the tree, and the queries on it.
 //!
-//! [`Status`] is the handle: callers publish and read through it at once, behind a lock that is held for moments; one
-//! task ([`keep_running`]) carries what is to be sent to the group, and hands in what the group delivers.
+//! [`Status`] is the handle. Callers publish and read through it synchronously, under a briefly held lock. One task
+//! ([`keep_running`]) sends outgoing messages to the group, and feeds delivered ones into the store.
 
 mod cluster;
 mod content;
 mod datacenter;
 mod error;
+mod event;
 mod grpc;
 mod index;
 mod next_vmid;
-mod note;
 mod task;
 #[cfg(test)]
 mod tests;
@@ -31,9 +31,9 @@ use quorate_types::NodeId;
 use tokio::sync::Notify;
 
 pub(crate) use error::QueryError;
+pub(crate) use event::LogEvent;
 pub(crate) use grpc::Grpc;
 use index::TreeIndex;
-pub(crate) use note::Notable;
 pub(crate) use task::keep_running;
 
 use crate::{generated::GuestLine, identity::IdentitySource, view::View};
@@ -49,9 +49,9 @@ struct Inner {
     identities: IdentitySource,
     quorate: AtomicBool,
     quorum_changes: AtomicU64,
-    /// Whether debug messages are asked for, through `.debug`.
+    /// Whether debug logging is enabled through `.debug`.
     debug: AtomicBool,
-    /// There is something to send.
+    /// Signals that there are messages to send.
     outgoing: Notify,
     /// When this daemon started, in whole UTC seconds.
     start: u32,
@@ -72,13 +72,13 @@ impl Status {
             outgoing: Notify::new(),
             start: clock::now() as u32,
         }));
-        status.note(&Notable::Started);
+        status.log_event(&LogEvent::Started);
         status
     }
 
     /// Sets a value of this node; an empty one removes the key.
     pub(crate) fn publish(&self, key: &str, value: Bytes) -> Result<(), QueryError> {
-        self.change().publish(Instant::now(), key, value)?;
+        self.store_mut().publish(Instant::now(), key, value)?;
         self.0.outgoing.notify_one();
         Ok(())
     }
@@ -102,7 +102,7 @@ impl Status {
 
     /// Adds an entry to the cluster log.
     pub(crate) fn log(&self, draft: LogDraft) -> Result<(), QueryError> {
-        self.change().append(clock::now() as u32, draft)?;
+        self.store_mut().append(clock::now() as u32, draft)?;
         self.0.outgoing.notify_one();
         Ok(())
     }
@@ -130,11 +130,11 @@ impl Status {
         self.0.quorate.load(Ordering::Acquire)
     }
 
-    /// Says whether this node is quorate.
+    /// Sets whether this node is quorate.
     pub(crate) fn set_quorate(&self, quorate: bool) {
         if self.0.quorate.swap(quorate, Ordering::AcqRel) != quorate {
             self.0.quorum_changes.fetch_add(1, Ordering::AcqRel);
-            self.note(if quorate { &Notable::QuorumGained } else { &Notable::QuorumLost });
+            self.log_event(if quorate { &LogEvent::QuorumGained } else { &LogEvent::QuorumLost });
         }
     }
 
@@ -142,7 +142,7 @@ impl Status {
         self.0.store.read()
     }
 
-    fn change(&self) -> RwLockWriteGuard<'_, StatusStore> {
+    fn store_mut(&self) -> RwLockWriteGuard<'_, StatusStore> {
         self.0.store.write()
     }
 

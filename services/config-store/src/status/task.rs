@@ -1,4 +1,4 @@
-//! The one task between the status store and its group.
+//! The task that connects the status store to its group.
 
 use std::{net::IpAddr, sync::Arc, time::Instant};
 
@@ -24,7 +24,7 @@ use crate::{
     view::Notice,
 };
 
-/// Keeps the status store in its group until shutdown. `rejoin` makes the group's task leave and join anew.
+/// Keeps the status store in its group until shutdown. `rejoin` makes the group's task leave and rejoin.
 pub(crate) async fn keep_running(
     status: Status,
     identities: IdentitySource,
@@ -36,9 +36,9 @@ pub(crate) async fn keep_running(
     let mut notices = status.0.view.subscribe();
     let mut writes = status.0.view.subscribe();
     let mut task = Task { status, identities, node: None, outgoing: None, rejoin, conf };
-    // The group's task has not joined yet: what this says is no reason to join anew.
+    // The group's task has not joined yet, so a changed identity needs no rejoin.
     task.identify();
-    task.look_around();
+    task.refresh_nodes();
     loop {
         tokio::select! {
             () = shutdown.cancelled() => return,
@@ -47,9 +47,9 @@ pub(crate) async fn keep_running(
                 None => return,
             },
             () = task.status.0.outgoing.notified() => {}
-            inode = datacenter::written(&mut writes) => task.status.note_datacenter(task.node, inode),
+            inode = datacenter::written(&mut writes) => task.status.log_datacenter_errors(task.node, inode),
             changed = conf_may_have_changed(&mut notices) => match changed {
-                true => task.look_around(),
+                true => task.refresh_nodes(),
                 false => return,
             },
         }
@@ -57,7 +57,7 @@ pub(crate) async fn keep_running(
     }
 }
 
-/// Waits until corosync.conf, and with it the nodes, may be another; `false` when the tree is gone.
+/// Waits until corosync.conf, and with it the node list, may have changed. Returns `false` when the view is dropped.
 async fn conf_may_have_changed(notices: &mut Receiver<Notice>) -> bool {
     loop {
         match notices.recv().await {
@@ -80,7 +80,7 @@ struct Task {
     node: Option<NodeId>,
     outgoing: Option<mpsc::UnboundedSender<Outgoing>>,
     rejoin: Arc<Notify>,
-    /// What concerns changes of corosync.conf, in the group's order: a few words for each change.
+    /// Inputs for changes of corosync.conf, in total order. Each change causes only a few messages.
     conf: mpsc::UnboundedSender<ConfInput>,
 }
 
@@ -106,11 +106,11 @@ impl Task {
     }
 
     fn feed(&self, input: StatusInput) {
-        self.status.change().handle_input(Instant::now(), input);
+        self.status.store_mut().handle_input(Instant::now(), input);
     }
 
-    /// Which node this is, and which others there are, may be known anew.
-    fn look_around(&mut self) {
+    /// Reloads this node's identity and the node list.
+    fn refresh_nodes(&mut self) {
         if self.identify() {
             self.outgoing = None;
             self.feed(StatusInput::Lost);
@@ -120,36 +120,36 @@ impl Task {
             let index = self.status.index();
             let Some(cluster) = index.cluster() else { return };
             let nodes: Vec<NodeId> = cluster.nodes().iter().map(|node| node.id).collect();
-            self.status.change().keep_only(&nodes);
+            self.status.store_mut().keep_only(&nodes);
             cluster
                 .named(self.identities.name().as_str())
                 .and_then(|node| node.addresses.values().next().cloned())
         };
         if let Some(address) = address {
-            tokio::spawn(tell_address(self.status.clone(), address));
+            tokio::spawn(publish_address(self.status.clone(), address));
         }
     }
 
-    /// Whether this node is another one than before. A corosync.conf that cannot be read changes nothing: the driver
-    /// says what is wrong with it.
+    /// Reloads this node's ID, and returns whether it changed. An unreadable corosync.conf changes nothing: the driver reports
+    /// that error.
     fn identify(&mut self) -> bool {
         let Ok(identity) = self.identities.read() else { return false };
         let changed = std::mem::replace(&mut self.node, identity.node) != identity.node;
-        self.status.change().set_node(identity.node);
+        self.status.store_mut().set_node(identity.node);
         changed
     }
 
-    /// Carries out what the store asks for.
+    /// Executes the store's outputs.
     fn send(&self) {
         let mut multicasts = Vec::new();
         loop {
             // Not in the condition of the loop: the lock would be held in its body.
-            let output = self.status.change().poll_output();
+            let output = self.status.store_mut().poll_output();
             match output {
                 Some(StatusOutput::Multicast(message)) => multicasts.push(message),
                 Some(StatusOutput::MembersChanged { before, now }) => {
                     tracing::info!(online = now.len(), before = before.len(), "status group");
-                    self.status.note_members(self.node, &before, &now);
+                    self.status.log_membership_change(self.node, &before, &now);
                     let _ = self.conf.send(ConfInput::Members(now));
                 }
                 Some(StatusOutput::ConfState { node, value }) => {
@@ -177,7 +177,7 @@ impl Task {
 }
 
 /// Publishes this node's address on the first link, if it can be resolved and is not known already.
-async fn tell_address(status: Status, address: String) {
+async fn publish_address(status: Status, address: String) {
     let ip = match address.parse::<IpAddr>() {
         Ok(ip) => Some(ip),
         Err(_) => match tokio::net::lookup_host((address.as_str(), 0)).await {

@@ -1,4 +1,4 @@
-//! Two status stores with their tasks, a group between them that the test plays, and the service on top.
+//! Two status stores with their tasks, a simulated group between them, and the service on top.
 
 use std::{sync::Arc, time::Duration};
 
@@ -48,7 +48,7 @@ impl Node {
         let dir = tempfile::tempdir().expect("temporary directory");
         let root = Root::new(dir.path());
         let conf = root.corosync_conf();
-        std::fs::create_dir_all(conf.parent().expect("a directory")).expect("made");
+        std::fs::create_dir_all(conf.parent().expect("a directory")).expect("created");
         std::fs::write(conf, CONF).expect("written");
         let identities = IdentitySource::of(root, name);
         let status = Status::new(View::new(Tree::new()), identities.clone());
@@ -110,7 +110,7 @@ async fn relay(nodes: &mut [Node; 2], done: impl Fn(&[Node; 2]) -> bool) {
                     node.deliver(group_event::Event::Message(message.clone())).await;
                 }
             }
-            // The tasks take what was delivered.
+            // Wait until the tasks have consumed the messages.
             while nodes.iter().any(|node| node.group.capacity() < node.group.max_capacity()) {
                 tokio::task::yield_now().await;
             }
@@ -120,7 +120,7 @@ async fn relay(nodes: &mut [Node; 2], done: impl Fn(&[Node; 2]) -> bool) {
 }
 
 #[tokio::test]
-async fn what_one_node_tells_the_other_shows() {
+async fn published_values_reach_the_other_node() {
     let mut nodes = [Node::start("n1").await, Node::start("n2").await];
     for node in &nodes {
         node.deliver(members(&[1, 2])).await;
@@ -141,7 +141,7 @@ async fn what_one_node_tells_the_other_shows() {
     .await;
 
     let two = &nodes[1];
-    assert_eq!(two.status.fetch("tasklist", "n1").expect("told"), "[]");
+    assert_eq!(two.status.fetch("tasklist", "n1").expect("published"), "[]");
     let members: serde_json::Value = serde_json::from_str(&two.text(GeneratedFile::Members)).expect("JSON");
     assert_eq!(
         members["cluster"],
@@ -167,13 +167,13 @@ async fn a_node_that_leaves_is_offline_and_named_in_the_log() {
     let before = nodes[0].text(GeneratedFile::Members);
 
     nodes[0].deliver(members(&[1])).await;
-    let told = async {
+    let logged = async {
         let is_it = |entry: &LogEntry| entry.message == "left: n2; online: n1";
         while !nodes[0].status.entries(9, "").iter().any(is_it) {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(10), told).await.expect("in time");
+    tokio::time::timeout(Duration::from_secs(10), logged).await.expect("in time");
 
     let after = nodes[0].text(GeneratedFile::Members);
     assert!(after.contains("\"n2\": { \"id\": 2, \"online\": 0"), "{after}");
@@ -187,7 +187,7 @@ fn alone() -> (Grpc, Status, tempfile::TempDir) {
     let mut tree = Tree::new();
     let path = |text: &str| text.parse::<ConfigPath>().expect("a path");
     for directory in ["priv", "nodes", "nodes/n1", "nodes/n1/lxc"] {
-        tree.apply(0, 1, &Operation::Mkdir { path: path(directory) }).expect("made");
+        tree.apply(0, 1, &Operation::Mkdir { path: path(directory) }).expect("created");
     }
     for (file, content) in
         [("nodes/n1/lxc/101.conf", "lock: backup\n"), ("priv/token.cfg", "a@pam!t secret\n")]
@@ -202,58 +202,58 @@ fn alone() -> (Grpc, Status, tempfile::TempDir) {
 }
 
 #[tokio::test]
-async fn a_node_in_no_cluster_answers_everything_of_itself() {
+async fn a_standalone_node_serves_all_requests_locally() {
     let (grpc, _, _dir) = alone();
     let publish = PublishRequest { key: "kv/x".into(), value: Bytes::from_static(b"1") };
     grpc.publish(Request::new(publish)).await.expect("allowed");
     let fetch = FetchRequest { key: "kv/x".into(), node: "n1".into() };
-    assert_eq!(grpc.fetch(Request::new(fetch)).await.expect("told").into_inner().value, "1");
+    assert_eq!(grpc.fetch(Request::new(fetch)).await.expect("published").into_inner().value, "1");
     let append =
         AppendLogRequest { user: "a@pam".into(), message: "m".into(), ..AppendLogRequest::default() };
     grpc.append_log(Request::new(append)).await.expect("allowed");
     let read = |max, user: &str| grpc.read_log(Request::new(ReadLogRequest { max, user: user.into() }));
-    assert_eq!(read(0, "").await.expect("answered").into_inner().entries.len(), 2);
+    assert_eq!(read(0, "").await.expect("a response").into_inner().entries.len(), 2);
     assert_eq!(
-        read(1, "root").await.expect("answered").into_inner().entries[0].message,
+        read(1, "root").await.expect("a response").into_inner().entries[0].message,
         "starting cluster log"
     );
     let guests =
-        grpc.list_guests(Request::new(ListGuestsRequest {})).await.expect("answered").into_inner().guests;
+        grpc.list_guests(Request::new(ListGuestsRequest {})).await.expect("a response").into_inner().guests;
     assert_eq!((guests[0].vmid, guests[0].node.as_str(), guests[0].r#type.as_str()), (101, "n1", "lxc"));
-    let ask = GetGuestPropertiesRequest { vmid: 0, properties: vec!["lock".into()] };
-    let found = grpc.get_guest_properties(Request::new(ask)).await.expect("answered").into_inner().guests;
+    let query = GetGuestPropertiesRequest { vmid: 0, properties: vec!["lock".into()] };
+    let found = grpc.get_guest_properties(Request::new(query)).await.expect("a response").into_inner().guests;
     assert_eq!(found[0].properties["lock"], "backup");
     let verify = VerifyTokenRequest { user_id: "a@pam!t".into(), secret: "secret".into() };
     grpc.verify_token(Request::new(verify)).await.expect("known");
     let members = GetGeneratedRequest { name: ".members".into() };
-    let content = grpc.get_generated(Request::new(members)).await.expect("answered").into_inner().content;
+    let content = grpc.get_generated(Request::new(members)).await.expect("a response").into_inner().content;
     assert!(content.starts_with(b"{\n\"nodename\": \"n1\",\n\"version\": "), "{content:?}");
 }
 
 #[tokio::test]
-async fn refusals_name_their_reason() {
+async fn errors_carry_their_reason_code() {
     let (grpc, _, _dir) = alone();
     let reason =
         |status: tonic::Status| (status.code(), grpc_status::reason(&status).expect("a reason").reason);
     let large = PublishRequest { key: "k".into(), value: vec![0; 32 * 1024 + 1].into() };
-    let refused = grpc.publish(Request::new(large)).await.expect_err("too large");
-    assert_eq!(reason(refused), (Code::ResourceExhausted, "VALUE_TOO_LARGE".to_owned()));
+    let error = grpc.publish(Request::new(large)).await.expect_err("too large");
+    assert_eq!(reason(error), (Code::ResourceExhausted, "VALUE_TOO_LARGE".to_owned()));
     let long = PublishRequest { key: "k".repeat(256), value: Bytes::new() };
-    let refused = grpc.publish(Request::new(long)).await.expect_err("too long");
-    assert_eq!(reason(refused), (Code::InvalidArgument, "KEY_INVALID".to_owned()));
+    let error = grpc.publish(Request::new(long)).await.expect_err("too long");
+    assert_eq!(reason(error), (Code::InvalidArgument, "KEY_INVALID".to_owned()));
     let nobody = FetchRequest { key: "k".into(), node: "n9".into() };
-    let refused = grpc.fetch(Request::new(nobody)).await.expect_err("no such node");
-    assert_eq!(reason(refused), (Code::NotFound, "NODE_UNKNOWN".to_owned()));
+    let error = grpc.fetch(Request::new(nobody)).await.expect_err("no such node");
+    assert_eq!(reason(error), (Code::NotFound, "NODE_UNKNOWN".to_owned()));
     let nothing = FetchRequest { key: "k".into(), node: String::new() };
-    let refused = grpc.fetch(Request::new(nothing)).await.expect_err("no such key");
-    assert_eq!(reason(refused), (Code::NotFound, "KEY_UNKNOWN".to_owned()));
+    let error = grpc.fetch(Request::new(nothing)).await.expect_err("no such key");
+    assert_eq!(reason(error), (Code::NotFound, "KEY_UNKNOWN".to_owned()));
     let no_file = GetGeneratedRequest { name: "members".into() };
-    let refused = grpc.get_generated(Request::new(no_file)).await.expect_err("no such file");
-    assert_eq!(reason(refused), (Code::NotFound, "FILE_UNKNOWN".to_owned()));
+    let error = grpc.get_generated(Request::new(no_file)).await.expect_err("no such file");
+    assert_eq!(reason(error), (Code::NotFound, "FILE_UNKNOWN".to_owned()));
 }
 
 #[test]
-fn debug_says_what_it_was_told() {
+fn the_debug_file_shows_the_current_setting() {
     let (_, status, _dir) = alone();
     assert_eq!(status.content(GeneratedFile::Debug), "0\n");
     status.set_debug(true);

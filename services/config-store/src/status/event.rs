@@ -1,4 +1,4 @@
-//! What this daemon itself writes into the cluster log.
+//! The events that configd itself writes to the cluster log.
 
 use std::{collections::BTreeSet, fmt, path::PathBuf};
 
@@ -7,26 +7,26 @@ use quorate_types::NodeId;
 
 use super::Status;
 
-/// Something that operators of the cluster should read.
+/// An event for the cluster's operators.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Notable {
+pub(crate) enum LogEvent {
     /// This daemon started.
     Started,
     /// This node has quorum from now on.
     QuorumGained,
     /// This node has no quorum any more.
     QuorumLost,
-    /// Nodes came or went: their names, and all that are online now.
+    /// The membership changed.
     NodesChanged {
-        /// Who came.
+        /// Names of the nodes that joined.
         joined: Vec<String>,
-        /// Who went.
+        /// Names of the nodes that left.
         left: Vec<String>,
-        /// Who is online now.
+        /// Names of the nodes that are online now.
         online: Vec<String>,
     },
     /// The cluster's tree replaced this node's.
-    TreeTakenOver {
+    Synchronized {
         /// The version before.
         from: u64,
         /// The version now.
@@ -34,7 +34,7 @@ pub(crate) enum Notable {
     },
     /// This node's store could not be read and was moved away; the cluster fills a new one.
     StoreDamaged {
-        /// Where the damaged one lies.
+        /// Path of the archived store.
         path: PathBuf,
     },
     /// The store that is in use is damaged.
@@ -44,24 +44,24 @@ pub(crate) enum Notable {
     },
     /// It was replaced by what this node has in memory.
     StoreRewritten {
-        /// Where the damaged one lies.
+        /// Path of the archived store.
         kept: PathBuf,
     },
-    /// datacenter.cfg was written with a mistake.
-    DatacenterMistake {
+    /// datacenter.cfg was written with a validation error.
+    DatacenterInvalid {
         /// The file, the key, the cause and the remedy.
         mistake: String,
     },
-    /// What this node wrote without the cluster was put aside.
+    /// This node's diverged writes were saved as a conflict copy.
     ConflictKept {
-        /// How many entries.
+        /// The number of entries.
         entries: usize,
     },
-    /// A corosync.conf is not used, and the one before comes back.
-    ConfTakenBack {
-        /// `config_version` of the one that is not used.
+    /// A corosync.conf was rolled back to the previous one.
+    ConfRolledBack {
+        /// `config_version` of the file that was rolled back.
         version: u64,
-        /// Why.
+        /// The reason.
         reason: String,
     },
     /// This node's local corosync.conf was newer, and has replaced the store's.
@@ -77,20 +77,20 @@ pub(crate) enum Notable {
         node: String,
         /// `config_version` of the file that replaced it.
         by: u64,
-        /// Why.
+        /// The reason.
         reason: String,
         /// Path of the copy of the edit.
         kept: PathBuf,
     },
 }
 
-impl Notable {
-    /// Syslog's priority: notice for what somebody should look at, else information.
+impl LogEvent {
+    /// The syslog priority: 3 (error) to 5 (notice) for events that need attention, otherwise 6 (info).
     fn priority(&self) -> u32 {
         match self {
             Self::StoreDamaged { .. } | Self::DamageFound { .. } => 3,
-            Self::ConflictKept { .. } | Self::ConfTakenBack { .. } | Self::StoreRewritten { .. } => 4,
-            Self::DatacenterMistake { .. } | Self::LocalConfReplaced { .. } => 4,
+            Self::ConflictKept { .. } | Self::ConfRolledBack { .. } | Self::StoreRewritten { .. } => 4,
+            Self::DatacenterInvalid { .. } | Self::LocalConfReplaced { .. } => 4,
             Self::LocalConfPublished { dropped, .. } if !dropped.is_empty() => 4,
             Self::QuorumLost | Self::LocalConfPublished { .. } => 5,
             Self::NodesChanged { left, .. } if !left.is_empty() => 5,
@@ -99,7 +99,7 @@ impl Notable {
     }
 }
 
-impl fmt::Display for Notable {
+impl fmt::Display for LogEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Started => f.write_str("starting cluster log"),
@@ -113,7 +113,7 @@ impl fmt::Display for Notable {
                 }
                 write!(f, "online: {}", online.join(", "))
             }
-            Self::TreeTakenOver { from, version } => {
+            Self::Synchronized { from, version } => {
                 write!(
                     f,
                     "config store synchronized from the cluster to version {version}, from version {from}"
@@ -126,12 +126,12 @@ impl fmt::Display for Notable {
                     path.display()
                 )
             }
-            Self::DatacenterMistake { mistake } => f.write_str(mistake),
+            Self::DatacenterInvalid { mistake } => f.write_str(mistake),
             Self::DamageFound { damage } => write!(f, "the store is corrupt: {damage}"),
             Self::StoreRewritten { kept } => {
                 write!(f, "the store was rewritten; the corrupt one is archived as {}", kept.display())
             }
-            Self::ConfTakenBack { version, reason } => {
+            Self::ConfRolledBack { version, reason } => {
                 let back = version.saturating_add(1);
                 write!(
                     f,
@@ -170,38 +170,38 @@ impl fmt::Display for Notable {
 }
 
 impl Status {
-    /// Writes into the cluster log.
-    pub(crate) fn note(&self, notable: &Notable) {
+    /// Writes an event to the cluster log.
+    pub(crate) fn log_event(&self, event: &LogEvent) {
         let draft = LogDraft {
             ident: "root".to_owned(),
             tag: "cluster".to_owned(),
             pid: std::process::id(),
-            priority: notable.priority(),
-            message: notable.to_string(),
+            priority: event.priority(),
+            message: event.to_string(),
         };
         if let Err(error) = self.log(draft) {
             tracing::warn!(%error, "cannot write to the cluster log");
         }
     }
 
-    /// Writes who came and went. Of those who knew each other before, the lowest one does so for all.
-    pub(super) fn note_members(&self, own: Option<NodeId>, before: &[NodeId], now: &[NodeId]) {
-        if !is_speaker(own, before, now) {
+    /// Logs a membership change. Only the lowest of the nodes that stayed together does so.
+    pub(super) fn log_membership_change(&self, own: Option<NodeId>, before: &[NodeId], now: &[NodeId]) {
+        if !is_reporter(own, before, now) {
             return;
         }
         let name = |id: &NodeId| self.name_of(*id);
-        let beyond = |these: &[NodeId], those: &[NodeId]| -> Vec<String> {
+        let difference = |these: &[NodeId], those: &[NodeId]| -> Vec<String> {
             these.iter().filter(|id| !those.contains(id)).map(name).collect()
         };
-        self.note(&Notable::NodesChanged {
-            joined: beyond(now, before),
-            left: beyond(before, now),
+        self.log_event(&LogEvent::NodesChanged {
+            joined: difference(now, before),
+            left: difference(before, now),
             online: now.iter().map(name).collect(),
         });
     }
 }
 
-fn is_speaker(own: Option<NodeId>, before: &[NodeId], now: &[NodeId]) -> bool {
+fn is_reporter(own: Option<NodeId>, before: &[NodeId], now: &[NodeId]) -> bool {
     let stayed: BTreeSet<NodeId> = before.iter().filter(|id| now.contains(id)).copied().collect();
     own.is_some() && stayed.first().copied() == own
 }
@@ -215,22 +215,22 @@ mod tests {
     }
 
     #[test]
-    fn one_of_those_who_stayed_together_speaks_for_all() {
-        let speaks = |own, before: &[u32], now: &[u32]| {
-            is_speaker(ids(&[own]).first().copied(), &ids(before), &ids(now))
+    fn the_lowest_remaining_member_reports_the_change() {
+        let reports = |own, before: &[u32], now: &[u32]| {
+            is_reporter(ids(&[own]).first().copied(), &ids(before), &ids(now))
         };
-        assert!(speaks(2, &[2, 3], &[1, 2, 3]));
-        assert!(!speaks(3, &[2, 3], &[1, 2, 3]));
-        assert!(!speaks(1, &[], &[1, 2, 3]), "a newcomer has seen nobody come");
-        assert!(speaks(2, &[1, 2, 3], &[2, 3]));
-        assert!(!speaks(1, &[1, 2], &[]), "this node itself left");
+        assert!(reports(2, &[2, 3], &[1, 2, 3]));
+        assert!(!reports(3, &[2, 3], &[1, 2, 3]));
+        assert!(!reports(1, &[], &[1, 2, 3]), "a joining node has no previous membership");
+        assert!(reports(2, &[1, 2, 3], &[2, 3]));
+        assert!(!reports(1, &[1, 2], &[]), "this node itself left");
     }
 
     #[test]
-    fn who_came_and_went_is_named() {
+    fn joined_and_departed_nodes_are_named() {
         let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
         let changed =
-            Notable::NodesChanged { joined: names(&["c"]), left: names(&["b"]), online: names(&["a", "c"]) };
+            LogEvent::NodesChanged { joined: names(&["c"]), left: names(&["b"]), online: names(&["a", "c"]) };
         assert_eq!(changed.to_string(), "joined: c; left: b; online: a, c");
     }
 }
