@@ -34,7 +34,7 @@ impl Why {
     }
 }
 
-/// Moves a store away and says where it lies now. Of its kind only the newest stay.
+/// Archives a store and returns its new path. Only the newest archives of each kind are kept.
 ///
 /// # Errors
 /// [`Error::SetAside`].
@@ -48,7 +48,7 @@ pub(crate) fn set_aside(store: &Path, why: Why) -> Result<PathBuf, Error> {
     Ok(backup)
 }
 
-/// Removes the oldest stores of a kind; never `newest`, whatever the clock said.
+/// Removes the oldest stores of a kind. It never removes `newest`, even if the clock went back.
 fn prune(newest: &Path, why: Why) {
     // Until the replica is in sync, a damaged store may have writes that no other node has.
     if why == Why::Damaged && is_forgotten(newest) {

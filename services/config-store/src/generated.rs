@@ -1,4 +1,4 @@
-//! The files of the tree's root that are made up when they are read: their names, and who makes them up.
+//! The files in the root that are generated on read: their names, and the trait that renders them.
 //!
 //! pmxcfs(8) lists the files; their layouts are pmxcfs's.
 
@@ -20,9 +20,9 @@ pub(crate) use vmlist::{GuestLine, vmlist};
 /// A generated file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum GeneratedFile {
-    /// `.version`: counters that tell what changed.
+    /// `.version`: change counters.
     Version,
-    /// `.members`: the nodes and who is online.
+    /// `.members`: the nodes and their online state.
     Members,
     /// `.vmlist`: all guests and where they are.
     Vmlist,

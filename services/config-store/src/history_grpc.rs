@@ -21,7 +21,7 @@ use crate::{
     error::Error, handle::ReplicaHandle, identity::IdentitySource, mount::Links, view::View,
 };
 
-/// Versions of an answer unless asked otherwise, and at most.
+/// Default and maximum number of versions in a response.
 const VERSIONS: usize = 100;
 const VERSIONS_MAX: usize = 1000;
 /// Answers of a stream that wait in the connection: each has at most one file.

@@ -8,7 +8,7 @@ use quorate_types::{NodeId, NodeName};
 
 use crate::error::Error;
 
-/// Who the replica is.
+/// The replica's identity.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Identity {
     /// Node id in the cluster; `None` while this node is in no cluster.

@@ -37,7 +37,7 @@ pub(crate) async fn stay<T>(unused: T, mounted: Mounted, view: View, shutdown: C
                 format!("local mode, but the config store is not writable, see the log; mount: {place}")
             }
         };
-        // Whoever started this process may be gone, and needs no answer then.
+        // The parent process may have exited, and then needs no report.
         let _ = writeln!(io::stdout(), "{line}");
     };
     let _ = shutdown.run_until_cancelled(told).await;

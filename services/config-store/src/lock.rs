@@ -18,11 +18,11 @@ use tokio::time::sleep;
 
 use crate::mount::stuck;
 
-/// How long a pmxcfs may take to end that was told to: longer than its calls may take.
+/// Timeout for a pmxcfs to exit after a stop request. It exceeds the timeout of its calls.
 const ENDING: Duration = Duration::from_secs(15);
 /// Between two looks: there is no event for the end of a lock.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Mode of the sockets' directory, in which the lock lies.
+/// Mode of the sockets' directory, which also holds the lock.
 const DIR_MODE: u32 = 0o750;
 const FILE_MODE: u32 = 0o640;
 const FILE_NAME: &str = "configd.lock";

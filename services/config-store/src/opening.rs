@@ -30,7 +30,7 @@ pub(crate) struct Opened {
     /// What became of the batches that the store was given, and of the store.
     pub(crate) written: mpsc::UnboundedReceiver<Report>,
     pub(crate) conflict_entries: u64,
-    /// Where the store lies that was damaged and given up for this one.
+    /// Path of the archived corrupt store that this one replaced.
     pub(crate) damaged: Option<PathBuf>,
 }
 
@@ -114,7 +114,7 @@ mod tests {
         let path = dir.path().join("tree");
         let place = Place { path: &path, repair: false };
         open(place, &alone).expect("a new store").store.close().await;
-        // Whoever holds the lock keeps others from writing, as a full disk does.
+        // The lock's holder blocks other writers, as a full disk does.
         let holder = Store::open(&path).expect("the store is closed");
 
         let (_, failure) = open_or_read(place, &alone).expect("it can be read");

@@ -78,7 +78,7 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Starts configd; gives what it says when the tree can be used.
+/// Starts configd, and returns its readiness message.
 fn start(args: &Args) -> Result<String, Error> {
     if !args.local {
         return Err(Error::NotLocal);

@@ -38,7 +38,7 @@ pub(crate) struct Scrubber {
 }
 
 impl Scrubber {
-    /// Starts the thread; `found` is told what is damaged.
+    /// Starts the thread, which reports corruption to `found`.
     pub(crate) fn start(store: Arc<Store>, found: impl Fn(String) + Send + 'static) -> Result<Self, Error> {
         let (wishes, wished) = mpsc::channel();
         let thread = std::thread::Builder::new().name("scrub".to_owned());
@@ -46,7 +46,7 @@ impl Scrubber {
         Ok(Self { wishes, thread: Some(thread) })
     }
 
-    /// Has a scrub begin now, or after the one under way.
+    /// Starts a scrub now, or after the one in progress.
     pub(crate) fn wake(&self) {
         let _ = self.wishes.send(());
     }
@@ -80,7 +80,7 @@ fn keep_scrubbing(store: &Store, wished: &mpsc::Receiver<()>, found: impl Fn(Str
     }
 }
 
-/// What a failed scrub says of the files, if anything.
+/// The corruption that a failed scrub found, if any.
 fn damage(error: &StoreError) -> Option<String> {
     if let StoreError::Lost { path, found, synced } = error {
         // Without the advice, which is for a start.
@@ -94,7 +94,7 @@ fn damage(error: &StoreError) -> Option<String> {
     None
 }
 
-/// Writes a store beside a damaged one, sees that it loads, and says where it lies.
+/// Writes a new store beside a corrupt one, verifies that it loads, and returns its path.
 pub(crate) fn write_beside(old: &Store, whole: Batch, contents: Vec<Bytes>) -> Result<PathBuf, Error> {
     let path = old.path().with_file_name("tree.new");
     // What a crash has left.

@@ -6,7 +6,7 @@ use quorate_proto::config::v1::{TransactOperation, transact_operation as wire};
 
 use crate::{error::Error, mount::Links};
 
-/// The transaction that a caller asks for.
+/// Converts a request to a transaction.
 ///
 /// # Errors
 /// An operation that is none, or bounds that are not kept.
@@ -47,7 +47,7 @@ fn path(text: &str) -> Result<ConfigPath, String> {
     text.parse().map_err(|error| format!("invalid path '{text}': {error}"))
 }
 
-/// What a version in a request asks for; 0 that there is no such entry.
+/// The precondition for a version in a request. 0 requires that the entry does not exist.
 pub(crate) fn expect(version: Option<u64>) -> Expect {
     match version {
         None => Expect::Any,

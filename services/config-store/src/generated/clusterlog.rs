@@ -6,7 +6,7 @@ use config_store_core::status::LogEntry;
 
 use super::json;
 
-/// Entries of the file, and of an answer unless asked otherwise.
+/// Number of entries in the file, and the default for a response.
 pub(crate) const LOG_ENTRIES: usize = 50;
 
 /// The text, for entries that come newest first.

@@ -1,4 +1,4 @@
-//! `.members`: the nodes and who is online, in pmxcfs's layout.
+//! `.members`: the nodes and their online state, in pmxcfs's layout.
 
 use std::fmt::Write as _;
 
@@ -11,7 +11,7 @@ pub(crate) struct Member {
     pub(crate) id: u32,
     /// Whether it is in the group of the status stores.
     pub(crate) online: bool,
-    /// The address that it told.
+    /// The address that it published.
     pub(crate) ip: Option<String>,
 }
 

@@ -1,4 +1,4 @@
-//! `.version`: counters that tell what changed, in pmxcfs's layout.
+//! `.version`: change counters, in pmxcfs's layout.
 
 use std::fmt::Write as _;
 

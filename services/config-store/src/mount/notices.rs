@@ -429,7 +429,7 @@ mod tests {
     fn new_content_concerns_the_file_and_not_its_name() {
         let mut world = World::new();
         let (inode, _) = world.put("a", "1");
-        assert_eq!(world.put("a", "2").1, [], "the kernel has never heard of it");
+        assert_eq!(world.put("a", "2").1, [], "the kernel has not looked it up");
         let ino = world.look_up(inode, "a");
         assert_eq!(world.put("a", "3").1, [Job::Barrier(ROOT_INO), Job::Data(ino)]);
         let touch = Operation::SetMtime { path: "a".parse().expect("a path"), mtime: 9 };

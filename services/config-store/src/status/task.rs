@@ -166,7 +166,7 @@ impl Task {
 }
 
 impl Task {
-    /// Hands on what a member says of corosync.conf; who follows it and has ended is ending as well.
+    /// Forwards a member's corosync.conf state. The receiver is closed only at shutdown.
     fn forward_conf_state(&self, node: NodeId, value: Option<&Bytes>) {
         let Some(value) = value else { return };
         match String::from_utf8_lossy(value).parse() {

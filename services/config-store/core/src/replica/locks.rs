@@ -25,7 +25,7 @@ use crate::{
 
 /// How long a lock lives without being refreshed, as in pmxcfs.
 pub const LOCK_LIFETIME: Duration = Duration::from_secs(120);
-/// The caller of requests that a replica makes itself: nobody waits for the reply.
+/// The handle for the replica's own requests, whose replies are discarded.
 pub(super) const NOBODY: Handle = 0;
 /// How long a lock that is too old may take to go.
 const BREAK_DEADLINE: Duration = Duration::from_secs(30);
@@ -48,7 +48,7 @@ impl LockAges {
         self.0.remove(&inode);
     }
 
-    /// Another tree was taken over: what is known of other incarnations says nothing.
+    /// Handles an adopted tree, which invalidates the known incarnations.
     pub(super) fn forget_all(&mut self) {
         self.0.clear();
     }
@@ -69,7 +69,7 @@ impl Replica {
         }
     }
 
-    /// An operation of this node was refused. If it asked to break a lock that is too old, the lock goes.
+    /// Handles a rejected operation of this node. If it was a request to break an expired lock, the lock is removed.
     pub(super) fn break_old_lock(&mut self, now: Instant, refused: &Envelope) {
         let Operation::SetMtime { path, mtime: 0 } = &refused.operation else { return };
         let Some(lock) = self.tree.get(path).filter(|lock| lock.is_directory() && is_lock(path)) else {
@@ -90,12 +90,12 @@ impl Replica {
             extensions: Extensions::default(),
             operation,
         };
-        // One that finds no room is asked for again by whoever waits for the lock.
+        // If the queue is full, the lock's waiter repeats the request.
         let _ = self.requests.admit(NOBODY, RequestKind::Operation(envelope), now + BREAK_DEADLINE);
     }
 }
 
-/// The same for the same incarnation, whoever breaks it: it happens once.
+/// The same ID for the same incarnation on every node, so that the lock is broken only once.
 fn break_id(inode: u64, version: u64) -> RequestId {
     let digest = sha256_of(&[b"break lock", &inode.to_le_bytes(), &version.to_le_bytes()]);
     let mut id = [0; 16];

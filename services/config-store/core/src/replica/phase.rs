@@ -23,7 +23,7 @@ use crate::{
     transfer::{Job, Received},
 };
 
-/// The group as it was last told.
+/// The last delivered group membership.
 #[derive(Debug)]
 pub(super) struct Group {
     pub(super) ring: RingId,
@@ -64,7 +64,7 @@ pub(super) struct Exchange {
     /// The batch under way when the round began: this replica reports its state once it is stored, so that the others
     /// go on without one whose disk hangs.
     pub(super) waits_for: Option<BatchId>,
-    /// Somebody asked to be taken in: another round must follow.
+    /// A member requested admission, so another round must follow.
     pub(super) again: bool,
     pub(super) timer: StepTimer,
 }
@@ -83,16 +83,16 @@ pub(super) struct Update {
     pub(super) again: bool,
     /// Transfers that this replica, the winner, still owes.
     pub(super) jobs: VecDeque<Job>,
-    /// Entries that losers have asked for so far.
+    /// Entries that losers have requested so far.
     pub(super) wants: BTreeMap<NodeId, Vec<u64>>,
     /// The entries that this replica, a loser, needs and has received.
     pub(super) catch_up: CatchUp,
     pub(super) received: Received,
-    /// Inodes that this replica has too much, once the index told.
+    /// Inodes that this replica must remove, known once the index has arrived.
     pub(super) surplus: Vec<u64>,
     /// The local tree does not match its history: every replaced entry goes into the conflict copy.
     pub(super) diverged: bool,
-    /// Whether all buckets were asked for: the last resort.
+    /// Whether all buckets were requested, which is the last resort.
     pub(super) asked_for_all: bool,
     /// The tree here is the winner's.
     pub(super) done: bool,
@@ -116,7 +116,7 @@ pub(super) struct Active {
     pub(super) reports: Reports,
     /// Contents on their way, one per sender.
     pub(super) parts: BTreeMap<NodeId, Parts>,
-    /// A divergence was found and a round asked for.
+    /// A divergence was found and a round requested.
     pub(super) sync_requested: bool,
     /// This replica took no part in the round, so its disk did not have the epoch's state when it entered.
     pub(super) is_late: bool,

@@ -36,7 +36,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const RESPONSE_TIMEOUT_MAX: Duration = Duration::from_secs(80);
 /// After this many failed point-to-point calls in a row, the snapshot comes through the group.
 const DIRECT_FAILURES_MAX: u32 = 2;
-/// After this many failed transfers without a new entry, the learner asks for a round.
+/// After this many failed transfers without a new entry, the learner requests a round.
 const FAILURES_MAX: u32 = 8;
 
 /// The state of a learner in one epoch.
@@ -45,7 +45,7 @@ pub(super) struct Learner {
     start: EpochStart,
     /// The last version that this replica shares with the epoch's history.
     common: u64,
-    /// The tree here is not what its history says.
+    /// The local tree does not match its history.
     diverged: bool,
     /// Bucket sums have missed a difference.
     compares_all: bool,
