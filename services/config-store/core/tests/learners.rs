@@ -315,6 +315,66 @@ fn a_round_that_was_narrowed_to_a_slow_disk_is_restarted_with_all_members() {
     assert_eq!(write_time(&mut world, 1), Duration::from_millis(450));
 }
 
+fn set_stopped(world: &mut World, ids: &[u32], stopped: bool) {
+    for id in ids {
+        world.machines.get_mut(&node(*id)).unwrap().stopped = stopped;
+    }
+}
+
+#[test]
+fn a_member_that_the_second_of_two_concurrent_starts_leaves_out_follows_that_round() {
+    let mut world = synced(7);
+    set_stopped(&mut world, &[6, 7], true);
+    world.partition(&[world.ids()]);
+    world.drain();
+    // Node 2 has five states when its timer fires. Node 1 has that of node 6 too, and its start is delivered first.
+    world.pass(Duration::from_millis(140));
+    set_stopped(&mut world, &[6], false);
+    world.vote(node(6));
+    world.drain_alone(node(6));
+    world.drain_alone(node(1));
+    world.pass(Duration::from_millis(60));
+    assert!(world.send(node(1)) && world.send(node(2)));
+    world.drain();
+
+    assert_eq!(world.replica(node(6)).stats().times_left_out, 1);
+    assert_eq!(write_time(&mut world, 6), Duration::ZERO);
+}
+
+#[test]
+fn the_last_of_32_members_requests_a_round_soon_after_one_that_it_cannot_follow() {
+    let mut world = synced(32);
+    set_stopped(&mut world, &[31, 32], true);
+    world.partition(&[world.ids()]);
+    world.drain();
+    // The start of node 2 leaves both out. It is delivered after a change of the group, and after the start for that group.
+    world.pass(Duration::from_millis(200));
+    world.kill_process(node(31));
+    world.drain_alone(node(1));
+    set_stopped(&mut world, &[32], false);
+
+    // One step, and 50 ms for each lower member.
+    assert_eq!(write_time(&mut world, 32), Duration::from_millis(500 + 30 * 50));
+}
+
+#[test]
+fn members_that_take_turns_in_being_slow_do_not_restart_a_round_again_and_again() {
+    let mut world = synced(9);
+    world.partition(&[world.ids()]);
+    // Each one pauses just before a restart would be due after 150 ms.
+    for millis in (0..700).step_by(10) {
+        for (id, from) in [(9, 0), (8, 140), (7, 290), (6, 440)] {
+            set_stopped(&mut world, &[id], (from..from + 210).contains(&millis));
+        }
+        world.drain();
+        world.pass(Duration::from_millis(10));
+    }
+    world.drain();
+
+    assert_eq!(world.replica(node(1)).stats().rounds_narrowed, 2);
+    assert!(world.all_synced() && world.same_trees());
+}
+
 #[test]
 fn a_node_whose_vote_is_needed_catches_up_in_the_round() {
     let mut world = synced(3);

@@ -195,6 +195,10 @@ pub struct Replica {
     start_at: Option<Instant>,
     /// A round since the last group change had this replica as a participant.
     was_invited: bool,
+    /// The members that have responded in such a round. Their later starts are for the current group.
+    responders: BTreeSet<NodeId>,
+    /// The start of the current round, or of the first in its series of narrower ones.
+    first_start: Option<Instant>,
     /// This replica has sent a state, and with it its levels, since the last group change.
     has_announced: bool,
     /// The last round since the last epoch or group change left members out.
@@ -276,6 +280,8 @@ impl Replica {
             delivery: round::DeliveryTime::default(),
             start_at: None,
             was_invited: false,
+            responders: BTreeSet::new(),
+            first_start: None,
             has_announced: false,
             was_narrow: false,
             may_widen: true,

@@ -60,6 +60,7 @@ impl Replica {
     pub(super) fn observe_state(&mut self, now: Instant, from: NodeId, round: RoundId, state: MemberState) {
         if let Some(observer) = self.observer(now, from, round) {
             observer.states.insert(from, state);
+            self.responders.insert(from);
         }
     }
 

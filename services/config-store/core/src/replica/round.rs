@@ -17,7 +17,7 @@ use super::{
     observer::Observer,
     phase::{Exchange, Group, Phase},
     storing::InFlight,
-    stragglers::{StepTimer, stagger},
+    stragglers::{StepTimer, quick_stagger, stagger},
 };
 use crate::{
     electorate::Proposal,
@@ -77,7 +77,8 @@ impl Replica {
         self.incompatible.clear();
         self.pending_reports.clear();
         (self.was_invited, self.has_announced) = (false, false);
-        (self.may_widen, self.was_narrow) = (true, false);
+        self.responders.clear();
+        (self.may_widen, self.was_narrow, self.first_start) = (true, false, None);
         self.enter(Phase::Waiting, Reason::GroupChanged);
         self.recount();
         self.arm(now, Duration::ZERO);
@@ -106,14 +107,20 @@ impl Replica {
         matches!(self.phase, Phase::Excluded(_)) || self.may_start()
     }
 
-    /// Arms the start timer: `wait`, plus one step for each member with a lower node ID.
+    /// Arms the start timer: `wait`, plus a delay that grows with the number of members with a lower node ID.
     pub(super) fn arm(&mut self, now: Instant, wait: Duration) {
         let members = self.group.as_ref().map(|group| group.members.as_slice()).unwrap_or_default();
         let rank = members.iter().position(|member| *member == self.settings.node).unwrap_or_default();
-        // Writes are blocked until the round starts, and lower members may be slow.
-        let is_urgent = wait.is_zero() && self.begun.is_some() && self.support_learners([]);
         let (rank, step) = (u32::try_from(rank).expect("far fewer than 2^32 members"), self.settings.step);
-        self.start_at = Some(now + wait + if is_urgent { stagger(rank, step) } else { step * rank });
+        let delay = match self.phase {
+            _ if !self.support_learners([]) => step * rank,
+            // The lower members may have no reason to request a round, and this node's HA lease is running out.
+            Phase::Excluded(_) => quick_stagger(rank, step),
+            // Writes are blocked until the round starts, and lower members may be slow.
+            _ if wait.is_zero() && self.begun.is_some() => stagger(rank, step),
+            _ => step * rank,
+        };
+        self.start_at = Some(now + wait + delay);
     }
 
     /// The longest time without progress while members exchange their states.
@@ -195,6 +202,7 @@ impl Replica {
         // Widen a round at most once per epoch; otherwise slow disks on all members would restart it forever.
         self.may_widen &= is_narrow || !self.was_narrow;
         self.was_narrow = is_narrow;
+        self.first_start = self.first_start.filter(|_| is_narrow).or(Some(now));
         let again = is_narrow && self.is_round_requested();
         if is_narrow && round.starter == self.settings.node && self.needs_others(&participants) {
             // A reduced group started it, and has grown since. The new start precedes this replica's state, and so ends it.
@@ -205,7 +213,8 @@ impl Replica {
             tracing::info!(node = %self.settings.node, "the others continue without this replica, which is slow or far behind");
             self.stats.times_left_out += 1;
             // A round that was started before its starter knew this replica ignores its feature level, so it must request another.
-            let is_stale = matches!(&self.phase, Phase::Exchange(exchange) if !exchange.states.contains_key(&round.starter));
+            let is_stale =
+                matches!(self.phase, Phase::Exchange(_)) && !self.responders.contains(&round.starter);
             let observes = self.was_invited && !is_stale && self.support_learners([]);
             if observes && !self.has_announced {
                 self.send_state(round, &participants);
@@ -215,7 +224,10 @@ impl Replica {
             // The others may now acknowledge writes that this replica never gets.
             self.overriding_group = None;
             self.recount();
-            return self.arm(now, self.settings.rejoin_delay);
+            // A member that supports learners delays the requested round only briefly, even if it is still slow.
+            let requests_soon = !observes && self.support_learners(self.members());
+            return self
+                .arm(now, if requests_soon { self.settings.step } else { self.settings.rejoin_delay });
         }
         let states = BTreeMap::new();
         self.was_invited = true;
@@ -311,6 +323,7 @@ impl Replica {
             }
         };
         exchange.states.insert(from, state);
+        self.responders.insert(from);
         let complete = exchange.states.len() == exchange.participants.len();
         self.arm(now, self.exchange_timeout());
         if complete {

@@ -19,6 +19,8 @@ use crate::{
 
 /// How much longer each further member waits before it acts in place of a slow one.
 const QUICK_STEP: Duration = Duration::from_millis(50);
+/// The most that earlier steps and restarts lengthen the wait for stragglers to. It is below every timeout of a step.
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The largest transfer that the other participants wait for, in bytes.
 const ROUND_TRANSFER_MAX: usize = 64 * 1024;
 /// About the size of a log record, or of an entry without its content.
@@ -30,7 +32,12 @@ const ITEM_BYTES: usize = 128;
 /// responses would in turn delay the delivery. So only the first four ranks follow each other quickly. The others follow in groups of
 /// doubling size, each a `step` later, which keeps the last rank's wait well within an HA lease.
 pub(super) fn stagger(rank: u32, step: Duration) -> Duration {
-    step.min(QUICK_STEP) * rank + step * rank.saturating_sub(2).max(1).ilog2()
+    quick_stagger(rank, step) + step * rank.saturating_sub(2).max(1).ilog2()
+}
+
+/// The same wait before a message that nobody responds to.
+pub(super) fn quick_stagger(rank: u32, step: Duration) -> Duration {
+    step.min(QUICK_STEP) * rank
 }
 
 /// How to restart a round that is delayed.
@@ -128,10 +135,12 @@ impl Replica {
         timer.due.map(|(_, at)| at)
     }
 
-    /// Restarts a round that a minority delays. The stragglers get at least as long again as the others took.
+    /// Restarts a round that a minority delays. The stragglers get at least as long again as the others took, wider rounds
+    /// included: if all members are slow, each restart would otherwise find new stragglers.
     pub(super) fn watch_stragglers(&mut self, now: Instant) {
         let (remedy, me, wait) = (self.remedy(), self.settings.node, self.settings.straggler_wait);
-        let step = self.settings.step;
+        let elapsed = self.first_start.map_or(Duration::ZERO, |first| now.saturating_duration_since(first));
+        let (backoff, step) = (elapsed.min(BACKOFF_MAX), self.settings.step);
         let Some(timer) = self.step_timer() else { return };
         let Some((remedy, responded)) = remedy.filter(|_| !timer.has_restarted) else {
             timer.due = None;
@@ -139,7 +148,7 @@ impl Replica {
         };
         let at = timer.due.filter(|(planned, _)| *planned == remedy).map(|(_, at)| at).unwrap_or_else(|| {
             let wait = wait.max(now.saturating_duration_since(timer.started));
-            let wait = if remedy == Remedy::Widen { wait * 2 } else { wait };
+            let wait = if remedy == Remedy::Widen { wait * 2 } else { wait.max(backoff) };
             let rank = u32::try_from(responded.range(..me).count()).expect("far fewer than 2^32 members");
             now + wait + stagger(rank, step)
         });

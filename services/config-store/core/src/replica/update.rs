@@ -356,7 +356,7 @@ impl Replica {
         });
         self.start_at = None;
         self.delivery = DeliveryTime::default();
-        (self.may_widen, self.was_narrow) = (true, false);
+        (self.may_widen, self.was_narrow, self.first_start) = (true, false, None);
         self.epoch_members =
             if has_learners { self.members().iter().copied().collect() } else { participants.clone() };
         self.begun = Some((epoch, participants));
