@@ -77,8 +77,12 @@ impl Task {
 
     /// The store's copy and the winner; `None` unless both copies exist.
     pub(super) fn compare(&self) -> Option<(StoredConf, Winner)> {
-        let local = self.local_copy()?;
         let stored = StoredConf::reread(&self.parts.view.tree(), self.local.valid())?;
+        // The usual case, which is polled, needs no copies of the node lists.
+        if self.local.valid().is_some_and(|local| local.id == stored.file.id) {
+            return Some((stored, Winner::Same));
+        }
+        let local = self.local_copy()?;
         let winner = winner(self.parts.name.as_str(), &local, &stored.file.to_copy(), self.change.members());
         Some((stored, winner))
     }
