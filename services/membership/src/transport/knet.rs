@@ -38,6 +38,8 @@ use crate::{
 
 /// Default of `knet_pong_count`. Source: corosync.conf(5).
 const PONG_COUNT: u8 = 2;
+/// In a larger ring, pings and pongs would be half of an idle node's datagrams.
+const SMALL_RING_MAX: usize = 8;
 /// Default of `knet_pmtud_interval`. Source: corosync.conf(5).
 const PMTUD_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum consecutive reads that yield no ring packet, so that a flood cannot starve the timers.
@@ -147,7 +149,7 @@ fn links_config(config: &RingConfig, knet: &KnetConfig, token: Duration) -> Resu
         if token < params.token {
             settings.last_link_latency = knet.link(link, params.token_max()).ping_timeout;
         }
-        settings
+        if config.members.len() > SMALL_RING_MAX { settings.with_half_the_pings() } else { settings }
     };
     let links = knet::Config {
         link_mode: match knet.link_mode {

@@ -73,6 +73,13 @@ impl LinkSettings {
     pub fn as_only_link(self) -> Self {
         Self { calm_interval: self.last_link_timeout.saturating_sub(self.ping_timeout * 5 / 2), ..self }
     }
+
+    /// Doubles `calm_interval`. The link outlasts the same silence, so its failure may be reported that much later.
+    #[must_use]
+    pub fn with_half_the_pings(self) -> Self {
+        let last_link_timeout = self.last_link_timeout + self.calm_interval;
+        Self { calm_interval: self.calm_interval * 2, last_link_timeout, ..self }
+    }
 }
 
 /// For the token timeout of two nodes, 3000 ms.

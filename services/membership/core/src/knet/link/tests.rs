@@ -206,6 +206,22 @@ fn the_only_link_outlasts_nine_lost_pings_and_any_silence_that_the_token_outlast
 }
 
 #[test]
+fn with_half_the_pings_the_only_link_outlasts_the_same_silence() {
+    let start = Instant::now();
+    let run = |millis, silence: std::ops::Range<u32>| {
+        let mut link = only(start);
+        link.set_settings(start, fast().as_only_link().with_half_the_pings());
+        pings(&mut link, start, millis, |_, at| !silence.contains(&at))
+    };
+
+    assert_eq!(run(1980, 0..0), Some(7));
+    for begin in 1..600 {
+        assert!(run(2000, begin..begin + 375).is_some(), "from {begin} ms on");
+        assert!(run(2000, begin..begin + 710).is_none(), "from {begin} ms on");
+    }
+}
+
+#[test]
 fn the_only_link_stays_up_for_24_hours_while_each_way_loses_one_packet_in_a_hundred() {
     use rand_chacha::{
         ChaCha8Rng,
