@@ -10,6 +10,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
     path::PathBuf,
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
@@ -348,7 +349,7 @@ impl ReplicationInputs {
 pub(crate) async fn run(
     root: Root,
     store: ConfigStore,
-    clusters: watch::Sender<Cluster>,
+    clusters: watch::Sender<Arc<Cluster>>,
     shutdown: CancellationToken,
 ) {
     let mut quorum = Watch::quorum(daemon_channel(&root, "quorumd"));
@@ -380,7 +381,9 @@ pub(crate) async fn run(
                 (conf, replication.is_fresh) = (text, false);
             }
             cluster.replication = replication.evaluate(&store, cluster.writable).await;
-            clusters.send_if_modified(|old| std::mem::replace(old, cluster.clone()) != cluster);
+            if **clusters.borrow() != cluster {
+                clusters.send_replace(Arc::new(cluster.clone()));
+            }
 
             let is_synced = cluster.writable && ring.synchronised && cluster.unsynced.is_empty();
             let interval = if cluster.quorate && !is_synced { SYNC_POLL_INTERVAL } else { POLL_INTERVAL };

@@ -58,7 +58,7 @@ pub(crate) struct Inputs {
     pub(crate) snapshots: watch::Receiver<Arc<Snapshot>>,
     /// See [`crate::mirror::Outputs::agent_changes`].
     pub(crate) changes: watch::Receiver<()>,
-    pub(crate) clusters: watch::Receiver<Cluster>,
+    pub(crate) clusters: watch::Receiver<Arc<Cluster>>,
     pub(crate) processes: watch::Receiver<Processes>,
 }
 
@@ -109,6 +109,8 @@ struct Driver {
     agent: Agent,
     /// The connection for renewals.
     store: Store,
+    /// The configured lifetime of a lease.
+    lifetime: Duration,
     lease: LeaseFile,
     voters: LeaseVoters,
     /// The last write of the lease file failed.
@@ -151,6 +153,7 @@ impl Driver {
             inputs,
             main,
             agent,
+            lifetime: times::LEASE,
             lease,
             lease_is_unpublished: false,
             files: Files::default(),
@@ -278,7 +281,7 @@ impl Driver {
         {
             let extended = self.agent.extended_lifetime(lifetime, lease_min, quorum);
             self.agent.set_lifetime(extended);
-            self.store = self.store.for_lease(lifetime);
+            self.lifetime = lifetime;
             self.agent.set_quorum(now, quorum);
             self.agent.set_unsynced(unsynced);
             let has_watchdog = !self.inputs.fence_delay.is_zero();
@@ -348,7 +351,9 @@ impl Driver {
         }
         // The guards must see a renewal's restrictions before a manager can.
         let may_write = !self.lease_is_unpublished;
-        let (store, completion_sender) = (self.store.clone(), self.completion_sender.clone());
+        let timeout = times::renewal_timeout(self.lifetime, self.agent.lease().left(since_boot()));
+        let (store, completion_sender) =
+            (self.store.with_write_timeout(timeout), self.completion_sender.clone());
         let (path, attempt) = (agent_path(&self.inputs.name), self.failed_renewals + 1);
         tokio::spawn(async move {
             let written = if may_write { write(&store, &edit, attempt).await } else { WriteResult::Unknown };

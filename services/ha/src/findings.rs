@@ -129,7 +129,7 @@ mod tests {
         }
         let health = [("hp2".to_owned(), health)].into();
         let mut view = StatusView { snapshot: Arc::new(snapshot), health, ..StatusView::default() };
-        view.cluster.nodes.insert("hp2".to_owned());
+        Arc::make_mut(&mut view.cluster).nodes.insert("hp2".to_owned());
         view
     }
 

@@ -93,7 +93,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     let drained = CancellationToken::new();
     let store = store::Store::new(&daemon.root);
     let (snapshot_sender, snapshots) = watch::channel(Arc::default());
-    let (cluster_sender, clusters) = watch::channel(cluster::Cluster::default());
+    let (cluster_sender, clusters) = watch::channel(Arc::default());
     let (process_sender, processes) = watch::channel(None);
     let (view_sender, views) = watch::channel(status::StatusView::default());
     let (mirrored_sender, mirrored) = watch::channel(0);

@@ -65,7 +65,7 @@ struct Shared {
     snapshots: watch::Receiver<Arc<Snapshot>>,
     /// The store version up to which the snapshot has all changes.
     mirrored: watch::Receiver<u64>,
-    clusters: watch::Receiver<Cluster>,
+    clusters: watch::Receiver<Arc<Cluster>>,
     facts: watch::Sender<Arc<Facts>>,
     /// When the last fetch of the reports began. Locked during a fetch.
     fetched: Mutex<Option<Instant>>,
@@ -75,7 +75,7 @@ struct Shared {
 #[derive(Clone)]
 pub(crate) struct View {
     pub(crate) snapshot: Arc<Snapshot>,
-    pub(crate) cluster: Cluster,
+    pub(crate) cluster: Arc<Cluster>,
     pub(crate) inputs: Inputs,
 }
 
@@ -92,7 +92,7 @@ impl Models {
         store: Store,
         snapshots: watch::Receiver<Arc<Snapshot>>,
         mirrored: watch::Receiver<u64>,
-        clusters: watch::Receiver<Cluster>,
+        clusters: watch::Receiver<Arc<Cluster>>,
     ) -> Self {
         let (facts, receiver) = watch::channel(Arc::default());
         let shared = Shared { name, store, snapshots, mirrored, clusters, facts, fetched: Mutex::default() };
@@ -151,9 +151,10 @@ impl Models {
     }
 
     /// A standalone node is a cluster of its own.
-    fn cluster(&self) -> Cluster {
+    fn cluster(&self) -> Arc<Cluster> {
         let mut cluster = self.shared.clusters.borrow().clone();
         if !cluster.in_cluster {
+            let cluster = Arc::make_mut(&mut cluster);
             cluster.nodes = BTreeSet::from([self.shared.name.clone()]);
             cluster.members = cluster.nodes.clone();
         }
@@ -191,7 +192,7 @@ impl Models {
         if fetched.is_some_and(|began| began > asked) {
             return;
         }
-        let (began, members) = (Instant::now(), self.cluster().members);
+        let (began, members) = (Instant::now(), self.cluster().members.clone());
         let reports = join_all(members.iter().map(|node| self.report(node)).collect::<Vec<_>>()).await;
         let known =
             members.into_iter().zip(reports).filter_map(|(node, report)| Some((node, node_facts(report?)?)));

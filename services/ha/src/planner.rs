@@ -8,6 +8,7 @@ use ha_core::{
     manager::ClusterView,
     model::{Facts, Inputs},
     status::MANAGER,
+    times,
 };
 use quorate_client::Transaction;
 use quorate_daemon::clock::{self, since_boot};
@@ -36,7 +37,7 @@ pub(crate) struct Planner {
     pub(crate) store: Store,
     pub(crate) metrics: HaMetrics,
     pub(crate) snapshots: watch::Receiver<Arc<Snapshot>>,
-    pub(crate) clusters: watch::Receiver<Cluster>,
+    pub(crate) clusters: watch::Receiver<Arc<Cluster>>,
     pub(crate) facts: watch::Receiver<Arc<Facts>>,
     pub(crate) views: watch::Sender<StatusView>,
 }
@@ -114,8 +115,11 @@ impl Planner {
         decisions: Vec<String>,
         lease: Duration,
     ) -> impl Future<Output = ()> + Send + use<> {
-        let (store, metrics, mut snapshots) =
-            (self.store.for_lease(lease), self.metrics.clone(), self.snapshots.clone());
+        let (store, metrics, mut snapshots) = (
+            self.store.with_write_timeout(times::write_timeout(lease)),
+            self.metrics.clone(),
+            self.snapshots.clone(),
+        );
         async move {
             match store.transact(&edits).await {
                 Ok(_) => {

@@ -51,7 +51,7 @@ pub(crate) struct Shutdown {
     pub(crate) node: String,
     pub(crate) store: Store,
     pub(crate) snapshots: watch::Receiver<Arc<Snapshot>>,
-    pub(crate) clusters: watch::Receiver<Cluster>,
+    pub(crate) clusters: watch::Receiver<Arc<Cluster>>,
     pub(crate) root: Root,
     pub(crate) intent: watch::Sender<Intent>,
     /// The remaining lease of the daemon whose shutdown this one repeats; otherwise zero.

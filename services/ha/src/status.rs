@@ -24,7 +24,7 @@ use crate::{
 pub(crate) struct StatusView {
     pub(crate) node: String,
     pub(crate) snapshot: Arc<Snapshot>,
-    pub(crate) cluster: Cluster,
+    pub(crate) cluster: Arc<Cluster>,
     pub(crate) health: BTreeMap<String, Health>,
     /// The rules that are not in force.
     pub(crate) rule_errors: Arc<Vec<String>>,

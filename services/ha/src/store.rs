@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use ha_core::{Edit, File, Sid, times};
+use ha_core::{Edit, File, Sid};
 use quorate_client::{ConfigStore, ErrorKind, Priority, Timeouts, Transaction};
 use quorate_daemon::Root;
 use quorate_formats::guest::{Lease, lease};
@@ -15,7 +15,7 @@ use quorate_types::GuestKind;
 
 use crate::error::Result;
 
-/// The write deadline is shorter than a lease, which leaves time for another renewal.
+/// Renewals and the manager's commits have their own write deadlines.
 const TIMEOUTS: Timeouts = Timeouts { read: Duration::from_secs(2), write: Duration::from_secs(5) };
 /// Concurrent reads.
 pub(crate) const READS_MAX: usize = 16;
@@ -31,10 +31,9 @@ impl Store {
         Self { client: ConfigStore::local(root).with_timeouts(TIMEOUTS) }
     }
 
-    /// The same connection, with the write deadline for a lease of this length.
-    pub(crate) fn for_lease(&self, lease: Duration) -> Self {
-        let timeouts = Timeouts { write: times::write_timeout(lease), ..TIMEOUTS };
-        Self { client: self.client.clone().with_timeouts(timeouts) }
+    /// The same connection, with another deadline for writes.
+    pub(crate) fn with_write_timeout(&self, write: Duration) -> Self {
+        Self { client: self.client.clone().with_timeouts(Timeouts { write, ..TIMEOUTS }) }
     }
 
     /// `None` if there is no file at this path.

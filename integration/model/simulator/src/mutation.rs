@@ -114,6 +114,8 @@ pub enum Mutation {
     IgnoreUnsynced,
     /// The manager does not wait for a node that the ring is readmitting.
     IgnoreReadmission,
+    /// had abandons a renewal that could still save the lease.
+    RetryRenewalEarly,
     /// After an outage, the manager does not wait for the nodes that return last.
     NoGrace,
     /// had counts a start without its storage as failed.
@@ -144,7 +146,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// All of them.
-    pub const ALL: [Self; 66] = [
+    pub const ALL: [Self; 67] = [
         Self::DropDelivery,
         Self::SwapDeliveries,
         Self::DuplicateDelivery,
@@ -198,6 +200,7 @@ impl Mutation {
         Self::ResumeBlindly,
         Self::IgnoreUnsynced,
         Self::IgnoreReadmission,
+        Self::RetryRenewalEarly,
         Self::NoGrace,
         Self::GiveUpOnStorage,
         Self::DropExemptions,

@@ -10,7 +10,7 @@ use simulator::{
     services::{
         Return, distant, power_off_all,
         replication::{Race, race},
-        return_without_replica,
+        return_without_replica, stall,
         sweep::Story,
     },
     simulation::{Options, Report, run, run_caught},
@@ -65,6 +65,18 @@ fn a_node_that_dies_before_its_readmission_is_recovered_in_the_usual_time() {
     let report = distant::jump(2, 500, Some(Duration::from_secs(4)), None);
     assert_eq!(report.violation, None);
     assert_eq!((report.services.fences, report.services.moves), (1, 1));
+}
+
+/// Whether a VM is suspended, for stalls of 6 s that begin at four points between two renewals.
+fn a_stall_suspends(mutation: Option<Mutation>) -> [bool; 4] {
+    let ms = Duration::from_millis;
+    [0, 500, 1000, 1500].map(|delay| stall::run(ms(delay), ms(6000), ms(500), mutation).violation.is_some())
+}
+
+#[test]
+fn a_renewal_that_takes_most_of_the_lease_saves_it_unless_it_is_retried() {
+    assert_eq!(a_stall_suspends(None), [false; 4]);
+    assert!(a_stall_suspends(Some(Mutation::RetryRenewalEarly)).contains(&true));
 }
 
 /// Fails unless even the quick sweep has a case for each of the three nodes at each of these steps.

@@ -55,11 +55,19 @@ pub fn lease(ring_worst_case: Duration, device_delay: Duration) -> Duration {
     ((ring_worst_case * 2 + RENEW * 3).max(LEASE) + device_delay).min(LEASE_MAX)
 }
 
-/// The deadline of a renewal or a manager's commit. It leaves time for another renewal, and grows with the lease, as the
-/// time that a write takes on a slow ring does.
+/// The deadline of a manager's commit. It grows with the lease, as the time that a write takes on a slow ring does.
 #[must_use]
 pub fn write_timeout(lease: Duration) -> Duration {
     (lease / 5).clamp(LEASE / 2, LEASE_MAX / 5)
+}
+
+/// The deadline of a renewal while the local lease has this much time `left`.
+///
+/// A renewal is awaited for as long as it can save the lease. A retry could not overtake it, and would conflict with it.
+/// The extra second is for the config store, which gives up shortly before its caller's deadline.
+#[must_use]
+pub fn renewal_timeout(lease: Duration, left: Duration) -> Duration {
+    write_timeout(lease).max(left.min(lease) + Duration::from_secs(1))
 }
 
 /// The longest time that a quorum device with this `timeout` delays quorum after a node has gone silent.

@@ -51,7 +51,7 @@ impl CapacityMetrics {
                 (view.cluster.quorate, !view.snapshot.files.resources().is_empty());
             let mut is_sufficient = is_quorate || !has_resources;
             let counts: Vec<(String, u32)> = if !has_resources || !is_quorate {
-                view.cluster.nodes.into_iter().map(|node| (node, 0)).collect()
+                view.cluster.nodes.iter().map(|node| (node.clone(), 0)).collect()
             } else if view.snapshot.is_current
                 && let Ok(mut summary) = service.summary(view, AGE_MAX).await
             {

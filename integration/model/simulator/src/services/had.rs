@@ -126,8 +126,17 @@ fn timing(world: &World, node: usize) -> Option<Timing> {
     Some(Timing { recovery: ring + device, lease: times::lease(ring, device) })
 }
 
-fn write_timeout(node: &Node) -> Duration {
-    times::write_timeout(node.with(|world| timing(world, node.index)).map_or(times::LEASE, |it| it.lease))
+fn lease(node: &Node) -> Duration {
+    node.with(|world| timing(world, node.index)).map_or(times::LEASE, |it| it.lease)
+}
+
+fn renewal_timeout(node: &Node) -> Duration {
+    let now = node.clock();
+    let left = node.with(|world| match world.mutates(Mutation::RetryRenewalEarly) {
+        true => Duration::ZERO,
+        false => world.hosts[node.index].boot.lease.left(now),
+    });
+    times::renewal_timeout(lease(node), left)
 }
 
 /// A summary of the quorum, which is cheap enough for every tick.
@@ -292,7 +301,7 @@ fn publish_lease(world: &mut World, node: usize, mut lease: LocalLease) {
 
 async fn execute(node: Node, output: Output) -> Completion {
     if let Output::Write(edit) = output {
-        let Ok(version) = node.transact_within(write_timeout(&node), vec![edit]).await else {
+        let Ok(version) = node.transact_within(renewal_timeout(&node), vec![edit]).await else {
             node.sleep(RETRY_DELAY).await;
             return Completion::Renewal(WriteResult::Unknown);
         };
@@ -394,7 +403,7 @@ async fn run_manager(node: Node) {
             if !edits.is_empty() {
                 let commit = node.clone();
                 let commit = node.spawn(Program::Had, async move {
-                    commit.commit_round(write_timeout(&commit), edits).await
+                    commit.commit_round(times::write_timeout(lease(&commit)), edits).await
                 });
                 // A loss of quorum during the commit restarts the grace period too.
                 let result = node.until(|world| {

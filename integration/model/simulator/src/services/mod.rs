@@ -17,6 +17,7 @@
 //! | `replica.rs` | a member of the ring without a replica |
 //! | `replication.rs` | the takeover of a replicated VM races a commit of `stale` |
 //! | `distant.rs` | a node failure beside a slow link, and a sudden delay |
+//! | `stall.rs` | all disks stall for most of a lease |
 //! | `checker.rs` | the properties |
 //! | `sweep.rs` | a fault at every step |
 
@@ -31,6 +32,7 @@ mod outage;
 mod replica;
 pub mod replication;
 mod shutdown;
+pub mod stall;
 mod store;
 mod story;
 pub mod sweep;

@@ -312,11 +312,11 @@ impl Inventory {
     /// [unlocked disk](Self::unlocked_disk), which must be exempt before they migrate here.
     #[must_use]
     pub fn pinned(&self, node: &str, has_watchdog: bool) -> std::collections::BTreeSet<u32> {
-        let is_exempt = |guest: &GuestState<'_>| {
-            (guest.node == node && self.pin(guest.vmid).is_some())
-                || (!has_watchdog && self.unlocked_disk(guest.vmid).is_some())
+        let is_exempt = |(vmid, config): &(&u32, &Arc<Config>)| {
+            (config.node == node && self.pin(**vmid).is_some())
+                || (!has_watchdog && !config.written.is_empty() && self.unlocked_disk(**vmid).is_some())
         };
-        self.guests().filter(is_exempt).map(|guest| guest.vmid).collect()
+        self.configs.iter().filter(is_exempt).map(|(vmid, _)| *vmid).collect()
     }
 
     /// One guest.
