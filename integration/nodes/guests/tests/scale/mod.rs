@@ -161,6 +161,13 @@ impl Cluster {
         }
     }
 
+    /// The log lines about guests that an expired lease has suspended or killed.
+    fn fencings(&self) -> Vec<String> {
+        let log = |node: &Node| fs::read_to_string(node.root().log("had")).expect("a log");
+        let logs: String = self.lab.all().into_iter().map(log).collect();
+        logs.lines().filter(|line| line.contains("the HA lease expired")).map(str::to_owned).collect()
+    }
+
     async fn idle(&self) -> Idle {
         let (nodes, time) = (self.lab.all(), Duration::from_secs(setting("SECONDS", 60, 10) as u64));
         // Periodic checks read the new guests once.
@@ -269,6 +276,7 @@ async fn long_the_largest_cluster_idles_recovers_and_updates() {
     cluster.assert_no_restarts();
 
     // Last, so that a slow host still runs every step.
+    assert_eq!(cluster.fencings(), [""; 0]);
     assert!(recovery <= RECOVERY_MAX, "recovery took {recovery:?}");
     assert!(idle.cpu_percent() < CPU_PERCENT_MAX && idle.memory_mib < MEMORY_MIB_MAX, "an idle node: {idle}");
 }
