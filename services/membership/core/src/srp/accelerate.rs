@@ -1,7 +1,7 @@
-//! The accelerated token: it leaves before the last packets of a long visit, so that the next member sends meanwhile.
+//! The accelerated token is forwarded before the last packets of a long visit, so that the next member sends concurrently.
 //!
-//! Only the order of sending changes. To the others it is a token that has overtaken messages, as it may on any network:
-//! they lower its aru for one rotation. So no promise depends on when a member begins or ends to do this.
+//! Only the send order changes. The others see a token that has overtaken messages, as it may on any network, and lower its
+//! aru for one rotation. So no guarantee depends on when a member enables or disables acceleration.
 //!
 //! Source: Babay and Amir, *Fast total ordering for modern data centers*, ICDCS 2016.
 
@@ -9,14 +9,14 @@ use super::{Destination, Output, Ring, message::OrfToken};
 
 /// Shorter visits keep their order: little would overlap, and their messages would be safe one rotation later.
 const VISIT_MIN: u32 = 8;
-/// Most packets behind the token: what several members send at once must fit into the switch. Those beyond `max_messages`
-/// come on top, as they get fewer when it does not.
+/// Maximum packets sent after the token: concurrent bursts of several members must fit into the switch's buffer. Packets
+/// beyond `max_messages` are not counted, because their number shrinks when it overflows.
 const BEHIND_MAX: u32 = 15;
-/// What is missing on one visit may not have been sent yet; by the next one it has.
+/// A message that is missing on one visit may not have been sent yet; by the next visit it has.
 const MISSES_MIN: u32 = 2;
 
 impl Ring {
-    /// Where among the outputs the token is to go, if not at their end. The last `sent` of them are new messages.
+    /// The token's index in the outputs, if it should not be last. The last `sent` outputs are new messages.
     pub(super) fn early_place(&self, token: &OrfToken, sent: u32) -> Option<usize> {
         let is_awaited =
             self.backlog() > 0 || self.flow.others_have_backlog(token) || self.rotation.demand.is_asked_for();
@@ -25,7 +25,7 @@ impl Ring {
             .then(|| self.outputs.len() - (sent * 3 / 4).min(most) as usize)
     }
 
-    /// Moves the token to that place, if it was passed on since.
+    /// Moves the token to that index, if it has been forwarded since.
     pub(super) fn send_token_early(&mut self, place: Option<usize>) {
         let is_token = |output: &Output| matches!(output, Output::Send { to: Destination::Node(_), .. });
         if let Some(place) = place
@@ -37,7 +37,7 @@ impl Ring {
         }
     }
 
-    /// Visits on which a message must be missing before it is asked for.
+    /// Visits on which a message must be missing before its retransmission is requested.
     pub(super) fn misses_before_request(&self) -> u32 {
         let least = if self.rotation.extensions.accelerated_token { MISSES_MIN } else { 0 };
         self.params.miss_count_const.max(least)

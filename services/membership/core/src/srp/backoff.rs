@@ -1,11 +1,12 @@
-//! When a node that has failed is readmitted.
+//! Readmission backoff for failed nodes.
 //!
-//! No messages are delivered while a ring forms. A node that flaps, or is heard but does not hear, would start one formation
-//! right after the other. So a ring with a majority ignores it for a while, longer after each failure in a row. To the protocol
+//! No messages are delivered while a ring forms. A node that flaps, or can send but not receive, would start one formation
+//! after another. So a ring with a majority ignores it for a time that grows with each consecutive failure. To the protocol
 //! that is packet loss.
 //!
-//! A node that [takes part in probing](super::health) is quarantined: it must answer well for that long. Any other node only
-//! has to wait, and a gathering node hears it, so a corosync member, which has no backoff, still brings it in.
+//! A node that [takes part in probing](super::health) is quarantined: its probes must be good for that long. Any other node
+//! only has to wait, and a gathering node accepts its packets, so a corosync member, which has no backoff, still brings it
+//! in.
 //!
 //! Differs: corosync gathers with any node at once.
 
@@ -125,8 +126,8 @@ impl Ring {
         info!(me = %self.me, %node, "node answers probes in time again: ending its quarantine");
     }
 
-    /// Another node proposes quarantined ones. Those that are recovering may come, because the members end a quarantine at
-    /// slightly different times. The others count as failed.
+    /// Handles quarantined nodes that another node proposes. Recovering ones are admitted, because the members end a
+    /// quarantine at slightly different times. The others count as failed.
     pub(super) fn apply_quarantine(&mut self) {
         for node in self.quarantined() {
             if !self.proc_list.contains(&node) {
@@ -140,8 +141,8 @@ impl Ring {
         }
     }
 
-    /// Whether this node's attempt to join must be ignored. If it is quarantined, the attempt has it probed.
-    pub(super) fn turns_away(&mut self, node: NodeId) -> bool {
+    /// Whether this node's attempt to join must be ignored. If it is quarantined, the attempt triggers probing.
+    pub(super) fn must_ignore(&mut self, node: NodeId) -> bool {
         if self.is_quarantined(node) {
             self.note_degradation();
             return true;

@@ -1,4 +1,4 @@
-//! Commit: the commit token goes round and collects what each member has.
+//! Commit: the commit token circulates and collects each member's state of its old ring.
 
 use quorate_types::{NodeId, RingId};
 use tracing::warn;
@@ -11,31 +11,31 @@ use super::{
     timer::Timer,
 };
 
-/// What only the commit state needs.
+/// Data of the commit state.
 #[derive(Debug)]
 pub(super) struct Commit {
     /// The commit token as this node sent it, or will send it once the ring sequence is reserved.
     token: MembCommitToken,
     stored: bool,
-    /// The token timeout passed before the sequence was reserved.
+    /// The token timeout expired before the sequence was reserved.
     overdue: bool,
 }
 
 impl Commit {
-    /// The members of the ring to be, ascending.
+    /// The members of the proposed ring, ascending.
     pub(super) fn members(&self) -> &[NodeId] {
         &self.token.members
     }
 
-    /// Whether the node waits for its disk. It ignores joins meanwhile, as corosync does while it stores: if it agreed to the
-    /// next ring too, the others would wait for it again, instead of going on without it.
+    /// Whether the node waits for its disk. It ignores joins meanwhile, as corosync does while it stores: if it agreed to
+    /// the next ring too, the others would wait for it again instead of continuing without it.
     pub(super) fn awaits_disk(&self) -> bool {
         !self.stored
     }
 }
 
 impl Ring {
-    /// All agreed and this node is the representative: propose the ring.
+    /// Proposes the new ring. Called on the representative after consensus.
     pub(super) fn create_commit_token(&mut self) {
         let members: Vec<NodeId> = self.candidates().collect();
         let token = MembCommitToken {
@@ -51,7 +51,7 @@ impl Ring {
         self.enter_commit(token, Reason::Consensus);
     }
 
-    /// A commit token arrived. Source: corosync `totemsrp.c`, `message_handler_memb_commit_token`.
+    /// Handles a commit token. Source: corosync `totemsrp.c`, `message_handler_memb_commit_token`.
     pub(super) fn handle_commit_token(&mut self, token: MembCommitToken) {
         match &self.state {
             State::Stopped | State::Operational => self.drop_packet(Drop::WrongState),
@@ -64,8 +64,9 @@ impl Ring {
                 if mine && agreed && token.ring_id.seq > self.ring_id.seq {
                     self.enter_commit(token, Reason::CommitTokenReceived);
                 } else {
-                    // Differs: those who have passed it on heed only joins with its sequence. corosync's have the old one, so
-                    // that all wait for the token timeout. The paper's join has the highest sequence that its sender knows.
+                    // Differs: nodes that have forwarded this token accept only joins with its sequence. corosync's joins
+                    // carry the old one, so all wait for the token timeout. In the paper, a join carries the highest
+                    // sequence that its sender knows.
                     if mine && !agreed {
                         self.refused_ring_seq = self.refused_ring_seq.max(token.ring_id.seq);
                     }
@@ -84,8 +85,8 @@ impl Ring {
                 }
             }
             State::Recovery(recovery) => {
-                // Differs: only the copy that went round in recovery starts the ring. In corosync a
-                // retransmission of the first rotation does too, when the others are not ready yet.
+                // Differs: only the copy that circulated in recovery starts the ring. In corosync a retransmission of the
+                // first rotation does too, when the others are not ready yet.
                 let newer =
                     seq_lt(recovery.commit_token.token_seq, token.token_seq) || token.members.len() == 1;
                 let same = token.ring_id == self.ring_id && token.members == recovery.commit_token.members;
@@ -98,8 +99,8 @@ impl Ring {
         }
     }
 
-    /// Fills this node's entry and takes over the new ring id. The commit token leaves once the
-    /// ring sequence is reserved, which it normally is already.
+    /// Fills this node's entry and adopts the new ring id. The commit token is sent once the ring sequence is reserved,
+    /// which it normally is already.
     fn enter_commit(&mut self, mut token: MembCommitToken, reason: Reason) {
         self.fill_entry(&mut token);
         token.nodeid = self.me;
@@ -136,7 +137,7 @@ impl Ring {
         token.memb_index += 1;
     }
 
-    /// Goes on with a commit that waits for the disk, if its sequence is reserved.
+    /// Resumes a commit that waits for the disk, if its sequence is reserved.
     pub(super) fn continue_commit(&mut self) {
         if let State::Commit(commit) = &mut self.state
             && !commit.stored
@@ -162,7 +163,7 @@ impl Ring {
         }
     }
 
-    /// Sends the commit token to the next member, or keeps it on a ring of one.
+    /// Sends the commit token to the next member, or loops it back on a single-node ring.
     pub(super) fn send_commit_token(&mut self, mut token: MembCommitToken) {
         self.stats.memb_commit_token.tx += 1;
         let next = self.next_in(&token.members);
@@ -185,7 +186,7 @@ impl Ring {
         *after.expect("this node is a member of its own ring")
     }
 
-    /// The commit token may be lost: send it again, unless it waits for storage.
+    /// Retransmits the commit token, unless it waits for storage.
     pub(super) fn retransmit_commit_token(&mut self) {
         if let State::Commit(commit) = &self.state
             && commit.stored
@@ -197,7 +198,7 @@ impl Ring {
     }
 }
 
-/// The lowest aru of those that came from the same old ring: from there on messages are exchanged.
+/// The lowest aru among the members of the same old ring. Recovery exchanges the messages above it.
 pub(super) fn lowest_aru(entries: impl Iterator<Item = CommitEntry>, high_seq: u32) -> u32 {
     entries.map(|entry| entry.aru).fold(high_seq, seq_min)
 }

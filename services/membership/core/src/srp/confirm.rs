@@ -1,62 +1,62 @@
-//! Whether the ring is still whole: a question that a rotation of the token answers.
+//! Confirms with one token rotation that the ring is still intact.
 //!
-//! A node that was paused, or cut off, does not know that the others have formed another ring. What it knows is this: a token
-//! that left it after the question and comes back was handled by every member in between, so at that time all of them
-//! were still in this ring. And whatever any member had sent before the question has a number at or below the one the token
-//! had when it left. Once all of that is delivered, nothing that was agreed on before the question is missing here. So an answer
-//! costs no message, and one rotation answers all that asked before it.
+//! A paused or partitioned node does not know that the others have formed another ring. But if a token leaves it after a
+//! confirmation request and returns, every member has handled it in between, so all were still in this ring at that time.
+//! Also, every message that a member sent before the request has a sequence number no higher than the token's when it left.
+//! Once those are delivered, this node has everything that was agreed before the request. A confirmation thus costs no
+//! message, and one rotation serves all earlier requests.
 //!
-//! A question is never lost: if the ring changes, a rotation of the next one answers it.
+//! A request is never lost: if the ring changes, a rotation of the next ring serves it.
 
 use super::{Output, Ring, State, order::seq_le};
 
-/// Questions are counted; an answer is for all up to a number.
+/// Counters of confirmation requests. A confirmation is cumulative: it covers all requests up to a number.
 #[derive(Debug, Default)]
-pub(super) struct Questions {
-    asked: u64,
-    answered: u64,
+pub(super) struct Confirmations {
+    requested: u64,
+    completed: u64,
 }
 
-impl Questions {
-    pub(super) fn are_open(&self) -> bool {
-        self.asked > self.answered
+impl Confirmations {
+    pub(super) fn are_pending(&self) -> bool {
+        self.requested > self.completed
     }
 }
 
-/// A rotation that answers questions.
+/// A rotation that serves confirmation requests.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Confirming {
-    /// Questions up to this one were asked before the token left.
+    /// The number of requests made before the token left.
     questions: u64,
-    /// The highest number that any message had then.
+    /// The highest message sequence number at that time.
     seq: u32,
 }
 
 impl Ring {
-    /// Somebody asks. Questions are answered in their order, each by [`Output::Confirmed`] or by that of a later one.
-    pub(super) fn ask(&mut self) {
-        self.questions.asked += 1;
+    /// Registers a confirmation request. Requests complete in order, each by its own [`Output::Confirmed`] or a later one.
+    pub(super) fn request_confirmation(&mut self) {
+        self.confirmations.requested += 1;
         if matches!(self.state, State::Operational) {
             self.cancel_token_hold();
         }
     }
 
-    /// The token is here, with all numbers up to `seq` given: a rotation ends, and the next one may begin.
+    /// Completes a confirming rotation when the token arrives with `seq`, and starts the next one if needed.
     pub(super) fn confirm_on_visit(&mut self, seq: u32) {
         if let Some(Confirming { questions, seq }) = self.rotation.confirming
             && seq_le(seq, self.order.high_delivered)
         {
             self.rotation.confirming = None;
-            self.questions.answered = questions;
+            self.confirmations.completed = questions;
             self.outputs.push_back(Output::Confirmed { ring: self.ring_id, seq, questions });
         }
         self.begin_to_confirm(seq);
     }
 
-    /// The token leaves after questions were asked.
+    /// Starts a confirming rotation, if requests are pending as the token leaves.
     pub(super) fn begin_to_confirm(&mut self, seq: u32) {
-        if self.rotation.confirming.is_none() && self.questions.are_open() {
-            self.rotation.confirming = Some(Confirming { questions: self.questions.asked, seq });
+        if self.rotation.confirming.is_none() && self.confirmations.are_pending() {
+            self.rotation.confirming = Some(Confirming { questions: self.confirmations.requested, seq });
         }
     }
 }

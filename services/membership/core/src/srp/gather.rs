@@ -14,7 +14,7 @@ use super::{
 /// The ring sequence of a node that has stored none.
 const FIRST_RING_SEQ: u64 = 1;
 
-/// What only a gathering needs.
+/// Data of the gather state.
 #[derive(Debug)]
 pub(super) struct Gather {
     /// Nodes whose join had the same lists as ours.
@@ -22,7 +22,7 @@ pub(super) struct Gather {
 }
 
 impl Ring {
-    /// Begins to gather, or begins again with changed lists. Source: corosync `totemsrp.c`,
+    /// Enters the gather state, or re-enters it with changed lists. Source: corosync `totemsrp.c`,
     /// `memb_state_gather_enter`.
     pub(super) fn enter_gather(&mut self, reason: Reason) {
         if matches!(self.state, State::Operational) {
@@ -50,7 +50,7 @@ impl Ring {
         self.set_timer(Timer::Consensus, self.pace.consensus);
     }
 
-    /// The join timer: the last join may be lost.
+    /// Handles the join timer: repeats the join, which may have been lost.
     pub(super) fn repeat_join(&mut self) {
         if matches!(self.state, State::Gather(_)) {
             self.announce_join();
@@ -62,12 +62,12 @@ impl Ring {
         if self.pace.send_join.is_zero() {
             self.send_join();
         } else if !self.timers.is_set(Timer::SendJoin) {
-            let delay = self.chance.up_to(self.pace.send_join);
+            let delay = self.rng.up_to(self.pace.send_join);
             self.set_timer(Timer::SendJoin, delay);
         }
     }
 
-    /// Sends a join with the lists as they are now, if still gathering.
+    /// Sends a join with the current lists, if still in the gather state.
     pub(super) fn send_join(&mut self) {
         if !matches!(self.state, State::Gather(_)) {
             return;
@@ -85,7 +85,7 @@ impl Ring {
         self.own_copies.push_back(OwnCopy::Join(join));
     }
 
-    /// Tells all that this node leaves: a join without node id whose failed list ends with it.
+    /// Broadcasts a leave message: a join without a node id whose failed list ends with this node.
     pub(super) fn send_leave(&mut self) {
         let me = self.me;
         let others = |list: &BTreeSet<NodeId>| list.iter().copied().filter(|n| *n != me).collect::<Vec<_>>();
@@ -103,7 +103,7 @@ impl Ring {
         self.send(Destination::All, leave.encode());
     }
 
-    /// A join or leave. Source: corosync `totemsrp.c`, `memb_join_process`.
+    /// Handles a join or leave message. Source: corosync `totemsrp.c`, `memb_join_process`.
     pub(super) fn handle_join(&mut self, join: &MembJoin) {
         if self.joins_ignored_until.is_some_and(|until| self.now() < until) && join.system_from != self.me {
             return self.drop_packet(Drop::JoinAfterPause);
@@ -113,7 +113,7 @@ impl Ring {
         if join.is_leave() || join.ring_seq == FIRST_RING_SEQ {
             self.backoff.forget(join.system_from);
         }
-        if self.turns_away(join.system_from)
+        if self.must_ignore(join.system_from)
             || !self.concerns_this_state(join)
             || self.results_from_deferral(join)
             || self.suspects_healthier_node(join)
@@ -124,12 +124,12 @@ impl Ring {
             let reason = if join.is_leave() { Reason::LeaveReceived } else { Reason::JoinReceived };
             self.enter_gather(reason);
         }
-        // Differs: corosync forgets this join when it enters gather and waits for its repetition.
-        // To look at it again is what a duplicated datagram would do, and saves a join interval.
+        // Differs: corosync discards this join when it enters gather and waits for its retransmission. Processing it again
+        // is equivalent to a duplicated datagram, and saves a join interval.
         self.count_consensus(join);
     }
 
-    /// The highest ring sequence that this node takes over from one packet. Differs: corosync takes any.
+    /// The highest ring sequence that this node accepts from one packet. Differs: corosync accepts any.
     pub(super) fn ring_seq_in_reach(&self) -> u64 {
         RING_SEQ_LEAP_MAX.max(self.token_ring_id_seq + RING_SEQ_STEP)
     }
@@ -143,8 +143,9 @@ impl Ring {
                 let outdated = self.members.contains(&from) && seq == Ordering::Less;
                 !outdated && !join.failed_list.contains(&self.me)
             }
-            // Differs: corosync fails the sender even if it is no part of this gathering. Its verdict then belongs to an earlier
-            // one, and adopting it would keep the two nodes from agreeing with any third until the consensus timeout.
+            // Differs: corosync marks the sender as failed even if it is not part of this gather round. Its failed list is
+            // then from an earlier round, and adopting it would keep the two nodes from agreeing with any third until the
+            // consensus timeout.
             State::Gather(_) => self.proc_list.contains(&from) || !join.failed_list.contains(&self.me),
             State::Commit(commit) => {
                 !commit.awaits_disk() && commit.members().contains(&from) && seq != Ordering::Less
@@ -153,7 +154,7 @@ impl Ring {
         }
     }
 
-    /// Takes over what a join knows and this node does not; true if the lists changed.
+    /// Merges a join's lists into this node's; returns whether they changed.
     fn merge_lists(&mut self, join: &MembJoin) -> bool {
         let from = join.system_from;
         let proc_known = join.proc_list.iter().all(|n| self.proc_list.contains(n));
@@ -176,10 +177,10 @@ impl Ring {
         } else if self.members.contains(&from) {
             self.failed_list.extend(&join.failed_list);
         } else {
-            // A stranger is believed only about the nodes that its ring has quarantined.
+            // From a non-member's failed list, accept only the nodes that its ring has quarantined.
             let quarantined = |node: &NodeId| self.is_quarantined_by(from, *node);
-            let believed: Vec<NodeId> = join.failed_list.iter().copied().filter(quarantined).collect();
-            self.failed_list.extend(believed);
+            let accepted: Vec<NodeId> = join.failed_list.iter().copied().filter(quarantined).collect();
+            self.failed_list.extend(accepted);
         }
         self.apply_quarantine();
         before != (self.proc_list.len(), self.failed_list.len())
@@ -199,8 +200,8 @@ impl Ring {
         if !self.is_agreed() {
             return;
         }
-        // Differs: corosync forms its first ring at once, with an id that it may have used before its file was lost.
-        // The next of its own joins comes here again.
+        // Differs: corosync forms its first ring at once, with an id that it may have used before its file was lost. This
+        // check runs again on the node's next own join.
         if self.candidates().eq([self.me]) && self.not_alone_until.is_some_and(|until| self.now() < until) {
             return;
         }
@@ -214,7 +215,7 @@ impl Ring {
         }
     }
 
-    /// The members of the next ring as proposed now, ascending.
+    /// The currently proposed members of the next ring, ascending.
     pub(super) fn candidates(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.proc_list.difference(&self.failed_list).copied()
     }
@@ -226,13 +227,13 @@ impl Ring {
         }
     }
 
-    /// Time is up: who did not agree counts as failed; if all did, the commit token must come.
+    /// Marks the nodes that have not agreed as failed; if all have, waits for the commit token.
     pub(super) fn handle_consensus_timeout(&mut self) {
         let agreed = self.is_agreed();
         let State::Gather(gather) = &mut self.state else { return };
         if agreed {
             gather.consensus = BTreeSet::from([self.me]);
-            // The others may be storing the ring id: their disks have the configured time for it. Slow links may need more.
+            // The others may be storing the ring id, so allow the configured token timeout. Slow links may need more.
             self.set_timer(Timer::Token, self.params.token.max(self.pace.token));
             return;
         }
@@ -243,7 +244,7 @@ impl Ring {
         self.enter_gather(Reason::ConsensusTimeout);
     }
 
-    /// All agreed, but the representative sent no commit token.
+    /// Handles a missing commit token: consensus was reached, but the representative sent none.
     pub(super) fn handle_commit_token_loss(&mut self) {
         let agreed = self.is_agreed();
         self.handle_consensus_timeout();
@@ -252,30 +253,30 @@ impl Ring {
         }
     }
 
-    /// A message of another ring: its sender is somebody to gather with.
+    /// Handles a message of another ring by gathering with its sender.
     pub(super) fn handle_foreign_mcast(&mut self, mcast: &Mcast) {
-        self.meet_stranger(mcast.system_from, mcast.ring_id, Reason::ForeignMessage);
+        self.merge_with(mcast.system_from, mcast.ring_id, Reason::ForeignMessage);
     }
 
-    /// Another ring announced itself.
+    /// Handles another ring's merge detect message.
     pub(super) fn handle_merge_detect(&mut self, detect: &MembMergeDetect) {
         if detect.ring_id != self.ring_id {
-            self.meet_stranger(detect.system_from, detect.ring_id, Reason::MergeDetected);
+            self.merge_with(detect.system_from, detect.ring_id, Reason::MergeDetected);
         }
     }
 
     /// Differs: a late copy from before this configuration, sent by one of its members, is dropped;
     /// in corosync it breaks the ring.
-    fn meet_stranger(&mut self, stranger: NodeId, ring: RingId, reason: Reason) {
+    fn merge_with(&mut self, sender: NodeId, ring: RingId, reason: Reason) {
         let wanted = match &self.state {
-            State::Operational => !(self.members.contains(&stranger) && ring.seq < self.ring_id.seq),
-            State::Gather(_) => !self.proc_list.contains(&stranger),
+            State::Operational => !(self.members.contains(&sender) && ring.seq < self.ring_id.seq),
+            State::Gather(_) => !self.proc_list.contains(&sender),
             State::Stopped | State::Commit(_) | State::Recovery(_) => false,
         };
-        if !wanted || self.turns_away(stranger) || self.proc_list.len() >= PROCESSORS_MAX {
+        if !wanted || self.must_ignore(sender) || self.proc_list.len() >= PROCESSORS_MAX {
             return self.drop_packet(Drop::ForeignMessage);
         }
-        self.proc_list.insert(stranger);
+        self.proc_list.insert(sender);
         self.enter_gather(reason);
     }
 }

@@ -1,14 +1,14 @@
-//! What crosses the border of the ring: inputs, outputs and the types inside them.
+//! The ring's interface: inputs, outputs and the types that they contain.
 
 use bytes::Bytes;
 use quorate_types::{NodeId, RingId};
 
 use super::{pace::Pace, params::Params};
 
-/// What happened.
+/// An event for the ring to handle.
 #[derive(Debug, Clone)]
 pub enum Input {
-    /// The sockets are up: begin to gather. Sent once.
+    /// The sockets are open: enter the gather state. Sent once.
     Start {
         /// The ring sequence read from stable storage, 0 if there is none. The node never uses a
         /// ring id at or below it.
@@ -16,61 +16,61 @@ pub enum Input {
     },
     /// A datagram as received. One that does not decode or fit is counted and dropped.
     Datagram(Bytes),
-    /// The time of [`Ring::next_deadline`](super::Ring::next_deadline) has come.
+    /// The deadline from [`Ring::next_deadline`](super::Ring::next_deadline) has expired.
     Timer,
     /// One packet of the packing layer for the send queue.
     ///
-    /// The caller asks [`Ring::queue_room`](super::Ring::queue_room) first; a packet beyond the
-    /// room is dropped and counted as [`Drop::QueueFull`](super::Drop::QueueFull).
+    /// The caller checks [`Ring::queue_room`](super::Ring::queue_room) first; a packet that exceeds the capacity is dropped
+    /// and counted as [`Drop::QueueFull`](super::Drop::QueueFull).
     Multicast {
         /// The mcast payload.
         payload: Bytes,
         /// Which send queue.
         phase: Phase,
-        /// Travels with the message; delivery order is the same for both.
+        /// Sent with the message; delivery order is the same for both guarantees.
         guarantee: Guarantee,
     },
-    /// Something was staged above and waits for the token: a held token is let go.
+    /// The upper layer has staged a message: cancels a token hold.
     NewMessage,
-    /// Is the ring still whole? Answered by [`Output::Confirmed`] after a full rotation, of this ring or of the next one.
+    /// Requests confirmation that the ring is intact. [`Output::Confirmed`] follows after a full rotation of this ring or
+    /// the next.
     Confirm,
     /// The synchronisation after a configuration change has finished: the normal queue is sent
     /// again. Source: corosync `totemsrp.c`, `totemsrp_trans_ack`.
     TransitionalAck,
-    /// Answer to [`Output::StoreRingSeq`]: the sequence is on stable storage.
+    /// Response to [`Output::StoreRingSeq`]: the sequence is on stable storage.
     Stored {
         /// The sequence that was stored.
         ring_seq: u64,
     },
     /// New parameters, used from now on; running timers keep their deadline.
     SetParams(Box<Params>),
-    /// The members of a ring have agreed to the fast timers, or no longer do. Without effect if another ring is
-    /// installed by now.
+    /// The members of a ring have negotiated the fast timers on or off. Ignored if another ring has been installed since.
     SetFast {
         /// The ring.
         ring: RingId,
-        /// They have.
+        /// Whether the fast timers are enabled.
         on: bool,
     },
-    /// What the members of a ring have agreed to from now on. Without effect unless that ring is operational; ends with it.
+    /// Sets a ring's negotiated extensions. Ignored unless that ring is operational; they end with the ring.
     SetExtensions {
         /// The ring.
         ring: RingId,
-        /// What is on.
+        /// The enabled extensions.
         extensions: Extensions,
     },
-    /// Leave the ring with a leave message. Afterwards the ring is silent for good.
+    /// Leave the ring with a leave message. The ring sends nothing afterwards.
     Leave,
 }
 
-/// How a ring differs from corosync's. By default it does not.
+/// Protocol extensions over corosync; all disabled by default.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Extensions {
-    /// The token stays where it was used, as long as [`Pace::linger`] says.
+    /// The token stays with the last sender for [`Pace::linger`].
     pub lingering: bool,
-    /// The token leaves before the last packets of a long visit.
+    /// The token is forwarded before the last packets of a long visit.
     pub accelerated_token: bool,
-    /// Windows grow until a rotation has so many bytes; `None` = they are as configured.
+    /// Windows grow until a rotation carries this many bytes; `None` = as configured.
     pub window_bytes: Option<u32>,
     /// Distant nodes enter only after the HA leases have grown.
     pub deferred_entry: bool,
@@ -78,59 +78,59 @@ pub struct Extensions {
     pub early_hold: bool,
 }
 
-/// What must be done, in this order.
+/// An action for the driver. Outputs must be executed in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
-    /// Send a datagram. Errors are lost packets.
+    /// Send a datagram. A send error counts as packet loss.
     Send {
-        /// To whom.
+        /// The recipients.
         to: Destination,
         /// The complete datagram.
         packet: Bytes,
     },
-    /// Hand a message upward, in agreed order.
+    /// Deliver a message to the upper layer, in agreed order.
     Deliver(Delivery),
-    /// Hand a configuration change upward, in order with the messages.
+    /// Deliver a configuration change, in order with the messages.
     Configuration(ConfigurationChange),
     /// Every member of the ring has received all messages up to `seq`.
     SafeUpTo {
-        /// The ring whose messages are meant.
+        /// The ring of these messages.
         ring: RingId,
         /// The highest safe sequence number.
         seq: u32,
     },
-    /// Every member handled the token after the first `questions` [`Input::Confirm`]s, and all that they had sent before
-    /// these is delivered.
+    /// Every member handled the token after the first `questions` [`Input::Confirm`]s, and all messages that the members
+    /// had sent before those requests are delivered.
     Confirmed {
         /// The ring.
         ring: RingId,
-        /// The highest number that a message had before the rotation; delivered, like all below it.
+        /// The highest sequence number before the rotation. All messages up to it are delivered.
         seq: u32,
-        /// How many questions since the start are answered.
+        /// The number of confirmation requests completed since the start.
         questions: u64,
     },
     /// A token visit ended. Synchronisation runs one step per token.
     TokenSent,
-    /// Store this upper bound of the ring sequence in the background, then answer with [`Input::Stored`]. The next one
-    /// follows only after the answer.
+    /// Store this upper bound of the ring sequence in the background, then respond with [`Input::Stored`]. At most one
+    /// request is outstanding.
     StoreRingSeq(u64),
     /// The membership state changed.
     StateChanged {
-        /// The state before.
+        /// The previous state.
         from: StateName,
-        /// The state now.
+        /// The new state.
         to: StateName,
-        /// Why.
+        /// The cause of the change.
         reason: Reason,
     },
 }
 
-/// Where a datagram goes.
+/// The destination of a datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Destination {
     /// One other node.
     Node(NodeId),
-    /// All other configured nodes, whether in the ring or not. The ring takes its own copy itself.
+    /// All other configured nodes, whether in the ring or not. The ring loops back its own copy internally.
     All,
 }
 
@@ -146,10 +146,10 @@ pub enum Phase {
 /// When the application may see a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Guarantee {
-    /// In total order, as soon as all earlier messages are there.
+    /// In total order, as soon as all earlier messages have arrived.
     Agreed,
     /// In total order, once every member has the message. The ring delivers in agreed order and
-    /// says [`Output::SafeUpTo`]; the layer above holds the message back.
+    /// outputs [`Output::SafeUpTo`]; the upper layer holds the message back until then.
     Safe,
 }
 
@@ -160,9 +160,9 @@ pub struct Delivery {
     pub ring: RingId,
     /// Its sequence number there.
     pub seq: u32,
-    /// Who sent it first.
+    /// The original sender.
     pub origin: NodeId,
-    /// What its sender asked for.
+    /// The guarantee that the sender requested.
     pub guarantee: Guarantee,
     /// The mcast payload.
     pub payload: Bytes,
@@ -171,11 +171,11 @@ pub struct Delivery {
 /// A configuration change of extended virtual synchrony.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConfigurationChange {
-    /// The old configuration reduced to those who move on together.
+    /// The old configuration, reduced to the members that enter the new ring together.
     Transitional {
         /// The *new* ring.
         ring: RingId,
-        /// Members of the old ring that come along, ascending. Empty on a node that just started.
+        /// Members of the old ring that enter the new one with this node, ascending. Empty on a node that just started.
         members: Vec<NodeId>,
         /// Members of the old ring that do not, ascending.
         left: Vec<NodeId>,
@@ -186,7 +186,7 @@ pub enum ConfigurationChange {
         ring: RingId,
         /// All members, ascending.
         members: Vec<NodeId>,
-        /// Those that were not in this node's transitional configuration, ascending.
+        /// Members that were not in this node's transitional configuration, ascending.
         joined: Vec<NodeId>,
     },
 }
@@ -198,15 +198,15 @@ pub enum StateName {
     Stopped,
     /// Messages are ordered on an installed ring.
     Operational,
-    /// Nodes look for each other and for consensus.
+    /// Nodes discover each other and seek consensus.
     Gather,
-    /// The commit token collects what each member has.
+    /// The commit token collects each member's state.
     Commit,
     /// Messages of the old ring are exchanged on the new ring.
     Recovery,
 }
 
-/// Why the membership state changed, or why a node gathers anew.
+/// Why the membership state changed, or why a node re-entered the gather state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Reason {
     /// The node starts.
@@ -225,9 +225,9 @@ pub enum Reason {
     ForeignMessage,
     /// Another ring announced itself.
     MergeDetected,
-    /// This node misses messages for too many rotations and cuts itself off.
+    /// This node has missed messages for too many rotations and isolates itself.
     FailedToReceive,
-    /// A node does not answer probes in time, and is expelled.
+    /// A node does not respond to probes in time, and is expelled.
     SickMember,
     /// The new ring is too slow for the current HA leases.
     SlowEntry,
@@ -235,7 +235,7 @@ pub enum Reason {
     Consensus,
     /// The commit token of the new ring arrived.
     CommitTokenReceived,
-    /// The commit token came round with every member's entry.
+    /// The commit token returned with every member's entry.
     CommitTokenComplete,
     /// All messages of the old ring are recovered.
     Recovered,
@@ -243,18 +243,18 @@ pub enum Reason {
     Left,
 }
 
-/// How far the messages of a ring have come at one node.
+/// A ring's message progress on one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RingProgress {
     /// The ring that the messages belong to; in recovery the new one.
     pub ring: RingId,
     /// All messages up to here were received.
     pub aru: u32,
-    /// All messages up to here are with every member, and are kept no longer.
+    /// Every member has all messages up to here, and this node has released them.
     pub released: u32,
 }
 
-/// What the ring looks like now.
+/// The ring's current status.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RingStatus {
     /// The membership state.
@@ -263,9 +263,9 @@ pub struct RingStatus {
     pub ring: RingId,
     /// Members of the last installed ring, ascending.
     pub members: Vec<NodeId>,
-    /// Nodes that take part in the present gathering, ascending.
+    /// Participants of the current gather round, ascending.
     pub gathering: Vec<NodeId>,
-    /// Nodes that count as failed in the present gathering, ascending.
+    /// Nodes that count as failed in the current gather round, ascending.
     pub failed: Vec<NodeId>,
     /// This node is the representative of `ring`.
     pub representative: bool,
@@ -279,10 +279,10 @@ pub struct RingStatus {
     pub backlog: usize,
     /// A synchronisation runs: only the transitional queue is sent.
     pub waiting_trans_ack: bool,
-    /// The ring is idle and the representative keeps the token between rotations.
+    /// The ring is idle and the representative holds the token between rotations.
     pub token_held: bool,
-    /// The timers in force. In a ring that does not probe, `transit` is only reported and extends none of them.
+    /// The active timers. In a ring that does not probe, `transit` is only reported and extends none of them.
     pub pace: Pace,
-    /// Nodes that are heard but kept out because of their probes; this node, if the others keep it out.
+    /// Nodes that are reachable but excluded because of their probes; this node, if the others exclude it.
     pub quarantined: Vec<NodeId>,
 }

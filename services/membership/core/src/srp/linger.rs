@@ -48,7 +48,7 @@ impl Demand {
         }
     }
 
-    /// The token comes to all others before it is here again.
+    /// Records that the token was forwarded: it visits all other members before it returns.
     pub(super) fn passed(&mut self) {
         self.waiting.clear();
         self.visits_owed = self.visits_owed.saturating_sub(1);
@@ -56,17 +56,17 @@ impl Demand {
 }
 
 impl Ring {
-    /// Until when a token that is used now may stay; `None` on a ring whose token does not linger.
+    /// The linger deadline for a token that is used now; `None` if the ring does not linger.
     pub(super) fn linger_until(&self) -> Option<Instant> {
         let is_settled = matches!(self.state, State::Operational) && !self.waiting_trans_ack;
         let lingers = self.rotation.extensions.lingering && is_settled && self.members.len() > 1;
         self.pace.linger.filter(|_| lingers).map(|linger| self.now() + linger)
     }
 
-    /// Ends a visit, or a part of one. The token stays `until` then at most; `rests`: the ring is idle, and this node its
-    /// representative.
-    pub(super) fn linger_or_pass_on(&mut self, mut token: OrfToken, until: Option<Instant>, rests: bool) {
-        let left = self.backlog().saturating_add(u32::from(self.questions.are_open()));
+    /// Ends a visit, or a part of one. The token is held until `until` at most. `is_idle` means that the ring is idle and
+    /// this node is its representative.
+    pub(super) fn linger_or_pass_on(&mut self, mut token: OrfToken, until: Option<Instant>, is_idle: bool) {
+        let left = self.backlog().saturating_add(u32::from(self.confirmations.are_pending()));
         self.flow.leave_backlog(&mut token, left);
         let Demand { waiting, visits_owed, .. } = &self.rotation.demand;
         let is_wanted = token.backlog > 0 || !waiting.is_empty() || *visits_owed > 0;
@@ -74,11 +74,11 @@ impl Ring {
             && token.rtr.is_empty()
             && self.flow.still_allowed(&token, &self.params) + self.rotation.window.unused > 0;
         // A message that never arrives fills the window: then a backlog is no reason for the token to spin.
-        let rests = rests && (!is_wanted || !token.rtr.is_empty());
+        let is_idle = is_idle && (!is_wanted || !token.rtr.is_empty());
         // Without a backlog in the token, this node must cancel the hold to get it back.
-        self.rotation.token_held = left == 0 || rests;
+        self.rotation.token_held = left == 0 || is_idle;
         match until.filter(|until| may_linger && !is_wanted && *until > self.now()) {
-            _ if rests => self.keep_token(token),
+            _ if is_idle => self.keep_token(token),
             Some(until) => self.keep_token_until(token, until),
             None => self.pass_on(token),
         }

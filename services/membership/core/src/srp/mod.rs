@@ -1,5 +1,4 @@
-//! The Totem single ring protocol: who is a member, and in which order all members see all
-//! messages. Speaks the packets of corosync 3.1.
+//! The Totem single ring protocol: membership and total ordering of messages. Wire-compatible with corosync 3.1.
 //!
 //! A [`Ring`] is one node. It moves between four states, one file each:
 //!
@@ -15,19 +14,19 @@
 //!
 //! - `operational.rs` messages and configurations are delivered
 //! - `gather.rs` joins are exchanged until all agree on the members
-//! - `commit.rs` the commit token collects what each member has
+//! - `commit.rs` the commit token collects each member's state
 //! - `reserve.rs` ring sequences are stored ahead of their use
 //! - `backoff.rs` a node that keeps failing is readmitted later
 //! - `health/` a node that is too slow or too lossy is expelled and quarantined
 //! - `recovery.rs` messages of the old ring are exchanged on the new ring
-//! - `obligation.rs` what is still owed after a recovery that broke
+//! - `obligation.rs` delivery obligations after an interrupted recovery
 //! - `token.rs` the token visit, the same in recovery and operational; holding the token
-//! - `linger.rs` the token stays where it was used
+//! - `linger.rs` the token stays with the last sender
 //! - `accelerate.rs`, `window.rs` under load the token leaves early, and visits grow
-//! - `confirm.rs` whether the ring is still whole, which a rotation of the token tells
+//! - `confirm.rs` a token rotation confirms that the ring is intact
 //! - `order.rs`, `flow.rs`, `timer.rs` the window of messages, flow control, the timer table
-//! - `pace.rs` how soon a loss is noticed: the configured timers and the fast ones
-//! - `message.rs` the packets; `io.rs`, `params.rs`, `stats.rs` what crosses the border
+//! - `pace.rs` failure detection timers, configured and fast
+//! - `message.rs` the packets; `io.rs`, `params.rs`, `stats.rs` the public interface types
 //!
 //! Source: corosync `totemsrp.c`; Amir et al., *The Totem single-ring ordering and
 //! membership protocol*, ACM TOCS 13(4), 1995. Where the ring differs from corosync, a line that
@@ -72,7 +71,7 @@ pub(crate) use self::pace::FEW_NODES;
 use self::{
     backoff::Backoff,
     commit::Commit,
-    confirm::Questions,
+    confirm::Confirmations,
     flow::Flow,
     gather::Gather,
     health::Health,
@@ -80,7 +79,7 @@ use self::{
     order::Order,
     recovery::Recovery,
     reserve::Reservation,
-    timer::{Chance, Timer, Timers},
+    timer::{Rng, Timer, Timers},
     token::Rotation,
 };
 pub use self::{
@@ -101,9 +100,9 @@ pub use self::{
 pub struct Ring {
     me: NodeId,
     params: Params,
-    /// The timers in force.
+    /// The active timers.
     pace: Pace,
-    chance: Chance,
+    rng: Rng,
     now: Option<Instant>,
     timers: Timers,
     outputs: VecDeque<Output>,
@@ -113,32 +112,32 @@ pub struct Ring {
     state: State,
     /// The installed ring, or the highest that was tried since (my_ring_id).
     ring_id: RingId,
-    /// The highest ring sequence that any node told of.
+    /// The highest ring sequence that any node has reported.
     token_ring_id_seq: u64,
-    /// The highest ring sequence whose commit token ended here, since the last one that went on; 0 if none did.
+    /// The highest ring sequence whose commit token this node rejected since it last accepted one; 0 if none.
     refused_ring_seq: u64,
     reservation: Reservation,
     backoff: Backoff,
     health: Health,
-    /// Members of the installed ring whose messages this node has all of, by a recovery that broke when others may have
-    /// completed it.
+    /// Members of the installed ring whose messages this node has in full, from an interrupted recovery that others may
+    /// have completed.
     obligations: BTreeSet<NodeId>,
     proc_list: BTreeSet<NodeId>,
     failed_list: BTreeSet<NodeId>,
     /// Members of the installed ring (my_memb_list).
     members: BTreeSet<NodeId>,
-    /// Members of the installed ring that agreed to the fast timers and were not away since.
+    /// Members of the installed ring that negotiated the fast timers and have not left since.
     fast_members: BTreeSet<NodeId>,
-    /// This node cuts itself off at the next consensus.
+    /// This node forms a single-node ring at the next consensus.
     failed_to_recv: bool,
     joins_ignored_until: Option<Instant>,
-    /// Until then this node forms no ring of its own: it knows of no ring id, and may have used some.
+    /// This node forms no single-node ring before this time: it has no stored ring id, and could reuse one.
     not_alone_until: Option<Instant>,
 
     /// Messages of the installed ring; in recovery those of the new ring.
     order: Order,
     rotation: Rotation,
-    questions: Questions,
+    confirmations: Confirmations,
     flow: Flow,
     this_seqno: u32,
     waiting_trans_ack: bool,
@@ -146,7 +145,7 @@ pub struct Ring {
     transitional_queue: VecDeque<Queued>,
 }
 
-/// The membership state with what only it needs.
+/// The membership state and its data.
 #[derive(Debug)]
 enum State {
     Stopped,
@@ -175,7 +174,7 @@ struct Queued {
     guarantee: Guarantee,
 }
 
-/// This node's copy of a packet that went to all, or to itself as the only member.
+/// This node's copy of a packet that it broadcast, or sent to itself as the only member.
 #[derive(Debug)]
 enum OwnCopy {
     Join(MembJoin),
@@ -190,7 +189,7 @@ impl Ring {
         let ring_id = RingId::new(me, 0);
         Self {
             me,
-            chance: Chance::new(seed),
+            rng: Rng::new(seed),
             now: None,
             timers: Timers::default(),
             outputs: VecDeque::new(),
@@ -213,7 +212,7 @@ impl Ring {
             not_alone_until: None,
             order: Order::new(ring_id, params.initial_seq),
             rotation: Rotation::new(params.initial_seq),
-            questions: Questions::default(),
+            confirmations: Confirmations::default(),
             flow: Flow::default(),
             this_seqno: 0,
             waiting_trans_ack: true,
@@ -224,7 +223,7 @@ impl Ring {
         }
     }
 
-    /// What happened. `now` is the only clock that the ring has; it never goes back.
+    /// Handles one input. `now` is the ring's only clock, and must be monotonic.
     pub fn handle_input(&mut self, now: Instant, input: Input) {
         self.measure_pause(now);
         self.notice_pause(now);
@@ -234,7 +233,7 @@ impl Ring {
             Input::Timer => self.handle_timers(),
             Input::Multicast { payload, phase, guarantee } => self.queue(payload, phase, guarantee),
             Input::NewMessage => self.cancel_token_hold(),
-            Input::Confirm => self.ask(),
+            Input::Confirm => self.request_confirmation(),
             Input::TransitionalAck => self.end_transition(),
             Input::Stored { ring_seq } => self.handle_stored(ring_seq),
             Input::SetParams(params) => {
@@ -253,7 +252,7 @@ impl Ring {
         self.handle_own_copies();
     }
 
-    /// What must be done. Call until it returns `None`, then wait for the next input.
+    /// Returns the next output. Call until it returns `None`, then wait for the next input.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
@@ -278,14 +277,14 @@ impl Ring {
     /// [`Input::Timer`].
     ///
     /// A layer that stages messages until the token comes flushes them when this is true: directly
-    /// after staging, and before each [`Input::Timer`]. On a ring of one node no token datagram
-    /// ever arrives, so this is the only sign there.
+    /// after staging, and before each [`Input::Timer`]. A single-node ring never receives a token datagram, so this is its
+    /// only indication.
     #[must_use]
     pub fn has_token(&self) -> bool {
         self.rotation.has_token()
     }
 
-    /// What the ring looks like now.
+    /// The ring's current status.
     #[must_use]
     pub fn status(&self) -> RingStatus {
         RingStatus {
@@ -306,7 +305,7 @@ impl Ring {
         }
     }
 
-    /// How far the messages have come; cheap enough to be asked after every input.
+    /// The ring's message progress; cheap enough to query after every input.
     #[must_use]
     pub fn progress(&self) -> RingProgress {
         let Order { ring_id, aru, last_released, .. } = self.order;
@@ -323,7 +322,7 @@ impl Ring {
         if self.token_ring_id_seq != 0 {
             return;
         }
-        // A restarted node never uses a ring id again: any sequence up to the stored one may have been in use.
+        // A restarted node never reuses a ring id: any sequence up to the stored one may have been in use.
         let seq = stored_ring_seq.min(message::RING_SEQ_STORED_MAX) + 1;
         self.ring_id = RingId::new(self.me, seq);
         self.token_ring_id_seq = seq;
@@ -366,7 +365,8 @@ impl Ring {
         match packet {
             Packet::OrfToken(token) => {
                 self.stats.orf_token.rx += 1;
-                // The token of a ring of one never leaves, and nobody would take back what a stranger wrote into it.
+                // A single-node ring never sends its token, and no member would undo values that a non-member wrote into
+                // it.
                 if self.ring_members().len() == 1 && token.ring_id == self.ring_id {
                     return self.drop_packet(Drop::WrongState);
                 }
@@ -397,8 +397,8 @@ impl Ring {
         }
     }
 
-    /// This node takes part in everything that it sends to all. Its own mcast and merge detect
-    /// would be ignored, so only the rest comes back.
+    /// Handles this node's copies of its own broadcasts. Its own mcast and merge detect messages would be ignored, so they
+    /// are not looped back.
     fn handle_own_copies(&mut self) {
         while let Some(copy) = self.own_copies.pop_front() {
             match copy {
@@ -423,7 +423,7 @@ impl Ring {
                 Timer::TokenHold => self.resume_visit(),
                 Timer::OwnToken => {
                     self.take_own_token();
-                    // One rotation per input, so that a ring of one never keeps its driver.
+                    // One rotation per input, so that a single-node ring never monopolizes its driver.
                     return;
                 }
                 Timer::Join => self.repeat_join(),
@@ -462,11 +462,11 @@ impl Ring {
         }
     }
 
-    /// A turn that comes late means that this process was not scheduled. What waits in the
-    /// sockets is then old: joins among it must not start a membership change.
+    /// Detects from a late input that this process was not scheduled. The datagrams in the sockets are then stale, and
+    /// joins among them must not start a membership change.
     ///
-    /// Differs: corosync empties its sockets; the ring ignores joins for one join interval, which
-    /// costs at most one repetition of a join that is not old.
+    /// Differs: corosync drains its sockets; the ring ignores joins for one join interval, which costs at most one
+    /// retransmission of a fresh join.
     fn notice_pause(&mut self, now: Instant) {
         if let Some(last) = self.now.replace(now)
             && self.timers.is_set(Timer::Pause)
@@ -478,7 +478,7 @@ impl Ring {
         }
     }
 
-    /// The one place where the state changes. Returns the state before.
+    /// The only place where the state changes. Returns the previous state.
     fn change_state(&mut self, to: State, reason: Reason) -> State {
         let from = mem::replace(&mut self.state, to);
         let (was, is) = (from.name(), self.state.name());

@@ -1,13 +1,13 @@
-//! What a member owes after a recovery that broke when others may have completed it.
+//! A member's delivery obligations after an interrupted recovery that others may have completed.
 //!
-//! Those others have delivered, in their transitional configuration, the messages behind a gap of all who came along with them, and
-//! count on the rest to do the same (P7.1). Those of the rest who go on together must deliver the same (P4), and need not owe the same. So
-//! in a recovery in which anybody has a gap, each member states what it owes, and those who came along together meet the obligations
-//! of all of them.
+//! In their transitional configuration, those others have delivered all transitional members' messages after a gap, and
+//! rely on the remaining members to do the same (P7.1). Remaining members that stay together must deliver the same messages
+//! (P4), but their obligations may differ. So in a recovery in which any member has a gap, each member states its
+//! obligations, and the members of a transitional configuration meet the union of theirs.
 //!
-//! A statement travels as the recovery copy of a message of the *new* ring, which is nobody's old one: corosync reads over it. Its
-//! payload is [`MAGIC`] and node ids, u32 little endian. If one who came along states nothing, it will not meet the obligations,
-//! and so nobody does.
+//! A statement is sent as the recovery copy of a message of the *new* ring. That is no member's old ring, so corosync
+//! ignores it. Its payload is [`MAGIC`] and node ids, u32 little endian. A transitional member that sends no statement will
+//! not meet the obligations, so then no member does.
 //!
 //! Source: the obligation set of Moser et al., *Extended virtual synchrony*, ICDCS 1994. Differs: corosync has none.
 
@@ -20,7 +20,7 @@ use super::message::Mcast;
 
 const MAGIC: &[u8] = b"QOBL";
 
-/// The packet by which `me` tells the members of the `new` ring whose messages it owes.
+/// The packet in which `me` reports to the `new` ring the senders whose messages it must deliver.
 pub(super) fn statement(me: NodeId, new: RingId, owed: impl Iterator<Item = NodeId>) -> Bytes {
     let ids = owed.flat_map(|node| node.get().to_le_bytes());
     let mcast = Mcast {
@@ -43,14 +43,15 @@ pub(super) fn statement(me: NodeId, new: RingId, owed: impl Iterator<Item = Node
 pub(super) struct Statements(BTreeMap<NodeId, Vec<NodeId>>);
 
 impl Statements {
-    /// Notes the payload of a statement; false if it is none.
+    /// Records the payload of a statement; returns false if it is invalid.
     pub(super) fn add(&mut self, from: NodeId, payload: &[u8]) -> bool {
         let Some((ids, [])) = payload.strip_prefix(MAGIC).map(<[u8]>::as_chunks) else { return false };
         let owed: Result<_, _> = ids.iter().map(|id| NodeId::new(u32::from_le_bytes(*id))).collect();
         owed.map(|owed| self.0.insert(from, owed)).is_ok()
     }
 
-    /// Whose messages behind a gap are delivered by the members of a transitional configuration: their own, and what any of them owes.
+    /// The senders whose messages after a gap a transitional configuration delivers: its members, and all their
+    /// obligations.
     pub(super) fn senders(&self, transitional: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let stated: Option<Vec<_>> = transitional.iter().map(|node| self.0.get(node)).collect();
         stated.into_iter().flatten().flatten().chain(transitional).copied().collect()

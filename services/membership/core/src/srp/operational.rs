@@ -13,7 +13,7 @@ use super::{
 };
 
 impl Ring {
-    /// Takes a packet of the packing layer into its send queue.
+    /// Adds a packet of the packing layer to its send queue.
     pub(super) fn queue(&mut self, payload: Bytes, phase: Phase, guarantee: Guarantee) {
         if self.queue_room(phase) == 0 {
             return self.drop_packet(Drop::QueueFull);
@@ -28,7 +28,7 @@ impl Ring {
         }
     }
 
-    /// Synchronisation has finished: the normal queue has its turn.
+    /// Switches to the normal queue after synchronisation has finished.
     pub(super) fn end_transition(&mut self) {
         self.waiting_trans_ack = false;
         self.update_health();
@@ -37,10 +37,10 @@ impl Ring {
         }
     }
 
-    /// A message arrived. Source: corosync `totemsrp.c`, `message_handler_mcast`.
+    /// Handles a message. Source: corosync `totemsrp.c`, `message_handler_mcast`.
     ///
-    /// Differs: a recovery copy is taken in recovery only, any other message outside of it only, so
-    /// that a late packet of an attempt that failed never reaches the messages of the old ring.
+    /// Differs: recovery copies are accepted only in recovery, and other messages only outside of it, so that a late packet
+    /// of a failed attempt never mixes with the old ring's messages.
     pub(super) fn handle_mcast(&mut self, mcast: Mcast, raw: Bytes) {
         if mcast.ring_id != self.ring_id {
             return self.handle_foreign_mcast(&mcast);
@@ -65,16 +65,16 @@ impl Ring {
         }
     }
 
-    /// Whether originator and sender are in the ring that the message claims to belong to: layers above keep something
-    /// for every originator, so their number must be bounded.
+    /// Whether originator and sender are in the ring that the message claims to belong to. Upper layers keep state per
+    /// originator, so their number must be bounded.
     ///
-    /// Differs: corosync takes any originator.
+    /// Differs: corosync accepts any originator.
     fn is_from_member(&self, mcast: &Mcast) -> bool {
         let members = self.ring_members();
         members.contains(&mcast.nodeid) && members.contains(&mcast.system_from)
     }
 
-    /// The members of the ring whose packets are taken now: in recovery that is not the installed one.
+    /// The members of the ring whose packets are accepted; in recovery, that is the new ring.
     pub(super) fn ring_members(&self) -> &BTreeSet<NodeId> {
         match &self.state {
             State::Recovery(recovery) => &recovery.members,
@@ -90,7 +90,8 @@ impl Ring {
         }
     }
 
-    /// Hands one message upward. A recovery copy has done its work when its ring was installed.
+    /// Delivers one message to the upper layer. Recovery copies are skipped: they were unpacked when their ring was
+    /// installed.
     pub(super) fn deliver(&mut self, stored: &Stored) {
         let mcast = &stored.mcast;
         if mcast.encapsulated {
@@ -107,7 +108,7 @@ impl Ring {
         }));
     }
 
-    /// The merge timer: an idle ring tells other rings that it is there.
+    /// Handles the merge timer: an idle ring announces itself to other rings.
     pub(super) fn announce_ring(&mut self) {
         if !matches!(self.state, State::Operational) || !self.is_representative() {
             return;

@@ -218,19 +218,20 @@ impl Ring {
     }
 
     /// Discards the negotiation state of nodes that did not move into the new ring together with this one.
-    pub(super) fn forget_fast_members(&mut self, came_along: impl Fn(&NodeId) -> bool) {
-        self.fast_members.retain(came_along);
+    pub(super) fn forget_fast_members(&mut self, is_transitional: impl Fn(&NodeId) -> bool) {
+        self.fast_members.retain(is_transitional);
     }
 
     /// Selects the timers for the current state and nodes. Running timers keep their deadlines.
     pub(super) fn keep_pace(&mut self) {
-        let came_along = |node: NodeId| match &self.state {
-            State::Recovery(recovery) => recovery.came_along(node),
+        let is_transitional = |node: NodeId| match &self.state {
+            State::Recovery(recovery) => recovery.is_transitional(node),
             _ => true,
         };
         let is_enabled = self.params.fast_detection && !matches!(self.state, State::Stopped);
         let (mut pace, nodes) = (Pace::configured(&self.params), self.concerned());
-        if is_enabled && nodes.iter().all(|&node| self.fast_members.contains(&node) && came_along(node)) {
+        if is_enabled && nodes.iter().all(|&node| self.fast_members.contains(&node) && is_transitional(node))
+        {
             pace = Pace::fast(&self.params);
         } else if is_enabled && nodes.iter().all(|&node| self.supports_probes(node)) {
             // A formation takes some 25 rotations, and each token that is lost meanwhile costs this much.

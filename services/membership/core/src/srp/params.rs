@@ -9,9 +9,9 @@ use std::{
 
 use quorate_types::NodeId;
 
-/// Least value of every timeout, in milliseconds.
+/// Minimum of every timeout, in milliseconds.
 const TIMEOUT_MIN: u32 = 30;
-/// Least value of the hold timeout, in milliseconds.
+/// Minimum of the hold timeout, in milliseconds.
 const HOLD_MIN: u32 = 14;
 /// Nodes that may send their joins all at once; with more, a formation can end in a consensus timeout.
 const JOINS_AT_ONCE_MAX: usize = 8;
@@ -50,7 +50,7 @@ pub struct TotemSettings {
     pub hold: Option<u32>,
     /// `join`, default 50, and up to 200 with more than 8 nodes.
     pub join: Option<u32>,
-    /// `send_join`, default 0, and 80 with more than 8 nodes: most random delay before a join.
+    /// `send_join`, default 0, and 80 with more than 8 nodes: maximum random delay before a join.
     pub send_join: Option<u32>,
     /// `consensus`, default `1.2 * token`.
     pub consensus: Option<u32>,
@@ -78,34 +78,34 @@ pub struct TotemSettings {
     pub block_unlisted_ips: Option<bool>,
     /// The largest mcast payload in bytes, default 1410 (udp, udpu with `netmtu` 1500).
     pub net_mtu: Option<u32>,
-    /// `quorate_fast_detection`, default yes. Ours: corosync keeps the key and does not look at it.
+    /// `quorate_fast_detection`, default yes. A Quorate extension: corosync keeps the key and ignores it.
     pub quorate_fast_detection: Option<bool>,
 }
 
-/// The parameters that the ring works with.
+/// The ring's effective parameters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Params {
     /// Nodes of the node list.
     pub nodes: usize,
-    /// Without a token for this long it is lost (effective value).
+    /// The effective token loss timeout.
     pub token: Duration,
     /// After this long without a token a warning is logged; `None` = off.
     pub token_warning: Option<Duration>,
-    /// The token is sent again after this long without a later one.
+    /// Token retransmission interval.
     pub token_retransmit: Duration,
     /// The representative keeps the token of an idle ring for this long.
     pub hold: Duration,
-    /// Between two join messages while gathering.
+    /// Interval between join messages in the gather state.
     pub join: Duration,
-    /// Most random delay before a join message.
+    /// Maximum random delay before a join message.
     pub send_join: Duration,
-    /// For consensus while gathering.
+    /// Consensus timeout in the gather state.
     pub consensus: Duration,
-    /// From an idle token to the merge detect message.
+    /// Delay from an idle token to the merge detect message.
     pub merge: Duration,
-    /// Between two checks of the interface; for the transports.
+    /// Interval between checks of the interface; for the transports.
     pub downcheck: Duration,
-    /// Rotations without progress of its own aru before a node cuts itself off.
+    /// Rotations without progress of its own aru before a node isolates itself.
     pub fail_recv_const: u32,
     /// Idle rotations before the representative holds the token.
     pub seqno_unchanged_const: u32,
@@ -115,27 +115,28 @@ pub struct Params {
     pub window_size: u32,
     /// Messages per token visit, of this node.
     pub max_messages: u32,
-    /// Visits on which a message must be missing before it is asked for.
+    /// Visits on which a message must be missing before its retransmission is requested.
     pub miss_count_const: u32,
-    /// Do not hold the token while retransmissions are asked for.
+    /// Do not hold the token while it carries retransmission requests.
     pub cancel_token_hold_on_retransmit: bool,
     /// Drop packets of addresses that are not in the node list; for the transports.
     pub block_unlisted_ips: bool,
     /// The largest mcast payload in bytes.
     pub net_mtu: u32,
-    /// A node that has stored no ring sequence may have used some all the same: it waits this long for others, who know
-    /// of a higher one, before it forms a ring of its own. Zero here; whoever knows of others and the links says more.
+    /// How long a node without a stored ring sequence waits before it forms a single-node ring. It may have used sequences
+    /// before, and other nodes would know a higher one. Zero here; the daemon derives it from the node list and the links.
     pub alone_first: Duration,
     /// A measured delay may extend the token timeout up to this, even if `token` is shorter. Zero here; the daemon sets it with
     /// [`Self::tolerating_slow_links`].
     pub slow_link_token: Duration,
-    /// This node agrees to the fast timers; they are in force while all members do. See [`Pace`](super::Pace).
+    /// This node offers the fast timers; they are active while all members do. See [`Pace`](super::Pace).
     pub fast_detection: bool,
-    /// This node agrees to the accelerated token.
+    /// This node offers the accelerated token.
     pub accelerated_token: bool,
-    /// This node agrees to adaptive windows: neither `window_size` nor `max_messages` is configured.
+    /// This node offers adaptive windows: neither `window_size` nor `max_messages` is configured.
     pub adaptive_windows: bool,
-    /// Bytes of packets that this node's sockets hold. Zero here, with which no window grows; who has the sockets says more.
+    /// Packet capacity of this node's socket buffers, in bytes. Zero here, which keeps windows from growing; the daemon
+    /// sets it.
     pub socket_buffer: u32,
     /// Where message and token sequence numbers of a ring begin: 0 on the wire of corosync. Tests
     /// begin shortly before the wrap; all members must use the same.
@@ -177,7 +178,7 @@ impl Votes {
     }
 }
 
-/// Why the settings were refused.
+/// Why the settings were rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParamsError {
     /// A timeout is below its minimum.
@@ -187,7 +188,7 @@ pub enum ParamsError {
         name: &'static str,
         /// Its configured or derived value in milliseconds.
         value: u64,
-        /// The least value in milliseconds.
+        /// The minimum in milliseconds.
         min: u32,
     },
     /// The consensus timeout is below the join timeout.
@@ -205,9 +206,9 @@ pub enum ParamsError {
         name: &'static str,
         /// Its value.
         value: u64,
-        /// The least value.
+        /// The minimum.
         min: u64,
-        /// The greatest value.
+        /// The maximum.
         max: u64,
     },
 }

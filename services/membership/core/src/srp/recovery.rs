@@ -1,5 +1,5 @@
-//! Recovery: what some members of the old ring lack is sent again on the new ring, then the new
-//! ring is installed on all members within the same rotation.
+//! Recovery: messages that some members of the old ring lack are retransmitted on the new ring, which all members then
+//! install within the same rotation.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -23,20 +23,20 @@ const QUIET_ROTATIONS_TO_COUNT: u32 = 3;
 /// Rotations in which all members have everything before the ring is installed.
 const COMPLETE_ROTATIONS_TO_INSTALL: u32 = 2;
 
-/// What only the recovery state needs.
+/// Data of the recovery state.
 #[derive(Debug)]
 pub(super) struct Recovery {
     /// Messages of the installed ring: kept until the new one is installed.
     pub(super) old: Order,
     /// Members of the new ring (my_new_memb_list).
     pub(super) members: BTreeSet<NodeId>,
-    /// The commit token as sent on in this state.
+    /// The commit token as forwarded in this state.
     pub(super) commit_token: MembCommitToken,
     /// The first token was sent (representative only).
     pub(super) originated: bool,
-    /// Members of the old ring that came along (my_trans_memb_list).
+    /// Members of the old ring that enter the new one with this node (my_trans_memb_list).
     transitional: BTreeSet<NodeId>,
-    /// Old messages that wait to be sent again, and the statement of obligations.
+    /// Old messages queued for retransmission, and the statement of obligations.
     queue: VecDeque<Bytes>,
     retrans_flg_set: bool,
     quiet_rotations: u32,
@@ -45,18 +45,18 @@ pub(super) struct Recovery {
 }
 
 impl Recovery {
-    /// Takes the next old message to send again.
+    /// Takes the next old message to retransmit.
     pub(super) fn next_to_send(&mut self) -> Option<Bytes> {
         self.queue.pop_front()
     }
 
-    /// Old messages that wait.
+    /// The number of queued old messages.
     pub(super) fn backlog(&self) -> usize {
         self.queue.len()
     }
 
-    /// Whether a member was in the installed ring with this node and is the same process still.
-    pub(super) fn came_along(&self, node: NodeId) -> bool {
+    /// Whether a member was in the installed ring with this node and has not restarted since.
+    pub(super) fn is_transitional(&self, node: NodeId) -> bool {
         self.transitional.contains(&node)
     }
 
@@ -92,10 +92,10 @@ impl Ring {
         let old = std::mem::replace(&mut self.order, Order::new(self.ring_id, self.params.initial_seq));
         let entries: Vec<(NodeId, CommitEntry)> =
             token.members.iter().copied().zip(token.entries.iter().copied()).collect();
-        let came_along = |(node, entry): &&(NodeId, CommitEntry)| {
+        let is_transitional = |(node, entry): &&(NodeId, CommitEntry)| {
             self.members.contains(node) && entry.ring_id == old.ring_id
         };
-        let together: Vec<_> = entries.iter().filter(came_along).collect();
+        let together: Vec<_> = entries.iter().filter(is_transitional).collect();
         let transitional: BTreeSet<NodeId> = together.iter().map(|(node, _)| *node).collect();
         let mut queue = VecDeque::new();
         if together.iter().any(|(_, entry)| entry.received_flg == 0) {
@@ -126,7 +126,7 @@ impl Ring {
         self.send_commit_token(token);
     }
 
-    /// The commit token came round a second time: all members wait for the first token.
+    /// Sends the first token. The commit token has completed its second rotation, so all members are waiting for it.
     pub(super) fn originate_orf_token(&mut self) {
         if self.abort_slow_entry() {
             return;
@@ -152,7 +152,7 @@ impl Ring {
         self.pass_on(token);
     }
 
-    /// The part of a token visit that only recovery has.
+    /// The recovery-specific part of a token visit.
     pub(super) fn recover_on_visit(&mut self, token: &mut OrfToken) {
         if let State::Recovery(recovery) = &mut self.state
             && recovery.count_visit(token)
@@ -168,7 +168,7 @@ impl Ring {
             unreachable!("only recovery installs a ring");
         };
         let Recovery { mut old, members, transitional, .. } = *recovery;
-        // What was recovered belongs to the old ring.
+        // Recovered messages belong to the old ring.
         let statements = self.unpack_recovered(&mut old);
         // In order up to the first gap: the old regular configuration.
         while let Some(stored) = old.deliver_next() {
@@ -186,8 +186,8 @@ impl Ring {
             left,
         });
         self.waiting_trans_ack = true;
-        // Beyond the gaps only messages of those who came along, now or in a recovery that broke, are certain
-        // to be with all.
+        // After a gap, all members are guaranteed to have only the messages of transitional members, of this recovery or of
+        // an interrupted one.
         let senders = statements.senders(&transitional);
         self.obligations.clear();
         let rest: Vec<Stored> = old.messages().cloned().collect();
@@ -202,7 +202,7 @@ impl Ring {
             members: self.members.iter().copied().collect(),
             joined,
         });
-        // The new ring's messages go on after those that carried the recovered ones.
+        // The new ring's sequence continues after the messages that carried the recovered ones.
         self.order.release_recovered();
         self.rotation.last_aru = self.params.initial_seq;
         self.count_failures();
@@ -212,14 +212,14 @@ impl Ring {
         self.keep_pace();
     }
 
-    /// The new ring was never installed here: goes on from the old one, with what was recovered. Others may have
-    /// installed it and delivered these messages, counting on this node to do so, too.
+    /// Abandons the new ring and returns to the old one, keeping the recovered messages. Others may have installed the new
+    /// ring and delivered these messages, and rely on this node to deliver them too.
     ///
-    /// Differs: corosync forgets them.
+    /// Differs: corosync discards them.
     pub(super) fn give_up_recovery(&mut self, recovery: Recovery) {
         let Recovery { mut old, transitional, complete_rotations, .. } = recovery;
         let statements = self.unpack_recovered(&mut old);
-        // Nobody installs a ring before all have had a complete rotation.
+        // No member installs a ring before all have had a complete rotation.
         if complete_rotations > 0 {
             self.obligations.extend(statements.senders(&transitional).intersection(&self.members));
         }
@@ -230,7 +230,7 @@ impl Ring {
         self.outputs.push_back(Output::Configuration(change));
     }
 
-    /// Adds the recovered messages of the old ring to those that are there; returns what else the recovery has brought.
+    /// Adds the recovered messages to `old`; returns the statements of obligations received in the recovery.
     fn unpack_recovered(&mut self, old: &mut Order) -> Statements {
         let mut statements = Statements::default();
         let recovered: Vec<Bytes> = self
@@ -250,7 +250,7 @@ impl Ring {
                     // Members of other old rings recover their own messages: not ours. Nor is one whose
                     // originator never was in the old ring.
                     if mcast.ring_id == old.ring_id && self.members.contains(&mcast.nodeid) {
-                        // A copy of what is here already is the usual case.
+                        // Duplicates are the usual case.
                         let _ = old.receive(Stored { raw, mcast });
                     }
                 }

@@ -52,7 +52,7 @@ impl Ring {
         self.continue_commit();
     }
 
-    /// The first gathering of this process.
+    /// Enters the gather state for the first time in this process.
     pub(super) fn begin_to_gather(&mut self) {
         self.set_timer(Timer::Pause, self.pace.token / 5);
         self.enter_gather(Reason::Started);

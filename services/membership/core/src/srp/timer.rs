@@ -91,9 +91,9 @@ impl Timers {
 
 /// A small generator (xorshift64*), seeded by the caller: delays need no more.
 #[derive(Debug)]
-pub(super) struct Chance(u64);
+pub(super) struct Rng(u64);
 
-impl Chance {
+impl Rng {
     pub(super) fn new(seed: u64) -> Self {
         Self(seed ^ 0x9e37_79b9_7f4a_7c15 | 1)
     }
@@ -139,11 +139,11 @@ mod tests {
 
     #[test]
     fn random_delay_stays_in_its_range() {
-        let mut chance = Chance::new(7);
+        let mut rng = Rng::new(7);
 
         for _ in 0..100 {
-            assert!(chance.up_to(Duration::from_millis(80)) <= Duration::from_millis(80));
+            assert!(rng.up_to(Duration::from_millis(80)) <= Duration::from_millis(80));
         }
-        assert_eq!(chance.up_to(Duration::ZERO), Duration::ZERO);
+        assert_eq!(rng.up_to(Duration::ZERO), Duration::ZERO);
     }
 }

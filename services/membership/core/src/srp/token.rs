@@ -1,4 +1,4 @@
-//! The token visit, the same in recovery and operational, and the token of an idle ring.
+//! Token handling, which is the same in the recovery and operational states, and the token hold of an idle ring.
 
 use std::time::{Duration, Instant};
 
@@ -17,10 +17,10 @@ use super::{
     window::Window,
 };
 
-/// The least time that an idle token is held while retransmissions are asked for.
+/// Minimum hold time of an idle token that carries retransmission requests.
 const HOLD_FOR_RETRANSMIT_MIN: Duration = Duration::from_millis(10);
 
-/// What a node remembers from one visit to the next, and where the token is.
+/// Per-node state between token visits, including the token's location.
 #[derive(Debug)]
 pub(super) struct Rotation {
     /// The sequence of the last token handled (my_token_seq).
@@ -29,31 +29,31 @@ pub(super) struct Rotation {
     pub(super) last_aru: u32,
     last_seq: u32,
     idle_visits: u32,
-    /// Idle visits of a token that says that nothing is missing anywhere.
+    /// Idle visits on which the token showed no missing message on any member.
     quiet_visits: u32,
     aru_unchanged: u32,
-    /// The token may be kept somewhere: who has something to send must say so.
+    /// The token may be held: a member with a message to send must cancel the hold.
     pub(super) token_held: bool,
     pub(super) demand: Demand,
-    /// What the members have agreed to; nothing in recovery, with which all of this begins anew.
+    /// The negotiated extensions; none in recovery, which resets this whole struct.
     pub(super) extensions: Extensions,
     pub(super) window: Window,
     visited: bool,
-    /// The rotation under way answers questions.
+    /// Set while the current rotation serves confirmation requests.
     pub(super) confirming: Option<Confirming>,
-    whereabouts: Whereabouts,
+    location: TokenLocation,
 }
 
-/// Where the token is, as far as this node knows.
+/// The token's location, as known to this node.
 #[derive(Debug)]
-enum Whereabouts {
+enum TokenLocation {
     /// Never seen on this ring, or lost.
     Unknown,
-    /// Sent on; the copy is sent again if no later token comes.
+    /// Forwarded; the copy is retransmitted unless a later token arrives.
     Passed { to: NodeId, packet: Bytes },
-    /// Kept until then at most: by the representative of an idle ring, or by who has just used it.
+    /// Held until the deadline at most, by the representative of an idle ring or by a member that has just sent.
     Kept(OrfToken, Instant),
-    /// On the way to ourselves, the only member.
+    /// Looped back to this node, the only member.
     Own(OrfToken),
 }
 
@@ -73,42 +73,42 @@ impl Rotation {
             window: Window::new(initial_seq),
             visited: false,
             confirming: None,
-            whereabouts: Whereabouts::Unknown,
+            location: TokenLocation::Unknown,
         }
     }
 
-    /// The token is here.
+    /// Whether this node has the token.
     pub(super) fn has_token(&self) -> bool {
-        matches!(self.whereabouts, Whereabouts::Kept(..) | Whereabouts::Own(_))
+        matches!(self.location, TokenLocation::Kept(..) | TokenLocation::Own(_))
     }
 
-    /// The ring is idle: the representative keeps the token between rotations.
+    /// Whether the ring is idle, so that the representative holds the token between rotations.
     pub(super) fn is_held(&self) -> bool {
         self.token_held
     }
 
-    /// Somebody has something to send: the ring turns for a while.
-    fn turn_on(&mut self) {
+    /// Keeps the token rotating for a while, because a member has a message to send.
+    fn reset_idle_count(&mut self) {
         self.idle_visits = 0;
         self.quiet_visits = 0;
     }
 
-    /// Nothing is sent again any more.
+    /// Discards the token, which ends its retransmission.
     pub(super) fn forget_token(&mut self) {
         self.token_held = false;
-        self.whereabouts = Whereabouts::Unknown;
+        self.location = TokenLocation::Unknown;
     }
 
-    /// Keeps a copy of what was sent on.
+    /// Keeps a copy of the forwarded token for retransmission.
     pub(super) fn remember(&mut self, to: NodeId, packet: Bytes) {
-        self.whereabouts = Whereabouts::Passed { to, packet };
+        self.location = TokenLocation::Passed { to, packet };
     }
 
     fn take_token(&mut self) -> Option<OrfToken> {
-        match std::mem::replace(&mut self.whereabouts, Whereabouts::Unknown) {
-            Whereabouts::Kept(token, _) | Whereabouts::Own(token) => Some(token),
+        match std::mem::replace(&mut self.location, TokenLocation::Unknown) {
+            TokenLocation::Kept(token, _) | TokenLocation::Own(token) => Some(token),
             other => {
-                self.whereabouts = other;
+                self.location = other;
                 None
             }
         }
@@ -116,7 +116,7 @@ impl Rotation {
 }
 
 impl Ring {
-    /// A token arrived. Source: corosync `totemsrp.c`, `message_handler_orf_token`, in its order of actions.
+    /// Handles a token. Source: corosync `totemsrp.c`, `message_handler_orf_token`, in its order of actions.
     pub(super) fn handle_orf_token(&mut self, mut token: OrfToken) {
         if let Err(reason) = self.check_token(&token) {
             return self.drop_packet(reason);
@@ -150,7 +150,7 @@ impl Ring {
         let has_sent = token.seq != token_seq;
         let was_sending = std::mem::replace(&mut self.rotation.demand.is_sending, has_sent);
         if let Some(until) = self.linger_until() {
-            let used = has_sent || was_sending || self.questions.are_open();
+            let used = has_sent || was_sending || self.confirmations.are_pending();
             self.deliver_on_visit(safe, token_seq);
             self.linger_or_pass_on(token, used.then_some(until), keep);
         } else {
@@ -169,7 +169,7 @@ impl Ring {
         self.outputs.push_back(Output::TokenSent);
     }
 
-    /// Hands upward what a token that came with `seq` has told.
+    /// Outputs the messages, safe sequence and confirmations that follow from a token that arrived with `seq`.
     fn deliver_on_visit(&mut self, safe: u32, seq: u32) {
         if matches!(self.state, State::Operational) {
             self.deliver_contiguous();
@@ -189,17 +189,17 @@ impl Ring {
         if seq_le(token.token_seq, self.rotation.token_seq) {
             return Err(Drop::DuplicateToken);
         }
-        // Only who lowered the aru raises it: one held by a stranger would stay down for ever. Differs: corosync takes it.
+        // Only the node that lowered the aru raises it, so one lowered by a non-member would never rise. Differs: corosync
+        // accepts such a token.
         if NodeId::new(token.aru_addr).is_ok_and(|node| !self.ring_members().contains(&node)) {
             return Err(Drop::Malformed);
         }
         Ok(())
     }
 
-    /// Counts idle visits; true if this node is to keep the token for a while.
+    /// Counts idle visits; returns whether this node should hold the token.
     ///
-    /// Whether the representative keeps it, the others can only guess: they say that they have something to send
-    /// as soon as it may be so.
+    /// The other members cannot know whether the representative holds it, so they send hold cancels as soon as it might.
     ///
     /// Differs: copies of a token and tokens of other rings are not counted.
     fn note_idle(&mut self, token: &OrfToken) -> bool {
@@ -233,7 +233,7 @@ impl Ring {
         NodeId::new(self.ring_id.rep).ok().filter(|_| applies)
     }
 
-    /// Retransmissions, then requests, then new messages; returns whether to keep the token.
+    /// Retransmits, requests missing messages, then sends new ones; returns whether to hold the token.
     fn send_on_visit(&mut self, token: &mut OrfToken, keep: bool) -> bool {
         let backlog = self.backlog();
         self.stats.backlog = token.backlog;
@@ -251,7 +251,7 @@ impl Ring {
         let sent = self.send_queued(token, allowed);
         self.flow.settle(token, retransmitted + sent.min(allowed));
         if sent > 0 {
-            // The others are to say soon whether they have it.
+            // Keep the token rotating, so that the others acknowledge the messages soon.
             self.rotation.token_held = false;
             keep = false;
         }
@@ -283,7 +283,8 @@ impl Ring {
         u32::try_from(packets).unwrap_or(u32::MAX)
     }
 
-    /// Gives numbers to waiting messages and sends them: `plain` as flow control allows, and the window's extra ones.
+    /// Assigns sequence numbers to queued messages and sends them: the `plain` ones that flow control allows, plus the
+    /// window's extra ones.
     fn send_queued(&mut self, token: &mut OrfToken, plain: u32) -> u32 {
         let allowed = plain + self.rotation.window.unused;
         let room = WINDOW_SEQS.wrapping_sub(allowed).wrapping_sub(self.params.window_size);
@@ -296,7 +297,7 @@ impl Ring {
             token.seq = mcast.seq;
             let raw = mcast.encode();
             if let Err(reason) = self.order.receive(Stored { raw: raw.clone(), mcast }) {
-                // Somebody else's message has this number: a broken peer. Ours goes out as well.
+                // A faulty peer has already used this sequence number. Send this message anyway.
                 self.drop_packet(reason);
             }
             self.stats.mcast.tx += 1;
@@ -337,7 +338,7 @@ impl Ring {
         })
     }
 
-    /// The token's aru never exceeds what this node has; who lowered it raises it again.
+    /// Caps the token's aru at this node's. Only the node that lowered it raises it again.
     fn lower_aru(&mut self, token: &mut OrfToken) {
         let aru = self.order.aru;
         let me = self.me.get();
@@ -361,7 +362,7 @@ impl Ring {
         }
     }
 
-    /// Sends the token to the next member; on a ring of one it comes back with the next timer.
+    /// Forwards the token to the next member; on a single-node ring it returns with the next timer.
     pub(super) fn pass_on(&mut self, mut token: OrfToken) {
         self.stats.orf_token.tx += 1;
         self.rotation.demand.passed();
@@ -370,7 +371,7 @@ impl Ring {
             _ => self.next_member(),
         };
         if to == self.me {
-            self.rotation.whereabouts = Whereabouts::Own(token);
+            self.rotation.location = TokenLocation::Own(token);
             self.set_timer(Timer::OwnToken, Duration::ZERO);
         } else {
             // For knet, which routes by it; elsewhere the field has no meaning.
@@ -402,17 +403,17 @@ impl Ring {
     }
 
     pub(super) fn keep_token_until(&mut self, token: OrfToken, until: Instant) {
-        self.rotation.whereabouts = Whereabouts::Kept(token, until);
+        self.rotation.location = TokenLocation::Kept(token, until);
         self.timers.set(Timer::TokenHold, until);
     }
 
-    /// The hold is over, or somebody has something to send: send what came up meanwhile, and pass the token on unless it
-    /// lingers.
+    /// Resumes the visit when the hold expires or is cancelled: sends the messages queued meanwhile, and forwards the token
+    /// unless it lingers.
     ///
-    /// Differs: corosync passes it on as it was, so that a message of the representative waits for
-    /// one more rotation. Nobody else has seen this token, so the visit may as well go on.
+    /// Differs: corosync forwards it unchanged, so that a message of the representative waits for one more rotation. No
+    /// other node has seen this token, so the visit can safely continue.
     pub(super) fn resume_visit(&mut self) {
-        let Whereabouts::Kept(_, kept_until) = self.rotation.whereabouts else { return };
+        let TokenLocation::Kept(_, kept_until) = self.rotation.location else { return };
         let Some(mut token) = self.rotation.take_token() else { return };
         self.timers.cancel(Timer::TokenHold);
         let mut early = None;
@@ -435,7 +436,7 @@ impl Ring {
         self.send_token_early(early);
     }
 
-    /// The token of a ring of one has come round.
+    /// Handles the looped-back token of a single-node ring.
     pub(super) fn take_own_token(&mut self) {
         if let Some(token) = self.rotation.take_token() {
             self.stats.orf_token.rx += 1;
@@ -443,39 +444,39 @@ impl Ring {
         }
     }
 
-    /// No later token came: send the last one, or the commit token, again.
+    /// Retransmits the last token or the commit token, because no later one has arrived.
     pub(super) fn retransmit_token(&mut self) {
-        match (&self.state, &self.rotation.whereabouts) {
+        match (&self.state, &self.rotation.location) {
             (State::Commit(_), _) => self.retransmit_commit_token(),
-            (State::Recovery(_) | State::Operational, Whereabouts::Passed { to, packet }) => {
+            (State::Recovery(_) | State::Operational, TokenLocation::Passed { to, packet }) => {
                 let (to, packet) = (Destination::Node(*to), packet.clone());
                 self.stats.token_retx += 1;
                 self.send(to, packet);
             }
-            (State::Recovery(_) | State::Operational, Whereabouts::Kept(..)) => self.resume_visit(),
+            (State::Recovery(_) | State::Operational, TokenLocation::Kept(..)) => self.resume_visit(),
             _ => return,
         }
         self.note_degradation();
         self.set_timer(Timer::TokenRetransmit, self.pace.token_retransmit);
     }
 
-    /// Something waits to be sent: an idle ring must turn again.
+    /// Wakes an idle ring, because a message is waiting to be sent.
     pub(super) fn cancel_token_hold(&mut self) {
         if !self.rotation.token_held {
             return;
         }
-        match &self.rotation.whereabouts {
-            // With the next timer, so that all that is queued now leaves together.
-            Whereabouts::Kept(..) => self.set_timer(Timer::TokenHold, Duration::ZERO),
-            // It comes with the next timer anyway.
-            Whereabouts::Own(_) => self.rotation.turn_on(),
-            Whereabouts::Unknown => {}
-            // Nobody else keeps it.
-            Whereabouts::Passed { .. } if self.is_representative() && self.linger_until().is_none() => {
+        match &self.rotation.location {
+            // Defer to the next timer, so that all queued messages are sent together.
+            TokenLocation::Kept(..) => self.set_timer(Timer::TokenHold, Duration::ZERO),
+            // The token arrives with the next timer anyway.
+            TokenLocation::Own(_) => self.rotation.reset_idle_count(),
+            TokenLocation::Unknown => {}
+            // No other member can be holding it.
+            TokenLocation::Passed { .. } if self.is_representative() && self.linger_until().is_none() => {
                 self.rotation.token_held = false;
-                self.rotation.turn_on();
+                self.rotation.reset_idle_count();
             }
-            Whereabouts::Passed { .. } => {
+            TokenLocation::Passed { .. } => {
                 self.rotation.token_held = false;
                 self.stats.token_hold_cancel.tx += 1;
                 let holder = self.sole_holder();
@@ -487,21 +488,21 @@ impl Ring {
         }
     }
 
-    /// Somebody has something to send.
+    /// Handles a token hold cancel: `from` has a message to send.
     ///
-    /// Differs: a representative that does not keep the token does not send a second copy of it.
+    /// Differs: a representative that does not hold the token does not send a second copy of it.
     pub(super) fn handle_hold_cancel(&mut self, from: NodeId, ring_id: RingId) {
         if !matches!(self.state, State::Operational | State::Recovery(_)) || ring_id != self.ring_id {
             return self.drop_packet(Drop::ForeignRing);
         }
-        self.rotation.turn_on();
+        self.rotation.reset_idle_count();
         if from != self.me && self.members.contains(&from) {
             self.rotation.demand.requested(from);
         }
         self.resume_visit();
     }
 
-    /// A token or commit token was accepted: the ring is alive.
+    /// Restarts the token timers after a token or commit token was accepted.
     pub(super) fn restart_token_timers(&mut self) {
         let storing = matches!(self.state, State::Commit(_));
         let timeout = if storing { self.params.token.max(self.pace.token) } else { self.pace.token };

@@ -1,25 +1,25 @@
 //! Adaptive windows: while the ring keeps up, a member sends extra packets on top of what flow control allows.
 //!
 //! The token's `fcc` does not count them. So members need no common window, none gets less than it would among corosync
-//! nodes, and nothing is left in the token when the agreement ends.
+//! nodes, and no state remains in the token when the feature is disabled.
 
 use std::time::Duration;
 
 use super::{Ring, message::OrfToken, order::seq_lt};
 
-/// Most extra packets of one visit: with more, the token's way round is too small a part of a rotation to matter.
+/// Maximum extra packets per visit. With more, the token's transit time is already a negligible part of a rotation.
 pub const EXTRA_MAX: u32 = 96;
-/// Longest rotation that extra packets may cause: the single message of another member waits as long.
+/// Longest rotation that extra packets may cause. It bounds the latency of another member's single message.
 const ROTATION_MAX: Duration = Duration::from_millis(20);
-/// Bytes of a socket's buffer that even a short packet may take.
+/// Socket buffer space, in bytes, that even a short packet may occupy.
 const FRAME: u32 = 1500;
 
-/// How far this node's window is widened.
+/// This node's window extension.
 #[derive(Debug)]
 pub(super) struct Window {
     /// Extra packets of the next visit.
     extra: u32,
-    /// Those that the present visit has not used.
+    /// Extra packets that the current visit has not used.
     pub(super) unused: u32,
     /// The last rotation was short, and nothing was missing.
     may_grow: bool,
@@ -34,13 +34,13 @@ impl Window {
 }
 
 impl Ring {
-    /// Most packets that this node sends on its next visit.
+    /// Maximum packets that this node sends on its next visit.
     #[must_use]
     pub fn visit_max(&self) -> u32 {
         self.params.max_messages + self.rotation.window.extra
     }
 
-    /// A visit begins: a loss or a long rotation halves the extra packets.
+    /// Starts a visit. A loss or a long rotation halves the extra packets.
     pub(super) fn open_window(&mut self, token: &OrfToken) {
         let (rotation, longest) =
             (self.stats.token_rotation_last, (self.pace.token_retransmit / 4).min(ROTATION_MAX));
@@ -58,7 +58,8 @@ impl Ring {
         window.unused = window.extra;
     }
 
-    /// So many extra packets were sent. If more wait, the next visit is longer: by one plain visit for all members together.
+    /// Records that `extra` extra packets were sent. If more are queued, the window grows, by one plain visit for all
+    /// members together.
     pub(super) fn use_window(&mut self, extra: u32) {
         self.rotation.window.unused -= extra;
         self.stats.mcast_extra += u64::from(extra);

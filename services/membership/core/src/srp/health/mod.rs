@@ -160,7 +160,7 @@ impl Ring {
         let interval = self.probe_interval();
         if !self.timers.is_set(Timer::Probe) {
             // Jitter: all nodes see a symptom at the same time, and must not probe in one burst.
-            let delay = self.chance.up_to(interval);
+            let delay = self.rng.up_to(interval);
             self.set_timer(Timer::Probe, delay);
         }
         Some(self.now() + interval * LINGER_INTERVALS + self.longest_delay())
