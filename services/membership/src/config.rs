@@ -1,4 +1,4 @@
-//! corosync.conf as this daemon needs it: who is in the ring, at which address, with which timers.
+//! This daemon's view of corosync.conf: the ring's members, their addresses, and the timers.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,28 +22,27 @@ use crate::transport::{Group, KnetConfig};
 /// `totemsrp_net_mtu_adjust`.
 const HEADERS: u32 = 2 * 45;
 
-/// Bytes of the largest packet's content on knet, whatever the path carries. Source: corosync
-/// `totemconfig.c`.
+/// Maximum packet payload on knet in bytes, regardless of the path MTU. Source: corosync `totemconfig.c`.
 const KNET_NET_MTU: u32 = 65_536 - HEADERS;
 
 /// Why the configuration cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// The file is there but cannot be read.
+    /// The file exists but cannot be read.
     #[error("cannot read {path}")]
     Read {
         /// The file.
         path: PathBuf,
-        /// What the operating system says.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
-    /// The file is no valid corosync.conf.
+    /// The file is not a valid corosync.conf.
     #[error("{path} is invalid")]
     Mistakes {
         /// The file.
         path: PathBuf,
-        /// All of them, with line and key.
+        /// All errors, each with its line and key.
         #[source]
         source: ConfErrors,
     },
@@ -56,7 +55,7 @@ pub enum ConfigError {
         path: PathBuf,
         /// This node's name.
         name: NodeName,
-        /// The names that are there.
+        /// The node names in the file.
         known: String,
     },
     /// A node has no address on a link that this node has.
@@ -85,17 +84,17 @@ pub enum ConfigError {
         /// Its id.
         id: NodeId,
     },
-    /// `mcastaddr` is no multicast group.
+    /// `mcastaddr` is not a multicast address.
     #[error(
         "{path}: invalid totem.interface.mcastaddr '{value}': expected a multicast address of the nodes' address family, such as 239.192.1.1"
     )]
     NoGroup {
         /// The file.
         path: PathBuf,
-        /// What it says.
+        /// The configured value.
         value: String,
     },
-    /// knet would send in clear, and the file does not say that it shall.
+    /// knet would send in cleartext, but the file does not request that explicitly.
     #[error(
         "{path} does not specify how the ring is protected; set 'secauth: on' in the totem section (line {line}), or 'secauth: off' if anyone on the network may read and forge its packets"
     )]
@@ -112,7 +111,7 @@ pub enum ConfigError {
     Key {
         /// The file.
         path: PathBuf,
-        /// What the operating system says.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
@@ -127,9 +126,9 @@ pub enum ConfigError {
         link: u8,
         /// The node.
         node: String,
-        /// What was looked up.
+        /// The host name.
         address: String,
-        /// What the resolver says.
+        /// The resolver's error.
         #[source]
         source: io::Error,
     },
@@ -153,7 +152,7 @@ pub enum ConfigError {
         path: PathBuf,
         /// The line of the key, or of the section if the value is derived.
         line: u32,
-        /// Which.
+        /// The invalid setting.
         #[source]
         source: ParamsError,
     },
@@ -182,7 +181,7 @@ pub struct MemberConfig {
     pub addresses: BTreeMap<u8, IpAddr>,
 }
 
-/// How packets travel.
+/// The transport and its settings.
 #[derive(Debug, Clone)]
 pub enum TransportConfig {
     /// Several links, protected if so configured.
@@ -194,7 +193,7 @@ pub enum TransportConfig {
 }
 
 impl TransportConfig {
-    /// The word in corosync.conf.
+    /// The transport's name in corosync.conf.
     #[must_use]
     pub fn name(&self) -> &'static str {
         self.kind().as_str()
@@ -214,7 +213,7 @@ impl TransportConfig {
         matches!(self, Self::Knet(knet) if knet.protection.needs_key())
     }
 
-    /// Whether the other can take its place without new sockets.
+    /// Whether `other` can replace it without new sockets.
     fn fits_in_place(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Udp(one), Self::Udp(two)) => one == two,
@@ -223,7 +222,7 @@ impl TransportConfig {
     }
 }
 
-/// What the ring needs to know.
+/// The ring's configuration.
 #[derive(Debug, Clone)]
 pub struct RingConfig {
     /// Name of the cluster.
@@ -238,7 +237,7 @@ pub struct RingConfig {
     pub ports: BTreeMap<u8, u16>,
     /// The scope ID of the link-local addresses on each link: the index of this node's interface.
     pub scope_ids: BTreeMap<u8, u32>,
-    /// How packets travel.
+    /// The transport.
     pub transport: TransportConfig,
     /// Whether the ring's thread may run in real time.
     pub real_time: bool,
@@ -247,7 +246,7 @@ pub struct RingConfig {
 }
 
 impl RingConfig {
-    /// Where this node's socket on its first link is bound.
+    /// The bind address of this node's first link.
     ///
     /// # Panics
     /// Never: the configuration was checked to list this node with an address.
@@ -256,19 +255,19 @@ impl RingConfig {
         *self.local_addresses().values().next().expect("this node is listed with an address")
     }
 
-    /// Where this node's sockets are bound, by link.
+    /// This node's bind addresses, by link.
     #[must_use]
     pub fn local_addresses(&self) -> BTreeMap<u8, SocketAddr> {
         self.members.iter().find(|member| member.node == self.me).map_or_else(BTreeMap::new, |me| self.at(me))
     }
 
-    /// Where the other nodes are, by node and link.
+    /// The other nodes' addresses, by node and link.
     pub fn peers(&self) -> impl Iterator<Item = (NodeId, BTreeMap<u8, SocketAddr>)> + '_ {
         let others = self.members.iter().filter(|member| member.node != self.me);
         others.map(|member| (member.node, self.at(member)))
     }
 
-    /// Where the other nodes are, for transports of one link.
+    /// The other nodes' addresses, for single-link transports.
     #[must_use]
     pub fn peer_addresses(&self) -> BTreeMap<NodeId, SocketAddr> {
         self.peers().filter_map(|(node, links)| Some((node, *links.values().next()?))).collect()
@@ -282,8 +281,7 @@ impl RingConfig {
         member.addresses.iter().filter_map(at).collect()
     }
 
-    /// Whether the other configuration is for this very node and transport, so that it may take this one's place
-    /// while the ring runs.
+    /// Whether `other` is for the same node and transport, so that it can be applied while the ring runs.
     #[must_use]
     pub fn fits_in_place(&self, other: &Self) -> bool {
         let same_links = matches!(self.transport, TransportConfig::Knet(_))
@@ -301,7 +299,7 @@ impl RingConfig {
     }
 }
 
-/// Where the configuration comes from, each time it is (re)loaded.
+/// The source from which the configuration is loaded and reloaded.
 #[derive(Debug, Clone)]
 pub struct ConfigSource {
     root: Root,
@@ -315,7 +313,7 @@ impl ConfigSource {
         Self { root: daemon.root.clone(), node: daemon.node.clone() }
     }
 
-    /// Where this node's corosync.conf is.
+    /// The path of this node's corosync.conf.
     #[must_use]
     pub fn path(&self) -> PathBuf {
         self.root.corosync_conf()
@@ -327,7 +325,7 @@ impl ConfigSource {
         self.node.name.as_str()
     }
 
-    /// Judges the text of a corosync.conf as if it stood in this node's file.
+    /// Validates `text` as if it were this node's corosync.conf.
     ///
     /// # Errors
     /// As [`ConfigSource::load`].
@@ -352,7 +350,7 @@ impl ConfigSource {
     }
 }
 
-/// corosync takes silence for "none"; a line that was lost in an edit must not open the ring.
+/// corosync defaults to "none", but a line that was lost in an edit must not leave the ring unprotected.
 fn chooses_protection(text: &str) -> bool {
     Tree::parse(text)
         .is_ok_and(|tree| tree.value("totem.secauth").or(tree.value("totem.crypto_hash")).is_some())
@@ -394,7 +392,8 @@ fn parse(text: &str, local: &NodeConfig, path: PathBuf, root: &Root) -> Result<R
             ConfigError::Params { path, line: totem_line(text, key), source }
         })?;
     if conf.nodes.len() > 1 {
-        // Joins of others come at once; knet's links carry them after three pings, four of which go in a token timeout.
+        // The others send joins at once, but a knet link carries them only after three pings, at four pings per token
+        // timeout.
         let links_up =
             if matches!(transport, TransportConfig::Knet(_)) { params.token } else { Duration::ZERO };
         params.alone_first = links_up + 2 * params.join;
@@ -532,7 +531,7 @@ fn resolve(address: &str, version: IpVersion) -> io::Result<IpAddr> {
 
 fn settings(totem: &Totem, transport: &TransportConfig) -> TotemSettings {
     let timing = &totem.timing;
-    // knet cuts packets itself, to what the path carries.
+    // knet fragments packets to the path MTU itself.
     let net_mtu = match transport {
         TransportConfig::Knet(_) => Some(KNET_NET_MTU),
         TransportConfig::Udpu | TransportConfig::Udp(_) => {

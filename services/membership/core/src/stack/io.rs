@@ -1,4 +1,4 @@
-//! What crosses the border of the stack: inputs, outputs and the types inside them.
+//! The stack's interface: inputs, outputs and the types that they contain.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ use crate::{
 /// Identifies a local client. Chosen by the driver, never used twice.
 pub type ClientId = u64;
 
-/// What a stack is made of.
+/// The configuration of a stack.
 #[derive(Debug, Clone)]
 pub struct StackConfig {
     /// This node.
@@ -25,14 +25,14 @@ pub struct StackConfig {
     pub params: Params,
     /// `totem.config_version`, 0 when there is none.
     pub config_version: u64,
-    /// The feature level to announce, [`LEVEL`](crate::feature::LEVEL) as a rule; `None` = take no part in
-    /// feature levels, as corosync.
+    /// The feature level to announce, normally [`LEVEL`](crate::feature::LEVEL); `None` = no feature negotiation, as in
+    /// corosync.
     pub feature_level: Option<u32>,
-    /// Feeds the random delays of the ring.
+    /// Seeds the ring's random delays.
     pub seed: u64,
 }
 
-/// What happened.
+/// An event for the stack to handle.
 #[derive(Debug, Clone)]
 pub enum Input {
     /// The sockets are up.
@@ -42,9 +42,9 @@ pub enum Input {
     },
     /// A datagram as received (decrypted).
     Datagram(Bytes),
-    /// The time of [`Stack::next_deadline`](super::Stack::next_deadline) has come.
+    /// The deadline from [`Stack::next_deadline`](super::Stack::next_deadline) has expired.
     Timer,
-    /// Answer to [`Output::StoreRingSeq`].
+    /// Response to [`Output::StoreRingSeq`].
     Stored {
         /// The sequence that was stored.
         ring_seq: u64,
@@ -60,8 +60,8 @@ pub enum Input {
     },
     /// Leave the ring; nothing is sent afterwards.
     Leave,
-    /// A client joins a group, one group per client. Answered by [`GroupEvent::Joined`] when the
-    /// join comes back in order, or by [`Output::GroupRefused`].
+    /// A client joins a group, one group per client. The response is [`GroupEvent::Joined`] when the join is delivered in
+    /// order, or [`Output::GroupRefused`].
     GroupJoin {
         /// The client.
         client: ClientId,
@@ -69,7 +69,7 @@ pub enum Input {
         pid: u32,
         /// The group.
         group: GroupName,
-        /// When it sees messages.
+        /// The delivery guarantee for its messages.
         delivery: Guarantee,
     },
     /// A client sends to its group, at most
@@ -77,50 +77,51 @@ pub enum Input {
     GroupMulticast {
         /// The client.
         client: ClientId,
-        /// What it sends.
+        /// The message.
         payload: Bytes,
     },
-    /// A client tells its group something that needs no order and may be lost: [`GroupEvent::Hint`] at the other nodes, or an
-    /// ordinary message at all of them.
+    /// A client sends an unordered, unreliable message to its group. It is delivered as a [`GroupEvent::Hint`] on the other
+    /// nodes, or as an ordinary message on all of them.
     GroupHint {
         /// The client.
         client: ClientId,
-        /// What it tells.
+        /// The hint.
         payload: Bytes,
     },
-    /// A client asks whether the ring is still whole: answered by [`GroupEvent::Confirmed`], in order with the messages.
+    /// A client requests confirmation that the ring is intact. [`GroupEvent::Confirmed`] follows, in order with the
+    /// messages.
     GroupConfirm {
         /// The client.
         client: ClientId,
-        /// Names the question; rises. One answer may stand for several questions.
+        /// An increasing request number. One confirmation may cover several requests.
         question: u64,
     },
-    /// A client leaves its group, or vanished.
+    /// A client leaves its group, or has disconnected.
     GroupLeave {
         /// The client.
         client: ClientId,
-        /// How.
+        /// Why it leaves.
         reason: LeaveReason,
     },
-    /// A service that runs in another process is there: it takes part in synchronisation and gets
-    /// its messages. What it missed on this ring is told again.
+    /// A service in another process attaches: it takes part in synchronisation and receives its messages. Events that it
+    /// missed on this ring are replayed.
     ServiceAttach {
         /// Its number: 5 (votequorum), or 6 to 63 for our own but 40, which is part of the stack.
         service: u16,
     },
-    /// Such a service is gone.
+    /// An external service detaches.
     ServiceDetach {
         /// Its number.
         service: u16,
     },
-    /// A message of such a service to all nodes.
+    /// A message of an external service to all nodes.
     ServiceMulticast {
         /// Its number.
         service: u16,
         /// The complete message, header included.
         message: Bytes,
     },
-    /// Answer to [`ServiceEvent::SyncStarted`]: what the service tells the others.
+    /// Response to [`ServiceEvent::SyncStarted`]: the service's synchronisation messages.
     SyncMessages {
         /// Its number.
         service: u16,
@@ -129,16 +130,16 @@ pub enum Input {
         /// Complete messages, possibly none.
         messages: Vec<Bytes>,
     },
-    /// Ask every node to read its configuration again.
+    /// Request that every node reloads its configuration.
     ReloadConfig,
-    /// Order a step of this node's change of keys: it comes back as [`Output::CryptoPhase`].
+    /// Order a phase of this node's key change; it is delivered as [`Output::CryptoPhase`].
     CryptoReconfig {
-        /// 1 send with the new key, 2 refuse the old one.
+        /// 1 send with the new key, 2 reject the old one.
         phase: u32,
     },
-    /// Make a node end itself.
+    /// Make a node terminate.
     KillNode {
-        /// Which.
+        /// The target node.
         node: NodeId,
         /// Text for its log.
         reason: String,
@@ -148,41 +149,41 @@ pub enum Input {
 /// How a client leaves its group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeaveReason {
-    /// It asked to. It gets events until its own leave comes back in order.
+    /// At its own request. It receives events until its leave is delivered in order.
     Leave,
     /// Its process is gone: no more events.
     ProcessDown,
 }
 
-/// What must be done, in this order.
+/// An action for the driver. Outputs must be executed in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
-    /// Send a datagram. Errors are lost packets.
+    /// Send a datagram. A send error counts as packet loss.
     Send {
-        /// To whom.
+        /// The recipients.
         to: Destination,
         /// The complete datagram.
         packet: Bytes,
     },
-    /// Store this upper bound of the ring sequence in the background, then answer with [`Input::Stored`].
+    /// Store this upper bound of the ring sequence in the background, then respond with [`Input::Stored`].
     StoreRingSeq(u64),
     /// The state of the ring changed.
     StateChanged {
-        /// Before.
+        /// The previous state.
         from: StateName,
-        /// Now.
+        /// The new state.
         to: StateName,
-        /// Why.
+        /// The cause of the change.
         reason: Reason,
     },
     /// The configuration changed.
     Configuration(ConfigurationChange),
-    /// What the members of the ring have agreed to beyond corosync: in each synchronisation of a node that takes
-    /// part, before ordinary messages flow again, and when a member changes its mind.
+    /// The features that the ring's members have negotiated beyond corosync. A node that negotiates emits it in each
+    /// synchronisation, before ordinary messages resume, and when a member changes its offer.
     FeaturesAgreed {
         /// The ring.
         ring: RingId,
-        /// What all its members have.
+        /// The features common to all members.
         agreed: Agreed,
     },
     /// All services of all members are synchronised; ordinary messages flow again.
@@ -192,11 +193,11 @@ pub enum Output {
         /// Its members, ascending.
         members: Vec<NodeId>,
     },
-    /// Something for a client.
+    /// An event for a client.
     Group {
         /// The client.
         client: ClientId,
-        /// What.
+        /// The event.
         event: GroupEvent,
     },
     /// Whether clients should send: closed when the send queue is three quarters full, open again
@@ -205,98 +206,98 @@ pub enum Output {
         /// Clients may send.
         open: bool,
     },
-    /// A request of a client was not taken.
+    /// A client's request was rejected.
     GroupRefused {
         /// The client.
         client: ClientId,
-        /// Why.
+        /// The cause.
         reason: RefuseReason,
     },
-    /// Something for an attached service.
+    /// An event for an attached service.
     Service {
         /// The service.
         service: u16,
-        /// What.
+        /// The event.
         event: ServiceEvent,
     },
-    /// Another node (or this one) had this node killed: end at once, without leaving.
+    /// Another node (or this one) requested this node's termination: exit at once, without leaving.
     Killed {
-        /// Who asked.
+        /// The requesting node.
         by: NodeId,
         /// Text for the log.
         reason: String,
     },
-    /// This node's own [`Input::CryptoReconfig`] came back in order.
+    /// This node's own [`Input::CryptoReconfig`] was delivered in order.
     CryptoPhase {
-        /// 1 send with the new key, 2 refuse the old one.
+        /// 1 send with the new key, 2 reject the old one.
         phase: u32,
     },
-    /// Read the configuration again.
+    /// Reload the configuration.
     ReloadRequested {
-        /// Who asked; possibly this node.
+        /// The requesting node; possibly this one.
         by: NodeId,
     },
 }
 
-/// Something for a client of a group. All clients of a group on all nodes see the same order, but for hints.
+/// An event for a client of a group. All clients of a group on all nodes see the same order, except for hints.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GroupEvent {
-    /// The client's join came back: from here on it sees everything.
+    /// The client's join was delivered; it receives all later events.
     Joined {
-        /// Where in the order: the ring.
+        /// The ring that ordered this event.
         ring: RingId,
-        /// Where in the order: the sequence number there.
+        /// Its sequence number in that ring.
         seq: u32,
     },
     /// The members changed, or are confirmed: every client gets one after each synchronisation.
     Members {
-        /// Where in the order: the ring.
+        /// The ring that ordered this event.
         ring: RingId,
-        /// Where in the order: the sequence number there.
+        /// Its sequence number in that ring.
         seq: u32,
         /// The members after the change, by node and pid.
         members: Vec<Member>,
-        /// Who joined.
+        /// The members that joined.
         joined: Vec<(Member, ChangeReason)>,
-        /// Who left.
+        /// The members that left.
         left: Vec<(Member, ChangeReason)>,
     },
-    /// A hint of a member on another node. It has no place in the order, and may come twice or never.
+    /// A hint from a member on another node. It is unordered, and may be duplicated or lost.
     Hint {
         /// The sender's node.
         origin: NodeId,
         /// Its process id there.
         pid: u32,
-        /// What it tells.
+        /// The hint.
         payload: Bytes,
     },
     /// A message.
     Message {
-        /// Where in the order: the ring.
+        /// The ring that ordered this message.
         ring: RingId,
-        /// Where in the order: the sequence number there. Messages that shared a packet share it.
+        /// Its sequence number in that ring. Messages that shared a packet share it.
         seq: u32,
         /// The node that sent it.
         origin: NodeId,
         /// The process that sent it.
         pid: u32,
-        /// What it sent.
+        /// The message.
         payload: Bytes,
-        /// Nodes joined while it was being sent in fragments. They do not get it, although they
-        /// are members now; all others get it, and with this mark.
+        /// Nodes joined while it was being sent in fragments. They do not receive it, although they are members now; all
+        /// others receive it with this flag set.
         spans_change: bool,
     },
-    /// All members of the ring were in it after the client had asked, and all that any of them had sent before is
-    /// delivered. If the ring changes before there is an answer, the next ring gives it.
+    /// All members were still in the ring after the client's request, and all messages that they had sent before it are
+    /// delivered. If the ring changes first, the next ring confirms.
     Confirmed {
         /// The ring.
         ring: RingId,
-        /// The latest question that is answered; those before it are, too.
+        /// The latest confirmed request; it covers all earlier ones.
         question: u64,
     },
-    /// The configuration changed. Messages after a transitional configuration may be missing at
-    /// former members; with safe delivery they are the ones that were held back. The members of the
-    /// group are certain again with the next [`GroupEvent::Members`] after the regular one.
+    /// The configuration changed. Messages after a transitional configuration may be missing at former members; with safe
+    /// delivery they are the ones that were held back. The group's membership is known again with the next
+    /// [`GroupEvent::Members`] after the regular configuration.
     Configuration {
         /// The new ring.
         ring: RingId,
@@ -310,13 +311,13 @@ pub enum GroupEvent {
 /// Which configuration of extended virtual synchrony.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConfigurationKind {
-    /// The old one reduced to those who move on together.
+    /// The old one, reduced to the members that enter the new ring together.
     Transitional,
     /// The new one.
     Regular,
 }
 
-/// Why a request of a client was not taken. Nothing was sent.
+/// Why a client's request was rejected. Nothing was sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RefuseReason {
     /// The client is in no group.
@@ -328,35 +329,35 @@ pub enum RefuseReason {
     /// The payload is above the limit.
     #[error("the message is longer than {} bytes", super::GROUP_PAYLOAD_MAX)]
     TooLarge,
-    /// Too much waits to be sent; [`Output::Flow`] tells when to try again.
+    /// The send queue is full; [`Output::Flow`] signals when to retry.
     #[error("the send queue is full")]
     QueueFull,
-    /// The node has as many clients as it can.
+    /// The node has reached its client limit.
     #[error("the node has reached its limit of {} clients", super::CLIENTS_MAX)]
     TooManyClients,
 }
 
-/// Something for an attached service, in ring order.
+/// An event for an attached service, in ring order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ServiceEvent {
-    /// A configuration is installed and its synchronisation begins: answer with
-    /// [`Input::SyncMessages`] within [`EXTERNAL_SYNC_WAIT`](super::EXTERNAL_SYNC_WAIT).
+    /// A configuration is installed and its synchronisation begins: respond with [`Input::SyncMessages`] within
+    /// [`EXTERNAL_SYNC_WAIT`](super::EXTERNAL_SYNC_WAIT).
     SyncStarted {
         /// The ring.
         ring: RingId,
         /// Its members, ascending.
         members: Vec<NodeId>,
-        /// Those that came along from the last configuration, ascending.
+        /// The members of the transitional configuration, ascending.
         transitional: Vec<NodeId>,
     },
-    /// A message of the service; one's own come back like all others.
+    /// A message of the service, including this node's own.
     Message {
-        /// Who sent it.
+        /// The sender.
         from: NodeId,
         /// The complete message, header included.
         message: Bytes,
     },
-    /// All members have sent their messages for this ring: take them into effect.
+    /// All members have sent their messages for this ring: apply them.
     SyncActivated {
         /// The ring.
         ring: RingId,

@@ -1,13 +1,13 @@
-//! The whole of one node's membership: the ring, and on it packing, synchronisation, process
-//! groups and the services of other processes.
+//! One node's complete membership stack: the ring and, on top of it, packing, synchronisation, process groups and the
+//! services of other processes.
 //!
-//! One input, then drain all outputs, in order. The ring's outputs are handled strictly in their
-//! order, because a message means something else before a configuration change than after it.
+//! One input, then drain all outputs, in order. The ring's outputs are handled strictly in order, because a message's
+//! meaning depends on whether it precedes or follows a configuration change.
 //!
-//! - `io`: inputs, outputs and events; `status`: what it looks like
-//! - `sending`: what is staged, and when it goes into the ring
+//! - `io`: inputs, outputs and events; `status`: status reports
+//! - `sending`: message staging, and flushing to the ring
 //! - `round`: configuration changes and synchronisation
-//! - `clients`: local clients of groups, safe delivery; `hint`: what they tell each other outside the order
+//! - `clients`: local clients of groups, safe delivery; `hint`: their unordered messages
 //! - `external`, `replay`: services in other processes
 //!
 //! ```
@@ -121,7 +121,7 @@ pub struct Stack {
 }
 
 impl Stack {
-    /// A silent node; [`Input::Start`] makes it look for others.
+    /// A stopped node; [`Input::Start`] starts discovery.
     #[must_use]
     pub fn new(config: StackConfig) -> Self {
         let StackConfig { me, members, mut params, config_version, feature_level, seed } = config;
@@ -147,7 +147,7 @@ impl Stack {
         }
     }
 
-    /// What happened. `now` is the only clock that the stack has.
+    /// Handles one input. `now` is the stack's only clock.
     pub fn handle_input(&mut self, now: Instant, input: Input) {
         match input {
             Input::Start { stored_ring_seq } => {
@@ -206,7 +206,7 @@ impl Stack {
         self.update_flow();
     }
 
-    /// What must be done. Call until it returns `None`, then wait for the next input.
+    /// Returns the next output. Call until it returns `None`, then wait for the next input.
     #[inline]
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
@@ -218,13 +218,13 @@ impl Stack {
         [self.ring.next_deadline(), self.externals.deadline()].into_iter().flatten().min()
     }
 
-    /// Who is in which group.
+    /// The process groups and their members.
     #[must_use]
     pub fn groups(&self) -> &ProcessTable {
         self.cpg.table()
     }
 
-    /// What the stack looks like now.
+    /// The stack's current status.
     #[must_use]
     pub fn status(&self) -> StackStatus {
         let progress = self.sync.progress();
@@ -243,13 +243,13 @@ impl Stack {
         }
     }
 
-    /// How far the messages of the ring have come; cheap enough to be asked after every input.
+    /// The ring's message progress; cheap enough to query after every input.
     #[must_use]
     pub fn progress(&self) -> RingProgress {
         self.ring.progress()
     }
 
-    /// Most packets that this node sends on its next token visit.
+    /// Maximum packets that this node sends on its next token visit.
     #[must_use]
     pub fn visit_max(&self) -> u32 {
         self.ring.visit_max()
@@ -275,7 +275,7 @@ impl Stack {
     }
 
     fn handle_datagram(&mut self, now: Instant, datagram: Bytes) {
-        // The token comes, or goes on from here.
+        // The token arrives, or is forwarded from here.
         match datagram.get(DATAGRAM_TYPE) {
             Some(&TYPE_ORF_TOKEN) => self.flush(now),
             Some(&TYPE_HOLD_CANCEL) if self.ring.has_token() => self.flush(now),
@@ -302,7 +302,7 @@ impl Stack {
         self.drain_ring(now);
     }
 
-    /// Handles what the ring puts out, in order, and what that makes it put out.
+    /// Handles the ring's outputs in order, including those that this handling produces.
     fn drain_ring(&mut self, now: Instant) {
         loop {
             self.from_ring.extend(std::iter::from_fn(|| self.ring.poll_output()));
