@@ -1,4 +1,4 @@
-//! The border of the core: everything that goes in and everything that comes out.
+//! The core's interface: its inputs and outputs.
 
 use std::time::Instant;
 
@@ -20,15 +20,15 @@ use crate::{
 /// An event for the replica. The driver drains all outputs after each input.
 #[derive(Debug, Clone)]
 pub enum Input {
-    /// The group has these members, at this place in the order of its messages.
+    /// The group's membership, at this position in its message order.
     Members {
-        /// The ring that the group now lives in.
+        /// The group's current ring.
         ring: RingId,
         /// Nodes with a replica in the group. Empty, or without this node: the replica is not in it.
         members: Vec<NodeId>,
     },
     /// The ring is changing: messages up to the next `Members` were delivered in a transitional
-    /// configuration, where messages may be missing. Must be handed in at its place in the order.
+    /// configuration, where messages may be missing. Must be fed at its position in the order.
     Transitional,
     /// A message of the group, in the agreed order, the replica's own ones included.
     Message {
@@ -37,19 +37,19 @@ pub enum Input {
         /// Its bytes.
         payload: Bytes,
     },
-    /// Another member's [`Output::Hint`]: at any time, twice, or never. Part of a batch, as a message is.
+    /// Another member's [`Output::Hint`], which may be reordered, duplicated or lost. Part of a batch, as a message is.
     Hint {
         /// The sender, as reported by the group.
         from: NodeId,
         /// Its bytes.
         payload: Bytes,
     },
-    /// Answer to [`Output::Confirm`], in order with the messages: all members of the ring were in it after the question, and
-    /// all their earlier messages have been delivered.
+    /// Response to [`Output::Confirm`], in order with the messages: all members were still in the ring after the request,
+    /// and all their earlier messages have been delivered.
     Confirmed {
         /// The ring.
         ring: RingId,
-        /// This question is answered, and all before it.
+        /// The latest confirmed request; it covers all earlier ones.
         question: u64,
     },
     /// All messages of one token visit have been delivered, and can be stored.
@@ -62,7 +62,7 @@ pub enum Input {
     QuorumLost,
     /// A local caller wants to write.
     Request {
-        /// Names the request in its reply.
+        /// Identifies the request in its reply.
         handle: Handle,
         /// The operation.
         request: OperationRequest,
@@ -72,7 +72,7 @@ pub enum Input {
     /// A local caller wants a read that reflects every acknowledged write: once
     /// replied to, a read of the tree is linearizable.
     Barrier {
-        /// Names the request in its reply.
+        /// Identifies the request in its reply.
         handle: Handle,
         /// Identifies it; unique.
         id: RequestId,
@@ -84,8 +84,7 @@ pub enum Input {
         /// Number of the batch.
         batch: BatchId,
     },
-    /// A batch could not be written. The replica answers no more writes until it is loaded again; the
-    /// driver leaves the group.
+    /// A batch could not be written. The replica accepts no more writes until it is reloaded; the driver leaves the group.
     StoreFailed {
         /// Number of the batch.
         batch: BatchId,
@@ -101,8 +100,8 @@ pub enum Input {
     Timer,
     /// Whether the node is stand-alone: no group, always writable.
     LocalMode(bool),
-    /// The node, stand-alone, has left its cluster for good: the tree stays, and the epochs of that cluster are
-    /// forgotten. Nothing to do for one that was never in any.
+    /// The stand-alone node has permanently left its cluster: the tree stays, and that cluster's epochs are discarded. No
+    /// effect on a node that was never in a cluster.
     Separated,
     /// The ring that owes its quorum to this node's local corosync.conf and would have none under the tree's, if any, with a
     /// digest of that file's votes and quorum rule. Its epochs are recorded as an override. It must precede the
@@ -114,17 +113,18 @@ pub enum Input {
 /// An action for the driver, which executes them in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
-    /// Send to the group, in this order; if the group takes no more at the moment, keep and send later.
+    /// Send to the group, in this order; under backpressure, queue it and send it later.
     Multicast(Bytes),
-    /// Tell the other members as soon as possible: as [`Input::Hint`], or like any other message. It may be lost.
+    /// Send to the other members as soon as possible, as an [`Input::Hint`] or as an ordinary message. It may be lost.
     Hint(Bytes),
-    /// Ask the group whether the ring is still whole, then hand in [`Input::Confirmed`]. Lost with the group.
+    /// Request confirmation that the ring is intact, then feed [`Input::Confirmed`]. The request is dropped if the group is
+    /// lost.
     Confirm {
-        /// Names the question; rises.
+        /// An increasing request number.
         question: u64,
     },
-    /// Pass a request to another node's [`Replica::serve`](crate::Replica::serve), point to point and at most once, then hand in
-    /// [`Input::Fetched`].
+    /// Pass a request to another node's [`Replica::serve`](crate::Replica::serve), point to point and at most once, then
+    /// feed [`Input::Fetched`].
     Fetch {
         /// The node.
         peer: NodeId,
@@ -135,17 +135,17 @@ pub enum Output {
         /// The bytes.
         request: Bytes,
     },
-    /// Write and sync, then hand in [`Input::Stored`]. There is never more than one batch under way.
+    /// Write and sync, then feed [`Input::Stored`]. At most one batch is in flight.
     Store(Batch),
     /// The one reply to a request.
     Reply {
         /// Which request.
         handle: Handle,
-        /// The answer.
+        /// The result.
         reply: Reply,
     },
-    /// An operation was performed here, or refused, or recognised as a repetition. Emitted in the
-    /// group's order, before it is committed: for spans, and for state derived from the tree.
+    /// An operation was applied here, rejected, or recognised as a duplicate. Emitted in the group's order, before it is
+    /// committed: for spans, and for state derived from the tree.
     Performed {
         /// The operation with its trace context.
         envelope: Envelope,
@@ -161,8 +161,8 @@ pub enum Output {
     Committed(Vec<Replacement>),
     /// Changes that can no longer be lost, each version once and in order: for watchers.
     Changed(Vec<Change>),
-    /// The watchers' place in history is gone (compacted, or the history was replaced after an override
-    /// or stand-alone writes). They must read everything again.
+    /// The watchers' position in the history no longer exists (compacted, or the history was replaced after an override or
+    /// stand-alone writes). They must reread everything.
     WatchReset {
         /// Version of the tree now.
         version: u64,
@@ -180,16 +180,16 @@ pub enum Output {
     },
     /// The replica's state changed.
     StateChanged {
-        /// Before.
+        /// The previous state.
         from: State,
-        /// Now.
+        /// The new state.
         to: State,
         /// The cause.
         reason: Reason,
     },
     /// This replica's writes beyond the common history became a conflict copy, which the next batch stores.
     ConflictKept {
-        /// Which history was left.
+        /// Identifies the abandoned history.
         header: ConflictHeader,
         /// The entries in the copy.
         paths: Vec<ConfigPath>,
@@ -199,7 +199,7 @@ pub enum Output {
     DivergenceDetected {
         /// The other replica.
         node: NodeId,
-        /// The version that is not the same.
+        /// The version at which the trees differ.
         version: u64,
     },
 }
@@ -253,11 +253,11 @@ pub enum Reason {
     QuorumChanged,
     /// A round of synchronisation began.
     RoundStarted,
-    /// All participants are the same: a new epoch began.
+    /// All participants have the same state: a new epoch began.
     EpochBegan(Epoch),
-    /// The group went on without this replica, which was slow or far behind.
+    /// The group continued without this replica, which was slow or far behind.
     LeftOut,
-    /// The replica met an operation that it cannot read.
+    /// The replica received an operation that it cannot decode.
     CannotRead,
     /// The store failed.
     StoreFailed,

@@ -1,18 +1,18 @@
 //! The replicated tree of the cluster: what pmxcfs calls memdb, dcdb and dfsm, as one state machine.
 //!
-//! **What it is.** A [`Replica`] holds the tree in memory, takes part in one process group of all
-//! replicas, and turns the group's agreed order into one history: every replica performs the same
-//! operations in the same order, stores them in atomic batches, and tells the others what it has stored.
-//! The originator answers a request when members with enough votes have it on disk.
+//! **What it is.** A [`Replica`] holds the tree in memory, takes part in one process group of all replicas, and turns the
+//! group's agreed order into one history: every replica applies the same operations in the same order, stores them in
+//! atomic batches, and reports its durable position to the others. The originator acknowledges a request when members with
+//! enough votes have it on disk.
 //!
 //! **What it never does.** It decides neither membership nor quorum, touches no socket, file, clock or
-//! thread, and never waits: storing is an output, and what depends on it happens when the answer is in.
+//! thread, and never blocks: storing is an output, and dependent steps run when its completion is fed back.
 //!
-//! **Contract.** Hand in one [`Input`], then drain [`Replica::poll_output`], in order; hand in
-//! [`Input::Timer`] when [`Replica::next_deadline`] has passed. The group's events go in exactly in the
-//! group's order, [`Input::Transitional`] included: messages that are delivered while a ring changes may
-//! have holes before them and must not become history. [`Output::Multicast`] goes out in order, once;
-//! [`Output::Store`] is written atomically and synced before [`Input::Stored`].
+//! **Contract.** Feed one [`Input`], then drain [`Replica::poll_output`], in order; feed [`Input::Timer`] when
+//! [`Replica::next_deadline`] has passed. The group's events must be fed in exactly the group's order,
+//! [`Input::Transitional`] included: messages that are delivered while a ring changes may follow gaps and must not become
+//! history. [`Output::Multicast`] is sent in order, once; [`Output::Store`] is written atomically and synced before
+//! [`Input::Stored`].
 //!
 //! ```
 //! use std::time::{Duration, Instant};
@@ -52,24 +52,23 @@
 //! assert_eq!(replies, 1);
 //! ```
 //!
-//! **What is promised**, and where it is argued:
+//! **Guarantees**, and the files that justify them:
 //!
 //! - An acknowledged write is on disk at a majority, in an epoch that this majority has on disk, so every
 //!   later quorate history contains it (`replica/update.rs`, `epoch.rs`). With a QDevice, a ring that may
 //!   have missed writes waits (`replica/witness.rs`). An override or `two_node` can fork the history: `fork.rs`
 //!   chooses the side that continues, and the other becomes a conflict copy (`conflict.rs`).
-//! - An answer is given once: success, refusal, "nothing was sent", or "unknown" (`request.rs`). A
+//! - A request gets one reply: success, rejection, "nothing was sent", or "unknown" (`request.rs`). A
 //!   request id is performed at most once within the last [`LOG_WINDOW`] versions (`log.rs`).
-//! - Watchers see only what can no longer be lost, each version once (`replica/active.rs`).
+//! - Watchers see only committed changes, each version once (`replica/active.rs`).
 //! - Equal epoch and version mean equal trees; every report of stored work carries the checksum, so a
 //!   replica that diverged is found by the next write or barrier and repaired (`ack.rs`).
 //! - Nothing that an older member cannot read is sent or stored unless [`Replica::allows`] it (`replica/levels.rs`).
 //!
-//! **Map.** `path`, `guest`: names and their rules. `entry`, `sha256`, `checksum`, `tree/`: the memdb. `operation`,
-//! `log`, `epoch`: the dcdb, what happened. `message`, `outbox`, `transfer`, `fetch`, `wire`: how it travels.
-//! `quorum`, `ack`, `request`: who must have it, and who waits. `sync`, `replica/`: the dfsm. `batch`,
-//! `load`, `conflict`, `history/`: storage. `status/`: what nodes tell each other beside the tree. `io`, `stats`: the
-//! border.
+//! **Map.** `path`, `guest`: names and their rules. `entry`, `sha256`, `checksum`, `tree/`: the memdb. `operation`, `log`,
+//! `epoch`: the dcdb, the operation history. `message`, `outbox`, `transfer`, `fetch`, `wire`: messages and their encoding.
+//! `quorum`, `ack`, `request`: commit rules and pending requests. `sync`, `replica/`: the dfsm. `batch`, `load`,
+//! `conflict`, `history/`: storage. `status/`: status that nodes exchange outside the tree. `io`, `stats`: the interface.
 //!
 //! **Sources.** pmxcfs(8); pve-cluster `memdb.c`, `dcdb.c`, `dfsm.c` for
 //! names and behaviour. Extended virtual synchrony (Moser, Amir, Melliar-Smith, Agarwal, 1994) for what the

@@ -1,12 +1,13 @@
-//! A replica whose disk is new says nothing of what it once had on it.
+//! Protects acknowledged writes after a replica has lost its store.
 //!
-//! Such a *blank* replica never promised anything; a node that joins is blank, too, but has no vote until it is in
-//! sync. A blank one with votes may have vouched for writes on the disk that is gone. As long as those together with
-//! members that are away could have been the majority that acknowledged a write, a round must not go on without those:
-//! what they have may be the only copy. When nobody is away, or the operator has lowered the expected votes, there
-//! is nothing to wait for.
+//! A replica with an empty store is *blank*: it has no record of any promise. A joining node is blank too, but has no vote
+//! until it is in sync. A blank replica with votes may have acknowledged writes on its lost disk. If the blank and the
+//! offline members together could have been the majority that acknowledged a write, a round must wait for the offline
+//! members, which may have the only copy. It does not wait if no member is offline, or if the operator has lowered the
+//! expected votes.
 //!
-//! A blank replica judges this itself before it adopts anything, so it needs the votes of its ring to take part in a round.
+//! A blank replica checks this itself before it adopts any state, so it needs its ring's quorum view to take part in a
+//! round.
 //! `docs/internals/replication.md`, "A disk that forgets".
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +18,7 @@ use super::{Replica, phase::Phase};
 use crate::{epoch::Epoch, message::MemberState, quorum::QuorumView};
 
 impl MemberState {
-    /// Whether this replica has never been in an epoch, or no longer knows of it.
+    /// Whether this replica has never been in an epoch, or has lost the record of it.
     pub(super) fn is_blank(&self) -> bool {
         (self.epoch, self.promised) == (Epoch::LOCAL, Epoch::LOCAL)
     }
@@ -31,7 +32,7 @@ impl Replica {
         !has_view && (self.epoch, self.promised) == (Epoch::LOCAL, Epoch::LOCAL)
     }
 
-    /// Sends the state that was withheld, if `awaited` was [`Replica::awaits_view`] before the view that just came.
+    /// Sends the withheld state. `awaited` is the value of [`Replica::awaits_view`] before the new view arrived.
     pub(super) fn answer_if_view_came(&mut self, awaited: bool) {
         if let Phase::Exchange(exchange) = &self.phase
             && awaited
@@ -41,9 +42,9 @@ impl Replica {
         }
     }
 
-    /// Whether a round may go on with these states; if not, callers are told who forgot.
-    pub(super) fn remembers_enough(&mut self, states: &BTreeMap<NodeId, MemberState>) -> bool {
-        let forgot = self.who_forgot(states);
+    /// Whether a round may continue with these states. If not, records the blocking blank members for error messages.
+    pub(super) fn may_continue_with_blanks(&mut self, states: &BTreeMap<NodeId, MemberState>) -> bool {
+        let forgot = self.blocking_blanks(states);
         if forgot != self.forgot && !forgot.is_empty() {
             let absent = self.view.as_ref().map(|view| view.absent.as_slice()).unwrap_or_default();
             tracing::warn!(node = %self.settings.node, ?forgot, ?absent, "members have an empty store: waiting for the offline nodes");
@@ -52,12 +53,12 @@ impl Replica {
         self.forgot.is_empty()
     }
 
-    /// Blank participants without whose lost memory it is not safe to go on; none if it is.
-    fn who_forgot(&self, states: &BTreeMap<NodeId, MemberState>) -> BTreeSet<NodeId> {
+    /// The blank participants whose lost data makes it unsafe to continue; empty if it is safe.
+    fn blocking_blanks(&self, states: &BTreeMap<NodeId, MemberState>) -> BTreeSet<NodeId> {
         let blank: BTreeSet<NodeId> =
             states.iter().filter(|(_, state)| state.is_blank()).map(|(node, _)| *node).collect();
         if blank.len() == states.len() {
-            // A new cluster; but not if this node knows that it is none.
+            // A new cluster, unless this node knows that it has lost its store.
             return if self.settings.disk_forgot { blank } else { BTreeSet::new() };
         }
         match &self.view {
@@ -69,16 +70,16 @@ impl Replica {
     }
 }
 
-/// Whether blank participants and those that are away hold enough votes to have acknowledged a write between them.
+/// Whether the blank participants and the offline members together have enough votes to have acknowledged a write.
 fn could_have_acknowledged(
     view: &QuorumView,
     states: &BTreeMap<NodeId, MemberState>,
     blank: &BTreeSet<NodeId>,
 ) -> bool {
-    let everybody = view.absent.is_empty() && view.votes.keys().all(|node| states.contains_key(node));
+    let all_present = view.absent.is_empty() && view.votes.keys().all(|node| states.contains_key(node));
     let blank_votes = view.votes_of(blank);
-    let away = view.expected_votes.saturating_sub(view.votes_of(states.keys()));
-    !everybody && blank_votes > 0 && blank_votes + away > view.expected_votes / 2
+    let offline_votes = view.expected_votes.saturating_sub(view.votes_of(states.keys()));
+    !all_present && blank_votes > 0 && blank_votes + offline_votes > view.expected_votes / 2
 }
 
 #[cfg(test)]
@@ -90,7 +91,7 @@ mod tests {
         quorum::tests::{node, view},
     };
 
-    fn states(remembering: &[u32], blank: &[u32]) -> BTreeMap<NodeId, MemberState> {
+    fn states(intact: &[u32], blank: &[u32]) -> BTreeMap<NodeId, MemberState> {
         let state = |seq| MemberState {
             epoch: Epoch { seq, ..Epoch::LOCAL },
             promised: Epoch { seq, ..Epoch::LOCAL },
@@ -103,18 +104,18 @@ mod tests {
             report: None,
         };
         let with = |ids: &[u32], seq| ids.iter().map(|id| (node(*id), state(seq))).collect::<Vec<_>>();
-        [with(remembering, 4), with(blank, 0)].into_iter().flatten().collect()
+        [with(intact, 4), with(blank, 0)].into_iter().flatten().collect()
     }
 
-    fn blocks(expected: u32, remembering: &[u32], blank: &[u32]) -> bool {
-        let present: Vec<u32> = [remembering, blank].concat();
+    fn blocks(expected: u32, intact: &[u32], blank: &[u32]) -> bool {
+        let present: Vec<u32> = [intact, blank].concat();
         let blank_nodes = blank.iter().copied().map(node).collect();
         let view = view(expected, expected / 2 + 1, &present);
-        could_have_acknowledged(&view, &states(remembering, blank), &blank_nodes)
+        could_have_acknowledged(&view, &states(intact, blank), &blank_nodes)
     }
 
     #[test]
-    fn who_is_blank_or_away_could_have_acknowledged_a_write_if_together_they_are_a_majority() {
+    fn blank_and_offline_members_block_a_round_if_together_they_are_a_majority() {
         assert!(blocks(3, &[3], &[1]));
         assert!(blocks(4, &[3], &[1, 2]));
         assert!(blocks(5, &[1, 2], &[3]));
@@ -123,20 +124,20 @@ mod tests {
     }
 
     #[test]
-    fn when_nobody_is_away_there_is_nothing_to_wait_for() {
+    fn a_round_does_not_wait_if_no_member_is_offline() {
         assert!(!blocks(2, &[1], &[2]));
         assert!(!blocks(3, &[1], &[2, 3]));
     }
 
     #[test]
-    fn who_has_no_vote_never_vouched_for_anything() {
+    fn a_blank_member_without_votes_does_not_block_a_round() {
         let mut view = view(3, 2, &[1, 2]);
         view.votes.insert(node(4), 0);
         assert!(!could_have_acknowledged(&view, &states(&[1, 2], &[4]), &BTreeSet::from([node(4)])));
     }
 
     #[test]
-    fn an_operator_who_lowers_the_expected_votes_goes_on() {
+    fn lowering_the_expected_votes_unblocks_a_round() {
         let mut lowered = view(3, 2, &[1, 3]);
         assert!(could_have_acknowledged(&lowered, &states(&[3], &[1]), &BTreeSet::from([node(1)])));
         lowered.expected_votes = 2;

@@ -81,7 +81,8 @@ impl Replica {
         }
     }
 
-    /// Whether this replica's history would win against an epoch that begins with `target`. Being slow must not cost it that.
+    /// Whether this replica's history would win against an epoch that begins with `target`. A slow replica must not lose
+    /// such a history.
     fn would_prevail(&self, winner: NodeId, target: &MemberState, epoch: Epoch, lineage: &Lineage) -> bool {
         let mut theirs = MemberState { epoch, ..target.clone() };
         if let Some(report) = &mut theirs.report {
@@ -91,7 +92,7 @@ impl Replica {
         sync::winner(&BTreeMap::from([(winner, theirs), (me, self.own_state())])) == me
     }
 
-    /// All participants are ready: their epoch begins here. If this replica cannot enter it, it asks for a round later.
+    /// Enters the observed epoch once all participants are ready. If this replica cannot, it requests a round later.
     fn observed_epoch(&mut self, now: Instant, observer: Observer) {
         let Observer { participants, proposal, states, ready, .. } = observer;
         let Some(group) = &self.group else { return };

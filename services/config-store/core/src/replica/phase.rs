@@ -43,11 +43,11 @@ pub(super) enum Phase {
     Waiting,
     /// The participants report their states.
     Exchange(Exchange),
-    /// The losers catch up; everybody stores its promise.
+    /// The losers catch up; every participant stores its promise.
     Update(Box<Update>),
     /// In sync.
     Active(Active),
-    /// The group goes on without this replica, which may be observing the others' round.
+    /// The group continues without this replica, which may be observing the others' round.
     Excluded(Option<Box<Observer>>),
     /// The others are in an epoch, and this replica is fetching a snapshot of it.
     Learning(Box<Learner>),
@@ -61,8 +61,8 @@ pub(super) struct Exchange {
     pub(super) participants: BTreeSet<NodeId>,
     pub(super) proposal: Option<Proposal>,
     pub(super) states: BTreeMap<NodeId, MemberState>,
-    /// The batch under way when the round began: this replica reports its state once it is stored, so that the others
-    /// go on without one whose disk hangs.
+    /// The batch in flight when the round began. This replica reports its state only once it is stored, so that the others
+    /// continue without a replica whose disk hangs.
     pub(super) waits_for: Option<BatchId>,
     /// A member requested admission, so another round must follow.
     pub(super) again: bool,
@@ -81,7 +81,7 @@ pub(super) struct Update {
     pub(super) electorate: Option<Electorate>,
     pub(super) ready: BTreeSet<NodeId>,
     pub(super) again: bool,
-    /// Transfers that this replica, the winner, still owes.
+    /// Transfers that this replica, the winner, has yet to send.
     pub(super) jobs: VecDeque<Job>,
     /// Entries that losers have requested so far.
     pub(super) wants: BTreeMap<NodeId, Vec<u64>>,
@@ -94,9 +94,9 @@ pub(super) struct Update {
     pub(super) diverged: bool,
     /// Whether all buckets were requested, which is the last resort.
     pub(super) asked_for_all: bool,
-    /// The tree here is the winner's.
+    /// The local tree equals the winner's.
     pub(super) done: bool,
-    /// The batch that has it, with the promise.
+    /// The batch that stores that tree, with the promise.
     pub(super) ready_batch: Option<BatchId>,
 }
 
@@ -114,7 +114,7 @@ pub(super) struct Active {
     pub(super) epoch: Epoch,
     pub(super) ledger: Ledger,
     pub(super) reports: Reports,
-    /// Contents on their way, one per sender.
+    /// Partially received contents, one per sender.
     pub(super) parts: BTreeMap<NodeId, Parts>,
     /// A divergence was found and a round requested.
     pub(super) sync_requested: bool,
@@ -159,14 +159,14 @@ impl Parts {
 }
 
 impl Replica {
-    /// The state that callers see: the phase, seen through the votes.
+    /// The state that callers see, derived from the phase and the quorum view.
     pub(super) fn phase_state(&self) -> State {
         match (&self.phase, &self.group, self.counted_view()) {
             (Phase::Local(_), ..) => State::Local,
             (Phase::Failed, ..) => State::Failed,
             (Phase::Detached, ..) | (_, None, _) => State::Alone,
             (.., None) => State::NotQuorate,
-            // The votes of the ring to come, or of the one that was, are no answer: wait for the right ones.
+            // The view belongs to the next or the previous ring: wait for the matching one.
             (_, Some(group), Some(view)) if view.ring != group.ring || !group.settled => State::Synchronising,
             (phase, Some(group), Some(view)) => match view.check(&group.members) {
                 Err(_) => State::NotQuorate,
@@ -177,7 +177,7 @@ impl Replica {
         }
     }
 
-    /// Ends whatever was going on in the group: requests on their way are open again.
+    /// Enters `phase` and aborts all activity in the group. Requests in flight become pending again.
     pub(super) fn enter(&mut self, phase: Phase, reason: Reason) {
         if matches!(self.phase, Phase::Active(_) | Phase::Local(_)) {
             self.requests.reopen();

@@ -1,8 +1,8 @@
-//! A node that has left its cluster for good keeps the tree with the past of its files, and nothing that gives it a say in
-//! another cluster's.
+//! A node that has permanently left its cluster keeps the tree and the file history, but discards all state that would
+//! influence another cluster's synchronization.
 //!
-//! Epochs name the history of one cluster. In another one they would be compared with those of strangers: the tree of the
-//! old cluster could win over the new one's, or count as a part of its history.
+//! Epochs identify the history of one cluster. In another cluster they would be compared with unrelated epochs: the old
+//! cluster's tree could win over the new one's, or count as a part of its history.
 
 use super::{Replica, phase::Phase};
 use crate::{
@@ -13,7 +13,7 @@ use crate::{
 };
 
 impl Replica {
-    /// Makes the history one that was written stand-alone. Only a stand-alone replica does so.
+    /// Resets the history to one written in stand-alone mode. Has no effect unless the replica is stand-alone.
     pub(super) fn separated(&mut self) {
         let own = match self.tree.version() {
             EMPTY_VERSION => Epochs::default(),
@@ -27,7 +27,7 @@ impl Replica {
         (self.epoch, self.promised, self.epochs) = (Epoch::LOCAL, Epoch::LOCAL, own);
         self.electorates = Electorates::default();
         self.lineage = Lineage::load(None, Epoch::LOCAL, &self.log);
-        // What was removed because it is the cluster's, its keys among it, is nobody's business in another one.
+        // Deleted files of the old cluster, including its keys, must not leak into another cluster.
         self.history.forget_gone(&mut self.builder, &self.tree);
         self.builder.put_epochs(&self.epochs);
         self.builder.touch_meta();

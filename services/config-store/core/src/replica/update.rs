@@ -42,7 +42,7 @@ impl Replica {
             unreachable!("states are complete only in an exchange within a group");
         };
         let (ring, states) = (group.ring, exchange.states);
-        if !self.remembers_enough(&states) || !self.may_succeed(exchange.proposal.as_ref(), &states) {
+        if !self.may_continue_with_blanks(&states) || !self.may_succeed(exchange.proposal.as_ref(), &states) {
             return self.arm(now, self.exchange_timeout());
         }
         let winner = sync::winner(&states);
@@ -297,7 +297,7 @@ impl Replica {
 
     fn begin_epoch(&mut self, now: Instant) {
         let Phase::Update(update) = std::mem::replace(&mut self.phase, Phase::Waiting) else { return };
-        assert!(update.done, "everybody is ready only after this replica said so");
+        assert!(update.done, "the Ready messages of all participants include this replica's");
         let Update { epoch, electorate, participants, target, again, states, .. } = *update;
         let reports = states.values().filter_map(|state| state.report.as_deref());
         let lineage = self.lineage.clone().begin(epoch, target.version, reports.clone());
