@@ -1,4 +1,4 @@
-//! When a write is acknowledged, refused, or of unknown outcome, and that the first kind survives.
+//! When a write is acknowledged, rejected, or of unknown outcome, and that acknowledged writes survive.
 
 #![allow(clippy::unwrap_used, reason = "a test program: what is not there fails it")]
 
@@ -195,7 +195,7 @@ fn a_request_that_was_never_sent_ends_with_its_deadline_and_changed_nothing() {
 #[test]
 fn a_write_on_its_way_when_the_ring_breaks_is_answered_by_the_next_history() {
     for cut_off in [true, false] {
-        // given: sent into the ring's order, delivered to nobody or to some
+        // given: ordered by the ring, and delivered to some members or none
         let mut world = synced(3);
         world.cut_off = cut_off;
         let handle = world.put(node(1), "f", b"x");
@@ -368,7 +368,7 @@ fn an_epoch_begins_only_when_every_participant_has_stored_its_promise() {
 
 #[test]
 fn a_paused_node_does_not_answer_a_barrier_from_the_past() {
-    // given: node 1 has the token's last visit in its inbox, and the others have gone on without it
+    // given: node 1 has the token's last visit in its inbox, and the others have continued without it
     let mut world = synced(3);
     world.cut_off = true;
     world.machines.get_mut(&node(1)).unwrap().stopped = true;
@@ -378,12 +378,12 @@ fn a_paused_node_does_not_answer_a_barrier_from_the_past() {
     world.put(node(2), "f", b"new");
     world.drain();
 
-    // when: it resumes and asks
+    // when: it resumes and requests a barrier
     world.machines.get_mut(&node(1)).unwrap().stopped = false;
     let handle = world.barrier(node(1), Duration::from_secs(3));
     world.drain();
 
-    // then: no answer, and at the end an honest one
+    // then: no reply at first, and eventually an error
     assert_eq!(world.checks.reply_of(handle), None);
     world.machines.get_mut(&node(1)).unwrap().inbox = inbox;
     world.drain();
@@ -432,8 +432,8 @@ fn an_expectation_decides_between_two_writers() {
     assert_eq!(won.iter().filter(|won| **won).count(), 1);
 }
 
-/// A new node is given its first votes by a write. Those who have it already count by it at once, so the ring needs votes
-/// that the new node does not know it has: it must learn of them though the ring is not quorate, or nobody ever is again.
+/// A write gives a new node its first votes. Nodes that have applied it use the new votes at once, so the ring needs votes
+/// that the new node does not know it has. It must learn of them although the ring is not quorate, or quorum never returns.
 #[test]
 fn committed_writes_become_visible_although_quorum_is_lost_in_the_same_ring() {
     // given: performed everywhere, stored nowhere
@@ -465,7 +465,7 @@ fn committed_writes_become_visible_although_quorum_is_lost_in_the_same_ring() {
     assert!(world.checks.reply_of(handle).unwrap().is_ok());
     assert_eq!(world.replica(node(2)).committed(), before + 1);
 
-    // when: it may not answer, though
+    // when: it must not acknowledge writes, though
     let late = world.put(node(2), "f", b"x");
     world.drain();
     assert!(matches!(world.checks.reply_of(late), Some(Err(RequestError::NotQuorate(_)))));

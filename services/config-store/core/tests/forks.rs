@@ -19,7 +19,7 @@ fn cluster(count: u32) -> World {
     let mut world = synced(count);
     perform(&mut world, 1, Operation::Mkdir { path: "ha".parse().unwrap() });
     commit(&mut world, 1, "shared");
-    world.checks.lawless = true;
+    world.checks.skip_invariants = true;
     world
 }
 

@@ -49,9 +49,9 @@ fn single(world: &mut World) -> Operation {
 fn request(world: &mut World, used: &mut Vec<([u8; 16], Operation)>) {
     let ids = world.ids();
     let id = world.chance.pick(&ids);
-    let patience = Duration::from_millis(world.chance.below(8000) as u64);
+    let timeout = Duration::from_millis(world.chance.below(8000) as u64);
     if world.chance.below(8) == 0 {
-        world.barrier(id, patience);
+        world.barrier(id, timeout);
         return;
     }
     let repeated = !used.is_empty() && world.chance.below(6) == 0;
@@ -63,7 +63,7 @@ fn request(world: &mut World, used: &mut Vec<([u8; 16], Operation)>) {
         used.push(new.clone());
         new
     };
-    world.request(id, request, operation, patience);
+    world.request(id, request, operation, timeout);
 }
 
 fn partition(world: &mut World) {

@@ -1,4 +1,4 @@
-//! What happens when members come, go, stall and differ: who gets what from whom, and what is kept.
+//! Synchronization when members join, leave, stall and diverge: which transfers happen, and which data is kept.
 
 #![allow(clippy::unwrap_used, reason = "a test program: what is not there fails it")]
 
@@ -12,7 +12,7 @@ use config_store_core::{
     Input, LOG_WINDOW, Level, Message, OVERRIDING_CALLER, Operation, OperationRequest, QuorumView,
     RequestError, RequestId, Signed, Space, State,
 };
-use world::{World, machine_events, node};
+use world::{World, modify_inbox, node};
 
 pub(crate) fn synced(count: u32) -> World {
     let mut world = World::new(11, count);
@@ -99,7 +99,7 @@ fn a_node_that_is_further_behind_than_the_log_compares_by_index() {
 
 #[test]
 fn what_a_minority_had_applied_is_kept_as_a_conflict_copy_and_nothing_else_is_touched() {
-    // given: node 1 applied and stored what nobody else got
+    // given: node 1 applied and stored a write that no other node received
     let mut world = synced(3);
     write(&mut world, 2, 50, 1000);
     world.cut_off = true;
@@ -203,7 +203,7 @@ fn a_stopped_process_is_left_out_and_taken_in_again_when_it_wakes_up() {
 
 #[test]
 fn a_disk_that_hangs_stops_nobody_but_its_own_node() {
-    // given: the disk of node 2 finishes nothing any more, and the group changes
+    // given: the disk of node 2 hangs, and the group changes
     let mut world = synced(5);
     world.machines.get_mut(&node(2)).unwrap().disk_hangs = true;
     write(&mut world, 1, 1, 10);
@@ -211,7 +211,7 @@ fn a_disk_that_hangs_stops_nobody_but_its_own_node() {
     for (change, seconds) in [(World::kill_process as fn(&mut World, _), 8), (World::start_process, 8)] {
         change(&mut world, node(5));
 
-        // when: time passes, and the node would ask again and again
+        // when: time passes, and the node would request round after round
         world.run_until("the others go on", seconds, others);
         for _ in 0..30 {
             world.pass(Duration::from_secs(1));
@@ -230,7 +230,7 @@ fn a_disk_that_hangs_stops_nobody_but_its_own_node() {
 
 #[test]
 fn a_node_that_was_upgraded_to_an_incompatible_version_stays_behind_and_the_others_go_on() {
-    // given: node 3 comes back with a program that speaks another format
+    // given: node 3 restarts with an incompatible message format
     let mut world = synced(3);
     world.kill_process(node(3));
     world.machines.get_mut(&node(3)).unwrap().upgraded = true;
@@ -267,7 +267,7 @@ fn the_lowest_node_is_missed_no_more_than_any_other() {
 
 #[test]
 fn a_node_without_its_quorum_service_holds_nobody_up() {
-    // given: the lowest node never hears of votes
+    // given: the lowest node never receives a quorum view
     let mut world = World::new(3, 3);
     world.machines.get_mut(&node(1)).unwrap().view = None;
 
@@ -307,7 +307,7 @@ fn an_operation_that_one_replica_cannot_read_costs_it_one_round() {
         Message::Operation { epoch, head: Bytes::from_static(b"from the future"), content: Bytes::new() };
     let payload = Signed { incarnation: 1, serial: 1, message }.encode();
 
-    // when: the others could read it; to this one it is noise
+    // when: the others could decode it, but this replica cannot
     world.input(node(3), Input::Message { from: node(1), payload });
     assert_eq!(world.replica(node(3)).state(), State::Synchronising);
 
@@ -323,11 +323,11 @@ fn a_replica_that_silently_diverged_is_found_at_once_and_repaired() {
     // given: one byte of a write changes on its way into node 3
     let mut world = synced(3);
     write(&mut world, 1, 20, 100);
-    world.checks.broken_on_purpose = true;
+    world.checks.skip_history_checks = true;
     world.put(node(1), "f3", b"correct");
     world.send(node(1));
     world.deliver(node(3), 99);
-    machine_events(&mut world, node(3), |payload| {
+    modify_inbox(&mut world, node(3), |payload| {
         let at = payload.windows(7).position(|window| window == b"correct");
         if let Some(at) = at {
             payload[at] = b'C';
@@ -372,7 +372,7 @@ fn merged_after_override(level: Level) -> World {
     };
     world.machines.get_mut(&node(1)).unwrap().view = Some(forced);
     world.run_until("forced", 5, |world| world.replica(node(1)).state() == State::Synced);
-    world.checks.broken_on_purpose = true;
+    world.checks.skip_history_checks = true;
     let forced = world.put(node(1), "forced", b"x");
     world.drain();
     assert!(world.checks.reply_of(forced).unwrap().is_ok());
@@ -454,7 +454,7 @@ fn store_local_conf(world: &mut World, id: u32) {
     let request =
         OperationRequest { id: RequestId([0xcc; 16]), mtime: 1, trace: None, extensions, operation };
     let deadline = world.now + Duration::from_secs(20);
-    world.checks.asked(1000, Some(request.id));
+    world.checks.submitted(1000, Some(request.id));
     world.input(node(id), Input::Request { handle: 1000, request, deadline });
 }
 
@@ -474,7 +474,7 @@ enum Evidence {
 fn merged_after_local_conf(rings: [&[u32]; 2], writers: &[u32], evidence: Evidence) -> World {
     let mut world = synced(5);
     write(&mut world, 3, 3, 10);
-    world.checks.lawless = true;
+    world.checks.skip_invariants = true;
     apart(&mut world, &rings);
     let ring = world.machines[&node(1)].view.as_ref().unwrap().ring;
     if evidence == Evidence::BeforeRound {
@@ -610,7 +610,7 @@ fn a_second_edit_of_the_local_corosync_conf_outranks_the_first() {
         // given: node 1 is cut off, and gives itself three of five votes
         let mut world = under_local_conf();
         write(&mut world, 1, 1, 20);
-        world.checks.lawless = true;
+        world.checks.skip_invariants = true;
         apart(&mut world, &rings);
         let view = world.machines.get_mut(&node(1)).unwrap().view.as_mut().unwrap();
         (view.quorate, view.expected_votes, view.quorum) = (true, 5, 3);
@@ -650,7 +650,7 @@ fn one_write_survives_a_restart_if_the_same_local_corosync_conf_makes_both_halve
 fn one_write_survives_a_restart_if_no_member_has_reported_why_its_half_is_quorate() {
     let mut world = synced(4);
     write(&mut world, 1, 3, 10);
-    world.checks.lawless = true;
+    world.checks.skip_invariants = true;
     apart(&mut world, &[&[1, 2], &[3, 4]]);
     for machine in world.machines.values_mut() {
         let view = machine.view.as_mut().unwrap();
@@ -668,7 +668,7 @@ fn one_write_survives_a_restart_if_no_member_has_reported_why_its_half_is_quorat
 fn two_quorate_halves() -> World {
     let mut world = synced(4);
     write(&mut world, 1, 3, 10);
-    world.checks.lawless = true;
+    world.checks.skip_invariants = true;
     apart(&mut world, &[&[1, 2], &[3, 4]]);
     for machine in world.machines.values_mut() {
         let view = machine.view.as_mut().unwrap();
@@ -715,7 +715,7 @@ fn after_a_long_absence(first: &str) -> World {
     let mkdir = Operation::Mkdir { path: "ha".parse().unwrap() };
     world.request(node(1), world.fresh_id(), mkdir, Duration::from_secs(20));
     write(&mut world, 1, 3, 10);
-    world.checks.lawless = true;
+    world.checks.skip_invariants = true;
     for index in 0..=EPOCHS_MAX {
         apart(&mut world, &[&[1], &[2, 3]]);
         world.run_until("two in sync", 5, |world| world.replica(node(2)).state() == State::Synced);
@@ -776,7 +776,7 @@ fn an_override_wins_after_a_long_absence_although_its_node_has_no_anchor_at_the_
     let mkdir = Operation::Mkdir { path: "ha".parse().unwrap() };
     world.request(node(1), world.fresh_id(), mkdir, Duration::from_secs(20));
     write(&mut world, 1, 3, 10);
-    world.checks.lawless = true;
+    world.checks.skip_invariants = true;
     flap(&mut world, 20);
     force(&mut world, &[1, 2], &[3, 4, 5]);
     commit(&mut world, 3, "by3");
@@ -838,7 +838,7 @@ fn only_the_first_write_of_an_epoch_that_may_have_forked_needs_a_second_batch() 
     }
 }
 
-/// The members of this ring hear from quorumd, with `last_man_standing`, that so many votes are expected.
+/// Gives this ring's members a `last_man_standing` quorum view with `expected_votes`.
 fn last_men_expect(world: &mut World, members: &[u32], expected_votes: u32) {
     let configured = world.ids().into_iter().map(|id| (id, 1)).collect();
     let rule = ChangingRule { configured, tie_breaker: None, is_forced: false };
@@ -851,7 +851,7 @@ fn last_men_expect(world: &mut World, members: &[u32], expected_votes: u32) {
 
 #[test]
 fn a_starter_that_missed_last_man_standing_does_not_lead_the_others_past_the_last_men() {
-    // given: the option is set while nodes 1 and 2 are away; then 4 and 5 are left, and write
+    // given: the option is set while nodes 1 and 2 are offline; then 4 and 5 remain, and write
     let mut world = synced(5);
     let shrinking: [(&[&[u32]], &[u32]); 2] =
         [(&[&[1, 2], &[3, 4, 5]], &[3, 4, 5]), (&[&[1, 2], &[3], &[4, 5]], &[4, 5])];
@@ -893,7 +893,7 @@ fn what_a_cluster_node_writes_stand_alone_never_wins_over_the_cluster() {
         world.store(node(1));
         assert!(world.checks.reply_of(handle).unwrap().is_ok());
     }
-    world.checks.broken_on_purpose = true;
+    world.checks.skip_history_checks = true;
     world.input(node(1), Input::LocalMode(false));
     together_again(&mut world);
 
@@ -928,8 +928,9 @@ fn a_separated_node_keeps_its_tree_and_forgets_the_epochs_of_its_cluster() {
     let history = world.replica(node(1)).file_history();
     assert_eq!(history.versions(&path("f2"), u64::MAX).count(), 0, "what was removed is not known any more");
 
-    // and among members of a cluster it loses as a stranger: all that it had is put aside. The checker knows one history only.
-    world.checks.lawless = true;
+    // and in a cluster its unrelated history loses: all its files go into a conflict copy. The checker supports one history
+    // only.
+    world.checks.skip_invariants = true;
     world.run_until("the others are in sync", 20, |world| world.replica(node(2)).state() == State::Synced);
     write(&mut world, 2, 1, 20);
     together_again(&mut world);
@@ -996,7 +997,7 @@ fn watchers_see_only_what_can_no_longer_be_lost() {
 fn damaged_messages_never_end_a_replica() {
     for seed in 0..200 {
         let mut world = World::new(seed, 3);
-        world.checks.lawless = true;
+        world.checks.skip_invariants = true;
         for round in 0..6 {
             world.put(node(1 + round % 3), "f", &vec![round as u8; 300]);
             for _ in 0..8 {
@@ -1006,7 +1007,7 @@ fn damaged_messages_never_end_a_replica() {
                 world.deliver(id, 9);
                 let (at, bit) = (world.chance.below(64), world.chance.below(8));
                 let damage = world.chance.below(3) == 0;
-                machine_events(&mut world, id, |payload| {
+                modify_inbox(&mut world, id, |payload| {
                     if damage && at < payload.len() {
                         payload[at] ^= 1 << bit;
                     }

@@ -35,10 +35,10 @@ fn one_of_four_mebibytes_travels_in_parts_and_is_performed_once_however_often_it
     let mut world = synced(3);
     let operation = together((0..4).map(|at| put(&format!("f{at}"), vec![at; 1 << 20])).collect());
     let id = world.fresh_id();
-    let patience = Duration::from_secs(20);
-    let first = world.request(node(1), id, operation.clone(), patience);
+    let timeout = Duration::from_secs(20);
+    let first = world.request(node(1), id, operation.clone(), timeout);
     world.drain();
-    let again = world.request(node(2), id, operation, patience);
+    let again = world.request(node(2), id, operation, timeout);
     world.drain();
 
     let (first, again) = (world.checks.reply_of(first).unwrap(), world.checks.reply_of(again).unwrap());

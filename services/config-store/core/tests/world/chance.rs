@@ -1,6 +1,6 @@
-//! Chance from a seed: the same seed, the same run.
+//! A seeded random number generator, which makes runs reproducible.
 
-/// SplitMix64: small, and good enough to choose what happens next.
+/// SplitMix64: small, and good enough for scheduling events.
 #[derive(Debug, Clone)]
 pub struct Chance(u64);
 
@@ -17,7 +17,7 @@ impl Chance {
         z ^ (z >> 31)
     }
 
-    /// A number below `bound`, which is not 0.
+    /// A number below `bound`, which must not be 0.
     pub fn below(&mut self, bound: usize) -> usize {
         (self.next() % bound as u64) as usize
     }

@@ -1,12 +1,12 @@
-//! What must hold at any time, checked after every input.
+//! The invariants, checked after every input.
 //!
-//! - The same epoch and version mean the same history and the same tree, on every replica, for ever.
-//! - What a watcher sees is contiguous, and the same on every node: it never goes back.
-//! - What readers see follows one history: the same tree at the same version on every node, and it never goes back.
-//! - A transaction is in a tree as a whole or not at all, whatever happens to disks and the group, and so watchers see it.
+//! - The same epoch and version always mean the same history and the same tree, on every replica.
+//! - A watcher's changes are contiguous, the same on every node, and never rolled back.
+//! - Readers follow one history: the same tree at the same version on every node, never rolled back.
+//! - A transaction is atomic in the tree and for watchers, despite disk and group failures.
 //! - A request gets one reply. An acknowledged write is in every later history, at its version.
-//! - A barrier is never older than a write that was acknowledged before it was asked for.
-//! - What a replica had done and the winner had not is in the conflict copy, in the very next batch.
+//! - A barrier is never older than a write that was acknowledged before the barrier was requested.
+//! - Operations that a replica applied and the winner did not are in a conflict copy in the very next batch.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,24 +25,24 @@ pub struct Checks {
     /// A node's committed version and its tree's version when it was loaded.
     loaded: BTreeMap<NodeId, (u64, u64)>,
     read: BTreeMap<u64, Checksum>,
-    asked: BTreeMap<Handle, (Option<RequestId>, u64)>,
+    requests: BTreeMap<Handle, (Option<RequestId>, u64)>,
     replies: BTreeMap<Handle, Reply>,
     acknowledged: BTreeMap<RequestId, Applied>,
     highest_acknowledged: u64,
     histories: BTreeMap<NodeId, BTreeMap<u64, RequestId>>,
     must_be_kept: BTreeMap<NodeId, BTreeSet<RequestId>>,
-    /// A test breaks messages at random: nothing is promised but that nobody ends.
-    pub lawless: bool,
-    /// A test breaks a replica on purpose: histories are not compared.
-    pub broken_on_purpose: bool,
+    /// Set by tests that corrupt messages at random or fork the history: the only guarantee is that no replica panics.
+    pub skip_invariants: bool,
+    /// Set by tests that corrupt a replica deliberately: histories are not compared.
+    pub skip_history_checks: bool,
     pub conflicts: usize,
     pub resets: usize,
     pub divergences: usize,
 }
 
 impl Checks {
-    pub fn asked(&mut self, handle: Handle, request: Option<RequestId>) {
-        self.asked.insert(handle, (request, self.highest_acknowledged));
+    pub fn submitted(&mut self, handle: Handle, request: Option<RequestId>) {
+        self.requests.insert(handle, (request, self.highest_acknowledged));
     }
 
     pub fn restarted(&mut self, id: NodeId) {
@@ -54,7 +54,7 @@ impl Checks {
 
     pub fn output(&mut self, id: NodeId, output: &Output) {
         match output {
-            Output::Changed(_) | Output::Reply { .. } if self.lawless => {}
+            Output::Changed(_) | Output::Reply { .. } if self.skip_invariants => {}
             Output::Reply { handle, reply } => self.reply(*handle, reply),
             Output::Changed(changes) => {
                 assert!(!changes.last().unwrap().more, "node {id}: watchers see half of a transaction");
@@ -67,12 +67,12 @@ impl Checks {
             Output::Committed(steps) => self.committed(id, steps),
             Output::ConflictKept { .. } => self.conflicts += 1,
             Output::DivergenceDetected { .. } => self.divergences += 1,
-            Output::Store(batch) => self.kept(id, batch),
+            Output::Store(batch) => self.check_conflict_copy(id, batch),
             _ => {}
         }
     }
 
-    /// Looks at a replica after an input.
+    /// Checks a replica after an input.
     pub fn observe(&mut self, id: NodeId, replica: &Replica) {
         let version = replica.tree().version();
         let now = (*replica.log().chain(), replica.tree().checksum());
@@ -80,7 +80,7 @@ impl Checks {
             self.loaded.insert(id, (replica.committed(), version));
             replica.tree().clone()
         });
-        if self.broken_on_purpose || self.lawless {
+        if self.skip_history_checks || self.skip_invariants {
             return;
         }
         let known = *self.trees.entry((replica.epoch(), version)).or_insert(now);
@@ -105,15 +105,15 @@ impl Checks {
         let new: BTreeMap<u64, RequestId> =
             replica.log().after(0).map(|record| (record.version(), record.request)).collect();
         let now: BTreeSet<&RequestId> = new.values().collect();
-        // What the winner's log no longer reaches cannot be judged.
+        // Versions before the start of the winner's log cannot be checked.
         let lost = history.range(replica.log().first()..).map(|(_, request)| request);
         let lost = lost.filter(|request| !now.contains(request)).copied();
         self.must_be_kept.entry(id).or_default().extend(lost);
         *history = new;
     }
 
-    /// Outputs are seen before the replica is observed, so this batch may hold what is noticed next.
-    fn kept(&mut self, id: NodeId, batch: &Batch) {
+    /// Checks a batch's conflict copy. Outputs precede `observe`, so it may hold requests whose loss is detected later.
+    fn check_conflict_copy(&mut self, id: NodeId, batch: &Batch) {
         let conflict = batch.writes.iter().filter(|write| write.space == Space::Conflict);
         let items = conflict.map(|write| ConflictItem::decode(write.value.clone().unwrap()).unwrap());
         let records: BTreeSet<RequestId> = items
@@ -135,7 +135,7 @@ impl Checks {
         for step in steps {
             let before = reader.version();
             reader.follow(step.clone());
-            if self.resets > 0 || self.broken_on_purpose || self.lawless {
+            if self.resets > 0 || self.skip_history_checks || self.skip_invariants {
                 continue;
             }
             // A node may load uncommitted versions from its disk. Only those may be rolled back.
@@ -177,7 +177,7 @@ impl Checks {
     fn reply(&mut self, handle: Handle, reply: &Reply) {
         let before = self.replies.insert(handle, reply.clone());
         assert_eq!(before, None, "request {handle} got a second reply: {reply:?}");
-        let (request, highest) = self.asked[&handle];
+        let (request, highest) = self.requests[&handle];
         let Ok(applied) = reply else { return };
         match request {
             None => assert!(applied.version >= highest, "barrier {handle} is stale"),
@@ -202,7 +202,7 @@ impl Checks {
         self.replies.values().filter(|reply| **reply == Err(RequestError::OutcomeUnknown)).count()
     }
 
-    /// Nothing that was acknowledged is lost, and nothing was applied twice.
+    /// Asserts that no acknowledged write is lost, and that none was applied twice.
     pub fn nothing_lost(&self, replica: &Replica) {
         for (request, applied) in &self.acknowledged {
             let record = replica.log().find(request);
@@ -210,7 +210,7 @@ impl Checks {
             assert_eq!(found, Some((applied.version, applied.epoch)), "{request} was acknowledged");
         }
         let mut requests: Vec<RequestId> = replica.log().after(0).map(|record| record.request).collect();
-        // The changes of a transaction, which are many, follow each other.
+        // The records of one transaction are consecutive and share a request id.
         requests.dedup();
         let unique: BTreeSet<&RequestId> = requests.iter().collect();
         assert_eq!(unique.len(), requests.len(), "a request was applied twice");

@@ -1,4 +1,4 @@
-//! One machine: a disk, a process that may run or be stopped, and what is on its way to and from it.
+//! A simulated host: a disk, a process that may be running or stopped, and its input and output queues.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,27 +11,27 @@ use super::Event;
 #[derive(Debug, Default)]
 pub struct Machine {
     pub replica: Option<Replica>,
-    /// What is synced.
+    /// The synced data.
     pub disk: BTreeMap<(Space, Bytes), Bytes>,
     /// Batches handed to the disk, not yet synced.
     pub storing: VecDeque<Batch>,
     /// Messages not yet in the ring's order.
     pub outgoing: VecDeque<Bytes>,
-    /// Questions whether the ring is whole, not yet asked.
-    pub questions: VecDeque<u64>,
+    /// Confirmation requests not yet submitted to the ring.
+    pub confirmations: VecDeque<u64>,
     /// Point-to-point requests that have not reached their peer, with their transfer.
     pub fetches: VecDeque<(NodeId, u64, Bytes)>,
     /// Events that the ring delivered, not yet taken by the process.
     pub inbox: VecDeque<Event>,
     /// How much of the ring's order was delivered.
     pub cursor: usize,
-    /// The quorum service's view, not yet told.
+    /// The quorum service's view, not yet delivered.
     pub view: Option<QuorumView>,
-    /// The process is stopped (`SIGSTOP`): it takes nothing, but the ring keeps its place.
+    /// The process is stopped (`SIGSTOP`): it consumes no input, but remains a member.
     pub stopped: bool,
-    /// Its disk finishes nothing.
+    /// The disk completes no batch.
     pub disk_hangs: bool,
-    /// Its program is of a version that speaks another format.
+    /// The process runs a version with an incompatible message format.
     pub upgraded: bool,
     /// The protocol level of its release, if not that of this one.
     pub level: Option<Level>,
@@ -57,7 +57,7 @@ impl Machine {
         self.replica = Some(Replica::load(settings, image));
     }
 
-    /// The process ends. The batch under way is lost unless `keep`.
+    /// Terminates the process. The batch in flight is lost unless `keep`.
     pub fn stop(&mut self, keep: bool) {
         if keep {
             for batch in std::mem::take(&mut self.storing) {

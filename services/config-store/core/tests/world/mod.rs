@@ -1,7 +1,7 @@
-//! A world for replicas: a totally ordered group with rings, partitions, transitional configurations
-//! with holes, disks that lose what was not synced, stopped processes and a clock, all from one seed.
+//! A deterministic simulation of replicas: a totally ordered group with rings, partitions, transitional
+//! configurations with gaps, disks that lose unsynced writes, stopped processes and a clock, all from one seed.
 //!
-//! What must hold at any time is checked in `checks.rs` as it happens.
+//! `checks.rs` checks the invariants after every input.
 
 #![allow(dead_code, unreachable_pub, reason = "each test uses a part")]
 #![allow(clippy::unwrap_used, reason = "a helper of a test may fail the test")]
@@ -28,7 +28,7 @@ pub fn node(id: u32) -> NodeId {
     NodeId::new(id).unwrap()
 }
 
-/// What the group hands to a member, in order.
+/// An event that the group delivers to a member, in order.
 #[derive(Debug, Clone)]
 pub enum Event {
     Members { ring: RingId, members: Vec<NodeId> },
@@ -38,27 +38,27 @@ pub enum Event {
     Confirmed { ring: RingId, question: u64 },
 }
 
-/// A ring with its group and the order of what happens in it.
+/// A ring, its group and its totally ordered events.
 #[derive(Debug, Default)]
 pub struct Component {
     pub ring: RingId,
     pub machines: BTreeSet<NodeId>,
     pub group: BTreeSet<NodeId>,
     pub order: Vec<Event>,
-    /// Who asked whether the ring is whole, after how many events, which question.
-    pub asked: Vec<(NodeId, usize, u64)>,
+    /// Pending confirmation requests: the node, the number of events ordered before it, and the request number.
+    pub confirmations: Vec<(NodeId, usize, u64)>,
 }
 
-/// What becomes of hints.
+/// How hints are delivered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hints {
-    /// The ring has none: they are messages.
+    /// The ring does not support hints: they are sent as ordered messages.
     Ordered,
-    /// They overtake all that was not delivered yet; so many in a hundred are lost.
+    /// They overtake undelivered messages; `lost` is the loss rate in percent.
     Direct { lost: usize },
 }
 
-/// What becomes of point-to-point requests.
+/// How point-to-point requests are handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Calls {
     Answered,
@@ -76,7 +76,7 @@ pub struct World {
     pub machines: BTreeMap<NodeId, Machine>,
     pub components: Vec<Component>,
     pub checks: Checks,
-    /// A ring that breaks delivers nothing more than what was delivered.
+    /// A ring that breaks delivers no further messages in its regular configuration.
     pub cut_off: bool,
     pub hints: Hints,
     pub calls: Calls,
@@ -129,7 +129,7 @@ impl World {
 
     // ---- faults ----
 
-    /// The rings become these; machines that are in none are switched off.
+    /// Forms one ring per part; machines in no part are powered off.
     pub fn partition(&mut self, parts: &[Vec<NodeId>]) {
         let old = std::mem::take(&mut self.components);
         for component in &old {
@@ -151,8 +151,8 @@ impl World {
         self.announce_votes();
     }
 
-    /// Extended virtual synchrony: those who go on together deliver the same, first without holes, then
-    /// in the transitional configuration what the ones that left did not cut off.
+    /// Extended virtual synchrony: members that stay together deliver the same events, first without gaps, then,
+    /// in the transitional configuration, their own remaining messages.
     fn finish_ring(&mut self, component: &Component, together: &[NodeId]) {
         let Some(reached) = together.iter().map(|id| self.machines[id].cursor).max() else { return };
         let more = if self.cut_off { 0 } else { self.chance.below(component.order.len() - reached + 1) };
@@ -207,7 +207,7 @@ impl World {
         }
     }
 
-    /// The process dies. Its unsynced writes are lost, or not, if the machine stays up.
+    /// Kills the process. The machine stays up, so its unsynced writes may survive.
     pub fn kill_process(&mut self, id: NodeId) {
         let keep = self.chance.below(2) == 0;
         self.machines.get_mut(&id).unwrap().stop(keep);
@@ -222,7 +222,7 @@ impl World {
         self.announce_group(index);
     }
 
-    /// The process loses its place in the group, and keeps running.
+    /// Removes the process from the group; it keeps running.
     pub fn drop_from_group(&mut self, id: NodeId) {
         self.leave_group(id);
         self.machines.get_mut(&id).unwrap().inbox.clear();
@@ -279,7 +279,7 @@ impl World {
 
     // ---- steps ----
 
-    /// Hands an input to a replica and carries out what it says.
+    /// Feeds an input to a replica and executes its outputs.
     pub fn input(&mut self, id: NodeId, input: Input) {
         let now = self.now;
         let machine = self.machines.get_mut(&id).unwrap();
@@ -299,7 +299,7 @@ impl World {
                     machine.fetches.push_back((peer, transfer, request))
                 }
                 Output::Store(batch) => machine.storing.push_back(batch),
-                Output::Confirm { question } => machine.questions.push_back(question),
+                Output::Confirm { question } => machine.confirmations.push_back(question),
                 _ => {}
             }
         }
@@ -335,16 +335,16 @@ impl World {
         true
     }
 
-    /// The ring takes a message of this member into its order, or one of its requests is answered.
+    /// Orders one message of this member, or processes one of its requests.
     pub fn send(&mut self, id: NodeId) -> bool {
         if self.calls != Calls::Held && self.fetch(id) {
             return true;
         }
-        if let Some(question) = self.machines.get_mut(&id).unwrap().questions.pop_front() {
+        if let Some(question) = self.machines.get_mut(&id).unwrap().confirmations.pop_front() {
             if let Some(component) = self.component_of(id)
                 && component.group.contains(&id)
             {
-                component.asked.push((id, component.order.len(), question));
+                component.confirmations.push((id, component.order.len(), question));
             }
             return true;
         }
@@ -365,13 +365,14 @@ impl World {
         let component = &mut self.components[index];
         let machine = self.machines.get_mut(&id).unwrap();
         let end = component.order.len().min(machine.cursor + most);
-        let news = component.order[machine.cursor..end].to_vec();
+        let events = component.order[machine.cursor..end].to_vec();
         machine.cursor = end;
         let ring = component.ring;
-        let answered = component.asked.extract_if(.., |(who, after, _)| *who == id && *after <= end);
+        let answered =
+            component.confirmations.extract_if(.., |(from, after, _)| *from == id && *after <= end);
         let answers: Vec<_> = answered.map(|(_, _, question)| Event::Confirmed { ring, question }).collect();
-        let any = !news.is_empty() || !answers.is_empty();
-        machine.inbox.extend(news);
+        let any = !events.is_empty() || !answers.is_empty();
+        machine.inbox.extend(events);
         machine.inbox.extend(answers);
         any
     }
@@ -410,7 +411,7 @@ impl World {
         [&[99], &payload[1..]].concat().into()
     }
 
-    /// The disk finishes the batch under way.
+    /// Completes the batch in flight.
     pub fn store(&mut self, id: NodeId) -> bool {
         let machine = self.machines.get_mut(&id).unwrap();
         let Some(batch) = machine.storing.pop_front() else { return false };
@@ -419,7 +420,7 @@ impl World {
         true
     }
 
-    /// The quorum service tells its view.
+    /// Delivers the quorum service's pending view.
     pub fn vote(&mut self, id: NodeId) -> bool {
         let machine = self.machines.get_mut(&id).unwrap();
         if machine.stopped || !machine.is_running() {
@@ -430,7 +431,7 @@ impl World {
         true
     }
 
-    /// Time passes; timers that are due fire.
+    /// Advances the clock and fires expired timers.
     pub fn pass(&mut self, time: Duration) {
         self.now += time;
         for id in self.ids() {
@@ -442,20 +443,14 @@ impl World {
         }
     }
 
-    /// A local caller asks for an operation.
-    pub fn request(
-        &mut self,
-        id: NodeId,
-        request: [u8; 16],
-        operation: Operation,
-        patience: Duration,
-    ) -> u64 {
+    /// Submits an operation from a local caller.
+    pub fn request(&mut self, id: NodeId, request: [u8; 16], operation: Operation, timeout: Duration) -> u64 {
         let handle = self.next_handle;
         self.next_handle += 1;
         if self.machines[&id].stopped || !self.machines[&id].is_running() {
             return handle;
         }
-        self.checks.asked(handle, Some(RequestId(request)));
+        self.checks.submitted(handle, Some(RequestId(request)));
         let request = OperationRequest {
             id: RequestId(request),
             mtime: 1_700_000_000,
@@ -463,22 +458,22 @@ impl World {
             extensions: Extensions::default(),
             operation,
         };
-        let deadline = self.now + patience;
+        let deadline = self.now + timeout;
         self.input(id, Input::Request { handle, request, deadline });
         handle
     }
 
-    /// A local caller asks for a barrier.
-    pub fn barrier(&mut self, id: NodeId, patience: Duration) -> u64 {
+    /// Submits a barrier from a local caller.
+    pub fn barrier(&mut self, id: NodeId, timeout: Duration) -> u64 {
         let handle = self.next_handle;
         self.next_handle += 1;
         if self.machines[&id].stopped || !self.machines[&id].is_running() {
             return handle;
         }
-        self.checks.asked(handle, None);
+        self.checks.submitted(handle, None);
         let mut unique = [0xbb; 16];
         unique[..8].copy_from_slice(&handle.to_le_bytes());
-        let deadline = self.now + patience;
+        let deadline = self.now + timeout;
         self.input(id, Input::Barrier { handle, id: RequestId(unique), deadline });
         handle
     }
@@ -497,12 +492,12 @@ impl World {
         self.request(id, request, operation, Duration::from_secs(20))
     }
 
-    /// Everything that can happen without time passing happens.
+    /// Runs all steps that are possible without advancing the clock.
     pub fn drain(&mut self) {
         self.drain_but(|_, _| false);
     }
 
-    /// The same, but disks for which `held` says so finish nothing.
+    /// Like `drain`, but disks for which `held` returns true complete no batch.
     pub fn drain_but(&mut self, held: impl Fn(&Self, NodeId) -> bool) {
         loop {
             let mut busy = false;
@@ -538,7 +533,7 @@ impl World {
         self.replica(id).tree().get(&path).map(|entry| entry.content().clone())
     }
 
-    /// Drains, with time, until `done` or the virtual time is over.
+    /// Drains and advances the clock until `done`; panics after `seconds` of virtual time.
     pub fn run_until(&mut self, what: &str, seconds: u64, done: impl Fn(&Self) -> bool) {
         for _ in 0..seconds * 10 {
             self.drain();
@@ -567,8 +562,8 @@ impl World {
     }
 }
 
-/// Changes the messages that wait in a machine's inbox.
-pub fn machine_events(world: &mut World, id: NodeId, change: impl Fn(&mut Vec<u8>)) {
+/// Modifies the messages in a machine's inbox.
+pub fn modify_inbox(world: &mut World, id: NodeId, change: impl Fn(&mut Vec<u8>)) {
     for event in &mut world.machines.get_mut(&id).unwrap().inbox {
         if let Event::Message { payload, .. } = event {
             let mut bytes = payload.to_vec();
