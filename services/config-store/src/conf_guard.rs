@@ -1,8 +1,8 @@
-//! What may become the cluster's corosync.conf: every write of it through the API is checked here first.
+//! Validation of the cluster's corosync.conf, before every write of it through the API.
 //!
-//! A file that no node can use would change nothing on them, and would be found out only later; one with another
-//! cluster's name, or without this node, would take the ring apart. A file that somehow got into the tree all the
-//! same is handled by `local_conf.rs`: the nodes go on with what they have.
+//! An unusable file would have no effect on the nodes, and would be noticed only later; one with another cluster's name, or
+//! without this node, would split the ring. If an invalid file reaches the tree anyway, `local_conf.rs` handles it: the
+//! nodes keep their current configuration.
 //!
 //! The rules follow Proxmox VE and corosync: the version must increase, the cluster name never changes, and
 //! the local node must be listed.
@@ -15,21 +15,21 @@ use quorate_types::{NodeId, NodeName};
 
 use crate::identity::Identity;
 
-/// Why something may not become the cluster's corosync.conf.
+/// Why a change of the cluster's corosync.conf is rejected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfRefusal {
-    /// It is no text.
+    /// It is not UTF-8 text.
     #[error("it is not UTF-8")]
     NotText,
-    /// It has mistakes.
+    /// It has parse or validation errors.
     #[error("it is invalid: {}", one_line(.0))]
     Mistakes(ConfErrors),
-    /// It carries another name.
+    /// It changes the cluster name.
     #[error("the cluster name cannot be changed from '{present}' to '{new}'")]
     OtherCluster {
         /// The cluster's name.
         present: String,
-        /// What the file says.
+        /// The name in the new file.
         new: String,
     },
     /// Its version is not higher.
@@ -56,7 +56,7 @@ pub enum ConfRefusal {
         /// Its name in the file.
         new: NodeName,
     },
-    /// It would be gone.
+    /// It would be removed or renamed.
     #[error("it lists the members of the cluster: it can be replaced, but not removed or renamed")]
     Removed,
 }
@@ -65,8 +65,7 @@ fn one_line(mistakes: &ConfErrors) -> String {
     mistakes.0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
 }
 
-/// Checks an operation on a tree, as seen from the node `name`. A node without a cluster has only to give a file
-/// that can be read.
+/// Validates an operation on a tree, as seen from the node `name`. On a node without a cluster, the file only has to parse.
 ///
 /// # Errors
 /// [`ConfRefusal`]: the operation must not be performed.
@@ -83,8 +82,8 @@ pub(crate) fn check(
     match operation {
         Operation::Transaction(_) => check_transaction(operation, tree, identity, name),
         Operation::Put { path, expect, content } if is_conf(path) => {
-            // One that is refused for its version anyway is told so, in the usual way. A version that this node
-            // has not reached may be the right one by the time the write is ordered.
+            // A write with a stale version gets the usual version conflict instead. A version that this node has not
+            // reached may be the right one by the time the write is ordered.
             let stale = matches!(expect, Expect::Version(version)
                 if *version <= tree.version() && present.is_none_or(|present| present.head().version != *version));
             if stale {
@@ -107,8 +106,8 @@ pub(crate) fn check(
     }
 }
 
-/// Each operation is judged on what the ones before it make: a copy of the tree, needed only when corosync.conf is among
-/// the files. What the tree itself refuses is left to it.
+/// Validates each operation against the result of the earlier ones. That takes a copy of the tree, which is made only if
+/// the transaction touches corosync.conf. Errors that the tree itself detects are left to it.
 fn check_transaction(
     operation: &Operation,
     tree: &Tree,
@@ -170,7 +169,7 @@ fn content_fits(
         let (present, new) = (identity.cluster.clone(), new.totem.cluster_name);
         return Err(ConfRefusal::OtherCluster { present, new });
     }
-    // A present file that cannot be read has no version that counts: anything better may replace it.
+    // An unparsable current file has no version to compare with: any valid file may replace it.
     let present = present.and_then(|present| read(present.content()).ok());
     if let Some(present) = present.map(|present| present.totem.config_version)
         && new.totem.config_version <= present
@@ -241,8 +240,8 @@ mod tests {
         Identity { node: NodeId::new(1).ok(), cluster: "lab".to_owned() }
     }
 
-    /// What a member 'hp1' of 'lab', with version 3 in the tree, says to an operation.
-    fn judged(operation: &Operation) -> Result<(), String> {
+    /// Validates an operation as member 'hp1' of 'lab', with version 3 in the tree.
+    fn validate(operation: &Operation) -> Result<(), String> {
         let replica = replica(&[
             put("corosync.conf", Expect::Any, &text("lab", 3, "hp1")),
             put("other", Expect::Any, "x"),
@@ -253,26 +252,26 @@ mod tests {
 
     #[test]
     fn a_newer_file_of_the_same_cluster_is_accepted_and_other_files_are_nobodys_business() {
-        assert_eq!(judged(&put("corosync.conf", Expect::Any, &text("lab", 4, "hp1"))), Ok(()));
+        assert_eq!(validate(&put("corosync.conf", Expect::Any, &text("lab", 4, "hp1"))), Ok(()));
         assert_eq!(
-            judged(&put("corosync.conf", Expect::Any, &text("lab", 3, "hp1"))),
+            validate(&put("corosync.conf", Expect::Any, &text("lab", 3, "hp1"))),
             Ok(()),
             "the same again"
         );
-        assert_eq!(judged(&put("other", Expect::Any, "totem {")), Ok(()));
+        assert_eq!(validate(&put("other", Expect::Any, "totem {")), Ok(()));
     }
 
     #[test]
     fn mistakes_are_told_with_line_and_key() {
         let bad = text("lab", 4, "hp1").replace("nodeid: 1", "nodeid: one");
-        let why = judged(&put("corosync.conf", Expect::Any, &bad)).unwrap_err();
+        let why = validate(&put("corosync.conf", Expect::Any, &bad)).unwrap_err();
         assert!(why.contains("line 10: nodelist.node.nodeid: 'one' is not an integer"), "{why}");
-        assert!(judged(&put("corosync.conf", Expect::Any, "hi")).unwrap_err().contains("line 1"));
+        assert!(validate(&put("corosync.conf", Expect::Any, "hi")).unwrap_err().contains("line 1"));
     }
 
     #[test]
     fn another_name_an_old_version_and_a_list_without_this_node_are_refused() {
-        let refused = |text: String| judged(&put("corosync.conf", Expect::Any, &text)).unwrap_err();
+        let refused = |text: String| validate(&put("corosync.conf", Expect::Any, &text)).unwrap_err();
         assert!(refused(text("evil", 4, "hp1")).contains("from 'lab' to 'evil'"));
         assert!(refused(text("lab", 3, "hp1") + "\n").ends_with("set it to 4"));
         assert!(refused(text("lab", 4, "hp2")).contains("does not list this node, 'hp1'"));
@@ -287,16 +286,23 @@ mod tests {
             expect: Expect::Any,
             no_replace: false,
         };
-        assert_eq!(judged(&Operation::Delete { path: path("corosync.conf"), expect: Expect::Any }), removed);
-        assert_eq!(judged(&rename("corosync.conf", "away")), removed);
-        assert!(judged(&rename("other", "corosync.conf")).unwrap_err().contains("line 1"));
-        assert_eq!(judged(&rename("none", "corosync.conf")), Ok(()), "the tree says that it does not exist");
+        assert_eq!(
+            validate(&Operation::Delete { path: path("corosync.conf"), expect: Expect::Any }),
+            removed
+        );
+        assert_eq!(validate(&rename("corosync.conf", "away")), removed);
+        assert!(validate(&rename("other", "corosync.conf")).unwrap_err().contains("line 1"));
+        assert_eq!(
+            validate(&rename("none", "corosync.conf")),
+            Ok(()),
+            "the tree says that it does not exist"
+        );
     }
 
     #[test]
     fn a_transaction_is_judged_step_by_step() {
         let together = |operations: &[Operation]| {
-            judged(&Operation::Transaction(Transaction::new(operations.to_vec()).expect("a few")))
+            validate(&Operation::Transaction(Transaction::new(operations.to_vec()).expect("a few")))
         };
         let rename = |from: &str, to: &str| Operation::Rename {
             from: path(from),
@@ -318,7 +324,7 @@ mod tests {
 
     #[test]
     fn a_write_that_expects_another_version_is_left_to_the_tree() {
-        assert_eq!(judged(&put("corosync.conf", Expect::Version(1), &text("lab", 3, "hp2"))), Ok(()));
+        assert_eq!(validate(&put("corosync.conf", Expect::Version(1), &text("lab", 3, "hp2"))), Ok(()));
     }
 
     #[test]
@@ -341,7 +347,7 @@ mod tests {
 
     #[test]
     fn a_write_that_expects_a_version_still_to_come_is_judged() {
-        let why = judged(&put("corosync.conf", Expect::Version(4), &text("lab", 5, "hp2"))).unwrap_err();
+        let why = validate(&put("corosync.conf", Expect::Version(4), &text("lab", 5, "hp2"))).unwrap_err();
         assert!(why.contains("does not list this node"), "{why}");
     }
 }

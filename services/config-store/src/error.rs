@@ -1,4 +1,4 @@
-//! What can go wrong in configd, and the one mapping of it to gRPC.
+//! configd's errors, and their mapping to gRPC status.
 
 use std::{io, path::PathBuf};
 
@@ -20,7 +20,7 @@ pub enum Error {
     ReadConf {
         /// The file.
         path: PathBuf,
-        /// What the operating system says.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
@@ -29,16 +29,16 @@ pub enum Error {
     Conf {
         /// The file.
         path: PathBuf,
-        /// All of them.
+        /// All validation errors.
         #[source]
         source: corosync_conf::ConfErrors,
     },
-    /// The old tree cannot be set aside.
+    /// The old tree cannot be archived.
     #[error("cannot archive the previous config store as {path}")]
     SetAside {
-        /// Where it should lie.
+        /// The archive's path.
         path: PathBuf,
-        /// What the operating system says.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
@@ -51,9 +51,9 @@ pub enum Error {
     /// A path is not valid.
     #[error("invalid path '{path}'")]
     Path {
-        /// What was given.
+        /// The rejected input.
         path: String,
-        /// Why it is not.
+        /// Why it is invalid.
         #[source]
         source: PathError,
     },
@@ -62,31 +62,31 @@ pub enum Error {
         "'{path}' would be hidden by a link or generated file of /etc/pve, nothing was changed; a node's files are below nodes/NODE"
     )]
     Shadowed {
-        /// What was to be written.
+        /// The target of the write.
         path: ConfigPath,
     },
-    /// A session of a browser asks for keys or passwords.
+    /// A browser session requests keys or passwords.
     #[error(
         "'{path}' is private: web sessions of any role cannot read or write it; use 'pvecm cfg' on a node"
     )]
     Private {
-        /// What was asked for.
+        /// The requested path.
         path: ConfigPath,
     },
-    /// A session of a browser wants what only an operator of a node may.
+    /// A browser session attempts a write that only a node's operator may make.
     #[error(
         "'{path}' was not changed: {what}; only root can do this, with 'qm', 'pct' or 'pvecm cfg' on a node"
     )]
     OperatorOnly {
-        /// What was to be written.
+        /// The target of the write.
         path: ConfigPath,
-        /// What is wrong with it.
+        /// Why it is forbidden.
         what: String,
     },
     /// There is no such entry, or it is of the wrong kind.
     #[error(transparent)]
     Entry(OperationError),
-    /// This may not become the cluster's corosync.conf.
+    /// The new corosync.conf failed validation.
     #[error("corosync.conf was rejected, nothing was changed")]
     ConfRefused(#[source] crate::conf_guard::ConfRefusal),
     /// This node's ring could not run with it.
@@ -98,24 +98,24 @@ pub enum Error {
     /// A modification time that the tree cannot hold, in seconds since 1970.
     #[error("invalid modification time {0}: expected a time between 1970 and 2106; nothing was changed")]
     Time(i64),
-    /// Operations make no transaction.
+    /// The operations do not form a valid transaction.
     #[error("invalid transaction, nothing was changed")]
     Transaction(#[source] TransactionError),
     /// An operation of a transaction is not valid.
     #[error("operation {index} of the transaction is invalid, nothing was changed: {problem}")]
     TransactionOperation {
-        /// Which one, from 0.
+        /// Its zero-based index.
         index: usize,
-        /// What is wrong with it.
+        /// Why it is invalid.
         problem: String,
     },
-    /// Nothing is known of what was at a path.
+    /// This node has no history for the path.
     #[error("no version of '{path}' is kept on this node")]
     NoHistory {
         /// The path.
         path: ConfigPath,
     },
-    /// A content of the past is not here.
+    /// A past version's content is not stored on this node.
     #[error(
         "the content of '{path}' at version {version} is not kept on this node; another node may have it, see 'pvecm cfg history'"
     )]
@@ -131,25 +131,25 @@ pub enum Error {
         /// Its number.
         number: u64,
     },
-    /// The store is new, or was given up, and the others have not filled it yet.
+    /// The store is new or was discarded, and has not synchronized with the others yet.
     #[error(
         "this node's config store is empty and has not synchronized from the cluster yet; wait until 'pvecm cfg status' shows it in sync, or use another node"
     )]
     Blank,
-    /// A page token is not one of ours.
+    /// The page token was not issued by this service.
     #[error("invalid page token: it was not issued by this service")]
     PageToken,
     /// A learner's request cannot be decoded.
     #[error("invalid snapshot request: it is not from a configd of a compatible release")]
     SnapshotRequest(#[source] WireError),
-    /// A write was not, or perhaps not, performed.
+    /// A write failed, or its outcome is unknown.
     #[error("{context}")]
     Request {
-        /// What it means for the caller, with numbers and names.
+        /// The explanation for the caller, with vote counts and node names.
         context: String,
-        /// What is known.
+        /// The replica's error.
         error: Box<RequestError>,
-        /// The same for programs.
+        /// The same details in machine-readable form.
         metadata: Vec<(&'static str, String)>,
     },
     /// A watch cannot resume that far back.

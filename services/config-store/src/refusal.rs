@@ -1,4 +1,4 @@
-//! Why a write was refused, in words that say what is missing and what to do, and the same for programs.
+//! Errors for rejected writes: a message with the cause and the remedy, and machine-readable metadata.
 
 use config_store_core::{Replica, RequestError, Shortfall, State};
 use quorate_proto::quorum::v1::QuorumStatus;
@@ -6,10 +6,12 @@ use quorate_types::NodeId;
 
 use crate::error::Error;
 
-/// The error for a caller.
+/// Converts a request error into the error for the caller.
 pub(crate) fn explain(error: RequestError, votes: Option<&QuorumStatus>, store: Option<&str>) -> Error {
     let (context, metadata) = match &error {
-        RequestError::NotQuorate(shortfall) => (not_quorate(shortfall, votes), numbers(shortfall, votes)),
+        RequestError::NotQuorate(shortfall) => {
+            (not_quorate(shortfall, votes), quorum_metadata(shortfall, votes))
+        }
         RequestError::Refused(_) => ("nothing was changed".to_owned(), Vec::new()),
         RequestError::OutcomeUnknown if store.is_some() => {
             let why = store.unwrap_or_default();
@@ -47,7 +49,7 @@ pub(crate) fn explain(error: RequestError, votes: Option<&QuorumStatus>, store: 
     }
 }
 
-/// Votes present, votes needed, who is missing and since when.
+/// Describes a missing quorum: the votes present and needed, and which nodes are missing since when.
 fn not_quorate(shortfall: &Shortfall, votes: Option<&QuorumStatus>) -> String {
     let Some(votes) = votes else {
         return "the quorum status is unknown (quorumd does not respond), so the configuration is read-only"
@@ -57,10 +59,10 @@ fn not_quorate(shortfall: &Shortfall, votes: Option<&QuorumStatus>) -> String {
         return format!("no quorum, the configuration is read-only: {}", votes.reason);
     }
     if !shortfall.forgot.is_empty() {
-        return forgot(shortfall, votes);
+        return lost_store(shortfall, votes);
     }
     if !shortfall.unheard.is_empty() {
-        return unheard(shortfall, votes);
+        return too_few_previous_members(shortfall, votes);
     }
     if shortfall.without_replica.is_empty() {
         return "the configuration is read-only until this node's replica has joined the others".to_owned();
@@ -75,22 +77,22 @@ fn not_quorate(shortfall: &Shortfall, votes: Option<&QuorumStatus>) -> String {
     )
 }
 
-/// Members came back with a new disk, and those that are away may have the only copy of what they acknowledged.
-fn forgot(shortfall: &Shortfall, votes: &QuorumStatus) -> String {
+/// Members rejoined with an empty store, and offline nodes may have the only copy of writes that they had acknowledged.
+fn lost_store(shortfall: &Shortfall, votes: &QuorumStatus) -> String {
     let names =
         |nodes: &[NodeId]| -> Vec<String> { nodes.iter().map(|node| name(node.get(), votes)).collect() };
-    let away =
+    let offline =
         if shortfall.absent.is_empty() { "a backup".to_owned() } else { names(&shortfall.absent).join(", ") };
     format!(
-        "the configuration is read-only: {} lost its store, and acknowledged writes may exist only on {away}; \
-         start {away}, or, as a last resort, lower the expected votes (pvecm expected) to continue with the \
+        "the configuration is read-only: {} lost its store, and acknowledged writes may exist only on {offline}; \
+         start {offline}, or, as a last resort, lower the expected votes (pvecm expected) to continue with the \
          available data",
         names(&shortfall.forgot).join(", ")
     )
 }
 
 /// A QDevice, `last_man_standing` or `auto_tie_breaker` made a quorum of nodes that may not have every acknowledged write.
-fn unheard(shortfall: &Shortfall, votes: &QuorumStatus) -> String {
+fn too_few_previous_members(shortfall: &Shortfall, votes: &QuorumStatus) -> String {
     let names: Vec<String> = shortfall.unheard.iter().map(|node| name(node.get(), votes)).collect();
     let names = names.join(", ");
     format!(
@@ -107,7 +109,7 @@ fn name(node: u32, votes: &QuorumStatus) -> String {
     known.map_or_else(|| format!("node {node}"), |known| known.name.clone())
 }
 
-fn numbers(shortfall: &Shortfall, votes: Option<&QuorumStatus>) -> Vec<(&'static str, String)> {
+fn quorum_metadata(shortfall: &Shortfall, votes: Option<&QuorumStatus>) -> Vec<(&'static str, String)> {
     let (present, needed, expected) = match votes {
         Some(votes) if !votes.quorate || !shortfall.unheard.is_empty() || !shortfall.forgot.is_empty() => {
             (votes.total_votes, votes.quorum, votes.expected_votes)
@@ -197,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_was_under_way_when_the_store_failed_says_so() {
+    fn a_write_in_flight_reports_the_store_failure() {
         let why = Some("No space left on device");
         let error = explain(RequestError::OutcomeUnknown, None, why).to_string();
         assert!(error.contains("store failed") && error.contains("No space left on device"), "{error}");
@@ -215,7 +217,7 @@ mod tests {
             ..QuorumStatus::default()
         };
         let shortfall = Shortfall { unheard: vec![NodeId::new(1).expect("not 0")], ..Shortfall::default() };
-        assert!(numbers(&shortfall, Some(&votes)).contains(&("votes_expected", "3".to_owned())));
+        assert!(quorum_metadata(&shortfall, Some(&votes)).contains(&("votes_expected", "3".to_owned())));
     }
 
     #[test]
@@ -234,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_store_says_what_the_disk_said() {
+    fn a_failed_store_reports_the_disk_error() {
         let error = explain(RequestError::StoreFailed, None, Some("No space left on device"));
         assert!(error.to_string().contains("No space left on device"), "{error}");
     }
