@@ -569,6 +569,22 @@ mod tests {
     }
 
     #[test]
+    fn above_eight_nodes_a_single_link_gets_half_the_pings() {
+        let calm = |nodes: u8| {
+            let member = |id: u8| MemberConfig {
+                node: NodeId::new(id.into()).expect("an id"),
+                name: format!("hp{id}"),
+                addresses: [(0, [127, 0, 0, id].into())].into(),
+            };
+            let config = RingConfig { members: (1..=nodes).map(member).collect(), ..single_node(Some(2000)) };
+            let links = links_config(&config, &configured(""), Duration::from_millis(600)).expect("valid");
+            links.link(0).calm_interval.as_millis()
+        };
+
+        assert_eq!([calm(8), calm(9)], [250, 500]);
+    }
+
+    #[test]
     fn only_a_single_link_with_fast_timers_and_no_interval_of_its_own_is_pinged_less_often() {
         let calm = |links, token, interface: &str| {
             let [configured_token, token] = [1125, token].map(Duration::from_millis);
