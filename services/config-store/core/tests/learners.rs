@@ -343,18 +343,24 @@ fn a_member_that_the_second_of_two_concurrent_starts_leaves_out_follows_that_rou
 
 #[test]
 fn the_last_of_32_members_requests_a_round_soon_after_one_that_it_cannot_follow() {
-    let mut world = synced(32);
-    set_stopped(&mut world, &[31, 32], true);
-    world.partition(&[world.ids()]);
-    world.drain();
-    // The start of node 2 leaves both out. It is delivered after a change of the group, and after the start for that group.
-    world.pass(Duration::from_millis(200));
-    world.kill_process(node(31));
-    world.drain_alone(node(1));
-    set_stopped(&mut world, &[32], false);
+    for is_restarted in [false, true] {
+        let mut world = synced(32);
+        set_stopped(&mut world, &[31, 32], true);
+        world.partition(&[world.ids()]);
+        world.drain();
+        // The start of node 2 leaves both out. It is delivered after a change of the group, and after the start for that group.
+        world.pass(Duration::from_millis(200));
+        world.kill_process(node(31));
+        if is_restarted {
+            world.kill_process(node(32));
+            world.start_process(node(32));
+        }
+        world.drain_alone(node(1));
+        set_stopped(&mut world, &[32], false);
 
-    // One step, and 50 ms for each lower member.
-    assert_eq!(write_time(&mut world, 32), Duration::from_millis(500 + 30 * 50));
+        // One step, and 50 ms for each lower member.
+        assert_eq!(write_time(&mut world, 32), Duration::from_millis(500 + 30 * 50), "{is_restarted}");
+    }
 }
 
 #[test]

@@ -63,7 +63,8 @@ pub fn write_timeout(lease: Duration) -> Duration {
 
 /// The deadline of a renewal while the local lease has this much time `left`.
 ///
-/// A renewal is awaited for as long as it can save the lease. A retry could not overtake it, and would conflict with it.
+/// A renewal is awaited for as long as it can save the lease. Once the config store has sent it, a retry could not overtake it,
+/// and would conflict with it. A late acknowledgement grants little time, but the next renewal follows at once.
 /// The extra second is for the config store, which gives up shortly before its caller's deadline.
 #[must_use]
 pub fn renewal_timeout(lease: Duration, left: Duration) -> Duration {

@@ -512,7 +512,7 @@ impl Replica {
                 state.report = report.map(|(_, report)| report);
                 self.member_state(now, from, round, state, Announcement::from_serial(serial));
             }
-            Message::SyncRequest => self.sync_request(now),
+            Message::SyncRequest => self.sync_request(now, from),
             Message::Fetch { to, request } => self.fetch_message(from, to, request),
             Message::Fetched { to, response } if to == self.settings.node => self.fetched(now, response),
             Message::Fetched { .. } => {}

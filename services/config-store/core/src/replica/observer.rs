@@ -100,7 +100,7 @@ impl Replica {
         let target = &states[&winner];
         let has_begun = ready.values().all(|ready| *ready == (epoch, target.checksum));
         if !has_begun || self.promised.max(self.epoch) >= epoch || !self.support_learners(&participants) {
-            return;
+            return self.arm(now, self.request_delay());
         }
         let reports = states.values().filter_map(|state| state.report.as_deref());
         let own = self.own_state();

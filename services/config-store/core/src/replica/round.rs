@@ -109,8 +109,13 @@ impl Replica {
 
     /// Arms the start timer: `wait`, plus a delay that grows with the number of members with a lower node ID.
     pub(super) fn arm(&mut self, now: Instant, wait: Duration) {
-        let members = self.group.as_ref().map(|group| group.members.as_slice()).unwrap_or_default();
-        let rank = members.iter().position(|member| *member == self.settings.node).unwrap_or_default();
+        let me = self.settings.node;
+        // Only participants restart a round.
+        let rank = match &self.phase {
+            Phase::Exchange(exchange) => exchange.participants.range(..me).count(),
+            Phase::Update(update) => update.participants.range(..me).count(),
+            _ => self.members().iter().position(|member| *member == me).unwrap_or_default(),
+        };
         let (rank, step) = (u32::try_from(rank).expect("far fewer than 2^32 members"), self.settings.step);
         let delay = match self.phase {
             _ if !self.support_learners([]) => step * rank,
@@ -121,6 +126,13 @@ impl Replica {
             _ => step * rank,
         };
         self.start_at = Some(now + wait + delay);
+    }
+
+    /// How long a member that cannot follow an epoch waits before it requests a round. If it is still slow, it delays that
+    /// round only briefly, unless a member is known to run an older release.
+    pub(super) fn request_delay(&self) -> Duration {
+        let announced = self.members().iter().filter(|node| self.levels.announced.contains_key(node));
+        if self.support_learners(announced) { self.settings.step } else { self.settings.rejoin_delay }
     }
 
     /// The longest time without progress while members exchange their states.
@@ -140,7 +152,7 @@ impl Replica {
         if matches!(self.phase, Phase::Excluded(_)) {
             // While its disk write is pending, this replica would only stall the round.
             if self.in_flight.is_some() {
-                return self.arm(now, self.settings.rejoin_delay);
+                return self.arm(now, self.request_delay());
             }
             self.send_control(Message::SyncRequest);
             self.phase = Phase::Waiting;
@@ -224,10 +236,7 @@ impl Replica {
             // The others may now acknowledge writes that this replica never gets.
             self.overriding_group = None;
             self.recount();
-            // A member that supports learners delays the requested round only briefly, even if it is still slow.
-            let requests_soon = !observes && self.support_learners(self.members());
-            return self
-                .arm(now, if requests_soon { self.settings.step } else { self.settings.rejoin_delay });
+            return self.arm(now, if observes { self.settings.rejoin_delay } else { self.request_delay() });
         }
         let states = BTreeMap::new();
         self.was_invited = true;
@@ -332,9 +341,12 @@ impl Replica {
     }
 
     /// Handles an excluded member's request for a round, which starts now or after the current one.
-    pub(super) fn sync_request(&mut self, now: Instant) {
+    pub(super) fn sync_request(&mut self, now: Instant, from: NodeId) {
         match &mut self.phase {
             Phase::Active(_) => self.arm(now, Duration::ZERO),
+            // The request has crossed a start that includes its sender.
+            Phase::Exchange(exchange)
+                if exchange.participants.contains(&from) && !exchange.states.contains_key(&from) => {}
             Phase::Exchange(exchange) => exchange.again = true,
             Phase::Update(update) => update.again = true,
             _ => {}
