@@ -48,7 +48,7 @@ struct CachedFile {
     /// Empty for a guest config.
     text: Arc<str>,
     /// For a guest config, the NICs with `firewall=1`.
-    nics: Vec<Nic>,
+    nics: Arc<[Nic]>,
 }
 
 /// Reads from this node's replica, and only the files whose version has changed.
@@ -206,7 +206,7 @@ impl FileCache {
             Some(guest) => (Arc::default(), nics::filtered(guest.kind, guest.vmid, &text)),
             None => (text.into(), Vec::new()),
         };
-        self.cached.insert(path, CachedFile { version: file.version, text, nics });
+        self.cached.insert(path, CachedFile { version: file.version, text, nics: nics.into() });
     }
 
     fn files(&self) -> Files {

@@ -17,11 +17,7 @@ pub(crate) fn filtered(kind: GuestKind, vmid: Vmid, config: &str) -> Vec<Nic> {
     // As in guestd, the last line of a key counts.
     let nics: BTreeMap<u32, &str> =
         current_entries(config).filter_map(|(key, value)| Some((network::number_of(key)?, value))).collect();
-    let mut found: Vec<Nic> =
-        nics.into_iter().filter_map(|(number, value)| nic(kind, vmid, number, value)).collect();
-    // The result is cached for every guest of the cluster.
-    found.shrink_to_fit();
-    found
+    nics.into_iter().filter_map(|(number, value)| nic(kind, vmid, number, value)).collect()
 }
 
 fn nic(kind: GuestKind, vmid: Vmid, number: u32, value: &str) -> Option<Nic> {

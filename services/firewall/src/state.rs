@@ -149,7 +149,7 @@ mod tests {
             guests: [(100, invalid())].into(),
         };
         let nics = vec![Nic { number: 0, interface: "tap100i0".into(), mac: None, addresses: Vec::new() }];
-        let facts = Facts { guests: vec![Guest { vmid: 100, nics }], ..facts() };
+        let facts = Facts { guests: vec![Guest { vmid: 100, nics: nics.into() }], ..facts() };
 
         let rules =
             keeper.compile(&texts, &facts, std::time::Instant::now()).rules.to_nft(Kernel::USUAL).text;

@@ -53,7 +53,7 @@ fn install(node: &Namespace, [cluster, host, guest]: [&str; 3], tracking: Tracki
         gateway_port: 8006,
         local_network: Addresses::default(),
         migration_network: Addresses::default(),
-        guests: vec![Guest { vmid: 100, nics: vec![nic] }],
+        guests: vec![Guest { vmid: 100, nics: [nic].into() }],
     };
     let texts = Texts { cluster: cluster.into(), host: host.into(), guests: [(100, guest.into())].into() };
     let compiled = Keeper::new("hp1", &Memory::default()).compile(&texts, &facts, Instant::now());

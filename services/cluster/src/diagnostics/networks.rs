@@ -81,7 +81,7 @@ pub(super) struct Nic {
 }
 
 impl Nic {
-    pub(super) fn all(vmid: Vmid, config: &VmConfig) -> Vec<Self> {
+    pub(super) fn all(vmid: Vmid, config: &VmConfig) -> Box<[Self]> {
         let nics = config.values().filter(|(key, _)| network::number_of(key).is_some());
         let nic = |(_, value)| {
             Some(Self {

@@ -81,8 +81,8 @@ struct Scan {
     conf: String,
     migration_network: Option<network_core::IpNet>,
     /// The files of the cluster, and the nodes' options.
-    shared: BTreeMap<String, CheckedFile>,
-    guests: BTreeMap<String, CheckedFile>,
+    shared: BTreeMap<String, Box<CheckedFile>>,
+    guests: BTreeMap<String, Box<CheckedFile>>,
     /// The report on the fields above, until one of them changes.
     report: Option<Report>,
 }
@@ -92,10 +92,10 @@ struct CheckedFile {
     /// The listed entry of a guest's file.
     entry: Option<Entry>,
     /// Any other file itself.
-    source: Option<File>,
+    source: Option<Box<File>>,
     found: Vec<table::Finding>,
     vm: Option<VmNeeds>,
-    nics: Vec<Nic>,
+    nics: Box<[Nic]>,
 }
 
 impl Scanner {
@@ -186,7 +186,7 @@ impl Scan {
             stream::iter(wanted).map(|path| read_shared(store, path, counters)).buffered(CONCURRENCY);
         while let Some(read) = files.next().await {
             let (path, source) = read?;
-            if self.shared.get(&path).is_none_or(|file| file.source != source) {
+            if self.shared.get(&path).is_none_or(|file| file.source.as_deref() != source.as_ref()) {
                 self.report = None;
                 self.shared.extend(check_all(vec![(path, None, source)]).await?);
             }
@@ -309,23 +309,23 @@ async fn read_guest(store: &ConfigStore, path: String, entry: Entry) -> Result<R
     Ok((path, Some(entry), file))
 }
 
-async fn check_all(files: Vec<ReadFile>) -> Result<Vec<(String, CheckedFile)>> {
+async fn check_all(files: Vec<ReadFile>) -> Result<Vec<(String, Box<CheckedFile>)>> {
     let checked = tokio::task::spawn_blocking(move || files.into_iter().map(check).collect::<Vec<_>>());
     checked.await.map_err(|error| Error::internal(error.to_string()))
 }
 
-fn check((path, entry, file): ReadFile) -> (String, CheckedFile) {
-    let Some(file) = file else { return (path, CheckedFile::default()) };
+fn check((path, entry, file): ReadFile) -> (String, Box<CheckedFile>) {
+    let Some(file) = file else { return (path, Box::default()) };
     let found = table::check_file(&path, &file.content);
-    let (mut vm, mut nics) = (None, Vec::new());
+    let (mut vm, mut nics) = (None, Box::default());
     if let Some(guest) = GuestPath::parse(&path)
         && let Ok(config) = VmConfig::parse(&file.content)
     {
         vm = (guest.kind == GuestKind::Vm).then(|| VmNeeds::of(&config));
         nics = Nic::all(guest.vmid, &config);
     }
-    let source = entry.is_none().then_some(file);
-    (path, CheckedFile { entry, source, found, vm, nics })
+    let source = entry.is_none().then(|| Box::new(file));
+    (path, Box::new(CheckedFile { entry, source, found, vm, nics }))
 }
 
 #[cfg(test)]

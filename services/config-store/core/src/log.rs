@@ -260,11 +260,10 @@ impl Log {
         self.tip = record.version();
         self.chain = record.chain;
         self.requests.insert(record.request, record.version());
+        // In this order, so that the queue does not double its capacity.
+        let old = if self.records.len() as u64 >= LOG_WINDOW { self.records.pop_front() } else { None };
         self.records.push_back(record);
-        if self.records.len() as u64 <= LOG_WINDOW {
-            return None;
-        }
-        let old = self.records.pop_front()?;
+        let old = old?;
         if let btree_map::Entry::Occupied(last) = self.requests.entry(old.request)
             && *last.get() == old.version()
         {

@@ -1,6 +1,6 @@
 //! What the rules need to know of the cluster and this node.
 
-use std::net::IpAddr;
+use std::{net::IpAddr, sync::Arc};
 
 use crate::{address::Addresses, service::Ports};
 
@@ -38,7 +38,7 @@ pub struct Guest {
     /// Its number.
     pub vmid: u32,
     /// Its NICs with `firewall=1`.
-    pub nics: Vec<Nic>,
+    pub nics: Arc<[Nic]>,
 }
 
 /// A NIC of a guest.

@@ -218,7 +218,7 @@ impl Keeper {
         for (vmid, newest) in order {
             let Some(guest) = guests.get(vmid) else {
                 // The errors are worth knowing before a NIC gets `firewall=1`.
-                let problems = run.guest(&Guest { vmid: *vmid, nics: Vec::new() }, &newest).problems;
+                let problems = run.guest(&Guest { vmid: *vmid, nics: [].into() }, &newest).problems;
                 let warning = |problem| Problem { is_warning: true, ..problem };
                 run.report(problems.into_iter().map(warning).collect(), false);
                 continue;

@@ -63,7 +63,7 @@ pub(crate) fn problems(path: &str, text: &str, cluster: &Cluster, facts: &Facts)
         Owner::Cluster => cluster.problems.list(),
         Owner::Node(_) => compile::host(cluster, &File::parse(Kind::Host, path, text), facts).problems,
         Owner::Guest(vmid) => {
-            let without_nics = Guest { vmid, nics: Vec::new() };
+            let without_nics = Guest { vmid, nics: [].into() };
             let guest = facts.guests.iter().find(|guest| guest.vmid == vmid).unwrap_or(&without_nics);
             compile::guest(cluster, &File::parse(Kind::Guest, path, text), guest, &mut Pool::default())
                 .problems

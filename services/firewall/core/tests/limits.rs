@@ -54,7 +54,7 @@ fn many_guests(count: u32) -> Facts {
     let nic =
         |vmid| Nic { number: 0, interface: format!("tap{vmid}i0"), mac: mac.clone(), addresses: Vec::new() };
     Facts {
-        guests: (100..100 + count).map(|vmid| Guest { vmid, nics: vec![nic(vmid)] }).collect(),
+        guests: (100..100 + count).map(|vmid| Guest { vmid, nics: [nic(vmid)].into() }).collect(),
         ..support::facts()
     }
 }

@@ -61,7 +61,8 @@ pub struct Root {
 #[derive(Debug, Clone)]
 pub struct Tree {
     root: Root,
-    entries: BTreeMap<u64, Entry>,
+    /// The map's nodes are half empty, so it holds pointers.
+    entries: BTreeMap<u64, Arc<Entry>>,
     children: BTreeMap<u64, BTreeMap<Arc<str>, u64>>,
     guests: BTreeMap<u32, u64>,
     bytes: usize,
@@ -145,7 +146,7 @@ impl Tree {
     /// The entry with this inode; `None` for the root too.
     #[must_use]
     pub fn entry(&self, inode: u64) -> Option<&Entry> {
-        self.entries.get(&inode)
+        self.entries.get(&inode).map(Arc::as_ref)
     }
 
     /// The entry at this path; `None` for the root too.
@@ -209,7 +210,7 @@ impl Tree {
 
     /// All entries, by inode.
     pub fn entries(&self) -> impl DoubleEndedIterator<Item = &Entry> {
-        self.entries.values()
+        self.entries.values().map(Arc::as_ref)
     }
 
     /// All guests by VMID, each with the inode of its configuration.

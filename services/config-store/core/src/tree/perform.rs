@@ -92,7 +92,7 @@ impl Tree {
 
     /// Replaces an entry by one of the same place and kind, so that no index changes.
     pub(super) fn alter(&mut self, inode: u64, new: impl FnOnce(&Entry) -> Entry) {
-        let entry = self.entries.get_mut(&inode).expect("the caller has looked it up");
+        let entry = Arc::make_mut(self.entries.get_mut(&inode).expect("the caller has looked it up"));
         self.bytes -= entry.content().len();
         self.sum.subtract(entry.hash());
         *entry = new(entry);
@@ -111,7 +111,7 @@ impl Tree {
         self.bytes += entry.content().len();
         self.sum.add(entry.hash());
         let may_be_guest = may_be_guest(&entry);
-        self.entries.insert(inode, entry);
+        self.entries.insert(inode, Arc::new(entry));
         if may_be_guest && let Some(guest) = self.guest_at(inode) {
             self.guests.insert(guest.vmid, inode);
         }
@@ -133,11 +133,11 @@ impl Tree {
         }
         self.bytes -= entry.content().len();
         self.sum.subtract(entry.hash());
-        entry
+        Arc::unwrap_or_clone(entry)
     }
 
     /// A tree made of entries alone, for loading and for adopting another's state.
-    pub(super) fn of_entries(root: Root, entries: BTreeMap<u64, Entry>) -> Self {
+    pub(super) fn of_entries(root: Root, entries: BTreeMap<u64, Arc<Entry>>) -> Self {
         let mut tree = Self { root, ..Self::new() };
         for entry in entries.values() {
             let head = entry.head();

@@ -59,7 +59,7 @@ impl Tree {
             entries.remove(inode);
         }
         for entry in replacement.entries {
-            entries.insert(entry.inode(), entry);
+            entries.insert(entry.inode(), entry.into());
         }
         let mut tree = Self::of_entries(replacement.root, entries);
         tree.check_shape()?;

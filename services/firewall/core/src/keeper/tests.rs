@@ -25,7 +25,7 @@ fn facts() -> Facts {
         gateway_port: 8006,
         local_network: Addresses::parse("10.0.0.0/24").unwrap(),
         migration_network: Addresses::default(),
-        guests: [100, 101].map(|vmid| Guest { vmid, nics: vec![nic(vmid)] }).into(),
+        guests: [100, 101].map(|vmid| Guest { vmid, nics: [nic(vmid)].into() }).into(),
     }
 }
 
@@ -95,7 +95,7 @@ fn an_earlier_version_that_filtered_nothing_is_not_kept() {
 #[test]
 fn ipfilter_allows_the_addresses_in_the_config_of_a_container() {
     let mut facts = facts();
-    facts.guests[0].nics[0].addresses = vec!["192.0.2.5".parse().unwrap()];
+    std::sync::Arc::make_mut(&mut facts.guests[0].nics)[0].addresses = vec!["192.0.2.5".parse().unwrap()];
     let texts = texts(ON, [&format!("{ON}ipfilter: 1\n"), ""]);
     let compiled = Keeper::new("hp1", &Memory::default()).compile(&texts, &facts, Instant::now());
     let text = compiled.rules.to_nft(crate::ruleset::Kernel::USUAL).text;

@@ -26,7 +26,7 @@ pub(crate) fn facts() -> Facts {
             mac: Some(format!("BC:24:11:00:{number:02}:01")),
             addresses: Vec::new(),
         };
-        Guest { vmid, nics: vec![nic(0), nic(1)] }
+        Guest { vmid, nics: [nic(0), nic(1)].into() }
     };
     Facts {
         members: [1, 2, 3].map(member).into(),

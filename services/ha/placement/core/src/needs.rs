@@ -30,8 +30,8 @@ pub struct Needs {
     pub cpus: u32,
     /// Its volumes.
     pub disks: Vec<Disk>,
-    /// The bridges of its NICs.
-    pub bridges: BTreeSet<String>,
+    /// The bridges of its NICs, sorted and each once. Every node holds this for every guest, and a set would be ten times as large.
+    pub bridges: Vec<String>,
     /// Its CPU model.
     pub cpu: Cpu,
     /// The keys, such as `hostpci0`, that name a device or path of its node. Another node has another device there.
@@ -88,12 +88,13 @@ impl Needs {
             0 => 0,
             least => needs.memory.saturating_sub(least),
         };
+        let mut bridges = BTreeSet::new();
         for (key, value) in config.values() {
             let is_device = key.strip_prefix("dev").is_some_and(|number| number.parse::<u32>().is_ok());
             if keys::needs_host_device(key, value) || (is_container && is_device) {
                 needs.host_devices.push(key.to_owned());
             } else if network::number_of(key).is_some() {
-                needs.bridges.extend(property::find(value, "bridge").map(str::to_owned));
+                bridges.extend(property::find(value, "bridge"));
             }
         }
         let snapshots: BTreeSet<&str> = config.snapshots().map(|(name, _)| name).collect();
@@ -102,6 +103,9 @@ impl Needs {
                 matches!(&reference.section, Section::Named(name) if snapshots.contains(name.as_str()));
             needs.add_volume(&reference, config.get("bios") == Some("ovmf"), has_snapshots);
         }
+        needs.bridges = bridges.into_iter().map(str::to_owned).collect();
+        needs.bridges.shrink_to_fit();
+        needs.disks.shrink_to_fit();
         needs
     }
 

@@ -81,7 +81,7 @@ fn a_container_is_tied_to_its_node_by_bind_mounts_and_devices() {
     let needs = Needs::of(GuestKind::Container, config);
     assert_eq!(
         (needs.host_devices, needs.bridges),
-        (vec!["dev0".to_owned(), "mp0".to_owned()], names("vmbr2"))
+        (vec!["dev0".to_owned(), "mp0".to_owned()], vec!["vmbr2".to_owned()])
     );
     assert_eq!((needs.memory, needs.cpus, needs.disks.len()), (512 << 20, 3, 1));
 }
