@@ -1,7 +1,8 @@
 //! Every program that Quorate installs, in one package, so that one `cargo install` installs a whole node.
 //!
-//! The files in `src/bin` only call into the crate that implements the program. The commands share most of their code and
-//! are linked once, into `pvecm`; `qm`, `pct` and the others are launchers, because cargo cannot install symbolic links.
+//! The files in `src/bin` only call into the crate that implements the program. Programs that share much of their code are
+//! linked once: the commands into `pvecm`, and five daemons into `quorate-daemons`. Each of them is a launcher, because cargo
+//! cannot install symbolic links.
 
 use std::{
     env,
@@ -14,16 +15,26 @@ const NOT_FOUND: u8 = 127;
 
 /// Replaces this process with the `pvecm` executable in the same directory, running as `command`. Returns only on failure.
 pub fn launch(command: &str) -> ExitCode {
+    replace_process("pvecm", command, false)
+}
+
+/// The same with `quorate-daemons`. The command line keeps the daemon's path, which tools such as `ps` show.
+pub fn launch_daemon(daemon: &str) -> ExitCode {
+    replace_process("quorate-daemons", daemon, true)
+}
+
+fn replace_process(executable: &str, name: &str, keeps_path: bool) -> ExitCode {
     let (program, error) = match env::current_exe() {
         Ok(own) => {
-            let program = own.with_file_name("pvecm");
-            let error = Command::new(&program).arg0(command).args(env::args_os().skip(1)).exec();
+            let program = own.with_file_name(executable);
+            let first = if keeps_path { own.with_file_name(name) } else { name.into() };
+            let error = Command::new(&program).arg0(first).args(env::args_os().skip(1)).exec();
             (program, error)
         }
-        Err(error) => ("pvecm".into(), error),
+        Err(error) => (executable.into(), error),
     };
     eprintln!(
-        "{command}: cannot run {}: {error}; {command} needs pvecm in the same directory, reinstall Quorate",
+        "{name}: cannot run {}: {error}; {name} needs {executable} in the same directory, reinstall Quorate",
         program.display()
     );
     ExitCode::from(NOT_FOUND)

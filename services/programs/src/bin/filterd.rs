@@ -1,5 +1,5 @@
-//! `filterd`: see the crate of that name.
+//! `filterd`: a launcher; the crate of that name is linked into `quorate-daemons`.
 
 fn main() -> std::process::ExitCode {
-    filterd::main()
+    quorate::launch_daemon("filterd")
 }

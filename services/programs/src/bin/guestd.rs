@@ -1,5 +1,5 @@
-//! `guestd`: see the crate of that name.
+//! `guestd`: a launcher; the crate of that name is linked into `quorate-daemons`.
 
 fn main() -> std::process::ExitCode {
-    guestd::main()
+    quorate::launch_daemon("guestd")
 }

@@ -1,5 +1,5 @@
-//! `had`: see the crate of that name.
+//! `had`: a launcher; the crate of that name is linked into `quorate-daemons`.
 
 fn main() -> std::process::ExitCode {
-    had::main()
+    quorate::launch_daemon("had")
 }

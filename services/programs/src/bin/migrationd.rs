@@ -1,5 +1,5 @@
-//! `migrationd`: see the crate of that name.
+//! `migrationd`: a launcher; the crate of that name is linked into `quorate-daemons`.
 
 fn main() -> std::process::ExitCode {
-    migrationd::main()
+    quorate::launch_daemon("migrationd")
 }

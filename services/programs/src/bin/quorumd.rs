@@ -1,5 +1,5 @@
-//! `quorumd`: see the crate of that name.
+//! `quorumd`: a launcher; the crate of that name is linked into `quorate-daemons`.
 
 fn main() -> std::process::ExitCode {
-    quorumd::main()
+    quorate::launch_daemon("quorumd")
 }
