@@ -7,7 +7,7 @@ mod select;
 
 use std::{
     io,
-    os::fd::OwnedFd,
+    os::{fd::OwnedFd, unix::fs::MetadataExt as _},
     path::{Path, PathBuf},
     process::Stdio,
     time::Duration,
@@ -116,7 +116,7 @@ impl Watchdog {
     /// # Errors
     /// [`WatchdogError::TimeoutGrew`].
     pub(crate) async fn run(self, shutdown: CancellationToken) -> Result<(), WatchdogError> {
-        let announced = self.timeout();
+        let (announced, installed) = (self.timeout(), std::env::current_exe().ok().map(Installed::at));
         let Some(mut feeder) = self.feeder else {
             shutdown.cancelled().await;
             return Ok(());
@@ -132,10 +132,31 @@ impl Watchdog {
             feeder = new;
         }
         // The package was replaced. The next had starts a feeder of its own release, or, as 0.1.0, opens the device itself.
-        if std::env::current_exe().is_ok_and(|own| !own.exists()) {
+        if installed.is_some_and(|installed| installed.is_replaced()) {
             feeder.release().await;
         }
         Ok(())
+    }
+}
+
+/// The files of this daemon: the executable that runs, and its launcher. Installing an older release replaces only the latter.
+#[derive(PartialEq)]
+struct Installed {
+    executable: PathBuf,
+    /// The inode and modification time of each file that exists.
+    files: [Option<(u64, i64)>; 2],
+}
+
+impl Installed {
+    fn at(executable: PathBuf) -> Self {
+        let identity = |path: &Path| path.metadata().ok().map(|file| (file.ino(), file.mtime()));
+        let files = [identity(&executable), identity(&executable.with_file_name(crate::NAME))];
+        Self { executable, files }
+    }
+
+    fn is_replaced(&self) -> bool {
+        // The path of an executable that was deleted before does not exist.
+        self.files[0].is_none() || *self != Self::at(self.executable.clone())
     }
 }
 
@@ -241,6 +262,23 @@ mod tests {
     use quorate_daemon::NodeConfig;
 
     use super::*;
+
+    #[test]
+    fn replacing_the_executable_or_only_its_launcher_is_noticed() {
+        let directory = tempfile::tempdir().unwrap();
+        let install = |name| {
+            std::fs::write(directory.path().join("new"), "").unwrap();
+            std::fs::rename(directory.path().join("new"), directory.path().join(name)).unwrap();
+        };
+        let names = ["quorate-daemons", "had"];
+        names.into_iter().for_each(install);
+        for name in names {
+            let installed = Installed::at(directory.path().join("quorate-daemons"));
+            assert!(!installed.is_replaced());
+            install(name);
+            assert!(installed.is_replaced(), "{name}");
+        }
+    }
 
     #[tokio::test]
     async fn a_node_without_a_watchdog_keeps_no_socket_of_a_dead_feeder() {
