@@ -19,6 +19,12 @@ use crate::Error;
 /// How often something is looked at for which the operating system has no event.
 const EVERY: Duration = Duration::from_millis(10);
 
+/// How long a process may be without a command line while it executes another program.
+const EXEC_MAX: Duration = Duration::from_millis(500);
+
+/// The flags `PF_EXITING`, which a zombie has too, and `PF_KTHREAD`. Source: `include/linux/sched.h`.
+const NO_COMMAND_LINE: u32 = 0x4 | 0x0020_0000;
+
 /// What configd is called in local mode.
 const LOCAL_MODE: &str = "pmxcfs";
 
@@ -36,7 +42,7 @@ impl Process {
     /// its number another program's by now, so the command line must name the node's root.
     pub(crate) fn of(root: &Path, pid_file: &Path) -> Option<Self> {
         let pid: i32 = fs::read_to_string(pid_file).ok()?.trim().parse().ok()?;
-        let command = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
+        let command = command_line(pid);
         let names_root =
             command.split(|byte| *byte == 0).any(|word| word == root.as_os_str().as_encoded_bytes());
         let process = Self { pid };
@@ -55,10 +61,7 @@ impl Process {
     pub(crate) fn all_of(root: &Path) -> Result<Vec<Self>, Error> {
         let entries = fs::read_dir("/proc").map_err(Error::file("list", "/proc"))?;
         let pids = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-        let is_of_node = |pid: &i32| {
-            let command = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-            is_of_node(&command, root)
-        };
+        let is_of_node = |pid: &i32| is_of_node(&command_line(*pid), root);
         let mut pids: Vec<i32> = pids.filter(is_of_node).collect();
         pids.sort_unstable();
         let processes = pids.into_iter().map(|pid| Self { pid });
@@ -92,6 +95,23 @@ impl Process {
     pub(crate) async fn gone(self, within: Duration) -> Result<(), Error> {
         let what = format!("process {} to exit", self.pid);
         wait_until(&what, within, || ready(!self.is_running())).await
+    }
+}
+
+/// The command line of a process; empty if it has none. That is also so during an `exec`, such as a launcher's, so this awaits its end.
+#[expect(clippy::disallowed_methods, reason = "the callers are synchronous, and the wait is rare and short")]
+fn command_line(pid: i32) -> Vec<u8> {
+    let deadline = Instant::now() + EXEC_MAX;
+    loop {
+        let command = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        let is_in_exec = || {
+            let stat = Stat::from_file(format!("/proc/{pid}/stat"));
+            stat.is_ok_and(|stat| stat.flags & NO_COMMAND_LINE == 0)
+        };
+        if !command.is_empty() || !is_in_exec() || Instant::now() >= deadline {
+            return command;
+        }
+        std::thread::sleep(Duration::from_millis(1));
     }
 }
 
