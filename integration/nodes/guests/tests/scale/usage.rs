@@ -1,12 +1,17 @@
 //! The resources that idle nodes use, without their guests. Source: proc(5).
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fmt, fs,
+    os::unix::fs::FileExt as _,
     time::{Duration, Instant},
 };
 
 use playground::Node;
+
+const PAGE_BYTES: u64 = 4096;
+/// The bits "present" and "file page" of an entry in `pagemap`.
+const RESIDENT_FILE_PAGE: u64 = 1 << 63 | 1 << 61;
 
 /// Averages per node.
 pub(super) struct Idle {
@@ -29,28 +34,32 @@ fn number(path: &str, label: &str, position: usize) -> f64 {
     word.and_then(|word| word.parse().ok()).expect(label)
 }
 
-/// Anonymous memory, and each mapped file once: what the node would use on a host of its own.
+/// Anonymous memory, and each resident page of a mapped file once: what the node would use on a host of its own.
 fn memory_kib(node: &Node) -> u64 {
-    let (mut anonymous, mut files) = (0, BTreeMap::<String, u64>::new());
+    let (mut anonymous, mut file_pages) = (0, BTreeSet::new());
     for (_, pid) in daemons(node) {
-        let (mut mapping, mut resident) = (String::new(), 0_u64);
-        for line in fs::read_to_string(format!("/proc/{pid}/smaps")).expect("smaps").lines() {
-            match line.split_whitespace().collect::<Vec<_>>()[..] {
-                ["Rss:", kib, _] => resident = kib.parse().expect("a number"),
-                ["Anonymous:", kib, _] => {
-                    let kib: u64 = kib.parse().expect("a number");
-                    anonymous += kib;
-                    let shared = files.entry(mapping.clone()).or_default();
-                    *shared = resident.saturating_sub(kib).max(*shared);
+        anonymous += number(&format!("/proc/{pid}/smaps_rollup"), "Anonymous:", 0) as u64;
+        let pagemap = fs::File::open(format!("/proc/{pid}/pagemap")).expect("pagemap");
+        for line in fs::read_to_string(format!("/proc/{pid}/maps")).expect("maps").lines() {
+            let [range, _, offset, _, inode, ..] = line.split_whitespace().collect::<Vec<_>>()[..] else {
+                continue;
+            };
+            let inode: u64 = inode.parse().expect("an inode");
+            let page = |address| u64::from_str_radix(address, 16).expect("a number") / PAGE_BYTES;
+            let (start, end) = range.split_once('-').expect("a range");
+            if inode == 0 {
+                continue;
+            }
+            let mut entries = vec![0; 8 * (page(end) - page(start)) as usize];
+            pagemap.read_exact_at(&mut entries, 8 * page(start)).expect("the entries");
+            for (index, entry) in (page(offset)..).zip(entries.as_chunks().0) {
+                if u64::from_ne_bytes(*entry) & RESIDENT_FILE_PAGE == RESIDENT_FILE_PAGE {
+                    file_pages.insert((inode, index));
                 }
-                [range, _, offset, _, inode, ..] if range.contains('-') => {
-                    mapping = format!("{inode}+{offset}")
-                }
-                _ => {}
             }
         }
     }
-    anonymous + files.values().sum::<u64>()
+    anonymous + file_pages.len() as u64 * PAGE_BYTES / 1024
 }
 
 impl Idle {
