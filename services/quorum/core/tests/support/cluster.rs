@@ -267,9 +267,9 @@ impl Cluster {
             members.iter().map(|member| (*member, self.node(*member).installed.replace(ring))).collect();
         for &member in members {
             assert!(self.is_up(member), "node {member} is not up");
-            let came_along =
+            let is_transitional =
                 |other: &u32| *other == member || (from[other].is_some() && from[other] == from[&member]);
-            let transitional: Vec<u32> = members.iter().copied().filter(came_along).collect();
+            let transitional: Vec<u32> = members.iter().copied().filter(is_transitional).collect();
             self.input(member, Self::sync_started(ring, members, &transitional));
         }
         for &member in members {

@@ -15,7 +15,7 @@ use std::{
 pub(crate) struct Lease {
     heartbeat: Duration,
     /// Unanswered requests and their send times; at most those of one lease.
-    asked: VecDeque<(u32, Instant)>,
+    pending: VecDeque<(u32, Instant)>,
     next: Instant,
     /// The time of one additional request.
     extra: Option<Instant>,
@@ -25,8 +25,8 @@ pub(crate) struct Lease {
 impl Lease {
     /// Starts a lease. `heard` is the send time of the last answered request.
     pub(crate) fn new(heartbeat: Duration, heard: Instant, now: Instant) -> Self {
-        let asked = VecDeque::new();
-        Self { heartbeat, asked, next: now + heartbeat / 2, extra: None, heard }
+        let pending = VecDeque::new();
+        Self { heartbeat, pending, next: now + heartbeat / 2, extra: None, heard }
     }
 
     /// When the last answered request was sent.
@@ -64,15 +64,15 @@ impl Lease {
 
     /// Records an echo request.
     pub(crate) fn record_request(&mut self, seq: u32, now: Instant) {
-        self.asked.push_back((seq, now));
+        self.pending.push_back((seq, now));
         self.extra.take_if(|extra| *extra <= now);
         self.next = now + self.heartbeat / 2;
     }
 
     /// Records a reply. Replies arrive in the order of the requests.
     pub(crate) fn record_reply(&mut self, seq: u32) {
-        let Some(place) = self.asked.iter().position(|(asked, _)| *asked == seq) else { return };
-        if let Some((_, sent)) = self.asked.drain(..=place).next_back() {
+        let Some(place) = self.pending.iter().position(|(request, _)| *request == seq) else { return };
+        if let Some((_, sent)) = self.pending.drain(..=place).next_back() {
             self.heard = sent;
         }
     }
@@ -85,7 +85,7 @@ mod tests {
     const HEARTBEAT: Duration = Duration::from_secs(8);
 
     #[test]
-    fn the_lease_ends_before_the_arbiter_may_take_the_node_for_dead() {
+    fn the_lease_expires_before_the_server_times_out_the_client() {
         let start = Instant::now();
         let mut lease = Lease::new(HEARTBEAT, start, start);
         let second = |seconds| start + Duration::from_secs(seconds);
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_question_that_was_answered_counts() {
+    fn only_an_acknowledged_request_renews_the_lease() {
         let start = Instant::now();
         let mut lease = Lease::new(HEARTBEAT, start, start);
         lease.record_request(1, start + Duration::from_secs(4));
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn questions_come_twice_in_a_heartbeat() {
+    fn echo_requests_are_sent_twice_per_heartbeat() {
         let start = Instant::now();
         let mut lease = Lease::new(HEARTBEAT, start, start);
         assert_eq!(lease.deadline(), start + Duration::from_secs(4));
