@@ -330,8 +330,8 @@ impl Driver {
                 };
                 let _ = responder.send(result);
             }
-            Command::Confirm { client, question } => {
-                self.feed(now, Input::GroupConfirm { client, question });
+            Command::Confirm { client, request } => {
+                self.feed(now, Input::GroupConfirm { client, request });
             }
             Command::LeaveGroup { client, reason } => {
                 self.clients.remove_member(client);

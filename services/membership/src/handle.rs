@@ -61,7 +61,7 @@ pub(crate) enum Command {
     },
     Confirm {
         client: ClientId,
-        question: u64,
+        request: u64,
     },
     LeaveGroup {
         client: ClientId,
@@ -213,8 +213,8 @@ impl RingHandle {
     }
 
     /// Requests confirmation that the ring is intact. The client receives the result as an event.
-    pub(crate) async fn confirm(&self, client: ClientId, question: u64) {
-        self.send(Command::Confirm { client, question }).await;
+    pub(crate) async fn confirm(&self, client: ClientId, request: u64) {
+        self.send(Command::Confirm { client, request }).await;
     }
 
     pub(crate) async fn leave_group(&self, client: ClientId, reason: LeaveReason) {

@@ -367,7 +367,7 @@ impl<'a, 'b> Harness<'a, 'b> {
             4..=6 => {
                 Input::GroupMulticast { client, payload: vec![op; usize::from(self.feed.short())].into() }
             }
-            15 => Input::GroupConfirm { client, question: u64::from(op) },
+            15 => Input::GroupConfirm { client, request: u64::from(op) },
             8 => Input::GroupLeave { client, reason: LeaveReason::Leave },
             9 => Input::GroupLeave { client, reason: LeaveReason::ProcessDown },
             10 => Input::ServiceAttach { service: VOTEQUORUM },

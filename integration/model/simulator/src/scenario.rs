@@ -223,9 +223,9 @@ impl Scenario {
         self.cluster.network_stats()
     }
 
-    /// The last transitional configuration of a node: who came along.
+    /// The members of a node's last transitional configuration.
     #[must_use]
-    pub fn came_along(&self, id: u32) -> Vec<u32> {
+    pub fn transitional_members(&self, id: u32) -> Vec<u32> {
         let last = self.history().iter().rev().find_map(|observation| match &observation.event {
             Event::Ring(RingChange::Transitional { members, .. }) if observation.node == node(id) => {
                 Some(members.clone())

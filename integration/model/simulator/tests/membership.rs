@@ -35,8 +35,8 @@ fn a_representative_that_restarts_before_its_token_is_missed_has_left_and_joined
     scenario.expect(10 * SECOND, "the three share a new ring", |now| {
         now.share_a_ring(&[1, 2, 3]) && now.ring(2) > Some(before)
     });
-    assert_eq!(scenario.came_along(2), [2, 3]);
-    assert_eq!(scenario.came_along(1), [1]);
+    assert_eq!(scenario.transitional_members(2), [2, 3]);
+    assert_eq!(scenario.transitional_members(1), [1]);
     scenario.ends_well();
 }
 
@@ -76,8 +76,8 @@ fn a_paused_node_that_resumes_is_told_that_it_had_left() {
     scenario.resume(3);
     // then
     scenario.expect(30 * SECOND, "the three meet again", |now| now.share_a_ring(&[1, 2, 3]));
-    assert_eq!(scenario.came_along(3), [3]);
-    assert_eq!(scenario.came_along(1), [1, 2]);
+    assert_eq!(scenario.transitional_members(3), [3]);
+    assert_eq!(scenario.transitional_members(1), [1, 2]);
     scenario.ends_well();
 }
 
@@ -92,8 +92,8 @@ fn two_sides_of_a_partition_go_on_apart_and_merge_when_it_ends() {
     scenario.join_again();
     // then
     scenario.expect(30 * SECOND, "one ring", |now| now.share_a_ring(&[1, 2, 3, 4, 5]));
-    assert_eq!(scenario.came_along(1), [1, 2]);
-    assert_eq!(scenario.came_along(4), [3, 4, 5]);
+    assert_eq!(scenario.transitional_members(1), [1, 2]);
+    assert_eq!(scenario.transitional_members(4), [3, 4, 5]);
     scenario.ends_well();
 }
 

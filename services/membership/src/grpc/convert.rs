@@ -181,8 +181,11 @@ pub(super) fn group_event(event: stack::GroupEvent) -> Option<proto::GroupEvent>
                 ring: Some(ring.into()),
             })
         }
-        stack::GroupEvent::Confirmed { ring, question } => {
-            group_event::Event::Confirmed(group_event::Confirmed { question, ring: Some(ring.into()) })
+        stack::GroupEvent::Confirmed { ring, request } => {
+            group_event::Event::Confirmed(group_event::Confirmed {
+                question: request,
+                ring: Some(ring.into()),
+            })
         }
         stack::GroupEvent::Configuration { ring, kind, members } => {
             let kind = match kind {
@@ -240,7 +243,7 @@ mod tests {
                 spans_change: false,
             },
         );
-        let other = stack::GroupEvent::Confirmed { ring: RingId::default(), question: 1 };
+        let other = stack::GroupEvent::Confirmed { ring: RingId::default(), request: 1 };
         prop_oneof![4 => message, 1 => Just(other)]
     }
 

@@ -29,7 +29,7 @@ use super::{
     socket::{self, DATAGRAM_MAX, RingSocket},
 };
 
-/// Hops of a multicast packet when `totem.interface.ttl` does not say. Source: corosync.conf(5).
+/// Hops of a multicast packet when `totem.interface.ttl` is not set. Source: corosync.conf(5).
 pub(crate) const TTL: u8 = 1;
 
 /// Where packets for all go.
@@ -68,7 +68,7 @@ impl Multicast {
     /// Opens the three sockets. Must be called inside a tokio runtime.
     ///
     /// # Errors
-    /// Whatever the operating system says: address in use, address not local, no such device for the group.
+    /// Any operating system error: address in use, address not local, no such device for the group.
     pub(super) fn open(local: SocketAddr, group: Group) -> io::Result<Self> {
         let to_all = SocketAddr::new(group.address, local.port());
         let mut from = local;
@@ -98,7 +98,7 @@ impl Multicast {
         }
     }
 
-    /// Messages before tokens: a token that overtakes its messages asks for them once more.
+    /// Messages before tokens: a token that overtakes its messages causes needless retransmission requests.
     pub(super) fn receive(&mut self, now: Instant) -> Option<(NodeId, Bytes)> {
         let Self { groups, tokens, buffer, peers, .. } = self;
         groups.receive(buffer, peers, now).or_else(|| tokens.receive(buffer, peers, now))

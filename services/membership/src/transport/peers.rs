@@ -1,4 +1,4 @@
-//! The other nodes at the ends of a transport with one link: their addresses and what went over the wire.
+//! The peers of a single-link transport: their addresses and traffic counters.
 
 use std::{
     collections::BTreeMap,
@@ -9,7 +9,7 @@ use std::{
 use membership_core::unlisted::UnlistedSenders;
 use quorate_types::NodeId;
 
-/// What went over the link to one node.
+/// Traffic counters of the link to one node.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct LinkCounters {
     /// Packets sent.
@@ -20,14 +20,14 @@ pub struct LinkCounters {
     pub rx_packets: u64,
     /// Bytes received.
     pub rx_bytes: u64,
-    /// Sends that the operating system refused.
+    /// Sends that the operating system rejected.
     pub tx_errors: u64,
     /// When the last packet arrived.
     pub last_rx: Option<Instant>,
 }
 
 impl LinkCounters {
-    /// Notes what became of a datagram that was sent.
+    /// Records the result of a send.
     pub(super) fn sent(&mut self, length: usize, ok: bool) {
         if ok {
             self.tx_packets += 1;

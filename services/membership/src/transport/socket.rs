@@ -156,7 +156,7 @@ impl RingSocket {
         let addresses: Vec<_> = to.iter().map(|&address| Some(SockaddrStorage::from(address))).collect();
         let (contents, cut) = ([IoSlice::new(bytes)], segment.as_ref().map(ControlMessage::UdpGsoSegments));
         let mut headers = MultiHeaders::preallocate(to.len(), segment.map(|_| nix::cmsg_space!(u16)));
-        let (mut next, mut refused) = (0, Vec::new());
+        let (mut next, mut failed) = (0, Vec::new());
         while next < to.len() {
             let (socket, each, flags) = (self.socket.as_raw_fd(), iter::repeat(&contents), MsgFlags::empty());
             // The kernel stops at a failed message, and returns its error only if it is first in the batch. Source:
@@ -165,21 +165,21 @@ impl RingSocket {
                 Ok(sent) => next += sent.count(),
                 Err(error) => {
                     tracing::trace!(%error, to = %to[next], "send");
-                    refused.push((to[next], error));
+                    failed.push((to[next], error));
                     next += 1;
                 }
             }
         }
-        refused
+        failed
     }
 
     /// Sends a packet to each peer and updates its counters. A failed send is treated as packet loss.
     pub(super) fn send_to<'a>(&self, peers: impl IntoIterator<Item = &'a mut Peer>, packet: &[u8]) {
         let peers: Vec<&mut Peer> = peers.into_iter().collect();
         let addresses: Vec<SocketAddr> = peers.iter().map(|peer| peer.address).collect();
-        let refused = self.send(&addresses, packet, None);
+        let failed = self.send(&addresses, packet, None);
         for peer in peers {
-            peer.counters.sent(packet.len(), refused.iter().all(|(address, _)| *address != peer.address));
+            peer.counters.sent(packet.len(), failed.iter().all(|(address, _)| *address != peer.address));
         }
     }
 }
@@ -223,9 +223,9 @@ mod tests {
         let ((one, first), (other, last)) = (listener(), listener());
         let no_port = "127.0.0.1:0".parse().expect("address");
 
-        let refused = sender.send(&[first, no_port, last], b"aabbc", Some(2));
+        let failed = sender.send(&[first, no_port, last], b"aabbc", Some(2));
 
-        assert_eq!(refused, [(no_port, Errno::EINVAL)]);
+        assert_eq!(failed, [(no_port, Errno::EINVAL)]);
         for receiver in [one, other] {
             assert_eq!([(); 3].map(|()| next(&receiver)), [&b"aa"[..], b"bb", b"c"]);
         }

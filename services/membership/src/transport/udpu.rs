@@ -34,7 +34,7 @@ impl Udpu {
     /// Binds to this node's address on the ring's port. Must be called inside a tokio runtime.
     ///
     /// # Errors
-    /// Whatever the operating system says: address in use, address not local, no permission.
+    /// Any operating system error: address in use, address not local, no permission.
     pub(super) fn open(local: SocketAddr) -> io::Result<Self> {
         let socket = RingSocket::open(local)?;
         Ok(Self { socket, peers: Peers::default(), buffer: vec![0; DATAGRAM_MAX] })

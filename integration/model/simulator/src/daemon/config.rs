@@ -278,7 +278,7 @@ impl ConfigDaemon {
                     continue;
                 }
                 GroupEvent::Hint { origin, payload, .. } => Input::Hint { from: origin, payload },
-                GroupEvent::Confirmed { ring, question } => Input::Confirmed { ring, question },
+                GroupEvent::Confirmed { ring, request: question } => Input::Confirmed { ring, question },
                 GroupEvent::Joined { .. } | GroupEvent::Configuration { .. } => continue,
             };
             self.input(now, input);

@@ -242,8 +242,8 @@ impl MembershipDaemon {
             Message::GroupHint(payload) => {
                 self.pending.push_back((connection, Input::GroupHint { client: connection, payload }));
             }
-            Message::GroupConfirm(question) => {
-                self.input(now, Input::GroupConfirm { client: connection, question });
+            Message::GroupConfirm(request) => {
+                self.input(now, Input::GroupConfirm { client: connection, request });
             }
             Message::Gone => match self.connections.remove(&connection) {
                 Some(Client::Quorum) => self.input(now, Input::ServiceDetach { service: VOTEQUORUM }),

@@ -92,7 +92,7 @@ pub enum CpgMessage {
         group: GroupName,
         /// The process that sent it.
         pid: u32,
-        /// What it sent.
+        /// The message body.
         payload: Bytes,
     },
     /// The nodes that the sender lost, during synchronisation. For the log only.
@@ -353,13 +353,13 @@ mod tests {
     }
 
     #[test]
-    fn lengths_beyond_the_message_are_refused() {
+    fn lengths_beyond_the_message_are_rejected() {
         let header = CpgMessage::mcast_header(&group(), 7, me(), 3);
         assert_eq!(CpgMessage::from_wire(FUNCTION_MCAST, header), Err(MessageError::Truncated));
         let mut wire = CpgMessage::proc_join(&group(), 7).to_vec();
         wire[16] = 129;
-        let refused = CpgMessage::from_wire(FUNCTION_PROCJOIN, wire.into());
-        assert!(matches!(refused, Err(MessageError::BadField { .. })));
+        let rejected = CpgMessage::from_wire(FUNCTION_PROCJOIN, wire.into());
+        assert!(matches!(rejected, Err(MessageError::BadField { .. })));
     }
 
     proptest! {

@@ -1,11 +1,11 @@
 //! Process groups: named groups of processes on all nodes, with ordered messages among them.
 //!
 //! - [`name`]: group names; [`message`]: the wire formats
-//! - [`table`]: who is in which group, equal on all members
+//! - [`table`]: group membership, identical on all members
 //! - `partial`: messages that clients cut into parts
 //!
 //! This module knows nothing of local clients: what it returns concerns every process of a group,
-//! and `stack` tells those that live here.
+//! and `stack` notifies the local ones.
 //!
 //! Source: corosync `cpg.c`.
 
@@ -52,7 +52,7 @@ pub struct CpgStats {
     pub partial_dropped: u64,
 }
 
-/// What a synchronisation collects until it is activated.
+/// The state that a synchronisation collects until it is activated.
 #[derive(Debug)]
 struct Round {
     members: BTreeSet<NodeId>,
@@ -62,7 +62,7 @@ struct Round {
     gone: BTreeSet<(Member, GroupName)>,
 }
 
-/// What the processes of a group must be told.
+/// An event to deliver to the processes of a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     /// The members of a group changed.
@@ -73,7 +73,7 @@ pub enum Event {
         group: GroupName,
         /// The process that sent it.
         from: Member,
-        /// What it sent.
+        /// The message body.
         payload: Bytes,
         /// Nodes joined while it was being sent: they do not get it.
         spans_change: bool,
@@ -87,9 +87,9 @@ pub struct Membership {
     pub group: GroupName,
     /// Its members after the change.
     pub members: Vec<Member>,
-    /// Who joined, and why.
+    /// The members that joined, each with the reason.
     pub joined: Vec<(Member, ChangeReason)>,
-    /// Who left, and why.
+    /// The members that left, each with the reason.
     pub left: Vec<(Member, ChangeReason)>,
 }
 
@@ -107,7 +107,7 @@ impl Cpg {
         }
     }
 
-    /// Who is in which group.
+    /// The process table.
     #[must_use]
     pub fn table(&self) -> &ProcessTable {
         &self.table
@@ -119,8 +119,7 @@ impl Cpg {
         self.stats
     }
 
-    /// A synchronisation begins. `transitional` are those that came along from the last
-    /// configuration.
+    /// A synchronisation begins. `transitional` holds the members of the transitional configuration.
     pub fn start_sync(&mut self, transitional: &BTreeSet<NodeId>, members: &[NodeId]) {
         self.round = Some(Round {
             members: members.iter().copied().collect(),
@@ -142,13 +141,13 @@ impl Cpg {
         messages
     }
 
-    /// The synchronisation was given up: what was collected is void, or it would revive processes
+    /// Aborts the synchronisation and discards its state, which would otherwise revive processes
     /// of a node that is gone by the next round.
     pub fn abort_sync(&mut self) {
         self.round = None;
     }
 
-    /// All members have sent their processes: take over what they said.
+    /// All members have sent their processes: applies their lists to the process table.
     pub fn activate(&mut self) -> Vec<Event> {
         let Some(round) = self.round.take() else {
             return Vec::new();

@@ -1,4 +1,4 @@
-//! Messages that a client library cut into parts: put together per process, within a limit.
+//! Reassembles messages that a client library fragmented, per process and within a size limit.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use quorate_types::NodeId;
 
 use super::{GroupName, Member, message::Part};
 
-/// What the parts of one process may add up to, in bytes.
+/// The maximum total size of one process's parts, in bytes.
 pub const PARTIAL_MAX: usize = 16 * 1024 * 1024;
 
 /// Unfinished messages, at most one per process.
@@ -25,7 +25,7 @@ struct Open {
     spans_change: bool,
 }
 
-/// What became of a part.
+/// The result of accepting a part.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Accepted {
     /// More parts are needed.
@@ -81,17 +81,17 @@ impl Partials {
         }
     }
 
-    /// Nodes joined: what has begun is incomplete for them.
+    /// Nodes joined: unfinished messages are incomplete for them.
     pub(super) fn nodes_joined(&mut self) {
         self.open.values_mut().for_each(|open| open.spans_change = true);
     }
 
-    /// A process left: what it had begun is void.
+    /// A process left: discards its unfinished message.
     pub(super) fn forget(&mut self, process: Member) {
         self.open.remove(&process);
     }
 
-    /// Nodes left: what their processes had begun is void.
+    /// Nodes left: discards the unfinished messages of their processes.
     pub(super) fn forget_nodes(&mut self, gone: impl Fn(NodeId) -> bool) {
         self.open.retain(|process, _| !gone(process.node));
     }

@@ -360,17 +360,17 @@ impl Link {
     }
 
     /// Handles a probe that the kernel has rejected. Returns the next size to probe.
-    pub(super) fn take_probe_refused(&mut self, now: Instant, interface_mtu: Option<usize>) -> Option<u16> {
+    pub(super) fn take_probe_rejected(&mut self, now: Instant, interface_mtu: Option<usize>) -> Option<u16> {
         let Discovery::Probing { search, .. } = &mut self.discovery else {
             return None;
         };
-        let step = search.probe_refused(interface_mtu);
+        let step = search.probe_rejected(interface_mtu);
         self.follow(now, step)
     }
 
     /// Handles data that the kernel has rejected: falls back to the interface's MTU or the minimum, and restarts
     /// discovery. Returns the size to probe.
-    pub(super) fn take_data_refused(&mut self, now: Instant, interface_mtu: Option<usize>) -> Option<u16> {
+    pub(super) fn take_data_rejected(&mut self, now: Instant, interface_mtu: Option<usize>) -> Option<u16> {
         let floor = floor(&self.remote);
         let reported = interface_mtu.and_then(|mtu| u16::try_from(mtu).ok()).filter(|mtu| *mtu >= floor);
         self.mtu = reported.filter(|mtu| *mtu < self.mtu).unwrap_or(floor);

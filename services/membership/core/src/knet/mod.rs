@@ -343,10 +343,10 @@ impl Links {
         let remote = link.remote;
         let probe = link.probing().map(|size| mtu::packet_max(size, &remote, overhead));
         let next = if probe.is_some_and(|packet| mtu::sealed_length(packet, overhead) == length) {
-            link.take_probe_refused(now, interface_mtu)
+            link.take_probe_rejected(now, interface_mtu)
         } else {
             link.stats.tx_errors += 1;
-            link.take_data_refused(now, interface_mtu)
+            link.take_data_rejected(now, interface_mtu)
         };
         self.send_probe(node, number, next);
         self.deadline_moved = true;

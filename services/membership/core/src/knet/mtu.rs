@@ -127,7 +127,7 @@ impl Search {
     }
 
     /// The kernel rejected the probe, and may have reported the interface's MTU.
-    pub(super) fn probe_refused(&mut self, interface_mtu: Option<usize>) -> Step {
+    pub(super) fn probe_rejected(&mut self, interface_mtu: Option<usize>) -> Step {
         self.failed = u32::from(self.probing);
         let known = interface_mtu.and_then(|mtu| u16::try_from(mtu).ok()).filter(|mtu| self.is_open(*mtu));
         if let Some(mtu) = known {
@@ -193,7 +193,7 @@ mod tests {
         let mut search = Search::new(536);
 
         assert_eq!(search.probing(), 65_535);
-        assert_eq!(search.probe_refused(Some(1500)), Step::Probe(1500));
+        assert_eq!(search.probe_rejected(Some(1500)), Step::Probe(1500));
         assert!(search.is_at_interface());
         assert_eq!(search.probe_passed(), Step::Done(Some(1500)));
     }
@@ -202,7 +202,7 @@ mod tests {
     fn an_invalid_interface_mtu_counts_as_a_failed_probe() {
         for nonsense in [None, Some(0), Some(535), Some(65_535), Some(1 << 20)] {
             let mut search = Search::new(536);
-            assert_eq!(search.probe_refused(nonsense), Step::Probe(33_035), "{nonsense:?}");
+            assert_eq!(search.probe_rejected(nonsense), Step::Probe(33_035), "{nonsense:?}");
         }
     }
 
@@ -215,7 +215,7 @@ mod tests {
             while let Step::Probe(size) = step {
                 probes += 1;
                 step = match interface {
-                    Some(mtu) if usize::from(size) > mtu => search.probe_refused(Some(mtu)),
+                    Some(mtu) if usize::from(size) > mtu => search.probe_rejected(Some(mtu)),
                     _ if size <= limit => search.probe_passed(),
                     _ => search.probe_failed(),
                 };

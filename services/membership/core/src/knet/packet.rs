@@ -309,14 +309,14 @@ mod tests {
 
     #[test]
     fn a_malformed_packet_is_rejected_with_a_specific_error() {
-        let refused = |bytes: &[u8]| Packet::from_wire(&Bytes::copy_from_slice(bytes)).unwrap_err();
+        let rejected = |bytes: &[u8]| Packet::from_wire(&Bytes::copy_from_slice(bytes)).unwrap_err();
 
-        assert_eq!(refused(&[1, 0, 0, 1, 0, 0]), PacketError::TooShort);
-        assert_eq!(refused(&[2, 0, 0, 1, 0, 0, 0]), PacketError::BadVersion(2));
-        assert_eq!(refused(&[1, 0x80, 0, 1, 0, 0, 0]), PacketError::UnknownType(0x80));
-        assert_eq!(refused(&[1, 0x84, 0, 0, 0, 0, 0, 0, 0]), PacketError::NoSender);
-        assert_eq!(refused(&[1, 0x81, 0, 1, 0, 0, 0, 0, 0]), PacketError::TooShort);
-        assert_eq!(refused(&[1, 0, 0, 1, 0, 0, 0, 1, 0, 0, 0, 1, 0]), PacketError::TooShort);
+        assert_eq!(rejected(&[1, 0, 0, 1, 0, 0]), PacketError::TooShort);
+        assert_eq!(rejected(&[2, 0, 0, 1, 0, 0, 0]), PacketError::BadVersion(2));
+        assert_eq!(rejected(&[1, 0x80, 0, 1, 0, 0, 0]), PacketError::UnknownType(0x80));
+        assert_eq!(rejected(&[1, 0x84, 0, 0, 0, 0, 0, 0, 0]), PacketError::NoSender);
+        assert_eq!(rejected(&[1, 0x81, 0, 1, 0, 0, 0, 0, 0]), PacketError::TooShort);
+        assert_eq!(rejected(&[1, 0, 0, 1, 0, 0, 0, 1, 0, 0, 0, 1, 0]), PacketError::TooShort);
     }
 
     proptest! {

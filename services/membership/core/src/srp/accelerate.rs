@@ -19,7 +19,7 @@ impl Ring {
     /// The token's index in the outputs, if it should not be last. The last `sent` outputs are new messages.
     pub(super) fn early_place(&self, token: &OrfToken, sent: u32) -> Option<usize> {
         let is_awaited =
-            self.backlog() > 0 || self.flow.others_have_backlog(token) || self.rotation.demand.is_asked_for();
+            self.backlog() > 0 || self.flow.others_have_backlog(token) || self.rotation.demand.is_requested();
         let most = BEHIND_MAX + sent.saturating_sub(self.params.max_messages);
         (self.rotation.extensions.accelerated_token && sent >= VISIT_MIN && is_awaited)
             .then(|| self.outputs.len() - (sent * 3 / 4).min(most) as usize)

@@ -68,7 +68,7 @@ impl Ring {
                     // carry the old one, so all wait for the token timeout. In the paper, a join carries the highest
                     // sequence that its sender knows.
                     if mine && !agreed {
-                        self.refused_ring_seq = self.refused_ring_seq.max(token.ring_id.seq);
+                        self.rejected_ring_seq = self.rejected_ring_seq.max(token.ring_id.seq);
                     }
                     self.drop_packet(Drop::UnexpectedCommitToken);
                 }
@@ -107,7 +107,7 @@ impl Ring {
         token.token_seq = token.token_seq.wrapping_add(1);
         self.ring_id = token.ring_id;
         self.token_ring_id_seq = token.ring_id.seq;
-        self.refused_ring_seq = 0;
+        self.rejected_ring_seq = 0;
         self.flow = Flow::default();
         self.cancel_timers(&[Timer::Join, Timer::SendJoin, Timer::Consensus]);
         self.change_state(State::Commit(Box::new(Commit { token, stored: false, overdue: false })), reason);

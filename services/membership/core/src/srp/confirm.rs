@@ -27,7 +27,7 @@ impl Confirmations {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Confirming {
     /// The number of requests made before the token left.
-    questions: u64,
+    requests: u64,
     /// The highest message sequence number at that time.
     seq: u32,
 }
@@ -43,12 +43,12 @@ impl Ring {
 
     /// Completes a confirming rotation when the token arrives with `seq`, and starts the next one if needed.
     pub(super) fn confirm_on_visit(&mut self, seq: u32) {
-        if let Some(Confirming { questions, seq }) = self.rotation.confirming
+        if let Some(Confirming { requests, seq }) = self.rotation.confirming
             && seq_le(seq, self.order.high_delivered)
         {
             self.rotation.confirming = None;
-            self.confirmations.completed = questions;
-            self.outputs.push_back(Output::Confirmed { ring: self.ring_id, seq, questions });
+            self.confirmations.completed = requests;
+            self.outputs.push_back(Output::Confirmed { ring: self.ring_id, seq, requests });
         }
         self.begin_to_confirm(seq);
     }
@@ -56,7 +56,7 @@ impl Ring {
     /// Starts a confirming rotation, if requests are pending as the token leaves.
     pub(super) fn begin_to_confirm(&mut self, seq: u32) {
         if self.rotation.confirming.is_none() && self.confirmations.are_pending() {
-            self.rotation.confirming = Some(Confirming { questions: self.confirmations.requested, seq });
+            self.rotation.confirming = Some(Confirming { requests: self.confirmations.requested, seq });
         }
     }
 }

@@ -52,7 +52,7 @@ impl Flow {
         self.sent += sent;
     }
 
-    /// Whether the token tells of more backlog than this node has entered.
+    /// Whether the token reports more backlog than this node contributed.
     pub(super) fn others_have_backlog(&self, token: &OrfToken) -> bool {
         token.backlog != self.previous_backlog
     }

@@ -76,7 +76,7 @@ impl Ring {
             nodeid: Some(self.me),
             target_nodeid: 0,
             system_from: self.me,
-            ring_seq: self.ring_id.seq.max(self.refused_ring_seq),
+            ring_seq: self.ring_id.seq.max(self.rejected_ring_seq),
             proc_list: self.proc_list.iter().copied().collect(),
             failed_list: self.failed_list.iter().copied().collect(),
         };

@@ -99,7 +99,7 @@ pub enum Output {
         /// The highest safe sequence number.
         seq: u32,
     },
-    /// Every member handled the token after the first `questions` [`Input::Confirm`]s, and all messages that the members
+    /// Every member handled the token after the first `requests` [`Input::Confirm`]s, and all messages that the members
     /// had sent before those requests are delivered.
     Confirmed {
         /// The ring.
@@ -107,7 +107,7 @@ pub enum Output {
         /// The highest sequence number before the rotation. All messages up to it are delivered.
         seq: u32,
         /// The number of confirmation requests completed since the start.
-        questions: u64,
+        requests: u64,
     },
     /// A token visit ended. Synchronisation runs one step per token.
     TokenSent,

@@ -36,7 +36,7 @@ impl Demand {
         self.waiting.insert(member);
     }
 
-    pub(super) fn is_asked_for(&self) -> bool {
+    pub(super) fn is_requested(&self) -> bool {
         !self.waiting.is_empty()
     }
 

@@ -43,7 +43,7 @@ const TYPE_HOLD_CANCEL: u8 = 5;
 const ENCAPSULATED: u8 = 1;
 const NOT_ENCAPSULATED: u8 = 2;
 const MCAST_HEADER: usize = 45;
-/// Ring sequences above this are refused, so that adding to one never overflows.
+/// Ring sequences above this are rejected, so that adding to one never overflows.
 pub(super) const RING_SEQ_MAX: u64 = u64::MAX >> 1;
 /// Up to here one packet may raise a node's ring sequence at once; beyond, by [`RING_SEQ_STEP`] at most. So no packet can use up the numbers.
 pub(super) const RING_SEQ_LEAP_MAX: u64 = RING_SEQ_MAX - (1 << 48);
@@ -85,7 +85,7 @@ pub struct OrfToken {
     pub token_seq: u32,
     /// All received up to.
     pub aru: u32,
-    /// Who lowered `aru`; 0 = nobody.
+    /// The node that lowered `aru`; 0 = none.
     pub aru_addr: u32,
     /// The ring.
     pub ring_id: RingId,
@@ -93,7 +93,7 @@ pub struct OrfToken {
     pub backlog: u32,
     /// Messages multicast in the last rotation.
     pub fcc: u32,
-    /// Recovery: somebody still has old messages to send.
+    /// Recovery: a member still has old messages to send.
     pub retrans_flg: u32,
     /// Retransmission requests, at most [`RTR_MAX`].
     pub rtr: Vec<RtrItem>,
@@ -133,11 +133,11 @@ pub struct Mcast {
     pub node_id: u32,
     /// 0 agreed, 1 safe.
     pub guarantee: u32,
-    /// What the layer above gave.
+    /// The upper layer's data.
     pub payload: Bytes,
 }
 
-/// "I am the representative of this ring." 29 bytes: system_from at 13, ring_id at 17.
+/// A representative's announcement of its ring. 29 bytes: system_from at 13, ring_id at 17.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MembMergeDetect {
     /// The sender.
@@ -192,11 +192,11 @@ pub struct MembCommitToken {
     pub memb_index: u32,
     /// The members in ring order, strictly ascending.
     pub members: Vec<NodeId>,
-    /// What each member has, in the same order; all zero until filled.
+    /// Each member's old-ring state, in the same order; all zero until filled.
     pub entries: Vec<CommitEntry>,
 }
 
-/// What one member brings to the new ring: ring_id, aru at 12, high_delivered at 16, received_flg
+/// One member's state in its old ring: ring_id, aru at 12, high_delivered at 16, received_flg
 /// at 20.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CommitEntry {
@@ -210,7 +210,7 @@ pub struct CommitEntry {
     pub received_flg: u32,
 }
 
-/// "Let the token go." 25 bytes: ring_id at 13.
+/// A request to release a held token. 25 bytes: ring_id at 13.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TokenHoldCancel {
     /// The sender.
@@ -222,7 +222,7 @@ pub struct TokenHoldCancel {
 }
 
 impl Mcast {
-    /// What the sender asked for.
+    /// The delivery guarantee that the sender requested.
     #[must_use]
     pub fn guarantee(&self) -> Guarantee {
         if self.guarantee == 1 { Guarantee::Safe } else { Guarantee::Agreed }

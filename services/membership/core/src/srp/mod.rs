@@ -115,7 +115,7 @@ pub struct Ring {
     /// The highest ring sequence that any node has reported.
     token_ring_id_seq: u64,
     /// The highest ring sequence whose commit token this node rejected since it last accepted one; 0 if none.
-    refused_ring_seq: u64,
+    rejected_ring_seq: u64,
     reservation: Reservation,
     backoff: Backoff,
     health: Health,
@@ -198,7 +198,7 @@ impl Ring {
             state: State::Stopped,
             ring_id,
             token_ring_id_seq: 0,
-            refused_ring_seq: 0,
+            rejected_ring_seq: 0,
             reservation: Reservation::default(),
             backoff: Backoff::default(),
             health: Health::default(),

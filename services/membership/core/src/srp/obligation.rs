@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn companions_owe_what_any_of_them_owes_and_nothing_that_strangers_do() {
+    fn obligations_are_shared_only_among_transitional_members() {
         let statements = stated(&[(1, &[4]), (2, &[]), (3, &[4, 5]), (7, &[8])]);
 
         assert_eq!(statements.senders(&set(&[1, 2, 3])), set(&[1, 2, 3, 4, 5]));
@@ -105,7 +105,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn any_bytes_are_refused_or_noted_whole(ids: Vec<u8>) {
+        fn arbitrary_bytes_are_rejected_or_recorded_in_full(ids: Vec<u8>) {
             let (from, payload) = (NodeId::new(1).unwrap(), [MAGIC, &ids].concat());
             let mut statements = Statements::default();
 

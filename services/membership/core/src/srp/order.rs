@@ -46,7 +46,7 @@ fn adjusted(a: u32, b: u32) -> (u32, u32) {
 /// A message as received, kept until all members have it.
 #[derive(Debug, Clone)]
 pub(super) struct Stored {
-    /// The datagram, sent again unchanged when asked for.
+    /// The datagram, retransmitted unchanged on request.
     pub(super) raw: Bytes,
     /// The same, decoded.
     pub(super) mcast: Mcast,
@@ -163,7 +163,7 @@ impl Order {
         self.release(self.high_seq_received, self.high_seq_received);
     }
 
-    /// Asks for messages up to `token_seq` that have been missing on `miss_count` visits.
+    /// Requests retransmission of messages up to `token_seq` that have been missing on `miss_count` visits.
     pub(super) fn request_missing(&mut self, token_seq: u32, miss_count: u32, rtr: &mut Vec<RtrItem>) {
         let range = token_seq.wrapping_sub(self.aru);
         if range > WINDOW_SEQS {
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn message_outside_of_the_window_is_refused() {
+    fn message_outside_of_the_window_is_rejected() {
         let mut order = Order::new(RING, 0);
 
         assert_eq!(order.receive(stored(WINDOW_SEQS + 1)), Err(Drop::OutOfWindow));
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_message_is_asked_for_after_five_visits_and_once() {
+    fn missing_message_is_requested_once_after_five_visits() {
         let mut order = Order::new(RING, 0);
         order.receive(stored(2)).unwrap();
         let mut rtr = Vec::new();

@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn many_nodes_spread_their_joins_unless_the_file_says_otherwise() {
+    fn many_nodes_spread_their_joins_by_default() {
         let spread = |nodes, send_join, consensus| {
             let settings = TotemSettings { send_join, consensus, ..TotemSettings::default() };
             millis(Params::derive(&settings, nodes).unwrap().send_join)
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn many_nodes_repeat_their_joins_less_often_unless_the_file_says_otherwise() {
+    fn many_nodes_repeat_their_joins_less_often_by_default() {
         let interval = |nodes, join, consensus| {
             let settings = TotemSettings { join, consensus, ..TotemSettings::default() };
             millis(Params::derive(&settings, nodes).unwrap().join)
@@ -413,19 +413,19 @@ mod tests {
     }
 
     #[test]
-    fn settings_out_of_their_limits_are_refused_by_name() {
-        let refused = |settings: TotemSettings| Params::derive(&settings, 2).unwrap_err().to_string();
+    fn out_of_range_settings_are_rejected_by_name() {
+        let rejected = |settings: TotemSettings| Params::derive(&settings, 2).unwrap_err().to_string();
 
         let short_join = TotemSettings { join: Some(5), ..TotemSettings::default() };
-        assert_eq!(refused(short_join), "totem.join is 5 ms, it must be at least 30 ms");
+        assert_eq!(rejected(short_join), "totem.join is 5 ms, it must be at least 30 ms");
         let slow_join = TotemSettings { join: Some(900), consensus: Some(800), ..TotemSettings::default() };
-        assert!(refused(slow_join).contains("must not be below totem.join"));
+        assert!(rejected(slow_join).contains("must not be below totem.join"));
         let no_window = TotemSettings { window_size: Some(0), ..TotemSettings::default() };
-        assert!(refused(no_window).contains("totem.window_size is 0"));
+        assert!(rejected(no_window).contains("totem.window_size is 0"));
         let warn = TotemSettings { token_warning: Some(101), ..TotemSettings::default() };
-        assert!(refused(warn).contains("token_warning"));
+        assert!(rejected(warn).contains("token_warning"));
         let mtu = TotemSettings { net_mtu: Some(9), ..TotemSettings::default() };
-        assert!(refused(mtu).contains("netmtu"));
+        assert!(rejected(mtu).contains("netmtu"));
     }
 
     #[test]

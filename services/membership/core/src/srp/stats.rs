@@ -1,4 +1,4 @@
-//! What the ring counts, and the names of the reasons to drop a packet.
+//! The ring's counters and packet drop reasons.
 
 use std::time::{Duration, Instant};
 
@@ -122,7 +122,7 @@ pub struct Stats {
     pub memb_join: Traffic,
     /// Messages, without retransmissions.
     pub mcast: Traffic,
-    /// Messages sent again because the token asked for them.
+    /// Messages retransmitted because the token requested them.
     pub mcast_retx: u64,
     /// Commit tokens.
     pub memb_commit_token: Traffic,
@@ -144,7 +144,7 @@ pub struct Stats {
     pub commit: StateCount,
     /// Recovery state.
     pub recovery: StateCount,
-    /// Gatherings in which somebody did not agree in time.
+    /// Gatherings in which consensus was not reached in time.
     pub consensus_timeouts: u64,
     /// Gatherings since the ring was last operational. A high value on a node that reaches its
     /// peers means that they do not hear it (firewall, wrong address).
@@ -165,7 +165,7 @@ pub struct Stats {
     pub token_rotation_total: Duration,
     /// How many times were summed.
     pub token_rotations: u64,
-    /// Backlog of all members as told by the last token, in messages.
+    /// Backlog of all members as reported by the last token, in messages.
     pub backlog: u32,
     /// Pauses of this process longer than half the token timeout.
     pub pauses: u64,

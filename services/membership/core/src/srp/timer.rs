@@ -2,14 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-/// What a deadline is for.
+/// The ring's timers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Timer {
     /// No token for too long: the ring is broken.
     Token,
     /// The same, with the shorter heartbeat timeout.
     Heartbeat,
-    /// No token for long: say so.
+    /// The token is late: log a warning.
     TokenWarning,
     /// No later token: send the last one again.
     TokenRetransmit,

@@ -41,7 +41,7 @@ pub(super) struct Clients {
     /// Between a transitional and the next regular configuration nothing is held back.
     in_transition: bool,
     /// The number of confirmation requests passed to the ring.
-    asked: u64,
+    confirm_requests: u64,
 }
 
 type Process = (u32, GroupName);
@@ -55,12 +55,12 @@ struct Client {
     /// Its leave was sent.
     is_leaving: bool,
     held: VecDeque<(Position, GroupEvent)>,
-    questions: Questions,
+    requests: PendingRequests,
 }
 
 impl Client {
     #[inline]
-    fn tell(
+    fn notify(
         &mut self,
         client: ClientId,
         at: Position,
@@ -79,32 +79,32 @@ impl Client {
 /// A client's pending confirmation requests. There are at most two, because a new one subsumes all but the first. Memory
 /// is therefore bounded, and a client that sends requests continuously still gets a response in every token rotation.
 #[derive(Debug, Default)]
-struct Questions {
-    first: Option<Question>,
-    last: Option<Question>,
+struct PendingRequests {
+    first: Option<ConfirmRequest>,
+    last: Option<ConfirmRequest>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Question {
+struct ConfirmRequest {
     /// The ring's sequence number for it.
     number: u64,
     /// The client's ID for it.
-    name: u64,
+    id: u64,
 }
 
-impl Questions {
-    fn add(&mut self, question: Question) {
-        let place = if self.first.is_none() { &mut self.first } else { &mut self.last };
-        *place = Some(question);
+impl PendingRequests {
+    fn add(&mut self, request: ConfirmRequest) {
+        let slot = if self.first.is_none() { &mut self.first } else { &mut self.last };
+        *slot = Some(request);
     }
 
     /// The client's latest ID that is confirmed by the ring's requests up to `number`.
     fn take(&mut self, number: u64) -> Option<u64> {
-        let is_answered = |question: &mut Question| question.number <= number;
-        let first = self.first.take_if(is_answered)?;
-        let last = self.last.take_if(is_answered);
+        let is_confirmed = |request: &mut ConfirmRequest| request.number <= number;
+        let first = self.first.take_if(is_confirmed)?;
+        let last = self.last.take_if(is_confirmed);
         self.first = self.last.take();
-        Some(last.unwrap_or(first).name)
+        Some(last.unwrap_or(first).id)
     }
 }
 
@@ -118,7 +118,7 @@ impl Clients {
             leaves: VecDeque::new(),
             safe: None,
             in_transition: false,
-            asked: 0,
+            confirm_requests: 0,
         }
     }
 
@@ -146,8 +146,8 @@ impl Clients {
         }
         self.joins.push_back((process.clone(), client));
         self.by_group.entry(group).or_default().insert(client);
-        let (held, questions) = (VecDeque::new(), Questions::default());
-        let entry = Client { process, delivery, is_member: false, is_leaving: false, held, questions };
+        let (held, requests) = (VecDeque::new(), PendingRequests::default());
+        let entry = Client { process, delivery, is_member: false, is_leaving: false, held, requests };
         self.clients.insert(client, entry);
         Ok(())
     }
@@ -177,21 +177,21 @@ impl Clients {
     }
 
     /// A client requests confirmation that the ring is intact; true if the request must be passed to the ring.
-    pub(super) fn ask(&mut self, client: ClientId, name: u64) -> bool {
+    pub(super) fn request_confirmation(&mut self, client: ClientId, id: u64) -> bool {
         let Some(entry) = self.clients.get_mut(&client) else { return false };
-        self.asked += 1;
-        entry.questions.add(Question { number: self.asked, name });
+        self.confirm_requests += 1;
+        entry.requests.add(ConfirmRequest { number: self.confirm_requests, id });
         true
     }
 
     /// The ring has confirmed all requests up to a number, at this position in the order.
     pub(super) fn confirmed(&mut self, at: Position, number: u64, out: &mut VecDeque<Output>) {
-        let answered = self.clients.iter_mut().filter_map(|(client, entry)| {
-            let question = entry.questions.take(number)?;
-            entry.is_member.then_some((*client, question))
+        let confirmed = self.clients.iter_mut().filter_map(|(client, entry)| {
+            let request = entry.requests.take(number)?;
+            entry.is_member.then_some((*client, request))
         });
-        for (client, question) in answered.collect::<Vec<_>>() {
-            self.tell(client, at, GroupEvent::Confirmed { ring: at.ring, question }, out);
+        for (client, request) in confirmed.collect::<Vec<_>>() {
+            self.notify(client, at, GroupEvent::Confirmed { ring: at.ring, request }, out);
         }
     }
 
@@ -203,14 +203,14 @@ impl Clients {
                 let Position { ring, seq } = at;
                 let (origin, pid) = (from.node, from.pid);
                 let event = GroupEvent::Message { ring, seq, origin, pid, payload, spans_change };
-                self.tell_group(&group, at, event, out);
+                self.notify_group(&group, at, event, out);
             }
             cpg::Event::Membership(change) => self.deliver_membership(at, change, out),
         }
     }
 
     /// Delivers an unordered event to the clients of a group. It is never held back.
-    pub(super) fn tell_at_once(&self, group: &GroupName, event: &GroupEvent, out: &mut VecDeque<Output>) {
+    pub(super) fn notify_unordered(&self, group: &GroupName, event: &GroupEvent, out: &mut VecDeque<Output>) {
         let clients = self.by_group.get(group).into_iter().flatten();
         let members = clients.filter(|client| self.clients.get(client).is_some_and(|entry| entry.is_member));
         out.extend(members.map(|&client| Output::Group { client, event: event.clone() }));
@@ -227,7 +227,7 @@ impl Clients {
             .filter_map(|process| take_first(&mut self.leaves, &process))
             .collect();
         let Membership { group, members, joined, left } = change;
-        self.tell_group(&group, at, GroupEvent::Members { ring, seq, members, joined, left }, out);
+        self.notify_group(&group, at, GroupEvent::Members { ring, seq, members, joined, left }, out);
         for client in leaving {
             self.release_all(client, out);
             self.forget(client);
@@ -249,7 +249,7 @@ impl Clients {
             let members = table.members(&group);
             let (joined, left) = (Vec::new(), Vec::new());
             let event = GroupEvent::Members { ring: at.ring, seq: at.seq, members, joined, left };
-            self.tell_group(&group, at, event, out);
+            self.notify_group(&group, at, event, out);
         }
     }
 
@@ -257,14 +257,14 @@ impl Clients {
         if let Some(entry) = self.clients.get_mut(&client) {
             entry.is_member = true;
             let event = GroupEvent::Joined { ring: at.ring, seq: at.seq };
-            self.tell(client, at, event, out);
+            self.notify(client, at, event, out);
         }
     }
 
     /// Notifies clients of a transitional configuration, then releases the events that were held back.
     pub(super) fn transitional(&mut self, ring: RingId, members: &[NodeId], out: &mut VecDeque<Output>) {
         self.in_transition = true;
-        for client in self.tell_configuration(ring, ConfigurationKind::Transitional, members, out) {
+        for client in self.notify_configuration(ring, ConfigurationKind::Transitional, members, out) {
             self.release_all(client, out);
         }
     }
@@ -273,7 +273,7 @@ impl Clients {
     pub(super) fn regular(&mut self, ring: RingId, members: &[NodeId], out: &mut VecDeque<Output>) {
         self.in_transition = false;
         self.safe = None;
-        self.tell_configuration(ring, ConfigurationKind::Regular, members, out);
+        self.notify_configuration(ring, ConfigurationKind::Regular, members, out);
     }
 
     /// Every member has received all messages up to this position.
@@ -287,41 +287,47 @@ impl Clients {
         }
     }
 
-    fn tell_configuration(
+    fn notify_configuration(
         &mut self,
         ring: RingId,
         kind: ConfigurationKind,
         members: &[NodeId],
         out: &mut VecDeque<Output>,
     ) -> Vec<ClientId> {
-        let told: Vec<_> =
+        let notified: Vec<_> =
             self.clients.iter().filter(|(_, entry)| entry.is_member).map(|(client, _)| *client).collect();
-        for &client in &told {
+        for &client in &notified {
             let event = GroupEvent::Configuration { ring, kind, members: members.to_vec() };
             out.push_back(Output::Group { client, event });
         }
-        told
+        notified
     }
 
     #[inline]
-    fn tell_group(&mut self, group: &GroupName, at: Position, event: GroupEvent, out: &mut VecDeque<Output>) {
+    fn notify_group(
+        &mut self,
+        group: &GroupName,
+        at: Position,
+        event: GroupEvent,
+        out: &mut VecDeque<Output>,
+    ) {
         let is_safe = self.is_safe(at);
         let Some(clients) = self.by_group.get(group) else { return };
-        let mut tell = |client: &ClientId, event| {
+        let mut notify = |client: &ClientId, event| {
             if let Some(entry) = self.clients.get_mut(client).filter(|entry| entry.is_member) {
-                entry.tell(*client, at, is_safe, event, out);
+                entry.notify(*client, at, is_safe, event, out);
             }
         };
         // The last client, usually the only one, gets the event without a copy.
         let Some(last) = clients.last() else { return };
-        clients.iter().take(clients.len() - 1).for_each(|client| tell(client, event.clone()));
-        tell(last, event);
+        clients.iter().take(clients.len() - 1).for_each(|client| notify(client, event.clone()));
+        notify(last, event);
     }
 
-    fn tell(&mut self, client: ClientId, at: Position, event: GroupEvent, out: &mut VecDeque<Output>) {
+    fn notify(&mut self, client: ClientId, at: Position, event: GroupEvent, out: &mut VecDeque<Output>) {
         let is_safe = self.is_safe(at);
         if let Some(entry) = self.clients.get_mut(&client) {
-            entry.tell(client, at, is_safe, event, out);
+            entry.notify(client, at, is_safe, event, out);
         }
     }
 

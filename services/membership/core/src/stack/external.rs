@@ -23,8 +23,8 @@ use crate::{
 /// How long a synchronisation waits for the messages of a local service.
 pub const EXTERNAL_SYNC_WAIT: Duration = Duration::from_millis(500);
 
-/// Messages of one answer at most; the rest is dropped.
-const ANSWER_MESSAGES_MAX: usize = 64;
+/// The maximum number of messages in one response; the rest are dropped.
+const RESPONSE_MESSAGES_MAX: usize = 64;
 
 /// All attached services.
 #[derive(Debug, Default)]
@@ -35,7 +35,7 @@ pub(super) struct Externals {
     timeouts: u64,
 }
 
-/// The last synchronisation that began and was not given up; it stays when it is complete.
+/// The last synchronisation that began and was not aborted. It is kept after it completes.
 #[derive(Debug)]
 struct Round {
     ring: RingId,
@@ -43,17 +43,17 @@ struct Round {
     transitional: Vec<NodeId>,
     /// Services that this node announced for the round.
     announced: BTreeSet<u16>,
-    answers: BTreeMap<u16, Vec<Bytes>>,
-    /// The service whose step is due, and until when it may answer.
+    responses: BTreeMap<u16, Vec<Bytes>>,
+    /// The service whose step is due, and the deadline for its response.
     awaited: Option<(u16, Instant)>,
     /// Services whose step is over.
     stepped: BTreeSet<u16>,
     activated: BTreeSet<u16>,
 }
 
-/// What to do with the answer of a service.
+/// The result of handling a service's response.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Answer {
+pub(super) enum ResponseOutcome {
     /// It is kept for its step; `due` when that is now.
     Kept { due: bool },
     /// Its step is over, or the round is without it: send the messages as ordinary ones.
@@ -62,12 +62,12 @@ pub(super) enum Answer {
     Outdated,
 }
 
-/// What to do in the step of a service.
+/// The action to take in a service's synchronisation step.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
     /// Send these, then the barrier.
     Send(Vec<Bytes>),
-    /// Its answer is awaited.
+    /// Wait for the service's response.
     Wait,
 }
 
@@ -81,7 +81,7 @@ impl Externals {
         self.timeouts
     }
 
-    /// A service is there; it is told what it missed. False if it cannot be external.
+    /// Attaches a service and replays the events that it missed. False if it cannot be external.
     pub(super) fn attach(&mut self, service: u16, out: &mut VecDeque<Output>) -> bool {
         if !(VOTEQUORUM..SERVICES_MAX).contains(&service) || service == FEATURES {
             return false;
@@ -90,7 +90,7 @@ impl Externals {
         let Some(round) = &mut self.round else {
             return true;
         };
-        round.answers.remove(&service);
+        round.responses.remove(&service);
         out.push_back(Output::Service { service, event: round.started() });
         for (from, message) in self.log.of_service(service) {
             out.push_back(Output::Service { service, event: ServiceEvent::Message { from, message } });
@@ -122,7 +122,7 @@ impl Externals {
             members: members.to_vec(),
             transitional: transitional.iter().copied().collect(),
             announced: announced.clone(),
-            answers: BTreeMap::new(),
+            responses: BTreeMap::new(),
             awaited: None,
             stepped: BTreeSet::new(),
             activated: BTreeSet::new(),
@@ -133,26 +133,31 @@ impl Externals {
         announced
     }
 
-    /// The synchronisation was given up.
+    /// Aborts the synchronisation and notifies the attached services.
     pub(super) fn abort_sync(&mut self, out: &mut VecDeque<Output>) {
         self.round = None;
         let event = ServiceEvent::SyncAborted;
         out.extend(self.attached.iter().map(|&service| Output::Service { service, event: event.clone() }));
     }
 
-    /// A service tells what it has to say.
-    pub(super) fn answer(&mut self, service: u16, ring: RingId, messages: Vec<Bytes>) -> Answer {
+    /// Handles a service's response to [`ServiceEvent::SyncStarted`].
+    pub(super) fn handle_response(
+        &mut self,
+        service: u16,
+        ring: RingId,
+        messages: Vec<Bytes>,
+    ) -> ResponseOutcome {
         let Some(round) = self.round.as_mut().filter(|round| round.ring == ring) else {
-            return Answer::Outdated;
+            return ResponseOutcome::Outdated;
         };
         let mut messages: Vec<_> =
             messages.into_iter().filter(|message| is_sendable(service, message)).collect();
-        messages.truncate(ANSWER_MESSAGES_MAX);
+        messages.truncate(RESPONSE_MESSAGES_MAX);
         if round.stepped.contains(&service) || !round.announced.contains(&service) {
-            return Answer::Late(messages);
+            return ResponseOutcome::Late(messages);
         }
-        round.answers.insert(service, messages);
-        Answer::Kept { due: round.awaited.is_some_and(|(awaited, _)| awaited == service) }
+        round.responses.insert(service, messages);
+        ResponseOutcome::Kept { due: round.awaited.is_some_and(|(awaited, _)| awaited == service) }
     }
 
     /// The step of a service is due; called again until it is over.
@@ -161,25 +166,25 @@ impl Externals {
         let Some(round) = &mut self.round else {
             return Step::Send(Vec::new());
         };
-        let answer = round.answers.remove(&service);
+        let response = round.responses.remove(&service);
         let deadline = match round.awaited {
             Some((awaited, deadline)) if awaited == service => deadline,
             _ => now + EXTERNAL_SYNC_WAIT,
         };
-        if answer.is_none() && attached && now < deadline {
+        if response.is_none() && attached && now < deadline {
             round.awaited = Some((service, deadline));
             return Step::Wait;
         }
-        if answer.is_none() && attached {
+        if response.is_none() && attached {
             self.timeouts += 1;
             tracing::warn!(service, ring = %round.ring, "service did not respond in time");
         }
         round.awaited = None;
         round.stepped.insert(service);
-        Step::Send(answer.unwrap_or_default())
+        Step::Send(response.unwrap_or_default())
     }
 
-    /// Until when the service whose step is due may answer.
+    /// The response deadline of the service whose step is due.
     pub(super) fn deadline(&self) -> Option<Instant> {
         self.round.as_ref()?.awaited.map(|(_, deadline)| deadline)
     }

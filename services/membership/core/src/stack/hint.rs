@@ -99,7 +99,7 @@ impl Stack {
         let is_current = self.has_hints() && ring == self.ring.progress().ring;
         if is_current && from.node != self.me && self.cpg.table().has(&group, from) {
             let event = GroupEvent::Hint { origin: from.node, pid: from.pid, payload };
-            self.clients.tell_at_once(&group, &event, &mut self.outputs);
+            self.clients.notify_unordered(&group, &event, &mut self.outputs);
         }
     }
 }

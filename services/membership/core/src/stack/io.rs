@@ -94,7 +94,7 @@ pub enum Input {
         /// The client.
         client: ClientId,
         /// An increasing request number. One confirmation may cover several requests.
-        question: u64,
+        request: u64,
     },
     /// A client leaves its group, or has disconnected.
     GroupLeave {
@@ -293,7 +293,7 @@ pub enum GroupEvent {
         /// The ring.
         ring: RingId,
         /// The latest confirmed request; it covers all earlier ones.
-        question: u64,
+        request: u64,
     },
     /// The configuration changed. Messages after a transitional configuration may be missing at former members; with safe
     /// delivery they are the ones that were held back. The group's membership is known again with the next

@@ -35,7 +35,7 @@
 //!         match output {
 //!             Output::StoreRingSeq(ring_seq) => input = Input::Stored { ring_seq },
 //!             Output::SyncCompleted { members, .. } => break 'run members,
-//!             _ => {} // a driver sends, tells clients, ...
+//!             _ => {} // a driver sends, notifies clients, ...
 //!         }
 //!     }
 //!     if matches!(input, Input::Timer) {
@@ -180,8 +180,8 @@ impl Stack {
                 self.step_if_awaited(now);
             }
             Input::ServiceMulticast { service, message } => self.service_multicast(service, message),
-            Input::GroupConfirm { client, question } => {
-                if self.clients.ask(client, question) {
+            Input::GroupConfirm { client, request } => {
+                if self.clients.request_confirmation(client, request) {
                     self.ring_input(now, srp::Input::Confirm);
                 }
             }
@@ -325,8 +325,8 @@ impl Stack {
             srp::Output::SafeUpTo { ring, seq } => {
                 self.clients.safe_up_to(Position { ring, seq }, &mut self.outputs);
             }
-            srp::Output::Confirmed { ring, seq, questions } => {
-                self.clients.confirmed(Position { ring, seq }, questions, &mut self.outputs);
+            srp::Output::Confirmed { ring, seq, requests } => {
+                self.clients.confirmed(Position { ring, seq }, requests, &mut self.outputs);
             }
             srp::Output::TokenSent => self.step(now),
         }

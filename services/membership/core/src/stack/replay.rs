@@ -1,4 +1,4 @@
-//! What an external service missed: its messages since the last synchronisation began, so that
+//! The replay log of external services: their messages since the last synchronisation began, so that
 //! a service that attaches late sees the same as one that was there.
 //!
 //! Compacted by what votequorum's messages mean: a later node record replaces an earlier one. Kept
@@ -38,9 +38,9 @@ struct Logged {
 /// Messages of the same kind replace each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Kind {
-    /// What a sender says about a node.
+    /// One sender's record of a node.
     NodeInfo { from: NodeId, node: u32 },
-    /// A parameter of a node, whoever set it.
+    /// A parameter of a node, regardless of the sender.
     Reconfigure { node: u32, param: u8 },
     /// The last call of another function.
     Other { from: NodeId, function: u16 },
@@ -71,7 +71,7 @@ impl ReplayLog {
         logged.map(|logged| (logged.from, logged.message.clone()))
     }
 
-    /// A new synchronisation begins: all members say everything again.
+    /// A new synchronisation begins: all members resend their state.
     pub(super) fn clear(&mut self) {
         self.latest.clear();
         self.messages.clear();
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_parameter_is_kept_once_whoever_set_it() {
+    fn a_parameter_is_kept_once_regardless_of_sender() {
         let mut log = ReplayLog::default();
         let (old, new) = (message(FUNCTION_RECONFIGURE, 2, 1), message(FUNCTION_RECONFIGURE, 2, 3));
         log.note(node(1), &old);

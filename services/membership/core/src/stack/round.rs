@@ -1,4 +1,4 @@
-//! Configuration changes and the synchronisation after each: which service does what, when.
+//! Configuration changes and the synchronisation after each, which runs the services' steps in order.
 
 use std::{collections::BTreeSet, time::Instant};
 
@@ -8,7 +8,7 @@ use quorate_types::{NodeId, RingId};
 use super::{
     Stack,
     clients::Position,
-    external::{Answer, Step},
+    external::{ResponseOutcome, Step},
     io::Output,
 };
 use crate::{
@@ -44,7 +44,7 @@ impl Stack {
         }
     }
 
-    /// What runs is given up; messages still to come belong to the old configuration.
+    /// Aborts any running synchronisation. Messages still to come belong to the old configuration.
     fn leave_configuration(&mut self, ring: RingId, members: &[NodeId], left: &[NodeId]) {
         tracing::debug!(%ring, ?members, ?left, "transitional configuration");
         if self.sync.abort() {
@@ -58,7 +58,7 @@ impl Stack {
         tracing::debug!(%ring, ?members, "regular configuration");
         self.waiting = true;
         self.outbox.begin_sync();
-        // No sooner: the end of a message of one who left may be owed in the transitional configuration.
+        // Not earlier: a departed node's last fragment may still have to be delivered in the transitional configuration.
         for node in self.members.iter().filter(|node| !self.transitional.contains(node)) {
             self.assembler.forget(*node);
         }
@@ -100,7 +100,7 @@ impl Stack {
         self.stage_sync(barrier);
     }
 
-    /// The service that is awaited has answered or is gone.
+    /// Retries the current step if it is waiting for an external service.
     pub(super) fn step_if_awaited(&mut self, now: Instant) {
         if self.externals.deadline().is_some() {
             self.step(now);
@@ -114,15 +114,17 @@ impl Stack {
         ring: RingId,
         messages: Vec<Bytes>,
     ) {
-        match self.externals.answer(service, ring, messages) {
-            Answer::Kept { due: true } => self.step(now),
-            Answer::Kept { due: false } => {}
-            Answer::Late(messages) => {
+        match self.externals.handle_response(service, ring, messages) {
+            ResponseOutcome::Kept { due: true } => self.step(now),
+            ResponseOutcome::Kept { due: false } => {}
+            ResponseOutcome::Late(messages) => {
                 for message in messages {
                     self.stage(Phase::Normal, message, Bytes::new(), Guarantee::Agreed);
                 }
             }
-            Answer::Outdated => tracing::debug!(service, %ring, "synchronization response for another ring"),
+            ResponseOutcome::Outdated => {
+                tracing::debug!(service, %ring, "synchronization response for another ring");
+            }
         }
     }
 
@@ -141,7 +143,7 @@ impl Stack {
             }
             Ok(FEATURES) if self.features.takes_part() => {
                 let agreed = self.features.activate();
-                self.take_up(now, at.ring, agreed);
+                self.apply_features(now, at.ring, agreed);
             }
             Ok(service) => self.externals.activate(service, &mut self.outputs),
             Err(_) => {}
@@ -151,7 +153,7 @@ impl Stack {
         }
     }
 
-    /// A member announces what it can do.
+    /// Handles a member's feature announcement.
     pub(super) fn note_features(
         &mut self,
         now: Instant,
@@ -160,7 +162,7 @@ impl Stack {
         message: &ServiceMessage,
     ) {
         match self.features.accept(from, message.function, &message.bytes) {
-            Ok(Some(agreed)) => self.take_up(now, at.ring, agreed),
+            Ok(Some(agreed)) => self.apply_features(now, at.ring, agreed),
             Ok(None) => {}
             Err(error) => {
                 tracing::debug!(%from, %error, "ignoring a feature announcement");
@@ -169,8 +171,8 @@ impl Stack {
         }
     }
 
-    /// All members have this in common from here on.
-    fn take_up(&mut self, now: Instant, ring: RingId, agreed: Agreed) {
+    /// Applies the features that all members support.
+    fn apply_features(&mut self, now: Instant, ring: RingId, agreed: Agreed) {
         let (on, extensions) = (agreed.has_fast_detection(), agreed.extensions());
         tracing::info!(%ring, level = agreed.level, fast_detection = on, ?extensions, "negotiated ring features");
         self.outputs.push_back(Output::FeaturesAgreed { ring, agreed });

@@ -1,5 +1,4 @@
-//! From staged messages to the ring: when they are packed, how much may wait, what is told to
-//! clients.
+//! The send path from staged messages to the ring: packing, backlog limits and client flow control.
 //!
 //! Messages are staged whole and packed when the token comes, so that small ones share packets.
 //! Only as much as a few token visits can send goes into the ring's queue; the rest stays here,
@@ -19,25 +18,25 @@ use crate::{
 /// Largest payload of one group message in bytes: 1 MiB and room for a header of the application.
 pub const GROUP_PAYLOAD_MAX: usize = 1024 * 1024 + 64 * 1024;
 
-/// Bytes that may wait to be sent before clients are refused.
+/// The send backlog, in bytes, above which client messages are rejected.
 pub const BACKLOG_MAX: usize = 4 * 1024 * 1024;
 
-/// What local services may have waiting on top of that, in bytes.
+/// Additional backlog reserved for local services, in bytes.
 const SERVICE_RESERVE: usize = 1024 * 1024;
 
-/// Clients are told to stop above, and to go on below these parts of [`BACKLOG_MAX`].
+/// High and low watermarks for client flow control, as fractions of [`BACKLOG_MAX`].
 const FLOW_CLOSE: usize = BACKLOG_MAX / 100 * 75;
 const FLOW_OPEN: usize = BACKLOG_MAX / 100 * 30;
 
 /// Packets in the ring's queue above which staged messages stay here.
 const RING_BACKLOG_MAX: usize = 128;
 
-/// What waits above the ring's own send queues.
+/// Staged messages that are not yet in the ring's send queues.
 #[derive(Debug)]
 pub(super) struct Outbox {
     normal: Packer,
     transitional: Packer,
-    /// Something was staged since the ring was last told.
+    /// A message was staged since the ring was last notified.
     touched: bool,
     flow_open: bool,
     packet_max: usize,
@@ -65,15 +64,15 @@ impl Outbox {
         self.ring_queue_max = params.send_queue_packets_max();
     }
 
-    /// A configuration is installed: what an earlier synchronisation staged is void, and the rest
-    /// of a partly sent message must not take others with it.
+    /// A configuration is installed: discards the messages staged by an earlier synchronisation. The rest
+    /// of a partly sent message must not share a packet with other messages.
     pub(super) fn begin_sync(&mut self) {
         self.transitional.clear_unsent();
         self.transitional.isolate_continuation();
         self.normal.isolate_continuation();
     }
 
-    /// The ring is to be told that something waits.
+    /// Schedules a notification to the ring if any messages are staged.
     pub(super) fn touch(&mut self) {
         self.touched |= !self.normal.is_empty() || !self.transitional.is_empty();
     }
@@ -142,7 +141,7 @@ impl Stack {
         Ok(())
     }
 
-    /// Packs what waits into the ring's queues: the token is here, or about to be handed over.
+    /// Packs staged messages into the ring's queues: the token is here, or about to be handed over.
     pub(super) fn flush(&mut self, now: Instant) {
         while self.ring.queue_room(Phase::Transitional) > 0
             && let Some(packet) = self.outbox.transitional.next_packet(Fill::Any)
@@ -167,8 +166,8 @@ impl Stack {
         self.outbox.normal.next_packet(fill)
     }
 
-    /// Tells the ring that something waits, until nothing new was staged in answer to that. A token that rests here goes
-    /// on with the next timer: until then all that is staged is packed together.
+    /// Notifies the ring of staged messages, and repeats while that stages new ones. A token held here is forwarded
+    /// on the next timer, so everything staged until then is packed together.
     pub(super) fn announce_staged(&mut self, now: Instant) {
         while std::mem::take(&mut self.outbox.touched) {
             self.ring_input(now, srp::Input::NewMessage);

@@ -1,4 +1,4 @@
-//! What the stack looks like now, for status pages and metrics.
+//! The stack's status and counters, for status pages and metrics.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +6,7 @@ use quorate_types::NodeId;
 
 use crate::{cpg::CpgStats, feature::Agreed, pg::AssemblerStats, srp::RingStatus, sync::SyncStats};
 
-/// What the stack looks like now.
+/// A snapshot of the stack's state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StackStatus {
     /// This node.
@@ -15,13 +15,13 @@ pub struct StackStatus {
     pub configured: BTreeSet<NodeId>,
     /// The ring below.
     pub ring: RingStatus,
-    /// The synchronisation at work; `None` when there is none.
+    /// The running synchronisation; `None` when there is none.
     pub sync: Option<SyncProgress>,
     /// The members are synchronised and ordinary messages flow.
     pub synchronised: bool,
     /// `totem.config_version` of each member that announced one.
     pub config_versions: BTreeMap<NodeId, Option<u64>>,
-    /// What all members have agreed to beyond corosync; nothing until they are synchronised.
+    /// The features negotiated beyond corosync; empty until the members are synchronised.
     pub features: Agreed,
     /// The feature level of each member that announced one.
     pub feature_levels: BTreeMap<NodeId, u32>,
@@ -33,10 +33,10 @@ pub struct StackStatus {
     pub backlog_bytes: usize,
 }
 
-/// How far a synchronisation is.
+/// The progress of a synchronisation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SyncProgress {
-    /// The service at work; `None` while the lists of services are collected.
+    /// The service being synchronised; `None` while the lists of services are collected.
     pub service: Option<i32>,
     /// Members whose part is missing, ascending.
     pub missing: Vec<NodeId>,
@@ -55,11 +55,11 @@ pub struct StackStats {
     pub external_timeouts: u64,
     /// Messages of groups or services unknown here: normal in mixed clusters.
     pub unknown: u64,
-    /// Announcements of features for another ring, or of a stranger.
+    /// Feature announcements for another ring, or from a non-member.
     pub features_out_of_place: u64,
-    /// Messages whose header or layout did not hold.
+    /// Messages with an invalid header or layout.
     pub malformed: u64,
-    /// Requests of clients that were refused.
+    /// Rejected client requests.
     pub refused: u64,
     /// Messages of local services dropped because the send queue was full.
     pub service_dropped: u64,

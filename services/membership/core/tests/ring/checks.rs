@@ -88,7 +88,7 @@ pub(crate) fn check(network: &Network) {
     others_saw_prefixes(&epochs);
     nothing_is_delivered_twice(network);
     safe_is_received_by_all(network, &epochs);
-    behind_a_gap_only_those_who_came_along_are_heard(&epochs);
+    after_a_gap_only_transitional_members_are_delivered(&epochs);
 }
 
 fn members_agree(epochs: &[Epoch]) {
@@ -170,7 +170,7 @@ fn safe_is_received_by_all(network: &Network, epochs: &[Epoch]) {
     }
 }
 
-fn behind_a_gap_only_those_who_came_along_are_heard(epochs: &[Epoch]) {
+fn after_a_gap_only_transitional_members_are_delivered(epochs: &[Epoch]) {
     for epoch in epochs {
         let Some((_, together)) = &epoch.next else { continue };
         for delivery in &epoch.transitional {

@@ -1,4 +1,4 @@
-//! Whether the ring is still whole: questions that a rotation of the token answers.
+//! Confirmation requests: a token rotation confirms that the ring is still intact.
 
 use std::time::Duration;
 
@@ -10,29 +10,29 @@ use quorate_types::RingId;
 
 use crate::stack::network::Network;
 
-fn ask(network: &mut Network, id: u32, question: u64) {
-    network.input(id, Input::GroupConfirm { client: u64::from(id), question });
+fn request_confirmation(network: &mut Network, id: u32, request: u64) {
+    network.input(id, Input::GroupConfirm { client: u64::from(id), request });
 }
 
-fn answers(network: &Network, id: u32) -> Vec<(RingId, u64)> {
-    let answer = |event| match event {
-        GroupEvent::Confirmed { ring, question } => Some((ring, question)),
+fn confirmations(network: &Network, id: u32) -> Vec<(RingId, u64)> {
+    let confirmation = |event| match event {
+        GroupEvent::Confirmed { ring, request } => Some((ring, request)),
         _ => None,
     };
-    network.events(id, u64::from(id)).into_iter().filter_map(answer).collect()
+    network.events(id, u64::from(id)).into_iter().filter_map(confirmation).collect()
 }
 
 #[test]
-fn a_question_is_answered_by_one_or_two_rotations_of_an_idle_ring_without_a_message() {
+fn an_idle_ring_confirms_within_two_rotations_without_a_message() {
     let mut network = Network::formed(3);
     network.join_all("g", Guarantee::Agreed);
     network.run_for(Duration::from_secs(1));
-    for (id, question) in [(1, 1), (2, 1), (3, 1), (1, 2)] {
+    for (id, request) in [(1, 1), (2, 1), (3, 1), (1, 2)] {
         let (begun, ring) = (network.now, network.ring(id));
         let sent = network.nodes[&id].stack.ring_stats().mcast.tx;
-        ask(&mut network, id, question);
-        network.run_until("answered", |network| answers(network, id).last() == Some(&(ring, question)));
-        // A way takes 100 us: one to the representative, which lets the token go, and two rotations.
+        request_confirmation(&mut network, id, request);
+        network.run_until("confirmed", |network| confirmations(network, id).last() == Some(&(ring, request)));
+        // A hop takes 100 us: one hop to the representative, which releases the token, then two rotations.
         assert!(network.now - begun <= Duration::from_micros(800), "{:?}", network.now - begun);
         assert_eq!(network.nodes[&id].stack.ring_stats().mcast.tx, sent);
         network.run_for(Duration::from_secs(1));
@@ -40,22 +40,22 @@ fn a_question_is_answered_by_one_or_two_rotations_of_an_idle_ring_without_a_mess
 }
 
 #[test]
-fn whoever_is_cut_off_gets_no_answer_from_the_ring_that_the_others_have_left() {
+fn a_partitioned_node_gets_no_confirmation_from_its_old_ring() {
     let mut network = Network::formed(3);
     network.join_all("g", Guarantee::Agreed);
     let old = network.ring(3);
     network.partition(&[&[1, 2], &[3]]);
-    ask(&mut network, 3, 1);
+    request_confirmation(&mut network, 3, 1);
     network.form(&[1, 2]);
-    assert!(!answers(&network, 3).iter().any(|(ring, _)| *ring == old));
-    // The ring that follows answers: of that one it is true.
+    assert!(!confirmations(&network, 3).iter().any(|(ring, _)| *ring == old));
+    // The next ring confirms the request, with its own ring id.
     network.form(&[3]);
     let alone = network.ring(3);
-    network.run_until("answered", |network| answers(network, 3) == [(alone, 1)]);
+    network.run_until("confirmed", |network| confirmations(network, 3) == [(alone, 1)]);
 }
 
 #[test]
-fn what_any_member_had_delivered_before_the_question_comes_before_the_answer() {
+fn messages_delivered_anywhere_before_a_request_precede_its_confirmation() {
     for seed in 1..=40 {
         let mut network = Network::formed(3);
         network.join_all("g", Guarantee::Agreed);
@@ -63,25 +63,25 @@ fn what_any_member_had_delivered_before_the_question_comes_before_the_answer() {
         network.loss = 100;
         network.multicast(2, "written");
         network.run_until("delivered to its sender", |network| !network.messages(2).is_empty());
-        ask(&mut network, 1, 1);
-        network.run_until("answered", |network| !answers(network, 1).is_empty());
+        request_confirmation(&mut network, 1, 1);
+        network.run_until("confirmed", |network| !confirmations(network, 1).is_empty());
         assert_eq!(network.messages(1).len(), 1, "seed {seed}");
     }
 }
 
 #[test]
-fn who_asks_without_end_is_answered_with_every_rotation() {
+fn continuous_requests_are_confirmed_in_every_rotation() {
     let mut network = Network::formed(3);
     network.join_all("g", Guarantee::Agreed);
-    for question in 1..=1000 {
-        ask(&mut network, 2, question);
-        if question % 100 == 0 {
+    for request in 1..=1000 {
+        request_confirmation(&mut network, 2, request);
+        if request % 100 == 0 {
             network.run_for(Duration::from_micros(300));
         }
     }
-    network.run_until("all answered", |network| {
-        answers(network, 2).last().is_some_and(|(_, question)| *question == 1000)
+    network.run_until("all confirmed", |network| {
+        confirmations(network, 2).last().is_some_and(|(_, request)| *request == 1000)
     });
-    let answered: Vec<_> = answers(&network, 2).into_iter().map(|(_, question)| question).collect();
-    assert!(answered.is_sorted() && (5..=20).contains(&answered.len()), "{answered:?}");
+    let confirmed: Vec<_> = confirmations(&network, 2).into_iter().map(|(_, request)| request).collect();
+    assert!(confirmed.is_sorted() && (5..=20).contains(&confirmed.len()), "{confirmed:?}");
 }

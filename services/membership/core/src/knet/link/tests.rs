@@ -304,7 +304,7 @@ fn a_discovery_without_any_reply_makes_the_link_unusable_and_a_later_one_usable(
     // when the next one finds something
     now += Duration::from_secs(30);
     assert_eq!(link.take_probe_due(now), Some(65_535));
-    assert_eq!(link.take_probe_refused(now, Some(1500)), Some(1500));
+    assert_eq!(link.take_probe_rejected(now, Some(1500)), Some(1500));
     assert_eq!(link.take_probe_reply(now, 1500), Ok(None));
     assert_eq!((link.is_usable(), link.mtu()), (true, Some(1500)));
     assert_eq!(link.take_probe_reply(now, 1500), Err(()));
@@ -315,11 +315,11 @@ fn a_reduced_path_mtu_is_detected_at_the_next_discovery() {
     let start = Instant::now();
     let mut link = up(start);
     link.begin_discovery(start);
-    link.take_probe_refused(start, Some(1500));
+    link.take_probe_rejected(start, Some(1500));
     assert_eq!(link.take_probe_reply(start, 1500), Ok(None));
     let mut now = start + Duration::from_secs(30);
     assert_eq!(link.take_probe_due(now), Some(65_535));
-    assert_eq!(link.take_probe_refused(now, Some(1500)), Some(1500));
+    assert_eq!(link.take_probe_rejected(now, Some(1500)), Some(1500));
     // one lost probe is no change
     now += 1600 * MS;
     assert_eq!(link.take_probe_due(now), Some(1500));
@@ -335,12 +335,12 @@ fn data_that_the_kernel_refuses_lowers_the_mtu_at_once() {
     let start = Instant::now();
     let mut link = up(start);
     link.begin_discovery(start);
-    link.take_probe_refused(start, Some(9000));
+    link.take_probe_rejected(start, Some(9000));
     assert_eq!(link.take_probe_reply(start, 9000), Ok(None));
 
-    assert_eq!(link.take_data_refused(start, Some(1500)), Some(65_535));
+    assert_eq!(link.take_data_rejected(start, Some(1500)), Some(65_535));
     assert_eq!(link.mtu(), Some(1500));
-    link.take_data_refused(start, None);
+    link.take_data_rejected(start, None);
     assert_eq!(link.mtu(), Some(536));
 }
 

@@ -31,7 +31,7 @@ const ENTRY: usize = 8;
 /// In `encapsulated` of a join or a merge detect, where corosync and 0.1.0 write 0 and read nothing.
 const MARK: u8 = b'Q';
 
-/// What a node reports about another.
+/// One node's report about another.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Observation {
     pub(super) record: Record,

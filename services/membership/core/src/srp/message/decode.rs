@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn each_header_mistake_has_its_own_reason() {
+    fn each_header_error_has_its_own_reason() {
         let patched = |at: usize, value: u8| {
             let mut bytes = cancel();
             bytes[at] = value;
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_above_their_limit_are_refused_before_they_are_used() {
+    fn counts_above_their_limit_are_rejected_before_use() {
         let me = NodeId::new(1).unwrap();
         let join = MembJoin {
             nodeid: Some(me),

@@ -57,7 +57,7 @@ fn ask_for_last(token: &mut OrfToken) {
 }
 
 #[test]
-fn the_token_leaves_early_only_by_agreement_from_a_long_visit_and_if_somebody_waits() {
+fn the_token_leaves_early_only_if_negotiated_on_a_long_visit_with_a_waiting_sender() {
     for (extensions, packets, elsewhere, sent) in [
         (EARLY, 40, 0, (5, 12)),
         (PLAIN, 40, 0, (17, 0)),
@@ -70,7 +70,7 @@ fn the_token_leaves_early_only_by_agreement_from_a_long_visit_and_if_somebody_wa
 }
 
 #[test]
-fn what_is_asked_for_goes_before_the_token() {
+fn retransmissions_are_sent_before_the_token() {
     let mut bench = loaded(EARLY, 100);
     visit(&mut bench, |_| {});
     assert_eq!(visit(&mut bench, ask_for_last), (5, 12));
@@ -78,13 +78,13 @@ fn what_is_asked_for_goes_before_the_token() {
 }
 
 #[test]
-fn what_follows_the_token_is_asked_for_only_by_who_does_not_know_of_the_agreement_and_all_becomes_safe() {
-    for (successor, is_asked_for) in [(EARLY, false), (PLAIN, true)] {
+fn only_nodes_unaware_of_acceleration_request_post_token_messages_and_all_become_safe() {
+    for (successor, is_requested) in [(EARLY, false), (PLAIN, true)] {
         let mut bench = loaded(EARLY, 100);
         agree(&mut bench, 3, successor);
         bench.input(3, Input::SetParams(Box::new(Params { miss_count_const: 0, ..Params::default() })));
         bench.settle();
-        assert_eq!(bench.rings.values().any(|ring| ring.stats().mcast_retx > 0), is_asked_for);
+        assert_eq!(bench.rings.values().any(|ring| ring.stats().mcast_retx > 0), is_requested);
         for outputs in bench.outputs.values() {
             assert!(outputs.iter().any(|output| matches!(output, Output::SafeUpTo { seq: 100, .. })));
         }

@@ -81,7 +81,7 @@ fn all_others_that_want_the_token_get_it_at_once_and_as_often_as_they_need() {
 }
 
 #[test]
-fn a_node_that_goes_on_sending_does_not_starve_one_whose_wish_was_lost() {
+fn a_continuous_sender_does_not_starve_a_node_whose_token_request_was_lost() {
     let mut bench = used_by_2();
     bench.multicast(3, "unheard");
     bench.lose();
@@ -117,14 +117,14 @@ fn a_last_message_that_is_lost_is_sent_again_and_the_token_comes_to_rest() {
 }
 
 #[test]
-fn to_have_the_token_answers_no_question_but_one_rotation_does() {
-    let answers = |bench: &Bench| count(bench, |output| matches!(output, Output::Confirmed { .. }));
+fn confirmation_needs_a_rotation_even_when_holding_the_token() {
+    let confirmations = |bench: &Bench| count(bench, |output| matches!(output, Output::Confirmed { .. }));
     let mut bench = used_by_2();
     bench.input(2, Input::Confirm);
     bench.pass(ms(0));
-    assert_eq!(answers(&bench), [0; 3]);
+    assert_eq!(confirmations(&bench), [0; 3]);
     bench.settle();
-    assert_eq!((answers(&bench), bench.sent().len()), ([0, 1, 0], 3));
+    assert_eq!((confirmations(&bench), bench.sent().len()), ([0, 1, 0], 3));
 }
 
 #[test]

@@ -44,7 +44,7 @@ fn drain(out: &mut VecDeque<Output>) -> Vec<(ClientId, String)> {
         GroupEvent::Members { .. } => "members".to_owned(),
         GroupEvent::Message { payload, .. } => String::from_utf8_lossy(&payload).into_owned(),
         GroupEvent::Hint { .. } => "hint".to_owned(),
-        GroupEvent::Confirmed { question, .. } => format!("confirmed {question}"),
+        GroupEvent::Confirmed { request, .. } => format!("confirmed {request}"),
         GroupEvent::Configuration { kind, .. } => format!("{kind:?}"),
     };
     let entry = |output| match output {
@@ -119,7 +119,7 @@ fn a_pid_can_be_used_again_while_its_leave_is_on_the_way() {
 }
 
 #[test]
-fn a_second_client_with_the_same_pid_is_refused() {
+fn a_second_client_with_the_same_pid_is_rejected() {
     let (mut clients, _) = joined(Guarantee::Agreed);
     assert_eq!(clients.join(8, 70, group(), Guarantee::Agreed), Err(RefuseReason::AlreadyJoined));
     assert_eq!(clients.join(7, 71, group(), Guarantee::Agreed), Err(RefuseReason::AlreadyJoined));
@@ -166,7 +166,7 @@ fn what_is_not_safe_follows_the_transitional_configuration() {
 }
 
 #[test]
-fn agreed_clients_are_told_configurations_and_wait_for_nothing() {
+fn agreed_clients_receive_configurations_and_no_event_is_held() {
     let (mut clients, mut out) = joined(Guarantee::Agreed);
     out.clear();
     clients.transitional(NEXT, &[node(1)], &mut out);
@@ -192,14 +192,14 @@ fn members_of_an_unchanged_group_are_confirmed_once_after_a_synchronisation() {
 }
 
 #[test]
-fn a_client_that_asks_faster_than_the_ring_answers_keeps_two_questions() {
+fn a_client_has_at_most_two_pending_confirmation_requests() {
     let (mut clients, mut out) = joined(Guarantee::Agreed);
     out.clear();
-    for question in 1..=5 {
-        assert!(clients.ask(7, question));
+    for request in 1..=5 {
+        assert!(clients.request_confirmation(7, request));
     }
-    assert!(!clients.ask(8, 1), "nobody of that name");
-    // The first alone is in the ring's answer; the others became one.
+    assert!(!clients.request_confirmation(8, 1), "unknown client");
+    // The ring's confirmation covers only the first request; the others were coalesced.
     clients.confirmed(at(2), 3, &mut out);
     clients.confirmed(at(2), 4, &mut out);
     clients.confirmed(at(3), 5, &mut out);
@@ -208,12 +208,12 @@ fn a_client_that_asks_faster_than_the_ring_answers_keeps_two_questions() {
 }
 
 #[test]
-fn an_answer_does_not_overtake_what_is_held_back() {
+fn a_confirmation_does_not_overtake_held_events() {
     let (mut clients, mut out) = joined(Guarantee::Safe);
     clients.safe_up_to(at(1), &mut out);
     out.clear();
     clients.deliver(at(2), message(b"two"), &mut out);
-    clients.ask(7, 1);
+    clients.request_confirmation(7, 1);
     clients.confirmed(at(2), 1, &mut out);
     assert_eq!(drain(&mut out), []);
     clients.safe_up_to(at(2), &mut out);

@@ -34,10 +34,10 @@ fn deliver(externals: &mut Externals, from: u32, message: Bytes) -> VecDeque<Out
 }
 
 #[test]
-fn an_answer_before_the_step_is_sent_in_the_step() {
+fn a_response_before_the_step_is_sent_in_the_step() {
     let mut externals = started(true);
-    let answer = externals.answer(VOTEQUORUM, RING, vec![nodeinfo(1)]);
-    assert_eq!(answer, Answer::Kept { due: false });
+    let outcome = externals.handle_response(VOTEQUORUM, RING, vec![nodeinfo(1)]);
+    assert_eq!(outcome, ResponseOutcome::Kept { due: false });
     assert_eq!(externals.step(VOTEQUORUM, Instant::now()), Step::Send(vec![nodeinfo(1)]));
 }
 
@@ -48,15 +48,18 @@ fn a_silent_service_is_awaited_half_a_second() {
     assert_eq!(externals.deadline(), Some(now + EXTERNAL_SYNC_WAIT));
     assert_eq!(externals.step(VOTEQUORUM, now + EXTERNAL_SYNC_WAIT), Step::Send(vec![]));
     assert_eq!((externals.deadline(), externals.timeouts()), (None, 1));
-    // and what it says later goes as ordinary messages
-    assert_eq!(externals.answer(VOTEQUORUM, RING, vec![nodeinfo(1)]), Answer::Late(vec![nodeinfo(1)]));
+    // and a late response is sent as ordinary messages
+    assert_eq!(
+        externals.handle_response(VOTEQUORUM, RING, vec![nodeinfo(1)]),
+        ResponseOutcome::Late(vec![nodeinfo(1)])
+    );
 }
 
 #[test]
-fn an_answer_while_it_is_awaited_is_due_at_once() {
+fn an_awaited_response_is_due_at_once() {
     let (mut externals, now) = (started(true), Instant::now());
     externals.step(VOTEQUORUM, now);
-    assert_eq!(externals.answer(VOTEQUORUM, RING, vec![]), Answer::Kept { due: true });
+    assert_eq!(externals.handle_response(VOTEQUORUM, RING, vec![]), ResponseOutcome::Kept { due: true });
     assert_eq!(externals.step(VOTEQUORUM, now), Step::Send(vec![]));
 }
 
@@ -70,16 +73,19 @@ fn a_service_that_is_not_there_is_not_awaited() {
 }
 
 #[test]
-fn answers_for_another_ring_and_messages_of_another_service_are_dropped() {
+fn responses_for_another_ring_and_messages_of_another_service_are_dropped() {
     let mut externals = started(true);
-    assert_eq!(externals.answer(VOTEQUORUM, RingId { rep: 1, seq: 4 }, vec![]), Answer::Outdated);
+    assert_eq!(
+        externals.handle_response(VOTEQUORUM, RingId { rep: 1, seq: 4 }, vec![]),
+        ResponseOutcome::Outdated
+    );
     let foreign = Bytes::from(service::message(service::id(service::CPG, 0), 32, 32));
-    externals.answer(VOTEQUORUM, RING, vec![foreign, Bytes::from_static(b"short"), nodeinfo(1)]);
+    externals.handle_response(VOTEQUORUM, RING, vec![foreign, Bytes::from_static(b"short"), nodeinfo(1)]);
     assert_eq!(externals.step(VOTEQUORUM, Instant::now()), Step::Send(vec![nodeinfo(1)]));
 }
 
 #[test]
-fn a_late_service_is_told_what_it_missed() {
+fn missed_events_are_replayed_to_a_late_service() {
     // given a synchronisation that is over
     let mut externals = started(false);
     assert_eq!(deliver(&mut externals, 2, nodeinfo(2)), []);
@@ -110,9 +116,12 @@ fn corosyncs_own_services_cannot_be_attached() {
 }
 
 #[test]
-fn a_service_attached_during_a_round_that_is_without_it_speaks_outside_of_it() {
+fn a_service_attached_during_a_round_sends_ordinary_messages() {
     let mut externals = started(true);
     externals.attach(41, &mut VecDeque::new());
     let message = Bytes::from(service::message(service::id(41, 0), 32, 32));
-    assert_eq!(externals.answer(41, RING, vec![message.clone()]), Answer::Late(vec![message]));
+    assert_eq!(
+        externals.handle_response(41, RING, vec![message.clone()]),
+        ResponseOutcome::Late(vec![message])
+    );
 }
