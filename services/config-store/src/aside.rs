@@ -18,14 +18,14 @@ const KEPT_MAX: usize = 10;
 
 /// Why a store is moved away: the middle of its new name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Why {
+pub(crate) enum ArchiveReason {
     /// The cluster's tree takes its place.
     BeforeJoin,
     /// It cannot be read.
     Damaged,
 }
 
-impl Why {
+impl ArchiveReason {
     fn name(self) -> &'static str {
         match self {
             Self::BeforeJoin => "before-join",
@@ -38,7 +38,7 @@ impl Why {
 ///
 /// # Errors
 /// [`Error::SetAside`].
-pub(crate) fn set_aside(store: &Path, why: Why) -> Result<PathBuf, Error> {
+pub(crate) fn set_aside(store: &Path, why: ArchiveReason) -> Result<PathBuf, Error> {
     let name = format!("tree.{}.{}", why.name(), clock::now());
     let names = std::iter::once(name.clone()).chain((2..).map(|number| format!("{name}.{number}")));
     let backup = names.map(|name| store.with_file_name(name)).find(|path| !path.exists());
@@ -49,9 +49,9 @@ pub(crate) fn set_aside(store: &Path, why: Why) -> Result<PathBuf, Error> {
 }
 
 /// Removes the oldest stores of a kind. It never removes `newest`, even if the clock went back.
-fn prune(newest: &Path, why: Why) {
+fn prune(newest: &Path, why: ArchiveReason) {
     // Until the replica is in sync, a damaged store may have writes that no other node has.
-    if why == Why::Damaged && is_forgotten(newest) {
+    if why == ArchiveReason::Damaged && is_forgotten(newest) {
         return;
     }
     if let Err(error) = remove_oldest(newest, why) {
@@ -59,7 +59,7 @@ fn prune(newest: &Path, why: Why) {
     }
 }
 
-fn remove_oldest(newest: &Path, why: Why) -> io::Result<()> {
+fn remove_oldest(newest: &Path, why: ArchiveReason) -> io::Result<()> {
     let Some(directory) = newest.parent() else { return Ok(()) };
     let paths = std::fs::read_dir(directory)?.flatten().map(|entry| entry.path());
     let mut others: Vec<_> = paths
@@ -75,7 +75,7 @@ fn remove_oldest(newest: &Path, why: Why) -> io::Result<()> {
 }
 
 /// The second, and the number within it, of a store of this kind; `None` for any other name.
-fn set_aside_at(path: &Path, why: Why) -> Option<(u64, u64)> {
+fn set_aside_at(path: &Path, why: ArchiveReason) -> Option<(u64, u64)> {
     let prefix = format!("tree.{}.", why.name());
     let rest = path.file_name()?.to_str()?.strip_prefix(prefix.as_str())?;
     let (second, number) = rest.split_once('.').unwrap_or((rest, "1"));
@@ -87,7 +87,7 @@ fn set_aside_at(path: &Path, why: Why) -> Option<(u64, u64)> {
 /// # Errors
 /// [`Error::SetAside`] when the note cannot be written.
 pub(crate) fn note_forgotten(store: &Path) -> Result<(), Error> {
-    prune(store, Why::Damaged);
+    prune(store, ArchiveReason::Damaged);
     let path = note(store);
     let written = std::fs::File::create(&path).and_then(|file| file.sync_all());
     written.map_err(|source| Error::SetAside { path, source })
@@ -123,7 +123,7 @@ mod tests {
         let mut backups = std::collections::BTreeSet::new();
         for _ in 0..3 {
             std::fs::create_dir(&store).expect("made");
-            backups.insert(set_aside(&store, Why::BeforeJoin).expect("moved"));
+            backups.insert(set_aside(&store, ArchiveReason::BeforeJoin).expect("moved"));
         }
         assert_eq!(backups.len(), 3);
         assert!(backups.iter().all(|path| path.exists()));
@@ -154,7 +154,7 @@ mod tests {
             let old: Vec<PathBuf> =
                 (first..first + 11).map(|second| make(&format!("tree.before-join.{second}"))).collect();
             let others = [make("tree.damaged.1"), make("tree.before-join.1.keep")];
-            let newest = set_aside(&make("tree"), Why::BeforeJoin).expect("moved");
+            let newest = set_aside(&make("tree"), ArchiveReason::BeforeJoin).expect("moved");
             assert!(!old[0].exists() && !old[1].exists());
             assert!(newest.exists() && old[2..].iter().chain(&others).all(|path| path.exists()));
         }
@@ -173,12 +173,12 @@ mod tests {
         for _ in 0..3 {
             let store = make("tree");
             note_forgotten(&store).expect("written");
-            set_aside(&store, Why::Damaged).expect("moved");
+            set_aside(&store, ArchiveReason::Damaged).expect("moved");
             assert_eq!(oldest(), Some(1));
         }
         let store = make("tree");
         remembered(&store);
-        let newest = set_aside(&store, Why::Damaged).expect("moved");
+        let newest = set_aside(&store, ArchiveReason::Damaged).expect("moved");
         assert_eq!(oldest(), Some(4));
         assert!(newest.exists() && joined.exists());
     }

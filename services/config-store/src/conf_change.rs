@@ -11,7 +11,7 @@ use bytes::Bytes;
 use config_store_core::{
     ConfigPath, Expect, Operation, RequestId,
     conf_change::{ConfChange, ConfId, ConfInput, ConfOutput, MemberState},
-    status::CONF_WORD,
+    status::CONF_STATE_KEY,
 };
 use prometheus_client::metrics::gauge::Gauge;
 use quorate_daemon::{Metrics, Root, sleep_to_tick, telemetry::chain};
@@ -273,7 +273,7 @@ impl Task {
     }
 
     fn publish_state(&self, state: &MemberState) {
-        if let Err(error) = self.parts.status.publish(CONF_WORD, Bytes::from(state.to_string())) {
+        if let Err(error) = self.parts.status.publish(CONF_STATE_KEY, Bytes::from(state.to_string())) {
             tracing::warn!(%error, "cannot publish this node's corosync.conf state");
         }
     }

@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Span;
 
 use crate::{
-    aside::{self, Why},
+    aside::{self, ArchiveReason},
     conf_guard::{self, COROSYNC_CONF},
     convert,
     error::Error,
@@ -517,7 +517,7 @@ impl Driver {
 
     fn reopen(&mut self, discard_tree: bool, identity: Identity) -> Result<PathBuf, Error> {
         let backup = match discard_tree {
-            true => aside::set_aside(&self.parts.store_path, Why::BeforeJoin)?,
+            true => aside::set_aside(&self.parts.store_path, ArchiveReason::BeforeJoin)?,
             false => PathBuf::new(),
         };
         self.install(identity, false)?;

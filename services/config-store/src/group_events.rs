@@ -16,7 +16,7 @@ pub(crate) enum Happened {
     Members { ring: RingId, members: Vec<NodeId> },
     /// The ring is changing.
     Transitional,
-    /// The ring was whole after a question.
+    /// The ring was intact after this confirmation request.
     Confirmed { ring: RingId, question: u64 },
 }
 

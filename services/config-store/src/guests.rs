@@ -8,7 +8,7 @@ use quorate_types::Vmid;
 
 use crate::status::QueryError;
 
-/// Most properties in one question.
+/// Maximum number of properties in one query.
 const PROPERTIES_MAX: usize = 255;
 
 /// What was found of one guest: its number, and the properties that it has.

@@ -10,7 +10,7 @@ use quorate_types::NodeId;
 use tokio::sync::mpsc;
 
 use crate::{
-    aside::{self, Why},
+    aside::{self, ArchiveReason},
     error::Error,
     identity::Identity,
     rocks::{Store, StoreError},
@@ -51,7 +51,7 @@ pub(crate) fn open(place: Place<'_>, identity: &Identity) -> Result<Opened, Erro
         Err(Error::Store(error)) if place.repair && error.is_damage() => {
             let reason = quorate_daemon::telemetry::chain(&error);
             aside::note_forgotten(place.path)?;
-            let damaged = aside::set_aside(place.path, Why::Damaged)?;
+            let damaged = aside::set_aside(place.path, ArchiveReason::Damaged)?;
             tracing::error!(reason, kept = %damaged.display(), "the store is corrupt: resynchronizing from the other nodes");
             Ok(Opened { damaged: Some(damaged), ..open_as_it_is(place.path, identity)? })
         }
@@ -95,7 +95,7 @@ fn load(store: &Store, path: &Path, identity: &Identity) -> Result<(Replica, u64
     let conflict_entries = store.conflict_entries()?;
     let node = identity.node.unwrap_or(STANDALONE_NODE);
     let mut settings = Settings::new(node, rand::random());
-    settings.disk_forgot = aside::is_forgotten(path);
+    settings.store_was_lost = aside::is_forgotten(path);
     let mut replica = Replica::load(settings, image);
     replica.handle_input(Instant::now(), Input::LocalMode(identity.node.is_none()));
     Ok((replica, conflict_entries))

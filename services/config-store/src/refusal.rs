@@ -58,10 +58,10 @@ fn not_quorate(shortfall: &Shortfall, votes: Option<&QuorumStatus>) -> String {
     if !votes.reason.is_empty() {
         return format!("no quorum, the configuration is read-only: {}", votes.reason);
     }
-    if !shortfall.forgot.is_empty() {
+    if !shortfall.wiped_nodes.is_empty() {
         return lost_store(shortfall, votes);
     }
-    if !shortfall.unheard.is_empty() {
+    if !shortfall.awaited_nodes.is_empty() {
         return too_few_previous_members(shortfall, votes);
     }
     if shortfall.without_replica.is_empty() {
@@ -87,13 +87,13 @@ fn lost_store(shortfall: &Shortfall, votes: &QuorumStatus) -> String {
         "the configuration is read-only: {} lost its store, and acknowledged writes may exist only on {offline}; \
          start {offline}, or, as a last resort, lower the expected votes (pvecm expected) to continue with the \
          available data",
-        names(&shortfall.forgot).join(", ")
+        names(&shortfall.wiped_nodes).join(", ")
     )
 }
 
 /// A QDevice, `last_man_standing` or `auto_tie_breaker` made a quorum of nodes that may not have every acknowledged write.
 fn too_few_previous_members(shortfall: &Shortfall, votes: &QuorumStatus) -> String {
-    let names: Vec<String> = shortfall.unheard.iter().map(|node| name(node.get(), votes)).collect();
+    let names: Vec<String> = shortfall.awaited_nodes.iter().map(|node| name(node.get(), votes)).collect();
     let names = names.join(", ");
     format!(
         "the configuration is read-only: too few members of the last writing quorum are online, and acknowledged \
@@ -111,7 +111,9 @@ fn name(node: u32, votes: &QuorumStatus) -> String {
 
 fn quorum_metadata(shortfall: &Shortfall, votes: Option<&QuorumStatus>) -> Vec<(&'static str, String)> {
     let (present, needed, expected) = match votes {
-        Some(votes) if !votes.quorate || !shortfall.unheard.is_empty() || !shortfall.forgot.is_empty() => {
+        Some(votes)
+            if !votes.quorate || !shortfall.awaited_nodes.is_empty() || !shortfall.wiped_nodes.is_empty() =>
+        {
             (votes.total_votes, votes.quorum, votes.expected_votes)
         }
         _ => (shortfall.votes_present, shortfall.votes_needed, shortfall.expected_votes),
@@ -216,7 +218,8 @@ mod tests {
             expected_votes: 3,
             ..QuorumStatus::default()
         };
-        let shortfall = Shortfall { unheard: vec![NodeId::new(1).expect("not 0")], ..Shortfall::default() };
+        let shortfall =
+            Shortfall { awaited_nodes: vec![NodeId::new(1).expect("not 0")], ..Shortfall::default() };
         assert!(quorum_metadata(&shortfall, Some(&votes)).contains(&("votes_expected", "3".to_owned())));
     }
 
@@ -230,7 +233,8 @@ mod tests {
             nodes,
             ..QuorumStatus::default()
         };
-        let shortfall = Shortfall { unheard: vec![NodeId::new(3).expect("not 0")], ..Shortfall::default() };
+        let shortfall =
+            Shortfall { awaited_nodes: vec![NodeId::new(3).expect("not 0")], ..Shortfall::default() };
         let text = not_quorate(&shortfall, Some(&votes));
         assert!(text.contains("only on hp3;") && text.contains("'pvecm expected 2'"), "{text}");
     }

@@ -9,7 +9,7 @@ use config_store_core::{Batch, BatchId};
 use tokio::sync::mpsc;
 
 use crate::{
-    aside::{self, Why},
+    aside::{self, ArchiveReason},
     error::Error,
     rocks::{Store, StoreError},
     scrub::{self, Scrubber},
@@ -105,12 +105,12 @@ fn work(
     mut queue: mpsc::UnboundedReceiver<Job>,
     reports: &mpsc::UnboundedSender<Report>,
 ) -> Result<(), Error> {
-    let scrubbed = |store: Store| {
+    let with_scrubber = |store: Store| {
         let (store, reports) = (Arc::new(store), reports.clone());
-        let found = move |damage| drop(reports.send(Report::Damaged(damage)));
-        Scrubber::start(Arc::clone(&store), found).map(|scrubber| (store, scrubber))
+        let on_damage = move |damage| drop(reports.send(Report::Damaged(damage)));
+        Scrubber::start(Arc::clone(&store), on_damage).map(|scrubber| (store, scrubber))
     };
-    let (mut store, mut scrubber) = scrubbed(store)?;
+    let (mut store, mut scrubber) = with_scrubber(store)?;
     while let Some(job) = queue.blocking_recv() {
         match job {
             Job::Read(read) => read(&store),
@@ -121,8 +121,8 @@ fn work(
                     let path = store.path().to_owned();
                     drop((scrubber, store));
                     scrub::exchange(&path, &beside)?;
-                    let kept = aside::set_aside(&beside, Why::Damaged)?;
-                    (store, scrubber) = scrubbed(Store::open(&path)?)?;
+                    let kept = aside::set_aside(&beside, ArchiveReason::Damaged)?;
+                    (store, scrubber) = with_scrubber(Store::open(&path)?)?;
                     let _ =
                         reports.send(Report::Rewritten { kept, conflict_entries: store.conflict_entries()? });
                 }

@@ -1,9 +1,9 @@
-//! The operation log: what each recent version changed, for watches, retries and catching up.
+//! The operation log: the changes of recent versions, for watches, retries and catch-up.
 //!
-//! A record says what an operation did, not with which bytes: contents are in the tree, where the newest
-//! is all that a latecomer needs. Each record carries the chain hash of the history up to it. The log
-//! covers the same window of versions on every replica, because it decides whether a repeated request is
-//! recognised.
+//! A record describes an operation's effect without the content: a lagging replica needs only the newest content,
+//! which is in the tree. Each record carries the chain hash of the history up to it. The log covers the same
+//! window of versions on every replica, because it determines whether a retried request is detected as a
+//! duplicate.
 
 use std::{
     collections::{BTreeMap, VecDeque, btree_map},
@@ -22,22 +22,22 @@ use crate::{
     wire::{Put, Reader, WireError},
 };
 
-/// How many versions the log reaches back: how long a request is recognised, and how far a watch resumes.
+/// The number of versions in the log. Bounds request deduplication and how far back a watch can resume.
 pub const LOG_WINDOW: u64 = 8192;
 
-/// Hash of a history: of the previous hash, the epoch and version, and the operation as it travelled.
+/// Hash of a history: of the previous hash, the epoch and version, and the encoded operation.
 pub type ChainHash = [u8; 32];
 
-/// What happened to an entry.
+/// The kind of change to an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ChangeKind {
-    /// It was made, empty or with content.
+    /// It was created, empty or with content.
     Created(Kind),
     /// Its content was written.
     Written,
     /// It has a new path.
     Renamed,
-    /// It is gone.
+    /// It was deleted.
     Deleted,
     /// Its modification time was set; for a lock: it was refreshed.
     Touched,
@@ -46,25 +46,25 @@ pub enum ChangeKind {
 /// One change of the tree, as a watcher sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
-    /// The version that made it.
+    /// The tree version that the change produced.
     pub version: u64,
-    /// What happened.
+    /// The kind of change.
     pub kind: ChangeKind,
     /// The entry's path after the change; for a deletion the path it had.
     pub path: ConfigPath,
     /// The path before a rename.
     pub from: Option<ConfigPath>,
-    /// The entry's number.
+    /// The entry's inode number.
     pub inode: u64,
     /// The entry that a rename replaced, or the deleted one.
     pub removed: Option<u64>,
-    /// Node id of who did it; 0 stand-alone.
+    /// Node ID of the writer; 0 in stand-alone mode.
     pub writer: u32,
     /// The writer's clock, whole UTC seconds.
     pub mtime: u32,
-    /// Who asked for it, as the writer's node tells it.
+    /// The caller, as reported by the writer's node.
     pub caller: Option<Arc<str>>,
-    /// Whether the next version belongs to the same transaction: both happened at once.
+    /// Whether the next version belongs to the same transaction.
     pub more: bool,
 }
 
@@ -75,14 +75,14 @@ pub struct Record {
     pub epoch: Epoch,
     /// Hash of the history up to and with this version.
     pub chain: ChainHash,
-    /// The request that asked for it.
+    /// The request that caused it.
     pub request: RequestId,
-    /// What it did.
+    /// The resulting change.
     pub change: Change,
 }
 
 impl Record {
-    /// The records of what an operation did, one for each version, after a history of hash `previous`.
+    /// The records of an operation, one per version, chained to the hash `previous`.
     pub(crate) fn of(
         epoch: Epoch,
         previous: &ChainHash,
@@ -197,7 +197,7 @@ fn change_kind(code: u8) -> Result<ChangeKind, WireError> {
     })
 }
 
-/// An operation as it goes into the hash of the history: hashed once, however many versions it makes.
+/// An operation's input to the chain hash, computed once for all versions that it produces.
 struct Digests {
     head: [u8; 32],
     content: [u8; 32],
@@ -234,7 +234,7 @@ pub struct Log {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("versions before {oldest} are no longer kept")]
 pub struct Compacted {
-    /// The oldest version that can still be asked for.
+    /// The oldest version that can still be requested.
     pub oldest: u64,
 }
 
@@ -297,7 +297,7 @@ impl Log {
         self.records.get(usize::try_from(index).ok()?)
     }
 
-    /// The last record that a request made, if it is in the window.
+    /// The last record that a request produced, if it is in the window.
     #[must_use]
     pub fn find(&self, request: &RequestId) -> Option<&Record> {
         self.get(*self.requests.get(request)?)

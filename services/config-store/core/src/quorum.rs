@@ -117,8 +117,8 @@ impl QuorumView {
             expected_votes: self.expected_votes,
             absent: self.absent.clone(),
             without_replica: without_replica.copied().collect(),
-            forgot: Vec::new(),
-            unheard: Vec::new(),
+            wiped_nodes: Vec::new(),
+            awaited_nodes: Vec::new(),
         })
     }
 }
@@ -138,9 +138,9 @@ pub struct Shortfall {
     /// Nodes of the ring that run no replica.
     pub without_replica: Vec<NodeId>,
     /// Nodes with a wiped store, whose acknowledged writes may exist only on absent nodes.
-    pub forgot: Vec<NodeId>,
+    pub wiped_nodes: Vec<NodeId>,
     /// Nodes of the last electorates that take no part: they may have acknowledged writes that no participant has.
-    pub unheard: Vec<NodeId>,
+    pub awaited_nodes: Vec<NodeId>,
 }
 
 #[cfg(test)]
@@ -204,7 +204,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_minority_is_told_what_is_missing() {
+    fn a_minority_reports_the_missing_votes_and_nodes() {
         let shortfall = view(4, 3, &[1, 2]).check(&[node(1), node(2)]).unwrap_err();
         assert_eq!((shortfall.votes_present, shortfall.votes_needed), (2, 3));
         assert_eq!(shortfall.absent, [node(3), node(4)]);

@@ -188,7 +188,7 @@ impl Requests {
     }
 
     /// Records the result of a sent request that the group delivered at `position` in the epoch.
-    pub(crate) fn answer(&mut self, id: RequestId, position: u64, result: Result<Applied, OperationError>) {
+    pub(crate) fn record(&mut self, id: RequestId, position: u64, result: Result<Applied, OperationError>) {
         let Some(numbers) = self.sent.get_mut(&id) else { return };
         let Some(number) = numbers.pop_first() else { return };
         if numbers.is_empty() {
@@ -264,13 +264,13 @@ impl Requests {
     }
 
     /// Rejects all requests that were never sent.
-    pub(crate) fn refuse_unsent(&mut self, error: &RequestError) -> Vec<(Handle, Reply)> {
+    pub(crate) fn reject_unsent(&mut self, error: &RequestError) -> Vec<(Handle, Reply)> {
         self.finish_all(error, |pending| !pending.was_sent)
     }
 
     /// Fails all requests: the unsent ones with `error`, the others with an unknown outcome.
     pub(crate) fn end_all(&mut self, error: &RequestError) -> Vec<(Handle, Reply)> {
-        let mut replies = self.refuse_unsent(error);
+        let mut replies = self.reject_unsent(error);
         replies.extend(self.finish_all(&RequestError::OutcomeUnknown, |_| true));
         replies
     }
@@ -351,7 +351,7 @@ mod tests {
         let mut requests = Requests::default();
         requests.admit(10, operation_request(1), soon(now)).unwrap();
         requests.send_next().unwrap();
-        requests.answer(RequestId([1; 16]), 3, Ok(applied(7)));
+        requests.record(RequestId([1; 16]), 3, Ok(applied(7)));
         assert_eq!(requests.commit(2, |_| false), []);
         assert_eq!(requests.commit(3, |_| false), [(10, Ok(applied(7)))]);
         assert_eq!((requests.commit(9, |_| false), requests.expire(soon(now))), (vec![], vec![]));
@@ -395,12 +395,12 @@ mod tests {
         requests.admit(10, operation_request(1), soon(Instant::now())).unwrap();
         requests.send_next().unwrap();
         if let Some(result) = first {
-            requests.answer(id, 1, result);
+            requests.record(id, 1, result);
         }
         requests.reopen();
         requests.resolve(is_complete, |_| None);
         requests.send_next().unwrap();
-        requests.answer(id, 1, Err(OperationError::IsRoot));
+        requests.record(id, 1, Err(OperationError::IsRoot));
         requests.commit(1, |_| false)
     }
 
@@ -422,8 +422,8 @@ mod tests {
         requests.admit(11, operation_request(1), soon(now)).unwrap();
         requests.send_next().unwrap();
         requests.send_next().unwrap();
-        requests.answer(RequestId([1; 16]), 1, Ok(applied(5)));
-        requests.answer(RequestId([1; 16]), 2, Ok(applied(5)));
+        requests.record(RequestId([1; 16]), 1, Ok(applied(5)));
+        requests.record(RequestId([1; 16]), 2, Ok(applied(5)));
         assert_eq!(requests.commit(2, |_| false), [(10, Ok(applied(5))), (11, Ok(applied(5)))]);
     }
 

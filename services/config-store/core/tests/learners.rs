@@ -202,7 +202,7 @@ fn a_learner_that_crashes_is_still_blank_and_its_staged_contents_are_removed() {
         (world.replica(node(3)).epoch(), world.replica(node(3)).tree().entry_count()),
         (Epoch::LOCAL, 0)
     );
-    assert_eq!(world.replica(node(1)).shortfall().forgot, [node(3)]);
+    assert_eq!(world.replica(node(1)).shortfall().wiped_nodes, [node(3)]);
     assert_eq!(content_keys(&world, 3), 0);
 }
 

@@ -153,16 +153,16 @@ fn random_upgrades_and_downgrades_end_at_the_lowest_level() {
         let mut levels = [2; 4];
         let mut world = cluster(seed, &levels);
         for _ in 0..10 {
-            let index = world.chance.below(levels.len());
-            levels[index] = world.chance.pick(&[1, 2, 3, 3]);
+            let index = world.rng.below(levels.len());
+            levels[index] = world.rng.pick(&[1, 2, 3, 3]);
             install(&mut world, index as u32 + 1, levels[index]);
             // The next restart may interrupt this round at any point.
-            for _ in 0..world.chance.below(60) {
-                let id = node(world.chance.pick(&[1, 2, 3, 4]));
+            for _ in 0..world.rng.below(60) {
+                let id = node(world.rng.pick(&[1, 2, 3, 4]));
                 let _ = world.vote(id) | world.send(id) | world.deliver(id, 2) | world.consume(id, 2);
                 world.store(id);
             }
-            if world.chance.below(2) == 0 {
+            if world.rng.below(2) == 0 {
                 world.drain();
                 assert_eq!(level(&mut world, &[1, 2, 3, 4]), *levels.iter().min().unwrap(), "seed {seed}");
             }

@@ -200,7 +200,7 @@ fn a_round_without_quorumd_does_not_let_a_stale_replica_start_alone() {
 
     world.start_process(node(2));
 
-    assert_eq!(stays_read_only(&mut world, 2).unheard, [node(1)]);
+    assert_eq!(stays_read_only(&mut world, 2).awaited_nodes, [node(1)]);
 }
 
 #[test]
@@ -282,7 +282,7 @@ fn a_stale_replica_waits_for_the_writer_whether_or_not_its_node_is_in_the_ring()
         world.power_off(node(1));
 
         world.start_process(node(2));
-        assert_eq!(stays_read_only(&mut world, 2).unheard, [node(1)]);
+        assert_eq!(stays_read_only(&mut world, 2).awaited_nodes, [node(1)]);
 
         world.partition(&[world.ids()]);
         assert_eq!(stays_read_only(&mut world, 2).without_replica, [node(1)]);
@@ -339,7 +339,7 @@ fn a_replica_that_has_left_the_group_is_no_witness() {
 
         assert_eq!(stays_read_only(&mut world, 2).without_replica, [node(1)]);
         world.power_off(node(1));
-        assert_eq!(stays_read_only(&mut world, 2).unheard, [node(1)]);
+        assert_eq!(stays_read_only(&mut world, 2).awaited_nodes, [node(1)]);
         world.start_process(node(1));
         world.partition(&[world.ids()]);
         assert_nothing_lost(&mut world);

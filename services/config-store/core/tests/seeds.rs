@@ -14,33 +14,32 @@ use world::{Hints, World};
 const PATHS: [&str; 8] = ["a", "b", "d", "d/x", "d/y", "e", "e/x", "storage.cfg"];
 
 fn operation(world: &mut World) -> Operation {
-    if world.chance.below(6) > 0 {
+    if world.rng.below(6) > 0 {
         return single(world);
     }
-    let count = 1 + world.chance.below(5);
+    let count = 1 + world.rng.below(5);
     let mut operations: Vec<Operation> = (0..count).map(|_| single(world)).collect();
-    if world.chance.below(2) == 0 {
-        let path = world.chance.pick(&PATHS).parse().unwrap();
+    if world.rng.below(2) == 0 {
+        let path = world.rng.pick(&PATHS).parse().unwrap();
         operations.push(Operation::Check { path, expect: Expect::Present });
     }
     Operation::Transaction(Transaction::new(operations).unwrap())
 }
 
 fn single(world: &mut World) -> Operation {
-    let path = world.chance.pick(&PATHS).parse().unwrap();
-    match world.chance.below(10) {
+    let path = world.rng.pick(&PATHS).parse().unwrap();
+    match world.rng.below(10) {
         0 | 1 => Operation::Mkdir { path },
         2 => Operation::Delete { path, expect: Expect::Any },
         3 => {
-            let to = world.chance.pick(&PATHS).parse().unwrap();
+            let to = world.rng.pick(&PATHS).parse().unwrap();
             Operation::Rename { from: path, to, expect: Expect::Any, no_replace: false }
         }
         4 => Operation::Create { path },
         5 => Operation::Write { path, offset: 3, truncate: false, content: Bytes::from_static(b"written") },
         size => {
-            let length =
-                if size == 9 && world.chance.below(20) == 0 { 600_000 } else { world.chance.below(50) };
-            let byte = world.chance.next() as u8;
+            let length = if size == 9 && world.rng.below(20) == 0 { 600_000 } else { world.rng.below(50) };
+            let byte = world.rng.next() as u8;
             Operation::Put { path, expect: Expect::Any, content: Bytes::from(vec![byte; length]) }
         }
     }
@@ -48,15 +47,15 @@ fn single(world: &mut World) -> Operation {
 
 fn request(world: &mut World, used: &mut Vec<([u8; 16], Operation)>) {
     let ids = world.ids();
-    let id = world.chance.pick(&ids);
-    let timeout = Duration::from_millis(world.chance.below(8000) as u64);
-    if world.chance.below(8) == 0 {
+    let id = world.rng.pick(&ids);
+    let timeout = Duration::from_millis(world.rng.below(8000) as u64);
+    if world.rng.below(8) == 0 {
         world.barrier(id, timeout);
         return;
     }
-    let repeated = !used.is_empty() && world.chance.below(6) == 0;
+    let repeated = !used.is_empty() && world.rng.below(6) == 0;
     let (request, operation) = if repeated {
-        let index = world.chance.below(used.len());
+        let index = world.rng.below(used.len());
         used[index].clone()
     } else {
         let new = (world.fresh_id(), operation(world));
@@ -67,11 +66,11 @@ fn request(world: &mut World, used: &mut Vec<([u8; 16], Operation)>) {
 }
 
 fn partition(world: &mut World) {
-    let parts = 1 + world.chance.below(3);
+    let parts = 1 + world.rng.below(3);
     let mut groups: Vec<Vec<NodeId>> = vec![Vec::new(); parts];
     for id in world.ids() {
-        if world.chance.below(12) > 0 {
-            let part = world.chance.below(parts);
+        if world.rng.below(12) > 0 {
+            let part = world.rng.below(parts);
             groups[part].push(id);
         } else {
             world.power_off(id);
@@ -83,8 +82,8 @@ fn partition(world: &mut World) {
 
 fn fault(world: &mut World) {
     let ids = world.ids();
-    let id = world.chance.pick(&ids);
-    match world.chance.below(10) {
+    let id = world.rng.pick(&ids);
+    match world.rng.below(10) {
         0 | 1 => partition(world),
         2 => {
             let others = world.ids().into_iter().filter(|other| *other != id).collect::<Vec<_>>();
@@ -107,9 +106,9 @@ fn fault(world: &mut World) {
 
 fn step(world: &mut World, used: &mut Vec<([u8; 16], Operation)>) {
     let ids = world.ids();
-    let id = world.chance.pick(&ids);
-    let most = 1 + world.chance.below(6);
-    match world.chance.below(100) {
+    let id = world.rng.pick(&ids);
+    let most = 1 + world.rng.below(6);
+    match world.rng.below(100) {
         0..=19 => drop(world.send(id)),
         20..=39 => drop(world.deliver(id, most)),
         40..=59 => drop(world.consume(id, most)),
@@ -120,7 +119,7 @@ fn step(world: &mut World, used: &mut Vec<([u8; 16], Operation)>) {
         96 => world.pass(Duration::from_millis(700)),
         97 => world.drain(),
         98 => {
-            let seconds = 1 + world.chance.below(10) as u64;
+            let seconds = 1 + world.rng.below(10) as u64;
             for _ in 0..seconds {
                 world.drain();
                 world.pass(Duration::from_secs(1));

@@ -17,9 +17,9 @@ fn id(number: u32) -> NodeId {
 }
 
 /// Choices that repeat with the seed (xorshift).
-struct Chance(u64);
+struct Rng(u64);
 
-impl Chance {
+impl Rng {
     fn below(&mut self, bound: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -31,7 +31,7 @@ impl Chance {
 /// Nodes in groups: each group has one order of messages, which all of its members see up to their own place.
 struct World {
     now: Instant,
-    chance: Chance,
+    rng: Rng,
     stores: BTreeMap<u32, StatusStore>,
     groups: Vec<Group>,
     incarnations: u64,
@@ -47,7 +47,7 @@ impl World {
     fn new(seed: u64, nodes: u32) -> Self {
         let mut world = Self {
             now: Instant::now(),
-            chance: Chance(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1),
+            rng: Rng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1),
             stores: BTreeMap::new(),
             groups: Vec::new(),
             incarnations: 0,
@@ -104,7 +104,7 @@ impl World {
             }
             for (from, payload) in group.order {
                 for node in &group.members {
-                    if self.chance.below(2) == 0 && self.stores.contains_key(node) {
+                    if self.rng.below(2) == 0 && self.stores.contains_key(node) {
                         self.input(*node, StatusInput::Message { from, payload: payload.clone() });
                     }
                 }
@@ -339,24 +339,24 @@ fn run(seed: u64) {
     world.regroup(PARTS[0]);
     let mut time = 1000;
     for step in 0..200 {
-        let node = 1 + world.chance.below(4) as u32;
-        let key = format!("k{}", world.chance.below(6));
-        time += world.chance.below(2) as u32;
-        match world.chance.below(12) {
+        let node = 1 + world.rng.below(4) as u32;
+        let key = format!("k{}", world.rng.below(6));
+        time += world.rng.below(2) as u32;
+        match world.rng.below(12) {
             0..=3 => world.publish(node, &key, &format!("{step}")),
             4 => world.publish(node, &key, ""),
             5..=7 => world.log(node, time, &format!("{step}")),
             8 => {
-                let parts = PARTS[world.chance.below(6) as usize];
+                let parts = PARTS[world.rng.below(6) as usize];
                 world.regroup(parts);
             }
-            9 if world.chance.below(4) == 0 => {
+            9 if world.rng.below(4) == 0 => {
                 let others: Vec<u32> = (1..=4).filter(|other| *other != node).collect();
                 world.regroup(&[&others]);
                 world.start(node);
             }
             _ => {
-                let count = world.chance.below(9) as usize;
+                let count = world.rng.below(9) as usize;
                 world.deliver(count);
             }
         }

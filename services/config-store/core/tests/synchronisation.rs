@@ -419,7 +419,7 @@ fn with_a_qdevice_an_override_does_not_give_up_a_node_that_leaves_later() {
     override_with_device(&mut world, 4, 2);
 
     // then: it waits until the operator gives up node 1 too
-    world.run_until("node 2 waits", 5, |world| world.replica(node(2)).shortfall().unheard == [node(1)]);
+    world.run_until("node 2 waits", 5, |world| world.replica(node(2)).shortfall().awaited_nodes == [node(1)]);
     assert_eq!(world.replica(node(2)).state(), State::NotQuorate);
     override_with_device(&mut world, 3, 2);
     world.run_until("the second override is active", 5, is_synced);
@@ -1001,12 +1001,12 @@ fn damaged_messages_never_end_a_replica() {
         for round in 0..6 {
             world.put(node(1 + round % 3), "f", &vec![round as u8; 300]);
             for _ in 0..8 {
-                let id = node(1 + world.chance.below(3) as u32);
+                let id = node(1 + world.rng.below(3) as u32);
                 while world.send(id) {}
                 world.vote(id);
                 world.deliver(id, 9);
-                let (at, bit) = (world.chance.below(64), world.chance.below(8));
-                let damage = world.chance.below(3) == 0;
+                let (at, bit) = (world.rng.below(64), world.rng.below(8));
+                let damage = world.rng.below(3) == 0;
                 modify_inbox(&mut world, id, |payload| {
                     if damage && at < payload.len() {
                         payload[at] ^= 1 << bit;

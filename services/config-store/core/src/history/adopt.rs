@@ -1,4 +1,4 @@
-//! Another replica's state was taken over: what of the past stays, and what is learned.
+//! Updates the file history after a state transfer from another replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,8 +32,8 @@ impl Adopted<'_> {
 }
 
 impl History {
-    /// Takes note of it: what came after the common version in the history that was left is forgotten (its conflict copy
-    /// has it), what is past of the common one stays, and what happened since is learned from the records.
+    /// Drops the abandoned history's records after the common version (its conflict copy has them), keeps the common
+    /// ones, and imports the later changes from the log records.
     pub(crate) fn adopted(
         &mut self,
         builder: &mut BatchBuilder,
@@ -58,7 +58,7 @@ impl History {
         self.prune(builder);
     }
 
-    /// Removes records above a version; returns their paths, whose records before are the present ones again.
+    /// Removes records above a version and returns their paths, whose previous records become current again.
     fn forget_after(&mut self, builder: &mut BatchBuilder, version: u64) -> BTreeSet<ConfigPath> {
         let above = self.records().filter(|record| record.version > version);
         let above: Vec<(ConfigPath, u64)> =
@@ -76,7 +76,7 @@ impl History {
         paths
     }
 
-    /// Only the newest content of a file came along: it belongs to the last change that wrote it, and to renames since.
+    /// Only a file's newest content was transferred: it belongs to the last write and to later renames.
     fn learn(
         &mut self,
         builder: &mut BatchBuilder,
@@ -110,7 +110,7 @@ impl History {
         }
     }
 
-    /// What the newest record of a path says is what the tree has there.
+    /// Makes the newest record of a path consistent with the tree.
     fn reconcile(&mut self, builder: &mut BatchBuilder, tree: &Tree, path: &ConfigPath) {
         let file = tree.get(path).filter(|entry| !entry.is_directory());
         let known = self.latest(path, u64::MAX).map(|item| &item.record);

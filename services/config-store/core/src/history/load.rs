@@ -1,4 +1,4 @@
-//! From storage: records, and which contents they and the tree refer to.
+//! Loads the history's records and content references from storage.
 
 use std::collections::BTreeMap;
 
@@ -8,8 +8,8 @@ use super::{FileVersion, History, Stored, place};
 use crate::tree::Tree;
 
 impl History {
-    /// The history that storage has, given the tree and all stored contents; and the places of contents that nobody
-    /// refers to.
+    /// Loads the history, given the tree and all stored contents. Also returns the keys of unreferenced
+    /// contents.
     pub(crate) fn load(
         mut records: Vec<FileVersion>,
         tree: &Tree,
@@ -44,7 +44,7 @@ impl History {
         self.append(record);
     }
 
-    /// Reads a stored record; `None` if it cannot be read: the history does without it.
+    /// Decodes a stored record; `None` if it is malformed, in which case the history omits it.
     pub(crate) fn read(key: &[u8], value: Bytes) -> Option<FileVersion> {
         FileVersion::decode(Bytes::copy_from_slice(key), value).ok()
     }

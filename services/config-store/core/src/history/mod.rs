@@ -1,21 +1,21 @@
-//! The history of files: what each path held before, who changed it, and when.
+//! File history: the previous contents of each path, with author and time.
 //!
-//! Every replica keeps its own, as well as it can: it is no part of what replicas compare. It is written in the batch of
-//! the change itself, so it never tells of a change that the tree has not, nor the other way round.
+//! Each replica keeps its own on a best-effort basis; replicas do not compare it. It is written in the same batch as
+//! the change, so history and tree are always consistent.
 //!
-//! **How it is stored.** The content of a file lies under (inode, version that wrote it), and stays there when a newer
+//! **Storage.** The content of a file is stored under (inode, version that wrote it), and stays there when a newer
 //! one is written: a content goes to disk once, and keeping the old one costs nothing more. Each version of a path has a
 //! small record of its own in the key space `history`. A content is deleted when neither the tree nor a record refers to
 //! it.
 //!
-//! **What is kept.** Records of what is past, and their contents, are bounded by [`HistoryLimits`]: those that were
-//! replaced longest ago go first, and a path with many of them loses its own oldest ones first, so that a file that is
-//! written every second does not push out the others. What a path holds now is never dropped and counts for nothing.
+//! **Retention.** Superseded records and their contents are bounded by [`HistoryLimits`]. Those that were superseded
+//! first are evicted first, and a path with many records evicts its own oldest ones, so that a file that is written
+//! every second does not displace the others. The current version of a path is never evicted and is not counted.
 //! Directories, locks among them, and modification times have no history.
 //!
-//! **What is missing.** A replica that catches up learns from the log what happened and by whom, but gets only the newest
-//! content of each file: the versions between are listed without content. What the winner's log no longer reaches is not
-//! listed; the present state then is, as [`VersionKind::Found`].
+//! **Gaps.** A replica that catches up reads the changes and their authors from the log, but receives only the newest
+//! content of each file: intermediate versions are listed without content. Changes older than the winner's log are not
+//! listed; the current state then appears as [`VersionKind::Found`].
 
 mod adopt;
 mod load;
@@ -34,12 +34,12 @@ use crate::{
     tree::{Step, Tree},
 };
 
-/// How much of the past a replica keeps.
+/// Retention limits of a replica's history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HistoryLimits {
-    /// Bytes of contents that no file has any more.
+    /// Bytes of superseded contents.
     pub bytes: usize,
-    /// Versions that are past.
+    /// Superseded versions.
     pub versions: usize,
     /// Versions of one path.
     pub versions_of_path: usize,
@@ -51,7 +51,7 @@ impl Default for HistoryLimits {
     }
 }
 
-/// A record, and since which version it is past.
+/// A record and the version that superseded it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Item {
     record: FileVersion,
@@ -59,7 +59,7 @@ struct Item {
 }
 
 impl Item {
-    /// It is past from this version on, unless it is already.
+    /// Marks it as superseded by this version, unless it already is.
     fn end(&mut self, ended: u64, past: &mut BTreeSet<(u64, u64, ConfigPath)>) {
         if self.ended.is_none() {
             self.ended = Some(ended);
@@ -68,7 +68,7 @@ impl Item {
     }
 }
 
-/// A content on disk: who refers to it.
+/// The references to a stored content.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Stored {
     records: u32,
@@ -77,13 +77,13 @@ struct Stored {
     size: usize,
 }
 
-/// What is known of the past of all files.
+/// The history of all files.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct History {
     limits: HistoryLimits,
-    /// Of each path at least one, the oldest first.
+    /// At least one record per path, oldest first.
     items: BTreeMap<ConfigPath, VecDeque<Item>>,
-    /// By the version that ended them: the first goes first.
+    /// Ordered by the superseding version, which is the eviction order.
     past: BTreeSet<(u64, u64, ConfigPath)>,
     /// By inode and the version that wrote it. Empty contents are not stored.
     contents: BTreeMap<(u64, u64), Stored>,
@@ -92,14 +92,14 @@ pub struct History {
 }
 
 impl History {
-    /// How many versions are past, and how many bytes only they refer to.
+    /// The number of superseded versions, and the bytes that only they refer to.
     #[must_use]
     pub fn size(&self) -> (usize, usize) {
         (self.past.len(), self.bytes)
     }
 
-    /// What was at `path` at versions below `before`, the newest first. Where a file was renamed to the path and replaced
-    /// nothing, its history under the path before follows.
+    /// The records of `path` below version `before`, newest first. If a file was renamed to the path and replaced
+    /// nothing, its history under the previous path follows.
     pub fn versions<'a>(
         &'a self,
         path: &ConfigPath,
@@ -139,19 +139,19 @@ impl History {
         past.map(|((inode, version), _)| content_key(*inode, *version)).collect()
     }
 
-    /// Changes the bounds; the next change is the first to keep them.
+    /// Sets the limits; they are enforced from the next change on.
     pub(crate) fn set_limits(&mut self, limits: HistoryLimits) {
         self.limits = limits;
     }
 
-    /// Forgets all that was at paths where nothing is any more.
+    /// Drops the history of paths that no longer exist.
     pub(crate) fn forget_gone(&mut self, builder: &mut BatchBuilder, tree: &Tree) {
         let gone = self.records().filter(|record| tree.get(&record.path).is_none());
         let gone: Vec<(ConfigPath, u64)> = gone.map(|record| (record.path.clone(), record.version)).collect();
         gone.iter().for_each(|(path, version)| self.remove(builder, path, *version));
     }
 
-    /// Notes a change, in its batch.
+    /// Records a change in its batch.
     pub(crate) fn performed(&mut self, builder: &mut BatchBuilder, step: &Step, change: &Change) {
         let file = |entry: &Option<Entry>| entry.clone().filter(|entry| !entry.is_directory());
         let (before, over, after) = (file(&step.before), file(&step.over), file(&step.after));
@@ -201,7 +201,7 @@ impl History {
         self.add(builder, record);
     }
 
-    /// What a path holds has a record, also if it came there before there was a history.
+    /// Ensures that the file at a path has a record, even if it predates the history.
     fn ensure(&mut self, builder: &mut BatchBuilder, path: &ConfigPath, entry: &Entry) {
         let content = KeptContent::of(entry);
         let known = self.latest(path, u64::MAX).is_some_and(|item| {
@@ -215,7 +215,7 @@ impl History {
 
     fn add(&mut self, builder: &mut BatchBuilder, record: FileVersion) {
         let (path, version) = (record.path.clone(), record.version);
-        // Nothing that comes later in a history that was left stays above it.
+        // Later records of an abandoned history must not remain above it.
         while let Some(latest) = self.latest(&path, u64::MAX).map(|item| item.record.version)
             && latest >= version
         {
@@ -280,7 +280,7 @@ impl History {
         }
     }
 
-    /// A file of the tree has this content from now on.
+    /// Marks a content as referenced by the tree.
     fn enter(&mut self, entry: &Entry) {
         if entry.content().is_empty() {
             return;
@@ -292,7 +292,7 @@ impl History {
         *stored = Stored { live: true, size: entry.content().len(), ..*stored };
     }
 
-    /// No file of the tree has this content any more.
+    /// Marks a content as no longer referenced by the tree.
     fn leave(&mut self, builder: &mut BatchBuilder, entry: &Entry) {
         let place = place(entry);
         match self.contents.get_mut(&place) {
@@ -326,7 +326,7 @@ impl History {
     }
 }
 
-/// Where the content of an entry is stored.
+/// The storage key of an entry's content.
 fn place(entry: &Entry) -> (u64, u64) {
     (entry.inode(), entry.stored_at())
 }

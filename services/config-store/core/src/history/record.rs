@@ -15,10 +15,10 @@ use crate::{
 /// The first byte of every record.
 pub(crate) const HISTORY_FORMAT: u8 = 1;
 
-/// What made a version of a path.
+/// The kind of change that produced a version of a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum VersionKind {
-    /// The file was made.
+    /// The file was created.
     Created,
     /// Its content was written.
     Written,
@@ -28,7 +28,7 @@ pub enum VersionKind {
     MovedAway,
     /// The file was deleted.
     Deleted,
-    /// The file was here when its history began: who changed it last is known, not how.
+    /// The file predates its history: the last writer is known, the kind of change is not.
     Found,
 }
 
@@ -75,7 +75,7 @@ impl VersionKind {
 /// A content that this replica has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeptContent {
-    /// The version that wrote it: with the inode its place in storage. 0 for an empty one, which is not stored.
+    /// The version that wrote it, which with the inode is its storage key. 0 for empty content, which is not stored.
     pub stored: u64,
     /// Its length in bytes.
     pub size: usize,
@@ -95,26 +95,26 @@ impl KeptContent {
 pub struct FileVersion {
     /// The path.
     pub path: ConfigPath,
-    /// Version of the tree that made it.
+    /// The tree version that the change produced.
     pub version: u64,
-    /// What happened.
+    /// The kind of change.
     pub kind: VersionKind,
-    /// Where it came from or went to, if it was renamed.
+    /// The source or destination of a rename.
     pub other: Option<ConfigPath>,
-    /// Number of the file.
+    /// The file's inode number.
     pub inode: u64,
-    /// Node id of who did it; 0 stand-alone.
+    /// Node ID of the writer; 0 in stand-alone mode.
     pub writer: u32,
     /// The writer's clock, whole UTC seconds.
     pub mtime: u32,
-    /// Who asked for it, if that is known.
+    /// The caller, if known.
     pub caller: Option<Arc<str>>,
     /// The file's content; `None` if there is no file any more, or the content is not kept here.
     pub content: Option<KeptContent>,
 }
 
 impl FileVersion {
-    /// What is known of a file whose history begins now.
+    /// The initial record of a file that predates its history.
     pub(super) fn found(path: &ConfigPath, entry: &Entry) -> Self {
         let head = entry.head();
         Self {

@@ -1,4 +1,4 @@
-//! What is listed, what is kept, and what it costs.
+//! Tests of the history's listing, retention and write amplification.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -88,7 +88,7 @@ impl Node {
         Some(String::from_utf8(bytes.to_vec()).unwrap())
     }
 
-    /// What is on disk is what is known, and no more.
+    /// Asserts that the disk matches the in-memory state exactly.
     fn check(&self) {
         let mut loader = Loader::new();
         for ((space, key), value) in &self.disk {
@@ -119,7 +119,7 @@ fn kept(text: &str) -> Option<String> {
 }
 
 #[test]
-fn every_content_of_a_file_is_listed_with_who_wrote_it() {
+fn every_content_of_a_file_is_listed_with_its_writer() {
     let mut node = Node::new();
     ["1", "2", "3"].iter().for_each(|content| node.perform(put("storage.cfg", content.as_bytes())));
     let expected = [
@@ -162,7 +162,7 @@ fn a_file_that_is_replaced_by_renaming_another_over_it_keeps_its_own_history() {
 }
 
 #[test]
-fn what_happens_within_a_transaction_is_kept_too() {
+fn changes_within_a_transaction_are_recorded() {
     let mut node = Node::new();
     let operations = vec![put("a", b"1"), put("a", b"2"), delete("a"), put("b", b"3"), rename("b", "a")];
     node.perform(Operation::Transaction(Transaction::new(operations).unwrap()));
@@ -260,7 +260,7 @@ proptest! {
     }
 
     #[test]
-    fn whoever_takes_over_a_tree_has_a_history_of_it(
+    fn an_adopted_tree_has_a_history(
         common in proptest::collection::vec(work(), 1..15),
         mine in proptest::collection::vec(work(), 0..10),
         theirs in proptest::collection::vec(work(), 0..10),
@@ -280,7 +280,7 @@ proptest! {
 }
 
 impl Node {
-    /// What a synchronisation does, with the last `known` records of the winner's log.
+    /// Simulates a state transfer with the last `known` records of the winner's log.
     fn take_over(&mut self, winner: &Node, common: u64, known: usize) {
         let old = self.tree.clone();
         let differs = |inode: &u64| old.entry(*inode) != winner.tree.entry(*inode);

@@ -1,4 +1,4 @@
-//! What replicas say to each other in the process group.
+//! The messages that replicas exchange in the process group.
 //!
 //! Every message starts with the same head; little-endian:
 //!
@@ -6,11 +6,11 @@
 //! |---|---|---|
 //! | format | 1 | 1 |
 //! | kind | 1 | see [`Message`] |
-//! | incarnation | 8 | of the sending process: tells its messages from those of a predecessor |
+//! | incarnation | 8 | of the sending process: distinguishes its messages from a predecessor's |
 //! | serial | 8 | counts the sender's messages: own messages that come back open the window. In a `State`, the top two bytes announce protocol levels (`level.rs`) |
 //!
-//! A message of an unknown format or kind is dropped by everybody who does not know it; an *operation*
-//! that cannot be read makes the replica leave the epoch and come back through a state transfer.
+//! A replica drops a message of an unknown format or kind; an *operation*
+//! that cannot be decoded makes it leave the epoch and rejoin through a state transfer.
 
 mod codec;
 
@@ -29,15 +29,15 @@ use crate::{
 
 /// Largest piece of a transfer or of a file in one message, in bytes.
 pub const PIECE_MAX: usize = 256 * 1024;
-/// Into how many buckets the entries are sorted to find the different ones.
+/// The number of hash buckets used to find differing entries.
 pub(crate) const BUCKETS: usize = 1024;
-/// Most inodes asked for in one message.
+/// Maximum number of inodes requested in one message.
 pub(crate) const WANT_MAX: usize = PIECE_MAX / 8;
 
-/// One round of synchronisation: who started it, and its count there.
+/// Identifies a synchronisation round by its starter and the starter's counter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RoundId {
-    /// Who started it.
+    /// The node that started it.
     pub starter: NodeId,
     /// The starter's incarnation.
     pub incarnation: u64,
@@ -45,7 +45,7 @@ pub struct RoundId {
     pub count: u64,
 }
 
-/// What a replica has: its answer to the start of a round.
+/// A replica's state, sent in response to the start of a round.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberState {
     /// The epoch that the replica was last in sync in.
@@ -60,47 +60,47 @@ pub struct MemberState {
     pub checksum: Checksum,
     /// The oldest version in its log.
     pub log_first: u64,
-    /// Which epochs wrote which versions.
+    /// The version range of each epoch.
     pub epochs: Epochs,
-    /// Whose votes count in its epoch, and in those that it promised.
+    /// The electorates of its epoch and of the epochs that it promised.
     pub electorates: Electorates,
     /// `None` below level 3. It travels in a message of its own.
     pub report: Option<Box<Report>>,
 }
 
-/// What a piece of a transfer belongs to.
+/// The kind of transfer that a piece belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum StreamKind {
-    /// What changed since the receivers' version.
+    /// The changes since the receivers' version.
     Delta,
     /// Inodes and hashes of the entries in the buckets that differ.
     Index,
-    /// The entries that were asked for.
+    /// The requested entries.
     Entries,
 }
 
 /// One message of the group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Message {
-    /// The ring is quorate: all participants say what they have. The last one delivered counts.
+    /// The ring is quorate: requests the state of all participants. The last one delivered counts.
     SyncStart {
         /// The round.
         round: RoundId,
         /// The ring whose quorum the starter saw.
         ring: RingId,
-        /// Who takes part; a member that does not answer in time is left out of the next round.
+        /// The participants; a member that does not respond in time is left out of the next round.
         participants: Vec<NodeId>,
         /// With `last_man_standing` or `auto_tie_breaker`.
         proposal: Option<Proposal>,
     },
-    /// What the sender has.
+    /// The sender's state.
     State {
-        /// The round this answers.
+        /// The round that this responds to.
         round: RoundId,
-        /// What it has.
+        /// The state.
         state: MemberState,
     },
-    /// The sender diverged and asks the winner what differs. Sums of entry hashes per bucket; none to
+    /// The sender diverged and requests the differences from the winner. Sums of entry hashes per bucket; none to
     /// have all buckets compared.
     IndexRequest {
         /// The round.
@@ -123,7 +123,7 @@ pub enum Message {
         round: RoundId,
         /// The recipients. Without any, the bytes are a [`Report`].
         to: Vec<NodeId>,
-        /// What it belongs to.
+        /// The kind of transfer.
         kind: StreamKind,
         /// Whether the transfer begins with it.
         first: bool,
@@ -138,10 +138,10 @@ pub enum Message {
         round: RoundId,
         /// The epoch that it promised.
         epoch: Epoch,
-        /// Checksum of what it has.
+        /// Checksum of the sender's tree.
         checksum: Checksum,
     },
-    /// The sender is in the group but not in the epoch, and wants to be.
+    /// The sender is in the group and requests to join the epoch.
     SyncRequest,
     /// A learner's request (`fetch.rs`). Level 2.
     Fetch {
@@ -201,7 +201,7 @@ pub enum Message {
     },
 }
 
-/// A message with who sent it as which process.
+/// A message with the sender's incarnation and serial number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Signed {
     /// Incarnation of the sending process.

@@ -79,7 +79,7 @@ impl Replica {
         let (version, checksum) = (self.tree.version(), self.tree.checksum());
         let position = self.active().ledger.advance(version, checksum);
         if mine {
-            self.requests.answer(request, position, result);
+            self.requests.record(request, position, result);
         }
         self.count_early_hints();
     }
@@ -230,7 +230,7 @@ impl Replica {
             let (version, checksum) = (self.tree.version(), self.tree.checksum());
             if let Phase::Local(ledger) = &mut self.phase {
                 let position = ledger.advance(version, checksum);
-                self.requests.answer(id, position, result);
+                self.requests.record(id, position, result);
             }
         }
         self.flush();
@@ -259,7 +259,7 @@ impl Replica {
             self.quorate_view.as_ref()
         };
         let view = view.filter(|view| Some(view.ring) == ring);
-        let (ledger, answers) = match (&mut self.phase, view) {
+        let (ledger, may_reply) = match (&mut self.phase, view) {
             (Phase::Local(ledger), _) => (ledger, true),
             (Phase::Active(active), Some(view)) => {
                 active.ledger.commit(view, also);
@@ -274,7 +274,7 @@ impl Replica {
         };
         self.show(version);
         self.store_first_commit();
-        if answers {
+        if may_reply {
             let (log, stored) = (&self.log, self.unproven_after(self.stored_commit));
             let is_held = |id: &RequestId| stored.is_some_and(|stored| is_user_write_after(log, id, stored));
             let replies = self.requests.commit(position, is_held);

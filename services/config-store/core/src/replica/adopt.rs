@@ -69,7 +69,7 @@ impl Replica {
     pub(super) fn request_index(&mut self, all: bool) {
         let sums = if all { Vec::new() } else { bucket_sums(&self.tree) };
         let Phase::Update(update) = &mut self.phase else { return };
-        update.asked_for_all = all;
+        update.requested_all = all;
         let round = update.round;
         self.send_control(Message::IndexRequest { round, sums });
     }

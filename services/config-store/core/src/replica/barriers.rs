@@ -97,7 +97,7 @@ impl Replica {
         while let Some(barriers) = self.barriers.pop_confirmed(now, number) {
             for barrier in barriers {
                 self.stats.barriers += 1;
-                self.requests.answer(barrier, position, Ok(applied.clone()));
+                self.requests.record(barrier, position, Ok(applied.clone()));
             }
         }
     }

@@ -33,7 +33,7 @@ impl Replica {
     }
 
     /// Sends the withheld state. `awaited` is the value of [`Replica::awaits_view`] before the new view arrived.
-    pub(super) fn answer_if_view_came(&mut self, awaited: bool) {
+    pub(super) fn send_withheld_state(&mut self, awaited: bool) {
         if let Phase::Exchange(exchange) = &self.phase
             && awaited
             && exchange.waits_for.is_none()
@@ -44,13 +44,13 @@ impl Replica {
 
     /// Whether a round may continue with these states. If not, records the blocking blank members for error messages.
     pub(super) fn may_continue_with_blanks(&mut self, states: &BTreeMap<NodeId, MemberState>) -> bool {
-        let forgot = self.blocking_blanks(states);
-        if forgot != self.forgot && !forgot.is_empty() {
+        let blanks = self.blocking_blanks(states);
+        if blanks != self.wiped_nodes && !blanks.is_empty() {
             let absent = self.view.as_ref().map(|view| view.absent.as_slice()).unwrap_or_default();
-            tracing::warn!(node = %self.settings.node, ?forgot, ?absent, "members have an empty store: waiting for the offline nodes");
+            tracing::warn!(node = %self.settings.node, forgot = ?blanks, ?absent, "members have an empty store: waiting for the offline nodes");
         }
-        self.forgot = forgot;
-        self.forgot.is_empty()
+        self.wiped_nodes = blanks;
+        self.wiped_nodes.is_empty()
     }
 
     /// The blank participants whose lost data makes it unsafe to continue; empty if it is safe.
@@ -59,7 +59,7 @@ impl Replica {
             states.iter().filter(|(_, state)| state.is_blank()).map(|(node, _)| *node).collect();
         if blank.len() == states.len() {
             // A new cluster, unless this node knows that it has lost its store.
-            return if self.settings.disk_forgot { blank } else { BTreeSet::new() };
+            return if self.settings.store_was_lost { blank } else { BTreeSet::new() };
         }
         match &self.view {
             // The view was lost after this replica sent its state.

@@ -1,12 +1,12 @@
-//! Locks that outlived their holder: how old each is here, and breaking one that is too old.
+//! Lock expiry: tracks the age of each lock on this replica, and breaks expired locks.
 //!
-//! A lock is a directory below `priv/lock`. Whoever finds one held asks to have it broken by setting its modification
-//! time to 0. That is refused as long as the lock lives; but when the refusal arrives where the request came from, and
-//! that node has seen this very incarnation of the lock for longer than [`LOCK_LIFETIME`], it deletes the lock, if it
-//! is still the same. Clocks of nodes are never compared.
+//! A lock is a directory below `priv/lock`. A client that finds it held requests a break by setting its modification time
+//! to 0. The operation is rejected while the lock exists. When the originating node applies the rejection and has seen the
+//! same incarnation of the lock for longer than [`LOCK_LIFETIME`], it deletes the lock, conditional on its version.
+//! Clocks of different nodes are never compared.
 //!
-//! The protocol is pmxcfs's. Differs: the node that asks judges, not the one with the lowest id, which
-//! may be the one that hangs; every node has seen a lock for as long as any other.
+//! The protocol is pmxcfs's, except that the requesting node checks the expiry. pmxcfs uses the node with the lowest ID,
+//! which may be the one that hangs; all nodes have seen a lock for equally long.
 
 use std::{
     collections::BTreeMap,
@@ -26,16 +26,16 @@ use crate::{
 /// How long a lock lives without being refreshed, as in pmxcfs.
 pub const LOCK_LIFETIME: Duration = Duration::from_secs(120);
 /// The handle for the replica's own requests, whose replies are discarded.
-pub(super) const NOBODY: Handle = 0;
-/// How long a lock that is too old may take to go.
+pub(super) const INTERNAL_HANDLE: Handle = 0;
+/// Timeout of the request that deletes an expired lock.
 const BREAK_DEADLINE: Duration = Duration::from_secs(30);
 
-/// Since when this replica knows each lock, by inode; an incarnation is known by its version.
+/// The version of each lock and the time when this replica first saw it, by inode. A version identifies an incarnation.
 #[derive(Debug, Default)]
 pub(super) struct LockAges(BTreeMap<u64, (u64, Instant)>);
 
 impl LockAges {
-    /// How long the incarnation has been known; one that was not known is from now on.
+    /// The age of the incarnation; zero for a new one, which is recorded.
     fn age(&mut self, inode: u64, version: u64, now: Instant) -> Duration {
         let known = self.0.entry(inode).or_insert((version, now));
         if known.0 != version {
@@ -59,7 +59,7 @@ fn is_lock(path: &ConfigPath) -> bool {
 }
 
 impl Replica {
-    /// A change was performed: a lock that was taken or refreshed is young, one that was released is none.
+    /// Tracks an applied change: acquiring or refreshing a lock resets its age, and releasing it removes the entry.
     pub(super) fn note_lock(&mut self, now: Instant, change: &Change) {
         if let Some(removed) = change.removed {
             self.lock_ages.forget(removed);
@@ -70,8 +70,8 @@ impl Replica {
     }
 
     /// Handles a rejected operation of this node. If it was a request to break an expired lock, the lock is removed.
-    pub(super) fn break_old_lock(&mut self, now: Instant, refused: &Envelope) {
-        let Operation::SetMtime { path, mtime: 0 } = &refused.operation else { return };
+    pub(super) fn break_old_lock(&mut self, now: Instant, rejected: &Envelope) {
+        let Operation::SetMtime { path, mtime: 0 } = &rejected.operation else { return };
         let Some(lock) = self.tree.get(path).filter(|lock| lock.is_directory() && is_lock(path)) else {
             return;
         };
@@ -85,13 +85,13 @@ impl Replica {
         let envelope = Envelope {
             request: break_id(inode, version),
             origin: 0,
-            mtime: refused.mtime,
-            trace: refused.trace,
+            mtime: rejected.mtime,
+            trace: rejected.trace,
             extensions: Extensions::default(),
             operation,
         };
         // If the queue is full, the lock's waiter repeats the request.
-        let _ = self.requests.admit(NOBODY, RequestKind::Operation(envelope), now + BREAK_DEADLINE);
+        let _ = self.requests.admit(INTERNAL_HANDLE, RequestKind::Operation(envelope), now + BREAK_DEADLINE);
     }
 }
 

@@ -108,7 +108,7 @@ pub struct Settings {
     /// Retention of the file history.
     pub history: HistoryLimits,
     /// Whether this member has lost its store. Its empty tree then never begins a new history. Default `false`.
-    pub disk_forgot: bool,
+    pub store_was_lost: bool,
     /// The highest protocol level to support. Default [`Level::OURS`]; [`Level::BASE`] announces nothing, like the first release.
     pub level: Level,
 }
@@ -126,7 +126,7 @@ impl Settings {
             straggler_wait: Duration::from_millis(150),
             rejoin_delay: Duration::from_secs(5),
             history: HistoryLimits::default(),
-            disk_forgot: false,
+            store_was_lost: false,
             level: Level::OURS,
         }
     }
@@ -210,9 +210,9 @@ pub struct Replica {
     transfers: u64,
     address_file: Option<ConfigPath>,
     /// Blank replicas that blocked the last round (rule 7).
-    forgot: BTreeSet<NodeId>,
+    wiped_nodes: BTreeSet<NodeId>,
     /// Absent nodes that blocked the last round (rules 8 and 10).
-    unheard: Vec<NodeId>,
+    awaited_nodes: Vec<NodeId>,
     /// Members whose messages have a format that this replica does not know.
     incompatible: BTreeMap<NodeId, u64>,
     requests: Requests,
@@ -288,8 +288,8 @@ impl Replica {
             staging: Staging::default(),
             transfers: 0,
             address_file: None,
-            forgot: BTreeSet::new(),
-            unheard: Vec::new(),
+            wiped_nodes: BTreeSet::new(),
+            awaited_nodes: Vec::new(),
             incompatible: BTreeMap::new(),
             requests: Requests::default(),
             barriers: Barriers::default(),
@@ -430,8 +430,8 @@ impl Replica {
     pub fn shortfall(&self) -> Shortfall {
         if let (Some(view), Some(_)) = (&self.group_view, &self.reduced)
             && let Err(shortfall) = view.check(self.members())
-            && self.forgot.is_empty()
-            && self.unheard.iter().all(|node| view.votes.contains_key(node))
+            && self.wiped_nodes.is_empty()
+            && self.awaited_nodes.iter().all(|node| view.votes.contains_key(node))
         {
             // An override cannot give up a member of the ring, so the remedy is to start its replica.
             return shortfall;
@@ -441,8 +441,8 @@ impl Replica {
             Shortfall { absent: absent.unwrap_or_default(), ..Shortfall::default() }
         });
         Shortfall {
-            forgot: self.forgot.iter().copied().collect(),
-            unheard: self.unheard.clone(),
+            wiped_nodes: self.wiped_nodes.iter().copied().collect(),
+            awaited_nodes: self.awaited_nodes.clone(),
             ..shortfall
         }
     }
@@ -459,7 +459,7 @@ impl Replica {
         &self.incompatible
     }
 
-    /// How many requests wait for their reply.
+    /// The number of pending requests.
     #[must_use]
     pub fn pending_requests(&self) -> usize {
         self.requests.pending_count()
@@ -564,14 +564,14 @@ impl Replica {
         self.reason = Reason::QuorumChanged;
         let is_due = self.start_at.is_some() && !matches!(self.phase, Phase::Excluded(Some(_)));
         let is_exclusive = self.device.as_ref().is_some_and(|device| device.is_exclusive);
-        let may_succeed_now = !self.unheard.is_empty()
+        let may_succeed_now = !self.awaited_nodes.is_empty()
             || (is_exclusive && !was_exclusive && matches!(self.phase, Phase::Waiting));
         if (!could || may_succeed_now) && self.may_start() && is_due {
             self.arm(now, Duration::ZERO);
         }
         self.follow_votes(now);
         self.update_level_nodes();
-        self.answer_if_view_came(awaited);
+        self.send_withheld_state(awaited);
         self.follow_level(now);
         self.follow_report(now);
     }
@@ -609,8 +609,8 @@ impl Replica {
         tracing::info!(node = %self.settings.node, ?from, ?to, ?reason, "replica state");
         self.outputs.push_back(Output::StateChanged { from, to, reason });
         if matches!(to, State::Alone | State::NotQuorate) {
-            let refused = self.requests.refuse_unsent(&self.not_quorate());
-            self.reply_all(refused);
+            let rejected = self.requests.reject_unsent(&self.not_quorate());
+            self.reply_all(rejected);
         }
     }
 
@@ -620,7 +620,7 @@ impl Replica {
     }
 
     fn reply_all(&mut self, replies: Vec<(Handle, crate::request::Reply)>) {
-        let replies = replies.into_iter().filter(|(handle, _)| *handle != locks::NOBODY);
+        let replies = replies.into_iter().filter(|(handle, _)| *handle != locks::INTERNAL_HANDLE);
         self.outputs.extend(replies.map(|(handle, reply)| Output::Reply { handle, reply }));
     }
 

@@ -119,8 +119,8 @@ impl Replica {
         if self.cluster_level() > self.settings.level {
             return;
         }
-        self.forgot.clear();
-        self.unheard.clear();
+        self.wiped_nodes.clear();
+        self.awaited_nodes.clear();
         self.start_at = None;
         let start =
             EpochStart { lineage, epoch, electorate: proposal.map(|proposal| proposal.next), participants };

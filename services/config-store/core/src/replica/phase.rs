@@ -93,7 +93,7 @@ pub(super) struct Update {
     /// The local tree does not match its history: every replaced entry goes into the conflict copy.
     pub(super) diverged: bool,
     /// Whether all buckets were requested, which is the last resort.
-    pub(super) asked_for_all: bool,
+    pub(super) requested_all: bool,
     /// The local tree equals the winner's.
     pub(super) done: bool,
     /// The batch that stores that tree, with the promise.
@@ -171,7 +171,7 @@ impl Replica {
             (phase, Some(group), Some(view)) => match view.check(&group.members) {
                 Err(_) => State::NotQuorate,
                 Ok(()) if matches!(phase, Phase::Active(active) if active.is_in_sync()) => State::Synced,
-                Ok(()) if !self.forgot.is_empty() || !self.unheard.is_empty() => State::NotQuorate,
+                Ok(()) if !self.wiped_nodes.is_empty() || !self.awaited_nodes.is_empty() => State::NotQuorate,
                 Ok(()) => State::Synchronising,
             },
         }

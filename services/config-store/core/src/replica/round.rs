@@ -72,8 +72,8 @@ impl Replica {
         self.delivery = DeliveryTime::default();
         self.group = Some(Group { ring, members, settled: true });
         self.levels.confirmed.clear();
-        self.forgot.clear();
-        self.unheard.clear();
+        self.wiped_nodes.clear();
+        self.awaited_nodes.clear();
         self.incompatible.clear();
         self.pending_reports.clear();
         (self.was_invited, self.has_announced) = (false, false);

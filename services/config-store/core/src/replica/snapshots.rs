@@ -36,7 +36,7 @@ impl Replica {
         self.address_file = Some(path);
     }
 
-    /// Answers another replica's [`Output::Fetch`](crate::Output::Fetch). No output follows from it.
+    /// Serves another replica's [`Output::Fetch`](crate::Output::Fetch). No output follows from it.
     ///
     /// # Errors
     /// [`WireError`] when the bytes are not a request.
@@ -45,7 +45,7 @@ impl Replica {
         Ok(Response { transfer: request.transfer, chunk: self.continue_stream(request) }.encode())
     }
 
-    /// A request that came through the group, at the same place in the order for all members.
+    /// Handles a request delivered by the group, at the same position in the total order for all members.
     pub(super) fn fetch_message(&mut self, from: NodeId, to: NodeId, request: Bytes) {
         let Some(request) = Request::decode(request).ok().filter(|request| request.learner == from) else {
             return self.stats.messages_malformed += 1;

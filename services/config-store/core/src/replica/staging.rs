@@ -35,7 +35,7 @@ impl Staging {
         self.entries.get(&inode)
     }
 
-    /// How many entries there are, and the size of their contents.
+    /// The number of entries and the size of their contents.
     pub(super) fn size(&self) -> (usize, usize) {
         (self.entries.len(), self.bytes)
     }

@@ -28,14 +28,14 @@ const ITEM_BYTES: usize = 128;
 
 /// How long a member waits for the `rank` lower ones to act, while writes are blocked.
 ///
-/// A start is answered by every member, and so is each further one that is sent before it arrives; on a large and busy ring, those
+/// Every member responds to a start, and to each further one that is sent before it arrives; on a large and busy ring, those
 /// responses would in turn delay the delivery. So only the first four ranks follow each other quickly. The others follow in groups of
 /// doubling size, each a `step` later, which keeps the last rank's wait well within an HA lease.
 pub(super) fn stagger(rank: u32, step: Duration) -> Duration {
     quick_stagger(rank, step) + step * rank.saturating_sub(2).max(1).ilog2()
 }
 
-/// The same wait before a message that nobody responds to.
+/// The same wait before a message that needs no response.
 pub(super) fn quick_stagger(rank: u32, step: Duration) -> Duration {
     step.min(QUICK_STEP) * rank
 }
@@ -94,7 +94,7 @@ impl Replica {
         self.begun.is_some() && !is_overridden
     }
 
-    /// What this replica would do about the present step, and who has responded in it.
+    /// This replica's remedy for the current step, and the members that have responded in it.
     fn remedy(&self) -> Option<(Remedy, BTreeSet<NodeId>)> {
         let (participants, responded, is_enough) = match &self.phase {
             Phase::Exchange(exchange) => {

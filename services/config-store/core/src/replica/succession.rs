@@ -18,28 +18,28 @@ impl Replica {
         Proposal::new(self.view.as_ref()?, self.electorates.newest(), participants)
     }
 
-    /// Whether a round may proceed with these states. If not, `unheard` lists the nodes that it waits for.
+    /// Whether a round may proceed with these states. If not, `awaited_nodes` lists the nodes that it waits for.
     pub(super) fn may_succeed(
         &mut self,
         proposal: Option<&Proposal>,
         states: &BTreeMap<NodeId, MemberState>,
     ) -> bool {
-        // The starter may have been away when the option was set.
+        // The starter may have been offline when the option was set.
         let own = self.proposal(&Vec::from_iter(states.keys().copied()));
-        let unheard = match proposal.or(own.as_ref()) {
-            Some(proposal) => unheard(proposal, states),
+        let awaited = match proposal.or(own.as_ref()) {
+            Some(proposal) => missing_voters(proposal, states),
             None => self.may_have_continued(states),
         };
-        if !unheard.is_empty() && self.has_kept_vote() {
+        if !awaited.is_empty() && self.has_kept_vote() {
             // This replica is about to be a witness, so requests wait instead of failing.
-            self.unheard.clear();
+            self.awaited_nodes.clear();
             return false;
         }
-        if unheard != self.unheard && !unheard.is_empty() {
-            tracing::warn!(node = %self.settings.node, ?unheard, "too few members of the last writing quorum are online: waiting for the others");
+        if awaited != self.awaited_nodes && !awaited.is_empty() {
+            tracing::warn!(node = %self.settings.node, unheard = ?awaited, "too few members of the last writing quorum are online: waiting for the others");
         }
-        self.unheard = unheard;
-        self.unheard.is_empty()
+        self.awaited_nodes = awaited;
+        self.awaited_nodes.is_empty()
     }
 
     /// Whether a round of only these participants would satisfy rule 8.
@@ -51,7 +51,7 @@ impl Replica {
         let Some(proposal) = self.proposal(&Vec::from_iter(nodes.iter().copied())) else { return true };
         let mut states = states.clone();
         states.retain(|node, _| nodes.contains(node));
-        unheard(&proposal, &states).is_empty()
+        missing_voters(&proposal, &states).is_empty()
     }
 
     /// Starts a round if the votes have changed since the epoch got its electorate. Only one participant does, because two
@@ -68,7 +68,7 @@ impl Replica {
     }
 }
 
-fn unheard(proposal: &Proposal, states: &BTreeMap<NodeId, MemberState>) -> Vec<NodeId> {
+fn missing_voters(proposal: &Proposal, states: &BTreeMap<NodeId, MemberState>) -> Vec<NodeId> {
     let winner = states.values().map(|state| state.epoch).max().unwrap_or_default();
     let known = states.iter().map(|(node, state)| (*node, &state.electorates)).collect();
     // Before the first epoch there is nothing to remember.

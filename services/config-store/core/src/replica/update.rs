@@ -73,7 +73,7 @@ impl Replica {
             received: Received::default(),
             surplus: Vec::new(),
             diverged: false,
-            asked_for_all: false,
+            requested_all: false,
             done: false,
             ready_batch: None,
         }));
@@ -266,7 +266,7 @@ impl Replica {
         let version = self.tree.version();
         let Phase::Update(update) = &mut self.phase else { return };
         let (winner, all) = (update.winner, matches!(update.catch_up, CatchUp::Index { .. }));
-        if update.asked_for_all {
+        if update.requested_all {
             return self.cannot_catch_up(now, "a full index transfer failed too");
         }
         update.diverged = true;

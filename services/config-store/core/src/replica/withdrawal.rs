@@ -88,7 +88,7 @@ impl Replica {
     fn blocks_others(&self) -> bool {
         let me = self.settings.node;
         let Some((listed, view)) = self.view_of_ring().zip(self.group_view.as_ref()) else {
-            // Without quorumd it cannot tell, and cannot continue alone either.
+            // Without quorumd it cannot determine this, and cannot continue alone either.
             return self.device_electorate().is_some() && self.members().len() > 1;
         };
         let others: Vec<NodeId> = self.members().iter().copied().filter(|node| *node != me).collect();

@@ -16,43 +16,43 @@ const FIXED: usize = 48;
 /// Highest priority of syslog: debug.
 const PRIORITY_MAX: u8 = 7;
 
-/// What a caller wants to have in the log.
+/// A log entry as submitted by a caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogDraft {
-    /// Who caused it: a user such as `root@pam`.
+    /// The responsible user, such as `root@pam`.
     pub ident: String,
-    /// Which program says it.
+    /// The name of the logging program.
     pub tag: String,
     /// Its process id.
     pub pid: u32,
     /// Syslog's priority, 0 (emergency) to 7 (debug).
     pub priority: u32,
-    /// What happened.
+    /// The message text.
     pub message: String,
 }
 
 /// An entry of the cluster log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogEntry {
-    /// Counts the entries of the process that made it.
+    /// Sequence number within the originating process.
     pub uid: u32,
-    /// When it was made, by its node's clock in whole UTC seconds.
+    /// Creation time by the originating node's clock, in whole UTC seconds.
     pub time: u32,
-    /// Name of the node that made it.
+    /// Name of the originating node.
     pub node: String,
-    /// Who caused it.
+    /// The responsible user.
     pub ident: String,
-    /// Which program says it.
+    /// The name of the logging program.
     pub tag: String,
     /// Its process id.
     pub pid: u32,
     /// Syslog's priority, 0 to 7.
     pub priority: u8,
-    /// What happened.
+    /// The message text.
     pub message: String,
 }
 
-/// The place of an entry in the log, and what tells it from all others: time, digest of the node's name, uid, and digest
+/// The sort key and identity of an entry: time, digest of the node's name, uid, and digest
 /// of the rest. Two processes of a node that began within one second use the same uids; by the last part both their
 /// entries are kept.
 pub(super) type LogKey = (u32, u64, u32, u64);
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_logged_is_refused() {
+    fn invalid_entries_are_rejected() {
         let mut long = draft(String::new());
         long.tag = "t".repeat(LOG_FIELD_MAX + 1);
         assert_eq!(LogEntry::new("n", 1, 1, long), Err(StatusError::LogFieldInvalid { field: "tag" }));

@@ -1,8 +1,8 @@
-//! Why the status store refuses something.
+//! Errors of the status store.
 
 use super::{KEY_MAX, LOG_FIELD_MAX, NODE_BYTES_MAX, NODE_KEYS_MAX, RRD_VALUE_MAX, VALUE_MAX};
 
-/// A refusal of the status store; nothing was changed.
+/// The reason why the status store rejected a request; nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StatusError {
     /// The key is empty, too long, or has a control character.
@@ -19,7 +19,7 @@ pub enum StatusError {
         /// Its size in bytes.
         size: usize,
     },
-    /// The figures of an `rrd/` key are too long.
+    /// The metrics of an `rrd/` key are too long.
     #[error("the metrics record '{key}' has {size} bytes, at most {RRD_VALUE_MAX} are allowed")]
     FiguresTooLarge {
         /// Its key.
@@ -27,13 +27,13 @@ pub enum StatusError {
         /// Their size in bytes.
         size: usize,
     },
-    /// The figures of an `rrd/` key are not one line of text.
+    /// The metrics of an `rrd/` key are not one line of text.
     #[error("invalid metrics record '{key}': expected one line of text")]
     FiguresInvalid {
         /// Its key.
         key: String,
     },
-    /// This node has as many keys or bytes as it may have.
+    /// This node has reached its limit of keys or bytes.
     #[error(
         "this node's status store is full: at most {NODE_KEYS_MAX} keys and {NODE_BYTES_MAX} bytes are allowed"
     )]
@@ -43,10 +43,10 @@ pub enum StatusError {
         "invalid {field} in a log entry: expected at most {LOG_FIELD_MAX} bytes without control characters"
     )]
     LogFieldInvalid {
-        /// Which one.
+        /// The name of the field.
         field: &'static str,
     },
-    /// A priority is none of syslog's.
+    /// The priority is not a valid syslog priority.
     #[error("invalid priority {0}: expected 0 (emergency) to 7 (debug)")]
     PriorityInvalid(u32),
 }

@@ -1,7 +1,7 @@
 //! The cluster log of one node: the newest entries of all nodes that fit into its buffer.
 //!
-//! The log is the set of the newest entries it was ever shown, so two logs that were shown the same entries are equal,
-//! in whatever order they came: that is what makes merging after a partition simple. pmxcfs's buffer has 131,072 bytes,
+//! The log holds the newest entries it has received, so two logs that received the same entries are equal in any
+//! order of arrival. This makes merging after a partition simple. pmxcfs's buffer has 131,072 bytes,
 //! of which 8 are its header; entries are accounted as it packs them.
 
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ const NODES_MAX: usize = 1024;
 pub struct ClusterLog {
     entries: BTreeMap<LogKey, LogEntry>,
     bytes: usize,
-    /// The newest entry that had to go: nothing up to it is taken again.
+    /// The newest evicted entry: entries up to it are not accepted again.
     dropped: Option<LogKey>,
     /// Time and uid of the newest entry of each node, by the digest of its name.
     newest: BTreeMap<u64, (u32, u32)>,
@@ -49,8 +49,8 @@ impl ClusterLog {
         self.entries.is_empty()
     }
 
-    /// Makes an entry of this node. A clock that was set back does not make the entry older than the node's entries
-    /// before it: all members would take it for a repetition.
+    /// Appends a local entry. If the clock was set back, the entry is still not older than this node's previous
+    /// entries, because all members would drop it as a duplicate.
     pub(super) fn append(&mut self, node: &str, time: u32, draft: LogDraft) -> Result<LogEntry, StatusError> {
         let (newest, uid) = self.newest.get(&fnv::of_text(node)).copied().unwrap_or_default();
         let time = time.max(newest);
@@ -61,13 +61,13 @@ impl ClusterLog {
         Ok(entry)
     }
 
-    /// Takes an entry that a node has just made, unless it is no newer than what is known of that node.
+    /// Adds a node's new entry, unless it is no newer than that node's latest known one.
     pub(super) fn receive(&mut self, entry: LogEntry) -> bool {
         let known = self.newest.get(&entry.node_digest());
         known.is_none_or(|known| *known < (entry.time, entry.uid)) && self.insert(entry)
     }
 
-    /// Takes an entry of another member's log.
+    /// Merges an entry of another member's log.
     pub(super) fn merge(&mut self, entry: LogEntry) -> bool {
         self.insert(entry)
     }
@@ -91,7 +91,7 @@ impl ClusterLog {
         true
     }
 
-    /// Bounds what is remembered of nodes that have no entry any more.
+    /// Bounds the state kept for nodes without entries in the buffer.
     fn forget_nodes(&mut self) {
         if self.newest.len() > NODES_MAX {
             let mut newest = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! What the status stores say to each other in their process group.
+//! Wire format of the messages in the status stores' process group.
 //!
 //! Every message starts with the same head as the tree's; little-endian:
 //!
@@ -17,17 +17,17 @@ use super::{KEY_MAX, VALUE_MAX, entry::LogEntry, rrd::RRD_VALUE_MAX};
 use crate::wire::{Put, Reader, WireError};
 
 pub(super) const FORMAT: u8 = 1;
-/// Bytes after which a message of several items takes no more.
+/// Size in bytes at which a message of several items is full.
 pub(super) const PIECE: usize = 64 * 1024;
-/// Most items that a message can claim to have.
+/// Maximum item count that the decoder accepts.
 const ITEMS_MAX: usize = 1 << 20;
 
-/// A key's value, or that it has none any more.
+/// An update or removal of a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ValueItem {
     /// The key.
     pub key: String,
-    /// Counts the changes of its node: tells a repetition from a change.
+    /// The node's change counter, which distinguishes a resent value from an update.
     pub revision: u64,
     /// The value; `None`: removed.
     pub value: Option<Bytes>,
@@ -38,27 +38,27 @@ pub struct ValueItem {
 pub enum StatusMessage {
     /// The sender has seen a change of the group and repeats all of its values, up to [`StatusMessage::End`].
     Begin {
-        /// Counts the sender's repetitions.
+        /// Counts the sender's resyncs.
         snapshot: u64,
-        /// Sum of the entries of its log: members with the same sum need not send theirs.
+        /// Checksum of the sender's log: members with equal checksums need not exchange logs.
         log_sum: u64,
     },
     /// Values that changed, or are repeated.
     Values(Vec<ValueItem>),
-    /// The repetition is complete: what it did not name the sender does not have.
+    /// The resync is complete: the sender has no keys other than those it sent.
     End {
-        /// Which repetition.
+        /// The number of the resync.
         snapshot: u64,
     },
-    /// New figures, by key.
+    /// New metrics, by key.
     Figures(Vec<(String, Bytes)>),
-    /// Entries that the sender has just made.
+    /// The sender's new log entries.
     Log(Vec<LogEntry>),
     /// A part of the sender's log.
     LogState(Vec<LogEntry>),
 }
 
-/// A message with who sent it as which process.
+/// A message with the sender's incarnation and serial number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignedStatus {
     /// Incarnation of the sending process.
@@ -70,7 +70,7 @@ pub struct SignedStatus {
 }
 
 impl SignedStatus {
-    /// The bytes for the group.
+    /// Encodes the message.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(256);
@@ -82,10 +82,10 @@ impl SignedStatus {
         out.freeze()
     }
 
-    /// Reads a message of the group; `None` for one of a later version.
+    /// Decodes a message; `None` for one of a later version.
     ///
     /// # Errors
-    /// [`WireError`] when the bytes are no message.
+    /// [`WireError`] if the message is malformed.
     pub fn decode(bytes: Bytes) -> Result<Option<Self>, WireError> {
         let mut reader = Reader::new(bytes);
         let (format, kind) = (reader.u8()?, reader.u8()?);
@@ -239,7 +239,7 @@ mod tests {
         }
 
         #[test]
-        fn a_message_that_was_cut_is_refused_and_a_damaged_one_never_panics(
+        fn a_truncated_message_is_rejected_and_a_corrupt_one_never_panics(
             message in messages(),
             at in any::<prop::sample::Index>(),
             bit in 0..8,
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_later_version_sends_is_skipped() {
+    fn messages_of_a_later_version_are_skipped() {
         let message = StatusMessage::End { snapshot: 1 };
         let mut bytes = SignedStatus { incarnation: 1, serial: 2, message }.encode().to_vec();
         bytes[1] = 99;
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn lengths_beyond_the_limits_are_refused() {
+    fn lengths_beyond_the_limits_are_rejected() {
         let item =
             ValueItem { key: "k".into(), revision: 1, value: Some(Bytes::from(vec![0; VALUE_MAX + 1])) };
         let message = StatusMessage::Values(vec![item]);

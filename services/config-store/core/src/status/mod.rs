@@ -1,17 +1,17 @@
-//! The status store: what nodes tell each other of themselves, in memory only, quorate or not.
+//! The status store: node status that is replicated in memory, with or without quorum.
 //!
-//! **What it is.** Each node has key-values of its own that all nodes can read, all nodes together have the newest
-//! figures (`rrd/` keys) and one cluster log. pmxcfs calls it the kvstore. A [`StatusStore`] is one node's part, in a
-//! process group of all of them, which is another one than the tree's: status flows between nodes that see each other,
-//! whether they are enough to write the tree or not.
+//! **Data.** Each node publishes key-value pairs that all nodes can read. The nodes also share the latest metrics
+//! (`rrd/` keys) and one cluster log. pmxcfs calls this the kvstore. A [`StatusStore`] is one node's replica. It uses a
+//! process group separate from the config store's, so status is replicated between connected nodes even in a
+//! partition without quorum.
 //!
-//! **How it heals.** A message may be lost only where the group changes. So after each change every member repeats all
-//! of its values, and says the sum of its log; where sums differ, the lowest member with each sum sends its log, in
-//! pieces. Every member applies all of it in the group's order.
+//! **Resynchronisation.** Messages can be lost only at a membership change. After each one, every member resends all of
+//! its values and its log checksum. If checksums differ, the lowest member with each checksum sends its log in
+//! chunks. Every member applies these messages in the group's total order.
 //!
-//! **Contract.** Hand in one [`StatusInput`], then drain [`StatusStore::poll_output`]; the group's events in the
+//! **Contract.** Pass in one [`StatusInput`], then drain [`StatusStore::poll_output`]; the group's events in the
 //! group's order, [`StatusInput::Transitional`] included. [`StatusOutput::Multicast`] goes out in order, once. There
-//! is no timer: what is too old is left out when it is read.
+//! is no timer: expired data is filtered out on read.
 //!
 //! Follows pmxcfs's status store and local IPC. Differs: own messages and group; equal logs are
 //! not sent; a value that is only repeated does not count as changed; keys and bytes of a node are bounded.
@@ -50,14 +50,14 @@ pub const VALUE_MAX: usize = 32 * 1024;
 pub const NODE_KEYS_MAX: usize = 16_384;
 /// Most bytes of all keys and values of one node.
 pub const NODE_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// What keys of figures begin with.
+/// Prefix of metrics keys.
 pub const RRD_PREFIX: &str = "rrd/";
-/// The key under which each node tells its address.
+/// The key under which each node publishes its address.
 pub const NODE_IP: &str = "nodeip";
-/// The key under which each node tells how far it is with the cluster's corosync.conf: see [`crate::conf_change`].
-pub const CONF_WORD: &str = "corosync.conf";
+/// The key under which each node publishes its corosync.conf state: see [`crate::conf_change`].
+pub const CONF_STATE_KEY: &str = "corosync.conf";
 
-/// What happened.
+/// An event from the process group.
 #[derive(Debug, Clone)]
 pub enum StatusInput {
     /// The group has these members, at this place in the order of its messages. Without this node: it is not in it.
@@ -66,7 +66,7 @@ pub enum StatusInput {
     Transitional,
     /// A message of the group, the store's own ones included.
     Message {
-        /// Who sent it, as the group tells.
+        /// The sender, as reported by the group.
         from: NodeId,
         /// Its bytes.
         payload: Bytes,
@@ -75,21 +75,21 @@ pub enum StatusInput {
     Lost,
 }
 
-/// What must be done, in this order.
+/// An action for the driver, to be executed in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StatusOutput {
     /// Send to the group.
     Multicast(Bytes),
-    /// Others than before are online.
+    /// The set of online nodes has changed.
     MembersChanged {
-        /// Who was online before.
+        /// The nodes that were online before.
         before: Vec<NodeId>,
-        /// Who is online now; empty while this node is not in the group.
+        /// The nodes that are online now; empty while this node is not in the group.
         now: Vec<NodeId>,
     },
     /// A member, possibly this node, published its corosync.conf state at this point in the total order.
     ConfState {
-        /// Who.
+        /// The publishing member.
         node: NodeId,
         /// The encoded state; `None` if the member removed it.
         value: Option<Bytes>,
@@ -99,7 +99,7 @@ pub enum StatusOutput {
 /// Counters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct StatusStats {
-    /// Messages that could not be read.
+    /// Messages that could not be decoded.
     pub messages_malformed: u64,
     /// Messages of a later version.
     pub messages_unknown: u64,
@@ -117,7 +117,7 @@ pub struct StatusStore {
     log: ClusterLog,
     members: Vec<NodeId>,
     sender: Sender,
-    /// Sums of the members' logs at the last change of the group, as far as they said.
+    /// The log checksums received from members since the last membership change.
     log_sums: BTreeMap<NodeId, u64>,
     changes: u64,
     revision: u64,
@@ -126,7 +126,7 @@ pub struct StatusStore {
 }
 
 impl StatusStore {
-    /// An empty store of the node called `name`; `incarnation` is another one for every start of the process.
+    /// An empty store of the node called `name`; `incarnation` differs for every start of the process.
     #[must_use]
     pub fn new(name: &str, incarnation: u64) -> Self {
         Self {
@@ -147,7 +147,7 @@ impl StatusStore {
         }
     }
 
-    /// Says which node of the cluster this is; `None` while it is in none.
+    /// Sets the local node ID; `None` outside a cluster.
     pub fn set_node(&mut self, node: Option<NodeId>) {
         self.node = node;
         if let Some(node) = node {
@@ -155,12 +155,12 @@ impl StatusStore {
         }
     }
 
-    /// Forgets what nodes said that are not in the cluster any more.
+    /// Drops the values of nodes that were removed from the cluster.
     pub fn keep_only(&mut self, nodes: &[NodeId]) {
         self.peers.retain(|node, _| nodes.contains(node) || self.members.contains(node));
     }
 
-    /// Takes one input.
+    /// Handles one input.
     pub fn handle_input(&mut self, now: Instant, input: StatusInput) {
         match input {
             StatusInput::Members(members) => self.members_changed(members),
@@ -171,15 +171,15 @@ impl StatusStore {
         self.send();
     }
 
-    /// The next thing to do, until there is none.
+    /// Returns the next pending output, if any.
     pub fn poll_output(&mut self) -> Option<StatusOutput> {
         self.outputs.pop_front()
     }
 
-    /// Sets a value of this node, or figures; an empty value removes the key.
+    /// Sets a value of this node, or metrics; an empty value removes the key.
     ///
     /// # Errors
-    /// [`StatusError`] when key or value are not allowed, or there is no room.
+    /// [`StatusError`] if the key or value is invalid, or the node's quota is exhausted.
     pub fn publish(&mut self, now: Instant, key: &str, value: Bytes) -> Result<(), StatusError> {
         check_key(key)?;
         // A slice of the request would keep its whole receive buffer alive.
@@ -213,10 +213,10 @@ impl StatusStore {
         Ok(())
     }
 
-    /// Makes an entry of the cluster log, at a time in whole UTC seconds.
+    /// Appends an entry to the cluster log, at a time in whole UTC seconds.
     ///
     /// # Errors
-    /// [`StatusError`] when a field is not allowed.
+    /// [`StatusError`] when a field is invalid.
     pub fn append(&mut self, time: u32, draft: LogDraft) -> Result<(), StatusError> {
         let entry = self.log.append(&self.name, time, draft)?;
         self.sender.entry(entry);
@@ -230,26 +230,26 @@ impl StatusStore {
         self.values(node)?.get(key)
     }
 
-    /// A node's keys with how often each changed since it came, by key, without the address and what is said of
+    /// A node's keys with their change counts, sorted by key, without the address and the state of
     /// corosync.conf.
     pub fn versions(&self, node: Option<NodeId>) -> impl Iterator<Item = (&str, u64)> {
         let versions = self.values(node).into_iter().flat_map(Values::versions);
-        versions.filter(|(key, _)| ![NODE_IP, CONF_WORD].contains(key))
+        versions.filter(|(key, _)| ![NODE_IP, CONF_STATE_KEY].contains(key))
     }
 
-    /// The other nodes that have told anything, by id.
+    /// The other nodes that have published status, sorted by ID.
     pub fn peers(&self) -> impl Iterator<Item = NodeId> {
         self.peers.keys().copied()
     }
 
-    /// The address that a node told.
+    /// The address that a node published.
     #[must_use]
     pub fn address(&self, node: NodeId) -> Option<&str> {
         let text = std::str::from_utf8(self.value(Some(node), NODE_IP)?).ok()?;
         Some(text.trim_end_matches('\0'))
     }
 
-    /// Figures that are not too old, by key (without `rrd/`).
+    /// Unexpired metrics, by key (without `rrd/`).
     pub fn figures(&self, now: Instant) -> impl Iterator<Item = (&str, &Bytes)> {
         self.figures.live(now)
     }
@@ -260,7 +260,7 @@ impl StatusStore {
         &self.log
     }
 
-    /// Who is online: the members of the group. Empty while this node is not in it.
+    /// The online nodes, which are the group's members. Empty while this node is not in it.
     #[must_use]
     pub fn members(&self) -> &[NodeId] {
         &self.members
@@ -287,10 +287,10 @@ impl StatusStore {
     }
 
     fn members_changed(&mut self, members: Vec<NodeId>) {
-        let inside = self.node.is_some_and(|node| members.contains(&node));
-        let now = if inside { members } else { Vec::new() };
+        let is_member = self.node.is_some_and(|node| members.contains(&node));
+        let now = if is_member { members } else { Vec::new() };
         self.log_sums.clear();
-        if inside {
+        if is_member {
             self.sender.restart(self.own.keys());
         } else {
             self.sender.leave();
@@ -359,13 +359,13 @@ impl StatusStore {
     }
 
     fn forward_conf_state(&mut self, node: NodeId, item: &ValueItem) {
-        if item.key == CONF_WORD {
+        if item.key == CONF_STATE_KEY {
             let value = item.value.clone().filter(|value| !value.is_empty());
             self.outputs.push_back(StatusOutput::ConfState { node, value });
         }
     }
 
-    /// A member said the sum of its log. When all have, the lowest one of each sum sends its own, if there are several.
+    /// Records a member's log checksum. If all are known and they differ, the lowest member with each one sends its log.
     fn log_sum(&mut self, from: NodeId, sum: u64) {
         if self.members.contains(&from) {
             self.log_sums.insert(from, sum);
@@ -380,7 +380,7 @@ impl StatusStore {
         }
     }
 
-    /// Sends what waits, as far as the window allows.
+    /// Sends pending messages while the window has room.
     fn send(&mut self) {
         while let Some(message) = self.sender.next(&self.own, &self.figures, &self.log) {
             self.outputs.push_back(StatusOutput::Multicast(message));
@@ -388,7 +388,7 @@ impl StatusStore {
     }
 }
 
-/// Whether a text may be a key.
+/// Validates a key.
 pub(crate) fn check_key(key: &str) -> Result<(), StatusError> {
     match key {
         "" | RRD_PREFIX => Err(StatusError::KeyInvalid { length: key.len() }),

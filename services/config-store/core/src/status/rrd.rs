@@ -1,4 +1,4 @@
-//! The newest figures of nodes, guests and storages, whoever told them, as in pmxcfs's `.rrd`.
+//! The latest metrics of nodes, guests and storages from any publisher, as in pmxcfs's `.rrd`.
 
 use std::{
     collections::BTreeMap,
@@ -9,13 +9,13 @@ use bytes::Bytes;
 
 use super::StatusError;
 
-/// Longest figures of one key in bytes, without the zero byte that pmxcfs counts.
+/// Maximum size of one key's metrics in bytes, without the zero byte that pmxcfs counts.
 pub const RRD_VALUE_MAX: usize = 4094;
-/// How long figures are shown after they came.
+/// Time after receipt at which metrics expire.
 pub const RRD_LIFETIME: Duration = Duration::from_secs(300);
-/// Most keys: figures of more are not kept.
+/// Maximum number of keys; metrics of further keys are dropped.
 const KEYS_MAX: usize = 65_536;
-/// Between two searches for figures that are too old.
+/// Interval between sweeps for expired metrics.
 const SWEEP: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
@@ -24,14 +24,14 @@ struct Figures {
     text: Bytes,
 }
 
-/// All figures that are not too old.
+/// The unexpired metrics.
 #[derive(Debug, Default)]
 pub(super) struct RrdTable {
     keys: BTreeMap<String, Figures>,
     swept: Option<Instant>,
 }
 
-/// Figures without the zero byte that clients of pmxcfs send with them.
+/// Validates metrics and strips the zero byte that clients of pmxcfs send with them.
 pub(super) fn check(key: &str, mut figures: Bytes) -> Result<Bytes, StatusError> {
     if figures.last() == Some(&0) {
         figures.truncate(figures.len() - 1);
@@ -46,7 +46,7 @@ pub(super) fn check(key: &str, mut figures: Bytes) -> Result<Bytes, StatusError>
 }
 
 impl RrdTable {
-    /// Keeps figures; without any, the key is forgotten.
+    /// Stores metrics; an empty value removes the key.
     pub(super) fn insert(&mut self, now: Instant, key: &str, text: Bytes) {
         self.sweep(now);
         if text.is_empty() {
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_vanish_after_five_minutes() {
+    fn metrics_expire_after_five_minutes() {
         let start = Instant::now();
         let mut table = RrdTable::default();
         table.insert(start, "pve2-node/a", Bytes::from_static(b"1:2"));
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_old_is_not_kept_for_ever() {
+    fn expired_metrics_are_evicted() {
         let start = Instant::now();
         let mut table = RrdTable::default();
         table.insert(start, "a", Bytes::from_static(b"1"));
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn figures_are_one_line_with_or_without_a_zero_byte() {
+    fn metrics_are_one_line_with_or_without_a_zero_byte() {
         assert_eq!(check("k", Bytes::from_static(b"1:U\0")), Ok(Bytes::from_static(b"1:U")));
         let invalid = Err(StatusError::FiguresInvalid { key: "k".into() });
         assert_eq!(check("k", Bytes::from_static(b"1\n2")), invalid);

@@ -1,7 +1,7 @@
-//! What a status store still has to say, and in which order.
+//! The status store's send queue and its priorities.
 //!
-//! Keys wait, not values: a key that changes faster than the group takes it is sent once, with its newest value. So what
-//! waits is bounded, and a repetition of all values is the same thing as all keys having changed.
+//! The queue holds keys, not values: updates that outpace the group are coalesced into one with the newest value. This
+//! bounds the queue, and resending all values amounts to marking all keys as changed.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -20,19 +20,19 @@ use super::{
 };
 use crate::outbox::Window;
 
-/// Most bytes on the way before more is held back.
+/// Maximum number of bytes in flight.
 const WINDOW_BYTES: usize = 256 * 1024;
 
-/// A set of keys that is taken from round and round, so that none waits for ever behind others that change all the time.
+/// Pending keys, served round-robin so that frequently updated keys cannot starve the others.
 #[derive(Debug, Default)]
-struct Waiting {
+struct PendingKeys {
     keys: BTreeSet<String>,
     last: String,
 }
 
-impl Waiting {
+impl PendingKeys {
     fn insert(&mut self, key: &str) {
-        // More are there only if keys are removed without end while nothing can be sent.
+        // The limit is reached only if keys keep being removed while sending is blocked.
         if self.keys.len() < 2 * NODE_KEYS_MAX && !self.keys.contains(key) {
             self.keys.insert(key.to_owned());
         }
@@ -47,18 +47,18 @@ impl Waiting {
     }
 }
 
-/// Where a repetition is.
+/// Progress of resending all values after a membership change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Repetition {
-    /// It is to begin.
+enum Resync {
+    /// `Begin` has not been sent yet.
     Due,
-    /// It has begun.
+    /// `Begin` was sent, `End` was not.
     Begun,
-    /// None is under way.
+    /// No resync is in progress.
     Done,
 }
 
-/// What waits to be sent.
+/// The pending updates and the flow control window.
 #[derive(Debug)]
 pub(super) struct Sender {
     incarnation: u64,
@@ -66,14 +66,14 @@ pub(super) struct Sender {
     window: Window,
     /// Whether messages may be sent: in the group, and the ring is not changing.
     open: bool,
-    inside: bool,
-    repetition: Repetition,
+    is_member: bool,
+    resync: Resync,
     snapshot: u64,
-    values: Waiting,
-    figures: Waiting,
+    values: PendingKeys,
+    figures: PendingKeys,
     entries: VecDeque<LogEntry>,
     entry_bytes: usize,
-    /// Where the sending of the whole log is: after which entry it goes on.
+    /// Cursor of the full log transfer: the last entry that was sent.
     log: Option<Option<LogKey>>,
     log_sent: bool,
 }
@@ -85,11 +85,11 @@ impl Sender {
             serial: 0,
             window: Window::new(WINDOW_BYTES),
             open: false,
-            inside: false,
-            repetition: Repetition::Done,
+            is_member: false,
+            resync: Resync::Done,
             snapshot: 0,
-            values: Waiting::default(),
-            figures: Waiting::default(),
+            values: PendingKeys::default(),
+            figures: PendingKeys::default(),
             entries: VecDeque::new(),
             entry_bytes: 0,
             log: None,
@@ -102,16 +102,16 @@ impl Sender {
         self.values.insert(key);
     }
 
-    /// Figures came. Those that come while nobody listens are old when somebody does.
+    /// Queues updated metrics. Outside the group they are not queued, because they would be stale after a rejoin.
     pub(super) fn figures(&mut self, key: &str) {
-        if self.inside {
+        if self.is_member {
             self.figures.insert(key);
         }
     }
 
-    /// An entry was made. Whoever joins later gets it with the whole log.
+    /// Queues a new log entry. Members that join later receive it with the full log.
     pub(super) fn entry(&mut self, entry: LogEntry) {
-        if !self.inside {
+        if !self.is_member {
             return;
         }
         self.entry_bytes += entry.accounted();
@@ -134,18 +134,18 @@ impl Sender {
 
     /// This node is no longer in the group.
     pub(super) fn leave(&mut self) {
-        (self.open, self.inside) = (false, false);
+        (self.open, self.is_member) = (false, false);
         self.entries.clear();
         self.entry_bytes = 0;
         self.figures.keys.clear();
         (self.log, self.log_sent) = (None, false);
     }
 
-    /// The group changed: everything is repeated.
+    /// The group changed: all values are resent.
     pub(super) fn restart<'a>(&mut self, keys: impl Iterator<Item = &'a String>) {
-        (self.open, self.inside) = (true, true);
+        (self.open, self.is_member) = (true, true);
         self.window.reset();
-        self.repetition = Repetition::Due;
+        self.resync = Resync::Due;
         keys.for_each(|key| self.values.insert(key));
         (self.log, self.log_sent) = (None, false);
     }
@@ -157,7 +157,7 @@ impl Sender {
         }
     }
 
-    /// One of the own messages came back.
+    /// Handles the delivery of one of this node's messages, which frees window space.
     pub(super) fn returned(&mut self, serial: u64) {
         self.window.returned(serial);
     }
@@ -175,8 +175,8 @@ impl Sender {
     }
 
     fn message(&mut self, own: &Values, figures: &RrdTable, log: &ClusterLog) -> Option<StatusMessage> {
-        if self.repetition == Repetition::Due {
-            self.repetition = Repetition::Begun;
+        if self.resync == Resync::Due {
+            self.resync = Resync::Begun;
             self.snapshot += 1;
             return Some(StatusMessage::Begin { snapshot: self.snapshot, log_sum: log.sum() });
         }
@@ -188,8 +188,8 @@ impl Sender {
         if !items.is_empty() {
             return Some(StatusMessage::Values(items));
         }
-        if self.repetition == Repetition::Begun {
-            self.repetition = Repetition::Done;
+        if self.resync == Resync::Begun {
+            self.resync = Resync::Done;
             return Some(StatusMessage::End { snapshot: self.snapshot });
         }
         let entries = self.log_piece(log);
@@ -261,7 +261,7 @@ mod tests {
 
     #[test]
     fn a_key_that_changes_all_the_time_does_not_keep_others_waiting() {
-        let mut waiting = Waiting::default();
+        let mut waiting = PendingKeys::default();
         waiting.insert("a");
         waiting.insert("b");
         assert_eq!(waiting.take().as_deref(), Some("a"));

@@ -1,4 +1,4 @@
-//! The key-values of one node: this one's own, and what another node told of its own.
+//! The key-value pairs of one node, local or replicated from a peer.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +10,12 @@ use super::{NODE_BYTES_MAX, NODE_KEYS_MAX, message::ValueItem};
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Held {
     value: Bytes,
-    /// How often it changed here since it came; 0 for a new key.
+    /// The number of updates seen locally; 0 for a new key.
     version: u64,
     /// Its node's count of changes when it was set, and the process that set it.
     revision: u64,
     incarnation: u64,
-    /// The repetition in which it was last named.
+    /// The last resync that included it.
     snapshot: u64,
 }
 
@@ -24,7 +24,7 @@ struct Held {
 pub(super) struct Values {
     held: BTreeMap<String, Held>,
     bytes: usize,
-    /// The repetition under way or last completed: who repeats, and its number there.
+    /// The current or last completed resync: the sender's incarnation and the resync's number.
     repeating: (u64, u64),
 }
 
@@ -55,7 +55,7 @@ impl Values {
         keys <= NODE_KEYS_MAX && bytes + size <= NODE_BYTES_MAX
     }
 
-    /// Takes a value that process `incarnation` of the node set. Whether anything changed.
+    /// Applies a value set by the node's process `incarnation`. Returns whether anything changed.
     pub(super) fn set(&mut self, incarnation: u64, item: ValueItem) -> bool {
         let Some(value) = item.value.filter(|value| !value.is_empty()) else { return self.remove(&item.key) };
         let snapshot = self.repeating.1;
@@ -81,13 +81,13 @@ impl Values {
         true
     }
 
-    /// The node begins to repeat all of its values.
+    /// Starts a resync, in which the node resends all of its values.
     pub(super) fn begin(&mut self, incarnation: u64, snapshot: u64) {
         self.repeating = (incarnation, snapshot);
     }
 
-    /// The node has repeated all of its values: what this process of it had set before and did not name is gone. What
-    /// a process before it had set stays until it is set anew, as with pmxcfs.
+    /// Ends a resync: removes the keys that this incarnation had set and did not resend. Keys of an earlier
+    /// incarnation stay until they are set again, as with pmxcfs.
     pub(super) fn end(&mut self, incarnation: u64, snapshot: u64) {
         if self.repeating != (incarnation, snapshot) {
             return;

@@ -6,9 +6,9 @@
 #![allow(dead_code, unreachable_pub, reason = "each test uses a part")]
 #![allow(clippy::unwrap_used, reason = "a helper of a test may fail the test")]
 
-mod chance;
 mod checks;
 mod machine;
+mod rng;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,7 +22,7 @@ use config_store_core::{
 };
 use quorate_types::{NodeId, RingId};
 
-pub use self::{chance::Chance, checks::Checks, machine::Machine};
+pub use self::{checks::Checks, machine::Machine, rng::Rng};
 
 pub fn node(id: u32) -> NodeId {
     NodeId::new(id).unwrap()
@@ -72,7 +72,7 @@ pub type Rule = fn(&mut QuorumView);
 
 pub struct World {
     pub now: Instant,
-    pub chance: Chance,
+    pub rng: Rng,
     pub machines: BTreeMap<NodeId, Machine>,
     pub components: Vec<Component>,
     pub checks: Checks,
@@ -94,7 +94,7 @@ impl World {
         let machines = ids.iter().map(|id| (*id, Machine::default())).collect();
         let mut world = Self {
             now: Instant::now(),
-            chance: Chance::new(seed),
+            rng: Rng::new(seed),
             machines,
             components: Vec::new(),
             checks: Checks::default(),
@@ -155,7 +155,7 @@ impl World {
     /// in the transitional configuration, their own remaining messages.
     fn finish_ring(&mut self, component: &Component, together: &[NodeId]) {
         let Some(reached) = together.iter().map(|id| self.machines[id].cursor).max() else { return };
-        let more = if self.cut_off { 0 } else { self.chance.below(component.order.len() - reached + 1) };
+        let more = if self.cut_off { 0 } else { self.rng.below(component.order.len() - reached + 1) };
         let regular = reached + more;
         for id in together {
             let machine = self.machines.get_mut(id).unwrap();
@@ -209,7 +209,7 @@ impl World {
 
     /// Kills the process. The machine stays up, so its unsynced writes may survive.
     pub fn kill_process(&mut self, id: NodeId) {
-        let keep = self.chance.below(2) == 0;
+        let keep = self.rng.below(2) == 0;
         self.machines.get_mut(&id).unwrap().stop(keep);
         self.leave_group(id);
     }
@@ -313,7 +313,7 @@ impl World {
         };
         let group = self.component_of(from).map(|component| component.group.clone()).unwrap_or_default();
         for id in group {
-            if id != from && self.chance.below(100) >= lost {
+            if id != from && self.rng.below(100) >= lost {
                 let payload = payload.clone();
                 self.machines.get_mut(&id).unwrap().inbox.push_back(Event::Hint { from, payload });
             }

@@ -2,9 +2,9 @@
 
 /// SplitMix64: small, and good enough for scheduling events.
 #[derive(Debug, Clone)]
-pub struct Chance(u64);
+pub struct Rng(u64);
 
-impl Chance {
+impl Rng {
     pub fn new(seed: u64) -> Self {
         Self(seed)
     }
