@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn another_scheme_is_refused_by_name() {
+    fn another_scheme_is_rejected_by_name() {
         for other in ["Basic abc", "Bearer", ""] {
             let error = credential(&headers(other)).unwrap().err().unwrap();
             assert_eq!(error.reason(), Some(Reason::TokenMalformed), "{other}");

@@ -26,7 +26,7 @@ pub(crate) struct Elevated;
 pub(crate) enum Claim {
     /// The value of [`PASSWORD_HEADER`].
     Password(HeaderValue),
-    /// Another gateway says that it has verified the password.
+    /// Another gateway asserts that it has verified the password.
     Forwarded,
 }
 

@@ -45,7 +45,7 @@ impl Factors {
         self.file.get(user)
     }
 
-    /// Whether a login of this user needs a second factor. `is_marked`: `user.cfg` says that it has one.
+    /// Whether a login of this user needs a second factor. `is_marked`: `user.cfg` marks it as having one.
     ///
     /// # Errors
     /// It needs one, but has none that can be verified.

@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn links_that_nobody_uses_do_not_pile_up() {
+    fn unused_links_do_not_accumulate() {
         let (links, now) = (LoginLinks::default(), Instant::now());
         let first = links.create(Role::Auditor, LIFETIME_DEFAULT, now);
         let later = LIFETIME_DEFAULT + Duration::from_secs(1);

@@ -41,7 +41,7 @@ use crate::{error::Error, node::LocalNode, realms::Providers};
 
 /// Lifetime of a join token that was issued for the root password. The joining node uses it at once.
 const JOIN_TOKEN_LIFETIME: Duration = Duration::from_secs(300);
-/// Lifetime of one that a web session asked for. A person takes it to the joining node.
+/// Lifetime of one that a web session requested. A person takes it to the joining node.
 const WEB_JOIN_TOKEN_LIFETIME: Duration = Duration::from_secs(30 * 60);
 /// Deadline of `CreateToken`, which is a replicated write.
 const JOIN_TOKEN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -282,7 +282,7 @@ impl Logins {
     }
 
     /// Verifies the host's root password and has clusterd issue a join token. Failures count like failed logins.
-    /// `user` is the web session that asks, if any.
+    /// `user` is the requesting web session, if any.
     ///
     /// # Errors
     /// UNAUTHENTICATED, reason `LOGIN_REFUSED`; RESOURCE_EXHAUSTED, reason `TOO_MANY_ATTEMPTS`; the error of clusterd.

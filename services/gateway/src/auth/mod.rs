@@ -18,7 +18,7 @@
 //! | `second_factor.rs`, `codes.rs` | second factors at a login, and their lockout; TOTP codes and recovery keys |
 //! | `root_password.rs` | the host's root password, with which a node joins |
 //! | `elevation.rs` | single calls of a web session that this password gives the rights of root |
-//! | `accounts.rs`, `factors.rs` | who is accepted, and who needs a second factor |
+//! | `accounts.rs`, `factors.rs` | account status and second-factor requirements |
 //! | `compat.rs` | calls that are forwarded to a node of the first release |
 
 pub mod accounts;

@@ -60,12 +60,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_password_is_known_by_its_hash_alone() {
+    fn a_password_is_verified_against_its_hash() {
         let hash = hash("correct horse").unwrap();
         assert!(hash.starts_with("$y$"), "{hash}");
         assert!(verify("correct horse", Some(&hash)));
         assert!(!verify("correct horses", Some(&hash)));
-        assert!(!verify("nobody has this password", None), "the hash of nobody is nobody's");
+        assert!(!verify("nobody has this password", None), "the dummy hash never authenticates");
     }
 
     #[test]
@@ -94,7 +94,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(32))]
         #[test]
-        fn no_hash_whatsoever_makes_a_panic(hash in "[$y5a-z0-9./]{0,24}") {
+        fn a_malformed_hash_never_panics(hash in "[$y5a-z0-9./]{0,24}") {
             prop_assert!(!verify("x", Some(&hash)));
         }
     }

@@ -51,7 +51,7 @@ fn session_of<T>(request: &Request<T>) -> Result<(Ticket, Permissions), Error> {
     }
 }
 
-/// The user whose web session asks for a join token; `None` for a joining node. Any other browser or login is rejected before its
+/// The user whose web session requests a join token; `None` for a joining node. Any other browser or login is rejected before its
 /// password is checked.
 fn inviting_user<T>(request: &Request<T>) -> Result<Option<String>, Error> {
     let has = |header: &str| request.metadata().contains_key(header);

@@ -252,7 +252,7 @@ impl Sessions {
             return Ok(None);
         }
         let permissions = match purpose {
-            // A login link must work whatever the files say.
+            // A login link must work regardless of the files' contents.
             Purpose::Session | Purpose::Handover if ticket.user == ROOT => Ok(Permissions::unrestricted()),
             Purpose::Session | Purpose::Handover => snapshot.accounts.admit_to_web(&ticket.user, now),
             _ => snapshot.accounts.admit(&ticket.user, now),

@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_bounded_whoever_tries() {
+    fn memory_is_bounded_for_any_number_of_users() {
         let (mut attempts, now) = (LoginThrottle::default(), Instant::now());
         for user in 0..TRACKED_MAX + 10 {
             attempts.begin(None, &format!("{user}@pve"), now).unwrap();

@@ -42,7 +42,7 @@ pub enum Purpose {
     Handover,
     /// Calls of an API client.
     Api,
-    /// Answering with a second factor, after the password.
+    /// Submitting a second factor, after the password.
     Challenge,
     /// A CSRF token.
     Csrf,

@@ -3,7 +3,7 @@
 //! Each address has its own socket. A wildcard socket would also occupy the port on all of 127.0.0.0/8, where playgrounds run, and
 //! a conflict on any one address would cut the node off from its cluster.
 //!
-//! The sockets use `IP_FREEBIND`, so the gateway answers from the moment at which the host gets a listed or the floating address.
+//! The sockets use `IP_FREEBIND`, so the gateway accepts connections as soon as the host gets a listed or the floating address.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,7 +26,7 @@ use tokio::{
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the host's addresses are listed, if the setting asks for all of them.
+/// How often the host's addresses are listed, if the setting selects all of them.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
 const BACKLOG: i32 = 1024;
 

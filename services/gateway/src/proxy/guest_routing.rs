@@ -39,7 +39,7 @@ pub fn applies_to((service, method): (&str, &str), caller: &Caller) -> bool {
 }
 
 /// The guest's owner, if that is another node, and the request. The calls that edit or recover the guest of an offline node
-/// stay here, with a header that says so.
+/// stay here, with a header that indicates this.
 pub async fn owner(
     peers: &Peers,
     daemons: &Daemons,

@@ -119,7 +119,7 @@ mod tests {
         request.extensions_mut().unwrap().insert(7_u32);
         let request = request.header("x-other", "1").header(CALLER_HEADER, "root@unix:1/0");
         let prepared = prepare(request.body(Body::empty()).unwrap(), "node:hp2");
-        assert_eq!(prepared.headers()[CALLER_HEADER], "node:hp2", "only the gateway says who calls");
+        assert_eq!(prepared.headers()[CALLER_HEADER], "node:hp2", "only the gateway sets the caller");
         assert!(
             !prepared.headers().contains_key("authorization") && !prepared.headers().contains_key("cookie")
         );

@@ -15,7 +15,7 @@ pub struct Ports {
     pub tls: TcpListener,
     /// The address of `tls`.
     pub address: SocketAddr,
-    /// Metrics, if node.toml asks for them.
+    /// Metrics, if node.toml enables them.
     pub metrics: Option<TcpListener>,
 }
 

@@ -28,8 +28,8 @@ use crate::{
 
 /// The header that names the user or API token of a forwarded call: `user alice@pve`.
 pub const BEHALF_HEADER: &str = "quorate-behalf";
-/// The first word of that header for a user who gave the root password. Every release replaces the header, so that a client
-/// cannot have a gateway send this word, and one that does not know the word takes the user for an auditor.
+/// The role in that header for a user who gave the root password. Every release overwrites the header, so a client
+/// cannot make a gateway send this role. A release that does not know it treats the user as an auditor.
 const ELEVATED: &str = "elevated";
 
 /// How long a channel is reused before the address and certificate are looked up again.
@@ -79,28 +79,28 @@ pub fn requested_node(
 /// The user or API token on whose behalf another gateway calls, and whether its session is read-only.
 #[must_use]
 pub fn on_behalf(headers: &HeaderMap) -> Option<(String, bool)> {
-    let (word, name) = headers.get(BEHALF_HEADER)?.to_str().ok()?.split_once(' ')?;
-    // An unknown word gets the least privilege.
-    Some((name.to_owned(), !matches!(word, "administrator" | "user" | ELEVATED)))
+    let (role, name) = headers.get(BEHALF_HEADER)?.to_str().ok()?.split_once(' ')?;
+    // An unknown role gets the least privilege.
+    Some((name.to_owned(), !matches!(role, "administrator" | "user" | ELEVATED)))
 }
 
-/// Whether these headers say that another gateway has verified the user's root password.
+/// Whether these headers indicate that another gateway has verified the user's root password.
 pub(crate) fn is_elevated(headers: &HeaderMap) -> bool {
     let behalf = headers.get(BEHALF_HEADER).and_then(|value| value.to_str().ok()?.split_once(' '));
-    behalf.is_some_and(|(word, _)| word == ELEVATED)
+    behalf.is_some_and(|(role, _)| role == ELEVATED)
 }
 
-/// A node of release 0.1 takes every word but `administrator` for an auditor. This gateway has already checked the call, and
+/// A node of release 0.1 treats every role but `administrator` as an auditor. This gateway has already checked the call, and
 /// filters the response.
 fn behalf(caller: &Caller, is_elevated: bool) -> Option<HeaderValue> {
     let Caller::User { name, permissions, .. } = caller else { return None };
-    let word = match (permissions.is_capped(), permissions.everywhere() == Privileges::ALL) {
+    let role = match (permissions.is_capped(), permissions.everywhere() == Privileges::ALL) {
         (true, _) => "auditor",
         (false, _) if is_elevated => ELEVATED,
         (false, true) => "administrator",
         (false, false) => "user",
     };
-    HeaderValue::from_str(&format!("{word} {name}")).ok()
+    HeaderValue::from_str(&format!("{role} {name}")).ok()
 }
 
 /// Whether the other gateway rejected the kind of credentials. This one accepted them, so the other has older rules.
@@ -275,7 +275,7 @@ mod tests {
             assert_eq!(behalf(&user(permissions), false).unwrap(), header);
             assert_eq!(parse(header), alice(is_capped));
         }
-        assert_eq!(parse("emperor alice@pve"), alice(true), "an unknown word is read-only");
+        assert_eq!(parse("emperor alice@pve"), alice(true), "an unknown role is read-only");
         assert_eq!(on_behalf(&HeaderMap::new()), None);
     }
 }

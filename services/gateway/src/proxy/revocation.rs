@@ -13,7 +13,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::abort::RECHECK;
 use crate::auth::sessions::SESSIONS;
 
-/// The files that decide who may do what.
+/// The files that determine permissions.
 const FILES: [&str; 5] = [USER_CFG, TOKEN_CFG, TFA_CFG, DOMAINS_CFG, SESSIONS];
 /// The shortest time between two checks of one call, which bounds the cost of a burst of changes.
 const PAUSE: Duration = Duration::from_millis(50);

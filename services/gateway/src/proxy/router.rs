@@ -162,7 +162,7 @@ struct OpenCall {
     method: &'static Method,
     /// The method's rule, or that of a call with the root password.
     rule: Rule,
-    /// What a user needs for it; set once its request has been read.
+    /// The privileges that the call requires; set once its request has been read.
     needs: OnceLock<Needs>,
     began: Instant,
 }
